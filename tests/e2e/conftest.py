@@ -1,4 +1,4 @@
-"""The shared clusters, for tests that leave them unchanged."""
+"""Fixtures for the shared clusters, used by tests that leave them unchanged."""
 
 from __future__ import annotations
 
@@ -20,14 +20,13 @@ from tests.support.netcluster import SHARED_PLANES, Idle, Net, net_cluster, why_
 def pytest_runtest_makereport(
     item: pytest.Function, call: pytest.CallInfo[None]
 ) -> Generator[None, pytest.TestReport, pytest.TestReport]:
-    """Add the cluster's state and logs to a failure's report, because the cluster is gone when
-    someone reads it."""
+    """Attach the cluster's state and logs to a failure report, before the cluster is removed."""
     report = yield
     if report.failed and call.when == "call":
         for value in item.funcargs.values():
             cluster = getattr(value, "cluster", value)
             if isinstance(cluster, LocalCluster):
-                # A cluster that doesn't answer must not end all other tests as well.
+                # An unresponsive cluster must not abort the remaining tests.
                 with contextlib.suppress(subprocess.TimeoutExpired):
                     report.sections.append(("the cluster", cluster.story()))
                 break
@@ -43,7 +42,7 @@ def shared_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCl
 
 @pytest.fixture(scope="package")
 def example_specs(shared_cluster: LocalCluster) -> dict[str, ServiceSpec]:
-    """The services of the example stack, as `skep up` makes them."""
+    """The service specs of the example stack, as created by `skep up`."""
     return specs(shared_cluster)
 
 
@@ -55,7 +54,8 @@ def cluster(shared_cluster: LocalCluster, example_specs: dict[str, ServiceSpec])
     for name, spec in example_specs.items():
         # Writes nothing if nothing has changed.
         shared_cluster.sdk.services.change(name, lambda _: spec)  # noqa: B023
-        # Tests kill tasks. One that follows several of them counts as steady only after minutes.
+        # Tests kill tasks, and a slot that has restarted repeatedly takes minutes to count as
+        # stable.
         for problem in shared_cluster.sdk.services.get(name).problems:
             for slot in problem.slots if problem.restarts else ():
                 shared_cluster.sdk.tasks.restart(slot)
@@ -64,7 +64,7 @@ def cluster(shared_cluster: LocalCluster, example_specs: dict[str, ServiceSpec])
 
 
 def is_whole(cluster: LocalCluster) -> bool:
-    """Whether all processes run and all nodes are registered."""
+    """Return whether all processes are running and all nodes are ready and active."""
     if not all(row["pid"] for row in cluster.processes()):
         return False
     with contextlib.suppress(ClientError):
@@ -74,7 +74,7 @@ def is_whole(cluster: LocalCluster) -> bool:
 
 
 def specs(cluster: LocalCluster) -> dict[str, ServiceSpec]:
-    """The services' tasks by their names."""
+    """Return the service specs by name."""
     return {view.service.name: view.service.spec for view in cluster.sdk.services.list()}
 
 
@@ -82,14 +82,14 @@ def specs(cluster: LocalCluster) -> dict[str, ServiceSpec]:
 def net_of_plane(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Net]:
-    """One cluster per data plane, for all tests of networks."""
+    """One cluster per data plane, shared by all network tests."""
     plane = str(request.param)
     if reason := why_not(plane):
         pytest.skip(reason)
     with net_cluster(plane, tmp_path_factory.mktemp(plane)) as net:
         if net.docker is not None:
             make_images(net.docker)
-        # Slow preparations run beside the tests.
+        # Open the idle connections now, so that they age while other tests run.
         net.idle = Idle(net)
         yield net
         net.idle.close()
@@ -97,14 +97,14 @@ def net_of_plane(
 
 @pytest.fixture
 def net(net_of_plane: Net) -> Iterator[Net]:
-    """The plane's cluster, without the services of other tests."""
+    """The data plane's cluster. The test's services are removed afterward."""
     yield net_of_plane
     net_of_plane.forget()
 
 
 @pytest.fixture
 def course(net: Net) -> Iterator[Course]:
-    """The cluster with containers; services that a chapter has left are removed at the end."""
-    made = Course(net)
-    yield made
-    made.forget()
+    """The container cluster. The services of a tutorial are removed afterward."""
+    tutorial = Course(net)
+    yield tutorial
+    tutorial.forget()

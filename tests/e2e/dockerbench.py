@@ -1,4 +1,4 @@
-"""Skep's Docker engine on a real dockerd, with helpers for its tests."""
+"""Test harness that runs Skep's Docker engine against a real dockerd."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ ADDRESS = "10.55.0.7"
 
 
 class Namespaces(TaskNetwork):
-    """A network that consists of a namespace only, and its attached tasks."""
+    """A task network that only creates a namespace for each attached task."""
 
     def __init__(self, env: Env, plane: str = KERNEL) -> None:
         super().__init__(env, "", plane)
@@ -92,7 +92,7 @@ def assignment(
     container: ContainerSpec | None = None,
     **run: Any,
 ) -> Assignment:
-    """A task of the service "web"; without a network except loopback unless `on_network`."""
+    """Return an assignment for a task of service "web", with only loopback unless `on_network`."""
     spec = RunSpec(
         image=image,
         args=command,
@@ -121,7 +121,7 @@ def assignment(
 
 
 class Bench:
-    """An engine of node n1 with a folder of its own."""
+    """A Docker engine for node n1, with a dedicated state directory."""
 
     def __init__(self, root: Path, dockerd: Dockerd, plane: str = KERNEL) -> None:
         self.env = new_env()
@@ -154,92 +154,92 @@ class Bench:
         return TaskId(task_id)
 
     def renew(self) -> None:
-        """Another engine with the same folder."""
+        """Replace the engine with a new one that uses the same directory."""
         self.engine = self._engine()
 
     async def restart(self) -> list[ExistingTask]:
-        """Replace the engine, as when its agent dies and restarts."""
+        """Replace the engine as an agent restart would, and return the existing tasks."""
         await self.engine.close()
         self.renew()
         return list(await self.engine.existing())
 
     def give(self, name: str, data: bytes, kind: FileKind = FileKind.CONFIG) -> None:
-        """Provide a config or secret, as the leader does; its id is its name."""
+        """Provide a config or secret as the leader would, using its name as its ID."""
         self.dependencies.files[name] = FileDependency(id=name, name=name, kind=kind, data=data)
 
     async def ended(self, task_id: str) -> Exit:
-        """Wait for the end of a task and return its result."""
+        """Wait for a task to exit and return its exit status."""
         async with asyncio.timeout(DEADLINE_S):
             return await self.engine.wait(TaskId(task_id))
 
     def name(self, task_id: str) -> str:
-        """The id of a task's container."""
+        """Return the name of a task's container."""
         return f"web.3.{task_id}"
 
     def output(self, task_id: str) -> str:
-        """The output of a task's container, without frame headers."""
+        """Return the logs of a task's container, without frame headers."""
         connection = self.dockerd.open()
         try:
             connection.request("GET", f"/containers/{self.name(task_id)}/logs?stdout=1&stderr=1")
             data = connection.getresponse().read()
         finally:
             connection.close()
-        found = b""
+        payload = b""
         while data:
             size = int.from_bytes(data[4:8], "big")
-            found += data[8 : 8 + size]
+            payload += data[8 : 8 + size]
             data = data[8 + size :]
-        return found.decode(errors="replace")
+        return payload.decode(errors="replace")
 
     async def output_has(self, task_id: str, text: str) -> str:
-        """The output, once it contains this text."""
+        """Wait until the task's logs contain `text`, and return them."""
         await eventually(lambda: text in self.output(task_id))
         return self.output(task_id)
 
     def ours(self) -> list[str]:
-        """The names of this node's containers."""
+        """Return the names of this node's containers."""
         return [
-            each["Names"][0].lstrip("/")
-            for each in self.dockerd.containers()
-            if each["Labels"].get("io.skep.node") == self.node_id
+            container["Names"][0].lstrip("/")
+            for container in self.dockerd.containers()
+            if container["Labels"].get("io.skep.node") == self.node_id
         ]
 
 
 @contextlib.asynccontextmanager
 async def bench(root: Path, dockerd: Dockerd, **more: Any) -> AsyncIterator[Bench]:
-    made = Bench(root, dockerd, **more)
+    harness = Bench(root, dockerd, **more)
     try:
-        yield made
+        yield harness
     finally:
-        await made.engine.close()
+        await harness.engine.close()
         dockerd.start()
         dockerd.clear()
-        for task_id in list(made.network.attached):
-            await made.network.detach(TaskId(task_id))
-        for link in made.places.links.glob("*"):
-            # Containers of other tests come and go meanwhile.
+        for task_id in list(harness.network.attached):
+            await harness.network.detach(TaskId(task_id))
+        for link in harness.places.links.glob("*"):
+            # Other tests create and remove containers concurrently.
             with contextlib.suppress(FileNotFoundError):
-                if made.network.prefix in str(link.readlink()):
-                    ContainerFiles(made.places).unlink(link.name)
-        unmount_tmpfs(made.places.secrets)
+                if harness.network.prefix in str(link.readlink()):
+                    ContainerFiles(harness.places).unlink(link.name)
+        unmount_tmpfs(harness.places.secrets)
 
 
 def on_bench(
     root: Path, dockerd: Dockerd, body: Callable[[Bench], Coroutine[Any, Any, None]], **more: Any
 ) -> None:
-    """Run `body` with an engine on an event loop of its own, and clean up afterwards."""
+    """Run `body` with an engine on a new event loop, and clean up afterward."""
 
-    async def whole() -> None:
+    async def run() -> None:
         async with asyncio.timeout(DEADLINE_S * 4):
-            async with bench(root, dockerd, **more) as made:
-                await body(made)
+            async with bench(root, dockerd, **more) as harness:
+                await body(harness)
 
-    asyncio.run(whole())
+    asyncio.run(run())
 
 
 async def eventually(holds: Callable[[], bool], within_s: float = DEADLINE_S) -> None:
     """Poll until the condition is true."""
     deadline = time.monotonic() + within_s
     while not holds():
-        assert time.monotonic() < deadline, "it never came"
+        assert time.monotonic() < deadline, "timed out waiting for the condition"
         await asyncio.sleep(0.01)

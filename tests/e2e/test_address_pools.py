@@ -1,4 +1,4 @@
-"""Address pools that the operator has configured."""
+"""Operator-configured address pools."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ pytestmark = pytest.mark.process
 SETTLED_S = 30.0
 
 
-def test_networks_come_out_of_the_pools_that_the_cluster_was_founded_with(tmp_path: Path) -> None:
+def test_networks_are_allocated_from_configured_pools(tmp_path: Path) -> None:
     config = config_in(tmp_path, address_pools=["172.20.0.0/16"], subnet_prefix=26)
     with lone_manager(config) as sdk:
         sdk.networks.create(NetworkSpec(name="a"))
@@ -23,14 +23,16 @@ def test_networks_come_out_of_the_pools_that_the_cluster_was_founded_with(tmp_pa
         def subnets() -> dict[str, str]:
             return {view.network.name: view.network.subnet for view in sdk.networks.list()}
 
-        eventually(lambda: all(subnets().values()), SETTLED_S, "the networks' ranges")
+        eventually(lambda: all(subnets().values()), SETTLED_S, "subnets are allocated")
         assert subnets()["a"].startswith("172.20.")
         assert subnets()["a"].endswith("/26")
         assert subnets()["ingress"].startswith("172.20.")
 
 
-def test_pools_that_can_not_be_are_refused_at_the_start(tmp_path: Path) -> None:
+def test_invalid_pool_is_rejected_at_startup(tmp_path: Path) -> None:
     config = config_in(tmp_path, address_pools=["10.0.0.0/33"])
-    done = subprocess.run(command(config), capture_output=True, text=True, timeout=60, check=False)
-    assert done.returncode == 2
-    assert done.stderr.startswith(f"skep-manager: {config}: address_pools[0]: ")
+    result = subprocess.run(
+        command(config), capture_output=True, text=True, timeout=60, check=False
+    )
+    assert result.returncode == 2
+    assert result.stderr.startswith(f"skep-manager: {config}: address_pools[0]: ")

@@ -1,4 +1,4 @@
-"""A real cluster with autolock: what it writes to disk, and how restarted managers are unlocked."""
+"""Autolock on a real cluster: encryption at rest, and unlocking restarted managers."""
 
 from __future__ import annotations
 
@@ -36,13 +36,13 @@ def locked(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
 
 
 def folder(cluster: LocalCluster, manager: str) -> Path:
-    """A manager's database folder."""
+    """Return a manager's data directory."""
     [keys] = cluster.home.glob(f"*/nodes/{manager}/**/raft/keys")
     return keys.parent.parent
 
 
 def unlock(cluster: LocalCluster, key: str) -> subprocess.CompletedProcess[str]:
-    """`skep unlock`, with the key on standard input."""
+    """Run `skep unlock` with the key on standard input."""
     return subprocess.run(
         [sys.executable, "-m", "skep.cli.main", "unlock", "--unlock-key-file", "-"],
         env=cluster.environ,
@@ -55,50 +55,50 @@ def unlock(cluster: LocalCluster, key: str) -> subprocess.CompletedProcess[str]:
 
 
 def restart(cluster: LocalCluster, *names: str) -> None:
-    """Kill managers and restart them, until they wait for the key."""
+    """Kill and restart managers, and wait until they require the unlock key."""
     cluster.kill(*names)
     cluster.start(*names)
     for name in names:
-        place = folder(cluster, name)
-        eventually(lambda: unlocking.is_waiting(place), STARTED_S, f"{name} waits for the key")  # noqa: B023
+        directory = folder(cluster, name)
+        eventually(lambda: unlocking.is_waiting(directory), STARTED_S, f"{name} waits for the key")  # noqa: B023
 
 
 def readable(data: bytes, *planted: bytes) -> list[bytes]:
-    """The secrets that the files contain in readable form, plain or in a common encoding."""
+    """Return the secrets that appear in `data` as plain text, hex or base64."""
     return [
-        word
-        for word in planted
-        if word in data or word.hex().encode() in data or base64.b64encode(word)[:-4] in data
+        secret
+        for secret in planted
+        if secret in data or secret.hex().encode() in data or base64.b64encode(secret)[:-4] in data
     ]
 
 
 def metrics(cluster: LocalCluster) -> bytes:
-    """The metrics of all processes."""
-    found = b""
+    """Return the concatenated metrics of all processes."""
+    text = b""
     for process in cluster.processes():
-        with urllib.request.urlopen(f"http://{process['metrics']}/metrics", timeout=10) as answer:
-            found += answer.read()
-    return found
+        with urllib.request.urlopen(f"http://{process['metrics']}/metrics", timeout=10) as response:
+            text += response.read()
+    return text
 
 
 def refusals(cluster: LocalCluster) -> str:
-    """The messages of errors that involve the test's secrets."""
-    sdk, found = cluster.sdk, []
+    """Return the error messages of invalid requests that contain the test's secrets."""
+    sdk, messages = cluster.sdk, []
     run = RunSpec(image="img", secrets=(FileReference(name="tls", target="/proc/x"),))
     spec = ServiceSpec(name="s", task=TaskSpec(run=run))
-    for refused in (
+    for request in (
         lambda: sdk.secrets.create(SecretSpec(name="tls", data=OTHER_SECRET)),
         lambda: sdk.secrets.create(SecretSpec(name="a b", data=SECRET)),
         lambda: sdk.registries.login("a b", "me", PASSWORD),
         lambda: sdk.services.create(spec),
     ):
         with pytest.raises(ClientError) as caught:
-            refused()
-        found.append(f"{caught.value} {caught.value!r}")
-    return "\n".join(found)
+            request()
+        messages.append(f"{caught.value} {caught.value!r}")
+    return "\n".join(messages)
 
 
-def test_nothing_that_a_cluster_writes_or_shows_can_be_read(locked: LocalCluster) -> None:
+def test_secrets_appear_in_no_file_or_output(locked: LocalCluster) -> None:
     sdk = locked.sdk
     from_version = sdk.info().version
     sdk.secrets.create(SecretSpec(name="tls", data=SECRET))
@@ -107,15 +107,15 @@ def test_nothing_that_a_cluster_writes_or_shows_can_be_read(locked: LocalCluster
     sdk.registries.login("registry.example.com", "me", PASSWORD)
     key = sdk.autolock.rotate()
     planted = SECRET, OTHER_SECRET, PASSWORD.encode(), key.encode()
-    shown = [refusals(locked), locked.story(), locked.skep("secret", "inspect", "tls")]
-    shown += [locked.skep("cluster", "status"), repr(sdk.registries.list())]
+    outputs = [refusals(locked), locked.story(), locked.skep("secret", "inspect", "tls")]
+    outputs += [locked.skep("cluster", "status"), repr(sdk.registries.list())]
     watching = sdk.watch(from_version=from_version)
     events = [next(watching) for _ in range(4)]
     assert any(event.secret is not None for event in events)
-    shown.append(repr(events))
-    assert readable("\n".join(shown).encode(), *planted) == []
+    outputs.append(repr(events))
+    assert readable("\n".join(outputs).encode(), *planted) == []
     assert readable(metrics(locked), *planted) == []
-    # A restart rewrites everything in the journal.
+    # Wait until no manager's key file contains a planted secret.
     for name in MANAGERS:
         eventually(
             lambda: b"planted" not in (folder(locked, name) / "raft/keys").read_bytes(),  # noqa: B023
@@ -123,86 +123,88 @@ def test_nothing_that_a_cluster_writes_or_shows_can_be_read(locked: LocalCluster
         )
     files = contents(locked.home)
     assert sum("raft/log" in str(path) for path in files) >= len(MANAGERS)
-    found = {str(path): readable(data, *planted) for path, data in files.items()}
-    assert {path: words for path, words in found.items() if words} == {}
+    leaks = {str(path): readable(data, *planted) for path, data in files.items()}
+    assert {path: words for path, words in leaks.items() if words} == {}
 
 
-def test_managers_that_start_again_wait_for_the_unlock_key(locked: LocalCluster) -> None:
+def test_restarted_managers_wait_for_unlock_key(locked: LocalCluster) -> None:
     key = locked.sdk.autolock.unlock_key()
     restart(locked, *MANAGERS)
-    refused = locked.run("up")
-    assert refused.returncode == 5
-    assert "is locked: the unlock key is required by m1, m2, m3" in refused.stderr
+    rejected = locked.run("up")
+    assert rejected.returncode == 5
+    assert "is locked: the unlock key is required by m1, m2, m3" in rejected.stderr
     assert b"skep_manager_locked 1.0" in metrics(locked)
     wrong = unlock(locked, key[:-2] + ("AA" if key[-2:] != "AA" else "BA"))
     assert wrong.returncode == 5
     assert "this manager is locked with key" in wrong.stderr
-    done = unlock(locked, key)
-    assert done.stdout.split("\n")[:3] == [f"{name} is unlocked" for name in MANAGERS]
-    eventually(locked.is_led, STARTED_S, "they have elected a leader")
+    result = unlock(locked, key)
+    assert result.stdout.split("\n")[:3] == [f"{name} is unlocked" for name in MANAGERS]
+    eventually(locked.is_led, STARTED_S, "a leader is elected")
     assert locked.sdk.autolock.unlock_key() == key
 
 
-def test_a_manager_that_was_off_when_the_key_was_rotated_needs_the_one_before(
+def test_manager_down_during_rotation_requires_previous_key(
     locked: LocalCluster,
 ) -> None:
     before = locked.sdk.autolock.unlock_key()
     restart(locked, "m1")
     eventually(locked.is_led, STARTED_S)
     after = locked.sdk.autolock.rotate()
-    refused = unlock(locked, after)
-    assert "down when the key was rotated" in refused.stderr
+    rejected = unlock(locked, after)
+    assert "down when the key was rotated" in rejected.stderr
     old = (folder(locked, "m1") / "raft/keys").read_bytes()
     assert unlock(locked, before).returncode == 0
     eventually(
         lambda: (folder(locked, "m1") / "raft/keys").read_bytes() != old,
         STARTED_S,
-        "m1 follows the rotation",
+        "m1 applies the rotation",
     )
     restart(locked, "m1")
     assert unlock(locked, after).returncode == 0
     locked.skep("cluster", "autolock", "off")
     keys = folder(locked, "m1") / "raft/keys"
-    eventually(lambda: b"identity_secret" in keys.read_bytes(), STARTED_S, "m1 is readable again")
+    eventually(lambda: b"identity_secret" in keys.read_bytes(), STARTED_S, "m1 is no longer locked")
     locked.kill("m1")
     locked.start("m1")
     eventually(
         lambda: all(view.is_reachable for view in locked.sdk.managers.list()),
         STARTED_S,
-        "m1 starts by itself",
+        "m1 starts without the unlock key",
     )
 
 
-def test_after_a_locked_cluster_there_can_be_a_new_one(tmp_path: Path) -> None:
-    """The folders are reused, including one with a manager's old keys."""
+def test_new_cluster_can_replace_locked_cluster(tmp_path: Path) -> None:
+    """The directories are reused, including one that contains a manager's old keys."""
     flags = "--managers", "1", "--workers", "1"
     with local_cluster(tmp_path, *flags, "--autolock", stack=None) as cluster:
         keys = folder(cluster, "m1") / "raft/keys"
-        eventually(lambda: b"identity_secret" not in keys.read_bytes(), STARTED_S, "it is locked")
-        left = keys.read_bytes()
+        eventually(
+            lambda: b"identity_secret" not in keys.read_bytes(), STARTED_S, "the manager is locked"
+        )
+        stale_keys = keys.read_bytes()
     keys.parent.mkdir(parents=True)
-    keys.write_bytes(left)
+    keys.write_bytes(stale_keys)
     with local_cluster(tmp_path, *flags, stack=None) as cluster:
         assert cluster.is_led()
 
 
 def can_use(machine: Machine) -> bool:
-    """Whether commands without further options work there."""
+    """Return whether commands work on the machine without extra options."""
     return machine.run("node", "ls").returncode == 0
 
 
 def is_encrypted(machine: Machine) -> bool:
-    """Whether the private key of its manager is encrypted."""
+    """Return whether the private key of the machine's manager is encrypted."""
     return b"ENCRYPTED" in (machine.root / IDENTITY / "key.pem").read_bytes()
 
 
-def test_root_can_use_every_command_on_a_machine_with_an_unlocked_manager(tmp_path: Path) -> None:
+def test_root_can_run_commands_on_unlocked_manager(tmp_path: Path) -> None:
     with machines(tmp_path, 2) as (machine, new):
-        places = ("--name", "a", "--advertise-addr")
-        machine.skep("init", *places, machine.address)
+        flags = ("--name", "a", "--advertise-addr")
+        machine.skep("init", *flags, machine.address)
         plain = (machine.root / IDENTITY / "key.pem").read_bytes().splitlines()[1]
         machine.start()
-        eventually(lambda: can_use(machine), STARTED_S, "the cluster")
+        eventually(lambda: can_use(machine), STARTED_S, "the cluster is ready")
         machine.skep("cluster", "autolock", "on")
         eventually(lambda: is_encrypted(machine), STARTED_S, "the private key is encrypted")
         key = machine.skep("cluster", "unlock-key", "--quiet")
@@ -214,38 +216,38 @@ def test_root_can_use_every_command_on_a_machine_with_an_unlocked_manager(tmp_pa
         machine.stop()
         machine.start()
         state = machine.root / "var/lib/skep-manager"
-        eventually(lambda: unlocking.is_waiting(state), STARTED_S, "it waits for the key")
-        refused = machine.run("node", "ls")
-        assert (refused.returncode, "skep unlock" in refused.stderr) == (5, True), refused.stderr
+        eventually(lambda: unlocking.is_waiting(state), STARTED_S, "the manager waits for the key")
+        rejected = machine.run("node", "ls")
+        assert (rejected.returncode, "skep unlock" in rejected.stderr) == (5, True), rejected.stderr
         unlocking.unlock(state, key)
-        eventually(lambda: can_use(machine), STARTED_S, "it is unlocked")
+        eventually(lambda: can_use(machine), STARTED_S, "the manager is unlocked")
 
-        # The new cluster has autolock from its beginning.
-        new.skep("init", *places, new.address, "--restore", backup)
+        # The restored cluster has autolock enabled from the start.
+        new.skep("init", *flags, new.address, "--restore", backup)
         new.start()
-        eventually(lambda: is_encrypted(new), STARTED_S, "the new cluster follows the old lock")
-        eventually(lambda: can_use(new), STARTED_S, "the new cluster")
+        eventually(lambda: is_encrypted(new), STARTED_S, "the restored cluster is locked")
+        eventually(lambda: can_use(new), STARTED_S, "the restored cluster is ready")
         assert new.skep("cluster", "unlock-key", "--quiet") == key
         new.skep("cluster", "autolock", "off")
-        eventually(lambda: not is_encrypted(new), STARTED_S, "the private key is readable again")
+        eventually(lambda: not is_encrypted(new), STARTED_S, "the private key is decrypted")
         assert can_use(new)
 
 
-def test_a_manager_with_autolock_leaves_its_cluster(tmp_path: Path) -> None:
+def test_manager_with_autolock_can_leave(tmp_path: Path) -> None:
     with machines(tmp_path, 2) as (first, second):
         first.skep("init", "--name", "a", "--advertise-addr", first.address)
         first.start()
-        eventually(lambda: can_use(first), STARTED_S, "the cluster")
+        eventually(lambda: can_use(first), STARTED_S, "the cluster is ready")
         first.skep("cluster", "autolock", "on")
         token = first.skep("join-token", "manager", "--quiet").strip()
-        own = ("--name", "b", "--advertise-addr", second.address)
-        second.skep("join", *own, token, first.address)
+        flags = ("--name", "b", "--advertise-addr", second.address)
+        second.skep("join", *flags, token, first.address)
         second.start()
-        eventually(lambda: is_encrypted(second), STARTED_S, "the new manager follows the lock")
+        eventually(lambda: is_encrypted(second), STARTED_S, "the new manager is locked")
         for program in ("agent", "netproxy"):
             process = second.processes.pop(program)
             process.terminate()
             process.wait(STARTED_S)
-        # Its manager may end before it has answered that it was removed.
+        # The manager may exit before it confirms its removal.
         assert "left the cluster" in second.skep("leave")
         eventually(lambda: len(first.rows("node", "ls")) == 1, STARTED_S, "one node is left")

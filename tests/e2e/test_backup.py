@@ -1,4 +1,4 @@
-"""A backup during writes, and a new cluster that is restored from it."""
+"""Backing up a cluster during writes, and restoring a new cluster from the backup."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ PASSPHRASE = "correct horse battery staple"
 
 @contextmanager
 def written_to(cluster: LocalCluster) -> Iterator[list[str]]:
-    """Creates configs continuously; the names of acknowledged ones."""
+    """Create configs continuously, and yield the list of acknowledged names."""
     rows = [row for row in cluster.processes() if row["kind"] == "manager"]
     acknowledged: list[str] = []
     is_over = threading.Event()
@@ -47,21 +47,23 @@ def written_to(cluster: LocalCluster) -> Iterator[list[str]]:
         writer.join()
 
 
-def test_what_was_acknowledged_before_a_backup_is_in_the_cluster_that_begins_with_it(
+def test_restored_cluster_has_all_writes_acknowledged_before_backup(
     cluster: LocalCluster, tmp_path: Path
 ) -> None:
     passphrase = tmp_path / "passphrase"
     passphrase.write_text(f"{PASSPHRASE}\n")
-    sealed = ("--passphrase-file", str(passphrase))
+    passphrase_flags = ("--passphrase-file", str(passphrase))
     file, copy = tmp_path / "skep.backup", LocalCluster(tmp_path / "copy")
     cluster.skep("node", "update", "--label-add", "disk=ssd", "w2")
     with written_to(cluster) as acknowledged:
-        eventually(lambda: len(acknowledged) >= BEFORE, STARTED_S, "there is something to lose")
+        eventually(lambda: len(acknowledged) >= BEFORE, STARTED_S, "enough writes are acknowledged")
         before = set(acknowledged)
-        cluster.skep("cluster", "backup", str(file), *sealed)
+        cluster.skep("cluster", "backup", str(file), *passphrase_flags)
     assert b"kept-0" not in file.read_bytes()
     try:
-        copy.skep("cluster", "restore", str(file), *sealed, "--workers", "2", within_s=STARTED_S)
+        copy.skep(
+            "cluster", "restore", str(file), *passphrase_flags, "--workers", "2", within_s=STARTED_S
+        )
         assert before <= {str(row["name"]) for row in copy.rows("config", "ls")}
         assert '"disk": "ssd"' in copy.skep("node", "inspect", "w2")
         eventually(
@@ -72,12 +74,13 @@ def test_what_was_acknowledged_before_a_backup_is_in_the_cluster_that_begins_wit
     finally:
         copy.down()
         cluster.skep("node", "update", "--label-rm", "disk", "w2")
-        # The slower the backup, the more there are, so no single deadline fits them all.
+        # A slower backup leaves more configs, so remove them in batches to stay within the
+        # deadline.
         for start in range(0, len(acknowledged), REMOVED_AT_ONCE):
             cluster.skep("config", "rm", *acknowledged[start : start + REMOVED_AT_ONCE])
 
 
-def test_the_first_manager_of_many_machines_begins_with_it(
+def test_restore_with_config_bootstraps_first_manager(
     cluster: LocalCluster, tmp_path: Path
 ) -> None:
     file, config = tmp_path / "skep.backup", config_in(tmp_path)
@@ -91,25 +94,25 @@ def test_the_first_manager_of_many_machines_begins_with_it(
         }
 
 
-def test_a_damaged_backup_is_refused_and_begins_nothing(
+def test_corrupt_backup_is_rejected_and_creates_no_cluster(
     cluster: LocalCluster, tmp_path: Path
 ) -> None:
     file, copy = tmp_path / "skep.backup", LocalCluster(tmp_path / "copy")
     file.write_text("precious")
-    refused = cluster.run("cluster", "backup", str(file))
-    assert "use --passphrase-file or --unencrypted" in refused.stderr
-    refused = cluster.run("cluster", "backup", "--unencrypted", str(file))
-    assert "already exists; choose another file or use --overwrite" in refused.stderr
+    rejected = cluster.run("cluster", "backup", str(file))
+    assert "use --passphrase-file or --unencrypted" in rejected.stderr
+    rejected = cluster.run("cluster", "backup", "--unencrypted", str(file))
+    assert "already exists; choose another file or use --overwrite" in rejected.stderr
     assert file.read_text() == "precious"
     cluster.skep("cluster", "backup", "--unencrypted", "--overwrite", str(file))
     assert "backup is valid" in cluster.skep("cluster", "verify", str(file))
-    whole = file.read_bytes()
-    place = len(whole) // 2
-    flipped = whole[:place] + bytes([whole[place] ^ 1]) + whole[place + 1 :]
-    for damaged, said in ((flipped, "corrupt"), (whole[:place], "truncated")):
-        file.write_bytes(damaged)
+    content = file.read_bytes()
+    middle = len(content) // 2
+    flipped = content[:middle] + bytes([content[middle] ^ 1]) + content[middle + 1 :]
+    for data, pattern in ((flipped, "corrupt"), (content[:middle], "truncated")):
+        file.write_bytes(data)
         for command in ("verify", "restore"):
-            done = copy.run("cluster", command, str(file))
-            assert done.returncode != 0
-            assert re.search(said, done.stderr), done.stderr
+            result = copy.run("cluster", command, str(file))
+            assert result.returncode != 0
+            assert re.search(pattern, result.stderr), result.stderr
     assert not copy.home.exists()

@@ -1,4 +1,4 @@
-"""Benchmarks can still measure each of their rows, or say what this machine lacks."""
+"""Every benchmark still measures each of its rows, or reports what this machine is missing."""
 
 from __future__ import annotations
 
@@ -28,44 +28,44 @@ def test_every_row_can_be_measured(name: str, tmp_path: Path) -> None:
     try:
         status = process.wait()
     except BaseException:
-        # So that it takes its engines and clusters with it.
+        # SIGINT lets the benchmark clean up its engines and clusters.
         process.send_signal(signal.SIGINT)
         process.wait(CLEAN_UP_S)
         raise
-    said = output.read_text()
-    assert status == 0, said
-    lines = (line for line in said.splitlines() if line.startswith('{"metric"'))
+    text = output.read_text()
+    assert status == 0, text
+    lines = (line for line in text.splitlines() if line.startswith('{"metric"'))
     rows = [msgspec.json.decode(line, type=Row) for line in lines]
-    assert rows, f"it has measured nothing: {said}"
-    if lacking := [row.note for row in rows if row.skep is None]:
-        pytest.skip("; ".join(dict.fromkeys(lacking)))
+    assert rows, f"no rows were measured: {text}"
+    if skip_reasons := [row.note for row in rows if row.skep is None]:
+        pytest.skip("; ".join(dict.fromkeys(skip_reasons)))
 
 
-def test_one_that_is_interrupted_takes_its_cluster_with_it() -> None:
+def test_interrupted_benchmark_removes_its_cluster() -> None:
     command = (sys.executable, "-m", "bench.rollout", "--once", "--json")
-    # Paths of sockets must be short, and those of pytest's folders are not.
-    with tempfile.TemporaryDirectory() as folder:
+    # Socket paths must be short, and pytest's temporary directories are not.
+    with tempfile.TemporaryDirectory() as directory:
         with subprocess.Popen(
             command,
             cwd=forked.ROOT,
-            env={**os.environ, "TMPDIR": folder},
+            env={**os.environ, "TMPDIR": directory},
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             process_group=0,
         ) as process:
             assert process.stdout is not None
             first = process.stdout.readline()
-            assert with_folder(folder), first + process.stdout.read()
+            assert with_folder(directory), first + process.stdout.read()
             os.killpg(process.pid, signal.SIGINT)
             process.communicate()
         assert process.returncode != 0
-        assert with_folder(folder) == []
+        assert with_folder(directory) == []
 
 
 def with_folder(folder: str) -> list[bytes]:
-    """The command lines of the processes that name a folder."""
-    found = []
-    for each in Path("/proc").glob("[0-9]*/cmdline"):
+    """Return the command lines that mention a directory."""
+    command_lines = []
+    for path in Path("/proc").glob("[0-9]*/cmdline"):
         with contextlib.suppress(OSError):
-            found.append(each.read_bytes())
-    return [line for line in found if f"{folder}/".encode() in line]
+            command_lines.append(path.read_bytes())
+    return [line for line in command_lines if f"{folder}/".encode() in line]

@@ -1,8 +1,8 @@
-"""A first service, as in courses on Docker Swarm, with `skep` in place of `docker`: create it, kill
-its task, read its logs, update it, and roll back.
+"""The first service of a Docker Swarm tutorial, using `skep` instead of `docker`.
 
-The test runs twice: with a substitute for the course's image in a container, and with a process,
-where `--image` names the release and the command is given separately.
+The test creates a service, kills its task, reads its logs, updates it and rolls it back. It runs
+twice: in a container with a substitute for the tutorial's image, and as a process, where `--image`
+names the release and the command is specified separately.
 """
 
 from __future__ import annotations
@@ -32,9 +32,9 @@ while :; do
 done
 """
 
-# The course waits ten seconds and more for a program that prints every five seconds.
+# The tutorial uses a window of at least ten seconds, for a command that prints every five.
 WINDOW_S = 2.0
-# The client's clock and the node's are the same here, but a busy machine is slow.
+# The client and the node share a clock, but a busy machine adds delay.
 SLACK_S = 3.0
 REPLACED_S = 30.0
 
@@ -47,7 +47,7 @@ LINE = re.compile(
 
 @dataclass(frozen=True)
 class Swarm:
-    """The cluster, and the differences between the engines."""
+    """The cluster, and the settings that differ between engines."""
 
     cluster: LocalCluster
     first: tuple[str, ...]
@@ -55,12 +55,12 @@ class Swarm:
     second: tuple[str, ...]
     """The arguments of `service update`."""
     kill: Callable[[dict[str, Any]], None]
-    """Kills a task without the managers' knowledge."""
+    """Kills a task without notifying the managers."""
     is_output_kept: bool
-    """Whether the output of such a task can still be read."""
+    """Whether the logs of a killed task remain available."""
 
 
-def test_a_process_is_created_killed_updated_and_rolled_back(cluster: LocalCluster) -> None:
+def test_process_service_lifecycle(cluster: LocalCluster) -> None:
     swarm = Swarm(
         cluster,
         first=(
@@ -75,7 +75,7 @@ def test_a_process_is_created_killed_updated_and_rolled_back(cluster: LocalClust
 
 
 @in_containers
-def test_a_container_is_created_removed_updated_and_rolled_back(course: Course) -> None:
+def test_container_service_lifecycle(course: Course) -> None:
     swarm = Swarm(
         course.net.cluster,
         first=(f"{IMAGE}:1.0",),
@@ -87,7 +87,7 @@ def test_a_container_is_created_removed_updated_and_rolled_back(course: Course) 
 
 
 def the_last_container_is_removed(docker: Dockerd) -> None:
-    """`docker container rm -f $(docker container ls --last 1 -q)`."""
+    """Do the equivalent of `docker container rm -f $(docker container ls --last 1 -q)`."""
     (last,) = docker.get("/containers/json?limit=1")
     assert last["Names"][0].startswith(f"/{NAME}.1.")
     docker.call("DELETE", f"/containers/{last['Id']}?force=1")
@@ -113,14 +113,14 @@ def a_node_leads(swarm: Swarm) -> None:
 
 
 def it_is_created(swarm: Swarm) -> None:
-    done = swarm.cluster.run(
+    result = swarm.cluster.run(
         *("service", "create", "--name", NAME, "--replicas", "1"),
         *("--stop-grace-period", "1s", "--restart-delay", "0s"),
         *("--update-monitor", "200ms", "--rollback-monitor", "200ms", *swarm.first),
     )
-    assert done.returncode == 0, done.stderr
-    assert "1/1: running" in done.stderr
-    assert re.search(rf"verify: service {NAME} converged", done.stderr, re.IGNORECASE)
+    assert result.returncode == 0, result.stderr
+    assert "1/1: running" in result.stderr
+    assert re.search(rf"verify: service {NAME} converged", result.stderr, re.IGNORECASE)
 
 
 def it_is_listed(swarm: Swarm) -> None:
@@ -138,7 +138,7 @@ def its_task_is_killed(swarm: Swarm) -> None:
     eventually(
         lambda: [task["id"] for task in swarm.cluster.running(NAME)] not in ([], [victim["id"]]),
         REPLACED_S,
-        "another task",
+        "the task is replaced",
     )
     new, old = shown_tasks(swarm)
     assert re.search(rf"^{ID} +{NAME}\.1 +{IMAGE}:1\.0 +w\d +Running +Running", new)
@@ -158,16 +158,18 @@ def its_logs_are_read(swarm: Swarm) -> None:
 
 
 def logs_longer_than_the_window(swarm: Swarm) -> list[dict[str, str]]:
-    """All lines, once some are older than the window; then the window must exclude them."""
+    """Check that `--since` excludes older lines and return all lines, or [] if none are old
+    enough.
+    """
     everything = logs(swarm)
-    asked = time.time()
+    requested_at = time.time()
     recent = logs(swarm, "--since", f"{WINDOW_S:g}s")
-    oldest_s, newest_s = (seconds_of(everything[place]) for place in (0, -1))
+    oldest_s, newest_s = (seconds_of(everything[index]) for index in (0, -1))
     if newest_s - oldest_s < WINDOW_S + SLACK_S:
         return []
     assert recent
-    assert asked - WINDOW_S - 0.001 <= seconds_of(recent[0])
-    assert seconds_of(recent[0]) <= asked - WINDOW_S + SLACK_S
+    assert requested_at - WINDOW_S - 0.001 <= seconds_of(recent[0])
+    assert seconds_of(recent[0]) <= requested_at - WINDOW_S + SLACK_S
     return everything
 
 
@@ -177,9 +179,9 @@ def its_image_is_looked_up(swarm: Swarm) -> None:
 
 
 def it_is_updated(swarm: Swarm) -> None:
-    done = swarm.cluster.run("service", "update", *swarm.second, NAME)
-    assert done.returncode == 0, done.stderr
-    assert re.search(rf"verify: service {NAME} converged", done.stderr, re.IGNORECASE)
+    result = swarm.cluster.run("service", "update", *swarm.second, NAME)
+    assert result.returncode == 0, result.stderr
+    assert re.search(rf"verify: service {NAME} converged", result.stderr, re.IGNORECASE)
     new, old, killed = shown_tasks(swarm)
     assert re.search(rf" {NAME}\.1 +{IMAGE}:2\.0 +w\d +Running +Running", new)
     assert re.search(rf" \\_ {NAME}\.1 +{IMAGE}:1\.0 +w\d +Shutdown +Shutdown", old)
@@ -188,51 +190,51 @@ def it_is_updated(swarm: Swarm) -> None:
 
 
 def it_is_rolled_back(swarm: Swarm) -> None:
-    done = swarm.cluster.run("service", "update", "--rollback", NAME)
-    assert done.returncode == 0, done.stderr
-    assert "rollback: manually requested rollback" in done.stderr
-    assert re.search(rf"verify: service {NAME} converged", done.stderr, re.IGNORECASE)
+    result = swarm.cluster.run("service", "update", "--rollback", NAME)
+    assert result.returncode == 0, result.stderr
+    assert "rollback: manually requested rollback" in result.stderr
+    assert re.search(rf"verify: service {NAME} converged", result.stderr, re.IGNORECASE)
     images = [re.search(rf"{IMAGE}:(\S+)", row) for row in shown_tasks(swarm)]
     assert [match and match.group(1) for match in images] == ["1.0", "2.0", "1.0", "1.0"]
-    answer = eventually(
+    is_rolled_back = eventually(
         lambda: ended_with(versions(logs(swarm, "--since", "25s")), ["2.0", "1.0"]),
         REPLACED_S,
-        "lines of both",
+        "logs of both versions",
     )
-    assert answer
+    assert is_rolled_back
 
 
-# ------------------------------------------------------------------------------- looking
+# ------------------------------------------------------------------------------- helpers
 
 
 def shown_tasks(swarm: Swarm) -> list[str]:
-    """The rows of `skep service ps`."""
+    """Return the rows of `skep service ps`."""
     return swarm.cluster.skep("service", "ps", NAME).splitlines()[1:]
 
 
 def logs(swarm: Swarm, *flags: str) -> list[dict[str, str]]:
-    """The parsed output of `skep service logs`; every line must have its prefix."""
-    found = []
+    """Return the parsed output of `skep service logs`, asserting that every line has a prefix."""
+    lines = []
     for line in swarm.cluster.skep("service", "logs", "--timestamps", *flags, NAME).splitlines():
         match = LINE.fullmatch(line)
         assert match, line
-        found.append(match.groupdict())
-    return found
+        lines.append(match.groupdict())
+    return lines
 
 
 def seconds_of(line: dict[str, str]) -> float:
-    """The time of a line."""
+    """Return the timestamp of a log line, in seconds."""
     at = re.sub(r"(\.\d{6})\d*", r"\1", line["at"].removesuffix("Z"))
     return datetime.fromisoformat(at).replace(tzinfo=UTC).timestamp()
 
 
 def versions(lines: list[dict[str, str]]) -> list[str]:
-    """The releases that wrote output, in the order of their first lines."""
-    answer: list[str] = []
+    """Return the sequence of versions in the log lines, without consecutive duplicates."""
+    sequence: list[str] = []
     for line in lines:
-        if answer[-1:] != [line["version"]]:
-            answer.append(line["version"])
-    return answer
+        if sequence[-1:] != [line["version"]]:
+            sequence.append(line["version"])
+    return sequence
 
 
 def ended_with(answer: list[Any], end: list[Any]) -> bool:

@@ -1,8 +1,8 @@
-"""Networks, as in courses on Docker Swarm, with `skep` in place of `docker`: services that find
-each other by name, a published one, and a page that includes another service's answer.
+"""The networking chapter of a Docker Swarm tutorial, using `skep` instead of `docker`.
 
-With containers, the images are substitutes that behave like the course's. Without containers, each
-image has a command beside it.
+It covers service discovery by name, a published service, and a page that includes another service's
+response. With containers, the images are substitutes that behave like the tutorial's. Without
+containers, each image is paired with an equivalent command.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from tests.support.course import in_containers
 from tests.support.local_cluster import ROOT, eventually, get
 from tests.support.netcluster import IS_LONG, Net
 
-# Without containers, only the commands differ, and the tests of networks cover the rest.
+# Without containers only the commands differ, and the network tests cover the rest.
 pytestmark = [pytest.mark.process, *([] if IS_LONG else [in_containers])]
 
 ID = r"[0-9a-z]{25}"
@@ -55,7 +55,7 @@ Server((os.environ["SKEP_TASK_ADDRESS"], 80), Page).serve_forever()
 
 @pytest.fixture
 def swarm(net: Net) -> Iterator[Net]:
-    """The cluster; the course's services and networks are removed at the end."""
+    """The cluster. The tutorial's services and networks are removed afterward."""
     yield net
     names = ("iotd", "accesslog", "image-gallery", "numbers-api", "numbers-web")
     for name in names:
@@ -67,15 +67,15 @@ def swarm(net: Net) -> Iterator[Net]:
             net.sdk.networks.remove(network)
 
 
-def test_services_on_a_network_of_their_own(swarm: Net) -> None:
-    made = swarm.cluster.skep("network", "create", "--driver", "overlay", "iotd-net")
-    assert re.fullmatch(ID, made.strip())
+def test_services_discover_each_other_on_overlay_network(swarm: Net) -> None:
+    created_id = swarm.cluster.skep("network", "create", "--driver", "overlay", "iotd-net")
+    assert re.fullmatch(ID, created_id.strip())
     for name, image, replicas in (("iotd", "image-of-the-day", 3), ("accesslog", "access-log", 2)):
-        made = swarm.cluster.skep(
+        created_id = swarm.cluster.skep(
             *("service", "create", "--detach", "--replicas", str(replicas), "--network"),
             *("iotd-net", "--name", name, *runs(swarm, f"diamol/ch09-{image}", *WEB)),
         )
-        assert re.fullmatch(ID, made.strip())
+        assert re.fullmatch(ID, created_id.strip())
     eventually(
         lambda: listed(swarm, "iotd", "3/3") and listed(swarm, "accesslog", "2/2"), STARTED_S
     )
@@ -94,25 +94,25 @@ def test_services_on_a_network_of_their_own(swarm: Net) -> None:
 
 
 def the_gallery_is_published(swarm: Net) -> None:
-    made = swarm.cluster.skep(
+    created_id = swarm.cluster.skep(
         *("service", "create", "--detach", "--name", "image-gallery", "--network", "iotd-net"),
         *("--publish", f"{GALLERY_PORT}:80", "--replicas", "2"),
         *runs(swarm, "diamol/ch09-image-gallery", *WEB),
     )
-    assert re.fullmatch(ID, made.strip())
+    assert re.fullmatch(ID, created_id.strip())
     ports = rf"\*:{GALLERY_PORT}->80/tcp"
     eventually(lambda: listed(swarm, "image-gallery", "2/2", ports), STARTED_S)
     swarm.settle()
-    assert len(swarm.nodes_of("image-gallery")) == 2, "a node must be without a replica"
+    assert len(swarm.nodes_of("image-gallery")) == 2, "one node must have no replica"
     for node in swarm.workers:
-        at = swarm.addresses[node]
-        eventually(lambda at=at: is_open(at, GALLERY_PORT), STARTED_S, (f"{at} answers"))  # type: ignore[misc]
-        output = {get(at, GALLERY_PORT) for _ in range(6)}
-        assert len(output) == 2, output
-        assert all(status == 200 for status, _ in output)
+        address = swarm.addresses[node]
+        eventually(lambda at=address: is_open(at, GALLERY_PORT), STARTED_S, (f"{address} responds"))  # type: ignore[misc]
+        responses = {get(address, GALLERY_PORT) for _ in range(6)}
+        assert len(responses) == 2, responses
+        assert all(status == 200 for status, _ in responses)
 
 
-def test_a_page_asks_another_service_by_its_name(swarm: Net, tmp_path: Path) -> None:
+def test_web_service_calls_api_by_name(swarm: Net, tmp_path: Path) -> None:
     program = tmp_path / "numbers.py"
     program.write_text(SERVER)
     tmp_path.chmod(0o755)
@@ -130,34 +130,34 @@ def test_a_page_asks_another_service_by_its_name(swarm: Net, tmp_path: Path) -> 
     for name in ("numbers-api", "numbers-web"):
         eventually(lambda name=name: listed(swarm, name, "1/1"), STARTED_S, name)  # type: ignore[misc]
     for node in swarm.workers:
-        at = swarm.addresses[node]
-        eventually(lambda at=at: is_open(at, NUMBERS_PORT), STARTED_S, (f"{at} answers"))  # type: ignore[misc]
-        status, page = get(at, NUMBERS_PORT, timeout_s=15.0)
+        address = swarm.addresses[node]
+        eventually(lambda at=address: is_open(at, NUMBERS_PORT), STARTED_S, (f"{address} responds"))  # type: ignore[misc]
+        status, page = get(address, NUMBERS_PORT, timeout_s=15.0)
         assert status == 200
         assert re.fullmatch(r"Random number: \d\d?\n?", page)
 
 
 def runs(swarm: Net, image: str, *command: str) -> tuple[str, ...]:
-    """A service's program: an image, or a command that does the same."""
+    """Return the arguments that run an image, or an equivalent command without containers."""
     if swarm.docker is not None:
         return (image,)
     return ("--engine", "process", "--image", image, "--", *command)
 
 
-# ------------------------------------------------------------------------------- looking
+# ------------------------------------------------------------------------------- helpers
 
 
 def listed(swarm: Net, name: str, running: str, ports: str = "") -> bool:
-    """Whether `service ls` shows this number of tasks and these ports."""
+    """Return whether `service ls` shows the given replica count and ports."""
     rows = swarm.cluster.skep("service", "ls").splitlines()
     return any(re.search(rf" {name} +replicated +{running} .*{ports}", row) for row in rows)
 
 
 def looked_up(swarm: Net, service: str, name: str) -> list[str]:
-    """The addresses of a name, resolved by a program in a task of the service."""
-    words = ("getent", "ahostsv4") if swarm.docker is None else ("nslookup",)
-    said = swarm.cluster.run("exec", service, *words, name).stdout
-    return sorted(set(re.findall(r"^(?:Address: )?([\d.]+)\s", said, re.MULTILINE)))
+    """Resolve a name from inside a task of the service, and return the addresses."""
+    command = ("getent", "ahostsv4") if swarm.docker is None else ("nslookup",)
+    output = swarm.cluster.run("exec", service, *command, name).stdout
+    return sorted(set(re.findall(r"^(?:Address: )?([\d.]+)\s", output, re.MULTILINE)))
 
 
 def is_open(host: str, port: int) -> bool:

@@ -1,5 +1,8 @@
-"""Stacks, as in a course on Docker Swarm: an application that grows from file to file by limits,
-a config, a secret and a volume, and one that is deployed at once."""
+"""The stacks chapter of a Docker Swarm tutorial.
+
+One application gains limits, a config, a secret and a volume over successive stack files. A second
+application is deployed in one step.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,7 @@ TODO_PORT, IMAGES_PORT, GALLERY_PORT = 8080, 8088, 80
 GONE_S = 30.0
 
 
-def test_an_application_grows_from_file_to_file(course: Course) -> None:
+def test_stack_evolves_through_successive_files(course: Course) -> None:
     a_file_without_a_word_of_deploying_is_enough(course)
     copies_and_limits_are_new_tasks(course)
     it_is_removed_without_its_file(course)
@@ -31,8 +34,8 @@ def test_an_application_grows_from_file_to_file(course: Course) -> None:
 
 
 def a_file_without_a_word_of_deploying_is_enough(course: Course) -> None:
-    said = course.deployed("todo", "todo-list/v1.yml")
-    assert said.startswith(f"created network todo_default\ncreated {WEB}\n")
+    output = course.deployed("todo", "todo-list/v1.yml")
+    assert output.startswith(f"created network todo_default\ncreated {WEB}\n")
     assert [row[:2] for row in course.rows("stack", "ls")] == [["todo", "1"]]
     (service,) = course.rows("stack", "services", "todo")
     assert service[1:6] == [WEB, "replicated", "1/1", "diamol/ch06-todo-list", "*:8080->80/tcp"]
@@ -68,13 +71,13 @@ def a_config_sends_it_to_a_database(course: Course) -> None:
 
 def a_secret_lets_it_in(course: Course) -> None:
     course.skep("secret", "create", SECRET, file_of("todo-list/secrets.json"))
-    shown = course.skep("secret", "inspect", "--pretty", SECRET)
-    assert SECRET in shown
-    assert "ToDoDb" not in shown
+    output = course.skep("secret", "inspect", "--pretty", SECRET)
+    assert SECRET in output
+    assert "ToDoDb" not in output
     course.deployed("todo", "todo-list/v4.yml")
     assert course.page(TODO_PORT, "/list") == "To do:"
-    inside = course.skep("exec", WEB, "cat", "/app/config/secrets.json")
-    assert f"Password={DATABASE_PASSWORD};" in inside
+    content = course.skep("exec", WEB, "cat", "/app/config/secrets.json")
+    assert f"Password={DATABASE_PASSWORD};" in content
 
 
 def a_volume_is_where_the_disks_are(course: Course) -> None:
@@ -91,22 +94,22 @@ def another_database_finds_the_same_files(course: Course) -> None:
     course.deployed("todo", "todo-list/v6.yml")
     assert course.page(TODO_PORT, "/list") == "To do: milk"
     assert course.net.nodes_of(DB) == nodes
-    assert course.containers(WEB) == web, "nothing of it was changed"
+    assert course.containers(WEB) == web, "the web service must not be restarted"
     new, old, *_ = course.rows("service", "ps", DB)
     assert (new[2], old[2]) == ("diamol/postgres:11.6", "diamol/postgres:11.5")
 
 
 def named_volumes_survive_the_stack(course: Course) -> None:
     course.skep("stack", "rm", "todo")
-    # The first database kept its data in the anonymous volume that its image declares.
+    # The first database stored its data in the anonymous volume that its image declares.
     [anonymous] = set(course.skep("volume", "ls", "-q").split()) - {VOLUME}
     course.skep("volume", "rm", "--force", anonymous)
-    eventually(lambda: course.volumes() == [VOLUME], GONE_S, "the others are gone")
+    eventually(lambda: course.volumes() == [VOLUME], GONE_S, "the other volumes are removed")
     course.deployed("todo", "todo-list/v6.yml")
     assert course.page(TODO_PORT, "/list") == "To do: milk"
 
 
-def test_a_gallery_is_there_at_once(course: Course) -> None:
+def test_gallery_stack_deploys_in_one_step(course: Course) -> None:
     course.deployed("gallery", "image-gallery/chapter13.yml")
     assert course.services("gallery") == {
         "gallery_accesslog": "3/3",

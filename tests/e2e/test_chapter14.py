@@ -1,5 +1,7 @@
-"""Releases, as in a course on Docker Swarm: merged stack files, health checks, the size and
-order of updates, and automatic rollbacks of bad releases."""
+"""The updates chapter of a Docker Swarm tutorial.
+
+It covers merged stack files, health checks, update parallelism and order, and automatic rollback.
+"""
 
 from __future__ import annotations
 
@@ -15,8 +17,8 @@ from tests.support.netcluster import IS_LONG
 pytestmark = [
     pytest.mark.process,
     in_containers,
-    # Releases have tests of their own, which take less time.
-    pytest.mark.skipif(not IS_LONG, reason="`make test SUITE=net-long` has time for it"),
+    # Faster, dedicated tests also cover updates.
+    pytest.mark.skipif(not IS_LONG, reason="slow; run `make test SUITE=net-long`"),
 ]
 
 API, WEB, IMAGES = "numbers_numbers-api", "numbers_numbers-web", "gallery_iotd"
@@ -32,13 +34,14 @@ ROLLED_BACK = 6
 MOVED_S = 60.0
 
 
-def test_releases_of_one_application(course: Course, tmp_path: Path) -> None:
+def test_successive_releases_and_rollbacks(course: Course, tmp_path: Path) -> None:
     files_are_merged_into_one(course, tmp_path / "stack.yml")
     one_is_replaced_after_the_other(course)
     new_settings_are_those_of_the_update_that_brings_them(course)
     a_bad_release_goes_back(course, APP, PROD, CHECKS, UPDATES, "numbers/v5-bad.yml")
     a_bad_release_goes_back(course, APP, PROD, CHECKS, UPDATES, ROLLBACKS, "numbers/v5-bad.yml")
-    # The restored spec has its own settings; those that controlled the rollback are in the history.
+    # The restored spec has its original settings. The history shows the settings that the rollback
+    # used.
     assert "- deploy.rollback_config.parallelism: 6" in course.skep("service", "diff", API, "6")
     a_file_in_another_encoding_is_read(course, tmp_path / "prod-full.yml")
 
@@ -53,9 +56,9 @@ def files_are_merged_into_one(course: Course, merged: Path) -> None:
 
 
 def one_is_replaced_after_the_other(course: Course) -> None:
-    said = course.deployed("numbers", APP, PROD, CHECKS, "numbers/v2.yml")
-    # Without an order in the file, a service without storage is updated start-first.
-    assert seen(said, API) == (1, 6)
+    progress = course.deployed("numbers", APP, PROD, CHECKS, "numbers/v2.yml")
+    # If the file specifies no order, a service without storage is updated start-first.
+    assert seen(progress, API) == (1, 6)
     check = output(course, WEB, "Task")["Health check"]
     assert check == "image default, every 2s, unhealthy after 3 failures"
     images = [row[2] for row in course.rows("service", "ps", API)]
@@ -63,27 +66,27 @@ def one_is_replaced_after_the_other(course: Course) -> None:
 
 
 def new_settings_are_those_of_the_update_that_brings_them(course: Course) -> None:
-    said = course.deployed("numbers", APP, PROD, CHECKS, UPDATES, "numbers/v3.yml")
-    assert seen(said, API) == (3, 6)
+    progress = course.deployed("numbers", APP, PROD, CHECKS, UPDATES, "numbers/v3.yml")
+    assert seen(progress, API) == (3, 6)
     policy = output(course, API, "UpdateConfig")
     assert (policy["Parallelism"], policy["Order"]) == ("3", "start-first")
     assert output(course, API, "UpdateStatus")["State"] == "completed"
 
 
 def a_bad_release_goes_back(course: Course, *files: str) -> None:
-    done = course.deploy("numbers", *files)
-    assert done.returncode == ROLLED_BACK, done.stderr
-    assert seen(done.stderr, API) == (3, 6)
+    result = course.deploy("numbers", *files)
+    assert result.returncode == ROLLED_BACK, result.stderr
+    assert seen(result.stderr, API) == (3, 6)
     status = output(course, API, "UpdateStatus")
     assert status["State"] == "rolled back"
-    why = r"rollback completed \(update rolled back due to failure or early termination of task "
-    assert re.match(rf"{why}{API}\.\d \(\w+\): unhealthy: ", status["Message"])
+    prefix = r"rollback completed \(update rolled back due to failure or early termination of task "
+    assert re.match(rf"{prefix}{API}\.\d \(\w+\): unhealthy: ", status["Message"])
     assert output(course, API, "Task")["Image"] == "diamol/ch08-numbers-api:v3"
-    eventually(lambda: course.services("numbers") == ALL, MOVED_S, "all run")
+    eventually(lambda: course.services("numbers") == ALL, MOVED_S, "all tasks are running")
 
 
 def a_file_in_another_encoding_is_read(course: Course, full: Path) -> None:
-    """The file with Windows line endings."""
+    """Deploy a UTF-16 file with Windows line endings."""
     text = Path(file_of("numbers/prod-full.yml")).read_text()
     full.write_bytes(f"\ufeff{text}".replace("\n", "\r\n").encode("utf-16-le"))
     course.deployed("numbers", APP, str(full), "numbers/v5.yml")
@@ -92,10 +95,10 @@ def a_file_in_another_encoding_is_read(course: Course, full: Path) -> None:
     assert re.fullmatch(r"Random number: \d\d?", course.page(PORT))
 
 
-def test_a_gallery_is_updated_in_pairs_and_leaves_a_node(course: Course) -> None:
+def test_gallery_updates_in_pairs_and_survives_drain(course: Course) -> None:
     course.deployed("gallery", "image-gallery/chapter14.yml")
-    said = course.deployed("gallery", "image-gallery/chapter14.yml", "image-gallery/v2.yml")
-    assert seen(said, IMAGES) == (2, 4)
+    progress = course.deployed("gallery", "image-gallery/chapter14.yml", "image-gallery/v2.yml")
+    assert seen(progress, IMAGES) == (2, 4)
     update, rollback = (output(course, IMAGES, f"{name}Config") for name in ("Update", "Rollback"))
     assert (update["Parallelism"], update["On failure"]) == ("2", "rollback")
     assert rollback["Parallelism"] == "4"
@@ -103,7 +106,7 @@ def test_a_gallery_is_updated_in_pairs_and_leaves_a_node(course: Course) -> None
 
 
 def a_node_is_drained_and_taken_back(course: Course) -> None:
-    # Other tests have tasks on the other two nodes that can't run elsewhere.
+    # Other tests have tasks pinned to the other two nodes.
     node = "w2"
     assert node in course.net.nodes_of(IMAGES)
     try:
@@ -116,19 +119,22 @@ def a_node_is_drained_and_taken_back(course: Course) -> None:
     assert re.search(rf" {node} .* Ready +Active", course.skep("node", "ls"))
 
 
-# ------------------------------------------------------------------------------- looking
+# ------------------------------------------------------------------------------- helpers
 
 
 def seen(said: str, service: str) -> tuple[int, int]:
-    """From a deploy's report on a service's update: the highest number of tasks being updated at
-    a time, and the lowest number of running slots."""
-    found = [PROGRESS.search(line) for line in said.splitlines() if line.startswith(f"{service}:")]
-    steps = [(int(match[1] or 0), int(match[2])) for match in found if match]
+    """Return the most tasks in flight and the fewest running slots in a service's update
+    progress.
+    """
+    matches = [
+        PROGRESS.search(line) for line in said.splitlines() if line.startswith(f"{service}:")
+    ]
+    steps = [(int(match[1] or 0), int(match[2])) for match in matches if match]
     return max(step[0] for step in steps), min(step[1] for step in steps)
 
 
 def output(course: Course, service: str, section: str) -> dict[str, str]:
-    """A section of what `skep service inspect --pretty` prints."""
+    """Return one section of `skep service inspect --pretty` as a dictionary."""
     text = course.skep("service", "inspect", "--pretty", service)
     _, _, rest = text.partition(f"\n{section}:\n")
     lines = re.match(r"(?: .*\n?)*", rest)

@@ -1,5 +1,7 @@
-"""Docker's own command and docker-py with a cluster. The client suite has all other clients, and
-uses each of them at length."""
+"""Smoke tests of the Docker CLI and docker-py against a cluster.
+
+The client suite tests these and all other clients in depth.
+"""
 
 from __future__ import annotations
 
@@ -19,17 +21,19 @@ SETTLED_S = 60.0
 
 
 def server_of(cluster: LocalCluster) -> Server:
-    """The cluster, as `skep` leads Docker's clients to it."""
+    """Return the Docker API endpoint that `skep context docker-host` reports."""
     return Server("processes", cluster.skep("context", "docker-host").strip())
 
 
-@pytest.mark.skipif(not Path(MACHINES_OWN).exists(), reason="needs docker.io, for its command")
+@pytest.mark.skipif(
+    not Path(MACHINES_OWN).exists(), reason="requires the docker CLI from docker.io"
+)
 def test_docker_command(cluster: LocalCluster, tmp_path: Path) -> None:
     docker = Docker((MACHINES_OWN,), server_of(cluster), tmp_path)
     create = ("service", "create", "--name", "clock", "--replicas", "2", "--update-monitor", "1ms")
     try:
-        shown = docker(*create, *PLAIN, "clock:1", *IDLE)
-        assert "overall progress: 2 out of 2 tasks" in shown
+        output = docker(*create, *PLAIN, "clock:1", *IDLE)
+        assert "overall progress: 2 out of 2 tasks" in output
         (row,) = docker.rows("service", "ls", "--filter", "name=clock")
         assert (row["Mode"], row["Replicas"], row["Image"]) == ("replicated", "2/2", "clock:1")
         assert {task["Name"] for task in docker.rows("service", "ps", "clock")} == {
@@ -62,7 +66,7 @@ def test_docker_py(cluster: LocalCluster) -> None:
 
 
 def running(service: Any, count: int) -> list[Any]:
-    """Its running tasks, once there are that many."""
+    """Return the service's running tasks if there are exactly `count`, or []."""
     tasks = service.tasks({"desired-state": "running"})
-    found = [task for task in tasks if task["Status"]["State"] == "running"]
-    return found if len(found) == count else []
+    running_tasks = [task for task in tasks if task["Status"]["State"] == "running"]
+    return running_tasks if len(running_tasks) == count else []

@@ -1,5 +1,7 @@
-"""Data in anonymous volumes and bind mounts survives ordinary commands. Each node has a separate
-Docker engine, so a task that moves finds nothing."""
+"""Data in anonymous volumes and bind mounts survives ordinary commands.
+
+Each node has a separate Docker engine, so a task that moved to another node would lose its data.
+"""
 
 from __future__ import annotations
 
@@ -39,7 +41,7 @@ class Site:
     directory: Path
 
     def deploy(self, stack: str, text: str, *flags: str) -> subprocess.CompletedProcess[str]:
-        """Deploy a stack file in which COMMON stands for the keys that all services have."""
+        """Deploy a stack file, expanding COMMON to the keys that all services share."""
         file = self.directory / f"{stack}.yml"
         quick = "update_config: {monitor: 100ms}"
         file.write_text(textwrap.dedent(text).replace("COMMON", COMMON).replace("QUICK", quick))
@@ -112,7 +114,7 @@ def test_a_single_replica_keeps_its_anonymous_volumes(site: Site) -> None:
 
 
 def test_scratch_volumes_are_retained_once_a_single_replica_is_left(site: Site) -> None:
-    """The engine has named these volumes, as it has those of tasks from before an upgrade."""
+    """The engine named these volumes, like the volumes of tasks created before an upgrade."""
     notes = site.deployed("cache", "services: {kv: {COMMON, deploy: {replicas: 2, QUICK}}}")
     assert "cache_kv: anonymous volumes (/data) are scratch space" in notes
     assert (site.skep("volume", "ls", "-q"), len(site.engine_volumes())) == ("", 2)
@@ -134,7 +136,7 @@ def test_a_writable_bind_mount_pins_its_task(site: Site, tmp_path: Path) -> None
     file = f"services: {{db: {{COMMON, volumes: ['{tmp_path}:/data'], deploy: {{QUICK}}}}}}"
     assert f"stays on the node that has its data in {tmp_path}" in site.deployed("pg", file)
     home = site.node_of("pg_db")
-    # Without the pin, the next task would go to the emptier node.
+    # Without pinning, the next task would be scheduled on the less loaded node.
     here = ("--constraint", f"node.hostname=={home}", "--stop-grace-period", "0s")
     create = ("service", "create", "-d", "--name", "load", "--replicas", "2", *here)
     site.skep(*create, IMAGE, "--", "sleep", "10000")
@@ -149,7 +151,7 @@ def test_a_writable_bind_mount_pins_its_task(site: Site, tmp_path: Path) -> None
     assert (tmp_path / "file").read_text() == "kept"
 
 
-def test_storage_is_found_under_a_template_and_behind_a_volume(site: Site, tmp_path: Path) -> None:
+def test_templated_and_bind_backed_volumes_pin_their_tasks(site: Site, tmp_path: Path) -> None:
     file = """
         services:
           cache: {COMMON, volumes: ["own:/data"], deploy: {QUICK}}
@@ -187,7 +189,9 @@ def test_all_replicas_see_the_files_that_a_job_has_written(site: Site) -> None:
     site.remove("app")
 
 
-def test_a_step_warns_of_anonymous_volumes_and_stays_removed_after_a_rollback(site: Site) -> None:
+def test_pre_start_warns_about_anonymous_volumes_and_stays_removed_after_rollback(
+    site: Site,
+) -> None:
     file = "services: {db: {COMMON, STEP deploy: {QUICK}}}"
     notes = site.deployed("crm", file.replace("STEP", "pre_start: [{command: ['true']}],"))
     assert "pre_start of crm_db does not see its anonymous volumes (/data)" in notes
@@ -197,8 +201,8 @@ def test_a_step_warns_of_anonymous_volumes_and_stays_removed_after_a_rollback(si
     site.remove("crm")
 
 
-def test_a_deployer_gets_no_directory_of_the_node_by_naming_a_volume(site: Site) -> None:
-    """The volume is created by hand, so managers know nothing of its options."""
+def test_deployer_cannot_reach_host_directory_through_existing_volume(site: Site) -> None:
+    """The volume is created directly in the engine, so the managers do not know its options."""
     host = site.directory / "host"
     host.mkdir()
     (host / "canary").write_text("canary")
@@ -244,7 +248,7 @@ def test_a_deployer_gets_no_directory_of_the_node_by_naming_a_volume(site: Site)
 
     touch = ("touch", "/data/marker")
     with sync.connect(addresses, identity=str(identity)) as anna:
-        # She may restart the admin's service.
+        # A deployer may restart the admin's service.
         [old] = site.cluster.running("own_agent")
         assert as_anna("service", "update", "--force", "own_agent").returncode == 0
         [new] = site.cluster.running("own_agent")
@@ -268,15 +272,15 @@ def test_a_deployer_gets_no_directory_of_the_node_by_naming_a_volume(site: Site)
     engine.clear()
 
 
-def test_a_lost_volume_continues_only_with_files_that_exist(site: Site) -> None:
-    """This test removes a node, so it comes last."""
+def test_lost_volume_is_restored_only_from_existing_data(site: Site) -> None:
+    """This test removes a node, so it must run last."""
     site.deployed("bank", "services: {db: {COMMON, deploy: {QUICK}}}")
     site.inside("bank_db.1", "echo money >/data/file")
     volume, home = site.skep("volume", "ls", "-q").strip(), site.node_of("bank_db")
-    [other], archive = site.engines.keys() - {home}, str(site.directory / "bank.tar")
+    [other_node], archive = site.engines.keys() - {home}, str(site.directory / "bank.tar")
     site.skep("volume", "backup", volume, archive)
     site.skep("node", "rm", "--force", home)
-    rejected = site.cluster.run("volume", "restore", volume, "--existing", "--node", other)
+    rejected = site.cluster.run("volume", "restore", volume, "--existing", "--node", other_node)
     assert (rejected.returncode, "no data on this node" in rejected.stderr) == (5, True)
     assert site.cluster.running("bank_db") == []
     site.skep("volume", "restore", volume, archive)

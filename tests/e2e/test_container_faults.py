@@ -1,7 +1,7 @@
-"""Containers that fail, and containers whose engine, agent or netproxy fails.
+"""Container failures, and failures of the engine, agent or netproxy under running containers.
 
-In the end everything runs as the managers want it, nothing is duplicated, and nothing is left on
-the machine.
+Every test ends with the desired state reached, no duplicate containers, and nothing leaked on the
+machine.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ WAITS = "trap 'exit 0' TERM; sleep 10000 & wait"
 
 
 class Yard:
-    """A cluster without services, and what its machine has at that point."""
+    """A cluster without services, and a baseline of the machine's resources."""
 
     def __init__(self, net: Net, docker: Dockerd) -> None:
         self.net = net
@@ -60,7 +60,9 @@ class Yard:
         self.before = self.remains.list()
 
     def spec(self, stem: str, image: str = BUSYBOX, replicas: int = 1, **run: Any) -> ServiceSpec:
-        """A service of idle containers on a network, unless `run` says otherwise."""
+        """Return the spec of a service of idle containers on a network. `run` overrides its
+        fields.
+        """
         quiet = RunSpec(image=image, command=("sh", "-c", WAITS), stop_grace_ns=5 * SECOND_NS)
         return ServiceSpec(
             name=self.net.name(stem),
@@ -75,69 +77,77 @@ class Yard:
         )
 
     def create(self, spec: ServiceSpec, *, is_awaited: bool = True) -> Service:
-        """Create it, and wait until it has converged, unless told not to."""
+        """Create a service and, by default, wait until it has converged."""
         service = self.net.create(spec)
         if is_awaited:
             self.converges(service)
         return service
 
     def change(self, spec: ServiceSpec, **run: Any) -> Service:
-        """Start an update to another command."""
+        """Start an update that changes the given fields of the run spec."""
         task = replace(spec.task, run=replace(spec.task.run, **run))
         return self.net.sdk.services.update(spec.name, replace(spec, task=task))
 
     def tasks(self, service: Service, *states: TaskState) -> list[Task]:
-        """Its tasks in these states, or all, the oldest first."""
-        found = self.net.sdk.tasks.list(service=service.name, all=True)
-        wanted = [task for task in found if not states or task.status.state in states]
-        return sorted(wanted, key=lambda task: task.created_at_ns)
+        """Return the service's tasks in the given states (default: all), oldest first."""
+        all_tasks = self.net.sdk.tasks.list(service=service.name, all=True)
+        matching = [task for task in all_tasks if not states or task.status.state in states]
+        return sorted(matching, key=lambda task: task.created_at_ns)
 
     def harmed(self, service: Service) -> list[Task]:
-        """Its tasks that ended without a request."""
+        """Return the service's failed and rejected tasks."""
         return self.tasks(service, TaskState.FAILED, TaskState.REJECTED)
 
     def has_begun(self, service: Service, count: int) -> None:
-        """Wait until its newest revision has this number of tasks."""
+        """Wait until the service's latest revision has at least `count` tasks."""
 
-        def is_so() -> bool:
+        def has_enough_tasks() -> bool:
             return sum(task.revision == service.revision for task in self.tasks(service)) >= count
 
-        eventually(is_so, CONVERGED_S, f"{count} tasks are new")
+        eventually(has_enough_tasks, CONVERGED_S, f"{count} new tasks exist")
 
     def kill_agents(self) -> None:
-        """Kill all of them at this moment, then restart them."""
+        """Kill all agents at once, then restart them."""
         agents = [f"{node}.agent" for node in self.net.workers]
         self.net.cluster.kill(*agents)
         self.net.cluster.start(*agents)
 
     def converges(self, service: Service) -> None:
-        """Wait until it has converged, with one container for each task."""
+        """Wait until the service has converged, with exactly one container per task."""
         self.net.sdk.wait_converged({service.id: service.revision}, timeout_s=CONVERGED_S)
-        # The managers' view may be older than the latest events.
+        # The managers' view may lag behind the latest events.
         becomes(lambda: self._doubled_or_missing(service), Counter())
 
     def _doubled_or_missing(self, service: Service) -> Counter[str]:
-        """Containers without a wanted task, such tasks without a container, and empty slots."""
+        """Return containers without a desired task, desired tasks without a container, and empty
+        slots.
+        """
         tasks = [task for task in self.tasks(service) if task.is_wanted]
-        wanted, there = Counter(f"{t.name}.{t.id}" for t in tasks), Counter(self.running(service))
+        desired, actual = Counter(f"{t.name}.{t.id}" for t in tasks), Counter(self.running(service))
         empty = {str(slot) for slot in range(1, service.spec.replicas + 1)}
-        return (wanted - there) + (there - wanted) + Counter(empty - {str(t.slot) for t in tasks})
+        return (
+            (desired - actual) + (actual - desired) + Counter(empty - {str(t.slot) for t in tasks})
+        )
 
     def running(self, service: Service) -> list[str]:
-        """The names of its running containers."""
-        found = [
-            each["Names"][0] for each in self.docker.containers() if each["State"] == "running"
+        """Return the names of the service's running containers."""
+        names = [
+            container["Names"][0]
+            for container in self.docker.containers()
+            if container["State"] == "running"
         ]
-        return [name[1:] for name in found if name.startswith(f"/{service.name}.")]
+        return [name[1:] for name in names if name.startswith(f"/{service.name}.")]
 
     def is_left_as_found(self, *services: Service) -> None:
-        """Remove the services, and check that nothing of them is left."""
+        """Remove the services, and check that they leave nothing behind."""
         self.net.remove(*(service.name for service in services))
         becomes(self.remains.list, self.before)
 
 
 def becomes(look: Callable[[], Counter[str]], wanted: Counter[str]) -> None:
-    """Wait until the machine is in this state; on a timeout the failure shows the difference."""
+    """Wait until the machine is in the expected state. On timeout, the assertion shows the
+    difference.
+    """
     with contextlib.suppress(AssertionError):
         eventually(lambda: look() == wanted, CONVERGED_S)
     assert look() == wanted
@@ -147,12 +157,12 @@ def becomes(look: Callable[[], Counter[str]], wanted: Counter[str]) -> None:
 def yard(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Yard]:
     if reason := why_not("containers"):
         pytest.skip(reason)
-    folder = tmp_path_factory.mktemp("yard")
+    directory = tmp_path_factory.mktemp("yard")
     with contextlib.ExitStack() as stack:
         docker = stack.enter_context(dockerd(disk_bytes=DISK_BYTES))
         flags = (*PLANES["containers"], "--docker-host", docker.url, "--managers", "1")
-        cluster = stack.enter_context(local_cluster(folder / "skep", *flags, stack=None))
-        net = Net("containers", cluster, folder, docker)
+        cluster = stack.enter_context(local_cluster(directory / "skep", *flags, stack=None))
+        net = Net("containers", cluster, directory, docker)
         stack.callback(net.close)
         yield Yard(net, docker)
 
@@ -163,39 +173,39 @@ def forgotten(yard: Yard) -> Iterator[None]:
     yard.net.forget()
 
 
-# --------------------------------------------------------------------------- what dies under them
+# ---------------------------------------------------------------------- infrastructure failures
 
 
-def test_dockerd_dies_again_and_again_during_an_update(yard: Yard) -> None:
+def test_update_survives_repeated_dockerd_crashes(yard: Yard) -> None:
     spec = yard.spec("rolled", replicas=REPLICAS)
     yard.create(spec)
     service = yard.change(spec, env=pairs({"RELEASE": "two"}))
-    for begun in (1, 3, 5):
-        yard.has_begun(service, begun)
+    for count in (1, 3, 5):
+        yard.has_begun(service, count)
         yard.docker.kill()
         yard.docker.start()
     yard.converges(service)
-    # It was away only for moments: no task was affected.
+    # The outages were brief, so no task was affected.
     assert yard.harmed(service) == []
     yard.is_left_as_found(service)
 
 
-def test_agents_die_while_they_pull_and_while_they_start(yard: Yard) -> None:
+def test_tasks_survive_agent_crashes_during_pull_and_start(yard: Yard) -> None:
     image = make_image({"big": os.urandom(2_000_000)})
     with served(Registry(bytes_per_s=1_000_000)) as registry:
         spec = yard.spec("pulled", registry.put("team/web", "1", image), replicas=REPLICAS)
         service = yard.create(spec, is_awaited=False)
-        eventually(lambda: registry.record_message, CONVERGED_S, "it is being pulled")
+        eventually(lambda: registry.record_message, CONVERGED_S, "the pull has started")
         yard.kill_agents()
         registry.bytes_per_s = None
-        eventually(lambda: yard.running(service), CONVERGED_S, "the first have started")
+        eventually(lambda: yard.running(service), CONVERGED_S, "the first containers have started")
         yard.kill_agents()
         yard.converges(service)
     assert yard.harmed(service) == []
     yard.is_left_as_found(service)
 
 
-def test_a_node_boots(yard: Yard) -> None:
+def test_service_recovers_after_node_reboot(yard: Yard) -> None:
     secret = yard.net.sdk.secrets.create(SecretSpec(name=yard.net.name("key"), data=b"honey"))
     spec = yard.spec("booted", replicas=REPLICAS, secrets=(FileReference(name=secret.name),))
     service = yard.create(spec)
@@ -204,7 +214,7 @@ def test_a_node_boots(yard: Yard) -> None:
     yard.is_left_as_found(service)
 
 
-# ----------------------------------------------------------------------------- what goes wrong
+# -------------------------------------------------------------------------- container failures
 
 
 PIDS = 20
@@ -214,7 +224,7 @@ FORKS = "while :; do sleep 1000 & done"
 
 @dataclass(frozen=True)
 class Bad:
-    """A service that can't run: how its tasks end, and their error messages."""
+    """A service that cannot run, with the expected final state and error of its tasks."""
 
     state: TaskState
     said: str
@@ -228,11 +238,11 @@ BAD = {
     "missing": Bad(TaskState.REJECTED, "has no such image", image="team/nosuch:1"),
     "foreign": Bad(TaskState.REJECTED, "is built for s390x; this node is", image="team/foreign:1"),
     "silent": Bad(TaskState.REJECTED, "has no default command", image="team/silent:1"),
-    # It claims to be for this node, but isn't.
+    # The image claims this node's architecture, but contains a foreign executable.
     "liar": Bad(
         TaskState.FAILED,
         "exec /bin/foreign: exec format error (the executable is built for another architecture",
-        # The messages of runc 1.1 and 1.3.
+        # The exit codes of runc 1.1 and 1.3.
         exit_codes=(1, 255),
         image="team/liar:1",
         command=("/bin/foreign",),
@@ -255,7 +265,7 @@ BAD = {
 
 
 def foreign_program() -> bytes:
-    """busybox with a header for another machine."""
+    """Return busybox with the ELF header of another architecture."""
     program = bytearray(BUSYBOX_FILE.read_bytes())
     program[18:20] = (22).to_bytes(2, sys.byteorder)  # e_machine: S/390
     return bytes(program)
@@ -263,23 +273,23 @@ def foreign_program() -> bytes:
 
 @pytest.fixture(scope="module")
 def bad(yard: Yard) -> Iterator[dict[str, Service]]:
-    """All of them at once, because their restarts take time."""
+    """All failing services, created together because their restarts take time."""
     with served(Registry()) as registry:
         registry.put("team/foreign", "1", make_image(architecture="s390x"))
         registry.put("team/silent", "1", make_image(Cmd=[]))
         registry.put("team/liar", "1", make_image({"bin/foreign": foreign_program()}))
         services = {}
-        for name, each in BAD.items():
-            image = each.image if each.image == BUSYBOX else f"{registry.server}/{each.image}"
-            spec = yard.spec(name, image, command=each.command)
-            spec = replace(spec, task=replace(spec.task, limits=each.limits))
+        for name, case in BAD.items():
+            image = case.image if case.image == BUSYBOX else f"{registry.server}/{case.image}"
+            spec = yard.spec(name, image, command=case.command)
+            spec = replace(spec, task=replace(spec.task, limits=case.limits))
             services[name] = yard.create(spec, is_awaited=False)
             yard.net.keep(spec.name)
         yield services
 
 
 @pytest.mark.parametrize("name", BAD)
-def test_what_can_t_run_says_why_and_is_tried_ever_more_rarely(
+def test_failing_service_reports_cause_and_backs_off(
     name: str, yard: Yard, bad: dict[str, Service]
 ) -> None:
     service, expected = bad[name], BAD[name]
@@ -287,20 +297,20 @@ def test_what_can_t_run_says_why_and_is_tried_ever_more_rarely(
     def pauses() -> list[int]:
         return [(t.start_at_ns or t.created_at_ns) - t.created_at_ns for t in yard.tasks(service)]
 
-    eventually(lambda: pauses()[-1] >= SECOND_NS, CONVERGED_S, "the next attempt takes its time")
-    seen = pauses()  # Another attempt may begin at any moment.
-    assert seen == sorted(seen)
+    eventually(lambda: pauses()[-1] >= SECOND_NS, CONVERGED_S, "the restart delay has grown")
+    delays = pauses()  # Another attempt may start at any moment.
+    assert delays == sorted(delays)
     for task in yard.harmed(service):
         assert task.status.state is expected.state
         assert task.status.exit_code in expected.exit_codes
         assert expected.said in task.status.error
 
 
-def test_nothing_is_left_of_what_could_not_run(yard: Yard, bad: dict[str, Service]) -> None:
+def test_failed_services_leak_nothing(yard: Yard, bad: dict[str, Service]) -> None:
     yard.is_left_as_found(*bad.values())
 
 
-def test_who_ignores_its_stop_signal_is_killed_and_says_so(yard: Yard) -> None:
+def test_task_ignoring_stop_signal_is_killed_and_reported(yard: Yard) -> None:
     ignores = "trap '' TERM; while :; do sleep 10000; done"
     spec = yard.spec("stubborn", command=("sh", "-c", ignores), stop_grace_ns=SECOND_NS)
     yard.create(spec)
@@ -311,7 +321,7 @@ def test_who_ignores_its_stop_signal_is_killed_and_says_so(yard: Yard) -> None:
     yard.is_left_as_found(service)
 
 
-def test_who_forks_without_end_is_held_and_goes_without_a_trace(yard: Yard) -> None:
+def test_fork_loop_is_limited_and_leaks_nothing(yard: Yard) -> None:
     bomb = "(while :; do sleep 1000 & done) & exec tail -f /dev/null"
     spec = yard.spec("bomb", command=("sh", "-c", bomb), stop_grace_ns=0)
     service = yard.create(replace(spec, task=replace(spec.task, limits=Resources(pids=PIDS))))
@@ -320,17 +330,19 @@ def test_who_forks_without_end_is_held_and_goes_without_a_trace(yard: Yard) -> N
     def count() -> int:
         return len(yard.docker.get(f"/containers/{name}/top")["Processes"])
 
-    eventually(lambda: count() >= PIDS - 1, CONVERGED_S, "it has as many processes as it may")
+    eventually(lambda: count() >= PIDS - 1, CONVERGED_S, "the process limit is reached")
     assert count() <= PIDS
     yard.is_left_as_found(service)
 
 
 @pytest.mark.skipif(
     podman.IS_WANTED,
-    reason="Podman's own database is on the full disk, so that it can't remove what has filled it",
+    reason=(
+        "Podman's database is on the full disk, so it cannot remove the container that filled it"
+    ),
 )
-def test_a_full_disk_is_told_and_overcome(yard: Yard) -> None:
-    """A container fills its node's disk and exits, and is removed to make room for an image."""
+def test_full_disk_is_reported_and_reclaimed(yard: Yard) -> None:
+    """A container fills its node's disk and exits, and is removed to free space for an image."""
     fill = ("dd", "if=/dev/zero", "of=/fill", "bs=1M")
     spec = yard.spec("hog", command=fill)
     once = replace(spec.task, restart=RestartPolicy(condition=RestartCondition.NONE))
@@ -338,8 +350,8 @@ def test_a_full_disk_is_told_and_overcome(yard: Yard) -> None:
     eventually(lambda: yard.harmed(hog), CONVERGED_S, "the disk is full")
     status = yard.harmed(hog)[0].status
     assert (status.state, status.exit_code) == (TaskState.FAILED, 1)
-    # The program reports it itself, unless there was no room for that either.
-    assert re.search("node's disk(, or a volume,)? is full", status.error)
+    # The error comes from the container's logs, unless there was no space to write them.
+    assert re.search("node's disk( or a volume)? is full", status.error)
     with served(Registry()) as registry:
         image = registry.put("team/late", "1", make_image({"big": os.urandom(2_000_000)}))
         late = yard.create(yard.spec("late", image))

@@ -1,4 +1,4 @@
-"""Containers on a whole cluster, through the `skep` command only, as a user runs it."""
+"""Containers on a complete cluster, driven only through the `skep` CLI."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ WITHIN_S = 60.0
 
 
 class Shop:
-    """The cluster, its Docker engine and the folder of the stack file."""
+    """The cluster, its Docker engine, and the stack's files."""
 
     def __init__(self, cluster: LocalCluster, docker: Dockerd, folder: Path) -> None:
         self.cluster = cluster
@@ -56,27 +56,27 @@ class Shop:
         self.conf = folder / "conf.txt"
 
     def deploy(self, conf: str) -> None:
-        """The stack with this config's content."""
+        """Deploy the stack with the given config content."""
         self.file.write_text(STACK)
         self.conf.write_text(conf)
         self.cluster.skep("stack", "deploy", "-c", str(self.file), within_s=WITHIN_S)
 
     def inside(self, task: str, line: str) -> str:
-        """The output of a shell command inside a task."""
+        """Run a shell command inside a task and return its output."""
         return self.cluster.skep("exec", task, "--", "sh", "-c", line)
 
     def docker_command(self) -> Docker:
-        """The `docker` command, with a manager instead of an engine."""
+        """Return a Docker CLI that connects to a manager instead of an engine."""
         server = Server("skep", self.cluster.skep("context", "docker-host").strip())
         return Docker((MACHINES_OWN,), server, self.file.parent)
 
     def containers(self, service: str) -> list[dict[str, Any]]:
-        """Its running tasks."""
+        """Return the service's running containers."""
         return [
-            each
-            for each in self.docker.containers()
-            if each["Labels"].get("com.docker.swarm.service.name") == service
-            and each["State"] == "running"
+            container
+            for container in self.docker.containers()
+            if container["Labels"].get("com.docker.swarm.service.name") == service
+            and container["State"] == "running"
         ]
 
 
@@ -84,30 +84,33 @@ class Shop:
 def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
     if reason := why_not("containers"):
         pytest.skip(reason)
-    folder = tmp_path_factory.mktemp("shop")
+    directory = tmp_path_factory.mktemp("shop")
     with contextlib.ExitStack() as stack:
         docker = stack.enter_context(dockerd())
         flags = ("--managers", "1", "--plane", "kernel", "--engine", "docker")
         cluster = stack.enter_context(
-            local_cluster(folder / "skep", *flags, "--docker-host", docker.url, stack=None)
+            local_cluster(directory / "skep", *flags, "--docker-host", docker.url, stack=None)
         )
         cluster.environ["PASSWORD"] = "top secret"
-        made = Shop(cluster, docker, folder)
-        made.deploy("one\n")
-        yield made
+        deployment = Shop(cluster, docker, directory)
+        deployment.deploy("one\n")
+        yield deployment
     assert docker.folder.exists() is False
 
 
-def test_a_stack_has_its_files_names_and_ports(shop: Shop) -> None:
-    said = shop.inside("shop_web.1", "cat /conf /etc/password; stat -c %a /etc/password")
-    assert said == "one\ntop secret400\n"
+def test_stack_has_files_dns_names_and_ports(shop: Shop) -> None:
+    output = shop.inside("shop_web.1", "cat /conf /etc/password; stat -c %a /etc/password")
+    assert output == "one\ntop secret400\n"
     assert "10.0.0." in shop.inside("shop_web.2", "nslookup web")
-    own = shop.inside("shop_web.3", "hostname -i").strip()
-    assert own in shop.inside("shop_web.2", "nslookup web-3")
+    task_address = shop.inside("shop_web.3", "hostname -i").strip()
+    assert task_address in shop.inside("shop_web.2", "nslookup web-3")
     addresses = [row["address"] for row in shop.cluster.workers()]
-    seen = {get(str(address), 8085)[1] for address in addresses for _ in range(6)}
-    assert seen == {"1\n", "2\n", "3\n"}
-    names = {each["Names"][0].lstrip("/").rsplit(".", 1)[0] for each in shop.containers("shop_web")}
+    bodies = {get(str(address), 8085)[1] for address in addresses for _ in range(6)}
+    assert bodies == {"1\n", "2\n", "3\n"}
+    names = {
+        container["Names"][0].lstrip("/").rsplit(".", 1)[0]
+        for container in shop.containers("shop_web")
+    }
     assert names == {"shop_web.1", "shop_web.2", "shop_web.3"}
 
 
@@ -126,9 +129,7 @@ x-previews: {allow: [ALLOWED]}
 """
 
 
-def test_a_preview_gets_neither_productions_alias_nor_its_directory(
-    shop: Shop, tmp_path: Path
-) -> None:
+def test_preview_gets_neither_production_alias_nor_directory(shop: Shop, tmp_path: Path) -> None:
     skep, file, data = shop.cluster.skep, tmp_path / "store.yml", tmp_path / "pg"
     data.mkdir()
 
@@ -163,16 +164,16 @@ def test_a_preview_gets_neither_productions_alias_nor_its_directory(
     assert (data / "log").read_text() == "store\n"
 
 
-def test_dockers_tools_find_a_container_by_its_engines_id(shop: Shop) -> None:
+def test_docker_cli_finds_container_by_engine_id(shop: Shop) -> None:
     docker = shop.docker_command()
-    ids = {each["Id"] for each in shop.containers("shop_web")}
+    ids = {container["Id"] for container in shop.containers("shop_web")}
     assert set(docker("ps", "-q", "--no-trunc").split()) == ids
     for id_ in ids:
         name = docker("inspect", "-f", "{{.Name}}", id_[:12])
         assert docker("inspect", "-f", "{{.Status.ContainerStatus.ContainerID}}", name[-25:]) == id_
 
 
-def test_dockers_tools_see_what_a_task_uses_and_copy_its_files(shop: Shop) -> None:
+def test_docker_cli_supports_stats_top_and_cp(shop: Shop) -> None:
     docker, file = shop.docker_command(), shop.file.with_name("greeting")
     usage = docker("stats", "--no-stream", "--format", "{{.MemUsage}} {{.PIDs}}").splitlines()
     assert len(usage) == 3
@@ -187,12 +188,12 @@ def test_dockers_tools_see_what_a_task_uses_and_copy_its_files(shop: Shop) -> No
 
 
 def test_a_secret_is_never_shown(shop: Shop) -> None:
-    shown = shop.cluster.skep("secret", "inspect", "shop_password")
-    assert "shop_password" in shown
-    assert "top secret" not in shown
+    output = shop.cluster.skep("secret", "inspect", "shop_password")
+    assert "shop_password" in output
+    assert "top secret" not in output
 
 
-def test_another_content_of_a_config_is_rolled_out_and_volumes_stay(shop: Shop) -> None:
+def test_config_change_is_rolled_out_and_volumes_are_retained(shop: Shop) -> None:
     for slot in (1, 2, 3):
         shop.inside(f"shop_web.{slot}", f"echo {slot} >/data/slot-{slot}")
     before = {row["name"]: row["node"] for row in shop.cluster.running("shop_web")}
@@ -203,18 +204,22 @@ def test_another_content_of_a_config_is_rolled_out_and_volumes_stay(shop: Shop) 
     assert [row["name"] for row in shop.cluster.rows("volume", "ls")] == ["shop_data"]
 
 
-def test_a_container_removed_behind_the_managers_back_is_replaced(shop: Shop) -> None:
+def test_externally_removed_container_is_replaced(shop: Shop) -> None:
     run = ("service", "create", "--name", "clock", "--restart-delay", "0s", BUSYBOX)
     shop.cluster.skep(*run, "--", "sh", "-c", "while :; do date; sleep 1; done", within_s=WITHIN_S)
     (container,) = shop.containers("clock")
     shop.docker.call("DELETE", f"/containers/{container['Id']}?force=1")
 
     def is_replaced() -> bool:
-        found = shop.containers("clock")
-        return len(found) == 1 and found[0]["Id"] != container["Id"]
+        containers = shop.containers("clock")
+        return len(containers) == 1 and containers[0]["Id"] != container["Id"]
 
-    eventually(is_replaced, WITHIN_S, "another container")
-    eventually(lambda: len(shop.cluster.running("clock")) == 1, WITHIN_S, "and it is known")
+    eventually(is_replaced, WITHIN_S, "the container is replaced")
+    eventually(
+        lambda: len(shop.cluster.running("clock")) == 1,
+        WITHIN_S,
+        "the new task is reported as running",
+    )
     (old,) = [row for row in shop.cluster.tasks("clock") if row["desired_state"] == "shutdown"]
     assert "task: non-zero exit (137)" in str(old["error"])
     shop.cluster.skep("service", "rm", "clock", within_s=WITHIN_S)
@@ -224,12 +229,12 @@ def test_a_container_removed_behind_the_managers_back_is_replaced(shop: Shop) ->
 @pytest.mark.parametrize(
     ("words", "answer"),
     [
-        (("nosuch.invalid/image:1",), "registry nosuch.invalid can't be reached"),
+        (("nosuch.invalid/image:1",), "cannot reach registry nosuch.invalid"),
         ((BUSYBOX, "--", "no-such-program"), 'executable "no-such-program" not found in the image'),
         (("--mount", "type=bind,source=/no/such,target=/x", BUSYBOX), "/no/such"),
     ],
 )
-def test_what_can_t_run_says_why(shop: Shop, words: tuple[str, ...], answer: str) -> None:
+def test_failing_task_reports_cause(shop: Shop, words: tuple[str, ...], answer: str) -> None:
     shop.cluster.skep("service", "create", "--name", "bad", "-d", *words)
     eventually(
         lambda: answer in shop.cluster.skep("service", "ps", "--no-trunc", "bad"), WITHIN_S, answer
@@ -237,19 +242,19 @@ def test_what_can_t_run_says_why(shop: Shop, words: tuple[str, ...], answer: str
     shop.cluster.skep("service", "rm", "bad", within_s=WITHIN_S)
 
 
-def test_the_engine_goes_and_comes_back_and_nothing_is_lost_or_doubled(shop: Shop) -> None:
-    before = {each["Id"] for each in shop.containers("shop_web")}
+def test_engine_restart_neither_loses_nor_duplicates_containers(shop: Shop) -> None:
+    before = {container["Id"] for container in shop.containers("shop_web")}
     shop.docker.kill()
     shop.docker.start()
     shop.cluster.skep("service", "scale", "shop_web=4", within_s=WITHIN_S)
     eventually(lambda: len(shop.containers("shop_web")) == 4, WITHIN_S, "four")
-    assert before <= {each["Id"] for each in shop.containers("shop_web")}
+    assert before <= {container["Id"] for container in shop.containers("shop_web")}
     shop.cluster.skep("service", "scale", "shop_web=3", within_s=WITHIN_S)
 
 
-def test_agents_go_and_come_back_and_adopt_their_containers(shop: Shop) -> None:
+def test_restarted_agents_adopt_their_containers(shop: Shop) -> None:
     eventually(lambda: len(shop.containers("shop_web")) == 3, WITHIN_S, "three")
-    before = {each["Id"] for each in shop.containers("shop_web")}
+    before = {container["Id"] for container in shop.containers("shop_web")}
     agents = [f"{row['name']}.agent" for row in shop.cluster.workers()]
     shop.cluster.kill(*agents)
     shop.cluster.start(*agents)
@@ -257,10 +262,10 @@ def test_agents_go_and_come_back_and_adopt_their_containers(shop: Shop) -> None:
         lambda: all(row["status"] == "ready" for row in shop.cluster.workers()), WITHIN_S, "ready"
     )
     eventually(lambda: len(shop.cluster.running("shop_web")) == 3, WITHIN_S, "adopted")
-    assert {each["Id"] for each in shop.containers("shop_web")} == before
+    assert {container["Id"] for container in shop.containers("shop_web")} == before
 
 
-def test_a_removed_volume_is_deleted_even_if_its_node_was_away(shop: Shop) -> None:
+def test_removed_volume_is_deleted_even_if_its_node_was_down(shop: Shop) -> None:
     skep = shop.cluster.skep
     mount = ("--mount", "source=cache,target=/cache", "--stop-grace-period", "0s")
     skep("service", "create", "--name", "cache", *mount, BUSYBOX, "--", "sleep", "10000")
@@ -269,18 +274,20 @@ def test_a_removed_volume_is_deleted_even_if_its_node_was_away(shop: Shop) -> No
     shop.cluster.kill(f"{row['node']}.agent")
     skep("service", "rm", "--detach", "cache")
     assert skep("volume", "rm", "--force", "--detach", "cache") == "cache\n"
-    # Its container runs on, and another service waits for a new volume.
+    # The old container keeps running, and another service waits for a new volume.
     skep("service", "create", "-d", "--name", "next", *mount, BUSYBOX, "--", "sleep", "10000")
     shop.cluster.start(f"{row['node']}.agent")
-    eventually(lambda: len(shop.cluster.running("next")) == 1, WITHIN_S, "it has one")
+    eventually(
+        lambda: len(shop.cluster.running("next")) == 1, WITHIN_S, "the new service is running"
+    )
     assert shop.inside("next.1", "ls /cache") == ""
     skep("service", "rm", "next", within_s=WITHIN_S)
     skep("volume", "rm", "--force", "cache", within_s=WITHIN_S)
     volumes = shop.docker.get("/volumes")["Volumes"]
-    assert "cache" not in [each["Name"] for each in volumes]
+    assert "cache" not in [volume["Name"] for volume in volumes]
 
 
-def test_a_database_whose_machine_is_removed_waits_for_a_decision(shop: Shop) -> None:
+def test_database_on_removed_node_waits_for_volume_restore(shop: Shop) -> None:
     skep, file = shop.cluster.skep, str(shop.file.with_name("base.tar"))
     mounts = ("--mount", "source=base,target=/base", "--mount", "source=logs,target=/logs")
     create = ("service", "create", "--name", "db", "--stop-grace-period", "0s", *mounts)
@@ -292,8 +299,10 @@ def test_a_database_whose_machine_is_removed_waits_for_a_decision(shop: Shop) ->
     skep("node", "rm", "--force", row["node"], within_s=WITHIN_S)
 
     advice = re.findall("'skep (volume restore [^']+)'", skep("service", "why", "db"))
-    restore_base, *_, begin_logs = advice
-    skep(*begin_logs.split())
+    restore_base, *_, reset_logs = advice
+    skep(*reset_logs.split())
     skep(*restore_base.replace("base.tar", file).split())
-    eventually(lambda: len(shop.cluster.running("db")) == 1, WITHIN_S, "it runs again")
+    eventually(
+        lambda: len(shop.cluster.running("db")) == 1, WITHIN_S, "the database is running again"
+    )
     assert shop.inside("db.1", "cat /base/rows") == "precious\n"

@@ -1,7 +1,7 @@
-"""The cluster's database with real processes: three managers, killed and suspended under load.
+"""The cluster store with real processes: three managers are killed and suspended under load.
 
-The clients' history must be linearizable, whatever happens. `SKEP_LONG=1` (or the load-long suite)
-runs fifty rounds.
+The clients' history must always be linearizable. `SKEP_LONG=1` (or the load-long suite) runs fifty
+rounds.
 """
 
 from __future__ import annotations
@@ -34,13 +34,13 @@ CLERKS = 8
 LABELS = ("a", "b")
 PAUSE_S = 0.02
 CALL_DEADLINE_S = 10.0
-# Ten times what processes need to start and elect a leader on an idle machine.
+# Ten times as long as starting and electing a leader takes on an idle machine.
 BACK_S = 60.0
 LONGEST_STOP_S = 4.0
 
 
 class Load:
-    """Clients that run while this context is open, and read everything at its end."""
+    """Clients that run while the context is open, and read all registers when it exits."""
 
     def __init__(self, managers: Managers, rng: Random) -> None:
         self.history = History(time.monotonic)
@@ -59,7 +59,7 @@ class Load:
         await asyncio.gather(*self._clerks)
 
     async def more(self, answers: int) -> None:
-        """Wait for this number of further responses. Raises TimeoutError if they stop arriving."""
+        """Wait for this many additional responses. Raises TimeoutError if they stop arriving."""
         first = len(self.history)
         for count in range(first + 1, first + answers + 1):
             async with asyncio.timeout(BACK_S):
@@ -86,7 +86,7 @@ class Load:
 
 
 async def founded(managers: Managers) -> None:
-    """Wait until all managers are in the database."""
+    """Wait until all managers are registered in the store."""
     caller = Caller(managers.addresses, client_env(managers.admin), BACK_S)
     async with asyncio.timeout(BACK_S):
         for name in managers.names:
@@ -108,7 +108,7 @@ async def kill_all(managers: Managers, rng: Random) -> None:
 
 
 async def stop_some(managers: Managers, rng: Random) -> None:
-    """Suspend one or two managers for some seconds."""
+    """Suspend one or two managers for a few seconds."""
     stopped = rng.sample(managers.names, rng.randint(1, 2))
     for name in stopped:
         managers.send(name, signal.SIGSTOP)
@@ -117,43 +117,43 @@ async def stop_some(managers: Managers, rng: Random) -> None:
         managers.send(name, signal.SIGCONT)
 
 
-def test_managers_killed_and_stopped_under_load_tell_everybody_one_story(tmp_path: Path) -> None:
+def test_history_is_linearizable_while_managers_are_killed_and_suspended(tmp_path: Path) -> None:
     seed = time.time_ns()
     rng = Random(seed)
 
-    async def scene(managers: Managers) -> History:
+    async def scenario(managers: Managers) -> History:
         await founded(managers)
         async with Load(managers, rng) as load:
             for _ in range(ROUNDS):
-                for strike in (kill_all, stop_some):
+                for inject_fault in (kill_all, stop_some):
                     await load.more(rng.randint(20, 300))
-                    await strike(managers, rng)
+                    await inject_fault(managers, rng)
             await load.more(50)
         return load.history
 
     with Managers(tmp_path) as managers:
-        operations = asyncio.run(scene(managers)).operations()
+        operations = asyncio.run(scenario(managers)).operations()
     unknown = sum(operation.outcome is Outcome.UNKNOWN for operation in operations)
-    print(f"{ROUNDS} rounds: {len(operations)} operations, {unknown} without an answer; {seed=}")
+    print(f"{ROUNDS} rounds: {len(operations)} operations, {unknown} without a response; {seed=}")
     assert anomaly(operations) is None
 
 
 # --------------------------------------------------------------------------------------- syncs
 
-# Long enough that no sync can end before an answer by chance.
+# Long enough that no sync can finish before a response by chance.
 SYNC_S = 0.25
 WRITES = 4
 
 
 def why_not() -> str | None:
-    """Why system calls can't be traced here, or None."""
+    """Return why system calls cannot be traced here, or None if they can."""
     if shutil.which("strace") is None:
         return "strace is not installed"
-    done = subprocess.run(["strace", "-D", "-o", "/dev/null", "true"], check=False, timeout=10)
-    return None if done.returncode == 0 else "processes can't be traced on this machine"
+    result = subprocess.run(["strace", "-D", "-o", "/dev/null", "true"], check=False, timeout=10)
+    return None if result.returncode == 0 else "processes cannot be traced on this machine"
 
 
-def test_no_write_is_answered_before_a_majority_has_synced_it(tmp_path: Path) -> None:
+def test_write_is_acknowledged_only_after_majority_has_synced(tmp_path: Path) -> None:
     if (reason := why_not()) is not None:
         pytest.skip(reason)
     logs = [tmp_path / f"strace{number}" for number in range(3)]
@@ -179,11 +179,13 @@ def test_no_write_is_answered_before_a_majority_has_synced_it(tmp_path: Path) ->
 
     with Managers(tmp_path, prefixes=prefixes) as managers:
         times = asyncio.run(writes(managers))
-    # The start of each sync; it ends SYNC_S later at the earliest.
-    begun = [
+    # The start time of each sync, which takes at least SYNC_S.
+    sync_starts = [
         [float(at) for at in re.findall(r"^\d+ +([\d.]+) fdatasync\(", log.read_text(), re.M)]
         for log in logs
     ]
-    for called_at, answered_at in times:
-        synced = [any(called_at <= at <= answered_at - SYNC_S for at in one) for one in begun]
-        assert sum(synced) >= 2, (called_at, answered_at, begun)
+    for called_at, returned_at in times:
+        synced = [
+            any(called_at <= at <= returned_at - SYNC_S for at in starts) for starts in sync_starts
+        ]
+        assert sum(synced) >= 2, (called_at, returned_at, sync_starts)

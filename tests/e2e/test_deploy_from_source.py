@@ -1,5 +1,7 @@
-"""`skep deploy` with `build:`: from a folder with a Dockerfile to tasks, without a registry. The
-machines that build have engines of their own."""
+"""`skep deploy` with `build:`, from a Dockerfile to running tasks without a registry.
+
+The build machines have separate Docker engines.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +42,7 @@ DATA_BYTES = 5_000_000
 
 
 class Shop:
-    """The cluster, the engines of two machines that build, and the folder that they build from."""
+    """The cluster, the engines of two build machines, and the project directory."""
 
     def __init__(self, cluster: LocalCluster, builders: list[Dockerd], folder: Path) -> None:
         self.cluster, self.builders, self.folder = cluster, builders, folder
@@ -53,24 +55,24 @@ class Shop:
         (folder / "compose.yaml").write_text(STACK)
 
     def deploy(self, page: str, *words: str, builder: int = 0) -> str:
-        """What the command prints when the page has this text."""
+        """Deploy with the given page content, and return the command's output."""
         (self.folder / "app/page").write_text(page)
         self.cluster.environ["DOCKER_HOST"] = self.builders[builder].url
         file = str(self.folder / "compose.yaml")
-        done = self.cluster.run("deploy", "-c", file, *words, within_s=WITHIN_S)
-        assert done.returncode == 0, done.stderr
-        return done.stdout + done.stderr
+        result = self.cluster.run("deploy", "-c", file, *words, within_s=WITHIN_S)
+        assert result.returncode == 0, result.stderr
+        return result.stdout + result.stderr
 
     def pages(self) -> set[str]:
-        """The answers of all nodes."""
+        """Return the distinct response bodies of all nodes."""
         nodes = [str(row["address"]) for row in self.cluster.workers()]
         return {get(address, 8087)[1] for address in nodes for _ in range(4)}
 
     def tags(self) -> list[str]:
-        """The names of the first builder's images, except those that tests begin with."""
+        """Return the image tags on the first builder, except for the preloaded test images."""
         images = self.builders[0].get("/images/json")
-        found = (tag for each in images for tag in each["RepoTags"] or ("<none>:<none>",))
-        return sorted(tag for tag in found if not tag.startswith("skep-test/"))
+        all_tags = (tag for image in images for tag in image["RepoTags"] or ("<none>:<none>",))
+        return sorted(tag for tag in all_tags if not tag.startswith("skep-test/"))
 
 
 @pytest.fixture(scope="module")
@@ -78,25 +80,25 @@ def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
     if reason := why_not("containers"):
         pytest.skip(reason)
     if shutil.which("docker") is None:
-        pytest.skip("needs the 'docker' command: apt-get install docker.io")
-    folder = tmp_path_factory.mktemp("shop")
+        pytest.skip("requires the docker CLI: apt-get install docker.io")
+    directory = tmp_path_factory.mktemp("shop")
     with contextlib.ExitStack() as stack:
         nodes, *builders = (stack.enter_context(dockerd()) for _ in range(3))
         flags = ("--managers", "1", "--plane", "kernel", "--engine", "docker")
         cluster = stack.enter_context(
-            local_cluster(folder / "skep", *flags, "--docker-host", nodes.url, stack=None)
+            local_cluster(directory / "skep", *flags, "--docker-host", nodes.url, stack=None)
         )
-        yield Shop(cluster, builders, folder)
+        yield Shop(cluster, builders, directory)
 
 
 def sent_bytes(output: str) -> float:
-    """How much of the image was sent."""
-    found = re.search(r"([\d.]+) (bytes|KiB|MiB) uploaded", output)
-    assert found is not None, output
-    return float(found[1]) * {"bytes": 1, "KiB": 2**10, "MiB": 2**20}[found[2]]
+    """Return the number of uploaded bytes that the output reports."""
+    match = re.search(r"([\d.]+) (bytes|KiB|MiB) uploaded", output)
+    assert match is not None, output
+    return float(match[1]) * {"bytes": 1, "KiB": 2**10, "MiB": 2**20}[match[2]]
 
 
-def test_a_folder_becomes_tasks_and_a_change_sends_only_what_is_new(shop: Shop) -> None:
+def test_deploy_builds_image_and_uploads_only_changed_layers(shop: Shop) -> None:
     assert sent_bytes(shop.deploy("one")) > DATA_BYTES
     assert shop.pages() == {"one"}
     assert sent_bytes(shop.deploy("two")) < 10_000
@@ -109,15 +111,16 @@ def test_a_folder_becomes_tasks_and_a_change_sends_only_what_is_new(shop: Shop) 
     assert row["services"] == ["shop_web"]
 
 
-def test_a_new_machine_for_builds_sends_no_more(shop: Shop) -> None:
-    old, new = (each.url for each in shop.builders)
+def test_new_build_machine_does_not_upload_existing_layers(shop: Shop) -> None:
+    old, new = (builder.url for builder in shop.builders)
     shop.deploy("three", "--build-only")
-    # It has the same layers, but has never pushed them, as after a build from a shared cache.
+    # The new machine has the same layers but has never pushed them, as after a build from a shared
+    # cache.
     saved = subprocess.run(
         ("docker", "--host", old, "save", "shop-web"), capture_output=True, check=True
     )
     subprocess.run(("docker", "--host", new, "load", "-q"), input=saved.stdout, check=True)
     shop.cluster.environ["DOCKER_HOST"] = new
-    done = shop.cluster.run("image", "push", "shop-web", "shop/web", within_s=WITHIN_S)
-    assert sent_bytes(done.stderr) < 10_000
-    assert done.stdout.strip() in {row["image"] for row in shop.cluster.rows("image", "ls")}
+    result = shop.cluster.run("image", "push", "shop-web", "shop/web", within_s=WITHIN_S)
+    assert sent_bytes(result.stderr) < 10_000
+    assert result.stdout.strip() in {row["image"] for row in shop.cluster.rows("image", "ls")}

@@ -1,4 +1,4 @@
-"""A node whose Docker engine has a disk of 200 MiB."""
+"""Disk pressure on a node whose Docker engine has a 200 MiB disk."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.support.registry import Registry, served
 
 pytestmark = [
     pytest.mark.process,
-    pytest.mark.skipif(podman.IS_WANTED, reason="Podman can't remove containers on a full disk"),
+    pytest.mark.skipif(podman.IS_WANTED, reason="Podman cannot remove containers on a full disk"),
 ]
 
 MIB = 1 << 20
@@ -37,7 +37,7 @@ class SmallNode:
     stack_file: Path
 
     def deploy(self, release: int, image: str = BUSYBOX, command: str = WRITER) -> str:
-        """Deploy a database and a web service; return the messages of the command."""
+        """Deploy a database and a web service, and return the command's stderr."""
         common = {
             "image": BUSYBOX,
             "network_mode": "none",
@@ -57,9 +57,9 @@ class SmallNode:
         stack = {"name": "shop", "services": services, "volumes": {"data": {}}}
         self.stack_file.write_text(json.dumps(stack))
         resolve = "never" if image == BUSYBOX else "always"
-        done = self.cluster.run("deploy", "-c", str(self.stack_file), "--resolve-image", resolve)
-        assert done.returncode == 0, done.stderr
-        return done.stderr
+        result = self.cluster.run("deploy", "-c", str(self.stack_file), "--resolve-image", resolve)
+        assert result.returncode == 0, result.stderr
+        return result.stderr
 
     @property
     def free_bytes(self) -> int:
@@ -76,7 +76,7 @@ class SmallNode:
             file.write(bytes(max(size, 0)))
 
     def container(self, service: str) -> str:
-        """The name of a service's running container; "" if it has none."""
+        """Return the name of the service's running container, or "" if it has none."""
         return next((f"{service}.1.{task['id']}" for task in self.cluster.running(service)), "")
 
     def has_image(self, image_id: str) -> bool:
@@ -139,12 +139,14 @@ def test_the_database_recovers_from_a_disk_that_filled_while_the_agent_was_down(
     finally:
         node.cluster.start("w1.agent")
     eventually(
-        lambda: node.container("shop_db") not in ("", database), CONVERGED_S, "it runs again"
+        lambda: node.container("shop_db") not in ("", database),
+        CONVERGED_S,
+        "the database is running again",
     )
     assert (node.volume / "table").read_text() == "rows"
 
 
-def test_a_growing_volume_causes_warnings_and_costs_only_replaceable_images(
+def test_growing_volume_triggers_warnings_and_evicts_only_pullable_images(
     node: SmallNode,
 ) -> None:
     lost, fetchable = (make_image({"v": os.urandom(MIB)}) for _ in range(2))
@@ -156,17 +158,19 @@ def test_a_growing_volume_causes_warnings_and_costs_only_replaceable_images(
         node.deploy(0, command=idle)
 
         def is_image_removed() -> bool:
-            # Finished tasks go first, which frees space again.
+            # Finished tasks are removed first, which frees space again.
             node.fill_volume(87)
             return not node.has_image(fetchable.id)
 
         eventually(is_image_removed, CONVERGED_S, "the image of a live registry is removed")
     node.fill_volume(87)
     warning = f"the disk containing {node.docker.data} is over 85% full"
-    eventually(lambda: warning in node.cluster.run("node", "ls").stderr, CONVERGED_S, "it warns")
+    eventually(
+        lambda: warning in node.cluster.run("node", "ls").stderr, CONVERGED_S, "the warning appears"
+    )
     assert warning in node.cluster.skep("service", "why", "shop_db")
     assert warning in node.deploy(0, command=idle)
-    assert node.has_image(lost.id), "a rollback needs it, and its registry is gone"
+    assert node.has_image(lost.id), "a rollback needs this image, and its registry is gone"
 
 
 def test_an_anonymous_volume_survives_the_removal_of_its_container(node: SmallNode) -> None:
@@ -196,19 +200,19 @@ def test_scratch_volumes_of_replaced_tasks_are_removed(node: SmallNode) -> None:
     def list_volumes() -> set[str]:
         return {volume["Name"] for volume in node.docker.get("/volumes")["Volumes"]}
 
-    others = list_volumes()
+    preexisting = list_volumes()
     node.cluster.skep("service", "create", *flags, *scratch, BUSYBOX, "sleep", "10000")
-    replaced = list_volumes() - others
+    replaced = list_volumes() - preexisting
     node.cluster.skep("service", "update", "--force", "cache")
-    kept = list_volumes() - replaced
-    assert len(replaced) == len(kept - others) == 2
+    retained = list_volumes() - replaced
+    assert len(replaced) == len(retained - preexisting) == 2
 
     def are_removed() -> bool:
         node.fill_volume(87)
         return list_volumes().isdisjoint(replaced)
 
     eventually(are_removed, CONVERGED_S, "the scratch volumes are removed")
-    assert list_volumes() == kept
+    assert list_volumes() == retained
 
 
 def test_a_running_container_keeps_only_its_current_log_file(node: SmallNode) -> None:
@@ -218,7 +222,9 @@ def test_a_running_container_keeps_only_its_current_log_file(node: SmallNode) ->
     script = "seq 5000; exec sleep 10000"
     node.cluster.skep("service", "create", *flags, *limits, BUSYBOX, "sh", "-c", script)
     log = Path(node.docker.inspect(node.container("chatty"))["LogPath"])
-    eventually(lambda: log.exists() and '"5000' in log.read_text(), CONVERGED_S, "it has written")
+    eventually(
+        lambda: log.exists() and '"5000' in log.read_text(), CONVERGED_S, "the log is written"
+    )
 
     def are_rotated_files_removed() -> bool:
         node.fill_volume(87)

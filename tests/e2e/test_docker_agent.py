@@ -1,4 +1,4 @@
-"""An agent process with a Docker engine, and its reports about the engine."""
+"""An agent process with a Docker engine, and how it reports the engine's status."""
 
 from __future__ import annotations
 
@@ -37,10 +37,10 @@ FAST = HealthCheck(interval_ns=SECOND_NS // 10)
 def docker() -> Iterator[Dockerd]:
     if reason := why_not():
         pytest.skip(reason)
-    with dockerd() as made:
+    with dockerd() as engine:
         check = 'HEALTHCHECK CMD ["test", "-e", "/run/secrets/pw"]'
-        made.build_image("skep-test/checked:1", f"FROM {BUSYBOX}", check)
-        yield made
+        engine.build_image("skep-test/checked:1", f"FROM {BUSYBOX}", check)
+        yield engine
 
 
 def test_containers_outlive_their_agent_and_are_adopted(tmp_path: Path, docker: Dockerd) -> None:
@@ -51,7 +51,7 @@ def test_containers_outlive_their_agent_and_are_adopted(tmp_path: Path, docker: 
         leader.files = {
             "pw": FileDependency(id="pw", name="pw", kind=FileKind.SECRET, data=b"secret\n")
         }
-        wanted = [
+        assignments = [
             assignment(
                 *("t1", "sleep", "1000"),
                 image="skep-test/checked:1",
@@ -62,10 +62,11 @@ def test_containers_outlive_their_agent_and_are_adopted(tmp_path: Path, docker: 
             assignment("t3", "/nosuch"),
         ]
         # A slot never has two running tasks on one node.
-        wanted = [
-            replace(each, task=replace(each.task, slot=slot)) for slot, each in enumerate(wanted, 1)
+        assignments = [
+            replace(assigned, task=replace(assigned.task, slot=slot))
+            for slot, assigned in enumerate(assignments, 1)
         ]
-        leader.assignments = {each.task.id: each for each in wanted}
+        leader.assignments = {assigned.task.id: assigned for assigned in assignments}
         listener = await leader.serve()
         settings = {"managers": [listener.address], "node_id": NODE_ID, "docker": docker.url}
         with agent_process(tmp_path, **settings) as agent:
@@ -73,12 +74,12 @@ def test_containers_outlive_their_agent_and_are_adopted(tmp_path: Path, docker: 
             for name in ("t1", "t2"):
                 await until(name, functools.partial(leader.is_in, name, TaskState.RUNNING))
             assert leader.stored[TaskId("t1")].message == "healthy"
-            # Managers ask for this when they decide how to update the service.
+            # Managers use this to decide how to update the service.
             assert leader.stored[TaskId("t1")].has_image_check
             assert not leader.stored[TaskId("t2")].has_image_check
-            found = leader.registrations[-1].description
-            assert found.engines == ("process", "docker")
-            notes = dict(found.attributes)
+            node_description = leader.registrations[-1].description
+            assert node_description.engines == ("process", "docker")
+            notes = dict(node_description.attributes)
             assert "missing" not in notes["docker.runtime"]
             await until("t3 failed", lambda: leader.state("t3") is TaskState.FAILED)
             status = leader.stored[TaskId("t3")]
@@ -113,7 +114,7 @@ def test_containers_outlive_their_agent_and_are_adopted(tmp_path: Path, docker: 
         unmount_tmpfs(RUN_DIR / NODE_ID / "secrets")
 
 
-def test_an_engine_that_stays_away_is_taken_out_until_it_is_back(
+def test_unavailable_engine_is_withdrawn_until_it_returns(
     tmp_path: Path, docker: Dockerd, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(description, "DOCKER_PERIOD_S", 0.02)
@@ -127,27 +128,27 @@ def test_an_engine_that_stays_away_is_taken_out_until_it_is_back(
         assert first.engines == ("docker",)
         following = asyncio.create_task(watch_docker(bench.env, bench.engine, first, output.append))
 
-        def is_last(*engines: str) -> bool:
+        def last_report_has(*engines: str) -> bool:
             return bool(output) and output[-1].engines == engines
 
-        # A short absence has no effect.
+        # A brief outage has no effect.
         docker.kill(signal.SIGKILL)
         docker.start()
         await eventually(lambda: bench.engine.watch.unavailable_since is None)
         assert output == []
 
         docker.kill(signal.SIGKILL)
-        await eventually(is_last)
+        await eventually(last_report_has)
         assert "cannot connect to the Docker engine at unix:" in dict(output[-1].notes)["docker"]
         docker.start()
-        await eventually(lambda: is_last("docker"))
+        await eventually(lambda: last_report_has("docker"))
         assert output[-1] == first
 
-        # A hanging engine counts as absent.
+        # A hung engine counts as unavailable.
         docker.pause()
-        await eventually(is_last)
+        await eventually(last_report_has)
         docker.resume()
-        await eventually(lambda: is_last("docker"))
+        await eventually(lambda: last_report_has("docker"))
         following.cancel()
         with contextlib.suppress(asyncio.CancelledError):
             await following

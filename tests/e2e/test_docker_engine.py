@@ -1,4 +1,4 @@
-"""Containers of a real Docker engine, through all failures of the engine and the agent."""
+"""Containers on a real Docker engine, including failures of the engine and the agent."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ from tests.support.netns import run_in
 pytestmark = pytest.mark.process
 
 T1 = TaskId("t1")
-# The time limit for a removal that doesn't wait for anything.
+# Long enough for a removal that does not block to finish.
 ENOUGH_S = 0.5
 SLEEP = ("sleep", "1000")
 MAKE_ETH0 = """
@@ -70,20 +70,20 @@ def docker() -> Iterator[Dockerd]:
     """A dockerd with live-restore."""
     if reason := why_not():
         pytest.skip(reason)
-    with dockerd() as made:
-        yield made
+    with dockerd() as engine:
+        yield engine
 
 
 @pytest.fixture
 def mortal_docker() -> Iterator[Dockerd]:
-    """A dockerd without live-restore, whose containers end with it."""
+    """A dockerd without live-restore, so its containers stop when it does."""
     if reason := why_not():
         pytest.skip(reason)
-    with dockerd(has_live_restore=False) as made:
-        yield made
+    with dockerd(has_live_restore=False) as engine:
+        yield engine
 
 
-def test_a_task_runs_ends_and_is_removed(tmp_path: Path, docker: Dockerd) -> None:
+def test_task_runs_exits_and_is_removed(tmp_path: Path, docker: Dockerd) -> None:
     async def body(bench: Bench) -> None:
         await bench.engine.prepare(assignment("t1", "sh", "-c", "echo hi; exit 3"), NODE)
         assert docker.inspect("web.3.t1")["State"]["Status"] == "created"
@@ -98,7 +98,7 @@ def test_a_task_runs_ends_and_is_removed(tmp_path: Path, docker: Dockerd) -> Non
     on_bench(tmp_path, docker, body)
 
 
-def test_what_a_task_finds_inside(tmp_path: Path, docker: Dockerd) -> None:
+def test_container_has_hosts_dns_environment_and_address(tmp_path: Path, docker: Dockerd) -> None:
     async def body(bench: Bench) -> None:
         line = "cat /etc/hosts /etc/resolv.conf; hostname; env; pwd; ip -o addr; getent hosts db"
         container = ContainerSpec(extra_hosts=('db:{{vip "db"}}',))
@@ -111,13 +111,13 @@ def test_what_a_task_finds_inside(tmp_path: Path, docker: Dockerd) -> None:
             working_dir="/tmp",
         )
         await bench.ended("t1")
-        said = bench.output("t1")
-        assert f"{ADDRESS}\tt1\n" in said
-        assert "10.9.9.9\tdb\n" in said
-        assert "nameserver 127.0.0.11\noptions ndots:0\n" in said
-        assert "SLOT=3\n" in said
-        assert "\n/tmp\n" in said
-        assert f"inet {ADDRESS}/32" in said
+        output = bench.output("t1")
+        assert f"{ADDRESS}\tt1\n" in output
+        assert "10.9.9.9\tdb\n" in output
+        assert "nameserver 127.0.0.11\noptions ndots:0\n" in output
+        assert "SLOT=3\n" in output
+        assert "\n/tmp\n" in output
+        assert f"inet {ADDRESS}/32" in output
         assert bench.network.attached == set()
 
         await bench.run(
@@ -150,9 +150,11 @@ def test_a_container_never_runs_without_its_network(tmp_path: Path, docker: Dock
     on_bench(tmp_path, docker, body)
 
 
-def test_docker_leaves_the_network_of_a_container_as_it_is(tmp_path: Path, docker: Dockerd) -> None:
-    """Up to Docker 27, Skep's runtime removes dockerd's network hook. Docker 28 has none, and
-    uses the namespace in which it finds the container."""
+def test_docker_does_not_modify_container_network(tmp_path: Path, docker: Dockerd) -> None:
+    """Up to Docker 27, Skep's runtime removes dockerd's network hook.
+
+    Docker 28 has no such hook, and uses the namespace that the container is already in.
+    """
 
     async def body(bench: Bench) -> None:
         await bench.engine.prepare(assignment("t1", *SLEEP, on_network=True), NODE)
@@ -163,11 +165,11 @@ def test_docker_leaves_the_network_of_a_container_as_it_is(tmp_path: Path, docke
         inside = Path(f"/proc/{docker.inspect('web.3.t1')['State']['Pid']}/ns/net")
         assert inside.samefile(namespace)
         assert run_in(namespace, _run, SHOW_NETWORK) == before
-        number = namespace.stat().st_ino
+        inode = namespace.stat().st_ino
         await bench.engine.stop(T1)
         await bench.engine.remove(T1)
-        # dockerd doesn't keep the namespace either.
-        assert f"net:[{number}]" not in Path("/proc/self/mountinfo").read_text()
+        # dockerd does not hold on to the namespace either.
+        assert f"net:[{inode}]" not in Path("/proc/self/mountinfo").read_text()
 
     on_bench(tmp_path, docker, body)
 
@@ -176,7 +178,7 @@ def _run(script: str) -> str:
     return subprocess.run(("sh", "-ec", script), check=True, capture_output=True, text=True).stdout
 
 
-def test_stopping_by_signal_and_by_force(tmp_path: Path, docker: Dockerd) -> None:
+def test_stop_sends_signal_then_kills(tmp_path: Path, docker: Dockerd) -> None:
     async def body(bench: Bench) -> None:
         polite = "trap 'echo bye; exit 0' USR1; echo up; while :; do sleep 0.01; done"
         await bench.run("t1", "sh", "-c", polite, stop_signal="SIGUSR1", grace_s=30.0)
@@ -191,14 +193,14 @@ def test_stopping_by_signal_and_by_force(tmp_path: Path, docker: Dockerd) -> Non
         await bench.engine.stop(TaskId("t2"))
         assert (await bench.ended("t2")).exit_code == 137
         assert bench.network.attached == set()
-        # Repeated, and for a task that never existed.
+        # Stopping is idempotent, and accepts unknown tasks.
         await bench.engine.stop(TaskId("t2"))
         await bench.engine.stop(TaskId("t9"))
 
     on_bench(tmp_path, docker, body)
 
 
-def test_an_images_own_stop_signal_counts(tmp_path: Path, docker: Dockerd) -> None:
+def test_image_stop_signal_is_used(tmp_path: Path, docker: Dockerd) -> None:
     async def body(bench: Bench) -> None:
         image = "skep-test/quits:1"
         docker.build_image(image, f"FROM {BUSYBOX}", "STOPSIGNAL SIGQUIT")
@@ -207,7 +209,7 @@ def test_an_images_own_stop_signal_counts(tmp_path: Path, docker: Dockerd) -> No
         await bench.output_has("t1", "up")
         await bench.engine.stop(T1)
         assert (await bench.ended("t1")).exit_code == 7
-        # Also if its service names none any more.
+        # It also applies once the service no longer specifies a signal.
         await bench.run("t2", "sh", "-c", line, image=image, stop_signal="SIGKILL", grace_s=0.01)
         await bench.output_has("t2", "up")
         await bench.engine.stop(TaskId("t2"), StopPolicy(signal="", grace_ns=30 * SECOND_NS))
@@ -216,7 +218,7 @@ def test_an_images_own_stop_signal_counts(tmp_path: Path, docker: Dockerd) -> No
     on_bench(tmp_path, docker, body)
 
 
-def test_removed_behind_our_back(tmp_path: Path, docker: Dockerd) -> None:
+def test_external_removal_is_reported_as_kill(tmp_path: Path, docker: Dockerd) -> None:
     async def body(bench: Bench) -> None:
         await bench.run("t1", *SLEEP, on_network=True)
         docker.call("DELETE", "/containers/web.3.t1?force=1")
@@ -228,7 +230,7 @@ def test_removed_behind_our_back(tmp_path: Path, docker: Dockerd) -> None:
     on_bench(tmp_path, docker, body)
 
 
-def test_stopped_by_somebody_else(tmp_path: Path, docker: Dockerd) -> None:
+def test_external_stop_is_reported(tmp_path: Path, docker: Dockerd) -> None:
     async def body(bench: Bench) -> None:
         await bench.run(
             "t1", "sh", "-c", "trap 'exit 3' TERM; echo up; while :; do sleep 0.01; done"
@@ -237,42 +239,44 @@ def test_stopped_by_somebody_else(tmp_path: Path, docker: Dockerd) -> None:
         docker.call("POST", "/containers/web.3.t1/stop")
         exit_ = await bench.ended("t1")
         assert exit_.exit_code == 3
-        if not podman.IS_WANTED:  # It doesn't report that a container was stopped.
+        if not podman.IS_WANTED:  # Podman does not report that a container was stopped.
             assert "the Docker engine sent SIGTERM" in exit_.reason
 
     on_bench(tmp_path, docker, body)
 
 
-def test_what_has_ended_is_never_run_again(tmp_path: Path, docker: Dockerd) -> None:
+def test_exited_container_is_stopped_if_restarted_externally(
+    tmp_path: Path, docker: Dockerd
+) -> None:
     async def body(bench: Bench) -> None:
         for task_id in ("t1", "t2"):
             await bench.run(task_id, *SLEEP)
             await bench.engine.stop(TaskId(task_id))
         docker.call("POST", "/containers/web.3.t1/start")
         await eventually(lambda: not docker.inspect("web.3.t1")["State"]["Running"])
-        # Also if no agent ran at that time.
+        # This also holds if no agent was running at the time.
         await bench.engine.close()
         docker.call("POST", "/containers/web.3.t2/start")
         existing = await bench.restart()
-        assert {each.state for each in existing} == {ExistingState.ENDED}
+        assert {task.state for task in existing} == {ExistingState.ENDED}
         await eventually(lambda: not docker.inspect("web.3.t2")["State"]["Running"])
 
     on_bench(tmp_path, docker, body)
 
 
-def test_out_of_memory_is_a_reason(tmp_path: Path, docker: Dockerd) -> None:
+def test_out_of_memory_is_reported(tmp_path: Path, docker: Dockerd) -> None:
     async def body(bench: Bench) -> None:
         limits = Resources(memory_bytes=16 << 20)
         await bench.run("t1", "tail", "/dev/zero", limits=limits)
         exit_ = await bench.ended("t1")
         assert exit_.exit_code == 137
-        # A busy engine may not report it; then it is only "perhaps" the reason.
+        # A busy engine may miss the OOM event, in which case the reason is reported as probable.
         assert exit_.reason.endswith("out of memory: its limit is 16777216 bytes (OOM)")
 
     on_bench(tmp_path, docker, body)
 
 
-def test_an_agent_takes_over_what_another_has_left(tmp_path: Path, docker: Dockerd) -> None:
+def test_restarted_agent_adopts_existing_containers(tmp_path: Path, docker: Dockerd) -> None:
     async def body(bench: Bench) -> None:
         health = HealthCheck(test=("CMD", "true"))
         await bench.run("runs", *SLEEP, health=health, on_network=True)
@@ -283,8 +287,8 @@ def test_an_agent_takes_over_what_another_has_left(tmp_path: Path, docker: Docke
 
         await bench.engine.close()
         await eventually(lambda: not docker.inspect("web.3.ends")["State"]["Running"])
-        existing = {each.task_id: each for each in await bench.restart()}
-        assert {id_: each.state for id_, each in existing.items()} == {
+        existing = {task.task_id: task for task in await bench.restart()}
+        assert {id_: task.state for id_, task in existing.items()} == {
             "runs": ExistingState.RUNNING,
             "ends": ExistingState.ENDED,
             "waits": ExistingState.PREPARED,
@@ -299,15 +303,15 @@ def test_an_agent_takes_over_what_another_has_left(tmp_path: Path, docker: Docke
         await bench.engine.start(TaskId("runs"))
         assert docker.inspect("web.3.runs")["Id"] == docker_id
 
-        # The label has the same content if the file is lost, or can't be read.
+        # If the record is missing or unreadable, it is recovered from the container's label.
         await bench.engine.close()
         (bench.places.directory / "runs" / "container.json").write_text("{")
         (bench.places.directory / "ends" / "container.json").unlink()
         (bench.places.directory / "waits" / "container.json").unlink()
         (bench.places.directory / "waits" / "container.json").mkdir()
-        again = {each.task_id: each.state for each in await bench.restart()}
+        states = {task.task_id: task.state for task in await bench.restart()}
         assert quarantine.count([bench.places.directory]) == 2
-        assert again == {
+        assert states == {
             "runs": ExistingState.RUNNING,
             "ends": ExistingState.ENDED,
             "waits": ExistingState.RUNNING,
@@ -318,14 +322,14 @@ def test_an_agent_takes_over_what_another_has_left(tmp_path: Path, docker: Docke
     on_bench(tmp_path, docker, body)
 
 
-def test_half_done_work_is_done_anew(tmp_path: Path, docker: Dockerd) -> None:
+def test_interrupted_operations_are_redone(tmp_path: Path, docker: Dockerd) -> None:
     async def body(bench: Bench) -> None:
         await bench.engine.prepare(assignment("t1", *SLEEP, on_network=True), NODE)
         first = docker.inspect("web.3.t1")["Id"]
         await bench.engine.prepare(assignment("t1", "true", on_network=True), NODE)
         assert docker.inspect("web.3.t1")["Id"] != first
         assert len(bench.ours()) == 1
-        # Started, but its agent died before it could record that.
+        # The container started, but the agent died before recording it.
         record = bench.places.directory / "t1" / "container.json"
         before = record.read_text()
         await bench.engine.start(T1)
@@ -335,19 +339,19 @@ def test_half_done_work_is_done_anew(tmp_path: Path, docker: Dockerd) -> None:
         await bench.engine.start(T1)
         assert (await bench.ended("t1")).exit_code == 0
 
-        # A container was removed before its agent knew of it.
+        # The container was removed while the agent was down.
         await bench.engine.prepare(assignment("t2", *SLEEP), NODE)
         await bench.engine.close()
         docker.call("DELETE", "/containers/web.3.t2?force=1")
         existing = await bench.restart()
-        assert [each.task_id for each in existing] == ["t1"]
+        assert [task.task_id for task in existing] == ["t1"]
 
     on_bench(tmp_path, docker, body)
 
 
 @podman.needs_dockerd
-def test_a_start_that_dockerd_has_forgotten_is_done_anew(tmp_path: Path, docker: Dockerd) -> None:
-    """The agent was killed after the container had started, before it could record that."""
+def test_start_forgotten_by_dockerd_is_redone(tmp_path: Path, docker: Dockerd) -> None:
+    """dockerd was killed after the container had started, but before recording it."""
 
     async def body(bench: Bench) -> None:
         await bench.engine.prepare(assignment("t1", *SLEEP), NODE)
@@ -372,8 +376,8 @@ def test_a_start_that_dockerd_has_forgotten_is_done_anew(tmp_path: Path, docker:
 
 
 @podman.needs_dockerd
-def test_a_start_that_was_cut_off_half_way_is_done_anew(tmp_path: Path, docker: Dockerd) -> None:
-    """dockerd was killed while runc created the container, so runc keeps its state."""
+def test_interrupted_start_is_redone(tmp_path: Path, docker: Dockerd) -> None:
+    """dockerd was killed while runc was creating the container, so runc's state is left behind."""
 
     async def body(bench: Bench) -> None:
         await bench.engine.prepare(assignment("t1", *SLEEP, on_network=True), NODE)
@@ -386,7 +390,7 @@ def test_a_start_that_was_cut_off_half_way_is_done_anew(tmp_path: Path, docker: 
 
 
 @podman.needs_podman
-def test_an_end_that_podman_has_missed_is_found_out(tmp_path: Path, docker: Dockerd) -> None:
+def test_exit_missed_by_podman_is_detected(tmp_path: Path, docker: Dockerd) -> None:
     """The container's shim was killed as well."""
 
     async def body(bench: Bench) -> None:
@@ -404,8 +408,8 @@ def test_an_end_that_podman_has_missed_is_found_out(tmp_path: Path, docker: Dock
 
 
 @podman.needs_podman
-def test_a_name_that_podman_keeps_for_nothing_is_freed(tmp_path: Path, docker: Dockerd) -> None:
-    """dockerd was killed while it created a container, and has only its files."""
+def test_stale_podman_container_name_is_released(tmp_path: Path, docker: Dockerd) -> None:
+    """Podman was killed while creating a container, so only the container's files exist."""
 
     async def body(bench: Bench) -> None:
         await bench.engine.prepare(assignment("t1", *SLEEP), NODE)
@@ -422,11 +426,11 @@ def test_a_name_that_podman_keeps_for_nothing_is_freed(tmp_path: Path, docker: D
     on_bench(tmp_path, docker, body)
 
 
-def test_containers_of_others_are_left_alone(tmp_path: Path, docker: Dockerd) -> None:
+def test_unmanaged_containers_are_left_alone(tmp_path: Path, docker: Dockerd) -> None:
     async def body(bench: Bench) -> None:
         labels = {"io.skep.node": "other", "com.docker.swarm.task.id": "t1"}
-        theirs = {"Image": BUSYBOX, "Labels": labels}
-        docker.call("POST", "/containers/create?name=web.3.t1", theirs)
+        foreign = {"Image": BUSYBOX, "Labels": labels}
+        docker.call("POST", "/containers/create?name=web.3.t1", foreign)
         with pytest.raises(
             Rejected,
             match=r"container web.3.t1 already exists on this node and is not managed by Skep",
@@ -439,44 +443,42 @@ def test_containers_of_others_are_left_alone(tmp_path: Path, docker: Dockerd) ->
     on_bench(tmp_path, docker, body)
 
 
-def test_a_listing_leaves_what_is_being_prepared_to_whoever_does_so(
-    tmp_path: Path, docker: Dockerd
-) -> None:
+def test_listing_skips_tasks_being_prepared(tmp_path: Path, docker: Dockerd) -> None:
     async def body(bench: Bench) -> None:
         await bench.engine.prepare(assignment("t1", *SLEEP), NODE)
         await bench.engine.close()
         (bench.places.directory / "t1" / "container.json").unlink()
         bench.renew()
-        # Its container exists, and is recorded when the preparation has ended.
+        # The container exists, but is not recorded until preparation finishes.
         bench.engine._tasks.preparing[T1] = 0.0
         assert list(await bench.engine.existing()) == []
 
     on_bench(tmp_path, docker, body)
 
 
-def test_a_preparation_that_is_given_up_leaves_nothing(
+def test_canceled_preparation_leaks_nothing(
     tmp_path: Path, docker: Dockerd, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The task is stopped while its container is being recorded."""
 
     async def body(bench: Bench) -> None:
-        is_noting, goes_on = threading.Event(), threading.Event()
+        write_started, resume = threading.Event(), threading.Event()
         write = ContainerFiles.write
 
-        def slowly(files: ContainerFiles, record: ContainerRecord) -> None:
+        def slow_write(files: ContainerFiles, record: ContainerRecord) -> None:
             if record.container_id:
-                is_noting.set()
-                assert goes_on.wait(DEADLINE_S)
+                write_started.set()
+                assert resume.wait(DEADLINE_S)
             write(files, record)
 
-        monkeypatch.setattr(ContainerFiles, "write", slowly)
-        wanted = assignment("t1", *SLEEP, on_network=True)
-        preparing = asyncio.create_task(bench.engine.prepare(wanted, NODE))
-        await eventually(is_noting.is_set)
+        monkeypatch.setattr(ContainerFiles, "write", slow_write)
+        task = assignment("t1", *SLEEP, on_network=True)
+        preparing = asyncio.create_task(bench.engine.prepare(task, NODE))
+        await eventually(write_started.is_set)
         container = docker.inspect("web.3.t1")["Id"]
         preparing.cancel()
         await asyncio.wait((preparing,))
-        goes_on.set()
+        resume.set()
         await bench.engine.stop(T1)
         await bench.engine.remove(T1)
         assert bench.ours() == []
@@ -485,34 +487,34 @@ def test_a_preparation_that_is_given_up_leaves_nothing(
     on_bench(tmp_path, docker, body)
 
 
-def test_a_container_that_is_made_after_its_task_was_given_up_is_removed(
+def test_container_created_after_cancellation_is_removed(
     tmp_path: Path, docker: Dockerd, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """An engine completes a request even if the client no longer waits for the answer."""
+    """An engine completes a request even if the client has stopped waiting for the response."""
 
     async def body(bench: Bench) -> None:
-        is_asked, goes_on = asyncio.Event(), asyncio.Event()
+        requested, resume = asyncio.Event(), asyncio.Event()
         create = DockerApi.create
 
-        async def late(api: DockerApi, name: str, body: dict[str, Any]) -> str:
-            await goes_on.wait()
+        async def delayed_create(api: DockerApi, name: str, body: dict[str, Any]) -> str:
+            await resume.wait()
             return await create(api, name, body)
 
-        async def slowly(api: DockerApi, name: str, body: dict[str, Any]) -> str:
-            making.append(asyncio.create_task(late(api, name, body)))
-            is_asked.set()
-            return await asyncio.shield(making[-1])
+        async def shielded_create(api: DockerApi, name: str, body: dict[str, Any]) -> str:
+            creations.append(asyncio.create_task(delayed_create(api, name, body)))
+            requested.set()
+            return await asyncio.shield(creations[-1])
 
-        making: list[asyncio.Task[str]] = []
-        monkeypatch.setattr(DockerApi, "create", slowly)
+        creations: list[asyncio.Task[str]] = []
+        monkeypatch.setattr(DockerApi, "create", shielded_create)
         preparing = asyncio.create_task(bench.engine.prepare(assignment("t1", *SLEEP), NODE))
-        await is_asked.wait()
+        await requested.wait()
         preparing.cancel()
         await asyncio.wait((preparing,))
         removing = asyncio.create_task(bench.engine.remove(T1))
         await asyncio.wait((removing,), timeout=ENOUGH_S)
-        goes_on.set()
-        await asyncio.wait(making)
+        resume.set()
+        await asyncio.wait(creations)
         await removing
         assert bench.ours() == []
 
@@ -541,7 +543,7 @@ def test_a_failed_preparation_leaves_nothing_attached(tmp_path: Path, docker: Do
         (SLEEP, "nobody-here", "user nobody-here not found in the image"),
     ],
 )
-def test_what_cannot_start_says_why(
+def test_start_failure_reports_cause(
     tmp_path: Path, docker: Dockerd, command: tuple[str, ...], user: str, said: str
 ) -> None:
     async def body(bench: Bench) -> None:
@@ -563,15 +565,15 @@ def test_what_cannot_start_says_why(
         (("/etc/passwd",), "/etc/f", '"/etc/passwd" in the image is not executable'),
         pytest.param(
             *(SLEEP, "/etc", " at /etc: one is a directory and the other is a file"),
-            marks=pytest.mark.skipif(podman.IS_WANTED, reason="Podman says it at the start"),
+            marks=pytest.mark.skipif(podman.IS_WANTED, reason="Podman only reports this at start"),
         ),
         (SLEEP, "/new/folder/f", ""),
     ],
 )
-def test_a_task_that_waits_for_another_one_says_before_its_start_why_it_can_not(
+def test_waiting_task_reports_start_failure_during_preparation(
     tmp_path: Path, docker: Dockerd, command: tuple[str, ...], target: str, said: str
 ) -> None:
-    """The other one would have stopped for nothing."""
+    """Otherwise the task that it replaces would be stopped needlessly."""
     (tmp_path / "file").touch()
     mount = Mount(kind=MountKind.BIND, source=str(tmp_path / "file"), target=target)
 
@@ -601,42 +603,42 @@ def test_a_task_that_waits_for_another_one_says_before_its_start_why_it_can_not(
         ({"ulimits": (Ulimit(name="nofile", soft=1 << 40, hard=1 << 40),)}, "`ulimits` exceed"),
     ],
 )
-def test_what_a_node_lacks_is_said_before_the_start(
+def test_unsupported_settings_are_rejected_before_start(
     tmp_path: Path, docker: Dockerd, container: dict[str, Any], said: str
 ) -> None:
-    """So that managers try another node, and stop no earlier task for it."""
+    """This lets managers try another node without stopping the previous task."""
 
     async def body(bench: Bench) -> None:
-        wanted = ContainerSpec(network_mode="none", **container)
+        spec = ContainerSpec(network_mode="none", **container)
         with pytest.raises(Rejected, match=said):
-            await bench.engine.prepare(assignment("t1", *SLEEP, container=wanted), NODE)
+            await bench.engine.prepare(assignment("t1", *SLEEP, container=spec), NODE)
         assert bench.ours() == []
 
     on_bench(tmp_path, docker, body)
 
 
-def test_settings_that_a_node_has_are_tried_once(
+def test_supported_settings_are_checked_only_once(
     tmp_path: Path, docker: Dockerd, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    made, create = list[str](), DockerApi.create
+    created, create = list[str](), DockerApi.create
 
-    async def noted(api: DockerApi, name: str, body: dict[str, Any]) -> str:
-        made.append(name)
+    async def recording_create(api: DockerApi, name: str, body: dict[str, Any]) -> str:
+        created.append(name)
         return await create(api, name, body)
 
-    monkeypatch.setattr(DockerApi, "create", noted)
+    monkeypatch.setattr(DockerApi, "create", recording_create)
     container = ContainerSpec(
         sysctls=(("net.ipv4.ip_forward", "1"),), devices=(Device(source="/dev/null"),)
     )
 
     async def body(bench: Bench) -> None:
-        wanted = [
-            assignment(each, *SLEEP, container=container, on_network=True) for each in ("t1", "t2")
+        tasks = [
+            assignment(item, *SLEEP, container=container, on_network=True) for item in ("t1", "t2")
         ]
-        await asyncio.gather(*(bench.engine.prepare(each, NODE) for each in wanted))
+        await asyncio.gather(*(bench.engine.prepare(item, NODE) for item in tasks))
         await bench.engine.start(T1)
         assert sorted(bench.ours()) == ["web.3.t1", "web.3.t2"]
-        assert len([name for name in made if name.endswith(PREFLIGHT_SUFFIX)]) == 1
+        assert len([name for name in created if name.endswith(PREFLIGHT_SUFFIX)]) == 1
 
     on_bench(tmp_path, docker, body)
 
@@ -645,7 +647,7 @@ def test_configs_and_secrets_are_files(tmp_path: Path, docker: Dockerd) -> None:
     async def body(bench: Bench) -> None:
         line = "stat -c '%n %a %u %g' /conf /etc/key; cat /conf /run/secrets/pw /etc/key; "
         line += "(echo no >/conf) 2>&1; sleep 1000"
-        wanted = assignment(
+        task = assignment(
             *("t1", "sh", "-c", line),
             configs=(FileReference(name="conf", id="conf", mode=0o640, uid="7", gid="8"),),
             secrets=(
@@ -655,13 +657,13 @@ def test_configs_and_secrets_are_files(tmp_path: Path, docker: Dockerd) -> None:
         )
         bench.give("conf", b"one\n")
         with pytest.raises(Retryable, match="secret pw has not been received yet"):
-            await bench.engine.prepare(wanted, NODE)
+            await bench.engine.prepare(task, NODE)
         bench.give("pw", b"two\n", FileKind.SECRET)
         bench.give("key", b"three\n", FileKind.SECRET)
-        await bench.engine.prepare(wanted, NODE)
+        await bench.engine.prepare(task, NODE)
         await bench.engine.start(T1)
-        said = await bench.output_has("t1", "Read-only file system")
-        assert said.startswith("/conf 640 7 8\n/etc/key 400 0 0\none\ntwo\nthree\n")
+        output = await bench.output_has("t1", "Read-only file system")
+        assert output.startswith("/conf 640 7 8\n/etc/key 400 0 0\none\ntwo\nthree\n")
         ensure_tmpfs(bench.places.secrets)
         secrets = sorted((bench.places.secrets / "t1").iterdir())
         assert [path.read_bytes() for path in secrets] == [b"two\n", b"three\n"]
@@ -673,16 +675,14 @@ def test_configs_and_secrets_are_files(tmp_path: Path, docker: Dockerd) -> None:
     on_bench(tmp_path, docker, body)
 
 
-def test_what_undoes_a_failed_attempt_leaves_the_next_alone(
-    tmp_path: Path, docker: Dockerd
-) -> None:
+def test_cleanup_of_failed_attempt_does_not_affect_retry(tmp_path: Path, docker: Dockerd) -> None:
     async def body(bench: Bench) -> None:
         secrets = (FileReference(name="pw", id="pw"),)
-        wanted = assignment("t1", "sleep", "1000", secrets=secrets, on_network=True)
+        task = assignment("t1", "sleep", "1000", secrets=secrets, on_network=True)
         with pytest.raises(Retryable, match="has not been received yet"):
-            await bench.engine.prepare(wanted, NODE)
+            await bench.engine.prepare(task, NODE)
         bench.give("pw", b"two", FileKind.SECRET)
-        await bench.engine.prepare(wanted, NODE)
+        await bench.engine.prepare(task, NODE)
         assert bench.network.attached == {"t1"}
         await bench.engine.start(T1)
 
@@ -690,9 +690,9 @@ def test_what_undoes_a_failed_attempt_leaves_the_next_alone(
 
 
 @pytest.mark.usefixtures("docker")
-def test_the_first_tasks_of_a_node_share_one_tmpfs(tmp_path: Path) -> None:
-    for turn in range(20):
-        folder, begins = tmp_path / str(turn), threading.Barrier(8)
+def test_concurrent_first_tasks_share_one_tmpfs(tmp_path: Path) -> None:
+    for attempt in range(20):
+        folder, begins = tmp_path / str(attempt), threading.Barrier(8)
 
         def hold(folder: Path = folder, begins: threading.Barrier = begins) -> None:
             begins.wait()
@@ -703,11 +703,11 @@ def test_the_first_tasks_of_a_node_share_one_tmpfs(tmp_path: Path) -> None:
         count = Path("/proc/mounts").read_text().count(f" {folder} tmpfs ")
         for _ in range(count):
             unmount_tmpfs(folder)
-        assert [each.exception() for each in holds] == [None] * 8
+        assert [future.exception() for future in holds] == [None] * 8
         assert count == 1
 
 
-def test_volumes_are_made_and_kept(tmp_path: Path, docker: Dockerd) -> None:
+def test_volumes_are_created_and_retained(tmp_path: Path, docker: Dockerd) -> None:
     async def body(bench: Bench) -> None:
         mounts = (
             Mount(kind=MountKind.VOLUME, source="data-{{.Task.Slot}}", target="/data"),
@@ -727,28 +727,34 @@ def test_volumes_are_made_and_kept(tmp_path: Path, docker: Dockerd) -> None:
             await bench.engine.remove(TaskId(task_id)) if task_id == "t1" else None
         assert bench.output("t2") == "x\nx\n1\n"
         await bench.engine.remove(TaskId("t2"))
-        assert [each["Name"] for each in docker.get("/volumes")["Volumes"]] == ["data-3"]
+        assert [volume["Name"] for volume in docker.get("/volumes")["Volumes"]] == ["data-3"]
         assert (tmp_path / "made" / "file").exists()
 
     on_bench(tmp_path, docker, body)
 
 
 def _files_with_data() -> bytes:
-    """busybox, and /data of user 7 and group 8 with a file. Made without a RUN line, for which
-    Podman demands a limit of 1048576 open files, more than root may set in some containers."""
-    folder, file = tarfile.TarInfo("data"), tarfile.TarInfo("data/f")
-    folder.type, folder.mode, folder.uid, folder.gid = tarfile.DIRTYPE, 0o750, 7, 8
+    """Return busybox's files plus /data, which is owned by 7:8 and contains one file.
+
+    This avoids a RUN instruction, for which Podman requires a limit of 1048576 open files. That is
+    more than root may set in some containers.
+    """
+    directory, file = tarfile.TarInfo("data"), tarfile.TarInfo("data/f")
+    directory.type, directory.mode, directory.uid, directory.gid = tarfile.DIRTYPE, 0o750, 7, 8
     file.size = 2
     out = io.BytesIO(busybox_files())
     with tarfile.open(fileobj=out, mode="a") as tar:
-        tar.addfile(folder)
+        tar.addfile(directory)
         tar.addfile(file, io.BytesIO(b"x\n"))
     return out.getvalue()
 
 
-def test_a_shared_volume_begins_as_the_engines_own_do(tmp_path: Path, docker: Dockerd) -> None:
-    """With what the image has there, and its owner. No link can redirect it, and links inside it
-    work. Without its storage no container is prepared."""
+def test_shared_volume_is_initialized_like_local_volume(tmp_path: Path, docker: Dockerd) -> None:
+    """It gets the image's files and owner.
+
+    Symlinks cannot redirect it, but work inside it. No container is prepared while its storage is
+    missing.
+    """
 
     async def body(bench: Bench) -> None:
         image = "skep-test/content:1"
@@ -759,10 +765,10 @@ def test_a_shared_volume_begins_as_the_engines_own_do(tmp_path: Path, docker: Do
         for task_id in ("t1", "t2"):
             await bench.run(task_id, "sh", "-c", line, mounts=mounts, image=image)
             assert (await bench.ended(task_id)).exit_code == 0, bench.output(task_id)
-        assert [bench.output(each) for each in ("t1", "t2")] == ["x\n7:8:750\n", "y\n7:8:750\n"]
+        assert [bench.output(name) for name in ("t1", "t2")] == ["x\n7:8:750\n", "y\n7:8:750\n"]
         assert (tmp_path / "volumes/data/f").read_text() == "y\n"
 
-        # Podman has the storage mounted for a moment longer than containers run.
+        # Podman keeps the storage mounted briefly after containers exit.
         for task_id in ("t1", "t2"):
             await bench.engine.remove(TaskId(task_id))
         data, host = tmp_path / "volumes/data", tmp_path / "host"
@@ -788,8 +794,8 @@ def test_a_shared_volume_begins_as_the_engines_own_do(tmp_path: Path, docker: Do
     on_bench(tmp_path, docker, body)
 
 
-def test_mounts_are_what_was_asked_for(tmp_path: Path, docker: Dockerd) -> None:
-    """Engines that offer Docker's API may ignore unknown fields."""
+def test_mounts_match_the_spec(tmp_path: Path, docker: Dockerd) -> None:
+    """Engines that implement the Docker API may ignore unknown fields."""
 
     async def body(bench: Bench) -> None:
         options = pairs({"type": "tmpfs", "device": "tmpfs", "o": "size=1m"})
@@ -818,7 +824,7 @@ def test_mounts_are_what_was_asked_for(tmp_path: Path, docker: Dockerd) -> None:
     on_bench(tmp_path, docker, body)
 
 
-def test_health_is_asked_inside(tmp_path: Path, docker: Dockerd) -> None:
+def test_health_check_runs_inside_container(tmp_path: Path, docker: Dockerd) -> None:
     async def body(bench: Bench) -> None:
         await bench.run("t1", *SLEEP, env=(("A", "1"),), user="nobody")
 
@@ -831,12 +837,12 @@ def test_health_is_asked_inside(tmp_path: Path, docker: Dockerd) -> None:
         assert await probe("CMD", "false") == "exit code 1"
         assert "nosuch" in str(await probe("CMD", "nosuch"))
         line = "echo waiting; exec sleep 4321"
-        # Docker may need longer to start it on a busy machine.
+        # On a busy machine, Docker may need longer to start the command.
         for timeout_s in (0.3, 3.0, 30.0):
-            said = await probe("CMD-SHELL", line, timeout_s=timeout_s)
-            if said != f"timed out after {timeout_s:g} s":
+            result = await probe("CMD-SHELL", line, timeout_s=timeout_s)
+            if result != f"timed out after {timeout_s:g} s":
                 break
-        assert said == f"timed out after {timeout_s:g} s: waiting"
+        assert result == f"timed out after {timeout_s:g} s: waiting"
         await eventually(lambda: "4321" not in str(docker.get("/containers/web.3.t1/top")))
         await bench.engine.stop(T1)
         assert await probe("CMD", "true") == "the task is not running"
@@ -844,7 +850,7 @@ def test_health_is_asked_inside(tmp_path: Path, docker: Dockerd) -> None:
     on_bench(tmp_path, docker, body)
 
 
-def test_an_images_health_check_is_told(tmp_path: Path, docker: Dockerd) -> None:
+def test_image_health_check_is_reported(tmp_path: Path, docker: Dockerd) -> None:
     async def body(bench: Bench) -> None:
         image = "skep-test/healthy:1"
         check = 'HEALTHCHECK --interval=7s --retries=9 CMD ["true"]'
@@ -862,7 +868,7 @@ def test_an_images_health_check_is_told(tmp_path: Path, docker: Dockerd) -> None
     on_bench(tmp_path, docker, body)
 
 
-def test_dockerd_comes_and_goes_and_tasks_go_on(tmp_path: Path, docker: Dockerd) -> None:
+def test_tasks_survive_dockerd_restarts(tmp_path: Path, docker: Dockerd) -> None:
     async def body(bench: Bench) -> None:
         await bench.run("t1", *SLEEP)
         await bench.run("t2", "sh", "-c", "while test ! -e /stop; do sleep 0.01; done; exit 5")
@@ -882,10 +888,10 @@ def test_dockerd_comes_and_goes_and_tasks_go_on(tmp_path: Path, docker: Dockerd)
         await bench.engine.stop(T1)
         await bench.ended("t1")
 
-        # An agent that starts while it is away.
+        # The agent starts while dockerd is down.
         await bench.run("t4", *SLEEP)
         docker.kill(signal.SIGKILL)
-        existing = {each.task_id: each.state for each in await bench.restart()}
+        existing = {task.task_id: task.state for task in await bench.restart()}
         assert existing[TaskId("t4")] is ExistingState.RUNNING
         docker.start()
         docker.call("DELETE", "/containers/web.3.t4?force=1")
@@ -896,7 +902,7 @@ def test_dockerd_comes_and_goes_and_tasks_go_on(tmp_path: Path, docker: Dockerd)
 
 @podman.needs_dockerd
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL])
-def test_containers_that_end_with_dockerd_say_so(
+def test_containers_stopped_with_dockerd_report_cause(
     tmp_path: Path, mortal_docker: Dockerd, number: signal.Signals
 ) -> None:
     async def body(bench: Bench) -> None:
@@ -905,7 +911,7 @@ def test_containers_that_end_with_dockerd_say_so(
         await bench.output_has("t1", "up")
         mortal_docker.kill(number)
         if number is signal.SIGTERM:
-            # It isn't known when it will return, and the task must be replaced now.
+            # dockerd may never return, so the task must be reported as exited now.
             await bench.ended("t1")
         mortal_docker.start()
         exit_ = await bench.ended("t1")
@@ -915,7 +921,7 @@ def test_containers_that_end_with_dockerd_say_so(
     on_bench(tmp_path, mortal_docker, body)
 
 
-def test_the_relay_plane_has_no_networks_for_containers(tmp_path: Path, docker: Dockerd) -> None:
+def test_relay_plane_rejects_container_networks(tmp_path: Path, docker: Dockerd) -> None:
     async def body(bench: Bench) -> None:
         with pytest.raises(Rejected, match="require the kernel data plane"):
             await bench.engine.prepare(assignment("t1", *SLEEP, on_network=True), NODE)

@@ -1,4 +1,4 @@
-"""Programs that run inside containers of a real Docker engine."""
+"""Running commands and copying files in containers on a real Docker engine."""
 
 from __future__ import annotations
 
@@ -31,12 +31,12 @@ SLEEP = ("sleep", "1000")
 def docker() -> Iterator[Dockerd]:
     if reason := why_not():
         pytest.skip(reason)
-    with dockerd() as made:
-        yield made
+    with dockerd() as engine:
+        yield engine
 
 
 async def whole(running: Execution) -> tuple[int | None, bytes, bytes]:
-    """Exit code, stdout and stderr."""
+    """Read an execution to its end, and return its exit code, stdout and stderr."""
     parts = {stream: b"" for stream in LogStream}
     while (output := await running.receive()).exit_code is None:
         assert not output.problem
@@ -45,52 +45,52 @@ async def whole(running: Execution) -> tuple[int | None, bytes, bytes]:
     return output.exit_code, parts[LogStream.STDOUT], parts[LogStream.STDERR]
 
 
-def test_what_it_says_and_how_it_ends(tmp_path: Path, docker: Dockerd) -> None:
+def test_exec_returns_output_and_exit_code(tmp_path: Path, docker: Dockerd) -> None:
     async def body(bench: Bench) -> None:
         await bench.run("t1", *SLEEP, env=(("WORD", "task"),))
         line = "echo $WORD $MORE; pwd; id -u; echo oops >&2; exit 7"
         spec = ExecSpec(
             argv=("sh", "-c", line), user="65534", working_dir="/tmp", env=(("MORE", "more"),)
         )
-        found = await whole(await bench.engine.exec(T1, spec))
-        assert found == (7, b"task more\n/tmp\n65534\n", b"oops\n")
-        code, *said = await whole(await bench.engine.exec(T1, ExecSpec(argv=("nope",))))
+        result = await whole(await bench.engine.exec(T1, spec))
+        assert result == (7, b"task more\n/tmp\n65534\n", b"oops\n")
+        code, *streams = await whole(await bench.engine.exec(T1, ExecSpec(argv=("nope",))))
         assert code in (126, 127)
-        assert b"nope" in b"".join(said)
+        assert b"nope" in b"".join(streams)
 
     on_bench(tmp_path, docker, body)
 
 
-def test_its_input_and_the_end_of_it(tmp_path: Path, docker: Dockerd) -> None:
+def test_exec_forwards_stdin_and_eof(tmp_path: Path, docker: Dockerd) -> None:
     async def body(bench: Bench) -> None:
         await bench.run("t1", *SLEEP)
-        given = os.urandom(1 << 20)
+        data = os.urandom(1 << 20)
         running = await bench.engine.exec(T1, ExecSpec(argv=("cat",), has_input=True))
         reading = asyncio.ensure_future(whole(running))
-        await running.send(given)
+        await running.send(data)
         await running.end_input()
-        code, said, _ = await reading
+        code, stdout, _ = await reading
         assert code == 0
-        assert said == given
+        assert stdout == data
 
     on_bench(tmp_path, docker, body)
 
 
-def test_a_terminal(tmp_path: Path, docker: Dockerd) -> None:
+def test_exec_with_terminal(tmp_path: Path, docker: Dockerd) -> None:
     async def body(bench: Bench) -> None:
         await bench.run("t1", *SLEEP)
         size = TerminalSize(rows=33, columns=77)
         spec = ExecSpec(argv=("sh",), is_tty=True, has_input=True, size=size)
         running = await bench.engine.exec(T1, spec)
         await running.send(b"stty size; exit 5\n")
-        code, said, _ = await whole(running)
+        code, stdout, _ = await whole(running)
         assert code == 5
-        assert b"33 77" in said
+        assert b"33 77" in stdout
 
     on_bench(tmp_path, docker, body)
 
 
-def test_who_lets_go_of_it_ends_it(tmp_path: Path, docker: Dockerd) -> None:
+def test_closing_exec_kills_its_process(tmp_path: Path, docker: Dockerd) -> None:
     async def body(bench: Bench) -> None:
         await bench.run("t1", *SLEEP)
         running = await bench.engine.exec(T1, ExecSpec(argv=("sh", "-c", "echo up; sleep 999")))
@@ -108,19 +108,19 @@ def test_who_lets_go_of_it_ends_it(tmp_path: Path, docker: Dockerd) -> None:
 
 
 def archive(*members: tuple[str, str, bytes]) -> bytes:
-    """A tar archive of names, each with what it links to or else its content."""
-    made = io.BytesIO()
-    with tarfile.open(fileobj=made, mode="w") as tar:
+    """Return a tar archive of (name, symlink target, content) members."""
+    buffer = io.BytesIO()
+    with tarfile.open(fileobj=buffer, mode="w") as tar:
         for name, target, content in members:
-            about = tarfile.TarInfo(name)
-            about.type = tarfile.SYMTYPE if target else tarfile.REGTYPE
-            about.linkname, about.size = target, len(content)
-            tar.addfile(about, io.BytesIO(content))
-    return made.getvalue()
+            info = tarfile.TarInfo(name)
+            info.type = tarfile.SYMTYPE if target else tarfile.REGTYPE
+            info.linkname, info.size = target, len(content)
+            tar.addfile(info, io.BytesIO(content))
+    return buffer.getvalue()
 
 
 async def copy_in(bench: Bench, path: str, data: bytes) -> int | None:
-    """Copy an archive into the task; returns 0 or the engine's status."""
+    """Copy an archive into the task, and return 0 or the engine's HTTP status."""
     copying = bench.engine.start_operation(TaskJob(task="t1", action=TaskAction.WRITE, path=path))
     reading = asyncio.ensure_future(whole(copying))
     await copying.send(data)
@@ -128,16 +128,16 @@ async def copy_in(bench: Bench, path: str, data: bytes) -> int | None:
     return (await reading)[0]
 
 
-def test_copied_files_stay_inside_of_the_container(tmp_path: Path, docker: Dockerd) -> None:
-    """Whatever links its processes, or the archive, have to folders of the node."""
+def test_copied_files_stay_inside_container(tmp_path: Path, docker: Dockerd) -> None:
+    """Symlinks to host directories, in the container or in the archive, do not escape it."""
     outside = tmp_path / "outside"
     outside.mkdir()
 
     async def body(bench: Bench) -> None:
         await bench.run("t1", *SLEEP)
         inside = f"mkdir -p {outside} && ln -s {outside} /tmp/a && ln -s /../..{outside} /tmp/b"
-        made = await whole(await bench.engine.exec(T1, ExecSpec(argv=("sh", "-c", inside))))
-        assert made == (0, b"", b"")
+        result = await whole(await bench.engine.exec(T1, ExecSpec(argv=("sh", "-c", inside))))
+        assert result == (0, b"", b"")
         for number, path in enumerate(("/tmp/a", "/tmp/b", f"/tmp/../../../..{outside}")):
             assert await copy_in(bench, path, archive((f"f{number}", "", b"hello"))) == 0
         tricky = archive(("c", str(outside), b""), ("c/f3", "", b"hello"))
@@ -147,38 +147,38 @@ def test_copied_files_stay_inside_of_the_container(tmp_path: Path, docker: Docke
         assert {b"f0", b"f1", b"f2"} <= set(listing[1].split())
 
         job = TaskJob(task="t1", action=TaskAction.READ, path=f"{outside}/f0")
-        code, said, _ = await whole(bench.engine.start_operation(job))
+        code, stdout, _ = await whole(bench.engine.start_operation(job))
         assert code == 0
-        assert b"hello" in said
+        assert b"hello" in stdout
 
     on_bench(tmp_path, docker, body)
     assert list(outside.iterdir()) == []
 
 
 def test_processes_are_listed_without_environments(tmp_path: Path, docker: Dockerd) -> None:
-    """Those who may only read output see them, and a process may have read its secrets."""
+    """Users who may only read logs can list processes, and an environment may contain secrets."""
 
     async def body(bench: Bench) -> None:
         await bench.run("t1", *SLEEP)
 
-        async def listed(options: str) -> tuple[int | None, bytes]:
-            given = (("ps_args", options),)
-            job = TaskJob(task="t1", action=TaskAction.PROCESSES, options=given)
+        async def list_processes(options: str) -> tuple[int | None, bytes]:
+            job_options = (("ps_args", options),)
+            job = TaskJob(task="t1", action=TaskAction.PROCESSES, options=job_options)
             output = await bench.engine.start_operation(job).receive()
             return output.exit_code, output.data
 
         for options in ("", "aux", "-o pid,args"):
-            code, said = await listed(options)
+            code, listing = await list_processes(options)
             assert code == 0
-            assert b"sleep" in said
-        code, said = await listed("auxe")
-        assert code == 400, said
-        assert b"ps_args" in said
+            assert b"sleep" in listing
+        code, listing = await list_processes("auxe")
+        assert code == 400, listing
+        assert b"ps_args" in listing
 
     on_bench(tmp_path, docker, body)
 
 
-def test_a_task_that_doesn_t_run_runs_nothing_else(tmp_path: Path, docker: Dockerd) -> None:
+def test_exec_in_stopped_task_is_rejected(tmp_path: Path, docker: Dockerd) -> None:
     async def body(bench: Bench) -> None:
         await bench.run("t1", "true")
         await bench.ended("t1")
@@ -189,25 +189,23 @@ def test_a_task_that_doesn_t_run_runs_nothing_else(tmp_path: Path, docker: Docke
 
 
 def children(pid: int) -> list[int]:
-    """The processes in the pid namespace of this one."""
-    own = os.readlink(f"/proc/{pid}/ns/pid")
-    found = []
+    """Return the processes in the same PID namespace as `pid`."""
+    namespace = os.readlink(f"/proc/{pid}/ns/pid")
+    pids = []
     for entry in Path("/proc").iterdir():
         if entry.name.isdigit():
             try:
-                if os.readlink(entry / "ns/pid") == own:
-                    found.append(int(entry.name))
+                if os.readlink(entry / "ns/pid") == namespace:
+                    pids.append(int(entry.name))
             except OSError:
                 continue
-    return found
+    return pids
 
 
-def test_all_that_runs_in_it_is_below_the_control_group_of_its_network(
-    tmp_path: Path, docker: Dockerd
-) -> None:
+def test_all_container_processes_are_under_network_cgroup(tmp_path: Path, docker: Dockerd) -> None:
     root = cgroup.root()
     if root is None:
-        pytest.skip("no control groups of version 2 here")
+        pytest.skip("requires cgroup v2")
     name = f"skt-{os.getpid()}"
 
     async def body(bench: Bench) -> None:
@@ -220,9 +218,9 @@ def test_all_that_runs_in_it_is_below_the_control_group_of_its_network(
         assert (await running.receive()).data == b"up\n"
         inside = children(pid)
         assert len(inside) > 1
-        for each in inside:
-            # Inside a container, its own control group is the root.
-            assert below in Path(f"/proc/{each}/cgroup").read_text()
+        for member in inside:
+            # Read from the host, because a container sees its own cgroup as the root.
+            assert below in Path(f"/proc/{member}/cgroup").read_text()
         await running.close()
         await bench.engine.stop(T1)
         await bench.engine.remove(T1)

@@ -1,4 +1,6 @@
-"""A real agent, a real Docker engine and a registry with logins: from a pull to a task's end."""
+"""A task's lifecycle from pull to removal, with a real agent, Docker engine and authenticated
+registry.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +39,7 @@ from tests.unit.worker.test_main import AgentProcess, agent_process, fake_leader
 pytestmark = pytest.mark.process
 
 T1 = TaskId("t1")
-# The kernel kills a process of it for its memory.
+# The first command is OOM-killed.
 SCRIPT = "{ tail /dev/zero; } 2>/dev/null; echo ready; exec sleep 1000"
 
 
@@ -45,8 +47,8 @@ SCRIPT = "{ tail /dev/zero; } 2>/dev/null; echo ready; exec sleep 1000"
 def docker() -> Iterator[Dockerd]:
     if reason := why_not():
         pytest.skip(reason)
-    with dockerd() as made:
-        yield made
+    with dockerd() as engine:
+        yield engine
 
 
 def free_port() -> int:
@@ -57,8 +59,8 @@ def free_port() -> int:
 
 
 def scraped(port: int) -> list[str]:
-    with urllib.request.urlopen(f"http://127.0.0.1:{port}/metrics", timeout=10) as answer:
-        return [line for line in answer.read().decode().splitlines() if line[:1] != "#"]
+    with urllib.request.urlopen(f"http://127.0.0.1:{port}/metrics", timeout=10) as response:
+        return [line for line in response.read().decode().splitlines() if line[:1] != "#"]
 
 
 def assigned(of: Assignment) -> Assignment:
@@ -70,30 +72,31 @@ def message(leader: FakeLeader) -> str:
     return status.message if status else ""
 
 
-def test_from_a_login_that_is_missing_to_a_containers_figures_and_output(
-    tmp_path: Path, docker: Dockerd
-) -> None:
+def test_private_image_pull_progress_metrics_and_logs(tmp_path: Path, docker: Dockerd) -> None:
     registry = Registry(auth="token", users={"keeper": "honey"})
     image = make_image({"big": os.urandom(4_000_000)}, Cmd=["sh", "-c", SCRIPT])
     metrics = free_port()
 
     async def follow(leader: FakeLeader, agent: AgentProcess) -> None:
-        await until("a login is missed", lambda: "requires authentication: skep" in message(leader))
+        await until(
+            "missing credentials are reported",
+            lambda: "requires authentication: skep" in message(leader),
+        )
         assert "skep registry login 127.0.0.1:" in message(leader)
         registry.bytes_per_s = 1_000_000
         leader.logins = (
             RegistryCredentials(server=registry.server, username="keeper", password="honey"),
         )
         await leader.hang_up()
-        await until("how far it is is told", lambda: "% of 5." in message(leader))
-        await until("it runs", lambda: leader.is_in("t1", TaskState.RUNNING))
+        await until("pull progress is reported", lambda: "% of 5." in message(leader))
+        await until("the task is running", lambda: leader.is_in("t1", TaskState.RUNNING))
         record = json.loads((tmp_path / "agent" / "images.json").read_text())
-        assert [each["id"] for each in record["images"]] == [image.id]
+        assert [entry["id"] for entry in record["images"]] == [image.id]
         lines = await asyncio.to_thread(scraped, metrics)
         labels = '{service="web",slot="3",task="t1"}'
-        figures = dict(line.rsplit(" ", 1) for line in lines if labels in line)
-        assert float(figures[f"skep_task_memory_bytes{labels}"]) > 0
-        assert float(figures[f"skep_task_pids{labels}"]) >= 1
+        samples = dict(line.rsplit(" ", 1) for line in lines if labels in line)
+        assert float(samples[f"skep_task_memory_bytes{labels}"]) > 0
+        assert float(samples[f"skep_task_pids{labels}"]) >= 1
         assert "honey" not in agent.log
 
     async def body() -> None:
@@ -121,13 +124,13 @@ def test_from_a_login_that_is_missing_to_a_containers_figures_and_output(
                     stream_id="o1", tasks=(TaskLogRequest(task_id=T1),), follow=True
                 )
                 await leader.send(LeaderMessage(logs=order))
-                await until("its output comes", lambda: bytes(output) == b"ready")
+                await until("the logs arrive", lambda: bytes(output) == b"ready")
                 await until("a kill is reported", lambda: leader.stored[T1].memory_kills == 1)
                 kills = 'skep_task_memory_kills_total{service="web",slot="3",task="t1"} 1.0'
                 assert kills in await asyncio.to_thread(scraped, metrics)
                 await leader.set_desired_state("t1", DesiredState.REMOVE)
-                await until("it ends", lambda: leader.is_in("t1", TaskState.SHUTDOWN))
-                await until("it is removed", lambda: docker.containers() == [])
+                await until("the task has stopped", lambda: leader.is_in("t1", TaskState.SHUTDOWN))
+                await until("the container is removed", lambda: docker.containers() == [])
             await listener.close()
         assert leader.problems == []
         disk.close()

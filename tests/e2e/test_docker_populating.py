@@ -1,4 +1,6 @@
-"""Empty volumes get the image's files, but not from the engine if others can write to them."""
+"""Empty volumes are populated from the image, but not by the engine if other tasks can write to
+them.
+"""
 
 from __future__ import annotations
 
@@ -83,7 +85,7 @@ def test_the_engine_populates_only_private_volumes(tmp_path: Path, docker: Docke
     on_bench(tmp_path, docker, body)
 
 
-def test_a_step_populates_what_is_still_empty(tmp_path: Path, docker: Dockerd) -> None:
+def test_pre_start_step_populates_empty_volumes(tmp_path: Path, docker: Dockerd) -> None:
     async def body(bench: Bench) -> None:
         mounts = (LOCAL, replace(LOCAL, source="empty", target="/bin", is_no_copy=True))
         steps = (Hook(command=("true",), image=IMAGE, is_per_replica=True),)
@@ -122,7 +124,7 @@ def test_the_engine_does_not_mount_the_volumes_of_a_waiting_untrusted_task(
     async def body(bench: Bench) -> None:
         new = assignment("t1", "/missing", mounts=(LOCAL,))
         waiting = replace(new, task=replace(new.task, desired_state=DesiredState.READY))
-        with pytest.raises(Rejected, match="no program"):
+        with pytest.raises(Rejected, match="not found in the image"):
             await bench.engine.prepare(waiting, NODE)
         await bench.engine.remove(TaskId("t1"))
         await bench.engine.prepare(replace(waiting, is_confined=True), NODE)
@@ -142,7 +144,7 @@ def test_preparing_creates_no_mount_points_in_volumes(tmp_path: Path, docker: Do
     on_bench(tmp_path, docker, body)
 
 
-def test_copies_are_completed_and_replace_nothing(tmp_path: Path) -> None:
+def test_interrupted_copies_are_completed_without_overwriting(tmp_path: Path) -> None:
     if reason := why_not():
         pytest.skip(reason)
     image, volume = tmp_path / "image", tmp_path / "volume"

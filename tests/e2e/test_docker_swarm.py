@@ -1,6 +1,6 @@
-"""A machine of a real Docker Swarm becomes a node of Skep's, and its services move.
+"""Migrating a real Docker Swarm machine and its services to Skep.
 
-`make test SUITE=docker` runs this, and CI doesn't: a Swarm takes its time.
+`make test SUITE=docker` runs this test. CI does not, because Swarm is slow.
 """
 
 from __future__ import annotations
@@ -23,59 +23,59 @@ pytestmark = [
     pytest.mark.process,
     needs_namespaces(),
     pytest.mark.skipif(bool(why_not()), reason=why_not()),
-    pytest.mark.skipif(podman.IS_WANTED, reason="Podman has no Swarm"),
+    pytest.mark.skipif(podman.IS_WANTED, reason="Podman does not support Swarm mode"),
     pytest.mark.skipif(
         not os.environ.get("SKEP_TEST_SWARM"), reason="run by 'make test SUITE=docker'"
     ),
 ]
 
-# Docker looks for an image without a digest in its registry first; nothing listens here.
+# Docker first looks up an image without a digest in its registry. Nothing listens on this port.
 IMAGE = f"127.0.0.1:1/{BUSYBOX}"
 SOON_S = 60.0
 
 
 @pytest.fixture
 def host(tmp_path: Path) -> Iterator[Host]:
-    with lab(1) as made:
-        # Swarms refuse engines that keep containers during a restart.
-        docker = Dockerd(has_live_restore=False, namespace=made.path("n1"))
-        found = Host(tmp_path, made.path("n1"), made.address("n1"), docker)
+    with lab(1) as network:
+        # Swarm mode is incompatible with live-restore.
+        docker = Dockerd(has_live_restore=False, namespace=network.path("n1"))
+        machine = Host(tmp_path, network.path("n1"), network.address("n1"), docker)
         try:
             docker.start()
-            yield found
+            yield machine
         finally:
-            found.clean()
+            machine.clean()
             docker.remove()
 
 
 def found_swarm(host: Host) -> dict[str, Any]:
-    """Create a Swarm with the stack "shop" of one service; returns the service's spec."""
+    """Create a Swarm with the single-service stack "shop", and return the service's spec."""
     docker = host.docker
     docker.make_image(IMAGE, busybox_files(), "ENV PATH=/bin")
     docker.call("POST", "/swarm/init", {"AdvertiseAddr": host.address, "ListenAddr": "0.0.0.0"})
-    of_stack = {"com.docker.stack.namespace": "shop"}
-    made = {
-        kind: docker.call("POST", f"/{kind}s/create", {"Name": f"shop_{kind}", **more})["ID"]
-        for kind, more in (
-            ("config", {"Labels": of_stack, "Data": base64.b64encode(b"port = 1\n").decode()}),
-            ("secret", {"Labels": of_stack, "Data": base64.b64encode(b"s3cr\0t").decode()}),
+    stack_labels = {"com.docker.stack.namespace": "shop"}
+    ids = {
+        kind: docker.call("POST", f"/{kind}s/create", {"Name": f"shop_{kind}", **fields})["ID"]
+        for kind, fields in (
+            ("config", {"Labels": stack_labels, "Data": base64.b64encode(b"port = 1\n").decode()}),
+            ("secret", {"Labels": stack_labels, "Data": base64.b64encode(b"s3cr\0t").decode()}),
         )
     }
-    network = {"Name": "shop_default", "Driver": "overlay", "Labels": of_stack}
+    network = {"Name": "shop_default", "Driver": "overlay", "Labels": stack_labels}
     docker.call("POST", "/networks/create", network)
     files = {
         f"{kind.capitalize()}s": [
             {
-                f"{kind.capitalize()}ID": made[kind],
+                f"{kind.capitalize()}ID": ids[kind],
                 f"{kind.capitalize()}Name": f"shop_{kind}",
                 "File": {"Name": kind, "UID": "0", "GID": "0", "Mode": 0o400},
             }
         ]
-        for kind in made
+        for kind in ids
     }
     spec = {
         "Name": "shop_db",
-        "Labels": of_stack,
+        "Labels": stack_labels,
         "TaskTemplate": {
             "ContainerSpec": {
                 "Image": IMAGE,
@@ -97,25 +97,25 @@ def found_swarm(host: Host) -> dict[str, Any]:
 
 
 def running(docker: Dockerd) -> list[str]:
-    """The ids of running containers."""
-    return [each["Id"] for each in docker.containers() if each["State"] == "running"]
+    """Return the IDs of the running containers."""
+    return [container["Id"] for container in docker.containers() if container["State"] == "running"]
 
 
 def settings(docker: Dockerd) -> dict[str, Any]:
-    """What the only running container has from its service."""
+    """Return the service-defined settings of the only running container."""
     (container,) = running(docker)
-    found = docker.inspect(container)
-    config, limits = found["Config"], found["HostConfig"]
+    details = docker.inspect(container)
+    config, limits = details["Config"], details["HostConfig"]
     return {
         **{key: config[key] for key in ("Image", "Entrypoint", "Cmd", "WorkingDir", "Env")},
         **{key: limits[key] for key in ("Memory", "NanoCpus")},
-        "Volumes": {each["Name"] for each in found["Mounts"] if each["Type"] == "volume"},
+        "Volumes": {mount["Name"] for mount in details["Mounts"] if mount["Type"] == "volume"},
     }
 
 
-def test_a_service_moves_with_its_data_while_both_are_on_one_engine(host: Host) -> None:
+def test_service_migrates_with_its_data_on_shared_engine(host: Host) -> None:
     docker, spec = host.docker, found_swarm(host)
-    eventually(lambda: len(running(docker)) == 1, SOON_S, "the Swarm runs it")
+    eventually(lambda: len(running(docker)) == 1, SOON_S, "Swarm runs the service")
     before = settings(docker)
     host.found()
     moved = host.root / "moved"
@@ -124,7 +124,7 @@ def test_a_service_moves_with_its_data_while_both_are_on_one_engine(host: Host) 
     service = docker.get("/services/shop_db")
     spec["Mode"]["Replicated"]["Replicas"] = 0
     docker.call("POST", f"/services/shop_db/update?version={service['Version']['Index']}", spec)
-    eventually(lambda: not running(docker), SOON_S, "the Swarm has stopped it")
+    eventually(lambda: not running(docker), SOON_S, "Swarm has stopped the service")
     host.skep("stack", "deploy", "-c", str(moved / "shop.yaml"), within_s=SOON_S)
 
     assert settings(docker) == before
@@ -132,7 +132,7 @@ def test_a_service_moves_with_its_data_while_both_are_on_one_engine(host: Host) 
     assert host.skep("exec", "shop_db", "sh", "-c", line) == (
         "started\nstarted\ns3cr\0tport = 1\n1\n"
     )
-    # The Swarm's end changes nothing.
+    # Leaving the Swarm has no effect.
     docker.call("POST", "/swarm/leave?force=1")
     assert len(running(docker)) == 1
     assert "in sync" in host.skep("network", "doctor")

@@ -27,7 +27,7 @@ REJECTED = "this machine is a duplicate of node w1"
 
 @contextmanager
 def agent_of(directory: Path) -> Generator[Path]:
-    """Run the agent of a copied directory; yields its log."""
+    """Run an agent from a copied state directory, and yield the path of its log."""
     log = directory / "log"
     command = (sys.executable, "-m", "skep.worker.main", "--config", str(directory / "agent.json"))
     with log.open("w") as output, subprocess.Popen(command, stderr=output) as agent:
@@ -52,7 +52,7 @@ def running_pids(cluster: LocalCluster) -> list[int]:
     return [task.status.pid for task in tasks if task.status.pid and task.lost_at_ns is None]
 
 
-def test_a_copy_stays_out_until_an_administrator_accepts_it(tmp_path: Path) -> None:
+def test_duplicate_is_rejected_until_admin_accepts_it(tmp_path: Path) -> None:
     flags = ("--managers", "1", "--workers", "1", "--engine", "process")
     with local_cluster(tmp_path / "home", *flags, stack=None) as cluster:
         cluster.skep("service", "create", "--name", "db", "--", "sleep", "3600")
@@ -80,7 +80,7 @@ def test_a_copy_stays_out_until_an_administrator_accepts_it(tmp_path: Path) -> N
         with pytest.raises(CallError, match=REJECTED):
             asyncio.run(call(managers, credentials, "Leave", leaving, LeaveResponse))
 
-        # Managers forget whatever they had in memory, and the original is away.
+        # The manager loses its in-memory state, and the original is down.
         cluster.kill("w1.agent", "m1")
         cluster.start("m1")
         eventually(lambda: is_w1(NodeState.DOWN), WITHIN_S, "w1 is down")

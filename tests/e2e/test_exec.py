@@ -1,4 +1,4 @@
-"""Programs inside tasks, by the command and by the SDK, through real processes."""
+"""Running commands inside process tasks, using the CLI and the SDK."""
 
 from __future__ import annotations
 
@@ -40,28 +40,32 @@ def exec_(
     )
 
 
-def test_a_program_runs_as_the_task_does(cluster: LocalCluster) -> None:
-    done = exec_(cluster, "web.1", "--", "sh", "-c", "echo $SKEP_TASK_SLOT; echo oops >&2; exit 7")
-    assert (done.returncode, done.stdout, done.stderr) == (7, b"1\n", b"oops\n")
+def test_exec_runs_in_task_environment(cluster: LocalCluster) -> None:
+    result = exec_(
+        cluster, "web.1", "--", "sh", "-c", "echo $SKEP_TASK_SLOT; echo oops >&2; exit 7"
+    )
+    assert (result.returncode, result.stdout, result.stderr) == (7, b"1\n", b"oops\n")
 
 
-def test_its_input_is_what_is_piped_in(cluster: LocalCluster) -> None:
-    given = os.urandom(1 << 20)
-    done = exec_(cluster, "-i", "web.1", "cat", given=given)
-    assert (done.returncode, done.stderr) == (0, b"")
-    assert done.stdout == given
+def test_exec_forwards_stdin(cluster: LocalCluster) -> None:
+    data = os.urandom(1 << 20)
+    result = exec_(cluster, "-i", "web.1", "cat", given=data)
+    assert (result.returncode, result.stderr) == (0, b"")
+    assert result.stdout == data
 
 
-def test_of_a_service_the_first_task_is_taken(cluster: LocalCluster) -> None:
-    done = exec_(cluster, "-e", "WORD=hello", "web", "--", "sh", "-c", "echo $WORD $SKEP_TASK_SLOT")
-    assert done.stdout == b"hello 1\n"
-    assert done.stderr == b"skep: note: web has 3 tasks; this is demo_web.1\n"
+def test_exec_on_service_uses_first_task(cluster: LocalCluster) -> None:
+    result = exec_(
+        cluster, "-e", "WORD=hello", "web", "--", "sh", "-c", "echo $WORD $SKEP_TASK_SLOT"
+    )
+    assert result.stdout == b"hello 1\n"
+    assert result.stderr == b"skep: note: web has 3 tasks; using demo_web.1\n"
 
 
-def test_a_variable_by_its_name_is_the_one_here(cluster: LocalCluster) -> None:
+def test_env_without_value_is_taken_from_client(cluster: LocalCluster) -> None:
     line = "echo $SKEP_HOME ${NO_SUCH_WORD-none}"
-    done = exec_(cluster, *("-e", "SKEP_HOME", "-e", "NO_SUCH_WORD"), "web.1", "sh", "-c", line)
-    assert done.stdout.decode() == f"{cluster.environ['SKEP_HOME']} none\n"
+    result = exec_(cluster, *("-e", "SKEP_HOME", "-e", "NO_SUCH_WORD"), "web.1", "sh", "-c", line)
+    assert result.stdout.decode() == f"{cluster.environ['SKEP_HOME']} none\n"
 
 
 @pytest.mark.parametrize(
@@ -69,38 +73,38 @@ def test_a_variable_by_its_name_is_the_one_here(cluster: LocalCluster) -> None:
     [
         (("nobody.1", "true"), 1, b"task 'nobody.1' not found"),
         (("web.1", "no-such-program"), 127, b"no-such-program"),
-        (("-u", "nobody", "web.1", "true"), 5, b"as the task's own user"),
+        (("-u", "nobody", "web.1", "true"), 5, b"always run as the task's user"),
         (("-w", "/no/such/folder", "web.1", "true"), 125, b"can't cd to /no/such/folder"),
-        (("-t", "web.1", "true"), 2, b"-t needs a terminal"),
-        (("web.1",), 2, b"what to run is missing"),
+        (("-t", "web.1", "true"), 2, b"the input device is not a TTY"),
+        (("web.1",), 2, b"a command is required"),
     ],
 )
-def test_what_can_t_be_run_is_told(
+def test_exec_failure_reports_cause(
     cluster: LocalCluster, words: tuple[str, ...], code: int, output: bytes
 ) -> None:
-    done = exec_(cluster, *words)
-    assert done.returncode == code, done.stderr
-    assert output in done.stderr
+    result = exec_(cluster, *words)
+    assert result.returncode == code, result.stderr
+    assert output in result.stderr
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root can run tasks as others")
-def test_each_stack_is_a_user_of_its_own_on_all_nodes(cluster: LocalCluster) -> None:
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can run tasks as other users")
+def test_each_stack_has_dedicated_uid_on_all_nodes(cluster: LocalCluster) -> None:
     def uids(name: str) -> set[int]:
         run = RunSpec(command=("sleep", "1000"), user="nobody")
         spec = ServiceSpec(name=name, replicas=3, task=TaskSpec(run=run))
         service = sdk.services.create(spec)
         sdk.wait_converged({service.id: service.revision}, timeout_s=60.0)
-        look = ExecSpec(argv=("id", "-u"))
-        return {int(sdk.tasks.exec(f"{name}.{slot}", look).stdout) for slot in (1, 2, 3)}
+        exec_spec = ExecSpec(argv=("id", "-u"))
+        return {int(sdk.tasks.exec(f"{name}.{slot}", exec_spec).stdout) for slot in (1, 2, 3)}
 
     with sync.connect(managers(cluster), identity=cluster.identity) as sdk:
-        one, other = uids("one"), uids("other")
-    assert len(one) == len(other) == 1
-    assert one != other
-    assert all(uid in TASK_UIDS for uid in one | other)
+        first_uids, second_uids = uids("one"), uids("other")
+    assert len(first_uids) == len(second_uids) == 1
+    assert first_uids != second_uids
+    assert all(uid in TASK_UIDS for uid in first_uids | second_uids)
 
 
-def test_any_manager_takes_it(cluster: LocalCluster) -> None:
+def test_exec_works_through_any_manager(cluster: LocalCluster) -> None:
     for address in managers(cluster):
         with sync.connect([address], identity=cluster.identity) as sdk:
             result = sdk.tasks.exec(
@@ -110,7 +114,7 @@ def test_any_manager_takes_it(cluster: LocalCluster) -> None:
             assert (result.exit_code, result.stdout) == (0, b"2\n")
 
 
-def test_it_is_killed_when_nobody_wants_it_any_more(cluster: LocalCluster) -> None:
+def test_closing_exec_kills_its_process(cluster: LocalCluster) -> None:
     with sync.connect(managers(cluster), identity=cluster.identity) as sdk:
         argv = ("sh", "-c", "echo $$; sleep 600; true")
         execution = sdk.tasks.start_exec("web.1", ExecSpec(argv=argv))
@@ -119,10 +123,10 @@ def test_it_is_killed_when_nobody_wants_it_any_more(cluster: LocalCluster) -> No
         pid = int(output.data)
         assert is_alive(pid)
         execution.close()
-        eventually(lambda: not is_alive(pid), 10.0, "it is gone")
+        eventually(lambda: not is_alive(pid), 10.0, "the process has exited")
 
 
-def test_it_is_spoken_to(cluster: LocalCluster) -> None:
+def test_sdk_streams_input_and_reports_errors(cluster: LocalCluster) -> None:
     with sync.connect(managers(cluster), identity=cluster.identity) as sdk:
         execution = sdk.tasks.start_exec("web.1", ExecSpec(argv=("cat",), has_input=True))
         execution.send(b"before")
@@ -139,40 +143,40 @@ def test_it_is_spoken_to(cluster: LocalCluster) -> None:
             sdk.tasks.exec("web.1", ExecSpec(argv=("true",), user="nobody"))
 
 
-def test_a_terminal_is_the_program_s_own(cluster: LocalCluster) -> None:
-    ours, theirs = pty.openpty()
+def test_exec_allocates_terminal(cluster: LocalCluster) -> None:
+    controller, terminal = pty.openpty()
     process = subprocess.Popen(
         [sys.executable, "-m", "skep.cli.main", "exec", "-it", "web.1", "sh"],
         env={**cluster.environ, "PS1": "> "},
         cwd=ROOT,
-        stdin=theirs,
-        stdout=theirs,
-        stderr=theirs,
+        stdin=terminal,
+        stdout=terminal,
+        stderr=terminal,
         start_new_session=True,
     )
-    os.close(theirs)
+    os.close(terminal)
     try:
-        os.set_blocking(ours, False)
-        fcntl.ioctl(ours, termios.TIOCSWINSZ, struct.pack("HHHH", 33, 77, 0, 0))
-        shown = bytearray()
+        os.set_blocking(controller, False)
+        fcntl.ioctl(controller, termios.TIOCSWINSZ, struct.pack("HHHH", 33, 77, 0, 0))
+        screen = bytearray()
 
         def shows(words: bytes) -> bool:
             with contextlib.suppress(BlockingIOError):
-                shown.extend(os.read(ours, 65536))
-            return words in shown
+                screen.extend(os.read(controller, 65536))
+            return words in screen
 
-        os.write(ours, b"tty && stty size\n")
-        eventually(lambda: shows(b"/dev/pts/"), 20.0, "it has a terminal")
-        eventually(lambda: shows(b"33 77"), 20.0, "of this one's size")
-        # Before the program has the terminal, Ctrl-C would reach only the shell.
-        os.write(ours, b"sh -c 'echo b$((1+1))c; exec sleep 600'\n")
-        eventually(lambda: shows(b"b2c"), 20.0, "a program runs")
-        os.write(ours, b"\x03")
-        os.write(ours, b"echo a$((1+1))b\n")
-        eventually(lambda: shows(b"a2b"), 20.0, "Ctrl-C reached it")
-        os.write(ours, b"exit 3\n")
+        os.write(controller, b"tty && stty size\n")
+        eventually(lambda: shows(b"/dev/pts/"), 20.0, "the command has a terminal")
+        eventually(lambda: shows(b"33 77"), 20.0, "the terminal size matches")
+        # Until the command is in the foreground, Ctrl-C would reach only the shell.
+        os.write(controller, b"sh -c 'echo b$((1+1))c; exec sleep 600'\n")
+        eventually(lambda: shows(b"b2c"), 20.0, "the command is running")
+        os.write(controller, b"\x03")
+        os.write(controller, b"echo a$((1+1))b\n")
+        eventually(lambda: shows(b"a2b"), 20.0, "Ctrl-C reached the command")
+        os.write(controller, b"exit 3\n")
         assert process.wait(20.0) == 3
     finally:
         process.kill()
         process.wait()
-        os.close(ours)
+        os.close(controller)

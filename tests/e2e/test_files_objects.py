@@ -1,4 +1,6 @@
-"""Configs, secrets and logins in a real cluster: kept through a leader's death, and kept secret."""
+"""Configs, secrets and registry credentials survive a leader failure, and secrets are never
+exposed.
+"""
 
 from __future__ import annotations
 
@@ -29,19 +31,21 @@ NOTICED_S = 20.0
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     home = tmp_path_factory.mktemp("files")
-    with local_cluster(home, "--workers", "1", stack=None) as it:
-        yield it
+    with local_cluster(home, "--workers", "1", stack=None) as started:
+        yield started
 
 
 @pytest.fixture
 def sdk(cluster: LocalCluster) -> Iterator[sync.Cluster]:
     rows = [row for row in cluster.processes() if row["kind"] == "manager"]
-    with sync.connect([str(row["address"]) for row in rows], identity=cluster.identity) as it:
-        yield it
+    with sync.connect(
+        [str(row["address"]) for row in rows], identity=cluster.identity
+    ) as connection:
+        yield connection
 
 
 def using(name: str, config: str, secret: str) -> ServiceSpec:
-    """A service of no tasks: what it names is kept for it all the same."""
+    """Return a service with no replicas, which still keeps its config and secret in use."""
     run = RunSpec(
         image="app",
         command=("serve",),
@@ -52,8 +56,8 @@ def using(name: str, config: str, secret: str) -> ServiceSpec:
 
 
 def fed(cluster: LocalCluster, data: bytes, *words: str) -> str:
-    """Run `skep words...` with this on its stdin."""
-    done = subprocess.run(
+    """Run `skep` with `data` on stdin, and return its combined output."""
+    result = subprocess.run(
         [sys.executable, "-m", "skep.cli.main", *words],
         env=cluster.environ,
         cwd=ROOT,
@@ -62,11 +66,11 @@ def fed(cluster: LocalCluster, data: bytes, *words: str) -> str:
         timeout=60.0,
         check=False,
     )
-    assert done.returncode == 0, done.stderr
-    return done.stdout.decode() + done.stderr.decode()
+    assert result.returncode == 0, result.stderr
+    return result.stdout.decode() + result.stderr.decode()
 
 
-def test_configs_and_secrets_from_birth_to_death_through_a_leaders_death(
+def test_config_and_secret_lifecycle_survives_leader_failure(
     cluster: LocalCluster, sdk: sync.Cluster, tmp_path: Path
 ) -> None:
     big = tmp_path / "big"
@@ -79,15 +83,17 @@ def test_configs_and_secrets_from_birth_to_death_through_a_leaders_death(
     leader = cluster.leader()
     cluster.kill(leader)
     try:
-        eventually(lambda: cluster.leader() not in ("", leader), NOTICED_S, "another leader")
+        eventually(
+            lambda: cluster.leader() not in ("", leader), NOTICED_S, "a new leader is elected"
+        )
         assert [row["name"] for row in cluster.rows("config", "ls")] == ["conf"]
-        found = sdk.configs.get("conf")
-        assert (found.config.id, found.services) == (id_, ("web",))
-        assert found.config.spec.data == big.read_bytes()
+        view = sdk.configs.get("conf")
+        assert (view.config.id, view.services) == (id_, ("web",))
+        assert view.config.spec.data == big.read_bytes()
         for kind, name in (("config", "conf"), ("secret", "key")):
-            done = cluster.run(kind, "rm", name)
-            assert done.returncode == 5, done
-            assert f"{kind} '{name}' is used by service web" in done.stderr
+            result = cluster.run(kind, "rm", name)
+            assert result.returncode == 5, result
+            assert f"{kind} '{name}' is used by service web" in result.stderr
     finally:
         cluster.start(leader)
 
@@ -98,12 +104,12 @@ def test_configs_and_secrets_from_birth_to_death_through_a_leaders_death(
     eventually(lambda: len(sdk.nodes.list(allow_stale=True)) == 4, NOTICED_S)
 
 
-def test_what_is_secret_comes_out_nowhere(cluster: LocalCluster, sdk: sync.Cluster) -> None:
-    """Not in what the command says, events, the raw watch, metrics, or any log of the cluster."""
-    began = sdk.info().version
-    said = fed(cluster, HIDDEN.encode(), "secret", "create", "hidden", "-")
+def test_secrets_are_never_exposed(cluster: LocalCluster, sdk: sync.Cluster) -> None:
+    """This covers CLI output, events, the raw watch, metrics and all of the cluster's logs."""
+    start_version = sdk.info().version
+    cli_output = fed(cluster, HIDDEN.encode(), "secret", "create", "hidden", "-")
     login = ("registry", "login", "-u", "me", "--password-stdin", "reg.example.com")
-    said += fed(cluster, HIDDEN.encode(), *login)
+    cli_output += fed(cluster, HIDDEN.encode(), *login)
     sdk.services.create(using("user", _config(sdk), "hidden"))
     for words in (
         ("secret", "inspect", "hidden"),
@@ -112,19 +118,19 @@ def test_what_is_secret_comes_out_nowhere(cluster: LocalCluster, sdk: sync.Clust
         ("registry", "ls", "--format", "json"),
         ("service", "inspect", "user"),
         ("service", "history", "user", "--format", "json"),
-        ("events", "--since", str(began), "--until", str(sdk.info().version)),
+        ("events", "--since", str(start_version), "--until", str(sdk.info().version)),
     ):
-        said += cluster.skep(*words)
+        cli_output += cluster.skep(*words)
     for words in (
         ("secret", "create", "hidden", "/etc/hostname"),
         ("secret", "rm", "hidden"),
         ("registry", "logout", "nosuch.io"),
     ):
-        done = cluster.run(*words)
-        assert done.returncode != 0
-        said += done.stdout + done.stderr
+        result = cluster.run(*words)
+        assert result.returncode != 0
+        cli_output += result.stdout + result.stderr
     watched = cluster.skep(
-        *("events", "--format", "objects", "--since", str(began)),
+        *("events", "--format", "objects", "--since", str(start_version)),
         *("--until", str(sdk.info().version)),
     )
     lines = [json.loads(line) for line in watched.splitlines()]
@@ -135,14 +141,16 @@ def test_what_is_secret_comes_out_nowhere(cluster: LocalCluster, sdk: sync.Clust
     metrics = b""
     for row in cluster.processes():
         if row["metrics"]:
-            with urllib.request.urlopen(f"http://{row['metrics']}/metrics", timeout=5.0) as answer:
-                metrics += answer.read()
+            with urllib.request.urlopen(
+                f"http://{row['metrics']}/metrics", timeout=5.0
+            ) as response:
+                metrics += response.read()
     logs = b"".join(Path(str(row["log"])).read_bytes() for row in cluster.processes())
     assert b"skep_" in metrics
     assert logs
-    out = said.encode() + watched.encode() + metrics + logs
+    out = cli_output.encode() + watched.encode() + metrics + logs
     assert not [form for form in FORMS if form in out]
-    # The journal has it, but encrypted.
+    # The Raft log contains the secret, but encrypted.
     files = b"".join(starmap(_unpacked, contents(cluster.home).items()))
     assert not [form for form in FORMS if form in files]
 

@@ -1,4 +1,4 @@
-"""What a real cluster knows about its last minutes, without Prometheus."""
+"""The built-in metrics history on a real cluster, without Prometheus."""
 
 from __future__ import annotations
 
@@ -21,26 +21,26 @@ HOST = "shop.example.org"
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    with local_cluster(tmp_path_factory.mktemp("history") / "skep") as made:
+    with local_cluster(tmp_path_factory.mktemp("history") / "skep") as started:
         router = ("--http-port", str(HTTP_PORT), "--https-port", str(HTTPS_PORT))
-        made.skep("ingress", "enable", *router, within_s=WITHIN_S)
+        started.skep("ingress", "enable", *router, within_s=WITHIN_S)
         route = f"host={HOST},port=8080"
-        made.skep("service", "update", "demo_web", "--http-add", route, within_s=WITHIN_S)
-        yield made
+        started.skep("service", "update", "demo_web", "--http-add", route, within_s=WITHIN_S)
+        yield started
 
 
 def highest(answer: GetHistoryResponse, measure: str) -> dict[str, float]:
-    """The highest points of the curves of a measure that have any."""
-    found = {}
+    """Return the maximum of each series of a metric, omitting series without nonzero data."""
+    peaks = {}
     for curve in answer.series:
-        known = [each for each in curve.points if each == each]
-        if curve.measure == measure and any(known):
-            found[curve.name] = max(known)
-    return found
+        values = [point for point in curve.points if point == point]
+        if curve.measure == measure and any(values):
+            peaks[curve.name] = max(values)
+    return peaks
 
 
 def ask(cluster: LocalCluster, port: int) -> int:
-    """The status of an answer to a request by host name."""
+    """Send a request with the test's Host header, and return its status, or 0 on failure."""
     node = cluster.workers()[0]["address"]
     connection = http.client.HTTPConnection(str(node), port, timeout=10)
     try:
@@ -52,10 +52,10 @@ def ask(cluster: LocalCluster, port: int) -> int:
         connection.close()
 
 
-def test_ports_and_host_names_have_curves(cluster: LocalCluster) -> None:
+def test_ports_and_hosts_have_time_series(cluster: LocalCluster) -> None:
     eventually(lambda: ask(cluster, HTTP_PORT) == 200, WITHIN_S)
 
-    def curves() -> bool:
+    def has_series() -> bool:
         for port in (8080, HTTP_PORT):
             assert ask(cluster, port) == 200
         ports = cluster.sdk.history.get(HistoryOf.PORTS, "demo_web", since_s=120, step_s=5)
@@ -63,22 +63,24 @@ def test_ports_and_host_names_have_curves(cluster: LocalCluster) -> None:
         has_latency = highest(hosts, "p99").keys() == {HOST}
         return has_latency and bool(highest(ports, "connections") and highest(hosts, "requests"))
 
-    eventually(curves, WITHIN_S, "curves of a port and a host")
-    shown = cluster.skep("service", "stats", "demo_web", "--since", "2m")
-    assert HOST in shown
-    assert "p99 latency" in shown
-    assert "release: revision 1" in shown
+    eventually(has_series, WITHIN_S, "time series of a port and a host")
+    output = cluster.skep("service", "stats", "demo_web", "--since", "2m")
+    assert HOST in output
+    assert "p99 latency" in output
+    assert "release: revision 1" in output
 
 
-def test_each_manager_has_the_history_also_of_lost_nodes(cluster: LocalCluster) -> None:
+def test_every_manager_retains_history_of_lost_nodes(cluster: LocalCluster) -> None:
     names = {str(row["name"]) for row in cluster.workers()}
 
     def has_copy(manager: str) -> bool:
-        """Whether this manager knows by itself what nodes have used."""
+        """Return whether this manager has a local copy of all nodes' usage history."""
         address = next(row["address"] for row in cluster.nodes() if row["name"] == manager)
-        with sync.connect([f"{address}:7410"], identity=cluster.identity) as one:
-            answer = one.history.get(HistoryOf.NODES, since_s=300, step_s=5, allow_stale=True)
-        return highest(answer, "memory").keys() == names
+        with sync.connect([f"{address}:7410"], identity=cluster.identity) as connection:
+            response = connection.history.get(
+                HistoryOf.NODES, since_s=300, step_s=5, allow_stale=True
+            )
+        return highest(response, "memory").keys() == names
 
     eventually(lambda: has_copy("m1"), WITHIN_S)
     lost = min(names)
@@ -91,10 +93,10 @@ def test_each_manager_has_the_history_also_of_lost_nodes(cluster: LocalCluster) 
     cluster.start(f"{lost}.agent")
 
 
-def test_the_board_shows_what_is_used(cluster: LocalCluster, tmp_path: Path) -> None:
-    def shown() -> bool:
+def test_top_shows_resource_usage(cluster: LocalCluster, tmp_path: Path) -> None:
+    def shows_memory() -> bool:
         lines = cluster.skep("top", "--once", "--sort", "memory").splitlines()
         [line] = [line for line in lines if line.startswith("demo_web ")]
         return "MiB" in line
 
-    eventually(shown, WITHIN_S)
+    eventually(shows_memory, WITHIN_S)

@@ -1,4 +1,4 @@
-"""Hooks of a stack in a cluster of real processes: their order, their failures, and a restart."""
+"""Lifecycle hooks of process tasks: their order, failures, and agent restarts."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ pytestmark = pytest.mark.process
 
 WITHIN_S = 60.0
 ROLLED_BACK = 6
-# Each program writes its name into one file.
+# The main command and each hook append their name to one file.
 STACK = """
 services:
   web:
@@ -45,41 +45,41 @@ def deploy(cluster: LocalCluster, tmp_path: Path, log: Path) -> Iterator[Deploy]
         text = STACK.format(log=log, release=release, replicas=replicas, after=after)
         (tmp_path / "stack.yaml").write_text(text)
         command = ("stack", "deploy", "-c", str(tmp_path / "stack.yaml"), "hooked")
-        done = cluster.run(*command, within_s=240.0)
-        run.said = done.stdout + done.stderr  # type: ignore[attr-defined]
-        return done.returncode
+        result = cluster.run(*command, within_s=240.0)
+        run.said = result.stdout + result.stderr  # type: ignore[attr-defined]
+        return result.returncode
 
     yield run
     cluster.run("stack", "rm", "hooked")
 
 
-def test_the_order_of_hooks(cluster: LocalCluster, log: Path, deploy: Deploy) -> None:
+def test_hooks_run_in_order(cluster: LocalCluster, log: Path, deploy: Deploy) -> None:
     def written() -> list[str]:
         lines = log.read_text().splitlines()
         log.write_text("")
         return lines
 
-    # A program and its post_start run side by side.
+    # The main command and its post_start hook run concurrently.
     assert deploy(1) == 0
-    found = written()
-    assert (found[:2], {*found[2:]}) == (["migrate 1", "place 1"], {"program 1", "ready 1"})
+    entries = written()
+    assert (entries[:2], {*entries[2:]}) == (["migrate 1", "place 1"], {"program 1", "ready 1"})
     assert deploy(1, replicas=2) == 0
-    found = written()
-    assert (found[0], {*found[1:]}) == ("place 1", {"program 1", "ready 1"})
+    entries = written()
+    assert (entries[0], {*entries[1:]}) == ("place 1", {"program 1", "ready 1"})
     assert deploy(2, replicas=1) == 0
-    found = written()
-    assert found[0] == "migrate 2"
-    assert sorted(found[1:]) == sorted(
+    entries = written()
+    assert entries[0] == "migrate 2"
+    assert sorted(entries[1:]) == sorted(
         ["leave 1", "leave 1", *(f"{name} 2" for name in ("place", "program", "ready"))]
     )
-    # Its failure is a warning, and the task has stopped all the same.
+    # A failed pre_stop hook is only a warning, and the task still stops.
     [ended] = [row for row in cluster.rows("service", "ps", "hooked_web") if row["error"]]
     assert "pre_stop" in ended["error"]
     assert ended["error"].endswith("failed: exit code 3")
     assert ended["state"] == "shutdown"
 
 
-def test_an_update_of_one_service_runs_its_migration_first(
+def test_service_update_runs_migration_first(
     cluster: LocalCluster, log: Path, deploy: Deploy
 ) -> None:
     assert deploy(1) == 0
@@ -90,19 +90,21 @@ def test_an_update_of_one_service_runs_its_migration_first(
     assert cluster.sdk.stacks.get("hooked").revision == 2
 
 
-def test_a_failed_hook_is_a_failed_update(cluster: LocalCluster, log: Path, deploy: Deploy) -> None:
+def test_failed_hook_fails_the_update(cluster: LocalCluster, log: Path, deploy: Deploy) -> None:
     assert deploy(1) == 0
     assert deploy(2, after="echo no route to db; exit 5") == ROLLED_BACK
     assert "exit code 5: no route to db" in deploy.said  # type: ignore[attr-defined]
 
 
 def test_a_hook_outlives_the_agent(cluster: LocalCluster, log: Path, deploy: Deploy) -> None:
-    """And runs once."""
+    """The hook also runs only once."""
     gate = log.with_name("gate")
     after = f"echo begin >>{log}; until [ -e {gate} ]; do sleep 0.1; done; echo end >>{log}"
     with ThreadPoolExecutor(1) as pool:
         deploying = pool.submit(deploy, 1, after=after)
-        eventually(lambda: log.exists() and "begin" in log.read_text(), WITHIN_S, "the hook")
+        eventually(
+            lambda: log.exists() and "begin" in log.read_text(), WITHIN_S, "the hook has started"
+        )
         [task] = cluster.tasks("hooked_web")
         agent = f"{task['node']}.agent"
         cluster.kill(agent)
@@ -110,7 +112,7 @@ def test_a_hook_outlives_the_agent(cluster: LocalCluster, log: Path, deploy: Dep
         gate.touch()
         assert deploying.result() == 0
     lines = log.read_text().splitlines()
-    # The program and the hook run side by side.
+    # The main command and the hook run concurrently.
     assert (lines[:2], lines[-1]) == (["migrate 1", "place 1"], "end")
     assert sorted(lines[2:-1]) == ["begin", "program 1"]
     [task] = cluster.tasks("hooked_web")

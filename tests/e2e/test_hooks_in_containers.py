@@ -1,4 +1,6 @@
-"""Hooks of real containers: what they have, how they end, and that each runs once."""
+"""Lifecycle hooks in real containers: their environment, exit status, and at-most-once
+execution.
+"""
 
 from __future__ import annotations
 
@@ -89,7 +91,7 @@ def test_hook_output_is_merged_by_time(tmp_path: Path, docker: Dockerd) -> None:
     on_bench(tmp_path, docker, body)
 
 
-def test_hook_output_never_goes_where_the_task_points(tmp_path: Path, docker: Dockerd) -> None:
+def test_hook_output_ignores_redirected_task_stdout(tmp_path: Path, docker: Dockerd) -> None:
     async def body(bench: Bench) -> None:
         os.mkfifo(tmp_path / "pipe")
         with open(os.open(tmp_path / "pipe", os.O_RDWR | os.O_NONBLOCK), "rb", 0) as pipe:
@@ -104,7 +106,7 @@ def test_hook_output_never_goes_where_the_task_points(tmp_path: Path, docker: Do
     on_bench(tmp_path, docker, body)
 
 
-def test_hooks_beside_the_program(tmp_path: Path, docker: Dockerd) -> None:
+def test_hooks_run_alongside_main_process(tmp_path: Path, docker: Dockerd) -> None:
     async def body(bench: Bench) -> None:
         await bench.run("t1", "sh", "-c", "echo begin; exec sleep 1000", env=(("A", "1"),))
         hook = run('echo "$A$B $(id -u) $(pwd)"', user="1000", working_dir="/tmp")
@@ -140,7 +142,7 @@ def test_a_hook_outlives_the_agent_and_runs_once(tmp_path: Path, docker: Dockerd
     on_bench(tmp_path, docker, body)
 
 
-def test_an_agent_may_end_before_a_hook_starts(tmp_path: Path, docker: Dockerd) -> None:
+def test_hook_runs_if_agent_restarts_before_it_starts(tmp_path: Path, docker: Dockerd) -> None:
     async def body(bench: Bench) -> None:
         await bench.run("t1", "sleep", "1000")
         hook = run("echo ran")
@@ -153,7 +155,7 @@ def test_an_agent_may_end_before_a_hook_starts(tmp_path: Path, docker: Dockerd) 
     on_bench(tmp_path, docker, body)
 
 
-def test_the_next_hook_ends_the_one_before(tmp_path: Path, docker: Dockerd) -> None:
+def test_next_hook_kills_previous_hook(tmp_path: Path, docker: Dockerd) -> None:
     async def body(bench: Bench) -> None:
         await bench.run("t1", "sleep", "1000")
         waiting = asyncio.ensure_future(bench.engine.run_hook(T1, run("echo on; exec sleep 1000")))
@@ -164,7 +166,7 @@ def test_the_next_hook_ends_the_one_before(tmp_path: Path, docker: Dockerd) -> N
     on_bench(tmp_path, docker, body)
 
 
-def test_a_program_that_ends_takes_its_hook_along(tmp_path: Path, docker: Dockerd) -> None:
+def test_main_process_exit_terminates_hook(tmp_path: Path, docker: Dockerd) -> None:
     async def body(bench: Bench) -> None:
         await bench.run("t1", "sleep", "1")
         with pytest.raises(Retryable, match="has exited"):
@@ -178,25 +180,26 @@ def step(number: int, line: str) -> HookRun:
     return HookRun(name=f"pre_start.{number}", hook=hook, is_pre_start=True)
 
 
-def test_steps_before_the_program(tmp_path: Path, docker: Dockerd) -> None:
-    """They have its network and its volumes, also those without a name."""
+def test_pre_start_steps_run_before_main_process(tmp_path: Path, docker: Dockerd) -> None:
+    """The steps share the task's network and volumes, including anonymous volumes."""
 
     async def body(bench: Bench) -> None:
         first = step(0, "echo first >/data/a; ip -4 -o address")
         second = step(1, "cat /data/a; exit 3")
-        of = assignment(
+        task = assignment(
             *("t1", "sh", "-c", "cat /data/a; exec sleep 1000"),
             on_network=True,
             pre_start=(Hook(command=("false",)), first.hook, second.hook),
             mounts=(Mount(kind=MountKind.VOLUME, target="/data"),),
         )
-        await bench.engine.prepare(of, NODE)
+        await bench.engine.prepare(task, NODE)
         assert await bench.engine.run_hook(T1, first) == ""
         assert await bench.engine.run_hook(T1, second) == "exit code 3: first"
         log = await bench.engine.logs(T1, LogQuery())
         assert [line.text for line in (await log.read()).lines] == [b"first"]
         log.close()
-        # An engine starts what it is asked to. The output of steps is then the program's.
+        # The engine starts the task despite the failed step. The steps' output then becomes part of
+        # the task's logs.
         await bench.engine.start(T1)
         output = await wait_for_output(bench, "first\nfirst\n")
         assert ADDRESS in output.partition("first\n")[0]
@@ -205,7 +208,7 @@ def test_steps_before_the_program(tmp_path: Path, docker: Dockerd) -> None:
     on_bench(tmp_path, docker, body)
 
 
-def test_a_stop_before_the_start_ends_a_step(tmp_path: Path, docker: Dockerd) -> None:
+def test_stop_before_start_terminates_step(tmp_path: Path, docker: Dockerd) -> None:
     async def body(bench: Bench) -> None:
         long = step(0, "exec sleep 1000")
         await bench.engine.prepare(assignment("t1", "true", pre_start=(long.hook,)), NODE)

@@ -1,4 +1,4 @@
-"""Ports in host mode with real processes: each node answers only for its own task."""
+"""Host-mode ports of process tasks: each node serves only its local task."""
 
 from __future__ import annotations
 
@@ -27,9 +27,9 @@ CONVERGED_S = 60.0
 
 
 def direct(replicas: int) -> ServiceSpec:
-    where = "{{.Task.Address}}:" + str(TARGET)
+    address = "{{.Task.Address}}:" + str(TARGET)
     probe = HealthCheck(
-        test=("CMD", "python3", "-S", "web.py", "--probe", where),
+        test=("CMD", "python3", "-S", "web.py", "--probe", address),
         start_period_ns=30 * SECOND_NS,
         start_interval_ns=SECOND_NS // 10,
     )
@@ -39,7 +39,7 @@ def direct(replicas: int) -> ServiceSpec:
         ports=(Port(target=TARGET, published=PUBLISHED, mode=PortMode.HOST),),
         task=TaskSpec(
             run=RunSpec(
-                command=("python3", "web.py", where),
+                command=("python3", "web.py", address),
                 working_dir=str(ROOT / "examples"),
                 health=probe,
             ),
@@ -49,29 +49,29 @@ def direct(replicas: int) -> ServiceSpec:
 
 
 def who_answers(address: str) -> str:
-    """The replica that answers at a node's address; "" if the port is closed."""
+    """Return the replica that responds at a node's address, or "" if the port is closed."""
     try:
         status, body = get(address, PUBLISHED)
     except ConnectionRefusedError:
         return ""
     assert status == 200
-    found = re.search(rf"{NAME}\.\d+", body)
-    assert found, body
-    return found.group()
+    match = re.search(rf"{NAME}\.\d+", body)
+    assert match, body
+    return match.group()
 
 
 def running_by_node(cluster: LocalCluster) -> dict[str, str]:
-    """The replica on each node, by the node's name."""
+    """Return the replica on each node, by node name."""
     return {str(task["node"]): str(task["name"]) for task in cluster.running(NAME)}
 
 
-def test_a_port_on_one_address_answers_there_and_nowhere_else(cluster: LocalCluster) -> None:
+def test_port_bound_to_one_address_is_open_only_there(cluster: LocalCluster) -> None:
     port = Port(target=TARGET, published=PUBLISHED, host_ip="127.0.0.1")
     service = cluster.sdk.services.create(replace(direct(2), ports=(port,)))
     try:
         cluster.sdk.wait_converged([service.id], timeout_s=CONVERGED_S)
-        # All nodes of this cluster share the address, so any of them may answer, with any task.
-        eventually(lambda: who_answers("127.0.0.1") != "", CONVERGED_S, "an answer")
+        # All nodes of this cluster share the address, so any node and any task may respond.
+        eventually(lambda: who_answers("127.0.0.1") != "", CONVERGED_S, "a response")
         assert {who_answers("127.0.0.1") for _ in range(40)} == {f"{NAME}.1", f"{NAME}.2"}
         for row in cluster.workers():
             assert who_answers(str(row["address"])) == ""
@@ -80,7 +80,7 @@ def test_a_port_on_one_address_answers_there_and_nowhere_else(cluster: LocalClus
         cluster.skep("service", "rm", NAME)
 
 
-def test_a_host_port_answers_where_a_task_is_and_nowhere_else(cluster: LocalCluster) -> None:
+def test_host_port_is_open_only_on_nodes_with_task(cluster: LocalCluster) -> None:
     workers = {str(row["name"]): str(row["address"]) for row in cluster.workers()}
     service = cluster.sdk.services.create(direct(1))
     try:
@@ -88,10 +88,10 @@ def test_a_host_port_answers_where_a_task_is_and_nowhere_else(cluster: LocalClus
         is_open_where_its_task_is(cluster, workers)
 
         cluster.skep("service", "scale", f"{NAME}=3")
-        own = running_by_node(cluster)
-        assert set(own) == set(workers)
+        replicas = running_by_node(cluster)
+        assert set(replicas) == set(workers)
         for name, address in workers.items():
-            assert {who_answers(address) for _ in range(5)} == {own[name]}
+            assert {who_answers(address) for _ in range(5)} == {replicas[name]}
 
         cluster.skep("service", "scale", "--detach", f"{NAME}=4")
         full = "no suitable node (host-mode port already in use on 3 nodes)"
@@ -104,8 +104,8 @@ def test_a_host_port_answers_where_a_task_is_and_nowhere_else(cluster: LocalClus
 
 
 def is_open_where_its_task_is(cluster: LocalCluster, workers: dict[str, str]) -> None:
-    """An ingress port is open on all nodes; a host port only where the task is."""
-    [(place, only)] = running_by_node(cluster).items()
+    """Check that the host port is open only on the node that runs the task."""
+    [(task_node, replica)] = running_by_node(cluster).items()
     assert {name: who_answers(address) for name, address in workers.items()} == {
-        name: only if name == place else "" for name in workers
+        name: replica if name == task_node else "" for name in workers
     }

@@ -1,5 +1,4 @@
-"""Hostile connections to a manager's ports: the manager keeps serving, and keeps no resources
-for them."""
+"""A manager keeps serving during hostile connections to its ports, and leaks no resources."""
 
 from __future__ import annotations
 
@@ -28,12 +27,12 @@ from skep.rpc.transport import GrpcTransport
 from tests.support.identities import Identities
 from tests.support.managers import Managers
 
-# Connections to each kind of port.
+# The number of connections to each kind of port, in total and concurrently.
 COUNT, AT_ONCE = (10_000, 300) if os.environ.get("SKEP_LONG") else (300, 60)
-# The time limit for one connection: handshakes may take 5 s, a silent scrape 10 s.
+# The timeout for one connection. A handshake may take 5 s, and an idle scrape 10 s.
 PATIENCE_S = 15.0
-# The time limit for a regular change, by a client that shares its event loop with all attackers.
-# Without them it takes some hundredths of a second.
+# The timeout for a legitimate write, from a client that shares its event loop with the attackers.
+# Without them, a write takes tens of milliseconds.
 CALL_LIMIT_S = 30.0
 SETTLED_FILES = 20
 GROWTH_LIMIT_BYTES = 150 << 20
@@ -46,7 +45,7 @@ GREETINGS = (
 
 
 class Port(NamedTuple):
-    """The address to connect to, and the client certificate that it expects."""
+    """An address to connect to, with a certificate that it accepts and one from another cluster."""
 
     host: str
     number: int
@@ -58,7 +57,7 @@ Attack = Callable[[Port], Awaitable[None]]
 
 
 async def _exchange(port: Port, data: bytes, context: ssl.SSLContext | None = None) -> None:
-    """Send some data, and read the answer until the other side closes the connection."""
+    """Send data, and read the response until the peer closes the connection."""
     reader, writer = await asyncio.open_connection(port.host, port.number, ssl=context)
     try:
         writer.write(data)
@@ -87,7 +86,7 @@ async def cut_at_once(port: Port) -> None:
 
 
 def _hello() -> bytes:
-    """The ClientHello of a TLS client."""
+    """Return a TLS ClientHello."""
     incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
     speaker = _unchecked().wrap_bio(incoming, outgoing)
     with contextlib.suppress(ssl.SSLWantReadError):
@@ -129,7 +128,9 @@ async def no_certificate(port: Port) -> None:
 
 @functools.cache
 def _shown(folder: Path) -> ssl.SSLContext:
-    """A TLS context with the certificate in this folder, which doesn't verify the server."""
+    """Return a TLS context that presents the certificate in `directory` and does not verify the
+    server.
+    """
     context = TlsContexts(Credentials(folder)).client()
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
@@ -141,14 +142,14 @@ async def another_cluster(port: Port) -> None:
 
 
 async def insider_s_nonsense(port: Port) -> None:
-    """With a valid certificate: no HTTP/2, no frames, or a frame that claims to be huge."""
+    """Use a valid certificate to send random bytes, nothing, or a frame with a huge length."""
     huge = struct.pack(">IB", 0xFFFFFFFF, 1) + bytes(1000)
     data = RNG.choice((RNG.randbytes(5_000), huge, b""))
     await _exchange(port, data, _shown(port.insider.directory))
 
 
 async def insider_s_calls(port: Port) -> None:
-    """Invalid or oversized HTTP requests, and requests for unknown paths."""
+    """Send invalid or oversized requests, and requests for unknown methods."""
     channel = GrpcTransport((), port.insider).channel(f"{port.host}:{port.number}")
     names = ("GetNode", "DeployStack", "CreateConfig", "Nothing", "Watch", "Calls", "Logs")
     method = f"skep.v1.Control/{RNG.choice(names)}"
@@ -189,12 +190,12 @@ class Honest:
         identity = self._managers.admin
         async with client.connect(self._managers.addresses, identity=identity) as cluster:
             while True:
-                began = time.monotonic()
+                started_at = time.monotonic()
                 async with asyncio.timeout(CALL_LIMIT_S):
                     spec = ConfigSpec(name=f"honest-{self.calls}", data=b"x")
-                    made = await cluster.configs.create(spec)
-                    await cluster.configs.remove(made.config.id)
-                self.longest_s = max(self.longest_s, time.monotonic() - began)
+                    created = await cluster.configs.create(spec)
+                    await cluster.configs.remove(created.config.id)
+                self.longest_s = max(self.longest_s, time.monotonic() - started_at)
                 self.calls += 1
                 await asyncio.sleep(0.2)
 
@@ -214,19 +215,19 @@ def memory_bytes(pid: int) -> int:
 
 
 async def attack(port: Port, kinds: tuple[Attack, ...], count: int) -> None:
-    """All connections, a limited number at a time."""
+    """Open `count` hostile connections, with limited concurrency."""
     slots = asyncio.Semaphore(AT_ONCE)
 
-    async def one(kind: Attack) -> None:
+    async def attack_once(kind: Attack) -> None:
         async with slots:
-            # The answer, if there is one, doesn't matter.
+            # The response, if any, does not matter.
             with contextlib.suppress(OSError, TimeoutError, asyncio.IncompleteReadError):
                 async with asyncio.timeout(PATIENCE_S):
                     await kind(port)
 
     async with asyncio.TaskGroup() as group:
         for _ in range(count):
-            group.create_task(one(RNG.choice(kinds)))
+            group.create_task(attack_once(RNG.choice(kinds)))
 
 
 async def settled(pid: int, files: int) -> None:
@@ -237,17 +238,15 @@ async def settled(pid: int, files: int) -> None:
         await asyncio.sleep(0.2)
 
 
-def test_ten_thousand_hostile_connections_change_nothing(
-    managers: Managers, tmp_path: Path
-) -> None:
-    others = Identities(tmp_path / "others", managers.identities.cluster_id)
+def test_manager_survives_hostile_connections(managers: Managers, tmp_path: Path) -> None:
+    other_cluster = Identities(tmp_path / "others", managers.identities.cluster_id)
     admin = managers.identities.credentials(Role.ADMIN, "admin")
     manager = managers.identities.credentials(Role.MANAGER, "m9")
-    stranger = others.credentials(Role.MANAGER, "m1")
+    stranger = other_cluster.credentials(Role.MANAGER, "m1")
     host, _, number = managers.addresses[0].rpartition(":")
     control, raft, metrics = (
-        Port(host, int(number) + place, insider, stranger)
-        for place, insider in ((0, admin), (1, manager), (2, manager))
+        Port(host, int(number) + offset, insider, stranger)
+        for offset, insider in ((0, admin), (1, manager), (2, manager))
     )
 
     async def test() -> None:
@@ -257,7 +256,7 @@ def test_ten_thousand_hostile_connections_change_nothing(
             assert not working.done(), working.exception()
             await asyncio.sleep(0.05)
         pid = managers.pid("m1")
-        # Resources that are allocated once, such as threads, are no leak.
+        # Warm up first, because resources that are allocated once, such as threads, are not leaks.
         for port in (control, raft, metrics):
             await attack(port, STRANGERS, AT_ONCE)
         files, memory = open_files(pid), memory_bytes(pid)

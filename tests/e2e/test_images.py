@@ -1,5 +1,7 @@
-"""Images that a cluster keeps itself, with real engines: one builds and is w1's, w2 and w3 have
-another one."""
+"""The built-in registry with real Docker engines.
+
+One engine builds the images and serves w1. A second engine is shared by w2 and w3.
+"""
 
 from __future__ import annotations
 
@@ -38,12 +40,12 @@ pytestmark = pytest.mark.process
 def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
     if reason := why_not("containers"):
         pytest.skip(reason)
-    with image_shop(tmp_path_factory.mktemp("shop")) as made:
-        build(made.builder, "base:1", BUSYBOX, 20 * MIB, 1)
-        yield made
+    with image_shop(tmp_path_factory.mktemp("shop")) as started:
+        build(started.builder, "base:1", BUSYBOX, 20 * MIB, 1)
+        yield started
 
 
-def test_a_release_reaches_every_node_by_its_changed_layer_alone(shop: Shop) -> None:
+def test_release_transfers_only_changed_layer(shop: Shop) -> None:
     build(shop.builder, "web:1", "base:1", MIB, 2)
     first = push(shop.builder, shop.cluster, "web:1", "shop/web:1")
     assert first.image.startswith("skep.internal/shop/web:1@sha256:")
@@ -57,55 +59,57 @@ def test_a_release_reaches_every_node_by_its_changed_layer_alone(shop: Shop) -> 
     assert MIB < second.sent_bytes < 1.1 * MIB
     shop.deploy(second.image)
     assert all(shop.fetched(node) - before[node] < 1.1 * MIB for node in before)
-    names = [name for each in shop.other.get("/images/json") for name in each["RepoTags"] or ()]
-    assert not [name for name in names if name.startswith("127.")], "only names of the cluster"
+    names = [name for image in shop.other.get("/images/json") for name in image["RepoTags"] or ()]
+    assert not [name for name in names if name.startswith("127.")], (
+        "images must have only the cluster's names"
+    )
 
-    # Under another name, nothing is new.
+    # Pushing the same image under another name uploads nothing.
     assert push(shop.builder, shop.cluster, "web:2", "shop/api:1").sent_bytes == 0
 
 
 def nodes_with(shop: Shop, name: str) -> set[str]:
-    """The nodes that have all of the only image with this name."""
+    """Return the nodes that have a complete copy of the only image with this name."""
     names = {node.id: node.name for node in shop.cluster.sdk.nodes.list()}
-    (image,) = (each for each in shop.cluster.sdk.images.list() if each.name == name)
+    (image,) = (candidate for candidate in shop.cluster.sdk.images.list() if candidate.name == name)
     return {names[copy.node_id] for copy in image.copies if copy.is_complete}
 
 
-def test_each_image_is_on_two_nodes_which_give_it_away_when_drained(shop: Shop) -> None:
+def test_image_has_two_copies_and_moves_off_drained_node(shop: Shop) -> None:
     eventually(lambda: len(nodes_with(shop, "shop/api")) == 2, WITHIN_S)
     drained = min(nodes_with(shop, "shop/api"))
     shop.cluster.skep("node", "update", drained, "--availability", "drain")
 
     def is_replaced() -> bool:
-        there = nodes_with(shop, "shop/api")
-        return len(there) == 2 and drained not in there
+        holders = nodes_with(shop, "shop/api")
+        return len(holders) == 2 and drained not in holders
 
-    eventually(is_replaced, WITHIN_S, "another has a copy")
+    eventually(is_replaced, WITHIN_S, "another node has a copy")
     shop.cluster.skep("node", "update", drained, "--availability", "active")
 
 
 def ports_of(pid: int) -> list[str]:
-    """The ports of the machine's loopback address at which a process listens."""
+    """Return the loopback ports that a process listens on."""
     listening = subprocess.run(("ss", "-ltnpH"), capture_output=True, text=True, check=True).stdout
     return re.findall(rf"127\.0\.0\.1:(\d+) .*pid={pid},", listening)
 
 
 def asked_by_stranger(shop: Shop, url: str, *options: str) -> str:
-    """What a container in the machine's own network is answered."""
+    """Request a URL from a container on the host network, and return the container's logs."""
     command = ["wget", "-S", "-O-", *options, url]
     host = {"NetworkMode": "host"}
-    made = shop.other.call(
+    container = shop.other.call(
         "POST", "/containers/create", {"Image": BUSYBOX, "Cmd": command, "HostConfig": host}
     )
-    path = f"/containers/{made['Id']}"
+    path = f"/containers/{container['Id']}"
     shop.other.call("POST", f"{path}/start")
     assert shop.other.call("POST", f"{path}/wait")["StatusCode"] == 1
-    said = str(shop.other.call("GET", f"{path}/logs?stderr=1&stdout=1"))
+    logs = str(shop.other.call("GET", f"{path}/logs?stderr=1&stdout=1"))
     shop.other.call("DELETE", path)
-    return said
+    return logs
 
 
-def test_containers_in_the_machines_network_neither_read_nor_push(shop: Shop) -> None:
+def test_host_network_containers_cannot_pull_or_push(shop: Shop) -> None:
     (agent,) = (row["pid"] for row in shop.cluster.processes() if row["name"] == "w2.agent")
     (port,) = ports_of(agent)
     repository = f"http://127.0.0.1:{port}/v2/shop/web"
@@ -113,32 +117,32 @@ def test_containers_in_the_machines_network_neither_read_nor_push(shop: Shop) ->
     assert "401 Unauthorized" in asked_by_stranger(
         shop, f"{repository}/blobs/uploads/", "--post-data", "x"
     )
-    # Where nodes give each other images, they know each other by certificates.
+    # Transfers between nodes are authenticated with certificates.
     (address,) = (row["address"] for row in shop.cluster.nodes() if row["name"] == "w2")
-    said = asked_by_stranger(shop, f"http://{address}:7418/v2/shop/web/manifests/1")
-    assert "HTTP/" not in said
+    output = asked_by_stranger(shop, f"http://{address}:7418/v2/shop/web/manifests/1")
+    assert "HTTP/" not in output
 
     build(shop.builder, "spied:1", BUSYBOX, 4 * MIB, 10)
-    answers = []
+    responses = []
 
     def spy() -> None:
-        """While the builder's engine pushes to this process."""
+        """Attempt an upload while the builder's engine is pushing to this process."""
         (port,) = ports_of(os.getpid())
         uploads = f"http://127.0.0.1:{port}/v2/shop/spied/blobs/uploads/"
-        answers.append(asked_by_stranger(shop, uploads, "--post-data", "x"))
+        responses.append(asked_by_stranger(shop, uploads, "--post-data", "x"))
 
     push(shop.builder, shop.cluster, "spied:1", "shop/spied:1", cut=(MIB, spy))
-    assert "401 Unauthorized" in answers[0]
+    assert "401 Unauthorized" in responses[0]
 
 
-def test_an_unknown_image_is_refused_and_never_looked_for_elsewhere(shop: Shop) -> None:
+def test_unknown_internal_image_is_rejected_without_external_lookup(shop: Shop) -> None:
     shop.file.write_text("name: shop\nservices: {new: {image: 'skep.internal/shop/nginx'}}\n")
-    done = shop.cluster.run("stack", "deploy", "-c", str(shop.file))
-    assert done.returncode != 0
-    assert "image skep.internal/shop/nginx:latest not found in the cluster" in done.stderr
+    result = shop.cluster.run("stack", "deploy", "-c", str(shop.file))
+    assert result.returncode != 0
+    assert "image skep.internal/shop/nginx:latest not found in the cluster" in result.stderr
 
 
-def test_a_push_goes_on_by_itself_when_another_manager_leads(shop: Shop) -> None:
+def test_push_resumes_after_leader_change(shop: Shop) -> None:
     build(shop.builder, "late:1", BUSYBOX, 2 * MIB, 4)
     build(shop.builder, "late:2", "late:1", 20 * MIB, 5)
     lost = shop.cluster.leader()
@@ -151,10 +155,10 @@ def test_a_push_goes_on_by_itself_when_another_manager_leads(shop: Shop) -> None
     )
     shop.cluster.start(lost)
     assert sent.image in {image.reference for image in shop.cluster.sdk.images.list()}
-    assert 20 * MIB < sent.sent_bytes < 21 * MIB, "a layer that was complete isn't sent again"
+    assert 20 * MIB < sent.sent_bytes < 21 * MIB, "a complete layer must not be uploaded again"
 
 
-def test_two_pushes_of_one_name_at_a_time_both_succeed(shop: Shop) -> None:
+def test_concurrent_pushes_of_one_name_both_succeed(shop: Shop) -> None:
     for tag, size in (("1", 5), ("2", 6)):
         build(shop.builder, f"twin:{tag}", "base:1", size * MIB, 10 + size)
     both = push_all(
@@ -165,7 +169,7 @@ def test_two_pushes_of_one_name_at_a_time_both_succeed(shop: Shop) -> None:
     assert names <= {image.reference for image in shop.cluster.sdk.images.list()}
 
 
-def test_a_node_that_joins_later_gets_what_its_tasks_need(shop: Shop) -> None:
+def test_node_that_joins_later_fetches_its_images(shop: Shop) -> None:
     build(shop.builder, "old:1", "base:1", MIB, 20)
     sent = push(shop.builder, shop.cluster, "old:1", "shop/old:1")
     eventually(lambda: len(nodes_with(shop, "shop/old")) == 2, WITHIN_S, "a second copy")
@@ -179,7 +183,7 @@ def test_a_node_that_joins_later_gets_what_its_tasks_need(shop: Shop) -> None:
     shop.cluster.skep("service", "rm", "old", within_s=WITHIN_S)
 
 
-def test_an_image_goes_to_a_node_with_room_and_without_one_that_is_said(shop: Shop) -> None:
+def test_push_uses_node_with_space_or_reports_none(shop: Shop) -> None:
     build(shop.builder, "large:1", BUSYBOX, 10 * MIB, 6)
     preferred = nodes_with(shop, "shop/api")
     with small_disks(shop.cluster, preferred, 6 * MIB):
@@ -193,18 +197,18 @@ def test_an_image_goes_to_a_node_with_room_and_without_one_that_is_said(shop: Sh
 
 
 def reachable(shop: Shop, **about: Any) -> Registry:
-    """A registry that the nodes and their engines reach."""
+    """Return a registry that the nodes and their engines can reach."""
     if podman.IS_WANTED:
-        pytest.skip("its own settings would have to allow this registry")
+        pytest.skip("Podman's configuration would have to allow this registry")
     network, _, _ = shop.cluster.nodes()[0]["address"].rpartition(".")
     return Registry(host=f"{network}.{HOST_NUMBER}", **about)
 
 
-def test_an_image_of_a_registry_leaves_it_once(shop: Shop) -> None:
+def test_each_layer_is_pulled_from_registry_once(shop: Shop) -> None:
     image = make_image({"data": random.Random(7).randbytes(5 * MIB)})
     with served(reachable(shop)) as registry:
         shop.deploy(registry.put("team/web", "1", image))
-        # To find the digest of a tag, an engine reads the configuration as well.
+        # Exclude the image configuration, which an engine also reads to resolve a tag.
         layers = {f"GET /v2/team/web/blobs/{each}" for each in image.blobs if each != image.id}
         assert sorted(each for each in registry.asked if each in layers) == sorted(layers)
     assert {row["node"] for row in shop.cluster.running("shop_web")} == {"w1", "w2", "w3"}
@@ -223,14 +227,14 @@ def test_a_task_starts_while_its_registry_is_down(shop: Shop) -> None:
     shop.cluster.skep("service", "rm", "late", within_s=WITHIN_S)
 
 
-def test_a_node_gives_a_private_image_only_to_stacks_with_its_login(shop: Shop) -> None:
+def test_private_image_is_served_only_to_stacks_with_credentials(shop: Shop) -> None:
     image = make_image({"data": b"9"})
     with served(reachable(shop, auth="token", users={"ci": "honey"})) as registry:
         name = registry.put("team/secret", "1", image)
         login = ("registry", "login", "-u", "ci", "-p", "honey", f"shop@{registry.server}")
         shop.cluster.skep(*login)
         shop.deploy(name)
-        # Every node has it now. Others only know what it is called.
+        # Every node now has the image. Other stacks know only its name.
         create = ("service", "create", "--name", "spy", "--no-resolve-image", "--detach")
         for spied in (name, f"{name}@{image.digest}"):
             shop.cluster.skep(*create, spied, "--", "sleep", "10000")

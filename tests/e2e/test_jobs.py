@@ -14,36 +14,36 @@ from tests.support.local_cluster import LocalCluster, eventually
 
 pytestmark = pytest.mark.process
 
-# The longest time until a job that runs every minute starts, and its run ends.
+# The maximum time for a job that is scheduled every minute to start and finish.
 DUE_WITHIN_S = 90.0
-# Much less than until the next planned run.
+# Much shorter than the time until the next scheduled run.
 REPAIRED_WITHIN_S = 30.0
 SUM = "echo begin; sleep 0.3; echo sum $((6 * 7)); exit ${CODE:-0}"
 
 
 @pytest.fixture
 def jobs(cluster: LocalCluster) -> Iterator[LocalCluster]:
-    """The shared cluster, without jobs of earlier tests."""
+    """The shared cluster. The test's jobs are removed afterward."""
     yield cluster
     names = [view.service.name for view in cluster.sdk.jobs.list()]
     if names:
         cluster.skep("service", "rm", *names)
 
 
-def test_a_job_has_output_and_an_exit_code_and_runs_on_time(jobs: LocalCluster) -> None:
+def test_job_reports_output_and_exit_code_and_runs_on_schedule(jobs: LocalCluster) -> None:
     minutely = ("--schedule", "* * * * *", "--restart-condition", "none")
     jobs.skep("service", "create", "--name", "clock", *minutely, "--", "sh", "-c", SUM)
     create = ("service", "create", "--name", "sums", "--restart-condition", "none")
     jobs.skep(*create, "--mode", "replicated-job", "--replicas", "3", "--", "sh", "-c", SUM)
     jobs.skep("service", "update", "sums", "--replicas", "1", "--env-add", "CODE=0")
 
-    done = jobs.run("job", "run", "--wait", "sums")
-    assert (done.returncode, done.stdout) == (0, "begin\nsum 42\n"), done.stderr
+    result = jobs.run("job", "run", "--wait", "sums")
+    assert (result.returncode, result.stdout) == (0, "begin\nsum 42\n"), result.stderr
     failed = jobs.run("service", "update", "sums", "--env-add", "CODE=7")
     assert failed.returncode == 1
     assert "slot 0 failed" in failed.stderr
-    done = jobs.run("job", "run", "--wait", "sums")
-    assert (done.returncode, done.stdout) == (7, "begin\nsum 42\n"), done.stderr
+    result = jobs.run("job", "run", "--wait", "sums")
+    assert (result.returncode, result.stdout) == (7, "begin\nsum 42\n"), result.stderr
     states = [row["state"] for row in jobs.rows("job", "history", "sums")]
     assert states == ["failed", "failed", "complete", "complete", "complete"]
 
@@ -51,12 +51,12 @@ def test_a_job_has_output_and_an_exit_code_and_runs_on_time(jobs: LocalCluster) 
         job = jobs.sdk.services.get("clock").service.job
         return job is not None and any(run.state is RunState.COMPLETE for run in job.runs)
 
-    eventually(has_run, DUE_WITHIN_S, "a run on time")
+    eventually(has_run, DUE_WITHIN_S, "a scheduled run")
     rows = jobs.rows("job", "history", "clock")
     assert any(row["state"] == "complete" and row["planned"] % 60 == 0 for row in rows)
 
 
-def test_a_repaired_job_runs_though_its_last_run_is_tried_without_end(jobs: LocalCluster) -> None:
+def test_fixed_job_replaces_run_with_unlimited_retries(jobs: LocalCluster) -> None:
     unlimited = ("--schedule", "0 3 29 2 *", "--restart-max-attempts", "0", "--env", "CODE=3")
     jobs.skep("service", "create", "--name", "backup", *unlimited, "--", "sh", "-c", SUM)
     jobs.skep("job", "run", "backup")
@@ -73,7 +73,7 @@ def test_a_repaired_job_runs_though_its_last_run_is_tried_without_end(jobs: Loca
         return [run.state for run in job.runs] if job is not None else []
 
     repaired = [RunState.REPLACED, RunState.COMPLETE]
-    eventually(lambda: states() == repaired, REPAIRED_WITHIN_S, "a run of the repaired job")
+    eventually(lambda: states() == repaired, REPAIRED_WITHIN_S, "a run of the fixed job")
 
 
 def test_a_drain_waits_for_a_running_job(jobs: LocalCluster, tmp_path: Path) -> None:

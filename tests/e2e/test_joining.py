@@ -1,6 +1,6 @@
-"""Machines that create a cluster, join it, renew their certificates, are removed, and leave.
+"""Machines create a cluster, join it, renew their certificates, are removed, and leave.
 
-Certificates are valid for less than a minute, so that all are renewed several times.
+Certificates are valid for less than a minute, so they are all renewed several times.
 """
 
 from __future__ import annotations
@@ -24,30 +24,30 @@ pytestmark = pytest.mark.process
 LIFE_S = 45.0
 SOON_S = 60.0
 PER_S = 20.0
-# No other program on this machine has this argument.
+# No other process on this machine has this argument.
 LAST_S = "98765"
 
 
 def nodes(manager: Machine) -> dict[str, str]:
-    """The nodes' states by name; empty while no manager answers."""
-    done = manager.run("node", "ls", "--format", "json")
-    return {row["name"]: row["status"] for row in json.loads(done.stdout or "[]")}
+    """Return the node states by name, or {} while no manager responds."""
+    result = manager.run("node", "ls", "--format", "json")
+    return {row["name"]: row["status"] for row in json.loads(result.stdout or "[]")}
 
 
 def join(manager: Machine, machine: Machine, role: str) -> None:
-    """Let a machine join, and wait until it accepts tasks."""
+    """Join a machine to the cluster, and wait until it is ready."""
     token = manager.skep("join-token", role, "-q").strip()
-    own = ("--name", machine.name, "--advertise-addr", machine.address)
-    machine.skep("join", *own, token, manager.address)
-    # Repeating the command is harmless.
-    machine.skep("join", *own, token, manager.address)
+    flags = ("--name", machine.name, "--advertise-addr", machine.address)
+    machine.skep("join", *flags, token, manager.address)
+    # The command is idempotent.
+    machine.skep("join", *flags, token, manager.address)
     machine.start()
     eventually(lambda: nodes(manager).get(machine.name) == "ready", SOON_S, f"{machine.name} joins")
 
 
 def refuse_false_tokens(manager: Machine, machine: Machine) -> None:
-    """Tokens with another cluster's root, with another secret, and a replaced one."""
-    own = ("--name", machine.name, "--advertise-addr", machine.address)
+    """Check tokens with another cluster's root CA or a wrong secret, and a rotated token."""
+    flags = ("--name", machine.name, "--advertise-addr", machine.address)
     old = manager.skep("join-token", "worker", "-q").strip()
     token = parse_token(old)
     manager.skep("join-token", "worker", "--rotate", "-q")
@@ -56,30 +56,30 @@ def refuse_false_tokens(manager: Machine, machine: Machine) -> None:
         (JoinToken(root=token.root, secret=b"x" * 32).text, "no longer accepts this token"),
         (old, "no longer accepts this token"),
     ):
-        done = machine.run("join", *own, text, manager.address)
-        assert done.returncode != 0
-        assert problem in done.stderr
+        result = machine.run("join", *flags, text, manager.address)
+        assert result.returncode != 0
+        assert problem in result.stderr
     for port in (7411, 7412):
-        done = machine.run("join", *own, old, f"{manager.address}:{port}")
-        assert "managers usually listen on port 7410" in done.stderr
+        result = machine.run("join", *flags, old, f"{manager.address}:{port}")
+        assert "managers usually listen on port 7410" in result.stderr
     assert not machine.config("agent").exists()
 
 
 def expiry(machine: Machine) -> int:
-    """The expiry time of a worker's certificate."""
-    note = machine.root / "var/lib/skep-agent/identity/identity.json"
-    return int(json.loads(note.read_text())["expires_ns"])
+    """Return the expiry time of a worker's certificate, in nanoseconds."""
+    path = machine.root / "var/lib/skep-agent/identity/identity.json"
+    return int(json.loads(path.read_text())["expires_ns"])
 
 
 def see_certificates_renewed(worker: Machine) -> None:
-    """Certificates are renewed in time, and sessions continue."""
+    """Check that the certificate is renewed in time without interrupting the session."""
     before, sessions = expiry(worker), worker.log("agent").count(" session=")
     eventually(lambda: expiry(worker) > before, LIFE_S, "a new certificate")
     assert worker.log("agent").count(" session=") == sessions
 
 
 def replace_the_root(manager: Machine) -> None:
-    """All nodes switch to another root, and the old one is no longer trusted."""
+    """Rotate the root CA, and check that all nodes use the new one."""
     before = manager.skep("ca", "ls")
     manager.skep("ca", "rotate")
     assert manager.skep("ca", "ls").splitlines()[0] != before.splitlines()[0]
@@ -87,7 +87,7 @@ def replace_the_root(manager: Machine) -> None:
 
 
 def sleep_past_expiry(everybody: tuple[Machine, ...]) -> None:
-    """All nodes are off until no certificate is valid, and recover without help."""
+    """Stop all nodes until their certificates expire, and check that they recover automatically."""
     for machine in everybody:
         machine.stop()
     last_ns = max(expiry(machine) for machine in everybody)
@@ -99,17 +99,17 @@ def sleep_past_expiry(everybody: tuple[Machine, ...]) -> None:
 
 
 def change_roles(manager: Machine, worker: Machine) -> None:
-    """A worker is promoted and demoted; its agent continues."""
+    """Promote and demote a worker, and check that its agent keeps running."""
     agent = worker.processes["agent"]
     manager.skep("node", "promote", "--detach", worker.name)
-    eventually(worker.config("manager").exists, SOON_S, "the agent sets a manager up")
+    eventually(worker.config("manager").exists, SOON_S, "the agent configures a manager")
     worker.start("manager")
 
-    def votes() -> bool:
+    def is_voter() -> bool:
         rows = manager.rows("cluster", "status")
         return any(row["name"] == worker.name and row["role"] == "voter" for row in rows)
 
-    eventually(votes, SOON_S, f"{worker.name} votes")
+    eventually(is_voter, SOON_S, f"{worker.name} is a voter")
     manager.skep("node", "demote", worker.name)
     assert worker.processes.pop("manager").wait(SOON_S) == 2
     eventually(lambda: not worker.config("manager").exists(), SOON_S, "the manager is removed")
@@ -117,7 +117,7 @@ def change_roles(manager: Machine, worker: Machine) -> None:
 
 
 def lose_no_request(first: Machine, second: Machine) -> None:
-    """Tokens, the root and roles change while both machines serve requests through each other."""
+    """Change tokens, the root CA and roles while both machines serve and forward requests."""
     first.skep("stack", "deploy", "--compose-file", str(EXAMPLE), "demo")
 
     def change() -> None:
@@ -141,7 +141,9 @@ def _runs(argument: str) -> bool:
 
 
 def be_removed(manager: Machine, worker: Machine) -> None:
-    """A removed node is notified at once, and whenever it returns. Its tasks end with it."""
+    """Check that a removed node stops its tasks, and is notified immediately and on every
+    restart.
+    """
     pinned = ("--constraint", f"node.hostname=={worker.name}")
     manager.skep("service", "create", "--name", "last", *pinned, "--", "sleep", LAST_S)
     assert _runs(LAST_S)
@@ -156,27 +158,27 @@ def be_removed(manager: Machine, worker: Machine) -> None:
 
 
 def keep_the_only_content(manager: Machine, worker: Machine, folder: str) -> None:
-    """A node with the only content of a volume leaves by force only."""
-    where = (
+    """Check that a node with the only copy of a volume cannot leave without --force."""
+    flags = (
         "--constraint",
         f"node.hostname=={worker.name}",
         "--mount",
         f"source=data,target={folder}",
     )
-    manager.skep("service", "create", "--name", "db", *where, "--", "sleep", "1000")
+    manager.skep("service", "create", "--name", "db", *flags, "--", "sleep", "1000")
     Path(folder).rmdir()
-    refused = worker.run("leave")
-    assert refused.returncode == 5
-    assert "has the only copy of volumes data (used by db)" in refused.stderr
+    rejected = worker.run("leave")
+    assert rejected.returncode == 5
+    assert "has the only copy of volumes data (used by db)" in rejected.stderr
     assert nodes(manager)[worker.name] == "ready"
     manager.skep("service", "scale", "db=0")
 
 
-def test_machines_join_renew_and_go(tmp_path: Path) -> None:
-    with machines(tmp_path, 3) as everybody:
-        first, second, third = everybody
-        life = ("--cert-expiry", f"{LIFE_S:g}s")
-        first.skep("init", "--name", first.name, "--advertise-addr", first.address, *life)
+def test_machines_join_renew_and_leave(tmp_path: Path) -> None:
+    with machines(tmp_path, 3) as all_machines:
+        first, second, third = all_machines
+        expiry_flags = ("--cert-expiry", f"{LIFE_S:g}s")
+        first.skep("init", "--name", first.name, "--advertise-addr", first.address, *expiry_flags)
         first.start()
         eventually(lambda: nodes(first) == {first.name: "ready"}, SOON_S, "the first node")
         assert len(fetch_certificate_chain(first.address, 7410)) >= 4
@@ -193,7 +195,8 @@ def test_machines_join_renew_and_go(tmp_path: Path) -> None:
         assert "left the cluster" in third.skep("leave", "--force")
         assert "is not part of a cluster" in third.skep("leave")
         assert third.name not in nodes(first)
-        # The last manager takes the cluster with it. Without systemd, the others are ended by hand.
+        # The last manager to leave deletes the cluster. Without systemd, the other processes must
+        # be stopped manually.
         for program in ("agent", "netproxy"):
             process = first.processes.pop(program)
             process.terminate()
@@ -202,7 +205,7 @@ def test_machines_join_renew_and_go(tmp_path: Path) -> None:
         assert "left the cluster" in first.skep("leave", "--force")
 
 
-def test_a_machine_begins_a_cluster_with_a_backup(tmp_path: Path) -> None:
+def test_init_restores_cluster_from_backup(tmp_path: Path) -> None:
     with machines(tmp_path, 2) as (old, new):
         old.skep("init", "--name", "a", "--advertise-addr", old.address)
         old.start()
@@ -213,17 +216,17 @@ def test_a_machine_begins_a_cluster_with_a_backup(tmp_path: Path) -> None:
         old.skep("cluster", "backup", "--unencrypted", file)
         assert "is already a manager" in old.run("init", "--restore", file).stderr
 
-        begin = ("init", "--name", "a", "--advertise-addr", new.address, "--restore")
-        assert new.run(*begin, str(tmp_path / "none.skep")).returncode != 0
+        init_command = ("init", "--name", "a", "--advertise-addr", new.address, "--restore")
+        assert new.run(*init_command, str(tmp_path / "none.skep")).returncode != 0
         assert not new.config("agent").exists()
-        new.skep(*begin, file, "--availability", "drain")
+        new.skep(*init_command, file, "--availability", "drain")
         new.start()
         eventually(lambda: nodes(new) == {"a": "ready"}, SOON_S, "the new node")
         [node] = json.loads(new.skep("node", "inspect", "a"))
         assert (node["availability"], node["labels"]) == ("drain", {"disk": "ssd"})
         new.skep("node", "update", "--availability", "active", "a")
         eventually(lambda: "1/1" in new.skep("service", "ls"), SOON_S, "the service")
-        # Other nodes can join, so it has a certificate authority.
+        # It can issue join tokens, so it has a CA.
         assert new.skep("join-token", "worker", "-q") != old.skep("join-token", "worker", "-q")
         for machine in (old, new):
             machine.skep("service", "rm", "nap")

@@ -1,5 +1,6 @@
 """The network between the nodes of a local cluster, on a machine whose firewall drops forwarded
-packets."""
+packets.
+"""
 
 from __future__ import annotations
 
@@ -24,25 +25,25 @@ pytestmark = [
     pytest.mark.skipif(bool(no_dockerd()), reason=no_dockerd()),
 ]
 
-# Blocks of real clusters are multiples of 32.
+# Real clusters use blocks that are multiples of 32.
 BLOCK = 7
 PORT = 7410
 CONNECT_S = 3.0
 
 
 class Machine:
-    """A freshly booted machine, with Docker's firewall, for a cluster of two nodes."""
+    """A freshly booted machine with Docker's firewall, for a two-node cluster."""
 
     def __init__(self, made: Lab) -> None:
         self._lab = made
         self.namespace = made.path("n1")
         self.address = made.address("n1")
         self.docker = Dockerd(namespace=self.namespace)
-        wanted = core.ClusterOptions(managers=2, workers=0, plane=core.Plane.KERNEL)
-        self.cluster = core.plan_cluster("demo", wanted, BLOCK, RandomIds(random.Random("x")))
+        options = core.ClusterOptions(managers=2, workers=0, plane=core.Plane.KERNEL)
+        self.cluster = core.plan_cluster("demo", options, BLOCK, RandomIds(random.Random("x")))
 
     def boot(self) -> None:
-        # Docker doesn't filter if forwarding was enabled before it started.
+        # Docker does not install its drop policy if forwarding is already enabled when it starts.
         run_in(self.namespace, Path("/proc/sys/net/ipv4/ip_forward").write_text, "0")
         self.docker.start()
         assert "policy drop" in self.run("nft", "list chain ip filter FORWARD")
@@ -60,23 +61,25 @@ class Machine:
         return {name for _, name in run_in(self.namespace, socket.if_nameindex)}
 
     def is_connected(self) -> bool:
-        """Whether the second node and the machine can reach the first node."""
+        """Return whether the second node and the machine can reach the first node."""
         first, second = (
             namespaces.NETNS_DIR / self.cluster.namespace(n) for n in self.cluster.nodes
         )
         address = self.cluster.host(self.cluster.nodes[0]), PORT
         with run_in(first, socket.create_server, address):
-            for place in (second, self.namespace):
+            for namespace in (second, self.namespace):
                 try:
-                    run_in(place, socket.create_connection, address, CONNECT_S).close()
+                    run_in(namespace, socket.create_connection, address, CONNECT_S).close()
                 except TimeoutError:
                     return False
         return True
 
     def seen_outside(self) -> str:
-        """The source address that another machine sees for connections of the second node; "" if
-        they don't arrive. That machine knows no route except to the network that both machines
-        are on."""
+        """Return the source address that another machine sees for the second node's connections.
+
+        Returns "" if they do not arrive. The other machine has a route only to the network that
+        both machines share.
+        """
         address = self._lab.address("n2"), PORT
         node = namespaces.NETNS_DIR / self.cluster.namespace(self.cluster.nodes[1])
         with self._lab.run("n2", socket.create_server, address) as server:
@@ -84,24 +87,24 @@ class Machine:
                 run_in(node, socket.create_connection, address, CONNECT_S).close()
             except TimeoutError:
                 return ""
-            connection, (seen, _) = server.accept()
+            connection, (source, _) = server.accept()
             connection.close()
-            return str(seen)
+            return str(source)
 
 
 @pytest.fixture
 def machine() -> Iterator[Machine]:
-    with lab(2) as made:
-        found = Machine(made)
+    with lab(2) as network:
+        host = Machine(network)
         try:
-            found.boot()
-            yield found
+            host.boot()
+            yield host
         finally:
-            found.remove()
-            found.docker.remove()
+            host.remove()
+            host.docker.remove()
 
 
-def test_nodes_reach_each_other_beside_the_firewall_of_docker(machine: Machine) -> None:
+def test_nodes_reach_each_other_despite_docker_firewall(machine: Machine) -> None:
     links = machine.links()
     machine.make()
     assert machine.is_connected()
@@ -112,7 +115,7 @@ def test_nodes_reach_each_other_beside_the_firewall_of_docker(machine: Machine) 
     assert machine.links() == links
 
 
-def test_nodes_reach_other_machines_beside_the_firewall_of_docker(
+def test_nodes_reach_other_machines_despite_docker_firewall(
     machine: Machine, capsys: pytest.CaptureFixture[str]
 ) -> None:
     machine.make()
@@ -120,7 +123,7 @@ def test_nodes_reach_other_machines_beside_the_firewall_of_docker(
     machine.docker.kill(signal.SIGTERM)
     machine.docker.start()
     assert machine.seen_outside() == machine.address
-    # Repeating it changes nothing.
+    # Setup is idempotent.
     with_cluster = machine.run("iptables", "--list-rules")
     machine.make()
     assert machine.run("iptables", "--list-rules") == with_cluster
@@ -129,28 +132,28 @@ def test_nodes_reach_other_machines_beside_the_firewall_of_docker(
     assert capsys.readouterr().err == ""
 
 
-def test_a_firewall_that_lets_nothing_out_is_named(
+def test_blocking_firewall_is_reported(
     machine: Machine, capsys: pytest.CaptureFixture[str]
 ) -> None:
     chain = "{ type filter hook forward priority 0; policy drop; }"
     machine.run("nft", f"table inet own {{ chain everything {chain}; }}")
     machine.make()
-    said = capsys.readouterr().err
-    assert "(chain everything of table inet own) drops forwarded traffic" in said
-    assert f"allow traffic from skep{BLOCK} and" in said
+    stderr = capsys.readouterr().err
+    assert "(chain everything of table inet own) drops forwarded traffic" in stderr
+    assert f"allow traffic from skep{BLOCK} and" in stderr
     assert machine.seen_outside() == ""
 
 
-def test_a_cluster_that_an_earlier_release_has_started_is_connected_anew(machine: Machine) -> None:
-    """Its bridge and the nodes' ports are in the machine's own namespace."""
+def test_cluster_started_by_earlier_release_is_reconnected(machine: Machine) -> None:
+    """The earlier release put the bridge and the nodes' ports in the host's namespace."""
     machine.make()
     underlay, bridge = f"skep-{BLOCK}-underlay", f"skep{BLOCK}"
     machine.run("ip", "link", "delete", bridge)
     machine.run("ip", "link", "add", bridge, "up", "type", "bridge")
     machine.run("ip", "address", "add", f"172.30.{BLOCK}.254/24", "dev", bridge)
     for node in machine.cluster.nodes:
-        port, to = f"{bridge}-{node.name}", ("netns", machine.namespace.name)
-        machine.run("ip", "-n", underlay, "link", "set", port, *to)
+        port, destination = f"{bridge}-{node.name}", ("netns", machine.namespace.name)
+        machine.run("ip", "-n", underlay, "link", "set", port, *destination)
         machine.run("ip", "link", "set", port, "master", bridge, "up")
     machine.run("ip", "netns", "delete", underlay)
     run_in(machine.namespace, masquerade.disable, bridge)

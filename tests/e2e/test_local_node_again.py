@@ -1,4 +1,4 @@
-"""A node of a local cluster with the kernel plane that is removed and added again."""
+"""Removing and re-adding a node of a local cluster that uses the kernel data plane."""
 
 from __future__ import annotations
 
@@ -15,16 +15,16 @@ from tests.support.netns import needs_namespaces, run_in
 
 pytestmark = [pytest.mark.process, needs_namespaces()]
 
-# Blocks of real clusters are multiples of 32.
+# Real clusters use blocks that are multiples of 32.
 BLOCK = 9
 PORT = 7410
-# Much shorter than the lifetime of the kernel's neighbour entries.
+# Much shorter than the lifetime of the kernel's neighbor entries.
 CONNECT_S = 3.0
 
 
-def test_a_node_that_is_made_again_is_reached_at_once() -> None:
-    wanted = core.ClusterOptions(managers=2, workers=0, plane=core.Plane.KERNEL)
-    cluster = core.plan_cluster("demo", wanted, BLOCK, RandomIds(random.Random("x")))
+def test_recreated_node_is_reachable_immediately() -> None:
+    options = core.ClusterOptions(managers=2, workers=0, plane=core.Plane.KERNEL)
+    cluster = core.plan_cluster("demo", options, BLOCK, RandomIds(random.Random("x")))
     first, second = cluster.nodes
 
     def path(node: core.LocalNode) -> Path:

@@ -1,4 +1,4 @@
-"""`skep service logs` on a real cluster, for past and current output."""
+"""`skep service logs` on a real cluster, with and without --follow."""
 
 from __future__ import annotations
 
@@ -68,25 +68,25 @@ class Follower:
             reader.start()
 
     def stop(self) -> None:
-        """End it, as closing its terminal does."""
+        """Terminate the command and wait for its remaining output."""
         self.process.terminate()
         for reader in self._readers:
             reader.join(10)
         self.process.communicate(timeout=10)
 
     def numbers(self) -> dict[str, list[int]]:
-        """The numbers of each task's lines, in the order of output."""
-        found: dict[str, list[int]] = {}
+        """Return each task's line numbers, in output order."""
+        by_task: dict[str, list[int]] = {}
         for match in map(LINE.match, tuple(self.lines)):
             if match is not None:
-                found.setdefault(match[1], []).append(int(match[3]))
-        return found
+                by_task.setdefault(match[1], []).append(int(match[3]))
+        return by_task
 
     def problems(self) -> list[str]:
         return [line for line in tuple(self.errors) if line.startswith("skep:")]
 
     def grows(self, task: str, by: int = 20) -> bool:
-        """Whether this number of further lines of a task arrives."""
+        """Wait for `by` more lines from a task, and return True."""
         before = len(self.numbers().get(task, ()))
         eventually(
             lambda: len(self.numbers().get(task, ())) >= before + by, 30.0, f"lines of {task}"
@@ -128,7 +128,7 @@ def test_logs(tmp_path: Path) -> None:
             [fourth] = eventually(lambda: set(titles(cluster)) - {*first, third}, 20.0)
             assert follower.grows(fourth)
 
-            # Tasks continue to write while no client reads; nothing is lost.
+            # Tasks keep writing while the agent is down, and no line is lost.
             cluster.kill("w1.agent")
             cluster.start("w1.agent")
             assert all(follower.grows(title) for title in titles(cluster))
@@ -144,33 +144,33 @@ def test_logs(tmp_path: Path) -> None:
 
 def _reads_what_was_written(cluster: LocalCluster) -> None:
     eventually(lambda: "line 30" in cluster.skep("service", "logs", "demo_count"), 20.0)
-    done = cluster.run("service", "logs", "-t", "--tail", "10", "demo_count")
-    assert done.returncode == 0
+    result = cluster.run("service", "logs", "-t", "--tail", "10", "demo_count")
+    assert result.returncode == 0
     # Ten lines from each of two tasks, about half of them on stderr.
-    assert len(done.stdout.splitlines()) + len(done.stderr.splitlines()) == 20
-    times = [line.partition(" ")[0] for line in done.stdout.splitlines()]
+    assert len(result.stdout.splitlines()) + len(result.stderr.splitlines()) == 20
+    times = [line.partition(" ")[0] for line in result.stdout.splitlines()]
     assert times == sorted(times)
-    assert "| error " in done.stderr
-    assert "| error " not in done.stdout
-    began = time.monotonic()
+    assert "| error " in result.stderr
+    assert "| error " not in result.stdout
+    started_at = time.monotonic()
     recent = cluster.skep("service", "logs", "--raw", "--since", "2s", "count").splitlines()
-    # Two tasks write twenty lines a second each, also while the command starts.
-    assert 2 <= len(recent) <= 2 * 20 * (2 + time.monotonic() - began) + 20
+    # Two tasks each write twenty lines per second, including while the command starts.
+    assert 2 <= len(recent) <= 2 * 20 * (2 + time.monotonic() - started_at) + 20
 
 
 def _tells_of_a_node_that_is_down(cluster: LocalCluster) -> None:
-    def is_seen(status: str) -> bool:
+    def has_status(status: str) -> bool:
         return ("w2", status) in {(node["name"], node["status"]) for node in cluster.nodes()}
 
-    # On a busy machine it may be down for a moment after the change of leader.
-    eventually(lambda: is_seen("ready"), 30.0, "w2 is ready")
+    # On a busy machine, the node may be briefly down after the leader change.
+    eventually(lambda: has_status("ready"), 30.0, "w2 is ready")
     cluster.kill("w2")
-    eventually(lambda: is_seen("down"), 30.0, "w2 is down")
-    done = cluster.run("service", "logs", "--tail", "1", "demo_count")
-    warnings = [line for line in done.stderr.splitlines() if line.startswith("skep: warning: ")]
+    eventually(lambda: has_status("down"), 30.0, "w2 is down")
+    result = cluster.run("service", "logs", "--tail", "1", "demo_count")
+    warnings = [line for line in result.stderr.splitlines() if line.startswith("skep: warning: ")]
     assert len(warnings) == 1
-    assert warnings[0].startswith("skep: warning: node w2 is down: the output of ")
-    assert "@w1" in done.stdout + done.stderr
-    # The task there is replaced, so its output is missing only if it is requested.
+    assert re.match(r"skep: warning: node w2 is down: (the )?logs of .* unavailable", warnings[0])
+    assert "@w1" in result.stdout + result.stderr
+    # The node's task is replaced, so its missing logs are an error only if requested explicitly.
     lost = next(task for task in cluster.tasks("demo_count") if task["node"] == "w2")
     assert cluster.run("service", "logs", str(lost["id"])).returncode == 1

@@ -1,4 +1,6 @@
-"""The main functions with real processes: what `skep up` promises, and many ways to break it."""
+"""Core features with real processes: the cluster that `skep up` creates, under many kinds of
+failure.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +36,7 @@ from tests.support.suspended import suspend
 
 pytestmark = pytest.mark.process
 
-# Ten times the benchmarks' aims: tests check results, not speed.
+# Ten times the benchmark targets, because these tests check results rather than speed.
 REPLACED_S = 30.0
 FAILED_OVER_S = 30.0
 NODE_LOST_S = 100.0
@@ -46,20 +48,21 @@ def addresses(cluster: LocalCluster) -> list[str]:
 
 
 def answers(cluster: LocalCluster, requests: int) -> Counter[str]:
-    """The replicas that answered, over all workers' addresses in turn. Every request must
-    succeed."""
-    output: Counter[str] = Counter()
-    where = addresses(cluster)
+    """Send requests to all workers in turn, and count the responses by replica. All must
+    succeed.
+    """
+    counts: Counter[str] = Counter()
+    targets = addresses(cluster)
     for number in range(requests):
-        status, body = get(where[number % len(where)])
+        status, body = get(targets[number % len(targets)])
         assert status == 200
-        found = re.search(r"web\.(\d+)", body)
-        assert found, body
-        output[found.group()] += 1
-    return output
+        match = re.search(r"web\.(\d+)", body)
+        assert match, body
+        counts[match.group()] += 1
+    return counts
 
 
-def test_up_ends_converged_and_every_worker_reaches_every_replica(cluster: LocalCluster) -> None:
+def test_up_converges_and_every_worker_reaches_every_replica(cluster: LocalCluster) -> None:
     nodes = cluster.nodes()
     assert len(nodes) == 6
     assert {node["status"] for node in nodes} == {"ready"}
@@ -69,12 +72,12 @@ def test_up_ends_converged_and_every_worker_reaches_every_replica(cluster: Local
     assert set(answers(cluster, 300)) == {"web.1", "web.2", "web.3"}
 
 
-def test_a_node_without_a_replica_forwards_to_the_one_that_has_it(cluster: LocalCluster) -> None:
+def test_node_without_replica_forwards_requests(cluster: LocalCluster) -> None:
     cluster.skep("service", "scale", "web=1")
     assert len(answers(cluster, 30)) == 1
 
 
-def test_a_killed_replica_is_replaced_and_its_end_is_told(cluster: LocalCluster) -> None:
+def test_killed_replica_is_replaced_and_reported(cluster: LocalCluster) -> None:
     victim = cluster.running()[0]
     kill_pid(int(victim["pid"]))
 
@@ -88,7 +91,7 @@ def test_a_killed_replica_is_replaced_and_its_end_is_told(cluster: LocalCluster)
     assert "137" in cluster.skep("service", "ps", "web")
 
 
-def test_the_leading_manager_killed_costs_an_election_and_no_task(cluster: LocalCluster) -> None:
+def test_killed_leader_is_replaced_without_affecting_tasks(cluster: LocalCluster) -> None:
     pids = {task["id"]: task["pid"] for task in cluster.running()}
     leader = cluster.leader()
     cluster.kill(leader)
@@ -102,20 +105,20 @@ def test_the_leading_manager_killed_costs_an_election_and_no_task(cluster: Local
     cluster.start(leader)
 
 
-def test_a_leader_that_is_only_stuck_costs_no_task(cluster: LocalCluster) -> None:
-    """Its workers must find the new leader before that one marks nodes as lost."""
+def test_suspended_leader_does_not_affect_tasks(cluster: LocalCluster) -> None:
+    """Workers must find the new leader before it marks their nodes as lost."""
     before = {task["id"]: task["pid"] for task in cluster.running()}
     stuck = cluster.leader()
     pid = cluster.pid_of(stuck)
     suspend(pid)
     try:
-        # The new leader evaluates all nodes once; the suspended manager is down by then.
+        # The new leader evaluates all nodes at once, and marks the suspended manager as down.
         eventually(
             lambda: any(
                 node["name"] == stuck and node["status"] == "down" for node in nodes(cluster)
             ),
             FAILED_OVER_S,
-            "the stuck manager is down",
+            "the suspended manager is down",
         )
     finally:
         os.kill(pid, signal.SIGCONT)
@@ -123,19 +126,19 @@ def test_a_leader_that_is_only_stuck_costs_no_task(cluster: LocalCluster) -> Non
 
 
 def nodes(cluster: LocalCluster) -> list[dict[str, Any]]:
-    """The leader; None while there is none."""
+    """Return the nodes, or [] while there is no leader."""
     with contextlib.suppress(ClientError):
         return cluster.nodes()
     return []
 
 
-def test_without_any_manager_requests_go_on_and_the_cluster_comes_back(
+def test_requests_continue_without_managers_and_cluster_recovers(
     cluster: LocalCluster,
 ) -> None:
     before = {task["id"]: task["pid"] for task in cluster.running()}
-    where = addresses(cluster)
+    targets = addresses(cluster)
     cluster.kill("m1", "m2", "m3")
-    for address in where * 10:
+    for address in targets * 10:
         assert get(address)[0] == 200
     cluster.start("m1", "m2", "m3")
     eventually(cluster.is_led, FAILED_OVER_S, "a leader")
@@ -143,56 +146,58 @@ def test_without_any_manager_requests_go_on_and_the_cluster_comes_back(
     def same_again() -> bool:
         return {task["id"]: task["pid"] for task in cluster.running()} == before
 
-    eventually(same_again, FAILED_OVER_S, "every task with its pid")
+    eventually(same_again, FAILED_OVER_S, "every task has its original PID")
 
 
-def test_a_lost_worker_is_replaced_and_returns_empty_handed(cluster: LocalCluster) -> None:
+def test_lost_worker_is_replaced_and_returns_without_old_tasks(cluster: LocalCluster) -> None:
     lost = next(task for task in cluster.running())
     node = str(lost["node"])
-    its_pids = [
+    node_pids = [
         int(task["pid"])
         for service in ("web", "timecheck")
         for task in cluster.running(service)
         if task["node"] == node
     ]
     cluster.kill(node)
-    for pid in its_pids:
+    for pid in node_pids:
         kill_pid(pid)
 
-    def elsewhere() -> bool:
+    def is_rescheduled() -> bool:
         now = cluster.running()
         return len(now) == 3 and all(task["node"] != node for task in now)
 
-    eventually(elsewhere, NODE_LOST_S, "the tasks run elsewhere")
+    eventually(is_rescheduled, NODE_LOST_S, "the tasks are rescheduled")
     cluster.start(node)
     eventually(
         lambda: next(n for n in cluster.nodes() if n["name"] == node)["status"] == "ready",
         FAILED_OVER_S,
         "the worker is back",
     )
-    held = {task["id"] for task in cluster.rows("node", "ps", node) if task["state"] == "running"}
-    assert lost["id"] not in held
-    assert not any(is_alive(pid) for pid in its_pids)
+    running_ids = {
+        task["id"] for task in cluster.rows("node", "ps", node) if task["state"] == "running"
+    }
+    assert lost["id"] not in running_ids
+    assert not any(is_alive(pid) for pid in node_pids)
 
 
-def test_a_restarted_agent_adopts_its_tasks_and_tells_what_ended(cluster: LocalCluster) -> None:
+def test_restarted_agent_adopts_tasks_and_reports_exits(cluster: LocalCluster) -> None:
     first, second = cluster.running()[:2]
     agent = f"{first['node']}.agent"
     cluster.kill(agent)
     kill_pid(int(first["pid"]))
     cluster.start(agent)
 
-    def output() -> bool:
+    def is_exit_reported() -> bool:
         old = next(task for task in cluster.tasks() if task["id"] == first["id"])
         return bool(old["state"] == "failed" and old["exit_code"] == 137)
 
-    eventually(output, REPLACED_S, "the end is told")
+    eventually(is_exit_reported, REPLACED_S, "the exit is reported")
     eventually(lambda: len(cluster.running()) == 3, REPLACED_S, "replaced")
     same = next(task for task in cluster.running() if task["id"] == second["id"])
     assert same["pid"] == second["pid"]
 
 
-def test_an_agent_alone_killed_keeps_its_tasks(cluster: LocalCluster) -> None:
+def test_killed_agent_leaves_tasks_running(cluster: LocalCluster) -> None:
     task = cluster.running()[0]
     agent = f"{task['node']}.agent"
     cluster.kill(agent)
@@ -203,7 +208,7 @@ def test_an_agent_alone_killed_keeps_its_tasks(cluster: LocalCluster) -> None:
 
 
 def refuses(address: str) -> bool:
-    """Whether the port is closed."""
+    """Return whether connections to the address are refused."""
     try:
         get(address)
     except ConnectionRefusedError:
@@ -213,15 +218,17 @@ def refuses(address: str) -> bool:
     return False
 
 
-def test_a_killed_netproxy_serves_again_and_the_others_never_stopped(
+def test_killed_netproxy_recovers_while_other_nodes_keep_serving(
     cluster: LocalCluster,
 ) -> None:
     node = cluster.workers()[0]
-    others = [str(other["address"]) for other in cluster.workers()[1:]]
+    other_addresses = [str(worker["address"]) for worker in cluster.workers()[1:]]
     cluster.kill(f"{node['name']}.netproxy")
-    # Its relay workers end a moment later, with their connections.
-    eventually(lambda: refuses(str(node["address"])), SERVED_AGAIN_S, "its workers are gone")
-    for address in others * 5:
+    # The relay workers exit shortly afterward, closing their connections.
+    eventually(
+        lambda: refuses(str(node["address"])), SERVED_AGAIN_S, "the relay workers have exited"
+    )
+    for address in other_addresses * 5:
         assert get(address)[0] == 200
     cluster.start(f"{node['name']}.netproxy")
 
@@ -231,7 +238,7 @@ def test_a_killed_netproxy_serves_again_and_the_others_never_stopped(
         except OSError:
             return False
 
-    eventually(serves, SERVED_AGAIN_S, "the published port answers")
+    eventually(serves, SERVED_AGAIN_S, "the published port responds")
 
 
 @pytest.mark.parametrize(
@@ -253,16 +260,16 @@ def test_a_killed_netproxy_serves_again_and_the_others_never_stopped(
         ),
     ],
 )
-def test_a_bad_stack_file_is_refused_whole(
+def test_invalid_stack_file_is_rejected_atomically(
     cluster: LocalCluster, tmp_path: Path, text: str, line: int, says: str
 ) -> None:
     before = [view.service.id for view in cluster.sdk.services.list()]
     file = tmp_path / "bad.yaml"
     file.write_text(text)
-    done = cluster.run("stack", "deploy", "-f", str(file), "bad")
-    assert done.returncode != 0
-    errors = [line for line in done.stderr.splitlines() if line.strip()]
-    assert len(errors) == 1, done.stderr
+    result = cluster.run("stack", "deploy", "-f", str(file), "bad")
+    assert result.returncode != 0
+    errors = [line for line in result.stderr.splitlines() if line.strip()]
+    assert len(errors) == 1, result.stderr
     assert f"bad.yaml:{line}" in errors[0]
     assert says in errors[0]
     assert [view.service.id for view in cluster.sdk.services.list()] == before
@@ -279,7 +286,7 @@ def test_sigterm_to_a_daemon_leaves_its_tasks_running(cluster: LocalCluster) -> 
 
 def test_the_sdk_example_runs(cluster: LocalCluster) -> None:
     control = [str(row["address"]) for row in cluster.processes() if row["name"].startswith("m")]
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, str(ROOT / "examples" / "sdk.py"), *control],
         capture_output=True,
         text=True,
@@ -287,13 +294,13 @@ def test_the_sdk_example_runs(cluster: LocalCluster) -> None:
         check=False,
         env={**os.environ, "SKEP_IDENTITY": cluster.identity},
     )
-    assert done.returncode == 0, done.stderr
-    assert "scaled to 3/3" in done.stdout
-    assert done.stdout.endswith("removed\n")
+    assert result.returncode == 0, result.stderr
+    assert "scaled to 3/3" in result.stdout
+    assert result.stdout.endswith("removed\n")
     assert "sdk-example" not in {row["name"] for row in cluster.rows("service", "ls")}
 
 
-def test_bad_input_through_the_api_names_its_field(cluster: LocalCluster) -> None:
+def test_invalid_api_request_reports_field(cluster: LocalCluster) -> None:
     control = next(str(row["address"]) for row in cluster.processes() if row["name"] == "m1")
     task = TaskSpec(run=RunSpec(args=("true",)))
     request = protobuf_convert.to_wire(
@@ -301,7 +308,7 @@ def test_bad_input_through_the_api_names_its_field(cluster: LocalCluster) -> Non
             request_id="e2e-bad-input", spec=ServiceSpec(name="no/such", task=task)
         )
     )
-    # As a program in any language would: with the three files of an identity.
+    # Connect as a client in any language would, using the three files of an identity.
     key, chain, roots = Credentials(Path(cluster.identity)).tls_material
     host = manager_host(read_identity_metadata(Path(cluster.identity)).identity.cluster_id)
     with grpc.secure_channel(
@@ -330,13 +337,13 @@ def test_down_leaves_nothing(tmp_path: Path) -> None:
 
 
 def _processes_that_name(text: str) -> list[str]:
-    found = []
-    for folder in Path("/proc").glob("[0-9]*"):
+    commands = []
+    for directory in Path("/proc").glob("[0-9]*"):
         try:
-            command = folder.joinpath("cmdline").read_bytes().replace(b"\0", b" ").decode()
-            environ = folder.joinpath("environ").read_bytes().decode(errors="replace")
+            command = directory.joinpath("cmdline").read_bytes().replace(b"\0", b" ").decode()
+            environ = directory.joinpath("environ").read_bytes().decode(errors="replace")
         except (FileNotFoundError, ProcessLookupError, PermissionError):
             continue
         if text in command or text in environ:
-            found.append(command)
-    return found
+            commands.append(command)
+    return commands

@@ -1,4 +1,4 @@
-"""Managers that are added and removed while services receive requests."""
+"""Adding and removing managers while services are handling requests."""
 
 from __future__ import annotations
 
@@ -22,22 +22,22 @@ GONE = "127.0.0.1:1"
 
 
 def managers(cluster: LocalCluster) -> dict[str, str]:
-    """The managers' roles by name."""
+    """Return the managers' roles by name."""
     return {view.name: view.role.value for view in cluster.sdk.managers.list()}
 
 
 def leader(cluster: LocalCluster) -> str:
-    """The leader, according to the managers."""
+    """Return the name of the leader, as reported by the managers."""
     return next(name for name, role in managers(cluster).items() if role == "leader")
 
 
 def pids(cluster: LocalCluster) -> dict[str, int]:
-    """The ids of all running tasks."""
+    """Return the PIDs of all running tasks, by task ID."""
     return {str(task["id"]): int(task["pid"]) for task in cluster.running()}
 
 
 def grow_and_lose_the_leader(cluster: LocalCluster) -> None:
-    """Five managers, then four, without the former leader."""
+    """Grow to five managers, then remove the leader."""
     assert "4 managers tolerate no more failures than 3" in cluster.run("manager", "add").stderr
     cluster.skep("manager", "add", "m5")
     assert set(managers(cluster)) == {"m1", "m2", "m3", "m4", "m5"}
@@ -51,16 +51,16 @@ def grow_and_lose_the_leader(cluster: LocalCluster) -> None:
 
 
 def replace_one_with_an_empty_disk(cluster: LocalCluster) -> None:
-    """It is refused while its old name is in the database, and accepted after its removal."""
+    """Check that a wiped manager is rejected until it is removed and added again."""
     lost = next(name for name, role in managers(cluster).items() if role == "voter")
     cluster.kill(lost)
     shutil.rmtree(cluster.home / "default" / "nodes" / lost / "raft")
     cluster.start(lost)
 
-    def has_ended() -> bool:
+    def has_exited() -> bool:
         return any(row["name"] == lost and row["pid"] is None for row in cluster.processes())
 
-    eventually(has_ended, SOON_S, f"{lost} is refused")
+    eventually(has_exited, SOON_S, f"{lost} is rejected")
     log = (cluster.home / "default" / "logs" / f"{lost}.log").read_text()
     assert "Remove this manager from the cluster and join it again" in log
     cluster.skep("manager", "rm", lost)
@@ -69,8 +69,9 @@ def replace_one_with_an_empty_disk(cluster: LocalCluster) -> None:
 
 
 def restart_a_worker_whose_managers_are_gone(cluster: LocalCluster) -> None:
-    """Its configuration names no existing manager; the addresses that it learned from the
-    cluster work."""
+    """Check that a worker uses the manager addresses it has learned if its configured ones are
+    gone.
+    """
     node = cluster.home / "default" / "nodes" / "w1"
     config = json.loads((node / "agent.json").read_text())
     log = Path(cluster.home / "default" / "logs" / "w1.agent.log")
@@ -81,7 +82,7 @@ def restart_a_worker_whose_managers_are_gone(cluster: LocalCluster) -> None:
     eventually(lambda: log.read_text().count(" session=") > sessions, SOON_S, "w1 is back")
 
 
-def test_managers_come_and_go_and_services_never_stop(tmp_path: Path) -> None:
+def test_manager_membership_changes_do_not_interrupt_services(tmp_path: Path) -> None:
     async def under_load(cluster: LocalCluster) -> None:
         async with Load([f"{w['address']}:8080" for w in cluster.workers()], per_s=PER_S) as load:
             await asyncio.to_thread(grow_and_lose_the_leader, cluster)
@@ -102,7 +103,7 @@ def alone(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
         yield cluster
 
 
-def test_leadership_is_handed_over_when_asked_and_before_a_clean_stop(alone: LocalCluster) -> None:
+def test_leadership_is_transferred_on_request_and_on_clean_stop(alone: LocalCluster) -> None:
     first = leader(alone)
     second = next(name for name in managers(alone) if name != first)
     assert alone.skep("cluster", "transfer-leader", second).strip() == second
@@ -112,31 +113,33 @@ def test_leadership_is_handed_over_when_asked_and_before_a_clean_stop(alone: Loc
     alone.start(second)
 
 
-def test_a_removal_that_would_cost_the_majority_is_refused(alone: LocalCluster) -> None:
+def test_removal_that_would_lose_quorum_is_rejected(alone: LocalCluster) -> None:
     first = leader(alone)
-    dead, other = (name for name in managers(alone) if name != first)
+    dead, healthy = (name for name in managers(alone) if name != first)
     alone.kill(dead)
-    refused = alone.run("manager", "rm", other)
-    assert refused.returncode == 5
-    assert f"unreachable: {dead}" in refused.stderr
-    assert other in managers(alone)
+    rejected = alone.run("manager", "rm", healthy)
+    assert rejected.returncode == 5
+    assert f"unreachable: {dead}" in rejected.stderr
+    assert healthy in managers(alone)
     # Without a leader, the remaining managers still report their state.
     alone.kill(first)
     status = alone.skep("cluster", "status")
     assert "no leader: 1 of 3 voting managers are reachable, but quorum requires 2" in status
     alone.start(first)
     eventually(lambda: alone.run("manager", "rm", dead).returncode == 0, SOON_S, "removed")
-    assert set(managers(alone)) == {first, other}
+    assert set(managers(alone)) == {first, healthy}
 
 
-def test_up_renews_the_certificate_of_an_admin_that_has_expired(alone: LocalCluster) -> None:
+def test_up_renews_expired_admin_certificate(alone: LocalCluster) -> None:
     identity = alone.home / "default" / "identity"
-    note = json.loads((identity / "identity.json").read_text())
-    (identity / "identity.json").write_text(json.dumps({**note, "expires_ns": 10**9}))
-    refused = alone.run("node", "ls").stderr
+    metadata = json.loads((identity / "identity.json").read_text())
+    (identity / "identity.json").write_text(json.dumps({**metadata, "expires_ns": 10**9}))
+    stderr = alone.run("node", "ls").stderr
     assert (
-        "the certificate of admin admin expired on 1970-01-01; to renew it, run: skep up" in refused
+        "the certificate of admin admin expired on 1970-01-01; to renew it, run: skep up" in stderr
     )
     assert "renewed the expired certificate" in alone.run("up").stderr
-    assert json.loads((identity / "identity.json").read_text())["expires_ns"] > note["begins_ns"]
+    assert (
+        json.loads((identity / "identity.json").read_text())["expires_ns"] > metadata["begins_ns"]
+    )
     alone.skep("node", "ls")

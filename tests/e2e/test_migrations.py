@@ -1,4 +1,4 @@
-"""Jobs that must never run twice at a time, with real processes: newer deploys and lost nodes."""
+"""Jobs that must never run concurrently, under newer deploys and lost nodes."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.support.local_cluster import LocalCluster, eventually
 pytestmark = pytest.mark.process
 
 WITHIN_S = 60.0
-# Until the managers know that a task on a suspended node has ended.
+# The time for managers to be certain that a task on a suspended node has exited.
 CERTAIN_WITHIN_S = 120.0
 STACK = """\
 name: shop
@@ -30,7 +30,7 @@ services:
 
 @dataclass(frozen=True)
 class Migration:
-    """A job that records its begin and end for each version. It ends when a test allows that."""
+    """A job that records when each version starts and ends, and runs until the test releases it."""
 
     cluster: LocalCluster
     folder: Path
@@ -48,28 +48,28 @@ class Migration:
         self.cluster.skep("stack", "deploy", "-d", "-c", str(path))
 
     def finish(self, version: int) -> None:
-        """Let a version end."""
+        """Allow a version to finish."""
         (self.folder / f"enough-{version}").touch()
 
     def wait_for(self, *story: str) -> None:
-        """Wait until exactly this has happened."""
+        """Wait until exactly these events have been recorded."""
         path = self.folder / "story"
 
         def has_happened() -> bool:
-            found = path.read_text().splitlines() if path.exists() else []
-            assert found == list(story[: len(found)])
-            return found == list(story)
+            events = path.read_text().splitlines() if path.exists() else []
+            assert events == list(story[: len(events)])
+            return events == list(story)
 
-        eventually(has_happened, CERTAIN_WITHIN_S, f"what should happen: {story}")
+        eventually(has_happened, CERTAIN_WITHIN_S, f"expected events: {story}")
 
     def history(self) -> list[str]:
-        """The state of each run, the newest first."""
+        """Return the state of each run, latest first."""
         return [row["state"] for row in self.cluster.rows("job", "history", "shop_migrate")]
 
 
 @pytest.fixture
 def migration(cluster: LocalCluster, tmp_path: Path) -> Iterator[Migration]:
-    """The stack, which is removed afterwards."""
+    """The stack, which is removed afterward."""
     yield Migration(cluster, tmp_path)
     cluster.skep("stack", "rm", "shop")
 
@@ -83,11 +83,11 @@ def test_newer_deploys_wait_for_a_running_migration(migration: Migration) -> Non
     cluster.skep("service", "update", "-d", "--force", "shop_migrate")
     cluster.skep("job", "run", "shop_migrate")
     assert migration.history() == ["waiting", "running"]
-    why = cluster.run("service", "why", "shop_migrate").stdout
-    assert "run 2 waiting: run 1 has not finished" in why
+    diagnosis = cluster.run("service", "why", "shop_migrate").stdout
+    assert "run 2 waiting: run 1 has not finished" in diagnosis
     migration.finish(1)
     migration.wait_for("begin 1", "end 1", "begin 4")
-    # As the explanation says.
+    # Follow the advice of `service why`.
     migration.deploy(5)
     advice = cluster.run("service", "why", "shop_migrate").stdout.partition("to abort it")[2]
     cluster.skep(*advice.partition("skep ")[2].splitlines()[0].split())
@@ -96,8 +96,8 @@ def test_newer_deploys_wait_for_a_running_migration(migration: Migration) -> Non
     eventually(lambda: migration.history()[0] == "complete", WITHIN_S, "the last run is complete")
 
 
-@pytest.mark.skipif(shutil.which("docker") is None, reason="it needs the docker command")
-def test_changes_by_docker_wait_as_well(migration: Migration) -> None:
+@pytest.mark.skipif(shutil.which("docker") is None, reason="requires the docker CLI")
+def test_updates_through_docker_api_also_wait(migration: Migration) -> None:
     migration.deploy(1)
     migration.wait_for("begin 1")
     home = Path(migration.cluster.environ["SKEP_HOME"])
@@ -108,21 +108,21 @@ def test_changes_by_docker_wait_as_well(migration: Migration) -> None:
     line = (*update, "--env-add", "A=1", "shop_migrate")
     with subprocess.Popen(line, stdout=subprocess.PIPE, text=True) as waiting:
         migration.finish(1)
-        shown = waiting.communicate(timeout=WITHIN_S)[0]
-    assert (waiting.returncode, "job complete" in shown) == (0, True), shown
+        output = waiting.communicate(timeout=WITHIN_S)[0]
+    assert (waiting.returncode, "job complete" in output) == (0, True), output
     migration.wait_for("begin 1", "end 1", "begin 1", "end 1")
 
 
-def test_the_next_migration_begins_when_one_on_a_lost_node_has_ended(migration: Migration) -> None:
+def test_next_migration_starts_after_run_on_lost_node_is_fenced(migration: Migration) -> None:
     cluster = migration.cluster
     migration.deploy(1)
     migration.wait_for("begin 1")
-    # Its node reports it a moment later.
+    # The node reports the task shortly afterward.
     node = str(eventually(lambda: cluster.running("shop_migrate"), WITHIN_S)[0]["node"])
     with silent(cluster, node):
         migration.deploy(2)
         assert "to be fenced" in cluster.run("service", "why", "shop_migrate").stdout
-        # Its agent is suspended, and so can't stop it.
+        # The agent is suspended, so it cannot stop the task itself.
         migration.wait_for("begin 1", "killed 1", "begin 2")
     migration.finish(2)
     migration.wait_for("begin 1", "killed 1", "begin 2", "end 2")

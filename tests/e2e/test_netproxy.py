@@ -1,4 +1,4 @@
-"""Netproxy processes with a manager on real gRPC and tasks on loopback addresses."""
+"""Netproxy processes with a fake manager over real gRPC, and tasks on loopback addresses."""
 
 from __future__ import annotations
 
@@ -53,14 +53,14 @@ def play(work: Coroutine[Any, Any, None]) -> None:
 
 @functools.cache
 def identities() -> Identities:
-    folder = Path(tempfile.mkdtemp(prefix="skep-identities-"))
-    atexit.register(shutil.rmtree, folder)
-    return Identities(folder, str(CLUSTER))
+    directory = Path(tempfile.mkdtemp(prefix="skep-identities-"))
+    atexit.register(shutil.rmtree, directory)
+    return Identities(directory, str(CLUSTER))
 
 
 @contextlib.asynccontextmanager
 async def grpc_manager() -> AsyncIterator[tuple[FakeManager, str]]:
-    """A simulated manager behind the real transport, and its address."""
+    """Yield a fake manager behind the real transport, and its address."""
     manager = FakeManager()
 
     async def follow(stream: Stream) -> None:
@@ -117,15 +117,15 @@ class Process:
 
     def metrics(self) -> str:
         url = f"http://{self.host}:{METRICS_PORT}/metrics"
-        with urllib.request.urlopen(url, timeout=DEADLINE_S) as answer:
-            return str(answer.read().decode())
+        with urllib.request.urlopen(url, timeout=DEADLINE_S) as response:
+            return str(response.read().decode())
 
     def pss_bytes(self) -> int:
         assert self._process is not None
         rollup = Path(f"/proc/{self._process.pid}/smaps_rollup").read_text()
-        found = re.search(r"^Pss:\s+(\d+) kB", rollup, re.MULTILINE)
-        assert found
-        return int(found.group(1)) * 1024
+        match = re.search(r"^Pss:\s+(\d+) kB", rollup, re.MULTILINE)
+        assert match
+        return int(match.group(1)) * 1024
 
     def log_lines(self) -> list[str]:
         return self._log.read_text().splitlines()
@@ -139,8 +139,8 @@ async def publish(manager: FakeManager, update: EndpointUpdate, *nodes: Process)
 
 
 @pytest.mark.parametrize("loop", ["asyncio", "uvloop"])
-def test_through_one_node_to_a_task_of_another(loop: str, tmp_path: Path) -> None:
-    async def scene() -> None:
+def test_ingress_forwards_to_task_on_another_node(loop: str, tmp_path: Path) -> None:
+    async def scenario() -> None:
         async with (
             grpc_manager() as (manager, address),
             Process("a", address, tmp_path, loop) as a,
@@ -155,10 +155,10 @@ def test_through_one_node_to_a_task_of_another(loop: str, tmp_path: Path) -> Non
             counted = 'skep_netproxy_connections_total{service="web",way="ingress"} 20.0'
             # Workers report their counters once a second.
             await eventually(lambda: counted in a.metrics())
-            shown = await asyncio.to_thread(a.metrics)
-            assert 'skep_netproxy_connect_seconds_bucket{le="10.0",service="web"' in shown
-            assert "skep_netproxy_applied_version 5.0" in shown
-            # It runs on every node, so it must stay small.
+            metrics = await asyncio.to_thread(a.metrics)
+            assert 'skep_netproxy_connect_seconds_bucket{le="10.0",service="web"' in metrics
+            assert "skep_netproxy_applied_version 5.0" in metrics
+            # The netproxy runs on every node, so its memory use must stay low.
             assert a.pss_bytes() < 50 * 1024 * 1024
 
             reader, writer = await asyncio.open_connection(*a.ingress())
@@ -170,24 +170,24 @@ def test_through_one_node_to_a_task_of_another(loop: str, tmp_path: Path) -> Non
             writer.close()
             await task.stop()
 
-    play(scene())
+    play(scenario())
 
 
-def test_terminated_it_ends_at_once_and_started_again_it_serves_without_managers(
+def test_sigterm_exits_promptly_and_restart_serves_without_managers(
     tmp_path: Path,
 ) -> None:
-    async def scene() -> None:
+    async def scenario() -> None:
         task = FakeTask("t1", "a")
         async with grpc_manager() as (manager, address):
             a = Process("a", address, tmp_path, "uvloop")
             await a.start()
             await task.start()
             await publish(manager, full_snapshot(5, service(task), entries=(a.entry,)), a)
-            held, writer = await asyncio.open_connection(*a.ingress())
-            await held.readline()
+            reader, writer = await asyncio.open_connection(*a.ingress())
+            await reader.readline()
             assert await a.end(signal.SIGTERM) == 0
             with pytest.raises(ConnectionResetError):
-                await held.read()
+                await reader.read()
             writer.close()
             lines = a.log_lines()
         async with a:
@@ -199,7 +199,7 @@ def test_terminated_it_ends_at_once_and_started_again_it_serves_without_managers
             assert any("state=loaded version=5" in line for line in a.log_lines())
         await task.stop()
 
-    play(scene())
+    play(scenario())
 
 
 @pytest.mark.parametrize(
@@ -216,8 +216,8 @@ def test_terminated_it_ends_at_once_and_started_again_it_serves_without_managers
         (["--config", "/nowhere"], "--config /nowhere"),
     ],
 )
-def test_options_that_are_refused(changes: list[str], output: str, tmp_path: Path) -> None:
-    async def scene() -> None:
+def test_invalid_options_are_rejected(changes: list[str], output: str, tmp_path: Path) -> None:
+    async def scenario() -> None:
         process = await asyncio.create_subprocess_exec(
             *(sys.executable, "-m", "skep.netproxy.main", "--node-id", "a", "--cluster-id", "c"),
             *("--address", "127.0.0.1", "--managers", "127.0.0.1:1"),
@@ -229,11 +229,11 @@ def test_options_that_are_refused(changes: list[str], output: str, tmp_path: Pat
         assert output in errors.decode()
         assert not (tmp_path / "state").exists()
 
-    play(scene())
+    play(scenario())
 
 
-def test_two_netproxies_never_share_a_folder(tmp_path: Path) -> None:
-    async def scene() -> None:
+def test_two_netproxies_cannot_share_state_directory(tmp_path: Path) -> None:
+    async def scenario() -> None:
         async with Process("a", "127.0.0.1:1", tmp_path, "asyncio") as a:
             await eventually(lambda: os.path.exists(tmp_path / "a" / ".lock"))
             await eventually(lambda: any("state=started" in line for line in a.log_lines()))
@@ -243,4 +243,4 @@ def test_two_netproxies_never_share_a_folder(tmp_path: Path) -> None:
             assert await second._process.wait() == 2
             assert any("another netproxy is already running" in line for line in a.log_lines())
 
-    play(scene())
+    play(scenario())

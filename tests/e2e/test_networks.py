@@ -1,4 +1,4 @@
-"""Names, virtual addresses and isolation as tasks see them, in both data planes."""
+"""Service discovery, virtual IPs and isolation as seen from tasks, in both data planes."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ pytestmark = pytest.mark.process
 NOTICED_S = 10.0
 
 
-def test_a_service_has_one_address_and_its_tasks_have_theirs(net: Net) -> None:
+def test_service_has_one_vip_and_tasks_have_individual_addresses(net: Net) -> None:
     front = net.network()
     (echo,) = net.start(net.spec("echo", on=[NetworkUse(network=front, aliases=("www",))]))
     agent = net.agent(front)
@@ -43,11 +43,11 @@ def test_a_service_has_one_address_and_its_tasks_have_theirs(net: Net) -> None:
 
 def test_a_full_network_grows_while_its_tasks_run(net: Net) -> None:
     if not net.is_kernel:
-        pytest.skip("networks have no addresses of their own")
+        pytest.skip("the relay data plane has no per-network addresses")
     front = net.network(subnet="10.77.0.0/29")
     old = net.peers("old", on=[front])
     agent = net.agent(front)
-    # Of five addresses, one is left, and a service with one task needs two.
+    # One of five addresses is left, and a service with one task needs two.
     new = net.create(net.spec("new", on=[front]))
     net.sdk.networks.update(front, subnets_added=["10.77.1.0/24"])
     net.sdk.wait_converged([new.id], timeout_s=60.0)
@@ -58,37 +58,39 @@ def test_a_full_network_grows_while_its_tasks_run(net: Net) -> None:
     assert net.agent(front).greeted(old) == [f"{old}.1"]
 
 
-def test_without_a_virtual_address_the_name_is_the_tasks(net: Net) -> None:
+def test_dnsrr_name_resolves_to_task_addresses(net: Net) -> None:
     front = net.network()
     spec = net.spec("direct", on=[front], replicas=3)
     (direct,) = net.start(replace(spec, endpoint_mode=EndpointMode.DNSRR))
     agent = net.agent(front)
-    found = agent.names(direct)
-    assert len(found) == 3
-    assert agent.names(f"tasks.{direct}") == found
+    addresses = agent.names(direct)
+    assert len(addresses) == 3
+    assert agent.names(f"tasks.{direct}") == addresses
     firsts = {agent.do("resolve", name=direct)["addresses"][0] for _ in range(20)}
-    assert len(firsts) > 1, "always in the same order"
-    assert {agent.greeted(each)[0] for each in found} == {f"{direct}.{n}" for n in (1, 2, 3)}
+    assert len(firsts) > 1, "the addresses are always returned in the same order"
+    assert {agent.greeted(address)[0] for address in addresses} == {
+        f"{direct}.{n}" for n in (1, 2, 3)
+    }
 
 
-def test_unknown_names_are_refused_at_once(net: Net) -> None:
+def test_unknown_name_returns_nxdomain_immediately(net: Net) -> None:
     agent = net.agent(net.network())
-    answer = agent.do("resolve", name="nobody")
-    assert (answer["rcode"], answer["addresses"]) == (3, [])
-    assert answer["took_s"] < 0.5
+    response = agent.do("resolve", name="nobody")
+    assert (response["rcode"], response["addresses"]) == (3, [])
+    assert response["took_s"] < 0.5
     # A query for IPv6 addresses: the name exists, but has no record of that type.
-    own = agent.do("resolve", name=agent.name, kind=28)
-    assert (own["rcode"], own["addresses"]) == (0, [])
+    ipv6_response = agent.do("resolve", name=agent.name, kind=28)
+    assert (ipv6_response["rcode"], ipv6_response["addresses"]) == (0, [])
 
 
-def test_programs_find_names_where_they_look_for_them(net: Net) -> None:
+def test_system_resolver_finds_service_names(net: Net) -> None:
     front = net.network()
     echo = net.peers("echo", on=[front])
     agent = net.agent(front)
     assert agent.do("look_up", name=echo) == agent.names(echo)
 
 
-def test_within_a_stack_short_names_will_do(net: Net) -> None:
+def test_short_names_resolve_within_stack(net: Net) -> None:
     stack, network = net.name("shop"), net.name("net")
     named = []
     for short in ("web", "db"):
@@ -110,23 +112,24 @@ def test_within_a_stack_short_names_will_do(net: Net) -> None:
     net.sdk.stacks.remove(stack)
 
 
-def test_a_short_name_means_the_own_stacks_service_on_a_shared_network(net: Net) -> None:
-    """The networks of a stack file are in alphabetical order, in which names are looked up."""
+def test_short_name_on_shared_network_resolves_to_own_stack(net: Net) -> None:
+    """A stack file's networks are sorted alphabetically, and names are looked up in that order."""
     shared = net.network("n")
     agents = []
     for letter in ("a", "z"):
         stack = net.name(letter)
-        own, port = f"{stack}_default", net.port()
+        default_network, port = f"{stack}_default", net.port()
         parts = {"db": net.spec("db"), "api": net.spec("api", publish=[ingress(port)])}
         named = []
         for short, spec in parts.items():
             uses = tuple(
-                NetworkUse(network=each, aliases=(short,)) for each in sorted((own, shared))
+                NetworkUse(network=network, aliases=(short,))
+                for network in sorted((default_network, shared))
             )
             exposed = (ExposedPort(target=TARGET),)
             placed = replace(spec.task, networks=uses)
             named.append(replace(spec, name=f"{stack}_{short}", task=placed, exposed=exposed))
-        networks = (NetworkSpec(name=own),)
+        networks = (NetworkSpec(name=default_network),)
         net.sdk.stacks.deploy(StackSpec(name=stack, services=tuple(named), networks=networks))
         agents.append((stack, Agent(f"{stack}_api", net.addresses["w1"], port)))
     for stack, _ in agents:
@@ -135,17 +138,19 @@ def test_a_short_name_means_the_own_stacks_service_on_a_shared_network(net: Net)
     for stack, agent in agents:
         assert agent.greeted("db", 6) == [f"{stack}_db.1"] * 6
         assert agent.names("tasks.db") == agent.names(f"{stack}_db.1")
-        (asker,) = net.sdk.tasks.list(service=f"{stack}_api")
-        answer = net.sdk.networks.diagnose(name="db", from_task=asker.id).diagnoses[0].answer
-        assert answer is not None
-        assert answer.service == f"{stack}_db"
+        (client_task,) = net.sdk.tasks.list(service=f"{stack}_api")
+        resolution = (
+            net.sdk.networks.diagnose(name="db", from_task=client_task.id).diagnoses[0].answer
+        )
+        assert resolution is not None
+        assert resolution.service == f"{stack}_db"
     (first, _), (_, last) = agents
     assert last.greeted(f"{first}_db") == [f"{first}_db.1"]
     for stack, _ in agents:
         net.sdk.stacks.remove(stack)
 
 
-def test_names_are_those_of_ones_own_networks(net: Net) -> None:
+def test_names_resolve_only_on_attached_networks(net: Net) -> None:
     here, there = net.network(), net.network()
     near, far = net.start(net.spec("near", on=[here]), net.spec("far", on=[there]))
     inside, between = net.agents([here], [here, there], nodes=("w1", "w2"))
@@ -155,16 +160,16 @@ def test_names_are_those_of_ones_own_networks(net: Net) -> None:
     assert between.greeted(far) == [f"{far}.1"]
 
 
-def test_a_network_lets_no_packet_of_another_one_in(net: Net) -> None:
+def test_networks_are_isolated(net: Net) -> None:
     if not net.is_kernel:
-        pytest.skip("the relay plane keeps names apart, not packets")
+        pytest.skip("the relay data plane isolates names, not packets")
     here, there = net.network(), net.network()
     far = net.peers("far", on=[there], node="w2")
     inside, between = net.agents([here], [there], nodes=("w1", "w1"))
     (vip,), (task,) = between.names(far), between.names(f"tasks.{far}")
     assert between.greeted(task) == [f"{far}.1"]
     for address in (vip, task):
-        # Addresses of other networks are the world's, where anything may listen.
+        # Addresses of other networks are routed externally, where something else may be listening.
         with pytest.raises(Refused):
             inside.do("touch", host=address, port=TARGET, timeout_s=1.0)
 
@@ -175,12 +180,12 @@ def test_two_networks_may_have_the_same_addresses(net: Net) -> None:
     near, far = net.start(
         net.spec("near", on=[here], node="w1"), net.spec("far", on=[there], node="w1")
     )
-    for on, mine, other in ((here, near, far), (there, far, near)):
-        for agent in net.agents([on], nodes=("w1", "w2")):
-            assert set(agent.greeted(mine, 3)) == {f"{mine}.1"}
-            assert agent.is_unknown(other)
-            (task,) = agent.names(f"tasks.{mine}")
-            assert agent.greeted(task) == [f"{mine}.1"]
+    for network, local_service, foreign_service in ((here, near, far), (there, far, near)):
+        for agent in net.agents([network], nodes=("w1", "w2")):
+            assert set(agent.greeted(local_service, 3)) == {f"{local_service}.1"}
+            assert agent.is_unknown(foreign_service)
+            (task,) = agent.names(f"tasks.{local_service}")
+            assert agent.greeted(task) == [f"{local_service}.1"]
 
 
 def test_a_service_reaches_itself_by_its_own_name(net: Net) -> None:
@@ -189,19 +194,19 @@ def test_a_service_reaches_itself_by_its_own_name(net: Net) -> None:
     assert set(agent.greeted(agent.name, 3)) == {f"{agent.name}.1"}
 
 
-def test_datagrams_to_a_virtual_address_are_answered_by_it(net: Net) -> None:
+def test_udp_replies_come_from_vip(net: Net) -> None:
     front = net.network()
     echo = net.peers("echo", on=[front], replicas=3)
     agent = net.agent(front)
     for is_connected in (True, False):
-        output = agent.do("udp", host=echo, port=TARGET, count=12, is_connected=is_connected)
-        assert {words[0] for words in output} == {f"{echo}.{n}" for n in (1, 2, 3)}
-        assert [words[-1] for words in output] == [f"n{n}" for n in range(12)]
+        replies = agent.do("udp", host=echo, port=TARGET, count=12, is_connected=is_connected)
+        assert {words[0] for words in replies} == {f"{echo}.{n}" for n in (1, 2, 3)}
+        assert [words[-1] for words in replies] == [f"n{n}" for n in range(12)]
 
 
-def test_a_program_joins_a_tasks_network_as_the_documentation_says(net: Net) -> None:
+def test_documented_command_joins_task_network(net: Net) -> None:
     if not net.is_kernel:
-        pytest.skip("in the relay plane tasks have no namespaces")
+        pytest.skip("tasks have no network namespaces in the relay data plane")
     front = net.network()
     echo, at_home = net.start(net.spec("echo", on=[front]), net.spec("home", on=[front], node="w1"))
     (task,) = net.sdk.tasks.list(service=at_home)
@@ -214,55 +219,60 @@ def test_a_program_joins_a_tasks_network_as_the_documentation_says(net: Net) -> 
         f"from netpeer import *; print(greet({vip!r}, {TARGET})[0], *open('/proc/self/cgroup'))"
     )
     python = ("env", f"PYTHONPATH={PEER.parent}", sys.executable, "-S", "-c", program)
-    done = net.on("w1", "sh", "-c", f'{script} "$@"', "sh", *python)
-    assert done.stdout.startswith(f"{echo}.1 "), done.stderr
-    # Not in the folder above, which contains the groups of tasks and containers with limits.
-    assert f"::/skep/{task.node_id}/net.tasks\n" in done.stdout
+    result = net.on("w1", "sh", "-c", f'{script} "$@"', "sh", *python)
+    assert result.stdout.startswith(f"{echo}.1 "), result.stderr
+    # It must not be in the parent cgroup, which contains the cgroups of tasks and containers with
+    # limits.
+    assert f"::/skep/{task.node_id}/net.tasks\n" in result.stdout
 
 
-def test_a_task_gets_nothing_of_the_cluster_itself(net: Net) -> None:
+def test_task_cannot_reach_cluster_ports(net: Net) -> None:
     if not net.is_kernel:
-        pytest.skip("in the relay plane tasks are on their node's own network")
+        pytest.skip("tasks use the host network in the relay data plane")
     front, port = net.network(), net.port()
     echo = net.peers("echo", on=[front], publish=[ingress(port)])
     agent = net.agent(front)
     assert agent.greeted(echo) == [f"{echo}.1"]
     # Check first that the same request succeeds where it is allowed.
-    at = net.addresses["w2"]
-    assert echo in agent.do("intrude", host=at, port=port, is_secured=False)
+    worker_address = net.addresses["w2"]
+    assert echo in agent.do("intrude", host=worker_address, port=port, is_secured=False)
     ports = core.Ports()
-    of_managers = (ports.control, ports.raft, ports.manager_metrics)
-    of_workers = (ports.agent_metrics, ports.netproxy_metrics)
+    manager_ports = (ports.control, ports.raft, ports.manager_metrics)
+    worker_ports = (ports.agent_metrics, ports.netproxy_metrics)
     for name, address in net.addresses.items():
-        for number in of_managers if name.startswith("m") else of_workers:
+        for number in manager_ports if name.startswith("m") else worker_ports:
             for is_secured in (False, True):
                 with contextlib.suppress(Refused):
-                    got = agent.do("intrude", host=address, port=number, is_secured=is_secured)
-                    assert got == "", (name, number)
+                    response = agent.do("intrude", host=address, port=number, is_secured=is_secured)
+                    assert response == "", (name, number)
 
 
-def test_names_follow_tasks_that_die(net: Net) -> None:
+def test_dns_records_follow_replaced_tasks(net: Net) -> None:
     front = net.network()
     echo = net.peers("echo", on=[front], replicas=2)
     agent = net.agent(front)
     before = agent.names(f"tasks.{echo}")
     kill_pid(net.pids(echo)[f"{echo}.1"])
 
-    def are_there() -> bool:
+    def are_records_updated() -> bool:
         after = agent.names(f"tasks.{echo}")
         return len(after) == 2 and after != before
 
-    eventually(are_there, NOTICED_S, "the new task's address")
+    eventually(are_records_updated, NOTICED_S, "the new task's address")
     assert set(agent.greeted(echo, 6)) == {f"{echo}.1", f"{echo}.2"}
 
 
-def test_what_an_encrypted_network_carries_is_not_seen_between_nodes(net: Net) -> None:
+def test_encrypted_network_traffic_is_not_visible_between_nodes(net: Net) -> None:
     notes = [dict(net.sdk.nodes.get(name).description.attributes) for name in net.workers]
-    lacks = [each["network.encryption"] for each in notes if "network.wireguard-key" not in each]
-    if lacks:
+    reasons = [
+        attributes["network.encryption"]
+        for attributes in notes
+        if "network.wireguard-key" not in attributes
+    ]
+    if reasons:
         with pytest.raises(ClientError, match="no node supports encryption"):
             net.network("secret", encrypt=True)
-        pytest.skip(lacks[0])
+        pytest.skip(reasons[0])
     front = net.network("secret", encrypt=True)
     echo = net.peers("echo", on=[front], node="w2")
     agent = net.agent(front, node="w1")

@@ -1,4 +1,4 @@
-"""What continues while processes and nodes of a cluster are down, in both data planes."""
+"""Network traffic continues while processes and nodes are down, in both data planes."""
 
 from __future__ import annotations
 
@@ -20,23 +20,24 @@ from tests.support.netcluster import TARGET, Agent, Net, Refused, ingress
 pytestmark = pytest.mark.process
 
 PER_S = 100.0
-# Connections in each phase of a fault, per load.
+# The number of connections in each phase of a fault, per load generator.
 PHASE = 50
 PHASE_S = 60.0
-# A node is marked as lost after three heartbeats of 2 s; this is the time for what follows.
+# A node is marked as lost after three 2 s heartbeats. The rest allows the change to propagate.
 LOST_S = 6.0 + 2.0
 HEALED_S = 5.0
-# The time in which other nodes notice that the machine doesn't answer, either, on a busy machine.
+# The time for other nodes to confirm that the machine itself is unreachable, on a busy host.
 RESET_S = LOST_S + 20.0
 READY_S = 60.0
-# Connections to each node that begin just after another one has died. Some lead to its tasks. Their
-# clients repeat the first packet after 1, 3, 7, 15 and 31 s, or more often.
+# Connections that are opened to each node just after another node has died. Some are routed to its
+# tasks. Clients retransmit the SYN after 1, 3, 7, 15 and 31 s, or more often.
 ATTEMPTS, RETRY_S = 10, 30.0
 
 
 class Traffic:
-    """A service under continuous requests, from outside and from another task, and connections
-    that were opened earlier."""
+    """A service under continuous load from outside and from another task, plus long-lived
+    connections.
+    """
 
     def __init__(self, net: Net, *, asked: tuple[str, ...], node: str = "w1") -> None:
         self.net = net
@@ -46,7 +47,7 @@ class Traffic:
         self.agent.host = net.addresses[node]
         self.places = [(net.addresses[name], self.port) for name in asked]
         self.vip = self.agent.names(self.echo)[0]
-        # The command to begin also arrives through a published port.
+        # The command that starts the load also arrives through a published port.
         self.agent.do("hold", host=self.vip, port=TARGET, key="held")
         self.agent.do("load", host=self.vip, port=TARGET, per_s=PER_S)
         self.outside = netpeer.Load(self.places, PER_S)
@@ -55,7 +56,7 @@ class Traffic:
             connection.sendall(b"echo\n")
 
     def goes_on(self) -> None:
-        """Wait for further connections from both sides, and check the open ones and names."""
+        """Wait for more connections from both sources, and check the open connections and DNS."""
         more(lambda: int(self.outside.report()["total"]))
         more(lambda: int(self.agent.do("report")["total"]))
         for connection in self.held:
@@ -64,7 +65,7 @@ class Traffic:
         assert self.agent.names(self.echo) == [self.vip]
 
     def stop(self) -> dict[str, Any]:
-        """End both loads, and return their results."""
+        """Stop both load generators, and return their combined results."""
         outside, inside = self.outside.stop(), self.agent.do("stop")
         for connection in self.held:
             connection.close()
@@ -75,43 +76,43 @@ class Traffic:
 
 
 def more(count: Callable[[], int]) -> None:
-    """Wait for some more connections."""
-    least = count() + PHASE
-    eventually(lambda: count() >= least, PHASE_S, "connections go on")
+    """Wait for PHASE more connections."""
+    target = count() + PHASE
+    eventually(lambda: count() >= target, PHASE_S, "connections continue")
 
 
 @contextlib.contextmanager
 def no_failure(
     net: Net, what: str, asked: tuple[str, ...] = ("w1", "w2", "w3"), node: str = "w1"
 ) -> Iterator[Callable[[], None]]:
-    """Traffic that must not fail; yields a function that waits for more of it."""
+    """Run traffic that must not fail, and yield a function that waits for more of it."""
     traffic = Traffic(net, asked=asked, node=node)
     try:
         traffic.goes_on()
         yield traffic.goes_on
         traffic.goes_on()
     finally:
-        seen = traffic.stop()
-    print(f"{net.plane}, {what}: {seen['total']} connections, {len(seen['failures'])} failed")
-    assert seen["failures"] == []
+        results = traffic.stop()
+    print(f"{net.plane}, {what}: {results['total']} connections, {len(results['failures'])} failed")
+    assert results["failures"] == []
 
 
 def is_well(net: Net, within_s: float = READY_S) -> None:
     """Wait until every node has applied the managers' current state."""
-    began = time.monotonic()
-    troubles: list[str] = []
+    started_at = time.monotonic()
+    problems: list[str] = []
 
     def is_clean() -> bool:
         with contextlib.suppress(Exception):
-            troubles[:] = net.troubles()
-            return not troubles
+            problems[:] = net.troubles()
+            return not problems
         return False
 
     try:
-        eventually(is_clean, within_s, "the doctor has nothing to say")
+        eventually(is_clean, within_s, "network doctor reports no problems")
     except AssertionError:
-        raise AssertionError(f"not well within {within_s} s: {troubles}") from None
-    print(f"{net.plane}: well after {time.monotonic() - began:.1f} s")
+        raise AssertionError(f"not in sync within {within_s} s: {problems}") from None
+    print(f"{net.plane}: in sync after {time.monotonic() - started_at:.1f} s")
 
 
 def are_ready(net: Net) -> None:
@@ -128,54 +129,56 @@ def are_ready(net: Net) -> None:
 # ------------------------------------------------------------------------------ processes
 
 
-def test_all_goes_on_without_managers_and_agents(net: Net) -> None:
+def test_traffic_continues_without_managers_and_agents(net: Net) -> None:
     agents = [f"{node}.agent" for node in net.workers]
-    with no_failure(net, "without managers and agents") as goes_on:
+    with no_failure(net, "without managers and agents") as check_progress:
         net.cluster.skep("local", "kill", "m1", "m2", "m3", *agents)
-        goes_on()
+        check_progress()
         net.cluster.start("m1", "m2", "m3", *agents)
         are_ready(net)
         net.settle()
     is_well(net)
 
 
-def test_all_goes_on_without_netproxies(net: Net) -> None:
+def test_traffic_continues_without_netproxies(net: Net) -> None:
     """One is killed, one is stopped, and one is suspended."""
     if not net.is_kernel:
-        pytest.skip("what is under way through a relay ends with it")
+        pytest.skip("relayed connections close when the relay exits")
     names = [f"{node}.netproxy" for node in net.workers]
     pids = {row["name"]: int(row["pid"]) for row in net.cluster.processes() if row["name"] in names}
     *gone, silent = names
-    with no_failure(net, "netproxies") as goes_on:
-        for name, how in zip(names, (signal.SIGKILL, signal.SIGTERM, signal.SIGSTOP), strict=True):
-            os.kill(pids[name], how)
-        goes_on()
+    with no_failure(net, "netproxies") as check_progress:
+        for name, signal_number in zip(
+            names, (signal.SIGKILL, signal.SIGTERM, signal.SIGSTOP), strict=True
+        ):
+            os.kill(pids[name], signal_number)
+        check_progress()
         os.kill(pids[silent], signal.SIGCONT)
         eventually(
             lambda: not any(row["pid"] for row in net.cluster.processes() if row["name"] in gone),
             READY_S,
-            "they are gone",
+            "the netproxies have exited",
         )
         net.cluster.start(*gone)
         net.settle(READY_S)
     is_well(net)
 
 
-def test_a_netproxy_finds_what_has_changed_meanwhile(net: Net) -> None:
+def test_restarted_netproxy_catches_up(net: Net) -> None:
     port, front = net.port(), net.network()
     echo = net.peers("echo", on=[front], replicas=3, publish=[ingress(port)])
     agent = net.agent(front, node="w2")
     net.cluster.kill("w2.netproxy")
     service = net.sdk.services.scale(echo, 2)
-    eventually(lambda: len(net.pids(echo)) == 2, READY_S, "two are wanted")
+    eventually(lambda: len(net.pids(echo)) == 2, READY_S, "two tasks remain")
     net.cluster.start("w2.netproxy")
     net.settle(READY_S)
     net.sdk.wait_converged({service.id: service.revision}, timeout_s=READY_S)
     net.settle()
-    left = set(net.pids(echo))
+    remaining = set(net.pids(echo))
     agent.host = net.addresses["w2"]
-    assert set(agent.greeted(echo, 6)) == left
-    assert {netpeer.greet(net.addresses["w2"], port)[0] for _ in range(6)} == left
+    assert set(agent.greeted(echo, 6)) == remaining
+    assert {netpeer.greet(net.addresses["w2"], port)[0] for _ in range(6)} == remaining
     assert len(agent.names(f"tasks.{echo}")) == 2
     is_well(net)
 
@@ -183,17 +186,17 @@ def test_a_netproxy_finds_what_has_changed_meanwhile(net: Net) -> None:
 # ---------------------------------------------------------------------------------- nodes
 
 
-def test_a_node_without_managers_goes_on_and_catches_up(net: Net) -> None:
+def test_partitioned_node_keeps_serving_and_catches_up(net: Net) -> None:
     if not net.is_kernel:
-        pytest.skip("nodes of a relay cluster are all on one loopback")
+        pytest.skip("all nodes of a relay cluster share one loopback interface")
     port = net.port()
-    with contextlib.ExitStack() as parted:
-        with no_failure(net, "a node apart", asked=("w2",), node="w2") as goes_on:
+    with contextlib.ExitStack() as partition:
+        with no_failure(net, "partitioned node", asked=("w2",), node="w2") as check_progress:
             net.part("w2", "m1", "m2", "m3")
-            parted.callback(net.heal, "w2")
-            goes_on()
+            partition.callback(net.heal, "w2")
+            check_progress()
             eventually(lambda: net.sdk.nodes.get("w2").state is NodeState.DOWN, READY_S, "lost")
-            # The others continue without it, and with the connections that they have to it.
+            # The other nodes continue without it, and keep their existing connections to it.
             late = net.peers_without("w2", "late", publish=[ingress(port)])
         assert netpeer.greet(net.addresses["w1"], port)[0] == f"{late}.1"
     is_well(net, HEALED_S)
@@ -201,7 +204,7 @@ def test_a_node_without_managers_goes_on_and_catches_up(net: Net) -> None:
     are_ready(net)
 
 
-def test_a_dead_node_s_tasks_are_asked_no_more(net: Net) -> None:
+def test_tasks_of_dead_node_receive_no_traffic(net: Net) -> None:
     port, front = net.port(), net.network()
     echo = net.peers("echo", on=[front], replicas=6, publish=[ingress(port)])
     agents = net.agents([front], nodes=("w1", "w3"))
@@ -214,19 +217,29 @@ def test_a_dead_node_s_tasks_are_asked_no_more(net: Net) -> None:
         dead.callback(revive, net, "w2")
         net.set_lost_nodes("w2")
         died = time.monotonic()
-        places = [(net.addresses[node], port) for node in ("w1", "w3")]
-        # The relay accepts connections itself, and closes those that it can't pass on.
-        attempts = [begun(place) for place in places * ATTEMPTS if net.is_kernel]
+        targets = [(net.addresses[node], port) for node in ("w1", "w3")]
+        # The relay accepts connections itself, and closes any that it cannot forward.
+        attempts = [begun(target) for target in targets * ATTEMPTS if net.is_kernel]
         for agent in agents:
-            eventually(lambda a=agent: not gone & {*a.names(f"tasks.{echo}")}, LOST_S, ("no names"))  # type: ignore[misc]
-        print(f"{net.plane}: a dead node has no names after {time.monotonic() - died:.1f} s")
+            eventually(
+                lambda a=agent: not gone & {*a.names(f"tasks.{echo}")},
+                LOST_S,
+                ("the DNS records are removed"),
+            )  # type: ignore[misc]
+        print(
+            f"{net.plane}: DNS records of a dead node removed after {time.monotonic() - died:.1f} s"
+        )
         eventually(lambda: time.monotonic() > died + LOST_S, LOST_S)
-        load = netpeer.Load(places, PER_S)
+        load = netpeer.Load(targets, PER_S)
         eventually(lambda: load.report()["total"] >= PHASE, PHASE_S, "connections")
         assert load.stop()["failures"] == []
         names = {f"{echo}.{n}" for n in range(1, 7)}
         for agent in agents:
-            eventually(lambda a=agent: {*a.greeted(echo, 12)} == names, READY_S, ("all elsewhere"))  # type: ignore[misc]
+            eventually(
+                lambda a=agent: {*a.greeted(echo, 12)} == names,
+                READY_S,
+                ("all tasks are rescheduled"),
+            )  # type: ignore[misc]
         for attempt in attempts:
             with attempt:
                 assert netpeer.hello(attempt)[0] in names
@@ -237,7 +250,7 @@ def test_a_dead_node_s_tasks_are_asked_no_more(net: Net) -> None:
 
 def test_both_ends_of_connections_to_a_lost_machine_are_reset(net: Net) -> None:
     if not net.is_kernel:
-        pytest.skip("nodes of a relay cluster are all on one loopback")
+        pytest.skip("all nodes of a relay cluster share one loopback interface")
     port, front = net.port(), net.network()
     echo = net.peers("echo", on=[front], node="w2", publish=[ingress(port)])
     agent = net.agent(front, node="w1")
@@ -247,30 +260,30 @@ def test_both_ends_of_connections_to_a_lost_machine_are_reset(net: Net) -> None:
     assert netpeer.said(client, "still") == agent.do("say", key="held", text="still") == "still"
     (pid,) = net.pids(echo).values()
 
-    def served() -> int:
-        """The connections that the task has."""
+    def count_connections() -> int:
+        """Return the number of the task's established connections."""
         words = ("ss", "-Htn", "state", "established", "sport", "=", f":{TARGET}")
         return len(net.on("w2", "nsenter", f"--net=/proc/{pid}/ns/net", *words).stdout.splitlines())
 
-    assert served() == 2
+    assert count_connections() == 2
     with contextlib.ExitStack() as unplugged, client:
         unplugged.callback(net.plug, "w2", is_in=True)
         net.plug("w2", is_in=False)
-        began = time.monotonic()
-        # One only waits, and the other one asks.
+        started_at = time.monotonic()
+        # One client only waits to receive, and the other sends.
         with pytest.raises(ConnectionResetError):
             client.recv(1)
         with pytest.raises(Refused, match="ConnectionAbortedError"):
             agent.do("say", within_s=RESET_S, key="held", text="still")
-        print(f"{net.plane}: reset after {time.monotonic() - began:.1f} s")
-        assert served() == 2
-    eventually(lambda: served() == 0, READY_S, "the task has no connection left")
+        print(f"{net.plane}: reset after {time.monotonic() - started_at:.1f} s")
+        assert count_connections() == 2
+    eventually(lambda: count_connections() == 0, READY_S, "the task has no connection left")
     are_ready(net)
     is_well(net)
 
 
 def begun(place: tuple[str, int]) -> socket.socket:
-    """A connection that is still to be answered."""
+    """Start a connection without waiting for the handshake."""
     attempt = socket.socket()
     attempt.setblocking(False)
     attempt.connect_ex(place)
@@ -279,7 +292,7 @@ def begun(place: tuple[str, int]) -> socket.socket:
 
 
 def revive(net: Net, node: str) -> None:
-    """Switch the node on again."""
+    """Bring a lost node back, and wait until it is ready."""
     if net.is_kernel:
         net.plug(node, is_in=True)
     net.cluster.start(node)

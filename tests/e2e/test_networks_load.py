@@ -1,4 +1,4 @@
-"""Continuous connections while the tasks behind an address change: none may fail.
+"""No connection fails while the tasks behind an address change under continuous load.
 
 SKEP_NET_LONG=1 makes 200 changes and at least 10,000 connections in each case.
 """
@@ -28,8 +28,10 @@ ENOUGH_S = 300.0
 
 
 def play(net: Net, name: str) -> int:
-    """Scale down and up until there are enough changes; the number of tasks that came or went. All
-    run at the end, so that each gets connections."""
+    """Scale down and up repeatedly, and return the number of tasks that were added or removed.
+
+    All replicas are running at the end, so that each one receives connections.
+    """
     changes = 0
     while changes < CHANGES:
         for replicas in (FEW, MANY):
@@ -46,7 +48,7 @@ def check(what: str, report: dict[str, Any], changes: int) -> None:
 
 
 @pytest.mark.parametrize("net_of_plane", PLANES, indirect=True)
-def test_no_connection_fails_while_backends_come_and_go(net: Net) -> None:
+def test_no_connection_fails_while_backends_change(net: Net) -> None:
     port, front = net.port(), net.network()
     echo = net.peers("echo", on=[front], replicas=MANY, publish=[ingress(port)])
     agent = net.agent(front, node="w1")
@@ -89,18 +91,20 @@ def test_no_request_fails_during_updates(net: Net) -> None:
     assert report["failed"] == 0, (output, report["failures"])
 
 
-def test_silence_ends_no_connection(net: Net) -> None:
+def test_idle_connections_stay_open(net: Net) -> None:
     idle = net.idle
     assert idle is not None
-    eventually(lambda: idle.age_s > IDLE_S, IDLE_S + 1.0, "time goes by")
+    eventually(
+        lambda: idle.age_s > IDLE_S, IDLE_S + 1.0, "the connections have been idle long enough"
+    )
     idle.end()
 
 
 def enough(report: Callable[[], dict[str, Any]], names: int = MANY) -> None:
-    """Wait until there were enough connections, to so many tasks."""
+    """Wait until enough connections have reached at least `names` tasks."""
 
     def is_enough() -> bool:
-        seen = report()
-        return seen["total"] >= CONNECTIONS and len(seen["by_name"]) >= names
+        counts = report()
+        return counts["total"] >= CONNECTIONS and len(counts["by_name"]) >= names
 
     eventually(is_enough, ENOUGH_S, f"{CONNECTIONS} connections, to {names} tasks")

@@ -1,4 +1,4 @@
-"""Networks without privileges: the whole relay plane, as the user nobody."""
+"""Rootless networking: the whole relay data plane, as an unprivileged user."""
 
 from __future__ import annotations
 
@@ -15,13 +15,15 @@ from tests.support import netpeer
 from tests.support.local_cluster import LocalCluster
 from tests.support.netcluster import Net, ingress, net_cluster
 
-# Root in a user namespace has none of root's privileges, but can read its files.
+# In this user namespace, root loses its privileges but can still read its files.
 PREFIX = ("unshare", "--user", "--map-user=1000", "--map-group=1000") if os.geteuid() == 0 else ()
 WITHOUT = subprocess.run((*PREFIX, "true"), capture_output=True, text=True, check=False)
 
 pytestmark = [
     pytest.mark.process,
-    pytest.mark.skipif(WITHOUT.returncode != 0, reason=f"no user namespaces: {WITHOUT.stderr}"),
+    pytest.mark.skipif(
+        WITHOUT.returncode != 0, reason=f"user namespaces are unavailable: {WITHOUT.stderr}"
+    ),
 ]
 
 
@@ -32,7 +34,7 @@ def net(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Net]:
         yield net
 
 
-def test_names_addresses_and_ports_work_for_nobody(net: Net) -> None:
+def test_dns_vips_and_ports_work_without_root(net: Net) -> None:
     front, port = net.network(), net.port()
     publish = [ingress(port), ingress(port, Protocol.UDP)]
     use = NetworkUse(network=front, aliases=("www",))
@@ -49,24 +51,24 @@ def test_names_addresses_and_ports_work_for_nobody(net: Net) -> None:
     assert set(agent.greeted(echo, 6)) == names
     assert {words[0] for words in agent.do("udp", host=echo, port=7000, count=6)} == names
     for node in net.workers:
-        at = net.addresses[node]
-        assert {netpeer.greet(at, port)[0] for _ in range(6)} == names
-        assert {netpeer.ask_udp(at, port)[0] for _ in range(6)} == names
+        address = net.addresses[node]
+        assert {netpeer.greet(address, port)[0] for _ in range(6)} == names
+        assert {netpeer.ask_udp(address, port)[0] for _ in range(6)} == names
     assert net.troubles() == []
 
 
-def test_the_name_server_is_told_where_it_can_t_be_configured(net: Net) -> None:
+def test_dns_server_is_passed_in_environment(net: Net) -> None:
     front = net.network()
     agent = net.agent(front)
     (pid,) = net.pids(agent.name).values()
-    output = Path(f"/proc/{pid}/environ").read_text().split("\0")
-    (dns,) = (each for each in output if each.startswith("SKEP_DNS="))
+    variables = Path(f"/proc/{pid}/environ").read_text().split("\0")
+    (dns,) = (variable for variable in variables if variable.startswith("SKEP_DNS="))
     assert dns.endswith(":5300")
     assert agent.names(agent.name)
 
 
-def test_the_kernel_s_plane_says_what_it_needs(tmp_path: Path) -> None:
-    done = LocalCluster(tmp_path, PREFIX).run("up", "--plane", "kernel")
-    assert done.returncode != 0
-    assert "root" in done.stderr
-    assert "--plane" in done.stderr
+def test_kernel_plane_reports_that_it_requires_root(tmp_path: Path) -> None:
+    result = LocalCluster(tmp_path, PREFIX).run("up", "--plane", "kernel")
+    assert result.returncode != 0
+    assert "root" in result.stderr
+    assert "--plane" in result.stderr

@@ -1,6 +1,6 @@
-"""Updates, drained nodes and killed leaders lose no request: one connection per request, without
-retries, through the published port of every node.
+"""Updates, drained nodes and killed leaders lose no requests.
 
+Each request uses a new connection to the published port of one of the nodes, and is not retried.
 `SKEP_LONG=1` (or `make test SUITE=load-long`) sends at least 10,000 requests in each case.
 """
 
@@ -36,7 +36,7 @@ pytestmark = pytest.mark.process
 
 IS_LONG = os.environ.get("SKEP_LONG") == "1"
 AT_LEAST = 10_000 if IS_LONG else 100
-# Some requests are always open, because every third client is slow.
+# Some requests are always in flight, because every third client is slow.
 PER_S = 300.0 if IS_LONG else 40.0
 VERSIONS = 10 if IS_LONG else 2
 
@@ -45,7 +45,7 @@ TARGET = 8080
 REPLICAS = 3
 MS_NS = SECOND_NS // 1000
 
-# Ten times what an update takes on an idle machine.
+# Ten times as long as an update takes on an idle machine.
 UPDATED_S = 60.0
 LIMIT_S = 600.0
 
@@ -59,7 +59,7 @@ def play(work: Coroutine[Any, Any, None]) -> None:
 
 
 def web(order: UpdateOrder | None, version: int = 0) -> ServiceSpec:
-    """The example's server, with a health check if the update order needs one."""
+    """Return the spec of the example web server, with a health check."""
     program = ("python3", "-S", "web.py")
     return ServiceSpec(
         name="steady",
@@ -91,7 +91,7 @@ def released(spec: ServiceSpec, version: int) -> ServiceSpec:
 
 @asynccontextmanager
 async def steady(local: LocalCluster, spec: ServiceSpec) -> AsyncIterator[Cluster]:
-    """A client of the cluster that runs the service."""
+    """Run the service, and yield a client of its cluster."""
     control = [str(row["address"]) for row in local.processes() if row["name"][0] == "m"]
     async with client.connect(control, identity=local.identity) as cluster:
         await cluster.services.create(spec)
@@ -108,7 +108,7 @@ def every_node(local: LocalCluster) -> list[str]:
 
 
 async def release(cluster: Cluster, version: int) -> None:
-    """Update to a version, and wait until it is complete."""
+    """Update to a version, and wait until the update completes."""
     await changed(cluster, version)
     await completed(cluster)
 
@@ -127,8 +127,7 @@ async def completed(cluster: Cluster) -> None:
 
 
 def rounds(load: Load, least: int = 1) -> Iterator[int]:
-    """1, 2, ... until there were enough requests, but at least `least` times: the load continues
-    during all changes."""
+    """Yield 1, 2, ... at least `least` times, and until enough requests have been sent."""
     number = 0
     while number < least or load.report.total < AT_LEAST:
         number += 1
@@ -136,7 +135,7 @@ def rounds(load: Load, least: int = 1) -> Iterator[int]:
 
 
 def check(report: Report, addresses: list[str], versions: int) -> None:
-    """Check that no request was lost, and that there were enough."""
+    """Check that enough requests were sent and none was lost."""
     print(f"{versions} updates under load: {report}")
     assert report.failures == [], str(report)
     assert report.total >= AT_LEAST
@@ -146,8 +145,8 @@ def check(report: Report, addresses: list[str], versions: int) -> None:
 
 
 @pytest.mark.parametrize("order", list(UpdateOrder), ids=lambda order: str(order.value))
-def test_a_rolling_update_through_many_versions(cluster: LocalCluster, order: UpdateOrder) -> None:
-    async def scene() -> None:
+def test_rolling_updates_through_many_versions(cluster: LocalCluster, order: UpdateOrder) -> None:
+    async def scenario() -> None:
         addresses = every_node(cluster)
         async with steady(cluster, web(order)) as skep:
             async with Load(addresses, per_s=PER_S) as load:
@@ -155,13 +154,13 @@ def test_a_rolling_update_through_many_versions(cluster: LocalCluster, order: Up
                     await release(skep, version)
             check(load.report, addresses, version)
 
-    play(scene())
+    play(scenario())
 
 
-def test_releases_of_a_single_task_without_a_chosen_order(cluster: LocalCluster) -> None:
-    """A good release and a bad one, which is rolled back, with the defaults and one replica."""
+def test_single_replica_updates_with_default_order(cluster: LocalCluster) -> None:
+    """Deploy a good release, then a bad one that is rolled back."""
 
-    async def scene() -> None:
+    async def scenario() -> None:
         spec = replace(web(None), replicas=1)
         async with steady(cluster, spec) as skep:
             async with Load(every_node(cluster), per_s=PER_S) as load:
@@ -178,11 +177,11 @@ def test_releases_of_a_single_task_without_a_chosen_order(cluster: LocalCluster)
             assert load.report.failures == [], str(load.report)
             assert load.report.versions() == {"0", "1"}
 
-    play(scene())
+    play(scenario())
 
 
-def test_each_node_drained_and_taken_back(cluster: LocalCluster) -> None:
-    async def scene() -> None:
+def test_each_node_is_drained_and_reactivated(cluster: LocalCluster) -> None:
+    async def scenario() -> None:
         addresses = every_node(cluster)
         names = [str(node["name"]) for node in cluster.workers()]
         async with steady(cluster, web(UpdateOrder.START_FIRST)) as skep:
@@ -194,11 +193,11 @@ def test_each_node_drained_and_taken_back(cluster: LocalCluster) -> None:
             check(load.report, addresses, 0)
             assert load.report.nodes() == set(names)
 
-    play(scene())
+    play(scenario())
 
 
-def test_the_leader_killed_in_the_middle_of_an_update(cluster: LocalCluster) -> None:
-    async def scene() -> None:
+def test_leader_is_killed_during_update(cluster: LocalCluster) -> None:
+    async def scenario() -> None:
         addresses = every_node(cluster)
         async with steady(cluster, web(UpdateOrder.START_FIRST)) as skep:
             async with Load(addresses, per_s=PER_S) as load:
@@ -211,14 +210,15 @@ def test_the_leader_killed_in_the_middle_of_an_update(cluster: LocalCluster) -> 
                     await asyncio.to_thread(cluster.start, leader)
             check(load.report, addresses, version)
 
-    play(scene())
+    play(scenario())
 
 
-def test_a_netproxy_restarted_in_the_middle_of_an_update(cluster: LocalCluster) -> None:
-    """Its own port is closed meanwhile. Those of the other nodes are open, and don't use the
-    tasks on its node."""
+def test_netproxy_is_restarted_during_update(cluster: LocalCluster) -> None:
+    """That node's port is closed during the restart. The other nodes keep serving, and avoid its
+    tasks.
+    """
 
-    async def scene() -> None:
+    async def scenario() -> None:
         name, *_ = (str(node["name"]) for node in cluster.workers())
         _, *addresses = every_node(cluster)
         async with steady(cluster, web(UpdateOrder.START_FIRST)) as skep:
@@ -231,11 +231,11 @@ def test_a_netproxy_restarted_in_the_middle_of_an_update(cluster: LocalCluster) 
                     await completed(skep)
             check(load.report, addresses, version)
 
-    play(scene())
+    play(scenario())
 
 
 async def is_under_way(skep: Cluster, service: Service) -> None:
-    """Wait until the first task of the current release serves."""
+    """Wait until the first task of the current release is healthy."""
     async with asyncio.timeout(UPDATED_S):
         async for event in skep.watch(from_version=service.version, kinds=["task"]):
             task = event.task
@@ -246,7 +246,7 @@ async def is_under_way(skep: Cluster, service: Service) -> None:
 
 
 async def emptied(local: LocalCluster, skep: Cluster, name: str) -> None:
-    """Drain a node, until it is empty and all tasks run elsewhere."""
+    """Drain a node, and wait until all of its tasks are running elsewhere."""
     words = ("node", "update", "--availability", "drain", "--wait", name)
     await asyncio.to_thread(local.skep, *words)
     assert await skep.tasks.list(node=name) == ()

@@ -1,4 +1,4 @@
-"""The managers' web page, and links that the command makes."""
+"""The managers' web UI, and the login links that `skep ui --link` creates."""
 
 from __future__ import annotations
 
@@ -17,23 +17,25 @@ pytestmark = pytest.mark.process
 
 
 def call(base: str, path: str, given: object = None, key: str = "") -> tuple[int, dict[str, str]]:
-    """Sends a call as the page's own script does, and returns the answer."""
+    """Send a request as the web UI does, and return the response's status and body."""
     headers = {"Origin": base, "Authorization": f"Bearer {key}"}
     data = None if given is None else json.dumps(given).encode()
     try:
-        with urlopen(Request(base + path, data, headers), timeout=30) as answer:
-            return answer.status, json.load(answer)
+        with urlopen(Request(base + path, data, headers), timeout=30) as response:
+            return response.status, json.load(response)
     except HTTPError as error:
         return error.code, json.load(error)
 
 
-def test_a_link_is_good_once_at_any_manager_and_its_login_at_all(cluster: LocalCluster) -> None:
+def test_login_link_is_single_use_and_session_works_on_all_managers(cluster: LocalCluster) -> None:
     address, fragment = urldefrag(cluster.skep("ui", "--link").strip())
     token = {"token": fragment.removeprefix("login=")}
-    first, *others = [address.replace(".1:", f".{number}:").rstrip("/") for number in (3, 2, 1)]
+    first, *other_managers = [
+        address.replace(".1:", f".{number}:").rstrip("/") for number in (3, 2, 1)
+    ]
     status, login = call(first, "/login", token)
     assert status == 200
-    for base in others:
+    for base in other_managers:
         assert call(base, "/login", token)[0] == 401
         assert call(base, "/me", key=login["key"]) == (
             200,
@@ -41,14 +43,14 @@ def test_a_link_is_good_once_at_any_manager_and_its_login_at_all(cluster: LocalC
         )
 
 
-def test_a_terminal_runs_a_program_in_a_task(cluster: LocalCluster) -> None:
+def test_web_terminal_runs_command_in_task(cluster: LocalCluster) -> None:
     address, fragment = urldefrag(cluster.skep("ui", "--link").strip())
     base = address.rstrip("/")
     _, login = call(base, "/login", {"token": fragment.removeprefix("login=")})
 
-    async def talk() -> tuple[bytes, str]:
+    async def use_terminal() -> tuple[bytes, str]:
         query = "ref=demo_web.1&command=sh%20-c%20'stty%20size;%20read%20code;%20exit%20$code'"
-        seen = bytearray()
+        received = bytearray()
         async with (
             aiohttp.ClientSession() as http,
             http.ws_connect(
@@ -59,12 +61,12 @@ def test_a_terminal_runs_a_program_in_a_task(cluster: LocalCluster) -> None:
         ):
             async for message in terminal:
                 if message.type is aiohttp.WSMsgType.TEXT:
-                    return bytes(seen), message.data
-                seen += message.data
-                if seen.endswith(b"33 77\r\n"):
+                    return bytes(received), message.data
+                received += message.data
+                if received.endswith(b"33 77\r\n"):
                     await terminal.send_bytes(b"3\n")
-        raise AssertionError(f"no end after {seen!r}")
+        raise AssertionError(f"no exit message after {received!r}")
 
-    seen, end = asyncio.run(talk())
-    assert seen == b"33 77\r\n3\r\n"
+    output, end = asyncio.run(use_terminal())
+    assert output == b"33 77\r\n3\r\n"
     assert json.loads(end) == {"exit_code": 3}

@@ -1,4 +1,4 @@
-"""The site's first page, followed by a reader. `make test SUITE=docs` follows all others."""
+"""Runs the quick start on the site's front page. `make test SUITE=docs` runs all other pages."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from tests.support.local_cluster import ROOT, LocalCluster
 PAGE = ROOT / "deploy/site/index.md"
 
 
-def test_the_smallest_thing_works(cluster: LocalCluster, tmp_path: Path) -> None:
+def test_quick_start_works(cluster: LocalCluster, tmp_path: Path) -> None:
     worker = next(str(node["address"]) for node in cluster.nodes() if node["name"] == "w1")
     path = f"{ROOT}/.venv/bin:{os.environ['PATH']}"
     shell = Shell(environ={**cluster.environ, "PATH": path}, folder=str(tmp_path))
-    # The shared cluster's own stack has port 8080.
+    # The shared cluster's example stack already uses port 8080.
     names = {"127.32.0.4:8080": f"{worker}:8079", "8080:8080": "8079:8080"}
     # The first stack file is an illustration that needs containers.
     player = Player(Scene(names=names), shell, lambda step: step.startswith(("apt-get", "file 1")))

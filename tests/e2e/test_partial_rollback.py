@@ -1,4 +1,4 @@
-"""A failed deploy on a real cluster doesn't downgrade a database that has migrated its files."""
+"""A failed deploy on a real cluster does not downgrade a database that has migrated its files."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.support.local_cluster import LocalCluster
 
 pytestmark = pytest.mark.process
 
-# Like a real database, it upgrades its files when it starts, and can't read a later format.
+# Like a real database, it upgrades its files at startup and cannot read a later format.
 DATABASE = """\
 cd "$1"
 test "$(cat format 2>/dev/null || echo 0)" -le "$2" || { echo unsupported format >&2; exit 1; }

@@ -1,7 +1,8 @@
-"""Bad releases with real processes: each ends in time, as its policy says, with a clear reason.
+"""Bad releases of process tasks finish in time, follow their update policy, and report a clear
+reason.
 
-All of them are deployed at once on one cluster by `skep service update`; each test checks the
-result of one.
+All releases are deployed concurrently on one cluster with `skep service update`. Each test checks
+the result of one.
 """
 
 from __future__ import annotations
@@ -39,19 +40,19 @@ pytestmark = pytest.mark.process
 REPLICAS = 3
 MS_NS = SECOND_NS // 1000
 GRACE_S = 1
-# Longer than a busy machine needs to notice what fails half a second after the start.
+# Long enough for a busy machine to notice a failure half a second after the start.
 MONITOR_S = 4.0
 HEALTHY_DEADLINE_S = 60
-# For what never gets there.
+# For releases that never become healthy.
 SHORT_DEADLINE_S = 3
 
-# Ten times what the slowest of them takes on an idle machine.
+# Ten times as long as the slowest release takes on an idle machine.
 ENDED_S = 100.0
-# The number of simultaneous commands; each one starts a Python interpreter.
+# The number of concurrent commands. Each one starts a Python interpreter.
 COMMANDS = 4
 
-# The health check succeeds once the first file exists, and fails again once the second one does.
-# What crashes immediately is therefore never healthy, however long a busy machine takes to start
+# The health check passes once the first file exists, and fails once the second one exists. A task
+# that crashes immediately is therefore never healthy, however long a busy machine takes to start
 # it.
 READY, SPOILED = "$SPOILED_FOLDER/{{.Task.ID}}.ready", "$SPOILED_FOLDER/{{.Task.ID}}"
 SERVES = f"touch {READY}; echo serving; exec sleep 3600"
@@ -70,8 +71,11 @@ TRIES_ONCE = RestartPolicy(delay_ns=0, max_attempts=1)
 
 @dataclass(frozen=True)
 class Release:
-    """A service, its change, and the expected end: the state, exit code, messages, last output
-    of the failed task, and the lowest number of serving slots."""
+    """A service, the change to it, and the expected outcome.
+
+    The outcome consists of the update state, the exit code, the status message, the failed task's
+    last log line, and the minimum number of serving slots.
+    """
 
     name: str
     order: UpdateOrder
@@ -87,11 +91,11 @@ class Release:
     deadline_s: int = HEALTHY_DEADLINE_S
 
     def spec(self, folder: Path) -> ServiceSpec:
-        """The service before the bad release."""
+        """Return the service's spec before the bad release."""
         policy = UpdatePolicy(
             order=self.order,
             failure_action=self.action,
-            # Longer than the late crash takes, so that the first slot already shows it.
+            # Longer than the late crash takes, so that the first slot already reveals it.
             delay_ns=SECOND_NS if "late" in self.name else 0,
             monitor_ns=int(MONITOR_S * SECOND_NS),
             healthy_deadline_ns=self.deadline_s * SECOND_NS,
@@ -104,7 +108,7 @@ class Release:
                 test=("CMD-SHELL", f"test -e {READY} && test ! -e {SPOILED}"),
                 interval_ns=200 * MS_NS,
                 retries=2,
-                # A busy machine starts a program late.
+                # A busy machine may be slow to start the process.
                 start_period_ns=3 * SECOND_NS,
                 start_interval_ns=50 * MS_NS,
             ),
@@ -248,8 +252,11 @@ RELEASES = (
 
 @dataclass(frozen=True)
 class Ended:
-    """The end of a release. `before` are the tasks that ran before it; `serving` is the lowest
-    number of serving slots."""
+    """The outcome of a release.
+
+    `before` holds the IDs of the tasks that ran before it, and `serving` is the minimum number of
+    serving slots.
+    """
 
     service: Service
     running: int
@@ -262,11 +269,11 @@ class Ended:
 
     @property
     def message(self) -> str:
-        """The update status."""
+        """The update's status message."""
         return "" if self.service.update is None else self.service.update.message
 
     def serving_now(self) -> list[Task]:
-        """Tasks that serve at the end."""
+        """Return the tasks that are serving at the end."""
         return [task for task in self.tasks if serves(task)]
 
     def __str__(self) -> str:
@@ -277,55 +284,55 @@ class Ended:
         ]
         state = self.service.update.state.value if self.service.update else "no update"
         head = f"exit code {self.code} after {self.took_s:.1f} s, {state}: {self.message}"
-        return "\n".join([head, f"{self.serving} served at the worst", *rows, self.output])
+        return "\n".join([head, f"at least {self.serving} slots were serving", *rows, self.output])
 
 
 def serves(task: Task) -> bool:
-    """Whether the task is healthy and wanted."""
-    is_well = task.status.state is TaskState.RUNNING and task.status.is_healthy
-    return is_well and task.desired_state is DesiredState.RUNNING
+    """Return whether the task is healthy and its desired state is running."""
+    is_healthy = task.status.state is TaskState.RUNNING and task.status.is_healthy
+    return is_healthy and task.desired_state is DesiredState.RUNNING
 
 
 @dataclass
 class Serving:
-    """Records how many slots of each service have a serving task."""
+    """A record of how many slots of each service have a serving task."""
 
     tasks: dict[str, Task] = field(default_factory=dict)
     least: dict[str, int] = field(default_factory=dict)
 
     async def follow(self, skep: Cluster, from_version: int) -> None:
-        """Runs until cancelled."""
+        """Track task events until canceled."""
         changed: set[str] = set()
-        seen = from_version
+        version = from_version
         async for event in skep.watch(from_version=from_version, kinds=["task"]):
             assert not event.is_resync
-            if event.version > seen:
+            if event.version > version:
                 # All changes of a commit are evaluated together.
                 for name in changed & self.least.keys():
                     self.least[name] = min(self.least[name], self.count(name))
-                changed, seen = set(), event.version
+                changed, version = set(), event.version
             if event.task is not None:
                 self.tasks[event.task.id] = event.task
                 changed.add(event.task.service_name)
 
     def begin(self, name: str) -> None:
-        """Start recording the lowest number."""
+        """Start recording the service's minimum number of serving slots."""
         self.least[name] = self.count(name)
 
     def count(self, name: str) -> int:
-        """The number of slots that serve now."""
-        own = (task for task in self.tasks.values() if task.service_name == name)
-        return len({task.slot for task in own if serves(task)})
+        """Return the number of slots that are currently serving."""
+        service_tasks = (task for task in self.tasks.values() if task.service_name == name)
+        return len({task.slot for task in service_tasks if serves(task)})
 
 
-# ------------------------------------------------------------------------------- playing
+# ------------------------------------------------------------------------------- rollout
 
 
 @pytest.fixture(scope="module")
 def ended(
     shared_cluster: LocalCluster, tmp_path_factory: pytest.TempPathFactory
 ) -> dict[str, Ended]:
-    """The end of each release, by its name."""
+    """The outcome of each release, by name."""
     shared_cluster.skep("up", "examples/timecheck.yaml", within_s=120.0)
     return asyncio.run(play_all(shared_cluster, tmp_path_factory.mktemp("spoiled")))
 
@@ -341,8 +348,8 @@ async def play_all(local: LocalCluster, folder: Path) -> dict[str, Ended]:
             for release in RELEASES:
                 await skep.services.create(release.spec(folder))
             await skep.wait_converged(names, timeout_s=ENDED_S)
-            plays = [play(local, skep, release, serving) for release in RELEASES]
-            return dict(zip(names, await asyncio.gather(*plays), strict=True))
+            rollouts = [play(local, skep, release, serving) for release in RELEASES]
+            return dict(zip(names, await asyncio.gather(*rollouts), strict=True))
         finally:
             following.cancel()
             with suppress(asyncio.CancelledError):
@@ -355,38 +362,38 @@ async def play_all(local: LocalCluster, folder: Path) -> dict[str, Ended]:
 async def play(local: LocalCluster, skep: Cluster, release: Release, serving: Serving) -> Ended:
     before = frozenset(task.id for task in await skep.tasks.list(service=release.name))
     serving.begin(release.name)
-    began = time.monotonic()
+    started_at = time.monotonic()
     words = ("service", "update", "--timeout", f"{ENDED_S / 2:g}s", release.name, *release.change)
-    done = await asyncio.to_thread(lambda: local.run(*words, within_s=ENDED_S))
-    took_s = time.monotonic() - began
+    result = await asyncio.to_thread(lambda: local.run(*words, within_s=ENDED_S))
+    took_s = time.monotonic() - started_at
     view = await skep.services.get(release.name)
     return Ended(
         service=view.service,
         running=view.running,
         tasks=await skep.tasks.list(service=release.name, all=True),
         before=before,
-        code=done.returncode,
-        output=f"{done.stdout}\n{done.stderr}",
+        code=result.returncode,
+        output=f"{result.stdout}\n{result.stderr}",
         took_s=took_s,
         serving=serving.least[release.name],
     )
 
 
-# ------------------------------------------------------------------------------- looking
+# --------------------------------------------------------------------------------- tests
 
 
 @pytest.mark.parametrize("release", RELEASES, ids=lambda release: str(release.name))
-def test_a_bad_release_ends_as_its_policy_says(release: Release, ended: dict[str, Ended]) -> None:
-    end = ended[release.name]
-    print(end)
-    assert end.service.update is not None
-    assert end.service.update.state is release.ends
-    assert re.search(release.says, end.message)
-    assert end.code == release.code
-    assert release.last_output in end.output
-    if end.code in (Exit.PAUSED, Exit.ROLLED_BACK):
-        assert end.message in end.output
-    assert end.serving >= release.serving
+def test_bad_release_follows_its_policy(release: Release, ended: dict[str, Ended]) -> None:
+    result = ended[release.name]
+    print(result)
+    assert result.service.update is not None
+    assert result.service.update.state is release.ends
+    assert re.search(release.says, result.message)
+    assert result.code == release.code
+    assert release.last_output in result.output
+    if result.code in (Exit.PAUSED, Exit.ROLLED_BACK):
+        assert result.message in result.output
+    assert result.serving >= release.serving
 
 
 @pytest.mark.parametrize(
@@ -394,37 +401,35 @@ def test_a_bad_release_ends_as_its_policy_says(release: Release, ended: dict[str
     [release for release in RELEASES if release.ends is ROLLED_BACK],
     ids=lambda release: str(release.name),
 )
-def test_after_a_rollback_all_run_what_ran_before(
-    release: Release, ended: dict[str, Ended]
-) -> None:
-    end = ended[release.name]
-    assert end.running == REPLICAS
-    assert {task.revision for task in end.serving_now()} == {1}
-    assert end.service.spec.task.run.args == ("sh", "-c", release.first)
+def test_rollback_restores_previous_revision(release: Release, ended: dict[str, Ended]) -> None:
+    result = ended[release.name]
+    assert result.running == REPLICAS
+    assert {task.revision for task in result.serving_now()} == {1}
+    assert result.service.spec.task.run.args == ("sh", "-c", release.first)
 
 
 @pytest.mark.parametrize(
     "name", ["never-starts-pause", "never-placed-rollback", "crashes-continue"]
 )
-def test_a_task_whose_successor_can_not_take_over_is_left_alone(
+def test_task_keeps_running_if_replacement_cannot_take_over(
     name: str, ended: dict[str, Ended]
 ) -> None:
     assert {task.id for task in ended[name].serving_now()} == ended[name].before
 
 
 @pytest.mark.parametrize("name", ["crashes-rollback", "crashes-late-pause"])
-def test_what_fails_in_one_slot_spreads_to_no_other(name: str, ended: dict[str, Ended]) -> None:
-    # The next slot's task was prepared, and never started.
+def test_failure_in_one_slot_does_not_spread(name: str, ended: dict[str, Ended]) -> None:
+    # The next slot's task was prepared but never started.
     new = [task for task in ended[name].tasks if task.revision == 2]
     assert {task.slot for task in new if task.status.state is TaskState.FAILED} == {1}
     assert {task.slot for task in new if task.healthy_at_ns is not None} <= {1}
 
 
-def test_who_hangs_at_stop_is_killed_after_its_grace_period(ended: dict[str, Ended]) -> None:
-    end = ended["hangs-at-stop-pause"]
-    old = [task for task in end.tasks if task.id in end.before]
+def test_task_that_hangs_on_stop_is_killed_after_grace_period(ended: dict[str, Ended]) -> None:
+    result = ended["hangs-at-stop-pause"]
+    old = [task for task in result.tasks if task.id in result.before]
     assert {(task.status.state, task.status.exit_code) for task in old} == {
         (TaskState.SHUTDOWN, 137)
     }
-    assert end.took_s > REPLICAS * GRACE_S
-    assert {task.revision for task in end.serving_now()} == {2}
+    assert result.took_s > REPLICAS * GRACE_S
+    assert {task.revision for task in result.serving_now()} == {2}

@@ -1,5 +1,8 @@
-"""Programs without support for draining lose no request: the stop signal is sent when all
-requests are answered. Idle connections don't delay it."""
+"""Applications without graceful shutdown lose no requests.
+
+The stop signal is sent once all in-flight requests have completed. Idle connections do not delay
+it.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,7 @@ REPLICAS = 3
 
 
 def slow(net: Net, answer_s: float) -> ServiceSpec:
-    """A server that needs this long for an answer, and ends immediately on SIGTERM."""
+    """Return the spec of a server that responds after a delay and exits immediately on SIGTERM."""
     port = Port(target=TARGET, published=net.port())
     spec = net.spec("slow", replicas=REPLICAS, publish=[port], env={"VERSION": "0"})
     program, ready = str(Path(slowweb.__file__)), spec.task.run.command[-1]
@@ -41,16 +44,18 @@ def released(spec: ServiceSpec, version: int, order: UpdateOrder) -> ServiceSpec
 
 
 def change_everything(net: Net, name: str) -> None:
-    """Update it in both orders, scale it down and up, and move it away from a node."""
+    """Update the service in both orders, scale it down and up, and move it off a node."""
     for version, order in enumerate(UpdateOrder, 1):
         change(net, name, released(net.sdk.services.get(name).service.spec, version, order))
     net.scale(name, REPLICAS - 1)
     net.scale(name, REPLICAS)
-    # Like a drained node, but without affecting the tasks of other tests.
+    # This is like draining the node, but does not affect the tasks of other tests.
     spec = net.sdk.services.get(name).service.spec
     placement = Placement(constraints=(f"node.hostname != {net.workers[0]}",))
     change(net, name, replace(spec, task=replace(spec.task, placement=placement)))
-    eventually(lambda: net.workers[0] not in net.nodes_of(name), CONVERGED_S, "it has moved")
+    eventually(
+        lambda: net.workers[0] not in net.nodes_of(name), CONVERGED_S, "the tasks have moved"
+    )
 
 
 def change(net: Net, name: str, spec: ServiceSpec) -> None:
@@ -58,23 +63,23 @@ def change(net: Net, name: str, spec: ServiceSpec) -> None:
     net.sdk.wait_converged({service.id: service.revision}, timeout_s=2 * CONVERGED_S)
 
 
-def test_requests_are_answered_before_a_program_is_asked_to_end(net: Net) -> None:
+def test_in_flight_requests_complete_before_stop_signal(net: Net) -> None:
     spec = slow(net, answer_s=1.0)
     net.start(spec)
     addresses = [f"{net.addresses[name]}:{spec.ports[0].published}" for name in net.workers]
 
-    async def scene() -> Load:
+    async def scenario() -> Load:
         async with Load(addresses, per_s=20.0) as load:
             await asyncio.to_thread(change_everything, net, spec.name)
         return load
 
-    report = asyncio.run(scene()).report
+    report = asyncio.run(scenario()).report
     print(report)
     assert report.failures == [], str(report)
     assert report.versions() == {"0", "1", "2"}
 
 
-def test_connections_that_are_kept_alive_hold_up_no_stop(net: Net) -> None:
+def test_idle_keep_alive_connections_do_not_delay_stop(net: Net) -> None:
     spec = slow(net, answer_s=0.0)
     net.start(spec)
     with contextlib.ExitStack() as opened:
@@ -86,8 +91,8 @@ def test_connections_that_are_kept_alive_hold_up_no_stop(net: Net) -> None:
             assert client.getresponse().read().startswith(b"slow.")
         net.scale(spec.name, 0, is_settled=False)
 
-        def are_over() -> bool:
+        def have_tasks_stopped() -> bool:
             return all(task.is_terminal for task in net.sdk.tasks.list(service=spec.name))
 
         within_s = spec.task.run.drain_ns / SECOND_NS / 2
-        eventually(are_over, within_s, "idle connections are not waited for")
+        eventually(have_tasks_stopped, within_s, "the tasks stop despite idle connections")

@@ -1,4 +1,4 @@
-"""Nodes whose agent is silent for a while: which tasks are kept, and which never run together."""
+"""Nodes whose agent is temporarily unresponsive: which tasks are retained, and which are fenced."""
 
 from __future__ import annotations
 
@@ -16,22 +16,24 @@ from tests.support.suspended import suspend
 
 @contextmanager
 def database(cluster: LocalCluster, folder: Path, *flags: str) -> Iterator[Path]:
-    """A service that records its start and end, and takes a second to stop."""
-    story = folder / "story"
+    """Run a service that records its start and exit, and takes a second to stop."""
+    journal = folder / "story"
     line = (
-        f"echo begin >>{story}; trap 'kill $!; sleep 1; echo end >>{story}; exit' TERM; "
+        f"echo begin >>{journal}; trap 'kill $!; sleep 1; echo end >>{journal}; exit' TERM; "
         "sleep 3600 & wait"
     )
     cluster.skep("service", "create", "--name", "db", *flags, "--", "sh", "-c", line)
     try:
-        yield story
+        yield journal
     finally:
         cluster.skep("service", "rm", "db")
 
 
 @contextmanager
 def silent(cluster: LocalCluster, node: str) -> Iterator[None]:
-    """Suspend a node's agent, until the managers have noticed."""
+    """Suspend a node's agent, and enter the context once the managers have marked the node as
+    down.
+    """
     agent = cluster.pid_of(f"{node}.agent")
     suspend(agent)
     try:
@@ -46,35 +48,37 @@ def status_of(cluster: LocalCluster, node: str) -> str:
 
 
 @pytest.mark.process
-def test_a_task_that_runs_on_is_kept_when_its_node_returns(
+def test_running_task_is_retained_when_its_node_returns(
     cluster: LocalCluster, tmp_path: Path
 ) -> None:
     flags = ("--constraint", "node.hostname==w1", "--stop-grace-period", "30s")
-    with database(cluster, tmp_path, *flags) as story:
+    with database(cluster, tmp_path, *flags) as journal:
         [before] = cluster.running("db")
         with silent(cluster, "w1"):
-            why = cluster.run("service", "why", "db").stdout
-            assert "is kept if its node reconnects" in why
+            diagnosis = cluster.run("service", "why", "db").stdout
+            assert "is kept if its node reconnects" in diagnosis
         eventually(lambda: status_of(cluster, "w1") == "ready", 60.0, "w1 is back")
-        eventually(lambda: len(cluster.tasks("db")) == 1, 60.0, "the successor is given up")
+        eventually(lambda: len(cluster.tasks("db")) == 1, 60.0, "the replacement is removed")
         assert cluster.running("db")[0]["id"] == before["id"]
-        assert story.read_text().split() == ["begin"]
+        assert journal.read_text().split() == ["begin"]
 
 
 @pytest.mark.process
-def test_a_service_that_must_never_run_twice_moves_once_its_task_has_ended(
+def test_fenced_service_moves_only_after_its_task_has_exited(
     cluster: LocalCluster, tmp_path: Path
 ) -> None:
-    """Its agent is suspended, and so can't stop it."""
-    with database(cluster, tmp_path, "--on-disconnect", "stop-after=5s") as story:
+    """The agent is suspended, so it cannot stop the task itself."""
+    with database(cluster, tmp_path, "--on-disconnect", "stop-after=5s") as journal:
         node = str(cluster.running("db")[0]["node"])
         with silent(cluster, node):
-            why = cluster.run("service", "why", "db").stdout
-            assert "to be fenced, because it must never run twice" in why
+            diagnosis = cluster.run("service", "why", "db").stdout
+            assert "to be fenced, because it must never run twice" in diagnosis
             eventually(
                 lambda: any(task["node"] != node for task in cluster.running("db")),
                 120.0,
-                "it runs elsewhere",
+                "the task runs on another node",
             )
-            whole = ["begin", "end", "begin"]
-            eventually(lambda: story.read_text().split() == whole, 60.0, "it writes there")
+            expected = ["begin", "end", "begin"]
+            eventually(
+                lambda: journal.read_text().split() == expected, 60.0, "the new task has started"
+            )

@@ -1,5 +1,8 @@
-"""The root's key is stolen, with a backup: it opens nothing, and `skep ca rotate` ends what the old
-root had let in, while nodes keep their sessions."""
+"""A root CA key that is stolen from a backup grants no access.
+
+`skep ca rotate` closes connections that the old root authenticated, while nodes keep their
+sessions.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +38,7 @@ GET, WATCH = "skep.v1.Control/GetCluster", "skep.v1.Control/Watch"
 
 
 def stolen(manager: Machine, folder: Path) -> Authority:
-    """The authority with its key, as a backup has it."""
+    """Return the CA and its key, extracted from a backup."""
     file = folder / "stolen.skep"
     manager.skep("cluster", "backup", "--unencrypted", str(file))
     _, database = backup.load(str(file), None)
@@ -44,7 +47,7 @@ def stolen(manager: Machine, folder: Path) -> Authority:
 
 
 def forged(of: Authority, role: Role, name: str) -> FixedCredentials:
-    """A certificate that is signed with the stolen key."""
+    """Return a certificate that is signed with the stolen key."""
     key = certificates.new_key()
     identity = Identity(cluster_id=ClusterId(of.id), role=role, name=name)
     certificate = certificates.sign(
@@ -61,7 +64,7 @@ def channel(manager: Machine, who: Credentials | FixedCredentials) -> Channel:
 
 
 async def answer(manager: Machine, who: FixedCredentials, method: str, request: Struct) -> str:
-    """Why a call is refused; "" if it isn't."""
+    """Make a call and return its error, or "" if it succeeds."""
     open_ = channel(manager, who)
     try:
         await open_.call(method, codec.encode(request), deadline_s=CALL_S)
@@ -73,7 +76,7 @@ async def answer(manager: Machine, who: FixedCredentials, method: str, request: 
 
 
 async def refusals(manager: Machine, of: Authority, ids: dict[str, str]) -> list[str]:
-    """What is answered to each kind of forged caller: nodes and users that exist, and others."""
+    """Return the error for each kind of forged caller: existing and unknown nodes and users."""
     join_request = JoinRequest(public_key=b"", name="ghost", address="127.0.0.1")
     callers = (
         (Role.MANAGER, "ghost", GET, GetClusterRequest()),
@@ -90,7 +93,7 @@ async def refusals(manager: Machine, of: Authority, ids: dict[str, str]) -> list
 
 
 async def watched(by: Channel) -> Stream:
-    """An open watch, after its first message."""
+    """Open a watch, and return it after its first message."""
     stream = await by.open(WATCH, deadline_s=CALL_S)
     await stream.send(codec.encode(WatchRequest()))
     assert await stream.receive() is not None
@@ -98,40 +101,40 @@ async def watched(by: Channel) -> Stream:
 
 
 async def until(stream: Stream, text: bytes) -> None:
-    """Receive until a message has this text."""
-    while text not in (await stream.receive() or pytest.fail("the stream has ended")):
+    """Receive messages until one contains `text`."""
+    while text not in (await stream.receive() or pytest.fail("the stream was closed")):
         pass
 
 
 def user(manager: Machine, name: str, folder: Path) -> Credentials:
-    """A new admin, and the identity in the user's file."""
+    """Create an admin, and return the credentials from the user's file."""
     file = folder / f"{name}.skep"
     manager.skep("user", "create", name, "--role", "admin", "--file", str(file))
     userfile.install_identity(folder / name, userfile.read(file))
     return Credentials(folder / name)
 
 
-def test_a_stolen_root_opens_nothing_and_its_end_cuts_no_node(tmp_path: Path) -> None:
+def test_stolen_root_grants_no_access_and_rotation_keeps_node_sessions(tmp_path: Path) -> None:
     async def test(first: Machine, second: Machine, third: Machine) -> None:
         async def skep(*words: str) -> str:
             return await asyncio.to_thread(first.skep, *words)
 
-        of = stolen(first, tmp_path)
+        authority = stolen(first, tmp_path)
         ids = {row["name"]: row["id"] for row in first.rows("node", "ls")}
         anna, bert = (user(first, name, tmp_path) for name in ("anna", "bert"))
-        before = await refusals(first, of, ids)
-        assert [why for why in before if not why.startswith("PERMISSION_DENIED: ")] == []
+        before = await refusals(first, authority, ids)
+        assert [error for error in before if not error.startswith("PERMISSION_DENIED: ")] == []
         late, renewed = channel(first, anna), channel(first, bert)
-        lost, kept = await watched(late), await watched(renewed)
+        expired_watch, renewed_watch = await watched(late), await watched(renewed)
         sessions = second.log("agent").count(" session=")
 
         await skep("ca", "rotate", "--detach")
-        waits = f"waiting for {third.name}\n"
+        message = f"waiting for {third.name}\n"
         await asyncio.to_thread(
             eventually,
-            lambda: waits in first.skep("ca", "ls"),
+            lambda: message in first.skep("ca", "ls"),
             SOON_S,
-            "only that node is late",
+            "only the stopped node is pending",
         )
         renew = RenewUserRequest(
             request_id="renew", public_key=certificates.public_key(bert.tls_material.key)
@@ -141,15 +144,15 @@ def test_a_stolen_root_opens_nothing_and_its_end_cuts_no_node(tmp_path: Path) ->
 
         async with asyncio.timeout(SOON_S):
             with pytest.raises(CallError, match="a root CA that is no longer trusted"):
-                await until(lost, b"never")
+                await until(expired_watch, b"never")
             await skep("network", "create", "after-all")
-            await until(kept, b"after-all")
-        after = await refusals(first, of, ids)
+            await until(renewed_watch, b"after-all")
+        after = await refusals(first, authority, ids)
         assert "" not in after
         assert second.log("agent").count(" session=") == sessions
         assert nodes(first)[second.name] == "ready"
-        for each in (late, renewed):
-            await each.close()
+        for connection in (late, renewed):
+            await connection.close()
 
     with machines(tmp_path, 3) as (first, second, third):
         first.skep("init", "--name", first.name, "--advertise-addr", first.address)

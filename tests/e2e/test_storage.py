@@ -1,8 +1,8 @@
-"""Shared volumes on the cluster's own nodes, with GlusterFS.
+"""Shared volumes on the cluster's built-in GlusterFS storage.
 
-One cluster goes through everything, since its start takes longer than the rest: from one copy to
-three, two tasks that write at once, and nodes that are lost for good or removed, with certificates
-of a minute and of a new root.
+One cluster runs all scenarios, because starting it takes longer than they do: growing from one copy
+to three, two concurrent writers, and permanently lost or removed nodes. It uses one-minute
+certificates and rotates the root CA.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ FOLDER = "/srv/skep-test"
 
 
 def create(first: StoringMachine, kind: str, notes: Path, *options: str) -> None:
-    """Create a service of two writers on two nodes, and wait for it."""
+    """Create a service with two writers on two nodes, and wait for it."""
     mount = f"source=files,target={FOLDER},volume-driver=shared"
     first.skep(
         *("service", "create", "--timeout", f"{READY_S:g}s", "--name", kind, "--engine", "process"),
@@ -46,8 +46,7 @@ def create(first: StoringMachine, kind: str, notes: Path, *options: str) -> None
 
 
 def check_together(first: StoringMachine, files: str, folder: Path) -> None:
-    """Nothing is missing that two nodes have written at once, and one has read what the other had
-    just replaced."""
+    """Check that no concurrent write was lost, and that no node read stale data."""
     lines = first.execute("cat", f"{files}/lines").splitlines()
     assert len(set(lines)) == len(lines) == 2 * writers.LINES
     first.execute("cp", f"{files}/rows", str(folder / "rows"))
@@ -58,13 +57,15 @@ def check_together(first: StoringMachine, files: str, folder: Path) -> None:
 
 
 def check_grown(first: StoringMachine, second: StoringMachine) -> None:
-    """New copies get what was written to the first one alone, which GlusterFS doesn't notice."""
+    """Check that new copies receive data written only to the first, which GlusterFS does not
+    detect.
+    """
     assert "storage=grown" in (first.folder / "agent.log").read_text()
     write = "cd /run/skep-shared/*/volumes; mkdir early; echo new >early/file"
     first.execute("sh", "-c", write)
     missed = second.brick / "early/file"
     missed.write_text("old\n")
-    # As when it has just added copies.
+    # Simulate the state right after copies were added.
     growing = first.folder / "root/var/lib/skep-agent/storage/growing"
     growing.touch()
     os.utime(growing, (0, 0))
@@ -72,7 +73,7 @@ def check_grown(first: StoringMachine, second: StoringMachine) -> None:
 
 
 def check_confined(machine: StoringMachine) -> None:
-    """No program of GlusterFS sees the machine's files, or has the node's key."""
+    """Check that no GlusterFS process can see the host's files or has the node's key."""
     canary = machine.root / "canary"
     machine.execute("touch", str(canary))
     node_key = (machine.folder / "root/var/lib/skep-agent/identity/key.pem").read_bytes()
@@ -91,7 +92,7 @@ def check_confined(machine: StoringMachine) -> None:
 
 
 def check_groups(machine: StoringMachine) -> None:
-    """The servers learn a caller's supplementary groups from the confined client."""
+    """Check that the servers learn a caller's supplementary groups from the confined client."""
     script = (
         "cd /run/skep-shared/*/volumes; mkdir -m 770 team; chgrp 77 team; cd team; "
         "setpriv --reuid 1000 --regid 1000 --groups 77 touch file"
@@ -100,7 +101,7 @@ def check_groups(machine: StoringMachine) -> None:
 
 
 def check_daemon_restarts(machine: StoringMachine) -> None:
-    """The copy outlives a crash of glusterd, whose successor takes it over."""
+    """Check that the brick process survives a glusterd crash and is adopted by the new daemon."""
     copy, daemon = machine.find_pid("glusterfsd"), machine.find_pid("glusterd")
     os.kill(daemon, signal.SIGKILL)
     eventually(lambda: daemon not in machine.pids(), READY_S)
@@ -114,7 +115,9 @@ def check_daemon_restarts(machine: StoringMachine) -> None:
 
 
 def test_an_unconfined_copy_is_confined_when_its_machine_restarts(tmp_path: Path) -> None:
-    """As after an upgrade from release 0.2.0, which started GlusterFS as the opt-out does."""
+    """This simulates an upgrade from 0.2.0, which started GlusterFS unconfined, as the opt-out
+    does.
+    """
     with storing_machines(tmp_path, 1) as (machine,):
         machine.skep("init", "--name", machine.name, "--advertise-addr", machine.address)
         config = machine.folder / "root/etc/skep/agent.json"
@@ -141,7 +144,7 @@ def test_an_unconfined_copy_is_confined_when_its_machine_restarts(tmp_path: Path
         check_daemon_restarts(machine)
 
 
-def test_shared_volumes_on_the_clusters_own_nodes(tmp_path: Path) -> None:
+def test_shared_volumes_on_built_in_storage(tmp_path: Path) -> None:
     notes = tmp_path / "notes"
     notes.mkdir()
     with storing_cluster(tmp_path, 4) as machines:
@@ -152,28 +155,28 @@ def test_shared_volumes_on_the_clusters_own_nodes(tmp_path: Path) -> None:
         create(first, "together", tmp_path, "--mode", "replicated-job")
         files = first.execute("sh", "-c", "echo /run/skep-shared/*/volumes/files").strip()
         check_together(first, files, tmp_path)
-        # Nothing looks this up again, so only a heal from the root finds it.
+        # Nothing accesses this file again, so only a full heal finds it.
         first.execute("sh", "-c", f"cd {files}/../.. && mkdir cold && echo kept >cold/file")
         # When two nodes create a directory at once, GlusterFS may leave one copy without it.
         wait_stored(first, "n1", "n2", "n3")
 
         create(first, "synced", notes, "--constraint", "node.hostname!=n1")
         second.set_lost_nodes()
-        # The next copy is made while nodes have certificates of both roots.
+        # The next copy is created while nodes have certificates from both root CAs.
         first.skep("ca", "rotate", "--detach")
         wait_stored(first, "n1", "n4", "n3", is_whole=False)
-        # GlusterFS is slow to complete a file that is written all the time.
+        # GlusterFS is slow to heal a file that is being written continuously.
         first.skep("service", "scale", "synced=0", within_s=READY_S)
         wait_stored(first, "n1", "n4", "n3")
         assert (fourth.brick.parent / "cold/file").read_text() == "kept\n"
         for machine in (first, third, fourth):
             has_accused = "storage=accused places=[1]" in (machine.folder / "agent.log").read_text()
             assert has_accused == (machine is not fourth)
-        for noted in notes.iterdir():
-            acknowledged = set(noted.read_text().split())
+        for note in notes.iterdir():
+            acknowledged = set(note.read_text().split())
             assert acknowledged
             for copy in (first, fourth):
-                assert acknowledged <= set((copy.brick / "files" / noted.name).read_text().split())
+                assert acknowledged <= set((copy.brick / "files" / note.name).read_text().split())
 
         assert third.finds("/run/skep-shared/*/volumes/files")
         first.skep("node", "rm", "--force", "n3")
@@ -182,8 +185,8 @@ def test_shared_volumes_on_the_clusters_own_nodes(tmp_path: Path) -> None:
             READY_S,
             "the removed node has lost access",
         )
-        # Nor can it open new connections, whosever key it has.
+        # The removed node cannot open new connections either, whichever key it has.
         port = brick_port(Path(f"/proc/{first.find_pid('glusterfsd')}/cmdline").read_text())
         connect = f"import socket; socket.create_connection(('{first.address}', {port}), 2)"
-        said = third.execute("sh", "-c", f'python3 -c "{connect}" 2>&1 || true')
-        assert "TimeoutError" in said
+        output = third.execute("sh", "-c", f'python3 -c "{connect}" 2>&1 || true')
+        assert "TimeoutError" in output

@@ -1,4 +1,4 @@
-"""A stack as one thing, on a real cluster: its output, its state, and a preview of it."""
+"""Stack-level commands on a real cluster: logs, status, plans and previews."""
 
 from __future__ import annotations
 
@@ -27,13 +27,13 @@ volumes: {site: }
 
 @pytest.fixture
 def public_path() -> Iterator[Path]:
-    """A directory that a stack's user can enter, and where a preview may have a volume."""
+    """A directory that a stack's user can access, and in which a preview may have a volume."""
     with tempfile.TemporaryDirectory(dir="/srv") as directory:
         Path(directory).chmod(0o755)
         yield Path(directory)
 
 
-def test_a_stack_is_one_thing_and_so_is_its_preview(
+def test_stack_commands_and_preview(
     cluster: LocalCluster, tmp_path: Path, public_path: Path
 ) -> None:
     file = tmp_path / "shop.yaml"
@@ -62,17 +62,17 @@ def test_a_stack_is_one_thing_and_so_is_its_preview(
     changed.write_text(file.read_text().replace("notes: {", "notes: {user: root, "))
     rejected = cluster.run("stack", "plan", "-c", str(changed), "--preview", "pr-1")
     assert "--allow option:user" in rejected.stderr
-    shown = cluster.skep("deploy", "-c", str(file), "--preview", "pr-1", "--expires", "20s")
-    found = re.search(r"http://([\d.]+):(\d+)/  \(shop-pr-1_web\)", shown)
-    assert found is not None, shown
-    assert eventually(lambda: get(found[1], int(found[2]))[0] == 200, 20)
-    assert eventually(lambda: get(found[1], 18080)[0] == 200, 20)
+    output = cluster.skep("deploy", "-c", str(file), "--preview", "pr-1", "--expires", "20s")
+    match = re.search(r"http://([\d.]+):(\d+)/  \(shop-pr-1_web\)", output)
+    assert match is not None, output
+    assert eventually(lambda: get(match[1], int(match[2]))[0] == 200, 20)
+    assert eventually(lambda: get(match[1], 18080)[0] == 200, 20)
     assert int(cluster.skep("logs", "shop-pr-1_notes").splitlines()[0].split()[-1]) != 0
     volumes = {row["name"] for row in cluster.rows("volume", "ls")}
     assert {"shop_site", "shop-pr-1_site"} <= volumes
-    folders = Path(cluster.environ["SKEP_HOME"], "default", "nodes")
-    assert len(list(folders.glob("*/volumes/shop-pr-1_site"))) == 1
-    eventually(lambda: not list(folders.glob("*/volumes/shop-pr-1_site")), 60)
+    nodes_directory = Path(cluster.environ["SKEP_HOME"], "default", "nodes")
+    assert len(list(nodes_directory.glob("*/volumes/shop-pr-1_site"))) == 1
+    eventually(lambda: not list(nodes_directory.glob("*/volumes/shop-pr-1_site")), 60)
     assert [row["name"] for row in cluster.rows("stack", "ls")] == ["demo", "shop"]
     cluster.skep("stack", "rm", "--volumes", "--force", "shop")
     assert {row["name"] for row in cluster.rows("volume", "ls")}.isdisjoint(volumes)

@@ -1,4 +1,4 @@
-# The lab of chapter 13: three services with limits, on a network that isn't called after the stack.
+# Chapter 13 lab: three services with limits, on a network without the stack prefix.
 version: "3.7"
 
 x-limits: &limits {limits: {cpus: "0.50", memory: 100M}}

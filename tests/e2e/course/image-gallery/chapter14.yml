@@ -1,4 +1,4 @@
-# The lab of chapter 14: four copies of the API, replaced two at a time, and all put back at once.
+# Chapter 14 lab: four API replicas, updated two at a time and rolled back all at once.
 version: "3.7"
 
 services:

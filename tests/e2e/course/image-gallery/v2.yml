@@ -1,4 +1,4 @@
-# The next release of all three.
+# The next release of all three services.
 version: "3.7"
 
 services:

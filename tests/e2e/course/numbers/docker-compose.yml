@@ -1,4 +1,4 @@
-# Chapter 14: what the application is, wherever it runs.
+# Chapter 14: the base definition of the application, for all environments.
 version: "3.7"
 
 services:

@@ -1,4 +1,4 @@
-# All of production's settings in one file.
+# All production settings in one file.
 version: "3.7"
 
 services:

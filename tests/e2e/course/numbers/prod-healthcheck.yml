@@ -1,4 +1,4 @@
-# The API's image has no check, the web's has one: here it gets another pace.
+# The API image has no health check. The web image has one, and this file changes its timing.
 version: "3.7"
 
 services:

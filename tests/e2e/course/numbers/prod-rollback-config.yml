@@ -1,4 +1,4 @@
-# All back at once.
+# Roll back all tasks at once.
 version: "3.7"
 
 services:

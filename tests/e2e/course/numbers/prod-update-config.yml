@@ -1,4 +1,4 @@
-# Three at a time, the new ones before the old; back again if they don't stay healthy.
+# Update three tasks at a time, start-first, and roll back if they do not stay healthy.
 version: "3.7"
 
 services:

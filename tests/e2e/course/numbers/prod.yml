@@ -1,4 +1,4 @@
-# How it runs in production. The course has the web on every node by `mode: global`.
+# Production settings. The course runs the web service on every node with `mode: global`.
 version: "3.7"
 
 services:

@@ -1,4 +1,4 @@
-# The API is broken, because it isn't configured otherwise.
+# The API is broken in its default configuration.
 version: "3.7"
 
 services:

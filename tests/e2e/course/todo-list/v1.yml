@@ -1,4 +1,4 @@
-# Chapter 13: a stack, without a word about how it is to be deployed.
+# Chapter 13: a stack without a deploy section.
 version: "3.7"
 
 services:

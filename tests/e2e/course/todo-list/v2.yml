@@ -1,4 +1,4 @@
-# Two copies, with limits.
+# Two replicas, with resource limits.
 version: "3.7"
 
 services:

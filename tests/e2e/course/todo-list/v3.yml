@@ -1,4 +1,4 @@
-# A config says that the items are in a database. What would let the application in is missing.
+# A config selects the database backend, but the credentials are missing.
 version: "3.7"
 
 services:

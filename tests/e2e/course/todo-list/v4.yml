@@ -1,4 +1,4 @@
-# A secret has the login.
+# A secret provides the database credentials.
 version: "3.7"
 
 services:

@@ -1,4 +1,4 @@
-# The database's files are in a volume, and on a node with the right disks.
+# The database stores its files in a volume, on a node with suitable disks.
 version: "3.7"
 
 services:

@@ -1,4 +1,4 @@
-# The next release of the database, on the same files.
+# The next database version, using the same volume.
 version: "3.7"
 
 services:
