@@ -445,7 +445,7 @@ def why_not(plane: str) -> str:
         return reason
     if has_containers(plane) and (reason := no_dockerd()):
         return reason
-    by_what = (nft_vips if plane.endswith("-nft") else bpf_vips).supported()
+    by_what = (nft_vips if plane.endswith("-nft") else bpf_vips).unsupported_reason()
     return f"no virtual addresses of this kind here: {by_what}" if by_what else ""
 
 
