@@ -44,7 +44,11 @@ def measure(effort: Effort) -> Iterable[Row]:
     """Virtual addresses and published ports, by BPF and by nftables."""
     # Both begin six processes, and differ in what `bench.net` shows as well.
     for mode in effort.of((BPF, NFT), (BPF, NFT), (NFT,)):
-        if why := why_not() or missing() or (bpf_vips if mode == BPF else nft_vips).supported():
+        if (
+            why := why_not()
+            or missing()
+            or (bpf_vips if mode == BPF else nft_vips).unsupported_reason()
+        ):
             yield skipped(mode, why)
             continue
         try:

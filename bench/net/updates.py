@@ -46,7 +46,7 @@ def measure_growth(effort: Effort) -> Iterable[Row]:
 
 
 def _measure(mode: str, services: int, effort: Effort) -> Iterator[Row]:
-    if why := why_not() or (bpf_vips if mode == BPF else nft_vips).supported():
+    if why := why_not() or (bpf_vips if mode == BPF else nft_vips).unsupported_reason():
         yield skipped(f"updates, {mode}", why)
         return
     is_main = services == SERVICES or effort is Effort.ONCE
