@@ -78,7 +78,11 @@ LATER = (
     ServiceChange(name="shop_db", is_waiting=False),
     ServiceChange(name="shop_web", message="waiting for shop_db to be healthy"),
 )
-FAILED = {"failed": "shop_web", "reason": "shop_web.1: task: non-zero exit (1)", "ended_ns": NOW}
+FAILED = {
+    "failed": "shop_web",
+    "reason": "shop_web.1: task: non-zero exit (1)",
+    "finished_at_ns": NOW,
+}
 
 
 @pytest.mark.parametrize(

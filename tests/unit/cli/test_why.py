@@ -82,7 +82,7 @@ def failed(age_s: int, **fields: Any) -> Task:
         "exit_code": 3,
         "since_ns": NOW - (age_s - 1) * S,
     }
-    at = {"ended_ns": NOW - (age_s - 1) * S, "desired_state": DesiredState.SHUTDOWN, **fields}
+    at = {"finished_at_ns": NOW - (age_s - 1) * S, "desired_state": DesiredState.SHUTDOWN, **fields}
     return task(age_s=age_s, status=status, **at)
 
 
@@ -558,7 +558,7 @@ def revision(number: int, image: str) -> Revision:
 
 PAUSED = {
     "state": UpdateState.PAUSED,
-    "ended_ns": NOW - 20 * S,
+    "finished_at_ns": NOW - 20 * S,
     "reason": "1 of 1 slots failed",
     "failed_slots": (1,),
 }

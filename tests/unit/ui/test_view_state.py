@@ -74,7 +74,7 @@ def test_snapshot_contains_all_documents() -> None:
 
 def test_failed_task_stays_visible_temporarily() -> None:
     state = picture()
-    fields = {"ended_ns": NOW, "desired_state": DesiredState.SHUTDOWN}
+    fields = {"finished_at_ns": NOW, "desired_state": DesiredState.SHUTDOWN}
     state.take(written(TASK, 4, TaskState.FAILED, **fields))
     assert "t1" in {document.id for document in state.changes(NOW).put}
     assert state.changes(NOW + FAILED_SHOWN_NS).gone == ("t1",)

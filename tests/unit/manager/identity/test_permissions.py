@@ -91,7 +91,7 @@ LET_IN: dict[str, Caller] = {
 }
 SHUT_OUT: dict[str, tuple[Caller | None, str]] = {
     "no certificate": (None, "a certificate issued by this cluster is required"),
-    "expired": (caller(Role.ADMIN, "adam", expires_ns=1), "has expired"),
+    "expired": (caller(Role.ADMIN, "adam", expires_at_ns=1), "has expired"),
     "of another cluster": (caller(Role.ADMIN, "adam", cluster_id=ClusterId("c2")), "cluster c2"),
     "a removed node": (caller(Role.WORKER, "w9"), "it was removed"),
     "a removed node that renews": (caller(Role.RENEW_WORKER, "w9"), "it was removed"),
@@ -339,7 +339,7 @@ def test_a_removed_node_s_streams_end_and_those_of_a_renewed_one_go_on() -> None
     async def test() -> None:
         manager = Manager(*ROWS)
         # Its certificate has ended since the stream was opened, and it has a newer one.
-        renewed = Held(manager, caller(Role.WORKER, "w1", expires_ns=1))
+        renewed = Held(manager, caller(Role.WORKER, "w1", expires_at_ns=1))
         removed = Held(manager, caller(Role.WORKER, "w2"))
         await asyncio.sleep(0)
         id_ = identity_id(Role.WORKER, "w2")
@@ -447,7 +447,7 @@ def test_managers_take_part_in_raft_with_their_present_keys_alone() -> None:
 
 def test_an_expired_certificate_is_good_for_members_of_raft_alone() -> None:
     async def test() -> None:
-        late = caller(Role.MANAGER, "m3", key=OLD, expires_ns=1)
+        late = caller(Role.MANAGER, "m3", key=OLD, expires_at_ns=1)
         refusal = Manager(*ROWS).authorizer.peer_denial_reason
         assert refusal(late, raft_id_of(OLD), is_member=True) == ""
         assert "has expired" in refusal(late, 7, is_member=False)

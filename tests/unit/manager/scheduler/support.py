@@ -91,7 +91,7 @@ def fails(
             **{
                 "service_id": ServiceId(of),
                 "node_id": NodeId(node_id),
-                "ended_ns": NOW_NS - SECOND_NS,
+                "finished_at_ns": NOW_NS - SECOND_NS,
                 **changes,
             },
         )

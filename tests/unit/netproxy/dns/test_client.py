@@ -174,7 +174,7 @@ def test_process_keeps_serving_after_client_is_killed() -> None:
         "from tests.unit.netproxy.dns.test_client import *\n"
         "async def main():\n"
         "    client = make_client(Path(sys.argv[1])); await client.start()\n"
-        "    await client.apply([NET], [at(scope('s', 'net'))])\n"
+        "    await client.apply([NET], [listen_on(scope('s', 'net'))])\n"
         "    print(await port_of(client, 's'), flush=True); await asyncio.sleep(600)\n"
         "asyncio.run(main())\n"
     )
