@@ -88,7 +88,7 @@ def test_the_session(capsys: pytest.CaptureFixture[str]) -> None:
     assert "has been modified" in whole
     assert re.search("^guide: .*; rolled back from revision 4 to revision 3", whole, re.MULTILINE)
     assert "3 two" in whole
-    assert re.search(r"^\d+ guide\.4 runs$", whole, re.MULTILINE)
+    assert re.search(r"^\d+ guide\.4 is running$", whole, re.MULTILINE)
     assert "this is one" in whole
     assert "spec.task.run" in whole
     assert said[-2].endswith("guide 3\n")
