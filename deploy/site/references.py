@@ -18,7 +18,7 @@ from skep.cli.parser import command_line
 from skep.cli.parser.examples import examples
 from skep.domain.base import Struct
 from skep.domain.options.option import Option, Shape, value_at
-from skep.domain.options.service import ONLY_CONTAINERS, PLAIN, SERVICE
+from skep.domain.options.service import CONTAINER_ONLY, DEFAULT_SPEC, SERVICE
 from skep.stackfile import keys
 
 if TYPE_CHECKING:
@@ -108,7 +108,7 @@ def stack_keys() -> str:
     """Return the reference page for stack file keys."""
     supported = keys.SERVICE.supported | keys.SERVICE.container
     service_rows = [
-        row for option in SERVICE if _is_key(option) for row in _key_rows(option, "", PLAIN)
+        row for option in SERVICE if _is_key(option) for row in _key_rows(option, "", DEFAULT_SPEC)
     ]
     covered = {re.split(r"[`.\[]", name)[1] for name, *_ in service_rows}
     remaining = ", ".join(f"`{key}`" for key in sorted(supported - covered))
@@ -148,7 +148,7 @@ def _is_key(option: Option) -> bool:
     return bool(option.key) and (not section or name in section.supported | section.container)
 
 
-def _key_rows(option: Option, prefix: str, plain: Struct | None) -> Iterator[tuple[str, ...]]:
+def _key_rows(option: Option, prefix: str, defaults: Struct | None) -> Iterator[tuple[str, ...]]:
     """Yield the table rows for an option and its nested options."""
     kind, flag = option.type, option.flag
     value, suffix = _SPECIAL_TYPES.get(option.key, (_TYPE_NAMES.get(kind.shape), "[]."))
@@ -160,10 +160,10 @@ def _key_rows(option: Option, prefix: str, plain: Struct | None) -> Iterator[tup
     text = flag.help if flag else ""
     if kind.shape is Shape.ITEMS:
         text = text.partition(";")[0]
-    restrictions = ["containers"] if option.field.startswith(ONLY_CONTAINERS) else []
+    restrictions = ["containers"] if option.field.startswith(CONTAINER_ONLY) else []
     restrictions += ["admins"] if option.reserved is None else []
     value = value or {"": "string", "N": "number"}.get(kind.metavar, kind.metavar.lower())
-    default = _default(option, plain)
+    default = _default(option, defaults)
     # Options without a flag are fallback to the engine unchanged.
     fallback = f"`{name}` in Docker's API" if (name := option.docker or option.engine) else ""
     yield (
@@ -177,10 +177,10 @@ def _key_rows(option: Option, prefix: str, plain: Struct | None) -> Iterator[tup
             yield from _key_rows(nested, f"{prefix}{option.key}{suffix}", None)
 
 
-def _default(option: Option, plain: Struct | None) -> str:
+def _default(option: Option, defaults: Struct | None) -> str:
     if option.flag and option.flag.default:
         return option.flag.default
-    value = value_at(plain, option.field) if plain else None
+    value = value_at(defaults, option.field) if defaults else None
     default = None if value in (None, "", ()) else option.type.write(value)
     if default is None:
         return ""
@@ -223,7 +223,7 @@ def _render_class(cls: type, name: str) -> str:
             members.append(_render_function("property", member, value.fget))
         elif inspect.isfunction(value) and member[0] != "_":
             members.append(_render_function("method", member, value))
-    text = inspect.getdoc(cls) or ""
+    text = _to_markdown(inspect.getdoc(cls) or "")
     return _directive("class", name, "\n\n".join([text, *members]), fence="`````")
 
 
@@ -239,7 +239,22 @@ def _render_function(kind: str, name: str, function: object) -> str:
         if kind == "method":
             node.args.args = node.args.args[1:]
         name = f"{name}({ast.unparse(node.args)}) -> {result}"
-    return _directive(kind, name, f"{options}\n{ast.get_docstring(node) or ''}", fence="````")
+    text = _to_markdown(ast.get_docstring(node) or "")
+    return _directive(kind, name, f"{options}\n{text}", fence="````")
+
+
+def _to_markdown(docstring: str) -> str:
+    """Convert the sections of a Google-style docstring, such as "Args:", to Markdown."""
+
+    def convert(section: re.Match[str]) -> str:
+        title, body = section[1], textwrap.dedent(section[2]).strip()
+        if title in ("Args", "Attributes", "Raises"):
+            body = re.sub(r"^(\S[^:\n]*):", r"- `\1`:", body, flags=re.MULTILINE)
+        elif title == "Example":
+            body = f"```python\n{body}\n```"
+        return f"**{title}**\n\n{body}\n\n"
+
+    return re.sub(r"^(\w+):\n((?:(?:    .*)?\n)+)", convert, f"{docstring}\n", flags=re.MULTILINE)
 
 
 def _directive(kind: str, name: str, content: str, fence: str) -> str:
