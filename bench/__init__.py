@@ -1,1 +1,1 @@
-"""The benchmarks: programs that measure Skep and print what they measured."""
+"""Skep's benchmarks. Each one is a runnable module that prints its results."""

@@ -1,7 +1,7 @@
-"""`python -m bench`: all benchmarks, one after the other, and their tables in docs/.
+"""Run all benchmarks in sequence and update their tables in docs/.
 
-`figures.json` keeps the figures of the last release. What differs from them notably is named; then
-the file and the tables have the new ones, to be committed with the next release.
+`figures.json` stores the results of the last release. Significant changes from those results are
+reported. The file and the tables are then updated, to be committed with the next release.
 """
 
 from __future__ import annotations
@@ -31,13 +31,15 @@ NAMES = (
 
 
 def main() -> None:
-    """Run them, and write what they have found."""
+    """Run the selected benchmarks and save their results."""
     parser = argparse.ArgumentParser(prog="python -m bench", description=__doc__)
     parser.add_argument("names", nargs="*", metavar="NAME", help=f"default: {' '.join(NAMES)}")
-    parser.add_argument("--once", action="store_true", help="only show that all can still run")
+    parser.add_argument(
+        "--once", action="store_true", help="measure each row once, as a smoke test"
+    )
     arguments = parser.parse_args()
     if unknown := ", ".join(sorted({*arguments.names} - {*NAMES})):
-        parser.error(f"there is no benchmark {unknown}; there are {' '.join(NAMES)}")
+        parser.error(f"unknown benchmark: {unknown} (available: {' '.join(NAMES)})")
     effort = Effort.ONCE if arguments.once else Effort.FULL
     if effort is Effort.FULL:
         print(machine.described())
@@ -47,7 +49,7 @@ def main() -> None:
 
 
 def _run(name: str, effort: Effort) -> bool:
-    """One benchmark. Returns whether each row was measured, or says what the machine lacks."""
+    """Run one benchmark and return whether every row was either measured or skipped."""
     flags = () if effort is Effort.FULL else ("--once",)
     command = (sys.executable, "-m", f"bench.{name}", "--json", *flags)
     rows = []
@@ -69,17 +71,17 @@ def _run(name: str, effort: Effort) -> bool:
 
 
 def _keep(name: str, rows: Sequence[Row]) -> None:
-    """Compare with what is kept, and keep these instead."""
-    kept = msgspec.json.decode(KEPT.read_bytes(), type=dict[str, Measured])
-    if name in kept:
-        print(*differences(kept[name], rows), sep="\n", flush=True)
+    """Report changes from the stored results, then replace them and update the tables."""
+    results = msgspec.json.decode(KEPT.read_bytes(), type=dict[str, Measured])
+    if name in results:
+        print(*differences(results[name], rows), sep="\n", flush=True)
     if not rows:
         return
     today = datetime.datetime.now(datetime.UTC).date().isoformat()
-    kept[name] = Measured(today, machine.described(), tuple(rows))
-    KEPT.write_bytes(msgspec.json.format(msgspec.json.encode(kept, order="sorted"), indent=1))
+    results[name] = Measured(today, machine.described(), tuple(rows))
+    KEPT.write_bytes(msgspec.json.format(msgspec.json.encode(results, order="sorted"), indent=1))
     for page in (ROOT / "docs").glob("*.md"):
-        page.write_text(put_in(page.read_text(), name, kept[name]))
+        page.write_text(put_in(page.read_text(), name, results[name]))
 
 
 if __name__ == "__main__":

@@ -1,9 +1,9 @@
-"""Measures connections that fail while backends come and go: there should be none.
+"""Count failed connections while backends are added and removed. None should fail.
 
-Three nodes run in network namespaces, each with a netproxy process and the kernel plane. The five
-tasks of a service stop and start again, one after the other; see `bench.net.underload`. One client
-is a task and uses the virtual address, another is outside the cluster and uses a published port.
-Both open new connections as fast as possible, 32 at a time.
+Three nodes run in network namespaces, each with a netproxy process that uses the kernel data plane.
+The five tasks of a service are restarted one at a time (see `bench.net.underload`). One client is a
+task that connects to the virtual IP. The other is outside the cluster and connects to a published
+port. Both open new connections as fast as possible, 32 at a time.
 """
 
 from __future__ import annotations
@@ -31,25 +31,26 @@ CHANGES, QUICK_CHANGES = 1000, 20
 TASKS = 5
 PER_S = 5000.0
 LIMIT_S = 900.0
-# Identifies errors in wrk's output.
+# Extracts the error counts from wrk's output.
 COUNTS = re.compile(r"(?:connect|read|write|timeout|responses:) (\d+)")
 
 
 def main() -> None:
-    """Measure and print."""
-    run("changes", "connections that fail while backends come and go", measure)
+    """Run the benchmark and print its results."""
+    run("changes", "count failed connections while backends are added and removed", measure)
 
 
 def measure(effort: Effort) -> Iterable[Row]:
-    """Virtual addresses and published ports, by BPF and by nftables."""
-    # Both begin six processes, and differ in what `bench.net` shows as well.
+    """Measure virtual IPs and published ports in the BPF and nftables modes."""
+    # The smoke test runs one mode: each starts six processes, and `bench.net` covers the
+    # differences.
     for mode in effort.of((BPF, NFT), (BPF, NFT), (NFT,)):
         if (
-            why := why_not()
+            reason := why_not()
             or missing()
             or (bpf_vips if mode == BPF else nft_vips).unsupported_reason()
         ):
-            yield skipped(mode, why)
+            yield skipped(mode, reason)
             continue
         try:
             outcomes = _measure(mode, effort.of(CHANGES, QUICK_CHANGES, 1))
@@ -61,14 +62,14 @@ def measure(effort: Effort) -> Iterable[Row]:
 
 
 def _measure(mode: str, changes: int) -> list[Outcome]:
-    """Raises RuntimeError."""
-    with tempfile.TemporaryDirectory() as folder, lab(5) as made:
-        nodes = tuple((f"{made.name}-{each}", made.address(each)) for each in NODES)
+    """Run all cases in one mode. Raises RuntimeError if the manager process fails."""
+    with tempfile.TemporaryDirectory() as directory, lab(5) as testbed:
+        nodes = tuple((f"{testbed.name}-{node}", testbed.address(node)) for node in NODES)
         plan = Plan(
-            address=f"{made.address(MANAGER)}:{MANAGER_PORT}",
+            address=f"{testbed.address(MANAGER)}:{MANAGER_PORT}",
             nodes=nodes,
-            identities=identities_in(folder, nodes),
-            sockets=tuple(f"unix:{folder}/{each}.sock" for each in NODES),
+            identities=identities_in(directory, nodes),
+            sockets=tuple(f"unix:{directory}/{node}.sock" for node in NODES),
             services=2,
             published=1,
             replicas=TASKS,
@@ -76,15 +77,15 @@ def _measure(mode: str, changes: int) -> list[Outcome]:
         )
         module = (
             *("bench.net.underload", msgspec.json.encode(plan).decode()),
-            str(made.path(OUTSIDE)),
+            str(testbed.path(OUTSIDE)),
         )
-        with programs(Path(folder)) as started:
+        with programs(Path(directory)) as started:
             try:
-                said = said_by_manager(made, started, plan, mode, module, LIMIT_S)
+                output = said_by_manager(testbed, started, plan, mode, module, LIMIT_S)
             finally:
                 started.close()
-                clean(made, started, plan)
-    return msgspec.json.decode(said, type=list[Outcome])
+                clean(testbed, started, plan)
+    return msgspec.json.decode(output, type=list[Outcome])
 
 
 def _rows(mode: str, outcome: Outcome) -> Iterator[Row]:
@@ -95,7 +96,7 @@ def _rows(mode: str, outcome: Outcome) -> Iterator[Row]:
         per_s = replace(per_s, aim=f">= {PER_S:g}", is_ok=outcome.per_s >= PER_S)
     yield per_s
     failed = sum(map(int, COUNTS.findall(outcome.failed)))
-    yield replace(at_most(f"{name}: failed", "", failed, 0), note=outcome.failed)
+    yield replace(at_most(f"{name}: failed connections", "", failed, 0), note=outcome.failed)
 
 
 if __name__ == "__main__":

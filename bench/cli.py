@@ -1,8 +1,8 @@
-"""Measures how long a user waits for a command, with and without a request to a cluster.
+"""Measure the latency of CLI commands, with and without a request to a cluster.
 
-Seconds are the p90 of the trials, with the median beside them; the command is started as a shell
-starts it. Ratios compare medians with the bare interpreter's in the same run, so that they depend
-little on the machine.
+Times are reported as the median and p90 of the trials. Commands are started the way a shell starts
+them. Ratios compare each median with that of a bare interpreter in the same run, which makes them
+largely independent of the machine.
 """
 
 from __future__ import annotations
@@ -35,12 +35,12 @@ READING = (
 
 
 def main() -> None:
-    """Measure and print."""
-    run("cli", "start-up of the skep command", measure)
+    """Run the benchmark and print its results."""
+    run("cli", "measure the startup time of the skep command", measure)
 
 
 def measure(effort: Effort) -> Iterable[Row]:
-    """Without a cluster, then with one."""
+    """Time commands that need no cluster, then commands that query one."""
     trials = effort.of(TRIALS, 5, 1)
     times = _times(PYTHON, os.environ, trials)
     yield from seconds("bare interpreter", times, None)
@@ -51,20 +51,20 @@ def measure(effort: Effort) -> Iterable[Row]:
         yield against(f"skep {word}, ratio", "s", statistics.median(times), bare, ALONE_LIMIT)
     with tempfile.TemporaryDirectory() as home, local_cluster(Path(home), *effort.cluster_flags()):
         environ = {**os.environ, "SKEP_HOME": home, "XDG_CACHE_HOME": home}
-        for words in READING:
-            times = _times((SKEP, *words), environ, trials)
-            name = f"skep {' '.join(words)}"
+        for args in READING:
+            times = _times((SKEP, *args), environ, trials)
+            name = f"skep {' '.join(args)}"
             yield from seconds(name, times, 0.4)
             yield against(f"{name}, ratio", "s", statistics.median(times), bare, CALL_LIMIT)
 
 
 def _times(words: Sequence[str], environ: Mapping[str, str], trials: int) -> list[float]:
-    """Seconds of each run; several come after one that fills the caches."""
+    """Return the duration of each run in seconds. Multiple trials are preceded by a warm-up run."""
     times = []
     for _ in range(trials + (trials > 1)):
-        began = time.perf_counter()
+        start_time = time.perf_counter()
         subprocess.run(words, env=environ, capture_output=True, check=True)
-        times.append(time.perf_counter() - began)
+        times.append(time.perf_counter() - start_time)
     return times[-trials:]
 
 

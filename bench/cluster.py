@@ -1,8 +1,8 @@
-"""Measures a local cluster: its start, its idle use, fifty new tasks, and the cost of each loss.
+"""Measure a local cluster: startup, idle resource usage, starting 50 tasks, and failover.
 
-Seconds are the p90 of the trials, with the median beside them. The cluster is the one that `skep
-up` creates: three managers, three workers, the example stack. `bench.rollout` measures killed
-tasks.
+Times are reported as the median and p90 of the trials. The cluster is the one that `skep up`
+creates: three managers, three workers and the example stack. `bench.rollout` measures the
+replacement of killed tasks.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from tests.support.loopback import own_host
 TRIALS = 20
 FIFTY = 50
 PORT = 8080
-# The same interpreter on both sides: "python3" may be a wrapper in one environment only.
+# Use the same interpreter on both sides: "python3" may be a wrapper in only one environment.
 PYTHON = os.path.realpath(sys.executable)
 WEB = ROOT / "examples" / "web.py"
 KINDS = ("manager", "agent", "netproxy")
@@ -40,19 +40,19 @@ MEMORY_AIM_MB = {"manager": 90.0, "agent": 60.0, "netproxy": 50.0}
 
 
 def main() -> None:
-    """Measure and print."""
-    run("cluster", "the main job: up, idle, fifty tasks, losses", measure)
+    """Run the benchmark and print its results."""
+    run("cluster", "measure startup, idle resource usage, starting 50 tasks, and failover", measure)
 
 
 def measure(effort: Effort) -> Iterable[Row]:
-    """Measures everything in one cluster, except for more trials of the first figure."""
+    """Run all measurements on one cluster, except for additional startup trials."""
     trials = effort.of(TRIALS, 3, 1)
     times = []
     for _ in range(effort.of(4, 0, 0)):
         with coming_up() as (_, took_s):
             times.append(took_s)
     with coming_up() as (cluster, took_s):
-        yield from seconds("skep up to converged", [*times, took_s], None)
+        yield from seconds("skep up until converged", [*times, took_s], None)
         yield from idling(cluster, effort.of(60.0, 10.0, 0.1))
         yield from web_servers(cluster, *effort.of((FIFTY, 5), (FIFTY, 1), (1, 1)))
         yield from lost_leader(cluster, trials)
@@ -61,61 +61,65 @@ def measure(effort: Effort) -> Iterable[Row]:
 
 @contextlib.contextmanager
 def coming_up() -> Iterator[tuple[LocalCluster, float]]:
-    """A cluster, and the seconds that `skep up` took in an empty home until it had converged."""
+    """Start a cluster in an empty home directory, and yield it with the seconds it took to
+    converge.
+    """
     with tempfile.TemporaryDirectory() as home:
-        began = time.perf_counter()
+        start_time = time.perf_counter()
         with local_cluster(Path(home)) as cluster:
-            yield cluster, time.perf_counter() - began
+            yield cluster, time.perf_counter() - start_time
 
 
 def idling(cluster: LocalCluster, span_s: float) -> Iterator[Row]:
-    """Memory and processor time of each kind of process, during `span_s` after convergence."""
+    """Measure the memory and CPU usage of each type of process for `span_s` after convergence."""
     time.sleep(span_s)
     pids: dict[str, list[int]] = {kind: [] for kind in KINDS}
     for row in cluster.processes():
         kind = str(row["name"]).rpartition(".")[2] if "." in str(row["name"]) else "manager"
         pids[kind].append(int(row["pid"]))
-    before = {pid: _cpu_s(pid) for each in pids.values() for pid in each}
+    before = {pid: _cpu_s(pid) for sample in pids.values() for pid in sample}
     time.sleep(span_s)
     total = 0.0
     for kind in KINDS:
         used = [100 * (_cpu_s(pid) - before[pid]) / span_s for pid in pids[kind]]
         total += sum(used)
         memory = [memory_mb(pid) for pid in pids[kind]]
-        worst = max(each["Pss"] for each in memory)
+        worst = max(sample["Pss"] for sample in memory)
         yield at_most(f"idle {kind}, PSS", "MB", worst, MEMORY_AIM_MB[kind])
-        yield Row(f"idle {kind}, USS", "MB", max(each["Uss"] for each in memory))
-        yield Row(f"idle {kind}, RSS", "MB", max(each["Rss"] for each in memory))
-        yield Row(f"idle {kind}, of one core", "%", max(used))
-    yield at_most("idle cluster of 9 processes, of one core", "%", total, 10.0)
+        yield Row(f"idle {kind}, USS", "MB", max(sample["Uss"] for sample in memory))
+        yield Row(f"idle {kind}, RSS", "MB", max(sample["Rss"] for sample in memory))
+        yield Row(f"idle {kind}, CPU (one core)", "%", max(used))
+    yield at_most("idle cluster of 9 processes, CPU (one core)", "%", total, 10.0)
 
 
 def web_servers(cluster: LocalCluster, count: int, trials: int) -> Iterator[Row]:
-    """Times web servers until all accept connections: started by Skep, and by hand."""
-    ours, by_hand = [], []
+    """Time how long web servers take to accept connections, started by Skep and started
+    directly.
+    """
+    ours, direct = [], []
     for _ in range(trials):
-        by_hand.append(_by_hand(count))
+        direct.append(_by_hand(count))
         ours.append(_by_skep(cluster, count))
-    hand = percentile(by_hand, 0.5)
-    name = f"{count} web servers until they answer"
-    yield against(name, "s", percentile(ours, 0.5), ("by hand", hand), 2.0)
+    direct_median = percentile(direct, 0.5)
+    name = f"{count} web servers until listening"
+    yield against(name, "s", percentile(ours, 0.5), ("started directly", direct_median), 2.0)
 
 
 def _by_hand(count: int) -> float:
-    places = [f"{own_host()}:{PORT + number}" for number in range(count)]
-    began = time.perf_counter()
+    addresses = [f"{own_host()}:{PORT + number}" for number in range(count)]
+    start_time = time.perf_counter()
     children = [
         subprocess.Popen(
-            [PYTHON, str(WEB), place],
+            [PYTHON, str(WEB), address],
             stdout=subprocess.DEVNULL,
             stderr=subprocess.DEVNULL,
             start_new_session=True,
         )
-        for place in places
+        for address in addresses
     ]
     try:
-        _until_all_answer(places)
-        return time.perf_counter() - began
+        _until_all_answer(addresses)
+        return time.perf_counter() - start_time
     finally:
         for child in children:
             child.kill()
@@ -123,7 +127,7 @@ def _by_hand(count: int) -> float:
 
 
 def _by_skep(cluster: LocalCluster, count: int) -> float:
-    began = time.perf_counter()
+    start_time = time.perf_counter()
     flags = ("--replicas", str(count), "--detach", "--name", "fifty")
     cluster.skep(
         "service", "create", *flags, "--", PYTHON, str(WEB), "{{.Task.Address}}:" + str(PORT)
@@ -132,7 +136,7 @@ def _by_skep(cluster: LocalCluster, count: int) -> float:
         lambda: _with_addresses(cluster, count), within_s=60.0, what="tasks with addresses"
     )
     _until_all_answer([f"{host}:{PORT}" for host in tasks])
-    took = time.perf_counter() - began
+    took = time.perf_counter() - start_time
     cluster.skep("service", "rm", "fifty")
     eventually(lambda: not _named(cluster, "fifty"), within_s=60.0, what="fifty removed")
     return took
@@ -150,39 +154,39 @@ def _named(cluster: LocalCluster, name: str) -> bool:
 def _until_all_answer(places: list[str]) -> None:
     waiting = set(places)
 
-    def all_answer() -> bool:
-        for place in tuple(waiting):
-            host, _, port = place.rpartition(":")
+    def all_listening() -> bool:
+        for address in tuple(waiting):
+            host, _, port = address.rpartition(":")
             with contextlib.suppress(OSError), socket.create_connection((host, int(port)), 1.0):
-                waiting.discard(place)
+                waiting.discard(address)
         return not waiting
 
-    eventually(all_answer, within_s=120.0, what="all answer")
+    eventually(all_listening, within_s=120.0, what="all servers listening")
 
 
 def lost_leader(cluster: LocalCluster, trials: int) -> Iterator[Row]:
-    """Times kill -9 of the leading manager until another one has accepted `service scale`."""
+    """Measure the time from killing the leader until another manager accepts `service scale`."""
     times = []
     for trial in range(trials):
         leader = cluster.leader()
         pid = cluster.pid_of(leader)
-        began = time.perf_counter()
+        start_time = time.perf_counter()
         kill_pid(pid)
-        wanted = f"web={3 + trial % 2}"
+        scale_arg = f"web={3 + trial % 2}"
 
-        def accepted(words: str = wanted) -> bool:
+        def accepted(words: str = scale_arg) -> bool:
             return cluster.run("service", "scale", words, "--detach").returncode == 0
 
         eventually(accepted, within_s=30.0)
-        times.append(time.perf_counter() - began)
+        times.append(time.perf_counter() - start_time)
         cluster.start(leader)
         _settle(cluster, lambda: all(n["status"] == "ready" for n in cluster.nodes()))
     cluster.skep("service", "scale", "web=3")
-    yield from seconds("killed leader until a scale is accepted", times, 3.0)
+    yield from seconds("leader killed until a scale request is accepted", times, 3.0)
 
 
 def lost_worker(cluster: LocalCluster, trials: int) -> Iterator[Row]:
-    """Times kill -9 of a worker's processes, tasks included, until all replicas run elsewhere."""
+    """Measure the time from killing a worker and its tasks until all replicas run elsewhere."""
     times = []
     for _ in range(trials):
         node = str(cluster.running()[0]["node"])
@@ -192,7 +196,7 @@ def lost_worker(cluster: LocalCluster, trials: int) -> Iterator[Row]:
             for task in cluster.running(service)
             if task["node"] == node
         ]
-        began = time.perf_counter()
+        start_time = time.perf_counter()
         cluster.kill(node)
         for pid in pids:
             kill_pid(pid)
@@ -202,14 +206,14 @@ def lost_worker(cluster: LocalCluster, trials: int) -> Iterator[Row]:
             return len(now) == 3 and all(task["node"] != lost for task in now)
 
         eventually(elsewhere, within_s=60.0)
-        times.append(time.perf_counter() - began)
+        times.append(time.perf_counter() - start_time)
         assert not any(is_alive(pid) for pid in pids)
         cluster.start(node)
         _settle(cluster, lambda: all(n["status"] == "ready" for n in cluster.nodes()))
-        # Spread over all three nodes again, so that each trial loses the same number.
+        # Rebalance across all three nodes, so that each trial loses the same number of tasks.
         cluster.skep("service", "scale", "web=0")
         cluster.skep("service", "scale", "web=3")
-    yield from seconds("lost worker until replaced elsewhere", times, 10.0)
+    yield from seconds("worker killed until its tasks are rescheduled", times, 10.0)
 
 
 def _settle(cluster: LocalCluster, look: Callable[[], bool]) -> None:

@@ -1,9 +1,10 @@
-"""Measures the DNS process: answers per second, and the latency of one.
+"""Measure the throughput and latency of the DNS server.
 
-A thousand services are in one network; one name is queried over UDP on loopback, with one query or
-16 outstanding. Aims: 50,000 answers per second with 16, and 24 MB of memory. The peer is dnsmasq
-with the same thousand names, if it is installed; it is written in C. The client is a separate
-process, written in C if there is a compiler, because one in Python would be slower than the server.
+One network has 1,000 services. The client queries one name over UDP on loopback, with 1 or 16
+queries outstanding. The targets are 50,000 responses per second with 16 outstanding, and 24 MB of
+memory. If dnsmasq (written in C) is installed, it serves the same names for comparison. The client
+is a separate process. It is written in C if a compiler is available, because a Python client would
+be slower than the server.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ NAME = "s500"
 ROUNDS = 3
 WARM_UP = 2000
 AIM_PER_S = 50_000.0
-# The processor time per answer at 50,000 answers per second; holds on a busy machine, too.
+# CPU time per response at 50,000 responses per second. This also holds on a busy machine.
 AIM_CPU_US = 20.0
 AIM_RSS_MB = 24.0
 ASKER = r"""
@@ -73,58 +74,62 @@ int main(int count, char **words) {
 
 
 def main() -> None:
-    """Measure and print."""
-    run("dns", "answers of one DNS process", measure)
+    """Run the benchmark and print its results."""
+    run("dns", "measure the throughput and latency of the DNS server", measure)
 
 
 def measure(effort: Effort) -> Iterable[Row]:
-    """Skep and, if installed, dnsmasq, in turns, so that both run under the same conditions."""
-    answers = effort.of(100_000, 20_000, 100)
-    with tempfile.TemporaryDirectory() as folder, dns_process() as dns, _dnsmasq() as peer_port:
-        asker = _asker(Path(folder))
+    """Measure Skep and, if installed, dnsmasq, alternating so that both see the same conditions."""
+    queries = effort.of(100_000, 20_000, 100)
+    with tempfile.TemporaryDirectory() as directory, dns_process() as dns, _dnsmasq() as peer_port:
+        client = _asker(Path(directory))
         records = (record(f"s{n}", f"10.0.{n // 250}.{n % 250 + 1}") for n in range(SERVICES))
         dns.set_networks(zone("net", *records))
         port = dns.listen(scope("bench", "net"))
-        for outstanding, count in ((1, answers // 4), (16, answers)):
+        for outstanding, count in ((1, queries // 4), (16, queries)):
             ours, peers = [], []
             before_s = _cpu_s(dns.process.pid)
             for _ in range(ROUNDS):
-                ours.append(_rate(asker, port, outstanding, count))
+                ours.append(_rate(client, port, outstanding, count))
                 if peer_port is not None:
-                    peers.append(_rate(asker, peer_port, outstanding, count))
+                    peers.append(_rate(client, peer_port, outstanding, count))
             cpu_s = _cpu_s(dns.process.pid) - before_s
             yield from _rows(outstanding, statistics.median(ours), peers)
             cpu_us = 1e6 * cpu_s / (ROUNDS * (count + WARM_UP))
-            name = f"CPU per answer, {outstanding} outstanding"
+            name = f"CPU per response, {outstanding} outstanding"
             is_busy = outstanding > 1
             yield at_most(name, "us", cpu_us, AIM_CPU_US) if is_busy else Row(name, "us", cpu_us)
-        yield at_most("memory (RSS) after it", "MB", _rss_mb(dns.process.pid), AIM_RSS_MB)
+        yield at_most("memory (RSS) after the load", "MB", _rss_mb(dns.process.pid), AIM_RSS_MB)
 
 
 def _rows(outstanding: int, per_s: float, peers: list[float]) -> Iterator[Row]:
-    row = Row(f"answers, {outstanding} outstanding", "1/s", per_s)
+    row = Row(f"responses, {outstanding} outstanding", "1/s", per_s)
     if outstanding > 1:
         row = replace(row, aim=f">= {AIM_PER_S:g}", is_ok=per_s >= AIM_PER_S)
     if peers:
         row = replace(row, peer_name="dnsmasq", peer=statistics.median(peers))
     yield row
     if outstanding == 1:
-        yield Row("one answer, mean", "us", 1e6 / per_s)
+        yield Row("mean latency", "us", 1e6 / per_s)
 
 
 def _asker(folder: Path) -> list[str]:
-    """The client's command: port, outstanding queries, answers; the query is its input."""
+    """Build the client and return its command.
+
+    The client takes the port, the number of outstanding queries and the total number of queries as
+    arguments, and reads the query from standard input.
+    """
     compiler = shutil.which("cc")
     if compiler is None:
         return [sys.executable, "-m", "bench.dns", "ask"]
-    source, program = folder / "ask.c", folder / "ask"
+    source, binary = folder / "ask.c", folder / "ask"
     source.write_text(ASKER)
-    subprocess.run([compiler, "-O2", "-o", str(program), str(source)], check=True)
-    return [str(program)]
+    subprocess.run([compiler, "-O2", "-o", str(binary), str(source)], check=True)
+    return [str(binary)]
 
 
 def _rate(asker: list[str], port: int, outstanding: int, answers: int) -> float:
-    """Answers per second, after a warm-up."""
+    """Return the responses per second, after a warm-up."""
     times = []
     for count in (WARM_UP, answers):
         done = subprocess.run(
@@ -138,31 +143,31 @@ def _rate(asker: list[str], port: int, outstanding: int, answers: int) -> float:
 
 
 def _ask_from_python(port: int, outstanding: int, answers: int) -> float:
-    """Seconds of latency, measured by the C program."""
-    question = sys.stdin.buffer.read()
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as asking:
-        asking.settimeout(5.0)
-        asking.connect((LOOPBACK, port))
-        began = time.perf_counter()
+    """Return the seconds that all queries take. Used when there is no C compiler."""
+    request = sys.stdin.buffer.read()
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
+        sock.settimeout(5.0)
+        sock.connect((LOOPBACK, port))
+        start_time = time.perf_counter()
         for _ in range(outstanding):
-            asking.send(question)
+            sock.send(request)
         for number in range(answers):
-            answer = asking.recv(4096)
-            assert not answer[3] & 15, answer
+            response = sock.recv(4096)
+            assert not response[3] & 15, response
             if number + outstanding < answers:
-                asking.send(question)
-        return time.perf_counter() - began
+                sock.send(request)
+        return time.perf_counter() - start_time
 
 
 @contextlib.contextmanager
 def _dnsmasq() -> Iterator[int | None]:
-    """Its port; None if it is not installed."""
+    """Start dnsmasq and yield its port, or None if it is not installed."""
     program = shutil.which("dnsmasq")
     if program is None:
         yield None
         return
-    with tempfile.TemporaryDirectory() as folder:
-        hosts = Path(folder) / "hosts"
+    with tempfile.TemporaryDirectory() as directory:
+        hosts = Path(directory) / "hosts"
         hosts.write_text("".join(f"10.0.{n // 250}.{n % 250 + 1} s{n}\n" for n in range(SERVICES)))
         udp, tcp = bind_udp_and_tcp()
         port = udp.getsockname()[1]
@@ -184,17 +189,17 @@ def _dnsmasq() -> Iterator[int | None]:
 
 
 def _is_answered(port: int) -> bool:
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as asking:
-        asking.settimeout(0.1)
-        asking.connect((LOOPBACK, port))
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
+        sock.settimeout(0.1)
+        sock.connect((LOOPBACK, port))
         with contextlib.suppress(OSError):
-            asking.send(query(NAME))
-            return len(asking.recv(512)) > 12
+            sock.send(query(NAME))
+            return len(sock.recv(512)) > 12
     return False
 
 
 def _cpu_s(pid: int) -> float:
-    """Seconds of CPU that a process has used, of the user's and the kernel's."""
+    """Return the user and system CPU time of a process, in seconds."""
     fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
@@ -203,7 +208,7 @@ def _rss_mb(pid: int) -> float:
     for line in Path(f"/proc/{pid}/status").read_text().splitlines():
         if line.startswith("VmRSS:"):
             return int(line.split()[1]) * 1024 / 1e6
-    raise AssertionError("no VmRSS")
+    raise AssertionError("VmRSS not found in the process status")
 
 
 if __name__ == "__main__":

@@ -1,7 +1,7 @@
-"""Measures a manager that answers Docker's clients, beside dockerd in swarm mode.
+"""Compare a manager's Docker API with dockerd in swarm mode.
 
-Both have the same services, whose tasks wait for a node that doesn't exist. One client asks over a
-unix socket, as Traefik does: one request after the other.
+Both have the same services, with tasks that stay pending because no node matches their constraint.
+One client sends sequential requests over a Unix socket, as Traefik does.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ PIECE_BYTES = 1 << 20
 
 
 class Client:
-    """One connection that is kept, as clients keep theirs."""
+    """An HTTP client with one persistent connection."""
 
     def __init__(self, path: Path) -> None:
         self._connection = http.client.HTTPConnection("docker")
@@ -41,49 +41,51 @@ class Client:
         self._connection.sock.connect(str(path))
 
     def get(self, path: str) -> bytes:
-        """An answer's body."""
+        """Send a GET request and return the response body."""
         self._connection.request("GET", path)
-        answer = self._connection.getresponse()
-        body = answer.read()
-        assert answer.status == 200, body
+        response = self._connection.getresponse()
+        body = response.read()
+        assert response.status == 200, body
         return body
 
     def ask(self, path: str) -> None:
-        """Read an answer as cheaply as possible, so that a manager can be kept busy."""
+        """Send a GET request and discard the response, with minimal overhead to keep the server
+        busy.
+        """
         connection = self._connection.sock
         connection.sendall(f"GET {path} HTTP/1.1\r\nHost: docker\r\n\r\n".encode())
         head, _, rest = connection.recv(PIECE_BYTES).partition(b"\r\n\r\n")
-        _, said, more = head.lower().partition(b"content-length: ")
-        length = int(more.split(b"\r\n")[0]) if said else 0
-        # dockerd doesn't say the length of longer answers, and ends them by an empty chunk.
-        while len(rest) < length or not (said or rest.endswith(b"0\r\n\r\n")):
+        _, has_length, more = head.lower().partition(b"content-length: ")
+        length = int(more.split(b"\r\n")[0]) if has_length else 0
+        # dockerd sends long responses without Content-Length, and ends them with an empty chunk.
+        while len(rest) < length or not (has_length or rest.endswith(b"0\r\n\r\n")):
             rest += connection.recv(PIECE_BYTES)
 
     def seconds(self, path: str, count: int) -> list[float]:
-        """How long each of so many requests takes."""
-        found = []
+        """Send `count` requests and return the duration of each in seconds."""
+        times = []
         for _ in range(count):
-            began = time.perf_counter()
+            start_time = time.perf_counter()
             self.get(path)
-            found.append(time.perf_counter() - began)
-        return found
+            times.append(time.perf_counter() - start_time)
+        return times
 
 
 def main() -> None:
-    """Measure and print."""
-    run("dockerapi", "a manager that answers Docker's clients", measure)
+    """Run the benchmark and print its results."""
+    run("dockerapi", "compare a manager's Docker API with dockerd", measure)
 
 
 def measure(effort: Effort) -> Iterator[Row]:
-    """Whole lists, then small requests while others write."""
+    """Measure full list requests, small requests, and the effect of polling on writes."""
     services, count = effort.of((SERVICES, 200), (SERVICES // 10, 20), (2, 1))
     with ExitStack() as stack:
-        folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        cluster = stack.enter_context(lone_manager(config_in(folder)))
+        directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        cluster = stack.enter_context(lone_manager(config_in(directory)))
         _fill(cluster, services)
-        pid = _manager_pid(folder)
+        pid = _manager_pid(directory)
         before = _pss_mb(pid)
-        ours = Client(folder / "raft/docker.sock")
+        ours = Client(directory / "raft/docker.sock")
         theirs = _swarm(stack, services)
         # The first request makes the manager load its HTTP server.
         ours.get("/_ping")
@@ -96,8 +98,10 @@ def measure(effort: Effort) -> Iterator[Row]:
             )
             yield _beside(row, None if peer is None else percentile(peer, 0.99) * 1e3)
         yield from _small(ours, theirs, count)
-        yield _writes(cluster, folder, effort.of(100, 20, 1))
-        yield at_most("memory (PSS), ratio to before", "", _pss_mb(pid) / before, 1.25)
+        yield _writes(cluster, directory, effort.of(100, 20, 1))
+        yield at_most(
+            "memory (PSS), relative to before the requests", "", _pss_mb(pid) / before, 1.25
+        )
 
 
 def _beside(row: Row, peer: float | None) -> Row:
@@ -120,7 +124,7 @@ def _swarm(stack: ExitStack, services: int) -> Client | None:
     if why_not():
         return None
     engine = stack.enter_context(dockerd())
-    # Nodes can't have live-restore in a Swarm.
+    # live-restore is incompatible with swarm mode.
     engine.kill()
     engine.config.write_text(
         json.dumps(json.loads(engine.config.read_text()) | {"live-restore": False})
@@ -144,8 +148,8 @@ def _swarm(stack: ExitStack, services: int) -> Client | None:
 
 
 def _polls(client: Client) -> Callable[[int], None]:
-    """The small requests of a poll by Traefik, in its order."""
-    services = [each["ID"] for each in json.loads(client.get("/services"))]
+    """Return a function that sends the nth request of Traefik's polling sequence."""
+    services = [item["ID"] for item in json.loads(client.get("/services"))]
     node = json.loads(client.get("/nodes"))[0]["ID"]
     paths = []
     for service in services:
@@ -160,19 +164,19 @@ def _polls(client: Client) -> Callable[[int], None]:
 
 def _small(ours: Client, theirs: Client | None, count: int) -> Iterator[Row]:
     def rate(client: Client) -> float:
-        poll, began = _polls(client), time.perf_counter()
+        poll, start_time = _polls(client), time.perf_counter()
         for number in range(count * 10):
             poll(number)
-        return count * 10 / (time.perf_counter() - began)
+        return count * 10 / (time.perf_counter() - start_time)
 
     mine = rate(ours)
-    row = Row("small requests of Traefik's poll", "1/s", mine, aim=f">= {POLLS_PER_S}")
+    row = Row("small requests (Traefik polling)", "1/s", mine, aim=f">= {POLLS_PER_S}")
     row = replace(row, is_ok=mine >= POLLS_PER_S)
     yield _beside(row, None if theirs is None else rate(theirs))
 
 
 def _writes(cluster: sync.Cluster, folder: Path, count: int) -> Row:
-    """Writes while a client polls 1,000 times a second, and while none does, in turns."""
+    """Compare write latency with and without a client that polls 1,000 times per second."""
     with _polling(folder / "raft/docker.sock") as is_polling:
         ratios = []
         for _ in range(ROUNDS):
@@ -181,12 +185,12 @@ def _writes(cluster: sync.Cluster, folder: Path, count: int) -> Row:
             ratios.append(percentile(_write(cluster, count), 0.5) / alone)
             is_polling.clear()
     ratio = percentile(ratios, 0.5)
-    return at_most(f"writes during {POLLS_PER_S} requests a second, ratio to none", "", ratio, 1.2)
+    return at_most(f"write latency at {POLLS_PER_S} requests/s, relative to idle", "", ratio, 1.2)
 
 
 @contextmanager
 def _polling(path: Path) -> Iterator[Event]:
-    """A process that polls while the event is set."""
+    """Start a process that polls while the yielded event is set."""
     context = multiprocessing.get_context("spawn")
     is_polling = context.Event()
     process = context.Process(target=_poll, args=(path, is_polling), daemon=True)
@@ -202,34 +206,34 @@ def _poll(path: Path, is_polling: Event) -> None:
     poll = _polls(Client(path))
     while True:
         is_polling.wait()
-        number, began = 0, time.perf_counter()
+        number, start_time = 0, time.perf_counter()
         while is_polling.is_set():
             poll(number)
             number += 1
-            ahead = number / POLLS_PER_S - (time.perf_counter() - began)
+            ahead = number / POLLS_PER_S - (time.perf_counter() - start_time)
             if ahead > 0:
                 time.sleep(ahead)
 
 
 def _write(cluster: sync.Cluster, count: int) -> list[float]:
-    found = []
+    times = []
     for number in range(count):
-        began = time.perf_counter()
+        start_time = time.perf_counter()
         cluster.services.scale("s0", REPLICAS + number % 2)
-        found.append(time.perf_counter() - began)
-    return found
+        times.append(time.perf_counter() - start_time)
+    return times
 
 
 def _manager_pid(folder: Path) -> int:
-    for each in Path("/proc").iterdir():
-        if each.name.isdecimal():
+    for entry in Path("/proc").iterdir():
+        if entry.name.isdecimal():
             try:
-                command = (each / "cmdline").read_bytes()
+                command = (entry / "cmdline").read_bytes()
             except OSError:
                 continue
             if str(folder).encode() in command and b"skep.manager.main" in command:
-                return int(each.name)
-    raise AssertionError(f"no manager runs in {folder}")
+                return int(entry.name)
+    raise AssertionError(f"no manager is running in {folder}")
 
 
 def _pss_mb(pid: int) -> float:

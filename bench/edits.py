@@ -1,10 +1,11 @@
-"""Measures how long it takes from an edit of a page to the new release: by `skep deploy` to three
-nodes with engines of their own, and by `docker compose up --build --wait` on a single engine.
+r"""Measure the time from a source edit to a running release. Compares `skep deploy` to three nodes,
+each with a separate engine, with `docker compose up --build --wait` on a single engine.
 
     python -m tests.support.suite sid docker.io containerd runc docker-cli docker-buildx \
         docker-compose -- .venv/bin/python -m bench.edits
 
-Root only. In both cases all three containers are replaced at once, and have the same health check.
+Requires root. In both cases, all three containers are replaced at once and have the same health
+check.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ PORTS = {"skep": [f"{PORT}:80"], "compose": []}
 
 
 class Shop:
-    """The folder that is built, in which the edit is made."""
+    """The project directory that is edited and built."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -56,7 +57,8 @@ class Shop:
         (app / "data").write_bytes(os.urandom(DATA_BYTES))
         (app / "Dockerfile").write_text(DOCKERFILE)
         test = ["CMD", "/bin/busybox", "wget", "-q", "-O-", "http://127.0.0.1/"]
-        # Often at the start only: tests of the one's containers would slow the other one down.
+        # Check frequently only at startup, so that one side's health checks do not slow down the
+        # other.
         health = {"interval": "60s", "start_interval": "1s", "start_period": "60s"}
         for name, ports in PORTS.items():
             web = {
@@ -69,58 +71,60 @@ class Shop:
             self.file(name).write_text(json.dumps({"name": "shop", "services": {"web": web}}))
 
     def file(self, name: str) -> Path:
-        """The stack file for `skep` or for `compose`."""
+        """Return the path of the stack file for `skep` or `compose`."""
         return self.folder / f"{name}.json"
 
     def edit(self, page: str) -> None:
-        """Make the edit."""
+        """Replace the content of the served page."""
         (self.folder / "app/page").write_text(page)
 
 
 def measure(effort: Effort) -> Iterator[Row]:
-    """All figures."""
+    """Release a series of edits, alternating between Skep and Compose."""
     if reason := why_not("containers") or _no_compose():
-        yield skipped("from an edit until three nodes answer", reason)
+        yield skipped("edit until three nodes serve it", reason)
         return
     with tempfile.TemporaryDirectory() as name, contextlib.ExitStack() as stack:
-        folder = Path(name)
-        shop, made = Shop(folder / "shop"), stack.enter_context(lab(1))
-        namespace = made.path("n1")
-        alone = stack.enter_context(dockerd(namespace=namespace))
+        directory = Path(name)
+        project, testbed = Shop(directory / "shop"), stack.enter_context(lab(1))
+        namespace = testbed.path("n1")
+        compose_engine = stack.enter_context(dockerd(namespace=namespace))
         builder, *engines = (stack.enter_context(dockerd()) for _ in range(4))
-        on = dict(zip(NODES, engines, strict=True))
-        cluster = stack.enter_context(cluster_on(on, folder / "skep", "--managers", "1"))
-        ours, whole, theirs = list[float](), list[float](), list[float]()
+        node_engines = dict(zip(NODES, engines, strict=True))
+        cluster = stack.enter_context(
+            cluster_on(node_engines, directory / "skep", "--managers", "1")
+        )
+        ours, exit_times, theirs = list[float](), list[float](), list[float]()
         for number in range(-1, effort.of(9, 3, 1)):
-            shop.edit(f"skep {number}")
-            answering_s, ended_s = _by_skep(cluster, builder, shop, f"skep {number}")
-            shop.edit(f"compose {number}")
-            compose_s = _by_compose(alone, namespace, shop, f"compose {number}")
-            # The first release of each is no update.
+            project.edit(f"skep {number}")
+            serving_s, exited_s = _by_skep(cluster, builder, project, f"skep {number}")
+            project.edit(f"compose {number}")
+            compose_s = _by_compose(compose_engine, namespace, project, f"compose {number}")
+            # Skip the first release, which is not an update.
             if number >= 0:
-                ours.append(answering_s)
-                whole.append(ended_s)
+                ours.append(serving_s)
+                exit_times.append(exited_s)
                 theirs.append(compose_s)
-        row = Row("from an edit until three nodes answer", "s", 0.0, "compose up")
+        row = Row("edit until three nodes serve it", "s", 0.0, "compose up")
         yield with_greatest_ratio(paired(row, ours, theirs), LIMIT)
-        row = Row("the same, until the command has ended", "s", 0.0, "compose up")
-        yield paired(row, whole, theirs)
+        row = Row("edit until the command exits", "s", 0.0, "compose up")
+        yield paired(row, exit_times, theirs)
 
 
 def _no_compose() -> str:
-    has_it = subprocess.run(("docker", "compose", "version"), capture_output=True, check=False)
-    return "docker compose is missing" if has_it.returncode else ""
+    result = subprocess.run(("docker", "compose", "version"), capture_output=True, check=False)
+    return "docker compose is not installed" if result.returncode else ""
 
 
 def _by_skep(cluster: LocalCluster, builder: Dockerd, shop: Shop, page: str) -> tuple[float, float]:
-    """The seconds until all nodes answer with a page, and until the command ends."""
+    """Return the seconds until all nodes serve the page, and until the command exits."""
     environ = {**cluster.environ, **builder.environ}
     command = (sys.executable, "-m", "skep.cli.main", "deploy", "-c", str(shop.file("skep")))
     addresses = [str(row["address"]) for row in cluster.workers()]
     before = {task.id for task in cluster.sdk.tasks.list()}
 
     def is_new() -> bool:
-        # A node answers by any of the three tasks.
+        # A node can route a request to any of the three tasks.
         tasks = (task for task in cluster.sdk.tasks.list() if task.id not in before)
         if sum(task.status.state is TaskState.RUNNING for task in tasks) < len(NODES):
             return False
@@ -128,22 +132,22 @@ def _by_skep(cluster: LocalCluster, builder: Dockerd, shop: Shop, page: str) -> 
             return all(get(address, PORT)[1] == page for address in addresses)
         return False
 
-    began = time.perf_counter()
+    start_time = time.perf_counter()
     with subprocess.Popen(command, env=environ, stderr=subprocess.PIPE, text=True) as deploying:
         eventually(is_new, WITHIN_S)
-        answering_s = time.perf_counter() - began
+        serving_s = time.perf_counter() - start_time
         _, errors = deploying.communicate()
     assert deploying.returncode == 0, errors
-    return answering_s, time.perf_counter() - began
+    return serving_s, time.perf_counter() - start_time
 
 
 def _by_compose(engine: Dockerd, namespace: Path, shop: Shop, page: str) -> float:
-    """The seconds until the command ends."""
+    """Return the seconds until `docker compose up` exits."""
     command = ("docker", "compose", "-f", str(shop.file("compose")), "up", "--build", "--wait")
-    began = time.perf_counter()
+    start_time = time.perf_counter()
     environ = {**os.environ, **engine.environ}
     subprocess.run((*command, "--detach"), env=environ, capture_output=True, check=True)
-    took_s = time.perf_counter() - began
+    took_s = time.perf_counter() - start_time
     for container in engine.containers():
         (network,) = container["NetworkSettings"]["Networks"].values()
         assert run_in(namespace, get, network["IPAddress"], 80)[1] == page

@@ -1,8 +1,8 @@
-"""Measures what the history costs a manager and an agent, and how long a question takes.
+"""Measure the overhead of the metrics history on managers and agents, and its query latency.
 
-The manager's part runs in this process with a real disk, and with a clock that is put forward
-through an hour of reports. With `--beside COMMIT`, a second agent of the same cluster runs that
-commit at the same time, with as many tasks.
+The manager side runs in this process with a real disk, and with a clock that is advanced through an
+hour of reports. With `--beside COMMIT`, a second agent in the same cluster runs that commit
+concurrently, with the same number of tasks.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ WITHIN_S = 120.0
 
 
 class SteppedClock(LoopClock):
-    """A clock whose sleeper waits for `step`."""
+    """A clock on which `sleep` blocks until `step` is called."""
 
     def __init__(self) -> None:
         self._ahead_s = 0.0
@@ -73,7 +73,7 @@ class SteppedClock(LoopClock):
         self._is_due.clear()
 
     async def step(self, by_s: float) -> None:
-        """Put the clock forward, and let the sleeper work until it sleeps again."""
+        """Advance the clock, and wait until the sleeping task goes back to sleep."""
         await self._is_asleep.wait()
         self._ahead_s += by_s
         self._is_asleep.clear()
@@ -82,29 +82,31 @@ class SteppedClock(LoopClock):
 
 
 def main() -> None:
-    """Measure and print."""
+    """Run the benchmark and print its results."""
     parser = argparse.ArgumentParser(add_help=False)
     parser.add_argument("--beside", metavar="COMMIT", help="an earlier commit to compare with")
     commit = parser.parse_known_args()[0].beside
-    run("history", "what the history costs", partial(measure, commit), parser)
+    run("history", "measure the overhead of the metrics history", partial(measure, commit), parser)
 
 
 def measure(commit: str | None, effort: Effort) -> Iterator[Row]:
-    """All figures."""
+    """Measure a manager, then agents that run processes and containers."""
     yield from in_loop(_manager(effort))
     nodes = NODES_OF_AGENTS[: 1 if commit is None else 2]
     flags = ("--managers", "1", "--workers", str(len(nodes)))
     with tempfile.TemporaryDirectory() as name:
-        folder = Path(name)
-        earlier = None if commit is None else (commit, machine.checked_out(commit, folder / "old"))
-        with local_cluster(folder / "processes", *flags, stack=None) as cluster:
+        directory = Path(name)
+        earlier = (
+            None if commit is None else (commit, machine.checked_out(commit, directory / "old"))
+        )
+        with local_cluster(directory / "processes", *flags, stack=None) as cluster:
             yield from _agents("processes", cluster, ("--",), earlier, effort)
-        if why := why_not("containers"):
-            yield skipped("an agent with containers", why)
+        if reason := why_not("containers"):
+            yield skipped("agent with containers", reason)
             return
         with contextlib.ExitStack() as stack:
             engines = {node: stack.enter_context(dockerd()) for node in nodes}
-            cluster = stack.enter_context(cluster_on(engines, folder / "containers", *flags))
+            cluster = stack.enter_context(cluster_on(engines, directory / "containers", *flags))
             yield from _agents("containers", cluster, (BUSYBOX,), earlier, effort)
 
 
@@ -116,7 +118,7 @@ async def _manager(effort: Effort) -> AsyncGenerator[Row, None]:
         file = ThreadedDatabase(Path(name, "history.db"))
         history = TimeSeriesService(env, Store(env), LeaderClient(env, is_leader=True), "m1", file)
         running, calls = env.spawn("history", history.run()), history.handlers()
-        # Answers have whole minutes only.
+        # Responses include only complete minutes.
         for _ in range(int(effort.of(HOUR_S, HOUR_S, 180) / PERIOD_S)):
             await clock.step(PERIOD_S)
             for node in range(NODES):
@@ -124,21 +126,23 @@ async def _manager(effort: Effort) -> AsyncGenerator[Row, None]:
                 current_caller.set(Caller(identity=identity, serial="1", expires_at_ns=0))
                 await calls[REPORT](codec.encode(_report(node, env.wall() // SECOND_NS)))
         grown_mb = machine.memory_mb("self")["Rss"] - before_mb
-        yield at_most("a manager's memory for the history of 1,000 tasks", "MB", grown_mb, 15)
+        yield at_most("manager memory for the history of 1,000 tasks", "MB", grown_mb, 15)
         request, times_ms = codec.encode(GetHistoryRequest(of=HistoryOf.SERVICES)), []
         for _ in range(effort.of(20, 5, 1)):
-            began = time.perf_counter()
-            answer = codec.decode(GetHistoryResponse, await calls[GET](request))
-            times_ms.append(1000 * (time.perf_counter() - began))
-            assert len({curve.name for curve in answer.series}) == SERVICES
-        label = f"the last hour of {SERVICES} services, by minutes: median of {len(times_ms)}"
+            start_time = time.perf_counter()
+            response = codec.decode(GetHistoryResponse, await calls[GET](request))
+            times_ms.append(1000 * (time.perf_counter() - start_time))
+            assert len({curve.name for curve in response.series}) == SERVICES
+        label = (
+            f"query one hour of {SERVICES} services at 1 min resolution, median of {len(times_ms)}"
+        )
         yield at_most(label, "ms", statistics.median(times_ms), 100)
         running.cancel()
         await history.close()
 
 
 def _report(node: int, now_s: int) -> HistoryReport:
-    """Two moments of a node's tasks, whose values don't repeat."""
+    """Return a report with two sample batches of random values for a node's tasks."""
 
     def reading(task: int) -> Sample:
         values = (*(random.random() for _ in range(6)), 0.0)
@@ -158,7 +162,7 @@ def _agents(
     earlier: tuple[str, Path] | None,
     effort: Effort,
 ) -> Iterator[Row]:
-    """The processor time and memory of w1's agent, and of w2's with an earlier commit."""
+    """Measure the CPU and memory usage of w1's agent, and of w2's agent at an earlier commit."""
     nodes = NODES_OF_AGENTS[: len(cluster.workers())]
     if earlier is not None:
         for node, source in zip(nodes, (machine.ROOT, earlier[1]), strict=True):
@@ -180,15 +184,15 @@ def _agents(
         time.sleep(span_s)
         for used, pid, was_s in zip(shares, pids, before_s, strict=True):
             used.append(100 * (cpu_s([pid]) - was_s) / span_s)
-    name = f"an agent with {TASKS_OF_AGENT} {kind}"
-    row = Row(f"{name}: of one core", "%", statistics.median(shares[0]))
+    name = f"agent with {TASKS_OF_AGENT} {kind}"
+    row = Row(f"{name}: CPU (one core)", "%", statistics.median(shares[0]))
     own_mb, *others_mb = (machine.memory_mb(pid)["Rss"] for pid in pids)
     if earlier is None:
         yield from (row, Row(f"{name}: memory", "MB", own_mb))
         return
     row = dataclasses.replace(row, peer_name=earlier[0])
     yield with_greatest_ratio(paired(row, *shares), 1.05)
-    yield at_most(f"{name}: more memory than with {earlier[0]}", "MB", own_mb - others_mb[0], 6)
+    yield at_most(f"{name}: memory increase over {earlier[0]}", "MB", own_mb - others_mb[0], 6)
 
 
 if __name__ == "__main__":

@@ -1,8 +1,8 @@
-"""Measures a release that changes 1 MB of an image of 300 MB: through the cluster's own images, and
-by `docker save | docker load` to each engine in turn.
+"""Measure a release that changes 1 MB of a 300 MB image. Compares the built-in registry with
+`docker save | docker load` to one engine at a time.
 
-Root only. Builder, nodes and cluster share this machine's processors, so that of the times only the
-ratios count; bytes are exact.
+Requires root. The builder and all nodes share this machine's CPUs, so times are only meaningful as
+ratios. Byte counts are exact.
 """
 
 from __future__ import annotations
@@ -43,18 +43,22 @@ services:
 
 
 class Release(NamedTuple):
-    """When the first node's engine had an image, and the last one's, after the push began; what was
-    sent, also as a share of the image; and the most that a node has got from others."""
+    """The measurements of one release."""
 
     first_s: float
+    """Seconds from the start of the push until the first node had the image."""
     last_s: float
+    """Seconds from the start of the push until the last node had the image."""
     sent_mb: float
+    """Data uploaded to the cluster."""
     fetched_mb: float
+    """The most data that any node fetched from other nodes."""
     share: float
+    """Uploaded data as a fraction of the image size."""
 
 
 class Shop:
-    """A cluster whose nodes have engines of their own, and the engine that builds."""
+    """A cluster with a separate engine per node, and the engine that builds images."""
 
     def __init__(
         self, cluster: LocalCluster, builder: Dockerd, engines: Mapping[str, Dockerd], folder: Path
@@ -65,48 +69,52 @@ class Shop:
         self.file = folder / "shop.yml"
 
     def release(self, image: str, name: str, builder: Dockerd | None = None) -> Release:
-        """Bring an image from a builder to all nodes."""
+        """Push an image from a builder and wait until all nodes have it."""
         before = {node: fetched(self.cluster, node) for node in self.engines}
-        began = time.time()
+        start_time = time.time()
         sent = push(builder or self.builder, self.cluster, image, name)
         self.file.write_text(STACK.format(image=sent.image))
         self.cluster.skep("stack", "deploy", "--detach", "-c", str(self.file), within_s=WITHIN_S)
         digest = sent.image.rpartition("@")[2].replace(":", "-")
-        there = sorted(eventually(lambda: self._pulled(digest), WITHIN_S))
-        most = max(fetched(self.cluster, node) - before[node] for node in self.engines)
+        pull_times = sorted(eventually(lambda: self._pulled(digest), WITHIN_S))
+        max_fetched = max(fetched(self.cluster, node) - before[node] for node in self.engines)
         share = sent.sent_bytes / sent.size_bytes
         return Release(
-            there[0] - began, there[-1] - began, sent.sent_bytes / 1e6, most / 1e6, share
+            pull_times[0] - start_time,
+            pull_times[-1] - start_time,
+            sent.sent_bytes / 1e6,
+            max_fetched / 1e6,
+            share,
         )
 
     def _pulled(self, digest: str) -> list[float]:
-        """When each node's engine had an image; [] if not all have it yet."""
-        found = []
+        """Return the time at which each node finished pulling an image, or [] until all have."""
+        times = []
         for node in self.engines:
             log = (self.cluster.home / f"default/logs/{node}.agent.log").read_text()
             if (line := re.search(rf"at=(\S+) .*{digest} pull=done", log)) is not None:
-                found.append(datetime.fromisoformat(line[1]).timestamp())
-        return found if len(found) == len(self.engines) else []
+                times.append(datetime.fromisoformat(line[1]).timestamp())
+        return times if len(times) == len(self.engines) else []
 
 
 def measure(effort: Effort) -> Iterator[Row]:
-    """All figures."""
+    """Measure the first push, incremental releases, and a push to full disks."""
     if reason := why_not("containers"):
-        yield skipped("a release", reason)
+        yield skipped("release", reason)
         return
-    with tempfile.TemporaryDirectory() as folder, contextlib.ExitStack() as stack:
+    with tempfile.TemporaryDirectory() as directory, contextlib.ExitStack() as stack:
         builder = stack.enter_context(dockerd())
         nodes = effort.of(NODES, NODES, NODES[:1])
         engines = {node: stack.enter_context(dockerd()) for node in nodes}
-        home = Path(folder) / "skep"
+        home = Path(directory) / "skep"
         cluster = stack.enter_context(cluster_on(engines, home, *effort.cluster_flags()))
-        shop = Shop(cluster, builder, engines, Path(folder))
+        shop = Shop(cluster, builder, engines, Path(directory))
         build(builder, "base:1", BUSYBOX, effort.of(BASE_MIB, BASE_MIB, 1) * MIB, 1)
         build(builder, "web:0", "base:1", MIB, 2)
         first = shop.release("web:0", "shop/web:0")
-        yield at_most("first push: sent, of the compressed image", "", first.share, 1.0)
+        yield at_most("first push: fraction of the compressed image uploaded", "", first.share, 1.0)
         yield from _in_turns(shop, effort.of(5, 2, 1))
-        # The other engine's packages take as long as all the rest.
+        # Installing the other Docker version takes as long as the rest of the smoke test.
         yield from _by_other_ways(shop, {} if effort is Effort.ONCE else {"kind": DOCKER_28})
         yield _on_full_disks(shop)
 
@@ -118,38 +126,41 @@ def _in_turns(shop: Shop, rounds: int) -> Iterator[Row]:
         ours.append(shop.release(f"web:{number}", f"shop/web:{number}"))
         build(shop.builder, f"other:{number}", "base:1", MIB, 100 + number)
         theirs.append(_save_and_load(shop, f"other:{number}"))
-    yield from _bytes("a release", ours)
-    one = [each.first_s for each in ours], [first for first, _ in theirs]
-    three = [each.last_s for each in ours], [last for _, last in theirs]
-    for name, pair, greatest in (("one node", one, 1 / 5), ("three nodes", three, 1 / 15)):
-        row = paired(Row(f"a release is on {name}", "s", 0.0, PEER), *pair)
-        yield with_greatest_ratio(row, greatest)
+    yield from _bytes("release", ours)
+    first_node = [release.first_s for release in ours], [first for first, _ in theirs]
+    all_nodes = [release.last_s for release in ours], [last for _, last in theirs]
+    for name, pair, max_ratio in (
+        ("one node", first_node, 1 / 5),
+        ("three nodes", all_nodes, 1 / 15),
+    ):
+        row = paired(Row(f"release available on {name}", "s", 0.0, PEER), *pair)
+        yield with_greatest_ratio(row, max_ratio)
 
 
 def _by_other_ways(shop: Shop, other_engine: dict[str, Kind]) -> Iterator[Row]:
     build(shop.builder, "renamed:1", "base:1", MIB, 1000)
-    yield from _bytes("under another name", [shop.release("renamed:1", "shop/renamed:1")])
-    with dockerd(**other_engine) as other:
-        _pass_on(shop.builder, other, "base:1")
-        build(other, "web:elsewhere", "base:1", MIB, 1001)
-        release = shop.release("web:elsewhere", "shop/web:elsewhere", other)
-        yield from _bytes("from another machine with another Docker", [release])
+    yield from _bytes("renamed image", [shop.release("renamed:1", "shop/renamed:1")])
+    with dockerd(**other_engine) as engine:
+        _pass_on(shop.builder, engine, "base:1")
+        build(engine, "web:elsewhere", "base:1", MIB, 1001)
+        release = shop.release("web:elsewhere", "shop/web:elsewhere", engine)
+        yield from _bytes("different machine and Docker version", [release])
 
 
 def _bytes(what: str, releases: list[Release]) -> Iterator[Row]:
-    sent = max(each.sent_mb for each in releases)
-    yield at_most(f"{what}: sent to the cluster", "MB", sent, CHANGE_LIMIT_MB)
-    most = max(each.fetched_mb for each in releases)
-    yield at_most(f"{what}: got by each node from others", "MB", most, CHANGE_LIMIT_MB)
+    sent = max(release.sent_mb for release in releases)
+    yield at_most(f"{what}: uploaded", "MB", sent, CHANGE_LIMIT_MB)
+    fetched_mb = max(release.fetched_mb for release in releases)
+    yield at_most(f"{what}: fetched from peers, per node", "MB", fetched_mb, CHANGE_LIMIT_MB)
 
 
 def _save_and_load(shop: Shop, image: str) -> tuple[float, float]:
-    """The seconds until the first engine has it, and until all have."""
-    began = time.perf_counter()
+    """Return the seconds until the first engine has the image, and until all engines have it."""
+    start_time = time.perf_counter()
     times = []
     for engine in shop.engines.values():
         _pass_on(shop.builder, engine, image)
-        times.append(time.perf_counter() - began)
+        times.append(time.perf_counter() - start_time)
     return times[0], times[-1]
 
 
@@ -161,18 +172,18 @@ def _pass_on(source: Dockerd, target: Dockerd, image: str) -> None:
 
 
 def _on_full_disks(shop: Shop) -> Row:
-    """How long it takes to say that no node has room."""
+    """Measure how long a push takes to fail when no node has disk space."""
     build(shop.builder, "late:1", "base:1", MIB, 1002)
     with small_disks(shop.cluster, shop.engines, MIB):
         for node in shop.engines:
             filling = shop.cluster.home / f"default/nodes/{node}/images/parts/filling"
             with contextlib.suppress(OSError):
                 filling.write_bytes(bytes(MIB))
-        began = time.perf_counter()
+        start_time = time.perf_counter()
         with contextlib.suppress(Refused):
             push(shop.builder, shop.cluster, "late:1", "shop/late:1")
-            sys.exit("full disks have taken an image")
-        return at_most("all disks are full: said after", "s", time.perf_counter() - began, 5.0)
+            sys.exit("the push succeeded although all disks are full")
+        return at_most("all disks full: time to error", "s", time.perf_counter() - start_time, 5.0)
 
 
 if __name__ == "__main__":

@@ -1,11 +1,12 @@
-"""Requests by host name through the ingress router, beside the same Traefik by itself.
+"""Compare the ingress router with standalone Traefik for host-based routing.
 
-The other Traefik has the tasks' addresses in its file, and its own defaults. Both run on one node,
-and are asked in turns, with a service of three tasks on three nodes. Then the router alone is asked
-at full speed for `--seconds`, and compared again: a node that runs out of local ports, memory or
-file descriptors gets slower. Last, the service is updated and scaled, and a node drained.
+The standalone Traefik uses its default settings and reads the task addresses from a file. Both run
+on one node and are loaded alternately, with a service of three tasks on three nodes. The router
+then runs at full load for `--seconds` and is compared again, because a node slows down when it runs
+out of local ports, memory or file descriptors. Finally, the service is updated and scaled, and a
+node is drained.
 
-Needs `wrk` and Traefik, and root for the kernel plane.
+Requires `wrk` and Traefik. The kernel data plane also requires root.
 """
 
 from __future__ import annotations
@@ -46,11 +47,11 @@ PLANES = ("relay", "kernel")
 HOST, TARGET = "shop.example.org", 8080
 HTTP_PORT, HTTPS_PORT, PEER_PORT = 8180, 8543, 8181
 REPLICAS = 3
-# How many rounds, how long each, and how long the router alone is asked.
+# Number of rounds, seconds per round, and seconds of sustained load.
 FULL, QUICK, ONCE = (15, 3, 600), (5, 2, 10), (1, 0.02, 0.02)
 READY_S = 60.0
 LEAST_RATIO = 0.9
-# A TCP server by itself would be limited by Python; this one spends a tenth of what Traefik does.
+# A minimal server, so that Python is not the bottleneck. It uses a tenth of Traefik's CPU time.
 SERVER = """
 import asyncio, sys, uvloop
 ANSWER = b"HTTP/1.1 200 OK\\r\\nContent-Length: 2\\r\\n\\r\\nok"
@@ -71,56 +72,56 @@ PROBE = (
 
 @dataclass(frozen=True)
 class Router:
-    """One of the two: its process and where it is asked."""
+    """A router under test: its process and its listen address."""
 
     pid: int
     address: str
 
     def ask(self, seconds: float) -> tuple[float, str]:
-        """Requests per second, and errors. Raises BadOutput."""
+        """Run wrk and return the requests per second and any errors. Raises BadOutput."""
         request = ("-H", f"Host: {HOST}", f"http://{self.address}/")
 
         def attempt(span_s: float) -> tuple[float, float, str]:
             return parse_wrk(self.beside(*wrk_for(span_s), *request))
 
-        # A whole second without an answer is a failure of the router, and isn't tried again.
+        # A full second without a response is a router failure, so it is not retried.
         rate, _, errors = ever_longer(attempt, seconds) if seconds < 1 else attempt(seconds)
         return rate, errors
 
     def is_ready(self) -> bool:
-        """Whether it answers without errors."""
+        """Return whether the router responds without errors."""
         with contextlib.suppress(BadOutput):
             return not self.ask(0.02)[1]
         return False
 
     def beside(self, *command: str) -> str:
-        """The output of a program in the router's network."""
+        """Run a command in the router's network namespace and return its output."""
         return subprocess.run(
             inside(self.pid, *command), capture_output=True, text=True, check=False
         ).stdout
 
     def memory_mb(self) -> float:
-        """Its resident memory."""
+        """Return the router's resident memory in MB."""
         status = Path(f"/proc/{self.pid}/status").read_text()
         return int(status.partition("VmRSS:")[2].split()[0]) / 1000
 
     def files(self) -> int:
-        """Its open file descriptors."""
+        """Return the number of open file descriptors."""
         return len(os.listdir(f"/proc/{self.pid}/fd"))
 
     def waiting(self) -> int:
-        """The closed connections of its network for which the kernel still keeps the port."""
-        found = re.search(r"^TCP: .* tw (\d+)", self.beside("cat", "/proc/net/sockstat"), re.M)
-        return int(found[1]) if found else 0
+        """Return the number of TIME-WAIT sockets in the router's network namespace."""
+        match = re.search(r"^TCP: .* tw (\d+)", self.beside("cat", "/proc/net/sockstat"), re.M)
+        return int(match[1]) if match else 0
 
 
 def inside(pid: int, *command: str) -> tuple[str, ...]:
-    """The command line of a program in the network of a process."""
+    """Wrap a command to run in the network namespace of a process."""
     return ("nsenter", "-t", str(pid), "-n", *command) if os.geteuid() == 0 else command
 
 
 def web() -> ServiceSpec:
-    """Its tasks are ready once they listen."""
+    """Return the spec of the backend service. Its tasks are healthy once they listen."""
     address = f"{{{{.Task.Address}}}}:{TARGET}"
     run = RunSpec(
         command=(sys.executable, "-c", SERVER, address),
@@ -141,17 +142,17 @@ def web() -> ServiceSpec:
 
 
 def tasks_of(cluster: LocalCluster) -> Iterator[str]:
-    """The addresses of the service's tasks, which are the same on all nodes."""
-    ingress = {each.network.id for each in cluster.sdk.networks.list() if each.network.is_ingress}
+    """Yield the addresses of the service's tasks, which are the same on all nodes."""
+    ingress = {item.network.id for item in cluster.sdk.networks.list() if item.network.is_ingress}
     is_kernel = any(node.description.plane == "kernel" for node in cluster.sdk.nodes.list())
     for task in filter(is_serving, cluster.sdk.tasks.list(service="web")):
-        found = (each.address for each in task.attachments if each.network_id in ingress)
-        yield next(found) if is_kernel else task.address
+        addresses = (item.address for item in task.attachments if item.network_id in ingress)
+        yield next(addresses) if is_kernel else task.address
 
 
 @contextlib.contextmanager
 def routers(cluster: LocalCluster, folder: Path) -> Iterator[tuple[Router, Router]]:
-    """The cluster's router on one node, and the other Traefik beside it."""
+    """Yield the ingress router of one node, and a standalone Traefik on the same node."""
     ports = ("--http-port", str(HTTP_PORT), "--https-port", str(HTTPS_PORT))
     cluster.skep("ingress", "enable", *ports, within_s=READY_S)
     cluster.sdk.services.create(web())
@@ -171,49 +172,51 @@ def routers(cluster: LocalCluster, folder: Path) -> Iterator[tuple[Router, Route
         f"--providers.file.filename={folder / 'peer.yml'}",
     )
     command = inside(ours.pid, program, *arguments)
-    # In a session of its own, as the router is: Linux shares out processors by sessions.
+    # Use a separate session, as the router does: Linux divides CPU time between sessions.
     with subprocess.Popen(command, stdout=subprocess.DEVNULL, start_new_session=True) as peer:
         try:
             theirs = Router(peer.pid, f"{host}:{PEER_PORT}")
-            for each in (ours, theirs):
-                eventually(each.is_ready, READY_S, each.address)
+            for instance in (ours, theirs):
+                eventually(instance.is_ready, READY_S, instance.address)
             yield ours, theirs
         finally:
             peer.kill()
 
 
 def in_turns(name: str, ours: Router, theirs: Router, rounds: int, seconds: float) -> Row:
-    """Both asked in turns."""
+    """Load both routers alternately and compare their request rates."""
     rates: tuple[list[float], list[float]] = ([], [])
     errors: dict[str, None] = {}
     for _ in range(rounds):
-        for router, found in zip((ours, theirs), rates, strict=True):
-            rate, wrong = router.ask(seconds)
-            found.append(rate)
-            errors |= {wrong: None} if wrong else {}
+        for router, samples in zip((ours, theirs), rates, strict=True):
+            rate, error = router.ask(seconds)
+            samples.append(rate)
+            errors |= {error: None} if error else {}
     row = Row(name, "1/s", None, "Traefik", note="; ".join(errors))
     return with_least_ratio(paired(row, *rates), LEAST_RATIO)
 
 
 def changes(cluster: LocalCluster, stays: str) -> None:
-    """Replace all tasks, scale up and down, and drain a node, but not the one at `stays`: its
-    router would end."""
+    """Replace all tasks, scale up and down, and drain a node.
+
+    The node at `router_address` is never drained, because that would stop the router under test.
+    """
     services, nodes = cluster.sdk.services, cluster.sdk.nodes
 
     def change(how: Callable[[ServiceSpec], ServiceSpec]) -> None:
         services.change("web", how)
         cluster.sdk.wait_converged(("web",), timeout_s=READY_S)
 
-    def released(spec: ServiceSpec) -> ServiceSpec:
+    def next_release(spec: ServiceSpec) -> ServiceSpec:
         run = changed(spec.task.run, env=pairs({"VERSION": "2"}))
         return changed(spec, task=changed(spec.task, run=run))
 
-    change(released)
+    change(next_release)
     change(lambda spec: changed(spec, replicas=2 * REPLICAS))
     change(lambda spec: changed(spec, replicas=REPLICAS))
-    own = {each.id for each in nodes.list() if each.description.address == stays}
-    homes = (task.node_id for task in filter(is_serving, cluster.sdk.tasks.list(service="web")))
-    node_id = next(each for each in homes if each is not None and each not in own)
+    router_nodes = {node.id for node in nodes.list() if node.description.address == stays}
+    node_ids = (task.node_id for task in filter(is_serving, cluster.sdk.tasks.list(service="web")))
+    node_id = next(node for node in node_ids if node is not None and node not in router_nodes)
     nodes.update(node_id, availability=Availability.DRAIN)
     tasks = cluster.sdk.tasks
     eventually(
@@ -225,59 +228,59 @@ def changes(cluster: LocalCluster, stays: str) -> None:
 
 
 def under_changes(cluster: LocalCluster, router: Router, seconds: float) -> Row:
-    """Requests that fail meanwhile. The router is asked for so long in each second."""
+    """Count failed requests during `apply_changes`, loading the router for `seconds` per second."""
     counts, errors = [], []
     with ThreadPoolExecutor(1) as pool:
         changing = pool.submit(changes, cluster, router.address.partition(":")[0])
         while not changing.done():
-            rate, wrong = router.ask(seconds)
+            rate, error = router.ask(seconds)
             counts.append(rate * seconds)
-            errors += [wrong] if wrong else []
+            errors += [error] if error else []
             wait((changing,), timeout=1.0 - seconds)
         changing.result()
     note = "; ".join((f"{sum(counts):.0f} requests", *errors[:3]))
-    row = at_most("rounds with lost requests: update, scale, drain", "", len(errors), 0)
+    row = at_most("rounds with failed requests: update, scale, drain", "", len(errors), 0)
     return replace(row, note=note)
 
 
 def measure(plane: str, effort: Effort, seconds: float | None) -> Iterator[Row]:
-    """One plane's figures."""
+    """Run all measurements on one data plane."""
     rounds, round_s, usual_s = effort.of(FULL, QUICK, ONCE)
     long_s = seconds or usual_s
     with tempfile.TemporaryDirectory() as name:
-        folder = Path(name)
+        directory = Path(name)
         flags = ("--plane", plane, *effort.cluster_flags(workers=2))
         with (
-            local_cluster(folder, *flags, stack=None) as cluster,
-            routers(cluster, folder) as (ours, theirs),
+            local_cluster(directory, *flags, stack=None) as cluster,
+            routers(cluster, directory) as (ours, theirs),
         ):
             yield in_turns(f"{plane}: requests", ours, theirs, rounds, round_s)
             before = ours.memory_mb()
             rate, errors = ours.ask(long_s)
-            yield Row(f"{plane}: the router alone for {long_s:g} s", "1/s", rate, note=errors)
-            yield Row(f"{plane}: ports in TIME-WAIT after it", "", ours.waiting())
-            yield Row(f"{plane}: memory", "MB", ours.memory_mb(), "before it", before)
+            yield Row(f"{plane}: sustained load for {long_s:g} s", "1/s", rate, note=errors)
+            yield Row(f"{plane}: TIME-WAIT sockets after sustained load", "", ours.waiting())
+            yield Row(f"{plane}: memory", "MB", ours.memory_mb(), "before load", before)
             yield Row(f"{plane}: open files", "", ours.files())
-            yield in_turns(f"{plane}: requests after it", ours, theirs, rounds, round_s)
+            yield in_turns(f"{plane}: requests after sustained load", ours, theirs, rounds, round_s)
             row = under_changes(cluster, ours, min(round_s, 1.0))
             yield replace(row, metric=f"{plane}: {row.metric}")
 
 
 def main() -> None:
-    """Measure and print."""
+    """Run the benchmark and print its results."""
     options = argparse.ArgumentParser(add_help=False)
-    options.add_argument("--plane", choices=PLANES, help="only this one; default: both")
-    options.add_argument("--seconds", type=float, help="how long the router alone is asked")
-    given, _ = options.parse_known_args()
+    options.add_argument("--plane", choices=PLANES, help="data plane to measure (default: both)")
+    options.add_argument("--seconds", type=float, help="duration of the sustained load, in seconds")
+    args, _ = options.parse_known_args()
 
     def rows(effort: Effort) -> Iterator[Row]:
-        for plane in (given.plane,) if given.plane else effort.of(PLANES, PLANES, PLANES[:1]):
-            if why := "wrk is missing" if shutil.which("wrk") is None else why_not(plane):
-                yield skipped(plane, why)
+        for plane in (args.plane,) if args.plane else effort.of(PLANES, PLANES, PLANES[:1]):
+            if reason := "wrk is not installed" if shutil.which("wrk") is None else why_not(plane):
+                yield skipped(plane, reason)
             else:
-                yield from measure(plane, effort, given.seconds)
+                yield from measure(plane, effort, args.seconds)
 
-    run("ingress", "requests by host name, beside the same Traefik by itself", rows, options)
+    run("ingress", "compare the ingress router with standalone Traefik", rows, options)
 
 
 if __name__ == "__main__":

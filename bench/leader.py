@@ -1,7 +1,6 @@
-"""One manager's database and reconcilers, which give the tasks of new services their nodes.
+"""One manager's store and reconcilers, which schedule the tasks of new services.
 
-`bench.schedule` runs this file in a process for each manager, also with the packages of an earlier
-commit. Names that have changed since are therefore looked up by all that they have had.
+`bench.schedule` runs this file in one process per manager.
 """
 
 from __future__ import annotations
@@ -66,7 +65,7 @@ Placement, RunSpec, ServiceSpec, TaskSpec = of_domain(
 
 
 def main() -> None:
-    """Print the figures as JSON if this manager leads; otherwise follow until killed."""
+    """Print the results as JSON if this manager becomes the leader. Otherwise, run until killed."""
     logging.basicConfig(level=logging.ERROR)
     asyncio.run(_run(Path(sys.argv[1]), json.loads(sys.argv[2])))
 
@@ -79,18 +78,18 @@ async def _run(folder: Path, asked: dict[str, Any]) -> None:
     me = members.members[asked["number"]]
     manager = await managers.start(folder, me, members, Settings())
     try:
-        # Another manager may lead after a moment, and then measures.
-        figures = None
-        while figures is None:
+        # If leadership moves to another manager, that manager takes the measurement.
+        result = None
+        while result is None:
             await managers.until(lambda: manager.raft.is_leader)
-            figures = await _measure(manager, asked)
-        print(json.dumps(figures), flush=True)
+            result = await _measure(manager, asked)
+        print(json.dumps(result), flush=True)
     finally:
         await manager.stop()
 
 
 async def _measure(manager: managers.Manager, asked: dict[str, int]) -> dict[str, float] | None:
-    """The figures; None if this manager no longer leads before the clock starts."""
+    """Return the results, or None if this manager loses leadership before timing starts."""
     store, term = manager.store, manager.raft.term
     await store.update(_create_cluster)
     for begin in range(0, asked["nodes"], NODES_PER_TRANSACTION):
@@ -100,7 +99,7 @@ async def _measure(manager: managers.Manager, asked: dict[str, int]) -> dict[str
     actors = _start_reconcilers(manager, env)
     await managers.until(
         lambda: (
-            all(each.ingress_address for each in store.tables.all(Node))
+            all(node.ingress_address for node in store.tables.all(Node))
             or manager.raft.term != term
         )
     )
@@ -109,7 +108,7 @@ async def _measure(manager: managers.Manager, asked: dict[str, int]) -> dict[str
         return None
     count = asked["services"] * asked["replicas"]
     are_decided = _all_decided(store, count, bool(asked["is_waiting"]))
-    # As a manager does at its start.
+    # Managers do the same at startup.
     gc.collect()
     gc.freeze()
     began_s, computed_s = time.perf_counter(), time.process_time()
@@ -138,7 +137,9 @@ def _create_cluster(tx: Any) -> None:
 
 
 def _all_decided(store: Any, count: int, is_waiting: bool) -> asyncio.Event:
-    """Is set once this many tasks have a node or, if they are to wait, a reason why not."""
+    """Return an event that is set once `count` tasks are assigned, or are reported as
+    unschedulable.
+    """
     decided: set[str] = set()
     are_decided = asyncio.Event()
 

@@ -1,4 +1,4 @@
-"""The machine that figures depend on: what it is, if it is quiet, and one benchmark at a time."""
+"""Describe the benchmark machine, check that it is idle, and run one benchmark at a time."""
 
 from __future__ import annotations
 
@@ -14,37 +14,40 @@ from collections.abc import Iterator
 from pathlib import Path
 
 ROOT = Path(__file__).parent.parent
-# A machine that uses more of its processors than this isn't quiet.
+# The machine is considered busy above this CPU utilization.
 QUIET_SHARE = 0.05
 
 
 def described() -> str:
-    """The processors and the Python, in words."""
+    """Return a description of the CPUs and the Python build."""
     lines = Path("/proc/cpuinfo").read_text().splitlines()
     models = {line.partition(": ")[2] for line in lines if line.startswith("model name")}
     build, built = platform.python_build()
-    whose = "the system's" if sys.base_prefix == "/usr" else f"{sys.base_prefix}'s"
-    python = f"{whose} Python {platform.python_version()} ({build}, {built})"
-    return f"{os.cpu_count()} cores of {', '.join(sorted(models)) or platform.machine()}, {python}"
+    origin = "system" if sys.base_prefix == "/usr" else sys.base_prefix
+    python = f"{origin} Python {platform.python_version()} ({build}, {built})"
+    return f"{os.cpu_count()} {', '.join(sorted(models)) or platform.machine()} cores and {python}"
 
 
 @contextlib.contextmanager
 def alone() -> Iterator[None]:
-    """Wait until no other benchmark measures on this machine, and say so if it isn't quiet."""
+    """Wait until no other benchmark is running, and warn if the machine is busy."""
     with open(Path(tempfile.gettempdir(), f"skep-bench-{os.getuid()}.lock"), "w") as lock:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            print("another benchmark measures; waiting for it", file=sys.stderr)
+            print("waiting for another benchmark to finish", file=sys.stderr)
             fcntl.flock(lock, fcntl.LOCK_EX)
         if (share := busy_share()) > QUIET_SHARE:
-            words = f"other programs use {share:.0%} of the processors: figures may be worse"
-            print(words, file=sys.stderr)
+            warning = (
+                f"warning: other processes are using {share:.0%} of the CPU; results may be "
+                "affected"
+            )
+            print(warning, file=sys.stderr)
         yield
 
 
 def busy_share(span_s: float = 1.0) -> float:
-    """How much of all processor time is used, from 0 to 1."""
+    """Return the machine's CPU utilization over `span_s`, from 0 to 1."""
     before, idle_before = _ticks()
     time.sleep(span_s)
     after, idle_after = _ticks()
@@ -52,20 +55,20 @@ def busy_share(span_s: float = 1.0) -> float:
 
 
 def memory_mb(pid: int | str) -> dict[str, float]:
-    """The "Pss", "Uss" and "Rss" of a process."""
-    found: dict[str, float] = {"Uss": 0.0}
+    """Return the "Pss", "Uss" and "Rss" of a process, in MB."""
+    usage: dict[str, float] = {"Uss": 0.0}
     for line in Path(f"/proc/{pid}/smaps_rollup").read_text().splitlines()[1:]:
         name, amount = line.split()[:2]
-        kilobytes = float(amount) / 1024
+        megabytes = float(amount) / 1024
         if name in ("Pss:", "Rss:"):
-            found[name[:-1]] = kilobytes
+            usage[name[:-1]] = megabytes
         if name in ("Private_Clean:", "Private_Dirty:"):
-            found["Uss"] += kilobytes
-    return found
+            usage["Uss"] += megabytes
+    return usage
 
 
 def checked_out(commit: str, folder: Path) -> Path:
-    """A new folder with the files of a commit."""
+    """Extract the files of a commit into a directory and return its path."""
     folder.mkdir(exist_ok=True)
     packed = subprocess.run(("git", "-C", ROOT, "archive", commit), capture_output=True, check=True)
     subprocess.run(("tar", "-x", "-C", folder), input=packed.stdout, check=True)
@@ -73,12 +76,14 @@ def checked_out(commit: str, folder: Path) -> Path:
 
 
 def busy_s() -> float:
-    """The seconds for which all processors have worked, also in the kernel for no process."""
+    """Return the total busy time of all CPUs in seconds, including kernel work outside
+    processes.
+    """
     ticks, idle = _ticks()
     return (ticks - idle) / os.sysconf("SC_CLK_TCK")
 
 
 def _ticks() -> tuple[int, int]:
-    """The ticks of all processors, and those of them without work."""
-    ticks = [int(each) for each in Path("/proc/stat").read_text().split("\n")[0].split()[1:9]]
+    """Return the total and idle ticks of all CPUs."""
+    ticks = [int(value) for value in Path("/proc/stat").read_text().split("\n")[0].split()[1:9]]
     return sum(ticks), ticks[3] + ticks[4]

@@ -1,4 +1,4 @@
-"""Runs managers' databases (store and Raft) in this process, with real files and connections."""
+"""Run the store and Raft node of managers in this process, with real files and connections."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _ports = itertools.count(7500)
 
 
 class RingingClock(LoopClock):
-    """Counts how often timers fire. Of the components that run here, only Raft's engine has one."""
+    """A clock that counts fired timers. Only the Raft engine uses timers in these benchmarks."""
 
     def __init__(self) -> None:
         self.rings = 0
@@ -35,16 +35,16 @@ class RingingClock(LoopClock):
     def call_at(self, when: float, callback: Callable[[], None]) -> Timer:
         """See `skep.runtime.env.Clock.call_at`."""
 
-        def ring() -> None:
+        def fire() -> None:
             self.rings += 1
             callback()
 
-        return super().call_at(when, ring)
+        return super().call_at(when, fire)
 
 
 @dataclass
 class Manager:
-    """One manager's database, in its own folder."""
+    """One manager's store and Raft node, with a separate data directory."""
 
     clock: RingingClock
     disk: RealDisk
@@ -52,13 +52,13 @@ class Manager:
     raft: RaftNode
 
     async def stop(self) -> None:
-        """Stop it as SIGTERM does."""
+        """Shut down gracefully, as on SIGTERM."""
         await self.raft.stop()
         self.disk.close()
 
 
 async def start(folder: Path, me: Member, founding: Members, settings: Settings) -> Manager:
-    """Start a manager from the data in its folder."""
+    """Start a manager from its data directory."""
     clock, disk = RingingClock(), RealDisk(folder / me.name)
     env = replace(real_env(me.name, GrpcTransport(), disk), clock=clock)
     store = Store(env)
@@ -80,22 +80,24 @@ async def start(folder: Path, me: Member, founding: Members, settings: Settings)
 
 
 async def found(folder: Path, numbers: range, settings: Settings) -> list[Manager]:
-    """Start the managers of a new database; the leader comes first."""
-    founding = sorted_members(map(member, numbers))
-    managers = [await start(folder, me, founding, settings) for me in founding.members]
+    """Start the managers of a new cluster and return them, leader first."""
+    members = sorted_members(map(member, numbers))
+    managers = [await start(folder, me, members, settings) for me in members.members]
     await until(lambda: any(manager.raft.is_leader for manager in managers))
     return sorted(managers, key=lambda manager: not manager.raft.is_leader)
 
 
 def member(number: int, *, is_voter: bool = True) -> Member:
-    """A manager at a new address."""
+    """Return a Raft member with an unused address."""
     address = f"{own_host()}:{next(_ports)}"
     return Member(number, address, is_voter, f"n{number}", f"m{number}", "")
 
 
 async def until(is_true: Callable[[], bool]) -> None:
-    """Poll every millisecond."""
+    """Wait until a condition is true, polling every millisecond."""
     deadline = time.monotonic() + DEADLINE_S
     while not is_true():
-        assert time.monotonic() < deadline, "this machine is too busy, or something is stuck"
+        assert time.monotonic() < deadline, (
+            "timed out: the machine is overloaded or a manager is stuck"
+        )
         await asyncio.sleep(POLL_S)

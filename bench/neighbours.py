@@ -1,11 +1,11 @@
-"""Measures a deployer's writes while another deployer does the worst that an account allows, and
-counts how often the leader changes.
+"""Measure a deployer's write latency, and count leader elections, while another deployer generates
+as much load as an account allows.
 
-In the first attack, the other deployer creates tasks that fit nowhere, watches, follows logs, runs
-programs and writes configs, all at once and as much as managers accept. In the second, that
-deployer and a viewer send requests that are small but expensive, to the API and the web UI of every
-manager. With `--beside COMMIT`, an earlier commit takes the same afterwards. All of it runs on one
-machine, where the attack has the lowest priority.
+In the first attack, the other deployer concurrently creates unschedulable tasks, opens watches,
+follows logs, executes commands and writes configs, up to the limits that the managers enforce. In
+the second, that deployer and a viewer send small but expensive requests to the API and the web UI
+of every manager. With `--beside COMMIT`, the attacks are then repeated against an earlier commit.
+Everything runs on one machine, with the attacker at the lowest priority.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ ROOT = Path(__file__).resolve().parent.parent
 SPAN_S = 60.0
 QUIET_S = 15.0
 SETUP_S = 60.0
-# Times of writes that fail count as this.
+# Failed writes are counted with this latency.
 DEADLINE_S = 10.0
 VICTIM, ATTACKER, VIEWER = "eve", "dora", "vera"
 LABELS = (("com.docker.stack.namespace", ATTACKER),)
@@ -66,60 +66,63 @@ PROGRAMS = 150
 REPLICAS = 10_000
 CONFIG_BYTES = 500_000
 CONFIG_WRITERS = 8
-# Of each kind of expensive request, at each manager.
+# Concurrent senders of each type of expensive request, per manager.
 REQUESTERS = 2
 ATTACKS = {"usage": "", "requests": "expensive requests: "}
-"""The prefix of each attack's rows."""
+"""The row label prefix of each attack."""
 
 
 @dataclass(frozen=True)
 class Figures:
-    """The median write before and during the attack, in seconds, the slowest tenth of the latter,
-    and the number of elections during it."""
+    """The measurements of one attack."""
 
     quiet_s: float
+    """Median write latency before the attack."""
     median_s: float
+    """Median write latency during the attack."""
     p90_s: float
+    """90th percentile write latency during the attack."""
     elections: int
+    """Number of leader elections during the attack."""
 
 
 def main() -> None:
-    """Measure and print."""
+    """Run the benchmark and print its results."""
     parser = argparse.ArgumentParser(add_help=False)
     parser.add_argument("--beside", metavar="COMMIT", help="an earlier commit to compare with")
     commit = parser.parse_known_args()[0].beside
-    text = "writes of others while a deployer does the worst"
+    text = "measure write latency while another deployer generates maximum load"
     run("neighbours", text, lambda effort: measure(commit, effort), parser)
 
 
 def measure(commit: str | None, effort: report.Effort) -> Iterator[Row]:
-    """The present build, and the earlier one if there is any."""
+    """Measure the current build, then the earlier commit if one is specified."""
     size = effort.of((SPAN_S, 3, 1), (15.0, 3, 1), (0.1, 1, 100))
     for kind, prefix in ATTACKS.items():
         yield from _rows(prefix, _figures(ROOT, kind, size), has_aims=True)
     if commit is not None:
-        with tempfile.TemporaryDirectory() as folder:
-            earlier = checked_out(commit, Path(folder))
+        with tempfile.TemporaryDirectory() as directory:
+            earlier = checked_out(commit, Path(directory))
             for kind, prefix in ATTACKS.items():
-                figures = _figures(earlier, kind, size)
-                yield from _rows(f"{commit}: {prefix}", figures, has_aims=False)
+                result = _figures(earlier, kind, size)
+                yield from _rows(f"{commit}: {prefix}", result, has_aims=False)
 
 
 def _rows(name: str, found: Figures, *, has_aims: bool) -> Iterator[Row]:
-    yield Row(f"{name}median write before", "ms", 1000 * found.quiet_s)
+    yield Row(f"{name}median write before the attack", "ms", 1000 * found.quiet_s)
     yield Row(f"{name}median write during the attack", "ms", 1000 * found.median_s)
-    yield Row(f"{name}p90 of these", "ms", 1000 * found.p90_s)
+    yield Row(f"{name}p90 write during the attack", "ms", 1000 * found.p90_s)
     ratio = found.median_s / found.quiet_s
     if has_aims:
-        yield at_most(f"{name}median write, beside before", "", ratio, 2.0)
+        yield at_most(f"{name}median write, relative to before", "", ratio, 2.0)
         yield at_most(f"{name}elections", "", found.elections, 0)
     else:
-        yield Row(f"{name}median write, beside before", "", ratio)
+        yield Row(f"{name}median write, relative to before", "", ratio)
         yield Row(f"{name}elections", "", found.elections)
 
 
 def _figures(source: Path, kind: str, size: tuple[float, int, int]) -> Figures:
-    """Measure with the packages in a folder; `size` has the arguments of `attacked`."""
+    """Measure the source tree in `source`. `size` holds the remaining arguments of `run_victim`."""
     done = subprocess.run(
         (sys.executable, "-P", __file__, "victim", kind, *map(str, size)),
         env={**os.environ, "PYTHONPATH": str(source)},
@@ -134,76 +137,78 @@ def _figures(source: Path, kind: str, size: tuple[float, int, int]) -> Figures:
 
 
 def attacked(kind: str, span_s: float, nodes: int, divisor: int) -> None:
-    """Start a cluster with so many managers and workers, attack it, and print the figures as JSON.
-    The attack's numbers are divided by `divisor`."""
+    """Start a cluster with `nodes` managers and workers, attack it, and print the results as JSON.
+
+    The size of the attack is divided by `divisor`.
+    """
     flags = ("--managers", str(nodes), "--workers", str(nodes))
     with (
         tempfile.TemporaryDirectory() as home,
         local_cluster(Path(home), *flags, stack=None) as cluster,
     ):
         managers = cluster.sdk.info().managers
-        folders = {}
+        identity_dirs = {}
         for name in (VICTIM, ATTACKER, VIEWER):
             key = certificates.new_key()
             patterns = (f"{name}*",)
             public = certificates.public_key(key)
             role = UserRole.VIEWER if name == VIEWER else UserRole.DEPLOYER
-            made = cluster.sdk.users.create(name, role, public, stacks=patterns)
-            folders[name] = Path(home) / name
+            user = cluster.sdk.users.create(name, role, public, stacks=patterns)
+            identity_dirs[name] = Path(home) / name
             userfile.install_identity(
-                folders[name], userfile.from_issued(managers, made.to_issued_identity(), key)
+                identity_dirs[name], userfile.from_issued(managers, user.to_issued_identity(), key)
             )
         eventually(lambda: len(cluster.workers()) == nodes, within_s=60.0)
         address = ",".join(managers)
-        found = asyncio.run(_victim(managers, str(folders[VICTIM]), min(QUIET_S, span_s)))
+        before = asyncio.run(_victim(managers, str(identity_dirs[VICTIM]), min(QUIET_S, span_s)))
         term = _term(cluster)
-        words = (kind, address, home, str(divisor))
-        command = (sys.executable, "-P", __file__, *words)
+        args = (kind, address, home, str(divisor))
+        command = (sys.executable, "-P", __file__, *args)
         attack = subprocess.Popen(command, stdout=subprocess.PIPE)
         try:
-            # It has to be under way, which earlier managers didn't always survive.
+            # Wait for the attack to start. Older managers did not always survive that phase.
             assert attack.stdout is not None
             if select.select([attack.stdout], [], [], SETUP_S)[0]:
                 print(attack.stdout.readline().decode().strip(), file=sys.stderr)
-            during = asyncio.run(_victim(managers, str(folders[VICTIM]), span_s))
-            assert attack.poll() is None, "the attack has stopped"
+            during = asyncio.run(_victim(managers, str(identity_dirs[VICTIM]), span_s))
+            assert attack.poll() is None, "the attacker exited unexpectedly"
             elections = eventually(lambda: _term(cluster), within_s=SETUP_S) - term
         finally:
             attack.kill()
             attack.wait()
-    figures = {
-        "quiet_s": percentile(found, 0.5),
+    result = {
+        "quiet_s": percentile(before, 0.5),
         "median_s": percentile(during, 0.5),
         "p90_s": percentile(during, 0.9),
         "elections": elections,
     }
-    print(json.dumps(figures), flush=True)
+    print(json.dumps(result), flush=True)
 
 
 def _term(cluster: LocalCluster) -> int:
-    """The term that any manager knows, whether one leads or not; 0 if none answers in time."""
+    """Return the Raft term reported by any manager, or 0 if none responds in time."""
     with contextlib.suppress(ClientError):
         return int(cluster.sdk.info(allow_stale=True).term)
     return 0
 
 
 async def _victim(managers: tuple[str, ...], identity: str, span_s: float) -> list[float]:
-    """The times of one write after the other."""
+    """Write sequentially for `span_s` and return the latency of each write."""
     times: list[float] = []
     small = ConfigSpec(name=f"{VICTIM}_x", data=b"x")
     async with connect(managers, identity=identity, deadline_s=DEADLINE_S) as cluster:
-        ends = time.monotonic() + span_s
-        while time.monotonic() < ends or not times:
+        deadline = time.monotonic() + span_s
+        while time.monotonic() < deadline or not times:
             for write in (
                 lambda: cluster.configs.create(small, stack=VICTIM),
                 lambda: cluster.configs.remove(small.name),
             ):
-                began = time.monotonic()
+                start_time = time.monotonic()
                 try:
-                    # The last one may have been made after all.
+                    # A write that timed out may still have been applied.
                     with contextlib.suppress(AlreadyExists, NotFound):
                         await write()
-                    times.append(time.monotonic() - began)
+                    times.append(time.monotonic() - start_time)
                 except (Unavailable, OutcomeUnknown):
                     times.append(DEADLINE_S)
                 await asyncio.sleep(0.02)
@@ -215,11 +220,11 @@ async def _victim(managers: tuple[str, ...], identity: str, span_s: float) -> li
 
 Receive = Callable[[], Awaitable[object]]
 Start = Callable[[], Awaitable[Receive]]
-"""Opens a stream, waits for its first message, and returns what waits for more."""
+"""Opens a stream, waits for its first message, and returns a function that receives the next."""
 
 
 async def attack(managers: tuple[str, ...], identity: str, divisor: int) -> None:
-    """Everything at once, until killed. A line says what was accepted, once all was tried."""
+    """Generate all types of load until killed. Print what was accepted once setup is complete."""
     async with connect(managers, identity=identity, deadline_s=DEADLINE_S) as cluster:
         await _sleeper(cluster)
         tasks = [await _crowd(cluster, number, REPLICAS // divisor) for number in range(3)]
@@ -230,13 +235,13 @@ async def attack(managers: tuple[str, ...], identity: str, divisor: int) -> None
         def read() -> Awaitable[Receive]:
             return _first(cluster.logs((SLEEPER,), follow=True))
 
-        async def program() -> Receive:
+        async def start_exec() -> Receive:
             spec = ExecSpec(argv=("/bin/sleep", "1000"))
             return (await cluster.tasks.start_exec(f"{SLEEPER}.1", spec)).receive
 
-        starts: list[Start] = [watch] * WATCHES + [read] * READERS + [program] * PROGRAMS
+        starts: list[Start] = [watch] * WATCHES + [read] * READERS + [start_exec] * PROGRAMS
         starts = starts[::divisor]
-        streams = await asyncio.gather(*(each() for each in starts), return_exceptions=True)
+        streams = await asyncio.gather(*(item() for item in starts), return_exceptions=True)
         opened = Counter(
             start.__name__
             for start, stream in zip(starts, streams, strict=True)
@@ -245,13 +250,13 @@ async def attack(managers: tuple[str, ...], identity: str, divisor: int) -> None
         _yield_cpu()
         print(f"accepted: {sum(tasks)} tasks, {dict(opened)}", flush=True)
         await asyncio.gather(
-            *(_held(*each) for each in zip(starts, streams, strict=True)),
+            *(_held(*item) for item in zip(starts, streams, strict=True)),
             *(_configs(cluster, number) for number in range(CONFIG_WRITERS)),
         )
 
 
 def _yield_cpu() -> None:
-    """Take only what the cluster leaves, as if the attack came from another machine."""
+    """Use only spare CPU time, as if the attack came from another machine."""
     os.nice(19)
     with contextlib.suppress(OSError):
         os.setsid()
@@ -264,7 +269,7 @@ async def _first(stream: AsyncGenerator[Any, None]) -> Receive:
 
 
 async def _held(start: Start, receive: Receive | BaseException) -> None:
-    """Read a stream, and open it again whenever it was refused or has ended."""
+    """Read a stream, and reopen it whenever it is rejected or closed."""
     while True:
         with contextlib.suppress(ClientError):
             if isinstance(receive, BaseException):
@@ -272,11 +277,11 @@ async def _held(start: Start, receive: Receive | BaseException) -> None:
             while await receive() is not None:
                 pass
         await asyncio.sleep(1.0)
-        receive = ClientError("it has ended")
+        receive = ClientError("stream closed")
 
 
 async def _sleeper(cluster: Cluster) -> None:
-    """A task that says something and then runs on."""
+    """Create a task that prints one line and keeps running."""
     command = ("/bin/sh", "-c", "echo here; exec sleep 1000000")
     task = TaskSpec(run=RunSpec(command=command, user="nobody"))
     await cluster.services.create(ServiceSpec(name=SLEEPER, task=task, labels=LABELS))
@@ -284,7 +289,7 @@ async def _sleeper(cluster: Cluster) -> None:
 
 
 async def _crowd(cluster: Cluster, number: int, replicas: int) -> int:
-    """As many of these tasks that fit nowhere as are accepted; returns their number."""
+    """Create as many unschedulable tasks as the manager accepts, and return their number."""
     nowhere = Placement(constraints=("node.labels.there == nowhere",))
     task = TaskSpec(run=RunSpec(command=("x",), user="nobody"), placement=nowhere)
     while replicas:
@@ -299,7 +304,7 @@ async def _crowd(cluster: Cluster, number: int, replicas: int) -> int:
 
 
 async def _configs(cluster: Cluster, number: int) -> None:
-    """Configs as fast as they are accepted, and the oldest removed once there are too many."""
+    """Create configs as fast as possible, removing the oldest whenever a create is rejected."""
     names: list[str] = []
     count = 0
     while True:
@@ -322,7 +327,7 @@ Send = Callable[[], Awaitable[object]]
 
 
 async def send_expensive_requests(managers: tuple[str, ...], home: str, divisor: int) -> None:
-    """Repeat all requests until killed. A line counts the outcomes of the first round."""
+    """Repeat all requests until killed. Print the outcome counts of the first round."""
     _yield_cpu()
     sends: list[Send] = []
     async with contextlib.AsyncExitStack() as stack:
@@ -344,7 +349,7 @@ async def send_expensive_requests(managers: tuple[str, ...], home: str, divisor:
 
 
 def _uploads(divisor: int) -> Iterator[dict[str, object]]:
-    """Stack files that grow when they are parsed: by variables, and by aliases."""
+    """Yield stack files that expand when parsed, through variables and through YAML aliases."""
     service = f"name: {ATTACKER}\nservices:\n  web: {{image: web, x-engine: docker}}\n"
     variables = "V0=0123456789abcdef\n" + "".join(
         f"V{level + 1}=${{V{level}}}${{V{level}}}\n" for level in range(24 // divisor)
@@ -357,18 +362,18 @@ def _uploads(divisor: int) -> Iterator[dict[str, object]]:
 
 
 def _stacks(divisor: int) -> Iterator[Any]:
-    """Stacks with many services, many tasks, and many values."""
+    """Yield stacks with many services, many tasks and many values."""
     task = TaskSpec(run=RunSpec(command=("x",), user="nobody"))
     templates = TaskSpec(run=RunSpec(command=("{{.Task.ID}}" * 20_000,), user="nobody"))
-    words = TaskSpec(run=RunSpec(command=("x",) * 100_000, user="nobody"))
-    for count, replicas, of_each in (
+    many_args = TaskSpec(run=RunSpec(command=("x",) * 100_000, user="nobody"))
+    for count, replicas, task_spec in (
         (900, 0, task),
         (20, REPLICAS, task),
         (8, 0, templates),
-        (8, 0, words),
+        (8, 0, many_args),
     ):
         names = (f"{ATTACKER}_{number}" for number in range(count // divisor))
-        services = (ServiceSpec(name=name, task=of_each, replicas=replicas) for name in names)
+        services = (ServiceSpec(name=name, task=task_spec, replicas=replicas) for name in names)
         yield StackSpec(name=ATTACKER, services=tuple(services))
 
 

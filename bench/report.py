@@ -1,4 +1,4 @@
-"""The output of all benchmarks: one row per figure, as a table or as JSON lines."""
+"""Report benchmark results, one row per metric, as a table or as JSON lines."""
 
 from __future__ import annotations
 
@@ -19,32 +19,33 @@ from bench import machine
 from tests.support import forked
 
 RECORDED = "recorded"
-# The exit status if an aim was missed. Python itself ends with 1 after an error.
+# Exit status when a target is missed. Python uses 1 for uncaught exceptions.
 MISSED = 3
 
 T = TypeVar("T")
 
 
 class Effort(enum.Enum):
-    """How much a benchmark measures: enough for figures; less, for a look; or each row once, which
-    only shows that it can still be measured."""
+    """How thoroughly to measure: a full run, a quick estimate, or a smoke test of each row."""
 
     FULL = enum.auto()
     QUICK = enum.auto()
     ONCE = enum.auto()
 
     def of(self, full: T, quick: T, once: T) -> T:
-        """The one of these that is meant."""
+        """Return the argument that corresponds to this effort level."""
         return {Effort.FULL: full, Effort.QUICK: quick, Effort.ONCE: once}[self]
 
     def cluster_flags(self, workers: int = 1) -> tuple[str, ...]:
-        """The size of a local cluster: the usual one, or for `ONCE` the least that will do."""
+        """Return the size flags for a local cluster: the default size, or the minimum for
+        `ONCE`.
+        """
         return self.of((), (), ("--managers", "1", "--workers", str(workers)))
 
 
 @dataclass(frozen=True)
 class Recorded:
-    """A recorded figure of a peer, with its release, machine and date."""
+    """A previously recorded result of a peer, with a note on its version, machine and date."""
 
     value: float
     note: str
@@ -52,32 +53,35 @@ class Recorded:
 
 @dataclass(frozen=True)
 class Row:
-    """One figure.
-
-    `is_ok` is None if there is no aim. `skep` is None if the figure could not be measured here, and
-    `note` says why. A peer named "recorded" was not measured in this run; `note` has its source,
-    and no ratio is computed. `median_ratio` is set if both were measured in turns: the median of
-    the neighbours' ratios, which varies less than the ratio of medians.
-    """
+    """One benchmark result."""
 
     metric: str
     unit: str
     skep: float | None
+    """Skep's value, or None if it could not be measured. `note` then gives the reason."""
     peer_name: str = "-"
+    """Name of the peer. "recorded" marks a value from an earlier run: `note` gives its source, and
+    no ratio is computed.
+    """
     peer: float | None = None
     aim: str = "-"
+    """The target, such as "<= 2x", or "-" if there is none."""
     is_ok: bool | None = None
+    """Whether the target was met, or None if there is no target."""
     note: str = ""
     median_ratio: float | None = None
+    """Median ratio of paired measurements, which varies less than the ratio of medians. Set only if
+    Skep and the peer were measured alternately.
+    """
 
     @property
     def is_broken(self) -> bool:
-        """Whether it could have been measured here, and wasn't."""
+        """Whether the measurement failed, as opposed to being skipped."""
         return self.skep is None and self.is_ok is False
 
     @property
     def ratio(self) -> float | None:
-        """The ratio to the peer's figure of the same run."""
+        """Ratio to the peer's value from the same run."""
         if self.median_ratio is not None:
             return self.median_ratio
         if not self.peer or self.skep is None or self.peer_name == RECORDED:
@@ -88,7 +92,7 @@ class Row:
 def at_most(
     metric: str, unit: str, value: float, limit: float, peer: Recorded | None = None
 ) -> Row:
-    """A figure with an upper limit, and a recorded one of a peer for orientation."""
+    """Return a row with an upper limit, and optionally a peer's recorded value for reference."""
     row = Row(metric, unit, value, aim=f"<= {limit:g}", is_ok=value <= limit)
     if peer is not None:
         row = replace(row, peer_name=RECORDED, peer=peer.value, note=peer.note)
@@ -96,52 +100,54 @@ def at_most(
 
 
 def against(metric: str, unit: str, value: float, peer: tuple[str, float], limit: float) -> Row:
-    """A figure beside a peer's (name, value) of the same run, with a limit for the ratio."""
+    """Return a row with a peer's (name, value) from the same run and an upper limit for the
+    ratio.
+    """
     is_ok = value <= limit * peer[1]
     return Row(metric, unit, value, peer[0], peer[1], aim=f"<= {limit:g}x", is_ok=is_ok)
 
 
 def paired(row: Row, values: Sequence[float], peers: Sequence[float]) -> Row:
-    """That row with the medians of both, which were measured in turns."""
+    """Return the row with the medians and the median ratio of paired measurements."""
     ratios = [ours / theirs for ours, theirs in zip(values, peers, strict=True)]
-    said = f"ratios: {spread(ratios)}"
+    summary = f"ratios: {spread(ratios)}"
     return replace(
         row,
         skep=statistics.median(values),
         peer=statistics.median(peers),
         median_ratio=statistics.median(ratios),
-        note=f"{said}; {row.note}" if row.note else said,
+        note=f"{summary}; {row.note}" if row.note else summary,
     )
 
 
 def with_least_ratio(row: Row, least: float | None) -> Row:
-    """That row with a lower limit for its ratio, if there is one."""
+    """Return the row with a lower limit for its ratio, or unchanged if the limit is None."""
     if least is None or row.ratio is None:
         return row
     return replace(row, aim=f">= {least:g}x", is_ok=row.ratio >= least)
 
 
 def with_greatest_ratio(row: Row, greatest: float | None) -> Row:
-    """That row with an upper limit for its ratio, if there is one."""
+    """Return the row with an upper limit for its ratio, or unchanged if the limit is None."""
     if greatest is None or row.ratio is None:
         return row
     return replace(row, aim=f"<= {greatest:.3g}x", is_ok=row.ratio <= greatest)
 
 
 def skipped(metric: str, why: str) -> Row:
-    """The row of a measurement that this machine can't run."""
+    """Return the row for a measurement that this machine cannot run."""
     return Row(metric, "", None, note=f"skipped: {why}")
 
 
 def failed(metric: str, why: Exception) -> Row:
-    """The row of a measurement that could have run here, and failed: that is a missed aim."""
+    """Return the row for a measurement that failed. It counts as a missed target."""
     return Row(metric, "", None, is_ok=False, note=f"failed: {why}")
 
 
 def seconds(
     name: str, times: Sequence[float], limit: float | None, peer: Recorded | None = None
 ) -> Iterator[Row]:
-    """A figure in seconds: the median of its trials, and the p90 with its limit."""
+    """Yield the median and p90 of durations in seconds. The limit applies to the p90."""
     p90 = percentile(times, 0.9)
     yield Row(f"{name}, median of {len(times)}", "s", percentile(times, 0.5))
     label = f"{name}, p90"
@@ -149,13 +155,13 @@ def seconds(
 
 
 def percentile(values: Sequence[float], share: float) -> float:
-    """The value that `share` (0 to 1) of the values don't exceed."""
+    """Return the `share` quantile (0 to 1) of the values."""
     ranked = sorted(values)
     return ranked[min(int(share * len(ranked)), len(ranked) - 1)]
 
 
 def spread(values: Sequence[float]) -> str:
-    """Median and range, for notes."""
+    """Format the median and range of the values for a note."""
     return f"median {statistics.median(values):.3g}, {min(values):.3g} to {max(values):.3g}"
 
 
@@ -165,27 +171,35 @@ def run(
     measure: Callable[[Effort], Iterable[Row]],
     *options: argparse.ArgumentParser,
 ) -> None:
-    """The command line of one benchmark, with the arguments of the parsers in `options`. Exits
-    with MISSED when an aim is."""
+    """Parse the command line, run a benchmark and print its results.
+
+    Exits with status `MISSED` if a target is missed.
+
+    Args:
+        name: Name of the benchmark's module in `bench`.
+        text: Description for `--help`.
+        measure: Function that produces the rows.
+        options: Parsers with additional arguments.
+    """
     parser = argparse.ArgumentParser(
         prog=f"python -m bench.{name}", description=text, parents=options
     )
     parser.set_defaults(effort=Effort.FULL)
     for effort, text in (
-        (Effort.QUICK, "fewer trials: a look, not a figure"),
-        (Effort.ONCE, "each row once: only shows that it can still be measured"),
+        (Effort.QUICK, "run fewer trials, for a rough estimate"),
+        (Effort.ONCE, "measure each row once, as a smoke test"),
     ):
         flag = f"--{effort.name.lower()}"
         parser.add_argument(flag, dest="effort", action="store_const", const=effort, help=text)
-    parser.add_argument("--json", action="store_true", help="one JSON object per row")
+    parser.add_argument("--json", action="store_true", help="print one JSON object per row")
     arguments = parser.parse_args()
-    # In the background of a shell it is ignored, and this would be killed before it has cleaned up.
+    # Background jobs ignore SIGINT. Restore the handler so that an interrupted run can clean up.
     signal.signal(signal.SIGINT, signal.default_int_handler)
     if arguments.effort is not Effort.ONCE:
         os.environ[forked.UNWANTED] = "1"
     rows = measure(arguments.effort)
     if arguments.effort is Effort.ONCE:
-        # A single short trial says nothing about aims.
+        # A single short trial is not enough to evaluate targets.
         rows = (row if row.is_broken else replace(row, is_ok=None) for row in rows)
     with contextlib.nullcontext() if arguments.effort is Effort.ONCE else machine.alone():
         is_missed = show(rows, is_json=arguments.json)
@@ -193,7 +207,7 @@ def run(
 
 
 def show(rows: Iterable[Row], *, is_json: bool) -> bool:
-    """Print the figures as they come. Returns whether an aim was missed."""
+    """Print rows as they are produced, and return whether any target was missed."""
     is_missed = False
     if not is_json:
         print(_line("metric", "unit", "skep", "peer_name", "peer", "ratio", "aim", "ok", "note"))
@@ -220,7 +234,7 @@ def show(rows: Iterable[Row], *, is_json: bool) -> bool:
 
 
 def in_loop(rows: AsyncGenerator[Row, None]) -> Iterator[Row]:
-    """Rows of a benchmark that runs in an event loop, as they come."""
+    """Run an asynchronous benchmark in an event loop, and yield its rows as they are produced."""
 
     async def next_row() -> Row | None:
         return await anext(rows, None)
@@ -239,7 +253,7 @@ def _line(*cells: str) -> str:
 
 
 def number(value: float | None) -> str:
-    """Four digits, all of a larger number, or a dash."""
+    """Format a value with four significant digits, in full from 1,000 up, or as "-" if None."""
     if value is None:
         return "-"
     return f"{value:,.0f}" if abs(value) >= 1000 else f"{value:.4g}"

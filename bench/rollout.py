@@ -1,9 +1,8 @@
-"""Measures changes of what runs: a rolling update of ten replicas, and the replacement of a killed
-task.
+"""Measure a rolling update of ten replicas, and the replacement of a killed task.
 
-A watch of the control API observes everything, as a program would that follows its release. The
-clock starts before the call that requests the change. Tasks stop at once. Seconds are the p90 of
-the trials, with the median beside them.
+Progress is observed through a control API watch, as a deployment tool would observe it. Timing
+starts before the call that requests the change. Tasks exit immediately when stopped. Times are
+reported as the median and p90 of the trials.
 """
 
 from __future__ import annotations
@@ -41,7 +40,8 @@ PARALLELISM = 2
 DEFAULT_MONITOR_S = UpdatePolicy().monitor_ns / SECOND_NS
 LIMIT_S = 120.0
 
-# Medians of three nodes on one machine, host network; until all new tasks run, and until completed.
+# Medians for three nodes on one machine, using the host network: the time until all new tasks are
+# running, and until the update is complete.
 SWARM = "Docker Swarm 20.10.24, containers, two busy cores (load 7 to 9), 2026-11-23"
 SWARM_S = {UpdateOrder.STOP_FIRST: (18.7, 23.7), UpdateOrder.START_FIRST: (5.8, 7.5)}
 SWARM_KILLED_S = 0.49
@@ -50,12 +50,12 @@ MISSING_AIM = {UpdateOrder.STOP_FIRST: PARALLELISM, UpdateOrder.START_FIRST: 0}
 
 
 def main() -> None:
-    """Measure and print."""
-    run("rollout", "rolling updates and replacements, seen by a watch", measure)
+    """Run the benchmark and print its results."""
+    run("rollout", "measure rolling updates and task replacement", measure)
 
 
 def measure(effort: Effort) -> Iterable[Row]:
-    """Measures everything in one cluster."""
+    """Run all measurements on one cluster."""
     with (
         tempfile.TemporaryDirectory() as home,
         local_cluster(Path(home), *effort.cluster_flags()) as cluster,
@@ -68,18 +68,19 @@ def measure(effort: Effort) -> Iterable[Row]:
 
 @dataclass(frozen=True)
 class Rollout:
-    """One update: seconds until all new tasks ran and until it was reported complete, and the
-    lowest and highest number of running tasks meanwhile."""
+    """The measurements of one update."""
 
     running_s: float
+    """Seconds until all new tasks were running."""
     completed_s: float
+    """Seconds until the update was reported as complete."""
     fewest: int
+    """Lowest number of running tasks during the update."""
     maximum: int
 
 
 class Follower:
-    """A watch of one service in a separate thread, which records the time of each event. It ends
-    with the service."""
+    """Watches a service in a background thread and timestamps each event, until it is removed."""
 
     def __init__(self, client: sync.Cluster, from_version: int, service: Service) -> None:
         self._events: queue.SimpleQueue[tuple[float, WatchEvent]] = queue.SimpleQueue()
@@ -98,7 +99,7 @@ class Follower:
         assert self._is_open.wait(LIMIT_S)
 
     def join(self) -> None:
-        """Wait for the end."""
+        """Wait for the watch thread to exit."""
         self._thread.join(LIMIT_S)
 
     def _follow(self) -> None:
@@ -114,18 +115,18 @@ class Follower:
 
 @contextmanager
 def _service(client: sync.Cluster, spec: ServiceSpec) -> Iterator[tuple[Service, Follower]]:
-    """A converged service with an open watch; removed at the end."""
+    """Yield a converged service with an open watch, and remove the service on exit."""
     version = client.info().version
     service = client.services.create(spec)
-    follower = Follower(client, version, service)
+    watcher = Follower(client, version, service)
     try:
         client.wait_converged([service.id], timeout_s=LIMIT_S)
-        follower.until_open()
-        yield service, follower
+        watcher.until_open()
+        yield service, watcher
     finally:
         client.services.remove(service.id)
         client.wait_removed([service.id], timeout_s=LIMIT_S)
-        follower.join()
+        watcher.join()
 
 
 def _spec(name: str, replicas: int, update: UpdatePolicy) -> ServiceSpec:
@@ -134,61 +135,64 @@ def _spec(name: str, replicas: int, update: UpdatePolicy) -> ServiceSpec:
 
 
 def _updates(client: sync.Cluster, order: UpdateOrder, effort: Effort) -> Iterator[Row]:
-    """Without a monitor period, and once with the default one, which may add only its own
-    length: once for the proof by the first batch, and once for the last batch."""
+    """Measure updates without a monitor period, then one update with the default period.
+
+    The monitor period may add at most twice its length: once to verify the first batch, and once
+    for the last batch.
+    """
     trials, replicas = effort.of((TRIALS, REPLICAS), (2, REPLICAS), (1, 1))
     monitor_s = effort.of(DEFAULT_MONITOR_S, DEFAULT_MONITOR_S, 0.1)
     policy = UpdatePolicy(parallelism=PARALLELISM, order=order, monitor_ns=0)
-    name = f"{order.value.replace('_', '-')}, {replicas} replicas by {PARALLELISM}"
-    with _service(client, _spec("rollout", replicas, policy)) as (service, follower):
-        rollouts = [_rollout(client, follower, service, policy) for _ in range(trials)]
+    name = f"{order.value.replace('_', '-')}, {replicas} replicas, parallelism {PARALLELISM}"
+    with _service(client, _spec("rollout", replicas, policy)) as (service, watcher):
+        rollouts = [_rollout(client, watcher, service, policy) for _ in range(trials)]
         policy = replace(policy, monitor_ns=round(monitor_s * SECOND_NS))
-        watched = _rollout(client, follower, service, policy)
+        monitored = _rollout(client, watcher, service, policy)
     aim_s = AIM_S[order]
-    running_s, completed_s = (Recorded(each, SWARM) for each in SWARM_S[order])
-    times = [each.running_s for each in rollouts]
-    yield from seconds(f"{name}: all run", times, aim_s, running_s)
-    times = [each.completed_s for each in rollouts]
+    running_s, completed_s = (Recorded(result, SWARM) for result in SWARM_S[order])
+    times = [result.running_s for result in rollouts]
+    yield from seconds(f"{name}: all running", times, aim_s, running_s)
+    times = [result.completed_s for result in rollouts]
     yield from seconds(f"{name}: complete", times, aim_s)
     yield at_most(
         f"{name}: complete, monitor {monitor_s:g} s",
         "s",
-        watched.completed_s,
+        monitored.completed_s,
         aim_s + 2 * monitor_s,
         completed_s,
     )
-    missing = replicas - min(each.fewest for each in rollouts)
-    yield at_most(f"{name}: missing at once, most", "tasks", missing, MISSING_AIM[order])
-    extra = max(each.maximum for each in rollouts) - replicas
-    yield Row(f"{name}: extra at once, most", "tasks", extra)
+    missing = replicas - min(result.fewest for result in rollouts)
+    yield at_most(f"{name}: max unavailable", "tasks", missing, MISSING_AIM[order])
+    extra = max(result.maximum for result in rollouts) - replicas
+    yield Row(f"{name}: max surge", "tasks", extra)
 
 
 def _rollout(
     client: sync.Cluster, follower: Follower, service: Service, policy: UpdatePolicy
 ) -> Rollout:
     tasks = {task.id: task for task in client.tasks.list(service=service.id)}
-    began = time.perf_counter()
-    asked = client.services.change(service.id, lambda spec: _next_release(spec, policy))
+    start_time = time.perf_counter()
+    requested = client.services.change(service.id, lambda spec: _next_release(spec, policy))
     running_s: float | None = None
-    counts = [asked.spec.replicas]
-    version = asked.version
+    counts = [requested.spec.replicas]
+    version = requested.version
     for at, event in follower:
         if event.version > version:
             # All events of the previous commit have arrived.
             counts.append(_running(tasks.values()))
             version = event.version
-        if event.task is not None and event.version >= asked.version:
+        if event.task is not None and event.version >= requested.version:
             tasks[event.task.id] = event.task
-            new = [task for task in tasks.values() if task.revision == asked.revision]
-            if running_s is None and _running(new) == asked.spec.replicas:
-                running_s = at - began
-        if running_s is not None and _is_complete(event.service, asked):
-            return Rollout(running_s, at - began, min(counts), max(counts))
-    raise AssertionError("a watch has no end")
+            new = [task for task in tasks.values() if task.revision == requested.revision]
+            if running_s is None and _running(new) == requested.spec.replicas:
+                running_s = at - start_time
+        if running_s is not None and _is_complete(event.service, requested):
+            return Rollout(running_s, at - start_time, min(counts), max(counts))
+    raise AssertionError("the watch ended unexpectedly")
 
 
 def _next_release(spec: ServiceSpec, policy: UpdatePolicy) -> ServiceSpec:
-    """A change that needs new tasks."""
+    """Return the spec with a change that requires new tasks."""
     number = int(dict(spec.task.run.env).get("RELEASE", "0")) + 1
     run = replace(spec.task.run, env=pairs({"RELEASE": str(number)}))
     return replace(spec, task=replace(spec.task, run=run), update=policy)
@@ -208,30 +212,32 @@ def _is_complete(row: Service | None, asked: Service) -> bool:
 
 
 def _killed_task(client: sync.Cluster, trials: int) -> Iterator[Row]:
-    """kill -9 of a task until its replacement runs, restart delay 0. Each trial uses another
-    slot, because repeated failures of a slot delay its restarts."""
+    """Measure the time from killing a task until its replacement runs, with no restart delay.
+
+    Each trial uses a different slot, because repeated failures in one slot delay its restarts.
+    """
     times: list[float] = []
     noticed: list[float] = []
-    with _service(client, _spec("killed", trials, UpdatePolicy())) as (service, follower):
+    with _service(client, _spec("killed", trials, UpdatePolicy())) as (service, watcher):
         for trial, victim in enumerate(client.tasks.list(service=service.id)):
             assert victim.status.pid is not None
-            began = time.perf_counter()
+            start_time = time.perf_counter()
             kill_pid(victim.status.pid)
-            for at, event in follower:
+            for at, event in watcher:
                 task = event.task
                 if task is None or task.slot != victim.slot:
                     continue
                 if task.id == victim.id and task.is_terminal and len(noticed) == trial:
-                    noticed.append(at - began)
+                    noticed.append(at - start_time)
                 if (
                     task.created_at_ns > victim.created_at_ns
                     and task.status.state is TaskState.RUNNING
                 ):
-                    times.append(at - began)
+                    times.append(at - start_time)
                     break
     peer = Recorded(SWARM_KILLED_S, SWARM)
-    yield Row("killed task until seen as failed, p90", "s", percentile(noticed, 0.9))
-    yield from seconds("killed task until its replacement runs", times, 0.3, peer)
+    yield Row("task killed until reported as failed, p90", "s", percentile(noticed, 0.9))
+    yield from seconds("task killed until its replacement is running", times, 0.3, peer)
 
 
 def _control(cluster: LocalCluster) -> list[str]:

@@ -1,8 +1,7 @@
-"""Measures how much a manager computes from the calls that create services until every task has one
-of 1,000 nodes, on a real disk.
+"""Measure the time from creating services until every task is assigned to one of 1,000 nodes.
 
-With `--beside COMMIT`, an earlier commit does the same in turns. Processor time is that of the
-leading manager; other managers have processes of their own.
+The managers use a real disk. With `--beside COMMIT`, runs alternate with an earlier commit. CPU
+time covers only the leader, because the other managers run in separate processes.
 """
 
 from __future__ import annotations
@@ -32,13 +31,15 @@ LIMIT_S = 600.0
 
 @dataclass(frozen=True)
 class Case:
-    """The number of services and tasks to create. With `is_waiting`, no node meets the constraints:
-    the clock stops when each task says so."""
+    """The size of a scheduling run."""
 
     services: int
     replicas: int
     managers: int = 1
     is_waiting: bool = False
+    """Whether no node satisfies the constraints. Timing then stops when every task is reported as
+    unschedulable.
+    """
     nodes: int = NODES
 
     @property
@@ -56,23 +57,23 @@ SMALL_CASES = tuple(replace(case, replicas=1, nodes=1) for case in CASES)
 
 @dataclass(frozen=True)
 class Figures:
-    """One measurement: seconds on the clock, and the leader's processor time."""
+    """One measurement: wall-clock time and the leader's CPU time, in seconds."""
 
     clock_skew_s: float
     cpu_s: float
 
 
 def main() -> None:
-    """Measure and print."""
+    """Run the benchmark and print its results."""
     parser = argparse.ArgumentParser(add_help=False)
     parser.add_argument("--beside", metavar="COMMIT", help="an earlier commit to compare with")
     commit = parser.parse_known_args()[0].beside
-    text = "from new services until every task has a node"
+    text = "measure the time to schedule the tasks of new services"
     run("schedule", text, partial(measure, commit), parser)
 
 
 def measure(commit: str | None, effort: Effort) -> Iterator[Row]:
-    """All cases, in turns with the earlier commit."""
+    """Measure all cases, alternating with the earlier commit if one is specified."""
     rounds = effort.of(ROUNDS, 1, 1)
     few, more, nowhere = effort.of(CASES, CASES, SMALL_CASES)
     with ExitStack() as stack:
@@ -81,22 +82,24 @@ def measure(commit: str | None, effort: Effort) -> Iterator[Row]:
             earlier = checked_out(commit, Path(stack.enter_context(tempfile.TemporaryDirectory())))
         ten, ten_before = _in_turns(few, earlier, rounds)
         name = "10 services of 1,000 replicas"
-        cpu_s = [each.cpu_s for each in ten]
-        row = at_most(f"{name}: processor time", "s", percentile(cpu_s, 0.5), 0.9)
-        yield _beside(row, cpu_s, [each.cpu_s for each in ten_before], commit)
-        clock_s = [each.clock_skew_s for each in ten]
-        row = Row(f"{name}: on the clock", "s", percentile(clock_s, 0.5))
-        yield _beside(row, clock_s, [each.clock_skew_s for each in ten_before], commit)
+        cpu_s = [result.cpu_s for result in ten]
+        row = at_most(f"{name}: CPU time", "s", percentile(cpu_s, 0.5), 0.9)
+        yield _beside(row, cpu_s, [result.cpu_s for result in ten_before], commit)
+        clock_s = [result.clock_skew_s for result in ten]
+        row = Row(f"{name}: wall-clock time", "s", percentile(clock_s, 0.5))
+        yield _beside(row, clock_s, [result.clock_skew_s for result in ten_before], commit)
         thirty = [_figures(ROOT, more).cpu_s / more.tasks for _ in ten]
-        row = at_most("30 services: processor time of a task, beside 10", "", 0, 1.2)
+        row = at_most("30 services: CPU time per task, relative to 10 services", "", 0, 1.2)
         ratios = [many / less.cpu_s * few.tasks for many, less in zip(thirty, ten, strict=True)]
         ratio = percentile(ratios, 0.5)
         yield replace(row, skep=ratio, is_ok=ratio <= 1.2)
         three = [_figures(ROOT, replace(few, managers=3)).clock_skew_s for _ in ten]
-        yield at_most("10 services, three managers: on the clock", "s", percentile(three, 0.5), 1.5)
-        # Earlier commits took far too long to be compared.
+        yield at_most(
+            "10 services, three managers: wall-clock time", "s", percentile(three, 0.5), 1.5
+        )
+        # Earlier commits are too slow in this case to compare.
         waiting = _figures(ROOT, nowhere)
-        yield Row("1,000 services of 5 that fit nowhere: processor time", "s", waiting.cpu_s)
+        yield Row("1,000 unschedulable services of 5 replicas: CPU time", "s", waiting.cpu_s)
 
 
 def _beside(row: Row, values: list[float], peers: list[float], commit: str | None) -> Row:
@@ -113,10 +116,10 @@ def _in_turns(case: Case, earlier: Path | None, rounds: int) -> tuple[list[Figur
 
 
 def _figures(source: Path, case: Case) -> Figures:
-    """Run one process for each manager; the one that leads prints the figures."""
+    """Run one process per manager, and return the result that the leader prints."""
     env = os.environ | {"PYTHONPATH": str(source), "GRPC_VERBOSITY": "NONE"}
-    with tempfile.TemporaryDirectory() as folder:
-        asked = {
+    with tempfile.TemporaryDirectory() as directory:
+        params = {
             **{"services": case.services, "replicas": case.replicas, "nodes": case.nodes},
             "is_waiting": case.is_waiting,
             "addresses": [f"{own_host()}:{PORT + number}" for number in range(case.managers)],
@@ -124,10 +127,17 @@ def _figures(source: Path, case: Case) -> Figures:
         read, write = os.pipe()
         started = [
             subprocess.Popen(
-                # Without this file's folder, whose modules have names of other packages.
-                (sys.executable, "-P", str(LEADER), folder, json.dumps(asked | {"number": number})),
+                # -P keeps the script's directory off sys.path, where its modules would shadow other
+                # packages.
+                (
+                    sys.executable,
+                    "-P",
+                    str(LEADER),
+                    directory,
+                    json.dumps(params | {"number": number}),
+                ),
                 env=env,
-                cwd=folder,
+                cwd=directory,
                 stdout=write,
             )
             for number in range(case.managers)
@@ -140,7 +150,7 @@ def _figures(source: Path, case: Case) -> Figures:
             for process in started:
                 process.kill()
                 process.wait()
-    assert line, f"no figures for {case}"
+    assert line, f"no result for {case}"
     return Figures(**json.loads(line))
 
 

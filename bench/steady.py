@@ -1,7 +1,7 @@
-"""Checks that managers keep their leader on an overloaded machine.
+"""Verify that the managers keep their leader on an overloaded machine.
 
-Two programs use all of both cores, and each second one manager after the other, including the
-leader, is stopped for 0.3 s. Every election would interrupt clients for about a second.
+Two CPU-bound processes saturate both cores. Every second, the next manager in rotation, including
+the leader, is paused for 0.3 s. Each election would interrupt clients for about a second.
 """
 
 from __future__ import annotations
@@ -29,22 +29,22 @@ EVERY_S = 1.0
 
 
 def main() -> None:
-    """Measure and print."""
-    run("steady", "elections on a busy machine", measure)
+    """Run the benchmark and print its results."""
+    run("steady", "count leader elections on an overloaded machine", measure)
 
 
 def measure(effort: Effort) -> Iterable[Row]:
-    """One row, after ten minutes."""
+    """Count the elections during a run, which lasts ten minutes at full effort."""
     minutes = effort.of(10.0, 1.0, 0.0)
-    with tempfile.TemporaryDirectory() as folder:
-        elections = asyncio.run(_elections(Path(folder), minutes * 60.0))
-    name = f"elections in {minutes:g} min, with {HOGS} hogs and pauses of {PAUSE_S} s"
+    with tempfile.TemporaryDirectory() as directory:
+        elections = asyncio.run(_elections(Path(directory), minutes * 60.0))
+    name = f"elections in {minutes:g} min, with {HOGS} CPU hogs and pauses of {PAUSE_S} s"
     yield at_most(name, "", elections, 0)
 
 
 @contextlib.contextmanager
 def hogs() -> Iterator[None]:
-    """Programs that use all processor time they get."""
+    """Run CPU-bound processes for the duration of the context."""
     command = (sys.executable, "-S", "-c", "while True: pass")
     started = [subprocess.Popen(command) for _ in range(HOGS)]
     try:
@@ -57,25 +57,25 @@ def hogs() -> Iterator[None]:
 
 async def _elections(folder: Path, span_s: float) -> int:
     async with running(skep(folder)) as members:
-        before, ends = await _term(members), time.monotonic() + span_s
+        before, deadline = await _term(members), time.monotonic() + span_s
         with hogs():
             for name in itertools.cycle(members.servers):
                 members.send(name, signal.SIGSTOP)
                 await asyncio.sleep(PAUSE_S)
                 members.send(name, signal.SIGCONT)
-                if time.monotonic() > ends:
+                if time.monotonic() > deadline:
                     break
                 await asyncio.sleep(EVERY_S - PAUSE_S)
         return await _term(members) - before
 
 
 async def _term(members: Members) -> int:
-    """The term in which all three know their leader."""
+    """Return the Raft term once all three managers know the leader."""
     leader = await members.leader()
-    with contextlib.closing(await members.servers[leader].connect()) as line:
-        answer = await ask(line, SkepApi.status_method, SkepApi.status)
-    assert answer is not None, "the leader doesn't say which term it is"
-    return codec.decode(GetClusterResponse, answer).term
+    with contextlib.closing(await members.servers[leader].connect()) as connection:
+        response = await ask(connection, SkepApi.status_method, SkepApi.status)
+    assert response is not None, "the leader did not respond to the status request"
+    return codec.decode(GetClusterResponse, response).term
 
 
 if __name__ == "__main__":

@@ -1,10 +1,9 @@
-"""Measures the database on its disk: the cost of many objects for a manager, and for one that
-starts without them.
+"""Measure snapshots, restarts, joins and writes in a store with many objects.
 
-Managers (store and Raft) run in this process, with real files and connections; the objects are
-services of 1 KB. A stall is the delay of an event loop's callback that should run every
-millisecond. Other processes cause stalls as well, so the output also has the stalls of an idle
-loop, and the longest time that the loop's thread computed without a pause.
+The managers (store and Raft) run in this process, with real files and connections. The objects are
+services of 1 KB each. A stall is the delay of an event loop callback that should run every
+millisecond. Other processes also cause stalls, so the output includes the stalls of an idle loop,
+and the longest uninterrupted CPU time of the loop's thread.
 """
 
 from __future__ import annotations
@@ -36,7 +35,7 @@ OBJECT_BYTES = 1_000
 FEW, MANY = 1_000, 100_000
 PER_COMMAND = 500
 TICK_S = 0.001
-# Snapshots after few writes, and no elections, however busy the machine is.
+# Take snapshots frequently, and avoid elections even on a busy machine.
 SETTINGS = Settings(
     snapshot_entries=150,
     retained_entries=10,
@@ -47,17 +46,17 @@ SETTINGS = Settings(
 
 
 def main() -> None:
-    """Measure and print."""
-    run("storage", "snapshots, restarts, new managers, growth", measure)
+    """Run the benchmark and print its results."""
+    run("storage", "measure snapshots, restarts, joins and writes in a large store", measure)
 
 
 def measure(effort: Effort) -> Iterator[Row]:
-    """Many objects; then the cost of a write beside many objects and beside few."""
-    with tempfile.TemporaryDirectory() as folder:
+    """Measure a large store, then compare its write latency with that of a small store."""
+    with tempfile.TemporaryDirectory() as directory:
         objects, trials = effort.of((OBJECTS, 20), (OBJECTS, 3), (PER_COMMAND, 1))
-        yield from asyncio.run(_many_objects(Path(folder), objects, trials))
-    with tempfile.TemporaryDirectory() as folder:
-        yield asyncio.run(growth(Path(folder), effort))
+        yield from asyncio.run(_many_objects(Path(directory), objects, trials))
+    with tempfile.TemporaryDirectory() as directory:
+        yield asyncio.run(growth(Path(directory), effort))
 
 
 # ----------------------------------------------------------------------------------- objects
@@ -79,7 +78,7 @@ async def _fill(store: Store, count: int) -> None:
 
     for first in range(0, count, PER_COMMAND):
         await store.update(partial(create, first))
-    # As a manager does after its start.
+    # Managers do the same after startup.
     gc.collect()
     gc.freeze()
 
@@ -93,8 +92,7 @@ async def _write(store: Store, number: int, text: str) -> None:
 
 @dataclass
 class Lag:
-    """The longest stall, and the longest run of the loop in seconds of its thread's processor
-    time."""
+    """The longest event loop stall, and the longest loop iteration in thread CPU time."""
 
     stall_s: float = 0.0
     turn_s: float = 0.0
@@ -102,14 +100,14 @@ class Lag:
 
 @asynccontextmanager
 async def _lag() -> AsyncIterator[Lag]:
-    """Check every millisecond."""
+    """Sample event loop lag every millisecond for the duration of the context."""
     lag = Lag()
 
     async def watch() -> None:
         while True:
-            began, computed = time.perf_counter(), time.thread_time()
+            start_time, computed = time.perf_counter(), time.thread_time()
             await asyncio.sleep(TICK_S)
-            lag.stall_s = max(lag.stall_s, time.perf_counter() - began - TICK_S)
+            lag.stall_s = max(lag.stall_s, time.perf_counter() - start_time - TICK_S)
             lag.turn_s = max(lag.turn_s, time.thread_time() - computed)
 
     watching = asyncio.create_task(watch())
@@ -120,8 +118,8 @@ async def _lag() -> AsyncIterator[Lag]:
 
 
 async def _many_objects(folder: Path, objects: int, trials: int) -> list[Row]:
-    """Two permanent managers, and a third one that joins, restarts and leaves."""
-    leader, other = await managers.found(folder, range(1, 3), SETTINGS)
+    """Run two permanent managers, and a third that repeatedly joins, restarts and leaves."""
+    leader, follower = await managers.found(folder, range(1, 3), SETTINGS)
     await _fill(leader.store, objects)
     quiet, busy = [], []
     restarts, arrivals = [], []
@@ -134,7 +132,7 @@ async def _many_objects(folder: Path, objects: int, trials: int) -> list[Row]:
         arrivals.append(await _third(folder, third, leader))
         restarts.append(await _third(folder, third, leader))
         await leader.raft.remove_member(third.raft_id, deadline_s=DEADLINE_S)
-    for manager in (leader, other):
+    for manager in (leader, follower):
         await manager.stop()
     stalls = [1000 * lag.stall_s for lag in busy]
     stall = at_most(
@@ -142,11 +140,11 @@ async def _many_objects(folder: Path, objects: int, trials: int) -> list[Row]:
     )
     turns = [1000 * lag.turn_s for lag in busy]
     idle = [1000 * lag.stall_s for lag in quiet]
-    note = f"{spread(stalls)}; without work {spread(idle)}; computed in a turn: {spread(turns)}"
+    note = f"{spread(stalls)}; idle: {spread(idle)}; CPU per loop iteration: {spread(turns)}"
     return [
         replace(stall, note=note),
-        _seconds("new manager until it has all objects, p90", arrivals),
-        _seconds("restart until all objects are there, p90", restarts),
+        _seconds("new manager until caught up, p90", arrivals),
+        _seconds("restarted manager until caught up, p90", restarts),
     ]
 
 
@@ -155,7 +153,7 @@ def _seconds(name: str, times: list[float]) -> Row:
 
 
 async def _snapshot(leader: Manager, trial: int) -> Lag:
-    """Write until a snapshot has been taken and the journal truncated behind it."""
+    """Write until a snapshot has been taken and the journal has been compacted."""
     taken = leader.raft.stats.snapshots_taken
     async with _lag() as lag:
         number = 0
@@ -167,12 +165,12 @@ async def _snapshot(leader: Manager, trial: int) -> Lag:
 
 
 async def _third(folder: Path, me: Member, leader: Manager) -> float:
-    """Seconds until a third manager, which joins if necessary, has all of the leader's data."""
-    began = time.perf_counter()
+    """Start a third manager, add it if necessary, and return the seconds until it has caught up."""
+    start_time = time.perf_counter()
     third = await managers.start(folder, me, Members((me,)), SETTINGS)
     await leader.raft.add_member(me, deadline_s=DEADLINE_S)
     await managers.until(lambda: third.raft.applied_index == leader.raft.applied_index)
-    took_s = time.perf_counter() - began
+    took_s = time.perf_counter() - start_time
     assert third.store.tables.count(Service) == leader.store.tables.count(Service)
     await third.stop()
     return took_s
@@ -182,32 +180,32 @@ async def _third(folder: Path, me: Member, leader: Manager) -> float:
 
 
 async def growth(folder: Path, effort: Effort) -> Row:
-    """A write to a single manager, with few and with many objects, in turns."""
+    """Compare write latency on a single manager with few and with many objects, alternately."""
     stores = []
-    most, rounds = effort.of((MANY, 100), (MANY, 20), (2 * FEW, 1))
-    for count in (FEW, most):
+    large_count, rounds = effort.of((MANY, 100), (MANY, 20), (2 * FEW, 1))
+    for count in (FEW, large_count):
         [manager] = await managers.found(folder / f"{count}", range(1, 2), SETTINGS)
         stores.append(manager)
         await _fill(manager.store, count)
     times: tuple[list[float], list[float]] = ([], [])
     for number in range(rounds):
-        for manager, of in zip(stores, times, strict=True):
-            of.append(await _writes(manager.store, f"{number}"))
+        for manager, samples in zip(stores, times, strict=True):
+            samples.append(await _writes(manager.store, f"{number}"))
     for manager in stores:
         await manager.stop()
-    few, many = (1000 * statistics.median(each) for each in times)
-    name = f"write with {most} objects; beside: with {FEW}"
+    few, many = (1000 * statistics.median(series) for series in times)
+    name = f"write with {large_count} objects, compared with {FEW}"
     is_ok = many <= 1.3 * few
     return Row(name, "ms", many, f"{FEW} objects", few, aim="<= 1.3x", is_ok=is_ok)
 
 
 async def _writes(store: Store, text: str) -> float:
-    """The mean of several writes, one after the other."""
+    """Return the mean latency of sequential writes, in seconds."""
     count = 50
-    began = time.perf_counter()
+    start_time = time.perf_counter()
     for number in range(count):
         await _write(store, number, text)
-    return (time.perf_counter() - began) / count
+    return (time.perf_counter() - start_time) / count
 
 
 if __name__ == "__main__":

@@ -1,6 +1,6 @@
-"""Figures that are kept: what has changed since, and their tables in docs/.
+"""Compare benchmark results with stored results, and render them as tables in docs/.
 
-A page has a table between `<!-- bench.NAME -->` and `<!-- end of bench.NAME -->`.
+A page contains a table between `<!-- bench.NAME -->` and `<!-- end of bench.NAME -->`.
 """
 
 from __future__ import annotations
@@ -11,13 +11,13 @@ from dataclasses import dataclass
 
 from bench.report import Row, number
 
-# What differs by less is chance: machines like those of clouds vary as much within minutes.
+# Smaller differences are noise: cloud machines vary this much within minutes.
 NOTABLE = 1.25
 
 
 @dataclass(frozen=True)
 class Measured:
-    """The figures of one run, its day, and the machine in words."""
+    """The results of one run, with its date and a description of the machine."""
 
     date: str
     on: str
@@ -25,32 +25,36 @@ class Measured:
 
 
 def differences(before: Measured, rows: Sequence[Row]) -> Iterator[str]:
-    """A line for each figure that differs notably from an earlier run. Figures beside a peer's
-    differ if their ratio does, which depends little on the machine."""
+    """Yield a line for each result that differs significantly from an earlier run.
+
+    Results with a peer are compared by their ratio, which is largely independent of the machine.
+    """
     earlier = {(row.metric, row.peer_name): row for row in before.rows}
     for row in rows:
         old = earlier.get((row.metric, row.peer_name))
         if old is None:
             continue
-        what = "the ratio" if row.ratio and old.ratio else "it"
+        what = "ratio" if row.ratio and old.ratio else "value"
         now, then = (row.ratio, old.ratio) if row.ratio and old.ratio else (row.skep, old.skep)
         if now and then and not 1 / NOTABLE < now / then < NOTABLE:
-            yield f"{row.metric}: {what} was {number(then)} on {before.date}, and is {number(now)}"
+            yield (
+                f"{row.metric}: {what} changed from {number(then)} ({before.date}) to {number(now)}"
+            )
 
 
 def put_in(text: str, name: str, measured: Measured) -> str:
-    """A page with this benchmark's table replaced, if it has one."""
+    """Return the page with this benchmark's table replaced, or unchanged if it has none."""
     begin, end = f"<!-- bench.{name} -->", f"<!-- end of bench.{name} -->"
-    found = re.compile(f"{re.escape(begin)}.*?{re.escape(end)}", re.DOTALL)
-    made = f"{begin}\n{table(measured)}\n{end}"
-    return found.sub(lambda _: made, text)
+    pattern = re.compile(f"{re.escape(begin)}.*?{re.escape(end)}", re.DOTALL)
+    block = f"{begin}\n{table(measured)}\n{end}"
+    return pattern.sub(lambda _: block, text)
 
 
 def table(measured: Measured) -> str:
-    """Markdown, with the day and the machine below."""
+    """Render the results as a Markdown table, followed by the date and the machine."""
     has_peer = any(row.peer is not None for row in measured.rows)
     has_aim = any(row.aim != "-" for row in measured.rows)
-    head = ["figure", "Skep", *(["beside", "ratio"] if has_peer else []), *["aim"] * has_aim]
+    head = ["Metric", "Skep", *(["Baseline", "Ratio"] if has_peer else []), *["Target"] * has_aim]
     lines = [head, ["---"] * len(head)]
     for row in measured.rows:
         cells = [row.metric, _amount(row.skep, row.unit)]
@@ -61,7 +65,7 @@ def table(measured: Measured) -> str:
             cells.append(_aim(row))
         lines.append([cell.replace("|", "\\|") for cell in cells])
     text = ["|" + "".join(f" {cell} |" if cell else " |" for cell in cells) for cells in lines]
-    return "\n".join([*text, "", f"Measured on {measured.date}: {measured.on}."])
+    return "\n".join([*text, "", f"Measured on {measured.date} with {measured.on}."])
 
 
 def _aim(row: Row) -> str:

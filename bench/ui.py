@@ -1,8 +1,8 @@
-"""Measures the web page, while a cluster changes every 100 ms.
+"""Measure the web UI while a cluster changes every 100 ms.
 
-The cluster is made up by a process of its own, which answers `skep ui`. Of 1,000 nodes with 10,000
-tasks, five viewers receive what browsers do. Chromium, if it is installed, shows 50 nodes with 200
-services, whose tasks are replaced one after the other on other nodes.
+A separate process simulates the cluster and serves the API calls of `skep ui`. With 1,000 nodes and
+10,000 tasks, five viewers receive the same updates as a browser. If Chromium is installed, it
+displays 50 nodes and 200 services while tasks are rescheduled to other nodes one at a time.
 """
 
 from __future__ import annotations
@@ -41,11 +41,11 @@ from skep.runtime.env import Stream
 from tests.browser.webdriver import browser
 from tests.support.inprocess.usage import constant_usage
 
-# Nodes, services, and the replicas of each.
+# Number of nodes, services, and replicas per service.
 LARGE, SEEN = (1_000, 100, 100), (50, 200, 5)
 CHANGE_PERIOD_S = 0.1
 VIEWERS = 5
-# Chromium does more in its first seconds.
+# Chromium uses more CPU during its first seconds.
 SETTLE_S = 10.0
 NAMES = ("api", "cache", "cart", "feed", "ledger", "mail", "orders", "search", "shop", "stock")
 METHODS = (
@@ -79,13 +79,13 @@ class LoadGenerator:
             self.services[row.id] = row
         owners = list(self.services.values())
         for number in range(services * replicas):
-            of = owners[number % services]
+            service = owners[number % services]
             task = Task(
                 id=TaskId(f"task{number:021}"),
                 version=1,
                 created_at_ns=now_ns,
-                service_id=of.id,
-                service_name=of.name,
+                service_id=service.id,
+                service_name=service.name,
                 revision=1,
                 slot=number // services + 1,
                 node_id=self._workers[number % nodes].id,
@@ -146,15 +146,18 @@ class LoadGenerator:
         )
 
     def view(self, row: Service) -> ServiceView:
-        """The progress of a service."""
+        """Return the status of a service, which is always converged."""
         count = row.spec.replicas
         return ServiceView(
             service=row, running=count, desired=count, is_converged=True, phase=Phase.CONVERGED
         )
 
     def changes(self, rng: random.Random, *, is_seen: bool) -> Iterator[WatchEvent]:
-        """Changes without end: tasks become unhealthy, or healthy again; or, where it `is_seen`,
-        they are replaced. Viewers see the time of a change."""
+        """Yield an endless stream of task changes, timestamped so that viewers can measure the
+        delay.
+
+        Tasks toggle between healthy and unhealthy, or are replaced if `replace_tasks` is set.
+        """
         ids = list(self.tasks)
         while not is_seen:
             task = self.tasks[rng.choice(ids)]
@@ -197,11 +200,11 @@ def _node(number: int) -> Node:
 
 
 async def serve(nodes: int, services: int, replicas: int) -> None:
-    """Be the cluster; prints its address."""
+    """Serve the simulated cluster and print its address."""
     generator = LoadGenerator(nodes, services, replicas)
     changes = generator.changes(random.Random(1), is_seen=(nodes, services, replicas) == SEEN)
 
-    def answering(name: str):  # type: ignore[no-untyped-def]
+    def handler_for(name: str):  # type: ignore[no-untyped-def]
         async def answer(request: bytes) -> bytes:
             return generator.serve(name, request)
 
@@ -213,16 +216,18 @@ async def serve(nodes: int, services: int, replicas: int) -> None:
             await asyncio.sleep(CHANGE_PERIOD_S)
             await stream.send(codec.encode(next(changes)))
 
-    async def answer_all(stream: Stream) -> None:
-        """All but a client's first call come together."""
+    async def handle_batches(stream: Stream) -> None:
+        """Serve batched calls. A client batches every call after its first."""
         while (frame := await stream.receive()) is not None:
-            asked = codec.decode(CallBatch, frame).calls
-            answers = (CallResponse(id=q.id, data=generator.serve(q.method, q.data)) for q in asked)
-            await stream.send(codec.encode(ResponseBatch(responses=tuple(answers))))
+            calls = codec.decode(CallBatch, frame).calls
+            responses = (
+                CallResponse(id=q.id, data=generator.serve(q.method, q.data)) for q in calls
+            )
+            await stream.send(codec.encode(ResponseBatch(responses=tuple(responses))))
 
     served = Served(
-        calls={f"{CONTROL}{name}": answering(name) for name in METHODS.split()},
-        streams={f"{CONTROL}Watch": watch, METHOD: answer_all},
+        calls={f"{CONTROL}{name}": handler_for(name) for name in METHODS.split()},
+        streams={f"{CONTROL}Watch": watch, METHOD: handle_batches},
     )
     listener = await GrpcTransport((), None).listen("127.0.0.1:0", served)
     generator.address = listener.address
@@ -232,7 +237,7 @@ async def serve(nodes: int, services: int, replicas: int) -> None:
 
 @contextlib.contextmanager
 def started(*arguments: str) -> Iterator[tuple[int, str]]:
-    """A process, by its id and the first line that it prints."""
+    """Run a Python module, and yield its PID and its first line of output."""
     command = [sys.executable, "-m", *arguments]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=sys.stderr, text=True) as process:
         assert process.stdout is not None
@@ -243,54 +248,56 @@ def started(*arguments: str) -> Iterator[tuple[int, str]]:
 
 
 async def view(address: str, delays: list[float], warm_up_s: float, until: float) -> None:
-    """Receive as a browser does, and note how late changes are."""
+    """Receive live updates as a browser does, and record the delay of each change."""
     base, _, token = address.partition("/#login=")
     async with aiohttp.ClientSession() as http:
         headers = {"Origin": base}
-        async with http.post(f"{base}/login", json={"token": token}, headers=headers) as answer:
-            key = (await answer.json())["key"]
+        async with http.post(f"{base}/login", json={"token": token}, headers=headers) as response:
+            key = (await response.json())["key"]
         protocols = ("skep", key)
         async with http.ws_connect(
             f"{base}/live", headers=headers, protocols=protocols, max_msg_size=0
         ) as live:
-            # The first seconds are spent on 10,000 tasks at once.
-            began = time.time() + warm_up_s
+            # Skip the first seconds, which are spent on the initial 10,000 tasks.
+            measure_from = time.time() + warm_up_s
             while (left := until - time.monotonic()) > 0 or not delays:
                 with contextlib.suppress(TimeoutError):
                     batch = msgspec.json.decode(await live.receive_str(timeout=max(1.0, left)))
                     now = time.time()
-                    tasks = [each for each in batch.get("put", ()) if each["kind"] == "task"]
-                    delays += [now - each["since"] for each in tasks if each["since"] > began]
+                    tasks = [item for item in batch.get("put", ()) if item["kind"] == "task"]
+                    delays += [
+                        now - item["since"] for item in tasks if item["since"] > measure_from
+                    ]
 
 
 def stat(pid: int) -> list[str]:
-    """A process's fields in /proc from its state on."""
+    """Return the fields of /proc/PID/stat, starting with the process state."""
     return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
 
 
 def cpu_s(*pids: int) -> float:
-    """The processor time that processes have used."""
+    """Return the total CPU time of the processes, in seconds."""
     ticks = (int(field) for pid in pids for field in stat(pid)[11:13])
     return sum(ticks) / os.sysconf("SC_CLK_TCK")
 
 
 def below(pid: int) -> set[int]:
-    """All processes that a process has started, and those that these have."""
+    """Return the PIDs of all descendants of a process."""
     parents: dict[int, list[int]] = {}
-    for each in Path("/proc").glob("[0-9]*"):
+    for entry in Path("/proc").glob("[0-9]*"):
         with contextlib.suppress(OSError):
-            parents.setdefault(int(stat(int(each.name))[1]), []).append(int(each.name))
-    found, left = set[int](), [pid]
-    while left:
-        children = parents.get(left.pop(), [])
-        found.update(children)
-        left += children
-    return found
+            parents.setdefault(int(stat(int(entry.name))[1]), []).append(int(entry.name))
+    pids, pending = set[int](), [pid]
+    while pending:
+        children = parents.get(pending.pop(), [])
+        pids.update(children)
+        pending += children
+    return pids
 
 
 @contextlib.contextmanager
 def page_of(cluster: tuple[int, int, int]) -> Iterator[tuple[int, str]]:
-    """`skep ui` for a made-up cluster: its process, and the address that logs in."""
+    """Run `skep ui` against a simulated cluster, and yield its PID and login URL."""
     with (
         started("bench.ui", "cluster", *map(str, cluster)) as (_, managers),
         started(
@@ -301,30 +308,30 @@ def page_of(cluster: tuple[int, int, int]) -> Iterator[tuple[int, str]]:
 
 
 def measure_browser(seconds: float, settle_s: float) -> Iterable[Row]:
-    """What the overview costs Chromium, with all its processes."""
+    """Measure the CPU usage of all Chromium processes while they display the overview."""
     with page_of(SEEN) as (_, address):
-        others = below(os.getpid())
+        existing = below(os.getpid())
         with browser() as window:
             window.resize(1440, 900)
             window.open(address)
             window.sees("50 nodes", "200 services")
             time.sleep(settle_s)
-            pids = below(os.getpid()) - others
+            pids = below(os.getpid()) - existing
             before = cpu_s(*pids)
             time.sleep(seconds)
             used = (cpu_s(*pids) - before) / seconds
-    yield at_most("browser's processor, 50 nodes and 200 services", "%", 100 * used, 15)
+    yield at_most("browser CPU, 50 nodes and 200 services", "%", 100 * used, 15)
 
 
 def memory_mb(pid: int) -> float:
-    """The resident memory of a process."""
+    """Return the resident memory of a process, in MB."""
     with open(f"/proc/{pid}/status") as file:
         line = next(line for line in file if line.startswith("VmRSS"))
     return int(line.split()[1]) / 1024
 
 
 def measure(effort: Effort) -> Iterable[Row]:
-    """All figures."""
+    """Measure the web UI server, then the browser."""
     cluster, seconds, warm_up_s = effort.of(
         (LARGE, 30.0, 3.0), (LARGE, 5.0, 3.0), ((10, 10, 10), 0.5, 0.1)
     )
@@ -332,24 +339,24 @@ def measure(effort: Effort) -> Iterable[Row]:
         delays: list[float] = []
         used: list[float] = []
 
-        async def go() -> None:
+        async def run_viewers() -> None:
             until = time.monotonic() + warm_up_s + seconds
             viewers = [view(address, delays, warm_up_s, until) for _ in range(VIEWERS)]
-            looking = asyncio.gather(*viewers)
+            viewing = asyncio.gather(*viewers)
             await asyncio.sleep(warm_up_s)
             before = cpu_s(pid)
-            await looking
+            await viewing
             used.append((cpu_s(pid) - before) / seconds)
 
-        asyncio.run(go())
-        yield at_most("processor at a change every 100 ms", "%", 100 * used[0], 30)
+        asyncio.run(run_viewers())
+        yield at_most("CPU with a change every 100 ms", "%", 100 * used[0], 30)
         yield Row("memory with five viewers", "MB", memory_mb(pid))
-        yield Row("change until it is on the page, median", "ms", 1000 * percentile(delays, 0.5))
-        yield at_most("the same, p99", "ms", 1000 * percentile(delays, 0.99), 300)
+        yield Row("update latency, median", "ms", 1000 * percentile(delays, 0.5))
+        yield at_most("update latency, p99", "ms", 1000 * percentile(delays, 0.99), 300)
     if shutil.which("chromedriver"):
         yield from measure_browser(seconds, effort.of(SETTLE_S, SETTLE_S, 0.0))
     else:
-        yield skipped("browser's processor", "chromedriver is missing")
+        yield skipped("browser CPU", "chromedriver is not installed")
 
 
 if __name__ == "__main__":

@@ -1,7 +1,7 @@
-"""Measures shared volumes on three nodes of this machine: beside a local folder, and beside
-GlusterFS with its own settings, which are faster but let a node read what another one has replaced.
+"""Compare shared volumes on three nodes with a local directory and with default GlusterFS.
 
-The nodes share one disk and these processors, so that only the ratios count.
+The GlusterFS defaults are faster, but allow a node to read stale data that another node has
+replaced. The nodes share this machine's disk and CPUs, so only the ratios are meaningful.
 """
 
 from __future__ import annotations
@@ -21,10 +21,10 @@ from tests.support.local_cluster import eventually
 from tests.support.storing import StoringMachine, storing_cluster, why_not
 
 MIB = 1 << 20
-# What Skep turns off, and GlusterFS has on.
+# Caches that GlusterFS enables by default and Skep disables.
 CACHES = ("quick-read", "io-cache", "stat-prefetch", "read-ahead", "open-behind")
-# Executed on a node, in an empty folder, with a divisor of all counts. Prints the seconds of each
-# measurement.
+# Runs on a node. Takes an empty directory and a divisor for all counts, and prints the duration of
+# each workload in seconds.
 PROGRAM = f"""
 import json, os, sys, time
 from concurrent.futures import ThreadPoolExecutor
@@ -66,9 +66,9 @@ def timed(work):
 
 print(json.dumps({{
     "200 files of 4 KiB": timed(lambda: [write(str(n), 1, bytes(4096), False) for n in times(200)]),
-    "the same, 8 at a time": timed(write_together),
-    "20 times 4 KiB, synced": timed(append_synced),
-    "a file replaced 20 times": timed(replace_synced),
+    "200 files of 4 KiB, 8 at a time": timed(write_together),
+    "20 appends of 4 KiB, synced": timed(append_synced),
+    "one file replaced 20 times": timed(replace_synced),
     "128 MiB, synced": timed(lambda: write("a", 128, bytes({MIB}), True)),
 }}))
 """
@@ -77,21 +77,24 @@ print(json.dumps({{
 def measured(
     effort: Effort, folder: str, machine: StoringMachine | None = None
 ) -> dict[str, float]:
-    """The medians of several rounds, in seconds."""
+    """Return the median duration of each workload over several rounds, in seconds."""
     rounds, divisor = effort.of((3, 1), (1, 1), (1, 1000))
     command = (sys.executable, "-c", PROGRAM, folder, str(divisor))
-    found = []
+    results = []
     for _ in range(rounds):
         if machine is None:
             text = subprocess.run(command, capture_output=True, text=True, check=True).stdout
         else:
             text = machine.execute(*command)
-        found.append(json.loads(text))
-    return {name: statistics.median(each[name] for each in found) for name in found[0]}
+        results.append(json.loads(text))
+    return {name: statistics.median(result[name] for result in results) for name in results[0]}
 
 
 def set_options(machine: StoringMachine, *options: str) -> bool:
-    """Whether GlusterFS has taken these options: it refuses them while Skep asks another node."""
+    """Set GlusterFS volume options and return whether it succeeded.
+
+    GlusterFS rejects the change while Skep is querying another node.
+    """
     with contextlib.suppress(AssertionError):
         command = f"{machine.root}/var/lib/skep-agent/storage/gluster"
         return "success" in machine.execute(command, "volume", "set", "skep", *options)
@@ -99,7 +102,7 @@ def set_options(machine: StoringMachine, *options: str) -> bool:
 
 
 def memory_mib(machine: StoringMachine) -> float:
-    """The memory of GlusterFS' processes on a node."""
+    """Return the resident memory of the GlusterFS processes on a node, in MiB."""
     total = 0
     for pid in machine.pids():
         status = Path(f"/proc/{pid}/status").read_text()
@@ -109,37 +112,39 @@ def memory_mib(machine: StoringMachine) -> float:
 
 
 def main() -> None:
-    """Measure and print."""
-    run("volumes", "shared volumes, beside a local folder and GlusterFS", measure)
+    """Run the benchmark and print its results."""
+    run("volumes", "compare shared volumes with a local directory and default GlusterFS", measure)
 
 
 def measure(effort: Effort) -> Iterator[Row]:
-    """The same work in a local folder, a shared volume, and one with GlusterFS' own settings."""
+    """Run the workloads in a local directory, a shared volume, and a default GlusterFS mount."""
     if reason := why_not():
         yield skipped("shared volumes", reason)
         return
     with tempfile.TemporaryDirectory() as name:
-        folder = Path(name)
-        local = measured(effort, str(folder / "local"))
-        with storing_cluster(folder, effort.of(3, 3, 1)) as machines:
+        directory = Path(name)
+        local = measured(effort, str(directory / "local"))
+        with storing_cluster(directory, effort.of(3, 3, 1)) as machines:
             first, last = machines[0], machines[-1]
             volumes = last.execute("sh", "-c", "echo /run/skep-shared/*/").strip()
             ours = measured(effort, f"{volumes}/bench", last)
             memory = max(memory_mib(machine) for machine in machines)
             caches = (word for cache in CACHES for word in (f"performance.{cache}", "on"))
-            eventually(partial(set_options, first, *caches), 60.0, "GlusterFS has its own settings")
+            eventually(
+                partial(set_options, first, *caches), 60.0, "default GlusterFS settings applied"
+            )
             last.execute("mkdir", "/run/defaults")
-            # This client is not confined, and needs the keys where GlusterFS looks for them.
+            # This client is not sandboxed, so it needs the keys in GlusterFS's default locations.
             keys = f"{last.root}/var/lib/skep-agent/storage/keys"
             last.execute("sh", "-ec", f"cp {keys}/* /etc/ssl; cp {keys}/* /usr/lib/ssl")
             last.execute("touch", "/var/lib/glusterd/secure-access")
             server = f"--volfile-server={first.address}"
             last.execute("glusterfs", server, "--volfile-id=/skep", "/run/defaults")
             defaults = measured(effort, "/run/defaults/bench", last)
-    for what, took_s in ours.items():
-        yield Row(what, "s", took_s, "local", local[what])
-        yield Row(what, "s", took_s, "GlusterFS", defaults[what])
-    yield Row("memory of GlusterFS on a node, most", "MiB", memory)
+    for workload, took_s in ours.items():
+        yield Row(workload, "s", took_s, "local", local[workload])
+        yield Row(workload, "s", took_s, "GlusterFS", defaults[workload])
+    yield Row("GlusterFS memory per node, max", "MiB", memory)
 
 
 if __name__ == "__main__":

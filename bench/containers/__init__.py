@@ -1,1 +1,1 @@
-"""Containers on three nodes: Skep with the Docker engine beside Docker Swarm, in the same run."""
+"""Container benchmarks on three nodes: Skep with the Docker engine compared with Docker Swarm."""

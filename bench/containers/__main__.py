@@ -1,8 +1,8 @@
-"""`python -m bench.containers`: needs root, Docker (with runc and containerd) and busybox.
+"""Compare Skep with Docker Swarm. Requires root, Docker (with runc and containerd) and busybox.
 
-Each side has three nodes, each with a dockerd in a network namespace. Images, commands and the
-polling interval are the same. Where this machine can't run them, the table shows Swarm's recorded
-figures and makes no claim about Skep.
+Each orchestrator has three nodes, each running dockerd in a network namespace. Both use the same
+images, commands and polling interval. If this machine cannot run them, the table shows only Swarm's
+recorded results.
 """
 
 from __future__ import annotations
@@ -25,34 +25,36 @@ NODES = 3
 
 
 def main() -> None:
-    """Measure and print."""
-    run("containers", "containers on three nodes, beside Docker Swarm", measure)
+    """Run the benchmark and print its results."""
+    run("containers", "compare container operations on three nodes with Docker Swarm", measure)
 
 
 def measure(effort: Effort) -> Iterable[Row]:
-    """Both sides run all the time, so that each measurement includes the other side's idle
-    daemons."""
-    why = why_not()
-    if why:
-        yield from figures.recorded(why)
+    """Measure both orchestrators.
+
+    Both stay up throughout, so each measurement includes the other one's idle daemons.
+    """
+    reason = why_not()
+    if reason:
+        yield from figures.recorded(reason)
         return
     nodes = effort.of(NODES, NODES, 1)
     with (
-        tempfile.TemporaryDirectory(prefix="skep-bench-") as folder,
-        swarm(Path(folder) / "swarm", nodes) as peer,
-        skep(Path(folder) / "skep", nodes) as ours,
+        tempfile.TemporaryDirectory(prefix="skep-bench-") as directory,
+        swarm(Path(directory) / "swarm", nodes) as peer,
+        skep(Path(directory) / "skep", nodes) as ours,
     ):
         yield from figures.measured(ours, peer, effort)
 
 
 @contextlib.contextmanager
 def swarm(folder: Path, nodes: int) -> Iterator[Side]:
-    """Managers in namespaces of their own."""
+    """Start a swarm with each manager in a separate network namespace."""
     with netns.lab(nodes) as lab:
-        places = [Place(node, folder / node, lab.path(node)) for node in lab.nodes]
-        with daemons(places) as made:
-            give_images(made, IMAGE, RELEASES)
-            peer = Swarm(made)
+        configs = [Place(node, folder / node, lab.path(node)) for node in lab.nodes]
+        with daemons(configs) as running:
+            give_images(running, IMAGE, RELEASES)
+            peer = Swarm(running)
             peer.found([lab.address(node) for node in lab.nodes])
             yield peer
 

@@ -1,8 +1,8 @@
-"""Runs three dockerd on one machine, as if each had a node of its own.
+"""Run three Docker daemons on one machine, as if each were on a separate node.
 
-Each has its own folder (data, state, socket, containerd), network namespace and host name, and
-optionally its own mounts: daemons that share /run/xtables.lock wait for each other, and one whose
-/etc/resolv.conf names an unreachable resolver waits for it with each task.
+Each daemon has its own directory (data, state, socket, containerd), network namespace and hostname,
+and optionally its own mount namespace. Without one, daemons contend for /run/xtables.lock, and an
+unreachable resolver in /etc/resolv.conf delays every task.
 """
 
 from __future__ import annotations
@@ -28,34 +28,37 @@ GONE_WITHIN_S = 10.0
 
 
 def why_not() -> str:
-    """Why such daemons can't run here; "" if they can."""
+    """Return the reason why the daemons cannot run on this machine, or "" if they can."""
     missing = [name for name in NEEDED if shutil.which(name) is None]
     if missing:
-        return f"there is no {', '.join(missing)}"
+        return f"not installed: {', '.join(missing)}"
     if not BUSYBOX.exists():
-        return f"there is no {BUSYBOX} to make an image of"
+        return f"{BUSYBOX} not found; it is required to build the test image"
     return netns.why_not()
 
 
 @dataclass(frozen=True)
 class Place:
-    """Settings of a daemon: its host name, folder, network namespace and further options.
-    `is_apart`: with its own mounts."""
+    """Configuration of a Docker daemon."""
 
     name: str
+    """Hostname."""
     folder: Path
     namespace: Path
+    """Path of the network namespace."""
     flags: tuple[str, ...] = ()
+    """Additional dockerd flags."""
     is_apart: bool = True
+    """Whether the daemon runs in a separate mount namespace."""
 
     @property
     def socket(self) -> Path:
-        """The path of its API's socket."""
+        """Path of the API socket."""
         return self.folder / "docker.sock"
 
 
 class Daemon:
-    """One dockerd with its containerd."""
+    """A dockerd process and its containerd."""
 
     def __init__(self, place: Place) -> None:
         self.place = place
@@ -64,17 +67,17 @@ class Daemon:
 
     @property
     def pid(self) -> int:
-        """The pid of the dockerd."""
+        """PID of dockerd."""
         assert self._process is not None, "not started"
         return self._process.pid
 
     def start(self) -> None:
-        """Start it; `until_up` waits for it."""
-        place = self.place
-        place.folder.mkdir(parents=True, exist_ok=True)
-        with (place.folder / "dockerd.log").open("ab") as log:
+        """Start the daemon without waiting for it to be ready."""
+        config = self.place
+        config.folder.mkdir(parents=True, exist_ok=True)
+        with (config.folder / "dockerd.log").open("ab") as log:
             self._process = subprocess.Popen(
-                _command(place),
+                _command(config),
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
@@ -82,9 +85,9 @@ class Daemon:
             )
 
     def until_up(self) -> None:
-        """Wait until it answers."""
+        """Wait until the daemon responds to API requests."""
 
-        def answers() -> bool:
+        def responds() -> bool:
             assert self._process is not None, "not started"
             assert self._process.poll() is None, self._last_words()
             with contextlib.suppress(OSError):
@@ -92,10 +95,10 @@ class Daemon:
                 return True
             return False
 
-        eventually(answers, UP_WITHIN_S, f"dockerd {self.place.name}")
+        eventually(responds, UP_WITHIN_S, f"dockerd {self.place.name}")
 
     def stop(self) -> None:
-        """Stop its containers, then the daemon, then all remaining processes. Idempotent."""
+        """Stop the containers, the daemon and any remaining processes. Idempotent."""
         if self._process is None:
             return
         with contextlib.suppress(Exception):
@@ -120,18 +123,18 @@ class Daemon:
 
 @contextlib.contextmanager
 def daemons(places: Sequence[Place]) -> Iterator[tuple[Daemon, ...]]:
-    """Running daemons, which are stopped afterwards and their folders deleted."""
-    made = tuple(Daemon(place) for place in places)
+    """Start Docker daemons. On exit, stop them and delete their directories."""
+    running = tuple(Daemon(config) for config in places)
     try:
-        for each in made:
-            each.start()
-        for each in made:
-            each.until_up()
-        yield made
+        for daemon in running:
+            daemon.start()
+        for daemon in running:
+            daemon.until_up()
+        yield running
     finally:
-        for each in made:
-            each.stop()
-            shutil.rmtree(each.place.folder, ignore_errors=True)
+        for daemon in running:
+            daemon.stop()
+            shutil.rmtree(daemon.place.folder, ignore_errors=True)
 
 
 def give_images(made: Iterable[Daemon], name: str, releases: Iterable[str]) -> None:
@@ -142,37 +145,37 @@ def give_images(made: Iterable[Daemon], name: str, releases: Iterable[str]) -> N
 
 
 def engine_processes(daemons: Iterable[Daemon]) -> dict[str, list[int]]:
-    """The pids of each node's dockerd and of its containerd, which is a child process."""
+    """Return the PIDs of each node's dockerd and its containerd child process."""
     pids = [daemon.pid for daemon in daemons]
     return {"dockerd": pids, "containerd": [_child(pid) for pid in pids]}
 
 
 def _child(pid: int) -> int:
-    # A thread lists only the children that it has started itself.
+    # Each thread lists only the children that it started.
     for task in Path(f"/proc/{pid}/task").iterdir():
         for child in (task / "children").read_text().split():
             if b"containerd" in Path(f"/proc/{child}/cmdline").read_bytes():
                 return int(child)
-    raise AssertionError(f"dockerd {pid} has no containerd")
+    raise AssertionError(f"dockerd {pid} has no containerd child process")
 
 
 def _command(place: Place) -> tuple[str, ...]:
-    folder = place.folder
+    directory = place.folder
     dockerd = (
         "dockerd",
         f"--host=unix://{place.socket}",
-        f"--data-root={folder}/data",
-        f"--exec-root={folder}/exec",
-        f"--pidfile={folder}/dockerd.pid",
+        f"--data-root={directory}/data",
+        f"--exec-root={directory}/exec",
+        f"--pidfile={directory}/dockerd.pid",
         *place.flags,
     )
     inside = ("nsenter", f"--net={place.namespace}", "--")
     if not place.is_apart:
         return (*inside, *dockerd)
-    (folder / "run").mkdir(exist_ok=True)
-    (folder / "xtables.lock").touch()
-    (folder / "hosts").write_text(f"127.0.0.1 localhost {place.name}\n")
-    (folder / "resolv.conf").write_text("")
+    (directory / "run").mkdir(exist_ok=True)
+    (directory / "xtables.lock").touch()
+    (directory / "hosts").write_text(f"127.0.0.1 localhost {place.name}\n")
+    (directory / "resolv.conf").write_text("")
     script = (
         'mkdir -p /run/docker; touch /run/xtables.lock; mount --bind "$0/run" /run/docker; '
         'mount --bind "$0/xtables.lock" /run/xtables.lock; mount --bind "$0/hosts" /etc/hosts; '
@@ -180,16 +183,18 @@ def _command(place: Place) -> tuple[str, ...]:
     )
     return (
         *inside,
-        *("unshare", "--mount", "--uts", "sh", "-ec", script, str(folder), place.name),
+        *("unshare", "--mount", "--uts", "sh", "-ec", script, str(directory), place.name),
         *dockerd,
     )
 
 
 def _leftovers(folder: Path) -> list[int]:
-    """Processes with this folder on their command line, and their children: a killed daemon
-    leaves its containerd, shims and their processes."""
+    """Return the processes with this directory on their command line, and their descendants.
+
+    A killed daemon leaves containerd, the shims and their processes running.
+    """
     parents: dict[int, int] = {}
-    found: set[int] = set()
+    pids: set[int] = set()
     for entry in Path("/proc").iterdir():
         if not entry.name.isdigit() or int(entry.name) == os.getpid():
             continue
@@ -197,24 +202,26 @@ def _leftovers(folder: Path) -> list[int]:
             pid = int(entry.name)
             parents[pid] = int((entry / "stat").read_text().rpartition(")")[2].split()[1])
             if f"{folder}/".encode() in (entry / "cmdline").read_bytes():
-                found.add(pid)
-    while more := {pid for pid, parent in parents.items() if parent in found} - found:
-        found |= more
-    return sorted(found)
+                pids.add(pid)
+    while more := {pid for pid, parent in parents.items() if parent in pids} - pids:
+        pids |= more
+    return sorted(pids)
 
 
 def _end(pids: Iterable[int]) -> None:
     for pid in pids:
         with contextlib.suppress(ProcessLookupError):
             os.kill(pid, signal.SIGKILL)
-    ends = time.monotonic() + GONE_WITHIN_S
-    while any(is_alive(pid) for pid in pids) and time.monotonic() < ends:
+    deadline = time.monotonic() + GONE_WITHIN_S
+    while any(is_alive(pid) for pid in pids) and time.monotonic() < deadline:
         time.sleep(0.05)
 
 
 def _mounts(folder: Path) -> list[str]:
-    """Mount points below this folder; innermost first."""
+    """Return the mount points under a directory, innermost first."""
     lines = Path("/proc/self/mounts").read_text().splitlines()
     return [
-        place for line in reversed(lines) if (place := line.split()[1]).startswith(f"{folder}/")
+        mount_point
+        for line in reversed(lines)
+        if (mount_point := line.split()[1]).startswith(f"{folder}/")
     ]

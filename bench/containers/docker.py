@@ -1,4 +1,4 @@
-"""A client for the parts of Docker's Engine API that the benchmark needs, over a unix socket."""
+"""A minimal Docker Engine API client over a Unix socket."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ SERVICE_LABEL = "com.docker.swarm.service.name"
 
 
 class DockerError(Exception):
-    """dockerd refused a request; the message is its reason."""
+    """dockerd rejected a request."""
 
 
 class Docker:
@@ -32,33 +32,39 @@ class Docker:
     def ask(
         self, method: str, path: str, body: Any = None, *, query: dict[str, Any] | None = None
     ) -> Any:
-        """Send a request and return the decoded answer. Raises DockerError for a refusal,
-        OSError for no answer."""
+        """Send a request and return the decoded response.
+
+        Raises:
+            DockerError: dockerd responded with an error status.
+            OSError: The connection failed or timed out.
+        """
         data = None if body is None else json.dumps(body).encode()
         return self._send(method, path, data, "application/json", query)
 
     def get(self, path: str, **query: Any) -> Any:
-        """`ask("GET", ...)`."""
+        """Send a GET request."""
         return self.ask("GET", path, query=query)
 
     def post(self, path: str, body: Any = None, **query: Any) -> Any:
-        """`ask("POST", ...)`."""
+        """Send a POST request."""
         return self.ask("POST", path, body, query=query)
 
     def containers(self, service: str | None = None) -> list[dict[str, Any]]:
-        """All containers of a service, or of any, including ended ones."""
+        """List the containers of one service or of all services, including exited containers."""
         label = SERVICE_LABEL if service is None else f"{SERVICE_LABEL}={service}"
-        found: list[dict[str, Any]] = self.get(
+        containers: list[dict[str, Any]] = self.get(
             "/containers/json", all="1", filters=json.dumps({"label": [label]})
         )
-        return found
+        return containers
 
     def remove_container(self, container: str) -> None:
-        """`docker container rm -f`."""
+        """Force-remove a container, like `docker container rm -f`."""
         self.ask("DELETE", f"/containers/{container}", query={"force": "1"})
 
     def import_image(self, name: str, release: str) -> None:
-        """Build an image of this machine's busybox, "name:release"; the releases differ."""
+        """Create the image "name:release" from the host's busybox. Each release is a distinct
+        image.
+        """
         query = {
             "fromSrc": "-",
             "repo": name,
@@ -78,15 +84,15 @@ class Docker:
         headers = {"Content-Type": kind} if data is not None else {}
         try:
             self._connection.request(method, url, body=data, headers=headers)
-            answer = self._connection.getresponse()
-            content = answer.read()
+            response = self._connection.getresponse()
+            content = response.read()
         except (OSError, http.client.HTTPException):
             # The next request opens a new connection.
             self._connection.close()
             raise
-        if answer.status >= 400:
-            raise DockerError(f"{method} {path}: {answer.status} {content.decode()[:500]}")
-        is_json = (answer.getheader("Content-Type") or "").startswith("application/json")
+        if response.status >= 400:
+            raise DockerError(f"{method} {path}: {response.status} {content.decode()[:500]}")
+        is_json = (response.getheader("Content-Type") or "").startswith("application/json")
         return json.loads(content) if is_json and path != "/images/create" and content else content
 
 
@@ -102,11 +108,11 @@ class _UnixConnection(http.client.HTTPConnection):
 
 
 def _root() -> bytes:
-    """A root file system as a tar archive."""
+    """Return a root file system as a tar archive."""
     packed = io.BytesIO()
     with tarfile.open(fileobj=packed, mode="w") as archive:
-        for folder in ("bin", "etc", "tmp", "proc", "sys", "dev"):
-            entry = tarfile.TarInfo(folder)
+        for directory in ("bin", "etc", "tmp", "proc", "sys", "dev"):
+            entry = tarfile.TarInfo(directory)
             entry.type, entry.mode = tarfile.DIRTYPE, 0o755
             archive.addfile(entry)
         data = BUSYBOX.read_bytes()

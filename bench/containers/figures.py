@@ -1,4 +1,4 @@
-"""The rows of the table: trials of both sides in turns, and their aims."""
+"""Run trials on both orchestrators alternately, and build the result rows with their targets."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ T = TypeVar("T")
 
 FEW, MANY = 10, 50
 # Medians on the host network and the overlay, on an idle machine with two cores.
-SWARM = "Docker Swarm 20.10.24, three nodes on two quiet cores, 2026-11-25"
+SWARM = "Docker Swarm 20.10.24, three nodes on two idle cores, 2026-11-25"
 CREATED_S = {
     (FEW, Net.HOST): 0.93,
     (FEW, Net.OVERLAY): 3.1,
@@ -39,34 +39,36 @@ CREATED_AIM = {Net.HOST: 0.9, Net.OVERLAY: 0.6}
 UPDATED_AIM = {Order.STOP_FIRST: 0.3, Order.START_FIRST: 0.6}
 REMOVED_AIM_S = 2.0
 REPLACED_AIM = 1.0
-# Both sides use containerd's shim; two of them differ by some tenths of a megabyte.
+# Both sides use the containerd shim, whose memory usage varies by a few tenths of a megabyte.
 MEMORY_AIM = 1.05
 
 
 @dataclass(frozen=True)
 class Sides:
-    """Both orchestrators, and the trials that they are given."""
+    """Both orchestrators and the trials to run on them."""
 
     ours: Side
     peer: Side
     preflight: Trials
 
     def in_turns(self, trial: Callable[[Side], T], count: int) -> tuple[list[T], list[T]]:
-        """Our results and the peer's. Alternates which side goes first."""
-        mine: list[T] = []
+        """Run a trial on both sides, alternating which goes first. Return Skep's and the peer's
+        results.
+        """
+        ours: list[T] = []
         theirs: list[T] = []
         for number in range(count):
-            turn = ((self.ours, mine), (self.peer, theirs))
+            turn = ((self.ours, ours), (self.peer, theirs))
             for side, results in turn if number % 2 == 0 else turn[::-1]:
                 results.append(trial(side))
-        return mine, theirs
+        return ours, theirs
 
 
 def measured(ours: Side, peer: Side, effort: Effort) -> Iterator[Row]:
-    """All figures, both sides in turns."""
+    """Run all trials on both orchestrators."""
     sides = Sides(ours, peer, effort.of(Trials(), Trials(), Trials(quiet_s=0.0)))
     if effort is not Effort.ONCE:
-        # The first trial reads programs from the disk and allocates memory.
+        # Warm up: the first trial loads binaries from disk and allocates memory.
         sides.in_turns(lambda side: sides.preflight.create_and_remove(side, FEW, Net.HOST), 1)
     for replicas, count in effort.of({FEW: 5, MANY: 3}, {FEW: 2}, {1: 1}).items():
         for net in Net:
@@ -79,15 +81,15 @@ def measured(ours: Side, peer: Side, effort: Effort) -> Iterator[Row]:
 
 
 def recorded(why: str) -> Iterator[Row]:
-    """Swarm's recorded figures, where nothing can be measured."""
+    """Yield Swarm's recorded results, for machines that cannot run the benchmark."""
     for (replicas, net), value in CREATED_S.items():
         yield _recorded(_create_name(replicas, net), value, why)
     yield _recorded(_remove_name(FEW, Net.HOST), REMOVED_S, why)
     for order, value in UPDATED_S.items():
-        yield _recorded(f"{_update_name(order)} no old one runs", value, why)
+        yield _recorded(f"{_update_name(order)} old tasks stopped", value, why)
     for net, value in REPLACED_S.items():
         yield _recorded(_replace_name(net), value, why)
-    yield replace(_recorded("added by a task, RSS", SHIM_MB, why), unit="MB")
+    yield replace(_recorded("overhead per task, RSS", SHIM_MB, why), unit="MB")
 
 
 def _recorded(metric: str, value: float, why: str) -> Row:
@@ -103,7 +105,7 @@ def _remove_name(replicas: int, net: Net) -> str:
 
 
 def _update_name(order: Order) -> str:
-    return f"update {FEW} by {PARALLELISM}, {order.value}, until"
+    return f"update {FEW}, parallelism {PARALLELISM}, {order.value}, until"
 
 
 def _replace_name(net: Net) -> str:
@@ -114,14 +116,14 @@ def _created(sides: Sides, replicas: int, net: Net, count: int) -> Iterator[Row]
     def trial(side: Side) -> tuple[float, float]:
         return sides.preflight.create_and_remove(side, replicas, net)
 
-    mine, theirs = sides.in_turns(trial, count)
-    created = [[each[0] for each in side] for side in (mine, theirs)]
-    removed = [[each[1] for each in side] for side in (mine, theirs)]
+    ours, theirs = sides.in_turns(trial, count)
+    created = [[result[0] for result in side] for side in (ours, theirs)]
+    removed = [[result[1] for result in side] for side in (ours, theirs)]
     yield from _rows(_create_name(replicas, net), sides.peer.name, created, CREATED_AIM[net])
     for row in _rows(_remove_name(replicas, net), sides.peer.name, removed, None):
-        # The aim is in seconds for small services.
-        is_aimed_at = replicas == FEW and row.skep is not None
-        yield _within(row, REMOVED_AIM_S) if is_aimed_at else row
+        # Small services have an absolute target, in seconds.
+        has_target = replicas == FEW and row.skep is not None
+        yield _within(row, REMOVED_AIM_S) if has_target else row
 
 
 def _within(row: Row, limit_s: float) -> Row:
@@ -131,11 +133,11 @@ def _within(row: Row, limit_s: float) -> Row:
 
 def _updated(sides: Sides, order: Order, replicas: int, count: int) -> Iterator[Row]:
     turns = sides.in_turns(lambda side: sides.preflight.update(side, replicas, order), count)
-    new = [[each[0] for each in side] for side in turns]
-    only = [[each[1] for each in side] for side in turns]
-    yield from _rows(f"{_update_name(order)} all new run", sides.peer.name, new, None)
+    new = [[result[0] for result in side] for side in turns]
+    only = [[result[1] for result in side] for side in turns]
+    yield from _rows(f"{_update_name(order)} new tasks running", sides.peer.name, new, None)
     yield from _rows(
-        f"{_update_name(order)} no old one runs", sides.peer.name, only, UPDATED_AIM[order]
+        f"{_update_name(order)} old tasks stopped", sides.peer.name, only, UPDATED_AIM[order]
     )
 
 
@@ -148,34 +150,40 @@ def _replaced(sides: Sides, net: Net, replicas: int, count: int) -> Iterator[Row
 def _rows(
     name: str, peer: str, times: Sequence[Sequence[float]], greatest: float | None
 ) -> Iterator[Row]:
-    """The medians with the aim for their ratio, and the p90 of both."""
-    mine, theirs = times
-    row = paired(Row(f"{name}, median of {len(mine)}", "s", None, peer), mine, theirs)
+    """Yield the medians with the target for their ratio, then the p90 of both sides."""
+    ours, theirs = times
+    row = paired(Row(f"{name}, median of {len(ours)}", "s", None, peer), ours, theirs)
     yield with_greatest_ratio(row, greatest)
-    late = (percentile(each, 0.9) for each in times)
+    late = (percentile(samples, 0.9) for samples in times)
     yield Row(f"{name}, p90", "s", next(late), peer, next(late))
 
 
 def _remembered(sides: Sides, replicas: int) -> Iterator[Row]:
-    """A service on each side, one after the other, because both identify its processes as new
-    ones."""
+    """Measure the memory usage of a service on each side.
+
+    The sides run sequentially, because a service's processes are identified by being new.
+    """
     added: list[memory.Memory] = []
     kinds: list[dict[str, list[memory.Memory]]] = []
     for side in (sides.ours, sides.peer):
         before = memory.processes()
-        with sides.preflight.service(side, a_service(replicas)) as wish:
-            added.append(memory.beside_tasks(side, wish.name, before))
+        with sides.preflight.service(side, a_service(replicas)) as service:
+            added.append(memory.beside_tasks(side, service.name, before))
             own = side.own_processes().items()
             kinds.append({kind: [memory.of([pid]) for pid in pids] for kind, pids in own})
-    for what in ("rss", "pss"):
-        mine, theirs = (getattr(each, what) for each in added)
-        name = f"added by a task, {what.upper()}"
-        yield against(name, "MB", mine, (sides.peer.name, theirs), MEMORY_AIM)
+    for metric in ("rss", "pss"):
+        ours, theirs = (getattr(usage, metric) for usage in added)
+        name = f"overhead per task, {metric.upper()}"
+        yield against(name, "MB", ours, (sides.peer.name, theirs), MEMORY_AIM)
     for kind, nodes in kinds[0].items():
-        for what in ("rss", "pss"):
-            most = max(getattr(each, what) for each in nodes)
-            name = f"{kind} with {replicas} tasks, {what.upper()}, most"
-            others = [getattr(each, what) for each in kinds[1].get(kind, ())]
+        for metric in ("rss", "pss"):
+            highest = max(getattr(usage, metric) for usage in nodes)
+            name = f"{kind} with {replicas} tasks, {metric.upper()}, max"
+            peer_values = [getattr(usage, metric) for usage in kinds[1].get(kind, ())]
             yield Row(
-                name, "MB", most, sides.peer.name if others else "-", max(others, default=None)
+                name,
+                "MB",
+                highest,
+                sides.peer.name if peer_values else "-",
+                max(peer_values, default=None),
             )

@@ -1,6 +1,7 @@
-"""Skep's side: a local cluster of three managers and three workers, with a dockerd for each worker.
+"""The Skep side: a local cluster of three managers and three workers, with one dockerd per worker.
 
-The managers are separate processes and run no tasks. Swarm's managers are part of its dockerd.
+Skep's managers are separate processes and run no tasks, whereas Swarm's managers are part of
+dockerd.
 """
 
 from __future__ import annotations
@@ -49,63 +50,63 @@ from tests.support.local_cluster import LocalCluster, local_cluster
 NETWORK = "over"
 WORKERS = ("w1", "w2", "w3")
 ORDERS = {Order.STOP_FIRST: UpdateOrder.STOP_FIRST, Order.START_FIRST: UpdateOrder.START_FIRST}
-# Containers are on Skep's networks, so these daemons need none.
+# Containers use Skep's networks, so Docker's networking is disabled.
 FLAGS = ("--iptables=false", "--ip6tables=false", "--bridge=none")
 
 
 class Skep:
-    """`Side` for Skep."""
+    """The `Side` implementation for Skep."""
 
     name = "Skep"
 
     def __init__(self, cluster: LocalCluster, sdk: sync.Cluster, daemons: Sequence[Daemon]) -> None:
-        self.engines: tuple[Docker, ...] = tuple(each.docker for each in daemons)
-        self.directories_by_file = (cluster.home, *(each.place.folder for each in daemons))
+        self.engines: tuple[Docker, ...] = tuple(daemon.docker for daemon in daemons)
+        self.directories_by_file = (cluster.home, *(daemon.place.folder for daemon in daemons))
         self._cluster = cluster
         self._sdk = sdk
         self._daemons = tuple(daemons)
-        # Only the revision shows which release a task runs.
+        # A task's release can only be derived from its revision.
         self._releases: dict[tuple[str, int], str] = {}
         self._sdk.networks.create(NetworkSpec(name=NETWORK))
 
     def own_processes(self) -> Mapping[str, Sequence[int]]:
         """See `Side`."""
-        found: dict[str, list[int]] = engine_processes(self._daemons)
+        pids: dict[str, list[int]] = engine_processes(self._daemons)
         for row in self._cluster.processes():
             kind = str(row["name"]).partition(".")[2] or "manager"
-            found.setdefault(kind, []).append(int(row["pid"]))
-        return found
+            pids.setdefault(kind, []).append(int(row["pid"]))
+        return pids
 
     def create(self, wish: Wish) -> None:
         """See `Side`."""
-        is_over = wish.net is Net.OVERLAY
+        is_overlay = wish.net is Net.OVERLAY
         run = RunSpec(
             image=image(RELEASES[0]),
             command=COMMAND,
-            container=ContainerSpec(network_mode="" if is_over else "host"),
+            container=ContainerSpec(network_mode="" if is_overlay else "host"),
         )
         task = TaskSpec(
             run=run,
             engine="docker",
             restart=RestartPolicy(delay_ns=0),
-            networks=(NetworkUse(network=NETWORK),) if is_over else (),
+            networks=(NetworkUse(network=NETWORK),) if is_overlay else (),
         )
         spec = ServiceSpec(
             name=wish.name,
             task=task,
             replicas=wish.replicas,
-            # Swarm begins its next tasks without watching the first ones, so this does as well.
+            # Match Swarm, which continues an update without monitoring the first tasks.
             update=UpdatePolicy(parallelism=PARALLELISM, order=ORDERS[wish.order], monitor_ns=0),
-            endpoint_mode=EndpointMode.DNSRR if is_over else EndpointMode.VIP,
+            endpoint_mode=EndpointMode.DNSRR if is_overlay else EndpointMode.VIP,
         )
-        # The other side asks no registry either.
-        made = self._sdk.services.create(spec, resolve_image=ResolveImage.NEVER)
-        self._releases[made.id, made.revision] = RELEASES[0]
+        # Swarm does not query a registry here either.
+        service = self._sdk.services.create(spec, resolve_image=ResolveImage.NEVER)
+        self._releases[service.id, service.revision] = RELEASES[0]
 
     def update(self, name: str) -> None:
         """See `Side`."""
-        made = self._sdk.services.change(name, _next_release, resolve_image=ResolveImage.NEVER)
-        self._releases[made.id, made.revision] = RELEASES[1]
+        service = self._sdk.services.change(name, _next_release, resolve_image=ResolveImage.NEVER)
+        self._releases[service.id, service.revision] = RELEASES[1]
 
     def remove(self, name: str) -> None:
         """See `Side`."""
@@ -130,21 +131,21 @@ def _next_release(spec: ServiceSpec) -> ServiceSpec:
 
 @contextlib.contextmanager
 def skep(folder: Path, nodes: int) -> Iterator[Side]:
-    """A cluster with so many managers, and as many workers that run containers."""
+    """Start a cluster with `nodes` managers and the same number of workers that run containers."""
     runtime, settings = folder / "runtime", folder / "daemon.json"
     setup.install(runtime)
     setup.configure(settings, runtime / setup.PROGRAM)
     flags = (*FLAGS, f"--config-file={settings}")
     with contextlib.ExitStack() as stack:
         lab = stack.enter_context(netns.lab(nodes))
-        places = [
-            # The daemons must see the network namespaces that netproxies mount.
+        configs = [
+            # The daemons must see the network namespaces that netproxy mounts.
             Place(worker, folder / worker, lab.path(node), flags, is_apart=False)
             for worker, node in zip(WORKERS[:nodes], lab.nodes, strict=True)
         ]
-        made = stack.enter_context(daemons(places))
-        give_images(made, IMAGE, RELEASES)
-        yield stack.enter_context(_cluster(folder / "home", made))
+        running = stack.enter_context(daemons(configs))
+        give_images(running, IMAGE, RELEASES)
+        yield stack.enter_context(_cluster(folder / "home", running))
 
 
 @contextlib.contextmanager
@@ -157,19 +158,19 @@ def _cluster(home: Path, made: Sequence[Daemon]) -> Iterator[Skep]:
         managers = [str(row["address"]) for row in rows if "." not in str(row["name"])]
         with sync.connect(managers, identity=cluster.identity) as sdk:
 
-            def is_whole() -> bool:
+            def all_ready() -> bool:
                 nodes = [node for node in sdk.nodes.list() if node.name in WORKERS]
                 return len(nodes) == len(made) and all(
                     node.state is NodeState.READY and "docker" in node.description.engines
                     for node in nodes
                 )
 
-            until(is_whole, "all nodes are ready")
+            until(all_ready, "all nodes are ready")
             yield Skep(cluster, sdk, made)
 
 
 def _turn_to(cluster: LocalCluster, daemon: Daemon) -> None:
-    """Configure a worker's agent to use its own daemon; local clusters share one."""
+    """Point a worker's agent at a dedicated daemon. By default, a local cluster shares one."""
     agent = f"{daemon.place.name}.agent"
     (path,) = cluster.home.glob(f"*/nodes/{daemon.place.name}/agent.json")
     config = json.loads(path.read_text()) | {"docker": f"unix://{daemon.place.socket}"}

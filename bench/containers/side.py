@@ -11,18 +11,18 @@ from typing import Protocol
 
 from bench.containers.docker import Docker
 
-# Ends immediately on SIGTERM.
+# Exits immediately on SIGTERM.
 COMMAND = ("sh", "-c", "trap 'exit 0' TERM; sleep 100000 & wait")
 IMAGE = "skep-bench"
 RELEASES = ("1", "2")
 PARALLELISM = 2
-# The polling interval for tasks on both sides: Swarm has no watch for tasks.
+# Both sides are polled at this interval, because Swarm cannot watch tasks.
 POLL_S = 0.05
 LIMIT_S = 120.0
 
 
 class Net(enum.Enum):
-    """The network of the tasks."""
+    """The network that the tasks use."""
 
     HOST = "host"
     OVERLAY = "overlay"
@@ -37,7 +37,7 @@ class Order(enum.Enum):
 
 @dataclass(frozen=True)
 class Wish:
-    """A service of `replicas` tasks that run `COMMAND`; restarts without delay."""
+    """A service with `replicas` tasks that run `COMMAND` and restart without delay."""
 
     name: str
     replicas: int
@@ -47,7 +47,7 @@ class Wish:
 
 @dataclass(frozen=True)
 class Seen:
-    """A task as its orchestrator lists it; `release` is the one that it was created for."""
+    """A task as listed by its orchestrator, with the release that it was created for."""
 
     task_id: str
     release: str
@@ -55,7 +55,7 @@ class Seen:
 
 
 class Side(Protocol):
-    """An orchestrator of three nodes, each with a dockerd of its own."""
+    """An orchestrator with three nodes, each running a separate dockerd."""
 
     @property
     def name(self) -> str:
@@ -69,42 +69,44 @@ class Side(Protocol):
 
     @property
     def directories_by_file(self) -> Sequence[Path]:
-        """The folders of its daemons, which appear on the command lines of daemons and shims."""
+        """The daemons' directories, which appear on the command lines of daemons and shims."""
         ...
 
     def own_processes(self) -> Mapping[str, Sequence[int]]:
-        """The pids of its permanent processes, by kind."""
+        """Return the PIDs of the orchestrator's long-running processes, by type."""
         ...
 
     def create(self, wish: Wish) -> None:
-        """Request a service of the first release; returns once that is accepted."""
+        """Create a service with the first release, without waiting for its tasks."""
         ...
 
     def update(self, name: str) -> None:
-        """Request the second release."""
+        """Start updating a service to the second release."""
         ...
 
     def remove(self, name: str) -> None:
-        """Request the removal of the service."""
+        """Start removing a service."""
         ...
 
     def tasks(self, name: str) -> Sequence[Seen]:
-        """Its tasks, including ended ones that are still listed."""
+        """List a service's tasks, including terminated tasks that are still retained."""
         ...
 
 
 def image(release: str) -> str:
-    """An image's name."""
+    """Return the image name for a release."""
     return f"{IMAGE}:{release}"
 
 
 def until(look: Callable[[], bool], what: str) -> float:
-    """The first time at which `look` was true, by `time.perf_counter`; checked every `POLL_S`."""
-    ends = time.perf_counter() + LIMIT_S
+    """Poll every `POLL_S` until a condition is true, and return `time.perf_counter()` at that
+    point.
+    """
+    deadline = time.perf_counter() + LIMIT_S
     while True:
-        asked = time.perf_counter()
+        polled_at = time.perf_counter()
         if look():
             return time.perf_counter()
-        if asked > ends:
-            raise AssertionError(f"not within {LIMIT_S:g} s: {what}")
-        time.sleep(max(0.0, asked + POLL_S - time.perf_counter()))
+        if polled_at > deadline:
+            raise AssertionError(f"timed out after {LIMIT_S:g} s waiting for: {what}")
+        time.sleep(max(0.0, polled_at + POLL_S - time.perf_counter()))

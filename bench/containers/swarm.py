@@ -1,4 +1,4 @@
-"""Docker Swarm: three managers, which run tasks as well, on three dockerd."""
+"""The Docker Swarm side: three managers that also run tasks."""
 
 from __future__ import annotations
 
@@ -24,17 +24,19 @@ PORT = 2377
 
 
 class Swarm:
-    """`Side` for Docker Swarm; all requests go to the first manager."""
+    """The `Side` implementation for Docker Swarm. All requests go to the first manager."""
 
     def __init__(self, daemons: Sequence[Daemon]) -> None:
-        self.engines: tuple[Docker, ...] = tuple(each.docker for each in daemons)
+        self.engines: tuple[Docker, ...] = tuple(daemon.docker for daemon in daemons)
         self._daemons = tuple(daemons)
-        self.directories_by_file = tuple(each.place.folder for each in daemons)
+        self.directories_by_file = tuple(daemon.place.folder for daemon in daemons)
         self._manager = self.engines[0]
         self.name = f"Swarm {self._manager.get('/version')['Version']}"
 
     def found(self, addresses: Sequence[str]) -> None:
-        """Join them into one swarm; `addresses` are the nodes', in the same order."""
+        """Initialize the swarm and join all nodes. `addresses` are in the same order as the
+        daemons.
+        """
         first, *others = (f"{address}:{PORT}" for address in addresses)
         listen = {"ListenAddr": first, "AdvertiseAddr": first}
         self._manager.post("/swarm/init", listen)
@@ -71,7 +73,7 @@ class Swarm:
             "UpdateConfig": policy,
         }
         if wish.net is Net.OVERLAY:
-            # Virtual addresses don't work on every kernel, and cost Swarm a little time.
+            # Virtual IPs do not work on every kernel, and slow Swarm down slightly.
             spec["EndpointSpec"] = {"Mode": "dnsrr"}
         self._manager.post("/services/create", spec)
 
@@ -89,14 +91,14 @@ class Swarm:
 
     def tasks(self, name: str) -> list[Seen]:
         """See `Side`."""
-        chosen = json.dumps({"service": [name]})
+        filters = json.dumps({"service": [name]})
         return [
             Seen(
                 task["ID"],
                 task["Spec"]["ContainerSpec"]["Image"].rpartition(":")[2],
                 task["Status"]["State"] == "running",
             )
-            for task in self._manager.get("/tasks", filters=chosen)
+            for task in self._manager.get("/tasks", filters=filters)
         ]
 
     def _is_whole(self) -> bool:

@@ -1,7 +1,7 @@
-"""One trial of each kind, the same for both sides.
+"""The trials that run on both orchestrators.
 
-The clock starts before the call that requests the change. "Running" is the state in the
-orchestrator's list of tasks, and "gone" means that none of the three dockerds lists a container.
+Timing starts before the call that requests the change. "Running" is the state in the orchestrator's
+task list, and "gone" means that none of the three Docker daemons lists a container.
 """
 
 from __future__ import annotations
@@ -22,58 +22,65 @@ _numbers = itertools.count(1)
 
 @dataclass(frozen=True)
 class Trials:
-    """Trials that don't affect each other: each waits until its service is gone, and `quiet_s`
-    between its steps. With 0, they wait only for what they measure."""
+    """Trials that are isolated from each other.
+
+    Each trial waits until its service is gone, and pauses for `quiet_s` between steps. If `quiet_s`
+    is 0, trials wait only for what they measure.
+    """
 
     quiet_s: float = QUIET_S
 
     def create_and_remove(self, side: Side, replicas: int, net: Net) -> tuple[float, float]:
-        """Seconds until all tasks run, and from the removal until no container is left."""
-        wish = _wish(replicas, net)
-        began = time.perf_counter()
-        side.create(wish)
-        created = _until_running(side, wish) - began
+        """Return the seconds until all tasks are running, and from removal until no container is
+        left.
+        """
+        request = _wish(replicas, net)
+        start_time = time.perf_counter()
+        side.create(request)
+        created = _until_running(side, request) - start_time
         time.sleep(self.quiet_s)
-        began = time.perf_counter()
-        side.remove(wish.name)
-        removed = _until_gone(side, wish) - began
+        start_time = time.perf_counter()
+        side.remove(request.name)
+        removed = _until_gone(side, request) - start_time
         time.sleep(self.quiet_s)
         return created, removed
 
     def update(self, side: Side, replicas: int, order: Order) -> tuple[float, float]:
-        """Seconds until all replicas run the next release, and until no task of the old one runs;
-        on the host network."""
-        with self.service(side, _wish(replicas, Net.HOST, order)) as wish:
-            began = time.perf_counter()
-            side.update(wish.name)
-            new = _until_running(side, wish, RELEASES[1]) - began
-            return new, _until_none_runs(side, wish, RELEASES[0]) - began
+        """Return the seconds until all replicas run the new release, and until no old task is
+        running.
+
+        The service uses the host network.
+        """
+        with self.service(side, _wish(replicas, Net.HOST, order)) as request:
+            start_time = time.perf_counter()
+            side.update(request.name)
+            new = _until_running(side, request, RELEASES[1]) - start_time
+            return new, _until_none_runs(side, request, RELEASES[0]) - start_time
 
     def replace(self, side: Side, net: Net, trials: int) -> list[float]:
-        """Seconds from the end of `docker container rm -f` of one of a few tasks until all run.
+        """Return the seconds from each `docker container rm -f` until all tasks are running again.
 
-        Each trial removes the container of another slot, because repeated failures of a slot delay
-        its restarts.
+        Each trial uses a different slot, because repeated failures in one slot delay its restarts.
         """
         times = []
-        with self.service(side, _wish(trials, net)) as wish:
-            for victim in [task.task_id for task in side.tasks(wish.name)]:
+        with self.service(side, _wish(trials, net)) as request:
+            for victim in [task.task_id for task in side.tasks(request.name)]:
                 docker, container = next(
-                    (docker, found["Id"])
+                    (docker, candidate["Id"])
                     for docker in side.engines
-                    for found in docker.containers(wish.name)
-                    if found["Labels"].get("com.docker.swarm.task.id") == victim
+                    for candidate in docker.containers(request.name)
+                    if candidate["Labels"].get("com.docker.swarm.task.id") == victim
                 )
-                began = time.perf_counter()
+                start_time = time.perf_counter()
                 docker.remove_container(container)
-                ended = _until_running(side, wish, without=victim)
-                times.append(ended - began)
+                replaced_at = _until_running(side, request, without=victim)
+                times.append(replaced_at - start_time)
                 time.sleep(self.quiet_s)
         return times
 
     @contextmanager
     def service(self, side: Side, wish: Wish) -> Iterator[Wish]:
-        """A running service in an otherwise idle cluster; removed at the end."""
+        """Run a service in an otherwise idle cluster, and remove it on exit."""
         side.create(wish)
         try:
             _until_running(side, wish)
@@ -87,7 +94,7 @@ class Trials:
 
 
 def a_service(replicas: int) -> Wish:
-    """A service on the host network, for inspection."""
+    """Return a request for a service on the host network."""
     return _wish(replicas, Net.HOST)
 
 
@@ -96,18 +103,18 @@ def _wish(replicas: int, net: Net, order: Order = Order.STOP_FIRST) -> Wish:
 
 
 def _until_running(side: Side, wish: Wish, release: str = RELEASES[0], without: str = "") -> float:
-    def is_right(task: Seen) -> bool:
+    def matches(task: Seen) -> bool:
         return task.is_running and task.release == release and task.task_id != without
 
-    return until(_all_are(side, wish, is_right), f"{wish.replicas} of {wish.name} run")
+    return until(_all_are(side, wish, matches), f"{wish.replicas} running tasks of {wish.name}")
 
 
 def _until_none_runs(side: Side, wish: Wish, release: str) -> float:
-    def is_over() -> bool:
+    def all_stopped() -> bool:
         tasks = side.tasks(wish.name)
         return not any(task.is_running and task.release == release for task in tasks)
 
-    return until(is_over, f"none of release {release} of {wish.name} runs")
+    return until(all_stopped, f"all tasks of release {release} of {wish.name} to stop")
 
 
 def _all_are(side: Side, wish: Wish, is_right: Callable[[Seen], bool]) -> Callable[[], bool]:
@@ -118,4 +125,4 @@ def _until_gone(side: Side, wish: Wish) -> float:
     def is_gone() -> bool:
         return not any(docker.containers(wish.name) for docker in side.engines)
 
-    return until(is_gone, f"no container of {wish.name}")
+    return until(is_gone, f"all containers of {wish.name} to be removed")

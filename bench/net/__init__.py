@@ -1,1 +1,1 @@
-"""Benchmarks of the network: `python -m bench.net`."""
+"""Network benchmarks. Run them with `python -m bench.net`."""

@@ -1,8 +1,8 @@
-"""Compares the network with the same path without it, and times changes until they are applied.
+"""Compare Skep's data planes with direct paths, and measure how fast endpoint changes propagate.
 
-Everything runs in network namespaces, which are removed at the end, with the load generators,
-servers and peers that are installed; missing ones are skipped with a message. Rates are ratios to
-the neighbouring measurement.
+Everything runs in temporary network namespaces. Measurements that need a missing load generator,
+server or proxy are skipped with a message. Rates are reported as ratios between consecutive
+measurements.
 """
 
 from __future__ import annotations
@@ -35,23 +35,30 @@ SECTIONS: dict[str, Callable[[Effort], Iterable[Row]]] = {
 
 
 def main() -> None:
-    """Measure and print."""
+    """Run the benchmark and print its results."""
     parser = argparse.ArgumentParser(add_help=False)
-    parser.add_argument("--only", action="append", choices=SECTIONS, help="default: all sections")
+    parser.add_argument(
+        "--only", action="append", choices=SECTIONS, help="section to run (default: all)"
+    )
     names = parser.parse_known_args()[0].only or SECTIONS
-    run("net", "what the network costs, and how fast it follows", partial(measure, names), parser)
+    run(
+        "net",
+        "measure data plane overhead and endpoint propagation",
+        partial(measure, names),
+        parser,
+    )
 
 
 def measure(names: Iterable[str], effort: Effort) -> Iterable[Row]:
-    """These sections."""
-    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+    """Run the specified sections."""
+    _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
     for name in names:
         yield from SECTIONS[name](effort)
 
 
 def _dns(effort: Effort) -> Iterable[Row]:
-    # `bench.dns` shows by itself that it can be measured.
+    # `bench.dns` has a separate smoke test.
     rows = () if effort is Effort.ONCE else dns.measure(effort)
     return (replace(row, metric=f"DNS: {row.metric}") for row in rows)
 

@@ -1,8 +1,9 @@
-"""Parses the output of load generators, and computes ratios of pairs.
+"""Parse the output of load generators, and compute ratios of paired measurements.
 
-Absolute rates depend on other load on the machine, so none has an aim. Paths are measured in turns,
-A B A B, and a result is the median of the ratios of neighbours. The CPU per request is that of
-the whole machine, since BPF and the rules work outside of any process: it needs a quiet one.
+Absolute rates depend on other load on the machine, so they have no targets. Paths are measured
+alternately (A B A B), and a result is the median ratio of consecutive measurements. CPU time per
+request is measured for the whole machine, because BPF programs and nftables rules run outside any
+process. The machine must therefore be idle.
 """
 
 from __future__ import annotations
@@ -18,41 +19,45 @@ from bench.report import Row, paired, with_greatest_ratio, with_least_ratio
 
 @dataclass(frozen=True)
 class Load:
-    """One kind of load: the names of its rate and cost, and their units. `cost` is in
-    `cost_unit` per request, of which a second of CPU has `costs_per_s`."""
+    """A type of load, with the labels and units of its rate and its CPU cost."""
 
     name: str
     unit: str
     cost: str
+    """Label of the CPU cost metric."""
     cost_unit: str
     costs_per_s: float
+    """Number of `cost_unit` in one second of CPU time."""
 
 
-KEPT = Load("kept-alive requests", "1/s", "CPU per request", "us", 1e6)
+KEPT = Load("keep-alive requests", "1/s", "CPU per request", "us", 1e6)
 NEW = Load("new connections", "1/s", "CPU per connection", "us", 1e6)
-BULK = Load("bulk, one stream", "Gbit/s", "CPU per GB", "s", 1.0)
+BULK = Load("throughput, one stream", "Gbit/s", "CPU per GB", "s", 1.0)
 LOADS = (KEPT, NEW, BULK)
 
 
 @dataclass(frozen=True)
 class Reading:
-    """One run of a load: requests per second, their number, and the CPU of the whole machine. The
-    number counts requests, connections or GB; `errors` describes failures."""
+    """The result of one load generator run."""
 
     rate: float
+    """Throughput, in the unit of the load."""
     pieces: float
+    """Number of requests, connections or GB."""
     cpu_s: float
+    """CPU time of the whole machine."""
     errors: str = ""
+    """Description of any failures."""
 
     @property
     def cpu_s_per_piece(self) -> float:
-        """Seconds of CPU per request."""
+        """CPU seconds per request, connection or GB."""
         return self.cpu_s / self.pieces
 
 
 @dataclass(frozen=True)
 class Aims:
-    """The lowest rate and the highest CPU, as multiples of the other path's; None: no aim."""
+    """Minimum rate and maximum CPU cost, relative to the other path. None means no target."""
 
     rate: float | None = None
     cpu: float | None = None
@@ -63,25 +68,25 @@ class BadOutput(Exception):
 
 
 def parse_wrk(text: str) -> tuple[float, float, str]:
-    """Answers per second, their number, and errors. Raises BadOutput."""
+    """Return the request rate, request count and errors from wrk's output. Raises BadOutput."""
     rate = re.search(r"^Requests/sec: +([\d.]+)", text, re.MULTILINE)
     count = re.search(r"^ +(\d+) requests in", text, re.MULTILINE)
     if rate is None or count is None or not int(count[1]):
-        raise BadOutput(f"wrk: {text.strip()[-200:] or 'nothing'}")
-    wrong = re.findall(r"^ +(Socket errors: .*|Non-2xx.*)$", text, re.MULTILINE)
-    return float(rate[1]), float(count[1]), "; ".join(wrong)
+        raise BadOutput(f"wrk: {text.strip()[-200:] or 'no output'}")
+    errors = re.findall(r"^ +(Socket errors: .*|Non-2xx.*)$", text, re.MULTILINE)
+    return float(rate[1]), float(count[1]), "; ".join(errors)
 
 
 def parse_iperf(text: str) -> tuple[float, float, str]:
-    """The received Gbit/s and GB. Raises BadOutput."""
+    """Return the received Gbit/s and GB from iperf3's output. Raises BadOutput."""
     try:
-        said = json.loads(text)
-        arrived = said["end"]["sum_received"]
-        gbit, gigabytes = arrived["bits_per_second"] / 1e9, arrived["bytes"] / 1e9
+        report = json.loads(text)
+        received = report["end"]["sum_received"]
+        gbit, gigabytes = received["bits_per_second"] / 1e9, received["bytes"] / 1e9
     except (ValueError, KeyError) as error:
-        raise BadOutput(f"iperf3: {text.strip()[-200:] or 'nothing'}") from error
+        raise BadOutput(f"iperf3: {text.strip()[-200:] or 'no output'}") from error
     if not gigabytes:
-        raise BadOutput("iperf3: nothing arrived")
+        raise BadOutput("iperf3: no data received")
     return gbit, gigabytes, ""
 
 
@@ -91,31 +96,33 @@ Readings = Mapping[Load, Sequence[Reading]]
 def compare(
     name: str, ours: Readings, peer: tuple[str, Readings], aims: Mapping[Load, Aims]
 ) -> Iterator[Row]:
-    """A path compared to another one of the same rounds: rates, then CPU."""
+    """Compare two paths from the same rounds. Yield a rate row and a CPU row for each load."""
     peer_name, theirs = peer
     for load, bounds in aims.items():
-        ours_of, theirs_of = ours[load], theirs[load]
-        note = _errors((*ours_of, *theirs_of))
+        our_samples, peer_samples = ours[load], theirs[load]
+        note = _errors((*our_samples, *peer_samples))
         row = Row(f"{name}: {load.name}", load.unit, None, peer_name, note=note)
-        row = paired(row, [each.rate for each in ours_of], [each.rate for each in theirs_of])
+        row = paired(
+            row, [sample.rate for sample in our_samples], [sample.rate for sample in peer_samples]
+        )
         yield with_least_ratio(row, bounds.rate)
-        costs, others = (
-            [load.costs_per_s * each.cpu_s_per_piece for each in which]
-            for which in (ours_of, theirs_of)
+        costs, peer_costs = (
+            [load.costs_per_s * sample.cpu_s_per_piece for sample in samples]
+            for samples in (our_samples, peer_samples)
         )
         row = Row(f"{name}: {load.cost}", load.cost_unit, None, peer_name)
-        yield with_greatest_ratio(paired(row, costs, others), bounds.cpu)
+        yield with_greatest_ratio(paired(row, costs, peer_costs), bounds.cpu)
 
 
 def _errors(readings: Iterable[Reading]) -> str:
-    return "; ".join(dict.fromkeys(each.errors for each in readings if each.errors))
+    return "; ".join(dict.fromkeys(sample.errors for sample in readings if sample.errors))
 
 
 def percentile_rows(
     name: str, times_s: Sequence[float], share: float, limit_ms: float | None, note: str = ""
 ) -> Iterator[Row]:
-    """The median in ms, and the value that `share` of them don't exceed, with its bound."""
-    ranked = sorted(1000 * each for each in times_s)
+    """Yield the median and the `share` quantile in ms. The limit applies to the quantile."""
+    ranked = sorted(1000 * time_s for time_s in times_s)
     yield Row(f"{name}, median of {len(ranked)}", "ms", statistics.median(ranked), note=note)
     high = ranked[min(int(share * len(ranked)), len(ranked) - 1)]
     label = f"{name}, p{100 * share:g}"

@@ -1,10 +1,13 @@
-"""Compares the kernel plane with the same paths without it.
+"""Compare the kernel data plane with equivalent paths that bypass it.
 
-Virtual addresses: two tasks on one network and node, which is the shortest path and shows the cost
-best. The direct path is another client that no rule or program applies to. Published ports: an
-external client, a node, VXLAN, and the task on another node. The direct path is a second pair of
-nodes without rules, where a node routes the packets to the task. On a third pair, the first node
-translates both addresses by conntrack, which is what Kubernetes and Docker Swarm do in essence.
+Virtual IPs are measured between two tasks on the same network and node. This is the shortest path,
+so it shows the overhead most clearly. The baseline is a second client to which no rule or BPF
+program applies.
+
+Published ports are measured from an external client, through one node and VXLAN, to a task on
+another node. The baseline is a second pair of nodes that route packets to the task without any
+rules. On a third pair, the first node performs SNAT and DNAT with conntrack, which is essentially
+what Kubernetes and Docker Swarm do.
 """
 
 from __future__ import annotations
@@ -38,7 +41,7 @@ NET, VNI, SUBNET, PREFIX = "bench", 4100, "10.0.0.0/16", 16
 PLAIN, CLIENT, SERVER = "10.0.1.11", "10.0.1.12", "10.0.1.21"
 MEASURED = (VNI, "10.0.100.1")
 SERVICES = 1000
-# Rounds, and the seconds of each load.
+# Number of rounds, and seconds per load.
 ROUNDS, QUICK, ONCE = (20, 1.0), (3, 1.0), (1, 0.03)
 VIP_AIMS = {
     BPF: dict.fromkeys((KEPT, NEW, BULK), Aims(0.98, 1.02)),
@@ -51,40 +54,40 @@ INGRESS_AIMS = {
 BY_HAND_AIMS = {BPF: dict.fromkeys(LOADS, Aims(1.0, 1.0)), NFT: INGRESS_AIMS[NFT]}
 LABELS = {BPF: f"BPF VIP, {SERVICES} services", NFT: f"nft VIP, {SERVICES} services"}
 INGRESS_LABELS = {
-    BPF: f"published port, one hop away, {SERVICES} ports, by BPF",
-    NFT: f"published port, one hop away, {SERVICES} ports, by nft",
+    BPF: f"published port, one hop away, {SERVICES} ports, BPF",
+    NFT: f"published port, one hop away, {SERVICES} ports, nft",
 }
-BY_HAND = "translation of both addresses"
+BY_HAND = "SNAT and DNAT"
 VXLAN_PORT = 4789
 GROWTH = {BPF: (100, 1000, 10_000), NFT: (100, 1000, 10_000)}
 
 
 def measure_vips(effort: Effort, mode: str) -> Iterable[Row]:
-    """All loads with one implementation of virtual addresses."""
+    """Measure all loads with one virtual IP implementation."""
     label = LABELS[mode]
-    if why := _hindrance(mode):
-        yield skipped(label, why)
+    if reason := _hindrance(mode):
+        yield skipped(label, reason)
         return
     aims = VIP_AIMS[mode]
     with _vip_path() as path:
         targets = {"direct": path.direct, label: path.by_vip(mode, SERVICES)}
         try:
-            found = load.in_turns(targets, *effort.of(ROUNDS, QUICK, ONCE))
+            samples = load.in_turns(targets, *effort.of(ROUNDS, QUICK, ONCE))
         except BadOutput as error:
             yield failed(label, error)
             return
-        yield from compare(label, found[label], ("direct", found["direct"]), aims)
+        yield from compare(label, samples[label], ("direct", samples["direct"]), aims)
 
 
 def measure_growth(effort: Effort) -> Iterable[Row]:
-    """New connections with a growing number of services."""
+    """Measure the connection rate with increasing numbers of services."""
     for mode in (BPF, NFT):
-        if why := _hindrance(mode):
-            yield skipped(f"growth, {mode}", why)
+        if reason := _hindrance(mode):
+            yield skipped(f"scaling, {mode}", reason)
             continue
         with _vip_path() as path:
             for services in GROWTH[mode][: effort.of(None, 2, 1)]:
-                label = f"growth, {mode} VIP, {services} services"
+                label = f"scaling, {mode} VIP, {services} services"
                 target = path.by_vip(mode, services)
                 direct: list[Reading] = []
                 ours: list[Reading] = []
@@ -97,8 +100,8 @@ def measure_growth(effort: Effort) -> Iterable[Row]:
 
 
 def _hindrance(mode: str) -> str:
-    if why := why_not() or load.missing():
-        return why
+    if reason := why_not() or load.missing():
+        return reason
     return (bpf_vips.unsupported_reason() if mode == BPF else nft_vips.unsupported_reason()) or ""
 
 
@@ -113,30 +116,32 @@ class _VipPath:
         self._programs = load.Programs(folder)
 
     def make(self) -> None:
-        """Attach the three, and start the servers."""
+        """Attach the server and both clients, and start the server processes."""
         self._node.networks = [network(NET, VNI, SUBNET)]
         assert self._node.apply() == ()
         self._plain, self._client, server = (
             self._attach(name, address)
             for name, address in (("plain", PLAIN), ("client", CLIENT), ("server", SERVER))
         )
-        for each in (self._plain, self._client):
-            load.tune(Path(each.path))
+        for client in (self._plain, self._client):
+            load.tune(Path(client.path))
         start_servers(self._programs, Path(server.path), "0.0.0.0")
         self.direct = Target(Path(self._plain.path), SERVER)
 
     def by_vip(self, mode: str, services: int) -> Target:
-        """The client with many virtual addresses, one of which leads to the server."""
+        """Configure `services` virtual IPs for the client, and return the one that leads to the
+        server.
+        """
         if mode not in self._modes:
             self._modes[mode] = modes.choose(self._node.config.node, mode)
-        made = self._modes[mode]
+        vips = self._modes[mode]
         scope = TaskScope(self._client.path, self._client.cookie, ((VNI, SUBNET),))
-        problems = made.apply(dict(_services(services)), {"client": scope}, is_all=True)
+        problems = vips.apply(dict(_services(services)), {"client": scope}, is_all=True)
         assert problems == (), problems
-        return Target(Path(self._client.path), MEASURED[1], cgroup=made.cgroup)
+        return Target(Path(self._client.path), MEASURED[1], cgroup=vips.cgroup)
 
     def close(self) -> None:
-        """Stop everything."""
+        """Stop the servers and remove the virtual IPs."""
         self._programs.close()
         for mode in self._modes.values():
             mode.close()
@@ -149,9 +154,9 @@ class _VipPath:
 
 @contextmanager
 def _vip_path() -> Iterator[_VipPath]:
-    with tempfile.TemporaryDirectory() as folder, lab(1) as made:
-        node = Node(made, "n1", Path(folder))
-        path = _VipPath(made, node, Path(folder))
+    with tempfile.TemporaryDirectory() as directory, lab(1) as testbed:
+        node = Node(testbed, "n1", Path(directory))
+        path = _VipPath(testbed, node, Path(directory))
         try:
             path.make()
             yield path
@@ -161,7 +166,7 @@ def _vip_path() -> Iterator[_VipPath]:
 
 
 def _services(count: int) -> Iterator[tuple[VipKey, tuple[str, ...]]]:
-    """The measured service, and others with three tasks each that receive no requests."""
+    """Yield the measured service, and filler services with three tasks each that get no traffic."""
     yield MEASURED, (SERVER,)
     for number in range(1, count):
         vip = f"10.0.{100 + number // 250}.{number % 250 + 1}"
@@ -173,27 +178,27 @@ def _services(count: int) -> Iterator[tuple[VipKey, tuple[str, ...]]]:
 
 
 def measure_ingress(effort: Effort, mode: str) -> Iterable[Row]:
-    """All loads through a published port, routed by a node without rules, and translated there."""
+    """Measure all loads through a published port, plain routing, and plain NAT."""
     label = INGRESS_LABELS[mode]
-    why = why_not() or load.missing() or nft_vips.unsupported_reason()
-    if why := why or (means.unsupported_reason() if mode == BPF else None):
-        yield skipped(label, why)
+    reason = why_not() or load.missing() or nft_vips.unsupported_reason()
+    if reason := reason or (means.unsupported_reason() if mode == BPF else None):
+        yield skipped(label, reason)
         return
     with tempfile.TemporaryDirectory() as name, ExitStack() as stack:
-        folder = Path(name)
-        made = stack.enter_context(lab(7))
-        started = stack.enter_context(programs(folder))
-        client = made.path("n5")
+        directory = Path(name)
+        testbed = stack.enter_context(lab(7))
+        started = stack.enter_context(programs(directory))
+        client = testbed.path("n5")
         load.tune(client)
         try:
-            port = _by_port(stack, made, folder, started, mode)
-            direct = _by_route(stack, made, folder, started)
-            by_hand = _by_hand(stack, made, folder, started)
-            found = load.in_turns(
+            port = _by_port(stack, testbed, directory, started, mode)
+            direct = _by_route(stack, testbed, directory, started)
+            nat = _by_hand(stack, testbed, directory, started)
+            samples = load.in_turns(
                 {
                     "direct": Target(client, direct),
                     label: Target(client, port, 9000, 9001),
-                    BY_HAND: Target(client, by_hand, 9000, 9001),
+                    BY_HAND: Target(client, nat, 9000, 9001),
                 },
                 *effort.of(ROUNDS, QUICK, ONCE),
             )
@@ -201,9 +206,9 @@ def measure_ingress(effort: Effort, mode: str) -> Iterable[Row]:
             yield failed(label, error)
             return
         yield from compare(
-            label, found[label], ("VXLAN, no NAT", found["direct"]), INGRESS_AIMS[mode]
+            label, samples[label], ("VXLAN, no NAT", samples["direct"]), INGRESS_AIMS[mode]
         )
-        yield from compare(label, found[label], (BY_HAND, found[BY_HAND]), BY_HAND_AIMS[mode])
+        yield from compare(label, samples[label], (BY_HAND, samples[BY_HAND]), BY_HAND_AIMS[mode])
 
 
 class _Pair:
@@ -250,13 +255,13 @@ def _by_port(stack: ExitStack, made: Lab, folder: Path, started: load.Programs, 
             *(node.config.node, path, HOST_INGRESS), use_fastpath=mode == BPF, sandbox=sandbox
         )
         link = IngressLink("eth0", pair.task, pair.way_out)
-        wanted = DesiredIngress(
+        desired = DesiredIngress(
             ports=tuple(ports),
             egress=Egress((node.links.gateway.subnet,), (pair.subnet,), (VXLAN_PORT,)),
             nodes=routes,
             tasks={str(pair.namespace): link} if tasks else {},
         )
-        problems = ingress.apply(wanted)
+        problems = ingress.apply(desired)
         assert problems == (), problems
         stack.callback(ingress.clean)
         if mode == BPF:
@@ -267,15 +272,15 @@ def _by_port(stack: ExitStack, made: Lab, folder: Path, started: load.Programs, 
 
 @contextmanager
 def _looking(ingress: Ingress) -> Iterator[None]:
-    """Do meanwhile what a netproxy does regularly."""
+    """Run netproxy's periodic ingress maintenance in a background thread."""
     is_over = threading.Event()
 
-    def look() -> None:
+    def poll() -> None:
         while not is_over.wait(SCAN_PERIOD_S):
             ingress.scan()
 
     ingress.scan()
-    thread = threading.Thread(target=look)
+    thread = threading.Thread(target=poll)
     thread.start()
     try:
         yield
@@ -298,8 +303,8 @@ def _by_route(stack: ExitStack, made: Lab, folder: Path, started: load.Programs)
 def _by_hand(stack: ExitStack, made: Lab, folder: Path, started: load.Programs) -> str:
     pair = _Pair(stack, made, folder, ("n6", "n7"))
     made.command(made.path("n6"), "sysctl", "-qw", "net.ipv4.ip_forward=1")
-    others = "".join(f", {10_000 + n} : 80" for n in range(SERVICES - 2))
-    ports = f"{{ 9000 : {WEB_PORT}, 9001 : {BULK_PORT}{others} }}"
+    filler_ports = "".join(f", {10_000 + n} : 80" for n in range(SERVICES - 2))
+    ports = f"{{ 9000 : {WEB_PORT}, 9001 : {BULK_PORT}{filler_ports} }}"
     hook = "type nat hook"
     made.command(
         *(made.path("n6"), "nft", "table ip by-hand {"),

@@ -1,4 +1,4 @@
-"""Servers and load generators, and the processor time that the machine takes for them."""
+"""Run servers and load generators, and measure the CPU time that the machine spends on them."""
 
 from __future__ import annotations
 
@@ -34,10 +34,10 @@ CONNECTIONS = 32
 SPAN_S, PATIENT_S = 1.0, 3.0
 PATIENCE_S = 20.0
 START_S = 60.0
-# The kernel counts the machine's processor time in such steps.
+# Resolution of the kernel's CPU time accounting.
 TICK_S = 0.01
 TOOLS = ("wrk", "iperf3", "nginx")
-# The size of health checks and small API answers.
+# The response is about the size of a health check or a small API response.
 NGINX = """\
 daemon off; master_process off; pid {folder}/{name}.pid; error_log {folder}/{name}.log crit;
 events {{ worker_connections 8192; multi_accept on; }}
@@ -52,7 +52,7 @@ http {{
 }}
 """
 TEXT = "fifty bytes of text, as a service might answer it."
-# A shell that joins a control group, if there is one, and executes the program.
+# Shell script that joins a cgroup, if one is specified, and then executes the command.
 JOIN = '[ -z "$0" ] || echo $$ > "$0/cgroup.procs"; exec "$@"'
 HERE = Path("/proc/self/ns/net")
 
@@ -61,15 +61,16 @@ Process = forked.Program | subprocess.Popen[bytes]
 
 
 def missing() -> str:
-    """Why this machine can't run the load; "" if it can."""
+    """Return a message that lists the missing tools, or "" if all are installed."""
     absent = [tool for tool in TOOLS if shutil.which(tool) is None]
     return f"not installed: {', '.join(absent)}" if absent else ""
 
 
 @dataclass(frozen=True)
 class Target:
-    """Where clients run and connect to: the ports of a web server and of iperf3. Clients join
-    `cgroup`."""
+    """The clients' network namespace and cgroup, and the web and iperf3 endpoints they connect
+    to.
+    """
 
     namespace: Path
     host: str
@@ -80,13 +81,13 @@ class Target:
 
 @dataclass
 class Programs:
-    """Started processes, which `close` stops. Their output goes to files in `folder`."""
+    """Background processes that are stopped together. Their output is written to files."""
 
     folder: Path
     processes: list[Process] = field(default_factory=list)
 
     def start(self, namespace: Path, name: str, *command: str) -> subprocess.Popen[bytes]:
-        """A process in that namespace."""
+        """Start a process in a network namespace."""
         with (self.folder / f"{name}.out").open("wb") as output:
 
             def start() -> subprocess.Popen[bytes]:
@@ -99,7 +100,7 @@ class Programs:
         return process
 
     def start_module(self, namespace: Path, name: str, module: str, *words: str) -> Process:
-        """A Python module in that namespace, without input."""
+        """Run a Python module in a network namespace, without standard input."""
         command = ("nsenter", f"--net={namespace}", "--", sys.executable, "-m", module, *words)
         with (self.folder / f"{name}.out").open("wb") as output:
             process = forked.start(command, output)
@@ -107,11 +108,11 @@ class Programs:
         return process
 
     def said(self, name: str) -> str:
-        """The output of a process so far."""
+        """Return the output of a process so far."""
         return (self.folder / f"{name}.out").read_text(errors="replace")
 
     def close(self) -> None:
-        """Stop all of them; processes that ignore SIGTERM are killed."""
+        """Stop all processes, killing any that ignore SIGTERM."""
         for process in self.processes:
             process.terminate()
         for process in reversed(self.processes):
@@ -127,17 +128,17 @@ class Programs:
 
 @contextlib.contextmanager
 def programs(folder: Path) -> Iterator[Programs]:
-    """A context for processes, which are stopped at its end."""
+    """Yield a `ProcessGroup`, and stop its processes on exit."""
     folder.mkdir(parents=True, exist_ok=True)
-    made = Programs(folder)
+    group = Programs(folder)
     try:
-        yield made
+        yield group
     finally:
-        made.close()
+        group.close()
 
 
 def start_servers(made: Programs, namespace: Path, address: str, name: str = "server") -> None:
-    """Start a web server and iperf3's, and wait until they listen."""
+    """Start a web server and an iperf3 server, and wait until they listen."""
     text = NGINX.format(folder=made.folder, name=name, address=address, port=WEB_PORT, text=TEXT)
     config = made.folder / f"{name}.conf"
     config.write_text(text)
@@ -150,7 +151,7 @@ def start_servers(made: Programs, namespace: Path, address: str, name: str = "se
 
 
 def tune(namespace: Path) -> None:
-    """Allow tens of thousands of recently closed connections."""
+    """Tune a network namespace to allow tens of thousands of recently closed connections."""
 
     def write() -> None:
         values = {
@@ -176,7 +177,9 @@ def until_open(namespace: Path, host: str, port: int) -> None:
 
     while not run_in(namespace, attempt):
         if time.monotonic() > deadline:
-            raise TimeoutError(f"nothing listens on {host}:{port} within {START_S:g} s")
+            raise TimeoutError(
+                f"timed out after {START_S:g} s waiting for {host}:{port} to accept connections"
+            )
         time.sleep(0.02)
 
 
@@ -192,20 +195,25 @@ def _run_once(load: Load, target: Target, span_s: float) -> Reading:
 def in_turns(
     targets: Mapping[str, Target], rounds: int, span_s: float
 ) -> dict[str, dict[Load, list[Reading]]]:
-    """All loads of all targets, one target after the other, in rounds. Raises BadOutput."""
-    found: dict[str, dict[Load, list[Reading]]] = {
+    """Measure every load in rounds, alternating between the targets. Raises BadOutput."""
+    samples: dict[str, dict[Load, list[Reading]]] = {
         name: {load: [] for load in LOADS} for name in targets
     }
     for _ in range(rounds):
         for load in LOADS:
             for name, target in targets.items():
-                found[name][load].append(measure(load, target, span_s))
-    return found
+                samples[name][load].append(measure(load, target, span_s))
+    return samples
 
 
 def measure(load: Load, target: Target, span_s: float = SPAN_S) -> Reading:
-    """Run one load for `span_s`, and again for longer if that gives no result: wrk may be stopped
-    while it starts, and iperf3 may still be busy with the previous client. Raises BadOutput."""
+    """Run one load for `span_s`, and retry with a longer duration if there is no result.
+
+    wrk may be interrupted during startup, and iperf3 may still be busy with the previous client.
+
+    Raises:
+        BadOutput: The longest attempt also produced no result.
+    """
 
     def attempt(for_s: float) -> Reading:
         time.sleep(0.0 if for_s == span_s else min(for_s, 0.5))
@@ -215,8 +223,13 @@ def measure(load: Load, target: Target, span_s: float = SPAN_S) -> Reading:
 
 
 def ever_longer(attempt: Callable[[float], T], span_s: float) -> T:
-    """The result of a load generator that runs for `span_s`, or longer if that fails: on a busy
-    machine, a short time may end without an answer. Raises BadOutput."""
+    """Run a load generator for `span_s`, and retry with longer durations if it fails.
+
+    On a busy machine, a short run can finish before any response arrives.
+
+    Raises:
+        BadOutput: The longest attempt also failed.
+    """
     while span_s < PATIENT_S:
         with contextlib.suppress(BadOutput):
             return attempt(span_s)
@@ -225,17 +238,20 @@ def ever_longer(attempt: Callable[[float], T], span_s: float) -> T:
 
 
 def wrk_for(span_s: float) -> tuple[str, ...]:
-    """The beginning of wrk's command line. It knows whole seconds only, and ends early by Ctrl-C's
-    signal, unless that comes while it starts."""
+    """Return the start of a wrk command line that runs for `span_s`.
+
+    wrk accepts only whole seconds, so shorter runs are stopped with SIGINT. wrk ignores that signal
+    during startup.
+    """
     wrk = ("wrk", "-t1", f"-c{CONNECTIONS}", f"-d{math.ceil(span_s)}")
     return ("timeout", "--signal=INT", f"{span_s:g}", *wrk) if span_s % 1 else wrk
 
 
 def _command(load: Load, target: Target, span_s: float) -> list[str]:
     if load is BULK:
-        where = ["--client", target.host, "--port", str(target.bulk_port)]
-        much = ["--time", f"{span_s:g}"] if span_s >= 1 else ["--bytes", "1M"]
-        return ["iperf3", *where, *much, "--json"]
+        server = ["--client", target.host, "--port", str(target.bulk_port)]
+        amount = ["--time", f"{span_s:g}"] if span_s >= 1 else ["--bytes", "1M"]
+        return ["iperf3", *server, *amount, "--json"]
     assert load in (KEPT, NEW)
     closing = ["-H", "Connection: close"] if load is NEW else []
     url = f"http://{target.host}:{target.web_port}/"
@@ -243,23 +259,23 @@ def _command(load: Load, target: Target, span_s: float) -> list[str]:
 
 
 def _client(target: Target, command: Sequence[str]) -> str:
-    """Its output."""
+    """Run a client command and return its output."""
 
     def start() -> subprocess.Popen[bytes]:
-        words = ["sh", "-c", JOIN, target.cgroup, *command]
-        return subprocess.Popen(words, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
+        args = ["sh", "-c", JOIN, target.cgroup, *command]
+        return subprocess.Popen(args, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
 
     with run_in(target.namespace, start) as process:
         try:
             text, _ = process.communicate(timeout=PATIENCE_S)
         except subprocess.TimeoutExpired:
             process.kill()
-            raise BadOutput(f"{' '.join(command)}: no end within {PATIENCE_S:g} s") from None
+            raise BadOutput(f"{' '.join(command)}: timed out after {PATIENCE_S:g} s") from None
     return text.decode(errors="replace")
 
 
 def cpu_s(pids: Sequence[int]) -> float:
-    """Seconds of CPU that these processes have used so far."""
+    """Return the total CPU time of the processes, in seconds."""
     spent_ns = 0
     for pid in pids:
         for thread in Path(f"/proc/{pid}/task").iterdir():

@@ -1,8 +1,8 @@
-"""The managers' side of the endpoint stream, and the clock: `python -m bench.net.manager PLAN`.
+"""Serve the endpoint stream and time its updates: `python -m bench.net.manager PLAN`.
 
-Runs in a namespace that the nodes can reach. The feed with its versions, the stream over gRPC and
-three netproxy processes are real. Raft is missing: a change starts when a commit is passed to the
-feed, and ends when the last netproxy has acknowledged it here.
+Runs in a network namespace that the nodes can reach. The versioned feed, the gRPC stream and the
+three netproxy processes are real, but there is no Raft. A change is timed from when a commit is
+passed to the feed until the last netproxy acknowledges it.
 """
 
 from __future__ import annotations
@@ -51,48 +51,48 @@ NETWORKS = (
     (FIRST, 4201, "10.80.0.0/12"),
     (SECOND, 4202, "10.96.0.0/12"),
 )
-# The minimum for a series, however slow it is.
+# Minimum number of changes in a series, however long they take.
 FEWEST = 10
 BIG = ServiceId("big")
-# Tasks' addresses count up from one offset, virtual ones from the other.
+# Offsets within a subnet at which each type of address starts.
 TASKS_FROM, VIPS_FROM, ATTACHED_FROM = 1000, 600_000, 900_000
 
 
 class Plan(msgspec.Struct, frozen=True, kw_only=True):
-    """The measurements to make.
-
-    `nodes` are ids and underlay addresses; `sockets` are those of their netproxies for calls of
-    workers, and `identities` is the folder of all identities. `published` services have one port
-    each, the others only a virtual address. `marks` identify the netproxies' processes by their
-    command lines. A series of changes is cut off after `series_s`.
-    """
+    """The cluster layout and the measurements to run."""
 
     address: str
     nodes: tuple[tuple[str, str], ...]
+    """ID and underlay address of each node."""
     sockets: tuple[str, ...]
+    """Address at which each node's netproxy serves its worker."""
     identities: str
+    """Directory that contains all identities."""
     services: int
     marks: tuple[str, ...] = ()
+    """Command-line substrings that identify the netproxy processes."""
     replicas: int = 3
     published: int = 20
+    """Number of services that publish a port. The rest have only a virtual IP."""
     changes: int = 100
     big: int = 0
     big_changes: int = 20
     attaches: int = 0
     series_s: float = 12.0
+    """Time limit for a series of changes."""
 
 
 class Series(msgspec.Struct, frozen=True, kw_only=True):
-    """Seconds of each change, and the mean processor time that one node's netproxy used for a
-    change."""
+    """The duration of each change, and the mean CPU time per change of one node's netproxy."""
 
     times_s: tuple[float, ...] = ()
     cpu_s: float = 0.0
 
 
 class Result(msgspec.Struct, frozen=True, kw_only=True):
-    """The times until all nodes had applied the initial state, until each change, and for
-    attaching."""
+    """The times for the initial sync of all nodes, for each type of change, and for attaching
+    tasks.
+    """
 
     whole_s: float = 0.0
     internal: Series = Series()
@@ -103,7 +103,7 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Committed:
-    """A substitute for the store: its tables, and subscribers to its commits."""
+    """A stand-in for the store that has only tables and commit subscribers."""
 
     def __init__(self) -> None:
         self.tables = Tables()
@@ -124,21 +124,21 @@ class Committed:
             self.tables.put(row)
             action = WatchAction.CREATE if old is None else WatchAction.UPDATE
             changes.append(Change(self.version, action, row, old))
-        for follower in self._followers:
-            follower(changes)
+        for subscriber in self._followers:
+            subscriber(changes)
 
 
 def identities_in(folder: str, nodes: Sequence[tuple[str, str]]) -> str:
-    """The folder with new identities for the manager and these nodes."""
-    made = Identities(Path(folder) / "identities", str(CLUSTER))
-    made.make(Role.MANAGER, "bench")
+    """Create identities for the manager and the nodes, and return their directory."""
+    identities = Identities(Path(folder) / "identities", str(CLUSTER))
+    identities.make(Role.MANAGER, "bench")
     for node_id, _ in nodes:
-        made.make(Role.WORKER, node_id)
-    return str(made.folder)
+        identities.make(Role.WORKER, node_id)
+    return str(identities.folder)
 
 
 class Bench:
-    """The measurements of one cluster, one after the other."""
+    """Runs the measurements of one cluster in sequence."""
 
     def __init__(self, plan: Plan, folder: Path) -> None:
         self._plan = plan
@@ -151,12 +151,12 @@ class Bench:
         self._numbers = itertools.count(ATTACHED_FROM)
 
     async def run(self) -> Result:
-        """All measurements of the plan."""
+        """Run all measurements in the plan."""
         plan = self._plan
-        began = time.perf_counter()
+        start_time = time.perf_counter()
         async with self.wait_until_served():
-            whole_s = time.perf_counter() - began
-            # One task on each node, which is the client.
+            whole_s = time.perf_counter() - start_time
+            # Attach one client task on each node.
             for number in range(len(plan.nodes)):
                 await self._attach(number, f"client{number}", (FIRST,))
             await self._change(ServiceId("s0"), 4)
@@ -171,7 +171,7 @@ class Bench:
 
     @asynccontextmanager
     async def wait_until_served(self) -> AsyncIterator[None]:
-        """Wait until every node has applied the whole plan."""
+        """Serve the endpoint stream, and enter the context once every node has applied the plan."""
         for row in _rows(self._plan):
             self._store.tables.put(row)
         self._server.start()
@@ -185,7 +185,7 @@ class Bench:
             await listener.close()
 
     async def _of(self, service_id: ServiceId, count: int) -> Series:
-        # The first changes include one-time work.
+        # Warm up: the first changes include one-time work.
         await self._change(service_id, 2)
         return await self._series(self._change(service_id, count), len(self._plan.nodes))
 
@@ -197,18 +197,17 @@ class Bench:
         return Series(times_s=tuple(times_s), cpu_s=spent_s / nodes / max(len(times_s), 1))
 
     async def _change(self, service_id: ServiceId, count: int) -> list[float]:
-        """Remove one task of the service and add it again, `count` times in total, or as often
-        as there is time."""
+        """Remove or re-add one backend of a service `count` times, or until the time limit."""
         task = next(iter(self._store.tables.tasks_of_service(service_id)))
         times: list[float] = []
         until = time.perf_counter() + self._plan.series_s
         while len(times) < count and (len(times) < FEWEST or time.perf_counter() < until):
             status = replace(task.status, is_healthy=not task.status.is_healthy)
             task = replace(task, status=status)
-            began = time.perf_counter()
+            start_time = time.perf_counter()
             self._store.commit(task)
             await self._all_applied()
-            times.append(time.perf_counter() - began)
+            times.append(time.perf_counter() - start_time)
         return times
 
     async def _all_applied(self) -> None:
@@ -220,11 +219,11 @@ class Bench:
     def _is_applied(self) -> bool:
         progress = self._server.progress()
         version = self._store.version
-        is_whole = len(progress) == len(self._plan.nodes)
-        return is_whole and all(each.version >= version for each in progress)
+        all_connected = len(progress) == len(self._plan.nodes)
+        return all_connected and all(node.version >= version for node in progress)
 
     async def _reattach(self, count: int) -> list[float]:
-        """Seconds to attach another task to two networks, as the worker requests it."""
+        """Return the seconds for each of `count` requests to attach a task to two networks."""
         times = []
         for number in range(count):
             task = f"more{number}"
@@ -238,8 +237,8 @@ class Bench:
         subnets = {network: subnet for network, _, subnet in NETWORKS}
         number = next(self._numbers)
         attachments = tuple(
-            Attachment(network_id=each, address=_address(subnets[each], number))
-            for each in networks
+            Attachment(network_id=network_id, address=_address(subnets[network_id], number))
+            for network_id in networks
         )
         return await self._attach_as(node, TaskId(task), attachments)
 
@@ -257,7 +256,8 @@ class Bench:
             try:
                 return codec.decode(AttachResponse, await self._call(node, "Attach", request))
             except CallError as error:
-                # Retry as a worker does: a netproxy may not have finished what it has just started.
+                # Retry as a worker does, because netproxy may still be busy with an earlier
+                # operation.
                 if error.code is not Code.UNAVAILABLE or self._env.now() > until:
                     raise
                 await asyncio.sleep(0.01)
@@ -271,25 +271,26 @@ class Bench:
             await channel.close()
 
     async def _problems(self) -> tuple[str, ...]:
-        """The problems that netproxies report, and differences between their kernel state and
-        the plan."""
+        """Return the problems that netproxy reports, including drift of the kernel state."""
         question = NetworkQuery(id="bench")
-        answers, silent = await self._server.query(question, None, PATIENCE_S)
-        found = [f"{node} says nothing" for node in silent]
-        for answer in answers:
-            found += [f"{answer.node_id}: {e}" for e in answer.problems + answer.differences]
-        # Most of the plan's tasks are only rows.
-        return tuple(each for each in found if "a firewall blocks UDP port" not in each)
+        responses, unresponsive = await self._server.query(question, None, PATIENCE_S)
+        problems = [f"{node} did not respond" for node in unresponsive]
+        for response in responses:
+            problems += [
+                f"{response.node_id}: {e}" for e in response.problems + response.differences
+            ]
+        # Most tasks in the plan exist only as rows, so ignore this warning.
+        return tuple(problem for problem in problems if "a firewall blocks UDP port" not in problem)
 
 
 def _pids(marks: Sequence[str]) -> list[int]:
-    found = []
+    pids = []
     for process in Path("/proc").glob("[0-9]*"):
         with contextlib.suppress(OSError):
-            words = (process / "cmdline").read_bytes().decode(errors="replace")
-            if "netproxy" in words and any(mark in words for mark in marks):
-                found.append(int(process.name))
-    return found
+            args = (process / "cmdline").read_bytes().decode(errors="replace")
+            if "netproxy" in args and any(mark in args for mark in marks):
+                pids.append(int(process.name))
+    return pids
 
 
 def _rows(plan: Plan) -> list[Object]:
@@ -320,8 +321,9 @@ def _rows(plan: Plan) -> list[Object]:
         )
     numbers = itertools.count(TASKS_FROM)
     for number, (node_id, _) in enumerate(plan.nodes, 1):
-        # Managers send a network to nodes with a task there. These stand for all that are attached.
-        place = next(numbers)
+        # Managers send a network only to nodes with a task on it. These rows stand in for attached
+        # tasks.
+        offset = next(numbers)
         rows.append(
             Task(
                 id=TaskId(f"bench-{number}"),
@@ -331,8 +333,8 @@ def _rows(plan: Plan) -> list[Object]:
                 slot=number,
                 node_id=NodeId(node_id),
                 attachments=tuple(
-                    Attachment(network_id=each, address=_address(subnet, place))
-                    for each, _, subnet in NETWORKS[1:]
+                    Attachment(network_id=attached_id, address=_address(subnet, offset))
+                    for attached_id, _, subnet in NETWORKS[1:]
                 ),
             )
         )
@@ -347,20 +349,20 @@ def _rows(plan: Plan) -> list[Object]:
 
 
 def addresses(plan: Plan) -> list[str]:
-    """All objects of the plan: tasks, nodes and services."""
-    found = []
+    """Return the addresses of all tasks, services and nodes in the plan."""
+    result = []
     for row in _rows(plan):
         match row:
             case Task(attachments=attachments):
-                found += [each.address for each in attachments]
+                result += [item.address for item in attachments]
             case Service(vips=vips):
-                found += [each.address for each in vips]
+                result += [item.address for item in vips]
             case Node(ingress_address=address):
-                found.append(address)
-    return found
+                result.append(address)
+    return result
 
 
-def _service(  # noqa: PLR0913 - what is different in each of them
+def _service(  # noqa: PLR0913 - every argument varies between services
     plan: Plan,
     service_id: ServiceId,
     number: int,
@@ -380,7 +382,7 @@ def _service(  # noqa: PLR0913 - what is different in each of them
         Service(id=service_id, name=spec.name, spec=spec, ports=ports, vips=(vip,))
     ]
     for slot in range(replicas):
-        place = next(numbers)
+        offset = next(numbers)
         rows.append(
             Task(
                 id=TaskId(f"{service_id}-{slot}"),
@@ -392,8 +394,8 @@ def _service(  # noqa: PLR0913 - what is different in each of them
                 node_id=NodeId(plan.nodes[slot % len(plan.nodes)][0]),
                 address="127.0.0.1",
                 attachments=tuple(
-                    Attachment(network_id=each, address=_address(subnets[each], place))
-                    for each in networks
+                    Attachment(network_id=network_id, address=_address(subnets[network_id], offset))
+                    for network_id in networks
                 ),
             )
         )
@@ -401,19 +403,19 @@ def _service(  # noqa: PLR0913 - what is different in each of them
 
 
 def _address(subnet: str, number: int) -> str:
-    """An address of a subnet by its number."""
+    """Return the address at offset `number` in a subnet."""
     first = [int(part) for part in subnet.partition("/")[0].split(".")]
-    whole = int.from_bytes(bytes(first), "big") + number
-    return ".".join(map(str, whole.to_bytes(4, "big")))
+    value = int.from_bytes(bytes(first), "big") + number
+    return ".".join(map(str, value.to_bytes(4, "big")))
 
 
 def main() -> None:
-    """Measure, and print the result as JSON."""
+    """Run the measurements and print the result as JSON."""
     plan = msgspec.json.decode(sys.argv[1], type=Plan)
-    with tempfile.TemporaryDirectory() as folder:
+    with tempfile.TemporaryDirectory() as directory:
 
         async def run() -> Result:
-            return await Bench(plan, Path(folder)).run()
+            return await Bench(plan, Path(directory)).run()
 
         print(json.dumps(msgspec.to_builtins(uvloop.run(run()))), flush=True)
 

@@ -1,8 +1,9 @@
-"""Compares the relay's worker processes with HAProxy, nginx and docker-proxy, each with as many
-processes or threads as the relay has workers (docker-proxy's run-time decides for itself).
+"""Compare the relay with HAProxy, nginx and docker-proxy.
 
-On loopback, as in the relay plane; and over links, where the proxies' node routes the direct path,
-so that both paths cross the same links.
+Each proxy uses as many processes or threads as the relay has workers, except for docker-proxy,
+where the Go runtime decides. They are measured on loopback, as in the relay data plane, and across
+veth links. In the second case, the proxy node also routes the direct path, so that both paths cross
+the same links.
 """
 
 from __future__ import annotations
@@ -59,7 +60,9 @@ _Made = AbstractContextManager["Places"]
 
 @dataclass(frozen=True)
 class Places:
-    """The namespaces of clients, proxies and servers, and the addresses of the latter two."""
+    """The network namespaces of the clients, proxies and servers, and the proxy and server
+    addresses.
+    """
 
     clients: Path
     proxies: Path
@@ -69,55 +72,55 @@ class Places:
 
 
 def measure_loopback(effort: Effort) -> Iterable[Row]:
-    """On loopback, as in the relay plane."""
+    """Measure the proxies on loopback, as in the relay data plane."""
     yield from _measure("relay on loopback", _loopback, effort.of(ROUNDS, QUICK, ONCE))
 
 
 def measure_links(effort: Effort) -> Iterable[Row]:
-    """Between two links."""
-    yield from _measure("relay on links", _links, effort.of(ROUNDS, QUICK, ONCE))
+    """Measure the proxies between two veth links."""
+    yield from _measure("relay on veth", _links, effort.of(ROUNDS, QUICK, ONCE))
 
 
 def _measure(label: str, make: Callable[[], _Made], rounds: tuple[int, float]) -> Iterator[Row]:
     if why := why_not() or load.missing():
         yield skipped(label, why)
         return
-    with make() as places, tempfile.TemporaryDirectory() as folder:
-        with programs(Path(folder)) as started:
-            start_servers(started, places.servers, places.task)
-            load.tune(places.clients)
-            load.tune(places.proxies)
-            targets = {DIRECT: Target(places.clients, places.task)}
-            for proxy, (lacks, start) in PROXIES.items():
-                if reason := lacks():
+    with make() as topology, tempfile.TemporaryDirectory() as directory:
+        with programs(Path(directory)) as started:
+            start_servers(started, topology.servers, topology.task)
+            load.tune(topology.clients)
+            load.tune(topology.proxies)
+            targets = {DIRECT: Target(topology.clients, topology.task)}
+            for proxy, (check, start) in PROXIES.items():
+                if reason := check():
                     yield skipped(f"{label}: {proxy}", reason)
                 else:
-                    targets[proxy] = start(started, places)
+                    targets[proxy] = start(started, topology)
             try:
-                found = load.in_turns(targets, *rounds)
+                samples = load.in_turns(targets, *rounds)
             except BadOutput as error:
                 yield failed(label, error)
                 return
-        yield from compare(label, found[SKEP], (DIRECT, found[DIRECT]), NO_AIMS)
+        yield from compare(label, samples[SKEP], (DIRECT, samples[DIRECT]), NO_AIMS)
         for proxy, aims in AIMS.items():
-            if proxy in found:
-                yield from compare(label, found[SKEP], (proxy, found[proxy]), aims)
+            if proxy in samples:
+                yield from compare(label, samples[SKEP], (proxy, samples[proxy]), aims)
 
 
 # ------------------------------------------------------------------------------------- proxies
 
 
 def _relay(started: Programs, places: Places) -> Target:
-    words = (places.host, places.task, str(default_workers()))
-    command = (sys.executable, "-m", "bench.net.relayhost", *words)
+    args = (places.host, places.task, str(default_workers()))
+    command = (sys.executable, "-m", "bench.net.relayhost", *args)
     process = started.start(places.proxies, "relay", *command)
     deadline = time.monotonic() + load.START_S
     while '"pids"' not in (text := started.said("relay")):
         if process.poll() is not None or time.monotonic() > deadline:
-            raise BadOutput(f"the relay did not start: {text[-500:]}")
+            raise BadOutput(f"the relay failed to start: {text[-500:]}")
         time.sleep(0.02)
-    said = json.loads(next(line for line in text.splitlines() if line.startswith("{")))
-    assert not said["errors"], said["errors"]
+    status = json.loads(next(line for line in text.splitlines() if line.startswith("{")))
+    assert not status["errors"], status["errors"]
     return _target(places, WEB)
 
 
@@ -149,7 +152,7 @@ def _nginx(started: Programs, places: Places) -> Target:
 def _docker(started: Programs, places: Places) -> Target:
     for port, target in ((9030, WEB_PORT), (9031, BULK_PORT)):
         command = (
-            # It reports to its parent through file descriptor 3 that it listens.
+            # docker-proxy reports readiness to its parent on file descriptor 3.
             *("sh", "-c", 'exec "$@" 3>/dev/null', "sh", "docker-proxy", "-proto", "tcp"),
             *("-host-ip", places.host, "-host-port", str(port)),
             *("-container-ip", places.task, "-container-port", str(target)),
@@ -159,22 +162,24 @@ def _docker(started: Programs, places: Places) -> Target:
 
 
 def _target(places: Places, port: int) -> Target:
-    """A server at this port, and at the next one for bulk data, once it listens."""
-    for each in (port, port + 1):
-        load.until_open(places.proxies, places.host, each)
+    """Wait until a proxy listens on `port` (web) and `port + 1` (bulk), and return it as a
+    target.
+    """
+    for proxy_port in (port, port + 1):
+        load.until_open(places.proxies, places.host, proxy_port)
     return Target(places.clients, places.host, port, port + 1)
 
 
 def _needs(*programs: str) -> Callable[[], str]:
-    def why() -> str:
-        absent = [each for each in programs if shutil.which(each) is None]
+    def check() -> str:
+        absent = [name for name in programs if shutil.which(name) is None]
         return f"not installed: {', '.join(absent)}" if absent else ""
 
-    return why
+    return check
 
 
 def _no_stream() -> str:
-    return "" if STREAM_MODULE.exists() else f"nginx has no {STREAM_MODULE.name}"
+    return "" if STREAM_MODULE.exists() else f"nginx module {STREAM_MODULE.name} is not installed"
 
 
 PROXIES: dict[str, tuple[Callable[[], str], Callable[[Programs, Places], Target]]] = {
@@ -184,7 +189,7 @@ PROXIES: dict[str, tuple[Callable[[], str], Callable[[Programs, Places], Target]
     DOCKER: (_needs("docker-proxy"), _docker),
 }
 
-# -------------------------------------------------------------------------------------- places
+# ------------------------------------------------------------------------------------ topology
 
 
 @contextmanager

@@ -1,7 +1,7 @@
-"""Runs a relay with its worker processes: `python -m bench.net.relayhost HOST TASK WORKERS`.
+"""Run a relay with its worker processes: `python -m bench.net.relayhost HOST TASK WORKERS`.
 
-It forwards connections to HOST to a task at TASK, prints its workers' pids when it is ready, and
-ends with its input.
+The relay forwards connections from HOST to the task at TASK. It prints its workers' PIDs when it is
+ready, and exits when standard input is closed.
 """
 
 from __future__ import annotations
@@ -38,25 +38,25 @@ def _listener(host: str, port: int, target: int, candidate: Candidate) -> Listen
 
 
 async def serve(host: str, task: str, workers: int) -> None:
-    """Wait for the end of the input."""
-    with tempfile.TemporaryDirectory() as folder:
-        env = real_env("bench", GrpcTransport(), RealDisk(Path(folder)))
+    """Run the relay until standard input is closed."""
+    with tempfile.TemporaryDirectory() as directory:
+        env = real_env("bench", GrpcTransport(), RealDisk(Path(directory)))
         limit = connection_limit()
-        # Between links it is the kernel plane's relay. That leaves the source address to the
-        # kernel, as the other proxies do.
+        # On veth links, act as the kernel data plane's relay, which lets the kernel choose the
+        # source address, like the other proxies.
         source = host if host.startswith("127.") else ""
         config = RelayConfig(NodeId(host), source, connection_limit=limit, workers=workers)
         relay = Relay(env, config)
         candidate = Candidate(task_id=TaskId("task"), address=task)
         ports = (WEB, WEB_PORT), (BULK, BULK_PORT)
-        errors = await relay.serve([_listener(host, *each, candidate) for each in ports])
+        errors = await relay.serve([_listener(host, *pair, candidate) for pair in ports])
         print(json.dumps({"errors": errors, "pids": relay.worker_pids}), flush=True)
         await asyncio.get_running_loop().run_in_executor(None, sys.stdin.read)
         await relay.close(0.0)
 
 
 def main() -> None:
-    """Parse and run."""
+    """Run the relay with the command-line arguments."""
     host, task, workers = sys.argv[1:]
     uvloop.run(serve(host, task, int(workers)))
 

@@ -1,9 +1,9 @@
-"""The managers' side of `bench.changes`: `python -m bench.net.underload PLAN OUTSIDE`.
+"""The manager side of `bench.changes`: `python -m bench.net.underload PLAN OUTSIDE`.
 
-Like `bench.net.manager`, but with real tasks: each is attached and runs a web server in its
-namespace. They are replaced one after the other as in a drain: first every netproxy acknowledges
-that it sends no more connections there, then the server stops. Meanwhile clients open one
-connection after the other, and wrk counts failures.
+Like `bench.net.manager`, but with real tasks: each is attached and runs a web server in its network
+namespace. Tasks are replaced one at a time, as in a drain: every netproxy acknowledges that it has
+stopped sending connections to the task, and then the server stops. Throughout, wrk opens new
+connections and counts failures.
 """
 
 from __future__ import annotations
@@ -35,15 +35,14 @@ from tests.support.netns import run_in
 
 SERVICE, CLIENT = ServiceId("s0"), ServiceId("s1")
 CONNECTIONS = 32
-# Longer than any case takes: wrk is interrupted after the changes.
+# Longer than any case takes. wrk is interrupted after the last change.
 LONGEST_S = 900
 STOP_S = 10.0
-BY_VIP, BY_PORT = "virtual address", "published port"
+BY_VIP, BY_PORT = "virtual IP", "published port"
 
 
 class Outcome(msgspec.Struct, frozen=True, kw_only=True):
-    """The result of one case: the number of connections, their rate, and wrk's errors, "" if
-    there are none."""
+    """The result of one case: the connection count and rate, and wrk's errors ("" if none)."""
 
     case: str
     changes: int
@@ -54,7 +53,7 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
 
 @dataclass
 class _Backend:
-    """A task, its node, and its server while it runs."""
+    """A task, its network namespace, and its server process while it is running."""
 
     row: Task
     namespace: Path
@@ -62,8 +61,9 @@ class _Backend:
 
 
 class UnderLoad(Bench):
-    """All cases. Of the plan's two services, the first one is the server, and the first task of
-    the second one is a client."""
+    """Runs all cases. The plan's first service is the server, and a task of the second is a
+    client.
+    """
 
     def __init__(self, plan: Plan, folder: Path, outside: Path) -> None:
         super().__init__(plan, folder)
@@ -72,7 +72,7 @@ class UnderLoad(Bench):
         self._backends: list[_Backend] = []
 
     async def cases(self) -> list[Outcome]:
-        """All of them, one after the other."""
+        """Run all cases in sequence."""
         async with self.wait_until_served():
             with programs(self._folder / "servers") as started:
                 await self._start_backends(started)
@@ -90,8 +90,8 @@ class UnderLoad(Bench):
 
     async def _start_backends(self, started: Programs) -> None:
         for row in self._tasks(SERVICE):
-            made = await self._attached(row)
-            backend = _Backend(row, Path(made.namespace))
+            attachment = await self._attached(row)
+            backend = _Backend(row, Path(attachment.namespace))
             tune(backend.namespace)
             self._start(started, backend)
             self._backends.append(backend)
@@ -118,12 +118,12 @@ class UnderLoad(Bench):
 
     @contextmanager
     def _load(self, url: str, client: AttachResponse | None) -> Iterator[subprocess.Popen[bytes]]:
-        words = ("wrk", "-t1", f"-c{CONNECTIONS}", f"-d{LONGEST_S}", "-H", "Connection: close", url)
+        args = ("wrk", "-t1", f"-c{CONNECTIONS}", f"-d{LONGEST_S}", "-H", "Connection: close", url)
         cgroup = client.cgroup if client is not None else ""
         namespace = Path(client.namespace) if client is not None else self._outside
 
         def start() -> subprocess.Popen[bytes]:
-            command = ["sh", "-c", JOIN, cgroup, *words]
+            command = ["sh", "-c", JOIN, cgroup, *args]
             return subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
 
         process = run_in(namespace, start)
@@ -134,7 +134,7 @@ class UnderLoad(Bench):
             process.wait()
 
     async def _set(self, backend: _Backend, *, is_healthy: bool) -> None:
-        """Wait until all netproxies send connections to a task, or none does."""
+        """Set a task's health, and wait until every netproxy has applied the change."""
         status = replace(backend.row.status, is_healthy=is_healthy)
         backend.row = replace(backend.row, status=status)
         self._store.commit(backend.row)
@@ -165,9 +165,9 @@ class UnderLoad(Bench):
         return sorted(self._store.tables.tasks_of_service(service_id), key=lambda task: task.slot)
 
     def _service(self) -> Service:
-        found = self._store.tables.get(Service, SERVICE)
-        assert found is not None
-        return found
+        service = self._store.tables.get(Service, SERVICE)
+        assert service is not None
+        return service
 
     def _port(self) -> Port:
         ports = self._service().ports
@@ -176,7 +176,7 @@ class UnderLoad(Bench):
 
 
 def _interrupted(wrk: subprocess.Popen[bytes]) -> bytes:
-    """End it, and return its output. While it starts, it ignores the signal."""
+    """Interrupt wrk and return its output. Retries, because wrk ignores SIGINT during startup."""
     while True:
         wrk.send_signal(signal.SIGINT)
         with suppress(subprocess.TimeoutExpired):
@@ -186,10 +186,10 @@ def _interrupted(wrk: subprocess.Popen[bytes]) -> bytes:
 def main() -> None:
     """Run all cases, and print the results as JSON."""
     plan = msgspec.json.decode(sys.argv[1], type=Plan)
-    with tempfile.TemporaryDirectory() as folder:
+    with tempfile.TemporaryDirectory() as directory:
 
         async def run() -> list[Outcome]:
-            return await UnderLoad(plan, Path(folder), Path(sys.argv[2])).cases()
+            return await UnderLoad(plan, Path(directory), Path(sys.argv[2])).cases()
 
         print(json.dumps(msgspec.to_builtins(uvloop.run(run()))), flush=True)
 

@@ -1,10 +1,9 @@
-"""Measures how long a change of endpoints takes until all nodes have applied it, and how long it
-takes to attach a task.
+"""Measure how long endpoint changes take to reach all nodes, and how long attaching a task takes.
 
-Three nodes run in network namespaces, each with a netproxy process, the kernel plane and one task;
-`bench.net.manager` defines a change. Services have three tasks, one on each node (or one task each
-with ten thousand services); twenty publish a port. The first changes of a series don't count,
-because they include one-time work.
+Three nodes run in network namespaces, each with one task and a netproxy process that uses the
+kernel data plane. See `bench.net.manager` for how a change is timed. Each service has one task per
+node (or a single task, with 10,000 services), and 20 services publish a port. The first changes of
+a series are discarded because they include one-time work.
 """
 
 from __future__ import annotations
@@ -33,85 +32,88 @@ LIMIT_S = 90.0
 
 
 def measure(effort: Effort, mode: str) -> Iterable[Row]:
-    """A thousand services, with one implementation of virtual addresses."""
+    """Measure 1,000 services with one virtual IP implementation."""
     if effort is Effort.ONCE and mode == NFT:
-        return  # `bench.changes` shows this one.
+        return  # Covered by `bench.changes`.
     yield from _measure(mode, effort.of(SERVICES, SERVICES, 20), effort)
 
 
 def measure_growth(effort: Effort) -> Iterable[Row]:
-    """A tenth of them, and ten times as many."""
+    """Measure 100 and 10,000 services."""
     for mode, services in effort.of(OTHER_SIZES, (), ()):
         yield from _measure(mode, services, effort)
 
 
 def _measure(mode: str, services: int, effort: Effort) -> Iterator[Row]:
-    if why := why_not() or (bpf_vips if mode == BPF else nft_vips).unsupported_reason():
-        yield skipped(f"updates, {mode}", why)
+    if reason := why_not() or (bpf_vips if mode == BPF else nft_vips).unsupported_reason():
+        yield skipped(f"updates, {mode}", reason)
         return
     is_main = services == SERVICES or effort is Effort.ONCE
     name = f"{mode}, {services} services"
     few = effort is not Effort.FULL or services > SERVICES
-    with tempfile.TemporaryDirectory() as folder, lab(4) as made:
-        nodes = tuple((f"{made.name}-{each}", made.address(each)) for each in NODES)
+    with tempfile.TemporaryDirectory() as directory, lab(4) as testbed:
+        nodes = tuple((f"{testbed.name}-{node}", testbed.address(node)) for node in NODES)
         plan = Plan(
-            address=f"{made.address(MANAGER)}:{MANAGER_PORT}",
+            address=f"{testbed.address(MANAGER)}:{MANAGER_PORT}",
             nodes=nodes,
-            identities=identities_in(folder, nodes),
-            sockets=tuple(f"unix:{folder}/{each}.sock" for each in NODES),
+            identities=identities_in(directory, nodes),
+            sockets=tuple(f"unix:{directory}/{node}.sock" for node in NODES),
             services=services,
-            # The number of services matters; one node couldn't run as many tasks.
+            # Only the number of services matters here, and one node could not run that many tasks.
             replicas=1 if services > SERVICES else 3,
-            marks=(folder, made.name),
+            marks=(directory, testbed.name),
             changes=effort.of(20 if few else 200 if is_main else 100, 20, 1),
             big=effort.of(BIG, BIG, 20) if is_main else 0,
             big_changes=effort.of(50, 10, 1),
             series_s=4.0 if few else 9.0,
             attaches=effort.of(50, 10, 1) if is_main and mode == BPF else 0,
         )
-        with programs(Path(folder)) as started:
+        with programs(Path(directory)) as started:
             try:
-                result = _run(made, started, plan, mode)
+                result = _run(testbed, started, plan, mode)
             except RuntimeError as error:
                 yield failed(f"updates, {name}", error)
                 return
             finally:
                 started.close()
-                clean(made, started, plan)
+                clean(testbed, started, plan)
     yield from _rows(name, result, is_main)
 
 
 def _rows(name: str, result: Result, is_main: bool) -> Iterator[Row]:
-    wrong = "; ".join(result.problems[:3])
-    yield Row(f"whole cluster to three nodes, {name}", "s", result.whole_s, note=wrong)
+    problems = "; ".join(result.problems[:3])
+    yield Row(f"initial sync of three nodes, {name}", "s", result.whole_s, note=problems)
     limit = P99_MS if is_main else None
-    label = f"change until applied everywhere, {name}"
+    label = f"change applied on all nodes, {name}"
     yield from series_rows(f"{label}, VIP", result.internal, 0.99, limit)
     yield from series_rows(f"{label}, VIP and port", result.published, 0.99, limit)
-    label = f"change of a service of {BIG} backends, {name}"
+    label = f"change to a service with {BIG} backends, {name}"
     yield from series_rows(label, result.big, 0.9, BIG_MS)
     yield from series_rows("attach a task to 2 networks", result.attach, 0.9, ATTACH_MS)
 
 
 def series_rows(label: str, series: Series, share: float, limit_ms: float | None) -> Iterator[Row]:
-    """Times with their limit, and the CPU; nothing if there was no such series."""
+    """Yield the latency and CPU rows of a series, or nothing if it is empty."""
     if series.times_s:
         yield from percentile_rows(label, series.times_s, share, limit_ms)
-        yield Row(f"{label}, CPU of one node", "ms", 1000 * series.cpu_s)
+        yield Row(f"{label}, CPU per node", "ms", 1000 * series.cpu_s)
 
 
 def _run(made: Lab, started: Programs, plan: Plan, mode: str) -> Result:
-    """Raises RuntimeError."""
+    """Run the plan. Raises RuntimeError if the manager process fails."""
     text = msgspec.json.encode(plan).decode()
-    said = said_by_manager(made, started, plan, mode, ("bench.net.manager", text), LIMIT_S)
-    return msgspec.json.decode(said, type=Result)
+    output = said_by_manager(made, started, plan, mode, ("bench.net.manager", text), LIMIT_S)
+    return msgspec.json.decode(output, type=Result)
 
 
-def said_by_manager(  # noqa: PLR0913 - a rig, and what is to run on it
+def said_by_manager(  # noqa: PLR0913 - the testbed and the module to run on it
     made: Lab, started: Programs, plan: Plan, mode: str, module: Sequence[str], limit_s: float
 ) -> str:
-    """The last line printed by this module, which runs as the manager of the plan's nodes and
-    their netproxies. Raises RuntimeError."""
+    """Start netproxy on each node, run `module` as the manager, and return its last output line.
+
+    Raises:
+        RuntimeError: The manager process failed or timed out.
+    """
     for node in range(len(NODES)):
         _start(made, started, plan, mode, node)
     manager = started.start_module(made.path(MANAGER), "manager", *module)
@@ -119,18 +121,18 @@ def said_by_manager(  # noqa: PLR0913 - a rig, and what is to run on it
         status = manager.wait(limit_s)
     except subprocess.TimeoutExpired:
         status = -1
-    said = started.said("manager")
+    output = started.said("manager")
     if status != 0:
         last = (
-            line for text in (said, *map(started.said, NODES)) for line in text.splitlines()[-1:]
+            line for text in (output, *map(started.said, NODES)) for line in text.splitlines()[-1:]
         )
-        raise RuntimeError(f"the manager ended with {status}: {' | '.join(last)}")
-    return said.splitlines()[-1]
+        raise RuntimeError(f"manager exited with status {status}: {' | '.join(last)}")
+    return output.splitlines()[-1]
 
 
 def _start(made: Lab, started: Programs, plan: Plan, mode: str, node: int) -> None:
-    words = (*_words(started, plan, node), "--vip", mode, "--ports", mode)
-    started.start_module(made.path(NODES[node]), NODES[node], *words)
+    args = (*_words(started, plan, node), "--vip", mode, "--ports", mode)
+    started.start_module(made.path(NODES[node]), NODES[node], *args)
 
 
 def _words(started: Programs, plan: Plan, node: int) -> tuple[str, ...]:
@@ -146,7 +148,7 @@ def _words(started: Programs, plan: Plan, node: int) -> tuple[str, ...]:
 
 
 def clean(made: Lab, started: Programs, plan: Plan) -> None:
-    """Remove what the netproxies have left, as an operator would."""
+    """Remove the state that netproxy left on each node, as an operator would."""
     for node, name in enumerate(NODES):
-        words = (*_words(started, plan, node), "--clean")
-        started.start_module(made.path(name), f"{name}-clean", *words).wait(LIMIT_S)
+        args = (*_words(started, plan, node), "--clean")
+        started.start_module(made.path(name), f"{name}-clean", *args).wait(LIMIT_S)

@@ -1,1 +1,1 @@
-"""Benchmarks of the database, beside etcd."""
+"""Store benchmarks, compared with etcd."""

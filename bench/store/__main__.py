@@ -1,9 +1,9 @@
-"""Compares Skep's database with etcd's, on this machine and at the same time.
+"""Compare Skep's store with etcd, side by side on this machine.
 
-Both have three members on loopback with fsync enabled, and the same lightweight client calls their
-gRPC APIs: Skep creates configs, etcd puts keys. Both write each object to a majority's disks before
-they answer. They take turns, each with a new database, and a ratio is the median of the neighbours'
-ratios.
+Both run three members on loopback with fsync enabled. The same lightweight client calls their gRPC
+APIs, creating configs in Skep and putting keys in etcd. Both sync each object to disk on a majority
+before they respond. They run alternately, each time with a new database, and each ratio is the
+median over pairs of consecutive runs.
 """
 
 from __future__ import annotations
@@ -47,100 +47,102 @@ OBJECTS_PER_S = 30_000
 
 READ, INSIDE, STREAM = "read", "inside", "stream"
 Case = tuple[str, int | str]
-"""What was measured: the size of objects or the operation, and the number of clients."""
+"""A measurement key: the object size or the operation, and the number of clients."""
 Found = dict[Case, Load]
 
 T = TypeVar("T")
 
 
 def main() -> None:
-    """Measure and print."""
-    run("store", "the database beside etcd's", measure)
+    """Run the benchmark and print its results."""
+    run("store", "compare the store with etcd", measure)
 
 
 def measure(effort: Effort) -> Iterable[Row]:
-    """Rounds of all rates, then everything that is timed separately."""
+    """Measure throughput in rounds, then run the individually timed measurements."""
     rounds, span_s = effort.of((5, 1.0), (1, 0.4), (1, 0.01))
-    ours, alone, peers = [], [], []
+    ours, in_process, peers = [], [], []
     for _ in range(rounds):
         ours.append(_in_folder(lambda folder: _round(skep(folder), span_s)))
-        alone.append(_in_folder(lambda folder: _inside(folder, span_s)))
+        in_process.append(_in_folder(lambda folder: _inside(folder, span_s)))
         peers.append(_in_folder(lambda folder: _round(etcd(folder), span_s)))
     pairs, turn_s = effort.of((20, 0.25), (5, 0.25), (1, 0.01))
     yield from _in_folder(lambda folder: _in_turns(folder, pairs, turn_s))
     yield from _write_rows(ours, peers)
     yield from _read_rows(ours, peers)
-    yield from _inside_rows(alone, peers)
+    yield from _inside_rows(in_process, peers)
     yield from _in_folder(lambda folder: _fail_over(folder, effort.of(20, 5, 1)))
-    woken = _in_folder(lambda folder: inside.wakes(folder, effort.of(10.0, 2.0, 0.1)))
-    yield at_most("an idle manager is woken by its engine's timer", "1/s", woken, 20)
-    if effort is not Effort.ONCE:  # `bench.storage` shows this one.
+    wakeups = _in_folder(lambda folder: inside.wakes(folder, effort.of(10.0, 2.0, 0.1)))
+    yield at_most("Raft timer wakeups of an idle manager", "1/s", wakeups, 20)
+    if effort is not Effort.ONCE:  # Covered by `bench.storage`.
         yield _in_folder(lambda folder: growth(folder, effort))
 
 
 def _in_folder(work: Callable[[Path], Coroutine[Any, Any, T]]) -> T:
-    """Run in a temporary folder; repeated once if a busy machine has caused an election."""
+    """Run in a temporary directory. Retries once, because a busy machine can cause an election."""
     for is_last in (False, True):
-        with tempfile.TemporaryDirectory() as folder:
+        with tempfile.TemporaryDirectory() as directory:
             try:
-                return asyncio.run(work(Path(folder)))
+                return asyncio.run(work(Path(directory)))
             except (AssertionError, Retryable) as error:
                 if is_last:
                     raise
-                print(f"once more, since {error}", file=sys.stderr)
-    raise AssertionError("returned or raised before")
+                print(f"retrying after error: {error}", file=sys.stderr)
+    raise AssertionError("unreachable")
 
 
 # --------------------------------------------------------------------------------- measuring
 
 
 async def _round(members: Members | None, span_s: float) -> Found:
-    """All rates of one system; nothing if it isn't installed."""
+    """Measure all rates of one system. Return an empty result if it is not installed."""
     if members is None:
         return {}
-    found: Found = {}
+    results: Found = {}
     async with running(members):
         # Warm up connections, caches and the first files.
         await load.write(members, SIZES["200 B"], max(CLIENTS), span_s / 2)
         for size, size_bytes in SIZES.items():
             for clients in CLIENTS:
-                found[size, clients] = await load.write(members, size_bytes, clients, span_s)
+                results[size, clients] = await load.write(members, size_bytes, clients, span_s)
             if members.api.name != PEER:
-                found[size, STREAM] = await load.write_stream(members, size_bytes, CROWD, span_s)
+                results[size, STREAM] = await load.write_stream(members, size_bytes, CROWD, span_s)
         for clients in (1, CROWD):
-            found[READ, clients] = await load.read(members, clients, span_s)
+            results[READ, clients] = await load.read(members, clients, span_s)
         if members.api.name != PEER:
-            found[READ, STREAM] = await load.read_stream(members, CROWD, span_s)
-    return found
+            results[READ, STREAM] = await load.read_stream(members, CROWD, span_s)
+    return results
 
 
 async def _in_turns(folder: Path, pairs: int, span_s: float) -> list[Row]:
-    """Both systems run, and write in short turns: a machine's speed changes within seconds."""
+    """Alternate short bursts of writes between both systems, because machine speed varies
+    quickly.
+    """
     peer = etcd(folder)
     if peer is None:
-        return [skipped("writes in turns", f"{PEER} is not installed")]
+        return [skipped("paired writes", f"{PEER} is not installed")]
     rows = []
     async with running(skep(folder)) as members, running(peer):
         for clients in WRITE_CLIENTS:
             times: dict[str, list[float]] = {members.api.name: [], PEER: []}
             bare = []
             for _ in range(1 + pairs):
-                for each in (members, peer):
-                    written = await load.write(each, SIZES["200 B"], clients, span_s)
-                    times[each.api.name].append(_p50(written))
+                for system in (members, peer):
+                    written = await load.write(system, SIZES["200 B"], clients, span_s)
+                    times[system.api.name].append(_p50(written))
                 bare.append(_p50(await load.status(members, clients, span_s)))
-            row = Row(f"write, {clients} at a time, {pairs} pairs: p50", "ms", None, PEER)
-            # The first pair warms up.
-            ours, theirs = (each[1:] for each in times.values())
+            row = Row(f"write, concurrency {clients}, {pairs} pairs: p50", "ms", None, PEER)
+            # The first pair is a warm-up.
+            ours, theirs = (system[1:] for system in times.values())
             rows.append(paired(row, ours, theirs))
-            name = f"call that only reads memory, {clients} at a time: p50"
-            rows.append(paired(Row(name, "ms", None, f"{PEER}'s write"), bare[1:], theirs))
+            name = f"in-memory read, concurrency {clients}: p50"
+            rows.append(paired(Row(name, "ms", None, f"{PEER} write"), bare[1:], theirs))
     return rows
 
 
 async def _inside(folder: Path, span_s: float) -> Found:
-    async with inside.three(folder) as found:
-        store = found[0].store
+    async with inside.three(folder) as cluster:
+        store = cluster[0].store
         many = inside.TRANSACTIONS_UNDER_WAY
         return {
             (INSIDE, 1): await inside.write(store, 1, 1, span_s),
@@ -150,7 +152,7 @@ async def _inside(folder: Path, span_s: float) -> Found:
 
 
 async def _fail_over(folder: Path, trials: int) -> list[Row]:
-    """Both systems run, and lose their leaders in turns."""
+    """Run both systems, and alternately kill their leaders."""
     peer = etcd(folder)
     times: list[float] = []
     theirs: list[float] = []
@@ -162,7 +164,7 @@ async def _fail_over(folder: Path, trials: int) -> list[Row]:
                 for _ in range(trials):
                     times.append(await load.fail_over(members))
                     theirs.append(await load.fail_over(peer))
-    rows = list(seconds("killed leader until the next write", times, FAIL_OVER_S))
+    rows = list(seconds("leader killed until the next write", times, FAIL_OVER_S))
     if theirs:
         shares = zip(rows, (0.5, 0.9), strict=True)
         rows = [replace(row, peer_name=PEER, peer=percentile(theirs, at)) for row, at in shares]
@@ -180,13 +182,17 @@ def _write_rows(ours: list[Found], peers: list[Found]) -> Iterator[Row]:
             yield _beside(f"{name}: p50", "ms", _p50, (ours, case), (peers, case))
             yield _beside(f"{name}: p99", "ms", _p99, (ours, case), (peers, case))
             yield _beside(f"{name}: rate", "1/s", _rate, (ours, case), (peers, case))
-            yield _beside(f"{name}: CPU of 1,000", "s", _cpu, (ours, case), (peers, case))
-        name, stream, crowd = f"write of {size}, {CROWD} on a stream", (size, STREAM), (size, CROWD)
+            yield _beside(f"{name}: CPU per 1,000", "s", _cpu, (ours, case), (peers, case))
+        name, stream, crowd = (
+            f"write of {size}, {CROWD} on one stream",
+            (size, STREAM),
+            (size, CROWD),
+        )
         yield _beside(f"{name}: p50", "ms", _p50, (ours, stream), (peers, crowd))
         yield _beside(f"{name}: p99", "ms", _p99, (ours, stream), (peers, crowd))
         rate = _beside(f"{name}: rate", "1/s", _rate, (ours, stream), (peers, crowd))
         yield with_least_ratio(rate, 1.0)
-        yield _beside(f"{name}: CPU of 1,000", "s", _cpu, (ours, stream), (peers, crowd))
+        yield _beside(f"{name}: CPU per 1,000", "s", _cpu, (ours, stream), (peers, crowd))
 
 
 def _read_rows(ours: list[Found], peers: list[Found]) -> Iterator[Row]:
@@ -194,19 +200,19 @@ def _read_rows(ours: list[Found], peers: list[Found]) -> Iterator[Row]:
     yield _beside("linearizable read, 1 client: p50", "ms", _p50, (ours, one), (peers, one))
     name = f"linearizable reads, {CROWD} clients: rate"
     yield _beside(name, "1/s", _rate, (ours, crowd), (peers, crowd))
-    name = f"linearizable reads, {CROWD} on a stream: rate"
+    name = f"linearizable reads, {CROWD} on one stream: rate"
     yield _beside(name, "1/s", _rate, (ours, (READ, STREAM)), (peers, crowd))
 
 
 def _inside_rows(alone: list[Found], peers: list[Found]) -> Iterator[Row]:
-    """Without gRPC on this side, and with it on the peer's."""
+    """Compare in-process Skep writes, without gRPC, with etcd writes over gRPC."""
     one, crowd, many = (INSIDE, 1), (INSIDE, CROWD), (INSIDE, STREAM)
     small = next(iter(SIZES))
     yield _beside("in process, 1 writer: p50", "ms", _p50, (alone, one), (peers, (small, 1)))
     name = f"in process, {CROWD} writers: rate"
     rate = _beside(name, "1/s", _rate, (alone, crowd), (peers, (small, CROWD)))
     yield with_least_ratio(rate, 1.0)
-    values = [inside.PER_TRANSACTION * found[many].rate for found in alone]
+    values = [inside.PER_TRANSACTION * results[many].rate for results in alone]
     objects = statistics.median(values)
     yield Row(
         f"in process, objects in transactions of {inside.PER_TRANSACTION}",
@@ -219,15 +225,17 @@ def _inside_rows(alone: list[Found], peers: list[Found]) -> Iterator[Row]:
 
 
 Source = tuple[list[Found], Case]
-"""All rounds of a system, and a case."""
+"""The results of all rounds for one system, and the case to select."""
 
 
 def _beside(
     name: str, unit: str, figure: Callable[[Load], float], ours: Source, peers: Source
 ) -> Row:
-    """A figure beside the peer's of the same round, if there is a peer."""
+    """Return a row for a metric, paired with the peer's values from the same rounds if
+    available.
+    """
     values, theirs = (
-        [figure(found[case]) for found in rounds if found] for rounds, case in (ours, peers)
+        [figure(results[case]) for results in rounds if results] for rounds, case in (ours, peers)
     )
     row = Row(name, unit, statistics.median(values), note=f"{min(values):.3g} to {max(values):.3g}")
     if not theirs:
@@ -248,7 +256,7 @@ def _rate(of: Load) -> float:
 
 
 def _cpu(of: Load) -> float:
-    """Milliseconds of one call equal seconds of a thousand calls."""
+    """Return the CPU seconds per 1,000 calls, which equals milliseconds per call."""
     return of.cpu_ms
 
 

@@ -1,5 +1,4 @@
-"""etcd's side: three members with default settings, and hand-written encodings of a few
-messages."""
+"""The etcd side: three members with default settings, and hand-encoded protobuf messages."""
 
 from __future__ import annotations
 
@@ -10,7 +9,7 @@ from pathlib import Path
 from bench.store.members import MARK, Members, Message, Server, Standing
 from tests.support.loopback import own_host
 
-# Those for clients; the next ones are for peers.
+# Client ports. Each member's peer port is one higher.
 PORTS = {"e1": 7450, "e2": 7460, "e3": 7470}
 
 
@@ -33,16 +32,18 @@ class EtcdApi:
 
     def standing(self, server: str, answer: bytes) -> Standing:
         """StatusResponse: header = 1 (member_id = 2), leader = 4."""
-        said = dict(_fields(answer))
-        header = said[1]
+        fields = dict(_fields(answer))
+        header = fields[1]
         assert isinstance(header, bytes)
-        if not said.get(4):
+        if not fields.get(4):
             return Standing.LOST
-        return Standing.LEADS if dict(_fields(header))[2] == said[4] else Standing.FOLLOWS
+        return Standing.LEADS if dict(_fields(header))[2] == fields[4] else Standing.FOLLOWS
 
 
 def etcd(folder: Path) -> Members | None:
-    """Three members with their data in `folder`; None if etcd isn't installed."""
+    """Return three members that store their data in a directory, or None if etcd is not
+    installed.
+    """
     program = shutil.which("etcd")
     if program is None:
         return None
@@ -62,8 +63,8 @@ def etcd(folder: Path) -> Members | None:
             "initial-cluster-state": "new",
             "log-level": "error",
         }
-        words = (f"--{flag}={value}" for flag, value in flags.items())
-        servers[name] = Server(f"{host}:{port}", (program, *words))
+        args = (f"--{flag}={value}" for flag, value in flags.items())
+        servers[name] = Server(f"{host}:{port}", (program, *args))
     return Members(EtcdApi(), servers, folder / "etcd.log")
 
 
@@ -83,7 +84,7 @@ def _varint(value: int) -> bytes:
 
 
 def _fields(data: bytes) -> Iterator[tuple[int, int | bytes]]:
-    """The fields of a message that contains only numbers and bytes."""
+    """Decode a message that contains only varint and length-delimited fields."""
     at = 0
 
     def number() -> int:

@@ -1,8 +1,8 @@
-"""A gRPC client that uses hardly any processor time.
+"""A minimal gRPC client with very low CPU overhead.
 
-On two cores a regular client would take more time than the servers under test. This one sends
-prepared bytes and reads only what it needs from the answer's HTTP/2 frames: a failed call has
-headers and no message. One connection is one `Line`.
+On two cores, a regular client would use more CPU than the servers under test. This client sends
+prebuilt bytes and parses only what it needs from the HTTP/2 response frames: a failed call has
+headers but no message.
 """
 
 from __future__ import annotations
@@ -26,11 +26,11 @@ FRAME_BYTES = 16_384
 FRAME_HEAD_BYTES = 9
 
 Answered = Callable[[bytes | None], None]
-"""Receives a message; None if the call has failed or the stream has ended."""
+"""Called with each response message, or with None if the call failed or the stream closed."""
 
 
 class Line(asyncio.Protocol):
-    """One connection to a server. `trailers` are those of the call that ended last, undecoded."""
+    """An HTTP/2 connection. `trailers` holds the raw trailers of the last completed call."""
 
     def __init__(self, host: str) -> None:
         self.is_lost = False
@@ -49,7 +49,7 @@ class Line(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Announce unlimited flow control windows."""
-        self._transport = cast(asyncio.Transport, transport)  # uvloop's are no subclasses
+        self._transport = cast(asyncio.Transport, transport)  # uvloop does not subclass it
         self._transport.write(
             PREFACE
             + _frame(SETTINGS, 0, 0, struct.pack(">HI", INITIAL_WINDOW_SETTING, WINDOW_MOST_BYTES))
@@ -60,8 +60,8 @@ class Line(asyncio.Protocol):
         """Fail all open calls."""
         self.is_lost = True
         waiting, self._answered = self._answered, {}
-        for answered in waiting.values():
-            answered(None)
+        for callback in waiting.values():
+            callback(None)
 
     def close(self) -> None:
         """Close the connection."""
@@ -71,19 +71,19 @@ class Line(asyncio.Protocol):
     # ------------------------------------------------------------------------------- sending
 
     def call(self, method: str, message: bytes, answered: Answered) -> None:
-        """One unary call."""
+        """Start a unary call."""
         stream = self._begin(method, answered)
         self._send(stream, _framed(message), END_STREAM)
 
     def open(self, method: str, answered: Answered) -> Callable[[bytes], None]:
-        """A bidirectional stream; returns the function that sends a message."""
+        """Open a bidirectional stream, and return a function that sends a message on it."""
         stream = self._begin(method, answered)
         self._streaming.add(stream)
         return lambda message: self._send(stream, _framed(message), 0)
 
     def _begin(self, method: str, answered: Answered) -> int:
         if self.is_lost:
-            raise ConnectionError("the connection is lost")
+            raise ConnectionError("connection closed")
         stream, self._next_stream = self._next_stream, self._next_stream + 2
         self._answered[stream] = answered
         self._windows[stream] = self._first_window
@@ -100,7 +100,7 @@ class Line(asyncio.Protocol):
         self._send_held()
 
     def _send_held(self) -> None:
-        """Send what the flow control windows allow, in order."""
+        """Send queued frames in order, as far as the flow control windows allow."""
         ready = []
         while self._held:
             stream, data, flags = self._held[0]
@@ -118,7 +118,7 @@ class Line(asyncio.Protocol):
     # ----------------------------------------------------------------------------- receiving
 
     def data_received(self, data: bytes) -> None:
-        """Remove all complete frames from the buffer."""
+        """Process all complete frames in the buffer."""
         data = self._rest + data if self._rest else data
         at, end = 0, len(data)
         while end - at >= FRAME_HEAD_BYTES:
@@ -167,9 +167,9 @@ class Line(asyncio.Protocol):
     def _end(self, stream: int) -> None:
         message = self._partial.pop(stream, b"")
         self._windows.pop(stream, None)
-        answered = self._answered.pop(stream, None)
-        if answered is not None:
-            answered(message[5:] if message and stream not in self._streaming else None)
+        callback = self._answered.pop(stream, None)
+        if callback is not None:
+            callback(message[5:] if message and stream not in self._streaming else None)
 
     def _configure(self, payload: bytes) -> None:
         for name, value in struct.iter_unpack(">HI", payload):
@@ -181,21 +181,23 @@ class Line(asyncio.Protocol):
 
 
 class Tls(NamedTuple):
-    """TLS settings of a line, and the name by which it verifies the server."""
+    """The TLS context of a connection, and the server name to verify."""
 
     context: ssl.SSLContext
     host: str
 
 
 async def connect(address: str, tls: Tls | None = None) -> Line:
-    """A line to "host:port". Raises OSError."""
+    """Connect to "host:port". Raises OSError."""
     host, _, port = address.rpartition(":")
     loop = asyncio.get_running_loop()
-    secured: dict[str, Any] = (
+    tls_options: dict[str, Any] = (
         {} if tls is None else {"ssl": tls.context, "server_hostname": tls.host}
     )
-    _, line = await loop.create_connection(lambda: Line(address), host, int(port), **secured)
-    return line
+    _, connection = await loop.create_connection(
+        lambda: Line(address), host, int(port), **tls_options
+    )
+    return connection
 
 
 def _frame(kind: int, flags: int, stream: int, payload: bytes) -> bytes:
@@ -204,12 +206,12 @@ def _frame(kind: int, flags: int, stream: int, payload: bytes) -> bytes:
 
 
 def _framed(message: bytes) -> bytes:
-    """A message with gRPC's prefix: uncompressed, and its length."""
+    """Prefix a message with the gRPC header: the compression flag (off) and the length."""
     return b"\0" + len(message).to_bytes(4, "big") + message
 
 
 def _request_head(method: str, host: bytes) -> bytes:
-    """HPACK without Huffman codes or dynamic table (RFC 7541)."""
+    """Encode request headers in HPACK (RFC 7541), without Huffman coding or the dynamic table."""
 
     def text(of: bytes) -> bytes:
         assert len(of) < 127, of
@@ -227,5 +229,5 @@ def _request_head(method: str, host: bytes) -> bytes:
         + text(b"te")
         + text(b"trailers")
         + b"\x00"
-        + b"".join(text(part.encode()) for part in MSGPACK)  # which etcd ignores
+        + b"".join(text(part.encode()) for part in MSGPACK)  # ignored by etcd
     )

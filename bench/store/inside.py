@@ -1,5 +1,7 @@
-"""Skep's database without its API: the stores and Raft nodes of three managers in this process,
-with real files and connections."""
+"""Benchmark the store directly, without the API.
+
+The stores and Raft nodes of three managers run in this process, with real files and connections.
+"""
 
 from __future__ import annotations
 
@@ -29,12 +31,12 @@ TRANSACTIONS_UNDER_WAY = 4
 
 @asynccontextmanager
 async def three(folder: Path) -> AsyncIterator[list[Manager]]:
-    """Three managers of a new database; the first one leads."""
-    found = await managers.found(folder, range(1, 4), Settings())
+    """Start three managers of a new cluster and yield them, leader first."""
+    cluster = await managers.found(folder, range(1, 4), Settings())
     try:
-        yield found
+        yield cluster
     finally:
-        for manager in found:
+        for manager in cluster:
             await manager.stop()
 
 
@@ -51,27 +53,27 @@ def _create(count: int, size_bytes: int, tx: Transaction) -> None:
 
 
 async def write(store: Store, writers: int, per_write: int, span_s: float) -> Load:
-    """New objects of 200 bytes, `per_write` in each transaction."""
-    load, began, computed_s = Load(), time.perf_counter(), time.process_time()
+    """Create 200-byte objects for `span_s`, with `per_write` objects per transaction."""
+    load, start_time, computed_s = Load(), time.perf_counter(), time.process_time()
 
     async def keep_writing() -> None:
-        while (asked := time.perf_counter()) < began + span_s or not load.times:
+        while (sent_at := time.perf_counter()) < start_time + span_s or not load.times:
             await store.update(partial(_create, per_write, 200))
-            load.times.append(time.perf_counter() - asked)
+            load.times.append(time.perf_counter() - sent_at)
 
     await asyncio.gather(*(keep_writing() for _ in range(writers)))
-    load.elapsed_s = time.perf_counter() - began
+    load.elapsed_s = time.perf_counter() - start_time
     load.cpu_s = time.process_time() - computed_s
     return load
 
 
 async def wakes(folder: Path, span_s: float) -> float:
-    """How often per second the engine's timer wakes an idle manager; the highest of all three."""
-    async with three(folder) as found:
+    """Return the Raft timer wakeups per second of an idle manager, as the maximum of all three."""
+    async with three(folder) as cluster:
         await asyncio.sleep(SETTLING_S)
-        before = [manager.clock.rings for manager in found]
+        before = [manager.clock.rings for manager in cluster]
         await asyncio.sleep(span_s)
         return max(
             (manager.clock.rings - rings) / span_s
-            for manager, rings in zip(found, before, strict=True)
+            for manager, rings in zip(cluster, before, strict=True)
         )

@@ -1,4 +1,4 @@
-"""Three servers of a replicated database on loopback, for either system."""
+"""Run a three-member cluster of either database on loopback."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ from tests.support import forked
 START_DEADLINE_S = 60.0
 POLL_S = 0.02
 ASK_DEADLINE_S = 1.0
-# The placeholder for a number in a prepared message.
+# Placeholder for the object number in a prebuilt message.
 MARK = b"00000000"
 
 
 class Standing(enum.Enum):
-    """A server's status."""
+    """A server's Raft role. `LOST` means that it is unreachable or knows no leader."""
 
     LEADS = "leads"
     FOLLOWS = "follows"
@@ -33,7 +33,7 @@ class Standing(enum.Enum):
 
 
 class Api(Protocol):
-    """The differences between the two databases for a client. Methods are full gRPC names."""
+    """The client-visible differences between the two databases. Methods are full gRPC names."""
 
     name: str
     write_method: str
@@ -42,46 +42,46 @@ class Api(Protocol):
     status: bytes
 
     def write(self, size_bytes: int) -> Message:
-        """A request that creates an object of this size."""
+        """Return a request that creates an object of this size."""
         ...
 
     def read(self) -> Message:
-        """A linearizable read of an object."""
+        """Return a request for a linearizable read of an object."""
         ...
 
     def standing(self, server: str, answer: bytes) -> Standing:
-        """Parse the answer to `status`."""
+        """Parse the response to the `status` request."""
         ...
 
 
 class Message:
-    """A prepared request in which only a number changes."""
+    """A prebuilt request in which only the object number varies."""
 
     def __init__(self, example: bytes) -> None:
         self._parts = example.split(MARK)
         assert len(self._parts) > 1, example
 
     def numbered(self, number: int) -> bytes:
-        """The request with that number."""
+        """Return the request for an object number."""
         return (b"%08d" % number).join(self._parts)
 
 
 @dataclass(frozen=True)
 class Server:
-    """One of the three: its address, its command line, and how connections are encrypted."""
+    """A cluster member: its address, command line and TLS settings."""
 
     address: str
     command: tuple[str, ...]
     tls: Tls | None = None
 
     async def connect(self) -> Line:
-        """A line to it. Raises OSError."""
+        """Connect to the server. Raises OSError."""
         return await connect(self.address, self.tls)
 
 
 @dataclass
 class Members:
-    """All three, and the number of written objects."""
+    """The three members of a cluster, and the number of objects written so far."""
 
     api: Api
     servers: Mapping[str, Server]
@@ -95,60 +95,62 @@ class Members:
             self._processes[name] = forked.start(self.servers[name].command, log)
 
     def kill(self, name: str) -> None:
-        """kill -9."""
+        """Kill a server with SIGKILL."""
         process = self._processes.pop(name)
         process.kill()
         process.wait()
 
     def send(self, name: str, number: signal.Signals) -> None:
-        """Send a signal to one of them."""
+        """Send a signal to a server."""
         self._processes[name].send_signal(number)
 
     def cpu_s(self) -> float:
-        """Seconds of processor time that all of them have used."""
+        """Return the total CPU time of all servers, in seconds."""
         return cpu_s([process.pid for process in self._processes.values()])
 
     def next_number(self) -> int:
-        """The number of the next object."""
+        """Allocate the number of the next object."""
         self.written += 1
         return self.written
 
     async def leader(self) -> str:
-        """The leader, once all three report one. Raises TimeoutError."""
+        """Wait until all three members report a leader, and return its name. Raises
+        TimeoutError.
+        """
         async with asyncio.timeout(START_DEADLINE_S):
             while True:
-                found = [await self._standing(name) for name in self.servers]
-                if Standing.LOST not in found and found.count(Standing.LEADS) == 1:
-                    return list(self.servers)[found.index(Standing.LEADS)]
+                states = [await self._standing(name) for name in self.servers]
+                if Standing.LOST not in states and states.count(Standing.LEADS) == 1:
+                    return list(self.servers)[states.index(Standing.LEADS)]
                 await asyncio.sleep(POLL_S)
 
     async def _standing(self, name: str) -> Standing:
         try:
-            line = await self.servers[name].connect()
+            connection = await self.servers[name].connect()
         except OSError:
             return Standing.LOST
-        with contextlib.closing(line):
-            answer = await ask(line, self.api.status_method, self.api.status)
-        return Standing.LOST if answer is None else self.api.standing(name, answer)
+        with contextlib.closing(connection):
+            response = await ask(connection, self.api.status_method, self.api.status)
+        return Standing.LOST if response is None else self.api.standing(name, response)
 
 
 async def ask(line: Line, method: str, message: bytes) -> bytes | None:
-    """The answer to one call; None for an error, and after a second without an answer."""
-    answer: asyncio.Future[bytes | None] = asyncio.get_running_loop().create_future()
+    """Make a unary call and return the response, or None on error or after a one-second timeout."""
+    response: asyncio.Future[bytes | None] = asyncio.get_running_loop().create_future()
 
-    def answered(got: bytes | None) -> None:
-        if not answer.done():
-            answer.set_result(got)
+    def on_response(got: bytes | None) -> None:
+        if not response.done():
+            response.set_result(got)
 
-    line.call(method, message, answered)
+    line.call(method, message, on_response)
     with contextlib.suppress(TimeoutError):
-        return await asyncio.wait_for(answer, ASK_DEADLINE_S)
+        return await asyncio.wait_for(response, ASK_DEADLINE_S)
     return None
 
 
 @asynccontextmanager
 async def running(members: Members) -> AsyncIterator[Members]:
-    """Three running servers with a leader; killed at the end."""
+    """Start all servers and wait for a leader. Kill them on exit."""
     try:
         for name in members.servers:
             members.start(name)

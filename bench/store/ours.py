@@ -1,4 +1,4 @@
-"""Skep's side: three managers of a local cluster without workers."""
+"""The Skep side: three managers of a local cluster without workers."""
 
 from __future__ import annotations
 
@@ -26,17 +26,17 @@ class SkepApi:
     status = codec.encode(GetClusterRequest(allow_stale=True))
 
     def write(self, size_bytes: int) -> Message:
-        """A config of that size."""
+        """Return a request that creates a config of this size."""
         number = MARK.decode()
         spec = ConfigSpec(name=f"bench-{number}", data=b"x" * size_bytes)
         return Message(codec.encode(CreateConfigRequest(request_id=f"bench-{number}", spec=spec)))
 
     def read(self) -> Message:
-        """The config with its data."""
+        """Return a request that reads a config, including its data."""
         return Message(codec.encode(GetRequest(ref=f"bench-{MARK.decode()}")))
 
     def standing(self, server: str, answer: bytes) -> Standing:
-        """Its view of the current leader."""
+        """Derive the server's role from the leader that it reports."""
         leader = codec.decode(GetClusterResponse, answer).leader_id
         if leader is None:
             return Standing.LOST
@@ -44,7 +44,7 @@ class SkepApi:
 
 
 def skep(folder: Path) -> Members:
-    """Three managers with their data in `folder`."""
+    """Return three managers that store their data in a directory."""
     managers = Managers(folder)
     identities = managers.identities
     context = TlsContexts(Credentials(Path(managers.admin))).client()

@@ -1,1 +1,1 @@
-"""Many simulated workers on one machine; see `bench.swarm.__main__`."""
+"""Scale test with many simulated workers on one machine. See `bench.swarm.__main__`."""

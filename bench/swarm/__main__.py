@@ -1,6 +1,6 @@
-"""Measures a cluster of many simulated workers, with real managers, connections and certificates.
+"""Measure a cluster of many simulated workers, with real managers, connections and certificates.
 
-Managers have one core, and workers and clients the other.
+The managers run on one core, and the workers and clients on the other.
 """
 
 from __future__ import annotations
@@ -37,27 +37,30 @@ ONCE = Size(managers=3, workers=3, services=2, tasks=4, rolled=1, lost=1, client
 
 @dataclass(frozen=True)
 class Loss:
-    """How long it took until a lost node's tasks ran elsewhere, and whether one of them was given
-    to another lost node first."""
+    """The recovery from one node failure."""
 
     took_s: float
+    """Seconds until the node's tasks were running elsewhere."""
     is_repeated: bool
+    """Whether a replacement task was first assigned to another failed node."""
 
 
 @dataclass
 class LeaderChange:
-    """From when the leader was killed until the next one had all sessions; monotonic seconds."""
+    """The period from killing the leader until its successor has all sessions, in monotonic
+    seconds.
+    """
 
     began: float = 0.0
     ended: float = 0.0
 
     def applies_to(self, began: float, took_s: float) -> bool:
-        """Whether a call was under way meanwhile."""
+        """Return whether a call was in flight during the leader change."""
         return began <= self.ended and began + took_s >= self.began
 
 
 async def measure(size: Size, folder: Path, idle_s: float) -> AsyncGenerator[Row, None]:
-    """All phases, one after the other."""
+    """Run all phases in sequence."""
     with Managers(folder, size.managers, [pinned(0)] * size.managers) as managers:
         swarm = Swarm(size, folder, managers)
         try:
@@ -77,7 +80,7 @@ async def _phases(swarm: Swarm, cluster: Cluster, idle_s: float) -> AsyncGenerat
     used = cpu_s([pid])
     await asyncio.sleep(idle_s)
     share = 100 * (cpu_s([pid]) - used) / idle_s
-    yield at_most(f"idle leader of {size.workers} workers", "% core", share, IDLE_AIM)
+    yield at_most(f"idle leader with {size.workers} workers, CPU", "% core", share, IDLE_AIM)
 
     board = Board(cluster)
     async with board.following():
@@ -96,59 +99,63 @@ async def _phases(swarm: Swarm, cluster: Cluster, idle_s: float) -> AsyncGenerat
             change = LeaderChange()
             async for row in _changed(swarm, cluster, board, change):
                 yield row
-            said, _ = clients.communicate()
-            for row in _calls(said, change):
+            output, _ = clients.communicate()
+            for row in _calls(output, change):
                 yield row
         finally:
             clients.kill()
             clients.wait()
-        yield Row("the watch had to read everything again", "", board.resyncs)
+        yield Row("watch resyncs", "", board.resyncs)
 
 
 async def _started(
     swarm: Swarm, cluster: Cluster, board: Board, pid: int
 ) -> AsyncGenerator[Row, None]:
-    """All tasks are created at once."""
+    """Create all tasks at once and measure their startup."""
     size, memory, used = swarm.size, memory_kb(pid), cpu_s([pid])
-    each = size.tasks // size.services
-    began = time.monotonic()
+    replicas = size.tasks // size.services
+    start_time = time.monotonic()
     first = asyncio.create_task(until(lambda: board.running() > 0))
-    await asyncio.gather(*(cluster.services.create(spec_of(n, each)) for n in range(size.services)))
-    await until(lambda: board.running() >= each * size.services)
-    last, spent = time.monotonic() - began, cpu_s([pid]) - used
-    count = each * size.services
-    yield Row(f"{count} tasks: until the first one runs", "s", await first)
-    yield Row(f"{count} tasks: until all run", "s", last)
-    yield Row("the same: leader's processor time per task", "ms", 1000 * spent / count)
+    await asyncio.gather(
+        *(cluster.services.create(spec_of(n, replicas)) for n in range(size.services))
+    )
+    await until(lambda: board.running() >= replicas * size.services)
+    last, spent = time.monotonic() - start_time, cpu_s([pid]) - used
+    count = replicas * size.services
+    yield Row(f"{count} tasks: until the first is running", "s", await first)
+    yield Row(f"{count} tasks: until all are running", "s", last)
+    yield Row("task creation: leader CPU time per task", "ms", 1000 * spent / count)
     if board.statuses:
-        name = "the same, per status"
-        note = f"{board.statuses / count:.1f} statuses a task"
+        name = "task creation: leader CPU time per status update"
+        note = f"{board.statuses / count:.1f} status updates per task"
         yield Row(name, "ms", 1000 * spent / board.statuses, note=note)
     delays = board.delays_s
-    yield Row("all at once: created until on a node, p50", "s", percentile(delays, 0.5))
-    yield Row("the same: p99", "s", percentile(delays, 0.99))
+    yield Row("task creation: scheduling latency, p50", "s", percentile(delays, 0.5))
+    yield Row("task creation: scheduling latency, p99", "s", percentile(delays, 0.99))
     grown = (memory_kb(pid) - memory) / count
-    yield at_most("leader's memory per task", "KB", grown, TASK_AIM_KB)
+    yield at_most("leader memory per task", "KB", grown, TASK_AIM_KB)
 
 
 async def _changed(
     swarm: Swarm, cluster: Cluster, board: Board, change: LeaderChange
 ) -> AsyncGenerator[Row, None]:
-    """Updates, lost nodes and a lost leader, while clients call."""
+    """Measure updates, node failures and a leader failure while clients call the API."""
     size = swarm.size
     board.delays_s.clear()
-    began = time.monotonic()
+    start_time = time.monotonic()
     rolled = [f"s{number}" for number in range(size.rolled)]
     services = await asyncio.gather(*(cluster.services.change(ref, _newer) for ref in rolled))
     revisions = {service.id: service.revision for service in services}
-    each = size.tasks // size.services
-    await until(lambda: board.updated(revisions) >= each * len(rolled))
-    yield Row(f"{size.rolled} services updated at once", "s", time.monotonic() - began)
-    # The workers' only core has as much to do with old tasks as with new ones.
+    replicas = size.tasks // size.services
+    await until(lambda: board.updated(revisions) >= replicas * len(rolled))
+    yield Row(f"{size.rolled} services updated concurrently", "s", time.monotonic() - start_time)
+    # Wait for old tasks to stop, which loads the workers' core as much as starting new tasks.
     await until(lambda: not board.stopping)
-    yield Row("the same: until the old tasks have ended", "s", time.monotonic() - began)
+    yield Row(
+        "concurrent updates: until the old tasks have stopped", "s", time.monotonic() - start_time
+    )
 
-    began, missing = time.monotonic(), dict[str, set[Slot]]()
+    start_time, missing = time.monotonic(), dict[str, set[Slot]]()
     lost = [
         asyncio.create_task(_lose(swarm, board, name, float(after), missing))
         for after, name in enumerate(swarm.names[: size.lost])
@@ -161,54 +168,61 @@ async def _changed(
     used_s = {side: cpu_s(pids) for side, pids in sides.items()}
     change.began = time.monotonic()
     swarm.managers.send(leader, signal.SIGKILL)
-    back = await swarm.all_sessions(term + 1)
+    reconnect_s = await swarm.all_sessions(term + 1)
     change.ended = time.monotonic()
-    yield Row("killed leader: until the next one has all sessions", "s", back)
+    yield Row("leader killed: until all workers have reconnected", "s", reconnect_s)
     for side, pids in sides.items():
-        each_ms = 1000 * (cpu_s(pids) - used_s[side]) / size.workers
-        yield Row(f"meanwhile: processor time of the {side}, per session", "ms", each_ms)
+        per_session_ms = 1000 * (cpu_s(pids) - used_s[side]) / size.workers
+        yield Row(f"reconnection: CPU time of the {side}, per session", "ms", per_session_ms)
     losses = await asyncio.gather(*lost)
-    for row in _losses(losses, change.began - began - LOSS_AIM_S, change.ended - began):
+    for row in _losses(losses, change.began - start_time - LOSS_AIM_S, change.ended - start_time):
         yield row
     delay = percentile(board.delays_s, 0.99)
-    yield at_most("meanwhile: created until on a node, p99", "s", delay, SCHEDULING_AIM_S)
+    yield at_most(
+        "scheduling latency during updates and failures, p99", "s", delay, SCHEDULING_AIM_S
+    )
 
 
 def _losses(losses: list[Loss], change_s: float, changed_s: float) -> Iterator[Row]:
-    """The nodes were lost one a second. Those lost from `change_s` to `changed_s` had no leader for
-    a while, and the next one gives every node time to return."""
+    """Yield the recovery times of nodes that failed one second apart.
+
+    Nodes that failed between `change_s` and `changed_s` are reported separately, because there was
+    no leader for part of that time, and a new leader gives every node time to reconnect.
+    """
     during: list[float] = []
-    others: list[float] = []
+    normal: list[float] = []
     repeated: list[float] = []
     for after, loss in enumerate(losses):
         if change_s <= after <= changed_s:
             during.append(loss.took_s)
         else:
-            (repeated if loss.is_repeated else others).append(loss.took_s)
-    name = f"{len(losses)} nodes lost, one a second: tasks run elsewhere"
-    if others:
-        yield Row(f"{name}, median", "s", percentile(others, 0.5))
-        yield at_most(f"{name}, slowest", "s", max(others), LOSS_AIM_S)
+            (repeated if loss.is_repeated else normal).append(loss.took_s)
+    name = f"{len(losses)} node failures, one per second: tasks rescheduled"
+    if normal:
+        yield Row(f"{name}, median", "s", percentile(normal, 0.5))
+        yield at_most(f"{name}, max", "s", max(normal), LOSS_AIM_S)
     if repeated:
         note = f"{len(repeated)} nodes"
-        name = "the same where a replacement went to a node that was just lost, slowest"
+        name = "tasks rescheduled via another failed node, max"
         yield Row(name, "s", max(repeated), note=note)
     if during:
-        yield Row("the same while the leader changed, slowest", "s", max(during))
+        yield Row("tasks rescheduled during the leader change, max", "s", max(during))
 
 
 async def _lose(
     swarm: Swarm, board: Board, name: str, after_s: float, missing: dict[str, set[Slot]]
 ) -> Loss:
-    """Lose a node, and wait until its tasks run elsewhere. `missing` has the slots of all lost
-    nodes."""
+    """Fail a node, and wait until its tasks run elsewhere.
+
+    `missing` holds the slots of all failed nodes.
+    """
     await asyncio.sleep(after_s)
-    # Clients add and remove a last slot all the time.
-    each = swarm.size.tasks // swarm.size.services
-    slots = {slot for slot in board.on_node(name) if slot[1] <= each}
-    # A replacement that is lost as well counts from its own node's loss.
-    for others in missing.values():
-        others -= slots
+    # Ignore the extra slot that the clients keep adding and removing.
+    replicas = swarm.size.tasks // swarm.size.services
+    slots = {slot for slot in board.on_node(name) if slot[1] <= replicas}
+    # If a replacement's node also fails, the slot is timed from that second failure.
+    for pending in missing.values():
+        pending -= slots
     missing[name] = slots
     swarm.ask(f"lose {name}")
     swarm.names.remove(name)
@@ -218,22 +232,22 @@ async def _lose(
 
 
 def _calls(said: str, change: LeaderChange) -> Iterator[Row]:
-    """The clients' measurements."""
-    found = json.loads(said)
+    """Yield the API latencies that the clients measured."""
+    report = json.loads(said)
     during = []
-    for kind, calls in found["calls"].items():
+    for kind, calls in report["calls"].items():
         times = [took for began, took in calls if not change.applies_to(began, took)]
         during += [took for began, took in calls if change.applies_to(began, took)]
         if not times:
-            yield skipped(f"API, {kind}", "all calls were made while the leader changed")
+            yield skipped(f"API, {kind}", "all calls overlapped the leader change")
             continue
         yield Row(f"API, {kind}: p50", "s", percentile(times, 0.5), note=f"{len(times)} calls")
         yield at_most(f"API, {kind}: p99", "s", percentile(times, 0.99), API_AIM_S)
     if during:
         note = f"{len(during)} calls"
-        yield Row("API, while the leader changed: p50", "s", percentile(during, 0.5), note=note)
-        yield Row("API, while the leader changed: p99", "s", percentile(during, 0.99))
-    yield Row("API, failed calls", "", found["failures"])
+        yield Row("API, during the leader change: p50", "s", percentile(during, 0.5), note=note)
+        yield Row("API, during the leader change: p99", "s", percentile(during, 0.99))
+    yield Row("API, failed calls", "", report["failures"])
 
 
 def _newer(spec: ServiceSpec) -> ServiceSpec:
@@ -242,24 +256,24 @@ def _newer(spec: ServiceSpec) -> ServiceSpec:
 
 
 def main() -> None:
-    """Measure and print."""
+    """Run the benchmark and print its results."""
     parser = argparse.ArgumentParser(add_help=False)
     for field in dataclasses.fields(Size):
         counts = ", ".join(str(getattr(size, field.name)) for size in (FULL, QUICK, ONCE))
         parser.add_argument(f"--{field.name}", type=int, help=f"default: {counts} with --once")
-    given, _ = parser.parse_known_args()
-    wanted = {name: count for name, count in vars(given).items() if count is not None}
+    args, _ = parser.parse_known_args()
+    overrides = {name: count for name, count in vars(args).items() if count is not None}
 
     def rows(effort: Effort) -> Iterator[Row]:
         if effort is not Effort.ONCE:
             os.sched_setaffinity(0, {1 % (os.cpu_count() or 1)})
-        # To look through all tasks again and again would take the workers' core from them.
+        # Garbage collection would repeatedly scan all tasks, taking CPU time from the workers.
         gc.disable()
-        size = dataclasses.replace(effort.of(FULL, QUICK, ONCE), **wanted)
-        with tempfile.TemporaryDirectory() as folder:
-            yield from in_loop(measure(size, Path(folder), effort.of(IDLE_S, IDLE_S, 0.1)))
+        size = dataclasses.replace(effort.of(FULL, QUICK, ONCE), **overrides)
+        with tempfile.TemporaryDirectory() as directory:
+            yield from in_loop(measure(size, Path(directory), effort.of(IDLE_S, IDLE_S, 0.1)))
 
-    run("swarm", "many simulated workers, with real managers and connections", rows, parser)
+    run("swarm", "measure a cluster of many simulated workers", rows, parser)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Watches all tasks of a cluster, and measures how fast it places and replaces them."""
+"""Watch all tasks of a cluster, and measure how fast they are scheduled and replaced."""
 
 from __future__ import annotations
 
@@ -19,36 +19,37 @@ Slot = tuple[ServiceId, int]
 
 @dataclass
 class Board:
-    """All tasks, as far as the watch has come, and those that serve, by slot: sixty losses are
-    followed at once, on the core of all workers.
-
-    `delays_s` are the times from a task's creation to its node, by the leader's clock. `statuses`
-    counts those that workers have reported. `stopping` are the tasks that have yet to end. `lost`
-    are the nodes that were lost, and `lost_again` the slots that got a task there afterwards, while
-    no leader could know.
-    """
+    """The state of all tasks, as reported by a watch."""
 
     cluster: Cluster
     tasks: dict[str, Task] = field(default_factory=dict)
     serving: dict[Slot, dict[str, Task]] = field(default_factory=dict)
+    """Serving tasks by slot. The index keeps tracking 60 node failures cheap, which matters because
+    this shares a core with all workers.
+    """
     stopping: set[str] = field(default_factory=set)
+    """IDs of tasks that should stop but have not terminated yet."""
     lost: set[str] = field(default_factory=set)
+    """IDs of failed nodes."""
     lost_again: set[Slot] = field(default_factory=set)
+    """Slots assigned to a failed node before the leader could detect the failure."""
     delays_s: list[float] = field(default_factory=list)
+    """Time from each task's creation to its assignment, by the leader's clock."""
     statuses: int = 0
+    """Number of status updates that workers have reported."""
     resyncs: int = 0
-    # How many serve, by service and revision.
+    # Number of serving tasks, by service and revision.
     _counts: Counter[tuple[ServiceId, int]] = field(default_factory=Counter)
     _follower: asyncio.Task[None] | None = None
 
     @contextlib.asynccontextmanager
     async def following(self) -> AsyncIterator[None]:
-        """Follow the cluster meanwhile."""
-        follower = self._follower = asyncio.create_task(self._follow())
+        """Watch the cluster for the duration of the context."""
+        watch_task = self._follower = asyncio.create_task(self._follow())
         try:
             yield
         finally:
-            follower.cancel()
+            watch_task.cancel()
 
     async def _follow(self) -> None:
         version = (await self.cluster.info()).version
@@ -95,12 +96,12 @@ class Board:
             self._counts[old.service_id, old.revision] -= 1
 
     def running(self) -> int:
-        """How many wanted tasks run."""
+        """Return the number of serving tasks."""
         self._check()
         return self._counts.total()
 
     def updated(self, revisions: Mapping[ServiceId, int]) -> int:
-        """How many tasks of these services run with at least this revision."""
+        """Return the number of serving tasks of these services at or above the given revisions."""
         self._check()
         return sum(
             count
@@ -109,17 +110,17 @@ class Board:
         )
 
     def _check(self) -> None:
-        """Raises what ended the watch: nothing that is waited for would come."""
+        """Re-raise the error that stopped the watch, so that callers do not wait forever."""
         if self._follower is not None and self._follower.done():
             self._follower.result()
 
     def on_node(self, node_id: str) -> set[Slot]:
-        """The slots that a node runs, or is to run."""
-        there = (task for task in self.tasks.values() if task.node_id == node_id)
-        return {slot_of(task) for task in there if task.is_wanted and not task.is_terminal}
+        """Return the slots that are assigned to a node."""
+        node_tasks = (task for task in self.tasks.values() if task.node_id == node_id)
+        return {slot_of(task) for task in node_tasks if task.is_wanted and not task.is_terminal}
 
     def elsewhere(self, slots: set[Slot], node_id: str) -> bool:
-        """Whether other nodes run all of these slots."""
+        """Return whether all the slots are running on other nodes."""
         self._check()
         return all(
             any(task.node_id != node_id for task in self.serving.get(slot, {}).values())
@@ -128,10 +129,10 @@ class Board:
 
 
 def is_serving(task: Task) -> bool:
-    """Whether a task runs and should."""
+    """Return whether a task is running and is supposed to be."""
     return task.is_wanted and task.status.state is TaskState.RUNNING and task.lost_at_ns is None
 
 
 def slot_of(task: Task) -> Slot:
-    """The slot of a task."""
+    """Return a task's service ID and slot number."""
     return task.service_id, task.slot

@@ -1,7 +1,7 @@
-"""Clients that use the control API all the time, and how long each call takes.
+"""Clients that call the control API continuously and time each call.
 
-Prints when each call began and how many seconds it took, by kind, as JSON, when standard input
-ends.
+When standard input is closed, prints the start time and duration of each call as JSON, grouped by
+call type.
 """
 
 from __future__ import annotations
@@ -17,12 +17,12 @@ from collections.abc import Awaitable
 from skep.client.cluster import Cluster, connect
 from skep.client.errors import ClientError
 
-# Between two calls of a client.
+# Pause between a client's calls.
 PAUSE_S = 1.0
 
 
 class Clients:
-    """Some clients, each with a service of its own to change."""
+    """A group of clients, each of which updates a different service."""
 
     def __init__(self, managers: list[str], services: list[str]) -> None:
         self._managers = managers
@@ -31,7 +31,7 @@ class Clients:
         self.failures = 0
 
     async def run(self, number: int) -> None:
-        """List, look and change in turns, and watch one's own service."""
+        """Cycle through list, get and scale calls while watching services."""
         name = self._services[number % len(self._services)]
         async with connect(self._managers) as cluster:
             watching = asyncio.create_task(self._watch(cluster))
@@ -51,12 +51,12 @@ class Clients:
             pass
 
     async def _timed(self, kind: str, call: Awaitable[object]) -> None:
-        began = time.monotonic()
+        start_time = time.monotonic()
         try:
             await call
         except ClientError:
             self.failures += 1
-        self.calls[kind].append((began, time.monotonic() - began))
+        self.calls[kind].append((start_time, time.monotonic() - start_time))
         await asyncio.sleep(PAUSE_S)
 
 
@@ -74,7 +74,7 @@ async def _run(count: int, managers: list[str], services: list[str]) -> None:
 
 
 def main() -> None:
-    """Run until standard input ends."""
+    """Run until standard input is closed."""
     parser = argparse.ArgumentParser(prog="python -m bench.swarm.clients", description=__doc__)
     parser.add_argument("count", type=int)
     parser.add_argument("--managers", nargs="+", required=True)

@@ -1,7 +1,7 @@
-"""Measures whether a leader's memory grows with the statuses that workers report.
+"""Measure whether the leader's memory grows with the number of task status updates.
 
-Ten services of 200 tasks on 50 simulated workers are updated one after the other, again and again.
-Old tasks, revisions and answers are forgotten after a while; from then on, nothing should grow.
+Ten services of 200 tasks each, on 50 simulated workers, are repeatedly updated one at a time. Old
+tasks, revisions and stored responses eventually expire, after which memory usage should stay flat.
 """
 
 from __future__ import annotations
@@ -28,24 +28,24 @@ STEP = 50_000
 
 
 def main() -> None:
-    """Measure and print."""
+    """Run the benchmark and print its results."""
     parser = argparse.ArgumentParser(add_help=False)
-    parser.add_argument("--minutes", type=float, help="default: 15")
+    parser.add_argument("--minutes", type=float, help="duration of the run (default: 15)")
     minutes = parser.parse_known_args()[0].minutes
 
     def rows(effort: Effort) -> Iterator[Row]:
         span_s = 60 * (minutes or effort.of(15.0, 1.0, 0.0))
         size, step = effort.of((SIZE, STEP), (SIZE, STEP), (LEAST, 1))
-        with tempfile.TemporaryDirectory() as folder:
-            yield from in_loop(_measure(Path(folder), size, step, time.monotonic() + span_s))
+        with tempfile.TemporaryDirectory() as directory:
+            yield from in_loop(_measure(Path(directory), size, step, time.monotonic() + span_s))
 
-    run("swarm.growth", "a leader's memory after many statuses", rows, parser)
+    run("swarm.growth", "measure the leader's memory growth over many status updates", rows, parser)
 
 
 async def _measure(
     folder: Path, size: Size, step: int, ends_at: float
 ) -> AsyncGenerator[Row, None]:
-    each = size.tasks // size.services
+    replicas = size.tasks // size.services
     with Managers(folder, size.managers, [pinned(0)]) as managers:
         swarm = Swarm(size, folder, managers)
         try:
@@ -55,17 +55,19 @@ async def _measure(
                 pid, board = managers.pid(await leader_of(cluster)), Board(cluster)
                 async with board.following():
                     for number in range(size.services):
-                        await cluster.services.create(spec_of(number, each))
+                        await cluster.services.create(spec_of(number, replicas))
                     await until(lambda: board.running() >= size.tasks)
                     due, release = step, 0
                     while not release or time.monotonic() < ends_at:
                         release += 1
                         for number in range(size.services):
-                            await _update(cluster, board, f"s{number}", release, each)
+                            await _update(cluster, board, f"s{number}", release, replicas)
                         if board.statuses >= due:
                             due = board.statuses + step
                             memory = memory_kb(pid) / 1024
-                            yield Row(f"memory after {board.statuses:,} statuses", "MiB", memory)
+                            yield Row(
+                                f"memory after {board.statuses:,} status updates", "MiB", memory
+                            )
         finally:
             swarm.close()
 

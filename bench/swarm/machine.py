@@ -1,4 +1,4 @@
-"""A worker's machine in memory: its disk, and an engine whose tasks have no processes."""
+"""An in-memory disk and a process-free task engine for simulated workers."""
 
 from __future__ import annotations
 
@@ -34,30 +34,30 @@ class MemoryFile:
         self._data = files.setdefault(path, bytearray())
 
     def append(self, data: bytes) -> None:
-        """Add bytes at the end."""
+        """Append bytes to the file."""
         self._data += data
 
     async def sync(self) -> None:
-        """Memory is as durable as this machine gets."""
+        """Do nothing, because the file exists only in memory."""
 
     async def write(self, parts: Iterable[bytes], *, low_latency: bool = False) -> None:
         """Append the parts."""
         self._data += b"".join(parts)
 
     def truncate(self, size: int) -> None:
-        """Cut the file down to `size` bytes."""
+        """Truncate the file to `size` bytes."""
         del self._data[size:]
 
     def size(self) -> int:
-        """The size in bytes."""
+        """Return the size in bytes."""
         return len(self._data)
 
     def close(self) -> None:
-        """Nothing is open."""
+        """Do nothing, because there are no resources to release."""
 
 
 class MemoryDisk:
-    """See `skep.runtime.env.Disk`; as much of it as an agent uses."""
+    """The subset of `skep.runtime.env.Disk` that an agent uses."""
 
     directory = "memory"
 
@@ -65,24 +65,24 @@ class MemoryDisk:
         self._files: dict[str, bytearray] = {}
 
     def open(self, path: str) -> MemoryFile:
-        """Open for appending."""
+        """Open a file for appending."""
         return MemoryFile(self._files, path)
 
     def read(self, path: str) -> bytes | None:
-        """The whole file; None if there is none."""
+        """Return a file's contents, or None if it does not exist."""
         data = self._files.get(path)
         return None if data is None else bytes(data)
 
     def reader(self, path: str) -> Reader | None:
-        """Agents read no big files."""
+        """Not implemented, because agents do not read large files."""
         raise NotImplementedError
 
     async def replace(self, path: str, data: bytes) -> None:
-        """Replace a whole file."""
+        """Replace a file's contents."""
         self._files[path] = bytearray(data)
 
     async def write(self, path: str, parts: Iterable[bytes]) -> None:
-        """Replace a big file."""
+        """Replace a large file's contents."""
         self._files[path] = bytearray(b"".join(parts))
 
     def remove(self, path: str) -> None:
@@ -90,19 +90,19 @@ class MemoryDisk:
         self._files.pop(path, None)
 
     def quarantine_file(self, path: str, reason: str) -> None:
-        """Remove a file that can't be read."""
+        """Remove an unreadable file."""
         self.remove(path)
 
     async def discard(self, path: str) -> None:
-        """Remove a big file."""
+        """Remove a large file."""
         self.remove(path)
 
     def list(self, path: str) -> tuple[str, ...]:
-        """All files."""
+        """Return the paths of all files."""
         return tuple(sorted(self._files))
 
     async def free_bytes(self) -> int:
-        """Always enough."""
+        """Report 1 TiB of free space."""
         return 1 << 40
 
 
@@ -114,7 +114,7 @@ class _Task:
 
 
 class SimulatedEngine:
-    """See `skep.worker.engine.protocol.Engine`. Every call succeeds at once."""
+    """An `Engine` in which every call succeeds immediately."""
 
     name = "process"
 
@@ -136,7 +136,7 @@ class SimulatedEngine:
         return task.started
 
     async def wait(self, task_id: TaskId) -> Exit:
-        """Wait until a task is stopped: none ends by itself."""
+        """Wait until a task is stopped. Simulated tasks never exit on their own."""
         task = self._tasks[task_id]
         await task.ended.wait()
         assert task.exit is not None
@@ -150,30 +150,30 @@ class SimulatedEngine:
             task.ended.set()
 
     async def remove(self, task_id: TaskId, *retained_volumes: str) -> None:
-        """Forget a task."""
+        """Remove a task."""
         self._tasks.pop(task_id, None)
 
     async def run_hook(self, task_id: TaskId, run: HookRun) -> str:
         return ""
 
     async def probe(self, task_id: TaskId, health: HealthCheck) -> str | None:
-        """Every task is healthy."""
+        """Report the task as healthy."""
         return None
 
     async def existing(self) -> Sequence[ExistingTask]:
-        """The tasks of this machine."""
+        """Return all tasks that the engine knows."""
         return [
             ExistingTask(task_id=task_id, engine=self.name, started=task.started, exit=task.exit)
             for task_id, task in self._tasks.items()
         ]
 
     async def logs(self, task_id: TaskId, query: LogQuery) -> LogReader:
-        """Simulated tasks write nothing."""
-        raise Rejected("simulated tasks have no output")
+        """Reject the request, because simulated tasks have no logs."""
+        raise Rejected("simulated tasks have no logs")
 
     async def exec(self, task_id: TaskId, spec: ExecSpec) -> Execution:
-        """Simulated tasks have no processes."""
-        raise Rejected("nothing can be run in simulated tasks")
+        """Reject the request, because simulated tasks have no processes."""
+        raise Rejected("cannot execute commands in simulated tasks")
 
     async def close(self) -> None:
-        """Nothing is open."""
+        """Do nothing, because there are no resources to release."""

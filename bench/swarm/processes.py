@@ -1,4 +1,4 @@
-"""Managers and simulated workers with their processes, each on a core of its own."""
+"""Run the managers and the simulated workers on separate cores."""
 
 from __future__ import annotations
 
@@ -19,20 +19,22 @@ from tests.support.managers import Managers
 
 POLL_S = 0.1
 PHASE_LIMIT_S = 1800.0
-# A worker has up to six sockets, and some machines allow a process no more than 20,000.
+# A worker uses up to six sockets, and some machines limit a process to 20,000.
 WORKERS_PER_PROCESS = 2500
 
 
 @dataclass(frozen=True)
 class Size:
-    """How much of everything."""
+    """The size of a run."""
 
     managers: int
     workers: int
     services: int
     tasks: int
     rolled: int
+    """Number of services to update concurrently."""
     lost: int
+    """Number of nodes to fail."""
     clients: int
 
 
@@ -49,51 +51,57 @@ class Swarm:
             identities.folder = folder / f"workers-{first}"
             for name in self.names[first : first + WORKERS_PER_PROCESS]:
                 identities.make(Role.WORKER, name)
-            # What measures goes first, or it would measure how busy the workers are. But with 10,
-            # so many clients make workers miss their heartbeats.
+            # Run the workers at a lower priority, so that their load does not skew the
+            # measurements. At nice 10, the clients would make them miss heartbeats.
             arguments = ("bench.swarm.workers", str(identities.folder), *managers.addresses)
             self._workers.append(start(*arguments, prefix=("nice", "-n", "5")))
 
     @property
     def pids(self) -> list[int]:
-        """The workers' processes."""
+        """PIDs of the worker processes."""
         return [process.pid for process in self._workers]
 
     def ask(self, command: str) -> list[str]:
-        """Have the workers' processes carry out a command. Returns their answers."""
+        """Send a command to all worker processes and return their responses."""
         for process in self._workers:
             print(command, file=process.stdin, flush=True)
         return self._answers()
 
     def _answers(self) -> list[str]:
-        return [each.stdout.readline().strip() for each in self._workers if each.stdout is not None]
+        return [
+            process.stdout.readline().strip()
+            for process in self._workers
+            if process.stdout is not None
+        ]
 
     async def all_sessions(self, term: int) -> float:
-        """Wait until all workers have a session of this term. Returns the seconds that it took."""
+        """Wait until all workers have a session in `term` or later. Return the elapsed seconds."""
         return await until(lambda: {*self.ask(f"lacking {term}")} == {"0"})
 
     def started(self) -> None:
-        """Wait until all workers were started."""
+        """Wait until all workers have started."""
         assert {*self._answers()} == {"started"}
 
     def close(self) -> None:
-        """End the workers."""
+        """Kill the worker processes."""
         for process in self._workers:
             process.kill()
             process.wait()
 
 
 async def until(is_true: Callable[[], bool]) -> float:
-    """Wait for something. Returns the seconds that it took."""
-    began = time.monotonic()
+    """Wait until a condition is true, and return the elapsed seconds."""
+    start_time = time.monotonic()
     while not is_true():
-        assert time.monotonic() - began < PHASE_LIMIT_S, "too busy, or something is stuck"
+        assert time.monotonic() - start_time < PHASE_LIMIT_S, (
+            "timed out: the machine is overloaded or the cluster is stuck"
+        )
         await asyncio.sleep(POLL_S)
-    return time.monotonic() - began
+    return time.monotonic() - start_time
 
 
 def start(module: str, *arguments: str, prefix: tuple[str, ...] = ()) -> subprocess.Popen[str]:
-    """A process on the workers' core."""
+    """Run a Python module on the workers' core."""
     return subprocess.Popen(
         [*prefix, *pinned(1), sys.executable, "-m", module, *arguments],
         stdin=subprocess.PIPE,
@@ -103,18 +111,18 @@ def start(module: str, *arguments: str, prefix: tuple[str, ...] = ()) -> subproc
 
 
 def pinned(core: int) -> tuple[str, ...]:
-    """The beginning of a command that runs on this core, if figures count."""
+    """Return a command prefix that pins a process to a core. It is empty in smoke tests."""
     return () if forked.are_wanted() else ("taskset", "-c", str(core % (os.cpu_count() or 1)))
 
 
 def memory_kb(pid: int) -> int:
-    """A process's resident memory."""
+    """Return the resident memory of a process, in KB."""
     status = Path(f"/proc/{pid}/status").read_text()
     return int(status.partition("VmRSS:")[2].split()[0])
 
 
 def spec_of(number: int, replicas: int) -> ServiceSpec:
-    """A service whose update replaces all of its tasks quickly."""
+    """Return the spec of a service that replaces all its tasks at once during an update."""
     return ServiceSpec(
         name=f"s{number}",
         replicas=replicas,
@@ -124,7 +132,7 @@ def spec_of(number: int, replicas: int) -> ServiceSpec:
 
 
 async def leader_of(cluster: Cluster) -> str:
-    """The name of the leading manager."""
+    """Wait for a leader and return its name."""
     while True:
         leader = (await cluster.info()).leader_id
         if leader is not None:

@@ -1,7 +1,7 @@
-"""The connections of simulated workers: gRPC with mutual TLS, by the client of `bench.store.http2`.
+"""The transport for simulated workers: gRPC with mutual TLS, using `bench.store.http2`.
 
-Managers have the same work with them as with those of real workers. But with grpcio, 5,000 workers
-kept their one core busy for longer than a new leader waits for them.
+For managers, these connections cost the same as those of real workers. With grpcio, 5,000 workers
+saturated their core for longer than a new leader waits for them to reconnect.
 """
 
 from __future__ import annotations
@@ -17,27 +17,28 @@ from skep.identity.adapters.credentials import Credentials
 from skep.identity.adapters.tls import client_context
 from skep.runtime.env import Channel, Listener, Service, Stream
 
-# gRPC's server writes these parts of the trailers as they are, without Huffman codes.
+# The gRPC server writes these parts of the trailers literally, without Huffman coding.
 _REFUSED = re.compile(rb"is not the leader|does not lead")  # The latter is from release 0.2.0.
 _LEADER = re.compile(rb"skep-leader.([\d.]+:\d{4})", re.DOTALL)
 
 
 class LightTransport:
-    """See `skep.runtime.env.Transport`; as much of it as a session needs."""
+    """The subset of `skep.runtime.env.Transport` that a worker session uses."""
 
     def __init__(self, credentials: Credentials) -> None:
         context = client_context(credentials.tls_material)
         context.set_alpn_protocols(["h2"])
-        # To check managers' certificates would take half of the workers' time, and none of theirs.
+        # Verifying the managers' certificates would take half of the workers' CPU time, and does
+        # not affect the managers.
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
         self._tls = Tls(context, manager_host(credentials.identity.cluster_id))
 
     async def listen(self, address: str, service: Service) -> Listener:
-        """Simulated workers serve nothing."""
+        """Not implemented, because simulated workers accept no connections."""
         raise NotImplementedError
 
     def channel(self, address: str) -> Channel:
-        """A channel of its own to `address`."""
+        """Return a new channel to `address`."""
         return _Channel(address, self._tls)
 
 
@@ -75,17 +76,17 @@ class _Stream:
 
     async def send(self, frame: bytes) -> None:
         if self._line.is_lost:
-            raise StreamBroken(f"{self.peer}: the connection is lost")
+            raise StreamBroken(f"{self.peer}: connection closed")
         self._send(frame)
 
     async def receive(self) -> bytes | None:
         if (frame := await self._frames.get()) is not None:
             return frame
         if self._line.is_lost or not _REFUSED.search(self._line.trailers):
-            raise StreamBroken(f"{self.peer}: ended")
+            raise StreamBroken(f"{self.peer}: stream closed")
         leader = _LEADER.search(self._line.trailers)
         details = {"leader": leader[1].decode()} if leader else {}
         raise CallError(Code.FAILED_PRECONDITION, "this manager is not the leader", details)
 
     async def close(self) -> None:
-        """It has ended, or its channel is closed next."""
+        """Do nothing: the stream has already finished, or its channel is about to be closed."""

@@ -1,11 +1,11 @@
-"""The simulated workers: real agents, many in a process, each with its own certificate.
+"""Simulated workers: many real agents in one process, each with its own certificate.
 
-The engine, the disk and gRPC's client are replaced. A task "runs" without a process, so one core
-carries thousands of workers. Commands come as lines on standard input, and each is answered by a
-line:
+The engine, the disk and the gRPC client are replaced. Tasks have no processes, so one core can run
+thousands of workers. Commands are read from standard input, one per line, and each produces one
+line of output:
 
-    lacking TERM   1 if a worker has no session with a leader of this term or a later one, else 0
-    lose NAME      end a worker as if its machine had lost power
+    lacking TERM   print 1 if any worker has no session in TERM or later, otherwise 0
+    lose NAME      stop a worker as if its machine had lost power
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from skep.runtime.env import real_env
 from skep.worker.agent.actor import AgentConfig, AgentRuntime
 from skep.worker.agent.agent import Agent
 
-# Workers that start at a time: here all have one core.
+# Limit concurrent starts, because all workers share one core.
 STARTING_AT_ONCE = 32
 START_PERIOD_S = 0.005
 
@@ -42,23 +42,23 @@ class Swarm:
     """All workers of this process, by name."""
 
     agents: dict[str, Agent] = field(default_factory=dict)
-    # By term: who wasn't seen with a session yet. To look at all would take a tenth of their core.
+    # Workers not yet seen with a session, by term. Scanning all workers would use 10% of the core.
     _lacking: dict[int, list[str]] = field(default_factory=dict)
 
     async def start(self, identities: Iterable[Path], managers: tuple[str, ...]) -> None:
-        """Start a worker for each identity, which is its name as well."""
+        """Start one worker per identity, named after the identity."""
         starting: list[Agent] = []
-        for folder in identities:
-            agent = _agent(folder, managers)
+        for directory in identities:
+            agent = _agent(directory, managers)
             agent.start()
-            self.agents[folder.name.partition("-")[2]] = agent
+            self.agents[directory.name.partition("-")[2]] = agent
             starting.append(agent)
             while len(starting) >= STARTING_AT_ONCE:
                 await asyncio.sleep(START_PERIOD_S)
-                starting = [each for each in starting if not _has_session(each, 0)]
+                starting = [pending for pending in starting if not _has_session(pending, 0)]
 
     def _lacks(self, term: int) -> bool:
-        """Whether one of those that had no session of this term still has none."""
+        """Return whether any worker that had no session in this term still has none."""
         names = self._lacking[term] = self._lacking.get(term) or list(self.agents)
         while names and (
             names[-1] not in self.agents or _has_session(self.agents[names[-1]], term)
@@ -67,10 +67,10 @@ class Swarm:
         return bool(names)
 
     async def answer(self, command: str) -> str:
-        """Carry out one command."""
+        """Execute a command and return its output."""
         match command.split():
             case ["lacking", term]:
-                # The second look is at all: one may have lost its session again.
+                # The second call rescans all workers, in case one has lost its session again.
                 return str(int(self._lacks(int(term)) or self._lacks(int(term))))
             case ["lose", name]:
                 if name in self.agents:
@@ -104,10 +104,10 @@ def _agent(identity: Path, managers: tuple[str, ...]) -> Agent:
         managers=managers,
     )
 
-    def escalated(error: BaseException) -> None:
+    def on_error(error: BaseException) -> None:
         print(f"{name}: {error!r}", file=sys.stderr, flush=True)
 
-    return Agent(env, config, AgentRuntime({"process": SimulatedEngine(env)}), escalated)
+    return Agent(env, config, AgentRuntime({"process": SimulatedEngine(env)}), on_error)
 
 
 async def _run(identities: list[Path], managers: tuple[str, ...]) -> None:
@@ -115,8 +115,8 @@ async def _run(identities: list[Path], managers: tuple[str, ...]) -> None:
     reader = asyncio.StreamReader()
     loop = asyncio.get_running_loop()
     await loop.connect_read_pipe(lambda: asyncio.StreamReaderProtocol(reader), sys.stdin)
-    # All tasks of a thousand workers are in one heap. Looking through it would hold up every worker
-    # for a second at a time.
+    # The tasks of 1,000 workers share one heap. Each garbage collection would pause every worker
+    # for a second.
     gc.disable()
     await swarm.start(identities, managers)
     print("started", flush=True)
@@ -125,15 +125,15 @@ async def _run(identities: list[Path], managers: tuple[str, ...]) -> None:
 
 
 def main() -> None:
-    """Run until standard input ends."""
+    """Run until standard input is closed."""
     parser = argparse.ArgumentParser(prog="python -m bench.swarm.workers", description=__doc__)
-    parser.add_argument("folder", type=Path, help="the folder of the workers' identities")
-    parser.add_argument("managers", nargs="+", help="control addresses")
+    parser.add_argument("folder", type=Path, help="directory that contains the worker identities")
+    parser.add_argument("managers", nargs="+", help="control API addresses of the managers")
     arguments = parser.parse_args()
     # Each worker has a few sockets.
-    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
-    # A thousand lost sessions are part of the measurement.
+    _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
+    # Lost sessions are expected, so suppress the warnings about them.
     logging.disable(logging.WARNING)
     identities = sorted(arguments.folder.glob("worker-*"))
     uvloop.run(_run(identities, tuple(arguments.managers)))

@@ -1,4 +1,4 @@
-"""The load generator's client speaks gRPC as a real server wants it."""
+"""Tests for the load generator's gRPC client against a real server."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ from skep.errors import CallError, Code
 from skep.rpc.transport import GrpcTransport
 from skep.runtime.env import Service, Stream
 
-# More than a window and than a frame.
+# Includes sizes that exceed a frame and the flow control window.
 SIZES = (0, 1, 16_384, 300_000)
 
 
 @pytest.fixture(autouse=True)
 def patience(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A busy machine may need more than the second that the load generator waits."""
+    """Extend the load generator's one-second timeout, which a busy machine can exceed."""
     monkeypatch.setattr(members, "ASK_DEADLINE_S", 60.0)
 
 
@@ -50,31 +50,31 @@ def with_server(test: Callable[[Line], Awaitable[None]]) -> None:
     asyncio.run(go())
 
 
-def test_calls_are_answered_and_errors_are_none() -> None:
+def test_unary_call_returns_response_or_none_on_error() -> None:
     async def test(line: Line) -> None:
         for size in SIZES:
             assert await ask(line, "a/Echo", b"x" * size) == b"x" * size + b"!"
         assert await ask(line, "a/Refuse", b"x") is None
         assert await ask(line, "a/Nothing", b"x") is None
-        asked = [ask(line, "a/Echo", b"%d" % number * 1000) for number in range(300)]
-        assert await asyncio.gather(*asked) == [b"%d" % n * 1000 + b"!" for n in range(300)]
+        calls = [ask(line, "a/Echo", b"%d" % number * 1000) for number in range(300)]
+        assert await asyncio.gather(*calls) == [b"%d" % n * 1000 + b"!" for n in range(300)]
 
     with_server(test)
 
 
-def test_a_stream_carries_messages_of_any_size() -> None:
+def test_stream_carries_messages_of_any_size() -> None:
     async def test(line: Line) -> None:
-        answers: asyncio.Queue[bytes | None] = asyncio.Queue()
-        send = line.open("a/All", answers.put_nowait)
+        responses: asyncio.Queue[bytes | None] = asyncio.Queue()
+        send = line.open("a/All", responses.put_nowait)
         for size in SIZES:
             send(b"x" * size)
         for size in SIZES:
-            assert await asyncio.wait_for(answers.get(), 60) == b"x" * size + b"!"
+            assert await asyncio.wait_for(responses.get(), 60) == b"x" * size + b"!"
 
     with_server(test)
 
 
-def test_messages_differ_by_their_number() -> None:
+def test_numbered_message_replaces_every_placeholder() -> None:
     message = Message(b"<" + MARK + b"|" + MARK + b">")
     assert message.numbered(42) == b"<00000042|00000042>"
 
@@ -83,6 +83,6 @@ def test_messages_differ_by_their_number() -> None:
     ("leader", "standing"),
     [(b"", Standing.LOST), (b"\x20\x96\x01", Standing.LEADS), (b"\x20\x07", Standing.FOLLOWS)],
 )
-def test_what_etcd_says_of_its_leader(leader: bytes, standing: Standing) -> None:
+def test_etcd_status_response_is_parsed(leader: bytes, standing: Standing) -> None:
     header = b"\x0a\x05\x08\x01\x10\x96\x01" + b"\x12\x053.4.2"
     assert EtcdApi().standing("e1", header + leader) is standing

@@ -1,4 +1,4 @@
-"""The network benchmark's own arithmetic, on what its load generators really print."""
+"""Tests for the network benchmark's parsing and statistics, using real load generator output."""
 
 from __future__ import annotations
 
@@ -35,11 +35,11 @@ Transfer/sec:      4.24MB
 """
 
 
-def test_a_run_of_wrk() -> None:
+def test_parse_wrk() -> None:
     assert parse_wrk(WRK.format(more="")) == (20047.2, 20129.0, "")
 
 
-def test_errors_of_wrk_are_told() -> None:
+def test_parse_wrk_reports_errors() -> None:
     text = WRK.format(
         more="  Socket errors: connect 0, read 3, write 0, timeout 1\n"
         "  Non-2xx or 3xx responses: 5\n"
@@ -53,12 +53,12 @@ def test_errors_of_wrk_are_told() -> None:
     "text",
     ["", "unable to connect to 10.0.0.1:80 Connection refused", WRK.replace("20129", "0")],
 )
-def test_no_answer_is_no_result_of_wrk(text: str) -> None:
+def test_parse_wrk_rejects_output_without_responses(text: str) -> None:
     with pytest.raises(BadOutput, match="wrk"):
         parse_wrk(text.format(more=""))
 
 
-def test_a_run_of_iperf() -> None:
+def test_parse_iperf() -> None:
     end = {"sum_received": {"bits_per_second": 8e9, "bytes": 1_500_000_000}}
     assert parse_iperf(json.dumps({"start": {}, "end": end})) == (8.0, 1.5, "")
 
@@ -71,18 +71,17 @@ def test_a_run_of_iperf() -> None:
         json.dumps({"end": {"sum_received": {"bits_per_second": 0, "bytes": 0}}}),
     ],
 )
-def test_nothing_received_is_no_result_of_iperf(text: str) -> None:
+def test_parse_iperf_rejects_output_without_data(text: str) -> None:
     with pytest.raises(BadOutput, match="iperf3"):
         parse_iperf(text)
 
 
-def test_ratios_are_of_neighbours_and_their_median_counts() -> None:
-    """The machine is ten times as slow in one round, which changes nothing about a ratio; the
-    ratio of the medians would be another."""
+def test_compare_uses_median_of_paired_ratios() -> None:
+    """A round on a ten times slower machine skews the ratio of medians, but not paired ratios."""
     direct = [reading(1000.0, 10.0), reading(100.0, 10.0), reading(200.0, 20.0)]
     ours = [reading(900.0, 12.0), reading(80.0, 11.0), reading(190.0, 30.0)]
     rate, cpu = compare("path", {KEPT: ours}, ("direct", {KEPT: direct}), {KEPT: Aims(0.9, 1.1)})
-    assert (rate.metric, rate.unit) == ("path: kept-alive requests", "1/s")
+    assert (rate.metric, rate.unit) == ("path: keep-alive requests", "1/s")
     assert (rate.skep, rate.peer_name, rate.peer) == (190.0, "direct", 200.0)
     assert (rate.ratio, rate.aim, rate.is_ok) == (0.9, ">= 0.9x", True)
     assert rate.note == "ratios: median 0.9, 0.8 to 0.95"
@@ -94,14 +93,14 @@ def test_ratios_are_of_neighbours_and_their_median_counts() -> None:
 
 
 @pytest.mark.parametrize(("share", "is_ok"), [(0.97, False), (0.98, True)])
-def test_a_rate_below_its_bound_is_missed(share: float, is_ok: bool) -> None:
+def test_rate_below_minimum_misses_target(share: float, is_ok: bool) -> None:
     ours, direct = [reading(share * 1000.0, 1.0)], [reading(1000.0, 1.0)]
     rate, cpu = compare("path", {NEW: ours}, ("direct", {NEW: direct}), {NEW: Aims(0.98)})
     assert rate.is_ok is is_ok
     assert (cpu.aim, cpu.is_ok) == ("-", None)
 
 
-def test_errors_are_told_once_whoever_had_them() -> None:
+def test_errors_from_both_paths_are_deduplicated() -> None:
     ours = [reading(1.0, 1.0, "read 3"), reading(1.0, 1.0, "read 3")]
     direct = [reading(1.0, 1.0), reading(1.0, 1.0, "timeout 1")]
     rate, _ = compare("path", {NEW: ours}, ("direct", {NEW: direct}), {NEW: Aims()})
@@ -111,38 +110,40 @@ def test_errors_are_told_once_whoever_had_them() -> None:
 @pytest.mark.parametrize(
     ("load", "shown"), [(KEPT, 20.0), (NEW, 20.0), (BULK, pytest.approx(20e-6))]
 )
-def test_cpu_has_the_unit_of_its_load(load: Load, shown: float) -> None:
-    each = [Reading(rate=1.0, pieces=100.0, cpu_s=0.002)]
-    _, cpu = compare("path", {load: each}, ("direct", {load: each}), {load: Aims()})
+def test_cpu_cost_uses_unit_of_load(load: Load, shown: float) -> None:
+    samples = [Reading(rate=1.0, pieces=100.0, cpu_s=0.002)]
+    _, cpu = compare("path", {load: samples}, ("direct", {load: samples}), {load: Aims()})
     assert cpu.skep == shown
 
 
-def test_times_are_told_in_ms_with_their_bound() -> None:
+def test_percentile_rows_report_milliseconds_and_limit() -> None:
     times_s = [number / 1000 for number in range(1, 101)]
     median, high = percentile_rows("change", times_s, 0.99, 99.0)
     assert (median.metric, median.skep, median.is_ok) == ("change, median of 100", 50.5, None)
     assert (high.metric, high.skep, high.aim, high.is_ok) == ("change, p99", 100.0, "<= 99", False)
 
 
-def test_a_series_has_its_cpu_beside_it() -> None:
+def test_series_rows_include_cpu() -> None:
     median, high, cpu = series_rows("attach", Series(times_s=(0.004,), cpu_s=0.003), 0.9, 10.0)
     assert (median.skep, high.skep, high.is_ok) == (4.0, 4.0, True)
-    assert (cpu.metric, cpu.unit, cpu.skep) == ("attach, CPU of one node", "ms", 3.0)
+    assert (cpu.metric, cpu.unit, cpu.skep) == ("attach, CPU per node", "ms", 3.0)
     assert list(series_rows("attach", Series(), 0.9, 10.0)) == []
 
 
-def test_what_is_skipped_has_no_figure_and_its_reason() -> None:
+def test_skipped_row_has_reason_and_no_value() -> None:
     row = skipped("relay", "not installed: wrk")
     assert (row.skep, row.is_ok, row.note) == (None, None, "skipped: not installed: wrk")
 
 
-def test_what_has_failed_is_a_missed_aim_and_names_the_error() -> None:
-    row = failed("changes", RuntimeError("the manager ended with 1: AttributeError: no such thing"))
+def test_failed_row_misses_target_and_includes_error() -> None:
+    row = failed(
+        "changes", RuntimeError("manager exited with status 1: AttributeError: no such thing")
+    )
     assert (row.skep, row.is_ok) == (None, False)
-    assert row.note == "failed: the manager ended with 1: AttributeError: no such thing"
+    assert row.note == "failed: manager exited with status 1: AttributeError: no such thing"
 
 
-def test_addresses_of_one_cluster_are_all_different() -> None:
+def test_plan_addresses_are_unique() -> None:
     plan = Plan(
         address="",
         nodes=(("a", "1"), ("b", "2")),
@@ -151,8 +152,8 @@ def test_addresses_of_one_cluster_are_all_different() -> None:
         services=1000,
         big=1000,
     )
-    given = addresses(plan)
-    assert len(given) == len(set(given)) > 5000
+    allocated = addresses(plan)
+    assert len(allocated) == len(set(allocated)) > 5000
 
 
 def reading(rate: float, cpu_us: float, errors: str = "") -> Reading:

@@ -1,4 +1,4 @@
-"""What a benchmark's rows say, and what they must not claim."""
+"""Tests for benchmark result rows and their output."""
 
 from __future__ import annotations
 
@@ -36,15 +36,15 @@ def rows(effort: Effort) -> Iterable[Row]:
 def printed(monkeypatch: pytest.MonkeyPatch, *flags: str) -> int:
     monkeypatch.setattr(sys, "argv", ["bench", *flags])
     monkeypatch.setattr(machine, "alone", contextlib.nullcontext)
-    with pytest.raises(SystemExit) as ended:
+    with pytest.raises(SystemExit) as exit_info:
         run("none", "no text", rows)
-    assert isinstance(ended.value.code, int)
-    return ended.value.code
+    assert isinstance(exit_info.value.code, int)
+    return exit_info.value.code
 
 
-def test_a_row_as_json(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+def test_json_output(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
     assert printed(monkeypatch, "--json", "--quick") == MISSED
-    slow, beside, trials = map(json.loads, capsys.readouterr().out.splitlines())
+    slow, compared, trials = map(json.loads, capsys.readouterr().out.splitlines())
     assert slow == {
         "metric": "slow",
         "unit": "s",
@@ -57,28 +57,26 @@ def test_a_row_as_json(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFi
         "note": "Docker Swarm, another day",
         "median_ratio": None,
     }
-    assert (beside["peer_name"], beside["ratio"], beside["is_ok"]) == ("by hand", 1.5, True)
+    assert (compared["peer_name"], compared["ratio"], compared["is_ok"]) == ("by hand", 1.5, True)
     assert (trials["skep"], trials["is_ok"]) == (5.0, None)
 
 
-def test_rows_once_have_no_aims_but_must_be_measured(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_once_ignores_targets_but_not_failures(monkeypatch: pytest.MonkeyPatch) -> None:
     assert printed(monkeypatch, "--once") == 0
-    lacking, broken = skipped("a", "no wrk"), failed("b", ValueError("gone"))
-    assert (lacking.is_broken, broken.is_broken) == (False, True)
+    unavailable, broken = skipped("a", "no wrk"), failed("b", ValueError("gone"))
+    assert (unavailable.is_broken, broken.is_broken) == (False, True)
 
 
-def test_a_row_in_the_table(
-    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_table_output(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
     printed(monkeypatch)
     head, *lines = capsys.readouterr().out.splitlines()
-    words = ["metric", "unit", "skep", "peer_name", "peer", "ratio", "aim", "ok", "note"]
-    assert head.split() == words
-    said = "slow s 4 recorded 17.9 - <= 3 NO Docker Swarm, another day"
-    assert lines[0].split() == said.split()
+    columns = ["metric", "unit", "skep", "peer_name", "peer", "ratio", "aim", "ok", "note"]
+    assert head.split() == columns
+    expected = "slow s 4 recorded 17.9 - <= 3 NO Docker Swarm, another day"
+    assert lines[0].split() == expected.split()
 
 
-def test_seconds_are_told_as_median_and_p90() -> None:
+def test_seconds_reports_median_and_p90() -> None:
     times = [float(number) for number in range(20)]
     median, p90 = seconds("it", times, 18.0, SWARM)
     assert (median.metric, median.skep, median.is_ok) == ("it, median of 20", 10.0, None)

@@ -1,4 +1,4 @@
-"""Figures that are kept, and their tables in the documentation."""
+"""Tests for stored benchmark results and their tables in the documentation."""
 
 from __future__ import annotations
 
@@ -16,28 +16,30 @@ KEPT = Measured(
 )
 
 
-def test_only_notable_differences_are_named_and_ratios_come_first() -> None:
+def test_differences_reports_significant_changes_and_prefers_ratios() -> None:
     now = (
         Row("write", "ms", 50.0, "etcd", 25.0),
         Row("read | list", "1/s", 700.0),
         Row("new", "s", 1.0),
     )
-    assert [*differences(KEPT, now)] == ["read | list: it was 1,000 on 2026-12-01, and is 700"]
+    assert [*differences(KEPT, now)] == [
+        "read | list: value changed from 1,000 (2026-12-01) to 700"
+    ]
     slower = (Row("write", "ms", 5.0, "etcd", 1.0),)
-    assert [*differences(KEPT, slower)] == ["write: the ratio was 2 on 2026-12-01, and is 5"]
+    assert [*differences(KEPT, slower)] == ["write: ratio changed from 2 (2026-12-01) to 5"]
 
 
-def test_a_page_has_the_newest_table_and_keeps_the_rest() -> None:
+def test_table_is_replaced_and_rest_of_page_is_preserved() -> None:
     begin, end = "<!-- bench.store -->", "<!-- end of bench.store -->"
     page = f"before\n\n{begin}\nold\n{end}\n\nafter\n"
     table = """\
-| figure | Skep | beside | ratio | aim |
+| Metric | Skep | Baseline | Ratio | Target |
 | --- | --- | --- | --- | --- |
 | write | 5 ms | etcd: 2.5 ms | 2.00 | ≤ 1.5 times: missed |
 | read \\| list | 1,000 1/s | | | ≥ 900 |
 | gone | 1 s | | | |
 
-Measured on 2026-12-01: 2 cores."""
+Measured on 2026-12-01 with 2 cores."""
     changed = put_in(page, "store", KEPT)
     assert changed == f"before\n\n{begin}\n{table}\n{end}\n\nafter\n"
     assert put_in(page, "net", KEPT) == page
