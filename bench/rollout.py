@@ -76,7 +76,8 @@ class Rollout:
     """Seconds until the update was reported as complete."""
     fewest: int
     """Lowest number of running tasks during the update."""
-    maximum: int
+    max_running: int
+    """Highest number of running tasks during the update."""
 
 
 class Follower:
@@ -163,7 +164,7 @@ def _updates(client: sync.Cluster, order: UpdateOrder, effort: Effort) -> Iterat
     )
     missing = replicas - min(result.fewest for result in rollouts)
     yield at_most(f"{name}: max unavailable", "tasks", missing, MISSING_AIM[order])
-    extra = max(result.maximum for result in rollouts) - replicas
+    extra = max(result.max_running for result in rollouts) - replicas
     yield Row(f"{name}: max surge", "tasks", extra)
 
 

@@ -59,7 +59,7 @@ SMALL_CASES = tuple(replace(case, replicas=1, nodes=1) for case in CASES)
 class Figures:
     """One measurement: wall-clock time and the leader's CPU time, in seconds."""
 
-    clock_skew_s: float
+    clock_s: float
     cpu_s: float
 
 
@@ -85,15 +85,15 @@ def measure(commit: str | None, effort: Effort) -> Iterator[Row]:
         cpu_s = [result.cpu_s for result in ten]
         row = at_most(f"{name}: CPU time", "s", percentile(cpu_s, 0.5), 0.9)
         yield _beside(row, cpu_s, [result.cpu_s for result in ten_before], commit)
-        clock_s = [result.clock_skew_s for result in ten]
+        clock_s = [result.clock_s for result in ten]
         row = Row(f"{name}: wall-clock time", "s", percentile(clock_s, 0.5))
-        yield _beside(row, clock_s, [result.clock_skew_s for result in ten_before], commit)
+        yield _beside(row, clock_s, [result.clock_s for result in ten_before], commit)
         thirty = [_figures(ROOT, more).cpu_s / more.tasks for _ in ten]
         row = at_most("30 services: CPU time per task, relative to 10 services", "", 0, 1.2)
         ratios = [many / less.cpu_s * few.tasks for many, less in zip(thirty, ten, strict=True)]
         ratio = percentile(ratios, 0.5)
         yield replace(row, skep=ratio, is_ok=ratio <= 1.2)
-        three = [_figures(ROOT, replace(few, managers=3)).clock_skew_s for _ in ten]
+        three = [_figures(ROOT, replace(few, managers=3)).clock_s for _ in ten]
         yield at_most(
             "10 services, three managers: wall-clock time", "s", percentile(three, 0.5), 1.5
         )

@@ -49,7 +49,7 @@ class Sides:
 
     ours: Side
     peer: Side
-    preflight: Trials
+    trials: Trials
 
     def in_turns(self, trial: Callable[[Side], T], count: int) -> tuple[list[T], list[T]]:
         """Run a trial on both sides, alternating which goes first. Return Skep's and the peer's
@@ -69,7 +69,7 @@ def measured(ours: Side, peer: Side, effort: Effort) -> Iterator[Row]:
     sides = Sides(ours, peer, effort.of(Trials(), Trials(), Trials(quiet_s=0.0)))
     if effort is not Effort.ONCE:
         # Warm up: the first trial loads binaries from disk and allocates memory.
-        sides.in_turns(lambda side: sides.preflight.create_and_remove(side, FEW, Net.HOST), 1)
+        sides.in_turns(lambda side: sides.trials.create_and_remove(side, FEW, Net.HOST), 1)
     for replicas, count in effort.of({FEW: 5, MANY: 3}, {FEW: 2}, {1: 1}).items():
         for net in Net:
             yield from _created(sides, replicas, net, count)
@@ -114,7 +114,7 @@ def _replace_name(net: Net) -> str:
 
 def _created(sides: Sides, replicas: int, net: Net, count: int) -> Iterator[Row]:
     def trial(side: Side) -> tuple[float, float]:
-        return sides.preflight.create_and_remove(side, replicas, net)
+        return sides.trials.create_and_remove(side, replicas, net)
 
     ours, theirs = sides.in_turns(trial, count)
     created = [[result[0] for result in side] for side in (ours, theirs)]
@@ -132,7 +132,7 @@ def _within(row: Row, limit_s: float) -> Row:
 
 
 def _updated(sides: Sides, order: Order, replicas: int, count: int) -> Iterator[Row]:
-    turns = sides.in_turns(lambda side: sides.preflight.update(side, replicas, order), count)
+    turns = sides.in_turns(lambda side: sides.trials.update(side, replicas, order), count)
     new = [[result[0] for result in side] for side in turns]
     only = [[result[1] for result in side] for side in turns]
     yield from _rows(f"{_update_name(order)} new tasks running", sides.peer.name, new, None)
@@ -142,7 +142,7 @@ def _updated(sides: Sides, order: Order, replicas: int, count: int) -> Iterator[
 
 
 def _replaced(sides: Sides, net: Net, replicas: int, count: int) -> Iterator[Row]:
-    turns = sides.in_turns(lambda side: sides.preflight.replace(side, net, replicas), count)
+    turns = sides.in_turns(lambda side: sides.trials.replace(side, net, replicas), count)
     times = [[time for turn in side for time in turn] for side in turns]
     yield from _rows(_replace_name(net), sides.peer.name, times, REPLACED_AIM)
 
@@ -167,7 +167,7 @@ def _remembered(sides: Sides, replicas: int) -> Iterator[Row]:
     kinds: list[dict[str, list[memory.Memory]]] = []
     for side in (sides.ours, sides.peer):
         before = memory.processes()
-        with sides.preflight.service(side, a_service(replicas)) as service:
+        with sides.trials.service(side, a_service(replicas)) as service:
             added.append(memory.beside_tasks(side, service.name, before))
             own = side.own_processes().items()
             kinds.append({kind: [memory.of([pid]) for pid in pids] for kind, pids in own})

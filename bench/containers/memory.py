@@ -22,7 +22,7 @@ class Memory:
     def __add__(self, other: Memory) -> Memory:
         return Memory(self.rss + other.rss, self.pss + other.pss)
 
-    def pop_complete(self, count: int) -> Memory:
+    def divided_by(self, count: int) -> Memory:
         """Return this usage divided by `count`."""
         return Memory(self.rss / count, self.pss / count)
 
@@ -40,7 +40,7 @@ def beside_tasks(side: Side, service: str, before: Collection[int]) -> Memory:
     """
     ids = [container["Id"] for docker in side.engines for container in docker.containers(service)]
     new = (pid for pid in processes() - set(before) if _belongs(pid, side))
-    return of(pid for pid in new if not _is_inside(pid, ids)).pop_complete(len(ids))
+    return of(pid for pid in new if not _is_inside(pid, ids)).divided_by(len(ids))
 
 
 def of(pids: Iterable[int]) -> Memory:
@@ -63,7 +63,7 @@ def _belongs(pid: int, side: Side) -> bool:
     """
     while pid > 1:
         args = " ".join(_lines(pid, "cmdline"))
-        if any(f"{folder}/" in args for folder in side.directories_by_file):
+        if any(f"{folder}/" in args for folder in side.directories):
             return True
         parent = next((line for line in _lines(pid, "status") if line.startswith("PPid:")), None)
         pid = int(parent.split()[1]) if parent else 0

@@ -61,7 +61,7 @@ class Skep:
 
     def __init__(self, cluster: LocalCluster, sdk: sync.Cluster, daemons: Sequence[Daemon]) -> None:
         self.engines: tuple[Docker, ...] = tuple(daemon.docker for daemon in daemons)
-        self.directories_by_file = (cluster.home, *(daemon.place.folder for daemon in daemons))
+        self.directories = (cluster.home, *(daemon.place.folder for daemon in daemons))
         self._cluster = cluster
         self._sdk = sdk
         self._daemons = tuple(daemons)

@@ -68,7 +68,7 @@ class Side(Protocol):
         ...
 
     @property
-    def directories_by_file(self) -> Sequence[Path]:
+    def directories(self) -> Sequence[Path]:
         """The daemons' directories, which appear on the command lines of daemons and shims."""
         ...
 

@@ -29,7 +29,7 @@ class Swarm:
     def __init__(self, daemons: Sequence[Daemon]) -> None:
         self.engines: tuple[Docker, ...] = tuple(daemon.docker for daemon in daemons)
         self._daemons = tuple(daemons)
-        self.directories_by_file = tuple(daemon.place.folder for daemon in daemons)
+        self.directories = tuple(daemon.place.folder for daemon in daemons)
         self._manager = self.engines[0]
         self.name = f"Swarm {self._manager.get('/version')['Version']}"
 

@@ -154,7 +154,7 @@ class Bench:
         """Run all measurements in the plan."""
         plan = self._plan
         start_time = time.perf_counter()
-        async with self.wait_until_served():
+        async with self.serving():
             whole_s = time.perf_counter() - start_time
             # Attach one client task on each node.
             for number in range(len(plan.nodes)):
@@ -162,7 +162,7 @@ class Bench:
             await self._change(ServiceId("s0"), 4)
             return Result(
                 whole_s=whole_s,
-                attach=await self._series(self._reattach(plan.attaches), 1),
+                attach=await self._series(self._time_attaches(plan.attaches), 1),
                 internal=await self._of(ServiceId(f"s{plan.services - 1}"), plan.changes),
                 published=await self._of(ServiceId("s0"), plan.changes),
                 big=await self._of(BIG, plan.big_changes) if plan.big else Series(),
@@ -170,7 +170,7 @@ class Bench:
             )
 
     @asynccontextmanager
-    async def wait_until_served(self) -> AsyncIterator[None]:
+    async def serving(self) -> AsyncIterator[None]:
         """Serve the endpoint stream, and enter the context once every node has applied the plan."""
         for row in _rows(self._plan):
             self._store.tables.put(row)
@@ -222,7 +222,7 @@ class Bench:
         all_connected = len(progress) == len(self._plan.nodes)
         return all_connected and all(node.version >= version for node in progress)
 
-    async def _reattach(self, count: int) -> list[float]:
+    async def _time_attaches(self, count: int) -> list[float]:
         """Return the seconds for each of `count` requests to attach a task to two networks."""
         times = []
         for number in range(count):

@@ -73,7 +73,7 @@ class UnderLoad(Bench):
 
     async def cases(self) -> list[Outcome]:
         """Run all cases in sequence."""
-        async with self.wait_until_served():
+        async with self.serving():
             with programs(self._folder / "servers") as started:
                 await self._start_backends(started)
                 client = await self._attached(self._tasks(CLIENT)[0])

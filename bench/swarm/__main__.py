@@ -54,7 +54,7 @@ class LeaderChange:
     began: float = 0.0
     ended: float = 0.0
 
-    def applies_to(self, began: float, took_s: float) -> bool:
+    def overlaps(self, began: float, took_s: float) -> bool:
         """Return whether a call was in flight during the leader change."""
         return began <= self.ended and began + took_s >= self.began
 
@@ -236,8 +236,8 @@ def _calls(said: str, change: LeaderChange) -> Iterator[Row]:
     report = json.loads(said)
     during = []
     for kind, calls in report["calls"].items():
-        times = [took for began, took in calls if not change.applies_to(began, took)]
-        during += [took for began, took in calls if change.applies_to(began, took)]
+        times = [took for began, took in calls if not change.overlaps(began, took)]
+        during += [took for began, took in calls if change.overlaps(began, took)]
         if not times:
             yield skipped(f"API, {kind}", "all calls overlapped the leader change")
             continue
