@@ -1,13 +1,13 @@
 """One manager's store and reconcilers, which schedule the tasks of new services.
 
-`bench.schedule` runs this file in one process per manager.
+`bench.schedule` runs this file in one process per manager. To compare with an earlier commit, it
+runs that commit's copy, so the command line and the JSON output must stay compatible.
 """
 
 from __future__ import annotations
 
 import asyncio
 import gc
-import importlib
 import json
 import logging
 import sys
@@ -20,48 +20,25 @@ from typing import Any
 import msgspec
 
 from bench import managers
-from skep.domain.base import NodeId
+from skep.domain.base import ClusterId, NodeId
+from skep.domain.messages.control import CreateServiceRequest
+from skep.domain.rows.nodes import Node, NodeDescription, NodeRole, NodeState
+from skep.domain.rows.objects import Cluster, Task
+from skep.domain.spec.service import Placement, RunSpec, ServiceSpec, TaskSpec
+from skep.manager.allocator.actor import Allocator
 from skep.manager.control.core.services import create_service
+from skep.manager.orchestrator.actor import Orchestrator, Reaper
 from skep.manager.raft.core.members import sorted_members
 from skep.manager.raft.core.model import Settings
+from skep.manager.reconciler.loop import key_queue
+from skep.manager.scheduler.actor import Scheduler
+from skep.rpc.transport import GrpcTransport
+from skep.runtime.env import Env, real_env
 
 CPU_NANO, MEMORY_BYTES = 16 * 10**9, 64 << 30
 NODES_PER_TRANSACTION = 200
 NOWHERE = ("node.labels.there == nowhere",)
-ACTORS = (
-    ("orchestrator", "Orchestrator"),
-    ("orchestrator", "Reaper"),
-    ("allocator", "Allocator"),
-    ("scheduler", "Scheduler"),
-)
-
-
-def first_of(*names: str) -> Any:
-    """The first of these names (module:name) that exists."""
-    for name in names:
-        module, _, attribute = name.partition(":")
-        try:
-            return getattr(importlib.import_module(module), attribute)
-        except (ImportError, AttributeError):
-            continue
-    raise AssertionError(f"none of {names} exists")
-
-
-def of_domain(names: str, *modules: str) -> Any:
-    """Types of skep.domain, which are in the first of these modules that exists."""
-    return (
-        first_of(*(f"skep.domain.{module}:{name}" for module in modules)) for name in names.split()
-    )
-
-
-(CreateServiceRequest,) = of_domain("CreateServiceRequest", "messages.control", "control")
-Cluster, Task = of_domain("Cluster Task", "rows.objects", "objects")
-Node, NodeDescription, NodeRole, NodeState = of_domain(
-    "Node NodeDescription NodeRole NodeState", "rows.nodes", "nodes", "objects"
-)
-Placement, RunSpec, ServiceSpec, TaskSpec = of_domain(
-    "Placement RunSpec ServiceSpec TaskSpec", "spec.service", "spec"
-)
+RECONCILERS = (Orchestrator, Reaper, Allocator, Scheduler)
 
 
 def main() -> None:
@@ -95,7 +72,7 @@ async def _measure(manager: managers.Manager, asked: dict[str, int]) -> dict[str
     for begin in range(0, asked["nodes"], NODES_PER_TRANSACTION):
         numbers = range(begin, min(begin + NODES_PER_TRANSACTION, asked["nodes"]))
         await store.update(partial(_create_nodes, numbers))
-    env = _env(manager)
+    env = real_env("bench", GrpcTransport(), manager.disk)
     actors = _start_reconcilers(manager, env)
     await managers.until(
         lambda: (
@@ -133,7 +110,7 @@ async def _stop(actors: list[asyncio.Task[None]]) -> None:
 
 def _create_cluster(tx: Any) -> None:
     if tx.get(Cluster, "bench") is None:
-        tx.create(Cluster(id="bench", block=64))
+        tx.create(Cluster(id=ClusterId("bench"), block=64))
 
 
 def _all_decided(store: Any, count: int, is_waiting: bool) -> asyncio.Event:
@@ -177,24 +154,17 @@ def _create_nodes(numbers: range, tx: Any) -> None:
             tx.create(row)
 
 
-async def _create_service(store: Any, new_id: Callable[[], str], spec: Any) -> None:
+async def _create_service(store: Any, new_id: Callable[[], str], spec: ServiceSpec) -> None:
     request = CreateServiceRequest(request_id=spec.name, spec=spec)
     await store.update(lambda tx: create_service(tx, request, new_id))
 
 
-def _env(manager: managers.Manager) -> Any:
-    real_env = first_of("skep.runtime.env:real_env", "skep.env:real_env")
-    transport = first_of("skep.rpc.transport:GrpcTransport", "skep.rpc:GrpcTransport")
-    return real_env("bench", transport(), manager.disk)
-
-
-def _start_reconcilers(manager: managers.Manager, env: Any) -> list[asyncio.Task[None]]:
-    key_queue = first_of("skep.manager.reconciler.loop:key_queue", "skep.manager.passes:hint_box")
+def _start_reconcilers(manager: managers.Manager, env: Env) -> list[asyncio.Task[None]]:
     started = []
-    for module, kind in ACTORS:
-        make = first_of(f"skep.manager.{module}.actor:{kind}")
-        actor = make(env, key_queue(kind), manager.store, manager.raft.term)
-        started.append(asyncio.create_task(actor.run(), name=kind))
+    for reconciler in RECONCILERS:
+        name = reconciler.__name__
+        actor = reconciler(env, key_queue(name), manager.store, manager.raft.term)
+        started.append(asyncio.create_task(actor.run(), name=name))
     return started
 
 

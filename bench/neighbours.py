@@ -32,25 +32,22 @@ from typing import Any
 import aiohttp
 
 from bench import report
-from bench.leader import first_of
 from bench.machine import checked_out
 from bench.report import Row, at_most, percentile, run
 from skep.cli.context import userfile
 from skep.client import ClientError, Cluster, connect
 from skep.client.errors import AlreadyExists, NotFound, OutcomeUnknown, Unavailable
 from skep.domain.address import web_ui_url
+from skep.domain.messages.execution import ExecSpec
+from skep.domain.rows.users import UserRole
+from skep.domain.spec.service import Placement, RunSpec, ServiceSpec, StackSpec, TaskSpec
+from skep.domain.spec.storage import ConfigSpec
 from skep.identity import certificates
 from tests.support.local_cluster import LocalCluster, eventually, local_cluster
 
-ExecSpec = first_of("skep.domain.messages.execution:ExecSpec", "skep.domain.execution:ExecSpec")
-UserRole = first_of("skep.domain.rows.users:UserRole", "skep.domain.people:UserRole")
-ConfigSpec = first_of("skep.domain.spec.storage:ConfigSpec", "skep.domain.storage:ConfigSpec")
-Placement, RunSpec, ServiceSpec, StackSpec, TaskSpec = (
-    first_of(f"skep.domain.spec.service:{name}", f"skep.domain.spec:{name}")
-    for name in ("Placement", "RunSpec", "ServiceSpec", "StackSpec", "TaskSpec")
-)
-
 ROOT = Path(__file__).resolve().parent.parent
+# Relative to the source tree: each commit runs its own copy, which matches its Python API.
+SCRIPT = "bench/neighbours.py"
 SPAN_S = 60.0
 QUIET_S = 15.0
 SETUP_S = 60.0
@@ -99,12 +96,16 @@ def measure(commit: str | None, effort: report.Effort) -> Iterator[Row]:
     """Measure the current build, then the earlier commit if one is specified."""
     size = effort.of((SPAN_S, 3, 1), (15.0, 3, 1), (0.1, 1, 100))
     for kind, prefix in ATTACKS.items():
-        yield from _rows(prefix, _figures(ROOT, kind, size), has_aims=True)
+        yield from _rows(prefix, _figures(ROOT, kind, *size), has_aims=True)
     if commit is not None:
         with tempfile.TemporaryDirectory() as directory:
             earlier = checked_out(commit, Path(directory))
+            if "ATTACKS" not in (earlier / SCRIPT).read_text():
+                # Release 0.2.0 has only the first attack, and takes no argument to select one.
+                yield from _rows(f"{commit}: ", _figures(earlier, *size), has_aims=False)
+                return
             for kind, prefix in ATTACKS.items():
-                result = _figures(earlier, kind, size)
+                result = _figures(earlier, kind, *size)
                 yield from _rows(f"{commit}: {prefix}", result, has_aims=False)
 
 
@@ -121,10 +122,10 @@ def _rows(name: str, found: Figures, *, has_aims: bool) -> Iterator[Row]:
         yield Row(f"{name}elections", "", found.elections)
 
 
-def _figures(source: Path, kind: str, size: tuple[float, int, int]) -> Figures:
-    """Measure the source tree in `source`. `size` holds the remaining arguments of `run_victim`."""
+def _figures(source: Path, *args: str | float) -> Figures:
+    """Measure the source tree in `source`, passing `args` to its `run_victim`."""
     done = subprocess.run(
-        (sys.executable, "-P", __file__, "victim", kind, *map(str, size)),
+        (sys.executable, "-P", str(source / SCRIPT), "victim", *map(str, args)),
         env={**os.environ, "PYTHONPATH": str(source)},
         cwd=source,
         stdout=subprocess.PIPE,

@@ -22,7 +22,8 @@ from bench.machine import ROOT, checked_out
 from bench.report import Effort, Row, at_most, paired, percentile, run
 from tests.support.loopback import own_host
 
-LEADER = Path(__file__).with_name("leader.py")
+# Relative to the source tree: each commit runs its own copy, which matches its Python API.
+LEADER = "bench/leader.py"
 NODES = 1_000
 ROUNDS = 5
 PORT = 7411
@@ -122,20 +123,16 @@ def _figures(source: Path, case: Case) -> Figures:
         params = {
             **{"services": case.services, "replicas": case.replicas, "nodes": case.nodes},
             "is_waiting": case.is_waiting,
+            # Release 0.1.0 reads this key instead of "addresses".
+            "managers": case.managers,
             "addresses": [f"{own_host()}:{PORT + number}" for number in range(case.managers)],
         }
+        # -P keeps bench/ off sys.path, where its modules would shadow other packages.
+        command = (sys.executable, "-P", str(source / LEADER), directory)
         read, write = os.pipe()
         started = [
             subprocess.Popen(
-                # -P keeps the script's directory off sys.path, where its modules would shadow other
-                # packages.
-                (
-                    sys.executable,
-                    "-P",
-                    str(LEADER),
-                    directory,
-                    json.dumps(params | {"number": number}),
-                ),
+                (*command, json.dumps(params | {"number": number})),
                 env=env,
                 cwd=directory,
                 stdout=write,
