@@ -61,9 +61,7 @@ def measure(effort: Effort) -> Iterable[Row]:
 
 @contextlib.contextmanager
 def coming_up() -> Iterator[tuple[LocalCluster, float]]:
-    """Start a cluster in an empty home directory, and yield it with the seconds it took to
-    converge.
-    """
+    """Start a new cluster, and yield it with the seconds it took to converge."""
     with tempfile.TemporaryDirectory() as home:
         start_time = time.perf_counter()
         with local_cluster(Path(home)) as cluster:
@@ -93,9 +91,7 @@ def idling(cluster: LocalCluster, span_s: float) -> Iterator[Row]:
 
 
 def web_servers(cluster: LocalCluster, count: int, trials: int) -> Iterator[Row]:
-    """Time how long web servers take to accept connections, started by Skep and started
-    directly.
-    """
+    """Compare web server startup under Skep with starting the processes directly."""
     ours, direct = [], []
     for _ in range(trials):
         direct.append(_by_hand(count))

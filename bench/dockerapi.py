@@ -49,9 +49,7 @@ class Client:
         return body
 
     def ask(self, path: str) -> None:
-        """Send a GET request and discard the response, with minimal overhead to keep the server
-        busy.
-        """
+        """Send a GET request and discard the response, with minimal client overhead."""
         connection = self._connection.sock
         connection.sendall(f"GET {path} HTTP/1.1\r\nHost: docker\r\n\r\n".encode())
         head, _, rest = connection.recv(PIECE_BYTES).partition(b"\r\n\r\n")

@@ -114,9 +114,7 @@ def _create_cluster(tx: Any) -> None:
 
 
 def _all_decided(store: Any, count: int, is_waiting: bool) -> asyncio.Event:
-    """Return an event that is set once `count` tasks are assigned, or are reported as
-    unschedulable.
-    """
+    """Return an event that is set once `count` tasks are assigned or unschedulable."""
     decided: set[str] = set()
     are_decided = asyncio.Event()
 

@@ -76,9 +76,7 @@ def checked_out(commit: str, folder: Path) -> Path:
 
 
 def busy_s() -> float:
-    """Return the total busy time of all CPUs in seconds, including kernel work outside
-    processes.
-    """
+    """Return the busy seconds of all CPUs, including kernel work outside processes."""
     ticks, idle = _ticks()
     return (ticks - idle) / os.sysconf("SC_CLK_TCK")
 

@@ -37,9 +37,7 @@ class Effort(enum.Enum):
         return {Effort.FULL: full, Effort.QUICK: quick, Effort.ONCE: once}[self]
 
     def cluster_flags(self, workers: int = 1) -> tuple[str, ...]:
-        """Return the size flags for a local cluster: the default size, or the minimum for
-        `ONCE`.
-        """
+        """Return the flags that size a local cluster. `ONCE` uses the minimum size."""
         return self.of((), (), ("--managers", "1", "--workers", str(workers)))
 
 
@@ -100,9 +98,7 @@ def at_most(
 
 
 def against(metric: str, unit: str, value: float, peer: tuple[str, float], limit: float) -> Row:
-    """Return a row with a peer's (name, value) from the same run and an upper limit for the
-    ratio.
-    """
+    """Return a row with a peer's (name, value) from this run and a maximum ratio."""
     is_ok = value <= limit * peer[1]
     return Row(metric, unit, value, peer[0], peer[1], aim=f"<= {limit:g}x", is_ok=is_ok)
 

@@ -153,8 +153,7 @@ class LoadGenerator:
         )
 
     def changes(self, rng: random.Random, *, is_seen: bool) -> Iterator[WatchEvent]:
-        """Yield an endless stream of task changes, timestamped so that viewers can measure the
-        delay.
+        """Yield task changes forever, timestamped so that viewers can measure the delay.
 
         Tasks toggle between healthy and unhealthy, or are replaced if `replace_tasks` is set.
         """

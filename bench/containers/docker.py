@@ -62,9 +62,7 @@ class Docker:
         self.ask("DELETE", f"/containers/{container}", query={"force": "1"})
 
     def import_image(self, name: str, release: str) -> None:
-        """Create the image "name:release" from the host's busybox. Each release is a distinct
-        image.
-        """
+        """Create a distinct image "name:release" from the host's busybox."""
         query = {
             "fromSrc": "-",
             "repo": name,

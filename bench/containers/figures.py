@@ -52,9 +52,7 @@ class Sides:
     trials: Trials
 
     def in_turns(self, trial: Callable[[Side], T], count: int) -> tuple[list[T], list[T]]:
-        """Run a trial on both sides, alternating which goes first. Return Skep's and the peer's
-        results.
-        """
+        """Return Skep's and the peer's trial results, alternating which side goes first."""
         ours: list[T] = []
         theirs: list[T] = []
         for number in range(count):

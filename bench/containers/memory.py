@@ -58,9 +58,7 @@ def _of_one(pid: int) -> Memory:
 
 
 def _belongs(pid: int, side: Side) -> bool:
-    """Return whether the command line of a process or an ancestor mentions this side's
-    directories.
-    """
+    """Return whether a process or one of its ancestors uses this side's directories."""
     while pid > 1:
         args = " ".join(_lines(pid, "cmdline"))
         if any(f"{folder}/" in args for folder in side.directories):

@@ -99,9 +99,7 @@ def image(release: str) -> str:
 
 
 def until(look: Callable[[], bool], what: str) -> float:
-    """Poll every `POLL_S` until a condition is true, and return `time.perf_counter()` at that
-    point.
-    """
+    """Poll until a condition is true, then return `time.perf_counter()`."""
     deadline = time.perf_counter() + LIMIT_S
     while True:
         polled_at = time.perf_counter()

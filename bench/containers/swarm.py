@@ -34,9 +34,7 @@ class Swarm:
         self.name = f"Swarm {self._manager.get('/version')['Version']}"
 
     def found(self, addresses: Sequence[str]) -> None:
-        """Initialize the swarm and join all nodes. `addresses` are in the same order as the
-        daemons.
-        """
+        """Initialize the swarm and join all nodes, given one address per daemon."""
         first, *others = (f"{address}:{PORT}" for address in addresses)
         listen = {"ListenAddr": first, "AdvertiseAddr": first}
         self._manager.post("/swarm/init", listen)

@@ -31,9 +31,7 @@ class Trials:
     quiet_s: float = QUIET_S
 
     def create_and_remove(self, side: Side, replicas: int, net: Net) -> tuple[float, float]:
-        """Return the seconds until all tasks are running, and from removal until no container is
-        left.
-        """
+        """Return the seconds to start all tasks, and to remove all their containers."""
         request = _wish(replicas, net)
         start_time = time.perf_counter()
         side.create(request)
@@ -46,8 +44,7 @@ class Trials:
         return created, removed
 
     def update(self, side: Side, replicas: int, order: Order) -> tuple[float, float]:
-        """Return the seconds until all replicas run the new release, and until no old task is
-        running.
+        """Return the seconds until all new tasks run, and until all old tasks have stopped.
 
         The service uses the host network.
         """

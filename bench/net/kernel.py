@@ -129,9 +129,7 @@ class _VipPath:
         self.direct = Target(Path(self._plain.path), SERVER)
 
     def by_vip(self, mode: str, services: int) -> Target:
-        """Configure `services` virtual IPs for the client, and return the one that leads to the
-        server.
-        """
+        """Configure `services` virtual IPs, and return the target that reaches the server."""
         if mode not in self._modes:
             self._modes[mode] = modes.choose(self._node.config.node, mode)
         vips = self._modes[mode]

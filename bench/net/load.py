@@ -68,9 +68,7 @@ def missing() -> str:
 
 @dataclass(frozen=True)
 class Target:
-    """The clients' network namespace and cgroup, and the web and iperf3 endpoints they connect
-    to.
-    """
+    """The clients' network namespace and cgroup, and the endpoints they connect to."""
 
     namespace: Path
     host: str

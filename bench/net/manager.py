@@ -90,9 +90,7 @@ class Series(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Result(msgspec.Struct, frozen=True, kw_only=True):
-    """The times for the initial sync of all nodes, for each type of change, and for attaching
-    tasks.
-    """
+    """Timings of the initial sync, each type of change, and task attachment."""
 
     whole_s: float = 0.0
     internal: Series = Series()

@@ -60,9 +60,7 @@ _Made = AbstractContextManager["Places"]
 
 @dataclass(frozen=True)
 class Places:
-    """The network namespaces of the clients, proxies and servers, and the proxy and server
-    addresses.
-    """
+    """The network namespaces and addresses used in a proxy benchmark."""
 
     clients: Path
     proxies: Path
@@ -162,9 +160,7 @@ def _docker(started: Programs, places: Places) -> Target:
 
 
 def _target(places: Places, port: int) -> Target:
-    """Wait until a proxy listens on `port` (web) and `port + 1` (bulk), and return it as a
-    target.
-    """
+    """Return a proxy's target once it listens on `port` (web) and `port + 1` (bulk)."""
     for proxy_port in (port, port + 1):
         load.until_open(places.proxies, places.host, proxy_port)
     return Target(places.clients, places.host, port, port + 1)

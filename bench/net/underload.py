@@ -61,9 +61,7 @@ class _Backend:
 
 
 class UnderLoad(Bench):
-    """Runs all cases. The plan's first service is the server, and a task of the second is a
-    client.
-    """
+    """Runs all cases, with the plan's first service as server and its second as client."""
 
     def __init__(self, plan: Plan, folder: Path, outside: Path) -> None:
         super().__init__(plan, folder)

@@ -115,9 +115,7 @@ async def _round(members: Members | None, span_s: float) -> Found:
 
 
 async def _in_turns(folder: Path, pairs: int, span_s: float) -> list[Row]:
-    """Alternate short bursts of writes between both systems, because machine speed varies
-    quickly.
-    """
+    """Alternate short write bursts between both systems, as machine speed varies quickly."""
     peer = etcd(folder)
     if peer is None:
         return [skipped("paired writes", f"{PEER} is not installed")]
@@ -231,9 +229,7 @@ Source = tuple[list[Found], Case]
 def _beside(
     name: str, unit: str, figure: Callable[[Load], float], ours: Source, peers: Source
 ) -> Row:
-    """Return a row for a metric, paired with the peer's values from the same rounds if
-    available.
-    """
+    """Return a row for a metric, paired with the peer's values if there are any."""
     values, theirs = (
         [figure(results[case]) for results in rounds if results] for rounds, case in (ours, peers)
     )

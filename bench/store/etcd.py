@@ -41,9 +41,7 @@ class EtcdApi:
 
 
 def etcd(folder: Path) -> Members | None:
-    """Return three members that store their data in a directory, or None if etcd is not
-    installed.
-    """
+    """Return a three-member etcd cluster, or None if etcd is not installed."""
     program = shutil.which("etcd")
     if program is None:
         return None

@@ -114,9 +114,7 @@ class Members:
         return self.written
 
     async def leader(self) -> str:
-        """Wait until all three members report a leader, and return its name. Raises
-        TimeoutError.
-        """
+        """Return the leader's name once all members report one. Raises TimeoutError."""
         async with asyncio.timeout(START_DEADLINE_S):
             while True:
                 states = [await self._standing(name) for name in self.servers]

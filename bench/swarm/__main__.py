@@ -47,9 +47,7 @@ class Loss:
 
 @dataclass
 class LeaderChange:
-    """The period from killing the leader until its successor has all sessions, in monotonic
-    seconds.
-    """
+    """The monotonic times between which the leader failed and all workers reconnected."""
 
     began: float = 0.0
     ended: float = 0.0
