@@ -1,1 +1,3 @@
-"""The tests; tests/unit mirrors the source, the other folders hold one kind of test each."""
+"""Skep's tests. tests/unit mirrors the source tree; every other directory holds one kind of
+test.
+"""

@@ -1,7 +1,7 @@
 """The groups of tests that run concurrently. `tests.suites` combines them into suites.
 
-Tests of one group run one after the other, in one pytest: those that share a cluster are in one
-group. Each test has the mark of its group, so that `pytest -m relay` runs one of them alone.
+The tests in a group run sequentially in one pytest process, so tests that share a cluster belong to
+the same group. Each test is marked with its group: `pytest -m relay` runs a single group.
 """
 
 from __future__ import annotations
@@ -13,27 +13,29 @@ import pytest
 
 @dataclass(frozen=True)
 class Group:
-    """Some of the tests in `paths`. Those that are `patient` want nothing but a processor, and
-    don't mind how long they wait for it; the others wait for real processes, and mind much. One
-    that `is_light` waits nearly all the time, and runs beside any number of others."""
+    """A subset of the tests under `paths`."""
 
     name: str
     paths: tuple[str, ...]
     what: str
     is_patient: bool = False
+    """Whether the tests only need CPU and tolerate delays. Other tests wait for real processes and
+    are sensitive to timing.
+    """
     is_light: bool = False
+    """Whether the tests mostly wait, and so do not count toward the concurrency limit."""
 
 
-# What takes longest begins first.
+# The slowest groups start first.
 GROUPS = (
-    Group("clusters", ("tests/e2e",), "clusters that are made for one test"),
-    Group("machines", ("tests/e2e",), "machines that join, and what they store"),
-    Group("shared", ("tests/e2e",), "the cluster of processes that tests leave as they found it"),
-    Group("engine", ("tests/e2e",), "containers, and clusters of them that are broken"),
-    Group("containers", ("tests/e2e",), "networks and the course, in containers"),
-    Group("netproxy", ("tests/unit/netproxy",), "netproxy, in its own processes and in the kernel"),
-    Group("worker", ("tests/unit/worker",), "the agent, and processes that it starts"),
-    Group("benches", ("tests/e2e",), "benchmarks, each row once", is_light=True),
+    Group("clusters", ("tests/e2e",), "tests that start a dedicated cluster"),
+    Group("machines", ("tests/e2e",), "joining machines, and storage"),
+    Group("shared", ("tests/e2e",), "tests that share one cluster of processes"),
+    Group("engine", ("tests/e2e",), "containers, and faults in container clusters"),
+    Group("containers", ("tests/e2e",), "networks and the course, with containers"),
+    Group("netproxy", ("tests/unit/netproxy",), "netproxy, with real processes and the kernel"),
+    Group("worker", ("tests/unit/worker",), "the agent, with real processes"),
+    Group("benches", ("tests/e2e",), "one trial of each benchmark", is_light=True),
     Group("relay", ("tests/e2e",), "networks in the relay plane"),
     Group("storms", ("tests/sim",), "simulated clusters", is_patient=True),
     Group("raft", ("tests/sim",), "simulated managers and their database", is_patient=True),
@@ -48,7 +50,7 @@ GROUPS = (
         is_patient=True,
     ),
 )
-# The groups of tests that no fixture determines, by their paths in tests/.
+# Groups by path prefix under tests/, for tests that are not grouped by fixture.
 PLACES = {
     "e2e/test_benchmarks": "benches",
     "e2e/test_container": "engine",
@@ -76,25 +78,25 @@ PLACES = {
 }
 
 
-# Those whose tests are known by a fixture, which only tests in e2e/ have.
+# Groups that are determined by a fixture. Only tests in e2e/ use these fixtures.
 BY_FIXTURE = ("containers", "relay", "shared")
 # The scenarios and seeds of `sim/test_cluster.py` that the default suite runs.
 SHORT_SIMULATIONS = (("calm", 0), ("cluster", 0), ("cluster", 1), ("stacks", 0))
 
 
 def has_none_of(name: str, place: str) -> bool:
-    """Whether a file can't have tests of this group."""
+    """Return whether a file cannot contain tests of this group."""
     if name in BY_FIXTURE:
         return not place.startswith("e2e/")
     return _of_place(place) != ("storms" if name == "short_sim" else name)
 
 
 def _of_place(place: str) -> str:
-    return next(group for start, group in PLACES.items() if place.startswith(start))
+    return next(group for prefix, group in PLACES.items() if place.startswith(prefix))
 
 
 def group_of(item: pytest.Item, place: str) -> str:
-    """The name of a test's group. `place` is its file, as seen from tests/."""
+    """Return the name of a test's group, given the path of its file relative to tests/."""
     if isinstance(item, pytest.Function):
         if "net_of_plane" in item.fixturenames:
             return "relay" if item.callspec.params["net_of_plane"] == "relay" else "containers"

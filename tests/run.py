@@ -1,10 +1,11 @@
 """`make test`: runs suites from `tests.suites`, and ends with one summary line.
 
-What each group says is shown when it has ended. It stays in `build/tests/`, as do the durations of
-all tests in JUnit's XML.
+Each group's output is printed when it finishes. The output and a JUnit XML report with the test
+durations are saved in `build/tests/`.
 
-Groups are forks of this process, which has imported what they need, and share one server of forks
-(`tests/support/forked.py`). Importing it for each took as long as 30 s of tests.
+Groups are forked from this process after it has imported their dependencies, and they share one
+fork server (`tests/support/forked.py`). Importing separately in each group cost as much as 30 s of
+tests.
 """
 
 from __future__ import annotations
@@ -33,17 +34,17 @@ from tests.support import forked
 from tests.support.suite import UNAVAILABLE
 
 REPORTS = Path("build/tests")
-# They wait for processes most of the time, but processors must be there for what they wait for.
+# These groups mostly wait for other processes, but those processes need CPU.
 AT_ONCE = 3
 SLOWEST = 15
-# A sixth of the usual share. With a thirtieth, they got next to nothing beside other programs.
+# A sixth of the normal CPU share. With a thirtieth, other processes starved these groups.
 LOW = 8
 DOTS = re.compile(r"[.sxX]+ +\[ *\d+%\]")
 
 
 @dataclass(frozen=True)
 class Ended:
-    """How a group's pytest ended. `used_s` is the processor time of its processes."""
+    """The result of a group's pytest run. `cpu_s` is the CPU time of its processes."""
 
     group: Group
     code: int
@@ -52,7 +53,7 @@ class Ended:
 
 
 class Run:
-    """All groups, each a process."""
+    """Runs each group in a separate process."""
 
     def __init__(self, groups: Sequence[Group], arguments: Sequence[str]) -> None:
         self._arguments = arguments
@@ -60,38 +61,38 @@ class Run:
         self._running: dict[int, tuple[Group, float]] = {}
 
     def play(self) -> Iterator[Ended]:
-        """Run all to their ends, and say how each ended."""
+        """Run all groups, and yield each result as the group finishes."""
         while self._start_ready() or self._running:
             pid, status, usage = os.wait4(-1, 0)
             if pid in self._running:
-                group, began = self._running.pop(pid)
+                group, started_at = self._running.pop(pid)
                 used_s = usage.ru_utime + usage.ru_stime
                 code = os.waitstatus_to_exitcode(status)
-                yield Ended(group, code, time.monotonic() - began, used_s)
+                yield Ended(group, code, time.monotonic() - started_at, used_s)
 
     def _start_ready(self) -> bool:
-        """Start those whose turn it is; whether there were any."""
-        patient = [group for group in self._waiting if group.is_patient]
-        light = [group for group in self._waiting if group.is_light]
-        others = [group for group in self._waiting if group not in (*patient, *light)]
+        """Start the groups that can run now, and return whether there were any."""
+        cpu_bound = [group for group in self._waiting if group.is_patient]
+        mostly_idle = [group for group in self._waiting if group.is_light]
+        others = [group for group in self._waiting if group not in (*cpu_bound, *mostly_idle)]
         running = [group.is_patient for group, _ in self._running.values() if not group.is_light]
-        # Once those that only compute have ended, there is a processor for one more.
-        limit = AT_ONCE if patient or any(running) else AT_ONCE + 1
-        now = patient + light + others[: limit - running.count(False)]
-        for group in now:
+        # Once the CPU-bound groups have finished, there is capacity for one more group.
+        limit = AT_ONCE if cpu_bound or any(running) else AT_ONCE + 1
+        ready = cpu_bound + mostly_idle + others[: limit - running.count(False)]
+        for group in ready:
             self._waiting.remove(group)
             pid = os.fork()
             if pid == 0:
                 become(group, self._arguments)
             self._running[pid] = group, time.monotonic()
         if not self._waiting and all(group.is_patient for group, _ in self._running.values()):
-            # There is no group left to which they should give way.
+            # No higher-priority group is left, so restore the normal priority.
             for pid in self._running:
                 set_session_nice(pid, 0)
-        return bool(now)
+        return bool(ready)
 
     def stop(self) -> None:
-        """End all that run; they take their clusters with them."""
+        """Terminate the running groups, which clean up their clusters."""
         for pid in self._running:
             os.kill(pid, signal.SIGTERM)
         for pid in self._running:
@@ -99,7 +100,7 @@ class Run:
 
 
 def set_session_nice(pid: int, nice: int) -> None:
-    """Where Linux shares out the processor by sessions, a process's own nice counts within one."""
+    """Set a session's nice value. With autogroups, a process's value applies only within it."""
     with contextlib.suppress(OSError):
         Path(f"/proc/{pid}/autogroup").write_text(str(nice))
 
@@ -123,7 +124,7 @@ def become(group: Group, extra: Sequence[str]) -> NoReturn:
         if extra and code == pytest.ExitCode.NO_TESTS_COLLECTED:
             code = 0  # A filter such as -k need not match tests in every group.
     finally:
-        # Temporary folders are removed there.
+        # pytest removes its temporary directories in an exit handler.
         atexit._run_exitfuncs()
         sys.stdout.flush()
         os._exit(code)
@@ -131,11 +132,11 @@ def become(group: Group, extra: Sequence[str]) -> NoReturn:
 
 @contextlib.contextmanager
 def server_of_forks() -> Iterator[None]:
-    """One server for all groups."""
+    """Run one fork server for all groups."""
     address = f"skep-tests-{os.getpid()}"
     pid = os.fork()
     if pid == 0:
-        # Its forks are commands and managers, which must not share a caller's low priority.
+        # It forks commands and managers, which must not inherit a caller's low priority.
         os.setsid()
         forked.serve(address)
         os._exit(0)
@@ -152,21 +153,21 @@ def run_groups(groups: Sequence[Group], arguments: Sequence[str]) -> list[Ended]
     forked.load()
     shutil.rmtree(REPORTS, ignore_errors=True)
     REPORTS.mkdir(parents=True)
-    run, ended = Run(groups, arguments), []
+    runner, results = Run(groups, arguments), []
     with server_of_forks():
         try:
-            for result in run.play():
-                ended.append(result)
+            for result in runner.play():
+                results.append(result)
                 tell(result)
         except BaseException:
-            run.stop()
+            runner.stop()
             raise
-    print("\n".join(durations(ended)))
-    for result in ended:
+    print("\n".join(durations(results)))
+    for result in results:
         if result.code:
             # Repeated here, because CI systems keep only the end of a long output.
             print(f"\nfailed: {result.group.name}", *failures(result.group), sep="\n")
-    return ended
+    return results
 
 
 def run_command(suite: Suite, arguments: Sequence[str]) -> int:
@@ -195,14 +196,16 @@ def run_suites(names: Sequence[str], arguments: Sequence[str]) -> int:
     """Run suites, print a summary line, and return the exit status."""
     started_at = time.monotonic()
     selected = select(names)
-    not_run = {name: why for name, suite in selected.items() if (why := suite.find_obstacle())}
+    not_run = {
+        name: reason for name, suite in selected.items() if (reason := suite.find_obstacle())
+    }
     is_incomplete = any(name in not_run for name in names)
     selected = {name: suite for name, suite in selected.items() if name not in not_run}
-    wanted = {group for suite in selected.values() for group in suite.groups}
-    groups = [group for group in GROUPS if group.name in wanted]
-    ended = run_groups(groups, arguments) if groups else []
-    counts = count_tests(ended)
-    failed_groups = {result.group.name for result in ended if result.code}
+    group_names = {group for suite in selected.values() for group in suite.groups}
+    groups = [group for group in GROUPS if group.name in group_names]
+    results = run_groups(groups, arguments) if groups else []
+    counts = count_tests(results)
+    failed_groups = {result.group.name for result in results if result.code}
     failed = [name for name, suite in selected.items() if failed_groups & {*suite.groups}]
     # One at a time, after the groups: their clusters need the CPUs to send heartbeats on time.
     for name, suite in selected.items():
@@ -216,7 +219,7 @@ def run_suites(names: Sequence[str], arguments: Sequence[str]) -> int:
     outcomes = {
         "passed": [name for name in selected if name not in (*failed, *not_run)],
         "failed": failed,
-        "not run": [f"{name} ({why})" for name, why in not_run.items()],
+        "not run": [f"{name} ({reason})" for name, reason in not_run.items()],
     }
     parts = [f"{outcome}: {', '.join(suites)}" for outcome, suites in outcomes.items() if suites]
     verdict = "FAILED" if failed or is_incomplete else "OK"
@@ -237,7 +240,7 @@ def count_tests(ended: Sequence[Ended]) -> str:
 def main() -> int:
     """Run `python -m tests.run [SUITE...] [-- ARGUMENT...]`."""
     if forked.ROOM not in sys.argv:
-        # What is compiled now needs not be by the next run.
+        # Write bytecode, so that the next run does not have to compile again.
         environ = {**os.environ, "PYTHONDONTWRITEBYTECODE": ""}
         command = (sys.executable, "-m", "tests.run", *sys.argv[1:], forked.ROOM)
         os.execve(sys.executable, command, environ)
@@ -251,45 +254,44 @@ def main() -> int:
 
 
 def report_of(group: Group) -> Path:
-    """Where the durations of its tests are."""
+    """Return the path of a group's JUnit XML report."""
     return REPORTS / f"{group.name}.xml"
 
 
 def output_of(group: Group) -> Path:
-    """The output of its pytest."""
+    """Return the path of a group's pytest output."""
     return REPORTS / f"{group.name}.log"
 
 
 def said(group: Group) -> list[str]:
-    """The lines of its pytest."""
+    """Return the lines of a group's pytest output."""
     return output_of(group).read_text(errors="replace").splitlines()
 
 
 def failures(group: Group) -> list[str]:
-    """The failed tests, each with the first line of its reason. If pytest ended within a test, they
-    are its last lines."""
+    """Return the summary line of each failed test, or the last lines if pytest crashed."""
     lines = said(group)
     return [line for line in lines if line.startswith(("FAILED ", "ERROR "))] or lines[-SLOWEST:]
 
 
 def tell(ended: Ended) -> None:
-    """Show what a group said, but for its progress."""
+    """Print a group's output, without the progress lines."""
     lines = [line for line in said(ended.group) if not DOTS.fullmatch(line)]
     print(f"== {ended.group.name}: {ended.group.what}", *lines, "", sep="\n", flush=True)
 
 
 def durations(ended: list[Ended]) -> Iterator[str]:
-    """A table of groups, and one of the slowest files."""
-    yield f"{'group':12} {'tests':>6} {'took':>8} {'processor':>11}"
+    """Yield the lines of two tables: group durations, and the slowest files."""
+    yield f"{'group':12} {'tests':>6} {'time':>8} {'CPU':>11}"
     files: dict[str, float] = defaultdict(float)
-    for each in sorted(ended, key=lambda each: -each.took_s):
-        report = report_of(each.group)
+    for result in sorted(ended, key=lambda result: -result.took_s):
+        report = report_of(result.group)
         tests = [*ElementTree.parse(report).iter("testcase")] if report.exists() else []
-        yield f"{each.group.name:12} {len(tests):6} {each.took_s:6.0f} s {each.used_s:9.0f} s"
+        yield f"{result.group.name:12} {len(tests):6} {result.took_s:6.0f} s {result.used_s:9.0f} s"
         for test in tests:
-            files[f"{test.get('classname')} ({each.group.name})"] += float(test.get("time", 0))
+            files[f"{test.get('classname')} ({result.group.name})"] += float(test.get("time", 0))
     yield "\nslowest files"
-    for name, took_s in sorted(files.items(), key=lambda each: -each[1])[:SLOWEST]:
+    for name, took_s in sorted(files.items(), key=lambda result: -result[1])[:SLOWEST]:
         yield f"{took_s:6.0f} s  {name}"
 
 

@@ -1,4 +1,4 @@
-"""House rules that neither ruff nor import-linter can express."""
+"""Project rules that neither ruff nor import-linter can express."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ import pytest
 ROOT = Path(__file__).parent.parent
 OURS = ("skep", "manager", "worker", "netproxy")
 LOOP_METHODS = {"call_later", "run_in_executor", "create_task", "call_soon_threadsafe"}
-# Files with breaches contain one of these. Only such files are parsed, which takes long.
+# Parsing is slow, so only files that match one of these patterns are parsed.
 IMPORT = re.compile(
     r"^\s*(from|import)\s[^\n]*(?<![.\w])(manager|worker|netproxy|proto)\b", re.MULTILINE
 )
@@ -22,13 +22,13 @@ DIRECT_IO = re.compile(rf"\bopen\s*\(|\.\s*(time|call_at|call_soon|{'|'.join(LOO
 
 
 def sources(*folders: str) -> list[Path]:
-    """The real files of these folders, relative to the root: no symlinks."""
-    found = []
+    """Return the Python files in these directories, relative to the root, without symlinks."""
+    paths = []
     for folder in folders:
         for path in (ROOT / folder).rglob("*.py"):
             if not crosses_symlink(path):
-                found.append(path.relative_to(ROOT))
-    return sorted(found)
+                paths.append(path.relative_to(ROOT))
+    return sorted(paths)
 
 
 def crosses_symlink(path: Path) -> bool:
@@ -37,7 +37,7 @@ def crosses_symlink(path: Path) -> bool:
 
 @functools.cache
 def io_patterns() -> list[str]:
-    """The files that may do I/O: those that pyproject.toml exempts from TID251."""
+    """Return patterns for the files that may do I/O, which pyproject.toml exempts from TID251."""
     ruff = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["ruff"]
     ignores = ruff["lint"]["per-file-ignores"]
     return [
@@ -48,12 +48,12 @@ def io_patterns() -> list[str]:
 
 
 def may_do_io(path: Path) -> bool:
-    """Whether this file is one of them."""
+    """Return whether a file may do I/O."""
     return any(matches(path, pattern) for pattern in io_patterns())
 
 
 def matches(path: Path, pattern: str) -> bool:
-    """Whether a pattern of ruff's names this file or a folder that it is in."""
+    """Return whether a ruff pattern matches this file or one of its parent directories."""
     candidates = [path, *path.parents]
     if pattern.startswith("**/"):
         return any(candidate.match(pattern.removeprefix("**/")) for candidate in candidates)
@@ -83,7 +83,7 @@ def is_loop(owner: ast.expr) -> bool:
 
 
 def statements(tree: ast.AST) -> Iterator[ast.AST]:
-    """All statements, at any depth. Most of a tree are expressions, which hold none."""
+    """Yield all statements at any depth, skipping expressions, which make up most of a tree."""
     for part in ("body", "orelse", "finalbody", "handlers", "cases"):
         for node in getattr(tree, part, ()):
             yield node
@@ -105,22 +105,22 @@ def imports_by_folder(tree: ast.AST) -> Iterator[str]:
 
 
 def breaches(path: Path) -> Iterator[str]:
-    """The breaches in a file, each with its place."""
+    """Return the violations in a file, each with its location."""
     text = (ROOT / path).read_text()
-    found: list[str] = []
+    violations: list[str] = []
     if IMPORT.search(text):
-        found += imports_by_folder(ast.parse(text))
+        violations += imports_by_folder(ast.parse(text))
     if path.parts[0] in OURS and DIRECT_IO.search(text) and not may_do_io(path):
-        found += direct_io(ast.parse(text))
-    return (f"{path}:{breach}" for breach in found)
+        violations += direct_io(ast.parse(text))
+    return (f"{path}:{violation}" for violation in violations)
 
 
 def test_only_the_runtime_and_adapters_do_io() -> None:
     paths = sources(*OURS, "tests", "bench")
-    assert [breach for path in paths for breach in breaches(path)] == []
+    assert [violation for path in paths for violation in breaches(path)] == []
 
 
-def test_a_breach_is_found() -> None:
+def test_violations_are_detected() -> None:
     text = (
         "import manager.store\n"
         "open('x')\n"
@@ -132,8 +132,8 @@ def test_a_breach_is_found() -> None:
         *[1] * 5
     ]
     tree = ast.parse(text)
-    lines = [breach.split(":")[0] for breach in direct_io(tree)]
-    lines += [breach.split(":")[0] for breach in imports_by_folder(tree)]
+    lines = [violation.split(":")[0] for violation in direct_io(tree)]
+    lines += [violation.split(":")[0] for violation in imports_by_folder(tree)]
     assert sorted(lines) == ["1", "2", "3", "4"]
 
 
@@ -148,11 +148,11 @@ def test_a_breach_is_found() -> None:
         ("manager/scheduler/core.py", False),
     ],
 )
-def test_who_may_do_io(path: str, *, allowed: bool) -> None:
+def test_files_allowed_to_do_io(path: str, *, allowed: bool) -> None:
     assert may_do_io(Path(path)) is allowed
 
 
-# The entries of /proc/PID that lead wherever that process wants.
+# Entries of /proc/PID whose targets that process controls.
 REDIRECTABLE = r"(fd|root|cwd|exe|map_files)(/|$|[\s\"'])"
 OTHER_PROCESS = re.compile(
     rf"(/proc|PROC\w*\}})/(?!self/|thread-self/|\{{os\.getpid\(\)\}}/)\S+/{REDIRECTABLE}"
@@ -160,7 +160,7 @@ OTHER_PROCESS = re.compile(
 MENTIONS_PROC = re.compile(r"/proc\b|\bPROC(ESSES)?\b")
 # These read a link or a directory of links without following any.
 NOT_FOLLOWING = {"os.readlink", "os.listdir"}
-# `os.fwalk` opens whatever a task has put in a directory's place, and `os.walk` follows it.
+# `os.fwalk` opens whatever a task substitutes for a directory, and `os.walk` follows it.
 UNSAFE_WALK = re.compile(r"\bos\.f?walk\(")
 
 
@@ -215,14 +215,16 @@ def test_redirectable_paths_are_recognized(code: str, *, is_allowed: bool) -> No
     assert (not list(find_redirectable_paths(ast.parse(code)))) is is_allowed
 
 
-def test_constraints_name_no_index() -> None:
+def test_constraints_contain_no_urls() -> None:
     for path in ("constraints.txt", "deploy/site/constraints.txt"):
         assert "://" not in (ROOT / path).read_text()
 
 
-def test_no_text_advises_to_install_a_package_called_skep() -> None:
-    """In public registries that name is somebody else's; Skep's own files are named by path. apt
-    takes the package from the source that the user has added."""
+def test_no_text_recommends_installing_skep_by_name() -> None:
+    """The name belongs to another project in public registries, so Skep is installed by path.
+
+    apt is exempt because it uses the repository that the user has added.
+    """
     advice = re.compile(
         r"(?<!apt-get )\b(install|pull)\b[^\n`]*[ '\"]skep(\[\w+\])?(?=['\"`\n]|==|$)"
     )
@@ -231,27 +233,29 @@ def test_no_text_advises_to_install_a_package_called_skep() -> None:
         *(ROOT / "docs").glob("*.md"),
         *(ROOT / "skep/ui/static").glob("*"),
     ]
-    places = [*texts, *(ROOT / path for path in sources("skep", *OURS[1:]))]
-    found = [f"{path}: {line[0]}" for path in places for line in advice.finditer(path.read_text())]
-    assert found == []
+    paths = [*texts, *(ROOT / path for path in sources("skep", *OURS[1:]))]
+    violations = [
+        f"{path}: {line[0]}" for path in paths for line in advice.finditer(path.read_text())
+    ]
+    assert violations == []
 
 
 def methods() -> Iterator[tuple[Path, ast.FunctionDef | ast.AsyncFunctionDef]]:
-    """The methods of public classes. Stubs have another library's names."""
+    """Yield the methods of public classes, except stubs, which mirror another library."""
     for path in sources(*OURS):
-        for of in ast.walk(ast.parse((ROOT / path).read_text())):
-            if isinstance(of, ast.ClassDef) and not re.match(r"_|\w*Stub", of.name):
-                for part in of.body:
-                    if isinstance(part, ast.FunctionDef | ast.AsyncFunctionDef):
-                        yield path, part
+        for node in ast.walk(ast.parse((ROOT / path).read_text())):
+            if isinstance(node, ast.ClassDef) and not re.match(r"_|\w*Stub", node.name):
+                for member in node.body:
+                    if isinstance(member, ast.FunctionDef | ast.AsyncFunctionDef):
+                        yield path, member
 
 
-def test_public_methods_are_described_once() -> None:
-    """Where classes have the same methods, as those of a Protocol, one of them has the text."""
-    found = list(methods())
-    described = {method.name for _, method in found if ast.get_docstring(method, clean=False)}
+def test_public_methods_have_docstrings() -> None:
+    """If several classes share a method, as with a Protocol, only one has to document it."""
+    all_methods = list(methods())
+    described = {method.name for _, method in all_methods if ast.get_docstring(method, clean=False)}
     assert [
         f"{path}:{method.lineno}"
-        for path, method in found
+        for path, method in all_methods
         if not method.name.startswith("_") and method.name not in described
     ] == []

@@ -1,7 +1,6 @@
-"""Real clients of Docker's API, used as their users do, with Skep or with Docker's own Swarm; and
-one of Skep's own API, which needs packages for Node.js.
+"""Tests of real Docker API clients against Skep or Docker Swarm, and of a Node.js gRPC client.
 
-These tests run only if `--against` names a server, as `make test SUITE=client` does.
+These tests run only when `--against` selects a server, as `make test SUITE=client` does.
 """
 
 from __future__ import annotations
@@ -16,8 +15,8 @@ from tests.clients.servers import SERVERS, Server
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    """The server for all tests."""
-    parser.addoption("--against", choices=SERVERS, help="what clients use")
+    """Add the option that selects the server."""
+    parser.addoption("--against", choices=SERVERS, help="server to run the clients against")
 
 
 def pytest_ignore_collect(config: pytest.Config) -> bool | None:
@@ -29,21 +28,21 @@ def pytest_ignore_collect(config: pytest.Config) -> bool | None:
 def server(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Server]:
-    """The server, for all tests together; each removes what it made."""
+    """The server shared by all tests. Each test removes the objects that it creates."""
     serve = SERVERS[request.config.getoption("against")]
-    with serve(tmp_path_factory.mktemp("server")) as made:
-        yield made
+    with serve(tmp_path_factory.mktemp("server")) as server:
+        yield server
 
 
 @pytest.fixture(scope="session")
 def docker_program() -> tuple[str, ...]:
-    """The command line of the `docker` command."""
+    """The command line that runs the `docker` CLI."""
     return (MACHINES_OWN,)
 
 
 @pytest.fixture
 def docker(docker_program: tuple[str, ...], server: Server, tmp_path: Path) -> Iterator[Docker]:
-    """The command; what a test leaves is removed."""
-    made = Docker(docker_program, server, tmp_path)
-    yield made
-    made.clear()
+    """The `docker` CLI. Objects left by the test are removed afterward."""
+    cli = Docker(docker_program, server, tmp_path)
+    yield cli
+    cli.clear()

@@ -1,4 +1,4 @@
-"""Programs that follow the cluster for as long as they run."""
+"""Helpers for long-running clients that watch the cluster."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ STOP_S = 20.0
 
 
 def free_port() -> int:
-    """A port of the loopback address that is free now."""
-    with socket.create_server(("127.0.0.1", 0)) as made:
-        return int(made.getsockname()[1])
+    """Return a loopback port that is currently free."""
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        return int(listener.getsockname()[1])
 
 
 @contextlib.contextmanager
 def daemon(command: Sequence[str], log: Path, environ: dict[str, str]) -> Iterator[None]:
-    """Run a program during the block; its log is shown if the block fails."""
+    """Run a daemon for the duration of the block, and attach its log to a failed assertion."""
     with log.open("wb") as output:
         process = subprocess.Popen(
             command, stdout=output, stderr=output, env={**os.environ, **environ}
@@ -41,7 +41,7 @@ def daemon(command: Sequence[str], log: Path, environ: dict[str, str]) -> Iterat
 
 
 def fetch(port: int, path: str) -> Any:
-    """A program's answer, parsed; None while it doesn't answer."""
+    """Return a daemon's parsed JSON response, or None if the request fails."""
     with contextlib.suppress(OSError, http.client.HTTPException, ValueError):
         status, body = get("127.0.0.1", port, path=path)
         return json.loads(body) if status == 200 else None

@@ -1,4 +1,4 @@
-"""The `docker` command with a server."""
+"""A wrapper that runs the `docker` CLI against a server."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ from typing import Any
 from tests.clients.servers import Server
 from tests.support.local_cluster import eventually
 
-# That of docker.io in Debian 12, which other installations may hide.
+# The binary from Debian 12's docker.io package, which other installations may shadow on PATH.
 MACHINES_OWN = "/usr/bin/docker"
-# Of a service without a registry, whose program would ignore the usual signal.
+# Flags for a service whose image is in no registry and whose command ignores SIGTERM.
 PLAIN = ("--no-resolve-image", "--stop-signal", "KILL")
 IDLE = ("sleep", "10000")
 COMMAND_S = 60.0
@@ -23,7 +23,7 @@ STOPPED_S = 60.0
 
 
 class Docker:
-    """One version of the command, without the user's own settings."""
+    """One version of the `docker` CLI, isolated from the user's configuration."""
 
     def __init__(self, command: Sequence[str], server: Server, folder: Path) -> None:
         self._command = command
@@ -34,7 +34,7 @@ class Docker:
     def run(
         self, *words: str, stdin: str = "", within_s: float = COMMAND_S
     ) -> subprocess.CompletedProcess[str]:
-        """Run `docker words...` and return the result, successful or not."""
+        """Run a `docker` command and return its result, regardless of the exit code."""
         return subprocess.run(
             [*self._command, *words],
             input=stdin,
@@ -46,33 +46,35 @@ class Docker:
         )
 
     def start(self, *words: str) -> subprocess.Popen[str]:
-        """Start a command that doesn't end by itself."""
+        """Start a long-running command."""
         return subprocess.Popen(
             [*self._command, *words], env=self.environ, stdout=subprocess.PIPE, text=True
         )
 
     def as_program(self, folder: Path) -> Path:
-        """Put a program `docker` into a folder, for programs that start it; returns the folder."""
+        """Create a directory containing a `docker` wrapper script, and return the directory."""
         folder.mkdir()
         (folder / "docker").write_text(f'#!/bin/sh\nexec {shlex.join(self._command)} "$@"\n')
         (folder / "docker").chmod(0o755)
         return folder
 
     def __call__(self, *words: str, stdin: str = "") -> str:
-        """Run a command that must succeed, and return its output without the last line's end."""
-        done = self.run(*words, stdin=stdin)
-        assert done.returncode == 0, f"docker {' '.join(words)}: {done.stderr}\n{done.stdout}"
-        return done.stdout.rstrip("\n")
+        """Run a command that must succeed, and return its output without trailing newlines."""
+        result = self.run(*words, stdin=stdin)
+        assert result.returncode == 0, f"docker {' '.join(words)}: {result.stderr}\n{result.stdout}"
+        return result.stdout.rstrip("\n")
 
     def error(self, *words: str, stdin: str = "") -> str:
-        """Run a command that must fail with 1, and return what it says."""
-        done = self.run(*words, stdin=stdin)
-        assert done.returncode == 1, f"docker {' '.join(words)}: {done.stdout}"
-        return done.stderr.strip()
+        """Run a command that must exit with code 1, and return its stderr."""
+        result = self.run(*words, stdin=stdin)
+        assert result.returncode == 1, f"docker {' '.join(words)}: {result.stdout}"
+        return result.stderr.strip()
 
     def table(self, *words: str) -> list[list[str]]:
-        """The cells of a printed table, the heading first. Columns are separated by at least three
-        spaces, and empty cells at the end are missing."""
+        """Run a command and parse the table that it prints, header row first.
+
+        Columns must be separated by at least three spaces.
+        """
         lines = self(*words).splitlines()
         starts = [at for at in range(len(lines[0])) if lines[0][at - 3 : at] == "   "]
         columns = [at for at in (0, *starts) if lines[0][at] != " "]
@@ -82,16 +84,16 @@ class Docker:
         ]
 
     def rows(self, *words: str) -> list[dict[str, str]]:
-        """The rows of a list, as `--format json` prints them in newer versions."""
+        """Run a list command and return its rows, as `--format json` does in newer versions."""
         return [json.loads(line) for line in self(*words, "--format", "{{json .}}").splitlines()]
 
     def inspect(self, kind: str, name: str) -> dict[str, Any]:
-        """`docker KIND inspect NAME`, of which there must be one."""
-        (found,) = json.loads(self(kind, "inspect", name))
-        return dict(found)
+        """Return the single object that `docker KIND inspect NAME` prints."""
+        (result,) = json.loads(self(kind, "inspect", name))
+        return dict(result)
 
     def worker(self) -> str:
-        """The name of a node that runs tasks."""
+        """Return the name of a node that runs tasks."""
         rows = self.rows("node", "ls")
         return next((row for row in rows if not row["ManagerStatus"]), rows[0])["Hostname"]
 
@@ -100,15 +102,15 @@ class Docker:
         self._remove("service", "service", "ls", "-q")
         self._remove("config", "config", "ls", "-q")
         self._remove("secret", "secret", "ls", "-q")
-        # Tasks that are still stopping use their networks.
+        # Networks stay in use until their tasks have stopped.
         eventually(self._has_no_networks, STOPPED_S)
 
     def _has_no_networks(self) -> bool:
         listed = self("network", "ls", "--filter", "driver=overlay", "--format", "{{.Name}}")
-        left = set(listed.split()) - {"ingress"}
-        for name in left:
+        remaining = set(listed.split()) - {"ingress"}
+        for name in remaining:
             self.run("network", "rm", name)
-        return not left
+        return not remaining
 
     def _remove(self, kind: str, *words: str) -> None:
         if ids := self(*words).split():

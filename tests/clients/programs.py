@@ -1,7 +1,7 @@
-"""The clients, from the packages that their users install.
+"""Installs Docker API clients from their official packages.
 
-Everything is kept in the user's cache folder and used again as it is. Each client's version is
-written where it is asked for: a new one is a change of that line.
+Installations are cached in the user's cache directory. Each caller pins the version of the client
+that it needs.
 """
 
 from __future__ import annotations
@@ -24,8 +24,14 @@ _CERTIFICATES = Path("/etc/ssl/certs/ca-certificates.crt")
 
 
 def debian_program(suite: str, package: str, program: str) -> tuple[tuple[str, ...], str]:
-    """The command line that starts a program of a Debian suite with that suite's libraries, and
-    the package's version. Raises Unavailable."""
+    """Install a program from a Debian release.
+
+    Returns:
+        The command line that runs it with that release's libraries, and the package version.
+
+    Raises:
+        Unavailable: The package cannot be downloaded.
+    """
     root = suite_root(suite, [package])
     libraries = next((root / "usr/lib").glob("*/libc.so.6")).parent
     loader = next(libraries.glob("ld-linux*"))
@@ -34,7 +40,7 @@ def debian_program(suite: str, package: str, program: str) -> tuple[tuple[str, .
 
 
 def python_packages(*requirements: str) -> Path:
-    """The `bin` of a virtual environment with these packages. Raises Unavailable."""
+    """Install packages in a virtual environment and return its `bin`. Raises Unavailable."""
 
     def install(folder: Path) -> None:
         uv = Path(sys.executable).parent / "uv"
@@ -44,26 +50,26 @@ def python_packages(*requirements: str) -> Path:
         try:
             _run(str(uv), "pip", "install", "--quiet", *trusted, *python, *requirements)
         except Unavailable:
-            # Which may be configured for another index.
+            # Fall back to pip, which may be configured with a different index.
             _run(sys.executable, "-m", "pip", *python, "install", "--quiet", *requirements)
 
     return _kept("python", requirements, install) / "bin"
 
 
 def load(module: str, *requirements: str) -> Any:
-    """Import a module of such packages into this process. Raises Unavailable."""
+    """Install packages and import one of their modules into this process. Raises Unavailable."""
     (packages,) = (python_packages(*requirements).parent / "lib").glob("*/site-packages")
     if str(packages) not in sys.path:
-        # Last, so that modules of Skep's own environment stay what they are.
+        # Append, so that packages in Skep's environment take precedence.
         sys.path.append(str(packages))
         importlib.invalidate_caches()
     return importlib.import_module(module)
 
 
 def node_packages(*requirements: str) -> Path:
-    """The folder from which Node.js finds these packages. Raises Unavailable."""
+    """Install npm packages and return their prefix directory. Raises Unavailable."""
     if shutil.which("npm") is None:
-        raise Unavailable("needs npm and Node.js")
+        raise Unavailable("requires npm and Node.js")
 
     def install(folder: Path) -> None:
         quiet = ("--no-audit", "--no-fund", "--silent")
@@ -73,26 +79,29 @@ def node_packages(*requirements: str) -> Path:
 
 
 def _kept(kind: str, requirements: Sequence[str], install: Callable[[Path], None]) -> Path:
-    """The folder of an installation, made on first use. Installed programs contain its path, so
-    it is made in place, and is complete once its mark is there."""
+    """Return the directory of a cached installation, creating it on first use.
+
+    Installed scripts embed the directory's path, so it cannot be built elsewhere and renamed. A
+    marker file shows that the installation is complete.
+    """
     cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "skep-tests"
     cache.mkdir(parents=True, exist_ok=True)
     name = f"{kind}-{hashlib.sha256(' '.join(sorted(requirements)).encode()).hexdigest()[:12]}"
-    folder, mark = cache / name, cache / name / "complete"
+    folder, marker = cache / name, cache / name / "complete"
     with (cache / f"{name}.lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        if not mark.exists():
+        if not marker.exists():
             shutil.rmtree(folder, ignore_errors=True)
             folder.mkdir()
             install(folder)
-            mark.write_text(" ".join(requirements))
+            marker.write_text(" ".join(requirements))
     return folder
 
 
 def _run(*command: str) -> None:
-    done = subprocess.run(
+    result = subprocess.run(
         command, capture_output=True, text=True, timeout=INSTALL_TIMEOUT_S, check=False
     )
-    if done.returncode != 0:
-        said = (done.stderr or done.stdout).strip().splitlines()[-3:]
-        raise Unavailable(f"packages can't be had here: {' '.join(said)}")
+    if result.returncode != 0:
+        last_lines = (result.stderr or result.stdout).strip().splitlines()[-3:]
+        raise Unavailable(f"failed to install packages: {' '.join(last_lines)}")

@@ -1,4 +1,4 @@
-"""The servers that clients talk to: a Swarm of one node, or Skep."""
+"""The servers that clients are tested against: a single-node Swarm, or Skep."""
 
 from __future__ import annotations
 
@@ -19,39 +19,41 @@ from tests.support.onemachine import Host
 
 @dataclass(frozen=True)
 class Server:
-    """A server of Docker's API. `host` is the value of DOCKER_HOST; `environ` has the variables
-    that clients need besides. `skep` runs Skep's own command on a cluster of it."""
+    """A Docker API server."""
 
     name: str
     host: str
+    """The value of DOCKER_HOST."""
     environ: dict[str, str] = field(default_factory=dict)
+    """Additional environment variables that clients need."""
     skep: Callable[..., str] | None = None
+    """Runs the `skep` CLI against the cluster, if available."""
 
     @property
     def is_skep(self) -> bool:
-        """Whether it is Skep, for what both do differently on purpose."""
+        """Whether the server is Skep, for behavior that intentionally differs from Swarm."""
         return self.name != "swarm"
 
     def needs_containers(self) -> None:
-        """Skip a test where services are processes."""
+        """Skip the test if services run as processes."""
         if self.name == "relay":
-            pytest.skip("needs containers")
+            pytest.skip("requires containers")
 
     @property
     def socket(self) -> str:
-        """The path of its unix socket."""
+        """The path of the server's Unix socket."""
         return self.host.removeprefix("unix://")
 
 
 @contextlib.contextmanager
 def swarm() -> Iterator[Server]:
-    """Docker's own Swarm, in a network namespace of its own."""
+    """Run Docker Swarm in a dedicated network namespace."""
     with netns.lab(1) as lab:
         engine = Dockerd(has_live_restore=False, namespace=lab.path("n1"))
         try:
             engine.start()
             engine.make_image(BUSYBOX, busybox_files(), 'CMD ["sh"]', "ENV PATH=/bin")
-            # A namespace has no default route that the address could be taken from.
+            # The namespace has no default route from which Docker could detect the address.
             address = lab.address("n1")
             engine.call("POST", "/swarm/init", {"ListenAddr": address, "AdvertiseAddr": address})
             yield Server("swarm", engine.url)
@@ -61,8 +63,7 @@ def swarm() -> Iterator[Server]:
 
 @contextlib.contextmanager
 def skep(folder: Path, plane: str) -> Iterator[Server]:
-    """A local cluster of Skep, which `skep` leads clients to. In the plane "containers", its tasks
-    are containers; otherwise, processes."""
+    """Run a local Skep cluster. Tasks are containers if `plane` is "containers", else processes."""
     with contextlib.ExitStack() as stack:
         flags = PLANES[plane]
         if plane == "containers":
@@ -73,7 +74,7 @@ def skep(folder: Path, plane: str) -> Iterator[Server]:
 
 @contextlib.contextmanager
 def one_node(folder: Path) -> Iterator[Server]:
-    """Skep on one machine, with an engine as that of `swarm`."""
+    """Run Skep on a single machine, with the same kind of engine that `swarm` uses."""
     with netns.lab(1) as lab:
         engine = Dockerd(namespace=lab.path("n1"))
         host = Host(folder, lab.path("n1"), lab.address("n1"), engine)

@@ -1,5 +1,7 @@
-"""Ansible's modules for Swarm, of the collection community.docker. A second run of the same
-playbook must change nothing."""
+"""Tests of the Swarm modules in Ansible's community.docker collection.
+
+Running the same playbook twice must change nothing the second time.
+"""
 
 from __future__ import annotations
 
@@ -108,7 +110,7 @@ REMOVAL = """
 
 
 class Ansible:
-    """Ansible with the `docker` command of a test."""
+    """Runs Ansible with the test's `docker` CLI."""
 
     def __init__(self, programs: Path, docker: Docker, folder: Path) -> None:
         self._programs = programs
@@ -127,16 +129,16 @@ class Ansible:
         }
 
     def play(self, playbook: str) -> dict[str, dict[str, Any]]:
-        """Run a playbook, in which no task may fail, and return the results by tasks' names."""
+        """Run a playbook that must succeed, and return the results by task name."""
         path = self._folder / "playbook.yml"
         path.write_text(playbook)
-        found = json.loads(self.run("ansible-playbook", str(path)))
-        tasks = found["plays"][0]["tasks"]
-        return {each["task"]["name"]: each["hosts"]["localhost"] for each in tasks}
+        report = json.loads(self.run("ansible-playbook", str(path)))
+        tasks = report["plays"][0]["tasks"]
+        return {task["task"]["name"]: task["hosts"]["localhost"] for task in tasks}
 
     def run(self, program: str, *words: str) -> str:
-        """The output of one of Ansible's programs."""
-        done = subprocess.run(
+        """Run an Ansible command and return its output."""
+        result = subprocess.run(
             [str(self._programs / program), *words],
             env=self._environ,
             cwd=self._folder,
@@ -145,13 +147,13 @@ class Ansible:
             timeout=RUN_S,
             check=False,
         )
-        assert done.returncode == 0, f"{done.stdout}\n{done.stderr}"
-        return done.stdout
+        assert result.returncode == 0, f"{result.stdout}\n{result.stderr}"
+        return result.stdout
 
 
 @pytest.fixture
 def ansible(docker: Docker, tmp_path: Path) -> Ansible:
-    """Ansible as its users install it."""
+    """Ansible, installed from PyPI."""
     try:
         programs = python_packages(*PACKAGES)
     except Unavailable as error:
@@ -160,7 +162,7 @@ def ansible(docker: Docker, tmp_path: Path) -> Ansible:
 
 
 def changed(results: dict[str, dict[str, Any]]) -> set[str]:
-    """The names of the tasks that have changed something."""
+    """Return the names of the tasks that reported a change."""
     return {name for name, result in results.items() if result["changed"]}
 
 
@@ -170,31 +172,31 @@ def test_playbook(docker: Docker, ansible: Ansible) -> None:
     assert everything == {"network", "config", "secret", "node", "service"}
     again = ansible.play(PLAYBOOK % {"node": node})
     assert changed(again) == set(), again["service"].get("changes")
-    other = ansible.play(PLAYBOOK.replace('A: "1"', 'A: "2"') % {"node": node})
-    assert (changed(other), other["service"]["changes"]) == ({"service"}, ["env"])
+    updated = ansible.play(PLAYBOOK.replace('A: "1"', 'A: "2"') % {"node": node})
+    assert (changed(updated), updated["service"]["changes"]) == ({"service"}, ["env"])
 
     assert changed(ansible.play(STACK)) == {"stack"}
     assert changed(ansible.play(STACK)) == set()
-    found = ansible.play(LOOK)
-    assert found["swarm"]["docker_swarm_active"]
-    assert {each["Spec"]["Name"] for each in found["swarm"]["services"]} == {"web", "shop_web"}
-    assert node in {each["Description"]["Hostname"] for each in found["nodes"]["nodes"]}
-    assert found["service"]["service"]["Spec"]["Name"] == "web"
-    assert found["stacks"]["results"][0]["Name"] == "shop"
-    assert found["stack"]["results"][0]["Name"] == "shop_web.1"
+    results = ansible.play(LOOK)
+    assert results["swarm"]["docker_swarm_active"]
+    assert {item["Spec"]["Name"] for item in results["swarm"]["services"]} == {"web", "shop_web"}
+    assert node in {item["Description"]["Hostname"] for item in results["nodes"]["nodes"]}
+    assert results["service"]["service"]["Spec"]["Name"] == "web"
+    assert results["stacks"]["results"][0]["Name"] == "shop"
+    assert results["stack"]["results"][0]["Name"] == "shop_web.1"
     assert ansible.play(REMOVAL)
     docker("node", "update", "--label-rm", "zone", node)
 
 
 def test_inventory(docker: Docker, ansible: Ansible, tmp_path: Path) -> None:
-    """Ansible finds its hosts among the nodes."""
+    """The inventory plugin lists the cluster's nodes as hosts."""
     source = tmp_path / "docker_swarm.yml"
     source.write_text(
         "plugin: community.docker.docker_swarm\n"
         f"docker_host: {docker.server.host}\ninclude_host_uri: true\n"
     )
-    found = json.loads(ansible.run("ansible-inventory", "-i", str(source), "--list"))
-    hosts = found["_meta"]["hostvars"]
+    inventory = json.loads(ansible.run("ansible-inventory", "-i", str(source), "--list"))
+    hosts = inventory["_meta"]["hostvars"]
     assert len(hosts) == len(docker.rows("node", "ls"))
-    assert set(found["manager"]["hosts"]) <= set(hosts)
-    assert len(found["leader"]["hosts"]) == 1
+    assert set(inventory["manager"]["hosts"]) <= set(hosts)
+    assert len(inventory["leader"]["hosts"]) == 1

@@ -1,4 +1,4 @@
-"""The `docker` command, in the versions of Debian 12 and of Debian sid."""
+"""Tests of the `docker` CLI from Debian 12 and Debian sid."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ from tests.support.local_cluster import eventually
 from tests.support.suite import Unavailable
 
 SETTLED_S = 60.0
-# Checks of a new task, which the command waits for, take 5 s by default.
+# Shorten the monitor period, which the CLI waits for. The default is 5 s.
 QUICK = (*PLAIN, "--update-monitor", "100ms")
-# Each version has words of its own for what isn't there.
+# The wording of "not found" errors varies by version.
 GONE = re.compile("(No|no) such [a-z]+: |(nope|back) not found")
 USED = re.compile("in use by|is used by")
 STACK = """
@@ -47,7 +47,7 @@ secrets:
 
 @pytest.fixture(scope="session", params=["debian12", "sid"])
 def docker_program(request: pytest.FixtureRequest) -> tuple[str, ...]:
-    """Each version of the command, for all tests here."""
+    """Run every test in this module with each CLI version."""
     if request.param == "debian12":
         return (MACHINES_OWN,)
     try:
@@ -57,7 +57,7 @@ def docker_program(request: pytest.FixtureRequest) -> tuple[str, ...]:
 
 
 def running(docker: Docker, service: str) -> list[str]:
-    """The ids of its running tasks."""
+    """Return the IDs of a service's running tasks."""
     return [
         row["ID"]
         for row in docker.rows("service", "ps", service)
@@ -71,10 +71,10 @@ def test_version_and_info(docker: Docker) -> None:
     assert docker("info", "--format", "{{.Swarm.LocalNodeState}} {{.Swarm.ControlAvailable}}") == (
         "active true"
     )
-    shown = docker("info")
-    assert "Swarm: active" in shown
-    assert re.search(r"Is Manager: true", shown)
-    assert re.search(r"Managers: [1-9]", shown)
+    output = docker("info")
+    assert "Swarm: active" in output
+    assert re.search(r"Is Manager: true", output)
+    assert re.search(r"Managers: [1-9]", output)
 
 
 def test_nodes(docker: Docker) -> None:
@@ -84,11 +84,11 @@ def test_nodes(docker: Docker) -> None:
     ]
     assert {row[2] for row in rows} == {"Ready"}
     assert [row[4] for row in rows].count("Leader") == 1
-    # The node that was asked is marked.
+    # The node that served the request is marked with an asterisk.
     assert sum(row[0].endswith("*") for row in rows) == 1
-    shown = docker("node", "inspect", "--pretty", "self")
+    output = docker("node", "inspect", "--pretty", "self")
     for line in ("Hostname:", "State:", "Availability:", "Platform:", "Resources:"):
-        assert line in shown
+        assert line in output
 
 
 def test_node_labels_and_availability(docker: Docker) -> None:
@@ -104,11 +104,11 @@ def test_node_labels_and_availability(docker: Docker) -> None:
     eventually(lambda: running(docker, "web"), SETTLED_S)
 
 
-def test_life_of_a_service(docker: Docker) -> None:
-    """What the command prints while it waits, and every step of an ordinary service."""
-    shown = docker("service", "create", "--name", "web", "--replicas", "2", *QUICK, BUSYBOX, *IDLE)
-    assert "overall progress: 2 out of 2 tasks" in shown
-    assert "verify: Service" in shown
+def test_service_lifecycle(docker: Docker) -> None:
+    """Create, scale, update, roll back and remove a service, and check the progress output."""
+    output = docker("service", "create", "--name", "web", "--replicas", "2", *QUICK, BUSYBOX, *IDLE)
+    assert "overall progress: 2 out of 2 tasks" in output
+    assert "verify: Service" in output
     assert docker.table("service", "ls")[0] == [
         *("ID", "NAME", "MODE", "REPLICAS", "IMAGE", "PORTS")
     ]
@@ -124,18 +124,18 @@ def test_life_of_a_service(docker: Docker) -> None:
     assert all(re.match(r"Running .+ ago", task[5]) for task in tasks)
 
     before = set(running(docker, "web"))
-    shown = docker("service", "scale", "web=3")
-    assert "overall progress: 3 out of 3 tasks" in shown
+    output = docker("service", "scale", "web=3")
+    assert "overall progress: 3 out of 3 tasks" in output
     assert before < set(running(docker, "web"))
     docker("service", "update", "--env-add", "A=1", "web")
     assert not before & set(running(docker, "web"))
     assert docker("service", "inspect", "-f", "{{.UpdateStatus.State}}", "web") == "completed"
     env = "{{.Spec.TaskTemplate.ContainerSpec.Env}}"
     assert docker("service", "inspect", "-f", env, "web") == "[A=1]"
-    shown = docker("service", "rollback", "web")
-    assert "rollback: rollback completed" in shown or "verify: Service" in shown
+    output = docker("service", "rollback", "web")
+    assert "rollback: rollback completed" in output or "verify: Service" in output
     assert docker("service", "inspect", "-f", env, "web") == "[]"
-    # Replaced tasks stay in the list, below those that replaced them.
+    # Replaced tasks are listed below their replacements.
     assert any("\\_ web.1" in task[1] for task in docker.table("service", "ps", "web"))
 
     assert docker("service", "rm", "web") == "web"
@@ -143,22 +143,22 @@ def test_life_of_a_service(docker: Docker) -> None:
 
 
 def test_service_without_options(docker: Docker) -> None:
-    """A service as most are made, without a number of replicas."""
+    """A service created without `--replicas` has one replica."""
     docker("service", "create", "--name", "web", *QUICK, BUSYBOX, *IDLE)
     assert docker.inspect("service", "web")["Spec"]["Mode"] == {"Replicated": {"Replicas": 1}}
-    shown = docker("service", "inspect", "--pretty", "web")
+    output = docker("service", "inspect", "--pretty", "web")
     for line in ("Service Mode:\tReplicated", " Replicas:\t1", "ContainerSpec:", " Image:"):
-        assert line in shown
-    assert "Endpoint Mode:\tvip" in shown
+        assert line in output
+    assert "Endpoint Mode:\tvip" in output
 
 
 def test_service_with_many_options(docker: Docker) -> None:
-    """What was ordered is what is shown."""
+    """`service inspect` returns the options that were specified."""
     docker.server.needs_containers()
     docker("network", "create", "-d", "overlay", "back")
     docker("config", "create", "conf", "-", stdin="c")
     docker("secret", "create", "key", "-", stdin="s")
-    words = """--name full --replicas 2 --label tier=front --container-label x=y --env A=1
+    flags = """--name full --replicas 2 --label tier=front --container-label x=y --env A=1
         --hostname h-{{.Task.Slot}} --workdir /tmp --user 0:0 --init --read-only --stop-signal INT
         --stop-grace-period 3s --mount type=tmpfs,target=/scratch,tmpfs-size=1048576
         --mount type=volume,source=data,target=/data --limit-cpu 0.5 --limit-memory 64m
@@ -171,9 +171,9 @@ def test_service_with_many_options(docker: Docker) -> None:
         --health-cmd true --health-interval 2s --health-retries 2 --cap-add NET_ADMIN
         --cap-drop CHOWN --ulimit nofile=100:200 --host a:10.0.0.1 --dns 10.0.0.2 --sysctl
         net.ipv4.ip_forward=1 --log-driver json-file --log-opt max-size=1m"""
-    docker("service", "create", "-d", "--no-resolve-image", *words.split(), BUSYBOX, *IDLE)
-    found = docker.inspect("service", "full")
-    spec = found["Spec"]
+    docker("service", "create", "-d", "--no-resolve-image", *flags.split(), BUSYBOX, *IDLE)
+    service = docker.inspect("service", "full")
+    spec = service["Spec"]
     task = spec["TaskTemplate"]
     run = task["ContainerSpec"]
     assert spec["Labels"] == {"tier": "front"}
@@ -212,22 +212,22 @@ def test_service_with_many_options(docker: Docker) -> None:
     )
     modes = {port["PublishedPort"]: port["PublishMode"] for port in spec["EndpointSpec"]["Ports"]}
     assert modes == {8091: "ingress", 8092: "host"}
-    addresses = {vip["NetworkID"]: vip["Addr"] for vip in found["Endpoint"]["VirtualIPs"]}
+    addresses = {vip["NetworkID"]: vip["Addr"] for vip in service["Endpoint"]["VirtualIPs"]}
     assert re.fullmatch(r"10\.[\d.]+/24", addresses[network])
     assert "Mounts:" in docker("service", "inspect", "--pretty", "full")
-    # An update that changes nothing else must not lose what the command doesn't know.
+    # An unrelated update must preserve fields that the CLI does not know about.
     docker("service", "update", "-d", "--label-add", "new=1", "full")
     again = docker.inspect("service", "full")["Spec"]
     assert again == {**spec, "Labels": {"tier": "front", "new": "1"}}
 
 
-def test_bad_release(docker: Docker) -> None:
-    """An update that pauses, with its reason and exit code."""
+def test_failed_update_pauses(docker: Docker) -> None:
+    """A failed update pauses, reports the reason, and exits with code 1."""
     docker("service", "create", "--name", "web", *QUICK, BUSYBOX, *IDLE)
     monitor = ("--update-monitor", "3s", "--restart-max-attempts", "1", "--restart-delay", "0s")
-    done = docker.run("service", "update", *monitor, "--args", "false", "web")
-    assert done.returncode == 1
-    assert "service update paused: " in done.stderr
+    result = docker.run("service", "update", *monitor, "--args", "false", "web")
+    assert result.returncode == 1
+    assert "service update paused: " in result.stderr
     assert docker("service", "inspect", "-f", "{{.UpdateStatus.State}}", "web") == "paused"
     errors = [row["Error"] for row in docker.rows("service", "ps", "--no-trunc", "web")]
     assert any("non-zero exit (1)" in error for error in errors)
@@ -241,8 +241,8 @@ def test_global_service_and_jobs(docker: Docker) -> None:
         "each: scale can only be used with replicated or replicated-job mode"
     )
     job = ("--mode", "replicated-job", "--replicas", "2", "--restart-condition", "none")
-    shown = docker("service", "create", "--name", "job", *job, *PLAIN, BUSYBOX, "true")
-    assert "job complete" in shown
+    output = docker("service", "create", "--name", "job", *job, *PLAIN, BUSYBOX, "true")
+    assert "job complete" in output
     (row,) = docker.rows("service", "ls", "--filter", "name=job")
     assert (row["Mode"], row["Replicas"]) == ("replicated job", "0/2 (2/2 completed)")
     assert all("Complete" in task[5] for task in docker.table("service", "ps", "job")[1:])
@@ -251,10 +251,10 @@ def test_global_service_and_jobs(docker: Docker) -> None:
 def test_logs(docker: Docker) -> None:
     script = "echo out; echo err >&2; sleep 10000"
     docker("service", "create", "--name", "web", *QUICK, BUSYBOX, "sh", "-c", script)
-    done = eventually(lambda: both_lines(docker), SETTLED_S)
+    output = eventually(lambda: both_lines(docker), SETTLED_S)
     (task,) = running(docker, "web")
     node = docker.rows("service", "ps", "web")[0]["Node"]
-    assert done == (f"web.1.{task}@{node}    | out\n", f"web.1.{task}@{node}    | err\n")
+    assert output == (f"web.1.{task}@{node}    | out\n", f"web.1.{task}@{node}    | err\n")
     assert docker("service", "logs", "--raw", "web") == "out"
     assert re.match(r"\d{4}-\d\d-\d\dT[\d:.]+Z ", docker("service", "logs", "-t", "--raw", "web"))
     assert docker("service", "logs", "--raw", "--tail", "0", "web") == ""
@@ -268,9 +268,9 @@ def test_logs(docker: Docker) -> None:
 
 
 def both_lines(docker: Docker) -> tuple[str, str] | None:
-    """What the service has written, once it has."""
-    done = docker.run("service", "logs", "web")
-    return (done.stdout, done.stderr) if done.stdout and done.stderr else None
+    """Return the service's stdout and stderr, or None until both have output."""
+    result = docker.run("service", "logs", "web")
+    return (result.stdout, result.stderr) if result.stdout and result.stderr else None
 
 
 def test_stack(docker: Docker, tmp_path: Path) -> None:
@@ -280,10 +280,10 @@ def test_stack(docker: Docker, tmp_path: Path) -> None:
     (tmp_path / "conf.txt").write_text("conf")
     (tmp_path / "key.txt").write_text("key")
     deploy = ("stack", "deploy", "--resolve-image", "never", "-c", str(file), "shop")
-    shown = docker(*deploy)
+    output = docker(*deploy)
     for line in ("Creating network shop_front", "Creating config shop_conf"):
-        assert line in shown
-    assert "Creating service shop_web" in shown
+        assert line in output
+    assert "Creating service shop_web" in output
     assert [(row["Name"], row["Services"]) for row in docker.rows("stack", "ls")] == [("shop", "2")]
     eventually(lambda: is_whole(docker), SETTLED_S)
     heading, *rows = docker.table("stack", "services", "shop")
@@ -292,7 +292,7 @@ def test_stack(docker: Docker, tmp_path: Path) -> None:
     tasks = docker.table("stack", "ps", "shop")
     assert sorted(task[1] for task in tasks[1:]) == ["shop_clock.1", "shop_web.1", "shop_web.2"]
 
-    # The same file changes nothing; a changed service is replaced, and others stay.
+    # Redeploying the same file is a no-op, and a change replaces only that service's tasks.
     before = running(docker, "shop_web"), running(docker, "shop_clock")
     assert "Updating service shop_web" in docker(*deploy)
     assert (running(docker, "shop_web"), running(docker, "shop_clock")) == before
@@ -301,7 +301,7 @@ def test_stack(docker: Docker, tmp_path: Path) -> None:
     eventually(lambda: len({*running(docker, "shop_web")} - {*before[0]}) == 2, SETTLED_S)
     assert running(docker, "shop_clock") == before[1]
     if skep := docker.server.skep:
-        # Each deploy that changed something is a revision, to which the whole stack returns.
+        # Each deploy with changes creates a revision that the whole stack can roll back to.
         assert {
             row["revision"]
             for row in json.loads(skep("stack", "history", "shop", "--format", "json"))
@@ -309,18 +309,23 @@ def test_stack(docker: Docker, tmp_path: Path) -> None:
         skep("stack", "rollback", "shop")
         assert "red" in docker("service", "inspect", "shop_web")
 
-    shown = docker("stack", "rm", "shop")
-    for what in ("service shop_web", "secret shop_key", "config shop_conf", "network shop_front"):
-        assert f"Removing {what}" in shown
+    output = docker("stack", "rm", "shop")
+    for resource in (
+        "service shop_web",
+        "secret shop_key",
+        "config shop_conf",
+        "network shop_front",
+    ):
+        assert f"Removing {resource}" in output
     assert docker("stack", "ls", "--format", "{{.Name}}") == ""
     eventually(lambda: docker.run("stack", "ps", "shop").returncode, SETTLED_S)
     assert docker.error("stack", "ps", "shop") == "nothing found in stack: shop"
 
 
 def is_whole(docker: Docker) -> bool:
-    """Whether all tasks of the stack run."""
-    found = {row["Name"]: row["Replicas"] for row in docker.rows("stack", "services", "shop")}
-    return found == {"shop_clock": "1/1", "shop_web": "2/2"}
+    """Return whether all tasks of the stack are running."""
+    replicas = {row["Name"]: row["Replicas"] for row in docker.rows("stack", "services", "shop")}
+    return replicas == {"shop_clock": "1/1", "shop_web": "2/2"}
 
 
 def test_configs_and_secrets(docker: Docker) -> None:
@@ -330,9 +335,9 @@ def test_configs_and_secrets(docker: Docker) -> None:
     (row,) = docker.rows("config", "ls")
     assert row["Name"] == "conf"
     assert re.search("second|minute", row["CreatedAt"])
-    shown = docker("config", "inspect", "--pretty", "conf")
-    assert "Data:\nhello" in shown
-    assert "a=b" in shown
+    output = docker("config", "inspect", "--pretty", "conf")
+    assert "Data:\nhello" in output
+    assert "a=b" in output
     assert "already exists" in docker.error("config", "create", "conf", "-", stdin="hello")
     docker("secret", "create", "key", "-", stdin="s")
     assert docker.table("secret", "ls")[0] == ["ID", "NAME", "DRIVER", "CREATED", "UPDATED"]
@@ -352,9 +357,9 @@ def test_networks(docker: Docker) -> None:
     rows = {row["Name"]: row for row in docker.rows("network", "ls")}
     assert (rows["back"]["Driver"], rows["back"]["Scope"]) == ("overlay", "swarm")
     assert (rows["ingress"]["Driver"], rows["ingress"]["Scope"]) == ("overlay", "swarm")
-    found = docker.inspect("network", "back")
-    assert found["IPAM"]["Config"] == [{"Subnet": "10.70.0.0/24", "Gateway": "10.70.0.1"}]
-    assert found["Labels"] == {"a": "b"}
+    network = docker.inspect("network", "back")
+    assert network["IPAM"]["Config"] == [{"Subnet": "10.70.0.0/24", "Gateway": "10.70.0.1"}]
+    assert network["Labels"] == {"a": "b"}
     assert "already exists" in docker.error("network", "create", "-d", "overlay", "back")
     use = ("--network", "back", *PLAIN)
     docker("service", "create", "-d", "--name", "web", *use, BUSYBOX, *IDLE)
@@ -371,7 +376,7 @@ def test_events(docker: Docker) -> None:
         assert follower.stdout is not None
         docker("config", "create", "conf", "-", stdin="c")
         create = ("service", "create", "-d", "--name", "web", *PLAIN, BUSYBOX, *IDLE)
-        # The command is connected when it has printed an event; until then, events may pass.
+        # Events may be missed until the command has connected, which its first event confirms.
         service = docker(*create)
         event = json.loads(follower.stdout.readline())
         assert (event["Type"], event["Action"]) == ("service", "create")
@@ -384,8 +389,8 @@ def test_events(docker: Docker) -> None:
         follower.communicate()
 
 
-def test_containers_of_tasks(docker: Docker) -> None:
-    """What works on a machine of a Swarm with the containers of its tasks."""
+def test_task_containers(docker: Docker) -> None:
+    """`docker ps`, `exec` and `inspect` work on task containers, as on a Swarm node."""
     docker("service", "create", "--name", "web", *QUICK, BUSYBOX, *IDLE)
     (task,) = running(docker, "web")
     (container,) = docker("ps", "-q", "--filter", "name=web.1").split()
@@ -393,7 +398,7 @@ def test_containers_of_tasks(docker: Docker) -> None:
     assert docker.run("exec", container, "sh", "-c", "exit 3").returncode == 3
     assert docker("exec", "-i", container, "cat", stdin="line\n") == "line"
     assert docker("inspect", "-f", "{{.Config.Image}}", container) == BUSYBOX
-    # What has no container's id is looked for among the objects of the Swarm.
+    # An ID that matches no container is looked up among the Swarm objects.
     assert docker("inspect", "-f", "{{.Status.State}}", task) == "running"
 
 
@@ -405,7 +410,7 @@ def test_join_tokens(docker: Docker) -> None:
 
 
 def test_errors(docker: Docker) -> None:
-    """What isn't there, and what can't be, with the exit codes that scripts know."""
+    """Missing objects and name conflicts produce the errors and exit codes that scripts expect."""
     for kind, *words in (
         ("service", "ps", "nope"),
         ("service", "inspect", "nope"),

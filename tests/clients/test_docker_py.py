@@ -1,4 +1,4 @@
-"""docker-py, on which Ansible and most Python programs are built."""
+"""Tests of docker-py, which Ansible and most Python tools use."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ IDLE = ["sleep", "10000"]
 
 @pytest.fixture(scope="module")
 def docker_py() -> Any:
-    """The package."""
+    """The `docker` package."""
     try:
         return load("docker", "docker==7.2.0")
     except Unavailable as error:
@@ -29,23 +29,23 @@ def docker_py() -> Any:
 
 @pytest.fixture
 def client(docker_py: Any, server: Server) -> Iterator[Any]:
-    """A client; what a test leaves is removed."""
+    """A docker-py client. Objects left by the test are removed afterward."""
     client = docker_py.DockerClient(base_url=server.host)
     yield client
     for service in client.services.list():
         service.remove()
-    for each in (*client.configs.list(), *client.secrets.list()):
-        each.remove()
+    for resource in (*client.configs.list(), *client.secrets.list()):
+        resource.remove()
     client.close()
 
 
 def running(service: Any) -> list[str]:
-    """The ids of the service's running tasks."""
+    """Return the IDs of the service's running tasks."""
     tasks = service.tasks({"desired-state": "running"})
     return [task["ID"] for task in tasks if task["Status"]["State"] == "running"]
 
 
-def test_life_of_a_service(docker_py: Any, client: Any, server: Server) -> None:
+def test_service_lifecycle(docker_py: Any, client: Any, server: Server) -> None:
     types = docker_py.types
     service = client.services.create(
         BUSYBOX,
@@ -63,7 +63,7 @@ def test_life_of_a_service(docker_py: Any, client: Any, server: Server) -> None:
     assert (service.name, service.version) == ("web", service.attrs["Version"]["Index"])
     assert service.attrs["Spec"]["Labels"] == {"tier": "front"}
     assert service.attrs["Endpoint"]["Ports"][0]["PublishedPort"] == 8093
-    assert [each.name for each in client.services.list(filters={"name": "web"})] == ["web"]
+    assert [item.name for item in client.services.list(filters={"name": "web"})] == ["web"]
     assert client.services.list(filters={"label": "tier=back"}) == []
     assert client.services.get(service.id[:12]).name == "web"
     counts = client.services.list(status=True)[0].attrs["ServiceStatus"]
@@ -74,7 +74,7 @@ def test_life_of_a_service(docker_py: Any, client: Any, server: Server) -> None:
     assert service.scale(3)
     eventually(lambda: len(running(service)) == 3, SETTLED_S)
     if server.is_skep:
-        # It posts the spec with all defaults written out, for which a Swarm replaces the tasks.
+        # docker-py sends the spec with explicit defaults, which makes Swarm replace the tasks.
         assert before < set(running(service))
     before = set(running(service))
     service.reload()
@@ -89,8 +89,8 @@ def test_life_of_a_service(docker_py: Any, client: Any, server: Server) -> None:
         client.services.get("web")
 
 
-def test_versions(docker_py: Any, client: Any) -> None:
-    """An update of what someone else has changed is refused."""
+def test_stale_update_is_rejected(docker_py: Any, client: Any) -> None:
+    """An update based on an outdated version is rejected."""
     service = client.services.create(BUSYBOX, command=IDLE, name="web")
     old = client.services.get("web")
     service.reload()
@@ -108,9 +108,9 @@ def test_logs(client: Any) -> None:
 
 
 def lines(chunks: Any) -> list[bytes] | None:
-    """Two lines, once they are there; which one comes first isn't certain."""
-    found = sorted(b"".join(chunks).splitlines())
-    return found if len(found) == 2 else None
+    """Return both log lines, sorted because their order varies, or None if one is missing."""
+    log_lines = sorted(b"".join(chunks).splitlines())
+    return log_lines if len(log_lines) == 2 else None
 
 
 def test_nodes_and_swarm(client: Any) -> None:
@@ -143,8 +143,8 @@ def test_configs_secrets_and_networks(docker_py: Any, client: Any) -> None:
         client.secrets.create(name="key", data=b"s")
     network = client.networks.create("back", driver="overlay", attachable=True)
     try:
-        (found,) = client.networks.list(names=["back"])
-        assert (found.id, found.attrs["Scope"]) == (network.id, "swarm")
+        (listed,) = client.networks.list(names=["back"])
+        assert (listed.id, listed.attrs["Scope"]) == (network.id, "swarm")
         types = docker_py.types
         service = client.services.create(
             BUSYBOX,
@@ -156,7 +156,9 @@ def test_configs_secrets_and_networks(docker_py: Any, client: Any) -> None:
         )
         eventually(lambda: running(service), SETTLED_S)
         task = service.tasks({"desired-state": "running"})[0]
-        attached = {each["Network"]["ID"]: each for each in task["NetworksAttachments"]}
+        attached = {
+            attachment["Network"]["ID"]: attachment for attachment in task["NetworksAttachments"]
+        }
         assert "/" in attached[network.id]["Addresses"][0]
         service.remove()
     finally:
@@ -164,7 +166,7 @@ def test_configs_secrets_and_networks(docker_py: Any, client: Any) -> None:
 
 
 def removed(docker_py: Any, network: Any) -> bool:
-    """Remove a network, unless tasks still use it."""
+    """Try to remove a network, and return False if tasks still use it."""
     try:
         network.remove()
     except docker_py.errors.APIError:
@@ -174,10 +176,10 @@ def removed(docker_py: Any, network: Any) -> bool:
 
 def test_events(client: Any) -> None:
     events = client.events(filters={"type": "service"}, decode=True)
-    found: list[Any] = []
-    reader = threading.Thread(target=lambda: found.append(next(events)))
+    received: list[Any] = []
+    reader = threading.Thread(target=lambda: received.append(next(events)))
     reader.start()
     service = client.services.create(BUSYBOX, command=IDLE, name="web")
     reader.join(SETTLED_S)
     events.close()
-    assert (found[0]["Action"], found[0]["Actor"]["ID"]) == ("create", service.id)
+    assert (received[0]["Action"], received[0]["Actor"]["ID"]) == ("create", service.id)

@@ -1,4 +1,4 @@
-"""A program for Node.js can do all that an admin can, with the files in proto/ alone."""
+"""A Node.js client can perform every admin operation using only the files in proto/."""
 
 from __future__ import annotations
 
@@ -17,16 +17,16 @@ CLIENT = ROOT / "tests" / "foreign" / "client.js"
 TIMEOUT_S = 300.0
 
 
-def test_programs_for_node_js(tmp_path: Path) -> None:
+def test_node_js_client(tmp_path: Path) -> None:
     try:
         packages = node_packages("@grpc/grpc-js@1.14.7", "@grpc/proto-loader@0.8.1")
     except Unavailable as error:
         pytest.skip(str(error))
-    files, written = tmp_path / "files", tmp_path / "scenario"
+    files, scenario_file = tmp_path / "files", tmp_path / "scenario"
     files.mkdir()
 
     def run(*words: str) -> str:
-        done = subprocess.run(
+        result = subprocess.run(
             ("node", *words),
             env={**os.environ, "NODE_PATH": str(packages / "node_modules")},
             capture_output=True,
@@ -34,12 +34,14 @@ def test_programs_for_node_js(tmp_path: Path) -> None:
             timeout=TIMEOUT_S,
             check=False,
         )
-        assert done.returncode == 0, done.stderr
-        return done.stdout
+        assert result.returncode == 0, result.stderr
+        return result.stdout
 
-    with local_cluster(tmp_path / "home", "--managers", "2", "--workers", "1", stack=None) as made:
-        program = scenario.example('const fs = require("fs");', made)
+    with local_cluster(
+        tmp_path / "home", "--managers", "2", "--workers", "1", stack=None
+    ) as cluster:
+        program = scenario.example('const fs = require("fs");', cluster)
         assert run("--eval", program).startswith("guide ")
-        scenario.write_scenario(written, made, files)
-        run(str(CLIENT), str(written), str(ROOT / "proto"))
+        scenario.write_scenario(scenario_file, cluster, files)
+        run(str(CLIENT), str(scenario_file), str(ROOT / "proto"))
     assert (files / "greeting").read_text() == "hello"

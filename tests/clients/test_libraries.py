@@ -1,4 +1,4 @@
-"""Other libraries for Docker's API: for Node.js, for asyncio, and one that starts `docker`."""
+"""Tests of other Docker API libraries: dockerode, aiodocker and python-on-whales."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ SCRIPT = Path(__file__).with_name("dockerode.js")
 
 @pytest.fixture(scope="session")
 def docker_program() -> tuple[str, ...]:
-    """The newest version of the command, which shows fields that older ones drop."""
+    """The latest CLI version, which prints fields that older versions drop."""
     try:
         return debian_program("sid", "docker-cli", "docker")[0]
     except Unavailable:
@@ -37,7 +37,7 @@ def test_dockerode(docker: Docker) -> None:
     except Unavailable as error:
         pytest.skip(str(error))
     environ = {**os.environ, **docker.environ}
-    done = subprocess.run(
+    result = subprocess.run(
         ["node", str(SCRIPT), str(packages)],
         env=environ,
         capture_output=True,
@@ -45,8 +45,8 @@ def test_dockerode(docker: Docker) -> None:
         timeout=SETTLED_S,
         check=False,
     )
-    assert done.returncode == 0, done.stderr
-    seen = json.loads(done.stdout)
+    assert result.returncode == 0, result.stderr
+    seen = json.loads(result.stdout)
     assert seen == {
         "tasks": [1, 2],
         "services": ["web"],
@@ -62,17 +62,17 @@ def test_aiodocker(docker: Docker) -> None:
 
 
 async def use_aiodocker(docker: Docker) -> None:
-    """A service with configs, as a program on asyncio makes it."""
+    """Create, update and remove a service and a config with aiodocker."""
     async with aiodocker.Docker(url=docker.server.host) as client:
         await client.configs.create(name="conf", data="hello")
         template = {"ContainerSpec": {"Image": BUSYBOX, "Args": ["sleep", "10000"]}}
-        made = await client.services.create(task_template=template, name="web")
-        service = await client.services.inspect(made["ID"])
+        created = await client.services.create(task_template=template, name="web")
+        service = await client.services.inspect(created["ID"])
         assert service["Spec"]["Name"] == "web"
         version = service["Version"]["Index"]
-        assert await client.services.update(made["ID"], version, image="skep-test/busybox:2")
+        assert await client.services.update(created["ID"], version, image="skep-test/busybox:2")
         tasks = await client.tasks.list(filters={"service": "web"})
-        assert {task["ServiceID"] for task in tasks} == {made["ID"]}
+        assert {task["ServiceID"] for task in tasks} == {created["ID"]}
         assert (await client.swarm.inspect())["JoinTokens"]["Worker"]
         assert len(await client.nodes.list()) == len(docker.rows("node", "ls"))
         await client.services.delete("web")
@@ -81,7 +81,7 @@ async def use_aiodocker(docker: Docker) -> None:
 
 @pytest.fixture
 def whales(docker: Docker, tmp_path: Path) -> Any:
-    """python-on-whales, which checks the types of all that it reads."""
+    """A python-on-whales client, which validates the types in every response."""
     try:
         module = load("python_on_whales", "python-on-whales==0.81.0")
     except Unavailable as error:
@@ -94,11 +94,11 @@ def whales(docker: Docker, tmp_path: Path) -> Any:
 def test_python_on_whales(docker: Docker, whales: Any) -> None:
     service = whales.service.create(BUSYBOX, [*IDLE], detach=True)
     eventually(lambda: [t for t in service.ps() if t.status.state == "running"], SETTLED_S)
-    (found,) = whales.service.list()
-    assert found.spec.task_template.container_spec.image == BUSYBOX
-    assert found.version.index > 0
-    # It refuses fields that it doesn't know.
-    assert whales.service.inspect(found.id).spec.name == found.spec.name
+    (listed,) = whales.service.list()
+    assert listed.spec.task_template.container_spec.image == BUSYBOX
+    assert listed.version.index > 0
+    # The library rejects unknown fields.
+    assert whales.service.inspect(listed.id).spec.name == listed.spec.name
     service.scale(2, detach=True)
     eventually(lambda: len(service.ps()) == 2, SETTLED_S)
     for node in whales.node.list():

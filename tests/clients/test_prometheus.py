@@ -1,4 +1,4 @@
-"""Prometheus' discovery of nodes, services and tasks."""
+"""Tests of Prometheus service discovery for nodes, services and tasks."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ Targets = Callable[[str], list[dict[str, str]]]
 
 @pytest.fixture(params=["bookworm", "sid"])
 def targets(request: pytest.FixtureRequest, docker: Docker, tmp_path: Path) -> Iterator[Targets]:
-    """A function that returns the labels of what Prometheus has found of one role."""
+    """A function that returns the labels of the targets that Prometheus discovered for a role."""
     try:
         program, _ = debian_program(request.param, "prometheus", "prometheus")
     except Unavailable as error:
@@ -43,13 +43,13 @@ def targets(request: pytest.FixtureRequest, docker: Docker, tmp_path: Path) -> I
         f"--storage.tsdb.path={tmp_path / 'data'}",
     )
 
-    def look(role: str) -> list[dict[str, str]]:
-        found: Any = fetch(port, f"/api/v1/targets?scrapePool={role}") or {}
-        listed = found.get("data", {}).get("activeTargets", ())
-        return [each["discoveredLabels"] for each in listed if each["scrapePool"] == role]
+    def list_targets(role: str) -> list[dict[str, str]]:
+        response: Any = fetch(port, f"/api/v1/targets?scrapePool={role}") or {}
+        listed = response.get("data", {}).get("activeTargets", ())
+        return [target["discoveredLabels"] for target in listed if target["scrapePool"] == role]
 
     with daemon([*program, *options], tmp_path / "prometheus.log", docker.server.environ):
-        yield look
+        yield list_targets
 
 
 def test_targets(docker: Docker, targets: Targets) -> None:
@@ -85,8 +85,8 @@ def test_targets(docker: Docker, targets: Targets) -> None:
     assert expected.items() <= found_service.items()
 
     def running() -> list[dict[str, str]]:
-        found = [each for each in targets("tasks") if each[f"{META}task_state"] == "running"]
-        return found if len(found) == 2 else []
+        tasks = [task for task in targets("tasks") if task[f"{META}task_state"] == "running"]
+        return tasks if len(tasks) == 2 else []
 
     found = eventually(running, SETTLED_S)
     assert {each[f"{META}task_slot"] for each in found} == {"1", "2"}

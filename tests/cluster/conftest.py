@@ -1,4 +1,4 @@
-"""The cluster of containers that `make test SUITE=cluster` starts; these tests need it."""
+"""Fixtures for the containerized cluster that `make test SUITE=cluster` starts."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ collect_ignore_glob = [] if os.environ.get("SKEP_TEST_CLUSTER") else ["test_*.py
 
 @pytest.fixture(scope="session")
 def shared_cluster() -> Iterator[Containers]:
-    """One cluster for all tests."""
+    """The cluster shared by all tests."""
     with container_cluster() as cluster:
         load_image(cluster)
         yield cluster
@@ -24,7 +24,7 @@ def shared_cluster() -> Iterator[Containers]:
 
 @pytest.fixture
 def cluster(shared_cluster: Containers) -> Iterator[Containers]:
-    """The cluster with all nodes, and without services of other tests."""
+    """The shared cluster. After the test, its nodes are restored and its services removed."""
     yield shared_cluster
     shared_cluster.heal()
     shared_cluster.are_ready()
@@ -33,13 +33,13 @@ def cluster(shared_cluster: Containers) -> Iterator[Containers]:
 
 @pytest.fixture(params=["process", "docker"])
 def engine(request: pytest.FixtureRequest, cluster: Containers) -> str:
-    """The engine for a test's tasks."""
+    """The engine that runs the test's tasks."""
     name = str(request.param)
 
-    def are_there() -> bool:
+    def all_workers_have_engine() -> bool:
         nodes = cluster.nodes()
         return all(name in nodes[node].description.engines for node in WORKERS)
 
     # An agent may have started before its node's dockerd.
-    eventually(are_there, ENGINES_S, f"every worker has the engine '{name}'")
+    eventually(all_workers_have_engine, ENGINES_S, f"every worker has the engine '{name}'")
     return name

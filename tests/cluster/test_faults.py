@@ -1,5 +1,7 @@
-"""Nodes in containers that are lost, disconnected or switched off: everything recovers, and
-nothing is duplicated or lost."""
+"""Fault tests for nodes in containers that are killed, paused or disconnected.
+
+The cluster must recover without duplicating or losing tasks.
+"""
 
 from __future__ import annotations
 
@@ -29,13 +31,13 @@ class Steady:
         cluster.settles(self.name, REPLICAS, engine)
 
     def ids(self) -> set[str]:
-        """Its running tasks."""
+        """Return the IDs of the running tasks."""
         return {task.id for task in self.cluster.running(self.name)}
 
     def runs_without(self, node: str) -> None:
-        """Wait until all its tasks run on other nodes, which serve it."""
+        """Wait until all tasks run on other nodes, and those nodes serve requests."""
 
-        def elsewhere() -> bool:
+        def has_moved() -> bool:
             with contextlib.suppress(ClientError):
                 nodes = self.cluster.nodes()
                 tasks = self.cluster.running(self.name)
@@ -46,11 +48,11 @@ class Steady:
                 )
             return False
 
-        eventually(elsewhere, LOST_S + READY_S, f"everything runs without {node}")
+        eventually(has_moved, LOST_S + READY_S, f"all tasks have moved off {node}")
         self.cluster.is_served(self.port, by=[name for name in WORKERS if name != node])
 
     def is_right(self) -> None:
-        """Wait until every node serves it again, and the cluster accepts changes."""
+        """Wait until every node serves requests again, and the cluster accepts changes."""
         self.cluster.are_ready()
         self.cluster.settles(self.name, REPLICAS, self.engine)
         self.cluster.is_served(self.port)
@@ -64,34 +66,34 @@ def steady(cluster: Containers, engine: str) -> Steady:
 
 
 @pytest.mark.smoke
-def test_a_killed_worker(cluster: Containers, steady: Steady) -> None:
+def test_killed_worker(cluster: Containers, steady: Steady) -> None:
     cluster.kill("w2")
     steady.runs_without("w2")
     cluster.start("w2")
     steady.is_right()
 
 
-def test_a_paused_worker(cluster: Containers, steady: Steady) -> None:
-    """Its tasks have been replaced when it wakes up."""
+def test_paused_worker(cluster: Containers, steady: Steady) -> None:
+    """The worker's tasks have been replaced by the time it resumes."""
     cluster.pause("w3")
     steady.runs_without("w3")
     cluster.unpause("w3")
     steady.is_right()
 
 
-def test_a_worker_without_its_cable(cluster: Containers, steady: Steady) -> None:
+def test_disconnected_worker(cluster: Containers, steady: Steady) -> None:
     held = cluster.held_by("w1")
     assert held
     cluster.unplug("w1")
     steady.runs_without("w1")
-    # It can't know that its task has been replaced.
+    # The worker cannot know that its tasks have been replaced.
     assert cluster.held_by("w1") == held
     cluster.plug("w1")
     steady.is_right()
 
 
 @pytest.mark.smoke
-def test_a_killed_leader(cluster: Containers, steady: Steady) -> None:
+def test_killed_leader(cluster: Containers, steady: Steady) -> None:
     before = steady.ids()
     leader = cluster.leader()
     cluster.kill(leader)
@@ -104,7 +106,7 @@ def test_a_killed_leader(cluster: Containers, steady: Steady) -> None:
     steady.is_right()
 
 
-def test_a_leader_without_its_cable(cluster: Containers, steady: Steady) -> None:
+def test_disconnected_leader(cluster: Containers, steady: Steady) -> None:
     before = steady.ids()
     leader = cluster.leader()
     cluster.unplug(leader)
@@ -116,7 +118,7 @@ def test_a_leader_without_its_cable(cluster: Containers, steady: Steady) -> None
 
 
 def test_all_managers_killed_at_once(cluster: Containers, steady: Steady) -> None:
-    """Tasks and traffic continue without them, and no task is restarted when they return."""
+    """Tasks keep serving without managers, and none restarts when the managers return."""
     before = steady.ids()
     cluster.kill(*MANAGERS)
     held = cluster.held()
@@ -137,15 +139,15 @@ def test_nodes_restarted_one_by_one(cluster: Containers, steady: Steady) -> None
     steady.is_right()
 
 
-def test_power_cut_of_everything(cluster: Containers, steady: Steady) -> None:
+def test_all_nodes_lose_power(cluster: Containers, steady: Steady) -> None:
     cluster.kill(*MANAGERS, *WORKERS)
     cluster.start(*MANAGERS, *WORKERS)
     steady.is_right()
 
 
 @pytest.mark.parametrize("module", ["skep.worker.main", "skep.netproxy.main"])
-def test_killed_processes_of_a_worker(cluster: Containers, steady: Steady, module: str) -> None:
-    """They are restarted without any effect on clients."""
+def test_killed_worker_processes(cluster: Containers, steady: Steady, module: str) -> None:
+    """The processes restart without affecting clients."""
     before = steady.ids()
     for node in WORKERS:
         cluster.on(node, "pkill", "-KILL", "-f", module)
@@ -157,8 +159,8 @@ def test_killed_processes_of_a_worker(cluster: Containers, steady: Steady, modul
 
 
 @pytest.mark.parametrize("program", ["dockerd", "containerd"])
-def test_a_killed_engine(cluster: Containers, steady: Steady, program: str) -> None:
-    """Containers run without it."""
+def test_killed_engine(cluster: Containers, steady: Steady, program: str) -> None:
+    """Containers keep running when the engine is killed."""
     before = steady.ids()
     for node in WORKERS:
         cluster.on(node, "pkill", "-KILL", "-x", program)

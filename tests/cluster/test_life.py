@@ -1,4 +1,4 @@
-"""Normal use of a cluster whose nodes are containers."""
+"""Tests of normal operation on a cluster of nodes in containers."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ pytestmark = pytest.mark.process
 
 
 @pytest.mark.smoke
-def test_it_has_formed(cluster: Containers) -> None:
+def test_cluster_has_formed(cluster: Containers) -> None:
     nodes = cluster.nodes()
     assert {name: node.description.address for name, node in nodes.items()} == ADDRESSES
     assert {n for n, node in nodes.items() if node.role is NodeRole.MANAGER} == set(MANAGERS)
@@ -39,28 +39,28 @@ def test_it_has_formed(cluster: Containers) -> None:
 
 
 @pytest.mark.smoke
-def test_the_command_works_beside_it(cluster: Containers) -> None:
+def test_cli_works_in_client_container(cluster: Containers) -> None:
     listed = cluster.docker("exec", cluster.container("client"), "skep", "node", "ls", "-q")
     assert len(listed.split()) == len(ADDRESSES)
 
 
-def test_each_worker_has_an_engine_of_its_own(cluster: Containers) -> None:
+def test_each_worker_has_separate_engine(cluster: Containers) -> None:
     ids = {cluster.on(node, "docker", "info", "--format", "{{.ID}}") for node in WORKERS}
     assert len(ids) == len(WORKERS)
 
 
 @pytest.mark.smoke
-def test_a_service_is_served_by_every_node(cluster: Containers, engine: str) -> None:
+def test_every_node_serves_published_port(cluster: Containers, engine: str) -> None:
     port = cluster.port()
     service = cluster.create(cluster.spec(engine, replicas=2, port=port))
     cluster.is_served(port)
     cluster.settles(service.name, 2, engine)
     seen = {node: {cluster.answers(node, port) for _ in range(20)} for node in WORKERS}
-    both = {f"{task.service_name}.{task.slot}" for task in cluster.running(service.name)}
-    for node, answers in seen.items():
+    task_names = {f"{task.service_name}.{task.slot}" for task in cluster.running(service.name)}
+    for node, responses in seen.items():
         # The name's suffix distinguishes the tasks of a slot.
-        assert {answer.split(".")[0] for answer in answers} == {service.name}, node
-        assert len(answers) == len(both), (node, answers)
+        assert {response.split(".")[0] for response in responses} == {service.name}, node
+        assert len(responses) == len(task_names), (node, responses)
 
 
 def test_scaling(cluster: Containers, engine: str) -> None:
@@ -74,7 +74,7 @@ def test_scaling(cluster: Containers, engine: str) -> None:
 
 
 @pytest.mark.parametrize("order", list(UpdateOrder))
-def test_a_rolling_update(cluster: Containers, engine: str, order: UpdateOrder) -> None:
+def test_rolling_update(cluster: Containers, engine: str, order: UpdateOrder) -> None:
     port = cluster.port()
     service = cluster.create(cluster.spec(engine, replicas=4, port=port))
     policy = UpdatePolicy(parallelism=1, order=order, monitor_ns=0)
@@ -88,13 +88,13 @@ def test_a_rolling_update(cluster: Containers, engine: str, order: UpdateOrder) 
     cluster.settles(service.name, 4, engine)
     assert not old & {task.id for task in cluster.running(service.name)}
 
-    def says(node: str) -> set[str]:
+    def get_releases(node: str) -> set[str]:
         return {cluster.answers(node, port).rpartition(" ")[2] for _ in range(8)}
 
     eventually(
-        lambda: all(says(node) == {"two"} for node in WORKERS),
+        lambda: all(get_releases(node) == {"two"} for node in WORKERS),
         CONVERGED_S,
-        "every node leads to the new release alone",
+        "every node serves only the new release",
     )
 
     cluster.converged(cluster.sdk.services.rollback(service.name))
@@ -102,32 +102,34 @@ def test_a_rolling_update(cluster: Containers, engine: str, order: UpdateOrder) 
 
 
 @pytest.mark.smoke
-def test_a_stack_with_a_network(cluster: Containers, engine: str) -> None:
-    """Its client is healthy only if it finds the other service by name, on whichever node."""
+def test_stack_with_network(cluster: Containers, engine: str) -> None:
+    """The client service is healthy only if it can reach the other service by name from any
+    node.
+    """
     network, port = cluster.name("net"), cluster.port()
     web = cluster.spec(engine, replicas=3, port=port, on=[network])
-    asks = (
+    probe = (
         f"ip=$(busybox nslookup {web.name} | awk '/^Address/ {{ a = $NF }} END {{ print a }}');"
         f" printf 'GET / HTTP/1.0\\r\\n\\r\\n' | busybox nc -w 2 $ip {TARGET} | grep {web.name}"
     )
     check = HealthCheck(
-        test=("CMD-SHELL", asks),
+        test=("CMD-SHELL", probe),
         start_period_ns=30 * SECOND_NS,
         start_interval_ns=SECOND_NS // 2,
     )
-    asker = cluster.spec(engine, replicas=3, on=[network])
-    asker = replace(
-        asker, task=replace(asker.task, run=replace(asker.task.run, health=check)), exposed=()
+    client = cluster.spec(engine, replicas=3, on=[network])
+    client = replace(
+        client, task=replace(client.task, run=replace(client.task.run, health=check)), exposed=()
     )
     stack = StackSpec(
-        name=cluster.name("stack"), services=(web, asker), networks=(NetworkSpec(name=network),)
+        name=cluster.name("stack"), services=(web, client), networks=(NetworkSpec(name=network),)
     )
     cluster.sdk.stacks.deploy(stack)
     try:
-        cluster.sdk.wait_converged([web.name, asker.name], timeout_s=CONVERGED_S)
+        cluster.sdk.wait_converged([web.name, client.name], timeout_s=CONVERGED_S)
         cluster.is_served(port)
         assert {n: sorted(ids) for n, ids in cluster.believed().items()} == cluster.held()
     finally:
         cluster.sdk.stacks.remove(stack.name)
-        cluster.sdk.wait_removed([web.name, asker.name], timeout_s=CONVERGED_S)
-    eventually(lambda: not any(cluster.held().values()), CONVERGED_S, "nothing is left")
+        cluster.sdk.wait_removed([web.name, client.name], timeout_s=CONVERGED_S)
+    eventually(lambda: not any(cluster.held().values()), CONVERGED_S, "all tasks are removed")

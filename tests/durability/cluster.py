@@ -42,12 +42,15 @@ DATABASES = (LOCAL, SHARED, FENCED, Database("anonymous", "/data"), Database("im
 
 
 class DataLossError(AssertionError):
-    """A database lacks acknowledged commits, or had two servers at once."""
+    """A database lost acknowledged commits, or had two servers at once."""
 
 
 class Cluster:
-    """What an operator has: machines, a stack file, and the `skep` command, whose output is
-    printed. Services are named after their database and `generation`, which a rename changes."""
+    """An operator's view of the cluster: machines, a stack file, and the `skep` CLI.
+
+    Command output is printed. Services are named after their database and `generation`, which a
+    rename increments.
+    """
 
     def __init__(
         self, machines: Sequence[Machine], client: Client, images: bytes, directory: Path
@@ -96,7 +99,7 @@ class Cluster:
         return output
 
     def query(self, *words: str) -> list[dict[str, Any]]:
-        """Return what a command lists; nothing while no manager responds."""
+        """Return the rows that a command lists, or an empty list if it fails."""
         code, output = self._run(self.manager, *words, "--format", "json")
         rows: list[dict[str, Any]] = [] if code else json.JSONDecoder().raw_decode(output)[0]
         return rows
@@ -112,8 +115,13 @@ class Cluster:
         broken: bool = False,
         codes: Collection[int] = (0,),
     ) -> str:
-        """Deploy the stack. Constraints keep each database in `avoiding` off a machine. With
-        `broken`, the stateless service that depends on the databases fails."""
+        """Deploy the stack.
+
+        Args:
+            avoiding: The machine that a placement constraint excludes, for each database.
+            broken: Make the stateless service that depends on the databases fail.
+            codes: Acceptable exit codes.
+        """
         services = {
             f"{database.name}{self.generation}": self._describe(database, avoiding or {})
             for database in DATABASES
@@ -198,5 +206,5 @@ class Cluster:
         return service
 
     def _run(self, machine: Machine, *words: str) -> tuple[int, str]:
-        done = machine.run(sys.executable, "-P", "-m", "skep.cli.main", *words)
-        return done.returncode, done.stdout.decode()
+        result = machine.run(sys.executable, "-P", "-m", "skep.cli.main", *words)
+        return result.returncode, result.stdout.decode()

@@ -1,4 +1,4 @@
-"""A cluster of the previous release with databases; the durability suite runs these tests."""
+"""Fixtures for the durability suite: a cluster of the previous release, with databases."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.durability.postgres import Client, build_images, find_installation
 from tests.support import dockerd, netns
 from tests.support.local_cluster import ROOT
 
-# Release 0.2.0, the last one without a model of storage.
+# Release 0.2.0, the last one that did not track where data is stored.
 PREVIOUS_RELEASE = "83ab651a"
 
 
@@ -39,11 +39,11 @@ def previous_release(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture
 def cluster(previous_release: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    """A cluster of the previous release whose databases are being written to."""
+    """A cluster of the previous release, with a client writing to its databases."""
     if reason := netns.why_not() or dockerd.why_not():
         pytest.fail(reason)
     if (installation := find_installation()) is None:
-        pytest.fail("needs PostgreSQL: apt-get install postgresql")
+        pytest.fail("requires PostgreSQL: apt-get install postgresql")
     directory = tmp_path_factory.mktemp("machines")
     client = Client(installation, f"{secrets.token_hex(4)}-")
     with client.writing(), create_machines(directory, 3, previous_release) as machines:

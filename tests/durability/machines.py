@@ -46,7 +46,7 @@ exec docker-init -- sleep infinity
 
 
 class Machine:
-    """One machine. `release` is the source tree that its programs and commands start from."""
+    """A simulated machine that runs Skep from the source tree at `release`."""
 
     def __init__(self, lab: netns.Lab, name: str, directory: Path, release: Path) -> None:
         self.name = name
@@ -73,7 +73,7 @@ class Machine:
         self.execute("docker", "load", stdin=images)
 
     def boot(self) -> None:
-        """Start Docker and those of Skep's programs that are configured."""
+        """Start Docker and any configured Skep daemons."""
         namespaces = ("--mount", "--uts", "--ipc", "--pid", "--mount-proc", "--kill-child")
         script = ("sh", "-ec", _BOOT, "sh", str(self._disk), self.name)
         self._unshare = subprocess.Popen(
@@ -91,7 +91,7 @@ class Machine:
         self.start_skep()
 
     def power_off(self) -> None:
-        """Kill all processes at once. What they have written stays, even if it was not synced."""
+        """Kill all processes at once. Written data survives, even if it was not synced."""
         if self._unshare is not None:
             os.kill(self._init_pid, signal.SIGKILL)
             self._unshare.communicate(timeout=DEADLINE_S)
@@ -106,7 +106,7 @@ class Machine:
         self._lab.cut(self.name, is_cut=False)
 
     def start_skep(self) -> None:
-        """Start the programs that `skep init` or `skep join` has configured."""
+        """Start the daemons that `skep init` or `skep join` has configured."""
         for program, module in MODULES.items():
             config = self.path(f"/etc/skep/{program}.json")
             if not config.exists():
@@ -120,7 +120,7 @@ class Machine:
             self.execute("sh", "-c", f"setsid {command} >>{log} 2>&1 & echo $! >/run/{program}.pid")
 
     def stop_skep(self) -> None:
-        """Stop Skep's programs as systemd does: tasks keep running."""
+        """Stop the Skep daemons as systemd does, leaving tasks running."""
         for program in reversed(MODULES):
             if (file := self.path(f"/run/{program}.pid")).exists():
                 pid = file.read_text().strip()
@@ -129,17 +129,17 @@ class Machine:
                 file.unlink()
 
     def path(self, path: str) -> Path:
-        """Return the path by which the test reaches a file of this machine."""
+        """Return the host path of a file on this machine."""
         return Path(f"/proc/{self._init_pid}/root{path}")
 
     def has_process(self, pid: int) -> bool:
-        """Whether a process runs on this machine, or in one of its containers."""
+        """Return whether a process runs on this machine or in one of its containers."""
         while pid not in (0, self._init_pid):
             pid = int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[1])
         return pid != 0
 
     def run(self, *command: str, stdin: bytes = b"") -> subprocess.CompletedProcess[bytes]:
-        """Run a command on this machine; its output includes its errors."""
+        """Run a command on this machine, with stderr merged into stdout."""
         namespaces = ("--mount", "--uts", "--ipc", "--pid", "--net")
         return subprocess.run(
             ("nsenter", f"--target={self._init_pid}", *namespaces, "--", *command),
@@ -153,8 +153,8 @@ class Machine:
 
     def execute(self, *command: str, stdin: bytes = b"") -> None:
         """Run a command that must succeed."""
-        done = self.run(*command, stdin=stdin)
-        assert done.returncode == 0, f"{self.name}: {' '.join(command)}: {done.stdout.decode()}"
+        result = self.run(*command, stdin=stdin)
+        assert result.returncode == 0, f"{self.name}: {' '.join(command)}: {result.stdout.decode()}"
 
     def _environ(self) -> dict[str, str]:
         return {

@@ -75,7 +75,7 @@ def roll_back_services(cluster: Cluster, _: Random) -> None:
 
 
 def roll_back_stack(cluster: Cluster, random: Random) -> None:
-    """Roll back an update or a rename by hand, or let a broken service roll back a deploy."""
+    """Roll back an update or a rename manually, or trigger an automatic rollback."""
     variant = random.choice(("update", "rename", "automatic"))
     cluster.version += 1
     if variant == "automatic":
@@ -160,8 +160,10 @@ def remove_node(cluster: Cluster, random: Random) -> None:
 
 
 def restore_cluster(cluster: Cluster, random: Random) -> None:
-    """Lose the manager and a worker with their disks, and restore the cluster from a backup. The
-    other worker joins with the data that it has."""
+    """Destroy the manager and a worker, and restore the cluster from a backup.
+
+    The other worker rejoins with its existing data.
+    """
     machines = {database: cluster.locate(database) for database in DATABASES}
     destroyed, survivor = random.sample(cluster.workers, 2)
     lost = [database for database in DATABASES if machines[database] is destroyed]
@@ -261,7 +263,7 @@ def _restore(cluster: Cluster, database: Database, machine: Machine, backup: Bac
 
 
 def _expect_waiting(cluster: Cluster, databases: Sequence[Database]) -> None:
-    """Wait until each database's task says that it needs a restore, and has not started."""
+    """Wait until each database's task reports that it needs a restore. None may start."""
 
     def are_waiting() -> bool:
         for database in databases:

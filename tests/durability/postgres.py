@@ -79,7 +79,7 @@ class Client:
         self.total = 0
         """The number of commits that were ever acknowledged."""
         self.forgotten = 0
-        """How many of them were given up by restoring a backup."""
+        """The number of acknowledged commits that were discarded by restoring a backup."""
         self.overlaps: set[str] = set()
         """The databases that had two servers at the same time."""
         self._psql = str(installation / "bin/psql")
@@ -105,7 +105,7 @@ class Client:
             return set(self._acknowledged[database])
 
     def forget(self, database: str, rows: set[int]) -> None:
-        """Stop expecting rows that the operator has given up by restoring a backup."""
+        """Stop expecting rows that were discarded by restoring a backup."""
         with self._lock:
             self._acknowledged[database] -= rows
             self.forgotten += len(rows)
@@ -124,8 +124,8 @@ class Client:
     def read(self, server: Server) -> set[int] | None:
         """Return the rows that a server has, or None if it does not respond."""
         command = (*self._connect(server), "--command", "SELECT id FROM commits")
-        done = subprocess.run(command, capture_output=True, timeout=QUERY_DEADLINE_S, check=False)
-        return None if done.returncode else set(map(int, done.stdout.split()))
+        result = subprocess.run(command, capture_output=True, timeout=QUERY_DEADLINE_S, check=False)
+        return None if result.returncode else set(map(int, result.stdout.split()))
 
     def _connect(self, server: Server) -> tuple[str, ...]:
         address = ("--host", f"/proc/{server.pid}/root/tmp", "--username", "postgres")
@@ -168,6 +168,6 @@ class Client:
 
 
 def _is_backend(pid: str) -> bool:
-    """Whether a process is a server's child, which has the same command line at first."""
+    """Return whether a process is a server's child, which initially has the same command line."""
     parent = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[1]
     return Path(f"/proc/{parent}/comm").read_text() == "postgres\n"

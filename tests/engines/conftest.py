@@ -1,4 +1,4 @@
-"""A cluster whose nodes have engines of all kinds; `make test SUITE=engines` runs these tests."""
+"""Fixtures for `make test SUITE=engines`: a cluster with a node for each kind of engine."""
 
 from __future__ import annotations
 
@@ -18,20 +18,20 @@ from tests.support.netcluster import why_not
 
 
 def pytest_ignore_collect() -> bool | None:
-    """They are no part of `make test`: they download engines, and take a quarter of an hour."""
+    """Leave these tests out of `make test`: they download engines and take 15 minutes."""
     return None if os.environ.get("SKEP_TEST_ENGINES") else True
 
 
 @pytest.fixture(scope="session")
 def machines(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Machines]:
-    """The cluster: a node for each kind, and the last one for the engine that builds."""
+    """A cluster with one node per kind of engine, plus a last node for the engine that builds."""
     if reason := why_not("containers"):
         pytest.fail(reason)
     folder: Path = tmp_path_factory.mktemp("skep")
     with contextlib.ExitStack() as stack:
         engines = {
-            f"w{place}": stack.enter_context(dockerd(kind=kind))
-            for place, kind in enumerate(KINDS, 1)
+            f"w{number}": stack.enter_context(dockerd(kind=kind))
+            for number, kind in enumerate(KINDS, 1)
         }
         size = ("--managers", "1", "--workers", str(len(KINDS) + 1))
         cluster = stack.enter_context(cluster_on(engines, folder / "skep", *size))
@@ -40,7 +40,7 @@ def machines(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Machines]:
 
 @pytest.fixture(scope="session", params=KINDS, ids=lambda kind: kind.name)
 def source(request: pytest.FixtureRequest, machines: Machines) -> Iterator[Dockerd]:
-    """An engine of each kind in turn, which builds images, and is that of the last node."""
+    """The engine that builds images and runs on the last node, parametrized by kind."""
     kind: Kind = request.param
     with dockerd(kind=kind) as engine:
         use_engines(machines.cluster, {machines.last: engine})

@@ -1,4 +1,4 @@
-"""The nodes of a cluster with several engines, and the machine that builds."""
+"""The nodes of a cluster with mixed engines, and the machine that builds images."""
 
 from __future__ import annotations
 
@@ -26,12 +26,12 @@ COPY page /www/index.html
 CMD ["/bin/busybox", "httpd", "-f", "-p", "80", "-h", "/www"]
 """
 WITHIN_S = 240.0
-# Where Debian's packages have their programs; machines may have others elsewhere.
+# Use Debian's binaries, even if the machine has other versions installed elsewhere.
 PATH = "/usr/sbin:/usr/bin:/sbin:/bin"
 
 
 class Machines:
-    """The `engines` are those of all nodes but the last one."""
+    """A cluster with mixed engines. `engines` covers every node except the last."""
 
     def __init__(self, cluster: LocalCluster, engines: Mapping[str, Dockerd], folder: Path) -> None:
         self.cluster = cluster
@@ -45,16 +45,16 @@ class Machines:
         (self._folder / "app/Dockerfile").write_text(DOCKERFILE)
 
     def node(self, kind: str) -> str:
-        """The node with this kind of engine."""
+        """Return the name of the node with this kind of engine."""
         return next(name for name, engine in self.engines.items() if engine.kind.name == kind)
 
     def release(self, page: str, source: Dockerd, node: str) -> str:
-        """Deploy a page from the machine with this engine to a node; returns what is served."""
+        """Build a page with the `source` engine, deploy it to a node, and return the response."""
         (self._folder / "app/page").write_text(page)
         (self._folder / "compose.yaml").write_text(STACK.format(node=node))
-        # A machine with Podman may have the other command as well, but no engine for it.
-        other = {"DOCKER_HOST": f"unix://{self._folder}/none"}
-        environ = {**self.cluster.environ, "PATH": PATH, **other, **source.environ}
+        # A machine with Podman may also have the docker CLI, but no daemon for it.
+        no_docker = {"DOCKER_HOST": f"unix://{self._folder}/none"}
+        environ = {**self.cluster.environ, "PATH": PATH, **no_docker, **source.environ}
         builder = Commands(environ, source.kind.command())
         builder.skep("deploy", "-c", str(self._folder / "compose.yaml"), within_s=WITHIN_S)
         (address,) = (row["address"] for row in self.cluster.nodes() if row["name"] == node)

@@ -1,5 +1,7 @@
-"""Images from each kind of engine to each kind: built and sent by `skep deploy`, and given from
-node to node while their registry is down."""
+"""Tests of image distribution between every pair of engine kinds.
+
+Images are built and pushed by `skep deploy`, or copied between nodes while their registry is down.
+"""
 
 from __future__ import annotations
 
@@ -19,20 +21,22 @@ pytestmark = pytest.mark.parametrize("target", [kind.name for kind in KINDS])
 releases = count(1)
 
 
-def test_a_built_image_runs(machines: Machines, source: Dockerd, target: str) -> None:
+def test_built_image_runs(machines: Machines, source: Dockerd, target: str) -> None:
     node, page = machines.node(target), f"release {next(releases)}"
     assert machines.release(page, source, node) == page
     assert {row["node"] for row in machines.cluster.running("shop_web")} == {node}
 
 
-def test_an_image_of_a_registry_is_shared(machines: Machines, source: Dockerd, target: str) -> None:
+def test_registry_image_is_shared_between_nodes(
+    machines: Machines, source: Dockerd, target: str
+) -> None:
     cluster, node = machines.cluster, machines.node(target)
     network, _, _ = cluster.nodes()[0]["address"].rpartition(".")
     image = make_image({"data": random.Random(next(releases)).randbytes(1000)})
-    first, then = (f"node.hostname=={each}" for each in (machines.last, node))
+    first, second = (f"node.hostname=={hostname}" for hostname in (machines.last, node))
     create = ("service", "create", "--name", "late", "--constraint", first)
     run = ("--stop-grace-period", "0s", "--", "sleep", "10000")
-    update = ("service", "update", "late", "--constraint-rm", first, "--constraint-add", then)
+    update = ("service", "update", "late", "--constraint-rm", first, "--constraint-add", second)
     try:
         with served(Registry(host=f"{network}.{HOST_NUMBER}")) as registry:
             name = registry.put("team/late", "1", image)

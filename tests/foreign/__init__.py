@@ -1,1 +1,1 @@
-"""Clients that know nothing of Skep but the files in proto/."""
+"""Clients that use only the files in proto/, without the Skep package."""

@@ -1,10 +1,9 @@
-"""Carries out a scenario as a program without Skep's package does: with gRPC, and with what protoc
-has made of the files in proto/.
+"""Runs a scenario using only gRPC and the code that protoc generates from proto/.
 
     client.py SCENARIO
 
-`tests.foreign.scenario` describes the file. A call with one request and one answer is made twice:
-alone, and on a stream of the method `Calls`.
+`tests.foreign.scenario` describes the file format. Each unary call is made twice: directly, and
+multiplexed on a `Calls` stream.
 """
 
 from __future__ import annotations
@@ -31,12 +30,12 @@ known: dict[str, str] = scenario["known"]
 
 
 class Failed(Exception):
-    """A call that was refused; its text is gRPC's name of the reason."""
+    """A call was rejected. The message is the name of the gRPC status code."""
 
 
 @functools.cache
 def channel(user: str) -> grpc.Channel:
-    """A connection as the admin, or as a user whose certificate came with an earlier answer."""
+    """Connect as the admin, or as a user with a certificate from an earlier response."""
     folder = Path(scenario["identity"])
     key, certificate = (folder / "key.pem").read_bytes(), (folder / "cert.pem").read_bytes()
     if user:
@@ -49,30 +48,30 @@ def channel(user: str) -> grpc.Channel:
 
 
 def described(name: str) -> Any:
-    """The descriptor of a method, such as "Control/GetNode"."""
+    """Return the descriptor of a method, such as "Control/GetNode"."""
     service, _, method = name.partition("/")
     module = importlib.import_module(f"skep.v1.{scenario['files'][service]}_pb2")
     return module.DESCRIPTOR.services_by_name[service].methods_by_name[method]
 
 
 def encoded(kind: Any, content: Any) -> bytes:
-    """A message with this content."""
+    """Serialize a message from its JSON form."""
     message = message_factory.GetMessageClass(kind)()
     return bytes(json_format.ParseDict(content, message).SerializeToString())
 
 
 def decoded(kind: Any, data: bytes) -> Any:
-    """The content of a message."""
+    """Parse a message into its JSON form."""
     message = message_factory.GetMessageClass(kind).FromString(data)
     return json_format.MessageToDict(message, preserving_proto_field_name=True)
 
 
 def call(user: str, name: str, requests: list[Any]) -> Iterator[Any]:
-    """Make a call; yields its answers. Raises Failed."""
+    """Make a call and yield its responses. Raises Failed."""
     method = described(name)
     sides = (method.client_streaming, method.server_streaming)
     kind = "_".join("stream" if is_stream else "unary" for is_stream in sides)
-    made = getattr(channel(user), kind)(
+    stub = getattr(channel(user), kind)(
         f"/skep.v1.{name}",
         request_serializer=functools.partial(encoded, method.input_type),
         response_deserializer=functools.partial(decoded, method.output_type),
@@ -81,10 +80,10 @@ def call(user: str, name: str, requests: list[Any]) -> Iterator[Any]:
     for request in requests:
         sent.put(request)
     try:
-        # A stream of requests stays open until the answers are there.
-        given = iter(sent.get, None) if method.client_streaming else sent.get()
-        answers = made(given, timeout=DEADLINE_S)
-        yield from answers if method.server_streaming else [answers]
+        # Keep a request stream open until the responses have arrived.
+        payload = iter(sent.get, None) if method.client_streaming else sent.get()
+        responses = stub(payload, timeout=DEADLINE_S)
+        yield from responses if method.server_streaming else [responses]
     except grpc.RpcError as error:
         raise Failed(error.code().name) from None
     finally:
@@ -92,18 +91,18 @@ def call(user: str, name: str, requests: list[Any]) -> Iterator[Any]:
 
 
 def call_on_stream(user: str, name: str, requests: list[Any]) -> Iterator[Any]:
-    """The same for one request and one answer, as one of many calls on a stream."""
+    """Make a unary call through the multiplexed `Calls` stream."""
     method = described(name)
     data = base64.b64encode(encoded(method.input_type, requests[0])).decode()
     batch = {"calls": [{"id": 1, "method": f"skep.v1.{name}", "data": data}]}
-    (answer,) = next(call(user, "Control/Calls", [batch]))["answers"]
-    if "failure" in answer:
-        raise Failed(answer["failure"]["code"])
-    yield decoded(method.output_type, base64.b64decode(answer.get("data", "")))
+    (response,) = next(call(user, "Control/Calls", [batch]))["answers"]
+    if "failure" in response:
+        raise Failed(response["failure"]["code"])
+    yield decoded(method.output_type, base64.b64decode(response.get("data", "")))
 
 
 def filled(content: Any) -> Any:
-    """The content with values of earlier answers in place of "$name"."""
+    """Replace each "$name" with a value saved from an earlier response."""
     if isinstance(content, dict):
         return {key: filled(value) for key, value in content.items()}
     if isinstance(content, list):
@@ -112,37 +111,37 @@ def filled(content: Any) -> Any:
 
 
 def has(found: Any, wanted: Any) -> bool:
-    """Whether an answer has all that is wanted. Its lists may have more elements."""
+    """Return whether a response contains the expected values. Lists may have extra elements."""
     if isinstance(wanted, dict):
         return all(key in found and has(found[key], value) for key, value in wanted.items())
     if isinstance(wanted, list):
-        return all(any(has(each, value) for each in found) for value in wanted)
+        return all(any(has(item, value) for item in found) for value in wanted)
     return bool(found == wanted)
 
 
 def value_at(path: str, answer: Any) -> str:
-    """A value by its path, such as "tasks.0.id". Raises LookupError if there is none."""
+    """Return the value at a path such as "tasks.0.id". Raises LookupError if it is missing."""
     for part in path.split("."):
         answer = answer[int(part) if part.isdigit() else part]
     return str(answer)
 
 
 def outcome(way: Any, step: dict[str, Any]) -> str:
-    """Make a step's call once; returns what is wrong."""
-    wanted = filled(step["answers"])
+    """Make a step's call once, and return a description of the mismatch, or "" on success."""
+    expected = filled(step["answers"])
     last = None
     try:
         for last in way(step["user"], step["call"], filled(step["requests"])):
-            if wanted and has(last, wanted[0]):
+            if expected and has(last, expected[0]):
                 known.update({name: value_at(path, last) for name, path in step["keep"].items()})
-                del wanted[0]
-            if not wanted:
+                del expected[0]
+            if not expected:
                 break
     except Failed as error:
         return "" if str(error) == step["fails"] else f"failed with {error}"
     except LookupError as error:
-        return f"answered {last} without {error}"
-    return f"answered {last}" if wanted or step["fails"] else ""
+        return f"response {last} is missing {error}"
+    return f"unexpected response: {last}" if expected or step["fails"] else ""
 
 
 for step in scenario["steps"]:

@@ -1,8 +1,8 @@
-"""All that an admin can do with a cluster, call by call, for clients in any language.
+"""A language-independent scenario that covers every admin operation on a cluster.
 
-A scenario is a JSON file. Its `steps` are made one after the other, each again and again until it
-has the expected outcome. Messages are in protobuf's JSON form. "$name" stands for a value that is
-`known`, or that an earlier step has kept.
+A scenario is a JSON file. Its `steps` run in order, and each is retried until it has the expected
+result. Messages use protobuf's JSON format. "$name" refers to a value in `known`, or to one that an
+earlier step saved.
 """
 
 from __future__ import annotations
@@ -35,8 +35,14 @@ def call(
     fails: str = "",
     user: str = "",
 ) -> dict[str, Any]:
-    """One step. `answers` are parts of what comes, in order; `keep` names values in them by their
-    path; `fails` is the status code of a call that is refused; `user` is who calls."""
+    """Build a step.
+
+    Args:
+        answers: Expected subsets of the responses, in order.
+        keep: Paths of response values to save, by variable name.
+        fails: Expected status code, if the call must be rejected.
+        user: The caller. Defaults to the admin.
+    """
     service = "" if "/" in name else "Control/"
     return {
         "call": service + name,
@@ -49,38 +55,38 @@ def call(
 
 
 def write(name: str, request: dict[str, Any], answer: Any = None, **more: Any) -> dict[str, Any]:
-    """A change, which has an id."""
+    """Build a step for a write, which carries a request ID."""
     request_id = f"foreign{next(_numbers):018}"
     return call(name, {"request_id": request_id, **request}, answers=[answer or {}], **more)
 
 
 def read(name: str, request: Any, answer: Any, **more: Any) -> dict[str, Any]:
-    """A question."""
+    """Build a step for a read."""
     return call(name, request, answers=[answer], **more)
 
 
 def text(of: str | bytes) -> str:
-    """Bytes in protobuf's JSON form."""
+    """Encode bytes as protobuf's JSON format does."""
     return base64.b64encode(of if isinstance(of, bytes) else of.encode()).decode()
 
 
 def service(name: str, command: list[str], **more: Any) -> dict[str, Any]:
-    """The spec of a service of processes."""
+    """Return the spec of a service that runs a process."""
     return {"name": name, "task": {"run": {"command": command}}, **more}
 
 
 def archive() -> str:
-    """A tar archive with one file."""
-    made = io.BytesIO()
-    with tarfile.open(fileobj=made, mode="w") as tar:
-        about = tarfile.TarInfo("greeting")
-        about.size = 5
-        tar.addfile(about, io.BytesIO(b"hello"))
-    return text(made.getvalue())
+    """Return a base64-encoded tar archive with one file."""
+    buffer = io.BytesIO()
+    with tarfile.open(fileobj=buffer, mode="w") as tar:
+        member = tarfile.TarInfo("greeting")
+        member.size = 5
+        tar.addfile(member, io.BytesIO(b"hello"))
+    return text(buffer.getvalue())
 
 
 def nodes_and_services() -> list[dict[str, Any]]:
-    """A service, from its creation to a rollback."""
+    """Return steps that update a node, and create, update and roll back a service."""
     running = {"running": "2", "is_converged": True}
     return [
         read("GetCluster", {}, {"cluster": {"id": "$cluster_id"}}),
@@ -125,7 +131,7 @@ def nodes_and_services() -> list[dict[str, Any]]:
 
 
 def tasks() -> list[dict[str, Any]]:
-    """The tasks of that service, and what one can do with them."""
+    """Return steps that operate on the tasks of the `web` service."""
     running = {"status": {"state": "TASK_STATE_RUNNING"}}
     page = {"service": "web", "page_size": 1}
     cat = {"task": "$task", "spec": {"argv": ["cat"], "has_input": True}}
@@ -148,11 +154,11 @@ def tasks() -> list[dict[str, Any]]:
         ),
         call(
             "Execution/Copy",
-            # These tasks have no containers with files.
+            # Process tasks have no container file system.
             {"job": {"task": "$task", "action": "TASK_ACTION_READ"}},
             fails="INVALID_ARGUMENT",
         ),
-        # No node here has an engine for images.
+        # No node in this cluster has a container engine.
         call("Execution/Push", {"push": {"name": "shop/web"}}, fails="FAILED_PRECONDITION"),
         read("ListImages", {}, {}),
         write("RemoveImage", {"ref": "shop/web"}, fails="NOT_FOUND"),
@@ -164,7 +170,7 @@ def tasks() -> list[dict[str, Any]]:
 
 
 def jobs_and_stacks() -> list[dict[str, Any]]:
-    """A scheduled job, and a stack."""
+    """Return steps for a scheduled job and a stack."""
     yearly = {"cron": "0 0 1 1 *"}
     job = service("job", ["true"], mode="SERVICE_MODE_REPLICATED_JOB", schedule=yearly)
     done = {"service": {"job": {"runs": [{"number": "$run", "state": "RUN_STATE_COMPLETE"}]}}}
@@ -193,8 +199,8 @@ def jobs_and_stacks() -> list[dict[str, Any]]:
 
 
 def networks_and_files() -> list[dict[str, Any]]:
-    """Networks, configs, secrets and logins."""
-    found = []
+    """Return steps for networks, configs, secrets and registry credentials."""
+    steps = []
     for kind, spec, in_list in (
         ("Network", {"name": "back"}, {"networks": [{"network": {"name": "back"}}]}),
         (
@@ -204,7 +210,7 @@ def networks_and_files() -> list[dict[str, Any]]:
         ),
         ("Secret", {"name": "key", "data": text("b")}, {"secrets": [{"name": "key"}]}),
     ):
-        found += [
+        steps += [
             write(f"Create{kind}", {"spec": spec}),
             read(f"Get{kind}", {"ref": spec["name"]}, {}),
             read(f"List{kind}s", {}, in_list),
@@ -212,10 +218,10 @@ def networks_and_files() -> list[dict[str, Any]]:
         ]
         if kind == "Network":
             change = {"ref": "back", "subnets_added": ["10.99.0.0/24"]}
-            found.insert(-1, write("UpdateNetwork", change, {"more_subnets": ["10.99.0.0/24"]}))
+            steps.insert(-1, write("UpdateNetwork", change, {"more_subnets": ["10.99.0.0/24"]}))
     registry = {"name": "registry.example.com", "username": "me"}
     return [
-        *found,
+        *steps,
         read("DiagnoseNetwork", {}, {"diagnoses": [{"plane": "relay"}]}),
         write("SetRegistry", {**registry, "password": "secret"}, registry),
         read("ListRegistries", {}, {"registries": [registry]}),
@@ -224,9 +230,9 @@ def networks_and_files() -> list[dict[str, Any]]:
 
 
 def volumes(folder: Path) -> list[dict[str, Any]]:
-    """A volume whose files are in a folder of the nodes, and shared storage."""
+    """Return steps for shared storage, and for a volume backed by a host directory."""
 
-    def work(action: str, *data: dict[str, Any], answers: Any) -> dict[str, Any]:
+    def operation(action: str, *data: dict[str, Any], answers: Any) -> dict[str, Any]:
         request = {"volume": {"volume": "files", "action": f"VOLUME_ACTION_{action}"}}
         return call("Execution/Volume", request, *data, answers=answers)
 
@@ -237,9 +243,9 @@ def volumes(folder: Path) -> list[dict[str, Any]]:
         write("CreateVolume", files, {"volume": files}),
         read("GetVolume", {"ref": "files"}, {"volume": files}),
         read("ListVolumes", {}, {"volumes": [{"volume": files}]}),
-        work("RESTORE", *content, answers=[{"exit_code": "0"}]),
-        work("MEASURE", answers=[{"exit_code": "0"}]),
-        work("BACKUP", answers=[{"exit_code": "0"}]),
+        operation("RESTORE", *content, answers=[{"exit_code": "0"}]),
+        operation("MEASURE", answers=[{"exit_code": "0"}]),
+        operation("BACKUP", answers=[{"exit_code": "0"}]),
         write("RenewVolume", {"ref": "files"}, fails="FAILED_PRECONDITION"),
         write("RemoveVolume", {"ref": "files"}, {"name": "files"}),
         write("EnableStorage", {"nodes": ["nothing"]}, fails="NOT_FOUND"),
@@ -248,15 +254,15 @@ def volumes(folder: Path) -> list[dict[str, Any]]:
 
 
 def people() -> list[dict[str, Any]]:
-    """A user, and what this user may do."""
+    """Return steps that manage a user and check the user's permissions."""
     eve = {"name": "eve", "role": "USER_ROLE_VIEWER"}
-    kept = {"eve_cert": "certificate"}
+    saved = {"eve_cert": "certificate"}
     return [
-        write("People/CreateUser", {**eve, "public_key": "$eve_public"}, keep=kept),
+        write("People/CreateUser", {**eve, "public_key": "$eve_public"}, keep=saved),
         read("People/ListUsers", {}, {"users": [{"id": "eve"}]}),
         read("People/GetRights", {"stack": "shop"}, {"can_read_output": True}, user="eve"),
         write("RemoveNode", {"ref": "w1"}, fails="PERMISSION_DENIED", user="eve"),
-        write("People/RenewUser", {"public_key": "$eve_public"}, user="eve", keep=kept),
+        write("People/RenewUser", {"public_key": "$eve_public"}, user="eve", keep=saved),
         write("People/RotateUser", {"ref": "eve", "public_key": "$next_public"}),
         write("People/SetQuota", {"ref": "eve", "quota": {"streams": 5}}, {"id": "eve"}),
         read("People/ListAudit", {}, {"entries": [{"call": "skep.v1.People/CreateUser"}]}),
@@ -266,7 +272,7 @@ def people() -> list[dict[str, Any]]:
 
 
 def managers() -> list[dict[str, Any]]:
-    """What concerns the cluster itself. The last steps take it apart."""
+    """Return steps that administer the cluster. The last steps dismantle it."""
     second = {name: f"${name}" for name in ("node_id", "raft_id", *ADDRESSES)} | {"name": "m2"}
     package = {"release": "9", "size_bytes": 1, "sha256": "0" * 64}
     return [
@@ -291,13 +297,16 @@ def managers() -> list[dict[str, Any]]:
         call("TransferLeadership", {"raft_id": "$raft_id"}),
         call("RemoveManager", {"raft_id": "$raft_id"}),
         write("RemoveNode", {"ref": "w1", "is_forced": True}, {"name": "w1"}),
-        # The last, since it ends with the certificate of the caller.
+        # This must be last because it invalidates the caller's certificate.
         call("Identity/RotateRoot", {}),
     ]
 
 
 def example(first_line: str, cluster: LocalCluster) -> str:
-    """The program in docs/client.md that begins with this line, for a cluster with its service."""
+    """Return the example in docs/client.md that starts with this line, adapted to a cluster.
+
+    Also creates the service that the example reads.
+    """
     run = RunSpec(command=tuple(COMMAND))
     cluster.sdk.services.create(ServiceSpec(name="guide", task=TaskSpec(run=run)))
     page = (ROOT / "docs" / "client.md").read_text().splitlines()
@@ -318,8 +327,10 @@ def _address(cluster: LocalCluster) -> str:
 
 
 def write_scenario(to: Path, cluster: LocalCluster, folder: Path) -> list[str]:
-    """Write the scenario for a local cluster into a file. Returns the methods that it calls.
-    `folder` is for the files of a volume."""
+    """Write the scenario for a local cluster to a file, and return the methods that it calls.
+
+    `directory` holds the files of a volume.
+    """
     info = cluster.sdk.info()
     second = cluster.sdk.managers.get("m2")
     keys = {name: certificates.new_key() for name in ("eve", "next")}

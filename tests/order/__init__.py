@@ -1,4 +1,4 @@
-"""Stacks whose services wait for each other, with real processes."""
+"""Tests of dependencies between the services of a stack, with real processes."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""A local cluster for all cases; `make test SUITE=order` runs them."""
+"""Fixtures for `make test SUITE=order`: one local cluster for all cases."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ ENGINE = os.environ.get("SKEP_TEST_ORDER", "")
 
 
 def pytest_ignore_collect() -> bool | None:
-    """They are no part of `make test`, which plays the same cases in virtual time."""
+    """Leave these tests out of `make test`, which runs the same cases in virtual time."""
     return None if ENGINE else True
 
 
 @pytest.fixture(scope="session")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    """One manager and two workers, which run processes, or containers if ENGINE says that."""
+    """One manager and two workers that run processes or containers, depending on ENGINE."""
     home, size = tmp_path_factory.mktemp("skep"), ("--managers", "1", "--workers", "2")
     if ENGINE != DOCKER:
         with local_cluster(home, *size, stack=None) as cluster:
@@ -40,7 +40,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
 
 
 def _make_images(docker: Dockerd) -> None:
-    """The image that the cases name, which serves by default."""
+    """Build the image that the cases use. Its default command is `serve`."""
     files = io.BytesIO(busybox_files())
     with tarfile.open(fileobj=files, mode="a") as tar:
         serve = tarfile.TarInfo("bin/serve")

@@ -1,7 +1,7 @@
-"""Small stacks whose services wait for each other, and what `skep deploy` has to make of them.
+"""The expected behavior of `skep deploy` for small stacks with dependencies between services.
 
-Each case is a stack file, whose tasks do what it says. The same plays are for real processes
-(`make test SUITE=order`) and for virtual time (`tests/trace/test_order_cases.py`).
+Each case is a stack file. The same checks run with real processes (`make test SUITE=order`) and in
+virtual time (`tests/trace/test_order_cases.py`).
 """
 
 from __future__ import annotations
@@ -23,12 +23,14 @@ CASES = {case["id"]: case for case in map(json.loads, LINES)}
 
 
 class Deployer(Protocol):
-    """Runs commands about one stack, whose `files` are given by their names. `said` has what the
-    last command has printed. A service must be healthy within `deadline_s`."""
+    """Runs `skep` commands on one stack."""
 
     files: dict[str, str]
+    """The contents of the stack files, by file name."""
     said: str
+    """The output of the last command."""
     deadline_s: float
+    """The time within which a service must become healthy."""
 
     def deploy(
         self,
@@ -38,8 +40,10 @@ class Deployer(Protocol):
         is_kept: bool = False,
         **environ: str,
     ) -> int:
-        """Run `skep deploy` with these files, by default "compose.yaml", and variables for them.
-        Returns its exit code."""
+        """Run `skep deploy` with these files and variables, and return its exit code.
+
+        The default file is "compose.yaml".
+        """
 
     def remove(self) -> None:
         """Run `skep stack rm`."""
@@ -48,20 +52,23 @@ class Deployer(Protocol):
         """Run `skep service restart`."""
 
     def execute(self, service: str, *words: str) -> None:
-        """Run a program in the tasks of a service."""
+        """Run a command in the tasks of a service."""
 
     def sleep(self, seconds: float) -> None:
-        """Let time pass."""
+        """Advance time."""
 
     def events(self) -> list[str]:
-        """What tasks have done since the last call: "db.1 starts", "db.1 is healthy",
-        "db.1 gets its stop signal", "db.1 ends 0". Those that were stopped end with 143."""
+        """Return the task events since the last call.
+
+        Examples: "db.1 starts", "db.1 is healthy", "db.1 gets its stop signal", "db.1 ends 0".
+        Tasks that were stopped exit with 143.
+        """
 
     def hooks(self) -> list[str]:
-        """The hooks that have begun since the last call, such as "app.1 post_start sleep 1"."""
+        """Return the hooks started since the last call, such as "app.1 post_start sleep 1"."""
 
     def running(self) -> dict[str, int]:
-        """How many tasks of each service run."""
+        """Return the number of running tasks of each service."""
 
 
 Play = Callable[[Deployer], None]
@@ -69,30 +76,30 @@ PLAYS: dict[str, Play] = {}
 
 
 def case(*names: str) -> Callable[[Play], Play]:
-    """Play these cases by a function."""
+    """Register a function as the check for these cases."""
 
-    def note(play: Play) -> Play:
+    def register(play: Play) -> Play:
         PLAYS.update(dict.fromkeys(names, play))
         return play
 
-    return note
+    return register
 
 
 def is_in_order(events: Sequence[str], *expected: str) -> bool:
-    """Whether these events are among others in this order."""
-    left = iter(events)
-    return all(event in left for event in expected)
+    """Return whether `expected` is a subsequence of `events`."""
+    remaining = iter(events)
+    return all(event in remaining for event in expected)
 
 
 def until(on: Deployer, last: str) -> list[str]:
-    """The events up to this one, for which it waits."""
-    found = on.events()
+    """Wait for an event, and return all events collected while waiting."""
+    events = on.events()
     for _ in range(WAITS):
-        if last in found:
-            return found
+        if last in events:
+            return events
         on.sleep(0.5)
-        found += on.events()
-    raise AssertionError(f"{last} isn't among {found}")
+        events += on.events()
+    raise AssertionError(f"{last} not found in {events}")
 
 
 def read_files(
@@ -101,8 +108,8 @@ def read_files(
     environ: Mapping[str, str],
     warn: Callable[[str], None] = lambda _: None,
 ) -> ParsedStack:
-    """The stack in the files of these names, for containers. Raises StackFileError."""
-    reading = ReadOptions(
+    """Parse the named stack files with Docker as the default engine. Raises StackFileError."""
+    options = ReadOptions(
         environ,
         name=NAME,
         directory="/srv",
@@ -110,7 +117,7 @@ def read_files(
         default_engine=DOCKER,
         warn=warn,
     )
-    return read([StackText(name, files[name]) for name in names or ("compose.yaml",)], reading)
+    return read([StackText(name, files[name]) for name in names or ("compose.yaml",)], options)
 
 
 # --------------------------------------------------------------------------------- first start
@@ -299,7 +306,7 @@ def a_later_migration_fails(on: Deployer) -> None:
 def changed_while_its_dependency_is_unhealthy(on: Deployer) -> None:
     assert on.deploy() == Exit.OK
     on.events()
-    # Skep replaces what is unhealthy, and here the next task is well.
+    # Skep replaces unhealthy tasks, and in this case the replacement is healthy.
     on.execute("db", "rm", "/ok")
     events = until(on, "db.1 starts")
     assert on.deploy(V="2") == Exit.OK
@@ -320,8 +327,8 @@ def three_replicas(on: Deployer) -> None:
     assert on.deploy() == Exit.OK
     on.events()
     assert on.deploy(V="2") == Exit.OK
-    one = "app.{0} gets its stop signal", "app.{0} ends 143", "app.{0} starts"
-    assert on.events() == [event.format(slot) for slot in (1, 2, 3) for event in one]
+    per_task = "app.{0} gets its stop signal", "app.{0} ends 143", "app.{0} starts"
+    assert on.events() == [event.format(slot) for slot in (1, 2, 3) for event in per_task]
 
 
 @case("g87")
@@ -378,7 +385,7 @@ def a_second_command_during_a_migration(on: Deployer) -> None:
 
 @case("g39", "g42")
 def a_chain_beside_others(on: Deployer) -> None:
-    """There are no commands for some services of a file."""
+    """Skep always deploys the whole file; no command deploys a subset of its services."""
     assert on.deploy() == Exit.OK
     assert is_in_order(on.events(), "disk.1 starts", "db.1 starts", "db.1 is healthy")
     assert on.running() == {"app": 1, "db": 1, "disk": 1, "other": 1}
@@ -411,8 +418,8 @@ def restarted(on: Deployer) -> None:
 
 @case("g60")
 def the_short_form_over_the_long_one(on: Deployer) -> None:
-    [found] = read_files(on.files, ("compose.yaml", "over.yaml"), {}).spec.dependencies
-    assert (found.condition.value, found.is_restarted) == ("service_started", True)
+    [dependency] = read_files(on.files, ("compose.yaml", "over.yaml"), {}).spec.dependencies
+    assert (dependency.condition.value, dependency.is_restarted) == ("service_started", True)
     assert on.deploy("compose.yaml", "over.yaml") == Exit.OK
     assert is_in_order(on.events(), "db.1 starts", "app.1 starts", "db.1 is healthy")
 
@@ -464,11 +471,15 @@ def no_hook_for_what_has_ended(on: Deployer) -> None:
 
 @case("g47")
 def as_in_the_task(on: Deployer) -> None:
-    """What users, folders and variables hooks have in containers, other tests check."""
+    """Other tests cover the user, working directory and environment of hooks in containers."""
     [spec] = read_files(on.files, (), {}).spec.services
-    plain, own = spec.task.run.post_start
+    plain, customized = spec.task.run.post_start
     assert (plain.user, plain.working_dir, plain.env) == ("", "", ())
-    assert (own.user, own.working_dir, own.env) == ("root", "/tmp", (("B", "2"),))
+    assert (customized.user, customized.working_dir, customized.env) == (
+        "root",
+        "/tmp",
+        (("B", "2"),),
+    )
 
 
 @case("g48")
@@ -561,7 +572,7 @@ def a_step_before_the_release(on: Deployer) -> None:
 
 @case("g64b")
 def a_job_beside_it(on: Deployer) -> None:
-    """Without that, a service is restarted whenever it ends."""
+    """Without `restart: "no"`, a service restarts whenever it exits."""
     on.files["compose.yaml"] = on.files["compose.yaml"].replace("job: {", 'job: {restart: "no", ')
     assert on.deploy() == Exit.OK
     assert on.running() == {"app": 1}

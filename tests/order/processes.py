@@ -1,7 +1,7 @@
-"""`tests.order.plays.Deployer` on a local cluster, with real processes or containers.
+"""An implementation of `tests.order.plays.Deployer` on a local cluster.
 
-Images of processes are only displayed. What containers have for themselves is then in a folder that
-all tasks share, under names with the task's id.
+Tasks are real processes or containers. Processes ignore their image, so files that would be private
+to a container are stored in a shared directory, with the task ID in their names.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from tests.support.commands import Commands
 from tests.support.local_cluster import LocalCluster
 
 DEADLINE_S = 20.0
-# Time that means nothing but that nothing more is to happen.
+# Cases sleep only to confirm that nothing else happens, so long sleeps are capped.
 LONGEST_SLEEP_S = 8.0
 WITHIN_S = 300.0
 SERVE = """#!/bin/sh
@@ -38,7 +38,7 @@ while :; do sleep 0.1 & wait $!; done
 
 
 def with_deadline(text: str) -> str:
-    """A stack file whose services must be healthy soon."""
+    """Return the stack file with a short health deadline on every service."""
     file = yaml.safe_load(text)
     for service in file["services"].values():
         deployed = service.setdefault("deploy", {})
@@ -48,7 +48,7 @@ def with_deadline(text: str) -> str:
 
 
 def as_process(text: str, folder: Path) -> str:
-    """A stack file whose services run as processes, with files in `folder`."""
+    """Return the stack file rewritten to run processes, with their files in `directory`."""
     file = yaml.safe_load(text)
     for service in file["services"].values():
         service.pop("volumes", None)
@@ -76,7 +76,7 @@ def _placed(command: str, folder: Path) -> str:
 
 
 class Processes:
-    """Runs `skep` on `cluster`, with files in `folder`."""
+    """Runs `skep` on `cluster`, with files in `directory`."""
 
     deadline_s = DEADLINE_S
 
@@ -120,10 +120,10 @@ class Processes:
     ) -> int:
         environ = {**self._cluster.environ, **environ}
         if interrupted_after_s is None:
-            done = Commands(dict(environ)).run(*words, within_s=WITHIN_S)
-            self.said = done.stdout + done.stderr
-            return done.returncode
-        # Shells let programs in the background ignore Ctrl-C, and what these start does so as well.
+            result = Commands(dict(environ)).run(*words, within_s=WITHIN_S)
+            self.said = result.stdout + result.stderr
+            return result.returncode
+        # Shells make background jobs ignore SIGINT, and child processes inherit that.
         command = subprocess.Popen(
             ["env", "--default-signal=INT", sys.executable, "-m", "skep.cli.main", *words],
             env=environ,
@@ -154,19 +154,19 @@ class Processes:
     def sleep(self, seconds: float) -> None:
         time.sleep(min(seconds, LONGEST_SLEEP_S))
 
-    # ---------------------------------------------------------------------------- what happened
+    # ----------------------------------------------------------------------------- observations
 
     def events(self) -> list[str]:
-        until, found = self._cluster.sdk.services.snapshot().version, list[str]()
+        until, descriptions = self._cluster.sdk.services.snapshot().version, list[str]()
         watched = self._cluster.sdk.watch(from_version=self._version, kinds=("service", "task"))
         for event in watched:
-            for each in (event, *event.more):
-                found += self._news(each)
+            for change in (event, *event.more):
+                descriptions += self._news(change)
             if event.version >= until:
                 break
         watched.close()
         self._version = until
-        return found
+        return descriptions
 
     def _news(self, event: WatchEvent) -> list[str]:
         if event.service is not None:
@@ -175,9 +175,13 @@ class Processes:
         if task is None or not task.service_name.startswith(f"{NAME}_"):
             return []
         seen = self._tasks.setdefault(task.id, set())
-        now = [what for what in _story(task, self._services[task.service_id]) if what not in seen]
-        seen.update(now)
-        return [f"{task.name.removeprefix(f'{NAME}_')} {what}" for what in now]
+        unseen = [
+            description
+            for description in _story(task, self._services[task.service_id])
+            if description not in seen
+        ]
+        seen.update(unseen)
+        return [f"{task.name.removeprefix(f'{NAME}_')} {description}" for description in unseen]
 
     def hooks(self) -> list[str]:
         path = self._folder / "hooks"
@@ -195,18 +199,18 @@ class Processes:
 
 
 def _story(task: Task, service: Service) -> list[str]:
-    """What a task has done so far."""
-    status, found = task.status, list[str]()
-    is_begun = status.pid is not None or bool(status.container_id)
+    """Return the events that a task has gone through so far."""
+    status, events = task.status, list[str]()
+    has_started = status.pid is not None or bool(status.container_id)
     has_run = order(status.state) >= order(TaskState.RUNNING) and status.exit_code is not None
-    if is_begun or status.state is TaskState.RUNNING or has_run:
-        found.append("starts")
+    if has_started or status.state is TaskState.RUNNING or has_run:
+        events.append("starts")
     if task.healthy_at_ns is not None and service.spec.task.run.health is not None:
-        found.append("is healthy")
+        events.append("is healthy")
     is_stopped = task.desired_state in (DesiredState.SHUTDOWN, DesiredState.REMOVE)
     if is_stopped and (not task.is_terminal or status.state is TaskState.SHUTDOWN):
-        found.append("gets its stop signal")
+        events.append("gets its stop signal")
     if has_run:
         code = 143 if status.state is TaskState.SHUTDOWN else status.exit_code
-        found.append(f"ends {code}")
-    return found
+        events.append(f"ends {code}")
+    return events

@@ -1,4 +1,4 @@
-"""Small stacks whose services wait for each other, with real processes."""
+"""Runs the dependency cases with real processes."""
 
 from __future__ import annotations
 
@@ -17,17 +17,17 @@ pytestmark = pytest.mark.skipif(not CASES, reason=f"{PATH} is missing")
 
 
 @pytest.mark.parametrize("name", CASES or [""])
-def test_a_case(name: str, cluster: LocalCluster, tmp_path: Path) -> None:
+def test_case(name: str, cluster: LocalCluster, tmp_path: Path) -> None:
     files = CASES[name]["files"]
     if ENGINE == DOCKER and re.search("post_start|pre_stop", files["compose.yaml"]):
-        pytest.skip("what hooks in containers do, other tests check")
+        pytest.skip("other tests cover hooks in containers")
     if ENGINE == DOCKER and name == "g05":
-        pytest.skip("a container that is replaced lacks the file by which it would get healthy")
-    on = Processes(cluster, files, tmp_path)
+        pytest.skip("a replacement container does not have the file that makes it healthy")
+    deployer = Processes(cluster, files, tmp_path)
     try:
-        PLAYS[name](on)
+        PLAYS[name](deployer)
     except AssertionError:
-        print(on.said)
+        print(deployer.said)
         raise
     finally:
         if any(stack.name == NAME for stack in cluster.sdk.stacks.list()):

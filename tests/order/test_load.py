@@ -1,4 +1,4 @@
-"""A release of seven services whose last one fails: no request is lost, and all are as before."""
+"""When the last of seven services fails, the whole stack rolls back without losing a request."""
 
 from __future__ import annotations
 
@@ -45,27 +45,29 @@ SERVICE = """
 
 
 def stack() -> str:
-    """Each service waits for the one before."""
-    text, before = "services:", ""
-    for place, name in enumerate(SERVICES):
-        port, examples = FIRST_PORT + place, ROOT / "examples"
+    """Return a stack file in which each service depends on the previous one."""
+    text, previous = "services:", ""
+    for index, name in enumerate(SERVICES):
+        port, examples = FIRST_PORT + index, ROOT / "examples"
         text += SERVICE.format(name=name, failing=FAILING, port=port, examples=examples)
-        text += f"    depends_on: {{{before}: {{condition: service_healthy}}}}\n" if before else ""
-        before = name
+        text += (
+            f"    depends_on: {{{previous}: {{condition: service_healthy}}}}\n" if previous else ""
+        )
+        previous = name
     return text
 
 
-@pytest.mark.skipif(ENGINE == DOCKER, reason="its services are processes")
-def test_seven_services_stay_or_go_back_together(cluster: LocalCluster, tmp_path: Path) -> None:
+@pytest.mark.skipif(ENGINE == DOCKER, reason="the services in this test are processes")
+def test_seven_services_roll_back_together(cluster: LocalCluster, tmp_path: Path) -> None:
     file = tmp_path / "compose.yaml"
     file.write_text(stack())
     nodes = [str(node["address"]) for node in cluster.workers()]
-    ports = [FIRST_PORT + place for place in range(len(SERVICES))]
+    ports = [FIRST_PORT + index for index in range(len(SERVICES))]
 
     def deploy(version: int) -> tuple[int, str]:
         commands = Commands({**cluster.environ, "VERSION": str(version)})
-        done = commands.run("stack", "deploy", "-q", "-c", str(file), NAME, within_s=LIMIT_S)
-        return done.returncode, done.stderr
+        result = commands.run("stack", "deploy", "-q", "-c", str(file), NAME, within_s=LIMIT_S)
+        return result.returncode, result.stderr
 
     async def play() -> Report:
         addresses = [f"{node}:{port}" for port in ports for node in nodes]
@@ -73,16 +75,16 @@ def test_seven_services_stay_or_go_back_together(cluster: LocalCluster, tmp_path
         async with Load(addresses, per_s=PER_S, limit_s=LOAD_LIMIT_S) as load:
             while load.report.total < REQUESTS:
                 version += 1
-                code, said = await asyncio.to_thread(deploy, version)
-                assert code == Exit.ROLLED_BACK, said
-                assert f"{NAME}_{FAILING} failed" in said
-                assert f"no licence for {version}" in said
+                code, stderr = await asyncio.to_thread(deploy, version)
+                assert code == Exit.ROLLED_BACK, stderr
+                assert f"{NAME}_{FAILING} failed" in stderr
+                assert f"no licence for {version}" in stderr
         print(f"{version - 1} releases of {len(SERVICES)} services under load: {load.report}")
         return load.report
 
     try:
-        code, said = deploy(1)
-        assert code == Exit.OK, said
+        code, stderr = deploy(1)
+        assert code == Exit.OK, stderr
         report = asyncio.run(play())
         assert not report.failures, str(report)
         for port in ports:

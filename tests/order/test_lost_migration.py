@@ -1,4 +1,4 @@
-"""A node is lost while a migration runs there: the next try begins when the first has ended."""
+"""If a node fails during a migration, the next attempt starts only after the first has stopped."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.order.plays import NAME
 from tests.support.commands import Commands
 from tests.support.local_cluster import LocalCluster, eventually
 
-# The first try has no end of its own; the second one has.
+# The first attempt never exits by itself; the second one does.
 STACK = """
 services:
   app:
@@ -37,15 +37,15 @@ services:
 WITHIN_S = 180.0
 
 
-@pytest.mark.skipif(ENGINE == DOCKER, reason="its services are processes")
-def test_two_tries_never_overlap(cluster: LocalCluster, tmp_path: Path) -> None:
+@pytest.mark.skipif(ENGINE == DOCKER, reason="the services in this test are processes")
+def test_migration_attempts_never_overlap(cluster: LocalCluster, tmp_path: Path) -> None:
     file = tmp_path / "compose.yaml"
     file.write_text(STACK.format(folder=tmp_path))
 
     def deploy(version: int) -> tuple[int, str]:
         commands = Commands({**cluster.environ, "V": str(version)})
-        done = commands.run("stack", "deploy", "-q", "-c", str(file), NAME, within_s=WITHIN_S)
-        return done.returncode, done.stderr
+        result = commands.run("stack", "deploy", "-q", "-c", str(file), NAME, within_s=WITHIN_S)
+        return result.returncode, result.stderr
 
     def node_of_migration() -> str:
         tasks = cluster.sdk.tasks.list(service=f"{NAME}_migrate")
@@ -55,17 +55,17 @@ def test_two_tries_never_overlap(cluster: LocalCluster, tmp_path: Path) -> None:
 
     lost = ""
     try:
-        code, said = deploy(1)
-        assert code == Exit.OK, said
+        code, stderr = deploy(1)
+        assert code == Exit.OK, stderr
         with ThreadPoolExecutor(1) as pool:
             second = pool.submit(deploy, 2)
             lost = eventually(node_of_migration, WITHIN_S, "a migration")
             cluster.kill(lost)
             (tmp_path / "lost").touch()
-            code, said = second.result()
-        assert code == Exit.OK, said
-        tries = [task for task, _ in itertools.groupby((tmp_path / "alive").read_text().split())]
-        assert len(tries) == len(set(tries)) == 2, "two tries worked at the same time"
+            code, stderr = second.result()
+        assert code == Exit.OK, stderr
+        attempts = [task for task, _ in itertools.groupby((tmp_path / "alive").read_text().split())]
+        assert len(attempts) == len(set(attempts)) == 2, "two attempts ran at the same time"
     finally:
         if lost:
             cluster.start(lost)

@@ -1,4 +1,4 @@
-"""The reader of the page about the command line, and of that for operators."""
+"""Scenes for the CLI references for users and for operators."""
 
 from __future__ import annotations
 

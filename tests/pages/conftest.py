@@ -1,4 +1,4 @@
-"""The documentation, followed by a reader on machines with Debian, for `make test SUITE=docs`."""
+"""Fixtures for `make test SUITE=docs`, which runs the documented commands on Debian machines."""
 
 from __future__ import annotations
 
@@ -12,19 +12,19 @@ from tests.support.local_cluster import ROOT
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    """They need root, and machines."""
-    parser.addoption("--pages", action="store_true", help="follow the documentation's pages")
+    """Add the option that enables these tests, which require root and test machines."""
+    parser.addoption("--pages", action="store_true", help="run the commands in the documentation")
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """Following the pages is no part of `make test`; looking at them is."""
-    is_long = collection_path.name in ("test_follow.py", "test_tutorial.py")
-    return (is_long and not config.getoption("pages", None)) or None
+    """Leave tests that run the pages out of `make test`, but keep the static checks."""
+    is_slow = collection_path.name in ("test_follow.py", "test_tutorial.py")
+    return (is_slow and not config.getoption("pages", None)) or None
 
 
 @pytest.fixture(scope="session")
 def machines() -> Iterator[None]:
-    """The machines, with the package that `make package` has built."""
+    """The test machines, with the package that `make package` built."""
     [package] = (ROOT / "dist").glob("skep_*_amd64.deb")
     with testmachines.machines(package):
         yield

@@ -1,24 +1,24 @@
-"""What no test runs as it stands on its page, with the reason for each."""
+"""Documented commands that no test runs verbatim, with the reason for each."""
 
 from __future__ import annotations
 
-PODMAN = "needs Podman in place of Docker: `make test SUITE=podman` runs both"
-SOURCE = "needs the source code: `.ci/run` does the same for every change"
-GLUSTER = "needs GlusterFS on three machines: tests/e2e/test_storage.py stores there"
+PODMAN = "requires Podman instead of Docker: `make test SUITE=podman` covers it"
+SOURCE = "requires the source code: `.ci/run` does the same for every change"
+GLUSTER = "requires GlusterFS on three machines: tests/e2e/test_storage.py covers it"
 INSTALLS = (
     "`make test SUITE=package` and `make test SUITE=release` install, upgrade and remove packages"
 )
-DUPLICATES = "needs a copy of a node: tests/e2e/test_duplicate_node.py makes one"
-JOINS = "the tutorial's test does the same on three machines"
-KERNEL = "N and T stand for what `skep node inspect` prints, and bpftool and wg may be missing"
-SWARM = "needs a live Swarm: tests/unit/cli/test_swarm.py has what one answers"
+DUPLICATES = "requires a cloned node: tests/e2e/test_duplicate_node.py creates one"
+JOINS = "the tutorial test does the same on three machines"
+KERNEL = "N and T are placeholders for `skep node inspect` output; bpftool and wg may be missing"
+SWARM = "requires a live Swarm: tests/unit/cli/test_swarm.py uses its responses"
 
-EXAMPLE = "an illustration that needs containers: tests/unit/test_documents.py validates it"
+EXAMPLE = "an illustration that requires containers: tests/unit/test_documents.py validates it"
 
-MOMENT = "what it says depends on the moment"
-MACHINES = "needs machines and not a local cluster: the tests of joining and managers use it"
+MOMENT = "the output depends on timing"
+MACHINES = "requires machines, not a local cluster: the join and manager tests use it"
 
-# By page and command, or the beginning of one and a star.
+# Keyed by page and command. A trailing asterisk matches a prefix.
 LEFT_OUT = {
     ("README.md", "file 1"): EXAMPLE,
     ("index.md", "file 1"): EXAMPLE,
@@ -36,12 +36,12 @@ LEFT_OUT = {
     (
         "backups.md",
         "skep volume restore shop_data shop_data.tar",
-    ): "another way than the commands before it, with the same result",
-    ("managers.md", "skep unlock"): "asks for a key: tests/e2e/test_autolock.py types it",
+    ): "an alternative to the preceding commands, with the same result",
+    ("managers.md", "skep unlock"): "prompts for a key: tests/e2e/test_autolock.py enters it",
     ("cli.md", "skep service why bad"): f"{MOMENT}: tests/unit/cli/test_why.py",
     ("cli.md", "skep events"): f"{MOMENT}: tests/unit/cli/test_events.py",
-    ("cli.md", "pass *"): "needs the password manager pass, with an entry",
-    ("cli.md", "skep registry login -u shop *"): "needs a login at ghcr.io",
+    ("cli.md", "pass *"): "requires the password manager pass, with an entry",
+    ("cli.md", "skep registry login -u shop *"): "requires credentials for ghcr.io",
     ("cli.md", "skep storage enable"): GLUSTER,
     ("cli-cluster.md", "skep upgrade *"): INSTALLS,
     ("cli-cluster.md", "skep machine add *"): MACHINES,
@@ -52,7 +52,7 @@ LEFT_OUT = {
     ("cli-cluster.md", "skep node promote *"): JOINS,
     ("cli-cluster.md", "skep node accept-duplicate *"): DUPLICATES,
     ("cli-cluster.md", "skep node dismiss-duplicate *"): DUPLICATES,
-    ("cli-cluster.md", "skep unlock"): "asks for a key: tests/e2e/test_autolock.py types it",
+    ("cli-cluster.md", "skep unlock"): "prompts for a key: tests/e2e/test_autolock.py enters it",
     ("machines.md", "*"): INSTALLS,
     ("data-plane.md", "*"): KERNEL,
     ("from-swarm.md", "*"): SWARM,
@@ -60,8 +60,10 @@ LEFT_OUT = {
 
 
 def reason(page: str, command: str) -> str:
-    """Why a command of a page is left out; "" if it isn't."""
-    for (of, left), why in LEFT_OUT.items():
-        if of == page and (command == left or (left[-1] == "*" and command.startswith(left[:-1]))):
-            return why
+    """Return why a command on a page is skipped, or "" if it is not."""
+    for (entry_page, pattern), explanation in LEFT_OUT.items():
+        if entry_page == page and (
+            command == pattern or (pattern[-1] == "*" and command.startswith(pattern[:-1]))
+        ):
+            return explanation
     return ""

@@ -1,5 +1,6 @@
-"""Follows a page: saves its files, runs its commands in their order, and compares what they print
-with what the page shows."""
+"""Runs a documentation page: saves its files, runs its commands in order, and compares their output
+with the output on the page.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +12,7 @@ from tests.pages import text
 from tests.pages.shell import CTRL_C, Done, Shell, Typed
 
 WITHIN_S = 420.0
-# What readers do at commands that go on, or that ask. Patterns of commands, the first that fits.
+# Keyboard input for commands that prompt or run until interrupted. The first matching pattern wins.
 HABITS = (
     (r"^skep top(?!.*--once)", (Typed("converged", "q"),)),
     (r"^skep ui(?!.*--link)", (Typed("http", CTRL_C),)),
@@ -24,7 +25,7 @@ HABITS = (
     ),
     (r"^skep (volume rm|stack rm --volumes) (?!.*--force)", (Typed("?", "y\n"),)),
 )
-# Parts of a page that differ each time: numbers, and ids.
+# Parts of the output that vary between runs: numbers and IDs.
 _ID = re.compile(r"\b[a-z0-9]{12,}\b")
 _SIZE = re.compile(r"\d+(?:\.\d+)? [KMG]?i?B\b")
 _AGO = re.compile(r"\d+ \w+ ago")
@@ -33,37 +34,42 @@ _NUMBER = re.compile(r"\d+(?:[.,:]\d+)*")
 
 @dataclass(frozen=True)
 class Scene:
-    """What the reader of a page has, beside the page.
+    """The setup that a page assumes.
 
-    `names` replaces names in the page by those of the test's machines. `files` are in the reader's
-    folder. `first` is run before the page, `last` after it, and each of `before` before this
-    command. `answers` are key presses, and `codes` exit codes that the page's comments don't name.
-    Commands in `elsewhere` run on these machines. Keys are commands, or their beginnings with a
-    star, and `file N` for the page's stack files from 1 on.
+    Keys that select a step are a whole command, a prefix followed by an asterisk, or `file N` for
+    the page's Nth stack file, counting from 1.
     """
 
     first: str = ""
+    """Commands to run before the page."""
     last: str = ""
+    """Commands to run after the page."""
     files: Mapping[str, str] = field(default_factory=dict)
+    """Files to create in the working directory."""
     before: Mapping[str, str] = field(default_factory=dict)
+    """Commands to run before a step."""
     names: Mapping[str, str] = field(default_factory=dict)
+    """Replacements that adapt names on the page to the test machines."""
     answers: Mapping[str, tuple[Typed, ...]] = field(default_factory=dict)
+    """Keyboard input for a command."""
     codes: Mapping[str, int] = field(default_factory=dict)
+    """Expected exit codes that the page's comments do not state."""
     elsewhere: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
-    # Whether its stack files are examples of their own, each of which replaces the one before.
+    """The machines on which to run a command, instead of the default one."""
+    # Whether the stack files are independent examples, each replacing the previous one.
     is_apart: bool = False
 
 
 def found(table: Mapping[str, object], command: str) -> str | None:
-    """The key for a command: the whole command, or its beginning and a star."""
+    """Return the key that matches a command exactly, or else by the longest prefix."""
     if command in table:
         return command
-    begins = [each for each in table if each[-1] == "*" and command.startswith(each[:-1])]
-    return max(begins, key=len, default=None)
+    prefixes = [key for key in table if key[-1] == "*" and command.startswith(key[:-1])]
+    return max(prefixes, key=len, default=None)
 
 
 def deploys(steps: Sequence[text.Step]) -> bool:
-    """Whether the page itself deploys a stack file, before it shows the next one."""
+    """Return whether the page has a deploy command before its next stack file."""
     for step in steps:
         if isinstance(step, text.StackFile):
             return False
@@ -73,7 +79,7 @@ def deploys(steps: Sequence[text.Step]) -> bool:
 
 
 class Player:
-    """One reader. `shell_of` opens a shell on another machine."""
+    """Runs the steps of a page. `shell_of` opens a shell on another machine."""
 
     def __init__(
         self,
@@ -90,8 +96,8 @@ class Player:
         self._tokens = ["SKEP-1-..."]
 
     def play(self, steps: list[text.Step]) -> None:
-        """Follow all steps. What goes wrong is added to `problems`, and the reader goes on."""
-        # Else what it prints would come later than on a terminal.
+        """Run all steps, recording failures in `problems` and continuing after them."""
+        # Otherwise output would be buffered, unlike on a terminal.
         self._shell.run("export PYTHONUNBUFFERED=1")
         for name, content in self._scene.files.items():
             self._shell.write(name, content)
@@ -104,11 +110,10 @@ class Player:
         self.prepare(self._scene.last)
 
     def prepare(self, script: str) -> None:
-        """Run what the page takes for granted, a command on each line. Raises AssertionError if one
-        fails."""
+        """Run setup commands, one per line. Raises AssertionError if one fails."""
         for line in script.strip().splitlines():
-            done = self._shell.run(self._named(line.strip()), WITHIN_S)
-            assert done.code == 0, f"{line}\n{done.output}"
+            result = self._shell.run(self._named(line.strip()), WITHIN_S)
+            assert result.code == 0, f"{line}\n{result.output}"
 
     def _save(self, step: text.StackFile, *, is_deployed: bool) -> None:
         self._files += 1
@@ -121,25 +126,29 @@ class Player:
         self._prepare_for(f"file {self._files}")
         self._shell.write(step.name, self._renamed(step.text))
         if is_deployed:
-            done = self._shell.run(f"skep deploy -c {step.name} {self._stack}", WITHIN_S)
-            self._check(step.line, f"the stack file\n{step.text}", done, 0)
+            result = self._shell.run(f"skep deploy -c {step.name} {self._stack}", WITHIN_S)
+            self._check(step.line, f"the stack file\n{step.text}", result, 0)
 
     def _run(self, step: text.Command) -> None:
         self._prepare_for(step.text)
         code = re.search(r"exit code (\d+)", step.comment)
-        other = self._key("codes", step.text)
-        wanted = self._scene.codes[other] if other else int(code[1]) if code else 0
-        place = self._key("elsewhere", step.text)
-        for shell in map(self._shell_of, self._scene.elsewhere[place]) if place else (self._shell,):
+        code_key = self._key("codes", step.text)
+        expected = self._scene.codes[code_key] if code_key else int(code[1]) if code else 0
+        machines_key = self._key("elsewhere", step.text)
+        for shell in (
+            map(self._shell_of, self._scene.elsewhere[machines_key])
+            if machines_key
+            else (self._shell,)
+        ):
             command = self._named(step.text)
-            if answers := self._answers(step.text):
-                done = shell.type(command, *answers, within_s=WITHIN_S)
+            if inputs := self._answers(step.text):
+                result = shell.type(command, *inputs, within_s=WITHIN_S)
             else:
-                done = shell.run(command, WITHIN_S)
-            self._tokens += re.findall(r"SKEP-1-\S+", done.output)
-            self._check(step.line, command, done, wanted)
-            if missing := not_printed(step.shown, done.output):
-                self._add(step.line, command, done, f"the page shows {missing!r}")
+                result = shell.run(command, WITHIN_S)
+            self._tokens += re.findall(r"SKEP-1-\S+", result.output)
+            self._check(step.line, command, result, expected)
+            if missing := not_printed(step.shown, result.output):
+                self._add(step.line, command, result, f"expected output not found: {missing!r}")
 
     def _answers(self, command: str) -> tuple[Typed, ...]:
         if key := self._key("answers", command):
@@ -151,7 +160,7 @@ class Player:
             self.prepare(self._scene.before[key])
 
     def unused(self) -> set[str]:
-        """Entries of the scene that no command had: the page has changed."""
+        """Return scene entries that matched no command, which means that the page has changed."""
         tables = ("before", "answers", "codes", "elsewhere")
         keys = {f"{table}: {key}" for table in tables for key in getattr(self._scene, table)}
         return keys - self.used
@@ -163,38 +172,40 @@ class Player:
         return key
 
     def _renamed(self, content: str) -> str:
-        for name, own in self._scene.names.items():
-            content = content.replace(name, own)
+        for name, replacement in self._scene.names.items():
+            content = content.replace(name, replacement)
         return content
 
     def _named(self, command: str) -> str:
         command = self._renamed(command)
         command = command.replace("SKEP-1-...", self._tokens[-1])
-        # A script of a pipeline ends at its first error.
+        # A CI pipeline's script stops at its first error.
         return f"(set -e\n{command}\n)" if "\n" in command else command
 
     def _check(self, line: int, command: str, done: Done, wanted: int) -> None:
         if done.code != wanted:
-            self._add(line, command, done, f"exit code {done.code}, and not {wanted}")
+            self._add(line, command, done, f"exit code {done.code}, expected {wanted}")
 
     def _add(self, line: int, command: str, done: Done, what: str) -> None:
         self.problems.append(f"line {line}: {command}\n  {what}\n{done.output[-3000:]}\n")
 
 
 def not_printed(shown: tuple[str, ...], output: str) -> str:
-    """The first line that a page shows, and that isn't printed after those before it; "" if all
-    are. Numbers, ids and the width of columns may differ, and `...` stands for anything."""
+    """Return the first line of `shown` that does not appear, in order, in the output, or "".
+
+    Numbers, IDs and column widths may differ, and `...` matches anything.
+    """
     printed = iter([_plain(line) for line in output.splitlines()])
     for line in shown:
         if line == "...":
             continue
         pattern = re.compile(".*".join(map(re.escape, _plain(line).split("..."))))
-        if not any(pattern.search(each) for each in printed):
+        if not any(pattern.search(candidate) for candidate in printed):
             return line
     return ""
 
 
 def _plain(line: str) -> str:
-    for pattern, instead in ((_ID, "ID"), (_SIZE, "SIZE"), (_AGO, "ago"), (_NUMBER, "0")):
-        line = pattern.sub(instead, line)
+    for pattern, replacement in ((_ID, "ID"), (_SIZE, "SIZE"), (_AGO, "ago"), (_NUMBER, "0")):
+        line = pattern.sub(replacement, line)
     return " ".join(line.split())

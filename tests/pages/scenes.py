@@ -1,4 +1,4 @@
-"""What the readers of the pages have, beside the pages."""
+"""The setup that each documentation page assumes."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ CONTAINERS = """
     skep node setup-docker
     skep up --plane kernel --engine docker --managers 1
 """
-# What pages take for granted.
+# Files that the pages assume to exist.
 SHOP = """\
 name: shop
 services:
@@ -40,7 +40,7 @@ CERTIFICATE = (
 )
 # The first nodes of a local cluster with containers.
 MANAGER, WORKER = "172.30.32.1", "172.30.32.2"
-# The machine of the pages that need one. Others for several runs at a time.
+# The machine for single-machine pages. Override it to run several tests concurrently.
 HOST = os.environ.get("SKEP_TEST_HOST", "w1")
 SCRAPED = (
     "skep exec monitoring_prometheus.1 -- promtool query instant http://localhost:9090 'sum(up)'"
@@ -94,7 +94,7 @@ ONE_MACHINE = {
         },
         codes={"skep network doctor": 1},
     ),
-    # Routers in containers need a machine for each node.
+    # Containerized routers require a separate machine for each node.
     "ingress.md": Scene(
         first="skep init",
         names={"192.0.2.10": "$(hostname -I | cut -d' ' -f1)"},
@@ -134,7 +134,7 @@ ONE_MACHINE = {
     ),
     "docker-api.md": Scene(
         first=CONTAINERS,
-        # Docker 20.10 takes no file without a version.
+        # Docker 20.10 rejects a file without a version.
         files={"shop.yml": SHOP.replace("name: shop", 'version: "3.8"')},
         names={"192.0.2.10": MANAGER, "FOLDER": "/root/.local/share/skep/default/identity"},
         before={"skep user create *": "unset DOCKER_HOST DOCKER_TLS_VERIFY DOCKER_CERT_PATH"},
@@ -207,14 +207,14 @@ ONE_MACHINE = {
     ),
     "containers.md": Scene(answers={"skep exec -it web sh": (Typed("#", "exit\n"),)}),
 }
-# Followed on several machines, by a test of their own.
+# Pages that require several machines and have a dedicated test.
 SEVERAL = ("tutorial.md",)
 
 
 def place(page: str) -> Path:
-    """The file of a page."""
-    folders = {"README.md": ROOT, "index.md": ROOT / "deploy/site"}
-    return folders.get(page, ROOT / "docs") / page
+    """Return the path of a page."""
+    directories = {"README.md": ROOT, "index.md": ROOT / "deploy/site"}
+    return directories.get(page, ROOT / "docs") / page
 
 
 PAGES = ("README.md", "index.md", *(path.name for path in sorted((ROOT / "docs").glob("*.md"))))

@@ -1,4 +1,4 @@
-"""A shell that goes on from command to command, as a reader's does, here or on a test machine."""
+"""A shell that keeps its state between commands, locally or on a test machine."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _END = "end-of-command"
 
 @dataclass(frozen=True)
 class Done:
-    """What a command has printed, to both outputs, and its exit code."""
+    """A command's exit code, and its combined stdout and stderr."""
 
     code: int
     output: str
@@ -27,14 +27,14 @@ class Done:
 
 @dataclass(frozen=True)
 class Typed:
-    """A key press, when this text has appeared on the terminal."""
+    """Keys to press once the text `after` has appeared on the terminal."""
 
     after: str
     keys: str
 
 
 class Shell:
-    """One bash. `prefix` starts it elsewhere."""
+    """A Bash process. `prefix` is a command that starts it on another machine."""
 
     def __init__(
         self, prefix: Sequence[str] = (), environ: Mapping[str, str] | None = None, folder: str = ""
@@ -50,7 +50,7 @@ class Shell:
         self.run(f"mkdir -p {folder or '.'} && cd {folder or '.'}")
 
     def run(self, command: str, within_s: float = 300.0) -> Done:
-        """Run a command without a terminal, and wait for its end."""
+        """Run a command without a terminal, and wait for it to exit."""
         assert self._bash.stdin is not None
         line = f"eval {shlex.quote(command)} </dev/null; printf '\\n{_END} %s\\n' $?\n"
         self._bash.stdin.write(line.encode())
@@ -58,32 +58,37 @@ class Shell:
         return self._read(command, within_s)
 
     def type(self, command: str, *typed: Typed, within_s: float = 300.0) -> Done:
-        """Run a command on a terminal, with key presses in this order."""
-        words = [command, *(word for each in typed for word in (each.after, each.keys))]
+        """Run a command on a terminal, and send these inputs in order."""
+        words = [
+            command,
+            *(word for key_input in typed for word in (key_input.after, key_input.keys)),
+        ]
         return self.run(
             f"python3 -c {shlex.quote(TYPIST.read_text())} {shlex.join(words)}", within_s
         )
 
     def write(self, name: str, text: str) -> None:
         """Save a file."""
-        done = self.run(f"printf %s {shlex.quote(text)} > {shlex.quote(name)}")
-        assert done.code == 0, done.output
+        result = self.run(f"printf %s {shlex.quote(text)} > {shlex.quote(name)}")
+        assert result.code == 0, result.output
 
     def close(self) -> None:
-        """End it."""
+        """Kill the shell."""
         self._bash.kill()
-        # Closes its pipes as well.
+        # This also closes its pipes.
         self._bash.communicate()
 
     def _read(self, command: str, within_s: float) -> Done:
         assert self._bash.stdout is not None
-        place, found = self._bash.stdout.fileno(), b""
-        ends = time.monotonic() + within_s
-        while not (end := re.search(rf"(?s)^(.*)\n{_END} (\d+)\n$".encode(), found)):
-            if not select.select([place], [], [], max(0.0, ends - time.monotonic()))[0]:
+        fd, output = self._bash.stdout.fileno(), b""
+        deadline = time.monotonic() + within_s
+        while not (end := re.search(rf"(?s)^(.*)\n{_END} (\d+)\n$".encode(), output)):
+            if not select.select([fd], [], [], max(0.0, deadline - time.monotonic()))[0]:
                 self._bash.kill()
-                raise AssertionError(f"not within {within_s:g} s: {command}\n{found.decode()}")
-            piece = os.read(place, 65536)
-            assert piece, f"the shell has ended: {command}\n{found.decode(errors='replace')}"
-            found += piece
+                raise AssertionError(
+                    f"timed out after {within_s:g} s: {command}\n{output.decode()}"
+                )
+            chunk = os.read(fd, 65536)
+            assert chunk, f"the shell exited: {command}\n{output.decode(errors='replace')}"
+            output += chunk
         return Done(int(end[2]), end[1].decode(errors="replace").strip("\n"))

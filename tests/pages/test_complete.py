@@ -1,4 +1,4 @@
-"""Every command and stack file of the documentation is followed by a test, or there is a reason."""
+"""Every documented command and stack file is either tested or skipped with a reason."""
 
 from __future__ import annotations
 
@@ -12,21 +12,24 @@ from tests.pages.scenes import ONE_MACHINE, PAGES, SEVERAL, place
 
 
 @pytest.mark.parametrize("page", PAGES)
-def test_every_page_with_commands_is_followed(page: str) -> None:
-    """A page without a scene may only have commands that are left out."""
+def test_every_page_with_commands_is_tested(page: str) -> None:
+    """A page without a scene may contain only skipped commands."""
     if page in ONE_MACHINE or page in SEVERAL:
         return
-    steps = [each for each in text.read(place(page)) if not isinstance(each, text.Other)]
-    left = [each for each in steps if not reason(page, each.text)]
-    assert left == []
+    steps = [step for step in text.read(place(page)) if not isinstance(step, text.Other)]
+    untested = [step for step in steps if not reason(page, step.text)]
+    assert untested == []
 
 
-def test_what_is_left_out_is_on_its_page() -> None:
+def test_skipped_commands_exist_on_their_pages() -> None:
     for page, command in LEFT_OUT:
         steps = text.read(place(page))
         files = [step for step in steps if isinstance(step, text.StackFile)]
         texts = [step.text for step in steps] + [f"file {n}" for n, _ in enumerate(files, 1)]
-        assert any(each.startswith(command.rstrip("*")) for each in texts), (page, command)
+        assert any(step_text.startswith(command.rstrip("*")) for step_text in texts), (
+            page,
+            command,
+        )
 
 
 @pytest.mark.parametrize("page", PAGES)

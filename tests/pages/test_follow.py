@@ -1,4 +1,4 @@
-"""Follows the pages whose commands need one machine, and then those for several."""
+"""Runs the pages whose commands require one machine."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from tests.support.testmachines import FOLDER, PROGRAM, clean
 
 
 def shell_on(machine: str) -> Shell:
-    """A shell on one of the machines, as its root."""
+    """Open a root shell on a test machine."""
     return Shell((PROGRAM, "in", machine), folder=FOLDER)
 
 
 @pytest.mark.usefixtures("machines")
 @pytest.mark.parametrize("page", ONE_MACHINE)
-def test_a_page_for_one_machine(page: str) -> None:
+def test_single_machine_page(page: str) -> None:
     clean(HOST)
     shell = shell_on(HOST)
     player = Player(ONE_MACHINE[page], shell, lambda command: bool(reason(page, command)))

@@ -1,4 +1,4 @@
-"""How a page is read, and compared with what its commands print."""
+"""Tests of parsing a page and comparing it with the output of its commands."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ deploy:
 PRINTED = "a note\nshop_web  2 of 3 run   12.4 MiB\nshop_web is on w1 since 14:05 (2 minutes ago)"
 
 
-def test_a_page_has_files_and_commands() -> None:
+def test_page_is_parsed_into_files_and_commands() -> None:
     assert list(text.steps(PAGE)) == [
         text.StackFile(3, "services:\n  web: {image: nginx}\n", "shop.yaml"),
         text.Command(8, "skep deploy -c shop.yaml", "exit code 0"),
@@ -52,5 +52,5 @@ def test_a_page_has_files_and_commands() -> None:
         (("shop_db 2 of 3 run 1 MiB",), "shop_db 2 of 3 run 1 MiB"),
     ],
 )
-def test_only_figures_may_differ(shown: tuple[str, ...], missing: str) -> None:
+def test_only_numbers_may_differ(shown: tuple[str, ...], missing: str) -> None:
     assert not_printed(shown, PRINTED) == missing

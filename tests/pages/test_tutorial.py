@@ -1,5 +1,6 @@
-"""The tutorial, followed to its end on three machines: Gitea with PostgreSQL, and certificates of
-Pebble in place of Let's Encrypt."""
+"""Runs the whole tutorial on three machines: Gitea with PostgreSQL, and certificates from Pebble
+instead of Let's Encrypt.
+"""
 
 from __future__ import annotations
 
@@ -20,13 +21,13 @@ from tests.support.testmachines import ADDRESSES, FOLDER, HERE, PROGRAM, clean, 
 SERVERS = ("m1", "m2", "m3")
 NAME = "git.example.org"
 USER = ("anna", "correct-horse-battery")
-# A machine may be busy with the other ones' containers.
+# A machine may be slowed down by the other machines' containers.
 ANSWERS_S = 120.0
 LOST_S = 180.0
 
 
 def scene(directory: str) -> Scene:
-    """The reader, whose authority has its directory at this URL."""
+    """Return the tutorial's scene, given the CA's ACME directory URL."""
     return Scene(
         names={
             "server2 server3": "m2 m3",
@@ -45,44 +46,44 @@ def scene(directory: str) -> Scene:
 
 
 class Site:
-    """The application, as its visitors see it."""
+    """An HTTPS client for the deployed application."""
 
     def __init__(self, root: Path) -> None:
         self._root = root
 
     def ask(self, server: str, path: str, *options: str) -> str:
-        """What a server answers by HTTPS; "" if it doesn't, or has no valid certificate."""
+        """Return the response body, or "" if the request or certificate validation fails."""
         at = f"{NAME}:443:{ADDRESSES[server]}"
         curl = ("curl", "-sf", "--max-time", "10", "--cacert", self._root, "--resolve", at)
-        done = subprocess.run(
+        result = subprocess.run(
             (*curl, *options, f"https://{NAME}{path}"), capture_output=True, text=True, check=False
         )
-        return done.stdout
+        return result.stdout
 
     def answers(self, *servers: str) -> None:
-        """Wait until all of these servers answer."""
+        """Wait until all of these servers respond."""
         for server in servers:
             eventually(lambda: self.ask(server, "/api/healthz"), ANSWERS_S, server)  # noqa: B023
 
     def repositories(self) -> list[str]:
-        """The names of those that anyone can see."""
-        found = json.loads(self.ask("m1", "/api/v1/repos/search") or "{}")
-        return [each["full_name"] for each in found.get("data", ())]
+        """Return the names of the public repositories."""
+        response = json.loads(self.ask("m1", "/api/v1/repos/search") or "{}")
+        return [repository["full_name"] for repository in response.get("data", ())]
 
 
 @pytest.fixture
 def shells() -> Iterator[dict[str, Shell]]:
     clean(*SERVERS)
-    made = {name: Shell((PROGRAM, "in", name), folder=FOLDER) for name in SERVERS}
-    yield made
-    for shell in made.values():
+    by_machine = {name: Shell((PROGRAM, "in", name), folder=FOLDER) for name in SERVERS}
+    yield by_machine
+    for shell in by_machine.values():
         shell.close()
     clean(*SERVERS)
 
 
 @pytest.mark.skipif(not IS_THERE, reason=WHY_NOT)
 @pytest.mark.usefixtures("machines")
-def test_the_tutorial(shells: dict[str, Shell], tmp_path: Path) -> None:
+def test_tutorial(shells: dict[str, Shell], tmp_path: Path) -> None:
     with pebble(tmp_path, ADDRESSES["m1"], host=HERE) as authority:
         root = tmp_path / "root.pem"
         root.write_text(authority.root)
@@ -102,19 +103,19 @@ def test_the_tutorial(shells: dict[str, Shell], tmp_path: Path) -> None:
 
 
 def parts(steps: list[text.Step]) -> Iterator[list[text.Step]]:
-    """The page up to its first deploy, and the rest."""
+    """Yield the steps up to and including the first deploy, then the remaining steps."""
     at = 1 + [command_of(step) for step in steps].index("skep deploy")
     yield steps[:at]
     yield steps[at:]
 
 
 def command_of(step: text.Step) -> str:
-    """The text of a command; "" for other steps."""
+    """Return the text of a command, or "" for other steps."""
     return step.text if isinstance(step, text.Command) else ""
 
 
 def sign_up(site: Site) -> None:
-    """Make a user and a repository, as a visitor would: both must survive what follows."""
+    """Create a user and a repository, which must survive the rest of the tutorial."""
     name, password = USER
     task = inside("m1", "skep", "service", "ps", "git_web", "-q").split()[0]
     command = ("gitea", "admin", "user", "create", "--config", "/data/gitea/conf/app.ini")
@@ -129,7 +130,7 @@ def sign_up(site: Site) -> None:
 
 
 def lose_a_server(site: Site) -> None:
-    """Turn off one without the application's files: the others must still answer."""
+    """Power off a server that holds no application data, and check that the others respond."""
     rows = json.loads(inside("m1", "skep", "ps", "--format", "json"))
     used = {row["node"] for row in rows if row["service"].startswith("git_")}
     lost = next(name for name in reversed(SERVERS) if name not in used)

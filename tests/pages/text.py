@@ -1,4 +1,4 @@
-"""What a page of the documentation asks its readers to do: files to save, and commands to run."""
+"""Parses a documentation page into steps: files to save, and commands to run."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from pathlib import Path
 
 import yaml
 
-# A command's comment, which begins after at least two spaces, or after the prompt's line.
+# A trailing comment on a command.
 _COMMENT = re.compile(r"\s+#\s.*$")
 _SAVE = re.compile(r"[Ss]ave (?:this|it) as `([\w./-]+)`")
-# The programs that the pages call. A block whose first line calls none of them has no commands.
+# A code block contains commands only if its first line starts with one of these executables.
 PROGRAMS = (
     *("skep", "docker", "curl", "apt", "apt-get", "make", "systemctl", "tar", "cat", "cp", "echo"),
     *("openssl", "pass", "gluster", "ss", "nft", "sh", "sed", "nsenter", "bpftool", "python3"),
@@ -24,7 +24,7 @@ _CALLS = re.compile(rf"(?:[A-Z_]+=\S+ )*(?:{'|'.join(PROGRAMS)})(?:[ =]|$)")
 
 @dataclass(frozen=True)
 class Command:
-    """A command with the lines that the page says it prints, if it says so."""
+    """A command, with its expected output lines if the page shows any."""
 
     line: int
     text: str
@@ -34,7 +34,7 @@ class Command:
 
 @dataclass(frozen=True)
 class StackFile:
-    """A stack file. Without a `name` in the text before it, it is a `compose.yaml`."""
+    """A stack file, named `compose.yaml` unless the preceding text names it."""
 
     line: int
     text: str
@@ -43,7 +43,7 @@ class StackFile:
 
 @dataclass(frozen=True)
 class Other:
-    """A block that is neither: part of a file, or an example of output."""
+    """Any other code block, such as a file excerpt or sample output."""
 
     line: int
     text: str
@@ -53,7 +53,7 @@ Step = Command | StackFile | Other
 
 
 def steps(page: str) -> Iterator[Step]:
-    """All steps of a page, in its order."""
+    """Yield the steps of a page in order."""
     before = ""
     for line, is_code, text in _parts(page):
         if not is_code:
@@ -62,7 +62,7 @@ def steps(page: str) -> Iterator[Step]:
             named = _SAVE.findall(before)
             yield StackFile(line, text, *named[-1:])
         elif re.search(r"^ +(- run|script): ?", text, re.MULTILINE):
-            yield from (Command(line, each) for each in _scripts(yaml.safe_load(text)))
+            yield from (Command(line, script) for script in _scripts(yaml.safe_load(text)))
         elif text.startswith("$ "):
             yield from _session(line, text)
         elif _CALLS.match(text) and "─" not in text:
@@ -72,35 +72,35 @@ def steps(page: str) -> Iterator[Step]:
 
 
 def read(path: Path) -> list[Step]:
-    """The steps of a file."""
+    """Return the steps of the page at this path."""
     return list(steps(path.read_text()))
 
 
 def _parts(page: str) -> Iterator[tuple[int, bool, str]]:
-    """Text and blocks of code in turn, each with its first line's number."""
+    """Yield each paragraph and code block as (first line number, is code, text)."""
     lines = page.splitlines()
     at = 0
     while at < len(lines):
-        begin = at
+        start = at
         if lines[at].startswith("```"):
             at = next(i for i in range(at + 1, len(lines)) if lines[i].startswith("```")) + 1
-            if not lines[begin].startswith("```{"):
-                yield begin + 2, True, "\n".join(lines[begin + 1 : at - 1]) + "\n"
+            if not lines[start].startswith("```{"):
+                yield start + 2, True, "\n".join(lines[start + 1 : at - 1]) + "\n"
         elif lines[at].startswith("    ") and (at == 0 or not lines[at - 1].strip()):
             while at < len(lines) and (not lines[at].strip() or lines[at].startswith("    ")):
                 at += 1
-            yield begin + 1, True, textwrap.dedent("\n".join(lines[begin:at])).strip("\n") + "\n"
+            yield start + 1, True, textwrap.dedent("\n".join(lines[start:at])).strip("\n") + "\n"
         elif not lines[at].strip():
             at += 1
         else:
             at += 1
             while at < len(lines) and lines[at].strip() and not lines[at].startswith("```"):
                 at += 1
-            yield begin + 1, False, " ".join(lines[begin:at])
+            yield start + 1, False, " ".join(lines[start:at])
 
 
 def _scripts(pipeline: object) -> Iterator[str]:
-    """The shell scripts of a pipeline, for GitHub or GitLab."""
+    """Yield the shell scripts of a GitHub or GitLab CI pipeline."""
     if isinstance(pipeline, dict):
         for key, value in pipeline.items():
             if key in ("run", "script"):
@@ -108,19 +108,19 @@ def _scripts(pipeline: object) -> Iterator[str]:
             else:
                 yield from _scripts(value)
     elif isinstance(pipeline, list):
-        for each in pipeline:
-            yield from _scripts(each)
+        for item in pipeline:
+            yield from _scripts(item)
 
 
 def _commands(line: int, text: str) -> Iterator[Command]:
-    """Each line is a command, unless the one before ends with a backslash."""
+    """Yield one command per line, joining lines that end with a backslash."""
     pending, first = "", line
-    for number, each in enumerate(text.splitlines(), line):
-        if not each.strip():
+    for number, source_line in enumerate(text.splitlines(), line):
+        if not source_line.strip():
             continue
         first = first if pending else number
-        pending += each
-        if not each.endswith("\\"):
+        pending += source_line
+        if not source_line.endswith("\\"):
             yield _command(first, pending)
             pending = ""
         else:
@@ -128,11 +128,13 @@ def _commands(line: int, text: str) -> Iterator[Command]:
 
 
 def _session(line: int, text: str) -> Iterator[Command]:
-    """Commands after a prompt, each followed by what it prints."""
+    """Yield the commands of a terminal session, each with its output."""
     for part in re.finditer(r"^\$ (.*)\n((?:(?!\$ ).*\n)*)", text, re.MULTILINE):
         at = line + text.count("\n", 0, part.start())
         command = _command(at, part[1])
-        shown = tuple(each.strip() for each in part[2].splitlines() if each.strip())
+        shown = tuple(
+            output_line.strip() for output_line in part[2].splitlines() if output_line.strip()
+        )
         yield Command(at, command.text, command.comment, shown)
 
 

@@ -1,10 +1,10 @@
-"""Runs a command on a terminal, and types.
+"""Runs a command on a pseudo-terminal and sends it keyboard input.
 
     python3 typist.py COMMAND [TEXT KEYS]...
 
-Presses each KEYS when TEXT has appeared since the keys before, unless the command ends without
-them. Prints the output, and ends with the command's exit code. It runs on test
-machines, which have Python and nothing of ours.
+Sends each KEYS once TEXT has appeared after the previous input, unless the command exits first.
+Prints the output and exits with the command's exit code. It runs on test machines, so it uses only
+the standard library.
 """
 
 import os
@@ -15,7 +15,7 @@ import sys
 command, *typed = sys.argv[1:]
 pid, terminal = pty.fork()
 if pid == 0:
-    # Programs of a shell's background ignore it otherwise.
+    # Otherwise, commands started from a background job would ignore SIGINT.
     signal.signal(signal.SIGINT, signal.SIG_DFL)
     os.environ["TERM"] = "xterm"
     os.execvp("bash", ["bash", "-c", command])

@@ -1,4 +1,4 @@
-"""Releases to test, for `make test SUITE=release`."""
+"""Fixtures that build releases for `make test SUITE=release`."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ BUILT_S = 3600.0
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    """They need root, machines, and half an hour."""
-    parser.addoption("--releases", action="store_true", help="make two releases, and test them")
+    """Add the option that enables these tests, which require root, machines and 30 minutes."""
+    parser.addoption("--releases", action="store_true", help="build and test two releases")
 
 
 def pytest_ignore_collect(config: pytest.Config) -> bool | None:
@@ -29,24 +29,26 @@ def pytest_ignore_collect(config: pytest.Config) -> bool | None:
 
 @pytest.fixture(scope="session")
 def release_of(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str, str], Path]:
-    """Makes the release of a version in a clone of its own, once, and returns its folder. Earlier
-    ones are made of their commits. $SKEP_TEST_RELEASES is where they stay for tests that are
-    repeated."""
-    kept = os.environ.get("SKEP_TEST_RELEASES")
-    folder = Path(kept) if kept else tmp_path_factory.mktemp("releases")
+    """A function that builds a release once, in a separate clone, and returns its directory.
+
+    Earlier releases are built from their commits. Set $SKEP_TEST_RELEASES to a directory to reuse
+    the builds between runs.
+    """
+    cache_dir = os.environ.get("SKEP_TEST_RELEASES")
+    folder = Path(cache_dir) if cache_dir else tmp_path_factory.mktemp("releases")
 
     @cache
-    def made(version: str, clone: str = "clone") -> Path:
-        found, source = folder / f"{version}-of-{clone}", folder / f"{clone}-{version}"
-        if found.exists():
-            return found
+    def build_release(version: str, clone: str = "clone") -> Path:
+        output_dir, source = folder / f"{version}-of-{clone}", folder / f"{clone}-{version}"
+        if output_dir.exists():
+            return output_dir
         subprocess.run(("git", "clone", "--quiet", ROOT, source), check=True)
         if version != __version__:
             commit = earlier_commits()[version]
             subprocess.run(("git", "-C", source, "checkout", "--quiet", commit), check=True)
-        options = f"ARGS=--trial --arch amd64 --folder {found}"
+        options = f"ARGS=--trial --arch amd64 --folder {output_dir}"
         make = ("make", "--no-print-directory", "-C", source, "release", f"VERSION={version}")
         subprocess.run((*make, options), check=True, timeout=BUILT_S)
-        return found
+        return output_dir
 
-    return made
+    return build_release

@@ -1,5 +1,6 @@
-"""This release as strangers get it: installed on a bare Debian by the first page, as an upgrade
-from the release before under load, and built twice."""
+"""Tests of the release artifacts: installation on a minimal Debian system following the front page,
+an upgrade from the previous release under load, and reproducible builds.
+"""
 
 from __future__ import annotations
 
@@ -32,17 +33,17 @@ HISTORY_S = 300.0
 NODES = tuple(ADDRESSES)
 PORT = 8080
 SERVER = ("python3", "-m", "http.server", "--protocol", "HTTP/1.1", str(PORT))
-# Any request gets a list of the folder.
+# Responds to every request with a directory listing.
 COMMAND = ("sh", "-c", f"cd /usr/share/doc && exec {' '.join(SERVER)} 2>/dev/null")
 
 
-def test_another_clone_gives_the_same_files(release_of: Release) -> None:
+def test_release_is_reproducible(release_of: Release) -> None:
     sums = [(release_of(__version__, clone) / "SHA256SUMS").read_text() for clone in ("a", "clone")]
     assert sums[0] == sums[1]
 
 
 @pytest.mark.parametrize("installed", ["", BEFORE], ids=["bare", "upgrade"])
-def test_a_debian_gets_a_cluster_by_the_first_page(release_of: Release, installed: str) -> None:
+def test_front_page_instructions_create_cluster(release_of: Release, installed: str) -> None:
     release = release_of(__version__)
     with tarfile.open(release / f"skep-{__version__}.tar.gz") as source:
         page = source.extractfile(f"skep-{__version__}/deploy/site/index.md")
@@ -51,18 +52,20 @@ def test_a_debian_gets_a_cluster_by_the_first_page(release_of: Release, installe
     with check.mount_overlay(check.bare_root("bookworm")) as root:
         subprocess.run(("cp", "-r", release, f"{root}{FOLDER}"), check=True)
         (root / "etc/apt/apt.conf.d/yes").write_text('APT::Get::Assume-Yes "true";\n')
-        # A bare machine has no network here, so its packages are installed before it boots.
-        before = Shell(
+        # The booted machine has no network, so its packages are installed first, in a chroot.
+        chroot_shell = Shell(
             ("chroot", str(root), "env", "DEBIAN_FRONTEND=noninteractive"), folder=FOLDER
         )
-        assert before.run("apt-get update").code == 0
+        assert chroot_shell.run("apt-get update").code == 0
         machine = None
         try:
             if installed:
                 [package] = release_of(installed).glob("*.deb")
                 shutil.copy(package, root / "root/before.deb")
-                assert before.run("apt-get install /root/before.deb", WITHIN_S).code == 0
-            player = Player(Scene(), before, lambda command: not command.startswith("apt-get"))
+                assert chroot_shell.run("apt-get install /root/before.deb", WITHIN_S).code == 0
+            player = Player(
+                Scene(), chroot_shell, lambda command: not command.startswith("apt-get")
+            )
             player.play([step for step in steps if isinstance(step, text.Command)])
             assert not player.problems, player.problems
             machine = check.Machine(root)
@@ -74,17 +77,19 @@ def test_a_debian_gets_a_cluster_by_the_first_page(release_of: Release, installe
             assert shell.run("skep down").code == 0
             shell.close()
         finally:
-            before.close()
+            chroot_shell.close()
             if machine is not None:
                 machine.stop()
 
 
 @pytest.fixture
 def cluster(release_of: Release) -> Iterator[None]:
-    """Five machines with the release before: three managers, two workers."""
+    """Five machines that run the previous release: three managers and two workers."""
     [package] = release_of(BEFORE).glob("*.deb")
     with machines(package):
-        assert inside("m1", "skep", "version") == f"skep {BEFORE}\n", "other machines are kept"
+        assert inside("m1", "skep", "version") == f"skep {BEFORE}\n", (
+            "existing test machines run a different release"
+        )
         clean(*NODES)
         inside("m1", "skep", "init")
         for name in NODES[1:]:
@@ -96,7 +101,7 @@ def cluster(release_of: Release) -> Iterator[None]:
 
 
 @pytest.mark.usefixtures("cluster")
-def test_an_upgrade_loses_no_request(release_of: Release) -> None:
+def test_upgrade_loses_no_request(release_of: Release) -> None:
     version = __version__
     [package] = release_of(version).glob("*.deb")
     with package.open("rb") as file:
@@ -109,20 +114,20 @@ def test_an_upgrade_loses_no_request(release_of: Release) -> None:
         addresses = [f"{address}:{PORT}" for address in ADDRESSES.values()]
         async with Load(addresses, per_s=PER_S, limit_s=UPGRADED_S) as load:
             words = ("skep", "upgrade", "/root/next.deb", "--all")
-            said = await asyncio.to_thread(inside, "m1", *words, within_s=UPGRADED_S)
-        return load.report, said
+            output = await asyncio.to_thread(inside, "m1", *words, within_s=UPGRADED_S)
+        return load.report, output
 
-    report, said = asyncio.run(upgrade())
+    report, output = asyncio.run(upgrade())
     print(report)
     assert not report.failures, str(report)
-    upgraded = re.findall(rf"^(\w+): {re.escape(version)}", said, re.MULTILINE)
-    # Workers first, then managers, and the leader last, which the first machine was.
+    upgraded = re.findall(rf"^(\w+): {re.escape(version)}", output, re.MULTILINE)
+    # Workers are upgraded first, then managers, and the leader (m1) last.
     assert (sorted(upgraded[:2]), sorted(upgraded[2:4]), upgraded[4:]) == (
         ["w1", "w2"],
         ["m2", "m3"],
         ["m1"],
-    ), said
+    ), output
     for name in NODES:
         assert inside(name, "skep", "version") == f"skep {version}\n"
-    # What is new works in a cluster that began with the release before.
+    # New features work in a cluster that was created by the previous release.
     eventually(lambda: "web" in inside("m2", "skep", "service", "stats"), HISTORY_S)

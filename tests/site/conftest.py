@@ -1,4 +1,4 @@
-"""The site in a real browser, for `make test SUITE=docs`."""
+"""Tests of the documentation site in a real browser, for `make test SUITE=docs`."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ import pytest
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    """They need Chromium, and the site."""
-    parser.addoption("--site", action="store_true", help="run the tests of the site")
+    """Add the option that enables these tests, which require Chromium and the built site."""
+    parser.addoption("--site", action="store_true", help="run the documentation site tests")
 
 
 def pytest_ignore_collect(config: pytest.Config) -> bool | None:

@@ -1,4 +1,4 @@
-"""The site's search answers questions of someone who hasn't read the pages, in their own words."""
+"""The site search finds the right page for questions in a new user's words."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.browser.webdriver import Browser, browser
 
 SITE = Path(__file__).parents[2] / "build/site"
 FIRST = 3
-# Written down by an engineer who knew Docker Compose, and nothing of Skep's documentation.
+# Written by an engineer who knew Docker Compose, but had not read Skep's documentation.
 QUESTIONS = {
     "how do I install skep on a fresh ubuntu server": "machines",
     "add a second machine to the cluster": "machines",
@@ -41,12 +41,12 @@ FOUND = """return [...document.querySelectorAll("#search-results li > a")]
 
 @pytest.fixture(scope="module")
 def window() -> Iterator[Browser]:
-    with browser() as made:
-        yield made
+    with browser() as instance:
+        yield instance
 
 
 @pytest.mark.parametrize("question", QUESTIONS)
-def test_the_answer_is_on_one_of_the_first_pages(window: Browser, question: str) -> None:
+def test_expected_page_is_in_top_results(window: Browser, question: str) -> None:
     window.open(f"{SITE.as_uri()}/search.html?q={quote(question)}")
     window.sees("Results for", within=".search-summary")
     assert QUESTIONS[question] in window.run(FOUND)[:FIRST]

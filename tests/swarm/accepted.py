@@ -1,5 +1,7 @@
-"""The accepted differences, from the table in docs/docker-api.md: a request, parts of its answer,
-and the reason. A part stands for everything within it."""
+"""Parses the table of accepted differences in docs/docker-api.md.
+
+Each row has requests, response fields, and a reason. A field also covers all fields nested in it.
+"""
 
 from __future__ import annotations
 
@@ -14,17 +16,19 @@ _CODE = re.compile(r"`([^`]+)`")
 
 
 class Accepted(NamedTuple):
-    """One row. `calls` are such as "GET /services", which also means "GET /services/{}"; none means
-    any."""
+    """A row of the table.
+
+    A call such as "GET /services" also matches "GET /services/{}". Empty `calls` match any call.
+    """
 
     line: str
     calls: tuple[str, ...]
     places: tuple[str, ...]
 
     def has(self, call: str, place: str) -> bool:
-        """Whether the row accepts a difference there."""
-        is_call = not self.calls or any(_begins(call, each, "/") for each in self.calls)
-        return is_call and any(_begins(place, each, ".[ ") for each in self.places)
+        """Return whether the row accepts a difference in this field of this call."""
+        is_call = not self.calls or any(_begins(call, prefix, "/") for prefix in self.calls)
+        return is_call and any(_begins(place, prefix, ".[ ") for prefix in self.places)
 
 
 def _begins(text: str, start: str, marks: str) -> bool:
@@ -32,16 +36,16 @@ def _begins(text: str, start: str, marks: str) -> bool:
 
 
 def accepted() -> tuple[Accepted, ...]:
-    """The rows of the table."""
-    _, found, rest = PAGE.read_text("utf-8").partition(HEADING)
-    assert found, f"{PAGE} has no table '{HEADING}'"
-    # Below the heading is a line of dashes.
+    """Return the rows of the table."""
+    _, heading, rest = PAGE.read_text("utf-8").partition(HEADING)
+    assert heading, f"{PAGE} has no table '{HEADING}'"
+    # Skip the separator line below the header.
     lines = rest.split("\n\n", 1)[0].strip().splitlines()[1:]
     return tuple(_row(line) for line in lines)
 
 
 def _row(line: str) -> Accepted:
-    calls, places, why = (each.strip() for each in line.strip("|").split("|"))
-    assert why, f"no reason: {line}"
+    calls, fields, reason = (cell.strip() for cell in line.strip("|").split("|"))
+    assert reason, f"no reason: {line}"
     assert _CODE.findall(calls) or calls == ANY, line
-    return Accepted(line, tuple(_CODE.findall(calls)), tuple(_CODE.findall(places)))
+    return Accepted(line, tuple(_CODE.findall(calls)), tuple(_CODE.findall(fields)))

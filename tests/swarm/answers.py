@@ -1,8 +1,8 @@
-"""The same requests to two servers of Docker's API, and the differences of their answers.
+"""Sends the same requests to two Docker API servers and compares their responses.
 
-A difference is at a call, such as "GET /services/{}", and at a place in its answer, such as
-"Spec.Mode", or "Spec.Mode missing" if one of them has none. Elements of lists are compared as
-single objects are, so both have the same places.
+A difference is identified by a call, such as "GET /services/{}", and a location in the response,
+such as "Spec.Mode", or "Spec.Mode missing" if one server omits the field. List elements are
+compared like single objects, so both use the same locations.
 """
 
 from __future__ import annotations
@@ -21,13 +21,13 @@ from tests.swarm.bodies import TASKS_OF_WEB
 
 SETTLED_S = 60.0
 NEWEST = 51
-# Second parts of paths that are no names of objects.
+# Second path segments that are actions rather than object names.
 _ACTIONS = frozenset(("create", "json", "prune", "df", "update", "unlockkey"))
-# Networks that were there before.
+# Networks that the engine creates itself.
 _OF_ENGINES = frozenset(("bridge", "docker_gwbridge", "host", "none"))
 ABSENT = "nothing"
 _SHOWN = 160
-# Texts that are others each time, and on each server.
+# Values that vary between runs and between servers.
 _CHANGING = (
     (re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(\.\d+)?(Z|[+-]\d\d:\d\d)"), "<time>"),
     (re.compile(r"-+BEGIN CERTIFICATE.*", re.DOTALL), "<certificate>"),
@@ -42,7 +42,7 @@ _CHANGING_KEYS = frozenset(
 
 
 class Answer(NamedTuple):
-    """One server's answer; `body` is parsed where it is JSON."""
+    """One server's response. `body` is parsed if it is JSON."""
 
     status: int
     kind: str
@@ -50,7 +50,7 @@ class Answer(NamedTuple):
 
 
 class Difference(NamedTuple):
-    """The parts of two answers at a place, as texts."""
+    """The values of two responses at a location where they differ, as text."""
 
     call: str
     place: str
@@ -59,7 +59,7 @@ class Difference(NamedTuple):
 
     @property
     def is_refusal(self) -> bool:
-        """Whether only the Swarm has done what was asked."""
+        """Whether Swarm accepted the request and Skep rejected it."""
         return re.match("status 2.. [45]", self.place) is not None
 
     def __str__(self) -> str:
@@ -68,63 +68,63 @@ class Difference(NamedTuple):
 
 @dataclass
 class Side:
-    """One server, with the parts of its answers that later requests need."""
+    """One server, with the values from its responses that later requests need."""
 
     server: Server
     kept: dict[str, Any] = field(default_factory=dict)
 
     def ask(self, method: str, path: str, body: Any = None, query: str = "") -> Answer:
-        """One request. In the path, `{name}` is what was kept by that name."""
+        """Send a request. `{name}` in the path is replaced by the value saved under that name."""
         connection = UnixConnection(self.server.socket)
         sent = body(self.kept) if callable(body) else body
         data = b"" if sent is None else json.dumps(sent).encode()
-        whole = urllib.parse.quote(f"{path.format_map(self.kept)}{query}", safe="/?&=:")
+        target = urllib.parse.quote(f"{path.format_map(self.kept)}{query}", safe="/?&=:")
         try:
             headers = {"Content-Type": "application/json"}
-            # The version is known from the first answer on.
+            # The API version is known after the first response.
             prefix = f"/v1.{self.kept['api']}" if "api" in self.kept else ""
-            connection.request(method, f"{prefix}{whole}", data, headers)
-            answer = connection.getresponse()
-            text = answer.read().decode(errors="replace")
+            connection.request(method, f"{prefix}{target}", data, headers)
+            response = connection.getresponse()
+            text = response.read().decode(errors="replace")
         finally:
             connection.close()
-        kind = answer.headers.get("Content-Type", "").partition(";")[0]
+        kind = response.headers.get("Content-Type", "").partition(";")[0]
         is_json = kind == "application/json" and text
-        return Answer(answer.status, kind, json.loads(text) if is_json else text)
+        return Answer(response.status, kind, json.loads(text) if is_json else text)
 
     def clear(self) -> None:
-        """Remove everything that a test may have left. Volumes are free once all tasks are gone."""
+        """Remove everything that a test may have left. Volumes are removed after the tasks exit."""
         for kind in ("services", "configs", "secrets"):
-            for each in self.ask("GET", f"/{kind}").body:
-                self.ask("DELETE", f"/{kind}/{each['ID']}")
-        for each in self.ask("GET", "/networks").body:
-            if not each["Ingress"] and each["Name"] not in _OF_ENGINES:
-                self.ask("DELETE", f"/networks/{each['Id']}")
+            for item in self.ask("GET", f"/{kind}").body:
+                self.ask("DELETE", f"/{kind}/{item['ID']}")
+        for item in self.ask("GET", "/networks").body:
+            if not item["Ingress"] and item["Name"] not in _OF_ENGINES:
+                self.ask("DELETE", f"/networks/{item['Id']}")
         eventually(self._has_no_tasks, SETTLED_S)
-        for each in self.ask("GET", "/volumes").body["Volumes"] or ():
-            self.ask("DELETE", f"/volumes/{each['Name']}?force=1")
+        for item in self.ask("GET", "/volumes").body["Volumes"] or ():
+            self.ask("DELETE", f"/volumes/{item['Name']}?force=1")
 
     def _has_no_tasks(self) -> bool:
         return not any(
-            "com.docker.swarm.task" in each["Labels"]
-            for each in self.ask("GET", "/containers/json").body
+            "com.docker.swarm.task" in container["Labels"]
+            for container in self.ask("GET", "/containers/json").body
         )
 
 
 class Both:
-    """A Swarm and Skep, asked the same."""
+    """Sends the same requests to Swarm and Skep."""
 
     def __init__(self, swarm: Server, skep: Server) -> None:
         self.sides = Side(swarm), Side(skep)
         self.found: dict[tuple[str, str], Difference] = {}
         versions = [side.ask("GET", "/version").body for side in self.sides]
-        api = min(int(each["ApiVersion"].partition(".")[2]) for each in versions)
+        api = min(int(version["ApiVersion"].partition(".")[2]) for version in versions)
         for side in self.sides:
             side.kept["api"] = api
 
     @property
     def is_older(self) -> bool:
-        """Whether the Swarm is older than the API that Skep speaks."""
+        """Whether Swarm's API version is older than the version that Skep implements."""
         return bool(self.sides[0].kept["api"] < NEWEST)
 
     def ask(
@@ -136,40 +136,42 @@ class Both:
         query: Mapping[str, Any] | None = None,
         **keep: str,
     ) -> None:
-        """Make a request, and note what differs. `query` has filters, and `keep` names for parts of
-        the answers."""
+        """Send a request to both servers, and record the differences.
+
+        `query` holds filters. `keep` maps names to the paths of response fields to save.
+        """
         filters = {name: dict.fromkeys(values, True) for name, values in (query or {}).items()}
-        more = f"?filters={json.dumps(filters)}" if filters else ""
-        answers = [side.ask(method, path, body, more) for side in self.sides]
-        for side, answer in zip(self.sides, answers, strict=True):
-            for name, place in keep.items():
-                assert answer.status < 300, f"{side.server.name}: {method} {path}: {answer}"
-                side.kept[name] = _part(answer.body, place)
-        for found in differences(f"{method} {pattern(path)}", *answers):
-            self.found.setdefault((found.call, found.place), found)
+        query_string = f"?filters={json.dumps(filters)}" if filters else ""
+        responses = [side.ask(method, path, body, query_string) for side in self.sides]
+        for side, response in zip(self.sides, responses, strict=True):
+            for name, field_path in keep.items():
+                assert response.status < 300, f"{side.server.name}: {method} {path}: {response}"
+                side.kept[name] = _part(response.body, field_path)
+        for difference in differences(f"{method} {pattern(path)}", *responses):
+            self.found.setdefault((difference.call, difference.place), difference)
 
     def until(self, path: str, is_right: Callable[[Any], bool]) -> None:
-        """Wait until both servers' answers are right."""
+        """Wait until both servers' responses satisfy a predicate."""
         for side in self.sides:
             seen: list[Any] = []
 
-            def look(side: Side = side, seen: list[Any] = seen) -> bool:
+            def poll(side: Side = side, seen: list[Any] = seen) -> bool:
                 seen[:] = [side.ask("GET", path).body]
                 return is_right(seen[0])
 
             try:
-                eventually(look, SETTLED_S, path)
+                eventually(poll, SETTLED_S, path)
             except AssertionError as error:
                 error.add_note(f"{side.server.name}: {json.dumps(seen)}")
                 raise
 
     def until_tasks(self, state: str, count: int) -> None:
-        """Wait until the service "web" has just this number of tasks, all in this state."""
+        """Wait until the service "web" has exactly `count` tasks, all in this state."""
 
-        def is_right(tasks: Any) -> bool:
-            return [each["Status"]["State"] for each in tasks] == [state] * count
+        def has_expected_states(tasks: Any) -> bool:
+            return [task["Status"]["State"] for task in tasks] == [state] * count
 
-        self.until(TASKS_OF_WEB, is_right)
+        self.until(TASKS_OF_WEB, has_expected_states)
 
 
 def _part(body: Any, place: str) -> Any:
@@ -179,7 +181,7 @@ def _part(body: Any, place: str) -> Any:
 
 
 def pattern(path: str) -> str:
-    """A path without its query, and with `{}` for the name of an object."""
+    """Return a path without its query, and with `{}` in place of the object name."""
     kind, *rest = path.partition("?")[0].strip("/").split("/")
     if kind in ("images", "distribution") and len(rest) > 1:
         rest = ["", rest[-1]]
@@ -189,27 +191,27 @@ def pattern(path: str) -> str:
 
 
 def differences(call: str, swarm: Answer, skep: Answer) -> Iterator[Difference]:
-    """Everything in which two answers differ."""
+    """Yield every difference between two responses."""
     if swarm.status != skep.status:
-        place = f"status {swarm.status} {skep.status}"
-        yield Difference(call, place, _short(swarm.body), _short(skep.body))
+        location = f"status {swarm.status} {skep.status}"
+        yield Difference(call, location, _short(swarm.body), _short(skep.body))
     elif swarm.kind != skep.kind:
         yield Difference(call, "Content-Type", swarm.kind, skep.kind)
     else:
-        for place, one, other in _compare("", swarm.body, skep.body):
-            yield Difference(call, place or "body", _short(one), _short(other))
+        for location, swarm_value, skep_value in _compare("", swarm.body, skep.body):
+            yield Difference(call, location or "body", _short(swarm_value), _short(skep_value))
 
 
 def _compare(place: str, swarm: Any, skep: Any) -> Iterator[tuple[str, Any, Any]]:
     if isinstance(swarm, dict) and isinstance(skep, dict):
         for key in {**swarm, **skep}:
             inner = f"{place}.{key}" if place else str(_plain(key))
-            one, other = swarm.get(key, ABSENT), skep.get(key, ABSENT)
-            if ABSENT in (one, other):
-                if not _is_empty(other):
-                    yield f"{inner} missing", one, other
-            elif key not in _CHANGING_KEYS or type(one) is not type(other):
-                yield from _compare(inner, one, other)
+            swarm_value, skep_value = swarm.get(key, ABSENT), skep.get(key, ABSENT)
+            if ABSENT in (swarm_value, skep_value):
+                if not _is_empty(skep_value):
+                    yield f"{inner} missing", swarm_value, skep_value
+            elif key not in _CHANGING_KEYS or type(swarm_value) is not type(skep_value):
+                yield from _compare(inner, swarm_value, skep_value)
     elif isinstance(swarm, list) and isinstance(skep, list):
         yield from _compare_lists(place, swarm, skep)
     elif swarm is None and _is_empty(skep):
@@ -219,14 +221,18 @@ def _compare(place: str, swarm: Any, skep: Any) -> Iterator[tuple[str, Any, Any]
 
 
 def _compare_lists(place: str, swarm: list[Any], skep: list[Any]) -> Iterator[tuple[str, Any, Any]]:
-    """Elements are compared by their names, where they have different ones, and else by order."""
-    one, other = ({_name(each): each for each in items} for items in (swarm, skep))
-    if len(one) == len(swarm) and len(other) == len(skep):
-        for name in {**one, **other}:
-            if name in one and name in other:
-                yield from _compare(place, one[name], other[name])
+    """Compare list elements by name if the names are unique, and otherwise by position."""
+    swarm_items, skep_items = ({_name(item): item for item in items} for items in (swarm, skep))
+    if len(swarm_items) == len(swarm) and len(skep_items) == len(skep):
+        for name in {**swarm_items, **skep_items}:
+            if name in swarm_items and name in skep_items:
+                yield from _compare(place, swarm_items[name], skep_items[name])
             else:
-                yield f"{place}[{name}]", one.get(name, ABSENT), other.get(name, ABSENT)
+                yield (
+                    f"{place}[{name}]",
+                    swarm_items.get(name, ABSENT),
+                    skep_items.get(name, ABSENT),
+                )
     elif len(swarm) != len(skep):
         yield f"{place}[]", swarm, skep
     else:
@@ -235,8 +241,10 @@ def _compare_lists(place: str, swarm: list[Any], skep: list[Any]) -> Iterator[tu
 
 
 def _is_empty(value: Any) -> bool:
-    """Whether an object or a list has nothing in it. It harms no client of a Swarm, which leaves it
-    out."""
+    """Return whether an object or list is recursively empty.
+
+    Swarm omits such values, and including them does not affect clients.
+    """
     items = value.values() if isinstance(value, dict) else value
     return isinstance(value, dict | list) and all(map(_is_empty, items))
 
@@ -244,16 +252,16 @@ def _is_empty(value: Any) -> bool:
 def _name(item: Any) -> str:
     if not isinstance(item, dict):
         return str(_plain(item))
-    of = item.get("Spec") or {}
+    spec = item.get("Spec") or {}
     network = item.get("Network") or {}
-    found = item.get("Name") or of.get("Name") or item.get("Slot") or network.get("Spec")
-    return str(_plain(found["Name"] if isinstance(found, dict) else found or ""))
+    name = item.get("Name") or spec.get("Name") or item.get("Slot") or network.get("Spec")
+    return str(_plain(name["Name"] if isinstance(name, dict) else name or ""))
 
 
 def _plain(value: Any) -> Any:
     if isinstance(value, str):
-        for changing, word in _CHANGING:
-            value = changing.sub(word, value)
+        for changing, placeholder in _CHANGING:
+            value = changing.sub(placeholder, value)
     return value
 
 

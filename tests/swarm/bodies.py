@@ -1,4 +1,4 @@
-"""Bodies of requests, as Docker's clients send them."""
+"""Request bodies as Docker clients send them."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _CONTAINER = {"Image": BUSYBOX, "Args": IDLE, "StopSignal": "KILL"}
 
 
 def service(name: str = "web", task: Body | None = None, **more: Any) -> Body:
-    """That of `docker service create --no-resolve-image --stop-signal KILL`."""
+    """Return the body of `docker service create --no-resolve-image --stop-signal KILL`."""
     template = {
         "ContainerSpec": {**_CONTAINER, "Init": False, "DNSConfig": {}},
         "Resources": {"Limits": {}, "Reservations": {}},
@@ -35,7 +35,7 @@ def service(name: str = "web", task: Body | None = None, **more: Any) -> Body:
 
 
 def of_stack(kept: Body) -> Body:
-    """That of `docker stack deploy` for a service with a published port."""
+    """Return the body of `docker stack deploy` for a service with a published port."""
     label = {STACK: "shop"}
     container = {
         **_CONTAINER,
@@ -63,7 +63,7 @@ def of_stack(kept: Body) -> Body:
 
 
 def by_docker_py(_: Body) -> Body:
-    """That of docker-py, and so of Ansible, with some names in small letters."""
+    """Return the body that docker-py and Ansible send, which has some lowercase keys."""
     return {
         "Name": "web",
         "Labels": {"a": "b"},
@@ -81,10 +81,10 @@ def by_docker_py(_: Body) -> Body:
 
 
 def by_swarmpit(_: Body) -> Body:
-    """That of Swarmpit's page, which sends a value for everything."""
+    """Return the body that Swarmpit sends, which sets every field."""
     policy = {"Parallelism": 1, "Delay": 0, "Order": "stop-first", "FailureAction": "pause"}
     port = {"Protocol": "tcp", "PublishMode": "ingress", "PublishedPort": 8081, "TargetPort": 80}
-    nothing = {"NanoCPUs": None, "MemoryBytes": None}
+    unlimited = {"NanoCPUs": None, "MemoryBytes": None}
     return {
         "Name": "web",
         "Labels": {"swarmpit.service.deployment.autoredeploy": "false"},
@@ -94,7 +94,7 @@ def by_swarmpit(_: Body) -> Body:
                 **{"Args": IDLE, "Env": ["A=1"]},
             },
             "LogDriver": {"Name": "json-file", "Options": {}},
-            "Resources": {"Limits": nothing, "Reservations": nothing},
+            "Resources": {"Limits": unlimited, "Reservations": unlimited},
             "RestartPolicy": {"Condition": "any", "Delay": 5 * SECOND_NS, "MaxAttempts": 0},
             "Placement": {"Constraints": []},
             "ForceUpdate": None,
@@ -108,7 +108,7 @@ def by_swarmpit(_: Body) -> Body:
 
 
 def by_portainer(_: Body) -> Body:
-    """That of Portainer's page."""
+    """Return the body that Portainer sends."""
     return {
         "Name": "web",
         "TaskTemplate": {
@@ -132,7 +132,7 @@ def by_portainer(_: Body) -> Body:
 
 
 def by_dokploy(_: Body) -> Body:
-    """That of Dokploy, which adds its login at the image's registry."""
+    """Return the body that Dokploy sends, which includes registry credentials."""
     return {
         "authconfig": {"username": "a", "password": "b", "serveraddress": ""},
         "Name": "web",
@@ -151,18 +151,18 @@ def by_dokploy(_: Body) -> Body:
 
 
 def with_much(kept: Body) -> Body:
-    """That of `docker service create` with most of its options."""
+    """Return the body of `docker service create` with most of its options."""
     file = {"UID": "0", "GID": "0", "Mode": 0o444}
     memory = {"Type": "tmpfs", "Target": "/scratch", "TmpfsOptions": {"SizeBytes": 1 << 20}}
     volume = {"Type": "volume", "Source": "data", "Target": "/data"}
-    folder = {"Type": "bind", "Source": "/tmp", "Target": "/host", "ReadOnly": True}
+    bind = {"Type": "bind", "Source": "/tmp", "Target": "/host", "ReadOnly": True}
     container = {
         **{"Image": BUSYBOX, "Labels": {"x": "y"}, "Command": ["sleep"], "Args": ["10000"]},
         **{"Hostname": "h-{{.Task.Slot}}", "Env": ["A=1"], "Dir": "/tmp", "User": "0:0"},
         **{"Groups": ["1"], "Init": False, "StopSignal": "KILL", "TTY": True, "OpenStdin": True},
         **{"ReadOnly": True, "StopGracePeriod": 3 * SECOND_NS, "Hosts": ["10.0.0.1 a"]},
         "Privileges": {"CredentialSpec": None, "SELinuxContext": None, "NoNewPrivileges": True},
-        "Mounts": [memory, {**volume, "VolumeOptions": {"Labels": {"a": "b"}}}, folder],
+        "Mounts": [memory, {**volume, "VolumeOptions": {"Labels": {"a": "b"}}}, bind],
         "Healthcheck": {"Test": ["CMD-SHELL", "true"], "Interval": SECOND_NS, "Retries": 2},
         "DNSConfig": {"Nameservers": ["10.0.0.2"], "Search": ["example.org"]},
         "Secrets": [{"File": {**file, "Name": "k"}, "SecretID": kept["key"], "SecretName": "key"}],

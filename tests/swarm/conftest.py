@@ -1,5 +1,4 @@
-"""A Swarm of one node, and Skep on one machine, each with an engine of its own. The swarm suite
-starts both."""
+"""Fixtures for the swarm suite: single-node Swarm and Skep clusters with separate engines."""
 
 from __future__ import annotations
 
@@ -22,7 +21,7 @@ def pytest_ignore_collect() -> bool | None:
 
 @pytest.fixture(scope="session")
 def pair(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[servers.Server, ...]]:
-    """Both servers, for all tests together; each removes what it has made."""
+    """Both servers, shared by all tests. Each test removes the objects that it creates."""
     if reason := why_not() or no_namespaces():
         pytest.fail(reason)
     with servers.swarm() as swarm, servers.one_node(tmp_path_factory.mktemp("skep")) as skep:
@@ -31,7 +30,7 @@ def pair(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[servers.Ser
 
 @pytest.fixture(scope="session")
 def rows() -> dict[Accepted, list[Difference]]:
-    """The accepted differences, and where each was seen."""
+    """The accepted differences, with the observed differences that each one covers."""
     return {row: [] for row in accepted()}
 
 
@@ -39,17 +38,17 @@ def rows() -> dict[Accepted, list[Difference]]:
 def both(
     pair: tuple[servers.Server, servers.Server], rows: dict[Accepted, list[Difference]]
 ) -> Iterator[Both]:
-    """The servers. At the end, nothing but accepted differences may have been seen."""
-    made = Both(*pair)
-    yield made
-    for side in made.sides:
+    """Both servers. The test fails if it finds a difference that is not accepted."""
+    comparison = Both(*pair)
+    yield comparison
+    for side in comparison.sides:
         side.clear()
-    new = []
-    for difference in made.found.values():
-        fitting = [row for row in rows if row.has(difference.call, difference.place)]
-        for row in fitting:
+    unexpected = []
+    for difference in comparison.found.values():
+        matching = [row for row in rows if row.has(difference.call, difference.place)]
+        for row in matching:
             rows[row].append(difference)
-        # An older engine has other fields, but takes no call that Skep may refuse.
-        if not fitting and (difference.is_refusal or not made.is_older):
-            new.append(str(difference))
-    assert not new, "\n".join(("differences that docs/docker-api.md doesn't have:", *new))
+        # An older engine has different fields, but Skep must still accept every call that it does.
+        if not matching and (difference.is_refusal or not comparison.is_older):
+            unexpected.append(str(difference))
+    assert not unexpected, "\n".join(("differences not listed in docs/docker-api.md:", *unexpected))

@@ -1,4 +1,4 @@
-"""The cluster, its nodes, networks, volumes, configs and secrets, as Docker's clients use them."""
+"""Compares cluster, node, network, volume, config and secret requests between Swarm and Skep."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from tests.swarm.answers import Both
 from tests.swarm.bodies import STACK, TASKS_OF_WEB, service
 
 
-def test_the_cluster(both: Both) -> None:
-    """`docker info` and `version`, and first questions of web pages."""
+def test_cluster(both: Both) -> None:
+    """Compare `docker info`, `docker version`, and the first requests that web UIs send."""
     for path in (
         *("/_ping", "/version", "/info", "/swarm", "/swarm/unlockkey", "/system/df"),
         *("/plugins", "/nonsense"),
@@ -28,13 +28,15 @@ def test_nodes(both: Both) -> None:
     both.ask("GET", "/nodes/nope")
     update = "/nodes/{node}/update"
     both.ask(
-        "POST", f"{update}?version={{version}}", lambda of: {**of["spec"], "Labels": {"a": "b"}}
+        "POST",
+        f"{update}?version={{version}}",
+        lambda saved: {**saved["spec"], "Labels": {"a": "b"}},
     )
-    # The version is that of before.
-    both.ask("POST", f"{update}?version={{version}}", lambda of: of["spec"])
+    # The version is now outdated.
+    both.ask("POST", f"{update}?version={{version}}", lambda saved: saved["spec"])
     both.ask("GET", "/nodes/{node}", version="Version.Index")
-    both.ask("POST", f"{update}?version={{version}}", lambda of: of["spec"])
-    both.ask("POST", update, lambda of: of["spec"])
+    both.ask("POST", f"{update}?version={{version}}", lambda saved: saved["spec"])
+    both.ask("POST", update, lambda saved: saved["spec"])
     both.ask("DELETE", "/nodes/{node}")
     both.ask("DELETE", "/nodes/nope")
 
@@ -119,7 +121,7 @@ def test_configs_and_secrets(both: Both, kind: str) -> None:
 
 
 def test_registries(both: Both) -> None:
-    """`docker login`, at a port where nothing listens."""
+    """Compare `docker login` against a closed port."""
     login = {"username": "a", "password": "b", "serveraddress": "127.0.0.1:1"}
     both.ask("POST", "/auth", login)
     both.ask("GET", "/distribution/127.0.0.1:1/x/json")

@@ -1,4 +1,4 @@
-"""Services and tasks, as Docker's clients create, change and read them."""
+"""Compares service and task requests between Swarm and Skep."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.swarm.answers import Both
 from tests.swarm.bodies import SERVICES, TASKS_OF_WEB, Body, service
 
 
-def test_a_plain_service(both: Both) -> None:
+def test_basic_service(both: Both) -> None:
     both.ask("POST", "/services/create", service(), web="ID")
     both.ask("POST", "/services/create", service())
     both.until_tasks("running", 1)
@@ -42,12 +42,12 @@ def test_updates(both: Both) -> None:
         return {**kept["spec"], "Mode": {"Replicated": {"Replicas": 2}}}
 
     both.ask("POST", update, scaled)
-    # The version is that of before.
+    # The version is now outdated.
     both.ask("POST", update, scaled)
     both.until_tasks("running", 2)
     both.ask("GET", "/services/web", version="Version.Index")
     both.ask("POST", f"{update}&rollback=previous", lambda kept: kept["spec"])
-    both.until("/services/web", lambda found: "completed" in found["UpdateStatus"]["State"])
+    both.until("/services/web", lambda response: "completed" in response["UpdateStatus"]["State"])
     both.ask("GET", "/services/web", version="Version.Index")
     both.ask("POST", "/services/web/update", lambda kept: kept["spec"])
     both.ask("POST", "/services/nope/update?version=1", service("nope"))
@@ -57,7 +57,7 @@ def test_updates(both: Both) -> None:
 
 @pytest.mark.parametrize("client", SERVICES)
 def test_services_of_each_client(both: Both, client: str) -> None:
-    """Services are read as they were written, and may be posted back."""
+    """A service reads back as it was written, and its spec can be submitted again."""
     both.ask("POST", "/networks/create", {"Name": "back", "Driver": "overlay"}, back="Id")
     both.ask("POST", "/secrets/create", {"Name": "key", "Data": "aGk="}, key="ID")
     both.ask("POST", "/configs/create", {"Name": "conf", "Data": "aGk="}, conf="ID")
@@ -112,8 +112,8 @@ def test_invalid_services(both: Both, more: dict[str, Any]) -> None:
 
 
 @pytest.mark.parametrize("target", ["host", "{host}", "bridge"])
-def test_networks_of_nodes(both: Both, target: str) -> None:
-    """`docker service create --network host`, and files with it as an external network."""
+def test_node_local_networks(both: Both, target: str) -> None:
+    """Compare `docker service create --network host`, and its use as an external network."""
     both.ask("GET", "/networks/host?scope=swarm", host="Id")
 
     def body(kept: Body) -> Body:

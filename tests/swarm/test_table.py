@@ -1,4 +1,4 @@
-"""The last test: the table of accepted differences has nothing that isn't seen any more."""
+"""Runs last, and checks that every accepted difference still occurs."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from tests.swarm.accepted import Accepted
 from tests.swarm.answers import Both, Difference
 
 
-def test_no_accepted_difference_is_gone(
+def test_accepted_differences_still_occur(
     rows: dict[Accepted, list[Difference]],
     pair: tuple[Server, Server],
     request: pytest.FixtureRequest,
 ) -> None:
     if request.session.testsfailed or request.config.option.keyword or Both(*pair).is_older:
-        pytest.skip("not all tests have run, or with an older engine")
-    gone = [row.line for row, seen in rows.items() if not seen]
-    assert not gone, "\n".join(("remove from docs/docker-api.md:", *gone))
+        pytest.skip("requires a full, passing run against a current engine")
+    obsolete = [row.line for row, seen in rows.items() if not seen]
+    assert not obsolete, "\n".join(("remove from docs/docker-api.md:", *obsolete))
