@@ -24,8 +24,8 @@ DIRECT_IO = re.compile(rf"\bopen\s*\(|\.\s*(time|call_at|call_soon|{'|'.join(LOO
 def sources(*folders: str) -> list[Path]:
     """Return the Python files in these directories, relative to the root, without symlinks."""
     paths = []
-    for folder in folders:
-        for path in (ROOT / folder).rglob("*.py"):
+    for directory in folders:
+        for path in (ROOT / directory).rglob("*.py"):
             if not crosses_symlink(path):
                 paths.append(path.relative_to(ROOT))
     return sorted(paths)

@@ -1,4 +1,4 @@
-// The life of a service with dockerode; prints what it has seen as JSON.
+// Runs a service through its lifecycle with dockerode, and prints the results as JSON.
 const { createRequire } = require("module");
 const Docker = createRequire(process.argv[2] + "/")("dockerode");
 const docker = new Docker();
@@ -8,8 +8,8 @@ async function running(name, count) {
   for (;;) {
     const filters = { service: [name], "desired-state": ["running"] };
     const tasks = await docker.listTasks({ filters: JSON.stringify(filters) });
-    const found = tasks.filter((task) => task.Status.State === "running");
-    if (found.length === count) return found;
+    const runningTasks = tasks.filter((task) => task.Status.State === "running");
+    if (runningTasks.length === count) return runningTasks;
     await new Promise((resolve) => setTimeout(resolve, 100));
   }
 }
@@ -32,7 +32,7 @@ async function main() {
   Spec.Mode.Replicated.Replicas = 3;
   await service.update({ version: Version.Index, ...Spec });
   await running("web", 3);
-  seen.services = (await docker.listServices()).map((each) => each.Spec.Name);
+  seen.services = (await docker.listServices()).map((item) => item.Spec.Name);
   seen.nodes = (await docker.listNodes()).map((node) => node.Description.Hostname).sort();
   seen.swarm = (await docker.info()).Swarm.LocalNodeState;
   const logs = await service.logs({ stdout: true, stderr: true, tail: 10 });

@@ -42,11 +42,11 @@ def debian_program(suite: str, package: str, program: str) -> tuple[tuple[str, .
 def python_packages(*requirements: str) -> Path:
     """Install packages in a virtual environment and return its `bin`. Raises Unavailable."""
 
-    def install(folder: Path) -> None:
+    def install(directory: Path) -> None:
         uv = Path(sys.executable).parent / "uv"
         trusted = ("--system-certs",) if _CERTIFICATES.exists() else ()
-        _run(str(uv), "venv", "--quiet", "--python", sys.executable, str(folder))
-        python = ("--python", str(folder / "bin/python"))
+        _run(str(uv), "venv", "--quiet", "--python", sys.executable, str(directory))
+        python = ("--python", str(directory / "bin/python"))
         try:
             _run(str(uv), "pip", "install", "--quiet", *trusted, *python, *requirements)
         except Unavailable:
@@ -71,9 +71,9 @@ def node_packages(*requirements: str) -> Path:
     if shutil.which("npm") is None:
         raise Unavailable("requires npm and Node.js")
 
-    def install(folder: Path) -> None:
+    def install(directory: Path) -> None:
         quiet = ("--no-audit", "--no-fund", "--silent")
-        _run("npm", "install", "--prefix", str(folder), *quiet, *requirements)
+        _run("npm", "install", "--prefix", str(directory), *quiet, *requirements)
 
     return _kept("node", requirements, install)
 
@@ -87,15 +87,15 @@ def _kept(kind: str, requirements: Sequence[str], install: Callable[[Path], None
     cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "skep-tests"
     cache.mkdir(parents=True, exist_ok=True)
     name = f"{kind}-{hashlib.sha256(' '.join(sorted(requirements)).encode()).hexdigest()[:12]}"
-    folder, marker = cache / name, cache / name / "complete"
+    directory, marker = cache / name, cache / name / "complete"
     with (cache / f"{name}.lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not marker.exists():
-            shutil.rmtree(folder, ignore_errors=True)
-            folder.mkdir()
-            install(folder)
+            shutil.rmtree(directory, ignore_errors=True)
+            directory.mkdir()
+            install(directory)
             marker.write_text(" ".join(requirements))
-    return folder
+    return directory
 
 
 def _run(*command: str) -> None:

@@ -62,22 +62,22 @@ def swarm() -> Iterator[Server]:
 
 
 @contextlib.contextmanager
-def skep(folder: Path, plane: str) -> Iterator[Server]:
+def skep(directory: Path, plane: str) -> Iterator[Server]:
     """Run a local Skep cluster. Tasks are containers if `plane` is "containers", else processes."""
     with contextlib.ExitStack() as stack:
         flags = PLANES[plane]
         if plane == "containers":
             flags = (*flags, "--docker-host", stack.enter_context(dockerd()).url)
-        cluster = stack.enter_context(local_cluster(folder, *flags, stack=None))
+        cluster = stack.enter_context(local_cluster(directory, *flags, stack=None))
         yield Server(plane, cluster.skep("context", "docker-host").strip(), skep=cluster.skep)
 
 
 @contextlib.contextmanager
-def one_node(folder: Path) -> Iterator[Server]:
+def one_node(directory: Path) -> Iterator[Server]:
     """Run Skep on a single machine, with the same kind of engine that `swarm` uses."""
     with netns.lab(1) as lab:
         engine = Dockerd(namespace=lab.path("n1"))
-        host = Host(folder, lab.path("n1"), lab.address("n1"), engine)
+        host = Host(directory, lab.path("n1"), lab.address("n1"), engine)
         try:
             engine.start()
             engine.make_image(BUSYBOX, busybox_files(), 'CMD ["sh"]', "ENV PATH=/bin")

@@ -112,14 +112,14 @@ REMOVAL = """
 class Ansible:
     """Runs Ansible with the test's `docker` CLI."""
 
-    def __init__(self, programs: Path, docker: Docker, folder: Path) -> None:
+    def __init__(self, programs: Path, docker: Docker, directory: Path) -> None:
         self._programs = programs
-        self._folder = folder
+        self._directory = directory
         self._environ = {
             **docker.environ,
-            "PATH": f"{docker.as_program(folder / 'bin')}:{programs}:{os.environ['PATH']}",
-            "ANSIBLE_HOME": str(folder),
-            "ANSIBLE_REMOTE_TMP": str(folder),
+            "PATH": f"{docker.as_program(directory / 'bin')}:{programs}:{os.environ['PATH']}",
+            "ANSIBLE_HOME": str(directory),
+            "ANSIBLE_REMOTE_TMP": str(directory),
             "ANSIBLE_PIPELINING": "True",
             "ANSIBLE_LOCALHOST_WARNING": "False",
             "ANSIBLE_INVENTORY_UNPARSED_WARNING": "False",
@@ -130,7 +130,7 @@ class Ansible:
 
     def play(self, playbook: str) -> dict[str, dict[str, Any]]:
         """Run a playbook that must succeed, and return the results by task name."""
-        path = self._folder / "playbook.yml"
+        path = self._directory / "playbook.yml"
         path.write_text(playbook)
         report = json.loads(self.run("ansible-playbook", str(path)))
         tasks = report["plays"][0]["tasks"]
@@ -141,7 +141,7 @@ class Ansible:
         result = subprocess.run(
             [str(self._programs / program), *words],
             env=self._environ,
-            cwd=self._folder,
+            cwd=self._directory,
             capture_output=True,
             text=True,
             timeout=RUN_S,

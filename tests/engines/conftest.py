@@ -27,15 +27,15 @@ def machines(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Machines]:
     """A cluster with one node per kind of engine, plus a last node for the engine that builds."""
     if reason := why_not("containers"):
         pytest.fail(reason)
-    folder: Path = tmp_path_factory.mktemp("skep")
+    directory: Path = tmp_path_factory.mktemp("skep")
     with contextlib.ExitStack() as stack:
         engines = {
             f"w{number}": stack.enter_context(dockerd(kind=kind))
             for number, kind in enumerate(KINDS, 1)
         }
         size = ("--managers", "1", "--workers", str(len(KINDS) + 1))
-        cluster = stack.enter_context(cluster_on(engines, folder / "skep", *size))
-        yield Machines(cluster, engines, folder)
+        cluster = stack.enter_context(cluster_on(engines, directory / "skep", *size))
+        yield Machines(cluster, engines, directory)
 
 
 @pytest.fixture(scope="session", params=KINDS, ids=lambda kind: kind.name)

@@ -33,16 +33,18 @@ PATH = "/usr/sbin:/usr/bin:/sbin:/bin"
 class Machines:
     """A cluster with mixed engines. `engines` covers every node except the last."""
 
-    def __init__(self, cluster: LocalCluster, engines: Mapping[str, Dockerd], folder: Path) -> None:
+    def __init__(
+        self, cluster: LocalCluster, engines: Mapping[str, Dockerd], directory: Path
+    ) -> None:
         self.cluster = cluster
         self.engines = engines
         self.last = f"w{len(engines) + 1}"
-        self._folder = folder / "shop"
-        (self._folder / "app").mkdir(parents=True)
+        self._directory = directory / "shop"
+        (self._directory / "app").mkdir(parents=True)
         busybox = shutil.which("busybox")
         assert busybox is not None
-        shutil.copy(busybox, self._folder / "app/busybox")
-        (self._folder / "app/Dockerfile").write_text(DOCKERFILE)
+        shutil.copy(busybox, self._directory / "app/busybox")
+        (self._directory / "app/Dockerfile").write_text(DOCKERFILE)
 
     def node(self, kind: str) -> str:
         """Return the name of the node with this kind of engine."""
@@ -50,12 +52,12 @@ class Machines:
 
     def release(self, page: str, source: Dockerd, node: str) -> str:
         """Build a page with the `source` engine, deploy it to a node, and return the response."""
-        (self._folder / "app/page").write_text(page)
-        (self._folder / "compose.yaml").write_text(STACK.format(node=node))
+        (self._directory / "app/page").write_text(page)
+        (self._directory / "compose.yaml").write_text(STACK.format(node=node))
         # A machine with Podman may also have the docker CLI, but no daemon for it.
-        no_docker = {"DOCKER_HOST": f"unix://{self._folder}/none"}
+        no_docker = {"DOCKER_HOST": f"unix://{self._directory}/none"}
         environ = {**self.cluster.environ, "PATH": PATH, **no_docker, **source.environ}
         builder = Commands(environ, source.kind.command())
-        builder.skep("deploy", "-c", str(self._folder / "compose.yaml"), within_s=WITHIN_S)
+        builder.skep("deploy", "-c", str(self._directory / "compose.yaml"), within_s=WITHIN_S)
         (address,) = (row["address"] for row in self.cluster.nodes() if row["name"] == node)
         return get(str(address), 8087)[1]

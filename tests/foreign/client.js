@@ -1,8 +1,8 @@
-// Carries out a scenario with grpc-js, and with proto-loader, which reads the files in proto/.
+// Runs a scenario using grpc-js, with the files in proto/ loaded by proto-loader.
 //
 //     node client.js SCENARIO PROTO
 //
-// It does the same as client.py.
+// This is the JavaScript equivalent of client.py.
 const fs = require("fs");
 const path = require("path");
 const grpc = require("@grpc/grpc-js");
@@ -19,11 +19,11 @@ const definitions = loader.loadSync(files, { ...form, includeDirs: [proto] });
 const api = grpc.loadPackageDefinition(definitions).skep.v1;
 const clients = {};
 
-// A client as the admin, or as a user whose certificate came with an earlier answer.
+// Return a client for the admin, or for a user with a certificate from an earlier response.
 function client(user, service) {
   const read = (name) => fs.readFileSync(path.join(scenario.identity, name));
-  const own = (part) => Buffer.from(known[`${user}_${part}`], "base64");
-  const pair = user ? [own("key"), own("cert")] : [read("key.pem"), read("cert.pem")];
+  const userPem = (part) => Buffer.from(known[`${user}_${part}`], "base64");
+  const pair = user ? [userPem("key"), userPem("cert")] : [read("key.pem"), read("cert.pem")];
   const host = `manager.${scenario.cluster_id}`;
   const options = { "grpc.ssl_target_name_override": host, "grpc.default_authority": host };
   const credentials = grpc.credentials.createSsl(read("ca.pem"), ...pair);
@@ -31,7 +31,7 @@ function client(user, service) {
   return (clients[key] ??= new api[service](scenario.address, credentials, options));
 }
 
-// Make a call; yields its answers.
+// Make a call and yield its responses.
 async function* call(user, name, requests) {
   const [service, method] = name.split("/");
   const stub = client(user, service);
@@ -39,7 +39,7 @@ async function* call(user, name, requests) {
   const options = { deadline: Date.now() + DEADLINE_MS };
   if (!responseStream) {
     yield await new Promise((resolve, reject) =>
-      stub[method](requests[0], options, (error, answer) => (error ? reject(error) : resolve(answer))),
+      stub[method](requests[0], options, (error, response) => (error ? reject(error) : resolve(response))),
     );
     return;
   }
@@ -48,13 +48,13 @@ async function* call(user, name, requests) {
   try {
     yield* stream;
   } finally {
-    // It breaks off here if the answers have been enough.
+    // Cancel the stream once the caller has received enough responses.
     stream.on("error", () => {});
     stream.cancel();
   }
 }
 
-// The same for one request and one answer, as one of many calls on a stream.
+// Make a unary call through the multiplexed Calls stream.
 async function* callOnStream(user, name, requests) {
   const [service, method] = name.split("/");
   const { requestSerialize, responseDeserialize } = api[service].service[method];
@@ -68,53 +68,53 @@ async function* callOnStream(user, name, requests) {
   }
 }
 
-// The content with values of earlier answers in place of "$name".
-function filled(content) {
-  if (Array.isArray(content)) return content.map(filled);
+// Replace each "$name" with a value saved from an earlier response.
+function substitute(content) {
+  if (Array.isArray(content)) return content.map(substitute);
   if (content !== null && typeof content === "object")
-    return Object.fromEntries(Object.entries(content).map(([key, value]) => [key, filled(value)]));
+    return Object.fromEntries(Object.entries(content).map(([key, value]) => [key, substitute(value)]));
   return typeof content === "string" && content[0] === "$" ? known[content.slice(1)] : content;
 }
 
-// Whether an answer has all that is wanted. Its lists may have more elements.
-function has(found, wanted) {
-  if (Array.isArray(wanted))
-    return wanted.every((value) => (found ?? []).some((each) => has(each, value)));
-  if (wanted !== null && typeof wanted === "object")
-    return Object.entries(wanted).every(([key, value]) => has(found?.[key], value));
-  return found === wanted;
+// Return whether a response contains the expected values. Lists may have extra elements.
+function contains(actual, expected) {
+  if (Array.isArray(expected))
+    return expected.every((value) => (actual ?? []).some((item) => contains(item, value)));
+  if (expected !== null && typeof expected === "object")
+    return Object.entries(expected).every(([key, value]) => contains(actual?.[key], value));
+  return actual === expected;
 }
 
-// Make a step's call once; returns what is wrong.
-async function outcome(way, step) {
-  const wanted = filled(step.answers);
+// Make a step's call once, and return a description of the mismatch, or "" on success.
+async function runStep(invoke, step) {
+  const expected = substitute(step.answers);
   let last;
   try {
-    for await (last of way(step.user, step.call, filled(step.requests))) {
-      if (has(last, wanted[0])) {
+    for await (last of invoke(step.user, step.call, substitute(step.requests))) {
+      if (contains(last, expected[0])) {
         for (const [name, where] of Object.entries(step.keep)) {
-          known[name] = where.split(".").reduce((answer, part) => answer?.[part], last);
-          if (known[name] === undefined) return `answered without ${where}`;
+          known[name] = where.split(".").reduce((response, part) => response?.[part], last);
+          if (known[name] === undefined) return `response is missing ${where}`;
         }
-        wanted.shift();
+        expected.shift();
       }
-      if (!wanted.length) break;
+      if (!expected.length) break;
     }
   } catch (error) {
     if (error.code === undefined) throw error;
     return grpc.status[error.code] === step.fails ? "" : `failed with ${error.message}`;
   }
-  return wanted.length || step.fails ? `answered ${JSON.stringify(last)}` : "";
+  return expected.length || step.fails ? `unexpected response: ${JSON.stringify(last)}` : "";
 }
 
 async function main() {
   for (const step of scenario.steps) {
     const [service, method] = step.call.split("/");
     const { requestStream, responseStream } = api[service].service[method];
-    for (const way of requestStream || responseStream ? [call] : [call, callOnStream]) {
-      const ends = Date.now() + DEADLINE_MS;
-      for (let problem; (problem = await outcome(way, step)); ) {
-        if (Date.now() > ends) throw new Error(`${JSON.stringify(step)}: ${way.name} ${problem}`);
+    for (const invoke of requestStream || responseStream ? [call] : [call, callOnStream]) {
+      const deadline = Date.now() + DEADLINE_MS;
+      for (let problem; (problem = await runStep(invoke, step)); ) {
+        if (Date.now() > deadline) throw new Error(`${JSON.stringify(step)}: ${invoke.name} ${problem}`);
         await new Promise((resolve) => setTimeout(resolve, POLL_MS));
       }
     }

@@ -229,14 +229,14 @@ def networks_and_files() -> list[dict[str, Any]]:
     ]
 
 
-def volumes(folder: Path) -> list[dict[str, Any]]:
+def volumes(directory: Path) -> list[dict[str, Any]]:
     """Return steps for shared storage, and for a volume backed by a host directory."""
 
     def operation(action: str, *data: dict[str, Any], answers: Any) -> dict[str, Any]:
         request = {"volume": {"volume": "files", "action": f"VOLUME_ACTION_{action}"}}
         return call("Execution/Volume", request, *data, answers=answers)
 
-    options = {"type": "none", "o": "bind", "device": str(folder)}
+    options = {"type": "none", "o": "bind", "device": str(directory)}
     files = {"name": "files", "driver_options": options}
     content = ({"input": {"data": archive()}}, {"input": {"is_end": True}})
     return [
@@ -326,7 +326,7 @@ def _address(cluster: LocalCluster) -> str:
     return next(str(row["address"]) for row in cluster.processes() if row["name"] == "m1")
 
 
-def write_scenario(to: Path, cluster: LocalCluster, folder: Path) -> list[str]:
+def write_scenario(to: Path, cluster: LocalCluster, directory: Path) -> list[str]:
     """Write the scenario for a local cluster to a file, and return the methods that it calls.
 
     `directory` holds the files of a volume.
@@ -339,7 +339,7 @@ def write_scenario(to: Path, cluster: LocalCluster, folder: Path) -> list[str]:
         *tasks(),
         *jobs_and_stacks(),
         *networks_and_files(),
-        *volumes(folder),
+        *volumes(directory),
         *people(),
         *managers(),
     ]

@@ -47,7 +47,7 @@ def with_deadline(text: str) -> str:
     return str(yaml.safe_dump(file, sort_keys=False))
 
 
-def as_process(text: str, folder: Path) -> str:
+def as_process(text: str, directory: Path) -> str:
     """Return the stack file rewritten to run processes, with their files in `directory`."""
     file = yaml.safe_load(text)
     for service in file["services"].values():
@@ -56,23 +56,23 @@ def as_process(text: str, folder: Path) -> str:
         if "image" in service and "extends" not in service:
             service.setdefault("command", "serve")
         if isinstance(service.get("command"), str):
-            service["command"] = _placed(service["command"], folder)
+            service["command"] = _placed(service["command"], directory)
         for key in ("post_start", "pre_stop"):
             for hook in service.get(key, ()):
                 words = shlex.split(hook["command"])
-                note = f'echo "$$SKEP_SERVICE_NAME.$$SKEP_TASK_SLOT $$0" >>{folder}/hooks'
+                note = f'echo "$$SKEP_SERVICE_NAME.$$SKEP_TASK_SLOT $$0" >>{directory}/hooks'
                 label = f"{key} {shlex.join(words)}"
                 hook["command"] = ["sh", "-c", f'{note}; exec "$$@"', label, *words]
         if "healthcheck" in service:
             test = " ".join(service["healthcheck"]["test"][1:])
-            service["healthcheck"]["test"] = ["CMD-SHELL", _placed(test, folder)]
+            service["healthcheck"]["test"] = ["CMD-SHELL", _placed(test, directory)]
     return str(yaml.safe_dump(file, sort_keys=False))
 
 
-def _placed(command: str, folder: Path) -> str:
-    command = re.sub(r"(?<=\s)/s/", f"{folder}/shared/", command)
-    command = re.sub(r"(?<=\s)/ok\b", f"{folder}/ok.$$SKEP_TASK_ID", command)
-    return re.sub(r"\bserve\b", f"{folder}/serve", command)
+def _placed(command: str, directory: Path) -> str:
+    command = re.sub(r"(?<=\s)/s/", f"{directory}/shared/", command)
+    command = re.sub(r"(?<=\s)/ok\b", f"{directory}/ok.$$SKEP_TASK_ID", command)
+    return re.sub(r"\bserve\b", f"{directory}/serve", command)
 
 
 class Processes:
@@ -80,19 +80,19 @@ class Processes:
 
     deadline_s = DEADLINE_S
 
-    def __init__(self, cluster: LocalCluster, files: Mapping[str, str], folder: Path) -> None:
+    def __init__(self, cluster: LocalCluster, files: Mapping[str, str], directory: Path) -> None:
         self.files = dict(files)
         self.said = ""
         self._cluster = cluster
         self._is_contained = cluster.sdk.info().cluster.default_engine == DOCKER
-        self._folder = folder
+        self._directory = directory
         self._services: dict[str, Service] = {}
         self._tasks: dict[TaskId, set[str]] = {}
         self._version = cluster.sdk.services.snapshot().version
-        (folder / "shared").mkdir()
-        (folder / "s").mkdir()
-        (folder / "serve").write_text(SERVE)
-        (folder / "serve").chmod(0o755)
+        (directory / "shared").mkdir()
+        (directory / "s").mkdir()
+        (directory / "serve").write_text(SERVE)
+        (directory / "serve").chmod(0o755)
 
     # -------------------------------------------------------------------------------- commands
 
@@ -107,11 +107,11 @@ class Processes:
         for name, text in self.files.items():
             text = with_deadline(text)
             if not self._is_contained:
-                text = as_process(text, self._folder)
-            (self._folder / name).write_text(text)
+                text = as_process(text, self._directory)
+            (self._directory / name).write_text(text)
         words = ["stack", "deploy", "--quiet", NAME]
         for name in names or ("compose.yaml",):
-            words += ["-c", str(self._folder / name)]
+            words += ["-c", str(self._directory / name)]
         words += ["--prune"] * is_pruning + ["--keep"] * is_kept
         return self._run(words, environ, interrupted_after_s)
 
@@ -148,7 +148,7 @@ class Processes:
             self._cluster.skep("exec", f"{NAME}_{service}.1", *words)
             return
         for task in self._cluster.sdk.tasks.list(service=f"{NAME}_{service}"):
-            script = _placed(" ".join(words), self._folder).replace("$$SKEP_TASK_ID", task.id)
+            script = _placed(" ".join(words), self._directory).replace("$$SKEP_TASK_ID", task.id)
             subprocess.run(["sh", "-c", script], check=True)
 
     def sleep(self, seconds: float) -> None:
@@ -184,7 +184,7 @@ class Processes:
         return [f"{task.name.removeprefix(f'{NAME}_')} {description}" for description in unseen]
 
     def hooks(self) -> list[str]:
-        path = self._folder / "hooks"
+        path = self._directory / "hooks"
         lines = path.read_text().splitlines() if path.exists() else []
         path.unlink(missing_ok=True)
         return [line.removeprefix(f"{NAME}_") for line in lines]

@@ -30,9 +30,9 @@ services:
     stop_grace_period: 1s
     x-on-disconnect: stop-after 10s
     command: >-
-      sh -c 'n=0; last=-1; [ -e {folder}/lost ] && last=50;
+      sh -c 'n=0; last=-1; [ -e {directory}/lost ] && last=50;
       until [ $$V = 1 ] || [ $$n = $$last ]; do
-      echo $$SKEP_TASK_ID >>{folder}/alive; n=$$((n + 1)); sleep 0.1; done'
+      echo $$SKEP_TASK_ID >>{directory}/alive; n=$$((n + 1)); sleep 0.1; done'
 """
 WITHIN_S = 180.0
 
@@ -40,7 +40,7 @@ WITHIN_S = 180.0
 @pytest.mark.skipif(ENGINE == DOCKER, reason="the services in this test are processes")
 def test_migration_attempts_never_overlap(cluster: LocalCluster, tmp_path: Path) -> None:
     file = tmp_path / "compose.yaml"
-    file.write_text(STACK.format(folder=tmp_path))
+    file.write_text(STACK.format(directory=tmp_path))
 
     def deploy(version: int) -> tuple[int, str]:
         commands = Commands({**cluster.environ, "V": str(version)})

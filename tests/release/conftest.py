@@ -35,11 +35,11 @@ def release_of(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str, str],
     the builds between runs.
     """
     cache_dir = os.environ.get("SKEP_TEST_RELEASES")
-    folder = Path(cache_dir) if cache_dir else tmp_path_factory.mktemp("releases")
+    directory = Path(cache_dir) if cache_dir else tmp_path_factory.mktemp("releases")
 
     @cache
     def build_release(version: str, clone: str = "clone") -> Path:
-        output_dir, source = folder / f"{version}-of-{clone}", folder / f"{clone}-{version}"
+        output_dir, source = directory / f"{version}-of-{clone}", directory / f"{clone}-{version}"
         if output_dir.exists():
             return output_dir
         subprocess.run(("git", "clone", "--quiet", ROOT, source), check=True)

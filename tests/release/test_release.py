@@ -26,7 +26,7 @@ from tests.support.testmachines import ADDRESSES, PROGRAM, clean, inside, machin
 
 Release = Callable[..., Path]
 BEFORE = next(iter(earlier_commits()))
-FOLDER = "/root/release"
+RELEASE_DIR = "/root/release"
 PER_S = 20.0
 UPGRADED_S = 1800.0
 HISTORY_S = 300.0
@@ -50,11 +50,11 @@ def test_front_page_instructions_create_cluster(release_of: Release, installed: 
         assert page is not None
         steps = list(text.steps(page.read().decode()))
     with check.mount_overlay(check.bare_root("bookworm")) as root:
-        subprocess.run(("cp", "-r", release, f"{root}{FOLDER}"), check=True)
+        subprocess.run(("cp", "-r", release, f"{root}{RELEASE_DIR}"), check=True)
         (root / "etc/apt/apt.conf.d/yes").write_text('APT::Get::Assume-Yes "true";\n')
         # The booted machine has no network, so its packages are installed first, in a chroot.
         chroot_shell = Shell(
-            ("chroot", str(root), "env", "DEBIAN_FRONTEND=noninteractive"), folder=FOLDER
+            ("chroot", str(root), "env", "DEBIAN_FRONTEND=noninteractive"), folder=RELEASE_DIR
         )
         assert chroot_shell.run("apt-get update").code == 0
         machine = None
@@ -69,7 +69,7 @@ def test_front_page_instructions_create_cluster(release_of: Release, installed: 
             player.play([step for step in steps if isinstance(step, text.Command)])
             assert not player.problems, player.problems
             machine = check.Machine(root)
-            shell = Shell(machine.command_prefix, folder=FOLDER)
+            shell = Shell(machine.command_prefix, folder=RELEASE_DIR)
             player = Player(Scene(), shell, lambda step: step.startswith(("apt-get", "file 1")))
             player.play(steps)
             assert not player.problems, "\n".join(player.problems)
