@@ -21,7 +21,7 @@ HABITS = (
     (r"^skep exec -it \S+ sh$", (Typed("#", "exit\n"),)),
     (
         r"^skep cluster backup (?!.*--passphrase-file)",
-        (Typed("assphrase", "correct horse\n"), Typed("gain", "correct horse\n")),
+        (Typed("assphrase", "correct horse\n"), Typed("Confirm", "correct horse\n")),
     ),
     (r"^skep (volume rm|stack rm --volumes) (?!.*--force)", (Typed("?", "y\n"),)),
 )
