@@ -12,6 +12,7 @@ const SYNONYMS = {
   server: ["node", "machine"],
   servers: ["nodes", "machines"],
   computer: ["machine"],
+  machines: ["nodes"],
   password: ["secret"],
   passwords: ["secrets"],
   domain: ["host", "https"],
