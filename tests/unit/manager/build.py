@@ -1,4 +1,4 @@
-"""Rows as these tests need them."""
+"""Builders for the rows that manager tests use."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ def service_spec(name: str = "web", **changes: Any) -> ServiceSpec:
 
 
 def service(id_: str = "s1", name: str = "web", **changes: Any) -> Service:
-    of = changes.pop("spec", None) or service_spec(name)
-    return Service(id=ServiceId(id_), name=name, spec=of, **changes)
+    spec = changes.pop("spec", None) or service_spec(name)
+    return Service(id=ServiceId(id_), name=name, spec=spec, **changes)
 
 
 def task(
@@ -56,10 +56,12 @@ def node(name: str = "n1", **changes: Any) -> Node:
 
 
 def storing(name: str, report: StorageReport | None = None, **changes: Any) -> Node:
-    """A node with the storage's program."""
-    notes = {PROGRAM_ATTRIBUTE: "glusterd"}
+    """Return a node that has the storage daemon installed."""
+    attributes = {PROGRAM_ATTRIBUTE: "glusterd"}
     if report is not None:
-        notes[REPORT_ATTRIBUTE] = format_report(report)
-    of = node(name, **changes)
-    description = replace(of.description, address=f"10.0.0.{name[1:]}", attributes=pairs(notes))
-    return replace(of, description=description)
+        attributes[REPORT_ATTRIBUTE] = format_report(report)
+    row = node(name, **changes)
+    description = replace(
+        row.description, address=f"10.0.0.{name[1:]}", attributes=pairs(attributes)
+    )
+    return replace(row, description=description)

@@ -1,4 +1,4 @@
-"""A fake of Raft for the store, whose results the test decides."""
+"""A fake Raft for the store, with outcomes that the test controls."""
 
 from __future__ import annotations
 
@@ -11,7 +11,11 @@ from skep.manager.store.store import Store
 
 
 class FakeRaft:
-    """Commits proposals after `pause_s`, unless `fates` has something else for the next ones."""
+    """A Raft that commits each proposal after `delay_s`.
+
+    Before committing, it pops and calls the next of `commit_hooks`, which can raise to fail the
+    proposal.
+    """
 
     def __init__(self, store: Store) -> None:
         self.is_leader = True

@@ -1,4 +1,4 @@
-"""Another manager, which serves only the calls that a test is about."""
+"""A second manager that serves only the calls that a test needs."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ def allow(method: str, request: bytes = b"") -> None:
 async def other_manager(
     env: Env, address: str, handlers: Mapping[str, CallHandler], authorize: Authorize = allow
 ) -> Listener:
-    """Serve `handlers` at `address`, alone and on streams of many calls."""
+    """Serve `handlers` at `address`, both as individual calls and on shared streams."""
 
     async def serve(stream: Stream) -> None:
         await CallStream(env, handlers, authorize, stream).run()

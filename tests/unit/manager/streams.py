@@ -1,4 +1,4 @@
-"""A stream whose other end is the test."""
+"""A fake stream with the test at the other end."""
 
 from __future__ import annotations
 
@@ -13,8 +13,10 @@ S = TypeVar("S", bound=Struct)
 
 
 class FakeStream:
-    """`skep.runtime.env.Stream`. With `is_stuck` nothing that is sent gets away; with `delay_s` it
-    takes that time."""
+    """A fake `skep.runtime.env.Stream`.
+
+    If `is_stuck` is set, sends block forever. If `delay_s` is set, each send takes that long.
+    """
 
     def __init__(self) -> None:
         self.sent: list[bytes] = []
@@ -41,7 +43,7 @@ class FakeStream:
         self.sent.append(frame)
 
     def send_now(self, frame: bytes) -> bool:
-        """See `skep.manager.raft.consensus.links.LinkStream`."""
+        """Send a frame without blocking, like `skep.manager.raft.consensus.links.LinkStream`."""
         if not self.is_stuck:
             self.sent.append(frame)
         return not self.is_stuck
@@ -57,11 +59,11 @@ class FakeStream:
         self._inbox.put_nowait(None)
 
     def deliver(self, message: Struct) -> None:
-        """Receive a message from the other end."""
+        """Deliver a message from the other end."""
         self.deliver_bytes(codec.encode(message))
 
     def deliver_bytes(self, frame: bytes) -> None:
-        """Receive an encoded message."""
+        """Deliver an encoded message from the other end."""
         self._inbox.put_nowait(frame)
 
     def hang_up(self, *, is_broken: bool = False) -> None:
@@ -69,5 +71,5 @@ class FakeStream:
         self._inbox.put_nowait(StreamBroken("cut") if is_broken else None)
 
     def messages(self, kind: type[S]) -> list[S]:
-        """Every message that was sent to the other end."""
+        """Return all messages that were sent to the other end."""
         return [codec.decode(kind, frame) for frame in self.sent]

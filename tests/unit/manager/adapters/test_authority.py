@@ -1,4 +1,4 @@
-"""The certificates that a manager shows beside its own."""
+"""Tests for the extra certificate chain that a manager serves with its own certificate."""
 
 from __future__ import annotations
 
@@ -14,20 +14,20 @@ from tests.support.simulated import in_simulation
 from tests.unit.manager.fake_raft import FakeRaft
 
 
-def test_a_manager_that_gets_the_database_as_a_snapshot_shows_the_authority(tmp_path: Path) -> None:
-    """Machines that join through it ask for that."""
-    made = Identities(tmp_path)
+def test_manager_restored_from_snapshot_serves_ca_chain(tmp_path: Path) -> None:
+    """Nodes that join through this manager need the chain."""
+    identities = Identities(tmp_path)
 
     async def body(env: Env) -> None:
         leader, joined = Store(env), Store(env)
         FakeRaft(leader)
-        await leader.update(lambda tx: tx.create(made.authority))
+        await leader.update(lambda tx: tx.create(identities.authority))
         credentials: Any = Mock(folder=tmp_path)
-        watch_ca(joined, made.cluster_id, credentials)
+        watch_ca(joined, identities.cluster_id, credentials)
         loading = joined.start_loading()
-        for piece in leader.snapshot():
-            loading.add(piece)
+        for chunk in leader.snapshot():
+            loading.add(chunk)
         loading.finish(5)
-        credentials.set_extra_chain.assert_called_once_with(made.authority.served_chain)
+        credentials.set_extra_chain.assert_called_once_with(identities.authority.served_chain)
 
     in_simulation(body)

@@ -1,4 +1,4 @@
-"""The metrics of a manager that are counted from its database."""
+"""Tests for the manager metrics that are computed from the store."""
 
 from __future__ import annotations
 
@@ -9,8 +9,10 @@ from tests.unit.manager.build import service, service_spec, task
 
 
 def counted(mode: ServiceMode, *states: TaskState) -> tuple[float, float]:
-    """The tasks that a service of two replicas should have and has. Tasks are of slots 1, 2, ...;
-    those that have failed were given up."""
+    """Return the desired and running task counts of a service with two replicas.
+
+    The tasks occupy slots 1, 2, and so on. Failed tasks have the desired state SHUTDOWN.
+    """
     tasks = [
         task(
             f"t{slot}",
@@ -20,15 +22,15 @@ def counted(mode: ServiceMode, *states: TaskState) -> tuple[float, float]:
         )
         for slot, state in enumerate(states, 1)
     ]
-    of = service(spec=service_spec(mode=mode, replicas=2))
-    desired, running = service_task_metrics([of], tasks)
-    assert [each.labels for each in (*desired.samples, *running.samples)] == [
+    web = service(spec=service_spec(mode=mode, replicas=2))
+    desired, running = service_task_metrics([web], tasks)
+    assert [sample.labels for sample in (*desired.samples, *running.samples)] == [
         {"service": "web"}
     ] * 2
     return desired.samples[0].value, running.samples[0].value
 
 
-def test_a_failing_service_has_fewer_tasks_than_it_should() -> None:
+def test_failing_service_runs_fewer_tasks_than_desired() -> None:
     up, failed = TaskState.RUNNING, TaskState.FAILED
     assert counted(ServiceMode.REPLICATED) == (2, 0)
     assert counted(ServiceMode.REPLICATED, up, up) == (2, 2)
@@ -38,7 +40,7 @@ def test_a_failing_service_has_fewer_tasks_than_it_should() -> None:
     assert counted(ServiceMode.GLOBAL, up, failed) == (2, 1)
 
 
-def test_a_slot_that_is_handing_over_counts_once_and_a_job_not_at_all() -> None:
+def test_slot_with_overlapping_tasks_counts_once_and_jobs_are_skipped() -> None:
     tasks = [task("t1", TaskState.RUNNING), task("t2", TaskState.RUNNING, created_at_ns=1)]
     desired, running = service_task_metrics([service()], tasks)
     assert (desired.samples[0].value, running.samples[0].value) == (1, 1)

@@ -1,4 +1,4 @@
-"""Which ports a deployer may publish, and which ones a service keeps."""
+"""Tests for the ports that a deployer may publish and that a service may keep."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def test_no_range_allows_a_reserved_port(number: int, protocol: Protocol) -> Non
     message = world.refused(deploy_stack, pruning(service), replace(ANNA, ports="1-65535"))
     assert "Skep reserves" in message
     assert "user limit" not in message
-    world.deploy(service, name="shop")  # Admins may.
+    world.deploy(service, name="shop")  # Admins may publish reserved ports.
     world.as_user(deploy_stack, pruning(replace(service, replicas=2)))
 
 
@@ -108,7 +108,7 @@ def test_a_port_does_not_spread_to_other_services_or_stacks() -> None:
     world.refused(deploy_stack, deployment("shop2", replace(holder, name="shop2_web")))
 
 
-def test_a_job_that_is_only_stored_gets_no_port() -> None:
+def test_stored_job_does_not_grant_a_port() -> None:
     world, job = World(), replace(publish(22, name="shop_job"), mode=ServiceMode.REPLICATED_JOB)
     assert "22/tcp" in world.refused(deploy_stack, pruning(job, is_rollback=True))
     # Skep 0.2.0 stored such a job without a check.
@@ -148,7 +148,7 @@ def test_a_viewer_gets_no_ports() -> None:
         change_allowed_ports(replace(ANNA, role=UserRole.VIEWER), "80", "")
 
 
-def test_the_table_has_the_ports_of_all_components_and_no_dynamic_port() -> None:
+def test_reserved_ports_cover_all_components_and_no_dynamic_port() -> None:
     constants = {name: value for name, value in vars(address).items() if name.endswith("_PORT")}
     udp = [constants.pop("VXLAN_PORT"), constants.pop("WIREGUARD_PORT"), Ports().control]
     tcp = [*constants.values(), *msgspec.structs.astuple(Ports()), PING_PORT]

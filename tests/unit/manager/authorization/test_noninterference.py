@@ -83,7 +83,7 @@ CONTROL = "skep.v1.Control/"
 GUESS, OTHER_VALUE = "1234", "another canary"
 TASK_ID = "bank-task"
 BANK = StackSpec(name="bank", services=(spec("bank_web", secrets=(FileReference(name="pin"),)),))
-# The field of a request that names what to read. A request that needs none is sent empty.
+# Request fields that select what to read. Requests that need none are sent empty.
 READ_FIELDS: dict[type[Struct], dict[str, Any]] = {
     ListRevisionsRequest: {"service": "bank_web"},
     ListStackRevisionsRequest: {"stack": "bank"},
@@ -98,7 +98,7 @@ READ_FIELDS: dict[type[Struct], dict[str, Any]] = {
 
 
 class Manager:
-    """One leader's API, with the deployer Anna and the stack "bank", which is not hers."""
+    """The API of a leader with the deployer Anna and the stack "bank", which she cannot access."""
 
     def __init__(self, env: Env) -> None:
         self.env, self.store, self.nodes = env, Store(env), Nodes(env)
@@ -119,7 +119,7 @@ class Manager:
             await self.store.update(partial(Transaction.create, row=row))
 
     async def fill(self, value: str) -> None:
-        """Store `value` in every secret of the bank, as an admin. Later calls are Anna's."""
+        """Store `value` in every secret of the bank as an admin, then switch the caller to Anna."""
         act_as(Role.ADMIN, "root")
         description = replace(node().description, engines=(DOCKER,))
         await self.create(Cluster(id="c1"), ANNA, node("n1", description=description))
@@ -130,10 +130,10 @@ class Manager:
         service = self.store.tables.named(Service, "bank_web")
         assert service is not None
         running = task(TASK_ID, TaskState.RUNNING, node_id="n1")
-        place = VolumeLocation(service_name=service.name, slot=1, node_id=NodeId("n1"))
+        location = VolumeLocation(service_name=service.name, slot=1, node_id=NodeId("n1"))
         await self.create(
             replace(running, service_id=service.id, service_name=service.name),
-            Volume(id=VolumeId("v1"), name="bank_data", stack="bank", locations=(place,)),
+            Volume(id=VolumeId("v1"), name="bank_data", stack="bank", locations=(location,)),
         )
         await self.store.update(partial(quote_output, output=value))
         at_s = self.env.wall() // SECOND_NS
@@ -151,7 +151,7 @@ class Manager:
         return await self.handlers[method](codec.encode(request))
 
     async def respond(self, name: str, request: Struct) -> bytes | tuple[Code, str]:
-        """The encoded response, or the error's code and message."""
+        """Return the encoded response, or the error's code and message."""
         try:
             return await self.call(name, request)
         except CallError as error:
@@ -162,17 +162,17 @@ class Manager:
     async def ask_gateway(self, method: str, path: str, body: object = None) -> tuple[int, bytes]:
         data = b"" if body is None else json.dumps(body).encode()
         query = {"all": "1", "insertDefaults": "1", "since": "0", "stdout": "1", "path": "/"}
-        answer = await self.gateway.serve(
+        response = await self.gateway.serve(
             Request(method, path, query if body is None else {}, data)
         )
-        assert isinstance(answer, Response)
-        assert b"internal error; see the manager" not in answer.body, (method, path)
-        parts = [answer.body]
-        if answer.chunks is not None:
+        assert isinstance(response, Response)
+        assert b"internal error; see the manager" not in response.body, (method, path)
+        parts = [response.body]
+        if response.chunks is not None:
             with contextlib.suppress(TimeoutError):
                 while True:
-                    parts.append(await self.env.clock.within(1.0, anext(answer.chunks)))
-        return answer.status, b"".join(parts)
+                    parts.append(await self.env.clock.within(1.0, anext(response.chunks)))
+        return response.status, b"".join(parts)
 
 
 def act_as(role: Role, name: str) -> None:
@@ -190,7 +190,7 @@ def with_manager(body: Callable[[Manager], Awaitable[None]], value: str = GUESS)
 
 
 def secret_writes(value: str) -> Iterator[tuple[str, Any]]:
-    """The calls that store the bank's secrets. Those with the id "...-again" change nothing."""
+    """Yield the calls that store the bank's secrets. Calls with an "-again" ID change nothing."""
     pin = SecretSpec(name="pin", data=value.encode())
     key = replace(pin, name="bank_key")
     yield "CreateSecret", CreateSecretRequest(request_id="key", spec=key, stack="bank")
@@ -202,7 +202,7 @@ def secret_writes(value: str) -> Iterator[tuple[str, Any]]:
 
 
 def guesses() -> Iterator[tuple[str, Struct]]:
-    """Calls that carry a guess: under the admin's request ids, and under new ones."""
+    """Yield calls that contain a guess, with the admin's request IDs and with new IDs."""
     for name, request in secret_writes(GUESS):
         yield name, request
         yield name, replace(request, request_id=f"anna-{request.request_id}")
@@ -218,8 +218,11 @@ def guesses() -> Iterator[tuple[str, Struct]]:
 
 
 def every_call(role: Role) -> Iterator[tuple[str, Struct]]:
-    """A request about the bank for each call that the role may make. A new call fails here until
-    `serve_all` serves it, and `attempts` or `READ_FIELDS` has a valid request for it."""
+    """Yield a request about the bank for each method that the role may call.
+
+    A new method fails here until `serve_all` serves it and `attempts` or `READ_FIELDS` has a valid
+    request for it.
+    """
     changes = attempts(TASK_ID, 0)
     changes["skep.v1.People/RenewUser"] = RenewUserRequest(request_id="", public_key=b"")
     for method, roles in PERMISSIONS.items():
@@ -275,15 +278,15 @@ def find_differences(user: User) -> set[str]:
     """Return the calls that respond differently to the user in the two clusters."""
     right, wrong = record_responses(GUESS, user), record_responses(OTHER_VALUE, user)
     pairs = zip(right, wrong, strict=True)
-    return {mine[0].rpartition("v1.")[2] for mine, other in pairs if mine != other}
+    return {first[0].rpartition("v1.")[2] for first, second in pairs if first != second}
 
 
 @pytest.mark.parametrize("role", [UserRole.DEPLOYER, UserRole.VIEWER])
-def test_no_response_depends_on_another_stack_s_secrets(role: UserRole) -> None:
+def test_no_response_depends_on_secrets_of_another_stack(role: UserRole) -> None:
     assert find_differences(replace(ANNA, role=role)) == set()
 
 
-def test_the_stack_s_own_user_sees_the_differences() -> None:
+def test_stack_owner_sees_the_differences() -> None:
     calls = "GetTask ListTasks GetService ListServices GetStack ListStacks ListStackRevisions"
     calls += " GetHistory Watch Logs Show Calls"
     assert find_differences(replace(ANNA, stacks=("bank",))) >= {
@@ -294,7 +297,7 @@ def test_the_stack_s_own_user_sees_the_differences() -> None:
 
 
 def test_every_call_has_a_request_that_succeeds_or_is_denied() -> None:
-    """A request that is rejected as invalid would respond the same whatever the call reveals."""
+    """An invalid request would get the same error regardless of what the call can reveal."""
     failed = {
         name.rpartition("/")[2]
         for name, response in record_responses(GUESS)
@@ -333,7 +336,7 @@ def test_denials_are_audited_and_missing_objects_are_not_found() -> None:
     with_manager(body)
 
 
-def test_no_image_is_resolved_with_another_stack_s_login() -> None:
+def test_image_is_not_resolved_with_credentials_of_another_stack() -> None:
     async def body(manager: Manager) -> None:
         await manager.create(
             Registry(id=RegistryId("hub"), name="bank@docker.io", username="b", password=GUESS)
@@ -363,7 +366,7 @@ def test_no_image_is_resolved_with_another_stack_s_login() -> None:
     with_manager(body)
 
 
-def test_a_change_does_not_reveal_the_digest_of_another_stack_s_image() -> None:
+def test_write_does_not_reveal_image_digest_of_another_stack() -> None:
     async def body(manager: Manager) -> None:
         right, wrong = (f"sha256:{digit * 64}" for digit in "01")
         await manager.create(Image(id=f"bank/web@{right}", name="bank/web", digest=right))
@@ -384,7 +387,7 @@ def test_a_change_does_not_reveal_the_digest_of_another_stack_s_image() -> None:
     with_manager(body)
 
 
-def test_only_its_author_can_retry_a_request_and_its_target_may_be_gone() -> None:
+def test_only_author_can_retry_request_even_after_target_is_removed() -> None:
     async def body(manager: Manager) -> None:
         secret = SecretSpec(name="shop_key", data=b"x")
         upload = CreateSecretRequest(request_id="upload", spec=secret, stack="shop")

@@ -1,4 +1,4 @@
-"""The options and labels that only admins may use, as the transactions see it."""
+"""Tests for admin-only options and labels, at the transaction level."""
 
 from __future__ import annotations
 
@@ -184,37 +184,41 @@ LABELS = {
 
 
 @pytest.mark.parametrize("label", LABELS)
-def test_labels_that_lead_the_ingress_router_elsewhere_are_for_admins(label: str) -> None:
+def test_labels_that_redirect_the_ingress_router_are_admin_only(label: str) -> None:
     world = World()
-    wanted = replace(spec("shop_web"), labels=((f"traefik.{label}", LABELS[label]),))
-    assert f"the label 'traefik.{label}'" in world.refused(deploy_stack, deployment("shop", wanted))
+    service = replace(spec("shop_web"), labels=((f"traefik.{label}", LABELS[label]),))
+    assert f"the label 'traefik.{label}'" in world.refused(
+        deploy_stack, deployment("shop", service)
+    )
 
 
-def test_hosts_of_other_stacks_are_theirs() -> None:
+def test_deployer_cannot_claim_host_of_another_stack() -> None:
     world = World()
 
-    def asking(name: str, host: str, **labels: str) -> ServiceSpec:
-        named = {f"traefik.http.routers.a.{field}": text for field, text in labels.items()}
-        return replace(spec(name), routes=(HttpRoute(host=host),), labels=pairs(named))
+    def routed_service(name: str, host: str, **labels: str) -> ServiceSpec:
+        router_labels = {f"traefik.http.routers.a.{field}": text for field, text in labels.items()}
+        return replace(spec(name), routes=(HttpRoute(host=host),), labels=pairs(router_labels))
 
-    world.update(asking("bank_web", "bank.org"))
-    world.as_user(deploy_stack, deployment("shop", asking("shop_web", "shop.org")))
-    for other in (
-        asking("shop_web", "bank.org"),
-        asking("shop_web", "shop.org", rule="Host(`shop.org`) || Host(`Bank.org`) && Path(`/a`)"),
-        # It asks for a certificate only.
-        asking(
+    world.update(routed_service("bank_web", "bank.org"))
+    world.as_user(deploy_stack, deployment("shop", routed_service("shop_web", "shop.org")))
+    for conflicting in (
+        routed_service("shop_web", "bank.org"),
+        routed_service(
+            "shop_web", "shop.org", rule="Host(`shop.org`) || Host(`Bank.org`) && Path(`/a`)"
+        ),
+        # This one only requests a certificate.
+        routed_service(
             "shop_web",
             "shop.org",
             **{"rule": "Host(`shop.org`)", "tls.domains[0].main": "bank.org"},
         ),
     ):
-        message = world.refused(deploy_stack, deployment("shop", other))
+        message = world.refused(deploy_stack, deployment("shop", conflicting))
         assert "the host bank.org, which is in use by service 'bank_web' of stack 'bank'" in message
-        world.as_user(deploy_stack, deployment("shop", other), EVERYWHERE)
-        # What somebody with more rights has shared with the service may stay.
-        world.as_user(deploy_stack, deployment("shop", replace(other, replicas=2)))
-        world.as_user(deploy_stack, deployment("shop", asking("shop_web", "shop.org")))
+        world.as_user(deploy_stack, deployment("shop", conflicting), EVERYWHERE)
+        # A host that a more privileged user shared with the service can be kept.
+        world.as_user(deploy_stack, deployment("shop", replace(conflicting, replicas=2)))
+        world.as_user(deploy_stack, deployment("shop", routed_service("shop_web", "shop.org")))
     for rule in (
         "PathPrefix(`/`)",
         'Host("bank\\.org")',
@@ -222,66 +226,70 @@ def test_hosts_of_other_stacks_are_theirs() -> None:
         "!Host(`shop.org`)",
         "nonsense",
     ):
-        wanted = deployment("shop", asking("shop_web", "shop.org", rule=rule, priority="9"))
-        assert "matches all hosts" in world.refused(deploy_stack, wanted)
+        request = deployment(
+            "shop", routed_service("shop_web", "shop.org", rule=rule, priority="9")
+        )
+        assert "matches all hosts" in world.refused(deploy_stack, request)
 
 
-def test_certificates_of_the_ingress_router_are_for_all_hosts() -> None:
+def test_ingress_certificate_requires_access_to_all_stacks() -> None:
     world = World()
-    wanted = SecretSpec(name="shop_tls", data=b"x", labels=(("skep.ingress.host", "bank.org"),))
-    request = CreateSecretRequest(request_id="r", spec=wanted, stack="shop")
+    secret = SecretSpec(name="shop_tls", data=b"x", labels=(("skep.ingress.host", "bank.org"),))
+    request = CreateSecretRequest(request_id="r", spec=secret, stack="shop")
     assert "has the label 'skep.ingress.host'" in world.refused(create_secret, request)
     world.as_user(create_secret, request, EVERYWHERE)
 
 
-def test_all_fields_of_other_specs_are_known_to_be_harmless() -> None:
-    """Deployers write these, too. Think of a new one before it is added here."""
-    known = {
+def test_fields_of_other_specs_are_reviewed_as_safe() -> None:
+    """Deployers can write these specs too. Review a new field for safety before listing it here."""
+    reviewed = {
         NetworkSpec: "name driver subnet gateway is_internal is_attachable is_encrypted "
         "labels options",
         # An allowance for previews never exceeds the permissions of the user who deploys one.
         StackSpec: "name services networks replicas_kept dependencies preview_allow omitted",
         ConfigSpec: "name data labels is_template",
-        # Only labels may do harm: see `test_certificates_of_the_ingress_router_are_for_all_hosts`.
+        # Only labels can be unsafe: see `test_ingress_certificate_requires_access_to_all_stacks`.
         SecretSpec: "name data labels is_template",
-        # Driver and options are checked like those of a mount.
+        # The driver and its options are validated like a mount's.
         CreateVolumeRequest: "request_id name driver driver_options labels",
     }
-    assert {kind: " ".join(kind.__struct_fields__) for kind in known} == known
+    assert {kind: " ".join(kind.__struct_fields__) for kind in reviewed} == reviewed
 
 
-def test_each_option_that_may_do_harm_has_been_tried() -> None:
-    """So that nothing is allowed by an oversight: a new option is for admins, or known here."""
+def test_every_restricted_option_has_a_test_case() -> None:
+    """Guards against oversights: a new option is either admin-only or known to these tests."""
     harmless = Option("", TEXT).allow_deployers()
-    doubtful = {each.field for each in SERVICE if each.reserved != harmless.reserved}
+    restricted = {item.field for item in SERVICE if item.reserved != harmless.reserved}
     specs = [spec("web", **run) for run, _ in BREACHES]
     specs += [replace(spec("web"), labels=((f"traefik.{key}", LABELS[key]),)) for key in LABELS]
-    tried = [path for each in specs for path, _ in iter_admin_only_settings(each)]
-    assert [name for name in doubtful if not any(path.startswith(name) for path in tried)] == []
+    covered = [path for item in specs for path, _ in iter_admin_only_settings(item)]
+    assert [name for name in restricted if not any(path.startswith(name) for path in covered)] == []
 
 
 @pytest.mark.parametrize(("run", "expected"), BREACHES, ids=[expected for _, expected in BREACHES])
-def test_what_gives_a_task_its_node_is_for_admins(run: dict[str, Any], expected: str) -> None:
+def test_options_that_grant_node_access_are_admin_only(run: dict[str, Any], expected: str) -> None:
     world = World()
-    wanted = deployment("shop", spec("shop_web", **run))
-    message = world.refused(deploy_stack, wanted, EVERYWHERE)
+    request = deployment("shop", spec("shop_web", **run))
+    message = world.refused(deploy_stack, request, EVERYWHERE)
     assert expected in message
     assert "spec.task.run." in message
-    world.do(lambda tx: deploy_stack(tx, wanted, world.new_id))
-    # It may be scaled and restarted as it is, and nothing else.
-    of = world.service("shop_web").spec
-    again = replace(of, replicas=3, task=replace(of.task, force_update=1))
-    world.as_user(update_service, updated(again))
-    other = replace(again, task=replace(again.task, run=replace(again.task.run, args=("sh",))))
-    world.refused(update_service, updated(other))
-    world.refused(update_service, updated(replace(again, labels=(("folder", "etc"),))))
+    world.do(lambda tx: deploy_stack(tx, request, world.new_id))
+    # A deployer can scale and restart the service, but cannot change anything else.
+    current = world.service("shop_web").spec
+    restarted = replace(current, replicas=3, task=replace(current.task, force_update=1))
+    world.as_user(update_service, updated(restarted))
+    changed = replace(
+        restarted, task=replace(restarted.task, run=replace(restarted.task.run, args=("sh",)))
+    )
+    world.refused(update_service, updated(changed))
+    world.refused(update_service, updated(replace(restarted, labels=(("folder", "etc"),))))
     row = replace(task(), service_id=world.service("shop_web").id, revision=1)
     row = replace(row, revision=world.service("shop_web").task_revision)
     with pytest.raises(CallError, match="only admins may execute commands in task"):
         permissions.check_exec(world.tables, EVERYWHERE, row)
 
 
-def test_a_harmless_container_is_no_matter_for_admins() -> None:
+def test_deployer_can_deploy_unprivileged_container() -> None:
     world = World()
     mounts = (
         Mount(kind=MountKind.VOLUME, source="shop_v", target="/v"),
@@ -309,22 +317,22 @@ def test_a_harmless_container_is_no_matter_for_admins() -> None:
         "traefik.docker.network": "traefik-public",
         "com.example.team": "shop",
     }
-    wanted = replace(spec("shop_web", **run), labels=pairs(labels))
-    world.as_user(deploy_stack, deployment("shop", wanted))
+    service = replace(spec("shop_web", **run), labels=pairs(labels))
+    world.as_user(deploy_stack, deployment("shop", service))
 
 
 @pytest.mark.parametrize(
     "option", ["bind=", "RBind", "remount", "X-mount.mkdir", "loop=/dev/loop0"]
 )
-def test_options_that_mount_understands_itself_are_for_admins(option: str) -> None:
-    """`mount -t nfs -o bind= /etc` mounts the node's folder."""
+def test_options_interpreted_by_mount_are_admin_only(option: str) -> None:
+    """`mount -t nfs -o bind= /etc` would mount a directory of the node."""
     options = (("device", "/etc"), ("o", f"rw, {option}"), ("type", "nfs"))
     mount = Mount(kind=MountKind.VOLUME, source="v", target="/v", driver_options=options)
-    wanted = deployment("shop", spec("shop_web", mounts=(mount,)))
-    assert "a host directory or disk" in World().refused(deploy_stack, wanted)
+    request = deployment("shop", spec("shop_web", mounts=(mount,)))
+    assert "a host directory or disk" in World().refused(deploy_stack, request)
 
 
-def test_a_process_without_a_container_is_nobody() -> None:
+def test_deployer_process_must_run_as_nobody() -> None:
     world = World()
 
     def process(user: str, network: str = "") -> DeployStackRequest:
@@ -339,25 +347,25 @@ def test_a_process_without_a_container_is_nobody() -> None:
 
 
 @pytest.mark.parametrize("target", ["/var/lib/extrausers", "/tmp/x", "/srv/../opt", "/srvx"])
-def test_only_admins_give_a_process_a_volume_where_root_may_read(target: str) -> None:
+def test_process_volume_outside_data_directories_is_admin_only(target: str) -> None:
     def process(at: str) -> ServiceSpec:
         mount = Mount(kind=MountKind.VOLUME, source="shop_data", target=at)
         run = RunSpec(command=("x",), user="nobody", mounts=(mount,))
         return ServiceSpec(name="shop_job", task=TaskSpec(run=run))
 
     world = World()
-    wanted = deployment("shop", process(target))
-    assert "outside /srv, /mnt and /data" in world.refused(deploy_stack, wanted)
+    request = deployment("shop", process(target))
+    assert "outside /srv, /mnt and /data" in world.refused(deploy_stack, request)
     world.deploy(process(target))
     world.as_user(update_service, updated(replace(world.service("shop_job").spec, replicas=2)))
     world.as_user(deploy_stack, deployment("shop", process("/srv/data")))
     assert "outside /srv" in world.refused(deploy_stack, deployment("shop", process("/var/new")))
-    back = RollbackServiceRequest(request_id="r", ref="shop_job", revision=1)
-    world.as_user(rollback_service, back)
+    rollback = RollbackServiceRequest(request_id="r", ref="shop_job", revision=1)
+    world.as_user(rollback_service, rollback)
     assert world.service("shop_job").spec.task.run.mounts[0].target == target
 
 
-def test_an_administrator_decides_who_may_run_processes() -> None:
+def test_cluster_setting_controls_who_may_run_processes() -> None:
     world = World()
     job = ServiceSpec(name="shop_job", task=TaskSpec(run=RunSpec(command=("x",), user="nobody")))
     world.do(lambda tx: tx.create(Cluster(id="c")))
@@ -368,8 +376,8 @@ def test_an_administrator_decides_who_may_run_processes() -> None:
         assert world.do(lambda tx: update_cluster(tx, request)).processes is use
 
     allow(ProcessUse.ADMINS)
-    other = replace(job, task=replace(job.task, run=replace(job.task.run, args=("y",))))
-    assert "a process without a container" in world.refused(update_service, updated(other))
+    changed = replace(job, task=replace(job.task, run=replace(job.task.run, args=("y",))))
+    assert "a process without a container" in world.refused(update_service, updated(changed))
     world.as_user(update_service, updated(replace(job, replicas=2)))
     row = replace(task(), service_id=world.service("shop_job").id, revision=1)
     with pytest.raises(CallError, match="only admins may execute commands in task"):
@@ -377,26 +385,26 @@ def test_an_administrator_decides_who_may_run_processes() -> None:
 
     allow(ProcessUse.OFF)
 
-    def by_admin(tx: Transaction, spec: ServiceSpec) -> None:
+    def update_as_admin(tx: Transaction, spec: ServiceSpec) -> None:
         update_service(tx, updated(spec), world.new_id)
         permissions.check_processes(tx)
 
-    world.do(lambda tx: by_admin(tx, replace(job, replicas=3)))
+    world.do(lambda tx: update_as_admin(tx, replace(job, replicas=3)))
     with pytest.raises(CallError, match="the process engine is disabled in this cluster"):
-        world.do(lambda tx: by_admin(tx, other))
+        world.do(lambda tx: update_as_admin(tx, changed))
 
 
-def test_a_volume_that_is_a_folder_of_the_node_is_for_admins() -> None:
-    """Who may save a volume's files could read the node's keys by it."""
+def test_volume_backed_by_host_directory_is_admin_only() -> None:
+    """A user who can back up such a volume could read the node's keys."""
     world = World()
 
     def create(device: str, kind: str) -> CreateVolumeRequest:
         options = pairs({"type": kind, "o": "bind" if kind == "none" else "rw", "device": device})
         return CreateVolumeRequest(request_id="r", name="shop_x", driver_options=options)
 
-    refused = world.refused(create_volume, create("/", "none"), EVERYWHERE)
-    assert "only admins may use a volume backed by a host directory or disk" in refused
-    # Nor may they save the files of one that an admin has created.
+    message = world.refused(create_volume, create("/", "none"), EVERYWHERE)
+    assert "only admins may use a volume backed by a host directory or disk" in message
+    # Deployers also cannot back up such a volume if an admin created it.
     options = pairs({"type": "none", "o": "bind", "device": "/"})
     volume = Volume(id=VolumeId("v"), name="all", driver_options=options)
     with pytest.raises(CallError, match="only admins"):
@@ -404,7 +412,7 @@ def test_a_volume_that_is_a_folder_of_the_node_is_for_admins() -> None:
     world.as_user(create_volume, create(":/export", "nfs"), EVERYWHERE)
 
 
-def test_a_spec_from_before_is_no_way_round() -> None:
+def test_rollback_to_privileged_spec_is_denied() -> None:
     world = World()
     privileged = spec("shop_web", container=ContainerSpec(is_privileged=True))
     world.update(privileged)

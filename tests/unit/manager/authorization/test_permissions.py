@@ -1,4 +1,4 @@
-"""What deployers may touch, as the transactions see it."""
+"""Tests for what deployers may access, at the transaction level."""
 
 from __future__ import annotations
 
@@ -49,10 +49,10 @@ from tests.unit.manager.control.deployers import (
     updated,
 )
 
-# ------------------------------------------------------------------------------- whose it is
+# ------------------------------------------------------------------------------- ownership
 
 
-def test_a_deployer_changes_his_stacks_and_no_others() -> None:
+def test_deployer_can_change_only_own_stacks() -> None:
     world = World()
     world.as_user(deploy_stack, deployment("shop-test", spec("shop-test_web")))
     world.as_user(deploy_stack, deployment("shop", replace(spec("shop_web"), replicas=4)))
@@ -67,7 +67,7 @@ def test_a_deployer_changes_his_stacks_and_no_others() -> None:
     assert [row.name for row in world.tables.all(Stack)] == ["bank", "shop-test"]
 
 
-def test_what_is_of_no_stack_is_for_those_who_have_all() -> None:
+def test_objects_without_stack_require_access_to_all_stacks() -> None:
     world = World()
     request = CreateServiceRequest(request_id="r", spec=spec("web"))
     assert "not in a stack" in world.refused(create_service, request)
@@ -78,7 +78,7 @@ def test_what_is_of_no_stack_is_for_those_who_have_all() -> None:
     world.as_user(create_network, network, EVERYWHERE)
 
 
-def test_configs_secrets_and_volumes_are_their_stacks() -> None:
+def test_configs_secrets_and_volumes_belong_to_their_stack() -> None:
     world = World()
     world.do(lambda tx: tx.create(node()))
     config = CreateConfigRequest(request_id="r", spec=ConfigSpec(name="c", data=b"x"), stack="shop")
@@ -90,16 +90,16 @@ def test_configs_secrets_and_volumes_are_their_stacks() -> None:
     )
     world.refused(create_secret, replace(secret, spec=SecretSpec(name="t", data=b"x"), stack=""))
     for id_, stack in (("v1", "shop"), ("v2", "bank")):
-        place = VolumeLocation(service_name=f"{stack}_db", slot=1, node_id=node().id)
-        volume = Volume(id=VolumeId(id_), name=f"{stack}_data", stack=stack, locations=(place,))
+        location = VolumeLocation(service_name=f"{stack}_db", slot=1, node_id=node().id)
+        volume = Volume(id=VolumeId(id_), name=f"{stack}_data", stack=stack, locations=(location,))
         world.do(lambda tx, row=volume: tx.create(row))
     # The node deletes the files.
     assert world.as_user(remove_volume, named("shop_data")).nodes == ("n1",)
     world.refused(remove_volume, named("bank_data"))
 
 
-def test_nothing_is_named_like_what_another_stack_will_have() -> None:
-    """Its next deployment would use it."""
+def test_name_with_prefix_of_another_stack_is_denied() -> None:
+    """The other stack's next deployment would use the object."""
     world = World()
     config = CreateConfigRequest(
         request_id="r", spec=ConfigSpec(name="bank_conf", data=b"x"), stack="shop"
@@ -108,38 +108,40 @@ def test_nothing_is_named_like_what_another_stack_will_have() -> None:
         request_id="r", spec=SecretSpec(name="bank_key", data=b"x"), stack="shop"
     )
     networks = StackSpec(name="shop", networks=(NetworkSpec(name="bank_net"),))
-    for how, request in (
+    for mutation, request in (
         (create_config, config),
         (create_secret, secret),
         (deploy_stack, DeployStackRequest(request_id="r", spec=networks)),
         (deploy_stack, deployment("shop", spec("bank_api"))),
     ):
-        assert "has the prefix of stack 'bank'" in world.refused(how, request)
+        assert "has the prefix of stack 'bank'" in world.refused(mutation, request)
     world.as_user(create_config, replace(config, spec=ConfigSpec(name="conf", data=b"x")))
-    # A stack whose own name begins like another one's.
+    # A stack's own name may start with the name of another stack.
     longer = replace(ANNA, stacks=("bank_eu",))
     world.as_user(deploy_stack, deployment("bank_eu", spec("bank_eu_web")), longer)
 
 
-def test_tasks_are_their_services() -> None:
+def test_tasks_belong_to_stack_of_their_service() -> None:
     world = World()
     for name in ("shop_web", "bank_web"):
-        of = world.service(name)
-        row = replace(task(f"{name}-task"), service_id=of.id, service_name=name)
+        service = world.service(name)
+        row = replace(task(f"{name}-task"), service_id=service.id, service_name=name)
         world.do(lambda tx, row=row: tx.create(row))
     world.as_user(remove_task, named("shop_web-task"))
     assert "task 'bank_web.1' of stack 'bank'" in world.refused(remove_task, named("bank_web-task"))
-    mine, others = (world.tables.get(Task, f"{name}_web-task") for name in ("shop", "bank"))
-    assert mine is not None
-    assert others is not None
-    permissions.check_rows(world.tables, ANNA, [mine])
-    permissions.check_exec(world.tables, ANNA, mine)
+    own_task, foreign_task = (
+        world.tables.get(Task, f"{name}_web-task") for name in ("shop", "bank")
+    )
+    assert own_task is not None
+    assert foreign_task is not None
+    permissions.check_rows(world.tables, ANNA, [own_task])
+    permissions.check_exec(world.tables, ANNA, own_task)
     with pytest.raises(CallError, match="bank"):
-        permissions.check_rows(world.tables, ANNA, [others])
-    permissions.check_rows(world.tables, ANNA, [world.service("shop_web"), mine])
+        permissions.check_rows(world.tables, ANNA, [foreign_task])
+    permissions.check_rows(world.tables, ANNA, [world.service("shop_web"), own_task])
 
 
-def test_a_service_s_output_is_its_stack_s_before_there_is_any() -> None:
+def test_log_access_is_checked_even_without_tasks() -> None:
     world = World()
     with pytest.raises(CallError, match="service 'bank_web' of stack 'bank'"):
         permissions.check_rows(world.tables, ANNA, [world.service("bank_web")])
@@ -151,47 +153,49 @@ def test_a_service_s_output_is_its_stack_s_before_there_is_any() -> None:
         permissions.check_rows(world.tables, ANNA, [shop, bank])
 
 
-def test_docker_s_stacks_are_labels() -> None:
+def test_docker_stack_label_determines_ownership() -> None:
     world = World()
 
-    def labelled(stack: str) -> tuple[tuple[str, str], ...]:
+    def stack_label(stack: str) -> tuple[tuple[str, str], ...]:
         return pairs({STACK_LABEL: stack})
 
     def network(stack: str) -> CreateNetworkRequest:
-        wanted = NetworkSpec(name=f"{stack}_default", labels=labelled(stack))
-        return CreateNetworkRequest(request_id="r", spec=wanted)
+        network_spec = NetworkSpec(name=f"{stack}_default", labels=stack_label(stack))
+        return CreateNetworkRequest(request_id="r", spec=network_spec)
 
-    def service_of(stack: str, network: str, volume: str) -> CreateServiceRequest:
+    def service_request(stack: str, network: str, volume: str) -> CreateServiceRequest:
         mount = Mount(kind=MountKind.VOLUME, source=volume, target="/data")
-        of = replace(spec(f"{stack}_api", mounts=(mount,)), labels=labelled(stack))
-        joined = replace(of.task, networks=(NetworkUse(network=network),))
-        return CreateServiceRequest(request_id="r", spec=replace(of, task=joined))
+        service = replace(spec(f"{stack}_api", mounts=(mount,)), labels=stack_label(stack))
+        joined = replace(service.task, networks=(NetworkUse(network=network),))
+        return CreateServiceRequest(request_id="r", spec=replace(service, task=joined))
 
     world.as_user(create_network, network("shop2"))
     world.refused(create_network, network("bank2"))
     world.do(lambda tx: create_network(tx, network("bank2"), world.new_id))
-    world.do(lambda tx: create_service(tx, service_of("bank2", "bank2_default", "x"), world.new_id))
-    world.as_user(create_service, service_of("shop2", "shop2_default", "shop2_data"))
-    world.refused(create_service, service_of("bank3", "shop2_default", "bank3_data"))
+    world.do(
+        lambda tx: create_service(tx, service_request("bank2", "bank2_default", "x"), world.new_id)
+    )
+    world.as_user(create_service, service_request("shop2", "shop2_default", "shop2_data"))
+    world.refused(create_service, service_request("bank3", "shop2_default", "bank3_data"))
     assert "network 'bank2_default' of stack 'bank2'" in world.refused(
-        create_service, service_of("shop3", "bank2_default", "shop3_data")
+        create_service, service_request("shop3", "bank2_default", "shop3_data")
     )
     assert "may belong to stack 'bank2'" in world.refused(
-        create_service, service_of("shop3", "shop2_default", "bank2_data")
+        create_service, service_request("shop3", "shop2_default", "bank2_data")
     )
-    # Nobody gives away or takes what is of a stack by changing its label.
-    mine = world.service("shop2_api").spec
-    for other in ((), labelled("bank2")):
-        world.refused(update_service, updated(replace(mine, labels=other)))
-    taken = replace(world.service("bank2_api").spec, labels=labelled("shop2"))
-    world.refused(update_service, updated(taken))
+    # Changing the label cannot move a service into or out of a stack.
+    own_spec = world.service("shop2_api").spec
+    for labels in ((), stack_label("bank2")):
+        world.refused(update_service, updated(replace(own_spec, labels=labels)))
+    relabeled = replace(world.service("bank2_api").spec, labels=stack_label("shop2"))
+    world.refused(update_service, updated(relabeled))
     world.as_user(remove_service, named("shop2_api"))
 
 
-# ------------------------------------------------------------------------------- what it uses
+# ------------------------------------------------------------------------------- references
 
 
-def test_a_service_uses_nothing_that_others_keep_to_themselves() -> None:
+def test_service_cannot_use_objects_of_another_stack() -> None:
     world = World()
     for stack in ("shop", "bank", ""):
         name = stack or "all"
@@ -223,8 +227,8 @@ def test_a_service_uses_nothing_that_others_keep_to_themselves() -> None:
     assert "secret 'all'" in world.refused(deploy_stack, use(secrets=(FileReference(name="all"),)))
     mount = Mount(kind=MountKind.VOLUME, source="bank_data", target="/data")
     assert "volume 'bank_data'" in world.refused(deploy_stack, use(mounts=(mount,)))
-    of = spec("shop_web")
-    joined = replace(of, task=replace(of.task, networks=(NetworkUse(network="public"),)))
+    web = spec("shop_web")
+    joined = replace(web, task=replace(web.task, networks=(NetworkUse(network="public"),)))
     world.as_user(deploy_stack, deployment("shop", joined))
 
 
@@ -239,7 +243,7 @@ def test_a_service_uses_nothing_that_others_keep_to_themselves() -> None:
     ],
 )
 @pytest.mark.parametrize("is_on_record", [True, False])
-def test_templates_and_forgotten_volumes_are_no_way_to_others_data(
+def test_templates_and_unrecorded_volumes_do_not_expose_other_stacks(
     source: str, is_on_record: bool
 ) -> None:
     world = World()
@@ -247,15 +251,15 @@ def test_templates_and_forgotten_volumes_are_no_way_to_others_data(
         volume: Any = Volume(id="v", name="bank_data", stack="bank")  # type: ignore[arg-type]
         world.do(lambda tx: tx.create(volume))
     mount = Mount(kind=MountKind.VOLUME, source=source, target="/data")
-    wanted = deployment("shop", spec("shop_web", mounts=(mount,)))
-    assert "bank" in world.refused(deploy_stack, wanted)
-    for own in ("shop_{{.Service.Labels.name}}", "{{.Stack.Name}}_{{.Task.Slot}}", ""):
-        mine = replace(mount, source=own)
-        world.as_user(deploy_stack, deployment("shop", spec("shop_web", mounts=(mine,))))
+    request = deployment("shop", spec("shop_web", mounts=(mount,)))
+    assert "bank" in world.refused(deploy_stack, request)
+    for own_source in ("shop_{{.Service.Labels.name}}", "{{.Stack.Name}}_{{.Task.Slot}}", ""):
+        own_mount = replace(mount, source=own_source)
+        world.as_user(deploy_stack, deployment("shop", spec("shop_web", mounts=(own_mount,))))
 
 
-def test_files_that_no_row_knows_are_nobodys_to_take() -> None:
-    """Nodes keep those of removed stacks, and have volumes that others made with Docker."""
+def test_deployer_cannot_claim_unrecorded_volume() -> None:
+    """Nodes still have the volumes of removed stacks, and volumes created directly with Docker."""
     world = World()
 
     def using(source: str) -> DeployStackRequest:
@@ -264,18 +268,18 @@ def test_files_that_no_row_knows_are_nobodys_to_take() -> None:
 
     for source in ("gone_data", "data"):
         assert "use a name that starts with 'shop_'" in world.refused(deploy_stack, using(source))
-    known: Any = Volume(id="v", name="data", stack="shop")  # type: ignore[arg-type]
-    world.do(lambda tx: tx.create(known))
+    recorded: Any = Volume(id="v", name="data", stack="shop")  # type: ignore[arg-type]
+    world.do(lambda tx: tx.create(recorded))
     world.as_user(deploy_stack, using("data"))
-    # A stack whose name begins like hers has the volumes that begin like its own.
+    # If another stack's name starts with hers, volumes with the longer prefix belong to that stack.
     world.as_user(deploy_stack, using("shop_bank_data"))
     world.deploy(spec("shop_bank_web"), name="shop_bank")
-    only = replace(ANNA, stacks=("shop",))
-    world.as_user(deploy_stack, using("shop_data"), only)
-    assert "to stack 'shop_bank'" in world.refused(deploy_stack, using("shop_bank_data"), only)
+    shop_only = replace(ANNA, stacks=("shop",))
+    world.as_user(deploy_stack, using("shop_data"), shop_only)
+    assert "to stack 'shop_bank'" in world.refused(deploy_stack, using("shop_bank_data"), shop_only)
 
 
-def test_deployers_have_logins_at_registries_for_their_own_stacks() -> None:
+def test_deployer_can_set_registry_credentials_only_for_own_stacks() -> None:
     world = World()
 
     def login(name: str) -> SetRegistryRequest:
@@ -283,18 +287,23 @@ def test_deployers_have_logins_at_registries_for_their_own_stacks() -> None:
 
     for name in ("shop@r.io", "shop*@r.io", "shop-new@docker.io"):
         world.as_user(set_registry, login(name))
-    # Hers is for one letter, and the login would be for others' stacks as well.
-    one = replace(ANNA, stacks=("shop?",))
-    for name, user in (("r.io", ANNA), ("bank@r.io", ANNA), ("*@r.io", ANNA), ("shop*@q.io", one)):
+    # Her pattern matches one character, so `shop*` credentials would cover other stacks too.
+    single_char_user = replace(ANNA, stacks=("shop?",))
+    for name, user in (
+        ("r.io", ANNA),
+        ("bank@r.io", ANNA),
+        ("*@r.io", ANNA),
+        ("shop*@q.io", single_char_user),
+    ):
         assert "limited to the stacks" in world.refused(set_registry, login(name), user)
-    # The cluster's is an admin's, whatever a deployer's stacks are.
+    # Cluster-wide credentials are admin-only, regardless of the deployer's stacks.
     world.refused(set_registry, login("r.io"), EVERYWHERE)
     world.do(lambda tx: set_registry(tx, login("r.io"), world.new_id))
     world.refused(remove_registry, named("r.io"))
     world.as_user(remove_registry, named("shop@r.io"))
 
 
-# ------------------------------------------------------------------------------- who is limited
+# ------------------------------------------------------------------------------- limited users
 
 
 def caller(role: Role, name: str) -> Caller:
@@ -302,7 +311,7 @@ def caller(role: Role, name: str) -> Caller:
     return Caller(identity=identity, serial="1", expires_at_ns=1)
 
 
-def test_users_learn_their_rights_before_they_are_refused() -> None:
+def test_users_can_query_their_permissions() -> None:
     world = World()
     for user in (ANNA, replace(ANNA, id="vera", role=UserRole.VIEWER)):
         world.do(lambda tx, user=user: tx.create(user))
@@ -310,37 +319,41 @@ def test_users_learn_their_rights_before_they_are_refused() -> None:
     world.settle_update("shop_web")
     anna, vera = caller(Role.DEPLOYER, "anna"), caller(Role.VIEWER, "vera")
 
-    def of(who: Caller | None, name: str) -> Permissions:
+    def permissions_for(who: Caller | None, name: str) -> Permissions:
         return permissions.service_permissions(world.tables, who, world.service(name))
 
     everything = Permissions(can_read_logs=True, revisions=(1, 2), exec_revisions=(1, 2))
-    assert of(None, "shop_web") == of(caller(Role.ADMIN, "root"), "shop_web") == everything
-    # The second revision has its node; the first one is allowed.
-    mine = Permissions(can_read_logs=True, revisions=(1,), exec_revisions=(1,))
-    assert of(anna, "shop_web") == mine
+    assert (
+        permissions_for(None, "shop_web")
+        == permissions_for(caller(Role.ADMIN, "root"), "shop_web")
+        == everything
+    )
+    # The second revision is privileged; the first is allowed.
+    own = Permissions(can_read_logs=True, revisions=(1,), exec_revisions=(1,))
+    assert permissions_for(anna, "shop_web") == own
     limits = "deployer anna is limited to the stacks shop* and cannot access service 'bank_web' of"
-    assert of(anna, "bank_web") == Permissions(refusal=f"{limits} stack 'bank'")
-    watched = of(vera, "shop_web")
-    assert (watched.can_read_logs, watched.revisions) == (True, ())
-    assert "permission denied for viewer vera" in watched.refusal
-    assert not of(vera, "bank_web").can_read_logs
+    assert permissions_for(anna, "bank_web") == Permissions(refusal=f"{limits} stack 'bank'")
+    viewer_permissions = permissions_for(vera, "shop_web")
+    assert (viewer_permissions.can_read_logs, viewer_permissions.revisions) == (True, ())
+    assert "permission denied for viewer vera" in viewer_permissions.refusal
+    assert not permissions_for(vera, "bank_web").can_read_logs
 
-    def of_stack(who: Caller, name: str) -> str:
+    def stack_denial(who: Caller, name: str) -> str:
         return permissions.stack_permissions(world.tables, who, name).refusal
 
-    assert of_stack(anna, "shop-new") == ""
-    assert "cannot access stack 'bank'" in of_stack(anna, "bank")
-    assert "permission denied for viewer vera" in of_stack(vera, "shop")
+    assert stack_denial(anna, "shop-new") == ""
+    assert "cannot access stack 'bank'" in stack_denial(anna, "bank")
+    assert "permission denied for viewer vera" in stack_denial(vera, "shop")
 
 
-def test_admins_managers_and_the_process_itself_have_no_limits() -> None:
+def test_admins_managers_and_internal_calls_are_not_limited() -> None:
     world = World()
     world.do(lambda tx: tx.create(ANNA))
     assert permissions.limited_user(world.tables, None) is None
     assert permissions.limited_user(world.tables, caller(Role.ADMIN, "root")) is None
     assert permissions.limited_user(world.tables, caller(Role.MANAGER, "n1")) is None
-    found = permissions.limited_user(world.tables, caller(Role.DEPLOYER, "anna"))
-    assert found is not None
-    assert found.stacks == ("shop*",)
+    user = permissions.limited_user(world.tables, caller(Role.DEPLOYER, "anna"))
+    assert user is not None
+    assert user.stacks == ("shop*",)
     with pytest.raises(CallError, match="user 'bob' no longer exists"):
         permissions.limited_user(world.tables, caller(Role.DEPLOYER, "bob"))

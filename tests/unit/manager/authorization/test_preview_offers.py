@@ -1,4 +1,6 @@
-"""A preview gets something of another stack only if that stack offers it, or an admin insists."""
+"""A preview can use another stack's resources only if that stack offers them or an admin allows
+it.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A limited user reads no digest of another stack's images, and all digests of their own."""
+"""A limited user sees all image digests of their own stacks and none of other stacks."""
 
 from __future__ import annotations
 
@@ -78,12 +78,12 @@ async def read_everything(manager: Manager) -> dict[str, str]:
         ("/images/skep.internal/bank/web:1/json", {}),
         ("/events", {"since": "1", "until": str(manager.env.wall() // 10**9 + 1)}),
     ):
-        answer = await manager.gateway.serve(Request("GET", path, query))
-        assert isinstance(answer, Response)
-        assert answer.status == 200, (path, answer.body)
-        chunks = [] if answer.chunks is None else [chunk async for chunk in answer.chunks]
-        assert all(json.loads(line) for line in b"".join((answer.body, *chunks)).splitlines())
-        responses[path] = repr((answer.body, chunks))
+        response = await manager.gateway.serve(Request("GET", path, query))
+        assert isinstance(response, Response)
+        assert response.status == 200, (path, response.body)
+        chunks = [] if response.chunks is None else [chunk async for chunk in response.chunks]
+        assert all(json.loads(line) for line in b"".join((response.body, *chunks)).splitlines())
+        responses[path] = repr((response.body, chunks))
     return responses
 
 
@@ -92,7 +92,7 @@ def revealing(responses: dict[str, str]) -> set[str]:
     return {name for name, text in responses.items() if any(map(text.__contains__, prefixes))}
 
 
-def test_no_read_shows_another_stack_s_digests() -> None:
+def test_reads_do_not_reveal_digests_of_another_stack() -> None:
     async def body(manager: Manager) -> None:
         await deploy_images(manager)
         # The admin's reads come first and last: they share caches with Anna's.
@@ -109,7 +109,7 @@ def test_no_read_shows_another_stack_s_digests() -> None:
     with_manager(body)
 
 
-def test_a_user_s_own_rows_are_unchanged_and_can_be_written_back() -> None:
+def test_own_rows_are_not_redacted_and_can_be_written_back() -> None:
     async def body(manager: Manager) -> None:
         await deploy_images(manager)
         act_as(Role.DEPLOYER, "anna")

@@ -66,14 +66,14 @@ def with_run(old: ServiceSpec, **fields: Any) -> ServiceSpec:
         volume(driver_options=MEMORY),
     ],
 )
-def test_a_volume_that_an_admins_service_defines_cannot_be_named(mount: Mount) -> None:
+def test_deployer_cannot_mount_volume_defined_by_admin_service(mount: Mount) -> None:
     world = World()
     world.deploy(spec("shop_agent", mounts=(volume(driver_options=BIND),)))
     added = (world.service("shop_agent").spec, spec("shop_new", mounts=(mount,)))
     for services in (added, (spec("shop_agent", mounts=(mount,)),)):
-        wanted = deployment("shop", *services)
+        request = deployment("shop", *services)
         assert "was defined with a volume backed by a host directory" in world.refused(
-            deploy_stack, wanted
+            deploy_stack, request
         )
     row = Volume(id=VolumeId("v"), name="shop_host", stack="shop")
     with pytest.raises(CallError, match="only admins"):
@@ -81,15 +81,15 @@ def test_a_volume_that_an_admins_service_defines_cannot_be_named(mount: Mount) -
     world.as_user(update_service, updated(replace(world.service("shop_agent").spec, replicas=2)))
 
 
-def test_assignments_say_whether_a_deployer_chose_what_runs() -> None:
+def test_assignment_is_confined_if_deployer_chose_what_runs() -> None:
     world = World()
 
     def is_confined_after(author: str, change: ServiceSpec | int) -> bool:
         def write(tx: Transaction) -> None:
             act_for(tx, author)
             if isinstance(change, int):
-                back = RollbackServiceRequest(request_id="r", ref="shop_web", revision=change)
-                world.call(rollback_service, tx, back)
+                rollback = RollbackServiceRequest(request_id="r", ref="shop_web", revision=change)
+                world.call(rollback_service, tx, rollback)
             else:
                 world.call(update_service, tx, updated(change))
 
@@ -100,19 +100,21 @@ def test_assignments_say_whether_a_deployer_chose_what_runs() -> None:
         assert assignment is not None
         return assignment.is_confined
 
-    admins = with_run(world.service("shop_web").spec, mounts=(volume(),))
-    assert not is_confined_after(ADMIN, admins)
-    assert not is_confined_after(DEPLOYER, replace(admins, replicas=2))
-    restarted = replace(admins, task=replace(admins.task, force_update=1))
+    admin_spec = with_run(world.service("shop_web").spec, mounts=(volume(),))
+    assert not is_confined_after(ADMIN, admin_spec)
+    assert not is_confined_after(DEPLOYER, replace(admin_spec, replicas=2))
+    restarted = replace(admin_spec, task=replace(admin_spec.task, force_update=1))
     assert not is_confined_after(DEPLOYER, restarted)
-    assert is_confined_after(DEPLOYER, with_run(admins, pre_stop=(Hook(command=("id",)),)))
-    annas = with_run(admins, args=("id",))
-    assert is_confined_after(DEPLOYER, annas)
-    assert is_confined_after(ADMIN, replace(annas, task=replace(annas.task, force_update=2)))
-    assert is_confined_after(ADMIN, with_run(annas, env=(("A", "b"),)))
+    assert is_confined_after(DEPLOYER, with_run(admin_spec, pre_stop=(Hook(command=("id",)),)))
+    deployer_spec = with_run(admin_spec, args=("id",))
+    assert is_confined_after(DEPLOYER, deployer_spec)
+    assert is_confined_after(
+        ADMIN, replace(deployer_spec, task=replace(deployer_spec.task, force_update=2))
+    )
+    assert is_confined_after(ADMIN, with_run(deployer_spec, env=(("A", "b"),)))
     assert not is_confined_after(DEPLOYER, 2)
-    assert is_confined_after(ADMIN, annas)
-    assert not is_confined_after(ADMIN, with_run(annas, mounts=(volume("other"),)))
+    assert is_confined_after(ADMIN, deployer_spec)
+    assert not is_confined_after(ADMIN, with_run(deployer_spec, mounts=(volume("other"),)))
 
 
 @pytest.mark.parametrize(
@@ -137,10 +139,10 @@ def test_volume_options_come_from_an_allowlist(driver_options: Pairs, is_allowed
 
 
 @pytest.mark.parametrize("option", [("uid", "0,ro"), ("gid", "{{.Task.Slot}}"), ("exec", "1,ro")])
-def test_a_tmpfs_option_is_a_single_one(option: tuple[str, str]) -> None:
+def test_tmpfs_option_cannot_contain_another_option(option: tuple[str, str]) -> None:
     mount = Mount(kind=MountKind.TMPFS, target="/t", driver_options=(option,))
-    wanted = deployment("shop", spec("shop_web", mounts=(mount,)))
-    assert f"the mount options {option[0]}" in World().refused(deploy_stack, wanted)
+    request = deployment("shop", spec("shop_web", mounts=(mount,)))
+    assert f"the mount options {option[0]}" in World().refused(deploy_stack, request)
 
 
 @pytest.mark.parametrize("device", [":/a,b", ":/{{a,b}}", "-a"])
@@ -151,7 +153,7 @@ def test_options_are_checked_again_after_templates(device: str) -> None:
         check_expanded_mounts(declared, [volume(driver_options=options("nfs", "rw", device))])
 
 
-def test_an_existing_volume_is_judged_by_its_actual_driver_and_options() -> None:
+def test_existing_volume_is_checked_by_actual_driver_and_options() -> None:
     def existing(driver: str, actual: Pairs = (), name: str = "v") -> Mount:
         return as_mount({"Name": name, "Driver": driver, "Options": dict(actual) or None})
 
@@ -171,8 +173,8 @@ def test_a_stored_volume_with_an_invalid_name_can_only_be_removed() -> None:
     world = World()
     world.deploy(spec("shop_web", mounts=(volume("shop_{{.Service.Labels.name}}"),)))
     host = node("n9")
-    place = VolumeLocation(service_name="shop_web", slot=1, node_id=host.id)
-    row = Volume(id=VolumeId("v"), name="shop_x/../bank_data", stack="shop", locations=(place,))
+    location = VolumeLocation(service_name="shop_web", slot=1, node_id=host.id)
+    row = Volume(id=VolumeId("v"), name="shop_x/../bank_data", stack="shop", locations=(location,))
     world.do(lambda tx: tx.create(host))
     world.do(lambda tx: tx.create(row))
     for action in VolumeAction:
@@ -195,7 +197,7 @@ def test_targets_and_hosts_are_checked_again_after_templates(expanded: RunSpec) 
 
 
 @pytest.mark.parametrize(("template", "hostname"), [('a{{"-b"}}', "a-b"), ('a{{"/ b"}}', "")])
-def test_only_a_hostname_gets_into_dns(template: str, hostname: str) -> None:
+def test_only_valid_hostname_is_published_in_dns(template: str, hostname: str) -> None:
     web = spec("shop_web", container=ContainerSpec(hostname=template))
     assert task_hostname(web, task(), node("n1"), "shop") == hostname
 
@@ -213,7 +215,7 @@ def test_a_pruned_service_is_recreated_as_confined_as_it_was(author: str) -> Non
         world.do(write)
 
     deploy(author, web, job)
-    # Long enough for the first revision to be forgotten.
+    # Repeat until the first revision has been pruned.
     for _ in range(REVISION_HISTORY_LIMIT):
         deploy(ADMIN, web)
         world.do(lambda tx: remove_with_revisions(tx, "shop_job"))

@@ -1,4 +1,4 @@
-"""A database with two stacks, and a deployer of one of them."""
+"""A store with two stacks, and a deployer that can access one of them."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def spec(name: str, **run: Any) -> ServiceSpec:
 
 
 class World(MemoryStore):
-    """A database with a stack of Anna's, and one of others."""
+    """A store with Anna's stack "shop" and the stack "bank", which she cannot access."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -34,9 +34,9 @@ class World(MemoryStore):
 
     def as_user(self, how: Callable[..., Any], request: Any, user: User = ANNA) -> Any:
         def run(tx: Transaction) -> Any:
-            answer = self.call(how, tx, request)
+            result = self.call(how, tx, request)
             permissions.check_writes(tx, user)
-            return answer
+            return result
 
         return self.do(run)
 

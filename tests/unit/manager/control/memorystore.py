@@ -1,4 +1,4 @@
-"""A database in memory, and callers of the control API's functions."""
+"""An in-memory store with helpers that call the control API's mutations."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ T = TypeVar("T")
 
 
 class MemoryStore:
-    """A database in memory, and callers of the control API's functions."""
+    """An in-memory store with helpers that call the control API's mutations."""
 
     def __init__(self, *rows: Object) -> None:
         self.database = Database()
@@ -61,12 +61,12 @@ class MemoryStore:
         return result
 
     def complete(self, stack: str = "shop") -> None:
-        """End the update of a stack, as if all of its services were well."""
+        """Complete the stack's update as if all of its services were healthy."""
 
         def write(tx: Transaction) -> None:
-            found = tx.named(Stack, stack)
-            assert found is not None
-            stack_updates.complete(tx, found)
+            row = tx.named(Stack, stack)
+            assert row is not None
+            stack_updates.complete(tx, row)
 
         self.do(write)
 
@@ -75,7 +75,7 @@ class MemoryStore:
         return f"id{self._ids}"
 
     def call(self, how: Callable[..., T], tx: Transaction, request: object) -> T:
-        """Call one of the functions that change the database, with ids if it needs some."""
+        """Call a mutation, passing it an ID generator if it takes one."""
         sources = (self.new_id,) if "new_id" in inspect.signature(how).parameters else ()
         return how(tx, request, *sources)
 
@@ -107,31 +107,33 @@ class MemoryStore:
         return self.do(lambda tx: self.call(how, tx, kind(request_id="r", ref=ref)))
 
     def settle_update(self, name: str = "web") -> None:
-        """The update has ended, and no automatic rollback can follow."""
-        of = self.service(name)
-        assert of.update is not None
-        done = replace(of.update, state=UpdateState.COMPLETED)
-        self.do(lambda tx: tx.update(replace(of, update=done)))
+        """Mark the service's update as completed, so that no automatic rollback can follow."""
+        service = self.service(name)
+        assert service.update is not None
+        done = replace(service.update, state=UpdateState.COMPLETED)
+        self.do(lambda tx: tx.update(replace(service, update=done)))
 
     def give_up_release(self, spec: ServiceSpec) -> None:
-        """The service is updated to this spec and rolled back when one task has got it: that one
-        goes on until its turn comes."""
-        of = self.update(spec)
-        row = replace(task(), service_id=of.id, revision=of.revision)
+        """Update the service to `spec`, then roll it back once one task has the new spec.
+
+        That task keeps running until the rollback replaces it.
+        """
+        service = self.update(spec)
+        row = replace(task(), service_id=service.id, revision=service.revision)
         self.do(lambda tx: tx.create(row))
         request = RollbackServiceRequest(request_id="r", ref=spec.name)
         self.do(lambda tx: rollback_service(tx, request))
 
     def stop_tasks(self) -> None:
-        """The turn of all tasks has come."""
+        """Set the desired state of every task to SHUTDOWN."""
         for row in tuple(self.tables.all(Task)):
             stopping = replace(row, desired_state=DesiredState.SHUTDOWN)
             self.do(lambda tx, row=stopping: tx.update(row))
 
     def service(self, name: str = "web") -> Service:
-        found = self.tables.named(Service, name)
-        assert found is not None
-        return found
+        service = self.tables.named(Service, name)
+        assert service is not None
+        return service
 
     def content(self) -> list[Object]:
         kinds: tuple[type[Object], ...] = (Node, Service, Revision, Task, Stack)

@@ -1,4 +1,4 @@
-"""Calls that are gathered for the log."""
+"""Tests for batching calls into the audit log."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def caller(role: Role, name: str) -> Caller:
     return Caller(identity=identity, serial="1", expires_at_ns=1)
 
 
-def test_refused_calls_keep_no_others_out_of_the_audit_log() -> None:
+def test_denied_calls_do_not_crowd_out_allowed_calls() -> None:
     async def test(env: Env) -> None:
         store = Store(env)
         FakeRaft(store)
@@ -40,30 +40,32 @@ def test_refused_calls_keep_no_others_out_of_the_audit_log() -> None:
         await env.clock.sleep(1)
         rows = list(store.tables.all(AuditEntry))
         assert len([row for row in rows if row.refusal]) == audit.DENIED_LIMIT
-        done = Counter({row.subject: row.count for row in rows if not row.refusal})
-        assert done["web.1"] == 2
-        assert done["db.1"] == 1
-        assert done[audit.SEVERAL] == 2
-        assert done.total() == audit.ALLOWED_LIMIT + 3
+        allowed = Counter({row.subject: row.count for row in rows if not row.refusal})
+        assert allowed["web.1"] == 2
+        assert allowed["db.1"] == 1
+        assert allowed[audit.SEVERAL] == 2
+        assert allowed.total() == audit.ALLOWED_LIMIT + 3
 
     in_simulation(test)
 
 
-def test_a_refused_call_is_logged_with_its_subject() -> None:
+def test_denied_call_is_logged_with_its_subject() -> None:
     async def test(env: Env) -> None:
         store = Store(env)
         FakeRaft(store)
         log = AuditLog(env, store, LeaderClient(env, is_leader=True))
-        vera, why = caller(Role.VIEWER, "vera"), "not for viewers"
+        vera, reason = caller(Role.VIEWER, "vera"), "not for viewers"
         web, db = (codec.encode(RemoveRequest(request_id="1", ref=name)) for name in ("web", "db"))
-        log.record_denial(vera, f"{FORWARDED}skep.v1.Control/RemoveService", web, why)
-        log.record_denial(vera, "skep.v1.Control/RemoveStack", web, why)
-        log.record_denial(vera, "skep.v1.Control/RemoveStack", db, why)
-        log.record_denial(vera, "skep.v1.Control/RemoveTask", b"\xff", why)
-        log.record_denial(vera, "skep.v1.Control/Nothing", web, why)
+        log.record_denial(vera, f"{FORWARDED}skep.v1.Control/RemoveService", web, reason)
+        log.record_denial(vera, "skep.v1.Control/RemoveStack", web, reason)
+        log.record_denial(vera, "skep.v1.Control/RemoveStack", db, reason)
+        log.record_denial(vera, "skep.v1.Control/RemoveTask", b"\xff", reason)
+        log.record_denial(vera, "skep.v1.Control/Nothing", web, reason)
         await env.clock.sleep(1)
-        found = {row.call.rpartition("/")[2]: row.subject for row in store.tables.all(AuditEntry)}
-        assert found == {
+        subjects = {
+            row.call.rpartition("/")[2]: row.subject for row in store.tables.all(AuditEntry)
+        }
+        assert subjects == {
             "RemoveService": "web",
             "RemoveStack": audit.SEVERAL,
             "RemoveTask": "",

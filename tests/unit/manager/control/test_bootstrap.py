@@ -1,4 +1,4 @@
-"""The settings that a new cluster begins with."""
+"""Tests for the initial settings of a new cluster."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.unit.manager.control.memorystore import MemoryStore
 @pytest.mark.parametrize(
     ("engine", "use"), [(DOCKER, ProcessUse.ADMINS), (PROCESS, ProcessUse.DEPLOYERS)]
 )
-def test_where_containers_are_processes_are_for_admins(engine: str, use: ProcessUse) -> None:
+def test_processes_are_admin_only_if_default_engine_is_docker(engine: str, use: ProcessUse) -> None:
     config = ManagerConfig(
         cluster_id=ClusterId("c"),
         node_id=NodeId("m1"),

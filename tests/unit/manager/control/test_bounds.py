@@ -1,4 +1,4 @@
-"""Limits of the API, and what views leave out of the past."""
+"""Tests for API limits, and for past failures that service views ignore."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ RUN = RunSpec(args=("true",))
 
 
 @pytest.mark.parametrize("labels", [(("", "x"),), (("a b", "x"),), (("a", "\x1b[31m"),)])
-def test_a_label_that_can_not_be_shown_is_refused(labels: tuple[tuple[str, str], ...]) -> None:
+def test_unprintable_label_is_rejected(labels: tuple[tuple[str, str], ...]) -> None:
     with pytest.raises(Rejected):
         check_labels(labels, "labels")
 
@@ -46,13 +46,13 @@ def test_a_label_that_can_not_be_shown_is_refused(labels: tuple[tuple[str, str],
         ),
     ],
 )
-def test_amounts_out_of_bounds_are_refused(spec: TaskSpec, field: str) -> None:
+def test_out_of_range_values_are_rejected(spec: TaskSpec, field: str) -> None:
     with pytest.raises(Rejected) as caught:
         check_service(ServiceSpec(name="web", task=spec))
     assert caught.value.field == field
 
 
-def test_a_network_is_a_constraint_on_an_address() -> None:
+def test_node_ip_constraint_accepts_cidr() -> None:
     row = node()
     row = replace(row, description=replace(row.description, address="10.1.2.3"))
     assert is_met(parse_constraint("node.ip == 10.0.0.0/8"), row)
@@ -60,34 +60,36 @@ def test_a_network_is_a_constraint_on_an_address() -> None:
     assert not is_met(parse_constraint("node.ip == 11.0.0.0/8"), row)
 
 
-def test_a_request_id_is_not_used_for_another_request() -> None:
+def test_request_id_cannot_be_reused_for_different_request() -> None:
     tx = Transaction(Tables(), 1)
 
-    def ask(ref: str) -> Node:
+    def send(ref: str) -> Node:
         request = UpdateNodeRequest(request_id="r", ref=ref)
         return run_once(tx, "m", request, Node, node)
 
-    assert ask("n1") == ask("n1")
+    assert send("n1") == send("n1")
     with pytest.raises(Rejected, match="a different request"):
-        ask("n2")
+        send("n2")
     assert tx.get(IdempotencyRecord, "r") is not None
 
 
-def test_what_failed_under_an_older_spec_is_history() -> None:
+def test_failures_of_older_revisions_are_ignored() -> None:
     failed = TaskStatus(state=TaskState.FAILED, error="of old")
     old = task("t1", revision=1, status=failed, desired_state=DesiredState.SHUTDOWN)
     tables = Tables()
     tables.put(old)
-    now = replace(service("s1"), task_revision=2)
-    view = service_view(tables, now)
+    current = replace(service("s1"), task_revision=2)
+    view = service_view(tables, current)
     assert (view.given_up, view.problems) == (0, ())
-    view = service_view(tables, replace(now, task_revision=1))
+    view = service_view(tables, replace(current, task_revision=1))
     assert view.given_up == 1
     assert view.problems[0].text == "of old"
 
 
-def test_a_release_that_failed_beside_tasks_of_the_old_one_is_given_up() -> None:
-    """With start-first the old tasks go on, and the new ones aren't waited for any more."""
+def test_failed_update_is_given_up_while_old_tasks_run() -> None:
+    """With start-first, the old tasks keep running and nothing waits for the new ones any
+    longer.
+    """
     failed = TaskStatus(state=TaskState.FAILED, error="of new")
     tables = Tables()
     tables.put(task("t1", TaskState.RUNNING, revision=1, created_at_ns=1))
@@ -95,8 +97,8 @@ def test_a_release_that_failed_beside_tasks_of_the_old_one_is_given_up() -> None
         "t2", revision=2, status=failed, created_at_ns=2, desired_state=DesiredState.SHUTDOWN
     )
     tables.put(new)
-    now = replace(service("s1"), task_revision=2)
-    assert service_view(tables, now).given_up == 1
-    # One that was to replace a task whose node is back is no failure.
+    current = replace(service("s1"), task_revision=2)
+    assert service_view(tables, current).given_up == 1
+    # A failed replacement for a task on a node that has recovered does not count as a failure.
     tables.put(replace(new, revision=1))
-    assert service_view(tables, replace(now, task_revision=1)).given_up == 0
+    assert service_view(tables, replace(current, task_revision=1)).given_up == 0

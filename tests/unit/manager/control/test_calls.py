@@ -1,4 +1,4 @@
-"""Calls that share a stream end as they would alone."""
+"""Calls that share a stream behave the same as individual calls."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ SEEDS = range(10)
 
 
 class Manager:
-    """Handlers whose ends the test decides."""
+    """A manager with handlers that the test controls."""
 
     def __init__(self, process: SimNode) -> None:
         self.process = process
@@ -74,14 +74,14 @@ class Manager:
         raise Rejected("spec.name: empty", field="spec.name")
 
     async def cancel(self, data: bytes) -> bytes:
-        # As where it awaits what something else has cancelled.
+        # Simulate awaiting something that was canceled elsewhere.
         raise asyncio.CancelledError
 
     async def caller(self, data: bytes) -> bytes:
         caller = current_caller.get()
         assert caller is not None
-        by = "" if caller.forwarder is None else f" by {caller.forwarder.identity.name}"
-        return f"{caller.identity.name}{by}".encode()
+        suffix = "" if caller.forwarder is None else f" by {caller.forwarder.identity.name}"
+        return f"{caller.identity.name}{suffix}".encode()
 
     async def get_node(self, data: bytes) -> bytes:
         task = asyncio.current_task()
@@ -91,7 +91,7 @@ class Manager:
 
 
 def between(test: Callable[[World, Manager, Env], Awaitable[None]]) -> None:
-    """Run a test with a manager and a client's process, once per seed."""
+    """Run a test with a manager and a client process, once per seed."""
 
     async def scenario(world: World) -> None:
         manager = Manager(world.node("manager"))
@@ -107,19 +107,19 @@ def sharing(env: Env) -> Pipelined:
 
 
 async def pipelined(env: Env) -> Channel:
-    """A channel whose next calls share a stream."""
+    """Return a channel on which subsequent calls share a stream."""
     channel = sharing(env).channel(PORT)
     await channel.call(f"{CONTROL}Echo", b"", deadline_s=5.0)
     return channel
 
 
 async def failed(channel: Channel, method: str, deadline_s: float = 5.0) -> CallError:
-    with pytest.raises(CallError) as found:
+    with pytest.raises(CallError) as caught:
         await channel.call(f"{CONTROL}{method}", b"", deadline_s=deadline_s)
-    return found.value
+    return caught.value
 
 
-def test_a_call_that_waits_holds_up_none_behind_it() -> None:
+def test_slow_call_does_not_block_later_calls() -> None:
     async def test(world: World, manager: Manager, env: Env) -> None:
         channel = await pipelined(env)
         slow = env.spawn("slow", channel.call(f"{CONTROL}Wait", b"slow", deadline_s=5.0))
@@ -134,12 +134,12 @@ def test_a_call_that_waits_holds_up_none_behind_it() -> None:
     between(test)
 
 
-def test_errors_are_those_of_calls_on_their_own() -> None:
+def test_errors_match_those_of_individual_calls() -> None:
     async def test(world: World, manager: Manager, env: Env) -> None:
         channel = await pipelined(env)
-        refused = await failed(channel, "Refuse")
-        assert (refused.code, refused.message) == (Code.ABORTED, "changed since")
-        assert refused.details == {"version": "7"}
+        aborted = await failed(channel, "Refuse")
+        assert (aborted.code, aborted.message) == (Code.ABORTED, "changed since")
+        assert aborted.details == {"version": "7"}
         rejected = await failed(channel, "Reject")
         assert rejected.code is Code.INVALID_ARGUMENT
         assert rejected.details == {"field": "spec.name"}
@@ -150,25 +150,25 @@ def test_errors_are_those_of_calls_on_their_own() -> None:
     between(test)
 
 
-def test_a_client_has_so_many_calls_under_way_and_gets_all_its_answers() -> None:
+def test_in_flight_calls_are_limited_and_all_complete() -> None:
     async def test(world: World, manager: Manager, env: Env) -> None:
         channel = await pipelined(env)
-        wanted = [str(number).encode() for number in range(3 * CALLS_LIMIT)]
+        payloads = [str(number).encode() for number in range(3 * CALLS_LIMIT)]
         calls = [
             env.spawn("call", channel.call(f"{CONTROL}Wait", data, deadline_s=30.0))
-            for data in wanted
+            for data in payloads
         ]
         await env.clock.sleep(1.0)
         assert manager.under_way == CALLS_LIMIT
         manager.open_gate.set()
-        assert [await call for call in calls] == wanted
+        assert [await call for call in calls] == payloads
         assert manager.most_under_way == CALLS_LIMIT
         await channel.close()
 
     between(test)
 
 
-def test_calls_whose_manager_dies_have_an_unknown_result() -> None:
+def test_manager_crash_fails_in_flight_calls_with_unknown() -> None:
     async def test(world: World, manager: Manager, env: Env) -> None:
         channel = await pipelined(env)
         lost = env.spawn("lost", failed(channel, "Wait"))
@@ -184,13 +184,13 @@ def test_calls_whose_manager_dies_have_an_unknown_result() -> None:
     between(test)
 
 
-def test_a_stream_ends_when_the_certificate_that_opened_it_does() -> None:
+def test_stream_closes_when_its_certificate_expires() -> None:
     async def test(world: World, manager: Manager, env: Env) -> None:
         channel = await pipelined(env)
         assert await channel.call(f"{CONTROL}Echo", b"1", deadline_s=5.0) == b"1"
         manager.has_expired = True
         assert (await failed(channel, "Echo")).code is Code.UNKNOWN
-        # Further attempts learn the reason, unless their connection breaks as well.
+        # Later attempts get the reason, unless their connection also breaks.
         codes = [(await failed(channel, "Echo")).code for _ in range(10)]
         assert Code.PERMISSION_DENIED in codes
         manager.has_expired = False
@@ -200,7 +200,7 @@ def test_a_stream_ends_when_the_certificate_that_opened_it_does() -> None:
     between(test)
 
 
-def test_a_call_has_its_deadline_and_the_others_theirs() -> None:
+def test_each_call_has_its_own_deadline() -> None:
     async def test(world: World, manager: Manager, env: Env) -> None:
         channel = await pipelined(env)
         assert (await failed(channel, "Wait", 0.2)).code is Code.DEADLINE_EXCEEDED
@@ -211,7 +211,7 @@ def test_a_call_has_its_deadline_and_the_others_theirs() -> None:
     between(test)
 
 
-def test_a_manager_is_rid_of_the_calls_of_a_client_that_is_gone() -> None:
+def test_manager_cancels_calls_of_disconnected_client() -> None:
     async def test(world: World, manager: Manager, env: Env) -> None:
         channel = await pipelined(env)
         lost = env.spawn("lost", failed(channel, "Wait"))
@@ -224,7 +224,7 @@ def test_a_manager_is_rid_of_the_calls_of_a_client_that_is_gone() -> None:
 
 
 @pytest.mark.parametrize("link_is", ["served", "unknown", "silent"])
-def test_the_stream_takes_another_way_where_the_manager_serves_it(link_is: str) -> None:
+def test_stream_uses_link_transport_if_manager_serves_it(link_is: str) -> None:
     async def test(world: World, manager: Manager, env: Env) -> None:
         link = Manager(world.node("link"))
 
@@ -250,7 +250,7 @@ def test_the_stream_takes_another_way_where_the_manager_serves_it(link_is: str) 
 
 
 @pytest.mark.parametrize(("machine", "seen"), [("m2", b"anna by m2"), ("w1", b"w1")])
-def test_only_managers_forward_calls_of_others(machine: str, seen: bytes) -> None:
+def test_only_managers_can_forward_calls_for_other_callers(machine: str, seen: bytes) -> None:
     async def scenario(world: World) -> None:
         await Manager(world.node("manager")).start()
         channel = await pipelined(world.node(machine).boot())
@@ -262,12 +262,12 @@ def test_only_managers_forward_calls_of_others(machine: str, seen: bytes) -> Non
     simulate("calls", scenario, 0)
 
 
-def test_the_first_call_to_a_manager_goes_alone_and_all_others_share_a_stream() -> None:
+def test_calls_after_the_first_share_a_stream() -> None:
     async def test(world: World, manager: Manager, env: Env) -> None:
         async with client.connect([PORT], env=replace(env, transport=sharing(env))) as cluster:
             for _ in range(4):
-                found: Node = await cluster.nodes.get("w1")
-                assert found.name == "w1"
+                row: Node = await cluster.nodes.get("w1")
+                assert row.name == "w1"
         assert manager.shared == [False, True, True, True]
 
     between(test)

@@ -1,4 +1,4 @@
-"""The API round the cores: request ids, forwarding, and errors that say what was done."""
+"""Tests for the control API's handlers: request IDs, forwarding, and error codes."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ CREATE, GET, LIST = "CreateService", "GetService", "ListServices"
 
 @dataclass
 class FakeDispatcher:
-    """What netproxies have applied."""
+    """A dispatcher that reports what the netproxies have applied."""
 
     is_applied: bool = True
     problems: tuple[Problem, ...] = ()
@@ -61,7 +61,7 @@ class FakeDispatcher:
 
 
 class Setup:
-    """One manager's API."""
+    """The control API of one manager."""
 
     def __init__(self, env: Env) -> None:
         self.env = env
@@ -80,18 +80,18 @@ class Setup:
         return await self.ask(CREATE, request, Service)
 
     async def uncommitted(self, request_id: str, **spec: Any) -> bytes:
-        """The command that would create a service."""
-        late: list[bytes] = []
+        """Return the Raft command that would create a service, without committing it."""
+        commands: list[bytes] = []
 
-        def lost_sight_of(command: bytes) -> None:
-            late.append(command)
+        def drop_proposal(command: bytes) -> None:
+            commands.append(command)
             raise ProposalUnknown("no word in time")
 
-        self.raft.fates = [lost_sight_of]
+        self.raft.fates = [drop_proposal]
         with pytest.raises(CallError) as caught:
             await self.create(request_id, **spec)
         assert caught.value.code is Code.UNKNOWN
-        return late[0]
+        return commands[0]
 
 
 def with_setup(body: Callable[[Setup], Awaitable[None]]) -> None:
@@ -101,41 +101,41 @@ def with_setup(body: Callable[[Setup], Awaitable[None]]) -> None:
     in_simulation(run)
 
 
-def test_a_mutation_answers_with_the_object_as_it_was_committed() -> None:
+def test_mutation_returns_committed_object() -> None:
     async def body(setup: Setup) -> None:
-        of = await setup.create("r1")
+        created = await setup.create("r1")
         [row] = setup.store.tables.all(Service)
-        # On the wire, ports that aren't allocated yet look like no ports.
-        assert of == row
-        assert of.version == 1
+        # On the wire, unallocated ports are indistinguishable from no ports.
+        assert created == row
+        assert created.version == 1
 
     with_setup(body)
 
 
-def test_a_retry_gets_the_same_answer_and_does_nothing_twice() -> None:
+def test_retry_is_idempotent() -> None:
     async def body(setup: Setup) -> None:
         first = await setup.create("r1")
         assert await setup.create("r1") == first
         request = DeployStackRequest(
             request_id="r2", spec=StackSpec(name="shop", services=(service_spec("shop_a"),))
         )
-        done = [await setup.ask("DeployStack", request, DeployStackResponse) for _ in range(2)]
-        assert done[0] == done[1]
-        assert done[0].created == ("shop_a",)
-        gone = [
+        deploys = [await setup.ask("DeployStack", request, DeployStackResponse) for _ in range(2)]
+        assert deploys[0] == deploys[1]
+        assert deploys[0].created == ("shop_a",)
+        removals = [
             await setup.ask(
                 "RemoveService", RemoveRequest(request_id="r3", ref="web"), RemoveResponse
             )
             for _ in range(2)
         ]
-        assert gone[0] == gone[1]
+        assert removals[0] == removals[1]
         assert len(setup.raft.commands) == 3
         assert setup.store.tables.count(IdempotencyRecord) == 3
 
     with_setup(body)
 
 
-def test_a_retry_after_an_unknown_outcome_finds_out() -> None:
+def test_retry_after_unknown_outcome_returns_committed_result() -> None:
     async def body(setup: Setup) -> None:
         command = await setup.uncommitted("r1")
         setup.raft.fates = [lambda _: cast(None, setup.raft.commit(command))]
@@ -145,7 +145,7 @@ def test_a_retry_after_an_unknown_outcome_finds_out() -> None:
     with_setup(body)
 
 
-def test_an_error_is_not_kept_so_a_retry_may_succeed() -> None:
+def test_errors_are_not_stored_so_retry_can_succeed() -> None:
     async def body(setup: Setup) -> None:
         with pytest.raises(Rejected):
             await setup.create("r1", replicas=-1)
@@ -154,7 +154,7 @@ def test_an_error_is_not_kept_so_a_retry_may_succeed() -> None:
     with_setup(body)
 
 
-def test_a_request_id_belongs_to_one_intention() -> None:
+def test_request_id_is_required_and_cannot_be_reused() -> None:
     async def body(setup: Setup) -> None:
         await setup.create("r1")
         with pytest.raises(Rejected, match="was already used for") as caught:
@@ -176,7 +176,7 @@ def test_a_request_id_belongs_to_one_intention() -> None:
         (ProposalsFull("full"), Code.RESOURCE_EXHAUSTED),
     ],
 )
-def test_what_raft_says_has_a_code_of_its_own(error: Exception, code: Code) -> None:
+def test_raft_errors_map_to_status_codes(error: Exception, code: Code) -> None:
     async def body(setup: Setup) -> None:
         def fail(_: bytes) -> None:
             raise error
@@ -190,27 +190,27 @@ def test_what_raft_says_has_a_code_of_its_own(error: Exception, code: Code) -> N
     with_setup(body)
 
 
-def test_a_follower_passes_calls_on_once_and_unchanged() -> None:
+def test_follower_forwards_calls_once_and_unchanged() -> None:
     async def body(setup: Setup) -> None:
         setup.leader.is_leader = False
         setup.leader.address = "127.0.0.2:1"
-        of = _on_another()
-        asked = []
+        remote = _on_another()
+        received = []
 
         async def create(data: bytes) -> bytes:
-            asked.append(data)
-            return codec.encode(of)
+            received.append(data)
+            return codec.encode(remote)
 
         handlers = {"forwarded/skep.v1.Control/CreateService": create}
         listener = await other_manager(setup.env, setup.leader.address, handlers)
         request = CreateServiceRequest(request_id="r1", spec=service_spec())
-        assert await setup.ask(CREATE, request, Service) == of
-        assert asked == [codec.encode(request)]
-        # A call that was passed on is never passed on again.
+        assert await setup.ask(CREATE, request, Service) == remote
+        assert received == [codec.encode(request)]
+        # A forwarded call is never forwarded again.
         with pytest.raises(CallError) as caught:
             await setup.ask(CREATE, request, Service, prefix=FORWARDED)
         assert caught.value.code is Code.UNAVAILABLE
-        assert len(asked) == 1
+        assert len(received) == 1
         await setup.leader.close()
         await listener.close()
 
@@ -221,20 +221,20 @@ def _on_another() -> Service:
     return Service(id=ServiceId("s9"), name="web", spec=service_spec(), version=4, ports=())
 
 
-def test_without_a_leader_only_stale_reads_are_answered() -> None:
+def test_only_stale_reads_succeed_without_leader() -> None:
     async def body(setup: Setup) -> None:
         await setup.create("r1")
         setup.leader.is_leader = False
         with pytest.raises(CallError) as caught:
             await setup.ask(GET, GetRequest(ref="web"), ServiceView)
         assert caught.value.code is Code.UNAVAILABLE
-        seen = await setup.ask(GET, GetRequest(ref="web", allow_stale=True), ServiceView)
-        assert seen.service.name == "web"
+        view = await setup.ask(GET, GetRequest(ref="web", allow_stale=True), ServiceView)
+        assert view.service.name == "web"
 
     with_setup(body)
 
 
-def test_a_read_without_a_quorum_is_no_answer() -> None:
+def test_read_fails_without_quorum() -> None:
     async def body(setup: Setup) -> None:
         async def no_majority(*, deadline_s: float) -> int:
             raise NotLeader(None, "no majority has answered")
@@ -246,24 +246,24 @@ def test_a_read_without_a_quorum_is_no_answer() -> None:
     with_setup(body)
 
 
-def test_services_are_there_once_every_netproxy_knows() -> None:
+def test_service_converges_once_all_netproxies_applied_it() -> None:
     async def body(setup: Setup) -> None:
-        of = await setup.create("r1", replicas=0)
-        filled = with_ports(of)
-        await setup.store.update(lambda tx: tx.update(filled))
-        for is_known in (False, True):
-            setup.dispatcher.is_applied = is_known
-            seen = await setup.ask(LIST, ListServicesRequest(), ListServicesResponse)
-            assert [each.is_converged for each in seen.services] == [is_known]
+        created = await setup.create("r1", replicas=0)
+        allocated = with_ports(created)
+        await setup.store.update(lambda tx: tx.update(allocated))
+        for is_applied in (False, True):
+            setup.dispatcher.is_applied = is_applied
+            response = await setup.ask(LIST, ListServicesRequest(), ListServicesResponse)
+            assert [view.is_converged for view in response.services] == [is_applied]
 
     with_setup(body)
 
 
-def test_a_port_that_a_node_cannot_open_is_a_problem_of_its_service() -> None:
+def test_port_bind_failure_is_reported_as_service_problem() -> None:
     async def body(setup: Setup) -> None:
-        of = await setup.create("r1", replicas=0)
-        filled = with_ports(of)
-        await setup.store.update(lambda tx: tx.update(filled))
+        created = await setup.create("r1", replicas=0)
+        allocated = with_ports(created)
+        await setup.store.update(lambda tx: tx.update(allocated))
         setup.dispatcher.problems = (Problem(text="port 80: Address already in use"),)
         (view,) = (await setup.ask(LIST, ListServicesRequest(), ListServicesResponse)).services
         assert not view.is_converged
@@ -272,13 +272,13 @@ def test_a_port_that_a_node_cannot_open_is_a_problem_of_its_service() -> None:
     with_setup(body)
 
 
-def test_clients_that_list_at_once_share_a_list(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pauses, "MAX_BUSY_S", -1.0)  # Each service takes a turn of its own.
+def test_concurrent_list_calls_share_one_result(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(pauses, "MAX_BUSY_S", -1.0)  # Yield to the event loop after each service.
 
     async def body(setup: Setup) -> None:
         def five_clients() -> list[asyncio.Task[ListServicesResponse]]:
-            asked = (setup.ask(LIST, ListServicesRequest(), ListServicesResponse) for _ in range(5))
-            return [setup.env.spawn("client", each) for each in asked]
+            calls = (setup.ask(LIST, ListServicesRequest(), ListServicesResponse) for _ in range(5))
+            return [setup.env.spawn("client", call) for call in calls]
 
         for number in range(3):
             await setup.create(f"r{number}", name=f"s{number}", replicas=0)
@@ -286,7 +286,7 @@ def test_clients_that_list_at_once_share_a_list(monkeypatch: pytest.MonkeyPatch)
         first = five_clients()
         while not setup.dispatcher.seen:
             await setup.env.clock.sleep(0.0)
-        # The list that has begun lacks this one, so it isn't for those who ask now.
+        # The list in progress is missing this service, so later callers must not get it.
         setup.raft.commit(command)
         later = five_clients()
         assert {len((await client).services) for client in first} == {3}
@@ -300,7 +300,7 @@ def with_ports(of: Service) -> Service:
     return replace_row(of, ports=())
 
 
-# Calls that other parts of a manager serve.
+# Methods that other manager components serve.
 ELSEWHERE = frozenset(
     [
         "AddManager",
@@ -317,7 +317,7 @@ ELSEWHERE = frozenset(
 )
 
 
-def test_every_method_has_a_handler_and_its_forwarded_twin() -> None:
+def test_every_method_has_direct_and_forwarded_handler() -> None:
     async def body(setup: Setup) -> None:
         plain = {name for name in setup.handlers if not name.startswith(FORWARDED)}
         assert setup.handlers.keys() - plain == {FORWARDED + name for name in plain}
@@ -332,7 +332,7 @@ def test_every_method_has_a_handler_and_its_forwarded_twin() -> None:
     with_setup(body)
 
 
-def test_bytes_that_are_no_request_are_refused() -> None:
+def test_malformed_request_is_rejected() -> None:
     async def body(setup: Setup) -> None:
         for handler in setup.handlers.values():
             with pytest.raises(Rejected, match="not a "):

@@ -1,4 +1,4 @@
-"""Which nodes' disks a deploy warns about."""
+"""Tests for the low disk space warnings of a deploy."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def low(name: str) -> Node:
     return replace(row, description=replace(row.description, disk_warning="it is 90% full"))
 
 
-def test_a_deploy_names_nodes_that_run_the_stack_or_could_get_a_new_service() -> None:
+def test_deploy_warns_about_nodes_that_run_or_may_run_the_stack() -> None:
     running = replace(task("t1"), node_id=NodeId("n1"))
     store = MemoryStore(low("n1"), low("n2"), node("n3"), running)
     spec = ServiceSpec(name=running.service_name, task=TaskSpec(run=RunSpec(command=("x",))))

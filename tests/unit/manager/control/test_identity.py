@@ -1,4 +1,4 @@
-"""The calls by which nodes become managers, against those that take it back."""
+"""Tests for the identity service: joining, leaving, and races between promotion and demotion."""
 
 from __future__ import annotations
 
@@ -47,7 +47,9 @@ DEADLINE_S = 60.0
 
 
 class Raft(FakeRaft):
-    """With members, which it changes at once. A manager that is added waits for `let_in`."""
+    """A fake Raft that changes membership immediately, except that additions wait for
+    `allow_add`.
+    """
 
     def __init__(self, store: Store) -> None:
         super().__init__(store)
@@ -64,7 +66,7 @@ class Raft(FakeRaft):
 
 
 class LateClock(LoopClock):
-    """A clock whose time of day is behind."""
+    """A clock with a wall time that lags by `behind_ns`."""
 
     behind_ns = 0
 
@@ -73,7 +75,7 @@ class LateClock(LoopClock):
 
 
 class Manager:
-    """The service of a leader, and a node that is to be a manager."""
+    """A leader's identity service, with a node that is being promoted to manager."""
 
     def __init__(self) -> None:
         self.clock = LateClock()
@@ -111,26 +113,28 @@ class Manager:
         return await self.call(Role.WORKER, "n2", "BecomeManager", request)
 
 
-def test_a_cluster_in_the_relay_plane_accepts_no_other_machine() -> None:
+def test_relay_data_plane_rejects_joins_from_other_machines() -> None:
     async def test() -> None:
         manager = Manager()
-        here = node("n1")
-        manager.rows += (replace(here, description=replace(here.description, plane="relay")),)
+        local_node = node("n1")
+        manager.rows += (
+            replace(local_node, description=replace(local_node.description, plane="relay")),
+        )
         await manager.begin()
         key = certificates.public_key(certificates.new_key())
-        there = JoinRequest(public_key=key, name="n3", address="192.0.2.3")
+        remote_join = JoinRequest(public_key=key, name="n3", address="192.0.2.3")
         with pytest.raises(
             CallError, match="the relay data plane, which supports only a single machine"
         ):
-            await manager.call(Role.JOIN_WORKER, "", "Join", there)
+            await manager.call(Role.JOIN_WORKER, "", "Join", remote_join)
         assert manager.store.tables.named(Node, "n3") is None
-        await manager.call(Role.JOIN_WORKER, "", "Join", replace(there, address="127.32.0.3"))
+        await manager.call(Role.JOIN_WORKER, "", "Join", replace(remote_join, address="127.32.0.3"))
         assert manager.store.tables.named(Node, "n3") is not None
 
     asyncio.run(test())
 
 
-def test_a_join_token_with_a_life_ends_and_is_replaced_when_it_is_asked_for() -> None:
+def test_expired_join_token_is_replaced_on_request() -> None:
     async def test() -> None:
         manager = Manager()
         await manager.begin()
@@ -164,17 +168,17 @@ def names(of: Members) -> list[str]:
     return [member.node_id for member in of.members]
 
 
-def test_a_node_that_is_demoted_while_it_becomes_a_manager_is_none() -> None:
+def test_demotion_during_promotion_removes_raft_member() -> None:
     async def test() -> None:
         manager = Manager()
         await manager.begin()
-        becoming = asyncio.ensure_future(manager.become_manager())
+        promotion = asyncio.ensure_future(manager.become_manager())
         await manager.raft.asked.wait()
         demote = SetNodeRoleRequest(ref="n2", role=NodeRole.WORKER)
         await manager.call(Role.ADMIN, "admin", "SetNodeRole", demote)
         manager.raft.let_in.set()
         with pytest.raises(CallError, match="demoted or removed while it was being promoted"):
-            await becoming
+            await promotion
         assert names(manager.raft.members) == ["n1"]
         assert manager.store.tables.get(Revocation, "manager/n2") is not None
 
@@ -185,21 +189,23 @@ def test_a_node_that_is_demoted_while_it_becomes_a_manager_is_none() -> None:
     asyncio.run(bounded())
 
 
-def test_a_node_that_becomes_a_manager_just_before_it_is_demoted_is_none() -> None:
+def test_promotion_during_demotion_removes_raft_member() -> None:
     async def test() -> None:
         manager = Manager()
         await manager.begin()
         store: Any = manager.store
         update = store.update
 
-        async def late(write: Any, **more: Any) -> Any:
-            """The node comes between the removal of its members and what is written of it."""
+        async def promote_then_update(write: Any, **more: Any) -> Any:
+            """Promote the node after its Raft members are removed but before the demotion is
+            written.
+            """
             store.update = update
             manager.raft.let_in.set()
             await asyncio.create_task(manager.become_manager())
             return await update(write, **more)
 
-        store.update = late
+        store.update = promote_then_update
         demote = SetNodeRoleRequest(ref="n2", role=NodeRole.WORKER)
         await manager.call(Role.ADMIN, "admin", "SetNodeRole", demote)
         assert names(manager.raft.members) == ["n1"]
@@ -211,23 +217,23 @@ def test_a_node_that_becomes_a_manager_just_before_it_is_demoted_is_none() -> No
     asyncio.run(bounded())
 
 
-def test_a_node_knows_that_it_is_a_manager_before_the_dispatcher_has_recorded_it() -> None:
-    """Or `skep leave` right after `skep join` would leave the manager behind."""
+def test_own_node_shows_promotion_before_dispatcher_records_it() -> None:
+    """Otherwise `skep leave` right after `skep join` would leave the Raft member behind."""
 
     async def test() -> None:
         manager = Manager()
         await manager.begin()
         manager.raft.let_in.set()
         await manager.become_manager()
-        answer = await manager.call(Role.WORKER, "n2", "GetOwnNode", GetOwnNodeRequest())
-        assert codec.decode(Node, answer).control_address == "10.0.0.2:7400"
+        response = await manager.call(Role.WORKER, "n2", "GetOwnNode", GetOwnNodeRequest())
+        assert codec.decode(Node, response).control_address == "10.0.0.2:7400"
 
     asyncio.run(test())
 
 
 @pytest.mark.parametrize("next_step", ["leave", "remove"])
-def test_a_demoted_manager_can_go_at_once(next_step: str) -> None:
-    """The dispatcher records the managers only later, at its next tick."""
+def test_demoted_manager_can_leave_immediately(next_step: str) -> None:
+    """The dispatcher does not record the managers until its next tick."""
 
     async def test() -> None:
         manager = Manager()
@@ -235,8 +241,8 @@ def test_a_demoted_manager_can_go_at_once(next_step: str) -> None:
         manager.raft.let_in.set()
         await manager.become_manager()
         rows = [
-            ManagerRow(NodeId(each.node_id), each.name, "a:1")
-            for each in manager.raft.members.members
+            ManagerRow(NodeId(member.node_id), member.name, "a:1")
+            for member in manager.raft.members.members
         ]
         await manager.store.update(lambda tx: record_managers(tx, rows))
         demote = SetNodeRoleRequest(ref="n2", role=NodeRole.WORKER)
@@ -251,12 +257,12 @@ def test_a_demoted_manager_can_go_at_once(next_step: str) -> None:
     asyncio.run(test())
 
 
-def test_a_node_takes_the_only_content_of_a_volume_along_by_force_alone() -> None:
+def test_leaving_with_only_copy_of_volume_requires_force() -> None:
     async def test() -> None:
         manager = Manager()
         await manager.begin()
-        place = VolumeLocation(service_name="db", slot=1, node_id=NodeId("n2"))
-        volume = Volume(id=VolumeId("v1"), name="data", locations=(place,))
+        location = VolumeLocation(service_name="db", slot=1, node_id=NodeId("n2"))
+        volume = Volume(id=VolumeId("v1"), name="data", locations=(location,))
         await manager.store.update(lambda tx: tx.create(volume))
         for method in ("CheckLeave", "Leave"):
             with pytest.raises(CallError, match="only copy of volumes data \\(used by db\\)"):
@@ -265,14 +271,14 @@ def test_a_node_takes_the_only_content_of_a_volume_along_by_force_alone() -> Non
         assert manager.store.tables.get(Node, "n2") is not None
         await manager.call(Role.WORKER, "n2", "Leave", LeaveRequest(force=True))
         assert manager.store.tables.get(Node, "n2") is None
-        found = manager.store.tables.get(Volume, "v1")
-        assert found is not None
-        assert [(lost.service_name, lost.slot) for lost in found.lost] == [("db", 1)]
+        stored = manager.store.tables.get(Volume, "v1")
+        assert stored is not None
+        assert [(lost.service_name, lost.slot) for lost in stored.lost] == [("db", 1)]
 
     asyncio.run(test())
 
 
-def test_a_node_interrupts_a_running_job_by_force_alone() -> None:
+def test_leaving_with_running_job_requires_force() -> None:
     async def test() -> None:
         manager = Manager()
         await manager.begin()
@@ -289,36 +295,36 @@ def test_a_node_interrupts_a_running_job_by_force_alone() -> None:
     asyncio.run(test())
 
 
-def test_a_count_rotates_the_root_once() -> None:
-    """Clients of Docker's API send the same settings again and again."""
+def test_root_is_rotated_once_per_count() -> None:
+    """Docker API clients send the same settings repeatedly."""
 
     async def test() -> None:
         manager = Manager()
         await manager.begin()
 
-        async def rotated(count: int) -> int:
-            """The authority's state after a request."""
+        async def rotate(count: int) -> int:
+            """Request a rotation and return the CA's serial."""
             request = RotateRootRequest(count=count)
             await manager.call(Role.ADMIN, "admin", "RotateRoot", request)
             (row,) = manager.store.tables.all(Authority)
-            # As if all nodes had their new certificates.
+            # Finish the rotation, as if all nodes had their new certificates.
             await manager.store.update(lambda tx: tx.update(replace(row, cross_signed=b"")))
             return row.serial
 
-        assert [await rotated(count) for count in (1, 1, 2, 2, 0, 2, 1)] == [2, 2, 3, 3, 4, 4, 5]
+        assert [await rotate(count) for count in (1, 1, 2, 2, 0, 2, 1)] == [2, 2, 3, 3, 4, 4, 5]
 
     asyncio.run(test())
 
 
-def test_a_leader_whose_clock_is_years_behind_issues_no_expired_certificates() -> None:
+def test_leader_with_lagging_clock_does_not_issue_expired_certificates() -> None:
     async def test() -> None:
         manager = Manager()
         await manager.begin()
-        # The database remembers a later time than the clock shows.
+        # The store has recorded a later time than the clock shows.
         manager.clock.behind_ns = 3 * 365 * certificates.DAY_S * SECOND_NS
         manager.raft.let_in.set()
-        answer = codec.decode(BecomeManagerResponse, await manager.become_manager())
-        assert answer.identity.expires_at_ns > time.time_ns()
+        response = codec.decode(BecomeManagerResponse, await manager.become_manager())
+        assert response.identity.expires_at_ns > time.time_ns()
 
     async def bounded() -> None:
         async with asyncio.timeout(DEADLINE_S):

@@ -1,4 +1,4 @@
-"""Lists of managers, and calls that change the membership."""
+"""Tests for listing managers and changing the Raft membership."""
 
 from __future__ import annotations
 
@@ -53,14 +53,14 @@ FIGURES = ManagerMetrics(
 )
 
 
-def test_percentiles_of_latencies() -> None:
+def test_latency_percentiles() -> None:
     assert percentile_ns((), 0.5) == 0
     syncs = [milliseconds / 1000 for milliseconds in range(1, 101)]
-    found = [percentile_ns(syncs, share) // 1_000_000 for share in (0.5, 0.99, 1.0)]
-    assert found == [51, 100, 100]
+    percentiles_ms = [percentile_ns(syncs, quantile) // 1_000_000 for quantile in (0.5, 0.99, 1.0)]
+    assert percentiles_ms == [51, 100, 100]
 
 
-def test_the_leader_knows_what_one_that_is_away_lacks() -> None:
+def test_leader_reports_lag_of_unreachable_manager() -> None:
     behind = replace(FIGURES, last_index=90)
     progress = {2: Progress(95, is_reachable=True), 3: Progress(40, is_reachable=False)}
     rows = manager_views(THREE, 1, {1: FIGURES, 2: behind}, progress)
@@ -73,7 +73,7 @@ def test_the_leader_knows_what_one_that_is_away_lacks() -> None:
     assert manager_views(THREE, 1, {1: FIGURES}, never_seen)[2].lag is None
 
 
-def test_without_a_leader_each_is_as_it_says_itself() -> None:
+def test_without_leader_views_use_self_reported_metrics() -> None:
     rows = manager_views(THREE, None, {2: FIGURES}, None)
     assert [row.is_reachable for row in rows] == [False, True, False]
     assert [row.lag for row in rows] == [None, 0, None]
@@ -81,7 +81,7 @@ def test_without_a_leader_each_is_as_it_says_itself() -> None:
 
 @dataclass
 class FakeRaft:
-    """A leader of three; changes end as `fate` says."""
+    """The leader of three managers. Membership changes raise `error` if it is set."""
 
     members: Members = THREE
     me: int = 1
@@ -115,7 +115,7 @@ class FakeRaft:
 
 
 class Setup:
-    """One manager's calls."""
+    """The membership handlers of one manager."""
 
     def __init__(self, env: Env) -> None:
         self.raft, self.leader = FakeRaft(), LeaderClient(env, is_leader=True)
@@ -150,12 +150,12 @@ ADD = AddManagerRequest(
         (ProposalUnknown("no word in time"), Code.UNKNOWN),
     ],
 )
-def test_how_a_change_ends_badly(fate: Exception, code: Code) -> None:
+def test_membership_change_errors_map_to_status_codes(fate: Exception, code: Code) -> None:
     async def body(env: Env) -> None:
         setup = Setup(env)
         setup.raft.fate = fate
         assert (await setup.refused("RemoveManager", RemoveManagerRequest(raft_id=2))).code is code
-        # The transport reports this as UNAVAILABLE, and the client asks the next leader.
+        # The transport reports this as UNAVAILABLE, and the client retries with the next leader.
         setup.raft.fate = NotLeader(2)
         with pytest.raises(NotLeader):
             await setup.call("RemoveManager", RemoveManagerRequest(raft_id=1))
@@ -163,21 +163,21 @@ def test_how_a_change_ends_badly(fate: Exception, code: Code) -> None:
     in_simulation(body)
 
 
-def test_what_a_new_manager_must_not_be() -> None:
+def test_add_manager_rejects_invalid_address_and_duplicate_name() -> None:
     async def body(env: Env) -> None:
         setup = Setup(env)
         setup.store.tables.put(replace(node(), id=NodeId("w1"), name="w1"))
-        wrong = replace(ADD, control_address="example.com:1")
-        assert (await setup.refused("AddManager", wrong)).code is Code.INVALID_ARGUMENT
-        taken = replace(ADD, name="w1")
-        assert (await setup.refused("AddManager", taken)).code is Code.ALREADY_EXISTS
-        await setup.call("AddManager", replace(taken, node_id=NodeId("w1")))
+        invalid = replace(ADD, control_address="example.com:1")
+        assert (await setup.refused("AddManager", invalid)).code is Code.INVALID_ARGUMENT
+        duplicate = replace(ADD, name="w1")
+        assert (await setup.refused("AddManager", duplicate)).code is Code.ALREADY_EXISTS
+        await setup.call("AddManager", replace(duplicate, node_id=NodeId("w1")))
         assert setup.raft.done == ["w1"]
 
     in_simulation(body)
 
 
-def test_the_name_of_a_removed_manager_is_free_at_once() -> None:
+def test_name_of_removed_manager_is_reusable_immediately() -> None:
     async def body(env: Env) -> None:
         setup = Setup(env)
         m2 = ManagerRow(NodeId("m2"), "m2", M1)
@@ -188,15 +188,15 @@ def test_the_name_of_a_removed_manager_is_free_at_once() -> None:
         for raft_id in (2, 3):
             await setup.call("RemoveManager", RemoveManagerRequest(raft_id=raft_id))
         # A node that runs tasks stays a worker.
-        [left] = setup.store.tables.all(Node)
-        assert (left.name, left.role) == ("m3", NodeRole.WORKER)
+        [remaining] = setup.store.tables.all(Node)
+        assert (remaining.name, remaining.role) == ("m3", NodeRole.WORKER)
         await setup.call("AddManager", replace(ADD, name="m2"))
 
     in_simulation(body)
 
 
-def test_the_name_of_a_manager_that_was_given_up_is_free_at_once() -> None:
-    """After `cluster recover`, the leader removes the rows of lost managers a little later."""
+def test_name_of_lost_manager_is_reusable_immediately() -> None:
+    """After `cluster recover`, the leader removes the rows of lost managers only after a delay."""
 
     async def body(env: Env) -> None:
         setup = Setup(env)
@@ -209,46 +209,46 @@ def test_the_name_of_a_manager_that_was_given_up_is_free_at_once() -> None:
     in_simulation(body)
 
 
-def test_only_a_reachable_manager_is_made_the_leader() -> None:
+def test_leadership_is_transferred_only_to_reachable_manager() -> None:
     async def body(env: Env) -> None:
         setup = Setup(env)
         setup.raft.reachable = {3}
-        why = await setup.refused("TransferLeadership", TransferLeadershipRequest(raft_id=2))
-        assert (why.code, why.message) == (
+        error = await setup.refused("TransferLeadership", TransferLeadershipRequest(raft_id=2))
+        assert (error.code, error.message) == (
             Code.FAILED_PRECONDITION,
             "cannot transfer leadership to m2: the manager is unreachable",
         )
         for to in (1, 3, None):
             await setup.call("TransferLeadership", TransferLeadershipRequest(raft_id=to))
-        assert setup.raft.done == [3, None], "it leads already"
+        assert setup.raft.done == [3, None], "manager 1 is already the leader"
 
     in_simulation(body)
 
 
-def test_others_pass_calls_to_the_leader_and_say_themselves_how_managers_are_without_one() -> None:
+def test_follower_forwards_to_leader_and_lists_managers_without_one() -> None:
     async def body(env: Env) -> None:
-        leader, other = Setup(env), Setup(env)
-        other.leader.is_leader = other.raft.is_leader = False
-        other.raft.me, other.raft.leader = 2, None
-        unreachable = await other.refused("RemoveManager", RemoveManagerRequest(raft_id=3))
+        leader, follower = Setup(env), Setup(env)
+        follower.leader.is_leader = follower.raft.is_leader = False
+        follower.raft.me, follower.raft.leader = 2, None
+        unreachable = await follower.refused("RemoveManager", RemoveManagerRequest(raft_id=3))
         assert unreachable.code is Code.UNAVAILABLE
         listener = await other_manager(env, M1, leader.managers.handlers())
-        other.leader.address = M1
-        await other.call("RemoveManager", RemoveManagerRequest(raft_id=3))
+        follower.leader.address = M1
+        await follower.call("RemoveManager", RemoveManagerRequest(raft_id=3))
         assert leader.raft.done == [3]
 
-        async def listed() -> ListManagersResponse:
-            answer = await other.call("ListManagers", ListManagersRequest())
-            return codec.decode(ListManagersResponse, answer)
+        async def list_managers() -> ListManagersResponse:
+            response = await follower.call("ListManagers", ListManagersRequest())
+            return codec.decode(ListManagersResponse, response)
 
-        assert (await listed()).leader_id == "m1"
+        assert (await list_managers()).leader_id == "m1"
         await listener.close()
-        alone = await listed()
-        assert alone.leader_id is None
-        assert [row.is_reachable for row in alone.managers] == [False, True, False]
-        figures = alone.managers[1].metrics
-        assert figures is not None
-        assert (figures.log_bytes, figures.snapshot_bytes) == (10, 20)
+        leaderless = await list_managers()
+        assert leaderless.leader_id is None
+        assert [row.is_reachable for row in leaderless.managers] == [False, True, False]
+        metrics = leaderless.managers[1].metrics
+        assert metrics is not None
+        assert (metrics.log_bytes, metrics.snapshot_bytes) == (10, 20)
         await asyncio.sleep(0)
 
     in_simulation(body)

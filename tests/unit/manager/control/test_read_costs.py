@@ -150,8 +150,8 @@ def authorize_templates(count: int) -> Work:
 def roll_back(old: list[ServiceSpec], new: list[ServiceSpec]) -> Callable[[], tuple[str, ...]]:
     specs = [StackSpec(name="shop", services=tuple(services)) for services in (old, new)]
     revisions = (
-        StackRevision(id=stack_revision_id(SHOP.id, n), stack_id=SHOP.id, number=n, spec=wanted)
-        for n, wanted in enumerate(specs, 1)
+        StackRevision(id=stack_revision_id(SHOP.id, n), stack_id=SHOP.id, number=n, spec=stack_spec)
+        for n, stack_spec in enumerate(specs, 1)
     )
     stack = replace(SHOP, spec=specs[1], revision=2)
     view = store(stack, *revisions)
@@ -185,14 +185,14 @@ def test_templates_beyond_the_limit_count_as_users_if_their_ends_match() -> None
     few, many = (
         mounting("web", *sources[:count]) for count in (volume_users.COMPARISONS_LIMIT, 100)
     )
-    for wanted, name, is_used in (
+    for web, name, is_used in (
         (few, "shop_1x52", True),
         (few, "shop_data", False),
         (many, "shop_data", True),
         (many, "bank_data", False),
     ):
-        assert VolumeMatcher(name).is_used_by(wanted) is is_used
-        assert VolumeUsers(store(as_row(wanted))).find(name) == ({"web"} if is_used else set())
+        assert VolumeMatcher(name).is_used_by(web) is is_used
+        assert VolumeUsers(store(as_row(web))).find(name) == ({"web"} if is_used else set())
 
 
 def test_a_rollback_that_is_too_large_to_check_counts_as_a_downgrade(
@@ -232,9 +232,11 @@ def test_long_reads_pause(call: str, monkeypatch: pytest.MonkeyPatch) -> None:
             await manager.call(call, requests[call])
         else:
             await manager.ask_gateway("GET", call)
-        # These are first made, and then redacted or encoded.
+        # These responses are built in one pass and redacted or encoded in another.
         passes = 2 if call in ("ListVolumes", "ListServices", "/volumes") else 1
-        assert [made.args for made in sleep.call_args_list].count((0.0,)) >= passes * count
+        assert [sleep_call.args for sleep_call in sleep.call_args_list].count(
+            (0.0,)
+        ) >= passes * count
 
     in_simulation(body, range(1))
 
@@ -247,9 +249,9 @@ def test_show_leaves_large_objects_to_the_client(monkeypatch: pytest.MonkeyPatch
         await manager.fill("secret")
         act_as(Role.ADMIN, "root")
         await manager.create(as_row(spec("web", args=("x" * 5_000,))))
-        one = ShowRequest(command="service.inspect", refs=("web",))
-        assert isinstance(await manager.respond("Show", one), bytes)
-        refusal = await manager.respond("Show", replace(one, refs=("web",) * 10))
-        assert refusal == (Code.UNIMPLEMENTED, "the objects are too large for this call")
+        request = ShowRequest(command="service.inspect", refs=("web",))
+        assert isinstance(await manager.respond("Show", request), bytes)
+        error = await manager.respond("Show", replace(request, refs=("web",) * 10))
+        assert error == (Code.UNIMPLEMENTED, "the objects are too large for this call")
 
     in_simulation(body, range(1))

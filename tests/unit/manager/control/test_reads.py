@@ -1,4 +1,4 @@
-"""What people may call things by, and what they are shown."""
+"""Tests for looking objects up by reference, and for service and task views."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from skep.manager.store.core.tables import Tables
 from tests.unit.manager.build import node, service, service_spec, task
 from tests.unit.manager.control.memorystore import MemoryStore
 
-# ---------------------------------------------------------------------------------- finding
+# ---------------------------------------------------------------------------------- lookup
 
 
 FOUND = [
@@ -55,7 +55,7 @@ def crowd() -> Tables:
 
 
 @pytest.mark.parametrize(("kind", "ref", "id_"), FOUND)
-def test_a_name_an_id_or_a_prefix_finds_it(kind: type[Object], ref: str, id_: str) -> None:
+def test_find_by_name_id_or_prefix(kind: type[Object], ref: str, id_: str) -> None:
     assert find(crowd(), kind, ref).id == id_
 
 
@@ -70,7 +70,7 @@ def test_a_name_an_id_or_a_prefix_finds_it(kind: type[Object], ref: str, id_: st
         (Stack, "", Code.INVALID_ARGUMENT, "name or ID is required"),
     ],
 )
-def test_what_is_not_one_object_is_said_plainly(
+def test_find_reports_ambiguous_and_missing_objects(
     kind: type[Object], ref: str, code: Code, text: str
 ) -> None:
     with pytest.raises(CallError, match=text) as caught:
@@ -90,29 +90,29 @@ SERVICE = service(spec=service_spec(replicas=2), ports=())
 
 def view(*tasks: Task, of: Service = SERVICE, there: Node | None = None) -> tuple[int, bool]:
     store = MemoryStore(there or node(), of, *tasks)
-    seen = service_view(store.tables, of)
-    return seen.running, seen.is_converged
+    status = service_view(store.tables, of)
+    return status.running, status.is_converged
 
 
-def test_a_service_is_there_when_nothing_is_left_to_do() -> None:
+def test_service_converges_when_all_tasks_are_healthy() -> None:
     a, b = up("a", 1), up("b", 2)
     assert view(a, b) == (2, True)
     assert view(a) == (1, False)
-    ill = replace(b, status=replace(b.status, is_healthy=False))
-    assert view(a, ill) == (1, False)
+    unhealthy = replace(b, status=replace(b.status, is_healthy=False))
+    assert view(a, unhealthy) == (1, False)
     assert view(a, b, up("old", 3, desired_state=DesiredState.SHUTDOWN)) == (2, False)
-    over = replace(task("old", TaskState.FAILED, DesiredState.SHUTDOWN), node_id=NodeId("n1"))
-    assert view(a, b, over) == (2, True)
-    # A task on a lost node doesn't count as left over.
+    failed = replace(task("old", TaskState.FAILED, DesiredState.SHUTDOWN), node_id=NodeId("n1"))
+    assert view(a, b, failed) == (2, True)
+    # A task on a lost node does not block convergence.
     assert view(a, b, up("lost", 3, node_id=NodeId("n9"), desired_state=DesiredState.SHUTDOWN)) == (
         2,
         True,
     )
 
 
-def test_a_service_is_not_there_while_something_is_still_to_change() -> None:
+def test_service_is_not_converged_while_changes_are_pending() -> None:
     tasks = up("a", 1), up("b", 2)
-    for of in (
+    for row in (
         replace(SERVICE, task_revision=2),
         replace(SERVICE, ports=None),
         replace(SERVICE, is_removing=True),
@@ -129,12 +129,12 @@ def test_a_service_is_not_there_while_something_is_still_to_change() -> None:
             ),
         ),
     ):
-        assert view(*tasks, of=of)[1] is False, of
-    for there in (
+        assert view(*tasks, of=row)[1] is False, row
+    for host in (
         node(availability=Availability.DRAIN),
         node(state=NodeState.DOWN),
     ):
-        assert view(*tasks, there=there)[1] is False, there
+        assert view(*tasks, there=host)[1] is False, host
 
 
 PORT_CASES = [
@@ -151,14 +151,14 @@ PORT_CASES = [
 
 
 @pytest.mark.parametrize(("has", "asked", "is_there"), PORT_CASES)
-def test_a_service_is_there_with_its_ports_and_no_others(
+def test_service_converges_only_with_exactly_the_requested_ports(
     has: tuple[Port, ...] | None, asked: tuple[Port, ...], is_there: bool
 ) -> None:
-    of = service(spec=service_spec(replicas=0, ports=asked), ports=has)
-    assert view(of=of)[1] is is_there
+    row = service(spec=service_spec(replicas=0, ports=asked), ports=has)
+    assert view(of=row)[1] is is_there
 
 
-def test_problems_are_the_newest_error_of_each_slot_that_is_not_well() -> None:
+def test_problems_show_latest_error_of_each_unhealthy_slot() -> None:
     def failed(id_: str, slot: int, error: str, at: int) -> Task:
         row = task(id_, TaskState.FAILED, DesiredState.SHUTDOWN, slot=slot)
         return replace(row, status=replace(row.status, error=error), created_at_ns=at)
@@ -175,11 +175,11 @@ def test_problems_are_the_newest_error_of_each_slot_that_is_not_well() -> None:
     assert problems(service_view(store.tables, SERVICE)) == ("web.2: exit 3",)
 
 
-def test_pages_of_tasks_make_up_the_whole_list() -> None:
+def test_task_pages_add_up_to_full_list() -> None:
     services = [service(f"s{number}", f"s{number}") for number in range(3)]
     tasks = [
-        up(f"{each.id}.{slot}", slot, service_id=each.id, service_name=each.name)
-        for each in services
+        up(f"{owner.id}.{slot}", slot, service_id=owner.id, service_name=owner.name)
+        for owner in services
         for slot in range(1, 5)
     ]
     store = MemoryStore(node(), *services, *tasks)
@@ -198,7 +198,7 @@ def test_pages_of_tasks_make_up_the_whole_list() -> None:
             list_tasks(store.tables, request, version=1)
 
 
-def test_tasks_are_listed_by_service_slot_and_newest_first() -> None:
+def test_tasks_are_sorted_by_service_slot_and_newest_first() -> None:
     rows = [
         task("old", TaskState.FAILED, DesiredState.SHUTDOWN, slot=1),
         up("new", 1),
@@ -217,12 +217,12 @@ def test_tasks_are_listed_by_service_slot_and_newest_first() -> None:
         *rows,
     )
 
-    def listed(**request: Any) -> list[str]:
-        answer = list_tasks(store.tables, ListTasksRequest(**request), version=1)
-        return [row.id for row in answer.tasks]
+    def list_ids(**request: Any) -> list[str]:
+        response = list_tasks(store.tables, ListTasksRequest(**request), version=1)
+        return [row.id for row in response.tasks]
 
-    assert listed() == ["db", "new", "stopping"]
-    assert listed(all=True) == ["db", "new", "old", "stopping"]
-    assert listed(service="web") == ["new", "stopping"]
-    assert listed(node="n1") == ["new", "stopping"]
-    assert listed(stack="shop") == ["db"]
+    assert list_ids() == ["db", "new", "stopping"]
+    assert list_ids(all=True) == ["db", "new", "old", "stopping"]
+    assert list_ids(service="web") == ["new", "stopping"]
+    assert list_ids(node="n1") == ["new", "stopping"]
+    assert list_ids(stack="shop") == ["db"]

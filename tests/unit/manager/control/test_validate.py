@@ -1,4 +1,4 @@
-"""What a spec is refused for, always with one field by its path; and how constraints are read."""
+"""Tests for spec validation, which reports the path of the invalid field, and for constraints."""
 
 from __future__ import annotations
 
@@ -38,13 +38,13 @@ from tests.unit.manager.build import node, service_spec
 
 
 def run_of(**changes: Any) -> ServiceSpec:
-    of = service_spec()
-    return replace(of, task=replace(of.task, run=replace(of.task.run, **changes)))
+    base = service_spec()
+    return replace(base, task=replace(base.task, run=replace(base.task.run, **changes)))
 
 
 def task_of(**changes: Any) -> ServiceSpec:
-    of = service_spec()
-    return replace(of, task=replace(of.task, **changes))
+    base = service_spec()
+    return replace(base, task=replace(base.task, **changes))
 
 
 def health(**changes: Any) -> ServiceSpec:
@@ -63,7 +63,7 @@ REFUSED: list[tuple[ServiceSpec, str, str]] = [
         (service_spec(name), "spec.name", "is not a valid")
         for name in ("-x", "x-", "x_", "a.b", "ä", "a b")
     ],
-    # Refused at once, however long it takes Swarm's own pattern.
+    # Rejected quickly, even though Swarm's regular expression is slow on this input.
     (service_spec("a" * 62 + "."), "spec.name", "is not a valid"),
     *[
         (
@@ -71,7 +71,7 @@ REFUSED: list[tuple[ServiceSpec, str, str]] = [
             "spec.ports[0].host_ip",
             "not a valid host IP address",
         )
-        # Of several forms of an address, one is kept, or two ports could seem different.
+        # Only the canonical form of an address is accepted, or equal ports could look different.
         for address in ("localhost", "0.0.0.0", "::", "0:0::1")
     ],
     *[
@@ -166,7 +166,7 @@ REFUSED: list[tuple[ServiceSpec, str, str]] = [
 
 
 @pytest.mark.parametrize(("spec", "field", "text"), REFUSED)
-def test_what_can_not_work_is_refused_with_its_field(
+def test_invalid_service_is_rejected_with_field_path(
     spec: ServiceSpec, field: str, text: str
 ) -> None:
     with pytest.raises(Rejected) as caught:
@@ -191,20 +191,20 @@ TAKEN = [
 
 
 @pytest.mark.parametrize("spec", TAKEN)
-def test_what_can_work_is_taken(spec: ServiceSpec) -> None:
+def test_valid_service_is_accepted(spec: ServiceSpec) -> None:
     check_service(spec)
 
 
-def test_a_stack_is_checked_as_a_whole() -> None:
-    twice = StackSpec(name="shop", services=(service_spec("a"), service_spec("a")))
+def test_stack_is_validated_across_services() -> None:
+    duplicate = StackSpec(name="shop", services=(service_spec("a"), service_spec("a")))
     port = (Port(target=1, published=80),)
-    clash = StackSpec(
+    port_conflict = StackSpec(
         name="shop", services=(service_spec("a", ports=port), service_spec("b", ports=port))
     )
     for stack, field, text in (
         (StackSpec(name="-"), "spec.name", "is not a valid"),
-        (twice, "spec.services[1].name", "duplicate service name 'a'"),
-        (clash, "spec.services[1].ports", "already published by 'a'"),
+        (duplicate, "spec.services[1].name", "duplicate service name 'a'"),
+        (port_conflict, "spec.services[1].ports", "already published by 'a'"),
     ):
         with pytest.raises(Rejected, match=text) as caught:
             check_stack(stack)
@@ -234,7 +234,7 @@ def test_a_stack_is_checked_as_a_whole() -> None:
         "node.id==a,b",
         "node.id=={x}",
         "node.id==ä",
-        # Swarm takes these, and then no node ever matches.
+        # Swarm accepts these, but no node ever matches them.
         "node==node1",
         "_node==_node1",
         "node.labels.==x",
@@ -242,7 +242,7 @@ def test_a_stack_is_checked_as_a_whole() -> None:
         "node.abc.bcd!=high",
     ],
 )
-def test_what_is_no_constraint_is_refused(text: str) -> None:
+def test_invalid_constraint_is_rejected(text: str) -> None:
     with pytest.raises(Rejected, match="constraint"):
         parse_constraint(text)
 
@@ -257,9 +257,7 @@ def test_what_is_no_constraint_is_refused(text: str) -> None:
         ("node.labels.com.example-x_y==z", "node.labels.com.example-x_y", True, "z"),
     ],
 )
-def test_what_is_one_is_read_as_swarm_reads_it(
-    text: str, key: str, is_equal: bool, value: str
-) -> None:
+def test_constraint_is_parsed_like_swarm(text: str, key: str, is_equal: bool, value: str) -> None:
     assert parse_constraint(text) == Constraint(key=key, is_equal=is_equal, value=value)
 
 
@@ -306,11 +304,11 @@ HOST = node(
         ("engine.labels.none != x", True),
     ],
 )
-def test_a_node_meets_a_constraint_or_not(text: str, is_true: bool) -> None:
+def test_constraint_matching(text: str, is_true: bool) -> None:
     assert is_met(parse_constraint(text), HOST) is is_true
 
 
-def test_a_node_that_says_no_hostname_goes_by_its_name() -> None:
+def test_hostname_constraint_falls_back_to_node_name() -> None:
     bare = node("n-1", description=NodeDescription(hostname=""))
     assert is_met(parse_constraint("node.hostname == n-1"), bare)
     assert is_met(parse_constraint("node.platform.os != linux"), bare)
@@ -364,7 +362,7 @@ USES_REFUSED: list[tuple[ServiceSpec, str, str]] = [
         "spec.ports[1].published",
         "port 53/udp is published twice",
     ),
-    # Also where no manager runs yet: the node may become one.
+    # Reserved even on nodes without a manager, because any node can be promoted.
     (
         service_spec(ports=(Port(target=80, published=7410),)),
         "spec.ports[0].published",
@@ -390,13 +388,13 @@ USES_REFUSED: list[tuple[ServiceSpec, str, str]] = [
 
 
 @pytest.mark.parametrize(("of", "field", "text"), USES_REFUSED)
-def test_what_a_service_can_not_say_of_networks(of: ServiceSpec, field: str, text: str) -> None:
+def test_invalid_service_networking_is_rejected(of: ServiceSpec, field: str, text: str) -> None:
     with pytest.raises(Rejected, match=text) as caught:
         check_service(of)
     assert caught.value.field == field
 
 
-def test_tcp_and_udp_do_not_meet() -> None:
+def test_tcp_and_udp_ports_do_not_conflict() -> None:
     both = (udp(protocol=Protocol.TCP, proxy_protocol=ProxyProtocol.V1), udp())
     exposed = (ExposedPort(target=80), ExposedPort(target=80, protocol=Protocol.UDP))
     check_service(service_spec(ports=both, exposed=exposed))
@@ -409,16 +407,16 @@ def test_tcp_and_udp_do_not_meet() -> None:
         check_stack(StackSpec(name="s", services=(host, second)))
 
 
-def test_services_of_a_stack_may_publish_one_number_on_different_addresses() -> None:
+def test_stack_services_can_publish_same_port_on_different_addresses() -> None:
     ports = [udp(host_ip=host) for host in ("127.0.0.1", "10.0.0.1", "")]
-    a, b, c = (service_spec(name, ports=(at,)) for name, at in zip("abc", ports, strict=True))
+    a, b, c = (service_spec(name, ports=(port,)) for name, port in zip("abc", ports, strict=True))
     check_stack(StackSpec(name="s", services=(a, b)))
     for services in ((a, c), (c, b), (a, b, replace(b, name="d"))):
         with pytest.raises(Rejected, match="is already published by"):
             check_stack(StackSpec(name="s", services=services))
 
 
-def test_a_service_may_be_called_many_things() -> None:
+def test_service_can_have_multiple_aliases() -> None:
     check_service(task_of(networks=(use("a", "db", "db.example.com", "x_1"), use("b"))))
 
 
@@ -451,18 +449,18 @@ NETWORKS_REFUSED: list[tuple[dict[str, Any], str, str]] = [
 
 
 @pytest.mark.parametrize(("changes", "field", "text"), NETWORKS_REFUSED)
-def test_what_a_network_is_refused_for(changes: dict[str, Any], field: str, text: str) -> None:
-    of = NetworkSpec(**{"name": "back", **changes})
+def test_invalid_network_is_rejected(changes: dict[str, Any], field: str, text: str) -> None:
+    network = NetworkSpec(**{"name": "back", **changes})
     with pytest.raises(Rejected, match=text) as caught:
-        check_network(of)
+        check_network(network)
     assert caught.value.field == f"spec.{field}"
     with pytest.raises(Rejected) as caught:
-        check_stack(StackSpec(name="s", networks=(NetworkSpec(name="ok"), of)))
+        check_stack(StackSpec(name="s", networks=(NetworkSpec(name="ok"), network)))
     assert caught.value.field == f"spec.networks[1].{field}"
 
 
 @pytest.mark.parametrize("subnet", ["10.0.0.0/8", "192.168.7.8/29", "172.16.0.0/12", ""])
-def test_what_a_network_may_be(subnet: str) -> None:
+def test_valid_subnet_is_accepted(subnet: str) -> None:
     check_network(NetworkSpec(name="back", subnet=subnet))
 
 
@@ -482,19 +480,19 @@ def test_what_a_network_may_be(subnet: str) -> None:
         ((), 30, "subnet_prefix", "must be between 8 and 29"),
     ],
 )
-def test_what_pools_are_refused_for(
+def test_invalid_address_pools_are_rejected(
     pools: tuple[str, ...], prefix: int, field: str, text: str
 ) -> None:
-    with pytest.raises(Rejected, match=text) as refusal:
+    with pytest.raises(Rejected, match=text) as caught:
         check_address_pools(pools, prefix)
-    assert refusal.value.field == field
+    assert caught.value.field == field
 
 
-def test_pools_of_ones_own_are_taken() -> None:
+def test_custom_address_pools_are_accepted() -> None:
     check_address_pools(("172.20.0.0/14", "192.168.0.0/16"), 26)
     check_address_pools((), 24)
 
 
-def test_two_networks_of_a_stack_have_two_names() -> None:
+def test_duplicate_network_name_in_stack_is_rejected() -> None:
     with pytest.raises(Rejected, match="duplicate network name 'a'"):
         check_stack(StackSpec(name="s", networks=(NetworkSpec(name="a"), NetworkSpec(name="a"))))

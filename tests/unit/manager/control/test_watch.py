@@ -1,4 +1,4 @@
-"""What watchers are sent."""
+"""Tests for the events that watchers receive."""
 
 from __future__ import annotations
 
@@ -44,25 +44,25 @@ async def watched(env: Env, *, is_batched: bool) -> list[WatchEvent]:
     await store.update(lambda tx: tx.create(node("last")))
     await asyncio.sleep(1.0)
     watcher.cancel()
-    return [each for each in stream.messages(WatchEvent) if each.action is not None]
+    return [event for event in stream.messages(WatchEvent) if event.action is not None]
 
 
-def test_a_commits_events_come_together_if_the_watcher_takes_that() -> None:
+def test_events_of_one_commit_are_batched_on_request() -> None:
     async def body(env: Env) -> None:
         single = await watched(env, is_batched=False)
         batches = await watched(env, is_batched=True)
         assert [len(batch.more) for batch in batches] == [MAX_EVENTS_PER_FRAME - 1] * 2 + [0, 0]
         nodes = [event.node for batch in batches for event in (batch, *batch.more)]
-        assert [each and each.id for each in nodes] == [
-            each.node and each.node.id for each in single
+        assert [item and item.id for item in nodes] == [
+            item.node and item.node.id for item in single
         ]
         assert len(nodes) == COUNT + 1
 
     in_simulation(body)
 
 
-def test_large_rows_of_several_commits_come_apart() -> None:
-    """Together they might be too large for a message."""
+def test_large_rows_of_different_commits_are_not_batched() -> None:
+    """Together they could exceed the message size limit."""
 
     async def body(env: Env) -> None:
         store, stream = Store(env), FakeStream()
@@ -73,14 +73,14 @@ def test_large_rows_of_several_commits_come_apart() -> None:
             await store.update(partial(Transaction.create, row=row))
         stream.deliver(WatchRequest(from_version=0, is_batched=True))
         await asyncio.sleep(1.0)
-        events = [each for each in stream.messages(WatchEvent) if each.action is not None]
-        assert [len(each.more) for each in events] == [1, 0, 0, 0]
+        events = [event for event in stream.messages(WatchEvent) if event.action is not None]
+        assert [len(event.more) for event in events] == [1, 0, 0, 0]
         watcher.cancel()
 
     in_simulation(body)
 
 
-def test_a_user_with_many_watchers_waits_for_those_with_few() -> None:
+def test_user_with_many_watchers_does_not_starve_others() -> None:
     async def body(env: Env) -> None:
         store, streams = Store(env), [FakeStream() for _ in range(3 * WAKE_BATCH_SIZE)]
         FakeRaft(store)
@@ -93,7 +93,7 @@ def test_a_user_with_many_watchers_waits_for_those_with_few() -> None:
             await watches.serve(stream)
 
         names = ["dora"] * (len(streams) - 1) + ["eve"]
-        watchers = [env.spawn("w", watch(*each)) for each in zip(names, streams, strict=True)]
+        watchers = [env.spawn("w", watch(*pair)) for pair in zip(names, streams, strict=True)]
         await asyncio.sleep(1.0)
         await store.update(lambda tx: tx.create(node("n1")))
         await asyncio.sleep(WAKE_PAUSE_S / 2)
@@ -104,13 +104,13 @@ def test_a_user_with_many_watchers_waits_for_those_with_few() -> None:
     in_simulation(body)
 
 
-def test_on_a_busy_manager_watchers_take_a_fifth_of_the_time_at_most() -> None:
+def test_watchers_use_at_most_a_fifth_of_a_busy_manager() -> None:
     assert pause_s(0.0) == WAKE_PAUSE_S
     assert pause_s(0.05) >= 4 * 0.05
     assert pause_s(10.0) == MAX_WAKE_PAUSE_S
 
 
-def test_many_watchers_are_woken_in_parts() -> None:
+def test_watchers_are_woken_in_batches() -> None:
     async def body(env: Env) -> None:
         store, streams = Store(env), [FakeStream() for _ in range(3 * WAKE_BATCH_SIZE)]
         FakeRaft(store)
@@ -122,10 +122,13 @@ def test_many_watchers_are_woken_in_parts() -> None:
 
         def names() -> list[list[str]]:
             events = [stream.messages(WatchEvent) for stream in streams]
-            return [[event.node.name for event in each if event.node] for each in events]
+            return [
+                [event.node.name for event in stream_events if event.node]
+                for stream_events in events
+            ]
 
         await store.update(lambda tx: tx.create(node("n1")))
-        # What concerns none of them must not make those forget it that still wait.
+        # An irrelevant commit must not cancel the wakeup of watchers that are still waiting.
         await store.update(lambda tx: tx.create(User(id="anna", role=UserRole.VIEWER)))
         await asyncio.sleep(WAKE_PAUSE_S / 2)
         assert names().count(["n1"]) == WAKE_BATCH_SIZE
@@ -137,18 +140,18 @@ def test_many_watchers_are_woken_in_parts() -> None:
     in_simulation(body)
 
 
-def test_a_watcher_that_takes_single_events_sees_each_change_of_a_row() -> None:
+def test_unbatched_watcher_sees_every_change_of_a_row() -> None:
     async def body(env: Env) -> None:
         store, stream = Store(env), FakeStream()
         FakeRaft(store)
         watcher = asyncio.ensure_future(Watches(env, store).serve(stream))
         stream.deliver(WatchRequest(kinds=("service",), from_version=0))
 
-        def renamed(name: str, tx: Transaction) -> None:
+        def rename(name: str, tx: Transaction) -> None:
             tx.update(service("s1", name))
 
-        # As where a trigger writes what a new service lacks.
-        store.add_trigger(partial(renamed, "second"), (Service,), term=1)
+        # Simulate a trigger that fills in fields of a new service.
+        store.add_trigger(partial(rename, "second"), (Service,), term=1)
         await store.update(lambda tx: tx.create(service("s1", "first")))
         await asyncio.sleep(0.1)
         rows = [event.service for event in stream.messages(WatchEvent) if event.service]
@@ -158,7 +161,7 @@ def test_a_watcher_that_takes_single_events_sees_each_change_of_a_row() -> None:
     in_simulation(body)
 
 
-def test_a_watcher_that_was_away_misses_nothing_if_other_rows_change_as_it_returns() -> None:
+def test_resumed_watcher_misses_nothing_during_concurrent_writes() -> None:
     async def body(env: Env) -> None:
         store, stream = Store(env), FakeStream()
         FakeRaft(store)
@@ -176,7 +179,7 @@ def test_a_watcher_that_was_away_misses_nothing_if_other_rows_change_as_it_retur
     in_simulation(body)
 
 
-def test_a_watcher_is_sent_what_it_asked_for_and_learns_what_it_may_have_missed() -> None:
+def test_watcher_gets_requested_kinds_and_resyncs_after_snapshot() -> None:
     async def body(env: Env) -> None:
         store = Store(env)
         raft, watches, streams = FakeRaft(store), Watches(env, store), [FakeStream(), FakeStream()]
@@ -185,29 +188,29 @@ def test_a_watcher_is_sent_what_it_asked_for_and_learns_what_it_may_have_missed(
             stream.deliver(WatchRequest(kinds=(kind,)))
         await asyncio.sleep(0.1)
 
-        def seen() -> list[list[int | str]]:
-            """Since the last look: versions that are there, and names of what has changed."""
-            found = []
+        def drain() -> list[list[int | str]]:
+            """Return each stream's heartbeat versions and changed row names since the last call."""
+            received = []
             for stream in streams:
                 events = stream.messages(WatchEvent)
                 rows = [event.node or event.service for event in events]
-                found.append(
+                received.append(
                     [e.version if r is None else r.name for e, r in zip(events, rows, strict=True)]
                 )
                 stream.sent.clear()
-            return found
+            return received
 
-        assert seen() == [[0], [0]]
+        assert drain() == [[0], [0]]
         for row in (node("n0"), node("n1"), node("n2")):
             await store.update(partial(Transaction.create, row=row))
         await store.update(lambda tx: tx.create(service("s1", "web")))
         await store.update(lambda tx: tx.create(node("n3")))
         await asyncio.sleep(HEARTBEAT_INTERVAL_S + 0.1)
-        assert seen() == [["web", 5], ["n0", "n1", "n2", "n3", 5]]
-        # A snapshot takes this manager to a later version.
+        assert drain() == [["web", 5], ["n0", "n1", "n2", "n3", 5]]
+        # Loading a snapshot advances this manager to a later version.
         loading = store.start_loading()
-        for piece in store.snapshot():
-            loading.add(piece)
+        for chunk in store.snapshot():
+            loading.add(chunk)
         loading.finish(9)
         raft._index = 9
         await store.update(lambda tx: tx.create(node("n4")))

@@ -1,4 +1,4 @@
-"""What each mutation does to the database."""
+"""Tests for the effect of each mutation on the store."""
 
 from __future__ import annotations
 
@@ -39,25 +39,25 @@ from tests.unit.manager.control.memorystore import MemoryStore
 
 
 def spec_with(**task_changes: Any) -> ServiceSpec:
-    of = replace(service_spec().task, **task_changes)
-    return replace(service_spec(), task=of)
+    task_spec = replace(service_spec().task, **task_changes)
+    return replace(service_spec(), task=task_spec)
 
 
 # -------------------------------------------------------------------------------- services
 
 
-def test_a_service_begins_with_its_first_revision() -> None:
+def test_create_service_stores_first_revision() -> None:
     store = MemoryStore()
     store.create(service_spec(replicas=3))
-    [of, revision] = store.content()
-    assert of == service(
+    [created, revision] = store.content()
+    assert created == service(
         "id1", spec=service_spec(replicas=3), version=1, created_at_ns=10, updated_at_ns=10
     )
     assert isinstance(revision, Revision)
-    assert (revision.id, revision.number, revision.spec) == ("id1.1", 1, of.spec)
+    assert (revision.id, revision.number, revision.spec) == ("id1.1", 1, created.spec)
 
 
-def test_a_name_is_taken_until_its_service_is_gone() -> None:
+def test_service_name_is_reserved_until_removal_completes() -> None:
     store = MemoryStore()
     store.create(service_spec())
     with pytest.raises(CallError, match="choose another name") as caught:
@@ -75,7 +75,7 @@ CHANGES = [
     (service_spec(replicas=9), False),
     (service_spec(exposed=(ExposedPort(target=80),)), False),
     (service_spec(endpoint_mode=EndpointMode.DNSRR), False),
-    # It puts the tasks on the ingress network.
+    # Publishing a port attaches the tasks to the ingress network.
     (service_spec(ports=(Port(target=80),)), True),
     (service_spec(labels=(("a", "b"),)), False),
     (spec_with(placement=Placement(constraints=("node.id == x",))), False),
@@ -87,9 +87,7 @@ CHANGES = [
 
 
 @pytest.mark.parametrize(("changed", "is_rolled_out"), CHANGES)
-def test_only_what_makes_a_task_another_one_is_rolled_out(
-    changed: ServiceSpec, is_rolled_out: bool
-) -> None:
+def test_only_task_changes_trigger_a_rollout(changed: ServiceSpec, is_rolled_out: bool) -> None:
     store = MemoryStore()
     store.create(service_spec())
     store.update(changed)
@@ -100,14 +98,14 @@ def test_only_what_makes_a_task_another_one_is_rolled_out(
     assert [row.id for row in store.tables.all(Revision)] == ["id1.1", "id1.2"]
 
 
-def test_saying_the_same_again_changes_nothing() -> None:
+def test_identical_update_is_a_noop() -> None:
     store = MemoryStore()
     store.create(service_spec())
     store.update(service_spec())
     assert (store.service().revision, store.service().version) == (1, 1)
 
 
-def test_a_change_of_an_older_version_is_a_conflict() -> None:
+def test_update_with_stale_version_conflicts() -> None:
     store = MemoryStore()
     store.create(service_spec())
     store.update(service_spec(replicas=2), version=1)
@@ -117,7 +115,7 @@ def test_a_change_of_an_older_version_is_a_conflict() -> None:
     store.update(service_spec(replicas=3), version=2)
 
 
-def test_a_service_can_not_be_renamed_or_changed_while_it_goes() -> None:
+def test_service_cannot_be_renamed_or_updated_during_removal() -> None:
     store = MemoryStore()
     store.create(service_spec())
     with pytest.raises(Rejected, match="cannot rename service") as caught:
@@ -126,43 +124,43 @@ def test_a_service_can_not_be_renamed_or_changed_while_it_goes() -> None:
     store.remove(remove_service, "web")
     with pytest.raises(CallError, match="is being removed"):
         store.update(service_spec(replicas=2))
-    # Removing it twice is no more than once.
+    # Removal is idempotent.
     version = store.service().version
     store.remove(remove_service, "web")
     assert store.service().version == version
 
 
-def test_the_mode_of_a_service_stays() -> None:
+def test_service_mode_is_immutable() -> None:
     store = MemoryStore()
     store.deploy(service_spec())
-    everywhere = service_spec(mode=ServiceMode.GLOBAL)
+    global_spec = service_spec(mode=ServiceMode.GLOBAL)
     for change, field in ((store.update, "spec.mode"), (store.deploy, "spec.services[0].mode")):
         with pytest.raises(CallError, match="remove the service and create it again") as caught:
-            change(everywhere)
+            change(global_spec)
         assert caught.value.details == {"field": field}
 
 
-def test_a_published_port_has_one_owner_given_or_asked_for() -> None:
+def test_fixed_and_allocated_ports_have_one_owner() -> None:
     store = MemoryStore()
     store.create(service_spec("a", ports=(Port(target=80, published=8080),)))
     store.create(service_spec("b", ports=(Port(target=80),)))
-    given = replace(store.service("b"), ports=(Port(target=80, published=30000),))
-    store.do(lambda tx: tx.update(given))
+    allocated = replace(store.service("b"), ports=(Port(target=80, published=30000),))
+    store.do(lambda tx: tx.update(allocated))
     for number, owner in ((8080, "a"), (30000, "b")):
         ports = (Port(target=1), Port(target=80, published=number))
         with pytest.raises(CallError, match=f"already published by service '{owner}'") as caught:
             store.create(service_spec("c", ports=ports))
         assert caught.value.details == {"field": "spec.ports[1].published"}
     store.update(service_spec("a", ports=(Port(target=81, published=8080),)))
-    # The number is free for the other protocol.
+    # The port number is still available for the other protocol.
     udp = Port(target=80, published=8080, protocol=Protocol.UDP)
     store.create(service_spec("d", ports=(udp,)))
     with pytest.raises(CallError, match="port 8080/udp is already published by service 'd'"):
         store.create(service_spec("e", ports=(udp,)))
 
 
-def test_no_service_waits_for_the_ingress_routers_ports() -> None:
-    """It would get the requests to all hosts while the router starts again."""
+def test_service_cannot_publish_ports_of_ingress_router() -> None:
+    """Such a service would receive the requests for all hosts while the router restarts."""
     store = MemoryStore()
     store.create(router_spec(Router("process", "traefik"), shares_machine=False))
     for mode in PortMode:
@@ -171,7 +169,7 @@ def test_no_service_waits_for_the_ingress_routers_ports() -> None:
     store.create(service_spec("a", ports=(Port(target=80, published=444),)))
 
 
-def test_services_may_publish_one_number_on_different_addresses() -> None:
+def test_services_can_publish_same_port_on_different_addresses() -> None:
     store = MemoryStore()
     port = Port(target=80, published=8080, host_ip="10.0.0.1")
     store.create(service_spec("a", ports=(port,)))
@@ -181,13 +179,13 @@ def test_services_may_publish_one_number_on_different_addresses() -> None:
             store.create(service_spec("c", ports=(replace(port, host_ip=host_ip),)))
 
 
-def test_an_update_of_the_ports_leaves_the_old_ones_until_they_are_filled_in() -> None:
+def test_port_update_keeps_old_ports_until_allocation() -> None:
     store = MemoryStore()
     store.create(service_spec(ports=(Port(target=80),)))
-    has = (Port(target=80, published=30007),)
-    store.do(lambda tx: tx.update(replace(store.service(), ports=has)))
+    allocated = (Port(target=80, published=30007),)
+    store.do(lambda tx: tx.update(replace(store.service(), ports=allocated)))
     store.update(service_spec(ports=(Port(target=80), Port(target=81))))
-    assert store.service().ports == has
+    assert store.service().ports == allocated
     assert not service_view(store.tables, store.service()).is_converged
 
 
@@ -202,14 +200,16 @@ def test_an_update_of_the_ports_leaves_the_old_ones_until_they_are_filled_in() -
         (TaskState.RUNNING, DesiredState.SHUTDOWN, DesiredState.SHUTDOWN),
         (TaskState.RUNNING, DesiredState.REMOVE, DesiredState.REMOVE),
         (TaskState.FAILED, DesiredState.SHUTDOWN, DesiredState.REMOVE),
-        # The orchestrator has yet to see its end, which a removed row would hide.
+        # The orchestrator has not seen the failure yet, and removing the row would hide it.
         (TaskState.FAILED, DesiredState.RUNNING, DesiredState.RUNNING),
         (TaskState.PENDING, DesiredState.RUNNING, DesiredState.REMOVE),
     ],
 )
-def test_removing_a_task(state: TaskState, desired: DesiredState, after: DesiredState) -> None:
-    placed = None if state is TaskState.PENDING else NodeId("n1")
-    store = MemoryStore(task("t1", state, desired, node_id=placed))
+def test_remove_task_sets_desired_state(
+    state: TaskState, desired: DesiredState, after: DesiredState
+) -> None:
+    node_id = None if state is TaskState.PENDING else NodeId("n1")
+    store = MemoryStore(task("t1", state, desired, node_id=node_id))
     assert store.remove(remove_task, "t1").name == "web.1"
     assert [row.desired_state for row in store.tables.all(Task)] == [after]
 
@@ -222,7 +222,7 @@ def change(store: MemoryStore, **changes: Any) -> Node:
     return store.do(lambda tx: update_node(tx, request))
 
 
-def test_labels_and_availability_change_and_what_is_absent_stays() -> None:
+def test_node_update_changes_only_specified_fields() -> None:
     store = MemoryStore(node(labels=(("disk", "ssd"), ("zone", "a"))))
     change(store, labels_set=(("disk", "tape"), ("b", "c")), labels_removed=("zone", "none"))
     [after] = store.tables.all(Node)
@@ -236,36 +236,38 @@ def test_labels_and_availability_change_and_what_is_absent_stays() -> None:
     assert [row.version for row in store.tables.all(Node)] == [version]
 
 
-def test_a_deadline_for_jobs_is_for_drained_nodes() -> None:
+def test_job_deadline_requires_drained_node() -> None:
     store = MemoryStore(node())
-    for availability, deadline_ns, says in (
+    for availability, deadline_ns, message in (
         (None, 5, "is not drained; a job deadline applies only"),
         (Availability.PAUSE, 5, "is not drained; a job deadline applies only"),
         (Availability.DRAIN, -1, "must not be negative"),
     ):
-        with pytest.raises(Rejected, match=says) as refused:
+        with pytest.raises(Rejected, match=message) as caught:
             change(store, availability=availability, job_deadline_ns=deadline_ns)
-        assert refused.value.field == "job_deadline_ns"
+        assert caught.value.field == "job_deadline_ns"
     change(store, availability=Availability.DRAIN, job_deadline_ns=MAX_TIME_NS)
     assert [row.jobs_end_ns for row in store.tables.all(Node)] == [MAX_TIME_NS]
     change(store, availability=Availability.ACTIVE)
     assert [row.jobs_end_ns for row in store.tables.all(Node)] == [None]
 
 
-def test_too_many_labels_and_stale_versions_are_refused() -> None:
+def test_too_many_labels_and_stale_versions_are_rejected() -> None:
     store = MemoryStore(node())
-    with pytest.raises(Rejected, match="too many labels: 65, the limit is 64") as refused:
+    with pytest.raises(Rejected, match="too many labels: 65, the limit is 64") as caught:
         change(store, labels_set=tuple((f"k{n:02}", "") for n in range(65)))
-    assert refused.value.field == "labels_set"
+    assert caught.value.field == "labels_set"
     with pytest.raises(CallError) as conflict:
         change(store, availability=Availability.PAUSE, version=99)
     assert conflict.value.code is Code.ABORTED
 
 
-def test_a_node_is_removed_once_it_is_down_and_its_tasks_are_lost() -> None:
-    ended = replace(task("t2", node_id=NodeId("n1")), status=TaskStatus(state=TaskState.COMPLETE))
+def test_removing_down_node_orphans_its_tasks() -> None:
+    completed = replace(
+        task("t2", node_id=NodeId("n1")), status=TaskStatus(state=TaskState.COMPLETE)
+    )
     store = MemoryStore(
-        node(), task("t1", TaskState.RUNNING, node_id=NodeId("n1")), ended, task("t3")
+        node(), task("t1", TaskState.RUNNING, node_id=NodeId("n1")), completed, task("t3")
     )
     with pytest.raises(CallError, match="is ready; run "):
         store.remove(remove_node, "n1", kind=RemoveNodeRequest)
@@ -280,7 +282,7 @@ def test_a_node_is_removed_once_it_is_down_and_its_tasks_are_lost() -> None:
     assert list(store.tables.all(Node)) == []
 
 
-def test_a_manager_is_not_removed_this_way() -> None:
+def test_remove_node_rejects_manager() -> None:
     store = MemoryStore(node(role=NodeRole.MANAGER, state=NodeState.DOWN))
     with pytest.raises(CallError, match="is a manager") as caught:
         store.remove(remove_node, "n1", kind=RemoveNodeRequest)
@@ -290,7 +292,7 @@ def test_a_manager_is_not_removed_this_way() -> None:
 # ---------------------------------------------------------------------------------- stacks
 
 
-def test_a_deploy_says_what_it_did() -> None:
+def test_deploy_reports_its_changes() -> None:
     store = MemoryStore()
     first = store.deploy(service_spec("a"), service_spec("b"))
     assert (first.created, first.stack.revision) == (("a", "b"), 1)
@@ -300,13 +302,13 @@ def test_a_deploy_says_what_it_did() -> None:
     assert (second.kept, second.removed, second.stack.revision) == (("b",), (), 2)
     third = store.deploy(service_spec("a", replicas=5), service_spec("c"), is_prune=True)
     assert (third.updated, third.removed, third.kept) == (("a", "c"), ("b",), ())
-    assert not store.service("b").is_removing, "it goes last"
+    assert not store.service("b").is_removing, "pruned services are removed last"
     store.complete()
     assert store.service("b").is_removing
     assert {row.stack_id for row in store.tables.all(Service)} == {"id1"}
 
 
-def test_deploying_the_same_again_changes_nothing() -> None:
+def test_identical_deploy_is_a_noop() -> None:
     store = MemoryStore()
     store.deploy(service_spec("a"))
     before = store.content()
@@ -314,7 +316,7 @@ def test_deploying_the_same_again_changes_nothing() -> None:
     assert store.content() == before
 
 
-def test_a_redeploy_keeps_the_number_of_replicas_that_its_file_does_not_name() -> None:
+def test_redeploy_keeps_replica_count_if_file_omits_it() -> None:
     store = MemoryStore()
 
     def deploy() -> Any:
@@ -326,23 +328,23 @@ def test_a_redeploy_keeps_the_number_of_replicas_that_its_file_does_not_name() -
     again = deploy()
     assert (again.unchanged, again.scaled_down) == (("a", "b"), ())
     assert store.service("a").spec.replicas == 4
-    # What clients look for in the services' histories.
+    # Clients look for these specs in the services' revision histories.
     assert [spec.replicas for spec in again.stack.spec.services] == [4, 1]
     with pytest.raises(Rejected, match=r"^spec\.replicas_kept\[0\]: service 'c' not found"):
         store.deploy(service_spec("a"), replicas_kept=("c",))
 
 
-def test_a_deploy_says_which_services_it_gives_fewer_replicas() -> None:
+def test_deploy_reports_scaled_down_services() -> None:
     store = MemoryStore()
     store.deploy(service_spec("a", replicas=4), service_spec("b"), service_spec("c", replicas=2))
-    found = store.deploy(service_spec("a"), service_spec("b", replicas=2), service_spec("c"))
-    assert found.scaled_down == (
+    response = store.deploy(service_spec("a"), service_spec("b", replicas=2), service_spec("c"))
+    assert response.scaled_down == (
         ScaledDown(name="a", before=4, after=1),
         ScaledDown(name="c", before=2, after=1),
     )
 
 
-def test_a_forced_update_is_not_repeated_by_what_says_nothing_of_it() -> None:
+def test_forced_update_is_not_repeated_by_later_updates() -> None:
     store = MemoryStore()
     store.deploy(service_spec())
     assert store.update(spec_with(force_update=1)).task_revision == 2
@@ -363,7 +365,7 @@ BAD_STACKS: list[tuple[ServiceSpec, str]] = [
 
 
 @pytest.mark.parametrize(("bad", "field"), BAD_STACKS)
-def test_a_deploy_is_all_or_nothing_and_names_the_field(bad: ServiceSpec, field: str) -> None:
+def test_invalid_deploy_changes_nothing_and_names_the_field(bad: ServiceSpec, field: str) -> None:
     store = MemoryStore()
     store.create(service_spec("alone", ports=(Port(target=1, published=99),)))
     before = store.content()
@@ -376,27 +378,27 @@ def test_a_deploy_is_all_or_nothing_and_names_the_field(bad: ServiceSpec, field:
 
 
 @pytest.mark.parametrize("is_reversed", [False, True])
-def test_services_of_a_stack_may_pass_a_port_on(is_reversed: bool) -> None:
+def test_port_can_move_between_services_of_a_stack(is_reversed: bool) -> None:
     store = MemoryStore()
     port = (Port(target=80, published=8080),)
     store.deploy(service_spec("a", ports=port), service_spec("b"))
     specs = [service_spec("a"), service_spec("b", ports=port)]
-    done = store.deploy(*(reversed(specs) if is_reversed else specs))
-    assert sorted(done.updated) == ["a", "b"]
+    response = store.deploy(*(reversed(specs) if is_reversed else specs))
+    assert sorted(response.updated) == ["a", "b"]
 
 
-def test_a_pruned_service_passes_its_port_on() -> None:
-    """As when a service of a stack gets another name."""
+def test_port_of_pruned_service_can_be_reused() -> None:
+    """This happens when a service of a stack is renamed."""
     store = MemoryStore()
     port = (Port(target=80, published=8080),)
     store.deploy(service_spec("web", ports=port))
     with pytest.raises(CallError, match="port 8080/tcp is already published by service 'web'"):
         store.deploy(service_spec("www", ports=port))
-    done = store.deploy(service_spec("www", ports=port), is_prune=True)
-    assert (done.created, done.removed) == (("www",), ("web",))
+    response = store.deploy(service_spec("www", ports=port), is_prune=True)
+    assert (response.created, response.removed) == (("www",), ("web",))
 
 
-def test_a_service_that_still_goes_holds_up_its_name() -> None:
+def test_deploy_fails_while_service_is_being_removed() -> None:
     store = MemoryStore()
     store.deploy(service_spec("a"))
     store.remove(remove_stack, "shop")

@@ -1,4 +1,4 @@
-"""Every call that users can make, served by one leader whose nodes know a canary value."""
+"""All user-facing handlers, served by one leader whose nodes return a canary value."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ class Dispatcher:
 
 
 class HistoryInMemory:
-    """A history with marks and no measurements."""
+    """A time-series store with annotations but no samples."""
 
     def __init__(self) -> None:
         self.stored: list[Annotation] = []
@@ -91,7 +91,7 @@ class HistoryInMemory:
 
 
 def serve_all(env: Env, store: Store, leader: LeaderClient, note: RecordCall, disk: Any) -> Served:
-    """Return the handlers that a manager has for users."""
+    """Return the manager's user-facing handlers."""
     stats = SimpleNamespace(last_election=None, disk_problem="")
     indexes = dict.fromkeys(("me", "leader", "term", "last_index", "commit_index", "entries"), 1)
     raft = SimpleNamespace(stats=stats, members=Members(()), is_leader=False, **indexes)
@@ -125,7 +125,7 @@ def serve_all(env: Env, store: Store, leader: LeaderClient, note: RecordCall, di
 
 
 class _Authorizer:
-    """Checks roles. Simulated tasks do not inherit the caller, so this passes it on to them."""
+    """A role check that also propagates the caller, which simulated tasks do not inherit."""
 
     def __init__(self) -> None:
         self._caller: Caller | None = None
@@ -141,8 +141,10 @@ class _Authorizer:
 
 
 async def read_stream(env: Env, handler: StreamHandler, request: Struct) -> bytes:
-    """Return all that a stream sends in the second after a request. Raises what the handler
-    does."""
+    """Return everything that a stream sends within one second of a request.
+
+    Errors from the handler propagate.
+    """
     incoming: asyncio.Queue[bytes] = asyncio.Queue()
     incoming.put_nowait(codec.encode(request))
     frames: list[bytes] = []

@@ -1,4 +1,4 @@
-"""Streams to a manager's own handlers."""
+"""Tests for in-process streams to a manager's own handlers."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ class Connection:
     """The connection that a handler uses."""
 
 
-def test_a_closed_stream_keeps_nothing_of_its_handler() -> None:
+def test_closed_stream_releases_its_handler() -> None:
     used: list[weakref.ref[Connection]] = []
 
     async def handler(stream: Stream) -> None:

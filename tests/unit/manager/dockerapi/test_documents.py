@@ -1,4 +1,4 @@
-"""Encoded objects are kept exactly as long as they are right."""
+"""Tests that encoded objects stay cached exactly as long as they are valid."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ async def write(store: Store, *rows: Object) -> None:
     await store.update(run)
 
 
-def test_an_object_is_encoded_again_when_something_has_changed_that_it_depends_on() -> None:
+def test_object_is_reencoded_when_a_dependency_changes() -> None:
     async def body(env: Env, store: Store) -> None:
         encoded = []
 
@@ -47,60 +47,58 @@ def test_an_object_is_encoded_again_when_something_has_changed_that_it_depends_o
             nodes = [each.name for each in view.all(Node)]
             return {"ID": row.id, "Spec": msgspec.Raw(b"{}"), "Nodes": nodes}
 
-        kind = Converter(object_of, lambda view, row: (row.version, len(list(view.all(Node)))))
-        documents = ObjectCache(env, store, Service, kind)
+        converter = Converter(object_of, lambda view, row: (row.version, len(list(view.all(Node)))))
+        cache = ObjectCache(env, store, Service, converter)
         await write(store, service("s1", "a"), service("s2", "b"))
         rows = list(store.tables.all(Service))
         first = {"ID": "s1", "Nodes": [], "Spec": {}}
         for _ in range(2):
-            assert msgspec.json.decode(await documents.encode_list(rows))[0] == first
+            assert msgspec.json.decode(await cache.encode_list(rows))[0] == first
         assert encoded == ["s1", "s2"]
         await write(store, replace(rows[1], revision=2))
-        await documents.encode_list(store.tables.all(Service))
+        await cache.encode_list(store.tables.all(Service))
         assert encoded == ["s1", "s2", "s2"]
         await write(store, node("n1"))
-        found = msgspec.json.decode(await documents.encode_list(store.tables.all(Service)))
-        assert [each["Nodes"] for each in found] == [["n1"], ["n1"]]
+        objects = msgspec.json.decode(await cache.encode_list(store.tables.all(Service)))
+        assert [obj["Nodes"] for obj in objects] == [["n1"], ["n1"]]
 
     with_store(body)
 
 
-def test_a_node_that_leads_from_now_on_is_shown_as_the_leader() -> None:
+def test_cached_node_reflects_leader_change() -> None:
     async def body(env: Env, store: Store) -> None:
         leader = "n1"
-        of = converters(lambda: Facts(node_id="n1", leader_id=leader))[Node]
-        documents = ObjectCache(env, store, Node, of)
+        converter = converters(lambda: Facts(node_id="n1", leader_id=leader))[Node]
+        cache = ObjectCache(env, store, Node, converter)
         await write(store, node("n1", control_address="10.0.0.1:1"))
         [row] = store.tables.all(Node)
-        assert b'"Leader":true' in documents.encode(row)
+        assert b'"Leader":true' in cache.encode(row)
         leader = "n2"
-        assert b'"Leader":true' not in documents.encode(row)
+        assert b'"Leader":true' not in cache.encode(row)
 
     with_store(body)
 
 
-def test_long_lists_leave_the_manager_time_for_its_own_work() -> None:
+def test_encoding_long_list_yields_to_event_loop() -> None:
     async def body(env: Env, store: Store) -> None:
-        documents = ObjectCache(
-            env, store, Service, converters(lambda: Facts(node_id="n1"))[Service]
-        )
+        cache = ObjectCache(env, store, Service, converters(lambda: Facts(node_id="n1"))[Service])
         await write(
             store, *(service(f"s{number}", f"w{number}") for number in range(3 * BATCH_SIZE))
         )
         turns = 0
 
-        async def own_work() -> None:
+        async def count_turns() -> None:
             nonlocal turns
             while True:
                 turns += 1
                 await env.clock.sleep(0)
 
-        working = env.spawn("own", own_work())
+        background = env.spawn("own", count_turns())
         assert (
-            len(msgspec.json.decode(await documents.encode_list(store.tables.all(Service))))
+            len(msgspec.json.decode(await cache.encode_list(store.tables.all(Service))))
             == 3 * BATCH_SIZE
         )
-        working.cancel()
+        background.cancel()
         assert turns >= 2
 
     with_store(body)

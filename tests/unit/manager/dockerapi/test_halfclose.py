@@ -1,4 +1,4 @@
-"""TLS whose client ends its input first, as `docker exec` does."""
+"""Tests for TLS connections that the client half-closes, as `docker exec` does."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.unit.worker.engine.process.adapters.harness import DEADLINE_S
 
 
 class Shouting(asyncio.Protocol):
-    """Answers in capitals once the client has said everything."""
+    """A protocol that echoes its input in uppercase after the client closes its write side."""
 
     def connection_made(self, transport: Any) -> None:
         self.transport = transport
@@ -34,16 +34,16 @@ class Shouting(asyncio.Protocol):
         return True
 
 
-def test_a_client_that_has_ended_its_input_gets_the_output(tmp_path: Path) -> None:
+def test_half_closed_client_receives_output(tmp_path: Path) -> None:
     identities = Identities(tmp_path)
     manager = Credentials(Path(identities.founder("n1")))
-    folder = Path(identities.make(Role.ADMIN, "ann"))
+    directory = Path(identities.make(Role.ADMIN, "ann"))
 
-    def visit(port: int) -> bytes:
-        context = ssl.create_default_context(cafile=str(folder / "ca.pem"))
+    def run_client(port: int) -> bytes:
+        context = ssl.create_default_context(cafile=str(directory / "ca.pem"))
         context.check_hostname = False
-        context.load_cert_chain(folder / "cert.pem", folder / "key.pem")
-        heard = b""
+        context.load_cert_chain(directory / "cert.pem", directory / "key.pem")
+        received = b""
         with socket.create_connection(("127.0.0.1", port), DEADLINE_S) as plain:
             incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
             tls = context.wrap_bio(incoming, outgoing)
@@ -61,14 +61,14 @@ def test_a_client_that_has_ended_its_input_gets_the_output(tmp_path: Path) -> No
 
             exchange(tls.do_handshake)
             exchange(tls.write, b"hello")
-            # It says that it has ended, and waits for no answer to that.
+            # Send close_notify without waiting for the server's.
             try:
                 tls.unwrap()
             except ssl.SSLWantReadError:
                 plain.sendall(outgoing.read())
             while data := plain.recv(65536):
-                heard += data
-            incoming.write(heard)
+                received += data
+            incoming.write(received)
             return bytes(tls.read(100))
 
     async def run() -> bytes:
@@ -77,7 +77,7 @@ def test_a_client_that_has_ended_its_input_gets_the_output(tmp_path: Path) -> No
         server = await loop.create_server(lambda: HalfClosingTls(context, Shouting), "127.0.0.1", 0)
         port = server.sockets[0].getsockname()[1]
         try:
-            return await asyncio.wait_for(asyncio.to_thread(visit, port), DEADLINE_S)
+            return await asyncio.wait_for(asyncio.to_thread(run_client, port), DEADLINE_S)
         finally:
             server.close()
 

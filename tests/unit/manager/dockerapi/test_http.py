@@ -1,10 +1,11 @@
-"""The gateway's HTTP server, asked by raw requests: what clients of other makes depend on."""
+"""Tests for the Docker API's HTTP server, using raw requests like third-party clients send."""
 
 from __future__ import annotations
 
 import asyncio
 import ssl
 from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -26,14 +27,14 @@ Handler = Callable[[Request], Awaitable[Response | Upgrade]]
 
 
 class Client:
-    """One connection."""
+    """A raw HTTP client on one connection."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.reader = reader
         self.writer = writer
 
     async def ask(self, *lines: str, body: bytes = b"") -> bytes:
-        """Send a request; returns the headers of the answer."""
+        """Send a request and return the response headers."""
         head = "\r\n".join((*lines, "Host: docker", "", ""))
         self.writer.write(head.encode() + body)
         return await self.reader.readuntil(b"\r\n\r\n")
@@ -44,17 +45,19 @@ def served(tmp_path: Path, handler: Handler, visit: Callable[[Client], Awaitable
         server = HttpServer(new_env(), handler, MANAGER)
         path = tmp_path / "docker.sock"
         server.listen_unix(path)
-        assert path.stat().st_mode & 0o777 == 0o600
-        reader, writer = await asyncio.open_unix_connection(path)
-        await asyncio.wait_for(visit(Client(reader, writer)), DEADLINE_S)
-        writer.close()
-        await server.close()
+        try:
+            assert path.stat().st_mode & 0o777 == 0o600
+            reader, writer = await asyncio.open_unix_connection(path)
+            with closing(writer):
+                await asyncio.wait_for(visit(Client(reader, writer)), DEADLINE_S)
+        finally:
+            await server.close()
         assert not path.exists()
 
     uvloop.run(run())
 
 
-def test_a_request_reaches_the_handler_whole(tmp_path: Path) -> None:
+def test_handler_receives_complete_request(tmp_path: Path) -> None:
     seen = []
 
     async def handler(request: Request) -> Response:
@@ -73,7 +76,7 @@ def test_a_request_reaches_the_handler_whole(tmp_path: Path) -> None:
         assert head.startswith(b"HTTP/1.1 201 ")
         assert b"Api-Version: 1." in head
         assert await client.reader.readexactly(11) == b'{"ID":"s1"}'
-        # Some clients don't say how long their body is.
+        # Some clients do not send Content-Length.
         lines = ("POST /x HTTP/1.1", "Transfer-Encoding: chunked")
         await client.ask(*lines, body=b"2\r\n[]\r\n0\r\n\r\n")
 
@@ -84,7 +87,7 @@ def test_a_request_reaches_the_handler_whole(tmp_path: Path) -> None:
     assert second.body == b"[]"
 
 
-def test_bodies_may_be_as_large_as_the_limit(tmp_path: Path) -> None:
+def test_body_size_is_limited(tmp_path: Path) -> None:
     sizes = []
 
     async def handler(request: Request) -> Response:
@@ -95,9 +98,9 @@ def test_bodies_may_be_as_large_as_the_limit(tmp_path: Path) -> None:
         size = BODY_LIMIT_BYTES
         head = await client.ask("POST /a HTTP/1.1", f"Content-Length: {size}", body=bytes(size))
         assert head.startswith(b"HTTP/1.1 200 ")
-        # dockerd has no type for nothing, either.
+        # dockerd also omits Content-Type for an empty body.
         assert b"Content-Type" not in head
-        # This one doesn't say how much more there is.
+        # A chunked body does not declare its total size.
         chunk = f"{size + 1:x}\r\n".encode() + bytes(size + 1)
         head = await client.ask("POST /b HTTP/1.1", "Transfer-Encoding: chunked", body=chunk)
         assert head.startswith(b"HTTP/1.1 413 ")
@@ -107,7 +110,7 @@ def test_bodies_may_be_as_large_as_the_limit(tmp_path: Path) -> None:
     assert sizes == [BODY_LIMIT_BYTES]
 
 
-def test_a_client_may_wait_before_it_sends_its_body(tmp_path: Path) -> None:
+def test_expect_100_continue(tmp_path: Path) -> None:
     async def handler(request: Request) -> Response:
         return Response(body=request.body)
 
@@ -121,13 +124,13 @@ def test_a_client_may_wait_before_it_sends_its_body(tmp_path: Path) -> None:
     served(tmp_path, handler, visit)
 
 
-def test_malformed_requests_aren_t_logged(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_malformed_request_is_not_logged(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     async def handler(request: Request) -> Response:
         return Response()
 
     async def visit(client: Client) -> None:
         await client.ask("GET /_ping HTTP/1.1")
-        # A body that is longer than its client has said.
+        # The body is longer than its Content-Length.
         sent = b"{}c2VjcmV0 =\r\n\r\n"
         head = await client.ask("POST /secrets/create HTTP/1.1", "Content-Length: 2", body=sent)
         assert b" 400 " in head + await client.reader.read()
@@ -136,7 +139,7 @@ def test_malformed_requests_aren_t_logged(tmp_path: Path, caplog: pytest.LogCapt
     assert "c2VjcmV0" not in caplog.text
 
 
-def test_headers_come_before_the_first_event(tmp_path: Path) -> None:
+def test_headers_are_sent_before_first_event(tmp_path: Path) -> None:
     arrived = asyncio.Event()
 
     async def events() -> AsyncGenerator[bytes, None]:
@@ -154,16 +157,16 @@ def test_headers_come_before_the_first_event(tmp_path: Path) -> None:
     served(tmp_path, handler, visit)
 
 
-def test_a_client_that_has_ended_its_input_gets_the_rest_of_the_output(tmp_path: Path) -> None:
-    async def shout(client: Stream) -> None:
-        found = b""
+def test_half_closed_client_receives_remaining_output(tmp_path: Path) -> None:
+    async def echo_uppercase(client: Stream) -> None:
+        received = b""
         while (data := await client.receive()) is not None:
-            found += data
-        await client.send(found.upper())
+            received += data
+        await client.send(received.upper())
 
     async def handler(request: Request) -> Upgrade:
         assert request.body == b'{"Tty":false}'
-        return Upgrade("application/vnd.docker.raw-stream", shout)
+        return Upgrade("application/vnd.docker.raw-stream", echo_uppercase)
 
     async def visit(client: Client) -> None:
         upgrade = ("Connection: Upgrade", "Upgrade: tcp", "Content-Length: 13")
@@ -176,15 +179,15 @@ def test_a_client_that_has_ended_its_input_gets_the_rest_of_the_output(tmp_path:
     served(tmp_path, handler, visit)
 
 
-def test_the_stream_of_a_client_that_has_gone_ends(tmp_path: Path) -> None:
-    ended = asyncio.Event()
+def test_stream_is_closed_when_client_disconnects(tmp_path: Path) -> None:
+    closed = asyncio.Event()
 
     async def silence() -> AsyncGenerator[bytes, None]:
         try:
             await asyncio.Event().wait()
             yield b""
         finally:
-            ended.set()
+            closed.set()
 
     async def handler(request: Request) -> Response:
         return Response(chunks=silence())
@@ -192,18 +195,18 @@ def test_the_stream_of_a_client_that_has_gone_ends(tmp_path: Path) -> None:
     async def visit(client: Client) -> None:
         await client.ask("GET /events HTTP/1.1")
         client.writer.close()
-        await ended.wait()
+        await closed.wait()
 
     served(tmp_path, handler, visit)
 
 
-def test_a_web_page_can_t_use_its_visitor_s_certificate(tmp_path: Path) -> None:
+def test_browser_request_cannot_use_client_certificate(tmp_path: Path) -> None:
     identities = Identities(tmp_path)
     manager = Credentials(Path(identities.founder("n1")))
-    folder = Path(identities.make(Role.ADMIN, "ann"))
-    context = ssl.create_default_context(cafile=str(folder / "ca.pem"))
+    directory = Path(identities.make(Role.ADMIN, "ann"))
+    context = ssl.create_default_context(cafile=str(directory / "ca.pem"))
     context.check_hostname = False
-    context.load_cert_chain(folder / "cert.pem", folder / "key.pem")
+    context.load_cert_chain(directory / "cert.pem", directory / "key.pem")
     seen = []
 
     async def handler(request: Request) -> Response:
@@ -225,7 +228,7 @@ def test_a_web_page_can_t_use_its_visitor_s_certificate(tmp_path: Path) -> None:
     assert seen == ["/program"]
 
 
-def test_portainer_passes_on_what_its_page_has_sent(tmp_path: Path) -> None:
+def test_origin_forwarded_by_portainer_is_accepted_on_unix_socket(tmp_path: Path) -> None:
     async def handler(request: Request) -> Response:
         return Response()
 
@@ -236,8 +239,8 @@ def test_portainer_passes_on_what_its_page_has_sent(tmp_path: Path) -> None:
     served(tmp_path, handler, visit)
 
 
-def test_the_query_may_be_long(tmp_path: Path) -> None:
-    """dockerode repeats a whole spec there, and logins at registries are long as well."""
+def test_long_query_and_headers_are_accepted(tmp_path: Path) -> None:
+    """dockerode repeats the whole spec in the query, and registry credentials can be long too."""
     seen = []
 
     async def handler(request: Request) -> Response:

@@ -1,4 +1,4 @@
-"""`docker login` by a manager: who may have it ask where, and what they learn."""
+"""Tests for `docker login` through a manager: reachable addresses and what callers learn."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ LOGIN = {"username": "anna", "password": "pw", "serveraddress": "registry.exampl
         ("a:b@c:80", None),
     ],
 )
-def test_server_of_a_login(address: str, server: str | None) -> None:
+def test_registry_address_is_parsed(address: str, server: str | None) -> None:
     body = {**LOGIN, "serveraddress": address}
     if server is None:
         with pytest.raises(Rejected, match="invalid registry address"):
@@ -72,55 +72,55 @@ def test_server_of_a_login(address: str, server: str | None) -> None:
         ("fe80::1%eth0", False),
     ],
 )
-def test_addresses_that_the_manager_connects_to_for_anyone(address: str, is_open: bool) -> None:
+def test_unrestricted_addresses(address: str, is_open: bool) -> None:
     assert is_unrestricted(address) == is_open
 
 
-def test_a_deployer_learns_yes_or_no_and_an_admin_why() -> None:
+def test_only_admins_see_why_login_failed() -> None:
     outcomes = {
         "yes": LoginResult(is_accepted=True),
         "no": LoginResult(is_accepted=False),
         "away": LoginResult(is_accepted=False, problem="connection refused"),
     }
-    asked: list[bool] = []
+    attempts: list[bool] = []
 
     async def attempt(login: RegistryCredentials, is_anywhere: bool) -> LoginResult:
-        asked.append(is_anywhere)
+        attempts.append(is_anywhere)
         return outcomes[login.password]
 
     async def body(bench: Bench) -> None:
-        asked.clear()
+        attempts.clear()
         bench.gateway.enable_logins(attempt)
         current_caller.set(None)
 
-        async def answers() -> list[tuple[int, Any, float]]:
-            found = []
+        async def try_logins() -> list[tuple[int, Any, float]]:
+            results = []
             for password in outcomes:
-                began = bench.env.now()
-                status, said = await bench.ask("POST", "/auth", {**LOGIN, "password": password})
-                found.append((status, said.get("message", ""), bench.env.now() - began))
-            return found
+                started_at = bench.env.now()
+                status, response = await bench.ask("POST", "/auth", {**LOGIN, "password": password})
+                results.append((status, response.get("message", ""), bench.env.now() - started_at))
+            return results
 
-        yes, no, away = await answers()
-        assert (yes[0], no[0], away[0]) == (200, 401, 500)
-        assert "connection refused" in away[1]
-        assert set(asked) == {True}
+        accepted, rejected, unreachable = await try_logins()
+        assert (accepted[0], rejected[0], unreachable[0]) == (200, 401, 500)
+        assert "connection refused" in unreachable[1]
+        assert set(attempts) == {True}
 
-        asked.clear()
+        attempts.clear()
         await bench.store.update(lambda tx: tx.create(User(id="anna", role=UserRole.DEPLOYER)))
         identity = Identity(cluster_id=ClusterId("c1"), role=Role.DEPLOYER, name="anna")
         current_caller.set(Caller(identity=identity, serial="1", expires_at_ns=1 << 62))
-        yes, no, away = await answers()
-        assert yes[0] == 200
-        # Neither words nor time say whether a server is there.
-        assert no == away
-        assert no[2] == pytest.approx(REJECTION_DELAY_S)
-        assert set(asked) == {False}
+        accepted, rejected, unreachable = await try_logins()
+        assert accepted[0] == 200
+        # Neither the message nor the timing reveals whether a server is listening.
+        assert rejected == unreachable
+        assert rejected[2] == pytest.approx(REJECTION_DELAY_S)
+        assert set(attempts) == {False}
 
     on_bench(body)
 
 
-def test_one_deployer_keeps_no_other_from_logging_in() -> None:
+def test_one_deployer_cannot_block_logins_of_others() -> None:
     async def attempt(login: RegistryCredentials, _: bool) -> LoginResult:
         if login.password == "slow":
             await asyncio.Event().wait()
@@ -129,7 +129,7 @@ def test_one_deployer_keeps_no_other_from_logging_in() -> None:
     async def body(bench: Bench) -> None:
         bench.gateway.enable_logins(attempt)
 
-        async def ask(name: str, password: str) -> int:
+        async def log_in(name: str, password: str) -> int:
             identity = Identity(cluster_id=ClusterId("c1"), role=Role.DEPLOYER, name=name)
             current_caller.set(Caller(identity=identity, serial="1", expires_at_ns=1 << 62))
             return (await bench.ask("POST", "/auth", {**LOGIN, "password": password}))[0]
@@ -137,20 +137,22 @@ def test_one_deployer_keeps_no_other_from_logging_in() -> None:
         for name in ("anna", "ben"):
             row = User(id=name, role=UserRole.DEPLOYER)
             await bench.store.update(partial(Transaction.create, row=row))
-        many = [asyncio.ensure_future(ask("anna", "slow")) for _ in range(2 * ATTEMPTS_LIMIT)]
+        slow_logins = [
+            asyncio.ensure_future(log_in("anna", "slow")) for _ in range(2 * ATTEMPTS_LIMIT)
+        ]
         await bench.env.clock.sleep(REJECTION_DELAY_S / 2)
-        assert await ask("ben", "pw") == 200
-        assert set(await asyncio.gather(*many)) == {401, 503}
+        assert await log_in("ben", "pw") == 200
+        assert set(await asyncio.gather(*slow_logins)) == {401, 503}
 
     on_bench(body)
 
 
 @pytest.mark.parametrize("auth", ["", "basic", "token"])
-def test_logins_at_a_registry(auth: str) -> None:
+def test_login_against_registry(auth: str) -> None:
     async def script() -> None:
         async with serving(Registry(auth=auth, users={"anna": "pw"})) as registry:
             right, wrong = (
-                RegistryCredentials(registry.server, "anna", word) for word in ("pw", "no")
+                RegistryCredentials(registry.server, "anna", password) for password in ("pw", "no")
             )
             assert await attempt_login(right, True) == LoginResult(is_accepted=True)
             assert (await attempt_login(wrong, True)).is_accepted == (auth == "")
@@ -162,10 +164,10 @@ def test_logins_at_a_registry(auth: str) -> None:
 
 
 @pytest.mark.parametrize("answer", ["redirect", "realm"])
-def test_a_registry_leads_no_deployer_to_the_manager_s_own_machine(
+def test_registry_cannot_redirect_deployer_to_loopback(
     answer: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A registry elsewhere, here at the address 127.0.0.2, names another server."""
+    """A remote registry, simulated at 127.0.0.2, points to a server on the manager's machine."""
     monkeypatch.setattr(adapter, "is_unrestricted", lambda address: address == "127.0.0.2")
 
     async def script() -> None:
@@ -175,8 +177,8 @@ def test_a_registry_leads_no_deployer_to_the_manager_s_own_machine(
                 url = f"http://{inner.server}/v2/"
                 if answer == "redirect":
                     return web.Response(status=307, headers={"Location": url})
-                asked = f'Bearer realm="{url}"'
-                return web.Response(status=401, headers={"WWW-Authenticate": asked})
+                challenge = f'Bearer realm="{url}"'
+                return web.Response(status=401, headers={"WWW-Authenticate": challenge})
 
             app = web.Application()
             app.router.add_route("*", "/{path:.*}", mislead)
@@ -186,12 +188,12 @@ def test_a_registry_leads_no_deployer_to_the_manager_s_own_machine(
             await site.start()
             port = runner.addresses[0][1]
             try:
-                found = await attempt_login(
+                result = await attempt_login(
                     RegistryCredentials(f"127.0.0.2:{port}", "anna", "pw"), False
                 )
             finally:
                 await runner.cleanup()
-            assert not found.is_accepted
+            assert not result.is_accepted
             assert inner.asked == []
 
     asyncio.run(script())

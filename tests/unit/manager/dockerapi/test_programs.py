@@ -1,4 +1,4 @@
-"""Programs that Docker's clients run in tasks."""
+"""Tests for commands that Docker clients execute in tasks."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ CONFIG = ManagerConfig(
 
 
 class Client:
-    """Docker's client, which sends some input and is gone without a word if `is_lost`."""
+    """A Docker client that sends some input, then disconnects abruptly if `disconnect` is set."""
 
     peer = "client"
     certificate = b""
@@ -61,24 +61,26 @@ class Client:
         self.received += frame
 
     async def close(self) -> None:
-        """There is nothing to close."""
+        """Do nothing."""
 
 
 async def echo(stream: Stream) -> None:
-    """A program that repeats its input, and ends at "exit"."""
+    """Echo the input, and exit on "exit"."""
     await stream.receive()
     await stream.send(codec.encode(ExecOutput()))
     while frame := await stream.receive():
-        given = codec.decode(ExecMessage, frame).input
-        data = given.data if given else b""
+        stdin = codec.decode(ExecMessage, frame).input
+        data = stdin.data if stdin else b""
         await stream.send(
             codec.encode(ExecOutput(data=data, exit_code=3 if data == b"exit" else None))
         )
 
 
 def exit_code_after(client: Client, others: int = 0) -> int | None:
-    """Run `echo` for a client until both have ended. Another user has prepared `others`
-    meanwhile."""
+    """Run `echo` for a client and return its exit code.
+
+    Between creating and starting the exec, another user creates `other_execs` execs.
+    """
     codes: list[int | None] = []
 
     async def run(env: Env) -> None:
@@ -88,41 +90,41 @@ def exit_code_after(client: Client, others: int = 0) -> int | None:
         context = create_context(env, store, leader, CONFIG, Service(streams={METHOD: echo}))
         handlers = ExecHandlers(context).handlers()
 
-        async def ask(path: str, ref: str, body: Any = None) -> Response | Upgrade:
+        async def call(path: str, ref: str, body: Any = None) -> Response | Upgrade:
             data = b"" if body is None else json.dumps(body).encode()
             return await handlers[path](Request("", "", {}, data), ref)
 
         await store.update(lambda tx: tx.create(Cluster(id="c1")))
         await store.update(lambda tx: tx.create(service()))
         await store.update(lambda tx: tx.create(task("t1", TaskState.RUNNING)))
-        created = await ask("POST /containers/{}/exec", "web.1", {"Cmd": ["cat"], "Tty": True})
+        created = await call("POST /containers/{}/exec", "web.1", {"Cmd": ["cat"], "Tty": True})
         assert isinstance(created, Response)
         exec_id = json.loads(created.body)["Id"]
         identity = Identity(cluster_id=ClusterId("c1"), role=Role.ADMIN, name="eve")
-        other = current_caller.set(Caller(identity=identity, serial="1", expires_at_ns=1 << 62))
+        token = current_caller.set(Caller(identity=identity, serial="1", expires_at_ns=1 << 62))
         for _ in range(others):
-            await ask("POST /containers/{}/exec", "web.1", {"Cmd": ["cat"]})
-        current_caller.reset(other)
-        upgrade = await ask("POST /exec/{}/start", exec_id)
+            await call("POST /containers/{}/exec", "web.1", {"Cmd": ["cat"]})
+        current_caller.reset(token)
+        upgrade = await call("POST /exec/{}/start", exec_id)
         assert isinstance(upgrade, Upgrade)
         await upgrade.run(client)
-        shown = await ask("GET /exec/{}/json", exec_id)
-        assert isinstance(shown, Response)
-        codes.append(json.loads(shown.body)["ExitCode"])
+        inspected = await call("GET /exec/{}/json", exec_id)
+        assert isinstance(inspected, Response)
+        codes.append(json.loads(inspected.body)["ExitCode"])
 
     in_simulation(run, range(1))
     return codes.pop()
 
 
-def test_a_client_that_stays_gets_the_exit_code() -> None:
+def test_connected_client_gets_exit_code() -> None:
     client = Client(b"a", b"exit")
     assert exit_code_after(client) == 3
     assert client.received == b"aexit"
 
 
-def test_no_user_s_programs_are_forgotten_for_another_s() -> None:
+def test_execs_of_one_user_do_not_evict_those_of_another() -> None:
     assert exit_code_after(Client(b"exit"), others=MAX_EXECS_PER_USER) == 3
 
 
-def test_a_program_ends_with_its_client() -> None:
+def test_command_is_killed_when_client_disconnects() -> None:
     assert exit_code_after(Client(b"a", is_lost=True)) == KILLED_EXIT_CODE

@@ -1,4 +1,4 @@
-"""The gateway on one manager's store, asked as Docker's clients ask."""
+"""Tests for the Docker API on one manager's store, using the requests that Docker clients send."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ WEB = {
 
 
 class Bench:
-    """One manager that leads, and whose callers may do what `allowed` says."""
+    """A leader's Docker API. Methods that contain `denied_method` in their name are denied."""
 
     def __init__(self, env: Env) -> None:
         self.env = env
@@ -86,9 +86,9 @@ class Bench:
 
     async def ask(self, method: str, path: str, body: Any = None, **query: str) -> tuple[int, Any]:
         data = b"" if body is None else json.dumps(body).encode()
-        answer = await self.gateway.serve(Request(method, path, query, data))
-        assert isinstance(answer, Response)
-        return answer.status, json.loads(answer.body) if answer.body else None
+        response = await self.gateway.serve(Request(method, path, query, data))
+        assert isinstance(response, Response)
+        return response.status, json.loads(response.body) if response.body else None
 
     async def found(self) -> None:
         await self.store.update(lambda tx: tx.create(Cluster(id="c1")))
@@ -115,23 +115,23 @@ def on_bench(body: Callable[[Bench], Awaitable[None]]) -> None:
     in_simulation(run, range(2))
 
 
-def test_events_end_with_the_right_to_them() -> None:
+def test_event_stream_ends_when_permission_is_revoked() -> None:
     async def body(bench: Bench) -> None:
-        answer = await bench.gateway.serve(Request("GET", "/events", {}, b""))
-        assert isinstance(answer, Response)
-        assert answer.chunks is not None
+        response = await bench.gateway.serve(Request("GET", "/events", {}, b""))
+        assert isinstance(response, Response)
+        assert response.chunks is not None
         web = service("web")
         await bench.store.update(lambda tx: tx.create(web))
-        seen = asyncio.ensure_future(_all(answer.chunks))
+        received = asyncio.ensure_future(_all(response.chunks))
         await bench.env.turn()
         bench.refused = "Watch"
         await bench.store.update(partial(_delete, web))
-        assert b"remove" not in await seen
+        assert b"remove" not in await received
 
     on_bench(body)
 
 
-def test_streams_of_events_are_few(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_event_streams_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(streams, "WATCHERS_LIMIT", 1)
 
     async def body(bench: Bench) -> None:
@@ -140,9 +140,9 @@ def test_streams_of_events_are_few(monkeypatch: pytest.MonkeyPatch) -> None:
         assert first.chunks is not None
         reading = asyncio.ensure_future(_all(first.chunks))
         await bench.env.clock.sleep(0.1)
-        status, refusal = await bench.ask("GET", "/events")
+        status, error = await bench.ask("GET", "/events")
         assert status != 200
-        assert "all 1 event streams are already in use" in refusal["message"]
+        assert "all 1 event streams are already in use" in error["message"]
         reading.cancel()
 
     on_bench(body)
@@ -152,7 +152,7 @@ async def _all(chunks: AsyncGenerator[bytes, None]) -> bytes:
     return b"".join([chunk async for chunk in chunks])
 
 
-def test_a_service_s_life() -> None:
+def test_service_lifecycle() -> None:
     async def body(bench: Bench) -> None:
         status, created = await bench.ask("POST", "/v1.41/services/create", WEB)
         assert status == 201
@@ -166,17 +166,17 @@ def test_a_service_s_life() -> None:
         assert (await bench.ask("POST", path, web["Spec"], version=index))[0] == 200
         _, [changed] = await bench.ask("GET", "/services")
         assert changed["Spec"]["Mode"]["Replicated"]["Replicas"] == 5
-        # It was read before the last change.
-        status, refused = await bench.ask("POST", path, web["Spec"], version=index)
+        # This version is now stale.
+        status, error = await bench.ask("POST", path, web["Spec"], version=index)
         assert status == 500
-        assert "update out of sequence" in refused["message"]
+        assert "update out of sequence" in error["message"]
         assert await bench.ask("DELETE", "/services/web") == (200, None)
         assert await bench.ask("GET", "/services") == (200, [])
 
     on_bench(body)
 
 
-def test_a_service_shows_what_was_set_and_defaults_that_were_written_out_or_asked_for() -> None:
+def test_service_shows_defaults_only_if_explicit_or_requested() -> None:
     async def body(bench: Bench) -> None:
         restart = {"Condition": "any", "Delay": 5_000_000_000, "MaxAttempts": 0}
         path = "/services/web"
@@ -190,29 +190,30 @@ def test_a_service_shows_what_was_set_and_defaults_that_were_written_out_or_aske
         assert not {"RestartPolicy", "LogDriver", "Networks"} & set(task)
         assert not {"UpdateConfig", "RollbackConfig"} & set(plain["Spec"])
 
-        asked = (await bench.ask("GET", path, insertDefaults="true"))[1]["Spec"]
-        assert asked["TaskTemplate"]["RestartPolicy"] == restart
-        assert asked["TaskTemplate"]["ContainerSpec"]["StopGracePeriod"] == 10_000_000_000
-        assert asked["UpdateConfig"]["Parallelism"] == 1
+        with_defaults = (await bench.ask("GET", path, insertDefaults="true"))[1]["Spec"]
+        assert with_defaults["TaskTemplate"]["RestartPolicy"] == restart
+        assert with_defaults["TaskTemplate"]["ContainerSpec"]["StopGracePeriod"] == 10_000_000_000
+        assert with_defaults["UpdateConfig"]["Parallelism"] == 1
 
-        # Ansible would write them again each time if it didn't find them.
-        wanted = {**plain["Spec"], "TaskTemplate": {**task, "RestartPolicy": restart}}
+        # Ansible would update the service on every run if explicit defaults were dropped.
+        explicit = {**plain["Spec"], "TaskTemplate": {**task, "RestartPolicy": restart}}
         version = str(plain["Version"]["Index"])
-        assert (await bench.ask("POST", f"{path}/update", wanted, version=version))[0] == 200
-        found = (await bench.ask("GET", path))[1]
-        assert found["Spec"] == wanted
+        assert (await bench.ask("POST", f"{path}/update", explicit, version=version))[0] == 200
+        inspected = (await bench.ask("GET", path))[1]
+        assert inspected["Spec"] == explicit
         (row,) = bench.store.tables.all(Service)
         assert (row.revision, row.task_revision) == (2, 1)
 
     on_bench(body)
 
 
-def test_a_service_is_on_its_node_s_network_as_by_docker_s_command() -> None:
+def test_service_can_use_host_network() -> None:
     async def body(bench: Bench) -> None:
-        names = {each["Name"]: each for each in (await bench.ask("GET", "/networks"))[1]}
+        names = {network["Name"]: network for network in (await bench.ask("GET", "/networks"))[1]}
         assert {"host", "bridge", "none"} <= set(names)
         assert (names["host"]["Scope"], names["host"]["Driver"]) == ("local", "host")
-        # `docker service create --network host` asks for its id; files have its name, and an alias.
+        # `docker service create --network host` sends the ID; stack files send the name and an
+        # alias.
         _, host = await bench.ask("GET", "/networks/host", scope="swarm")
         for target in ({"Target": host["Id"]}, {"Target": "host", "Aliases": ["web"]}):
             spec = {**WEB, "TaskTemplate": {**TASK, "Networks": [target]}}
@@ -229,48 +230,48 @@ def test_a_service_is_on_its_node_s_network_as_by_docker_s_command() -> None:
             assert (await bench.ask("POST", path, web["Spec"], version=version))[0] == 200
             assert next(iter(bench.store.tables.all(Service))).spec == row.spec
             await bench.store.update(partial(_delete, row))
-        status, refused = await bench.ask("DELETE", "/networks/host")
-        assert (status, "cannot be removed" in refused["message"]) == (403, True)
+        status, error = await bench.ask("DELETE", "/networks/host")
+        assert (status, "cannot be removed" in error["message"]) == (403, True)
 
     on_bench(body)
 
 
-def test_volumes_are_created_before_services_that_use_them() -> None:
-    """Arcane creates each volume of a file that has a driver, and again with each deploy."""
+def test_volumes_can_be_created_before_their_services() -> None:
+    """Arcane creates every volume that has a driver in the stack file, again on each deploy."""
 
     async def body(bench: Bench) -> None:
         label = {STACK_LABEL: "shop"}
-        wanted = {"Name": "shop_db", "Driver": "local", "DriverOpts": None, "Labels": label}
+        volume = {"Name": "shop_db", "Driver": "local", "DriverOpts": None, "Labels": label}
         for _ in range(2):
-            status, made = await bench.ask("POST", "/volumes/create", wanted)
-            assert (status, made["Name"], made["Labels"]) == (201, "shop_db", label)
-            assert made == (await bench.ask("GET", "/volumes/shop_db"))[1]
+            status, created = await bench.ask("POST", "/volumes/create", volume)
+            assert (status, created["Name"], created["Labels"]) == (201, "shop_db", label)
+            assert created == (await bench.ask("GET", "/volumes/shop_db"))[1]
         options = {"type": "nfs", "o": "addr=192.0.2.1", "device": ":/a"}
-        other = {"Name": "media", "DriverOpts": options}
-        assert (await bench.ask("POST", "/volumes/create", other))[1]["Options"] == options
+        nfs_volume = {"Name": "media", "DriverOpts": options}
+        assert (await bench.ask("POST", "/volumes/create", nfs_volume))[1]["Options"] == options
         _, unnamed = await bench.ask("POST", "/volumes/create", {})
         plugin = {"Name": "x", "ClusterVolumeSpec": {"AccessMode": {}}}
         assert (await bench.ask("POST", "/volumes/create", plugin))[0] == 400
 
         filters = json.dumps({"label": [STACK_LABEL], "driver": ["local"]})
-        _, found = await bench.ask("GET", "/volumes", filters=filters)
-        assert [each["Name"] for each in found["Volumes"]] == ["shop_db"]
+        _, listed = await bench.ask("GET", "/volumes", filters=filters)
+        assert [entry["Name"] for entry in listed["Volumes"]] == ["shop_db"]
         mount = {"Type": "volume", "Source": "shop_db", "Target": "/data"}
         container = {"Image": "nginx:1", "Mounts": [mount]}
         spec = {"Name": "shop_web", "TaskTemplate": {"ContainerSpec": container}}
         assert (await bench.ask("POST", "/services/create", spec))[0] == 201
         assert (await bench.ask("DELETE", "/volumes/shop_db"))[0] == 409
 
-        # Portainer marks volumes as unused by this list.
-        for word, names in (("true", {"media", unnamed["Name"]}), ("false", {"shop_db"})):
-            filters = json.dumps({"dangling": [word]})
-            _, found = await bench.ask("GET", "/volumes", filters=filters)
-            assert {each["Name"] for each in found["Volumes"]} == names
-        # Only volumes without a name, unless all are meant; never one that a service uses.
+        # Portainer uses this list to mark volumes as unused.
+        for dangling, names in (("true", {"media", unnamed["Name"]}), ("false", {"shop_db"})):
+            filters = json.dumps({"dangling": [dangling]})
+            _, listed = await bench.ask("GET", "/volumes", filters=filters)
+            assert {entry["Name"] for entry in listed["Volumes"]} == names
+        # Prune removes only anonymous volumes unless `all` is set, and never a volume in use.
         _, pruned = await bench.ask("POST", "/volumes/prune")
         assert pruned["VolumesDeleted"] == [unnamed["Name"]]
         _, pruned = await bench.ask("POST", "/volumes/prune", filters='{"all": {"1": true}}')
-        # Its files are on another server.
+        # The NFS volume is kept because its files are on another server.
         assert pruned["VolumesDeleted"] == []
         await bench.ask("DELETE", "/services/shop_web")
         await bench.store.update(lambda tx: tx.remove(Service, next(iter(tx.all(Service))).id))
@@ -286,13 +287,13 @@ def test_unused_networks_are_pruned() -> None:
             assert (await bench.ask("POST", "/networks/create", {"Name": name}))[0] == 201
         spec = {**WEB, "TaskTemplate": {**TASK, "Networks": [{"Target": "front"}]}}
         assert (await bench.ask("POST", "/services/create", spec))[0] == 201
-        found = await bench.ask("POST", "/networks/prune")
-        assert found == (200, {"NetworksDeleted": ["back"]})
+        response = await bench.ask("POST", "/networks/prune")
+        assert response == (200, {"NetworksDeleted": ["back"]})
 
     on_bench(body)
 
 
-def test_a_name_can_be_used_again_once_its_service_is_removed() -> None:
+def test_create_waits_for_removal_of_object_with_same_name() -> None:
     async def body(bench: Bench) -> None:
         for path, spec in (("services", WEB), ("networks", {"Name": "web"})):
             assert (await bench.ask("POST", f"/{path}/create", spec))[0] == 201
@@ -310,38 +311,38 @@ def test_a_name_can_be_used_again_once_its_service_is_removed() -> None:
     on_bench(body)
 
 
-def test_a_name_isn_t_waited_for_forever() -> None:
+def test_waiting_for_removal_times_out() -> None:
     async def body(bench: Bench) -> None:
         await bench.ask("POST", "/services/create", WEB)
         await bench.ask("DELETE", "/services/web")
-        began = bench.env.clock.now()
-        status, refused = await bench.ask("POST", "/services/create", WEB)
+        started_at = bench.env.clock.now()
+        status, error = await bench.ask("POST", "/services/create", WEB)
         assert status == 409
-        assert REMOVAL_TIMEOUT_S <= bench.env.clock.now() - began < REMOVAL_TIMEOUT_S + 1
-        assert "still being removed" in refused["message"]
+        assert REMOVAL_TIMEOUT_S <= bench.env.clock.now() - started_at < REMOVAL_TIMEOUT_S + 1
+        assert "still being removed" in error["message"]
 
     on_bench(body)
 
 
-def test_a_volume_is_removed_with_its_files_as_docker_does() -> None:
+def test_volume_removal_waits_for_file_deletion() -> None:
     async def body(bench: Bench) -> None:
-        place = VolumeLocation(service_name="old", slot=1, node_id=NodeId("n1"))
-        volume = Volume(id=VolumeId("v1"), name="data", locations=(place,))
+        location = VolumeLocation(service_name="old", slot=1, node_id=NodeId("n1"))
+        volume = Volume(id=VolumeId("v1"), name="data", locations=(location,))
         mounts = [{"Type": "volume", "Source": "data", "Target": "/data"}]
         task = {"ContainerSpec": {"Image": "db", "Command": ["db"], "Mounts": mounts}}
         for row in (node(), volume):
             await bench.store.update(partial(_create, row))
         created = await bench.ask("POST", "/services/create", {"Name": "db", "TaskTemplate": task})
         assert created[0] == 201, created
-        status, refused = await bench.ask("DELETE", "/volumes/data")
-        assert (status, "is used by service db" in refused["message"]) == (409, True)
+        status, error = await bench.ask("DELETE", "/volumes/data")
+        assert (status, "is used by service db" in error["message"]) == (409, True)
         await bench.ask("DELETE", "/services/db")
         removing = bench.env.spawn("removing", bench.ask("DELETE", "/volumes/data"))
         await bench.env.clock.sleep(1.0)
         assert not removing.done()
-        done = VolumeDeleted(id=volume.id)
+        deleted = VolumeDeleted(id=volume.id)
         await bench.store.update(
-            partial(record_volume_deletion, node_id=NodeId("n1"), deleted=done)
+            partial(record_volume_deletion, node_id=NodeId("n1"), deleted=deleted)
         )
         assert (await removing)[0] == 204
         assert (await bench.ask("DELETE", "/volumes/data"))[0] == 404
@@ -350,21 +351,21 @@ def test_a_volume_is_removed_with_its_files_as_docker_does() -> None:
     on_bench(body)
 
 
-def test_a_service_gets_a_name() -> None:
+def test_unnamed_service_gets_generated_name() -> None:
     async def body(bench: Bench) -> None:
         image = {"ContainerSpec": {"Image": "registry.example.org/team/my.web:1.2"}}
         names = set()
         for _ in range(2):
-            status, made = await bench.ask("POST", "/services/create", {"TaskTemplate": image})
+            status, created = await bench.ask("POST", "/services/create", {"TaskTemplate": image})
             assert status == 201
-            names.add((await bench.ask("GET", f"/services/{made['ID']}"))[1]["Spec"]["Name"])
+            names.add((await bench.ask("GET", f"/services/{created['ID']}"))[1]["Spec"]["Name"])
         assert len(names) == 2
         assert all(name.startswith("my-web-") for name in names)
 
     on_bench(body)
 
 
-def test_parameters_of_an_update_may_be_in_its_body_as_well() -> None:
+def test_update_accepts_query_parameters_in_body() -> None:
     async def body(bench: Bench) -> None:
         await bench.ask("POST", "/services/create", WEB)
         read = (await bench.ask("GET", "/services/web"))[1]
@@ -377,7 +378,7 @@ def test_parameters_of_an_update_may_be_in_its_body_as_well() -> None:
     on_bench(body)
 
 
-def test_an_update_isn_t_refused_for_what_managers_write_meanwhile() -> None:
+def test_internal_writes_do_not_cause_update_conflicts() -> None:
     async def body(bench: Bench) -> None:
         await bench.ask("POST", "/services/create", WEB)
         _, web = await bench.ask("GET", "/services/web")
@@ -395,29 +396,29 @@ def test_an_update_isn_t_refused_for_what_managers_write_meanwhile() -> None:
     on_bench(body)
 
 
-def test_what_doesn_t_exist_and_what_isn_t_allowed_is_told_in_docker_s_form() -> None:
+def test_errors_use_docker_format() -> None:
     async def body(bench: Bench) -> None:
         assert await bench.ask("GET", "/services/x") == (404, {"message": "service x not found"})
         assert await bench.ask("GET", "/nonsense") == (404, {"message": "page not found"})
-        # Otherwise `docker inspect` ends there.
+        # With any other status, `docker inspect` would stop searching here.
         assert (await bench.ask("GET", "/images/x/json"))[0] == 404
         assert (await bench.ask("GET", "/plugins/x/json"))[0] == 404
-        status, refused = await bench.ask("POST", "/containers/create", {})
+        status, error = await bench.ask("POST", "/containers/create", {})
         assert status == 501
-        assert "docker service" in refused["message"]
+        assert "docker service" in error["message"]
         update = {"version": "9" * 5000}
         assert (await bench.ask("POST", "/services/x/update", {}, **update))[0] == 400
-        status, refused = await bench.ask("POST", "/services/create", {"Name": 1})
+        status, error = await bench.ask("POST", "/services/create", {"Name": 1})
         assert status == 400
         bench.refused = "Create"
-        status, refused = await bench.ask("POST", "/services/create", WEB)
+        status, error = await bench.ask("POST", "/services/create", WEB)
         assert status == 403
-        assert "is for admins" in refused["message"]
+        assert "is for admins" in error["message"]
 
     on_bench(body)
 
 
-def test_without_a_leader_the_last_known_state_is_shown() -> None:
+def test_last_known_state_is_served_without_leader() -> None:
     async def body(bench: Bench) -> None:
         await bench.ask("POST", "/services/create", WEB)
         bench.leader.is_leader = False
@@ -435,48 +436,50 @@ def test_without_a_leader_the_last_known_state_is_shown() -> None:
     on_bench(body)
 
 
-def test_one_question_to_the_leader_answers_all_that_wait_for_news() -> None:
+def test_concurrent_read_barriers_share_read_index_calls() -> None:
     async def body(bench: Bench) -> None:
-        asked = 0
+        calls = 0
 
         async def read_index(*, deadline_s: float) -> int:
-            nonlocal asked
-            asked += 1
+            nonlocal calls
+            calls += 1
             await bench.env.clock.sleep(1.0)
             return 0
 
         bench.raft.read_index = read_index  # type: ignore[method-assign]
-        freshness = ReadBarrier(bench.env, bench.store, bench.leader)
-        await asyncio.gather(*(freshness.wait(after_write=True) for _ in range(100)))
-        assert asked == 2
+        barrier = ReadBarrier(bench.env, bench.store, bench.leader)
+        await asyncio.gather(*(barrier.wait(after_write=True) for _ in range(100)))
+        assert calls == 2
 
     on_bench(body)
 
 
-def test_a_manager_that_has_yet_to_hear_from_a_leader_shows_nothing() -> None:
+def test_reads_fail_until_manager_has_synced() -> None:
     async def body(bench: Bench) -> None:
         bench.leader.is_leader = False
         for _ in range(2):
-            status, refused = await bench.ask("GET", "/services")
+            status, error = await bench.ask("GET", "/services")
             assert status == 503
-            assert "has not synced the cluster state yet" in refused["message"]
+            assert "has not synced the cluster state yet" in error["message"]
 
     on_bench(body)
 
 
-def test_what_was_read_and_posted_back_changes_nothing() -> None:
-    """As `docker service scale` and docker-py do, also for services of Skep's own stack files."""
+def test_posting_back_inspected_spec_is_a_noop() -> None:
+    """`docker service scale` and docker-py do this, even for services deployed with Skep."""
 
     async def body(bench: Bench) -> None:
         spec = service_spec("plain", exposed=(ExposedPort(target=80),))
         await bench.store.update(lambda tx: tx.create(service(spec=spec, name="plain")))
-        _, found = await bench.ask("GET", "/services/plain")
-        index = str(found["Version"]["Index"])
-        status, _ = await bench.ask("POST", "/services/plain/update", found["Spec"], version=index)
+        _, inspected = await bench.ask("GET", "/services/plain")
+        index = str(inspected["Version"]["Index"])
+        status, _ = await bench.ask(
+            "POST", "/services/plain/update", inspected["Spec"], version=index
+        )
         [row] = bench.store.tables.all(Service)
         assert (status, row.spec) == (200, spec)
-        found["Spec"]["Mode"]["Replicated"]["Replicas"] = 7
-        await bench.ask("POST", "/services/plain/update", found["Spec"], version=index)
+        inspected["Spec"]["Mode"]["Replicated"]["Replicas"] = 7
+        await bench.ask("POST", "/services/plain/update", inspected["Spec"], version=index)
         [row] = bench.store.tables.all(Service)
         assert row.spec == replace(spec, replicas=7)
         assert row.task_revision == 1
@@ -484,25 +487,25 @@ def test_what_was_read_and_posted_back_changes_nothing() -> None:
     on_bench(body)
 
 
-def test_an_old_client_keeps_what_it_doesn_t_know() -> None:
+def test_update_from_old_client_preserves_unknown_fields() -> None:
     async def body(bench: Bench) -> None:
         spec = service_spec("plain")
         health = HealthCheck(test=("CMD", "a"), start_interval_ns=10**9)
         run = replace(spec.task.run, health=health)
         spec = replace(spec, task=replace(spec.task, run=run))
         await bench.store.update(lambda tx: tx.create(service(spec=spec, name="plain")))
-        _, found = await bench.ask("GET", "/v1.41/services/plain")
-        del found["Spec"]["TaskTemplate"]["ContainerSpec"]["Healthcheck"]["StartInterval"]
-        found["Spec"]["Mode"]["Replicated"]["Replicas"] = 7
-        index = str(found["Version"]["Index"])
-        await bench.ask("POST", "/v1.41/services/plain/update", found["Spec"], version=index)
+        _, inspected = await bench.ask("GET", "/v1.41/services/plain")
+        del inspected["Spec"]["TaskTemplate"]["ContainerSpec"]["Healthcheck"]["StartInterval"]
+        inspected["Spec"]["Mode"]["Replicated"]["Replicas"] = 7
+        index = str(inspected["Version"]["Index"])
+        await bench.ask("POST", "/v1.41/services/plain/update", inspected["Spec"], version=index)
         [row] = bench.store.tables.all(Service)
         assert row.spec == replace(spec, replicas=7)
 
     on_bench(body)
 
 
-def test_a_change_waits_for_the_next_leader() -> None:
+def test_write_waits_for_next_leader() -> None:
     async def body(bench: Bench) -> None:
         await bench.ask("GET", "/services")
         bench.leader.is_leader = False
@@ -512,15 +515,15 @@ def test_a_change_waits_for_the_next_leader() -> None:
         status, _ = await bench.ask("POST", "/services/create", WEB)
         assert status == 201
         bench.leader.is_leader = False
-        status, refused = await bench.ask("DELETE", "/services/web")
+        status, error = await bench.ask("DELETE", "/services/web")
         assert status == 503
-        assert "does not have a leader" in refused["message"]
+        assert "does not have a leader" in error["message"]
 
     on_bench(body)
 
 
-def test_lists_of_what_a_cluster_lacks_are_empty() -> None:
-    """Web pages show nothing at all if one of their lists is missing."""
+def test_lists_without_objects_are_empty() -> None:
+    """Dashboards show nothing at all if one of their lists is missing."""
 
     async def body(bench: Bench) -> None:
         for path in ("/images/json", "/plugins", "/containers/json"):
@@ -531,18 +534,18 @@ def test_lists_of_what_a_cluster_lacks_are_empty() -> None:
     on_bench(body)
 
 
-def test_services_of_a_network_are_shown_where_they_are_asked_for() -> None:
+def test_network_lists_services_only_if_verbose() -> None:
     async def body(bench: Bench) -> None:
         await bench.ask("POST", "/networks/create", {"Name": "back"})
-        _, found = await bench.ask("GET", "/networks/back", verbose="true")
-        assert found["Services"] == {}
-        _, found = await bench.ask("GET", "/networks/back")
-        assert "Services" not in found
+        _, network = await bench.ask("GET", "/networks/back", verbose="true")
+        assert network["Services"] == {}
+        _, network = await bench.ask("GET", "/networks/back")
+        assert "Services" not in network
 
     on_bench(body)
 
 
-def test_callers_without_any_rights_get_nothing() -> None:
+def test_caller_without_permissions_is_denied_everywhere() -> None:
     async def body(bench: Bench) -> None:
         bench.refused = "GetCluster"
         for path in ("/_ping", "/version", "/images/json", "/exec/x/json", "/nonsense"):
@@ -551,17 +554,17 @@ def test_callers_without_any_rights_get_nothing() -> None:
     on_bench(body)
 
 
-def test_deployers_use_the_login_at_a_registry_that_an_admin_has_set() -> None:
-    """`docker stack deploy --with-registry-auth` sends their own."""
+def test_deployer_uses_registry_credentials_set_by_admin() -> None:
+    """`docker stack deploy --with-registry-auth` sends the deployer's own credentials."""
     login = base64.urlsafe_b64encode(b'{"username": "dora", "password": "p"}').decode()
     data = json.dumps(WEB).encode()
 
     async def body(bench: Bench) -> None:
         bench.refused = "SetRegistry"
         request = Request("POST", "/services/create", {}, data, registry_auth=login)
-        refused = await bench.gateway.serve(request)
-        assert isinstance(refused, Response)
-        assert refused.status == 403
+        denied = await bench.gateway.serve(request)
+        assert isinstance(denied, Response)
+        assert denied.status == 403
         row = Registry(id=RegistryId("r1"), name="docker.io", username="ann", password="q")
         await bench.store.update(lambda tx: tx.create(row))
         created = await bench.gateway.serve(request)
@@ -571,7 +574,7 @@ def test_deployers_use_the_login_at_a_registry_that_an_admin_has_set() -> None:
     on_bench(body)
 
 
-def test_the_login_that_comes_with_a_stack_is_for_that_stack() -> None:
+def test_credentials_sent_with_stack_are_scoped_to_it() -> None:
     login = base64.urlsafe_b64encode(b'{"username": "dora", "password": "p"}').decode()
     data = json.dumps({**WEB, "Labels": {STACK_LABEL: "shop"}}).encode()
 
@@ -584,20 +587,20 @@ def test_the_login_that_comes_with_a_stack_is_for_that_stack() -> None:
     on_bench(body)
 
 
-def test_a_change_of_the_cluster_names_the_version_that_it_was_made_from() -> None:
+def test_swarm_update_requires_current_version() -> None:
     async def body(bench: Bench) -> None:
         _, info = await bench.ask("GET", "/info")
         cluster = info["Swarm"]["Cluster"]
         index, spec = cluster["Version"]["Index"], cluster["Spec"]
         assert await bench.ask("POST", "/swarm/update", spec, version=str(index)) == (200, None)
-        status, refused = await bench.ask("POST", "/swarm/update", spec, version=str(index + 1))
-        assert (status, "update out of sequence" in refused["message"]) == (500, True)
+        status, error = await bench.ask("POST", "/swarm/update", spec, version=str(index + 1))
+        assert (status, "update out of sequence" in error["message"]) == (500, True)
 
     on_bench(body)
 
 
-def test_deployers_of_some_stacks_deploy_them() -> None:
-    """The requests of `docker stack deploy`."""
+def test_limited_deployer_can_deploy_own_stack() -> None:
+    """Replays the requests of `docker stack deploy`."""
     label = {STACK_LABEL: "shop"}
     identity = Identity(cluster_id=ClusterId("c1"), role=Role.DEPLOYER, name="anna")
 
@@ -606,20 +609,20 @@ def test_deployers_of_some_stacks_deploy_them() -> None:
         await bench.store.update(lambda tx: tx.create(anna))
         current_caller.set(Caller(identity=identity, serial="1", expires_at_ns=1 << 62))
         data = base64.b64encode(b"x").decode()
-        made = {}
+        created = {}
         for kind in ("networks", "secrets", "configs"):
-            wanted = {"Name": f"shop_{kind}", "Labels": label}
-            wanted |= {} if kind == "networks" else {"Data": data}
-            status, made[kind] = await bench.ask("POST", f"/{kind}/create", wanted)
-            assert status == 201, made
-            found = (
+            payload = {"Name": f"shop_{kind}", "Labels": label}
+            payload |= {} if kind == "networks" else {"Data": data}
+            status, created[kind] = await bench.ask("POST", f"/{kind}/create", payload)
+            assert status == 201, created
+            listed = (
                 await bench.ask("GET", f"/{kind}", filters=json.dumps({"label": [STACK_LABEL]}))
             )[1]
-            assert [(row.get("Spec") or row)["Labels"] for row in found] == [label]
+            assert [(row.get("Spec") or row)["Labels"] for row in listed] == [label]
         container = {
             "Image": "nginx:1",
-            "Secrets": [{"SecretID": made["secrets"]["ID"], "SecretName": "shop_secrets"}],
-            "Configs": [{"ConfigID": made["configs"]["ID"], "ConfigName": "shop_configs"}],
+            "Secrets": [{"SecretID": created["secrets"]["ID"], "SecretName": "shop_secrets"}],
+            "Configs": [{"ConfigID": created["configs"]["ID"], "ConfigName": "shop_configs"}],
             "Mounts": [{"Type": "volume", "Source": "shop_data", "Target": "/data"}],
         }
         spec = {
@@ -630,25 +633,25 @@ def test_deployers_of_some_stacks_deploy_them() -> None:
                 "Networks": [{"Target": "shop_networks", "Aliases": ["web"]}],
             },
         }
-        status, answer = await bench.ask("POST", "/services/create", spec)
-        assert status == 201, answer
+        status, response = await bench.ask("POST", "/services/create", spec)
+        assert status == 201, response
         [stack] = bench.store.tables.all(Stack)
         assert (stack.name, stack.revision, len(stack.spec.services)) == ("shop", 1, 1)
-        status, refused = await bench.ask(
+        status, error = await bench.ask(
             "POST", "/networks/create", {"Name": "bank_net", "Labels": {STACK_LABEL: "bank"}}
         )
-        assert (status, "limited to the stacks shop" in refused["message"]) == (403, True)
+        assert (status, "limited to the stacks shop" in error["message"]) == (403, True)
         on_host = {"ContainerSpec": {"Image": "nginx:1"}, "Networks": [{"Target": "host"}]}
         spec = {"Name": "shop_agent", "Labels": label, "TaskTemplate": on_host}
-        status, refused = await bench.ask("POST", "/services/create", spec)
-        assert (status, "a host namespace" in refused["message"]) == (403, True), refused
-        # Deploying it again changes nothing, and `docker stack rm` removes all.
+        status, error = await bench.ask("POST", "/services/create", spec)
+        assert (status, "a host namespace" in error["message"]) == (403, True), error
+        # Redeploying changes nothing, and `docker stack rm` removes everything.
         read = (await bench.ask("GET", "/services/shop_web"))[1]
         index = str(read["Version"]["Index"])
         path = "/services/shop_web/update"
         assert (await bench.ask("POST", path, read["Spec"], version=index))[0] == 200
-        wanted = {"Name": "shop_configs", "Labels": label, "Data": data}
-        assert (await bench.ask("POST", "/configs/shop_configs/update", wanted, version="1"))[
+        payload = {"Name": "shop_configs", "Labels": label, "Data": data}
+        assert (await bench.ask("POST", "/configs/shop_configs/update", payload, version="1"))[
             0
         ] == 200
         assert (await bench.ask("DELETE", "/services/shop_web"))[0] == 200

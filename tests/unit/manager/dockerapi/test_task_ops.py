@@ -1,4 +1,4 @@
-"""What Docker's clients learn of tasks' usage and processes, and how they copy files."""
+"""Tests for container stats and file copies through the Docker API."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ LIMIT = 5
 
 
 class Node:
-    """The node of a task: it has used half of one of its four processors in each second."""
+    """A node with four CPUs, on which the task uses half a CPU."""
 
     def __init__(self) -> None:
         self.jobs: list[TaskJob] = []
@@ -60,28 +60,28 @@ class Node:
         await stream.send(codec.encode(ExecOutput(exit_code=0)))
 
     async def copy(self, stream: Stream) -> None:
-        job = await self._begin(stream)
-        if job.path == "/nope":
+        operation = await self._begin(stream)
+        if operation.path == "/nope":
             await stream.send(codec.encode(ExecOutput(data=b"no such file", exit_code=404)))
             return
-        if job.action is TaskAction.READ:
-            for piece in (b"about", b"arch", b"ive"):
-                await stream.send(codec.encode(ExecOutput(data=piece)))
+        if operation.action is TaskAction.READ:
+            for chunk in (b"about", b"arch", b"ive"):
+                await stream.send(codec.encode(ExecOutput(data=chunk)))
         else:
             while frame := await stream.receive():
-                given = codec.decode(ExecMessage, frame).input
-                assert given is not None
-                self.received += given.data
-                if given.is_end:
+                stdin = codec.decode(ExecMessage, frame).input
+                assert stdin is not None
+                self.received += stdin.data
+                if stdin.is_end:
                     break
         await stream.send(codec.encode(ExecOutput(exit_code=0)))
 
     async def _begin(self, stream: Stream) -> TaskJob:
-        job = codec.decode(ExecMessage, await stream.receive() or b"").job
-        assert job is not None
-        self.jobs.append(job)
+        operation = codec.decode(ExecMessage, await stream.receive() or b"").job
+        assert operation is not None
+        self.jobs.append(operation)
         await stream.send(codec.encode(ExecOutput()))
-        return job
+        return operation
 
 
 def asked(
@@ -91,8 +91,8 @@ def asked(
     *,
     pieces: Callable[[], AsyncIterator[bytes]] | None = None,
 ) -> tuple[Response, bytes, Node]:
-    """The answer to a request, all of its body, and the node that has worked for it."""
-    found = []
+    """Send a request and return the response, its full body, and the node that served it."""
+    results = []
 
     async def run(env: Env) -> None:
         node = Node()
@@ -103,7 +103,7 @@ def asked(
             OBSERVE: node.observe,
             COPY: node.copy,
         }
-        gateway = DockerApiRouter(
+        router = DockerApiRouter(
             create_context(env, store, leader, CONFIG, Service(streams=streams))
         )
         await store.update(lambda tx: tx.create(Cluster(id="c1")))
@@ -112,31 +112,31 @@ def asked(
             row = task(id_, state, node_id="w1", slot=int(id_[1]))
             await store.update(partial(Transaction.create, row=row))
         request = Request(method, f"/containers/{path}", query, body_chunks=pieces and pieces())
-        answer = await gateway.serve(request)
-        assert not isinstance(answer, Upgrade)
-        body = answer.body
-        if answer.chunks is not None:
-            async for chunk in answer.chunks:
+        response = await router.serve(request)
+        assert not isinstance(response, Upgrade)
+        body = response.body
+        if response.chunks is not None:
+            async for chunk in response.chunks:
                 body += chunk
-        found.append((answer, body, node))
+        results.append((response, body, node))
 
     in_simulation(run)
-    return found[-1]
+    return results[-1]
 
 
 def share(report: Any) -> float:
-    """The share of one processor, as the `docker` command works it out."""
+    """Return the usage as a fraction of one CPU, computed the way the Docker CLI does."""
     now, before = report["cpu_stats"], report["precpu_stats"]
-    used = now["cpu_usage"]["total_usage"] - before["cpu_usage"]["total_usage"]
-    whole = now["system_cpu_usage"] - before.get("system_cpu_usage", 0)
-    return float(used / whole * now["online_cpus"])
+    used_ns = now["cpu_usage"]["total_usage"] - before["cpu_usage"]["total_usage"]
+    system_ns = now["system_cpu_usage"] - before.get("system_cpu_usage", 0)
+    return float(used_ns / system_ns * now["online_cpus"])
 
 
 @pytest.mark.parametrize(
     ("query", "count"),
     [({}, LIMIT - 1), ({"stream": "1"}, LIMIT - 1), ({"stream": "0"}, 1)],
 )
-def test_reports_have_the_usage_of_a_task(query: dict[str, str], count: int) -> None:
+def test_stats_report_task_usage(query: dict[str, str], count: int) -> None:
     _, body, _ = asked("GET", "web.1/stats", query)
     reports = [json.loads(line) for line in body.splitlines()]
     assert len(reports) == count
@@ -148,41 +148,41 @@ def test_reports_have_the_usage_of_a_task(query: dict[str, str], count: int) -> 
     assert "system_cpu_usage" in reports[-1]["precpu_stats"]
 
 
-def test_one_report_can_be_had_at_once() -> None:
+def test_one_shot_stats_have_no_previous_sample() -> None:
     _, body, _ = asked("GET", "web.1/stats", {"stream": "false", "one-shot": "true"})
     assert json.loads(body)["preread"].startswith("0001-")
 
 
-def test_a_container_that_has_ended_uses_nothing() -> None:
-    answer, body, node = asked("GET", "web.2.t2/stats", {})
-    assert (answer.status, node.jobs) == (200, [])
+def test_exited_container_has_empty_stats() -> None:
+    response, body, node = asked("GET", "web.2.t2/stats", {})
+    assert (response.status, node.jobs) == (200, [])
     assert json.loads(body)["memory_stats"] == {}
 
 
-def test_a_file_comes_with_what_is_known_of_it() -> None:
+def test_archive_response_includes_file_stat_header() -> None:
     for method, expected in (("HEAD", b""), ("GET", b"archive")):
-        answer, body, node = asked(method, "web.1/archive", {"path": "/srv"})
-        assert (answer.headers[FILE_HEADER], body) == ("about", expected)
+        response, body, node = asked(method, "web.1/archive", {"path": "/srv"})
+        assert (response.headers[FILE_HEADER], body) == ("about", expected)
         assert node.jobs == [TaskJob(task="t1", action=TaskAction.READ, path="/srv")]
 
 
-def test_an_archive_reaches_the_node() -> None:
-    async def pieces() -> AsyncIterator[bytes]:
+def test_uploaded_archive_reaches_the_node() -> None:
+    async def upload() -> AsyncIterator[bytes]:
         for _ in range(3):
             yield bytes(200_000)
 
     query = {"path": "/srv", "copyUIDGID": "1", "other": "2"}
-    answer, _, node = asked("PUT", "web.1/archive", query, pieces=pieces)
-    assert (answer.status, len(node.received)) == (200, 600_000)
+    response, _, node = asked("PUT", "web.1/archive", query, pieces=upload)
+    assert (response.status, len(node.received)) == (200, 600_000)
     assert node.jobs[0].options == (("copyUIDGID", "1"),)
 
 
-def test_a_refusal_doesn_t_wait_for_the_archive() -> None:
+def test_error_is_returned_without_reading_whole_archive() -> None:
     async def endless() -> AsyncIterator[bytes]:
         while True:
             yield bytes(1 << 20)
 
     for method in ("PUT", "GET", "HEAD"):
-        answer, body, _ = asked(method, "web.1/archive", {"path": "/nope"}, pieces=endless)
-        assert (answer.status, json.loads(body)) == (404, {"message": "no such file"})
+        response, body, _ = asked(method, "web.1/archive", {"path": "/nope"}, pieces=endless)
+        assert (response.status, json.loads(body)) == (404, {"message": "no such file"})
     assert asked("PUT", "web.1/archive", {}, pieces=endless)[0].status == 400

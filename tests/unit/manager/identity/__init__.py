@@ -1,1 +1,1 @@
-"""Mirrors skep/manager/identity."""
+"""Tests for skep/manager/identity."""

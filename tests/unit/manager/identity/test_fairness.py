@@ -1,4 +1,4 @@
-"""One user can't take what all share: streams, and the readers of logs."""
+"""Tests that one user cannot exhaust shared resources such as streams and log readers."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.unit.manager.identity.test_permissions import LET_IN, ROWS, USERS, Ma
 
 
 def taken(shares: ConcurrencyLimiter, open_places: ExitStack, role: Role, name: str) -> int:
-    """How many places a user gets who takes all there are."""
+    """Acquire slots as a user until the limiter rejects one, and return their count."""
     current_caller.set(caller(role, name))
     before = shares.in_use
     try:
@@ -28,29 +28,29 @@ def taken(shares: ConcurrencyLimiter, open_places: ExitStack, role: Role, name: 
         return shares.in_use - before
 
 
-def test_a_user_who_takes_all_leaves_places_for_others() -> None:
-    shares = ConcurrencyLimiter("readers of logs", 64)
-    with ExitStack() as open_places:
-        assert taken(shares, open_places, Role.DEPLOYER, "dora") == 28
-        assert taken(shares, open_places, Role.DEPLOYER, "eve") == 14
-        assert taken(shares, open_places, Role.VIEWER, "vera") == 7
-        assert taken(shares, open_places, Role.ADMIN, "adam") == 64 - 28 - 14 - 7
-    assert shares.in_use == 0
+def test_greedy_user_leaves_slots_for_others() -> None:
+    limiter = ConcurrencyLimiter("readers of logs", 64)
+    with ExitStack() as held:
+        assert taken(limiter, held, Role.DEPLOYER, "dora") == 28
+        assert taken(limiter, held, Role.DEPLOYER, "eve") == 14
+        assert taken(limiter, held, Role.VIEWER, "vera") == 7
+        assert taken(limiter, held, Role.ADMIN, "adam") == 64 - 28 - 14 - 7
+    assert limiter.in_use == 0
 
 
-def test_one_user_s_changes_are_spread_over_time() -> None:
-    pace, now, mib = RateLimiter(), 1000.0, 1024**2
+def test_writes_are_rate_limited_per_user() -> None:
+    limiter, now, mib = RateLimiter(), 1000.0, 1024**2
     dora = caller(Role.DEPLOYER, "dora")
-    assert [pace.reserve(dora, now, mib) for _ in range(8)] == [0, 0, 0, 0, 0, 1, 2, 3]
-    pace.reserve(dora, now, mib)
+    assert [limiter.reserve(dora, now, mib) for _ in range(8)] == [0, 0, 0, 0, 0, 1, 2, 3]
+    limiter.reserve(dora, now, mib)
     with pytest.raises(CallError, match="dora exceeded the write rate limit of 1024 KiB/s"):
-        pace.reserve(dora, now, 1)
-    assert pace.reserve(dora, now + 20, mib) == 0
+        limiter.reserve(dora, now, 1)
+    assert limiter.reserve(dora, now + 20, mib) == 0
     for role, name in ((Role.DEPLOYER, "eve"), (Role.ADMIN, "adam")):
-        assert pace.reserve(caller(role, name), now, mib) == 0
+        assert limiter.reserve(caller(role, name), now, mib) == 0
 
 
-def test_a_user_has_so_many_streams(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_open_streams_are_limited_per_user(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(authorizer, "REJECTION_DELAY_S", 0.0)
 
     async def test() -> None:

@@ -1,4 +1,4 @@
-"""Nodes that join, change, and go, and a root that is replaced: as transactions."""
+"""Tests for the transactions that join, promote and remove nodes, and rotate the root CA."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ OTHER_KEY = "f" * 64
 
 
 def issued(role: Role, name: str, serial: int = 1) -> IssuedIdentity:
-    """An identity whose certificate isn't checked."""
+    """Return an issued identity with an empty certificate."""
     return IssuedIdentity(
         uri=Identity(cluster_id=CLUSTER, role=role, name=name).uri,
         starts_at_ns=0,
@@ -50,11 +50,11 @@ def join(store: MemoryStore, key: str, name: str) -> Node:
     request = JoinRequest(
         public_key=b"", name=name, address="10.0.0.9", availability=Availability.DRAIN
     )
-    own = issued(Role.WORKER, joining.node_id_of(key))
-    return store.do(lambda tx: joining.join(tx, request, own, key))
+    identity = issued(Role.WORKER, joining.node_id_of(key))
+    return store.do(lambda tx: joining.join(tx, request, identity, key))
 
 
-def test_ids_follow_from_keys() -> None:
+def test_ids_are_derived_from_keys() -> None:
     node_id = joining.node_id_of(KEY)
     assert len(node_id) == 25
     assert node_id != joining.node_id_of(OTHER_KEY)
@@ -62,7 +62,7 @@ def test_ids_follow_from_keys() -> None:
     assert joining.raft_id_of("0" * 64) > 0
 
 
-def test_a_node_joins_once_however_often_it_asks() -> None:
+def test_join_is_idempotent() -> None:
     store = founded()
     first = join(store, KEY, "w1")
     assert (first.availability, first.role) == (Availability.DRAIN, NodeRole.WORKER)
@@ -70,7 +70,7 @@ def test_a_node_joins_once_however_often_it_asks() -> None:
     assert [row.id for row in store.tables.all(Node)] == [first.id]
 
 
-def test_a_name_is_one_node_s() -> None:
+def test_join_rejects_duplicate_node_name() -> None:
     store = founded(node("w1", state=NodeState.DOWN))
     with pytest.raises(CallError, match="join with --name OTHER, or run 'skep node rm") as caught:
         join(store, KEY, "w1")
@@ -78,21 +78,21 @@ def test_a_name_is_one_node_s() -> None:
     assert not list(store.tables.all(Certificate))
 
 
-def test_a_removed_node_is_refused_and_can_not_join_with_its_key() -> None:
+def test_removed_node_cannot_rejoin_with_same_key() -> None:
     store = founded()
     row = join(store, KEY, "w1")
     request = RemoveNodeRequest(request_id="r", ref="w1", force=True)
     store.do(lambda tx: remove_node(tx, request))
-    refusal = store.tables.get(Revocation, identity_id(Role.WORKER, row.id))
-    assert refusal is not None
-    assert refusal.expires_at_ns == WALL_NS
+    revocation = store.tables.get(Revocation, identity_id(Role.WORKER, row.id))
+    assert revocation is not None
+    assert revocation.expires_at_ns == WALL_NS
     with pytest.raises(CallError, match="join with a new key") as caught:
         join(store, KEY, "w1")
     assert REMOVED in caught.value.details
     assert join(store, OTHER_KEY, "w1").id != row.id
 
 
-def test_a_manager_that_was_demoted_comes_back_with_another_key() -> None:
+def test_demoted_manager_can_return_with_new_key() -> None:
     store = founded(node("n1"))
     node_id = NodeId("n1")
     store.do(lambda tx: joining.admit_manager(tx, issued(Role.MANAGER, "n1"), KEY))
@@ -100,85 +100,85 @@ def test_a_manager_that_was_demoted_comes_back_with_another_key() -> None:
     assert store.tables.get(Revocation, "manager/n1") is not None
     store.do(lambda tx: joining.admit_manager(tx, issued(Role.MANAGER, "n1"), OTHER_KEY))
     assert store.tables.get(Revocation, "manager/n1") is None
-    newest = store.tables.get(Certificate, "manager/n1")
-    assert newest is not None
-    assert newest.key == OTHER_KEY
+    latest = store.tables.get(Certificate, "manager/n1")
+    assert latest is not None
+    assert latest.key == OTHER_KEY
 
 
-def test_a_certificate_that_has_expired_by_the_database_s_time_alone_is_refused() -> None:
-    """A leader's clock was ahead, and the database's time has been since."""
+def test_certificate_expired_only_by_store_time_is_still_revoked() -> None:
+    """The store's time stays ahead after a leader's clock was ahead."""
     store = founded(node("n1"))
     expired = replace(issued(Role.MANAGER, "n1"), expires_at_ns=0)
     store.do(lambda tx: joining.admit_manager(tx, expired, KEY))
     store.do(lambda tx: joining.revoke(tx, NodeId("n1"), (Role.MANAGER,), "demoted"))
-    refusal = store.tables.get(Revocation, "manager/n1")
-    assert refusal is not None
-    assert refusal.expires_at_ns > joining.MAX_LIFETIME_NS
+    revocation = store.tables.get(Revocation, "manager/n1")
+    assert revocation is not None
+    assert revocation.expires_at_ns > joining.MAX_LIFETIME_NS
 
 
-def test_refusals_go_when_the_certificates_have_expired() -> None:
-    # The database's clock of these tests is at a few nanoseconds.
+def test_revocations_are_pruned_after_certificates_expire() -> None:
+    # In these tests, the store's clock is only a few nanoseconds past zero.
     store = founded(node("n1"), Revocation(id="worker/old", expires_at_ns=1, reason="gone"))
     store.do(lambda tx: joining.revoke(tx, NodeId("n1"), (Role.WORKER,), "gone"))
     assert [row.id for row in store.tables.all(Revocation)] == ["worker/n1"]
 
 
-def test_an_old_root_goes_when_every_node_has_its_new_certificate() -> None:
-    of = authority.create_authority(CLUSTER, WALL_NS, IDS)
-    rotating = authority.with_new_root(of, WALL_NS, IDS)
+def test_old_root_is_dropped_once_all_nodes_have_renewed() -> None:
+    ca = authority.create_authority(CLUSTER, WALL_NS, IDS)
+    rotating = authority.with_new_root(ca, WALL_NS, IDS)
     store = MemoryStore(rotating, node("n1"), node("n2", control_address="10.0.0.2:7410"))
 
-    def present() -> Authority:
-        (found,) = store.tables.all(Authority)
-        return found
+    def current_ca() -> Authority:
+        (row,) = store.tables.all(Authority)
+        return row
 
     def renew(role: Role, name: str) -> None:
-        own = issued(role, name, present().serial)
-        store.do(lambda tx: joining.record_certificate(tx, own, KEY))
+        identity = issued(role, name, current_ca().serial)
+        store.do(lambda tx: joining.record_certificate(tx, identity, KEY))
 
     directive = directive_for(store.tables, NodeId("n1"))
     assert directive is not None
     assert directive.authority_serial == 2
-    assert rotation.outdated_node_names(store.tables, present()) == ("n1", "n2")
+    assert rotation.outdated_node_names(store.tables, current_ca()) == ("n1", "n2")
     renew(Role.WORKER, "n1")
     renew(Role.WORKER, "n2")
-    assert rotation.outdated_node_names(store.tables, present()) == ("n2",)
-    assert present().roots == of.certificate + rotating.certificate
+    assert rotation.outdated_node_names(store.tables, current_ca()) == ("n2",)
+    assert current_ca().roots == ca.certificate + rotating.certificate
     renew(Role.MANAGER, "n2")
-    assert not rotation.is_rotating(present())
-    assert present().roots == rotating.certificate
-    # All renew once more, to forget the old one.
-    assert present().serial == 3
+    assert not rotation.is_rotating(current_ca())
+    assert current_ca().roots == rotating.certificate
+    # All nodes renew once more, to stop trusting the old root.
+    assert current_ca().serial == 3
 
 
-def test_a_node_that_never_comes_back_holds_a_rotation_up_until_it_is_removed() -> None:
-    of = authority.with_new_root(authority.create_authority(CLUSTER, WALL_NS, IDS), WALL_NS, IDS)
-    store = MemoryStore(of, node("n1", state=NodeState.DOWN))
+def test_down_node_blocks_rotation_until_removed() -> None:
+    ca = authority.with_new_root(authority.create_authority(CLUSTER, WALL_NS, IDS), WALL_NS, IDS)
+    store = MemoryStore(ca, node("n1", state=NodeState.DOWN))
     store.remove(remove_node, "n1", kind=RemoveNodeRequest)
     (after,) = store.tables.all(Authority)
     assert not rotation.is_rotating(after)
 
 
-def test_a_rotation_ends_without_a_node_that_is_down_if_an_administrator_says_so() -> None:
-    of = authority.create_authority(CLUSTER, WALL_NS, IDS)
-    store = MemoryStore(of, node("n1", state=NodeState.DOWN), node("n2"))
+def test_admin_can_force_rotation_to_finish_without_down_node() -> None:
+    ca = authority.create_authority(CLUSTER, WALL_NS, IDS)
+    store = MemoryStore(ca, node("n1", state=NodeState.DOWN), node("n2"))
     with pytest.raises(CallError, match="no root CA rotation is in progress"):
         store.do(rotation.force_finish)
-    rotating = authority.with_new_root(of, WALL_NS, IDS)
+    rotating = authority.with_new_root(ca, WALL_NS, IDS)
     store.do(lambda tx: tx.update(rotating))
     with pytest.raises(CallError, match="n2 would have to rejoin"):
         store.do(rotation.force_finish)
-    own = issued(Role.WORKER, "n2", rotating.serial)
-    store.do(lambda tx: joining.record_certificate(tx, own, KEY))
-    (present,) = store.tables.all(Authority)
-    assert rotation.outdated_node_names(store.tables, present) == ("n1",)
+    identity = issued(Role.WORKER, "n2", rotating.serial)
+    store.do(lambda tx: joining.record_certificate(tx, identity, KEY))
+    (current,) = store.tables.all(Authority)
+    assert rotation.outdated_node_names(store.tables, current) == ("n1",)
     store.do(rotation.force_finish)
-    (present,) = store.tables.all(Authority)
-    assert present.roots == rotating.certificate
+    (current,) = store.tables.all(Authority)
+    assert current.roots == rotating.certificate
 
 
 @pytest.mark.parametrize("name", ["", "a b", "w1\n", "\x1b[31mw1", "-w", "w" * 254])
-def test_a_name_that_terminals_could_not_show_is_refused(name: str) -> None:
+def test_invalid_node_name_is_rejected(name: str) -> None:
     store = founded()
     with pytest.raises(Rejected, match="invalid node name"):
         join(store, KEY, name)
@@ -194,7 +194,7 @@ def test_a_name_that_terminals_could_not_show_is_refused(name: str) -> None:
         store.do(lambda tx: register(tx, hello))
 
 
-def test_a_removed_node_is_not_back_by_what_was_under_way() -> None:
+def test_in_flight_requests_do_not_resurrect_removed_node() -> None:
     store = founded()
     row = join(store, KEY, "w1")
     hello = RegisterRequest(
@@ -215,7 +215,7 @@ def test_a_removed_node_is_not_back_by_what_was_under_way() -> None:
     assert not list(store.tables.all(Certificate))
 
 
-def test_a_manager_that_was_removed_does_not_become_one_again_by_itself() -> None:
+def test_removed_manager_is_not_promoted_again_automatically() -> None:
     store = founded()
     node_id = join(store, KEY, "w1").id
     store.do(lambda tx: joining.set_desired_role(tx, node_id, NodeRole.MANAGER))
@@ -226,7 +226,7 @@ def test_a_manager_that_was_removed_does_not_become_one_again_by_itself() -> Non
     assert joining.is_revoked(store.tables, Role.MANAGER, node_id)
 
 
-def test_a_token_does_not_fill_the_database(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_node_limit_stops_join_token_from_filling_store(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(joining, "NODES_LIMIT", 2)
     store = founded(node("n1"))
     joining.check_node_limit(store.tables)

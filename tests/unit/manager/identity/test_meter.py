@@ -1,4 +1,4 @@
-"""Limited users pay for each step of their requests, whichever handler runs them."""
+"""Limited users are charged for each step of their requests, in every handler."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ METHOD = "skep.v1.Control/GetConfig"
 
 
 class BusyClock(Clock):
-    """Virtual time that also passes while a handler works."""
+    """A virtual clock that also advances while a handler works."""
 
     def __init__(self) -> None:
         self.worked_s = 0.0
@@ -32,7 +32,7 @@ class BusyClock(Clock):
         return Monotonic(super().now() + self.worked_s)
 
     async def sleep(self, delay_s: float) -> None:
-        """Like a real timer, this is never early."""
+        """Sleep slightly longer than requested: a real timer never fires early."""
         await super().sleep(delay_s and delay_s + 0.001)
 
     async def work(self, *steps_s: float) -> str:
@@ -53,7 +53,7 @@ def with_meter(body: Callable[[Env, BusyClock, UserMeter], Awaitable[None]]) -> 
 
 @pytest.mark.parametrize(("role", "least", "most"), [(Role.VIEWER, 0.2, 0.23), (Role.ADMIN, 1, 1)])
 @pytest.mark.parametrize("is_nested", [False, True])
-def test_a_user_gets_a_fifth_of_the_time(
+def test_user_gets_a_fifth_of_the_time(
     role: Role, least: float, most: float, is_nested: bool
 ) -> None:
     async def body(env: Env, clock: BusyClock, accounts: UserMeter) -> None:
@@ -100,7 +100,7 @@ def test_errors_timeouts_and_cancellation_reach_the_handler() -> None:
     with_meter(body)
 
 
-def test_a_user_cannot_fill_the_memory_with_waiting_requests() -> None:
+def test_memory_of_pending_requests_is_limited() -> None:
     async def body(env: Env, clock: BusyClock, accounts: UserMeter) -> None:
         async def hold() -> None:
             current_caller.set(caller(Role.VIEWER, "vera"))
@@ -116,7 +116,7 @@ def test_a_user_cannot_fill_the_memory_with_waiting_requests() -> None:
     with_meter(body)
 
 
-def test_a_request_gives_up_waiting_but_a_stream_does_not() -> None:
+def test_request_times_out_waiting_but_stream_does_not() -> None:
     async def body(env: Env, clock: BusyClock, accounts: UserMeter) -> None:
         await accounts.charge(clock.work(10))
         with pytest.raises(CallError, match="more than 20%"):
@@ -127,7 +127,7 @@ def test_a_request_gives_up_waiting_but_a_stream_does_not() -> None:
 
 
 class Pipe:
-    """The manager's end of a stream whose client sends one frame, and reads only on request."""
+    """The manager's side of a stream. The client sends one frame and reads only when told to."""
 
     peer, certificate = "client", b""
 
@@ -172,7 +172,7 @@ def test_unread_responses_are_limited(monkeypatch: pytest.MonkeyPatch, is_abando
             accounts.hold_response(100_000)
         (serving.cancel if is_abandoned else pipe.is_read.set)()
         await clock.sleep(1)
-        assert sum(bool(answer.data) for answer in pipe.answers) == (0 if is_abandoned else 10)
+        assert sum(bool(response.data) for response in pipe.answers) == (0 if is_abandoned else 10)
         assert accounts.hold_response(999_999)
         assert accounts.hold_response(100_000)
 
@@ -188,7 +188,7 @@ def test_waiting_calls_do_not_block_the_link_from_a_follower() -> None:
         pipe.is_read.set()
         serve(env, accounts, pipe, caller(Role.MANAGER, "m2"))
         await clock.sleep(1)
-        assert [answer.id for answer in pipe.answers] == [2]
+        assert [response.id for response in pipe.answers] == [2]
 
     with_meter(body)
 

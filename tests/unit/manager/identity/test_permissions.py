@@ -1,4 +1,4 @@
-"""Who may make which call: every method of the proto files, for every kind of caller."""
+"""Tests the authorization of every method in the proto files, for every kind of caller."""
 
 from __future__ import annotations
 
@@ -29,9 +29,9 @@ from skep.manager.store.store import Store
 from skep.runtime.env import Stream, real_env
 
 CLUSTER = ClusterId("c1")
-# Served by netproxies on sockets of their nodes alone, and by agents.
+# Services that agents serve, or that netproxies serve only on node-local sockets.
 ELSEWHERE = ("skep.v1.Attach/", "skep.v1.ImageNodes/")
-# What gRPC's own services have.
+# Prefix of gRPC's built-in services.
 LENT = "grpc."
 
 
@@ -42,12 +42,12 @@ def caller(role: Role, name: str, **more: Any) -> Caller:
     cluster_id = more.pop("cluster_id", CLUSTER)
     identity = Identity(cluster_id=cluster_id, role=role, name=name)
     in_an_hour = time.time_ns() + 3600 * SECOND_NS
-    own = Caller(identity=identity, serial="a1", expires_at_ns=in_an_hour, key=f"{name}'s")
-    return replace(own, **more)
+    default = Caller(identity=identity, serial="a1", expires_at_ns=in_an_hour, key=f"{name}'s")
+    return replace(default, **more)
 
 
 def recorded(role: Role, name: str, serial: int = 1) -> Certificate:
-    """The row about the newest certificate of `caller(role, name)`."""
+    """Return the row for the latest certificate of `caller(role, name)`."""
     return Certificate(
         id=identity_id(role, name),
         key=f"{name}'s",
@@ -131,14 +131,16 @@ SHUT_OUT: dict[str, tuple[Caller | None, str]] = {
 
 
 class Manager:
-    """A authorizer and the database that it looks at."""
+    """An authorizer and its store."""
 
     def __init__(self, *rows: Object) -> None:
         env = real_env("m1", cast(Any, None), cast(Any, None))
         self.store = Store(env)
         self.authorizer = Authorizer(env, self.store, CLUSTER)
         self.refused: list[tuple[str, str]] = []
-        self.authorizer.on_denied = lambda of, method, _, why: self.refused.append((method, why))
+        self.authorizer.on_denied = lambda denied_caller, method, _, reason: self.refused.append(
+            (method, reason)
+        )
         self.write(*rows)
 
     def write(self, *rows: Object, removed: tuple[Object, ...] = ()) -> None:
@@ -148,7 +150,7 @@ class Manager:
         self.store.apply(self.store.version + 1, command)
 
     def lets(self, who: Caller | None, method: str) -> str:
-        """Why a call is refused; empty if it isn't."""
+        """Return why the call is denied, or an empty string if it is allowed."""
         token = current_caller.set(who)
         try:
             self.authorizer.authorize(method)
@@ -170,47 +172,51 @@ def run(test: Callable[[], Awaitable[None]]) -> None:
 # ----------------------------------------------------------------------------------- the table
 
 
-def test_every_method_has_its_row_and_every_row_its_method() -> None:
+def test_permission_table_matches_api_methods() -> None:
     assert {name for name in PERMISSIONS if not name.startswith(LENT)} == {
         name for name in methods.METHODS if not name.startswith(ELSEWHERE)
     }
 
 
-def test_the_table_says_what_roles_are_for() -> None:
-    def of(role: Role) -> set[str]:
+def test_permission_table_matches_purpose_of_roles() -> None:
+    def methods_of(role: Role) -> set[str]:
         return {name for name, roles in PERMISSIONS.items() if role in roles}
 
     changes = {
         name
-        for name in of(Role.VIEWER)
+        for name in methods_of(Role.VIEWER)
         if not name.startswith(LENT)
         and not name.rpartition("/")[2].startswith(("Get", "List", "Diagnose"))
     }
-    # Each call on a stream of calls is authorized separately.
+    # Each call on a shared stream is authorized separately.
     calls = {f"skep.v1.Control/{name}" for name in ("Watch", "Logs", "Show", "Calls")}
     own = {f"skep.v1.People/{name}" for name in ("RenewUser", "CreatePageLink")}
-    # What tasks use, and their processes.
+    # Resource usage and processes of tasks.
     reads = {"skep.v1.Execution/Observe"}
     assert changes == calls | own | reads
-    assert of(Role.VIEWER) < of(Role.DEPLOYER) < of(Role.ADMIN)
-    assert not any(name.startswith(("skep.v1.Control", "skep.v1.P")) for name in of(Role.WORKER))
-    assert not of(Role.ADMIN) & of(Role.WORKER) - {name for name in of(Role.ADMIN) if LENT in name}
+    assert methods_of(Role.VIEWER) < methods_of(Role.DEPLOYER) < methods_of(Role.ADMIN)
+    assert not any(
+        name.startswith(("skep.v1.Control", "skep.v1.P")) for name in methods_of(Role.WORKER)
+    )
+    assert not methods_of(Role.ADMIN) & methods_of(Role.WORKER) - {
+        name for name in methods_of(Role.ADMIN) if LENT in name
+    }
     for role in Role:
         if not role.is_node and not role.is_user:
-            assert {name.rpartition("/")[0] for name in of(role)} <= {"skep.v1.Identity"}
+            assert {name.rpartition("/")[0] for name in methods_of(role)} <= {"skep.v1.Identity"}
 
 
 # ---------------------------------------------------------------------------------- the matrix
 
 
-def test_each_caller_may_make_the_calls_of_its_role_and_no_others() -> None:
+def test_caller_may_call_exactly_the_methods_of_its_role() -> None:
     async def test() -> None:
         manager = Manager(*ROWS)
         for who in LET_IN.values():
             for method in METHODS:
                 is_allowed = who.identity.role in PERMISSIONS[method]
                 assert (manager.lets(who, method) == "") is is_allowed, (who, method)
-                # By way of a manager that doesn't lead it is the same, and by a worker nothing is.
+                # Forwarding by a follower makes no difference. A worker cannot forward anything.
                 forwarded = replace(who, forwarder=MANAGER)
                 assert (manager.lets(forwarded, FORWARDED + method) == "") is is_allowed
                 posing = replace(who, forwarder=caller(Role.WORKER, "w1"))
@@ -232,7 +238,7 @@ def test_each_caller_may_make_the_calls_of_its_role_and_no_others() -> None:
         ("Workers/Session", "viewer vera: Session is restricted to workers"),
     ],
 )
-def test_a_refused_user_learns_which_roles_may_do_it(method: str, says: str) -> None:
+def test_denial_names_the_allowed_roles(method: str, says: str) -> None:
     async def test() -> None:
         assert says in Manager(*ROWS).lets(LET_IN["viewer"], f"skep.v1.{method}")
 
@@ -248,15 +254,15 @@ def test_denial_lists_three_roles_with_commas() -> None:
 
 
 @pytest.mark.parametrize("kind", SHUT_OUT)
-def test_refused_callers_may_make_no_call_at_all(kind: str) -> None:
-    who, why = SHUT_OUT[kind]
+def test_invalid_caller_is_denied_every_method(kind: str) -> None:
+    who, reason = SHUT_OUT[kind]
 
     async def test() -> None:
         manager = Manager(*ROWS)
         for method in METHODS:
-            assert why in manager.lets(who, method)
+            assert reason in manager.lets(who, method)
             forwarded = None if who is None else replace(who, forwarder=who.forwarder or MANAGER)
-            assert why in manager.lets(forwarded, FORWARDED + method)
+            assert reason in manager.lets(forwarded, FORWARDED + method)
         assert len(manager.refused) == (0 if who is None else 2 * len(METHODS))
 
     run(test)
@@ -266,7 +272,7 @@ def test_refused_callers_may_make_no_call_at_all(kind: str) -> None:
 
 
 class Held:
-    """A stream that a handler holds until it is cancelled."""
+    """A stream that a handler keeps open until it is canceled."""
 
     def __init__(self, manager: Manager, who: Caller) -> None:
         async def handler(stream: Stream) -> None:
@@ -293,7 +299,7 @@ def changes() -> Iterator[tuple[str, Callable[[Manager], None], str]]:
 
 
 @pytest.mark.parametrize(("change", "why"), [each[1:] for each in changes()])
-def test_a_user_s_open_streams_end_with_the_right_to_them(
+def test_open_streams_close_when_user_loses_access(
     change: Callable[[Manager], None], why: str
 ) -> None:
     async def test() -> None:
@@ -311,7 +317,7 @@ def test_a_user_s_open_streams_end_with_the_right_to_them(
 
 
 @pytest.mark.parametrize(("change", "why"), [each[1:] for each in changes()])
-def test_a_user_who_has_made_calls_is_refused_once_the_right_to_them_is_gone(
+def test_calls_are_denied_once_user_loses_access(
     change: Callable[[Manager], None], why: str
 ) -> None:
     async def test() -> None:
@@ -323,7 +329,7 @@ def test_a_user_who_has_made_calls_is_refused_once_the_right_to_them_is_gone(
     run(test)
 
 
-def test_a_certificate_expires_between_two_calls() -> None:
+def test_certificate_can_expire_between_calls() -> None:
     async def test() -> None:
         manager, adam = Manager(*ROWS), LET_IN["admin"]
         env: Any = SimpleNamespace(wall=lambda: adam.expires_at_ns - 1)
@@ -335,10 +341,10 @@ def test_a_certificate_expires_between_two_calls() -> None:
     run(test)
 
 
-def test_a_removed_node_s_streams_end_and_those_of_a_renewed_one_go_on() -> None:
+def test_streams_close_on_node_removal_but_survive_renewal() -> None:
     async def test() -> None:
         manager = Manager(*ROWS)
-        # Its certificate has ended since the stream was opened, and it has a newer one.
+        # Its certificate has expired since the stream was opened, but it has a newer one.
         renewed = Held(manager, caller(Role.WORKER, "w1", expires_at_ns=1))
         removed = Held(manager, caller(Role.WORKER, "w2"))
         await asyncio.sleep(0)
@@ -351,7 +357,7 @@ def test_a_removed_node_s_streams_end_and_those_of_a_renewed_one_go_on() -> None
     run(test)
 
 
-def test_a_manager_without_a_database_knows_no_users_and_lets_them_ask() -> None:
+def test_manager_with_empty_store_admits_users_until_it_syncs() -> None:
     async def test() -> None:
         manager = Manager()
         adam = LET_IN["admin"]
@@ -365,15 +371,15 @@ def test_a_manager_without_a_database_knows_no_users_and_lets_them_ask() -> None
     run(test)
 
 
-def test_a_manager_that_lags_behind_asks_before_it_refuses_a_node() -> None:
+def test_lagging_manager_syncs_before_denying_node() -> None:
     async def test() -> None:
         manager, new = Manager(*ROWS), caller(Role.WORKER, "w3")
 
-        async def get_news() -> None:
+        async def sync() -> None:
             assert current_caller.get() is None
             manager.write(recorded(Role.WORKER, "w3"))
 
-        manager.authorizer.sync_with_leader = get_news
+        manager.authorizer.sync_with_leader = sync
         assert "worker w3 not found" in manager.lets(new, "skep.v1.Workers/Session")
         current_caller.set(new)
         await manager.authorizer.recognize()
@@ -382,29 +388,29 @@ def test_a_manager_that_lags_behind_asks_before_it_refuses_a_node() -> None:
     run(test)
 
 
-def test_a_root_s_end_ends_the_streams_of_those_without_a_newer_certificate() -> None:
+def test_dropping_old_root_closes_streams_of_unrenewed_callers() -> None:
     async def test() -> None:
         manager = Manager(*ROWS)
         held = {role: Held(manager, LET_IN[role]) for role in ("admin", "worker", "manager")}
         await asyncio.sleep(0)
         rotating = replace(AUTHORITY, cross_signed=b"by the old root", serial=2)
         manager.write(rotating)
-        # Both roots are trusted, so that everybody has time to renew.
+        # Both roots are trusted, so that all callers have time to renew.
         assert manager.lets(LET_IN["admin"], "skep.v1.Control/GetCluster") == ""
         manager.write(recorded(Role.MANAGER, "m1", serial=2))
         manager.write(replace(rotating, cross_signed=b"", serial=3))
         for role in ("admin", "worker"):
             assert "a root CA that is no longer trusted" in await held[role].ended()
-            why = manager.lets(LET_IN[role], "grpc.health.v1.Health/Check")
-            assert "a root CA that is no longer trusted" in why
-        # The connection that it opened with its earlier certificate goes on.
+            reason = manager.lets(LET_IN[role], "grpc.health.v1.Health/Check")
+            assert "a root CA that is no longer trusted" in reason
+        # The stream that the manager opened with its previous certificate stays open.
         assert not held["manager"].task.done()
         held["manager"].task.cancel()
 
     run(test)
 
 
-def test_streams_that_a_removed_manager_has_passed_on_end_with_it() -> None:
+def test_forwarded_streams_close_when_forwarder_is_removed() -> None:
     async def test() -> None:
         manager = Manager(*ROWS)
         held = Held(manager, replace(LET_IN["admin"], forwarder=caller(Role.MANAGER, "m2")))
@@ -419,38 +425,38 @@ def test_streams_that_a_removed_manager_has_passed_on_end_with_it() -> None:
 OLD, NEW = "a" * 64, "b" * 64
 
 
-def test_managers_take_part_in_raft_with_their_present_keys_alone() -> None:
+def test_raft_peers_must_use_their_current_key() -> None:
     async def test() -> None:
         manager = Manager(*ROWS)
-        refusal = manager.authorizer.peer_denial_reason
+        denial_reason = manager.authorizer.peer_denial_reason
         old, new = (caller(Role.MANAGER, "m3", key=key) for key in (OLD, NEW))
-        assert refusal(old, raft_id_of(OLD), is_member=True) == ""
-        assert "a different key" in refusal(old, 7, is_member=True)
-        # A manager that has no leader may learn of it from one that it doesn't know.
-        assert refusal(old, raft_id_of(OLD), is_member=False) == ""
+        assert denial_reason(old, raft_id_of(OLD), is_member=True) == ""
+        assert "a different key" in denial_reason(old, 7, is_member=True)
+        # A manager without a leader may learn about one from an unknown peer.
+        assert denial_reason(old, raft_id_of(OLD), is_member=False) == ""
         manager.authorizer.has_leader = lambda: True
-        assert "is unknown" in refusal(old, raft_id_of(OLD), is_member=False)
+        assert "is unknown" in denial_reason(old, raft_id_of(OLD), is_member=False)
         manager.authorizer.has_leader = lambda: False
         id_ = identity_id(Role.MANAGER, "m3")
         revocation = Revocation(id=id_, expires_at_ns=1 << 62, reason="demoted", key=OLD)
         manager.write(revocation)
-        assert "demoted" in refusal(old, 7, is_member=False)
-        # Promoted again: managers that don't know it yet let the new key in, never the old one.
-        assert refusal(new, raft_id_of(NEW), is_member=False) == ""
+        assert "demoted" in denial_reason(old, 7, is_member=False)
+        # After another promotion, lagging managers accept the new key but never the old one.
+        assert denial_reason(new, raft_id_of(NEW), is_member=False) == ""
         row = Certificate(id=id_, key=NEW, expires_at_ns=1 << 62, authority_serial=1)
         manager.write(row, removed=(revocation,))
-        assert "newer key" in refusal(old, raft_id_of(NEW), is_member=True)
-        assert refusal(new, raft_id_of(NEW), is_member=True) == ""
+        assert "newer key" in denial_reason(old, raft_id_of(NEW), is_member=True)
+        assert denial_reason(new, raft_id_of(NEW), is_member=True) == ""
 
     run(test)
 
 
-def test_an_expired_certificate_is_good_for_members_of_raft_alone() -> None:
+def test_expired_certificate_is_accepted_only_from_raft_members() -> None:
     async def test() -> None:
-        late = caller(Role.MANAGER, "m3", key=OLD, expires_at_ns=1)
-        refusal = Manager(*ROWS).authorizer.peer_denial_reason
-        assert refusal(late, raft_id_of(OLD), is_member=True) == ""
-        assert "has expired" in refusal(late, 7, is_member=False)
+        expired = caller(Role.MANAGER, "m3", key=OLD, expires_at_ns=1)
+        denial_reason = Manager(*ROWS).authorizer.peer_denial_reason
+        assert denial_reason(expired, raft_id_of(OLD), is_member=True) == ""
+        assert "has expired" in denial_reason(expired, 7, is_member=False)
 
     run(test)
 

@@ -1,4 +1,4 @@
-"""Which nodes have copies of an image, and which images are kept."""
+"""Tests for the placement of image replicas and for image retention."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ DIGEST = f"sha256:{'a' * 64}"
 
 
 def keeping(name: str, **changes: Any) -> Node:
-    of = node(name, **changes)
+    row = node(name, **changes)
     return replace(
-        of, description=replace(of.description, attributes=pairs({PORT_ATTRIBUTE: "7418"}))
+        row, description=replace(row.description, attributes=pairs({PORT_ATTRIBUTE: "7418"}))
     )
 
 
 def image(name: str = "shop/web", *on: str, digest: str = DIGEST, **changes: Any) -> Image:
-    copies = tuple(ImageCopy(node_id=NodeId(each), is_complete=True) for each in on)
+    copies = tuple(ImageCopy(node_id=NodeId(node_id), is_complete=True) for node_id in on)
     row = Image(
         id=image_id(name, digest),
         name=name,
@@ -40,13 +40,13 @@ def image(name: str = "shop/web", *on: str, digest: str = DIGEST, **changes: Any
 
 
 def planned(of: Image, *nodes: Node, now_ns: int = 0) -> list[str]:
-    """The nodes that should have an image; those that lack it with a question mark."""
-    there = {each.id: each for each in nodes}
-    after = place_replicas(of, rank_nodes(of.name, [of], nodes), there, now_ns)
+    """Return the nodes that should store an image, marking incomplete copies with "?"."""
+    by_id = {host.id: host for host in nodes}
+    after = place_replicas(of, rank_nodes(of.name, [of], nodes), by_id, now_ns)
     return [copy.node_id + ("" if copy.is_complete else "?") for copy in after.copies]
 
 
-def test_an_image_is_on_two_nodes() -> None:
+def test_image_is_replicated_to_two_nodes() -> None:
     nodes = [keeping(name) for name in ("n1", "n2", "n3")]
     first, second = planned(image("shop/web", "n1"), *nodes)
     assert first == "n1"
@@ -55,43 +55,43 @@ def test_an_image_is_on_two_nodes() -> None:
     assert planned(image("shop/web", "n1"), nodes[0], node("n2")) == ["n1"]
 
 
-def test_a_drained_node_gives_its_copy_away_before_it_loses_it() -> None:
+def test_drained_node_keeps_its_copy_until_replaced() -> None:
     drained = keeping("n1", availability=Availability.DRAIN)
     nodes = (drained, keeping("n2"), keeping("n3"))
     assert planned(image("shop/web", "n1", "n2"), *nodes) == ["n1", "n2", "n3?"]
     assert planned(image("shop/web", "n1", "n2", "n3"), *nodes) == ["n2", "n3"]
 
 
-def test_a_lost_node_is_replaced_after_a_while_and_a_removed_one_at_once() -> None:
+def test_down_node_is_replaced_after_delay_and_removed_node_immediately() -> None:
     lost = keeping("n1", state=NodeState.DOWN, updated_at_ns=10)
     nodes = (lost, keeping("n2"), keeping("n3"))
-    of = image("shop/web", "n1", "n2")
-    assert planned(of, *nodes, now_ns=20) == ["n1", "n2"]
-    due = replacement_due_at_ns(of, {each.id: each for each in nodes})
+    row = image("shop/web", "n1", "n2")
+    assert planned(row, *nodes, now_ns=20) == ["n1", "n2"]
+    due = replacement_due_at_ns(row, {host.id: host for host in nodes})
     assert due == 10 + REPLACE_AFTER_NS
-    assert planned(of, *nodes, now_ns=due) == ["n1", "n2", "n3?"]
-    assert planned(of, *nodes[1:]) == ["n2", "n3?"]
+    assert planned(row, *nodes, now_ns=due) == ["n1", "n2", "n3?"]
+    assert planned(row, *nodes[1:]) == ["n2", "n3?"]
 
 
-def test_another_node_takes_the_image_of_one_that_has_no_room() -> None:
+def test_full_node_is_replaced_by_another() -> None:
     full = ImageCopy(node_id=NodeId("n2"), problem="full")
-    of = image("shop/web", "n1")
-    of = replace(of, copies=(*of.copies, full))
-    assert planned(of, *(keeping(name) for name in ("n1", "n2", "n3"))) == ["n1", "n2?", "n3?"]
+    row = image("shop/web", "n1")
+    row = replace(row, copies=(*row.copies, full))
+    assert planned(row, *(keeping(name) for name in ("n1", "n2", "n3"))) == ["n1", "n2?", "n3?"]
 
 
-def test_a_stacks_images_are_on_the_same_nodes() -> None:
+def test_images_of_a_stack_prefer_the_same_nodes() -> None:
     nodes = [keeping(name) for name in ("n1", "n2", "n3", "n4")]
     for name in ("n1", "n2", "n3", "n4"):
         images = [image("shop/web", name), image("bank/web", "n1")]
         assert rank_nodes("shop/db", images, nodes)[0].id == name
     assert rank_nodes("shop-pr-7/web", [image("shop/web", "n4")], nodes)[0].id == "n4"
-    newest = image("shop/web", "n3", digest=f"sha256:{'b' * 64}", pushed_at_ns=5)
+    latest = image("shop/web", "n3", digest=f"sha256:{'b' * 64}", pushed_at_ns=5)
     large = image("shop/db", "n1", blobs=(Blob(digest=DIGEST, size_bytes=10**9),))
-    assert rank_nodes("shop/web", [newest, large], nodes)[0].id == "n3"
+    assert rank_nodes("shop/web", [latest, large], nodes)[0].id == "n3"
 
 
-def test_images_are_kept_while_services_need_them_or_may_begin_to() -> None:
+def test_used_and_recently_pushed_images_are_retained() -> None:
     old, used, new = (
         image(digest=f"sha256:{letter * 64}", pushed_at_ns=at)
         for letter, at in (("1", 0), ("2", 1), ("3", UNUSED_GRACE_NS))

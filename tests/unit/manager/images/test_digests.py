@@ -1,4 +1,4 @@
-"""Which images' digests are asked for, by whom, and what is written of the answers."""
+"""Tests for resolving image digests: when, on which node, and what is stored."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def web(image: str = "web:1", name: str = "web", engine: str = DOCKER, **run: An
 
 @dataclass
 class Nodes:
-    """The leader's sessions: who is connected, what registries know, and who asked."""
+    """A fake dispatcher with connected nodes and registry contents. It records all queries."""
 
     env: Env
     connected: set[str] = field(default_factory=lambda: {"n1", "n2"})
@@ -64,12 +64,12 @@ class Nodes:
             await asyncio.Event().wait()
         await self.env.clock.sleep(self.takes_s)
         digest = self.digests.get(question.image, "")
-        why = "" if digest else GONE
-        return ImageResponse(request_id=question.request_id, digest=digest, error=why)
+        error = "" if digest else GONE
+        return ImageResponse(request_id=question.request_id, digest=digest, error=error)
 
 
 class Setup:
-    """A leader's API, and two nodes with a Docker engine beside one without."""
+    """A leader's API, with two nodes that have a Docker engine and one that does not."""
 
     def __init__(self, env: Env) -> None:
         self.env = env
@@ -81,8 +81,12 @@ class Setup:
         self._ids = 0
 
     async def begin(self) -> None:
-        able = replace(node().description, engines=(PROCESS, DOCKER))
-        for row in (node("n1", description=able), node("n2", description=able), node("n3")):
+        with_docker = replace(node().description, engines=(PROCESS, DOCKER))
+        for row in (
+            node("n1", description=with_docker),
+            node("n2", description=with_docker),
+            node("n3"),
+        ):
             await self.put(row)
 
     async def put(self, row: Object) -> None:
@@ -99,29 +103,29 @@ class Setup:
         )
 
     async def create(self, spec: ServiceSpec, **fields: Any) -> Service:
-        found: Service = await self.ask(
+        service: Service = await self.ask(
             "CreateService", CreateServiceRequest, Service, spec=spec, **fields
         )
-        return found
+        return service
 
     async def update(self, spec: ServiceSpec, **fields: Any) -> Service:
-        found: Service = await self.ask(
+        service: Service = await self.ask(
             "UpdateService", UpdateServiceRequest, Service, ref=spec.name, spec=spec, **fields
         )
-        return found
+        return service
 
     async def deploy(self, *specs: ServiceSpec, **fields: Any) -> DeployStackResponse:
         stack = StackSpec(name="shop", services=specs)
-        found: DeployStackResponse = await self.ask(
+        response: DeployStackResponse = await self.ask(
             "DeployStack", DeployStackRequest, DeployStackResponse, spec=stack, **fields
         )
-        return found
+        return response
 
     def images(self) -> list[str]:
-        """Those that were asked for since the last look."""
-        found = [image for _, image, _ in self.nodes.asked]
+        """Return the images that were queried since the last call."""
+        queried = [image for _, image, _ in self.nodes.asked]
         self.nodes.asked.clear()
-        return found
+        return queried
 
 
 def with_setup(body: Callable[[Setup], Awaitable[None]]) -> None:
@@ -148,13 +152,13 @@ def digest(service: Service) -> str:
         (web(container=ContainerSpec(pull_policy=PullPolicy.NEVER)), ""),
     ],
 )
-def test_what_a_registry_is_asked_about(spec: ServiceSpec, image: str) -> None:
+def test_only_pullable_tags_are_resolved(spec: ServiceSpec, image: str) -> None:
     assert image_of(spec) == image
 
 
-def test_a_new_service_gets_what_its_images_name_stands_for() -> None:
+def test_create_resolves_image_digest() -> None:
     async def body(setup: Setup) -> None:
-        # What a client says of it is of no matter.
+        # A digest that the client sends is ignored.
         service = await setup.create(web(image_digest="sha256:old"))
         assert (digest(service), service.image_problem) == ("sha256:a", "")
         [revision] = setup.store.tables.revisions_of(service.id)
@@ -167,7 +171,7 @@ def test_a_new_service_gets_what_its_images_name_stands_for() -> None:
     with_setup(body)
 
 
-def test_an_update_resolves_another_image_or_on_request() -> None:
+def test_update_resolves_only_changed_image_or_on_request() -> None:
     async def body(setup: Setup) -> None:
         first = await setup.create(web())
         setup.nodes.digests = {"web:1": "sha256:b", "web:2": "sha256:c"}
@@ -176,40 +180,44 @@ def test_an_update_resolves_another_image_or_on_request() -> None:
         assert (digest(scaled), scaled.task_revision, setup.images()) == ("sha256:a", 1, [])
         again = await setup.update(scaled.spec, resolve_image=ALWAYS)
         assert (digest(again), again.task_revision, setup.images()) == ("sha256:b", 3, ["web:1"])
-        # The digest that was read belongs to the old image.
+        # The digest in this spec belongs to the old image.
         run = replace(again.spec.task.run, image="web:2")
-        other = replace(again.spec, task=replace(again.spec.task, run=run))
-        unasked = await setup.update(other, resolve_image=NEVER)
-        assert (digest(unasked), setup.images()) == ("", [])
-        assert digest(await setup.update(other, resolve_image=ALWAYS)) == "sha256:c"
+        changed = replace(again.spec, task=replace(again.spec.task, run=run))
+        unresolved = await setup.update(changed, resolve_image=NEVER)
+        assert (digest(unresolved), setup.images()) == ("", [])
+        assert digest(await setup.update(changed, resolve_image=ALWAYS)) == "sha256:c"
 
     with_setup(body)
 
 
-def test_a_rollback_brings_the_old_digest_back() -> None:
+def test_rollback_restores_old_digest() -> None:
     async def body(setup: Setup) -> None:
         await setup.create(web())
         setup.nodes.digests = {"web:1": "sha256:b"}
         failed = await setup.update(web("web:2"))
         assert (digest(failed), failed.image_problem) == ("", GONE)
         setup.images()
-        back = await setup.ask("RollbackService", RollbackServiceRequest, Service, ref="web")
-        assert (digest(back), back.image_problem, setup.images()) == ("sha256:a", "", [])
+        rolled_back = await setup.ask("RollbackService", RollbackServiceRequest, Service, ref="web")
+        assert (digest(rolled_back), rolled_back.image_problem, setup.images()) == (
+            "sha256:a",
+            "",
+            [],
+        )
 
     with_setup(body)
 
 
-def test_a_stack_asks_for_each_image_once_and_all_at_once() -> None:
+def test_deploy_resolves_each_image_once_and_concurrently() -> None:
     async def body(setup: Setup) -> None:
         setup.nodes.takes_s = 1.0
         setup.nodes.digests["db:1"] = "sha256:d"
         specs = (web(name="a"), web(name="b"), web("db:1", name="c"), web("no:1", name="d"))
-        began = setup.env.now()
-        answer = await setup.deploy(*specs)
-        assert setup.env.now() - began < 1.5
+        started_at = setup.env.now()
+        response = await setup.deploy(*specs)
+        assert setup.env.now() - started_at < 1.5
         assert sorted(setup.images()) == ["db:1", "no:1", "web:1"]
-        assert answer.image_problems == (("d", GONE),)
-        digests = [spec.task.run.image_digest for spec in answer.stack.spec.services]
+        assert response.image_problems == (("d", GONE),)
+        digests = [spec.task.run.image_digest for spec in response.stack.spec.services]
         assert digests == ["sha256:a", "sha256:a", "sha256:d", ""]
         rows = setup.store.tables.all(Service)
         assert sorted((row.name, digest(row), row.image_problem) for row in rows) == [
@@ -222,14 +230,14 @@ def test_a_stack_asks_for_each_image_once_and_all_at_once() -> None:
     with_setup(body)
 
 
-def test_a_redeploy_follows_a_tag_that_has_moved_by_default() -> None:
+def test_redeploy_follows_moved_tag_by_default() -> None:
     async def body(setup: Setup) -> None:
         await setup.deploy(web())
         assert (await setup.deploy(web())).unchanged == ("web",)
         setup.nodes.digests = {"web:1": "sha256:b"}
-        for how in (CHANGED, NEVER):
+        for mode in (CHANGED, NEVER):
             setup.images()
-            assert (await setup.deploy(web(), resolve_image=how)).unchanged == ("web",)
+            assert (await setup.deploy(web(), resolve_image=mode)).unchanged == ("web",)
             assert setup.images() == []
         assert (await setup.deploy(web())).updated == ("web",)
         [service] = setup.store.tables.all(Service)
@@ -238,12 +246,12 @@ def test_a_redeploy_follows_a_tag_that_has_moved_by_default() -> None:
     with_setup(body)
 
 
-def test_an_image_keeps_its_digest_when_no_registry_answers() -> None:
+def test_digest_is_kept_if_resolution_fails() -> None:
     async def body(setup: Setup) -> None:
         await setup.deploy(web())
         setup.nodes.digests.clear()
-        answer = await setup.deploy(web())
-        assert (answer.unchanged, answer.image_problems) == (("web",), (("web", GONE),))
+        response = await setup.deploy(web())
+        assert (response.unchanged, response.image_problems) == (("web",), (("web", GONE),))
         [service] = setup.store.tables.all(Service)
         assert (digest(service), service.image_problem) == ("sha256:a", GONE)
         setup.nodes.digests["web:1"] = "sha256:a"
@@ -254,7 +262,7 @@ def test_an_image_keeps_its_digest_when_no_registry_answers() -> None:
     with_setup(body)
 
 
-def test_a_retry_gets_the_same_answer_without_asking_a_node() -> None:
+def test_retry_returns_same_response_without_resolving() -> None:
     async def body(setup: Setup) -> None:
         first = await setup.deploy(web(), request_id="r")
         setup.nodes.digests = {"web:1": "sha256:b"}
@@ -265,8 +273,8 @@ def test_a_retry_gets_the_same_answer_without_asking_a_node() -> None:
     with_setup(body)
 
 
-def test_a_request_never_runs_with_unchecked_images() -> None:
-    """The record of its id is evicted between the lookup of images and the transaction."""
+def test_request_never_runs_with_unresolved_images() -> None:
+    """The idempotency record is evicted between image resolution and the transaction."""
 
     async def body(setup: Setup) -> None:
         await setup.deploy(web(), request_id="r")
@@ -283,18 +291,18 @@ def test_a_request_never_runs_with_unchecked_images() -> None:
     with_setup(body)
 
 
-def test_a_new_leader_catches_up_before_it_compares_images() -> None:
+def test_new_leader_catches_up_before_comparing_images() -> None:
     async def body(setup: Setup) -> None:
         late: list[bytes] = []
 
-        def lost_sight_of(command: bytes) -> None:
+        def drop_proposal(command: bytes) -> None:
             late.append(command)
             raise ProposalUnknown("no word in time")
 
         async def read_index(*, deadline_s: float) -> int:
             return setup.raft.commit(late.pop()) if late else await read(deadline_s=deadline_s)
 
-        setup.raft.fates = [lost_sight_of]
+        setup.raft.fates = [drop_proposal]
         with pytest.raises(CallError):
             await setup.create(web())
         read = setup.raft.read_index
@@ -305,13 +313,13 @@ def test_a_new_leader_catches_up_before_it_compares_images() -> None:
     with_setup(body)
 
 
-def test_the_question_brings_the_registrys_login() -> None:
+def test_query_includes_registry_credentials() -> None:
     async def body(setup: Setup) -> None:
         row = Registry(id=RegistryId("g"), name="reg:5000", username="keeper", password="honey")
         await setup.put(row)
         await setup.deploy(web(), web("reg:5000/web:1", name="b"))
         login = RegistryCredentials(server="reg:5000", username="keeper", password="honey")
-        assert {image: given for _, image, given in setup.nodes.asked} == {
+        assert {image: credentials for _, image, credentials in setup.nodes.asked} == {
             "web:1": None,
             "reg:5000/web:1": login,
         }
@@ -319,17 +327,17 @@ def test_the_question_brings_the_registrys_login() -> None:
     with_setup(body)
 
 
-def test_a_node_that_says_nothing_is_waited_for_once() -> None:
+def test_unresponsive_node_delays_only_its_own_queries() -> None:
     async def body(setup: Setup) -> None:
         setup.nodes.silent = {"n1"}
-        found = []
+        results = []
         for name in "abcd":
-            began = setup.env.now()
+            started_at = setup.env.now()
             service = await setup.create(web(name=name))
-            took = setup.env.now() - began
-            found.append((digest(service), took < 0.5, took < RESOLVE_DEADLINE_S + 0.5))
-        # They are asked in turn: one that hangs doesn't spoil every deploy.
-        assert sorted(found) == [("", False, True)] * 2 + [("sha256:a", True, True)] * 2
+            elapsed_s = setup.env.now() - started_at
+            results.append((digest(service), elapsed_s < 0.5, elapsed_s < RESOLVE_DEADLINE_S + 0.5))
+        # Nodes are queried round-robin, so a node that hangs does not affect every deploy.
+        assert sorted(results) == [("", False, True)] * 2 + [("sha256:a", True, True)] * 2
         assert "no node responded within 2.5 s" in "".join(
             row.image_problem for row in setup.store.tables.all(Service)
         )
@@ -337,22 +345,22 @@ def test_a_node_that_says_nothing_is_waited_for_once() -> None:
     with_setup(body)
 
 
-def test_without_a_docker_engine_the_answer_is_at_hand() -> None:
+def test_resolution_fails_fast_without_docker_engine() -> None:
     async def body(setup: Setup) -> None:
         for name in ("n1", "n2"):
             row = setup.store.tables.get(Node, name)
             assert row is not None
             await setup.put(replace(row, state=NodeState.DOWN))
-        began = setup.env.now()
+        started_at = setup.env.now()
         service = await setup.create(web())
-        assert setup.env.now() - began < 0.5
+        assert setup.env.now() - started_at < 0.5
         assert "no node with a Docker engine" in service.image_problem
         assert setup.nodes.asked == []
 
     with_setup(body)
 
 
-def test_a_node_that_has_yet_to_come_to_a_new_leader_is_waited_for() -> None:
+def test_resolution_waits_for_nodes_to_reconnect_to_new_leader() -> None:
     async def body(setup: Setup) -> None:
         setup.nodes.connected.clear()
         creating = asyncio.ensure_future(setup.create(web()))
@@ -364,7 +372,7 @@ def test_a_node_that_has_yet_to_come_to_a_new_leader_is_waited_for() -> None:
     with_setup(body)
 
 
-def test_managers_machines_are_asked_where_there_are_such() -> None:
+def test_manager_nodes_are_preferred_for_resolution() -> None:
     async def test(env: Env) -> None:
         setup = Setup(env)
         await setup.begin()

@@ -1,4 +1,4 @@
-"""Images of registries: which node asks which other one for them, and who may."""
+"""Tests for peer-to-peer distribution of pulled images: sources and access control."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ REPOSITORY = "ghcr.io/acme/web"
 
 
 def keeping(number: int) -> Node:
-    of = node(f"n{number}")
+    row = node(f"n{number}")
     description = replace(
-        of.description, address=f"10.0.0.{number}", attributes=pairs({PORT_ATTRIBUTE: "7"})
+        row.description, address=f"10.0.0.{number}", attributes=pairs({PORT_ATTRIBUTE: "7"})
     )
-    return replace(of, description=description)
+    return replace(row, description=description)
 
 
 def web(name: str = "web") -> ServiceSpec:
@@ -32,11 +32,11 @@ def web(name: str = "web") -> ServiceSpec:
 
 
 def cluster(*on: int, nodes: int = 12) -> MemoryStore:
-    """A cluster where these nodes run the image."""
+    """Return a cluster in which the given nodes run the image."""
     store = MemoryStore(*(keeping(number) for number in range(nodes)))
-    of = store.create(web())
+    service = store.create(web())
     for number in on:
-        row = task(f"t{number}", service_id=of.id, node_id=NodeId(f"n{number}"), slot=number)
+        row = task(f"t{number}", service_id=service.id, node_id=NodeId(f"n{number}"), slot=number)
         store.do(lambda tx, row=row: tx.create(row))
     return store
 
@@ -50,57 +50,64 @@ def sources(store: MemoryStore) -> dict[str, PulledSources]:
     return {address(row): pulled_sources(store.tables, DIGEST, row.id) for row in nodes}
 
 
-def test_one_node_asks_the_registry_and_the_others_form_a_tree() -> None:
+def test_one_node_pulls_from_registry_and_others_form_a_tree() -> None:
     store = cluster(*range(10))
-    found = {at: each for at, each in sources(store).items() if each.first or each.others}
-    assert len(found) == 10
-    [root] = (at for at, each in found.items() if not each.first)
-    for at, each in found.items():
-        assert at not in (*each.first, *each.others)
-        assert at == root or each.first[-1] == root
-        assert len(each.first) <= 3
-    nearest = [each.first[0] for each in found.values() if each.first]
-    assert max(map(nearest.count, nearest)) == 2, "nobody gives it to more than two"
-    assert sum(each.is_keeper for each in found.values()) == 2
-    # The next node to need it changes nobody's place.
+    by_address = {
+        node_address: peers
+        for node_address, peers in sources(store).items()
+        if peers.first or peers.others
+    }
+    assert len(by_address) == 10
+    [root] = (node_address for node_address, peers in by_address.items() if not peers.first)
+    for node_address, peers in by_address.items():
+        assert node_address not in (*peers.first, *peers.others)
+        assert node_address == root or peers.first[-1] == root
+        assert len(peers.first) <= 3
+    nearest = [peers.first[0] for peers in by_address.values() if peers.first]
+    assert max(map(nearest.count, nearest)) == 2, "no node serves more than two peers"
+    assert sum(peers.is_keeper for peers in by_address.values()) == 2
+    # Adding another node does not move the existing nodes in the tree.
     assert sources(cluster(*range(11)))[root].first in ((), sources(store)[root].first)
 
 
-def test_a_node_waits_for_none_that_may_wait_for_it() -> None:
-    """Also where two managers know different nodes."""
+def test_peer_sources_have_no_cycles() -> None:
+    """This must hold even if two managers see different sets of nodes."""
     some, all_ = sources(cluster(1, 2, 3, 5, 8)), sources(cluster(*range(12)))
-    above = {at: {*some[at].first, *all_[at].first} for at in all_}
-    for at in above:
-        waits_for, seen = list(above[at]), set[str]()
+    above = {
+        node_address: {*some[node_address].first, *all_[node_address].first}
+        for node_address in all_
+    }
+    for node_address in above:
+        waits_for, seen = list(above[node_address]), set[str]()
         while waits_for:
-            seen.add(each := waits_for.pop())
-            waits_for += above[each] - seen
-        assert at not in seen
+            seen.add(parent := waits_for.pop())
+            waits_for += above[parent] - seen
+        assert node_address not in seen
 
 
-def test_a_node_that_is_alone_asks_no_other() -> None:
+def test_single_node_has_no_peer_sources() -> None:
     alone = cluster(0, nodes=1)
     assert pulled_sources(alone.tables, DIGEST, "n0") == PulledSources(is_keeper=True)
     assert pulled_sources(cluster(0).tables, DIGEST, "n0").are_others
     assert pulled_sources(cluster(0).tables, DIGEST, "n1") == PulledSources()
 
 
-def test_a_node_reads_what_a_stack_of_its_tasks_may_use() -> None:
+def test_node_can_read_only_with_credentials_of_its_tasks_stack() -> None:
     store = MemoryStore(node("n1"), node("n2"))
     for number, name in enumerate(("ghcr.io", "shop@ghcr.io", "bank@ghcr.io")):
         login = Registry(id=RegistryId(f"r{number}"), name=name, username="u", password="p")
         store.do(lambda tx, row=login: tx.create(row))
     store.deploy(web("shop_web"), name="shop")
-    of = store.service("shop_web")
-    row = task(service_id=of.id, node_id=NodeId("n1"), state=TaskState.PREPARING)
+    service = store.service("shop_web")
+    row = task(service_id=service.id, node_id=NodeId("n1"), state=TaskState.PREPARING)
     store.do(lambda tx: tx.create(row))
 
-    def may(login: str, node_id: str = "n1", digest: str = DIGEST) -> bool:
+    def can_read(login: str, node_id: str = "n1", digest: str = DIGEST) -> bool:
         return may_read_pulled(store.tables, node_id, REPOSITORY, digest, login)
 
-    assert may("shop@ghcr.io")
-    assert may("")
-    assert not may("ghcr.io"), "its stack has another one"
-    assert not may("bank@ghcr.io")
-    assert not may("", node_id="n2")
-    assert not may("", digest=f"sha256:{'b' * 64}")
+    assert can_read("shop@ghcr.io")
+    assert can_read("")
+    assert not can_read("ghcr.io"), "the stack has its own credentials"
+    assert not can_read("bank@ghcr.io")
+    assert not can_read("", node_id="n2")
+    assert not can_read("", digest=f"sha256:{'b' * 64}")

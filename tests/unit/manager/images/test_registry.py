@@ -1,4 +1,4 @@
-"""Who may push and use the cluster's own images, and which nodes may read them."""
+"""Tests for the built-in registry: who may push and use images, and which nodes may read them."""
 
 from __future__ import annotations
 
@@ -30,14 +30,14 @@ DORA = User(id="dora", role=UserRole.DEPLOYER, stacks=("shop*",))
 
 
 def pushed(store: MemoryStore, name: str, user: User | None = DORA, **changes: Any) -> Image:
-    """A push that node n1 has received."""
+    """Record a push that node n1 received."""
     blobs = (Blob(digest=DIGEST, size_bytes=10),)
     row = replace(Image(id="", name=name, digest=DIGEST, tag="1", blobs=blobs), **changes)
     store.do(lambda tx: registry.record_push(tx, user, row, NodeId("n1")))
-    return next(each for each in store.tables.all(Image) if each.name == name)
+    return next(stored for stored in store.tables.all(Image) if stored.name == name)
 
 
-def test_names_begin_with_a_stack_that_the_user_has() -> None:
+def test_image_name_must_start_with_accessible_stack() -> None:
     registry.check_push(DORA, "shop2/web")
     registry.check_push(None, "tools")
     for name in ("bank/web", "tools"):
@@ -52,7 +52,7 @@ def test_names_begin_with_a_stack_that_the_user_has() -> None:
             registry.check_push(None, name)
 
 
-def test_a_push_becomes_an_image_with_one_copy_and_a_second_one_moves_its_tag() -> None:
+def test_push_creates_image_and_second_push_moves_tag() -> None:
     store = MemoryStore(keeping("n1"), keeping("n2"))
     first = pushed(store, "shop/web")
     assert first.reference == f"skep.internal/shop/web:1@{DIGEST}"
@@ -64,80 +64,79 @@ def test_a_push_becomes_an_image_with_one_copy_and_a_second_one_moves_its_tag() 
         pushed(store, "shop/db", limited)
 
 
-def test_a_push_goes_to_the_node_where_it_began_or_that_has_the_stacks_images() -> None:
+def test_push_prefers_origin_node_then_nodes_with_images_of_the_stack() -> None:
     store = MemoryStore(keeping("n1"), keeping("n2"), node("n3"), image("shop/web", "n2"))
 
-    def found(**about: Any) -> list[str]:
+    def candidates(**about: Any) -> list[str]:
         request = PushRequest(name="shop/db", **about)
-        return [each.id for each in registry.push_candidates(store.tables, request)]
+        return [candidate.id for candidate in registry.push_candidates(store.tables, request)]
 
-    assert found() == found(node="n3") == ["n2", "n1"]
-    assert found(node="n1") == ["n1", "n2"]
-    assert found(node="n2", exclude_nodes=("n2",)) == ["n1"]
+    assert candidates() == candidates(node="n3") == ["n2", "n1"]
+    assert candidates(node="n1") == ["n1", "n2"]
+    assert candidates(node="n2", exclude_nodes=("n2",)) == ["n1"]
     with pytest.raises(
         CallError, match="space left for images; free up disk space on one of n1, n2"
     ):
-        found(exclude_nodes=("n1", "n2"))
+        candidates(exclude_nodes=("n1", "n2"))
     store = MemoryStore(node("n3"))
     with pytest.raises(CallError, match="no node can store images"):
-        found()
+        candidates()
 
 
-def test_a_push_uses_only_what_its_user_may_read() -> None:
+def test_push_reuses_only_blobs_that_user_may_read() -> None:
     names = ("shop/web", "bank/web", "tools", "shop/db")
-    rows = [image(name, "n1", digest=f"sha256:{place:064}") for place, name in enumerate(names)]
+    rows = [image(name, "n1", digest=f"sha256:{index:064}") for index, name in enumerate(names)]
     rows[3] = replace(rows[3], copies=())
     store = MemoryStore(keeping("n1"), *rows)
-    found = registry.reusable_digests(store.tables, DORA, NodeId("n1"))
-    assert set(found) == {rows[0].digest, rows[2].digest}
+    digests = registry.reusable_digests(store.tables, DORA, NodeId("n1"))
+    assert set(digests) == {rows[0].digest, rows[2].digest}
     assert len(registry.reusable_digests(store.tables, None, NodeId("n1"))) == 3
 
 
-def test_nodes_read_what_they_keep_or_run() -> None:
+def test_nodes_can_read_images_that_they_store_or_run() -> None:
     reference = image("shop/web").reference
     spec = ServiceSpec(name="web", task=TaskSpec(engine="docker", run=RunSpec(image=reference)))
     store = MemoryStore(keeping("n1"), keeping("n2"), keeping("n3"), image("shop/web", "n1"))
     service = store.create(spec)
     row = task(service_id=service.id, revision=service.revision, node_id=NodeId("n2"))
     store.do(lambda tx: tx.create(row))
-    for name, may in (("n1", True), ("n2", True), ("n3", False)):
-        assert registry.may_read(store.tables, name, DIGEST) is may, name
+    for name, is_allowed in (("n1", True), ("n2", True), ("n3", False)):
+        assert registry.may_read(store.tables, name, DIGEST) is is_allowed, name
     assert not registry.may_read(store.tables, "n1", f"sha256:{'0' * 64}")
 
 
-def test_nodes_find_others_that_have_an_image() -> None:
+def test_sources_are_other_nodes_with_the_image() -> None:
     nodes = [keeping(name) for name in ("n1", "n2", "n3")]
-    for place, each in enumerate(nodes):
-        address = replace(each.description, address=f"10.0.0.{place + 1}")
-        nodes[place] = replace(each, description=address)
+    for index, host in enumerate(nodes):
+        address = replace(host.description, address=f"10.0.0.{index + 1}")
+        nodes[index] = replace(host, description=address)
     store = MemoryStore(*nodes, image("shop/web", "n1", "n2"), image("shop/same", "n3"))
-    found = registry.sources_of(store.tables, DIGEST, "n2")
-    assert set(found.addresses) == {"10.0.0.1:7418", "10.0.0.3:7418"}
+    sources = registry.sources_of(store.tables, DIGEST, "n2")
+    assert set(sources.addresses) == {"10.0.0.1:7418", "10.0.0.3:7418"}
     with pytest.raises(CallError, match="not found in the cluster"):
         registry.sources_of(store.tables, "sha256:0", "n2")
 
 
-def test_reports_of_nodes_are_written_and_a_full_one_loses_what_no_service_needs() -> None:
+def test_reports_are_stored_and_full_node_drops_unused_images() -> None:
     old = image("shop/web", "n1", digest=f"sha256:{'1' * 64}")
     new = image("shop/web", "n1")
     store = MemoryStore(keeping("n1"), old, new)
 
     def report(**given: Any) -> dict[str, Any]:
         store.do(lambda tx: registry.apply_report(tx, NodeId("n1"), ImageReport(**given)))
-        return {each.digest: each.copies[0] for each in store.tables.all(Image)}
+        return {row.digest: row.copies[0] for row in store.tables.all(Image)}
 
     assert report(digest=old.digest, problem="no room")[old.digest].problem == "no room"
     assert report(digest=old.digest)[old.digest].is_complete
-    assert len(report(needs_space=True)) == 2, "all of it is new, by this store's clock"
+    assert len(report(needs_space=True)) == 2, "both images are within the grace period"
     aged = [
-        replace(each, pushed_at_ns=-UNUSED_GRACE_NS - place)
-        for place, each in enumerate((old, new))
+        replace(row, pushed_at_ns=-UNUSED_GRACE_NS - index) for index, row in enumerate((old, new))
     ]
-    store.do(lambda tx: [tx.update(each) for each in aged])
+    store.do(lambda tx: [tx.update(row) for row in aged])
     assert list(report(needs_space=True)) == [old.digest]
 
 
-def test_an_image_is_removed_when_no_service_runs_it_or_could_go_back_to_it() -> None:
+def test_image_can_be_removed_only_if_unused() -> None:
     row = image("shop/web", "n1")
     run = RunSpec(image=row.reference)
     spec = ServiceSpec(name="shop_web", task=TaskSpec(engine="docker", run=run))
@@ -151,7 +150,7 @@ def test_an_image_is_removed_when_no_service_runs_it_or_could_go_back_to_it() ->
     with pytest.raises(CallError, match="in use by shop_web, either now or for a rollback"):
         remove("shop/web")
     remove("shop/db")
-    assert [each.name for each in store.tables.all(Image)] == ["shop/web"]
+    assert [stored.name for stored in store.tables.all(Image)] == ["shop/web"]
     with pytest.raises(CallError, match=r"image .* not found"):
         remove("shop/db")
 
@@ -163,7 +162,7 @@ def using(text: str, name: str = "web", **run: Any) -> ServiceSpec:
     return ServiceSpec(name=name, task=TaskSpec(engine="docker", run=RunSpec(image=text, **run)))
 
 
-def test_a_service_gets_the_digest_of_the_last_push_and_nothing_from_elsewhere() -> None:
+def test_service_resolves_to_latest_push_and_never_to_other_registries() -> None:
     newer = f"sha256:{'b' * 64}"
     store = MemoryStore(
         keeping("n1"),
@@ -171,12 +170,12 @@ def test_a_service_gets_the_digest_of_the_last_push_and_nothing_from_elsewhere()
         image("shop/web", tag="latest", pushed_at_ns=2, digest=newer),
     )
 
-    def found(text: str) -> str:
+    def resolve(text: str) -> str:
         return registry.with_digest(store.tables, using(text), "spec").task.run.image
 
-    assert found("skep.internal/shop/web") == f"skep.internal/shop/web:latest@{newer}"
-    assert found(f"skep.internal/shop/web@{DIGEST}") == f"skep.internal/shop/web@{DIGEST}"
-    assert found("shop/web") == "shop/web", "that is Docker Hub's"
+    assert resolve("skep.internal/shop/web") == f"skep.internal/shop/web:latest@{newer}"
+    assert resolve(f"skep.internal/shop/web@{DIGEST}") == f"skep.internal/shop/web@{DIGEST}"
+    assert resolve("shop/web") == "shop/web", "this name refers to Docker Hub"
     steps = (Hook(image="skep.internal/shop/web"), Hook(command=("a",)))
     spec = registry.with_digest(store.tables, using("busybox", pre_start=steps), "spec")
     images = [step.image for step in spec.task.run.pre_start]
@@ -187,12 +186,12 @@ def test_a_service_gets_the_digest_of_the_last_push_and_nothing_from_elsewhere()
         f"skep.internal/nginx@{DIGEST}",
     ):
         with pytest.raises(CallError, match="not found in the cluster") as error:
-            found(text)
+            resolve(text)
         assert error.value.details["field"] == "spec.task.run.image"
 
 
-def test_a_service_keeps_an_image_that_is_lost() -> None:
-    """Such as one of a backup, whose service is to be scaled."""
+def test_service_keeps_reference_to_lost_image() -> None:
+    """For example, a service that was restored from a backup can still be scaled."""
     text = image("shop/web").reference
     store = MemoryStore(keeping("n1"))
     service = store.create(using(text))
@@ -201,7 +200,7 @@ def test_a_service_keeps_an_image_that_is_lost() -> None:
     assert "is no longer in the cluster: build and push it again" in problem.text
 
 
-def test_users_are_warned_before_the_last_copy_goes() -> None:
+def test_users_are_warned_before_last_copy_is_lost() -> None:
     row = image("shop/web", "n1")
     drained = keeping("n1", availability=Availability.DRAIN)
     store = MemoryStore(keeping("n1"), row)
@@ -215,10 +214,10 @@ def test_users_are_warned_before_the_last_copy_goes() -> None:
     check_data_loss(store.tables, drained, force=True)
 
 
-def test_a_deployer_runs_and_mounts_images_of_own_stacks_only() -> None:
+def test_deployer_can_run_and_mount_only_images_of_own_stacks() -> None:
     images = [image(name, "n1") for name in ("bank/web", "shop/web", "tools")]
     store = MemoryStore(keeping("n1"), *images, DORA)
-    bank, shop, tools = (each.reference for each in images)
+    bank, shop, tools = (row.reference for row in images)
 
     def deploy(text: str, **run: Any) -> None:
         spec = using(text, "shop_web", **run)
@@ -243,7 +242,7 @@ def test_a_deployer_runs_and_mounts_images_of_own_stacks_only() -> None:
         deploy("busybox", pre_start=(Hook(image=bank, is_per_replica=True),))
 
 
-def test_invalid_blobs_of_a_stored_image_are_not_passed_on() -> None:
+def test_invalid_blobs_are_excluded_from_sources() -> None:
     valid = Blob(digest=DIGEST, size_bytes=10)
     row = image("shop/web", blobs=(valid, Blob(digest="sha256:../marker", size_bytes=1)))
     assert registry.sources_of(MemoryStore(row).tables, DIGEST, "n2").blobs == (valid,)

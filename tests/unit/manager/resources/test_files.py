@@ -1,4 +1,4 @@
-"""Configs and secrets by the control API: created, used, shown, collected, and what is refused."""
+"""Tests for creating, using, listing and garbage-collecting configs and secrets."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ from skep.manager.resources.core.files import (
 from skep.manager.services.revisions import missing_file, roll_back
 from tests.unit.manager.control.memorystore import MemoryStore
 
-# One whose tasks may have files and volumes.
+# Request fields for a versioned config or secret of the stack "shop".
 SHOP: dict[str, Any] = {"stack": "shop", "is_versioned": True}
 
 
@@ -60,8 +60,10 @@ def using(
     run = RunSpec(
         image="app",
         command=("serve",),
-        configs=tuple(FileReference(name=each, target=f"/etc/{each}") for each in configs),
-        secrets=tuple(FileReference(name=each, target=each) for each in secrets),
+        configs=tuple(
+            FileReference(name=file_name, target=f"/etc/{file_name}") for file_name in configs
+        ),
+        secrets=tuple(FileReference(name=file_name, target=file_name) for file_name in secrets),
     )
     return ServiceSpec(name=name, task=TaskSpec(run=run, engine=DOCKER), **changes)
 
@@ -72,10 +74,10 @@ def deploy(store: MemoryStore, *services: ServiceSpec) -> DeployStackResponse:
 
 
 def forget_revisions(store: MemoryStore, name: str = "web") -> None:
-    """Those before the present one are no longer kept."""
-    of = store.service(name)
-    for row in tuple(store.tables.revisions_of(of.id)):
-        if row.number < of.revision:
+    """Remove all service and stack revisions before the current one."""
+    service = store.service(name)
+    for row in tuple(store.tables.revisions_of(service.id)):
+        if row.number < service.revision:
             store.do(lambda tx, row=row: tx.remove(Revision, row.id))
     for old in tuple(store.tables.all(StackRevision))[:-1]:
         store.do(lambda tx, old=old: tx.remove(StackRevision, old.id))
@@ -92,10 +94,10 @@ def ids(of: Service) -> list[str]:
 # ---------------------------------------------------------------------------------- creating
 
 
-def test_a_config_is_created_once() -> None:
+def test_config_name_must_be_unique() -> None:
     store = MemoryStore()
-    made = config(store, data=b"some", labels=pairs({"tier": "web"})).config
-    assert (made.id, made.name, made.spec.labels) == ("id1", "conf", (("tier", "web"),))
+    created = config(store, data=b"some", labels=pairs({"tier": "web"})).config
+    assert (created.id, created.name, created.spec.labels) == ("id1", "conf", (("tier", "web"),))
     [row] = store.tables.all(Config)
     assert (row.spec.data, row.stack, row.family) == (b"some", "", "")
     with pytest.raises(CallError, match="a config named 'conf' already exists and cannot be"):
@@ -103,7 +105,7 @@ def test_a_config_is_created_once() -> None:
     secret(store, "conf")
 
 
-def test_data_are_returned_only_with_a_single_config() -> None:
+def test_config_data_is_returned_only_on_request() -> None:
     store = MemoryStore()
     assert config(store, data=b"some").config.spec.data == b""
     [row] = store.tables.all(Config)
@@ -125,20 +127,20 @@ NO_NAMES = {
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_names_are_swarms(name: str) -> None:
+def test_names_that_swarm_allows_are_accepted(name: str) -> None:
     store = MemoryStore()
     assert config(store, name).config.name == name
     assert secret(store, name).name == name
 
 
 @pytest.mark.parametrize("name", NO_NAMES)
-def test_other_names_are_refused(name: str) -> None:
+def test_invalid_names_are_rejected(name: str) -> None:
     with pytest.raises(Rejected, match=NO_NAMES[name]) as caught:
         config(MemoryStore(), name)
     assert caught.value.field == "spec.name"
 
 
-def test_content_has_limits_which_messages_name() -> None:
+def test_size_errors_state_the_limit() -> None:
     store = MemoryStore()
     config(store, "big", b"x" * 1000 * 1024)
     secret(store, "big", b"x" * 500 * 1024)
@@ -152,10 +154,10 @@ def test_content_has_limits_which_messages_name() -> None:
         config(store, "c", b"")
 
 
-# ----------------------------------------------------------------------------- of stack files
+# --------------------------------------------------------------------------- from stack files
 
 
-def test_the_same_content_is_the_same_config() -> None:
+def test_same_content_reuses_config() -> None:
     store = MemoryStore()
     first = config(store, "shop_conf", b"1", **SHOP).config
     assert (first.name, first.stack, first.family) == ("shop_conf", "shop", "shop_conf")
@@ -169,18 +171,18 @@ def test_the_same_content_is_the_same_config() -> None:
     assert len(config_names(store)) == 3
 
 
-def test_labels_of_the_same_content_are_changed_in_place() -> None:
+def test_labels_are_updated_in_place_if_content_is_unchanged() -> None:
     store = MemoryStore()
     first = config(store, "shop_conf", **SHOP).config
     version = store.database.version
-    relabelled = config(store, "shop_conf", labels=pairs({"a": "b"}), **SHOP).config
-    assert (relabelled.id, relabelled.spec.labels) == (first.id, (("a", "b"),))
+    relabeled = config(store, "shop_conf", labels=pairs({"a": "b"}), **SHOP).config
+    assert (relabeled.id, relabeled.spec.labels) == (first.id, (("a", "b"),))
     assert store.database.version == version + 1
     [row] = store.tables.all(Config)
     assert row.spec.data == b"1"
 
 
-def test_a_family_has_nothing_of_others() -> None:
+def test_versions_skip_names_of_unrelated_objects() -> None:
     store = MemoryStore()
     config(store, "shop_conf", b"1")
     config(store, "shop_conf-2", b"1", stack="else", is_versioned=True)
@@ -191,14 +193,14 @@ def test_a_family_has_nothing_of_others() -> None:
     assert secret(store, long, b"1", **SHOP).name == long
 
 
-def test_what_is_versioned_is_of_a_stack() -> None:
+def test_versioned_object_requires_valid_stack() -> None:
     with pytest.raises(Rejected, match="stack: '' is not a valid stack name"):
         config(MemoryStore(), is_versioned=True)
     with pytest.raises(Rejected, match="stack: 'no stack' is not a valid"):
         secret(MemoryStore(), stack="no stack")
 
 
-def test_a_stacks_configs_are_listed_also_before_there_is_a_stack() -> None:
+def test_configs_of_stack_are_listed_before_first_deploy() -> None:
     store = MemoryStore()
     config(store, "b", **SHOP)
     config(store, "a", **SHOP)
@@ -215,7 +217,7 @@ def test_a_stacks_configs_are_listed_also_before_there_is_a_stack() -> None:
 # ------------------------------------------------------------------------------------- using
 
 
-def test_specs_get_the_ids_of_what_they_name() -> None:
+def test_references_are_resolved_to_ids() -> None:
     store = MemoryStore()
     conf, key = config(store).config, secret(store)
     run = store.create(using(configs=("conf",), secrets=("key",))).spec.task.run
@@ -223,7 +225,7 @@ def test_specs_get_the_ids_of_what_they_name() -> None:
     assert run.secrets == (FileReference(name="key", id=key.id, target="key"),)
 
 
-def test_what_is_not_there_is_refused_with_its_place() -> None:
+def test_missing_reference_is_rejected_with_field_path() -> None:
     store = MemoryStore()
     config(store, "a")
     with pytest.raises(Rejected) as caught:
@@ -242,7 +244,7 @@ def test_what_is_not_there_is_refused_with_its_place() -> None:
         store.update(using(secrets=("a",)))
 
 
-def test_the_same_spec_changes_nothing() -> None:
+def test_identical_or_reordered_references_do_not_restart_tasks() -> None:
     store = MemoryStore()
     config(store)
     before = store.create(using(configs=("conf",)))
@@ -250,11 +252,11 @@ def test_the_same_spec_changes_nothing() -> None:
     assert store.update(before.spec).revision == 1
     config(store, "other")
     store.update(using(configs=("conf", "other")))
-    turned = store.update(using(configs=("other", "conf")))
-    assert (turned.revision, turned.task_revision) == (3, 2)
+    reordered = store.update(using(configs=("other", "conf")))
+    assert (reordered.revision, reordered.task_revision) == (3, 2)
 
 
-def test_another_object_of_the_same_name_is_a_change() -> None:
+def test_recreated_config_with_same_name_is_a_change() -> None:
     store = MemoryStore()
     first = config(store).config
     spec = store.create(using(configs=("conf",))).spec
@@ -272,7 +274,7 @@ def test_another_object_of_the_same_name_is_a_change() -> None:
 # ---------------------------------------------------------------------------------- removing
 
 
-def test_what_is_used_stays() -> None:
+def test_config_or_secret_in_use_cannot_be_removed() -> None:
     store = MemoryStore()
     config(store)
     secret(store)
@@ -294,7 +296,7 @@ def test_what_is_used_stays() -> None:
     assert not config_names(store)
 
 
-def test_what_an_update_may_go_back_to_stays() -> None:
+def test_config_needed_for_rollback_cannot_be_removed() -> None:
     store = MemoryStore()
     config(store)
     store.create(using(configs=("conf",)))
@@ -317,8 +319,8 @@ def test_what_an_update_may_go_back_to_stays() -> None:
 
 
 @pytest.mark.parametrize("kind", ["config", "secret"])
-def test_what_tasks_of_a_release_that_was_given_up_have_stays(kind: str) -> None:
-    """One of them that is lost before its turn has come is replaced by its like."""
+def test_files_of_tasks_from_aborted_update_cannot_be_removed(kind: str) -> None:
+    """If such a task is lost before the rollback reaches it, its replacement has the same spec."""
     store = MemoryStore()
     (config if kind == "config" else secret)(store, "it")
     remove = remove_config if kind == "config" else remove_secret
@@ -331,18 +333,20 @@ def test_what_tasks_of_a_release_that_was_given_up_have_stays(kind: str) -> None
     store.remove(remove, "it")
 
 
-def test_a_rollback_has_the_very_objects_of_that_time() -> None:
+def test_rollback_restores_original_references() -> None:
     store = MemoryStore()
     first = config(store, "conf").config
     config(store, "new")
     store.create(using(configs=("conf",)))
     store.update(using(configs=("new",)))
     [base] = [row for row in store.tables.all(Revision) if row.number == 1]
-    back = store.do(lambda tx: roll_back(tx, store.service(), base, "it failed", automatic=True))
-    assert (ids(back), back.task_revision) == ([first.id], 1)
+    rolled_back = store.do(
+        lambda tx: roll_back(tx, store.service(), base, "it failed", automatic=True)
+    )
+    assert (ids(rolled_back), rolled_back.task_revision) == ([first.id], 1)
 
 
-def test_what_does_not_exist_can_not_be_removed() -> None:
+def test_removing_missing_config_fails() -> None:
     store = MemoryStore()
     secret(store)
     with pytest.raises(CallError, match="config 'key' not found"):
@@ -368,7 +372,7 @@ def test_files_uploaded_for_the_next_deploy_survive_the_previous_update() -> Non
     assert not list(store.tables.all(Secret))
 
 
-def test_a_deploy_collects_what_nothing_can_use_any_more() -> None:
+def test_deploy_collects_unreferenced_files() -> None:
     store = MemoryStore()
     config(store, "by_hand")
     config(store, "shop_hand", stack="shop")
@@ -378,7 +382,7 @@ def test_a_deploy_collects_what_nothing_can_use_any_more() -> None:
     deploy(store, using("web", ("shop_conf",), ("shop_key",)))
     config(store, "shop_conf", b"2", **SHOP)
     deploy(store, using("web", ("shop_conf-2",), ("shop_key",)))
-    assert "shop_conf" in config_names(store), "a kept revision has it"
+    assert "shop_conf" in config_names(store), "a retained revision uses it"
     store.settle_update()
     forget_revisions(store)
     deploy(store, using("web", ("shop_conf-2",)))
@@ -392,7 +396,7 @@ def test_a_deploy_collects_what_nothing_can_use_any_more() -> None:
     assert not list(store.tables.all(Secret))
 
 
-def test_a_stack_goes_with_its_configs_and_secrets() -> None:
+def test_removing_stack_removes_its_configs_and_secrets() -> None:
     store = MemoryStore()
     config(store, "by_hand")
     config(store, "shop_conf", **SHOP)
@@ -411,12 +415,12 @@ def test_a_stack_goes_with_its_configs_and_secrets() -> None:
 # ----------------------------------------------------------------------------------- secrecy
 
 
-def test_no_form_of_a_secret_shows_its_data() -> None:
+def test_secret_data_is_hidden_from_repr_and_str() -> None:
     store = MemoryStore()
     view = secret(store, data=b"swordfish")
     [row] = store.tables.all(Secret)
     request = CreateSecretRequest(request_id="r", spec=row.spec)
-    for shown in (view, row, row.spec, request, secret_view(store.tables, row)):
-        assert "swordfish" not in repr(shown)
-        assert "swordfish" not in str(shown)
+    for value in (view, row, row.spec, request, secret_view(store.tables, row)):
+        assert "swordfish" not in repr(value)
+        assert "swordfish" not in str(value)
     assert repr(row.spec) == "SecretSpec(name='key', data=..., labels=(), is_template=False)"

@@ -50,7 +50,7 @@ def running_on(node: str) -> Object:
         ((web(NFS, stop_after_disconnect_ns=10**10),), "predates the cluster restore"),
     ],
 )
-def test_a_task_waits_until_its_data_is_restored(rows: tuple[Object, ...], reason: str) -> None:
+def test_task_waits_until_its_data_is_restored(rows: tuple[Object, ...], reason: str) -> None:
     [volume], node = restored(*rows), storing("n1", "ready")
     blocked = Pass(node, rows[0], volume, waiting("a"))
     assert reason in blocked.decided["a"]

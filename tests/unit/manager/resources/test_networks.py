@@ -1,4 +1,4 @@
-"""Networks by the control API: created, used, shown and removed, and what is refused."""
+"""Tests for creating, using, listing and removing networks."""
 
 from __future__ import annotations
 
@@ -30,9 +30,9 @@ def make(store: MemoryStore, name: str = "back", **changes: Any) -> Network:
 
 
 def on(*names: str, **changes: Any) -> ServiceSpec:
-    of = service_spec(**changes)
+    base = service_spec(**changes)
     uses = tuple(NetworkUse(network=name) for name in names)
-    return replace(of, task=replace(of.task, networks=uses))
+    return replace(base, task=replace(base.task, networks=uses))
 
 
 def deploy(
@@ -64,10 +64,16 @@ def add_ingress(store: MemoryStore) -> None:
 # ---------------------------------------------------------------------------------- creating
 
 
-def test_a_network_is_created_once() -> None:
+def test_network_name_must_be_unique() -> None:
     store = MemoryStore()
-    of = make(store, subnet="10.1.0.0/24")
-    assert (of.id, of.name, of.vni, of.subnet, of.stack_id) == ("id1", "back", None, "", None)
+    network = make(store, subnet="10.1.0.0/24")
+    assert (network.id, network.name, network.vni, network.subnet, network.stack_id) == (
+        "id1",
+        "back",
+        None,
+        "",
+        None,
+    )
     with pytest.raises(CallError, match="a network named 'back' already exists; choose") as e:
         make(store)
     assert (e.value.code, e.value.details) == (Code.ALREADY_EXISTS, {"field": "spec.name"})
@@ -85,14 +91,14 @@ ENCRYPTION: list[tuple[list[str | None], str]] = [
 
 
 @pytest.mark.parametrize(("notes", "refusal"), ENCRYPTION)
-def test_only_what_some_node_can_encrypt_is_taken(notes: list[str | None], refusal: str) -> None:
+def test_encryption_requires_a_node_that_supports_it(notes: list[str | None], refusal: str) -> None:
     store = MemoryStore()
-    for number, note in enumerate(notes):
-        of = node(f"n{number}")
-        said = {} if note is None else {"network.encryption": note}
-        described = replace(of.description, attributes=pairs(said))
-        noting = replace(of, description=described)
-        store.do(lambda tx, row=noting: tx.create(row))
+    for number, report in enumerate(notes):
+        base = node(f"n{number}")
+        attributes = {} if report is None else {"network.encryption": report}
+        described = replace(base.description, attributes=pairs(attributes))
+        host = replace(base, description=described)
+        store.do(lambda tx, row=host: tx.create(row))
     if not refusal:
         assert make(store, encrypt=True).spec.is_encrypted
         return
@@ -105,7 +111,7 @@ def test_only_what_some_node_can_encrypt_is_taken(notes: list[str | None], refus
 # ------------------------------------------------------------------------------------- using
 
 
-def test_services_are_on_networks_that_are_there() -> None:
+def test_service_networks_must_exist() -> None:
     store = MemoryStore()
     make(store, "front")
     with pytest.raises(CallError, match="network 'back' not found; create it first") as caught:
@@ -120,14 +126,14 @@ def test_services_are_on_networks_that_are_there() -> None:
         store.update(on("far"))
 
 
-def test_no_service_can_name_the_ingress_network() -> None:
+def test_service_cannot_attach_to_ingress_network() -> None:
     store = MemoryStore()
     add_ingress(store)
     with pytest.raises(Rejected, match="cannot attach to the built-in 'ingress' network"):
         store.create(on("ingress"))
 
 
-def test_the_networks_of_a_task_must_not_overlap() -> None:
+def test_networks_of_a_task_must_not_overlap() -> None:
     store = MemoryStore()
     add_ingress(store)
     make(store, "a", subnet="10.1.0.0/16")
@@ -144,21 +150,21 @@ def test_the_networks_of_a_task_must_not_overlap() -> None:
         store.update(on("d", ports=(Port(target=80),)))
 
 
-# ------------------------------------------------------------------------------------ showing
+# -------------------------------------------------------------------------------------- views
 
 
-def test_a_view_counts_the_tasks_that_have_an_address() -> None:
+def test_view_counts_tasks_that_have_an_address() -> None:
     store = MemoryStore()
     add_ingress(store)
     back = make(store)
     store.create(on("back"))
     store.create(replace(on("back", ports=(Port(target=80),)), name="shop"))
-    at = (Attachment(network_id=back.id, address="10.0.0.2"),)
+    attachments = (Attachment(network_id=back.id, address="10.0.0.2"),)
     for id_, state in (("t1", TaskState.RUNNING), ("t2", TaskState.FAILED), ("t3", TaskState.NEW)):
-        row = task(id_, state, attachments=at)
+        row = task(id_, state, attachments=attachments)
         store.do(lambda tx, row=row: tx.create(row))
-    found = network_views(store.tables, store.tables.all(Network))
-    assert [(view.network.name, view.services, view.tasks) for view in found] == [
+    views = network_views(store.tables, store.tables.all(Network))
+    assert [(view.network.name, view.services, view.tasks) for view in views] == [
         ("ingress", ("shop",), 0),
         ("back", ("shop", "web"), 2),
     ]
@@ -167,7 +173,7 @@ def test_a_view_counts_the_tasks_that_have_an_address() -> None:
 # ----------------------------------------------------------------------------------- removing
 
 
-def test_a_network_in_use_stays_and_it_is_said_by_whom() -> None:
+def test_removing_network_in_use_fails_and_lists_services() -> None:
     store = MemoryStore()
     make(store)
     for name in ("a", "b", "c", "d", "e", "f"):
@@ -184,7 +190,7 @@ def test_a_network_in_use_stays_and_it_is_said_by_whom() -> None:
     store.remove(remove_network, "back")
 
 
-def test_the_ingress_network_stays() -> None:
+def test_ingress_network_cannot_be_removed() -> None:
     store = MemoryStore()
     add_ingress(store)
     with pytest.raises(
@@ -193,7 +199,7 @@ def test_the_ingress_network_stays() -> None:
         store.remove(remove_network, "ingress")
 
 
-def test_a_spec_that_an_update_may_go_back_to_keeps_its_networks_until_it_is_over() -> None:
+def test_network_needed_for_rollback_is_protected_until_update_completes() -> None:
     store = MemoryStore()
     make(store)
     store.create(on("back"))
@@ -202,13 +208,13 @@ def test_a_spec_that_an_update_may_go_back_to_keeps_its_networks_until_it_is_ove
         store.remove(remove_network, "back")
     store.settle_update()
     store.remove(remove_network, "back")
-    # Going back by hand is asked for, and can be refused.
+    # A manual rollback is an explicit request, so it can be rejected.
     request = RollbackServiceRequest(request_id="r", ref="web")
     with pytest.raises(CallError, match="network 'back' is being removed"):
         store.do(lambda tx: rollback_service(tx, request))
 
 
-def test_tasks_of_a_release_that_was_given_up_keep_their_network() -> None:
+def test_network_of_tasks_from_aborted_update_cannot_be_removed() -> None:
     store = MemoryStore()
     make(store)
     store.create(service_spec())
@@ -222,24 +228,24 @@ def test_tasks_of_a_release_that_was_given_up_keep_their_network() -> None:
 # -------------------------------------------------------------------------------------- stacks
 
 
-def test_a_stacks_networks_come_before_its_services_and_are_its_own() -> None:
+def test_deploy_creates_and_owns_stack_networks() -> None:
     store = MemoryStore()
     back = NetworkSpec(name="shop_back")
-    found = deploy(store, back, services=(on("shop_back"),))
-    assert found.networks_created == ("shop_back",)
+    response = deploy(store, back, services=(on("shop_back"),))
+    assert response.networks_created == ("shop_back",)
     row = store.tables.named(Network, "shop_back")
     assert row is not None
-    assert row.stack_id == found.stack.id
+    assert row.stack_id == response.stack.id
     assert deploy(store, back, services=(on("shop_back"),)).networks_created == ()
     assert store.tables.named(Network, "shop_back") == row
-    labelled = replace(back, labels=pairs({"a": "b"}))
-    deploy(store, labelled, services=(on("shop_back"),))
+    labeled = replace(back, labels=pairs({"a": "b"}))
+    deploy(store, labeled, services=(on("shop_back"),))
     row = store.tables.named(Network, "shop_back")
     assert row is not None
-    assert row.spec == labelled
+    assert row.spec == labeled
 
 
-def test_nothing_is_deployed_when_a_network_of_it_is_missing() -> None:
+def test_deploy_with_missing_network_changes_nothing() -> None:
     store = MemoryStore()
     with pytest.raises(CallError, match="network 'far' not found") as caught:
         deploy(store, NetworkSpec(name="shop_back"), services=(on("shop_back", "far"),))
@@ -248,7 +254,7 @@ def test_nothing_is_deployed_when_a_network_of_it_is_missing() -> None:
     assert not tuple(store.tables.all(Network))
 
 
-def test_a_network_of_a_stack_is_never_changed_or_taken_over() -> None:
+def test_deploy_cannot_change_or_adopt_existing_network() -> None:
     store = MemoryStore()
     deploy(store, NetworkSpec(name="shop_back", subnet="10.1.0.0/24"))
     changed = NetworkSpec(name="shop_back", subnet="10.2.0.0/24", is_internal=True)
@@ -266,7 +272,7 @@ def test_a_network_of_a_stack_is_never_changed_or_taken_over() -> None:
         deploy(store, NetworkSpec(name="shop_back"))
 
 
-def test_pruning_removes_what_nothing_needs() -> None:
+def test_prune_removes_unused_networks() -> None:
     store = MemoryStore()
     one, two, three = (NetworkSpec(name=f"shop_{n}") for n in ("one", "two", "three"))
     deploy(store, one, two, three, services=(on("shop_one"),))
@@ -274,7 +280,7 @@ def test_pruning_removes_what_nothing_needs() -> None:
     assert names(store, is_removing=True) == []
     deploy(store, three, services=(service_spec(),), prune=True)
     store.complete()
-    # The update may still go back to the spec with the first one.
+    # The update can still roll back to the spec that uses the first network.
     assert names(store, is_removing=True) == ["shop_two"]
     store.settle_update()
     deploy(store, three, services=(service_spec(),), prune=True)
@@ -282,7 +288,7 @@ def test_pruning_removes_what_nothing_needs() -> None:
     assert names(store, is_removing=True) == ["shop_one", "shop_two"]
 
 
-def test_a_stack_goes_with_its_networks_or_not_at_all() -> None:
+def test_stack_and_its_networks_are_removed_atomically() -> None:
     store = MemoryStore()
     deploy(store, NetworkSpec(name="shop_back"), services=(on("shop_back"),))
     store.create(replace(on("shop_back"), name="guest"))
@@ -295,7 +301,7 @@ def test_a_stack_goes_with_its_networks_or_not_at_all() -> None:
     assert all(row.is_removing for row in store.tables.all(Service))
 
 
-def test_a_transaction_finds_a_network_that_it_wrote() -> None:
+def test_transaction_sees_its_own_network_writes() -> None:
     store = MemoryStore()
     row = Network(id=NetworkId("x"), name="x", spec=NetworkSpec(name="x"), stack_id=StackId("s"))
 

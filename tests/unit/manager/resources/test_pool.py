@@ -1,4 +1,4 @@
-"""Having the cluster store shared volumes, and what its nodes learn of that."""
+"""Tests for enabling shared storage and for the directives that nodes receive."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def enable(store: MemoryStore, *nodes: str) -> StorageView:
     return store.do(lambda tx: enable_storage(tx, request))
 
 
-def test_it_needs_a_node_that_can_store_and_not_two_alone() -> None:
+def test_enable_requires_storage_node_and_rejects_exactly_two() -> None:
     store = MemoryStore(node("n1"), storing("n2"), storing("n3"))
     with pytest.raises(CallError, match="enable it with: skep storage enable"):
         view_of(store.tables)
@@ -35,11 +35,11 @@ def test_it_needs_a_node_that_can_store_and_not_two_alone() -> None:
     view = enable(store)
     assert [brick.node_id for brick in view.pool.bricks] == ["n2"]
     assert "there is only one copy, on n2" in view.problems[0]
-    # Again, which changes nothing.
+    # Enabling it again is a no-op.
     assert enable(store).pool.serial == view.pool.serial
 
 
-def test_nodes_learn_where_the_files_are_and_storing_ones_all_members() -> None:
+def test_only_storage_nodes_receive_member_list() -> None:
     store = MemoryStore(storing("n1"), storing("n2"))
     assert directive_for(store.tables, NodeId("n1")) is None
     enable(store)
@@ -50,22 +50,22 @@ def test_nodes_learn_where_the_files_are_and_storing_ones_all_members() -> None:
     assert first.storage is not None
     assert second.storage is not None
     assert first.storage.coordinator_id == "n1"
-    assert [each.address for each in first.storage.members] == ["10.0.0.1", "10.0.0.2"]
+    assert [member.address for member in first.storage.members] == ["10.0.0.1", "10.0.0.2"]
     assert second.storage == replace(first.storage, members=())
 
 
-def test_a_new_node_does_not_carry_out_changes() -> None:
+def test_new_node_is_not_coordinator() -> None:
     store = MemoryStore(storing("n1"), storing("n2"), storing("n3"), storing("n4"))
     pool = enable(store).pool
     store.do(lambda tx: tx.update(replace(pool, new=(NodeId("n1"),))))
     directive = directive_for(store.tables, NodeId("n2"))
     assert directive is not None
     assert directive.storage is not None
-    # The new one knows none of the others.
+    # The new node does not know the other members yet.
     assert directive.storage.coordinator_id == "n2"
 
 
-def test_a_node_with_the_only_copy_is_removed_by_force_alone() -> None:
+def test_removing_node_with_only_copy_requires_force() -> None:
     store = MemoryStore(storing("n1"), storing("n2"))
     enable(store)
     store.do(reconcile_pool)
@@ -77,41 +77,41 @@ def test_a_node_with_the_only_copy_is_removed_by_force_alone() -> None:
         store.remove(remove_node, "n1", RemoveNodeRequest)
 
 
-def test_a_node_with_one_of_two_copies_is_removed_by_force_alone() -> None:
+def test_removing_node_with_one_of_two_copies_requires_force() -> None:
     store = MemoryStore(*map(storing, ("n1", "n2", "n3", "n4")))
     enable(store)
 
-    def why(ref: str, **changes: NodeState) -> str:
+    def blocker(ref: str, **changes: NodeState) -> str:
         nodes = {row.name: row for row in store.tables.all(Node)}
         for name, state in changes.items():
             store.do(lambda tx, row=nodes[name], state=state: tx.update(replace(row, state=state)))
-        found = store.tables.get(Node, ref)
-        assert found is not None
-        return find_storage_blocker(store.tables, found)
+        target = store.tables.get(Node, ref)
+        assert target is not None
+        return find_storage_blocker(store.tables, target)
 
     assert (
         "has one of the two copies of the shared volumes, and removing it leaves only the copy on "
-        "n2" in why("n1")
+        "n2" in blocker("n1")
     )
-    assert "another node will replace it" in why("n1")
-    assert "no other node can replace it" in why("n1", n4=NodeState.DOWN)
-    # The arbiter has no files, and neither has a node beside the storage.
-    assert why("n3") == why("n4") == ""
-    assert "has the only complete copy of the shared volumes, because n2 is unavailable" in why(
+    assert "another node will replace it" in blocker("n1")
+    assert "no other node can replace it" in blocker("n1", n4=NodeState.DOWN)
+    # Neither the arbiter nor a node outside the pool has any files.
+    assert blocker("n3") == blocker("n4") == ""
+    assert "has the only complete copy of the shared volumes, because n2 is unavailable" in blocker(
         "n1", n2=NodeState.DOWN
     )
-    # What it had is lost already, and its removal lets another one take its place.
-    assert why("n2") == ""
+    # Its copy is already lost, and removing it lets another node take its place.
+    assert blocker("n2") == ""
 
 
-def test_a_node_that_comes_or_moves_concerns_those_that_store() -> None:
+def test_new_or_moved_node_changes_members() -> None:
     before, report = storing("n1"), storing("n1", StorageReport(applied=1))
     moved = replace(before, description=replace(before.description, address="10.0.0.9"))
 
-    def concerns(row: Object, old: Object | None) -> bool:
+    def is_member_change(row: Object, old: Object | None) -> bool:
         return changes_members([Change(1, WatchAction.UPDATE, row, old)])
 
-    assert concerns(before, None)
-    assert concerns(moved, before)
-    assert not concerns(report, before)
-    assert not concerns(StoragePool(id="storage"), None)
+    assert is_member_change(before, None)
+    assert is_member_change(moved, before)
+    assert not is_member_change(report, before)
+    assert not is_member_change(StoragePool(id="storage"), None)

@@ -1,4 +1,4 @@
-"""What a deployer may have at a time, and whose quota an object counts to."""
+"""Tests for deployer quotas and for which user an object is charged to."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ QUOTA = Quota(tasks=10, objects=3, data_bytes=2_000, log_bytes=100 << 20)
 
 
 class Desk:
-    """The API of one manager, with an admin and two deployers who have a quota."""
+    """The API of one manager, with an admin and two deployers that have quotas."""
 
     def __init__(self, env: Env) -> None:
         self.now = env.now
@@ -83,43 +83,47 @@ class Desk:
         return await self._handlers[f"skep.v1.Control/{method}"](request)
 
     async def create(self, user: str, name: str, **changes: Any) -> None:
-        of = spec(name, **changes)
-        await self.call(user, "CreateService", CreateServiceRequest, spec=of)
+        service = spec(name, **changes)
+        await self.call(user, "CreateService", CreateServiceRequest, spec=service)
 
     async def update(self, user: str, name: str, **changes: Any) -> None:
-        of = spec(name, **changes)
-        await self.call(user, "UpdateService", UpdateServiceRequest, ref=name, spec=of)
+        service = spec(name, **changes)
+        await self.call(user, "UpdateService", UpdateServiceRequest, ref=name, spec=service)
 
     async def config(self, user: str, name: str, size: int) -> None:
-        of = ConfigSpec(name=name, data=b"x" * size)
-        await self.call(user, "CreateConfig", CreateConfigRequest, spec=of)
+        config_spec = ConfigSpec(name=name, data=b"x" * size)
+        await self.call(user, "CreateConfig", CreateConfigRequest, spec=config_spec)
 
     async def remove(self, user: str, what: str, ref: str) -> None:
         await self.call(user, f"Remove{what}", RemoveRequest, ref=ref)
 
     async def usage(self, user: str) -> Usage:
         request = codec.encode(ListUsersRequest())
-        answer = await self._handlers["skep.v1.People/ListUsers"](request)
-        found = codec.decode(ListUsersResponse, answer).usages
-        return next((each for each in found if each.user == user), Usage(user=user))
+        response = await self._handlers["skep.v1.People/ListUsers"](request)
+        usages = codec.decode(ListUsersResponse, response).usages
+        return next((usage for usage in usages if usage.user == user), Usage(user=user))
 
 
 def spec(
     name: str, log: LogPolicy | None = None, log_options: Pairs = (), **changes: Any
 ) -> ServiceSpec:
-    own = ContainerSpec(log_driver="json-file" if log_options else "", log_options=log_options)
-    task = TaskSpec(engine=DOCKER, run=RunSpec(image="web", log=log or LogPolicy(), container=own))
+    container = ContainerSpec(
+        log_driver="json-file" if log_options else "", log_options=log_options
+    )
+    task = TaskSpec(
+        engine=DOCKER, run=RunSpec(image="web", log=log or LogPolicy(), container=container)
+    )
     return ServiceSpec(name=name, task=task, **changes)
 
 
 def at_desk(monkeypatch: pytest.MonkeyPatch, body: Callable[[Desk], Awaitable[None]]) -> None:
-    # The index is compared with all rows in each transaction.
+    # Verify the index against all rows in every transaction.
     monkeypatch.setattr(LiveIndex, "passes_per_check", 1)
 
     async def run(env: Env) -> None:
-        desk = Desk(env)
-        await desk.open()
-        await body(desk)
+        api = Desk(env)
+        await api.open()
+        await body(api)
 
     in_simulation(run)
 
@@ -128,10 +132,10 @@ async def refused(change: Awaitable[object], *words: str) -> None:
     with pytest.raises(CallError) as caught:
         await change
     assert caught.value.code is Code.PERMISSION_DENIED
-    assert all(word in caught.value.message for word in words), caught.value.message
+    assert all(fragment in caught.value.message for fragment in words), caught.value.message
 
 
-def test_tasks_are_counted_before_there_are_any(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_desired_tasks_count_before_they_are_created(monkeypatch: pytest.MonkeyPatch) -> None:
     async def body(desk: Desk) -> None:
         await desk.create("dora", "web", replicas=8)
         await refused(
@@ -140,11 +144,11 @@ def test_tasks_are_counted_before_there_are_any(monkeypatch: pytest.MonkeyPatch)
             "skep user limit dora --tasks N",
         )
         await refused(desk.update("dora", "web", replicas=11), "11 tasks")
-        # One on each of three nodes.
+        # A global service needs one task on each of the three nodes.
         await refused(desk.create("dora", "agent", mode=ServiceMode.GLOBAL), "11 tasks")
         await desk.create("dora", "api", replicas=2)
         assert (await desk.usage("dora")).tasks == 10
-        # Others have a quota of their own, and administrators have none.
+        # Other deployers have separate quotas, and admins have none.
         await desk.create("eve", "shop", replicas=10)
         await desk.create("admin", "big", replicas=1_000)
 
@@ -165,7 +169,7 @@ def test_objects_and_their_bytes_are_counted(monkeypatch: pytest.MonkeyPatch) ->
     at_desk(monkeypatch, body)
 
 
-def test_tasks_that_a_rollback_would_bring_back_still_count(
+def test_tasks_that_rollback_would_restore_still_count(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def body(desk: Desk) -> None:
@@ -180,47 +184,51 @@ def test_tasks_that_a_rollback_would_bring_back_still_count(
     at_desk(monkeypatch, body)
 
 
-def test_labels_are_data_too(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_labels_and_driver_options_count_as_data(monkeypatch: pytest.MonkeyPatch) -> None:
     async def body(desk: Desk) -> None:
         labels = (("note", "x" * 1_996),)
         options = (("device", "tmpfs"), ("o", ",".join(["noexec"] * 300)), ("type", "tmpfs"))
         config = ConfigSpec(name="one", data=b"x", labels=labels)
-        makes: tuple[tuple[str, type[Struct], dict[str, Any]], ...] = (
+        requests: tuple[tuple[str, type[Struct], dict[str, Any]], ...] = (
             ("Config", CreateConfigRequest, {"spec": config}),
             ("Network", CreateNetworkRequest, {"spec": NetworkSpec(name="one", labels=labels)}),
             ("Volume", CreateVolumeRequest, {"name": "one", "labels": labels}),
             ("Volume", CreateVolumeRequest, {"name": "one", "driver_options": options}),
         )
         await desk.config("dora", "two", 1)
-        for what, kind, fields in makes:
-            await refused(desk.call("dora", f"Create{what}", kind, **fields), "bytes of configs")
+        for kind_name, kind, fields in requests:
+            await refused(
+                desk.call("dora", f"Create{kind_name}", kind, **fields), "bytes of configs"
+            )
 
     at_desk(monkeypatch, body)
 
 
-def test_runs_that_may_overlap_are_counted_before_they_begin(
+def test_overlapping_job_runs_are_counted_in_advance(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def body(desk: Desk) -> None:
         job = ServiceMode.REPLICATED_JOB
-        often = Schedule(cron="* * * * *", overlap=Overlap.ALLOW)
-        await refused(desk.create("dora", "job", mode=job, schedule=often), "100 tasks")
-        everywhere = ServiceMode.GLOBAL_JOB
-        await refused(desk.create("dora", "job", mode=everywhere, schedule=often), "300 tasks")
+        overlapping = Schedule(cron="* * * * *", overlap=Overlap.ALLOW)
+        await refused(desk.create("dora", "job", mode=job, schedule=overlapping), "100 tasks")
+        global_job = ServiceMode.GLOBAL_JOB
+        await refused(
+            desk.create("dora", "job", mode=global_job, schedule=overlapping), "300 tasks"
+        )
         await desk.create("dora", "job", mode=job, schedule=Schedule(cron="* * * * *"))
 
     at_desk(monkeypatch, body)
 
 
-def test_a_run_that_waits_is_not_counted_beside_the_one_at_work() -> None:
-    at_work = Run(number=1, revision=1, wanted=3, started_ns=0)
-    job = JobStatus(runs=(at_work, replace(at_work, number=2, is_waiting=True)))
+def test_waiting_run_is_not_counted_on_top_of_active_run() -> None:
+    active = Run(number=1, revision=1, wanted=3, started_ns=0)
+    job = JobStatus(runs=(active, replace(active, number=2, is_waiting=True)))
     spec = service_spec(mode=ServiceMode.REPLICATED_JOB, replicas=3)
     service = Service(id=ServiceId("s1"), name="web", spec=spec, job=job)
     assert count_of(Tables(), service).tasks == 3
 
 
-def test_changes_that_share_a_command_are_counted_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_changes_batched_in_one_command_are_counted_once(monkeypatch: pytest.MonkeyPatch) -> None:
     async def body(desk: Desk) -> None:
         await desk.config("dora", "one", 10)
         await desk.config("eve", "two", 20)
@@ -236,7 +244,9 @@ def test_changes_that_share_a_command_are_counted_once(monkeypatch: pytest.Monke
     at_desk(monkeypatch, body)
 
 
-def test_what_an_admin_made_may_be_changed_but_not_grow(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_deployer_can_change_but_not_grow_service_over_quota(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     async def body(desk: Desk) -> None:
         await desk.create("admin", "web", replicas=100)
         await desk.update("dora", "web", replicas=100, labels=(("a", "b"),))
@@ -251,22 +261,22 @@ def test_what_an_admin_made_may_be_changed_but_not_grow(monkeypatch: pytest.Monk
     at_desk(monkeypatch, body)
 
 
-def test_small_requests_that_write_much_are_spread_too(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rate_limit_counts_bytes_written_not_request_size(monkeypatch: pytest.MonkeyPatch) -> None:
     async def body(desk: Desk) -> None:
         labels = (("note", "x" * 200_000),)
         job, daily = ServiceMode.REPLICATED_JOB, Schedule(cron="0 3 * * *")
         await desk.create("admin", "job", mode=job, schedule=daily, labels=labels)
-        began = desk.now()
+        started_at = desk.now()
         for turn in range(40):
             await desk.call("dora", "PauseJob", PauseJobRequest, ref="job", is_paused=turn % 2 == 0)
-        # 8 MB, of which 4 MiB need not wait.
-        assert 3 < desk.now() - began < 4
+        # 8 MB in total, of which the first 4 MiB are not delayed.
+        assert 3 < desk.now() - started_at < 4
 
     at_desk(monkeypatch, body)
 
 
-def test_volumes_are_counted_before_tasks_bring_them(monkeypatch: pytest.MonkeyPatch) -> None:
-    """One for each slot and mount may be hundreds of thousands."""
+def test_volumes_are_counted_before_tasks_create_them(monkeypatch: pytest.MonkeyPatch) -> None:
+    """One volume per slot and mount can add up to hundreds of thousands."""
 
     def mounting(*sources: str) -> TaskSpec:
         mounts = tuple(
@@ -276,33 +286,39 @@ def test_volumes_are_counted_before_tasks_bring_them(monkeypatch: pytest.MonkeyP
         return TaskSpec(engine=DOCKER, run=RunSpec(image="web", mounts=mounts))
 
     async def body(desk: Desk) -> None:
-        own = mounting("a-{{.Task.Slot}}")
+        one_mount = mounting("a-{{.Task.Slot}}")
 
         async def write(method: str, kind: type[Struct], task: TaskSpec, count: int) -> None:
             ref = {"ref": "web"} if method == "UpdateService" else {}
-            of = ServiceSpec(name="web", task=task, replicas=count)
-            await desk.call("dora", method, kind, spec=of, **ref)
+            service = ServiceSpec(name="web", task=task, replicas=count)
+            await desk.call("dora", method, kind, spec=service, **ref)
 
-        await refused(write("CreateService", CreateServiceRequest, own, 3), "4 services, networks")
-        await write("CreateService", CreateServiceRequest, own, 2)
-        await refused(write("UpdateService", UpdateServiceRequest, own, 3), "4 services, networks")
-        others = mounting("a-{{.Task.Slot}}", "b-{{.Task.Slot}}")
-        await refused(write("UpdateService", UpdateServiceRequest, others, 2), "services, networks")
+        await refused(
+            write("CreateService", CreateServiceRequest, one_mount, 3), "4 services, networks"
+        )
+        await write("CreateService", CreateServiceRequest, one_mount, 2)
+        await refused(
+            write("UpdateService", UpdateServiceRequest, one_mount, 3), "4 services, networks"
+        )
+        two_mounts = mounting("a-{{.Task.Slot}}", "b-{{.Task.Slot}}")
+        await refused(
+            write("UpdateService", UpdateServiceRequest, two_mounts, 2), "services, networks"
+        )
         for number in (1, 2):
             await desk.call("dora", "CreateVolume", CreateVolumeRequest, name=f"a-{number}")
-        await write("UpdateService", UpdateServiceRequest, own, 1)
-        await write("UpdateService", UpdateServiceRequest, own, 2)
+        await write("UpdateService", UpdateServiceRequest, one_mount, 1)
+        await write("UpdateService", UpdateServiceRequest, one_mount, 2)
 
     at_desk(monkeypatch, body)
 
 
-def test_one_deployers_networks_leave_addresses_to_others(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_deployer_cannot_exhaust_address_pool(monkeypatch: pytest.MonkeyPatch) -> None:
     async def body(desk: Desk) -> None:
         await desk.store.update(partial(Transaction.create, row=Cluster(id="c1", block=32)))
 
         async def network(user: str, name: str, subnet: str) -> None:
-            wanted = NetworkSpec(name=name, subnet=subnet)
-            await desk.call(user, "CreateNetwork", CreateNetworkRequest, spec=wanted)
+            network_spec = NetworkSpec(name=name, subnet=subnet)
+            await desk.call(user, "CreateNetwork", CreateNetworkRequest, spec=network_spec)
 
         await refused(network("dora", "all", "10.0.0.0/8"), "deployer dora", "25%", "smaller")
         await network("dora", "one", "10.64.0.0/11")
@@ -315,7 +331,7 @@ def test_one_deployers_networks_leave_addresses_to_others(monkeypatch: pytest.Mo
     at_desk(monkeypatch, body)
 
 
-def test_a_log_has_a_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_log_size_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     async def body(desk: Desk) -> None:
         log = LogPolicy(max_bytes=90_000 << 30, max_files=1_000)
         await refused(desk.create("dora", "web", log=log), "bytes of log", "--log N")

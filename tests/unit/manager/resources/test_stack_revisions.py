@@ -1,4 +1,4 @@
-"""The specs that are kept of a stack, to which all its services can return together."""
+"""Tests for stack revisions, which let all services of a stack roll back together."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def with_command(name: str, command: str) -> ServiceSpec:
     return replace(spec, task=replace(spec.task, run=replace(spec.task.run, command=(command,))))
 
 
-def test_each_change_of_a_stack_is_a_revision_and_the_newest_are_kept() -> None:
+def test_each_change_creates_revision_and_latest_are_retained() -> None:
     store = MemoryStore()
     for number in range(REVISION_HISTORY_LIMIT + 3):
         for _ in range(2):
@@ -39,7 +39,7 @@ def test_each_change_of_a_stack_is_a_revision_and_the_newest_are_kept() -> None:
     assert store.tables.count(StackRevision) == 0
 
 
-def test_an_earlier_revision_can_be_deployed_again_with_its_services_and_files() -> None:
+def test_earlier_revision_can_be_redeployed_with_its_services_and_files() -> None:
     store = MemoryStore()
 
     spec = ConfigSpec(name="conf", data=b"x")
@@ -50,14 +50,14 @@ def test_an_earlier_revision_can_be_deployed_again_with_its_services_and_files()
     task = replace(web.task, run=run, engine=DOCKER)
     store.deploy(replace(web, task=task), service_spec("old"))
     store.deploy(with_command("web", "next"), service_spec("new"), is_prune=True)
-    # No service uses it at present, but the first revision does.
+    # No service uses the config now, but the first revision does.
     assert store.tables.get(Config, "conf") is not None
     first = kept(store)[-1]
     request = DeployStackRequest(request_id="back", spec=first.spec, prune=True)
     assert first.spec.services[0].task.run.configs == (FileReference(name="conf", id="conf"),)
-    # Its last task has ended.
+    # Its last task has stopped.
     store.do(lambda tx: tx.remove(Service, store.service("old").id))
-    done = store.do(lambda tx: deploy_stack(tx, request, store.new_id))
-    assert (done.created, done.updated, done.removed) == (("old",), ("web",), ("new",))
-    assert done.stack.revision == 3
+    response = store.do(lambda tx: deploy_stack(tx, request, store.new_id))
+    assert (response.created, response.updated, response.removed) == (("old",), ("web",), ("new",))
+    assert response.stack.revision == 3
     assert store.service("web").spec == first.spec.services[0]

@@ -1,6 +1,6 @@
-"""How far services are is worked out again for those that have changed, and for no others.
+"""Service status is recomputed only for services that have changed.
 
-The simulator compares what is remembered with the database while clusters live random lives.
+The simulator also compares the cache with the store during randomized runs.
 """
 
 from __future__ import annotations
@@ -29,27 +29,27 @@ from tests.unit.manager.build import node, service, service_spec, task
 
 
 class Cluster:
-    """Two services with a task each, on nodes of their own."""
+    """Two services with one task each, on separate nodes."""
 
     def __init__(self) -> None:
         self.store = InstantStore(InstantClock())
         self.index = LiveIndex(cast("Store", self.store), StatusCache)
         for number in (1, 2):
             name = f"s{number}"
-            of: dict[str, Any] = {"service_id": name, "node_id": f"n{number}"}
+            fields: dict[str, Any] = {"service_id": name, "node_id": f"n{number}"}
             self.create(node(f"n{number}"))
             self.create(service(name, name, ports=()))
-            self.create(task(f"t{number}", TaskState.RUNNING, **of))
+            self.create(task(f"t{number}", TaskState.RUNNING, **fields))
 
     def create(self, row: Any) -> None:
         self.store.commit(lambda tx: tx.create(row))
 
     def views(self) -> list[ServiceView]:
-        """Those of both services; all that is remembered is right."""
+        """Return the views of both services, and verify the cache against the store."""
         index, tables = self.index.now(), self.store.tables
-        found = [index.status_of(tables, tables.get(Service, name)) for name in ("s1", "s2")]
+        views = [index.status_of(tables, tables.get(Service, name)) for name in ("s1", "s2")]
         index.check(tables)
-        return found
+        return views
 
 
 def _drained(tx: Transaction) -> None:
@@ -71,7 +71,7 @@ def _scaled(tx: Transaction) -> None:
 
 
 @pytest.mark.parametrize("change", [_drained, _failed, _scaled])
-def test_a_change_concerns_one_service(change: Callable[[Transaction], None]) -> None:
+def test_change_invalidates_only_affected_service(change: Callable[[Transaction], None]) -> None:
     cluster = Cluster()
     first, second = cluster.views()
     assert first.is_converged
@@ -81,25 +81,25 @@ def test_a_change_concerns_one_service(change: Callable[[Transaction], None]) ->
     assert same is second
 
 
-def test_a_successor_that_was_given_up_is_no_problem_of_a_task_that_serves() -> None:
+def test_abandoned_replacement_is_not_a_problem_while_old_task_runs() -> None:
     cluster = Cluster()
-    gone = TaskStatus(state=TaskState.REJECTED, error="no such image")
+    rejected = TaskStatus(state=TaskState.REJECTED, error="no such image")
     new = task("t3", desired=DesiredState.SHUTDOWN, service_id="s1", node_id="n1")
-    cluster.create(replace(new, status=gone))
+    cluster.create(replace(new, status=rejected))
     view, _ = cluster.views()
     assert (view.is_converged, view.given_up, view.problems) == (True, 0, ())
 
 
-def test_a_killed_process_is_a_problem_of_a_service_that_is_as_specified() -> None:
+def test_oom_kill_is_reported_for_converged_service() -> None:
     cluster = Cluster()
 
-    def killed(tx: Transaction) -> None:
+    def record_kills(tx: Transaction) -> None:
         row = tx.get(Task, "t1")
         assert row is not None
         status = replace(row.status, memory_kills=2, memory_killed_at_ns=5)
         tx.update(replace(row, status=status))
 
-    cluster.store.commit(killed)
+    cluster.store.commit(record_kills)
     view, _ = cluster.views()
     cause = Cause(code=ProblemCode.PROCESSES_KILLED, details=(("processes", "2"),))
     assert view.is_converged
@@ -110,14 +110,14 @@ def test_a_killed_process_is_a_problem_of_a_service_that_is_as_specified() -> No
     )
 
 
-def test_a_network_concerns_all() -> None:
+def test_network_change_invalidates_all_services() -> None:
     cluster = Cluster()
     before = cluster.views()
     cluster.create(Network(id=NetworkId("x"), name="x", spec=NetworkSpec(name="x")))
     assert not any(new is old for new, old in zip(cluster.views(), before, strict=True))
 
 
-def test_a_global_service_is_looked_at_each_time() -> None:
+def test_global_service_status_is_not_cached() -> None:
     cluster = Cluster()
     cluster.create(service("s3", "s3", spec=service_spec("s3", mode=ServiceMode.GLOBAL)))
     index, tables = cluster.index.now(), cluster.store.tables

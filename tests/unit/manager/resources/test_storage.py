@@ -1,4 +1,4 @@
-"""Configs, secrets, registries and volumes in the control API, which returns no secret."""
+"""Tests for configs, secrets, registries and volumes in the control API, which hides secrets."""
 
 from __future__ import annotations
 
@@ -76,25 +76,25 @@ A = TypeVar("A", bound=Struct)
 HIDDEN = "xyzzy-swordfish"
 
 
-# ------------------------------------------------------------------------------ by the handlers
+# ------------------------------------------------------------------------------------- handlers
 
 
-def test_the_answer_shows_a_created_config_as_committed() -> None:
+def test_create_config_returns_committed_row() -> None:
     async def body(setup: Setup) -> None:
         spec = ConfigSpec(name="conf", data=b"x" * CONFIG_LIMIT_BYTES, labels=pairs({"a": "b"}))
         request = CreateConfigRequest(request_id="r1", spec=spec)
-        made = [await setup.ask("CreateConfig", request, ConfigView) for _ in range(2)]
-        assert made[0] == made[1]
-        assert made[0].config.version == 1
-        assert made[0].config.spec == replace(spec, data=b"")
+        created = [await setup.ask("CreateConfig", request, ConfigView) for _ in range(2)]
+        assert created[0] == created[1]
+        assert created[0].config.version == 1
+        assert created[0].config.spec == replace(spec, data=b"")
         [row] = setup.store.tables.all(Config)
-        whole = await setup.ask("GetConfig", GetRequest(ref="conf"), ConfigView)
-        assert (whole.config, whole.config.spec) == (row, spec)
+        with_data = await setup.ask("GetConfig", GetRequest(ref="conf"), ConfigView)
+        assert (with_data.config, with_data.config.spec) == (row, spec)
         listed = await setup.ask("ListConfigs", ListConfigsRequest(), ListConfigsResponse)
-        assert listed.configs == (made[0],)
+        assert listed.configs == (created[0],)
         request_to_remove = RemoveRequest(request_id="r2", ref="conf")
-        gone = await setup.ask("RemoveConfig", request_to_remove, RemoveResponse)
-        assert (gone.id, gone.name) == (row.id, "conf")
+        removed = await setup.ask("RemoveConfig", request_to_remove, RemoveResponse)
+        assert (removed.id, removed.name) == (row.id, "conf")
         again = await setup.ask("CreateConfig", request, ConfigView)
         assert again.config.id == row.id
         assert not list(setup.store.tables.all(Config))
@@ -102,18 +102,18 @@ def test_the_answer_shows_a_created_config_as_committed() -> None:
     with_setup(body)
 
 
-def test_the_largest_secret_is_taken() -> None:
+def test_secret_of_maximum_size_is_accepted() -> None:
     async def body(setup: Setup) -> None:
         spec = SecretSpec(name="key", data=b"x" * SECRET_LIMIT_BYTES)
-        made = await setup.ask(
+        created = await setup.ask(
             "CreateSecret", CreateSecretRequest(request_id="r", spec=spec), SecretView
         )
-        assert (made.name, made.version) == ("key", 1)
+        assert (created.name, created.version) == ("key", 1)
 
     with_setup(body)
 
 
-def test_a_secret_and_a_password_never_come_out(caplog: pytest.LogCaptureFixture) -> None:
+def test_secrets_and_passwords_never_leak(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.DEBUG)
 
     async def body(setup: Setup) -> None:
@@ -126,7 +126,7 @@ def test_a_secret_and_a_password_never_come_out(caplog: pytest.LogCaptureFixture
             ("GetSecret", GetRequest(ref="key"), SecretView),
             ("ListSecrets", ListSecretsRequest(), ListSecretsResponse),
             ("ListRegistries", ListRegistriesRequest(), ListRegistriesResponse),
-            # What is refused.
+            # The next seven calls are rejected.
             ("CreateSecret", CreateSecretRequest(request_id="r3", spec=secret), SecretView),
             ("CreateSecret", CreateSecretRequest(request_id="r2", spec=secret), SecretView),
             ("SetRegistry", SetRegistryRequest(request_id="r1", **login), RegistryView),
@@ -151,7 +151,7 @@ def test_a_secret_and_a_password_never_come_out(caplog: pytest.LogCaptureFixture
             ("RemoveSecret", RemoveRequest(request_id="r7", ref="key"), RemoveResponse),
             ("RemoveRegistry", RemoveRequest(request_id="r8", ref="docker.io"), RemoveResponse),
         ]
-        refused = 0
+        rejected = 0
         for name, request, kind in calls:
             logging.getLogger("skep").debug("%s %r", name, request)
             try:
@@ -159,27 +159,27 @@ def test_a_secret_and_a_password_never_come_out(caplog: pytest.LogCaptureFixture
                 handler = setup.handlers[f"skep.v1.Control/{name}"]
                 out.append(await handler(codec.encode(request)))
             except (Rejected, CallError) as error:
-                refused += 1
+                rejected += 1
                 out += [repr(error), str(error), repr(getattr(error, "details", ""))]
-        assert refused == 7, out
+        assert rejected == 7, out
         out += setup.store.window.since(0) or ()
         assert len(out) > 25
-        for each in out:
-            assert HIDDEN.encode() not in (each if isinstance(each, bytes) else b"")
-            assert HIDDEN not in repr(each)
+        for item in out:
+            assert HIDDEN.encode() not in (item if isinstance(item, bytes) else b"")
+            assert HIDDEN not in repr(item)
 
     with_setup(body)
     assert "SetRegistry" in caplog.text
     assert HIDDEN not in caplog.text
 
 
-def test_what_nodes_are_given_is_not_shown_in_words() -> None:
+def test_repr_of_node_payloads_hides_secrets() -> None:
     file = FileDependency(id="i", name="key", kind=FileKind.SECRET, data=HIDDEN.encode())
     login = RegistryCredentials(server="docker.io", username="me", password=HIDDEN)
     registry = Registry(id=RegistryId("r"), name="docker.io", username="me", password=HIDDEN)
-    for each in (file, login, registry):
-        assert HIDDEN not in repr(each)
-        assert "..." in repr(each)
+    for payload in (file, login, registry):
+        assert HIDDEN not in repr(payload)
+        assert "..." in repr(payload)
 
 
 def test_watchers_get_configs_and_secrets_without_their_data() -> None:
@@ -194,8 +194,8 @@ def test_watchers_get_configs_and_secrets_without_their_data() -> None:
         await setup.ask("RemoveSecret", RemoveRequest(request_id="3", ref="key"), RemoveResponse)
         await asyncio.sleep(1.0)
         watcher.cancel()
-        events = [each for each in stream.messages(WatchEvent) if each.action is not None]
-        assert [each.action for each in events] == [
+        events = [event for event in stream.messages(WatchEvent) if event.action is not None]
+        assert [event.action for event in events] == [
             WatchAction.CREATE,
             WatchAction.CREATE,
             WatchAction.REMOVE,
@@ -209,14 +209,14 @@ def test_watchers_get_configs_and_secrets_without_their_data() -> None:
     in_simulation(body)
 
 
-def test_a_stores_window_keeps_no_content() -> None:
+def test_change_window_does_not_retain_secret_data() -> None:
     async def body(setup: Setup) -> None:
         spec = SecretSpec(name="key", data=b"x")
         await setup.ask("CreateSecret", CreateSecretRequest(request_id="r", spec=spec), SecretView)
         [row] = setup.store.tables.all(Secret)
         assert row.spec.data == b"x"
-        kept = [each.row for each in setup.store.window.since(0) or ()]
-        assert [each.spec.data for each in kept if isinstance(each, Secret)] == [b""]
+        rows = [item.row for item in setup.store.window.since(0) or ()]
+        assert [item.spec.data for item in rows if isinstance(item, Secret)] == [b""]
 
     with_setup(body)
 
@@ -234,12 +234,12 @@ OTHERS = {
 
 
 @pytest.mark.parametrize("text", HUB)
-def test_docker_hub_has_many_names(text: str) -> None:
+def test_docker_hub_aliases_are_normalized(text: str) -> None:
     assert registry_name(text) == "docker.io"
 
 
 @pytest.mark.parametrize("text", OTHERS)
-def test_a_registry_has_one_name(text: str) -> None:
+def test_registry_name_is_normalized(text: str) -> None:
     assert registry_name(text) == OTHERS[text]
 
 
@@ -250,13 +250,13 @@ def login(
     return store.do(lambda tx: set_registry(tx, request, store.new_id))
 
 
-def test_a_login_takes_the_place_of_the_one_before() -> None:
+def test_new_credentials_replace_old_ones() -> None:
     store = MemoryStore()
     first = login(store, "https://index.docker.io/v1/")
     assert (first.name, first.username) == ("docker.io", "me")
     version = store.database.version
     login(store, "docker.io")
-    assert store.database.version == version, "nothing is new"
+    assert store.database.version == version, "identical credentials must not be written again"
     second = login(store, "docker.io", "you", "other")
     assert (second.id, second.username) == (first.id, "you")
     [row] = store.tables.all(Registry)
@@ -276,7 +276,7 @@ BAD_LOGINS = {
 
 
 @pytest.mark.parametrize("field", BAD_LOGINS)
-def test_a_login_that_can_not_be_is_refused(field: str) -> None:
+def test_invalid_credentials_are_rejected(field: str) -> None:
     with pytest.raises(Rejected) as caught:
         login(MemoryStore(), **{"name": "reg.example.com", **BAD_LOGINS[field]})
     assert caught.value.field == field
@@ -288,13 +288,15 @@ def test_a_login_that_can_not_be_is_refused(field: str) -> None:
 
 
 def mounting(*sources: str, kind: MountKind = MountKind.VOLUME) -> ServiceSpec:
-    of = service_spec()
-    mounts = tuple(Mount(kind=kind, source=each, target=f"/{n}") for n, each in enumerate(sources))
-    run = replace(of.task.run, image="app", mounts=mounts)
-    return replace(of, task=replace(of.task, run=run, engine=DOCKER))
+    base = service_spec()
+    mounts = tuple(
+        Mount(kind=kind, source=source, target=f"/{n}") for n, source in enumerate(sources)
+    )
+    run = replace(base.task.run, image="app", mounts=mounts)
+    return replace(base, task=replace(base.task, run=run, engine=DOCKER))
 
 
-def test_a_volume_is_used_by_its_name_or_by_a_template() -> None:
+def test_volume_usage_matches_names_and_templates() -> None:
     assert uses(mounting("data"), "data")
     assert uses(mounting("other", "data-{{.Task.Slot}}"), "data-3")
     assert uses(mounting("{{.Service.Name}}-data"), "web-data")
@@ -305,19 +307,19 @@ def test_a_volume_is_used_by_its_name_or_by_a_template() -> None:
     assert not uses(mounting(""), "")
 
 
-def test_a_volume_is_forgotten_once_it_is_unused() -> None:
-    place = VolumeLocation(service_name="web", slot=1, node_id=node().id)
-    store = MemoryStore(Volume(id=VolumeId("v1"), name="data", locations=(place,)))
+def test_volume_can_be_removed_only_if_unused() -> None:
+    location = VolumeLocation(service_name="web", slot=1, node_id=node().id)
+    store = MemoryStore(Volume(id=VolumeId("v1"), name="data", locations=(location,)))
     store.create(mounting("data"))
     [view] = volume_views(store.tables, store.tables.all(Volume))
-    assert (view.volume.locations, view.services) == ((place,), ("web",))
+    assert (view.volume.locations, view.services) == ((location,), ("web",))
     with pytest.raises(
         CallError, match="volume 'data' is used by service web; remove or update that s"
     ) as e:
         store.remove(remove_volume, "data")
     assert e.value.code is Code.FAILED_PRECONDITION
     store.update(mounting())
-    # Tasks that come back would look for what they had.
+    # After a rollback, the tasks would need their data.
     with pytest.raises(
         CallError, match="volume 'data' is still needed by an earlier spec of service web"
     ):
@@ -327,60 +329,71 @@ def test_a_volume_is_forgotten_once_it_is_unused() -> None:
     assert not list(store.tables.all(Volume))
 
 
-def test_every_node_with_files_of_a_removed_volume_deletes_them() -> None:
+def test_all_nodes_with_files_of_removed_volume_delete_them() -> None:
     def at(name: str, engine: str = DOCKER) -> VolumeLocation:
         return VolumeLocation(service_name="web", slot=1, node_id=NodeId(name), engine=engine)
 
     def running(name: str, engine_id: str) -> Node:
-        notes = pairs({ENGINE_ATTRIBUTE: engine_id, BOOT_ATTRIBUTE: "b"})
-        return replace(node(name), description=replace(node(name).description, attributes=notes))
+        attributes = pairs({ENGINE_ATTRIBUTE: engine_id, BOOT_ATTRIBUTE: "b"})
+        return replace(
+            node(name), description=replace(node(name).description, attributes=attributes)
+        )
 
-    places = (at("n1"), at("n1", PROCESS), at("gone"))
-    volume = Volume(id=VolumeId("v1"), name="data", locations=places, former_locations=(at("n2"),))
+    locations = (at("n1"), at("n1", PROCESS), at("gone"))
+    volume = Volume(
+        id=VolumeId("v1"), name="data", locations=locations, former_locations=(at("n2"),)
+    )
     store = MemoryStore(
         volume, running("n1", "e1"), running("n2", "e2"), running("n3", "e2"), running("n4", "e3")
     )
 
-    def left() -> dict[str, list[str]]:
+    def pending_deletions() -> dict[str, list[str]]:
         nodes = store.tables.all(Node)
         return {row.id: [each.engine for each in row.removed_volumes] for row in nodes}
 
     assert set(store.remove(remove_volume, "data").nodes) == {"n1", "n2", "n3"}
-    # The last two have one engine, whichever of them returns first.
-    assert left() == {"n1": [DOCKER, PROCESS], "n2": [DOCKER], "n3": [DOCKER], "n4": []}
-    done = VolumeDeleted(id=VolumeId("v1"), engine=DOCKER)
-    store.do(lambda tx: record_volume_deletion(tx, NodeId("n1"), replace(done, problem="in use")))
+    # n2 and n3 share an engine, so the first one to come back deletes the files.
+    assert pending_deletions() == {
+        "n1": [DOCKER, PROCESS],
+        "n2": [DOCKER],
+        "n3": [DOCKER],
+        "n4": [],
+    }
+    deleted = VolumeDeleted(id=VolumeId("v1"), engine=DOCKER)
+    store.do(
+        lambda tx: record_volume_deletion(tx, NodeId("n1"), replace(deleted, problem="in use"))
+    )
     row = store.tables.get(Node, "n1")
     assert row is not None
-    assert [each.problem for each in row.removed_volumes] == ["in use", ""]
-    store.do(lambda tx: record_volume_deletion(tx, NodeId("n1"), done))
-    store.do(lambda tx: record_volume_deletion(tx, NodeId("n3"), done))
-    assert left() == {"n1": [PROCESS], "n2": [], "n3": [], "n4": []}
+    assert [removed.problem for removed in row.removed_volumes] == ["in use", ""]
+    store.do(lambda tx: record_volume_deletion(tx, NodeId("n1"), deleted))
+    store.do(lambda tx: record_volume_deletion(tx, NodeId("n3"), deleted))
+    assert pending_deletions() == {"n1": [PROCESS], "n2": [], "n3": [], "n4": []}
 
 
-def test_one_deployer_can_not_leave_nodes_with_ever_more_files_to_delete() -> None:
-    """Removed volumes count to no quota, and a task that doesn't end can keep their files."""
-    place = VolumeLocation(service_name="web", slot=1, node_id=node().id)
-    left = tuple(
+def test_pending_volume_deletions_are_limited_per_deployer() -> None:
+    """Removed volumes count toward no quota, and a task that never exits can retain their files."""
+    location = VolumeLocation(service_name="web", slot=1, node_id=node().id)
+    pending = tuple(
         RemovedVolume(id=VolumeId(f"r{number}"), name=f"shop_{number}", owner="dora")
         for number in range(REMOVED_LIMIT - 1)
     )
     store = MemoryStore(
-        replace(node(), removed_volumes=left),
+        replace(node(), removed_volumes=pending),
         *(
-            Volume(id=VolumeId(name), name=name, locations=(place,), owner=owner)
+            Volume(id=VolumeId(name), name=name, locations=(location,), owner=owner)
             for name, owner in (("a", "dora"), ("b", "dora"), ("c", "emil"), ("d", ""))
         ),
     )
     store.remove(remove_volume, "a")
     with pytest.raises(CallError, match="still has to delete 1000 removed volumes of d"):
         store.remove(remove_volume, "b")
-    for other in ("c", "d"):
-        store.remove(remove_volume, other)
+    for ref in ("c", "d"):
+        store.remove(remove_volume, ref)
     assert [row.name for row in store.tables.all(Volume)] == ["b"]
 
 
-def test_tasks_of_a_release_that_was_given_up_keep_their_volume_known() -> None:
+def test_volume_of_tasks_from_aborted_update_cannot_be_removed() -> None:
     store = MemoryStore(Volume(id=VolumeId("v1"), name="data"))
     store.create(mounting())
     store.give_up_release(mounting("data"))
@@ -390,20 +403,20 @@ def test_tasks_of_a_release_that_was_given_up_keep_their_volume_known() -> None:
     store.remove(remove_volume, "data")
 
 
-def test_a_spec_that_names_a_volume_gets_its_driver() -> None:
+def test_mount_inherits_driver_of_existing_volume() -> None:
     store = MemoryStore()
     options = pairs({"type": "nfs", "device": ":/a", "o": "addr=10.0.0.9"})
-    for name, driver, given in (("media", "shared", ()), ("old", "local", options)):
+    for name, driver, driver_options in (("media", "shared", ()), ("old", "local", options)):
         request = CreateVolumeRequest(
-            request_id="r", name=name, driver=driver, driver_options=given
+            request_id="r", name=name, driver=driver, driver_options=driver_options
         )
         for _ in range(2):
-            made = store.do(lambda tx, r=request: create_volume(tx, r, store.new_id))
-            assert (made.volume.name, made.services) == (name, ())
+            view = store.do(lambda tx, r=request: create_volume(tx, r, store.new_id))
+            assert (view.volume.name, view.services) == (name, ())
     created = store.create(mounting("media", "old", "new"))
-    drivers = [(at.driver, at.driver_options) for at in created.spec.task.run.mounts]
+    drivers = [(mount.driver, mount.driver_options) for mount in created.spec.task.run.mounts]
     assert drivers == [("shared", ()), ("", options), ("", ())]
-    # The same spec changes nothing.
+    # Updating with the same spec is a no-op.
     assert store.update(mounting("media", "old", "new")).revision == 1
     with pytest.raises(CallError, match="already exists with the driver 'shared'; choose"):
         store.do(
@@ -413,13 +426,13 @@ def test_a_spec_that_names_a_volume_gets_its_driver() -> None:
         )
 
 
-def test_a_shared_volume_is_known_from_its_first_use() -> None:
-    place = VolumeLocation(service_name="web", slot=1, node_id=node().id)
-    store = MemoryStore(Volume(id=VolumeId("v1"), name="local", locations=(place,)))
+def test_shared_volume_is_created_on_first_use() -> None:
+    location = VolumeLocation(service_name="web", slot=1, node_id=node().id)
+    store = MemoryStore(Volume(id=VolumeId("v1"), name="local", locations=(location,)))
 
     def sharing(source: str) -> ServiceSpec:
         spec = mounting(source)
-        mounts = tuple(replace(at, driver="shared") for at in spec.task.run.mounts)
+        mounts = tuple(replace(mount, driver="shared") for mount in spec.task.run.mounts)
         return replace(spec, task=replace(spec.task, run=replace(spec.task.run, mounts=mounts)))
 
     store.deploy(sharing("data"))
@@ -438,9 +451,9 @@ def test_volumes_are_listed_by_name() -> None:
             row = Volume(id=VolumeId(f"v{number}"), name=name)
             await setup.store.update(lambda tx, row=row: tx.create(row))  # type: ignore[misc]
         listed = await setup.ask("ListVolumes", ListVolumesRequest(), ListVolumesResponse)
-        assert [each.volume.name for each in listed.volumes] == ["a", "b"]
+        assert [view.volume.name for view in listed.volumes] == ["a", "b"]
         assert (await setup.ask("GetVolume", GetRequest(ref="v1"), VolumeView)).volume.name == "a"
-        gone = RemoveRequest(request_id="r", ref="a")
-        assert (await setup.ask("RemoveVolume", gone, RemoveResponse)).id == "v1"
+        removal = RemoveRequest(request_id="r", ref="a")
+        assert (await setup.ask("RemoveVolume", removal, RemoveResponse)).id == "v1"
 
     with_setup(body)

@@ -1,4 +1,4 @@
-"""One manager in this process, behind its real sockets."""
+"""An in-process manager that listens on real sockets."""
 
 from __future__ import annotations
 
@@ -36,16 +36,16 @@ PEOPLE = "skep.v1.People"
 
 
 def free_addresses(count: int) -> list[str]:
-    """Of loopback, free a moment ago."""
+    """Return loopback addresses with ports that were free at the time of the call."""
     probes = [socket.create_server(("127.0.0.1", 0)) for _ in range(count)]
-    found = [f"127.0.0.1:{probe.getsockname()[1]}" for probe in probes]
+    addresses = [f"127.0.0.1:{probe.getsockname()[1]}" for probe in probes]
     for probe in probes:
         probe.close()
-    return found
+    return addresses
 
 
 class Stage:
-    """One manager in this process, and its callers."""
+    """An in-process manager, with helpers that call it as different identities."""
 
     def __init__(self, node: ManagerNode, made: Identities, control: str) -> None:
         self.node = node
@@ -59,14 +59,14 @@ class Stage:
             try:
                 return await channel.call(method, codec.encode(request), deadline_s=DEADLINE_S)
             except CallError as error:
-                # A busy machine may need longer for a handshake than gRPC allows.
+                # On a busy machine, the handshake can take longer than gRPC allows.
                 if "handshaker shutdown" not in error.message:
                     raise
             finally:
                 await channel.close()
 
     async def said(self, who: Credentials | None, method: str, request: Struct) -> str:
-        """Why a call was refused; "done" if it wasn't."""
+        """Return the call's error code and message, or "done" if it succeeded."""
         try:
             await self.call(who, method, request)
         except CallError as error:
@@ -74,15 +74,15 @@ class Stage:
         return "done"
 
     async def base(self) -> None:
-        """Wait until the manager leads and has founded its cluster."""
-        store, founded = self.node.store, asyncio.Event()
-        store.subscribe(lambda _: founded.set(), (Cluster,))
+        """Wait until the manager is the leader and has bootstrapped the cluster."""
+        store, bootstrapped = self.node.store, asyncio.Event()
+        store.subscribe(lambda _: bootstrapped.set(), (Cluster,))
         if store.tables.get(Cluster, self.made.cluster_id) is None:
-            await asyncio.wait_for(founded.wait(), DEADLINE_S)
+            await asyncio.wait_for(bootstrapped.wait(), DEADLINE_S)
         await self.record(self.admin)
 
     async def record(self, who: Credentials) -> Credentials:
-        """Write to the database whose key it is, as when a node joins or a user is created."""
+        """Store the certificate's key, as joining a node or creating a user does."""
         caller = read_caller(who.tls_material.chain)
         row = Certificate(
             id=identity_id(caller.identity.role, caller.identity.name),
@@ -90,13 +90,13 @@ class Stage:
             expires_at_ns=caller.expires_at_ns,
             authority_serial=1,
         )
-        # Not in a database that an earlier manager has left.
+        # The row already exists if the store is from an earlier manager.
         if self.node.store.tables.get(Certificate, row.id) is None:
             await self.node.store.update(lambda tx: tx.create(row))
         return who
 
     async def user(self, name: str, role: UserRole, *stacks: str) -> Credentials:
-        """A new user, with a folder as `skep context import` makes it."""
+        """Create a user and write its credentials the way `skep context import` does."""
         key = certificates.new_key()
         request = CreateUserRequest(
             request_id=f"create {name}",
@@ -106,30 +106,36 @@ class Stage:
             public_key=certificates.public_key(key),
         )
         data = await self.call(self.admin, f"{PEOPLE}/CreateUser", request)
-        folder = self.made.folder / f"user-{name}"
-        write_identity(folder, codec.decode(UserCertificate, data).to_issued_identity(), key)
-        return Credentials(folder)
+        directory = self.made.folder / f"user-{name}"
+        write_identity(directory, codec.decode(UserCertificate, data).to_issued_identity(), key)
+        return Credentials(directory)
 
 
 @asynccontextmanager
 async def staged(folder: Path, sandbox: Sandbox | None = None) -> AsyncIterator[Stage]:
-    made = Identities(folder / "identities")
+    identities = Identities(folder / "identities")
     control, raft = free_addresses(2)
-    credentials = made.credentials(Role.MANAGER, "n1")
+    credentials = identities.credentials(Role.MANAGER, "n1")
     disk = RealDisk(folder / "raft")
     problems: list[BaseException] = []
-    founding = sorted_members((Member(1, raft, True, "n1", "m1", control),))
+    initial_members = sorted_members((Member(1, raft, True, "n1", "m1", control),))
     env = real_env("m1", GrpcTransport(SERVICES, credentials), disk)
     node = ManagerNode(
         dataclasses.replace(env, sandbox=sandbox or NoSandbox()),
         TcpTransport(FRAME_LIMIT_BYTES, credentials),
         ManagerConfig(
-            made.cluster_id, NodeId("n1"), 200, 1, founding, authority=made.authority, release="7.8"
+            identities.cluster_id,
+            NodeId("n1"),
+            200,
+            1,
+            initial_members,
+            authority=identities.authority,
+            release="7.8",
         ),
         on_fatal=problems.append,
     )
     await node.start()
-    stage = Stage(node, made, control)
+    stage = Stage(node, identities, control)
     try:
         await stage.base()
         yield stage

@@ -1,4 +1,4 @@
-"""A manager behind its real sockets: what each kind of caller gets through TLS."""
+"""Tests for what each kind of caller can do over TLS, against a manager on real sockets."""
 
 from __future__ import annotations
 
@@ -56,41 +56,49 @@ from tests.unit.manager.server.stage import DEADLINE_S, GET, PEOPLE, Stage, stag
 CREATE = "skep.v1.Control/CreateService"
 
 
-def test_each_kind_of_caller_gets_what_is_its_own(tmp_path: Path) -> None:
+def test_access_of_each_kind_of_caller(tmp_path: Path) -> None:
     async def test() -> None:
         async with staged(tmp_path) as stage:
-            made = stage.made
-            others = Identities(tmp_path / "others", made.cluster_id)
-            forged = others.credentials(Role.ADMIN, "admin")
-            (forged.directory / "ca.pem").write_bytes(made.authority.roots)
+            identities = stage.made
+            other_ca = Identities(tmp_path / "others", identities.cluster_id)
+            forged = other_ca.credentials(Role.ADMIN, "admin")
+            (forged.directory / "ca.pem").write_bytes(identities.authority.roots)
             assert forged.refresh()
             id_ = identity_id(Role.WORKER, "w9")
             revocation = Revocation(id=id_, expires_at_ns=1 << 62, reason="it was removed")
             await stage.node.store.update(lambda tx: tx.create(revocation))
-            token = made.authority.worker_join
-            public = made.authority.worker_join.certificate
-            folder = made.make(Role.JOIN_WORKER, token.id)
-            (folder / "key.pem").write_bytes(certificates.key_from_secret(token.secret))
-            (folder / "cert.pem").write_bytes(public)
+            token = identities.authority.worker_join
+            public = identities.authority.worker_join.certificate
+            directory = identities.make(Role.JOIN_WORKER, token.id)
+            (directory / "key.pem").write_bytes(certificates.key_from_secret(token.secret))
+            (directory / "cert.pem").write_bytes(public)
             create = CreateServiceRequest(request_id="1", spec=service_spec())
             get = GetClusterRequest()
-            w1 = await stage.record(made.credentials(Role.WORKER, "w1"))
-            n2 = await stage.record(made.credentials(Role.MANAGER, "n2"))
-            no_way_in = "UNAVAILABLE: "
+            w1 = await stage.record(identities.credentials(Role.WORKER, "w1"))
+            n2 = await stage.record(identities.credentials(Role.MANAGER, "n2"))
+            unavailable = "UNAVAILABLE: "
             for who, reads, writes in (
-                (None, no_way_in, no_way_in),
-                (forged, no_way_in, no_way_in),
-                (others.credentials(Role.MANAGER, "n1"), no_way_in, no_way_in),
-                (made.credentials(Role.ADMIN, "late", life_s=-5), no_way_in, no_way_in),
+                (None, unavailable, unavailable),
+                (forged, unavailable, unavailable),
+                (other_ca.credentials(Role.MANAGER, "n1"), unavailable, unavailable),
+                (identities.credentials(Role.ADMIN, "late", life_s=-5), unavailable, unavailable),
                 (w1, "GetCluster is restricted to", "CreateService is restricted to"),
-                (made.credentials(Role.WORKER, "w2"), "worker w2 not found", "worker w2 not found"),
-                (made.credentials(Role.WORKER, "w9"), "it was removed", "it was removed"),
                 (
-                    Credentials(folder),
+                    identities.credentials(Role.WORKER, "w2"),
+                    "worker w2 not found",
+                    "worker w2 not found",
+                ),
+                (identities.credentials(Role.WORKER, "w9"), "it was removed", "it was removed"),
+                (
+                    Credentials(directory),
                     "GetCluster is restricted to",
                     "CreateService is restricted to",
                 ),
-                (made.credentials(Role.ADMIN, "eve"), "admin eve not found", "admin eve not found"),
+                (
+                    identities.credentials(Role.ADMIN, "eve"),
+                    "admin eve not found",
+                    "admin eve not found",
+                ),
                 (
                     await stage.user("vera", UserRole.VIEWER),
                     "done",
@@ -99,7 +107,7 @@ def test_each_kind_of_caller_gets_what_is_its_own(tmp_path: Path) -> None:
                 (await stage.user("dora", UserRole.DEPLOYER), "done", "which only admins may use"),
                 (n2, "done", "done"),
                 (
-                    made.credentials(Role.MANAGER, "n3"),
+                    identities.credentials(Role.MANAGER, "n3"),
                     "manager n3 not found",
                     "manager n3 not found",
                 ),
@@ -111,11 +119,11 @@ def test_each_kind_of_caller_gets_what_is_its_own(tmp_path: Path) -> None:
     asyncio.run(test())
 
 
-def test_a_manager_names_its_release_and_that_of_a_backup(tmp_path: Path) -> None:
+def test_cluster_and_backup_report_release(tmp_path: Path) -> None:
     async def test() -> None:
         async with staged(tmp_path) as stage:
-            answer = await stage.call(stage.admin, GET, GetClusterRequest())
-            assert codec.decode(GetClusterResponse, answer).release == "7.8"
+            response = await stage.call(stage.admin, GET, GetClusterRequest())
+            assert codec.decode(GetClusterResponse, response).release == "7.8"
             channel = GrpcTransport((), stage.admin).channel(stage.control)
             stream = await channel.open("skep.v1.Control/Backup", deadline_s=DEADLINE_S)
             await stream.send(codec.encode(BackupRequest()))
@@ -130,14 +138,14 @@ def test_a_manager_names_its_release_and_that_of_a_backup(tmp_path: Path) -> Non
     asyncio.run(test())
 
 
-def test_a_client_without_a_certificate_gets_no_connection(tmp_path: Path) -> None:
+def test_client_without_certificate_cannot_connect(tmp_path: Path) -> None:
     async def test() -> None:
         async with staged(tmp_path) as stage:
-            made = stage.made
-            host = manager_host(made.cluster_id)
+            identities = stage.made
+            host = manager_host(identities.cluster_id)
             async with grpc.aio.secure_channel(
                 stage.control,
-                grpc.ssl_channel_credentials(made.authority.roots),
+                grpc.ssl_channel_credentials(identities.authority.roots),
                 options=[("grpc.ssl_target_name_override", host)],
             ) as channel:
                 call: Any = channel.unary_unary(f"/{GET}")
@@ -148,18 +156,18 @@ def test_a_client_without_a_certificate_gets_no_connection(tmp_path: Path) -> No
     asyncio.run(test())
 
 
-def test_users_come_are_renewed_rotated_and_go_and_the_log_has_it_all(tmp_path: Path) -> None:
+def test_user_lifecycle_is_enforced_and_audited(tmp_path: Path) -> None:
     async def test() -> None:
         async with staged(tmp_path) as stage:
             get = GetClusterRequest()
             vera = await stage.user("vera", UserRole.VIEWER)
             public = certificates.public_key(vera.tls_material.key)
-            other = certificates.public_key(certificates.new_key())
-            renew = RenewUserRequest(request_id="1", public_key=other)
+            other_key = certificates.public_key(certificates.new_key())
+            renew = RenewUserRequest(request_id="1", public_key=other_key)
             assert "does not match the client certificate" in await stage.said(
                 vera, f"{PEOPLE}/RenewUser", renew
             )
-            # Renewed by herself: both certificates are good.
+            # After she renews it herself, both certificates are valid.
             data = await stage.call(
                 vera, f"{PEOPLE}/RenewUser", RenewUserRequest(request_id="2", public_key=public)
             )
@@ -167,7 +175,7 @@ def test_users_come_are_renewed_rotated_and_go_and_the_log_has_it_all(tmp_path: 
             write_identity(vera.directory, codec.decode(UserCertificate, data).to_issued_identity())
             assert vera.refresh()
             assert await stage.said(vera, GET, get) == "done"
-            # Rotated by an admin: neither is.
+            # After an admin rotates it, neither is valid.
             rotate = RotateUserRequest(request_id="3", ref="vera", public_key=public)
             data = await stage.call(stage.admin, f"{PEOPLE}/RotateUser", rotate)
             assert "newer certificate" in await stage.said(vera, GET, get)
@@ -183,16 +191,18 @@ def test_users_come_are_renewed_rotated_and_go_and_the_log_has_it_all(tmp_path: 
                 await _to_its_end(watch)
             assert caught.value.code is Code.PERMISSION_DENIED
             await channel.close()
-            only = RemoveRequest(request_id="5", ref="admin")
-            assert "the only admin" in await stage.said(stage.admin, f"{PEOPLE}/RemoveUser", only)
-            done, refused = await _log(stage)
-            assert done == [
+            remove_admin = RemoveRequest(request_id="5", ref="admin")
+            assert "the only admin" in await stage.said(
+                stage.admin, f"{PEOPLE}/RemoveUser", remove_admin
+            )
+            allowed, denied = await _log(stage)
+            assert allowed == [
                 "admin admin: CreateUser vera from 127.0.0.1",
                 "viewer vera: RenewUser  from 127.0.0.1",
                 "admin admin: RotateUser vera from 127.0.0.1",
                 "admin admin: RemoveUser vera from 127.0.0.1",
             ]
-            assert refused == (
+            assert denied == (
                 "viewer vera: GetCluster  from 127.0.0.1: viewer vera has a newer certificate; "
                 "import the latest file"
             )
@@ -206,7 +216,10 @@ async def _to_its_end(stream: Stream) -> None:
 
 
 async def _log(stage: Stage) -> tuple[list[str], str]:
-    """What was done, and the refused read once that is written: others may come first."""
+    """Wait for the denied read to be logged, then return the allowed calls and that denial.
+
+    Other denials may be logged first.
+    """
     async with asyncio.timeout(DEADLINE_S):
         while True:
             data = await stage.call(stage.admin, f"{PEOPLE}/ListAudit", ListAuditRequest())
@@ -216,52 +229,52 @@ async def _log(stage: Stage) -> tuple[list[str], str]:
                 f"from {entry.address}"
                 for entry in entries
             }
-            done = [text for entry, text in texts.items() if not entry.refusal]
+            allowed = [text for entry, text in texts.items() if not entry.refusal]
             for entry, text in texts.items():
                 if entry.refusal and entry.call == GET:
-                    return done, f"{text}: {entry.refusal}"
+                    return allowed, f"{text}: {entry.refusal}"
             await asyncio.sleep(0.05)
 
 
-def test_a_removed_manager_s_files_open_no_link_of_raft(tmp_path: Path) -> None:
+def test_removed_manager_cannot_open_raft_link(tmp_path: Path) -> None:
     async def test() -> None:
         async with staged(tmp_path) as stage:
-            made = stage.made
+            identities = stage.made
 
-            async def greeted(who: Credentials) -> AnyFrame:
-                """What follows the handshakes, for an unknown raft id."""
+            async def handshake(who: Credentials) -> AnyFrame:
+                """Return the first frame after a handshake with an unknown Raft ID."""
                 channel = TcpTransport(FRAME_LIMIT_BYTES, who).channel(stage.node.raft.address)
                 stream = await channel.open(LINK, deadline_s=DEADLINE_S)
-                await stream.send(encode(Hello(VERSION, made.cluster_id, 77, "j")))
+                await stream.send(encode(Hello(VERSION, identities.cluster_id, 77, "j")))
                 assert isinstance(decode(await stream.receive() or b""), Hello)
-                answer = decode(await stream.receive() or b"")
+                frame = decode(await stream.receive() or b"")
                 await stream.close()
-                return answer
+                return frame
 
             id_ = identity_id(Role.MANAGER, "n9")
             revocation = Revocation(id=id_, expires_at_ns=1 << 62, reason="it was demoted")
             await stage.node.store.update(lambda tx: tx.create(revocation))
-            refused = await greeted(made.credentials(Role.MANAGER, "n9"))
+            refused = await handshake(identities.credentials(Role.MANAGER, "n9"))
             assert isinstance(refused, Refused)
             assert "it was demoted" in refused.why
-            late = await greeted(made.credentials(Role.MANAGER, "n8", life_s=-5))
-            assert isinstance(late, Refused)
-            assert "has expired" in late.why
-            ghost = await greeted(made.credentials(Role.MANAGER, "ghost"))
+            expired = await handshake(identities.credentials(Role.MANAGER, "n8", life_s=-5))
+            assert isinstance(expired, Refused)
+            assert "has expired" in expired.why
+            ghost = await handshake(identities.credentials(Role.MANAGER, "ghost"))
             assert isinstance(ghost, Refused)
             assert "is unknown" in ghost.why
-            n7 = await stage.record(made.credentials(Role.MANAGER, "n7"))
-            assert not isinstance(await greeted(n7), Refused)
+            n7 = await stage.record(identities.credentials(Role.MANAGER, "n7"))
+            assert not isinstance(await handshake(n7), Refused)
 
     asyncio.run(test())
 
 
-def test_managers_forward_calls_on_raft_s_port_with_the_rights_of_their_callers(
+def test_calls_forwarded_on_raft_port_use_permissions_of_original_caller(
     tmp_path: Path,
 ) -> None:
     async def test() -> None:
         async with staged(tmp_path) as stage:
-            made = stage.made
+            identities = stage.made
             vera = await stage.user("vera", UserRole.VIEWER)
             spec = codec.encode(CreateServiceRequest(request_id="r", spec=service_spec()))
             calls = [
@@ -269,7 +282,7 @@ def test_managers_forward_calls_on_raft_s_port_with_the_rights_of_their_callers(
                 Call(id=2, method=f"{FORWARDED}{CREATE}", data=spec),
             ]
 
-            async def answered(sender: Credentials, who: Credentials) -> list[str]:
+            async def forward(sender: Credentials, who: Credentials) -> list[str]:
                 caller = encode_struct(read_caller(who.tls_material[1]))
                 channel = TcpTransport(FRAME_LIMIT_BYTES, sender).channel(stage.node.raft.address)
                 stream = await channel.open(CALLS, deadline_s=DEADLINE_S)
@@ -278,22 +291,22 @@ def test_managers_forward_calls_on_raft_s_port_with_the_rights_of_their_callers(
                 failures: dict[int, CallFailure | None] = {}
                 while len(failures) < len(calls):
                     frame = await stream.receive() or b""
-                    answers = codec.decode(ResponseBatch, frame).responses
-                    failures |= {answer.id: answer.failure for answer in answers}
+                    responses = codec.decode(ResponseBatch, frame).responses
+                    failures |= {response.id: response.failure for response in responses}
                 await stream.close()
-                found = [failures[call.id] for call in calls]
-                return ["" if failure is None else failure.message for failure in found]
+                ordered = [failures[call.id] for call in calls]
+                return ["" if failure is None else failure.message for failure in ordered]
 
-            n7 = await stage.record(made.credentials(Role.MANAGER, "n7"))
-            assert await answered(n7, stage.admin) == ["", ""]
-            seen, refused = await answered(n7, vera)
-            assert seen == ""
-            assert "viewer vera: CreateService is restricted to admins and deployers" in refused
-            ghost = made.credentials(Role.MANAGER, "ghost")
+            n7 = await stage.record(identities.credentials(Role.MANAGER, "n7"))
+            assert await forward(n7, stage.admin) == ["", ""]
+            read_error, write_error = await forward(n7, vera)
+            assert read_error == ""
+            assert "viewer vera: CreateService is restricted to admins and deployers" in write_error
+            ghost = identities.credentials(Role.MANAGER, "ghost")
             with pytest.raises(CallError, match="manager ghost not found"):
-                await answered(ghost, stage.admin)
-            expired = await stage.record(made.credentials(Role.MANAGER, "n8", life_s=-5))
+                await forward(ghost, stage.admin)
+            expired = await stage.record(identities.credentials(Role.MANAGER, "n8", life_s=-5))
             with pytest.raises(CallError, match="has expired"):
-                await answered(expired, stage.admin)
+                await forward(expired, stage.admin)
 
     asyncio.run(test())

@@ -1,4 +1,4 @@
-"""A manager whose machine gets another address."""
+"""Tests for a manager whose address changes."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from pathlib import Path
 from tests.unit.manager.server.stage import DEADLINE_S, staged
 
 
-def test_a_lone_manager_with_another_address_is_found_there(tmp_path: Path) -> None:
-    async def known() -> tuple[str, str]:
-        """Its address, by its configuration and by its database."""
+def test_single_manager_updates_its_address_after_restart(tmp_path: Path) -> None:
+    async def start_and_get_addresses() -> tuple[str, str]:
+        """Start the manager and return its control and Raft addresses from the membership."""
         async with staged(tmp_path) as stage, asyncio.timeout(DEADLINE_S):
             while True:
                 [member] = stage.node.raft.members.members
@@ -18,5 +18,5 @@ def test_a_lone_manager_with_another_address_is_found_there(tmp_path: Path) -> N
                     return member.control_address, member.address
                 await asyncio.sleep(0.02)
 
-    before, after = asyncio.run(known()), asyncio.run(known())
+    before, after = asyncio.run(start_and_get_addresses()), asyncio.run(start_and_get_addresses())
     assert not set(before) & set(after)

@@ -1,4 +1,4 @@
-"""A manager's disk follows the unlock key in the replicated state."""
+"""Tests that a manager's disk encryption follows the unlock key in the replicated state."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ FIRST, SECOND = (format_unlock_key(bytes((number,)) * 32) for number in (1, 2))
 
 
 class FakeStore:
-    """Tables with subscribers."""
+    """A store that has only tables."""
 
     def __init__(self) -> None:
         self.tables = Tables()
@@ -26,7 +26,7 @@ class FakeStore:
         self.tables.put(UnlockKey(id="unlock-key", key=key, version=version))
 
 
-def test_only_a_newer_row_changes_the_lock_and_the_private_key_goes_with_it() -> None:
+def test_only_newer_row_changes_lock_and_private_key_protection() -> None:
     async def body() -> None:
         disk, store = SlowDisk(), FakeStore()
         env: Any = FakeEnv(disk)
@@ -37,8 +37,8 @@ def test_only_a_newer_row_changes_the_lock_and_the_private_key_goes_with_it() ->
         def protect(is_locked: bool) -> None:
             protected.append((is_locked, keys.lock))
 
-        follower: Any = store
-        autolock = Autolock(env, follower, keys, protect)
+        untyped_store: Any = store
+        autolock = Autolock(env, untyped_store, keys, protect)
         await autolock.handle("lock")
         assert (keys.lock, protected) == ("", [])
         store.set_key(FIRST, 5)
@@ -48,7 +48,7 @@ def test_only_a_newer_row_changes_the_lock_and_the_private_key_goes_with_it() ->
         await autolock.handle("lock")
         second = keys.lock
         assert len({"", first, second}) == 3
-        # What the log says again after a restart, on its way to the present.
+        # After a restart, the log replays older rows.
         for key, version in ((FIRST, 5), ("", 6), (SECOND, 7)):
             store.set_key(key, version)
             await autolock.handle("lock")
@@ -56,13 +56,13 @@ def test_only_a_newer_row_changes_the_lock_and_the_private_key_goes_with_it() ->
         store.set_key("", 9)
         await autolock.handle("lock")
         assert keys.lock == ""
-        # Never readable where what decrypts it is so too, before there is no lock any more.
+        # The private key is protected after the lock is set, and unprotected before it is removed.
         assert protected == [(True, first), (True, second), (False, second)]
 
     asyncio.run(body())
 
 
-def test_what_cannot_be_written_is_tried_again(monkeypatch: Any) -> None:
+def test_failed_write_is_retried(monkeypatch: Any) -> None:
     monkeypatch.setattr("skep.manager.server.autolock.RETRY_S", 0.0)
 
     async def body() -> None:
@@ -71,8 +71,8 @@ def test_what_cannot_be_written_is_tried_again(monkeypatch: Any) -> None:
         keys = KeyStore(env.disk, random.Random())
         await keys.open()
         store.set_key(FIRST, 5)
-        follower: Any = store
-        autolock = Autolock(env, follower, keys, lambda is_locked: None)
+        untyped_store: Any = store
+        autolock = Autolock(env, untyped_store, keys, lambda is_locked: None)
         replace = disk.replace
 
         async def full(path: str, data: bytes) -> None:

@@ -167,7 +167,7 @@ def test_quotas_are_checked_before_the_work(
 
     async def test(stage: Stage) -> None:
         dora = await stage.user("dora", UserRole.DEPLOYER, "dora*")
-        # These services are invalid, which would be found if they were looked at.
+        # These services are invalid, so validating them would give a different error.
         crowd = deployment("1", services=1001, replicas=-1)
         assert "--objects" in await stage.said(dora, f"{CONTROL}DeployStack", crowd)
         plan = PlanStackRequest(deploy=deployment("", replicas=10_000))

@@ -1,4 +1,4 @@
-"""A deployer of one stack tries each call on another stack, and on the cluster itself."""
+"""A deployer that is limited to one stack tries every call on another stack and on the cluster."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ from skep.rpc.transport import GrpcTransport
 from tests.unit.manager.server.stage import DEADLINE_S, Stage, staged
 
 CONTROL = "skep.v1.Control/"
-# Streams and answers that concern nobody but the caller, or that stand for other calls.
+# Calls that affect only the caller, or that carry other calls.
 APART = {f"{CONTROL}Calls", "skep.v1.People/CreatePageLink", "skep.v1.People/RenewUser"}
 MARKER = b"only the bank knows"
 RUN = RunSpec(command=("true",), user="nobody")
@@ -84,7 +84,7 @@ BANK = StackSpec(name="bank", services=(WEB, JOB), networks=(NetworkSpec(name="b
 
 
 def numbered(name: str, request: Struct) -> Struct:
-    """With an id of its own, where the request has one."""
+    """Return the request with `name` as its request ID, if it has that field."""
     return replace(request, request_id=name) if hasattr(request, "request_id") else request
 
 
@@ -104,7 +104,7 @@ CREATED: dict[str, Any] = {
 
 
 def refs(task: str) -> dict[str, str]:
-    """The name of a thing of each kind."""
+    """Return a reference to one of the bank's objects for each kind."""
     return {
         "Service": "bank_web",
         "Stack": "bank",
@@ -119,10 +119,10 @@ def refs(task: str) -> dict[str, str]:
 
 
 def attempts(task: str, version: int) -> dict[str, Struct]:
-    """A request for each call that deployers may make, about a stack that isn't theirs."""
-    other = replace(WEB, replicas=0)
-    label = replace(WEB, name="bank_new", labels=(("com.docker.stack.namespace", "bank"),))
-    network = NetworkSpec(name="bank_new", labels=label.labels)
+    """Return a request on the bank's stack for each call that deployers may make."""
+    scaled_down = replace(WEB, replicas=0)
+    labeled = replace(WEB, name="bank_new", labels=(("com.docker.stack.namespace", "bank"),))
+    network = NetworkSpec(name="bank_new", labels=labeled.labels)
     return {
         **{
             f"{CONTROL}Remove{kind}": RemoveRequest(request_id="", ref=name)
@@ -133,7 +133,7 @@ def attempts(task: str, version: int) -> dict[str, Struct]:
             for name, request in {
                 **CREATED,
                 "DeployStack": DeployStackRequest(
-                    request_id="", spec=replace(BANK, services=(other,))
+                    request_id="", spec=replace(BANK, services=(scaled_down,))
                 ),
                 "SetRegistry": replace(CREATED["SetRegistry"], username="dora"),
                 "CreateConfig": replace(
@@ -147,9 +147,9 @@ def attempts(task: str, version: int) -> dict[str, Struct]:
                 "UpdateNetwork": UpdateNetworkRequest(
                     request_id="", ref="bank_net", subnets_added=("10.99.0.0/24",)
                 ),
-                "CreateService": CreateServiceRequest(request_id="", spec=label),
+                "CreateService": CreateServiceRequest(request_id="", spec=labeled),
                 "UpdateService": UpdateServiceRequest(
-                    request_id="", ref="bank_web", spec=other, version=version
+                    request_id="", ref="bank_web", spec=scaled_down, version=version
                 ),
                 "RollbackService": RollbackServiceRequest(request_id="", ref="bank_web"),
                 "RestartTask": RestartTaskRequest(request_id="", ref=task),
@@ -174,7 +174,11 @@ def attempts(task: str, version: int) -> dict[str, Struct]:
 
 
 async def answer(stage: Stage, who: Credentials, method: str, request: Struct) -> bytes:
-    """What a call returns, or the first message of its stream. Raises CallError."""
+    """Return a call's response, or the first message of its stream.
+
+    Raises:
+        CallError: The call failed.
+    """
     if not METHODS[method].streamed:
         return await stage.call(who, method, request)
     channel = GrpcTransport((), who).channel(stage.control)
@@ -186,7 +190,7 @@ async def answer(stage: Stage, who: Credentials, method: str, request: Struct) -
         await channel.close()
 
 
-def test_a_deployer_cannot_copy_files_even_of_its_own_task(tmp_path: Path) -> None:
+def test_deployer_cannot_copy_files_even_of_own_task(tmp_path: Path) -> None:
     async def test() -> None:
         async with staged(tmp_path) as stage:
             for name, request in CREATED.items():
@@ -203,7 +207,7 @@ def test_a_deployer_cannot_copy_files_even_of_its_own_task(tmp_path: Path) -> No
     asyncio.run(test())
 
 
-def test_no_call_changes_or_reads_what_is_of_another_stack(tmp_path: Path) -> None:
+def test_no_call_changes_another_stack_or_reveals_its_secrets(tmp_path: Path) -> None:
     async def test() -> None:
         async with staged(tmp_path) as stage:
             for name, request in CREATED.items():
@@ -213,47 +217,49 @@ def test_no_call_changes_or_reads_what_is_of_another_stack(tmp_path: Path) -> No
             await stage.call(stage.admin, f"{CONTROL}DeployStack", again)
             dora = await stage.user("dora", UserRole.DEPLOYER, "dora*")
             tables = stage.node.store.tables
-            place = LostVolume(service_name="bank_web", slot=1, node_name="w1")
+            lost = LostVolume(service_name="bank_web", slot=1, node_name="w1")
             (volume,) = tables.all(Volume)
-            await stage.node.store.update(lambda tx: tx.update(replace(volume, lost=(place,))))
+            await stage.node.store.update(lambda tx: tx.update(replace(volume, lost=(lost,))))
             await stage.node.store.update(lambda tx: tx.create(IMAGE))
             service = next(row for row in tables.all(Service) if row.name == "bank_web")
             task = next(iter(tables.tasks_of_service(service.id)))
-            tried = attempts(task.id, service.version)
-            answers = {}
-            for name, request in tried.items():
+            requests = attempts(task.id, service.version)
+            outcomes = {}
+            for name, request in requests.items():
                 try:
                     await answer(stage, dora, name, numbered(f"dora {name}", request))
-                    answers[name] = "done"
+                    outcomes[name] = "done"
                 except CallError as error:
-                    answers[name] = f"{error.code.name}: {error.message}"
+                    outcomes[name] = f"{error.code.name}: {error.message}"
             assert {
                 name: text
-                for name, text in answers.items()
+                for name, text in outcomes.items()
                 if not text.startswith("PERMISSION_DENIED: ")
             } == {}
-            # All others read, and find no secret.
+            # All other calls are reads, and must not reveal a secret.
             reads = {
                 name
                 for name, roles in PERMISSIONS.items()
-                if Role.DEPLOYER in roles and name in METHODS and name not in tried.keys() | APART
+                if Role.DEPLOYER in roles
+                and name in METHODS
+                and name not in requests.keys() | APART
             }
             failed = set()
             for name in reads:
                 kind = METHODS[name].request
                 ref = refs(task.id).get(name.removeprefix(f"{CONTROL}Get"), "")
-                asked: dict[str, Any] = {"ref": ref} if kind is GetRequest else {}
+                fields: dict[str, Any] = {"ref": ref} if kind is GetRequest else {}
                 if kind is ListRevisionsRequest:
-                    asked = {"service": "bank_web"}
+                    fields = {"service": "bank_web"}
                 if kind is ShowRequest:
-                    asked = {"command": "service.inspect", "refs": ("bank_web",)}
+                    fields = {"command": "service.inspect", "refs": ("bank_web",)}
                 if kind is ListStackRevisionsRequest:
-                    asked = {"stack": "bank"}
+                    fields = {"stack": "bank"}
                 if kind is GetHistoryRequest:
-                    asked = {"of": HistoryOf.SERVICES}
+                    fields = {"of": HistoryOf.SERVICES}
                 if kind is PlanStackRequest:
-                    asked = {"deploy": CREATED["DeployStack"]}
-                request = kind(**asked)
+                    fields = {"deploy": CREATED["DeployStack"]}
+                request = kind(**fields)
                 try:
                     assert MARKER not in await answer(stage, dora, name, request), name
                 except CallError:

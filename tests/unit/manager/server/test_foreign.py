@@ -1,4 +1,4 @@
-"""Clients in other languages: protobuf in calls, in streams, and in the calls of a stream."""
+"""Tests for clients in other languages, which use protobuf in calls, streams and shared streams."""
 
 from __future__ import annotations
 
@@ -36,12 +36,12 @@ WATCH = "skep.v1.Control/Watch"
 
 @asynccontextmanager
 async def channel(stage: Stage, who: Credentials) -> AsyncIterator[Any]:
-    """As a program in any language opens it: with the files of an identity."""
+    """Open a plain gRPC channel with an identity's files, as a client in any language would."""
     key, chain, roots = who.tls_material
     credentials = grpc.ssl_channel_credentials(roots, key, chain)
     host = ("grpc.ssl_target_name_override", manager_host(stage.made.cluster_id))
-    async with grpc.aio.secure_channel(stage.control, credentials, options=[host]) as found:
-        yield found
+    async with grpc.aio.secure_channel(stage.control, credentials, options=[host]) as grpc_channel:
+        yield grpc_channel
 
 
 async def call(on: Any, method: str, request: Struct) -> Any:
@@ -67,7 +67,7 @@ def without_task(id_: str) -> bytes:
     return bytes(message.SerializeToString())
 
 
-def test_calls_are_answered_in_protobuf(tmp_path: Path) -> None:
+def test_calls_respond_in_protobuf(tmp_path: Path) -> None:
     async def test(stage: Stage) -> None:
         async with channel(stage, stage.admin) as admin:
             cluster = await call(admin, GET, GetClusterRequest())
@@ -84,7 +84,7 @@ def test_calls_are_answered_in_protobuf(tmp_path: Path) -> None:
     run(tmp_path, test)
 
 
-def test_rights_come_first_and_refusals_are_logged_with_their_subject(tmp_path: Path) -> None:
+def test_authorization_precedes_decoding_and_denials_are_audited(tmp_path: Path) -> None:
     async def test(stage: Stage) -> None:
         vera = await stage.user("vera", UserRole.VIEWER)
         async with channel(stage, vera) as viewer:
@@ -95,13 +95,13 @@ def test_rights_come_first_and_refusals_are_logged_with_their_subject(tmp_path: 
                     await viewer.unary_unary(f"/{CREATE}")(data, timeout=DEADLINE_S)
         async with channel(stage, stage.admin) as admin:
             while True:
-                found = await call(admin, f"{PEOPLE}/ListAudit", ListAuditRequest())
-                refused = [entry for entry in found.entries if entry.refusal]
-                if refused:
+                response = await call(admin, f"{PEOPLE}/ListAudit", ListAuditRequest())
+                denied = [entry for entry in response.entries if entry.refusal]
+                if denied:
                     break
                 await asyncio.sleep(0.05)
-        # On a busy machine, the first may have been written before the second was made.
-        (entry,) = refused
+        # On a busy machine, the first denial may be written before the second call is made.
+        (entry,) = denied
         assert (entry.count, entry.subject) in ((1, "web"), (2, "(several)"))
 
     run(tmp_path, test)
@@ -123,7 +123,7 @@ def test_streams_carry_protobuf(tmp_path: Path) -> None:
     run(tmp_path, test)
 
 
-def test_calls_within_a_stream_are_protobuf_too(tmp_path: Path) -> None:
+def test_calls_on_shared_stream_use_protobuf(tmp_path: Path) -> None:
     async def test(stage: Stage) -> None:
         calls = (
             Call(id=1, method="GetCluster", data=protobuf_convert.encode(GetClusterRequest())),
@@ -134,15 +134,15 @@ def test_calls_within_a_stream_are_protobuf_too(tmp_path: Path) -> None:
         async with channel(stage, stage.admin) as admin:
             stream = admin.stream_stream(f"/{CALLS}")()
             await stream.write(protobuf_convert.encode(CallBatch(calls=calls)))
-            found: dict[int, CallResponse] = {}
-            while len(found) < len(calls):
-                answers = protobuf_convert.decode(ResponseBatch, await stream.read()).responses
-                found |= {answer.id: answer for answer in answers}
+            by_id: dict[int, CallResponse] = {}
+            while len(by_id) < len(calls):
+                responses = protobuf_convert.decode(ResponseBatch, await stream.read()).responses
+                by_id |= {response.id: response for response in responses}
             stream.cancel()
-        assert protobuf_convert.decode(GetClusterResponse, found[1].data).release == "7.8"
-        assert protobuf_convert.decode(Service, found[2].data).spec.name == "web"
-        failures = [found[id_].failure for id_ in (3, 4)]
-        assert [(each.code, each.message) for each in failures if each] == [
+        assert protobuf_convert.decode(GetClusterResponse, by_id[1].data).release == "7.8"
+        assert protobuf_convert.decode(Service, by_id[2].data).spec.name == "web"
+        failures = [by_id[id_].failure for id_ in (3, 4)]
+        assert [(failure.code, failure.message) for failure in failures if failure] == [
             ("INVALID_ARGUMENT", "spec.task: required field is missing"),
             ("UNIMPLEMENTED", "unknown method 'Nothing'"),
         ]

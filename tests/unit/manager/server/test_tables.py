@@ -1,4 +1,4 @@
-"""Lists and documents that a manager makes for `skep`, over the connection that `skep` uses."""
+"""Tests for the tables and documents that a manager renders for the CLI's fast path."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ PATIENCE_MS = 50_000
 
 
 async def ask(stage: Stage, who: Credentials, *refs: str, command: str = "service.ls") -> Any:
-    """What `skep` gets, once it has been at the cluster."""
+    """Return the fast path's result, as if `skep` had connected to the cluster before."""
     fastpath.cache_connection(TARGET, Access((stage.control,), str(who.directory)))
     request = {"command": command, "refs": refs}
     return await asyncio.to_thread(fastpath.query, request, TARGET, PATIENCE_MS)
@@ -49,7 +49,7 @@ def run(
 
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     monkeypatch.setenv("SKEP_HOME", str(tmp_path / "home"))
-    # Such as those of a company, which would be asked for the managers.
+    # The connection to the managers must bypass a corporate proxy.
     monkeypatch.setenv("https_proxy", "http://127.0.0.1:9")
     monkeypatch.setattr(fastpath, "CONNECT_LIMIT_MS", PATIENCE_MS)
     asyncio.run(body())
@@ -68,11 +68,11 @@ def test_lists_documents_and_names(tmp_path: Path, monkeypatch: pytest.MonkeyPat
     run(tmp_path, monkeypatch, test)
 
 
-def test_managers_know_the_commands_that_are_left_to_them() -> None:
+def test_managers_serve_all_fast_path_commands() -> None:
     assert {*options._FAST_PATH_COMMANDS, "names"} == set(READS)
 
 
-def test_what_is_refused_is_left_to_the_client(
+def test_rejected_queries_fall_back_to_the_client(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def test(stage: Stage) -> None:
@@ -81,20 +81,20 @@ def test_what_is_refused_is_left_to_the_client(
         assert await ask(stage, stage.admin, command="nope") is None
         stranger = stage.made.credentials(stage.admin.identity.role, "stranger")
         assert await ask(stage, stranger) is None
-        # Times that are shown in the user's own time zone.
+        # Timestamps are shown in the user's time zone, so the client must render them.
         assert await ask(stage, stage.admin, command="node.ls") is not None
         node: Any = least(Node)
         drained = replace(node, id=NodeId("w1"), name="w1", jobs_end_ns=1)
         await stage.node.store.update(lambda tx: tx.create(drained))
         assert await ask(stage, stage.admin, command="node.ls") is None
-        # A list that would hold up the manager.
+        # A list that is long enough to block the manager.
         monkeypatch.setattr(tables, "LIMITS", {Service: 0})
         assert await ask(stage, stage.admin) is None
 
     run(tmp_path, monkeypatch, test)
 
 
-def test_the_way_to_a_cluster_is_kept_until_something_changes(
+def test_cached_connection_is_invalidated_by_configuration_change(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def test(stage: Stage) -> None:
@@ -108,9 +108,7 @@ def test_the_way_to_a_cluster_is_kept_until_something_changes(
     run(tmp_path, monkeypatch, test)
 
 
-def test_managers_that_are_away_are_passed_over(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_unreachable_managers_are_skipped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def test(stage: Stage) -> None:
         access = Access(("127.0.0.1:1", stage.control), str(stage.admin.directory))
         fastpath.cache_connection(TARGET, access)

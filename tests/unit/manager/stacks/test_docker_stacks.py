@@ -1,4 +1,4 @@
-"""Stacks that Docker's clients deploy, one service after the other."""
+"""Tests for stacks that Docker clients deploy one service at a time."""
 
 from __future__ import annotations
 
@@ -25,50 +25,50 @@ LABELS = ((STACK_LABEL, "shop"),)
 
 
 def spec(name: str, image: str = "1", replicas: int = 1) -> ServiceSpec:
-    of = service_spec(f"shop_{name}", replicas=replicas)
-    run = replace(of.task.run, image=f"{name}:{image}")
-    return replace(of, labels=LABELS, task=replace(of.task, run=run))
+    base = service_spec(f"shop_{name}", replicas=replicas)
+    run = replace(base.task.run, image=f"{name}:{image}")
+    return replace(base, labels=LABELS, task=replace(base.task, run=run))
 
 
 class Client:
-    """Sends what `docker stack deploy` sends."""
+    """A client that sends the same requests as `docker stack deploy`."""
 
     def __init__(self) -> None:
         self.store = MemoryStore()
 
     def send(self, *specs: ServiceSpec) -> None:
-        """Create these services, or update them."""
-        for each in specs:
-            old = self.store.tables.named(Service, each.name)
+        """Create or update the services."""
+        for service in specs:
+            old = self.store.tables.named(Service, service.name)
             if old is None:
-                new = CreateServiceRequest(request_id="r", spec=each, stack="shop")
+                new = CreateServiceRequest(request_id="r", spec=service, stack="shop")
                 self.store.do(lambda tx, of=new: create_service(tx, of, self.store.new_id))
-            elif old.spec != each:
-                self.store.update(each, stack="shop")
+            elif old.spec != service:
+                self.store.update(service, stack="shop")
 
     def remove(self, name: str) -> None:
         request = RemoveRequest(request_id="r", ref=f"shop_{name}", stack="shop")
         self.store.do(lambda tx: remove_service(tx, request, self.store.new_id))
 
     def pause(self) -> None:
-        """Let time pass, so that the next call belongs to another deploy."""
+        """Advance time so that the next call belongs to a new deploy."""
         self.store.passed_ns += docker_stacks.SAME_DEPLOY_NS
 
     @property
     def stack(self) -> Stack:
-        [found] = self.store.tables.all(Stack)
-        return found
+        [stack] = self.store.tables.all(Stack)
+        return stack
 
     @property
     def history(self) -> dict[int, list[str]]:
-        """The images of each revision, the newest first."""
+        """The images of each revision, latest first."""
         return {
-            row.number: sorted(each.task.run.image for each in row.spec.services)
+            row.number: sorted(service.task.run.image for service in row.spec.services)
             for row in revisions_of(self.store.tables, self.stack)
         }
 
 
-def test_what_one_deploy_sends_is_one_revision() -> None:
+def test_requests_of_one_deploy_form_one_revision() -> None:
     client = Client()
     front = NetworkSpec(name="shop_front", labels=LABELS)
     request = CreateNetworkRequest(request_id="r", spec=front)
@@ -76,7 +76,7 @@ def test_what_one_deploy_sends_is_one_revision() -> None:
     client.send(spec("web"), spec("db"))
     assert client.history == {1: ["db:1", "web:1"]}
     assert client.stack.spec.networks == (front,)
-    # The second deploy follows at once, and changes one service twice.
+    # The second deploy follows immediately, and is detected because it changes a service again.
     client.send(spec("db", "2"), spec("web", "2"))
     assert client.history == {2: ["db:2", "web:2"], 1: ["db:1", "web:1"]}
     client.pause()
@@ -92,7 +92,7 @@ def test_what_one_deploy_sends_is_one_revision() -> None:
     assert client.history[4] == ["db:2", "web:3"]
 
 
-def test_scaling_is_no_release_and_going_back_keeps_the_number() -> None:
+def test_scaling_creates_no_revision_and_rollback_keeps_replicas() -> None:
     client = Client()
     client.send(spec("web"))
     client.pause()
@@ -100,16 +100,16 @@ def test_scaling_is_no_release_and_going_back_keeps_the_number() -> None:
     assert client.history == {1: ["web:1"]}
     client.pause()
     client.send(spec("web", "2", replicas=5))
-    back = revisions_of(client.store.tables, client.stack)[-1].spec
-    request = DeployStackRequest(request_id="r", spec=back, is_rollback=True)
+    first_spec = revisions_of(client.store.tables, client.stack)[-1].spec
+    request = DeployStackRequest(request_id="r", spec=first_spec, is_rollback=True)
     client.store.do(lambda tx: deploy_stack(tx, request, client.store.new_id))
-    now = client.store.service("shop_web").spec
-    assert (now.task.run.image, now.replicas) == ("web:1", 5)
+    current = client.store.service("shop_web").spec
+    assert (current.task.run.image, current.replicas) == ("web:1", 5)
 
 
-def test_a_stack_ends_with_its_last_service_and_leaves_its_networks_to_the_client() -> None:
+def test_stack_is_removed_with_last_service_but_networks_remain() -> None:
     client = Client()
-    # Deployed by Skep's own command, whose networks have no label.
+    # Deployed with the Skep CLI, so the networks have no label.
     front = NetworkSpec(name="shop_front")
     services = (spec("web"), spec("db"))
     stack = StackSpec(name="shop", services=services, networks=(front,))
@@ -126,8 +126,10 @@ def test_a_stack_ends_with_its_last_service_and_leaves_its_networks_to_the_clien
     client.store.remove(remove_network, "shop_front")
 
 
-def test_a_stack_that_only_labels_knew_is_taken_over() -> None:
-    """Earlier releases knew no more of it, and `skep stack deploy` was refused."""
+def test_label_only_stack_is_adopted() -> None:
+    """Earlier releases stored only the labels, and rejected `skep stack deploy` for such a
+    stack.
+    """
     client = Client()
     client.store.create(spec("web"))
     client.store.create(spec("db"))

@@ -335,7 +335,7 @@ def test_a_withdrawn_allowance_applies_to_the_next_deploy() -> None:
         ("port:80", "all", True),
     ],
 )
-def test_what_an_allowance_covers(needed: str, granted: str, expected: bool) -> None:
+def test_allowance_matching(needed: str, granted: str, expected: bool) -> None:
     assert is_allowed(needed, [granted]) is expected
 
 

@@ -1,4 +1,4 @@
-"""The live state of a page shows what the API shows to the page's user."""
+"""The web UI's live state shows only what the API shows to the logged-in user."""
 
 from __future__ import annotations
 
@@ -90,7 +90,7 @@ def test_limited_users_see_errors_and_digests_of_their_stacks_only(tmp_path: Pat
     visit(tmp_path, script)
 
 
-def test_a_follower_ends_with_its_user_and_others_of_the_same_stacks_go_on(tmp_path: Path) -> None:
+def test_watch_ends_with_its_user_while_other_users_keep_watching(tmp_path: Path) -> None:
     async def script(browser: Browser) -> None:
         stage = browser.stage
         await deploy(browser, "shop")

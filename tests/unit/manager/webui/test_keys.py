@@ -1,4 +1,4 @@
-"""Keys of logged-in browsers: signed, and good for a while."""
+"""Tests for the signed, expiring session keys of browsers."""
 
 from __future__ import annotations
 
@@ -9,22 +9,22 @@ LOGIN = WebLogin(uri="spiffe://c1/viewer/vera", serial="a1", key="b2", expires_a
 SECRET = derive_secret(b"the authority's key")
 
 
-def test_all_managers_know_whose_a_key_is() -> None:
+def test_any_manager_can_verify_session_key() -> None:
     key = new_key(LOGIN, SECRET, now_ns=1)
     assert read_key(key, derive_secret(b"the authority's key"), now_ns=2) == LOGIN
-    # It travels in a header, and as the name of a protocol.
+    # The key is sent in a header and as a WebSocket subprotocol name.
     assert key.replace(".", "").replace("-", "").replace("_", "").isalnum()
 
 
-def test_no_other_key_is_taken() -> None:
+def test_forged_keys_are_rejected() -> None:
     key = new_key(LOGIN, SECRET, now_ns=1)
-    other = new_key(WebLogin(uri="spiffe://c1/admin/admin"), derive_secret(b"a guess"), now_ns=1)
-    mixed = f"{other.partition('.')[0]}.{key.partition('.')[2]}"
-    for wrong in ("", ".", "x", key[:-1], f"{key}x", other, mixed, "ü.ü"):
+    forged = new_key(WebLogin(uri="spiffe://c1/admin/admin"), derive_secret(b"a guess"), now_ns=1)
+    mixed = f"{forged.partition('.')[0]}.{key.partition('.')[2]}"
+    for wrong in ("", ".", "x", key[:-1], f"{key}x", forged, mixed, "ü.ü"):
         assert read_key(wrong, SECRET, now_ns=2) is None
 
 
-def test_a_key_ends() -> None:
+def test_session_key_expires() -> None:
     key = new_key(LOGIN, SECRET, now_ns=1)
     assert read_key(key, SECRET, now_ns=SESSION_LIFETIME_NS) == LOGIN
     assert read_key(key, SECRET, now_ns=SESSION_LIFETIME_NS + 1) is None

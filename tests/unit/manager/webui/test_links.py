@@ -1,4 +1,4 @@
-"""Links for browsers: each is good once, and soon."""
+"""Tests for login links, which are single-use and short-lived."""
 
 from __future__ import annotations
 
@@ -23,19 +23,19 @@ VERA = Caller(
 
 
 class Links:
-    """The answers of a leader."""
+    """The login link handlers of a leader."""
 
     def __init__(self, env: Env) -> None:
         self._calls = LoginLinks(env, LeaderClient(env, is_leader=True)).handlers()
 
     async def create(self, caller: Caller = VERA) -> LoginLink:
         current_caller.set(caller)
-        answer = await self._calls[CREATE](codec.encode(CreateLoginLinkRequest()))
-        return codec.decode(LoginLink, answer)
+        response = await self._calls[CREATE](codec.encode(CreateLoginLinkRequest()))
+        return codec.decode(LoginLink, response)
 
     async def use(self, token: str) -> WebLogin:
-        answer = await self._calls[USE](codec.encode(UseLoginLinkRequest(token=token)))
-        return codec.decode(WebLogin, answer)
+        response = await self._calls[USE](codec.encode(UseLoginLinkRequest(token=token)))
+        return codec.decode(WebLogin, response)
 
     async def refuses(self, token: str) -> bool:
         with pytest.raises(CallError) as caught:
@@ -43,7 +43,7 @@ class Links:
         return caught.value.code is Code.NOT_FOUND
 
 
-def test_a_link_is_for_who_has_made_it_and_is_good_once() -> None:
+def test_link_logs_in_its_creator_once() -> None:
     async def run(env: Env) -> None:
         links = Links(env)
         token = (await links.create()).token
@@ -56,7 +56,7 @@ def test_a_link_is_for_who_has_made_it_and_is_good_once() -> None:
     in_simulation(run, range(1))
 
 
-def test_a_link_that_was_found_later_is_of_no_use() -> None:
+def test_link_expires() -> None:
     async def run(env: Env) -> None:
         links = Links(env)
         first, second = await links.create(), await links.create()
@@ -69,7 +69,7 @@ def test_a_link_that_was_found_later_is_of_no_use() -> None:
     in_simulation(run, range(1))
 
 
-def test_many_links_take_no_more_memory_and_push_out_nobody_else_s() -> None:
+def test_links_are_limited_per_user() -> None:
     async def run(env: Env) -> None:
         links = Links(env)
         admin = Identity(cluster_id=ClusterId("c1"), role=Role.ADMIN, name="adam")

@@ -1,4 +1,4 @@
-"""A manager's web page, as a browser sees it."""
+"""Tests for a manager's web UI, from the point of view of a browser."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ HOST = "127.0.0.1"
 
 
 class Browser:
-    """One browser, which is logged in or not."""
+    """A browser, which may be logged in."""
 
     def __init__(self, stage: Stage, http: aiohttp.ClientSession, base: str) -> None:
         self.stage, self.http, self.base, self.key = stage, http, base, ""
@@ -57,23 +57,23 @@ class Browser:
         return codec.decode(LoginLink, data).token
 
     async def log_in(self, token: str) -> int:
-        status, answer = await self.post("/login", {"token": token})
-        self.key = json.loads(answer).get("key", self.key)
+        status, body = await self.post("/login", {"token": token})
+        self.key = json.loads(body).get("key", self.key)
         return status
 
     async def get(self, path: str) -> tuple[int, str]:
         headers = {"Authorization": f"Bearer {self.key}"}
-        async with self.http.get(self.base + path, headers=headers) as answer:
-            return answer.status, await answer.text()
+        async with self.http.get(self.base + path, headers=headers) as response:
+            return response.status, await response.text()
 
     async def post(self, path: str, given: object, origin: str = "") -> tuple[int, str]:
         headers = {"Authorization": f"Bearer {self.key}", "Origin": origin or self.base}
-        async with self.http.post(self.base + path, json=given, headers=headers) as answer:
-            return answer.status, await answer.text()
+        async with self.http.post(self.base + path, json=given, headers=headers) as response:
+            return response.status, await response.text()
 
     @asynccontextmanager
     async def live(self) -> AsyncIterator[aiohttp.ClientWebSocketResponse]:
-        """The open page, once it shows the cluster."""
+        """Open the live WebSocket and yield it once it has delivered the cluster state."""
         protocols = (SUBPROTOCOL, self.key)
         async with self.http.ws_connect(
             f"{self.base}/live", protocols=protocols, origin=self.base
@@ -92,8 +92,8 @@ def visit(
         async with staged(folder, sandbox) as stage:
             create = CreateServiceRequest(request_id="1", spec=service_spec(name="web"))
             await stage.call(stage.admin, "skep.v1.Control/CreateService", create)
-            own = stage.made.credentials(Role.MANAGER, "n1")
-            listener = WebUiListener(stage.node.web_ui_context(own.identity), own)
+            credentials = stage.made.credentials(Role.MANAGER, "n1")
+            listener = WebUiListener(stage.node.web_ui_context(credentials.identity), credentials)
             port = listener.listen((HOST, 0), None)
             try:
                 async with aiohttp.ClientSession() as http:
@@ -104,7 +104,7 @@ def visit(
     uvloop.run(run())
 
 
-def test_a_link_logs_in_once_as_its_user_who_is_refused_what_exceeds_the_role(
+def test_link_logs_in_once_and_session_is_limited_to_role(
     tmp_path: Path,
 ) -> None:
     async def script(browser: Browser) -> None:
@@ -122,9 +122,9 @@ def test_a_link_logs_in_once_as_its_user_who_is_refused_what_exceeds_the_role(
         assert await browser.log_in(token) == 401
         assert '"name":"web"' in (await browser.get("/ask/service?ref=web"))[1]
         scaled = {"ref": "web", "replicas": 7, "is_confirmed": True}
-        status, why = await browser.post("/do/scale", scaled)
+        status, message = await browser.post("/do/scale", scaled)
         assert status == 403
-        assert "permission denied for viewer vera" in why
+        assert "permission denied for viewer vera" in message
         protocols = (SUBPROTOCOL, browser.key)
         with pytest.raises(aiohttp.WSServerHandshakeError, match="403"):
             await browser.http.ws_connect(
@@ -139,13 +139,13 @@ def test_a_link_logs_in_once_as_its_user_who_is_refused_what_exceeds_the_role(
         data = await stage.call(stage.admin, f"{PEOPLE}/ListAudit", ListAuditRequest())
         entries = codec.decode(ListAuditResponse, data).entries
         assert "127.0.0.1 (web page)" in {
-            each.address for each in entries if each.call.endswith("/UpdateService")
+            entry.address for entry in entries if entry.call.endswith("/UpdateService")
         }
 
     visit(tmp_path, script)
 
 
-def test_the_pages_of_a_removed_or_rotated_user_end_at_once(tmp_path: Path) -> None:
+def test_sessions_of_removed_or_rotated_user_end_immediately(tmp_path: Path) -> None:
     async def script(browser: Browser) -> None:
         public = certificates.public_key(certificates.new_key())
         for number, (method, request) in enumerate(
@@ -166,7 +166,7 @@ def test_the_pages_of_a_removed_or_rotated_user_end_at_once(tmp_path: Path) -> N
     visit(tmp_path, script)
 
 
-def test_pages_end_with_the_root_whose_key_signed_theirs(tmp_path: Path) -> None:
+def test_root_rotation_ends_sessions(tmp_path: Path) -> None:
     async def script(browser: Browser) -> None:
         await browser.log_in(await browser.link(browser.stage.admin))
         async with browser.live() as live:
@@ -179,7 +179,7 @@ def test_pages_end_with_the_root_whose_key_signed_theirs(tmp_path: Path) -> None
     visit(tmp_path, script)
 
 
-def test_browsers_see_the_cluster_s_certificate_or_the_users_own(tmp_path: Path) -> None:
+def test_listener_serves_cluster_or_custom_certificate(tmp_path: Path) -> None:
     async def run() -> None:
         async with staged(tmp_path) as stage:
             env, store = new_env(), stage.node.store
@@ -210,7 +210,7 @@ def test_browsers_see_the_cluster_s_certificate_or_the_users_own(tmp_path: Path)
 
 
 async def _add_certificate(stage: Stage, env: Env, by: Identities, host: str) -> None:
-    """As users add their own: with its key, in a secret."""
+    """Store a custom certificate and its key in a secret, as a user would."""
     key = certificates.new_key()
     public = certificates.public_key(key)
     chain = authority.issue_server(by.authority, public, (host,), env.wall(), 3600)
@@ -219,7 +219,7 @@ async def _add_certificate(stage: Stage, env: Env, by: Identities, host: str) ->
     await stage.call(stage.admin, "skep.v1.Control/CreateSecret", request)
 
 
-def test_a_manager_loads_nothing_of_it_at_its_start() -> None:
+def test_manager_does_not_import_web_ui_at_startup() -> None:
     code = "import sys, skep.manager.main; print([m for m in sys.modules if m in sys.argv[1:]])"
     command = (sys.executable, "-c", code, "skep.ui", "skep.client", "aiohttp")
     assert subprocess.check_output(command, cwd=ROOT) == b"[]\n"

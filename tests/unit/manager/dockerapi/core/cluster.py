@@ -1,4 +1,4 @@
-"""A small cluster for these tests: two managers, two workers, and a service on two networks."""
+"""A small test cluster: two managers, two workers, and a service on two networks."""
 
 from __future__ import annotations
 
@@ -31,14 +31,14 @@ SUBNETS = {"front": "10.0.1.0/24", "ingress": "10.255.0.0/16"}
 
 
 def spec(name: str = "web", **changes: Any) -> ServiceSpec:
-    """A spec of a service on the network "front"."""
-    of = service_spec(name, labels=pairs({"tier": "front"}), ports=PORTS, replicas=2)
+    """Return the spec of a service on the network "front"."""
+    base = service_spec(name, labels=pairs({"tier": "front"}), ports=PORTS, replicas=2)
     uses = (NetworkUse(network="front", aliases=("www",)),)
-    return replace(of, task=replace(of.task, networks=uses), **changes)
+    return replace(base, task=replace(base.task, networks=uses), **changes)
 
 
 def manager(name: str) -> Node:
-    """A machine that runs no tasks."""
+    """Return a manager node that runs no tasks."""
     address = f"10.9.0.{name[-1]}"
     return Node(
         id=NodeId(name),
@@ -51,13 +51,13 @@ def manager(name: str) -> Node:
 
 
 def worker(name: str, plane: str = "kernel", **changes: Any) -> Node:
-    """A machine that runs tasks."""
+    """Return a worker node."""
     row = node(name, labels=pairs({"zone": "a"}), **changes)
     return replace(row, description=replace(row.description, plane=plane, address="10.9.0.9"))
 
 
 def network(name: str) -> Network:
-    """A network that has its subnet."""
+    """Return a network with an allocated subnet."""
     return Network(
         id=NetworkId(f"id-{name}"),
         name=name,
@@ -70,7 +70,7 @@ def network(name: str) -> Network:
 
 
 def running(id_: str, slot: int, host: int, **changes: Any) -> Task:
-    """A task that runs on n1, with two addresses."""
+    """Return a running task on n1 with two network attachments."""
     attachments = (
         Attachment(network_id=NetworkId("id-front"), address=f"10.0.1.{host}"),
         Attachment(network_id=NetworkId("id-ingress"), address=f"10.255.0.{host}"),
@@ -88,7 +88,7 @@ def running(id_: str, slot: int, host: int, **changes: Any) -> Task:
 
 
 class SmallCluster(MemoryStore):
-    """The cluster's database."""
+    """The store of the test cluster."""
 
     def __init__(self, plane: str = "kernel") -> None:
         super().__init__(
@@ -107,16 +107,16 @@ class SmallCluster(MemoryStore):
             self.do(lambda tx, row=row: tx.create(row))
 
     def task(self, id_: str = "t1") -> Task:
-        """One of its tasks."""
-        found = self.tables.get(Task, id_)
-        assert found is not None
-        return found
+        """Return the task with the given ID."""
+        row = self.tables.get(Task, id_)
+        assert row is not None
+        return row
 
     def change(self, row: Any, **changes: Any) -> None:
-        """Write a row with some fields changed."""
+        """Update the given fields of a row."""
         self.do(lambda tx: tx.update(replace(row, **changes)))
 
 
 def plain(found: Any) -> Any:
-    """An object as clients read it."""
+    """Return a value as a client sees it after decoding the JSON."""
     return msgspec.json.decode(msgspec.json.encode(found))

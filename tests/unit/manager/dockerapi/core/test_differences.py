@@ -1,11 +1,11 @@
-"""The table of accepted differences in docs/docker-api.md, which the swarm suite goes by."""
+"""Tests for the table of accepted differences in docs/docker-api.md, used by the swarm suite."""
 
 from __future__ import annotations
 
 from tests.swarm.accepted import accepted
 
 
-def test_the_table_accepts_what_it_names_and_no_more() -> None:
+def test_table_accepts_only_listed_differences() -> None:
     rows = accepted()
 
     def is_accepted(call: str, place: str) -> bool:

@@ -1,4 +1,4 @@
-"""Errors in Docker's form."""
+"""Tests for converting errors to Docker's format."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Changes of the database as Docker's events."""
+"""Tests for converting store changes to Docker events."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from tests.unit.manager.dockerapi.core.cluster import SmallCluster, running, spe
 
 
 class Watched(SmallCluster):
-    """A cluster that keeps the changes of its database."""
+    """A cluster that records the changes to its store."""
 
     def __init__(self) -> None:
         self.changes: list[Change] = []
@@ -41,8 +41,8 @@ class Watched(SmallCluster):
 
     def events(self, filters: str = "") -> list[tuple[str, str, dict[str, str]]]:
         changes, self.changes = self.changes, []
-        found = EventFeed(parse_filters(filters)).convert(changes)
-        return [(each["Type"], each["Action"], each["Actor"]["Attributes"]) for each in found]
+        events = EventFeed(parse_filters(filters)).convert(changes)
+        return [(event["Type"], event["Action"], event["Actor"]["Attributes"]) for event in events]
 
 
 @pytest.fixture
@@ -50,7 +50,7 @@ def cluster() -> Watched:
     return Watched()
 
 
-def test_life_of_a_service(cluster: Watched) -> None:
+def test_service_lifecycle_events(cluster: Watched) -> None:
     cluster.create(service_spec("ev"))
     assert cluster.events() == [("service", "create", {"name": "ev"})]
     cluster.update(service_spec("ev", replicas=3))
@@ -60,7 +60,7 @@ def test_life_of_a_service(cluster: Watched) -> None:
     forced = replace(service_spec("ev").task, force_update=1)
     cluster.update(replace(service_spec("ev", replicas=3), task=forced))
     assert cluster.events()[0][2] == {"name": "ev", "updatestate.new": "updating"}
-    # Its tasks stop; for Docker's clients it is gone.
+    # Its tasks are still stopping, but Docker clients already see it as removed.
     cluster.remove(remove_service, "ev")
     assert ("service", "remove", {"name": "ev"}) in cluster.events()
     cluster.do(lambda tx: tx.remove(type(cluster.service("ev")), cluster.service("ev").id))
@@ -93,14 +93,14 @@ def test_containers(cluster: Watched) -> None:
     cluster.change(task, status=replace(task.status, state=TaskState.FAILED, exit_code=3))
     cluster.do(lambda tx: tx.remove(Task, "t3"))
     changes = tuple(cluster.changes)
-    found = cluster.events(
+    events = cluster.events(
         '{"type": ["container"], "label": ["com.docker.swarm.service.name=web"]}'
     )
-    assert [action for _, action, _ in found] == ["start", "die", "destroy"]
-    assert found[1][2]["exitCode"] == "3"
-    # They are recognized by the id that lists have.
-    [shown, *_] = EventFeed({}).convert(changes)
-    assert shown["Actor"]["ID"] == container_id(task)
+    assert [action for _, action, _ in events] == ["start", "die", "destroy"]
+    assert events[1][2]["exitCode"] == "3"
+    # Events use the same container ID as the container list.
+    [event, *_] = EventFeed({}).convert(changes)
+    assert event["Actor"]["ID"] == container_id(task)
 
 
 @pytest.mark.parametrize(
@@ -127,15 +127,15 @@ def test_unknown_filter() -> None:
         EventFeed({"bogus": ("x",)})
 
 
-def test_time_of_events(cluster: Watched) -> None:
+def test_event_timestamps(cluster: Watched) -> None:
     cluster.change(cluster.tables.get(Node, "n1"), state=NodeState.DOWN)
-    at = cluster.database.wall_ns
+    at_ns = cluster.database.wall_ns
     cluster.do(lambda tx: tx.remove(Secret, "sec"))
-    # The second commit has no row with a time.
-    assert [each["timeNano"] for each in EventFeed({}).convert(cluster.changes)] == [at, at]
-    assert len(list(EventFeed({}).replay(cluster.changes, at, at))) == 2
-    assert not list(EventFeed({}).replay(cluster.changes, at + 1))
-    assert not list(EventFeed({}).replay(cluster.changes, 0, at - 1))
+    # The second commit has no row with a timestamp.
+    assert [event["timeNano"] for event in EventFeed({}).convert(cluster.changes)] == [at_ns, at_ns]
+    assert len(list(EventFeed({}).replay(cluster.changes, at_ns, at_ns))) == 2
+    assert not list(EventFeed({}).replay(cluster.changes, at_ns + 1))
+    assert not list(EventFeed({}).replay(cluster.changes, 0, at_ns - 1))
 
 
 def test_parse_time() -> None:

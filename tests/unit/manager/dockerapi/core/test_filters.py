@@ -1,4 +1,4 @@
-"""Filters and names in paths, as dockerd reads them."""
+"""Tests for parsing filters and resolving names in paths the way dockerd does."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def test_malformed_filters(text: str) -> None:
         (Service, '{"label": ["tier=front", "x"]}', []),
         (Service, '{"mode": ["global"]}', ["each"]),
         (Service, '{"runtime": ["plugin"]}', []),
-        # From an Ansible module, which wants an empty list.
+        # An Ansible module sends this and expects an empty list.
         (Config, """{"id": ["{'ID': 'cfg'}"]}""", []),
         (Config, '{"id": ["cf"]}', ["motd"]),
         (Secret, '{"name": ["k"], "id": ["cfg"]}', []),
@@ -74,7 +74,7 @@ def test_malformed_filters(text: str) -> None:
         (Node, '{"membership": ["pending"]}', []),
         (Node, '{"name": ["n"], "id": ["n1"]}', ["n1"]),
         (Task, '{"service": ["web"]}', ["t1", "t2"]),
-        # Once by its name, and once by its id.
+        # The same service by name and by ID.
         (Task, '{"service": ["web", "id1"]}', ["t1", "t2"]),
         (Task, '{"service": ["each"]}', []),
         (Task, '{"node": ["n1"], "service": ["web"]}', ["t1", "t2"]),
@@ -92,7 +92,7 @@ def test_select(cluster: SmallCluster, kind: type[Object], text: str, found: lis
     assert ids(cluster, kind, text) == found
 
 
-def test_tasks_that_are_up_to_date(cluster: SmallCluster) -> None:
+def test_up_to_date_filter(cluster: SmallCluster) -> None:
     assert ids(cluster, Task, '{"_up-to-date": {"true": true}}') == ["t1", "t2"]
     cluster.update(replace(spec(), task=replace(spec().task, force_update=1)))
     cluster.change(cluster.task("t2"), revision=2)
@@ -123,8 +123,8 @@ def test_tasks_of_a_missing_service(cluster: SmallCluster) -> None:
     assert caught.value.code is Code.NOT_FOUND
 
 
-def test_tasks_of_a_service_are_found_by_the_index(cluster: SmallCluster) -> None:
-    """A proxy asks for the tasks of each service, one after the other."""
+def test_service_filter_uses_task_index(cluster: SmallCluster) -> None:
+    """Reverse proxies list the tasks of every service, one service at a time."""
 
     class NoWalk(Tables):
         def all(self, kind: Any) -> Any:
@@ -150,18 +150,18 @@ def test_resolve(cluster: SmallCluster) -> None:
             resolve(cluster.tables, kind, "x")
 
 
-def test_what_is_being_removed_is_gone(cluster: SmallCluster) -> None:
+def test_service_being_removed_is_hidden(cluster: SmallCluster) -> None:
     cluster.change(cluster.service(), is_removing=True)
     assert ids(cluster, Service, '{"name": ["web"]}') == ["website"]
     with pytest.raises(CallError, match="not found"):
         resolve(cluster.tables, Service, "web")
-    # Its tasks still stop, and `docker stack rm` waits for them.
+    # Its tasks are still stopping, and `docker stack rm` waits for them.
     assert ids(cluster, Task, '{"label": ["tier=front"]}') == ["t1", "t2"]
     assert cluster.task().node_id == NodeId("n1")
 
 
-def test_ended_tasks_of_a_removed_service_are_gone(cluster: SmallCluster) -> None:
-    """`docker stack rm --detach=false` waits forever once it has seen one."""
+def test_stopped_tasks_of_removed_service_are_hidden(cluster: SmallCluster) -> None:
+    """`docker stack rm --detach=false` waits forever once it has seen such a task."""
     task = cluster.task()
     cluster.change(task, status=replace(task.status, state=TaskState.SHUTDOWN))
     assert ids(cluster, Task, '{"label": ["tier=front"]}') == ["t1", "t2"]

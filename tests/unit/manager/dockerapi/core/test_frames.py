@@ -1,4 +1,4 @@
-"""Output of tasks as Docker's streams."""
+"""Tests for encoding task logs in Docker's stream format."""
 
 from __future__ import annotations
 
@@ -27,9 +27,9 @@ def test_frames() -> None:
     assert chunk(form=LogFormat(until_ns=1_500_000_000)) == frame(b"hello\n")
 
 
-def test_times_and_details() -> None:
-    found = chunk(form=LogFormat(timestamps=True, details=True, is_raw=True))
-    first = found.splitlines()[0].decode()
+def test_timestamps_and_details() -> None:
+    data = chunk(form=LogFormat(timestamps=True, details=True, is_raw=True))
+    first = data.splitlines()[0].decode()
     service_id = SmallCluster().service().id
     assert first == (
         "1970-01-01T00:00:01.500000000Z com.docker.swarm.node.id=n1,"
@@ -37,13 +37,13 @@ def test_times_and_details() -> None:
     )
 
 
-def test_lines_of_forgotten_tasks_are_left_out_where_clients_look_them_up() -> None:
+def test_lines_of_deleted_tasks_are_omitted_with_details() -> None:
     event = LogEvent(task_id=TaskId("gone"), lines=LINES)
     assert chunk(event, LogFormat(details=True)) == b""
     assert chunk(event)
 
 
-def test_problem() -> None:
+def test_problem_is_written_to_stderr() -> None:
     event = LogEvent(task_id=TaskId("t1"), problem="node n1 doesn't answer")
     assert chunk(event) == frame(b"skep: node n1 doesn't answer\n", is_error=True)
     with_time = chunk(event, LogFormat(timestamps=True, is_raw=True))

@@ -1,4 +1,4 @@
-"""The images that Docker's clients see."""
+"""Tests for the images that Docker clients see."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ DIGEST = f"sha256:{'ab' * 32}"
 
 
 def cluster(image: str, digest: str = "", engine: str = "docker") -> SmallCluster:
-    """One whose service "web" has this image."""
-    of, wanted = SmallCluster(), spec()
-    run = replace(wanted.task.run, image=image, image_digest=digest)
-    wanted = replace(wanted, task=replace(wanted.task, engine=engine, run=run))
-    row = of.update(wanted)
+    """Return a cluster in which the service "web" uses the given image."""
+    result, web = SmallCluster(), spec()
+    run = replace(web.task.run, image=image, image_digest=digest)
+    web = replace(web, task=replace(web.task, engine=engine, run=run))
+    row = result.update(web)
     for id_ in ("t1", "t2"):
-        of.change(of.task(id_), revision=row.revision)
-    return of
+        result.change(result.task(id_), revision=row.revision)
+    return result
 
 
 @pytest.mark.parametrize(
@@ -41,42 +41,49 @@ def cluster(image: str, digest: str = "", engine: str = "docker") -> SmallCluste
         ),
     ],
 )
-def test_a_containers_image_is_found(
+def test_image_of_container_can_be_inspected(
     image: str, digest: str, tags: list[str], digests: list[str]
 ) -> None:
-    """docker-py and glances look it up for each container, by the id in its details."""
-    of = cluster(image, digest)
-    container: Any = container_object(of.tables, of.task())
+    """docker-py and glances look up each container's image by the ID in its details."""
+    store = cluster(image, digest)
+    container: Any = container_object(store.tables, store.task())
     id_ = container["Image"]
     for ref in (id_, id_.split(":")[1], id_.split(":")[1][:12], *tags, *digests, image):
-        found = image_object(of.tables, ref)
-        assert (found["Id"], found["RepoTags"], found["RepoDigests"]) == (id_, tags, digests), ref
-        # python-on-whales refuses an image without a time.
-        assert datetime.fromisoformat(found["Created"])
-    (listed,) = image_list(of.tables, {})
+        inspected = image_object(store.tables, ref)
+        assert (inspected["Id"], inspected["RepoTags"], inspected["RepoDigests"]) == (
+            id_,
+            tags,
+            digests,
+        ), ref
+        # python-on-whales rejects an image without a creation time.
+        assert datetime.fromisoformat(inspected["Created"])
+    (listed,) = image_list(store.tables, {})
     assert (listed["Id"], listed["RepoTags"], listed["Containers"]) == (id_, tags, 2)
-    assert info_object(of.tables, FACTS)["Images"] == 1
-    assert image_list(of.tables, {"reference": ("other*",)}) == []
+    assert info_object(store.tables, FACTS)["Images"] == 1
+    assert image_list(store.tables, {"reference": ("other*",)}) == []
 
 
-def test_other_objects_arent_taken_for_images() -> None:
-    """`docker inspect` asks for an image before it asks for a service."""
-    of = cluster("nginx:1.25")
-    short = container_object(of.tables, of.task())["Image"].split(":")[1][:5]
+def test_other_objects_do_not_match_as_images() -> None:
+    """`docker inspect` tries images before services."""
+    store = cluster("nginx:1.25")
+    short = container_object(store.tables, store.task())["Image"].split(":")[1][:5]
     for ref in ("web", "nginx", "nginx:1.2", short, ""):
         with pytest.raises(CallError, match="No such image"):
-            image_object(of.tables, ref)
+            image_object(store.tables, ref)
     with pytest.raises(
         Rejected, match="invalid filter 'since'; supported filters: dangling, reference"
     ):
-        image_list(of.tables, {"since": ("x",)})
+        image_list(store.tables, {"since": ("x",)})
 
 
 @pytest.mark.parametrize("digest", ["", DIGEST])
-def test_a_task_without_a_container_may_have_any_image(digest: str) -> None:
-    """It is only a name there, and must not keep the other images from being shown."""
-    of = cluster("The Shop", digest, "process")
-    container: Any = container_object(of.tables, of.task())
-    (listed,) = image_list(of.tables, {})
+def test_process_task_can_have_any_image_name(digest: str) -> None:
+    """For a process, the image is only a name. It must not break the listing of other images."""
+    store = cluster("The Shop", digest, "process")
+    container: Any = container_object(store.tables, store.task())
+    (listed,) = image_list(store.tables, {})
     assert (listed["Id"], listed["RepoTags"]) == (container["Image"], ["The Shop"])
-    assert image_object(of.tables, "The Shop")["Id"] == image_object(of.tables, listed["Id"])["Id"]
+    assert (
+        image_object(store.tables, "The Shop")["Id"]
+        == image_object(store.tables, listed["Id"])["Id"]
+    )

@@ -1,4 +1,4 @@
-"""Rows as Docker's objects, and how long an object stays the same."""
+"""Tests for converting rows to Docker objects, and for the cache keys of those objects."""
 
 from __future__ import annotations
 
@@ -40,40 +40,40 @@ def cluster() -> SmallCluster:
 
 
 def test_service(cluster: SmallCluster) -> None:
-    found = plain(service_object(cluster.tables, cluster.service()))
-    assert found["Spec"]["TaskTemplate"]["Networks"] == [{"Target": "id-front", "Aliases": ["www"]}]
-    assert found["Spec"]["TaskTemplate"]["ContainerSpec"]["Image"]
-    assert found["Spec"]["Mode"] == {"Replicated": {"Replicas": 2}}
-    assert found["Spec"]["Labels"] == {"tier": "front"}
-    assert found["Endpoint"]["VirtualIPs"] == [{"NetworkID": "id-front", "Addr": "10.0.1.2/24"}]
-    assert [port["PublishedPort"] for port in found["Endpoint"]["Ports"]] == [8080, 8081]
-    assert found["CreatedAt"].startswith("1970-01-01T00:00:00.")
-    assert found["CreatedAt"][-1] == "Z"
-    assert "PreviousSpec" not in found
-    assert "UpdateStatus" not in found
+    obj = plain(service_object(cluster.tables, cluster.service()))
+    assert obj["Spec"]["TaskTemplate"]["Networks"] == [{"Target": "id-front", "Aliases": ["www"]}]
+    assert obj["Spec"]["TaskTemplate"]["ContainerSpec"]["Image"]
+    assert obj["Spec"]["Mode"] == {"Replicated": {"Replicas": 2}}
+    assert obj["Spec"]["Labels"] == {"tier": "front"}
+    assert obj["Endpoint"]["VirtualIPs"] == [{"NetworkID": "id-front", "Addr": "10.0.1.2/24"}]
+    assert [port["PublishedPort"] for port in obj["Endpoint"]["Ports"]] == [8080, 8081]
+    assert obj["CreatedAt"].startswith("1970-01-01T00:00:00.")
+    assert obj["CreatedAt"][-1] == "Z"
+    assert "PreviousSpec" not in obj
+    assert "UpdateStatus" not in obj
 
 
-def test_virtual_addresses_of_the_relay_plane_are_left_out() -> None:
+def test_virtual_ips_are_omitted_in_relay_plane() -> None:
     cluster = SmallCluster(plane="relay")
     assert "VirtualIPs" not in plain(service_object(cluster.tables, cluster.service()))["Endpoint"]
 
 
 def test_service_without_virtual_address(cluster: SmallCluster) -> None:
     cluster.update(spec(endpoint_mode=EndpointMode.DNSRR, ports=()))
-    found = plain(service_object(cluster.tables, cluster.service()))
-    assert "VirtualIPs" not in found["Endpoint"]
-    assert found["Spec"]["EndpointSpec"]["Mode"] == "dnsrr"
+    obj = plain(service_object(cluster.tables, cluster.service()))
+    assert "VirtualIPs" not in obj["Endpoint"]
+    assert obj["Spec"]["EndpointSpec"]["Mode"] == "dnsrr"
 
 
 def test_updated_service_has_its_previous_spec(cluster: SmallCluster) -> None:
     cluster.update(replace(spec(), task=replace(spec().task, force_update=1)))
-    found = plain(service_object(cluster.tables, cluster.service()))
-    assert found["PreviousSpec"]["TaskTemplate"]["ForceUpdate"] == 0
-    assert found["Spec"]["TaskTemplate"]["ForceUpdate"] == 1
-    assert found["UpdateStatus"]["State"] == "updating"
+    obj = plain(service_object(cluster.tables, cluster.service()))
+    assert obj["PreviousSpec"]["TaskTemplate"]["ForceUpdate"] == 0
+    assert obj["Spec"]["TaskTemplate"]["ForceUpdate"] == 1
+    assert obj["UpdateStatus"]["State"] == "updating"
 
 
-def test_result_of_an_update_is_shown_until_the_next_change(cluster: SmallCluster) -> None:
+def test_update_status_is_shown_until_next_change(cluster: SmallCluster) -> None:
     cluster.update(replace(spec(), task=replace(spec().task, force_update=1)))
     service = cluster.service()
     assert service.update is not None
@@ -81,16 +81,16 @@ def test_result_of_an_update_is_shown_until_the_next_change(cluster: SmallCluste
         service.update, state=UpdateState.ROLLBACK_COMPLETED, finished_at_ns=service.updated_at_ns
     )
     cluster.change(service, update=done)
-    found = plain(service_object(cluster.tables, cluster.service()))
-    assert found["UpdateStatus"]["State"] == "rollback_completed"
+    obj = plain(service_object(cluster.tables, cluster.service()))
+    assert obj["UpdateStatus"]["State"] == "rollback_completed"
     cluster.update(replace(cluster.service().spec, replicas=3))
     assert "UpdateStatus" not in plain(service_object(cluster.tables, cluster.service()))
-    # One that is paused still waits for its operator.
+    # A paused update still needs the operator's attention.
     cluster.change(cluster.service(), update=replace(done, state=UpdateState.PAUSED))
     assert "UpdateStatus" in plain(service_object(cluster.tables, cluster.service()))
 
 
-def test_index_of_a_service_moves_with_its_spec_alone(cluster: SmallCluster) -> None:
+def test_service_version_changes_only_with_spec(cluster: SmallCluster) -> None:
     before = spec_index(cluster.tables, cluster.service())
     cluster.change(cluster.service(), image_problem="no answer")
     assert spec_index(cluster.tables, cluster.service()) == before
@@ -98,11 +98,11 @@ def test_index_of_a_service_moves_with_its_spec_alone(cluster: SmallCluster) -> 
     assert spec_index(cluster.tables, cluster.service()) > before
 
 
-def test_status_of_a_service(cluster: SmallCluster) -> None:
+def test_service_status(cluster: SmallCluster) -> None:
     status = cluster.task().status
     cluster.change(cluster.task(), status=replace(status, is_healthy=False))
-    found = service_status(cluster.tables, cluster.service())
-    assert found == {"RunningTasks": 1, "DesiredTasks": 2, "CompletedTasks": 0}
+    counts = service_status(cluster.tables, cluster.service())
+    assert counts == {"RunningTasks": 1, "DesiredTasks": 2, "CompletedTasks": 0}
 
 
 def test_job(cluster: SmallCluster) -> None:
@@ -110,45 +110,48 @@ def test_job(cluster: SmallCluster) -> None:
     job = cluster.service("sum")
     row = task("j1", TaskState.COMPLETE, service_id=job.id, slot=0, run=1)
     cluster.do(lambda tx: tx.create(row))
-    found = plain(service_object(cluster.tables, job))
-    assert found["JobStatus"]["JobIteration"] == {"Index": 1}
-    assert found["Spec"]["Mode"]["ReplicatedJob"]["TotalCompletions"] == 3
-    shown = plain(task_object(cluster.tables, cluster.task("j1")))
-    assert shown["JobIteration"] == {"Index": 1}
-    assert shown["DesiredState"] == "complete"
-    assert "Slot" not in shown
+    obj = plain(service_object(cluster.tables, job))
+    assert obj["JobStatus"]["JobIteration"] == {"Index": 1}
+    assert obj["Spec"]["Mode"]["ReplicatedJob"]["TotalCompletions"] == 3
+    task_obj = plain(task_object(cluster.tables, cluster.task("j1")))
+    assert task_obj["JobIteration"] == {"Index": 1}
+    assert task_obj["DesiredState"] == "complete"
+    assert "Slot" not in task_obj
     counts = service_status(cluster.tables, job)
     assert counts == {"RunningTasks": 0, "DesiredTasks": 3, "CompletedTasks": 1}
     assert job.job is not None
-    over = replace(job.job.runs[-1], state=RunState.COMPLETE, completed=3)
-    ended = replace(job, job=JobStatus(runs=(over,)))
-    assert service_status(cluster.tables, ended)["CompletedTasks"] == 3
+    completed_run = replace(job.job.runs[-1], state=RunState.COMPLETE, completed=3)
+    completed_job = replace(job, job=JobStatus(runs=(completed_run,)))
+    assert service_status(cluster.tables, completed_job)["CompletedTasks"] == 3
 
 
-def test_job_that_waits_for_its_time_has_no_iteration(cluster: SmallCluster) -> None:
+def test_scheduled_job_has_no_iteration_before_first_run(cluster: SmallCluster) -> None:
     schedule = Schedule(cron="0 3 * * *")
     cluster.create(service_spec("night", mode=ServiceMode.REPLICATED_JOB, schedule=schedule))
-    found = plain(service_object(cluster.tables, cluster.service("night")))
-    assert found["JobStatus"] == {"JobIteration": {}}
+    obj = plain(service_object(cluster.tables, cluster.service("night")))
+    assert obj["JobStatus"] == {"JobIteration": {}}
 
 
 def test_task(cluster: SmallCluster) -> None:
-    found = plain(task_object(cluster.tables, cluster.task()))
-    assert (found["Slot"], found["NodeID"], found["DesiredState"]) == (1, "n1", "running")
-    assert found["Status"]["State"] == "running"
-    assert found["Status"]["PortStatus"]["Ports"][0]["PublishedPort"] == 8081
-    assert found["Status"]["ContainerStatus"]["PID"] == 77
-    networks = {each["Network"]["ID"]: each["Addresses"] for each in found["NetworksAttachments"]}
+    obj = plain(task_object(cluster.tables, cluster.task()))
+    assert (obj["Slot"], obj["NodeID"], obj["DesiredState"]) == (1, "n1", "running")
+    assert obj["Status"]["State"] == "running"
+    assert obj["Status"]["PortStatus"]["Ports"][0]["PublishedPort"] == 8081
+    assert obj["Status"]["ContainerStatus"]["PID"] == 77
+    networks = {
+        attachment["Network"]["ID"]: attachment["Addresses"]
+        for attachment in obj["NetworksAttachments"]
+    }
     assert networks == {"id-front": ["10.0.1.3/24"], "id-ingress": ["10.255.0.3/16"]}
 
 
-def test_task_of_the_relay_plane_has_its_loopback_address() -> None:
+def test_task_in_relay_plane_has_loopback_address() -> None:
     cluster = SmallCluster(plane="relay")
-    found = plain(task_object(cluster.tables, cluster.task()))["NetworksAttachments"][0]
-    assert found["Addresses"] == ["127.1.16.3/8"]
+    attachment = plain(task_object(cluster.tables, cluster.task()))["NetworksAttachments"][0]
+    assert attachment["Addresses"] == ["127.1.16.3/8"]
 
 
-def test_task_has_the_spec_that_it_runs(cluster: SmallCluster) -> None:
+def test_task_shows_spec_of_its_own_revision(cluster: SmallCluster) -> None:
     cluster.update(replace(spec(), task=replace(spec().task, force_update=1)))
     assert plain(task_object(cluster.tables, cluster.task()))["Spec"]["ForceUpdate"] == 0
 
@@ -161,39 +164,39 @@ def test_task_has_the_spec_that_it_runs(cluster: SmallCluster) -> None:
         ({"status": {"state": TaskState.FAILED}, "lost_at_ns": 7}, "failed"),
     ],
 )
-def test_state_of_a_task(cluster: SmallCluster, changes: dict[str, Any], state: str) -> None:
+def test_task_state(cluster: SmallCluster, changes: dict[str, Any], state: str) -> None:
     row = cluster.task()
     status = replace(row.status, **changes.pop("status", {}))
-    found = plain(task_object(cluster.tables, replace(row, status=status, **changes)))
-    assert found["Status"]["State"] == state
+    obj = plain(task_object(cluster.tables, replace(row, status=status, **changes)))
+    assert obj["Status"]["State"] == state
 
 
-def test_waiting_task(cluster: SmallCluster) -> None:
+def test_pending_task(cluster: SmallCluster) -> None:
     row = task("t9", TaskState.PENDING, DesiredState.READY, service_id=cluster.service().id)
     row = replace(row, status=replace(row.status, error="no suitable node"), slot=4)
-    found = plain(task_object(cluster.tables, row))
-    assert "NodeID" not in found
-    assert "NetworksAttachments" not in found
-    assert found["Status"]["Err"] == "no suitable node"
-    assert found["DesiredState"] == "ready"
+    obj = plain(task_object(cluster.tables, row))
+    assert "NodeID" not in obj
+    assert "NetworksAttachments" not in obj
+    assert obj["Status"]["Err"] == "no suitable node"
+    assert obj["DesiredState"] == "ready"
 
 
 def test_task_of_a_global_service_has_no_slot(cluster: SmallCluster) -> None:
     row = replace(cluster.task(), pinned_node_id=NodeId("n1"))
     assert "Slot" not in plain(task_object(cluster.tables, row))
-    # The `docker` command waits for the nodes of the first tasks that it sees.
+    # The Docker CLI waits for the nodes of the first tasks that it sees.
     waiting = replace(row, node_id=None)
     assert plain(task_object(cluster.tables, waiting))["NodeID"] == "n1"
 
 
 def test_task_outlives_its_service(cluster: SmallCluster) -> None:
-    found = plain(task_object(cluster.tables, task("t9", service_id="gone")))
-    assert found["Spec"]["ContainerSpec"]["Image"]
+    obj = plain(task_object(cluster.tables, task("t9", service_id="gone")))
+    assert obj["Spec"]["ContainerSpec"]["Image"]
 
 
 def test_nodes(cluster: SmallCluster) -> None:
     nodes = {row.name: node_object(cluster.tables, row, FACTS) for row in cluster.tables.all(Node)}
-    assert [name for name, each in nodes.items() if "ManagerStatus" in each] == ["m1", "m2"]
+    assert [name for name, obj in nodes.items() if "ManagerStatus" in obj] == ["m1", "m2"]
     assert nodes["m2"]["ManagerStatus"] == {
         "Leader": True,
         "Reachability": "reachable",
@@ -201,7 +204,7 @@ def test_nodes(cluster: SmallCluster) -> None:
     }
     assert "Leader" not in nodes["m1"]["ManagerStatus"]
     assert nodes["m1"]["Status"] == {"State": "ready", "Addr": "10.9.0.1"}
-    # It takes no tasks.
+    # This manager runs no tasks.
     assert nodes["m1"]["Spec"]["Availability"] == "drain"
     assert nodes["m1"]["Description"]["Engine"]["EngineVersion"] == "skep 1.2.3"
     assert nodes["n1"]["Spec"] == {
@@ -233,7 +236,7 @@ def test_root_certificate(cluster: SmallCluster) -> None:
     assert node_object(cluster.tables, node, FACTS)["Description"]["TLSInfo"] == info
 
 
-def test_index_of_a_node_moves_with_what_operators_set(cluster: SmallCluster) -> None:
+def test_node_version_changes_only_with_operator_settings(cluster: SmallCluster) -> None:
     def index() -> int:
         row = cluster.tables.get(Node, "n1")
         assert row is not None
@@ -243,42 +246,42 @@ def test_index_of_a_node_moves_with_what_operators_set(cluster: SmallCluster) ->
     cluster.change(cluster.tables.get(Node, "n1"), state=NodeState.DOWN, message="silent")
     assert index() == before < 1 << 53
     cluster.change(cluster.tables.get(Node, "n1"), labels=pairs({"zone": "b"}))
-    relabelled = index()
+    relabeled = index()
     cluster.change(cluster.tables.get(Node, "n1"), availability=Availability.PAUSE)
-    assert len({before, relabelled, index()}) == 3
+    assert len({before, relabeled, index()}) == 3
 
 
-def test_removed_node_is_known_while_tasks_name_it(cluster: SmallCluster) -> None:
+def test_removed_node_is_shown_while_tasks_reference_it(cluster: SmallCluster) -> None:
     cluster.do(lambda tx: tx.remove(Node, "n1"))
-    found = removed_node_object(cluster.tables, "n1")
-    assert found is not None
-    assert found["Status"]["State"] == "down"
+    obj = removed_node_object(cluster.tables, "n1")
+    assert obj is not None
+    assert obj["Status"]["State"] == "down"
     assert removed_node_object(cluster.tables, "n7") is None
 
 
 def test_network(cluster: SmallCluster) -> None:
     row = cluster.tables.get(Network, "id-front")
     assert row is not None
-    found = network_object(cluster.tables, row, verbose=True)
-    assert found["IPAM"]["Config"] == [{"Subnet": "10.0.1.0/24", "Gateway": "10.0.1.1"}]
-    web = found["Services"]["web"]
+    obj = network_object(cluster.tables, row, verbose=True)
+    assert obj["IPAM"]["Config"] == [{"Subnet": "10.0.1.0/24", "Gateway": "10.0.1.1"}]
+    web = obj["Services"]["web"]
     assert web["VIP"] == "10.0.1.2"
-    assert [each["EndpointIP"] for each in web["Tasks"]] == ["10.0.1.3", "10.0.1.4"]
-    assert found["Peers"] == [{"Name": "n1", "IP": "10.9.0.9"}]
+    assert [endpoint["EndpointIP"] for endpoint in web["Tasks"]] == ["10.0.1.3", "10.0.1.4"]
+    assert obj["Peers"] == [{"Name": "n1", "IP": "10.9.0.9"}]
     assert "Services" not in network_object(cluster.tables, row)
 
 
-def test_a_network_that_has_grown_has_several_ranges(cluster: SmallCluster) -> None:
+def test_expanded_network_has_multiple_subnets(cluster: SmallCluster) -> None:
     row = cluster.tables.get(Network, "id-front")
     assert row is not None
-    grown = replace(row, more_subnets=("10.0.16.0/20",))
-    found = network_object(cluster.tables, grown)
-    assert [each["Subnet"] for each in found["IPAM"]["Config"]] == ["10.0.1.0/24", "10.0.16.0/20"]
-    assert with_prefix_length("10.0.1.3", grown) == "10.0.1.3/24"
-    assert with_prefix_length("10.0.17.3", grown) == "10.0.17.3/20"
+    expanded = replace(row, more_subnets=("10.0.16.0/20",))
+    obj = network_object(cluster.tables, expanded)
+    assert [config["Subnet"] for config in obj["IPAM"]["Config"]] == ["10.0.1.0/24", "10.0.16.0/20"]
+    assert with_prefix_length("10.0.1.3", expanded) == "10.0.1.3/24"
+    assert with_prefix_length("10.0.17.3", expanded) == "10.0.17.3/20"
 
 
-def test_config_has_its_content_and_a_secret_has_none(cluster: SmallCluster) -> None:
+def test_config_includes_data_and_secret_does_not(cluster: SmallCluster) -> None:
     config, secret = cluster.tables.get(Config, "cfg"), cluster.tables.get(Secret, "sec")
     assert config is not None
     assert secret is not None
@@ -286,17 +289,17 @@ def test_config_has_its_content_and_a_secret_has_none(cluster: SmallCluster) -> 
     assert config_or_secret_object(secret)["Spec"] == {"Name": "key", "Labels": {}}
 
 
-def test_rows_of_a_stack_have_dockers_label(cluster: SmallCluster) -> None:
+def test_stack_objects_have_docker_stack_label(cluster: SmallCluster) -> None:
     cluster.deploy(service_spec("shop_web"))
-    found = plain(service_object(cluster.tables, cluster.service("shop_web")))
-    assert found["Spec"]["Labels"] == {"com.docker.stack.namespace": "shop"}
+    obj = plain(service_object(cluster.tables, cluster.service("shop_web")))
+    assert obj["Spec"]["Labels"] == {"com.docker.stack.namespace": "shop"}
 
 
 def test_cluster_and_info(cluster: SmallCluster) -> None:
     tokens = {"Worker": "w", "Manager": "m"}
-    found = swarm_object(cluster.tables, FACTS, tokens)
-    assert found["JoinTokens"] == tokens
-    assert found["Spec"]["EncryptionConfig"] == {"AutoLockManagers": False}
+    obj = swarm_object(cluster.tables, FACTS, tokens)
+    assert obj["JoinTokens"] == tokens
+    assert obj["Spec"]["EncryptionConfig"] == {"AutoLockManagers": False}
     swarm = info_object(cluster.tables, FACTS)["Swarm"]
     assert (swarm["Nodes"], swarm["Managers"], swarm["NodeID"]) == (4, 2, "m1")
     assert "JoinTokens" not in swarm["Cluster"]
@@ -307,16 +310,16 @@ def test_cluster_and_info(cluster: SmallCluster) -> None:
 
 
 def test_info_counts_the_containers_that_ps_lists(cluster: SmallCluster) -> None:
-    ended = replace(cluster.task("t2").status, state=TaskState.FAILED)
-    cluster.change(cluster.task("t2"), status=ended)
-    found = info_object(cluster.tables, Facts(node_id="m1", kernel="6.1.0"))
+    failed = replace(cluster.task("t2").status, state=TaskState.FAILED)
+    cluster.change(cluster.task("t2"), status=failed)
+    info = info_object(cluster.tables, Facts(node_id="m1", kernel="6.1.0"))
     counts = ("Containers", "ContainersRunning", "ContainersPaused", "ContainersStopped")
-    assert [found[name] for name in counts] == [2, 1, 0, 1]
-    assert found["DriverStatus"] == found["SecurityOptions"] == found["Swarm"]["Warnings"] == []
-    assert found["KernelVersion"] == "6.1.0"
+    assert [info[name] for name in counts] == [2, 1, 0, 1]
+    assert info["DriverStatus"] == info["SecurityOptions"] == info["Swarm"]["Warnings"] == []
+    assert info["KernelVersion"] == "6.1.0"
 
 
-# --------------------------------------------------------------------- how long an object is kept
+# --------------------------------------------------------------------------------- cache keys
 
 
 CHANGES: dict[str, Any] = {
@@ -341,19 +344,19 @@ CHANGES: dict[str, Any] = {
 
 @pytest.mark.parametrize("change", list(CHANGES))
 def test_equal_keys_mean_equal_objects(cluster: SmallCluster, change: str) -> None:
-    def seen() -> dict[tuple[str, str], tuple[Any, bytes]]:
+    def snapshot() -> dict[tuple[str, str], tuple[Any, bytes]]:
         return {
             (KINDS[kind], row.id): (
-                form.key(cluster.tables, row),
-                msgspec.json.encode(form.to_object(cluster.tables, row)),
+                converter.key(cluster.tables, row),
+                msgspec.json.encode(converter.to_object(cluster.tables, row)),
             )
-            for kind, form in FORMS.items()
+            for kind, converter in FORMS.items()
             for row in cluster.tables.all(kind)
         }
 
-    before = seen()
+    before = snapshot()
     CHANGES[change](cluster)
-    after = seen()
+    after = snapshot()
     stale = [id_ for id_ in before.keys() & after.keys() if _is_stale(before[id_], after[id_])]
     assert not stale
     assert before != after
@@ -363,5 +366,5 @@ def _is_stale(before: tuple[Any, bytes], after: tuple[Any, bytes]) -> bool:
     return before[0] == after[0] and before[1] != after[1]
 
 
-def test_every_kind_has_a_form() -> None:
+def test_every_kind_has_a_converter() -> None:
     assert set(FORMS) == {Service, Task, Node, Network, Config, Secret, Volume}

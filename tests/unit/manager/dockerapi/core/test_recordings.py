@@ -1,4 +1,4 @@
-"""Objects have what a real Swarm's have, by recorded answers of dockerd.
+"""Tests that Skep's objects have the same fields as recorded responses from a real Swarm.
 
 The recordings are not part of the repository.
 """
@@ -23,8 +23,8 @@ from skep.manager.dockerapi.core.tasks import task_object
 from tests.unit.manager.dockerapi.core.cluster import FACTS, SmallCluster, plain, spec
 
 FOLDER = Path(__file__).parents[6] / "shared" / "reference" / "docker-fixtures"
-# What only a daemon with containers, images and plugins of its own can tell, or what is absent
-# where it says nothing.
+# Keys that only a daemon with its own containers, images and plugins can report, or that are
+# omitted when empty.
 FOREIGN = {
     *("BuildTime", "GitCommit", "GoVersion", "Init", "Isolation", "DNSConfig", "Window", "Monitor"),
     *("Delay", "Expected", "DriverState"),
@@ -34,12 +34,12 @@ FOREIGN = {
 def recorded(name: str, number: int = 2) -> Any:
     path = FOLDER / name / f"{number:02}-response.json"
     if not path.exists():
-        pytest.skip(f"there are no recordings in {FOLDER}")
+        pytest.skip(f"no recordings found in {FOLDER}")
     return json.loads(path.read_text())["body"]
 
 
 def lacking(theirs: Any, ours: Any, path: str = "") -> list[str]:
-    """The keys that a recorded object has and ours hasn't, or with a value of another type."""
+    """Return the keys of a recorded object that are missing from ours or have a different type."""
     if isinstance(theirs, dict):
         if not isinstance(ours, dict):
             return [f"{path}: {type(ours).__name__}"]
@@ -71,21 +71,21 @@ def test_service(cluster: SmallCluster, name: str) -> None:
     cluster.update(replace(spec(), task=replace(spec().task, force_update=1)))
     theirs["Spec"]["TaskTemplate"]["ContainerSpec"] = {"Image": ""}
     theirs.get("PreviousSpec", {"TaskTemplate": {}})["TaskTemplate"]["ContainerSpec"] = {}
-    # Docker's command asks for defaults.
+    # The Docker CLI requests the defaults.
     ours = service_object(cluster.tables, cluster.service(), insert_defaults=True)
     assert lacking(theirs, plain(ours)) == []
 
 
 def test_task(cluster: SmallCluster) -> None:
     tasks = recorded("node-ps-all", 3)
-    theirs = next(each for each in tasks if each["Status"]["PortStatus"])
+    theirs = next(task for task in tasks if task["Status"]["PortStatus"])
     theirs["Spec"] |= {"ContainerSpec": {"Image": ""}, "Resources": {}, "Placement": {}}
     assert lacking(theirs, plain(task_object(cluster.tables, cluster.task()))) == []
 
 
 def test_node(cluster: SmallCluster) -> None:
     theirs = recorded("node-inspect-full")
-    # This cluster has no certificate authority.
+    # This cluster has no CA.
     del theirs["Description"]["TLSInfo"]
     [manager] = [row for row in cluster.tables.all(Node) if row.id == FACTS.leader_id]
     assert lacking(theirs, node_object(cluster.tables, manager, FACTS)) == []
@@ -99,13 +99,13 @@ def test_network(cluster: SmallCluster) -> None:
             assert lacking(theirs, network_object(cluster.tables, row)) == []
 
 
-def test_files(cluster: SmallCluster) -> None:
-    for name, row in (("config", Config), ("secret", Secret)):
+def test_configs_and_secrets(cluster: SmallCluster) -> None:
+    for name, kind in (("config", Config), ("secret", Secret)):
         theirs = recorded(f"{name}-inspect")
         theirs["Spec"]["Labels"] = {}
-        for found in cluster.tables.all(row):
-            shown = objects.converters(lambda: FACTS)[row].to_object(cluster.tables, found)
-            assert lacking(theirs, shown) == []
+        for stored in cluster.tables.all(kind):
+            ours = objects.converters(lambda: FACTS)[kind].to_object(cluster.tables, stored)
+            assert lacking(theirs, ours) == []
 
 
 def test_cluster(cluster: SmallCluster) -> None:
@@ -119,13 +119,13 @@ def test_cluster(cluster: SmallCluster) -> None:
     assert lacking(recorded("version"), version_object(SmallCluster().tables, FACTS)) == []
 
 
-def test_info_has_a_list_where_a_daemon_has_one(cluster: SmallCluster) -> None:
-    """Web pages and scripts go through them."""
+def test_info_has_same_list_fields_as_dockerd(cluster: SmallCluster) -> None:
+    """Dashboards and scripts iterate over these lists."""
     theirs, ours = recorded("info-swarm"), info_object(cluster.tables, FACTS)
     lists = {name for name, value in theirs.items() if isinstance(value, list)}
     assert {name for name in lists if not isinstance(ours.get(name), list)} == set()
 
 
-def test_status_of_services(cluster: SmallCluster) -> None:
+def test_service_status(cluster: SmallCluster) -> None:
     theirs = recorded("service-ls")[0]["ServiceStatus"]
     assert lacking(theirs, service_status(cluster.tables, cluster.service())) == []

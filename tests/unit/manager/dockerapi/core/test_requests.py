@@ -1,4 +1,4 @@
-"""What clients post, as Skep's specs, and what is refused."""
+"""Tests for converting Docker request bodies to Skep specs."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from skep.manager.dockerapi.core.requests import NodeChange, SwarmChange
 from tests.unit.manager.build import service_spec
 from tests.unit.manager.dockerapi.core.cluster import SmallCluster, spec
 
-# As Docker's command line sends it.
+# The body that the Docker CLI sends.
 NETWORK = {
     "Name": "back",
     "Driver": "overlay",
@@ -42,40 +42,40 @@ def network(**changes: Any) -> NetworkSpec:
     return requests.network_spec({**NETWORK, **changes})
 
 
-def test_a_cluster_without_containers_runs_processes() -> None:
+def test_cluster_without_container_engine_runs_processes() -> None:
     container = {"Args": ["a"], "Init": False, "Labels": {"com.docker.stack.namespace": "shop"}}
-    wanted = service_from_docker({"Name": "x", "TaskTemplate": {"ContainerSpec": container}})
+    posted = service_from_docker({"Name": "x", "TaskTemplate": {"ContainerSpec": container}})
     for engine, signal in (("process", "SIGTERM"), ("docker", "")):
         cluster = SmallCluster()
         for node in tuple(cluster.tables.all(Node)):
             cluster.change(node, description=replace(node.description, engines=(engine,)))
-        task = requests.spec_for_new_service(cluster.tables, wanted).task
+        task = requests.spec_for_new_service(cluster.tables, posted).task
         assert (task.engine, task.run.stop_signal) == (engine, signal)
-        # The `docker` command adds these.
+        # The Docker CLI adds these container settings.
         is_bare = task.run.container == ContainerSpec()
         assert is_bare is (engine == "process")
 
 
-def test_containers_don_t_become_processes_while_the_engine_is_away() -> None:
+def test_engine_outage_does_not_turn_containers_into_processes() -> None:
     cluster = SmallCluster()
-    notes = (("docker", "cannot start containers on this node: it is being restarted"),)
+    attributes = (("docker", "cannot start containers on this node: it is being restarted"),)
     for node in tuple(cluster.tables.all(Node)):
-        away = replace(node.description, engines=("process",), attributes=notes)
-        cluster.change(node, description=away)
-    wanted = service_from_docker({"Name": "x"})
-    assert requests.spec_for_new_service(cluster.tables, wanted) == wanted
+        description = replace(node.description, engines=("process",), attributes=attributes)
+        cluster.change(node, description=description)
+    posted = service_from_docker({"Name": "x"})
+    assert requests.spec_for_new_service(cluster.tables, posted) == posted
 
 
 def test_network() -> None:
     assert network() == requests.network_spec({"name": "back"}) == NetworkSpec(name="back")
-    found = network(
+    parsed = network(
         IPAM={"Config": [{"Subnet": "10.70.0.0/24", "Gateway": "10.70.0.9"}]},
         Attachable=True,
         Internal=True,
         Options={"encrypted": "", "mtu": "1400"},
         Labels={"a": "b"},
     )
-    assert found == NetworkSpec(
+    assert parsed == NetworkSpec(
         name="back",
         subnet="10.70.0.0/24",
         gateway="10.70.0.9",
@@ -108,7 +108,7 @@ def test_network() -> None:
         ({"Name": 7}, "Name"),
     ],
 )
-def test_refused_networks(changes: dict[str, Any], field: str) -> None:
+def test_invalid_network_is_rejected(changes: dict[str, Any], field: str) -> None:
     with pytest.raises(Rejected) as caught:
         network(**changes)
     assert caught.value.field == field
@@ -116,9 +116,9 @@ def test_refused_networks(changes: dict[str, Any], field: str) -> None:
 
 def test_configs_and_secrets() -> None:
     body = {"Name": "x", "Labels": None, "Data": "+/8=\n", "Templating": {"Name": "golang"}}
-    found = requests.config_spec(body)
-    assert found == ConfigSpec(name="x", data=b"\xfb\xff", is_template=True)
-    # Plain text may look like the other alphabet, or like padding was forgotten.
+    parsed = requests.config_spec(body)
+    assert parsed == ConfigSpec(name="x", data=b"\xfb\xff", is_template=True)
+    # Plain text can resemble URL-safe base64, or base64 without padding.
     for text in ("?", "foo_bar=", "text"[:3], "YQ==YQ=="):
         with pytest.raises(Rejected, match=r"^illegal base64 data"):
             requests.config_spec({**body, "Data": text})
@@ -128,8 +128,8 @@ def test_configs_and_secrets() -> None:
         assert caught.value.field == field
 
 
-def test_config_that_is_posted_again() -> None:
-    """`docker stack deploy` does so each time, with the stack's label."""
+def test_reposted_config_is_unchanged() -> None:
+    """`docker stack deploy` posts every config again on each deploy, with the stack label."""
     config = SmallCluster().tables.get(Config, "cfg")
     assert config is not None
     same = replace(config.spec, labels=pairs({"com.docker.stack.namespace": "shop"}))
@@ -139,14 +139,14 @@ def test_config_that_is_posted_again() -> None:
     assert not requests.is_unchanged(config, replace(config.spec, data=b"other"))
 
 
-def test_own_form_of_a_service() -> None:
+def test_normalize_spec_drops_implied_stack_label() -> None:
     cluster = SmallCluster()
     cluster.deploy(service_spec("shop_web"))
     service = cluster.service("shop_web")
     label = pairs({"com.docker.stack.namespace": "shop"})
     posted = replace(service.spec, labels=label)
     assert requests.normalize_spec(cluster.tables, posted, service) == service.spec
-    # A new service may be called anything.
+    # A new service can have any stack label.
     assert requests.normalize_spec(cluster.tables, posted).labels == label
     assert requests.normalize_spec(cluster.tables, spec()) == spec()
 
@@ -184,7 +184,7 @@ def test_cluster() -> None:
         return requests.swarm_change(cluster.tables, {**cluster_spec(cluster.tables), **body})
 
     assert change() == SwarmChange()
-    # From docker-py.
+    # docker-py sends this.
     partial = {"SnapshotInterval": None, "HeartbeatTick": 1}
     assert requests.swarm_change(cluster.tables, {"Raft": partial}) == SwarmChange()
     locked = {"AutoLockManagers": True}
@@ -204,7 +204,7 @@ def test_cluster() -> None:
         change(TaskDefaults={"LogDriver": {"Name": "syslog"}})
 
 
-def test_program() -> None:
+def test_exec_spec() -> None:
     body = {"Cmd": ["ls", "-l"], "Tty": True, "Env": ["A=1=2", "B"], "ConsoleSize": [40, 100]}
     assert requests.exec_spec(body) == ExecSpec(
         argv=("ls", "-l"),
@@ -226,6 +226,6 @@ def test_program() -> None:
         {"Privileged": True},
     ],
 )
-def test_refused_programs(changes: dict[str, Any]) -> None:
+def test_invalid_exec_is_rejected(changes: dict[str, Any]) -> None:
     with pytest.raises(Rejected):
         requests.exec_spec({"Cmd": ["ls"], **changes})
