@@ -22,7 +22,7 @@ def test_manager_restored_from_snapshot_serves_ca_chain(tmp_path: Path) -> None:
         leader, joined = Store(env), Store(env)
         FakeRaft(leader)
         await leader.update(lambda tx: tx.create(identities.authority))
-        credentials: Any = Mock(folder=tmp_path)
+        credentials: Any = Mock(directory=tmp_path)
         watch_ca(joined, identities.cluster_id, credentials)
         loading = joined.start_loading()
         for chunk in leader.snapshot():

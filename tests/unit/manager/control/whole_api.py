@@ -60,8 +60,8 @@ CLUSTER, ADDRESS = ClusterId("c1"), "127.0.0.1:1"
 class Dispatcher:
     """Nodes that respond to every request for logs, files or commands with `canary`."""
 
-    def __init__(self, ask_image: Callable[..., Any]) -> None:
-        self.ask_image = ask_image
+    def __init__(self, query_image: Callable[..., Any]) -> None:
+        self.query_image = query_image
         self.canary = ""
 
     def ingress_problems(self, service_name: str) -> tuple[()]:

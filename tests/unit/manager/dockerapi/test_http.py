@@ -216,13 +216,15 @@ def test_browser_request_cannot_use_client_certificate(tmp_path: Path) -> None:
     async def run() -> None:
         server = HttpServer(new_env(), handler, MANAGER)
         port = server.listen_tls(("127.0.0.1", 0), server_context(manager.tls_material))
-        client = Client(*await asyncio.open_connection("127.0.0.1", port, ssl=context))
         lines = ("POST /page HTTP/1.1", "Origin: https://example.org", "Content-Length: 0")
-        assert (await client.ask(*lines)).startswith(b"HTTP/1.1 403 ")
-        await client.reader.readuntil(b"}")
-        assert (await client.ask("GET /program HTTP/1.1")).startswith(b"HTTP/1.1 200 ")
-        client.writer.close()
-        await server.close()
+        try:
+            client = Client(*await asyncio.open_connection("127.0.0.1", port, ssl=context))
+            with closing(client.writer):
+                assert (await client.ask(*lines)).startswith(b"HTTP/1.1 403 ")
+                await client.reader.readuntil(b"}")
+                assert (await client.ask("GET /program HTTP/1.1")).startswith(b"HTTP/1.1 200 ")
+        finally:
+            await server.close()
 
     uvloop.run(asyncio.wait_for(run(), DEADLINE_S))
     assert seen == ["/program"]

@@ -42,7 +42,9 @@ class Client:
             old = self.store.tables.named(Service, service.name)
             if old is None:
                 new = CreateServiceRequest(request_id="r", spec=service, stack="shop")
-                self.store.do(lambda tx, of=new: create_service(tx, of, self.store.new_id))
+                self.store.do(
+                    lambda tx, request=new: create_service(tx, request, self.store.new_id)
+                )
             elif old.spec != service:
                 self.store.update(service, stack="shop")
 
