@@ -335,7 +335,7 @@ def test_every_method_has_direct_and_forwarded_handler() -> None:
 def test_malformed_request_is_rejected() -> None:
     async def body(setup: Setup) -> None:
         for handler in setup.handlers.values():
-            with pytest.raises(Rejected, match="not a "):
+            with pytest.raises(Rejected, match=r"^invalid \w+: "):
                 await handler(b"\xff\xff")
 
     with_setup(body)

@@ -67,17 +67,17 @@ def test_push_creates_image_and_second_push_moves_tag() -> None:
 def test_push_prefers_origin_node_then_nodes_with_images_of_the_stack() -> None:
     store = MemoryStore(keeping("n1"), keeping("n2"), node("n3"), image("shop/web", "n2"))
 
-    def candidates(**about: Any) -> list[str]:
-        request = PushRequest(name="shop/db", **about)
+    def candidates(**fields: Any) -> list[str]:
+        request = PushRequest(name="shop/db", **fields)
         return [candidate.id for candidate in registry.push_candidates(store.tables, request)]
 
     assert candidates() == candidates(node="n3") == ["n2", "n1"]
     assert candidates(node="n1") == ["n1", "n2"]
-    assert candidates(node="n2", exclude_nodes=("n2",)) == ["n1"]
+    assert candidates(node="n2", full=("n2",)) == ["n1"]
     with pytest.raises(
         CallError, match="space left for images; free up disk space on one of n1, n2"
     ):
-        candidates(exclude_nodes=("n1", "n2"))
+        candidates(full=("n1", "n2"))
     store = MemoryStore(node("n3"))
     with pytest.raises(CallError, match="no node can store images"):
         candidates()

@@ -100,10 +100,10 @@ def test_encryption_requires_a_node_that_supports_it(notes: list[str | None], re
         host = replace(base, description=described)
         store.do(lambda tx, row=host: tx.create(row))
     if not refusal:
-        assert make(store, encrypt=True).spec.is_encrypted
+        assert make(store, is_encrypted=True).spec.is_encrypted
         return
     with pytest.raises(CallError, match=refusal) as caught:
-        make(store, encrypt=True)
+        make(store, is_encrypted=True)
     assert caught.value.code is Code.FAILED_PRECONDITION
     assert caught.value.details == {"field": "spec.is_encrypted"}
 
