@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 def request(command: str, options: Options) -> dict[str, Any]:
-    """Return the `ShowRequest` fields for a command, such as "service.ls"."""
+    """Return the `ShowRequest` for a command such as "service.ls", keyed by wire names."""
     filters = options.filter if isinstance(options, FilterOptions) else {}
     return {
         "command": command,
@@ -48,10 +48,13 @@ def _shows_certificates(options: Options) -> bool:
 
 async def show(cluster: Cluster, command: str, options: Options) -> None:
     """Fetch and print a command's results. Raises ClientError or Failure."""
+    import msgspec
+
     from skep.domain.messages.tables import ShowRequest
     from skep.listing.reads import READS
 
-    write(await READS[command](cluster, ShowRequest(**request(command, options))), options)
+    message = msgspec.convert(request(command, options), ShowRequest)
+    write(await READS[command](cluster, message), options)
 
 
 def write(result: Any, options: Options) -> None:
