@@ -92,9 +92,7 @@ def test_what_is_refused(line: str, problem: str) -> None:
 
 
 def test_a_circle_is_named_whole() -> None:
-    text = file(
-        "depends_on: [b]", b="depends_on: [c, d]", client_namespace="depends_on: [app]", d=""
-    )
+    text = file("depends_on: [b]", b="depends_on: [c, d]", c="depends_on: [app]", d="")
     [found] = refused(text)
     first, *others = found.partition("circular dependency: ")[2].partition(";")[0].split(" -> ")
     assert others[-1] == first
