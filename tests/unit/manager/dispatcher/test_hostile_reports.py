@@ -69,7 +69,7 @@ def test_a_valid_description_is_stored_unchanged() -> None:
         *(("address", address) for address in ADDRESSES),
         *((field, "../canary") for field in ("os", "arch", "plane")),
         ("engines", ("a canary",)),
-        ("notes", ((PORT_ATTRIBUTE, "canary"),)),
+        ("attributes", ((PORT_ATTRIBUTE, "canary"),)),
         ("cpu_nano", -1),
         ("memory_bytes", 2**62),
     ],
@@ -78,7 +78,7 @@ def test_an_invalid_part_is_left_out_and_reported(field: str, value: Any) -> Non
     stored = registered(replace(VALID, **{field: value}))
     assert getattr(stored, field) != value
     assert "canary" not in repr(stored)
-    assert (PORT_ATTRIBUTE if field == "notes" else field) in (
+    assert (PORT_ATTRIBUTE if field == "attributes" else field) in (
         lookup(stored.attributes, IGNORED_NOTE) or ""
     )
 

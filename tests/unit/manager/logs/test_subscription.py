@@ -283,7 +283,7 @@ def test_the_last_lines_are_those_of_what_is_there_now() -> None:
     present = {"ccc", "dddd", "eeeee"}
     assert asked(ended_and_running(tail=2)) == present
     assert asked(ended_and_running(tail=2, tasks=("a",))) == {"a", *present}
-    assert len(asked(ended_and_running(tail=2, include_replaced=True))) == 6
+    assert len(asked(ended_and_running(tail=2, has_replaced=True))) == 6
     assert len(asked(ended_and_running())) == 6
     # A reader who comes back gets nothing of the others, either.
     case = ended_and_running(tail=2, follow=True)
