@@ -1,4 +1,4 @@
-"""Archives of `docker save`, in the forms of older and newer engines."""
+"""Tests for reading `docker save` archives in the legacy and OCI formats."""
 
 from __future__ import annotations
 
@@ -25,8 +25,8 @@ CONFIG = json.dumps({"rootfs": {"diff_ids": [digest(BASE), digest(CHANGE)]}}).en
 
 
 def saved(files: Mapping[str, bytes], links: Mapping[str, str] | None = None) -> io.BytesIO:
-    out = io.BytesIO()
-    with tarfile.open(fileobj=out, mode="w") as tar:
+    buffer = io.BytesIO()
+    with tarfile.open(fileobj=buffer, mode="w") as tar:
         for name, data in files.items():
             entry = tarfile.TarInfo(name)
             entry.size = len(data)
@@ -35,16 +35,16 @@ def saved(files: Mapping[str, bytes], links: Mapping[str, str] | None = None) ->
             entry = tarfile.TarInfo(name)
             entry.type, entry.linkname = tarfile.SYMTYPE, target
             tar.addfile(entry)
-    out.seek(0)
-    return out
+    buffer.seek(0)
+    return buffer
 
 
 def contents(of: SavedImage) -> dict[str, bytes]:
-    found = {}
+    layers = {}
     for key, file in of.files.items():
         with file:
-            found[key] = file.read()
-    return found
+            layers[key] = file.read()
+    return layers
 
 
 def index(config: str, *layers: str) -> bytes:
@@ -67,24 +67,24 @@ NEWER = {
 
 
 @pytest.mark.parametrize("files", [OLDER, NEWER], ids=["older", "newer"])
-def test_only_wanted_layers_are_kept(files: Mapping[str, bytes]) -> None:
-    found = archive.read(saved(files), {digest(BASE)})
-    assert found.config == CONFIG
-    assert found.layers == (digest(BASE), digest(CHANGE))
-    assert contents(found) == {digest(CHANGE): CHANGE}
+def test_read_skips_layers_the_cluster_has(files: Mapping[str, bytes]) -> None:
+    image = archive.read(saved(files), {digest(BASE)})
+    assert image.config == CONFIG
+    assert image.layers == (digest(BASE), digest(CHANGE))
+    assert contents(image) == {digest(CHANGE): CHANGE}
 
 
-def test_a_layer_that_an_image_has_twice_is_a_link() -> None:
+def test_duplicate_layer_is_read_through_its_symlink() -> None:
     files = {name: data for name, data in OLDER.items() if name != "2e/layer.tar"}
     config = json.dumps({"rootfs": {"diff_ids": [digest(BASE)] * 2}}).encode()
     files["3d.json"] = config
-    found = archive.read(saved(files, {"2e/layer.tar": "../1f/layer.tar"}), ())
-    assert found.layers == (digest(BASE),) * 2
-    assert contents(found) == {digest(BASE): BASE}
+    image = archive.read(saved(files, {"2e/layer.tar": "../1f/layer.tar"}), ())
+    assert image.layers == (digest(BASE),) * 2
+    assert contents(image) == {digest(BASE): BASE}
 
 
-def test_an_archive_without_a_layer_is_no_image() -> None:
-    # Some engines write one, and report success.
+def test_archive_with_missing_layer_is_rejected() -> None:
+    # Some engines write such an archive and still report success.
     files = {name: data for name, data in NEWER.items() if data != CHANGE}
     with pytest.raises(IncompleteArchiveError, match="is missing blobs/sha256/"):
         archive.read(saved(files), {digest(BASE)})
@@ -92,7 +92,7 @@ def test_an_archive_without_a_layer_is_no_image() -> None:
         archive.read(io.BytesIO(b""), ())
 
 
-def test_a_manifest_is_written_as_docker_does() -> None:
+def test_manifest_matches_docker_byte_for_byte() -> None:
     config, layer = (Blob(digest=f"sha256:{digit * 64}", size_bytes=7) for digit in "12")
     assert archive.build_manifest(config, [layer]).decode() == (
         '{\n   "schemaVersion": 2,\n'

@@ -1,4 +1,4 @@
-"""What is run to build the images of a stack, with programs that only note how they were called."""
+"""Tests for the commands that build a stack's images, using scripts that record their arguments."""
 
 from __future__ import annotations
 
@@ -18,28 +18,28 @@ from skep.stackfile import ImageBuild, ReadOptions, StackText, read
 
 
 def builds(text: str, folder: Path) -> tuple[ImageBuild, ...]:
-    reading = ReadOptions({"TOKEN": "honey"}, name="shop", directory=str(folder), can_build=True)
-    return read([StackText("a.yml", text)], reading).builds
+    options = ReadOptions({"TOKEN": "honey"}, name="shop", directory=str(folder), can_build=True)
+    return read([StackText("a.yml", text)], options).builds
 
 
 class Programs:
-    """A folder with a `docker` and a `podman`, and what they were called with."""
+    """A directory with fake `docker` and `podman` executables that record their arguments."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         for name in ("docker", "podman"):
-            program = folder / name
-            program.write_text(
+            script = folder / name
+            script.write_text(
                 '#!/bin/sh\nprintf "%s\\n" "$@" >"$0.words"\n'
                 'for word; do case "$word" in *.json) cat "$word" >"$0.file";; esac; done\n'
                 'echo "$BUILDX_NO_DEFAULT_ATTESTATIONS" >"$0.notes"\n'
                 'echo "no space" >&2\nexit "${CODE:-0}"\n'
             )
-            program.chmod(0o755)
+            script.chmod(0o755)
         self.environ = {**os.environ, "PATH": f"{folder}:{os.environ['PATH']}"}
 
     def build(self, program: str, found: tuple[ImageBuild, ...], **more: str) -> list[str]:
-        """The words after the program's name."""
+        """Run the builds and return the arguments that the executable received."""
         compose = (program, "compose") if program == "docker" else ()
         engine = Engine(str(self.folder / program), compose, self.environ | more)
         if program == "podman":
@@ -48,16 +48,16 @@ class Programs:
         return (self.folder / f"{program}.words").read_text().splitlines()
 
     def file(self) -> Any:
-        """The file that Compose was given."""
+        """Return the file that was passed to Compose."""
         return json.loads((self.folder / "docker.file").read_text())
 
 
 @pytest.fixture
 def programs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Programs:
-    found = Programs(tmp_path)
-    # Where programs are looked for is this process's.
-    monkeypatch.setenv("PATH", found.environ["PATH"])
-    return found
+    builders = Programs(tmp_path)
+    # Executables are looked up in the PATH of this process.
+    monkeypatch.setenv("PATH", builders.environ["PATH"])
+    return builders
 
 
 TEXT = """
@@ -69,14 +69,16 @@ secrets: {token: {environment: TOKEN}}
 """
 
 
-def test_compose_gets_only_what_is_to_be_built(programs: Programs, tmp_path: Path) -> None:
-    found = builds(TEXT, tmp_path)
-    words = programs.build("docker", found)
-    assert (words[0], words[-1]) == ("compose", "build")
-    assert (programs.folder / "docker.notes").read_text() == "1\n", "its digest depends on the time"
+def test_compose_file_contains_only_services_to_build(programs: Programs, tmp_path: Path) -> None:
+    image_builds = builds(TEXT, tmp_path)
+    args = programs.build("docker", image_builds)
+    assert (args[0], args[-1]) == ("compose", "build")
+    assert (programs.folder / "docker.notes").read_text() == "1\n", (
+        "attestations make the digest depend on the build time"
+    )
     file = programs.file()
     secret = file["secrets"].pop("token")["file"]
-    assert not Path(secret).exists(), "it was there for the build only"
+    assert not Path(secret).exists(), "the secret file must be removed after the build"
     assert file == {
         "name": "shop",
         "secrets": {},
@@ -96,23 +98,23 @@ def test_compose_gets_only_what_is_to_be_built(programs: Programs, tmp_path: Pat
             },
         },
     }
-    assert [local_name(build, "shop") for build in found] == ["shop-web", "acme/db:2"]
+    assert [local_name(build, "shop") for build in image_builds] == ["shop-web", "acme/db:2"]
 
 
-def test_without_compose_the_engine_builds(programs: Programs, tmp_path: Path) -> None:
+def test_engine_builds_directly_without_compose(programs: Programs, tmp_path: Path) -> None:
     text = "{context: web, dockerfile: D, target: t, args: {A: b}, pull: true, tags: [x, y]}"
-    found = builds(f"services: {{web: {{platform: linux/arm64, build: {text}}}}}", tmp_path)
-    line = " ".join(programs.build("podman", found))
+    image_builds = builds(f"services: {{web: {{platform: linux/arm64, build: {text}}}}}", tmp_path)
+    line = " ".join(programs.build("podman", image_builds))
     assert line == (
         "build --tag shop-web --target t --build-arg A=b --tag x --tag y --pull "
         f"--platform linux/arm64 --file {tmp_path}/web/D {tmp_path}/web"
     )
-    found = builds("services: {web: {build: {context: ., sbom: true}}}", tmp_path)
+    image_builds = builds("services: {web: {build: {context: ., sbom: true}}}", tmp_path)
     with pytest.raises(OperationError, match=r"a.yml:1:25: 'sbom' requires Docker Compose"):
-        programs.build("podman", found)
+        programs.build("podman", image_builds)
 
 
-def test_a_failed_build_has_its_output_and_its_code(
+def test_failed_build_reports_output_and_exit_code(
     programs: Programs, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     with pytest.raises(OperationError, match=r"a.yml:3:16: .* 'web', 'db': .*exited with code 17"):
@@ -120,7 +122,7 @@ def test_a_failed_build_has_its_output_and_its_code(
     assert "no space" in caplog.text
 
 
-def test_a_folder_without_a_dockerfile_is_reported_before_anything(tmp_path: Path) -> None:
+def test_missing_context_or_dockerfile_is_reported_before_building(tmp_path: Path) -> None:
     text = "services: {a: {build: gone}, b: {build: .}, c: {build: 'https://example.com/x.git'}}"
     with pytest.raises(OperationError) as caught:
         validate_contexts(builds(text, tmp_path))

@@ -103,7 +103,7 @@ def test_missing_dockerfile_is_an_invalid_argument(project: Project) -> None:
         project.deploy_file()
 
 
-def test_rejected_push_raises_the_error_of_the_cluster(project: Project) -> None:
+def test_rejected_push_raises_the_cluster_error(project: Project) -> None:
     project.send.side_effect = Refused("no space left")
     with pytest.raises(Refused, match="no space left"):
         project.deploy_file()

@@ -1,4 +1,4 @@
-"""For which platform an image is built, and which of those built before stay."""
+"""Tests for selecting the build platform and pruning old local images."""
 
 from __future__ import annotations
 
@@ -17,21 +17,23 @@ def platform(engine: str, *nodes: str, build: ImageBuild = WEB) -> str:
     return select_platform(build, Engine("docker", (), {}, engine), set(nodes), Reporter()).platform
 
 
-def test_an_image_is_built_for_the_nodes() -> None:
+def test_build_platform_matches_the_nodes() -> None:
     assert platform("amd64", "amd64") == platform("amd64") == ""
     assert platform("arm64", "amd64") == "linux/amd64"
     with pytest.raises(
         OperationError, match=r"linux/amd64 or linux/arm64; .*'platform: linux/amd64'"
     ):
         platform("amd64", "amd64", "arm64")
-    given = WEB._replace(platform="linux/arm64")
-    assert platform("amd64", "amd64", "arm64", build=given) == "linux/arm64"
-    both = WEB._replace(options={"context": ".", "platforms": ["linux/amd64", "linux/arm64"]})
-    assert platform("amd64", "amd64", "arm64", build=both) == ""
+    explicit = WEB._replace(platform="linux/arm64")
+    assert platform("amd64", "amd64", "arm64", build=explicit) == "linux/arm64"
+    multi_platform = WEB._replace(
+        options={"context": ".", "platforms": ["linux/amd64", "linux/arm64"]}
+    )
+    assert platform("amd64", "amd64", "arm64", build=multi_platform) == ""
 
 
-def test_the_newest_images_of_a_service_stay() -> None:
+def test_latest_images_of_a_service_are_retained() -> None:
     rows = [f"built-2026-{day:02} sha256:{day % 7}" for day in range(1, 9)]
-    others = ["latest sha256:1", "1.2 sha256:9", ""]
-    assert outdated_tags([*rows, *others]) == [f"built-2026-{day:02}" for day in (3, 2, 1)]
+    other_tags = ["latest sha256:1", "1.2 sha256:9", ""]
+    assert outdated_tags([*rows, *other_tags]) == [f"built-2026-{day:02}" for day in (3, 2, 1)]
     assert len(rows) - 3 == RETAINED_IMAGES

@@ -1,5 +1,7 @@
-"""How an image reaches the cluster, with stand-ins for both ends: a cluster that keeps blobs in
-memory, and engines that speak to the registry endpoint as real ones do."""
+"""Tests for pushing an image to the cluster.
+
+The fake cluster stores blobs in memory, and the fake engines use the registry API like real ones.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +26,7 @@ from skep.client.images import NoSpace, PushedImage
 from skep.domain.rows.images import Blob
 from tests.unit.build.test_archive import index, saved
 
-# Larger than what is always sent, and hard to compress.
+# Larger than SMALL_BYTES, below which a layer is always sent, and incompressible.
 BASE = b"".join(hashlib.sha256(bytes([each % 251, each // 251])).digest() for each in range(9000))
 CHANGE = b"change"
 CONTENT = (BASE, CHANGE)
@@ -38,8 +40,11 @@ CONFIG = json.dumps({"rootfs": {"diff_ids": [digest(each) for each in CONTENT]}}
 
 
 class FakeCluster:
-    """Stands for a cluster's `images` and their pushes. `breaks_at` is how many blobs it
-    takes before it loses the connection once. So many of its three nodes are full."""
+    """A fake of the client's `images` API and its push sessions.
+
+    The connection drops once, after `breaks_at` blobs have been stored. `full_count` of the three
+    nodes are out of disk space.
+    """
 
     def __init__(self, breaks_at: int | None = None, *, full_count: int = 0) -> None:
         self.blobs: dict[str, bytes] = {}
@@ -61,14 +66,24 @@ class FakeCluster:
         yield self
 
     async def find(self, digests: Sequence[str]) -> Mapping[str, int]:
-        return {each: len(self.blobs[each]) for each in digests if each in self.blobs}
+        return {
+            blob_digest: len(self.blobs[blob_digest])
+            for blob_digest in digests
+            if blob_digest in self.blobs
+        }
 
     async def layers(self, diff_ids: Sequence[str]) -> Mapping[str, Blob]:
-        found = {}
+        blobs_by_diff_id = {}
         for name, data in self.blobs.items():
             if data.startswith(b"\x1f\x8b"):
-                found[digest(gzip.decompress(data))] = Blob(digest=name, size_bytes=len(data))
-        return {each: found[each] for each in diff_ids if each in found}
+                blobs_by_diff_id[digest(gzip.decompress(data))] = Blob(
+                    digest=name, size_bytes=len(data)
+                )
+        return {
+            diff_id: blobs_by_diff_id[diff_id]
+            for diff_id in diff_ids
+            if diff_id in blobs_by_diff_id
+        }
 
     async def write(self, upload: str, data: bytes) -> None:
         if self.node in self.full:
@@ -94,8 +109,11 @@ class FakeCluster:
 
 
 class FakeEngine:
-    """Stands for the builder's engine. One that `knows` its layers asks for them before it sends
-    them; `level` is how it compresses."""
+    """A fake of the engine that built the image.
+
+    With `checks_layers`, it sends only the layers that the registry does not have. `level` is its
+    gzip compression level.
+    """
 
     program = "docker"
 
@@ -106,29 +124,31 @@ class FakeEngine:
     async def save(self, image: str, read: Callable[[IO[bytes]], Any]) -> Any:
         self.saves += 1
         files = {"a/layer.tar": BASE, "b/layer.tar": CHANGE, "c.json": CONFIG}
-        listed = index("c.json", "a/layer.tar", "b/layer.tar")
-        return read(io.BytesIO(saved({**files, "manifest.json": listed}).read()))
+        manifest = index("c.json", "a/layer.tar", "b/layer.tar")
+        return read(io.BytesIO(saved({**files, "manifest.json": manifest}).read()))
 
     async def push(self, image: str, server: str, name: str, password: str) -> None:
         repository, _, tag = name.partition(":")
-        login = base64.b64encode(f"skep:{password}".encode()).decode()
-        headers = {"Authorization": f"Basic {login}"}
+        credentials = base64.b64encode(f"skep:{password}".encode()).decode()
+        headers = {"Authorization": f"Basic {credentials}"}
         async with aiohttp.ClientSession(f"http://{server}", headers=headers) as session:
             layers = []
             for content in (*CONTENT, CONFIG):
                 data = content if content is CONFIG else gzip.compress(content, self.level, mtime=0)
                 path = f"/v2/{repository}/blobs"
-                async with session.head(f"{path}/{digest(data)}") as answer:
-                    is_there = answer.status == 200
-                if not (self.knows and is_there):
-                    async with session.post(f"{path}/uploads/") as answer:
-                        place = answer.headers["Location"]
-                    async with session.put(f"{place}?digest={digest(data)}", data=data) as answer:
-                        await _check(answer)
+                async with session.head(f"{path}/{digest(data)}") as response:
+                    exists = response.status == 200
+                if not (self.knows and exists):
+                    async with session.post(f"{path}/uploads/") as response:
+                        location = response.headers["Location"]
+                    async with session.put(
+                        f"{location}?digest={digest(data)}", data=data
+                    ) as response:
+                        await _check(response)
                 layers.append({"digest": digest(data), "size": len(data)})
             text = json.dumps({"config": layers.pop(), "layers": layers})
-            async with session.put(f"/v2/{repository}/manifests/{tag}", data=text) as answer:
-                await _check(answer)
+            async with session.put(f"/v2/{repository}/manifests/{tag}", data=text) as response:
+                await _check(response)
 
 
 async def _check(answer: aiohttp.ClientResponse) -> None:
@@ -137,10 +157,10 @@ async def _check(answer: aiohttp.ClientResponse) -> None:
 
 
 def sent(cluster: FakeCluster, engine: FakeEngine) -> PushResult:
-    one: Any = cluster
-    other: Any = engine
+    images: Any = cluster
+    builder: Any = engine
     image = LocalImage("shop-web", "linux", "amd64", tuple(map(digest, CONTENT)), 1)
-    return asyncio.run(push_image(one, other, image, "shop/web:1", lambda _: None))
+    return asyncio.run(push_image(images, builder, image, "shop/web:1", lambda _: None))
 
 
 @pytest.fixture(autouse=True)
@@ -148,7 +168,7 @@ def _no_pause(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sending, "RETRY_S", 0.0)
 
 
-def test_the_engine_pushes_and_only_what_is_new_is_sent() -> None:
+def test_engine_push_sends_only_new_layers() -> None:
     cluster, engine = FakeCluster(), FakeEngine()
     first = sent(cluster, engine)
     assert first.size_bytes == first.sent_bytes > SMALL_BYTES
@@ -156,19 +176,19 @@ def test_the_engine_pushes_and_only_what_is_new_is_sent() -> None:
     assert engine.saves == 0
 
 
-def test_an_engine_that_would_send_known_layers_is_read_instead() -> None:
+def test_push_falls_back_to_save_if_engine_would_resend_layers() -> None:
     cluster = FakeCluster()
     first = sent(cluster, FakeEngine())
     before = set(cluster.blobs)
     for engine in (FakeEngine(knows=False), FakeEngine(level=1)):
-        again = sent(cluster, engine)
+        second = sent(cluster, engine)
         assert engine.saves == 1
-        assert again.size_bytes == first.size_bytes
-        assert again.sent_bytes < SMALL_BYTES
+        assert second.size_bytes == first.size_bytes
+        assert second.sent_bytes < SMALL_BYTES
     assert set(cluster.blobs) == before
 
 
-def test_an_engine_that_is_far_away_is_read() -> None:
+def test_remote_engine_uses_save_instead_of_push() -> None:
     cluster, engine = FakeCluster(), FakeEngine(is_near=False)
     first = sent(cluster, engine)
     assert engine.saves == 1
@@ -177,16 +197,16 @@ def test_an_engine_that_is_far_away_is_read() -> None:
 
 
 @pytest.mark.parametrize("is_near", [True, False])
-def test_a_cut_connection_costs_no_complete_layer(is_near: bool) -> None:
+def test_push_resumes_on_the_same_node_after_disconnect(is_near: bool) -> None:
     cluster = FakeCluster(breaks_at=1)
-    found = sent(cluster, FakeEngine(is_near=is_near))
+    result = sent(cluster, FakeEngine(is_near=is_near))
     assert cluster.asked_for == ["", "w1"]
     assert len(cluster.blobs) == 3
-    assert found.image.startswith("skep.internal/shop/web:1@sha256:")
+    assert result.image.startswith("skep.internal/shop/web:1@sha256:")
 
 
 @pytest.mark.parametrize("is_near", [True, False])
-def test_another_node_takes_it_if_one_is_full(is_near: bool) -> None:
+def test_push_moves_to_another_node_if_one_is_full(is_near: bool) -> None:
     cluster = FakeCluster(full_count=2)
     sent(cluster, FakeEngine(is_near=is_near))
     assert (cluster.node, cluster.pushes) == ("w3", 3)

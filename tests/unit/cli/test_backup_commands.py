@@ -54,12 +54,12 @@ def test_an_outdated_task_runs_its_own_command() -> None:
     assert (command.argv[-1], command.is_confined) == ("old", False)
 
 
-def test_a_command_that_needs_no_new_task_keeps_its_author_s_limits() -> None:
+def test_command_changed_without_a_new_task_keeps_its_confinement() -> None:
     (command,) = list_commands(revision(2, 1, "new", is_confined=True), revision(1, 1, "old"))
     assert (command.argv[-1], command.is_confined) == ("new", True)
 
 
-def test_a_backup_does_not_silently_skip_its_commands() -> None:
+def test_backup_fails_instead_of_skipping_its_commands() -> None:
     with pytest.raises(Failure, match="no running task is on a revision that defines them"):
         list_commands(revision(2, 2, "new"), revision(1, 1))
     assert list_commands(revision(2, 2), revision(1, 1)) == []

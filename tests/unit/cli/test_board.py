@@ -1,4 +1,4 @@
-"""The board: what it shows, and that it gives the terminal back."""
+"""Tests for the `skep top` dashboard: rendering, and restoring the terminal."""
 
 from __future__ import annotations
 
@@ -52,23 +52,23 @@ def _utc(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 def view(name: str, running: int, desired: int, **fields: object) -> ServiceView:
     spec = ServiceSpec(name=name, task=TaskSpec(run=RunSpec(command=("x",))), replicas=desired)
-    of_view = {
+    view_fields = {
         key: fields.pop(key) for key in ("problems", "given_up", "is_converged") if key in fields
     }
-    of_view["problems"] = tuple(map(problem, of_view.get("problems", ())))  # type: ignore[call-overload]
-    found = ServiceView(
+    view_fields["problems"] = tuple(map(problem, view_fields.get("problems", ())))  # type: ignore[call-overload]
+    service_view = ServiceView(
         service=Service(id=ServiceId(name), name=name, spec=spec, **fields),  # type: ignore[arg-type]
         running=running,
         desired=desired,
-        **{"is_converged": running == desired, **of_view},  # type: ignore[arg-type]
+        **{"is_converged": running == desired, **view_fields},  # type: ignore[arg-type]
     )
-    return with_phase(found)
+    return with_phase(service_view)
 
 
 def node(name: str, role: NodeRole = NodeRole.WORKER, **fields: object) -> Node:
-    at = {"state": NodeState.READY, "runs_tasks": role is NodeRole.WORKER, **fields}
+    node_fields = {"state": NodeState.READY, "runs_tasks": role is NodeRole.WORKER, **fields}
     description = NodeDescription(hostname=name, address=f"10.0.0.{name[1:]}")
-    return Node(id=NodeId(name), name=name, role=role, description=description, **at)  # type: ignore[arg-type]
+    return Node(id=NodeId(name), name=name, role=role, description=description, **node_fields)  # type: ignore[arg-type]
 
 
 def task(service: str, slot: int, state: TaskState = TaskState.RUNNING, **fields: object) -> Task:
@@ -134,7 +134,7 @@ STATE = State(
 )
 
 
-def test_the_board() -> None:
+def test_dashboard_layout() -> None:
     assert render(STATE, 78, 18) == [
         "skep: lab   leader m1   2 of 3 nodes ready   1 of 2 services converged",
         "",
@@ -157,7 +157,7 @@ def test_the_board() -> None:
     ]
 
 
-def test_a_wide_terminal_shows_the_time_and_the_whole_problem() -> None:
+def test_wide_terminal_shows_the_time_and_the_full_problem() -> None:
     first, _, _, web, *_ = render(STATE, 100, 18)
     assert first.endswith("converged" + " " * 22 + "12:00:00")
     assert len(first) == 100
@@ -166,13 +166,13 @@ def test_a_wide_terminal_shows_the_time_and_the_whole_problem() -> None:
 
 @pytest.mark.parametrize("columns", [1, 2, 7, 20, 40, 80, 200])
 @pytest.mark.parametrize("height", [1, 2, 5, 9, 15, 24, 60])
-def test_it_fits_every_terminal(columns: int, height: int) -> None:
-    many = replace_state(
+def test_dashboard_fits_any_terminal_size(columns: int, height: int) -> None:
+    state = replace_state(
         views=tuple(view(f"service-{number:02}", 0, 1) for number in range(30)),
         changes=tuple(map(change, range(1, 50))),
         trouble="outdated: " + "x" * 100,
     )
-    lines = render(many, columns, height)
+    lines = render(state, columns, height)
     assert len(lines) == height
     assert max(map(text.width, lines)) <= columns
 
@@ -181,7 +181,7 @@ def replace_state(**fields: object) -> State:
     return msgspec.structs.replace(STATE, **fields)
 
 
-def test_what_is_not_well_stays_when_there_is_no_room_for_all() -> None:
+def test_unhealthy_services_stay_visible_when_rows_are_truncated() -> None:
     views = tuple(view(f"s{number}", int(number != 7), 1) for number in range(9))
     lines = render(replace_state(views=views, nodes=(), changes=()), 60, 8)
     assert lines[2:] == [
@@ -194,21 +194,21 @@ def test_what_is_not_well_stays_when_there_is_no_room_for_all() -> None:
     ]
 
 
-def test_a_narrow_screen_has_room_for_the_status() -> None:
+def test_narrow_terminal_still_shows_the_status() -> None:
     lines = render(STATE, 60, 18)
     assert lines[2:5] == [
         "SERVICE  RUNNING  TASKS                 STATUS",
         "web      2/3      1 running, 1 stoppi…  Updating: web.2: ex…",
         "clock    1/1      1 running             Converged",
     ]
-    long = replace_state(views=(view("a-service-with-a-name", 0, 1, problems=("x" * 30,)),))
-    assert render(long, 40, 18)[2:4] == [
+    state = replace_state(views=(view("a-service-with-a-name", 0, 1, problems=("x" * 30,)),))
+    assert render(state, 40, 18)[2:4] == [
         "SERVICE  RUNNING  TASKS  STATUS",
         "a-serv…  0/1      -      Converging: xx…",
     ]
 
 
-def test_the_newest_events_are_shown() -> None:
+def test_latest_events_are_shown() -> None:
     lines = render(replace_state(changes=tuple(map(change, range(1, 50)))), 60, 20)
     assert lines[-2].startswith("11:00:49")
     assert lines[lines.index("EVENTS") + 1].startswith("11:00:44")
@@ -242,40 +242,40 @@ def test_the_newest_events_are_shown() -> None:
         (view("a", 1, 1, revision=5, update=BACK_BY_HAND), "Converged"),
     ],
 )
-def test_the_status_of_a_service(of: ServiceView, words: str) -> None:
+def test_service_status_column(of: ServiceView, words: str) -> None:
     lines = render(replace_state(views=(of,)))
-    status = lines[2].index("STATUS")
-    assert lines[3][status:] == words
+    status_column = lines[2].index("STATUS")
+    assert lines[3][status_column:] == words
 
 
-def test_a_healthy_service_is_never_red() -> None:
-    looks = {}
+def test_healthy_service_is_never_red() -> None:
+    colors = {}
     for name, update in (("automatic", ROLLED_BACK), ("by-hand", BACK_BY_HAND)):
         state = replace_state(views=(view(name, 1, 1, revision=5, update=update),))
-        looks[name] = render(state, use_color=True)[3][:5]
-    assert looks == {"automatic": "\x1b[33m", "by-hand": "\x1b[32m"}
+        colors[name] = render(state, use_color=True)[3][:5]
+    assert colors == {"automatic": "\x1b[33m", "by-hand": "\x1b[32m"}
 
 
-def test_names_can_not_break_out_of_their_line() -> None:
+def test_control_characters_and_wide_names_do_not_break_the_layout() -> None:
     names = ("evil\x1b[2J\r\n", "日本語のサービス", "e\u0301clair", "\u202eabc")
     lines = render(replace_state(views=tuple(view(name, 1, 1) for name in names)), 60, 20)
     assert not re.search(r"[\x00-\x1f\x7f\u202e]", "".join(lines))
-    heads = [text.width(line[: line.index("1/1")]) for line in lines if "1/1" in line]
-    assert len(heads) == 4
-    assert len(set(heads)) == 1
+    offsets = [text.width(line[: line.index("1/1")]) for line in lines if "1/1" in line]
+    assert len(offsets) == 4
+    assert len(set(offsets)) == 1
 
 
-def test_colours_are_laid_round_whole_lines() -> None:
-    shown = render(STATE, 78, 18, use_color=True)
-    plain_lines = [re.sub(r"\x1b\[[0-9]*m", "", line) for line in shown]
+def test_colors_wrap_whole_lines() -> None:
+    lines = render(STATE, 78, 18, use_color=True)
+    plain_lines = [re.sub(r"\x1b\[[0-9]*m", "", line) for line in lines]
     assert plain_lines == render(STATE, 78, 18)
-    assert shown[3].startswith("\x1b[33mweb")
-    assert shown[4].startswith("\x1b[32mclock")
-    assert shown[8].startswith("\x1b[31mw2")
-    assert all(line.endswith("\x1b[0m") for line in shown if "\x1b" in line)
+    assert lines[3].startswith("\x1b[33mweb")
+    assert lines[4].startswith("\x1b[32mclock")
+    assert lines[8].startswith("\x1b[31mw2")
+    assert all(line.endswith("\x1b[0m") for line in lines if "\x1b" in line)
 
 
-def test_widths() -> None:
+def test_display_width_of_wide_and_combining_characters() -> None:
     assert text.width("日本") == 4
     assert text.width("e\u0301") == 1
     assert text.fit("日本語", 4) == "日…"
@@ -292,14 +292,14 @@ def test_widths() -> None:
     [(-1, "0.0 s"), (0.44, "0.4 s"), (1, "1 s"), (119, "119 s"), (120, "2 min"), (7199, "119 min"),
      (7200, "2 h"), (172800, "2 days")],
 )  # fmt: skip
-def test_spans(seconds: float, words: str) -> None:
+def test_format_duration(seconds: float, words: str) -> None:
     assert text.format_duration(int(seconds * 1e9)) == words
 
 
-# ------------------------------------------------------------------------- the commands
+# ------------------------------------------------------------------------- commands
 
 
-def test_elsewhere_than_on_a_terminal_it_is_shown_once(shell: Shell) -> None:
+def test_top_prints_once_without_a_terminal(shell: Shell) -> None:
     def usage(request: GetHistoryRequest) -> GetHistoryResponse:
         return constant_usage(request, 1.5, "web")
 
@@ -311,7 +311,7 @@ def test_elsewhere_than_on_a_terminal_it_is_shown_once(shell: Shell) -> None:
     assert "\x1b" not in shell.out
 
 
-def test_up_stays_with_the_board_and_says_that_the_cluster_goes_on(shell: Shell) -> None:
+def test_up_watch_shows_the_dashboard_and_reports_the_cluster_still_running(shell: Shell) -> None:
     plan = core.plan_cluster("lab", core.ClusterOptions(1, 1), 32, shell.cluster.env.ids)
     up._watch(Home("lab"), plan)
     out, err = shell.capsys.readouterr()
@@ -320,7 +320,7 @@ def test_up_stays_with_the_board_and_says_that_the_cluster_goes_on(shell: Shell)
     assert shell.skep("up --watch --managers 0") == 2
 
 
-def test_up_names_its_cluster_where_commands_would_mean_another(
+def test_up_detects_when_its_cluster_is_not_the_current_one(
     shell: Shell, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert not up._is_current(Home("default"))
@@ -334,12 +334,12 @@ def test_up_names_its_cluster_where_commands_would_mean_another(
     assert not up._is_current(Home("default"))
 
 
-def test_the_cluster_that_was_started_last_is_in_use(
+def test_last_started_cluster_becomes_the_current_context(
     shell: Shell, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delenv("SKEP_ADDRESS")
 
-    def in_use() -> str:
+    def current_context() -> str:
         assert shell.skep("context show") == 0
         return shell.out.split(" (")[0]
 
@@ -348,23 +348,23 @@ def test_the_cluster_that_was_started_last_is_in_use(
     up._make_current(Home("lab"))
     assert "to switch back, run: skep context use prod" in shell.capsys.readouterr().err
     assert up._is_current(Home("lab"))
-    assert in_use() == "context lab"
+    assert current_context() == "context lab"
     assert shell.skep("node ls") == 2
     assert "cluster 'lab' not found" in shell.err
     up._make_current(Home("default"))
-    assert in_use() == "local cluster default"
-    # Another cluster has the name.
+    assert current_context() == "local cluster default"
+    # A context for another cluster already has this name.
     up._make_current(Home("prod"))
-    assert in_use() == "local cluster default"
+    assert current_context() == "local cluster default"
     up._make_current(Home("lab"))
     assert [row["name"] for row in shell.rows("context ls")] == ["default", "lab", "prod"]
     assert shell.skep("down --name lab") == 0
     assert [row["name"] for row in shell.rows("context ls")] == ["default", "prod"]
-    assert in_use() == "local cluster default"
+    assert current_context() == "local cluster default"
 
 
 class Terminal:
-    """A terminal of its own, with a keyboard that is pressed from here."""
+    """A pseudo-terminal that tests can type into and read from."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.master, self.slave = pty.openpty()
@@ -374,7 +374,7 @@ class Terminal:
 
     @contextlib.contextmanager
     def used(self) -> Iterator[None]:
-        """Within this, stdin and stdout are this terminal."""
+        """Redirect stdin and stdout to this terminal."""
         with (
             os.fdopen(os.dup(self.slave), "w", encoding="utf-8") as out,
             os.fdopen(os.dup(self.slave), encoding="utf-8") as keyboard,
@@ -392,7 +392,7 @@ class Terminal:
         os.write(self.master, keys)
 
     def read(self) -> str:
-        """What has been shown since."""
+        """Return all output so far."""
         os.set_blocking(self.master, False)
         try:
             while data := os.read(self.master, 65536):
@@ -402,17 +402,17 @@ class Terminal:
         return self.shown
 
     def check_given_back(self) -> None:
-        shown = self.read()
-        assert shown.startswith("\x1b[?1049h\x1b[?25l\x1b[?7l")
-        assert shown.endswith("\x1b[?7h\x1b[?25h\x1b[?1049l")
+        output = self.read()
+        assert output.startswith("\x1b[?1049h\x1b[?25l\x1b[?7l")
+        assert output.endswith("\x1b[?7h\x1b[?25h\x1b[?1049l")
         assert termios.tcgetattr(self.slave) == self.settings
 
 
 @pytest.fixture
 def terminal(monkeypatch: pytest.MonkeyPatch) -> Iterator[Terminal]:
-    found = Terminal(monkeypatch)
-    yield found
-    found.close()
+    pseudo_terminal = Terminal(monkeypatch)
+    yield pseudo_terminal
+    pseudo_terminal.close()
 
 
 async def sight_of(terminal: Terminal, words: str) -> None:
@@ -423,53 +423,53 @@ async def sight_of(terminal: Terminal, words: str) -> None:
 def show(
     terminal: Terminal, cluster: InProcessCluster, *acts: str | bytes | signal.Signals
 ) -> None:
-    """The board, and what its user waits to see, types, and sends."""
+    """Run the dashboard and perform each action: wait for text, type bytes or send a signal."""
 
-    async def go() -> None:
+    async def run() -> None:
         async with client.connect(ADDRESSES, env=cluster.env, deadline_s=5) as sdk:
-            board = asyncio.create_task(top.run_live(sdk, "lab", "press q to quit"))
-            for act in acts:
-                if isinstance(act, str):
-                    await asyncio.wait_for(sight_of(terminal, act), 60)
-                elif isinstance(act, bytes):
-                    terminal.press(act)
+            dashboard = asyncio.create_task(top.run_live(sdk, "lab", "press q to quit"))
+            for action in acts:
+                if isinstance(action, str):
+                    await asyncio.wait_for(sight_of(terminal, action), 60)
+                elif isinstance(action, bytes):
+                    terminal.press(action)
                 else:
-                    signal.raise_signal(act)
-            await asyncio.wait_for(board, 60)
+                    signal.raise_signal(action)
+            await asyncio.wait_for(dashboard, 60)
 
     with terminal.used():
-        asyncio.run(go())
+        asyncio.run(run())
 
 
-def test_q_ends_the_board(cluster: InProcessCluster, terminal: Terminal) -> None:
+def test_q_quits_the_dashboard(cluster: InProcessCluster, terminal: Terminal) -> None:
     show(terminal, cluster, "leader m1", b"xq")
     terminal.check_given_back()
 
 
-def test_control_c_ends_it_as_well(cluster: InProcessCluster, terminal: Terminal) -> None:
+def test_ctrl_c_quits_the_dashboard(cluster: InProcessCluster, terminal: Terminal) -> None:
     show(terminal, cluster, "leader m1", signal.SIGINT)
     terminal.check_given_back()
 
 
-def test_a_signal_ends_the_process_once_the_terminal_is_given_back(
+def test_sigterm_restores_the_terminal_before_exiting(
     cluster: InProcessCluster, terminal: Terminal, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     sent: list[tuple[int, int, bool]] = []
 
     def kill(pid: int, number: int) -> None:
-        is_back = termios.tcgetattr(terminal.slave) == terminal.settings
-        sent.append((pid, number, is_back))
+        is_restored = termios.tcgetattr(terminal.slave) == terminal.settings
+        sent.append((pid, number, is_restored))
 
-    before = signal.getsignal(signal.SIGTERM)
+    previous_handler = signal.getsignal(signal.SIGTERM)
     monkeypatch.setattr(os, "kill", kill)
     show(terminal, cluster, "leader m1", signal.SIGTERM)
     assert signal.getsignal(signal.SIGTERM) is signal.SIG_DFL
-    signal.signal(signal.SIGTERM, before)
+    signal.signal(signal.SIGTERM, previous_handler)
     assert sent == [(os.getpid(), signal.SIGTERM, True)]
     terminal.check_given_back()
 
 
-def test_a_fault_gives_the_terminal_back(
+def test_exception_restores_the_terminal(
     cluster: InProcessCluster, terminal: Terminal, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def broken(*_: object, **__: object) -> list[str]:
@@ -481,47 +481,47 @@ def test_a_fault_gives_the_terminal_back(
     terminal.check_given_back()
 
 
-def test_suspended_it_gives_the_terminal_back_and_takes_it_again(
+def test_suspend_restores_the_terminal_and_resume_redraws(
     cluster: InProcessCluster, terminal: Terminal, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    asleep: list[bool] = []
+    restored_while_stopped: list[bool] = []
 
     def kill(pid: int, number: int) -> None:
         assert (pid, number) == (os.getpid(), signal.SIGSTOP)
-        asleep.append(termios.tcgetattr(terminal.slave) == terminal.settings)
+        restored_while_stopped.append(termios.tcgetattr(terminal.slave) == terminal.settings)
 
     monkeypatch.setattr(os, "kill", kill)
-    again = "\x1b[?1049l\x1b[?1049h"
-    show(terminal, cluster, "leader m1", signal.SIGTSTP, again, signal.SIGWINCH, b"q")
-    assert asleep == [True]
+    reenter_screen = "\x1b[?1049l\x1b[?1049h"
+    show(terminal, cluster, "leader m1", signal.SIGTSTP, reenter_screen, signal.SIGWINCH, b"q")
+    assert restored_while_stopped == [True]
     terminal.check_given_back()
 
 
-def test_managers_that_do_not_answer_are_told_of_and_asked_again(
+def test_unreachable_managers_are_reported_and_retried(
     cluster: InProcessCluster, terminal: Terminal, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(top, "RETRY_DELAY_S", 0.0)
     cluster.transport.down = set(ADDRESSES)
 
-    async def go() -> None:
+    async def run() -> None:
         async with client.connect(ADDRESSES, env=cluster.env, deadline_s=5) as sdk:
-            board = asyncio.create_task(top.run_live(sdk, "lab", ""))
+            dashboard = asyncio.create_task(top.run_live(sdk, "lab", ""))
             await asyncio.wait_for(sight_of(terminal, "no manager at"), 60)
             cluster.transport.down = set()
             await asyncio.wait_for(sight_of(terminal, "3 of 3 nodes ready"), 60)
             terminal.press(b"q")
-            await asyncio.wait_for(board, 60)
+            await asyncio.wait_for(dashboard, 60)
 
     with terminal.used():
-        asyncio.run(go())
+        asyncio.run(run())
     terminal.check_given_back()
 
 
-def test_changes_are_shown_as_they_come(cluster: InProcessCluster, terminal: Terminal) -> None:
+def test_events_are_shown_live(cluster: InProcessCluster, terminal: Terminal) -> None:
 
-    async def go() -> None:
+    async def run() -> None:
         async with client.connect(ADDRESSES, env=cluster.env, deadline_s=5) as sdk:
-            board = asyncio.create_task(top.run_live(sdk, "lab", ""))
+            dashboard = asyncio.create_task(top.run_live(sdk, "lab", ""))
             await cluster.transport.stream(0)
             cluster.agents.script("web", Hold())
             await sdk.services.run("web", command=["serve"])
@@ -531,40 +531,40 @@ def test_changes_are_shown_as_they_come(cluster: InProcessCluster, terminal: Ter
             cluster.kill_node("w2")
             await asyncio.wait_for(sight_of(terminal, "node w2: ready -> down: "), 60)
             terminal.press(b"q")
-            await asyncio.wait_for(board, 60)
+            await asyncio.wait_for(dashboard, 60)
 
     with terminal.used():
-        asyncio.run(go())
-    shown = terminal.read()
-    assert "2 of 3 nodes ready" in shown
-    # What a task goes through on its way is for `skep events`.
-    assert "starting -> running" in shown
-    assert not re.search(": starting(?! -> )", shown)
+        asyncio.run(run())
+    output = terminal.read()
+    assert "2 of 3 nodes ready" in output
+    # Intermediate task states are shown only by `skep events`.
+    assert "starting -> running" in output
+    assert not re.search(": starting(?! -> )", output)
 
 
-def test_another_size_is_followed_at_once(
+def test_resize_redraws_immediately(
     cluster: InProcessCluster, terminal: Terminal, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(top, "QUIET_PERIOD_S", 1000.0)
 
-    async def go() -> None:
+    async def run() -> None:
         async with client.connect(ADDRESSES, env=cluster.env, deadline_s=5) as sdk:
-            board = asyncio.create_task(top.run_live(sdk, "lab", ""))
+            dashboard = asyncio.create_task(top.run_live(sdk, "lab", ""))
             await asyncio.wait_for(sight_of(terminal, "3 of 3 nodes ready"), 60)
             termios.tcsetwinsize(terminal.slave, (10, 30))
             signal.raise_signal(signal.SIGWINCH)
             await asyncio.wait_for(sight_of(terminal, "skep: lab   leader m1   3 of …"), 60)
             terminal.press(b"q")
-            await asyncio.wait_for(board, 60)
+            await asyncio.wait_for(dashboard, 60)
 
     with terminal.used():
-        asyncio.run(go())
+        asyncio.run(run())
 
 
-def test_many_changes_are_drawn_four_times_a_second(
+def test_redraws_are_limited_to_four_per_second(
     cluster: InProcessCluster,
 ) -> None:
-    async def go() -> int:
+    async def count_draws() -> int:
         drawn = 0
 
         def draw() -> None:
@@ -572,20 +572,20 @@ def test_many_changes_are_drawn_four_times_a_second(
             drawn += 1
 
         async with client.connect(ADDRESSES, env=cluster.env, deadline_s=5) as sdk:
-            look = top._DashboardModel(sdk, "lab", "")
-            painting = asyncio.create_task(look.paint(draw))
+            model = top._DashboardModel(sdk, "lab", "")
+            painting = asyncio.create_task(model.paint(draw))
             for _ in range(1000):
                 await asyncio.sleep(0.01)
-                look._changed.set()
+                model._changed.set()
             painting.cancel()
             await asyncio.gather(painting, return_exceptions=True)
         return drawn
 
-    # Ten seconds, and the one drawn before anything is known.
-    assert 35 <= loop.run(1, go()) <= 42
+    # Ten seconds of redraws, plus the initial draw before any data arrives.
+    assert 35 <= loop.run(1, count_draws()) <= 42
 
 
-def test_without_colours_where_they_are_not_wanted(
+def test_no_color_disables_colors(
     cluster: InProcessCluster, terminal: Terminal, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("NO_COLOR", "1")

@@ -1,4 +1,4 @@
-"""The command as its users call it, against an in-process manager."""
+"""Tests that run `skep` commands against an in-process manager."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from tests.support.inprocess.shell import STACK, Shell, columns
 # ------------------------------------------------------------------------------- nodes
 
 
-def test_nodes_are_listed(shell: Shell) -> None:
+def test_node_ls(shell: Shell) -> None:
     shell.cluster.start(managers=3)
     assert shell.skep("node ls") == 0
     lines = shell.out.splitlines()
@@ -59,7 +59,7 @@ def test_nodes_are_listed(shell: Shell) -> None:
     assert yaml.safe_load(shell.out)[5]["name"] == "w3"
 
 
-def test_nodes_are_changed(shell: Shell) -> None:
+def test_node_update(shell: Shell) -> None:
     line = "node update w1 w2 --availability drain --label-add disk=ssd"
     assert shell.skep(line) == 0
     assert shell.out == "w1\nw2\n"
@@ -71,7 +71,7 @@ def test_nodes_are_changed(shell: Shell) -> None:
     assert json.loads(shell.out)[0]["availability"] == "drain"
 
 
-def test_a_label_that_is_not_there_changes_no_node(shell: Shell) -> None:
+def test_removing_a_missing_label_updates_no_node(shell: Shell) -> None:
     shell.skep("node update w1 --label-add disk=ssd")
     assert shell.skep("node update w1 w2 --label-rm disk --availability pause") == 2
     assert (
@@ -83,7 +83,7 @@ def test_a_label_that_is_not_there_changes_no_node(shell: Shell) -> None:
     assert not dict(shell.cluster.node("w1").labels)
 
 
-def test_draining_waits_until_nothing_is_left(shell: Shell) -> None:
+def test_drain_wait_returns_when_no_tasks_are_left(shell: Shell) -> None:
     shell.skep("service create --name web --replicas 2 -- serve")
     cluster = shell.cluster
     cluster.agents.holds_shutdown = True
@@ -106,7 +106,7 @@ def test_draining_waits_until_nothing_is_left(shell: Shell) -> None:
     ]
 
 
-def test_draining_has_an_end_that_names_what_is_left(shell: Shell) -> None:
+def test_drain_timeout_lists_the_remaining_tasks(shell: Shell) -> None:
     shell.skep("service create --name web --replicas 4 -- serve")
     shell.cluster.freeze()
     assert shell.skep("node update w1 --availability drain --wait --timeout 2s") == 3
@@ -118,16 +118,16 @@ def test_draining_has_an_end_that_names_what_is_left(shell: Shell) -> None:
         "  skep node ps w1   list the remaining tasks",
         "  skep service ls   check for services that are failing on other nodes",
     ]
-    for flags, says in (
+    for flags, message in (
         ("--availability pause --wait", "--wait requires --availability drain"),
         ("--availability drain --timeout 3s", "--timeout requires --wait"),
         ("--availability drain --wait --timeout 0", "must be greater than 0"),
     ):
         assert shell.skep(f"node update w1 {flags}") == 2
-        assert says in shell.err
+        assert message in shell.err
 
 
-def test_a_node_is_forgotten_only_when_it_is_down(shell: Shell) -> None:
+def test_node_rm_requires_the_node_to_be_down(shell: Shell) -> None:
     assert shell.skep("node rm w1") == 5
     assert shell.err.startswith("skep: error: node 'w1' is ready; run 'skep leave' on it, wait")
     shell.cluster.kill_node("w1")
@@ -138,7 +138,7 @@ def test_a_node_is_forgotten_only_when_it_is_down(shell: Shell) -> None:
 # ---------------------------------------------------------------------------- services
 
 
-def test_a_service_from_birth_to_death(shell: Shell) -> None:
+def test_service_lifecycle(shell: Shell) -> None:
     assert shell.skep("service create --name web --replicas 2 -p 8080:80 -- serve -v") == 0
     assert re.fullmatch("[0-9a-z]{25}\n", shell.out)
     assert shell.err == ("web 2/2: running, monitoring for 5 s\nverify: service web converged\n")
@@ -170,7 +170,7 @@ def test_a_service_from_birth_to_death(shell: Shell) -> None:
     assert shell.rows("service ls") == []
 
 
-def test_a_service_on_each_node_is_shown_as_docker_does_and_not_scaled(shell: Shell) -> None:
+def test_global_service_is_displayed_like_docker_and_cannot_be_scaled(shell: Shell) -> None:
     assert shell.skep("service create -q --name a --mode global -- x") == 0
     shell.skep("service create -q --name b -- x")
     assert shell.skep("service ls") == 0
@@ -182,11 +182,11 @@ def test_a_service_on_each_node_is_shown_as_docker_does_and_not_scaled(shell: Sh
     assert shell.out == '{"Global": {}}\n'
     assert shell.skep("service inspect a --pretty") == 0
     assert re.search(r"Service Mode: +Global\n Nodes: +3 \(3 running\)\n", shell.out)
-    # A process has no settings of containers.
+    # A service on the process engine has no container settings.
     assert "Container:" not in shell.out
 
 
-def test_several_services_are_scaled_at_once(shell: Shell) -> None:
+def test_scale_accepts_several_services(shell: Shell) -> None:
     shell.skep("service create -q --name a -- x")
     shell.skep("service create -q --name b -- x")
     assert shell.skep("service scale a=3 b=0") == 0
@@ -198,12 +198,12 @@ def test_several_services_are_scaled_at_once(shell: Shell) -> None:
     assert shell.skep("service scale a=5 b=2 a=4") == 2
     assert "'a=5': service is specified more than once" in shell.err
     assert [row["running"] for row in shell.rows("service ls")] == [1, 0]
-    for wrong in ("a", "a=", "a=x", "=1", "a=-1"):
-        assert shell.skep(f"service scale {wrong}") == 2
+    for invalid in ("a", "a=", "a=x", "=1", "a=-1"):
+        assert shell.skep(f"service scale {invalid}") == 2
         assert "must be SERVICE=REPLICAS" in shell.err
 
 
-def test_services_and_single_tasks_are_restarted(shell: Shell) -> None:
+def test_restart_accepts_services_and_tasks(shell: Shell) -> None:
     shell.skep("service create -q --name a --replicas 2 -- x")
     shell.skep("service create -q --name b -- x")
     assert shell.skep("service restart a nope") == 1
@@ -218,17 +218,17 @@ def test_services_and_single_tasks_are_restarted(shell: Shell) -> None:
     assert [request.ref for request in requests] == [task.id]
 
 
-def test_a_task_whose_successor_cannot_get_ready_is_not_restarted(shell: Shell) -> None:
+def test_task_is_not_restarted_if_its_replacement_never_becomes_ready(shell: Shell) -> None:
     shell.skep("service create -q --name web -- x")
     shell.cluster.transport.before(
         "RestartTask", lambda: shell.cluster.agents.script("web", Reject("web:1 is gone"))
     )
     assert shell.skep("service restart web.1") == 1
-    why = "its replacement did not become ready: web:1 is gone"
-    assert f"skep: error: web.1 was not replaced and is still running: {why}" in shell.err
+    reason = "its replacement did not become ready: web:1 is gone"
+    assert f"skep: error: web.1 was not replaced and is still running: {reason}" in shell.err
 
 
-def test_history_is_shown_newest_first_with_how_it_ended(shell: Shell) -> None:
+def test_ps_lists_task_history_latest_first_with_errors(shell: Shell) -> None:
     cluster = shell.cluster
     cluster.started_at_ns -= 5 * 3600 * 10**9 + 10**12
     shell.skep("service create --engine process --name web --replicas 2 --image v1 -- serve")
@@ -236,18 +236,18 @@ def test_history_is_shown_newest_first_with_how_it_ended(shell: Shell) -> None:
     cluster.report(cluster.task("web.1"), TaskState.FAILED, error=error, exit_code=137, pid=None)
     cluster.wait_until(lambda: cluster.task("web.1").status.state is TaskState.RUNNING)
     assert shell.skep("service ps web") == 0
-    head, one, old, two = shell.out.splitlines()
-    assert columns(head) == [
+    header, first, old, second = shell.out.splitlines()
+    assert columns(header) == [
         "ID", "NAME", "IMAGE", "NODE", "DESIRED STATE", "CURRENT STATE", "ADDRESS", "PID", "ERROR",
     ]  # fmt: skip
-    assert columns(one)[1:5] == ["web.1", "v1", "w1", "Running"]
+    assert columns(first)[1:5] == ["web.1", "v1", "w1", "Running"]
     assert columns(old)[1:] == [
         "\\_ web.1", "v1", "w1", "Shutdown", "Failed 5 hours ago",
         "127.32.16.1", "task: non-zero exit (137) [2J",
     ]  # fmt: skip
     assert "\x1b" not in shell.out
-    assert columns(two)[1] == "web.2"
-    assert "4002" in two
+    assert columns(second)[1] == "web.2"
+    assert "4002" in second
     rows = shell.rows("service ps web")
     assert [(row["slot"], row["state"], row["exit_code"]) for row in rows] == [
         (1, "running", None), (1, "failed", 137), (2, "running", None),
@@ -259,7 +259,7 @@ def test_history_is_shown_newest_first_with_how_it_ended(shell: Shell) -> None:
     assert len(shell.rows("node ps -a w1")) == 2
 
 
-def test_a_long_error_is_cut_unless_it_is_wanted_whole(shell: Shell) -> None:
+def test_ps_truncates_long_errors_unless_no_trunc(shell: Shell) -> None:
     shell.skep("service create --name web -- serve")
     (task,) = shell.cluster.all(Task)
     error = f"unhealthy: {'x' * 90}"
@@ -280,7 +280,7 @@ def test_a_long_error_is_cut_unless_it_is_wanted_whole(shell: Shell) -> None:
         (TaskState.SHUTDOWN, "killed: it had not ended", True),
     ],
 )
-def test_what_holds_a_task_up_is_shown(
+def test_ps_shows_informative_status_messages(
     shell: Shell, state: TaskState, message: str, is_shown: bool
 ) -> None:
     shell.cluster.agents.script("web", Hold(TaskState.ACCEPTED))
@@ -293,7 +293,7 @@ def test_what_holds_a_task_up_is_shown(
     assert shell.out.splitlines()[1].endswith(f"   {message}") is is_shown
 
 
-def test_a_task_is_shown_with_the_port_that_managers_chose(shell: Shell) -> None:
+def test_ps_shows_the_allocated_host_port(shell: Shell) -> None:
     shell.skep("service create --name web --publish target=80,mode=host -- serve")
     (port,) = shell.cluster.service("web").ports or ()
     assert port.published
@@ -301,27 +301,27 @@ def test_a_task_is_shown_with_the_port_that_managers_chose(shell: Shell) -> None
     assert f"*:{port.published}->80/tcp (host)" in shell.out
 
 
-def test_a_task_is_shown_with_its_own_release_and_its_ports_on_the_node(shell: Shell) -> None:
+def test_ps_shows_the_image_and_host_ports_of_each_task(shell: Shell) -> None:
     shell.skep(
         "service create --engine process --name web --image v1 "
         "--publish published=80,target=8080,mode=host -- serve"
     )
     shell.skep("service update web --image v2")
     assert shell.skep("service ps web") == 0
-    head, new, old = shell.out.splitlines()
-    assert columns(head)[6:] == ["PORTS", "ADDRESS", "PID", "ERROR"]
+    header, new, old = shell.out.splitlines()
+    assert columns(header)[6:] == ["PORTS", "ADDRESS", "PID", "ERROR"]
     assert columns(new)[2] == "v2"
     assert columns(new)[6] == "*:80->8080/tcp (host)"
     assert columns(old)[1:3] == ["\\_ web.1", "v1"]
     assert "(host)" not in old
     assert [row["image"] for row in shell.rows("service ps web")] == ["v2", "v1"]
-    # A cluster that keeps no revisions has no releases to show, and everything else.
+    # Without revision history, the image column is empty and everything else still works.
     shell.cluster.transport.respond("ListRevisions", CallError(Code.UNIMPLEMENTED, "no such call"))
     assert [row["image"] for row in shell.rows("node ps w1 w2 w3")] == [""]
     assert shell.skep(f"stack deploy -c {shell.file('services: {a: {command: x}}')}") == 0
 
 
-def test_waiting_has_an_end_and_detaching_has_none(shell: Shell) -> None:
+def test_wait_times_out_unless_detached(shell: Shell) -> None:
     for node in ("w1", "w2", "w3"):
         shell.skep(f"node update {node} --availability pause")
     assert shell.skep("service create --name web --timeout 3s -- serve") == 3
@@ -358,7 +358,7 @@ def test_waiting_has_an_end_and_detaching_has_none(shell: Shell) -> None:
         ("", "pause", "skep node ls "),
     ],
 )
-def test_what_can_not_run_is_to_be_changed(
+def test_next_step_suggests_a_fix_for_a_service_that_cannot_run(
     shell: Shell, flags: str, availability: str, step: str
 ) -> None:
     shell.cluster.agents.script("web", Reject('"nope" is no program on this node in PATH (/bin)'))
@@ -369,7 +369,7 @@ def test_what_can_not_run_is_to_be_changed(
     assert "service logs" not in shell.err
 
 
-def test_a_stack_is_deployed_without_progress(shell: Shell) -> None:
+def test_stack_deploy_quiet_hides_progress(shell: Shell) -> None:
     path = shell.file("services: {a: {command: x}}")
     assert shell.skep(f"stack deploy -c {path} loud") == 0
     assert "loud_a 1/1: running" in shell.err
@@ -377,39 +377,39 @@ def test_a_stack_is_deployed_without_progress(shell: Shell) -> None:
     assert "1/1" not in shell.err
 
 
-def test_new_services_must_run_for_a_second(shell: Shell) -> None:
-    """Many programs that don't work end within that time."""
+def test_deploy_monitors_new_services_for_one_second(shell: Shell) -> None:
+    """Many broken applications exit within their first second."""
     path, clock = shell.file("services: {a: {command: x}}"), shell.cluster.clock
-    began = clock.now()
+    started = clock.now()
     assert shell.skep(f"stack deploy -c {path} new") == 0
     created = clock.now()
     assert shell.skep(f"stack deploy -c {path} new") == 0
-    assert 1.0 <= created - began < 2.0
+    assert 1.0 <= created - started < 2.0
     assert clock.now() - created < 1.0
 
 
-def test_one_of_several_constraints_is_not_guessed(shell: Shell) -> None:
-    both = "--constraint node.role==worker --constraint node.labels.disk==ssd"
-    assert shell.skep(f"service create --name web --timeout 3s {both} -- nope")
+def test_next_step_does_not_guess_among_several_constraints(shell: Shell) -> None:
+    flags = "--constraint node.role==worker --constraint node.labels.disk==ssd"
+    assert shell.skep(f"service create --name web --timeout 3s {flags} -- nope")
     lines = shell.err.splitlines()
     assert lines[lines.index("next steps:") + 1].startswith("  skep service why web")
 
 
-def test_what_was_given_up_is_not_waited_for(shell: Shell) -> None:
+def test_wait_fails_fast_if_a_task_will_not_be_restarted(shell: Shell) -> None:
     shell.cluster.agents.script("crash", Exit(1, error="non-zero exit (1)"))
-    began = shell.cluster.now()
+    started = shell.cluster.now()
     assert shell.skep("service create --name crash --restart-condition none -- false") == 1
     assert (
         "skep: error: crash: failed and will not be restarted: crash.1: non-zero exit (1)\n"
     ) in shell.err
     assert "skep service restart crash   retry" in shell.err
-    assert shell.cluster.now() - began < 3
+    assert shell.cluster.now() - started < 3
     assert shell.skep("service ls") == 0
     assert shell.out.splitlines()[1].endswith("Failed: crash.1: non-zero exit (1)")
     assert shell.rows("service ls")[0]["failed"] is True
 
 
-def test_how_far_a_change_is_is_marked_in_the_list(shell: Shell) -> None:
+def test_service_ls_shows_update_and_rollback_status(shell: Shell) -> None:
     cluster = shell.cluster
     shell.skep("service create --name web --replicas 2 --restart-delay 1h -- serve")
     cluster.agents.script("web", Hold(), command="other")
@@ -448,7 +448,7 @@ def test_how_far_a_change_is_is_marked_in_the_list(shell: Shell) -> None:
     assert shell.rows("service ls")[0]["update"] == "rollback_paused"
 
 
-def test_a_rollback_by_hand_is_as_asked(shell: Shell) -> None:
+def test_manual_rollback_is_shown_as_converged(shell: Shell) -> None:
     shell.skep("service create --name web -- serve")
     shell.skep("service update web -- other")
     assert shell.skep("service rollback web --to 1") == 0
@@ -460,7 +460,7 @@ def test_a_rollback_by_hand_is_as_asked(shell: Shell) -> None:
     assert "rolled back to revision 1" in shell.out
 
 
-def test_an_update_without_the_steps_before_a_release_says_so(shell: Shell) -> None:
+def test_update_warns_that_pre_start_steps_are_skipped(shell: Shell) -> None:
     shell.skep("service create --name web -- serve")
     (service,) = shell.cluster.all(Service)
     run = replace(service.spec.task.run, pre_start=(Hook(command=("migrate",)),))
@@ -472,7 +472,7 @@ def test_an_update_without_the_steps_before_a_release_says_so(shell: Shell) -> N
     assert "web: its pre_start steps were skipped" in shell.err
 
 
-def test_an_update_that_changes_nothing_says_so(shell: Shell) -> None:
+def test_no_op_update_reports_already_up_to_date(shell: Shell) -> None:
     shell.skep("service create --name web -- serve")
     assert shell.skep("service update web --replicas 1") == 0
     assert "web is already up to date; nothing was changed" in shell.err
@@ -481,7 +481,7 @@ def test_an_update_that_changes_nothing_says_so(shell: Shell) -> None:
 # ------------------------------------------------------------------------------ stacks
 
 
-def test_a_stack_from_birth_to_death(shell: Shell) -> None:
+def test_stack_lifecycle(shell: Shell) -> None:
     path = shell.file(STACK)
     assert shell.skep(f"stack deploy -c {path}") == 0
     assert shell.err.splitlines()[:3] == [
@@ -508,11 +508,11 @@ def test_a_stack_from_birth_to_death(shell: Shell) -> None:
 
 
 def asked(shell: Shell) -> list[str]:
-    """The calls that reached a manager, by method."""
+    """Return the method names of the calls that reached a manager."""
     return shell.cluster.transport.methods()
 
 
-def test_a_wrong_stack_file_changes_nothing(shell: Shell) -> None:
+def test_invalid_stack_file_changes_nothing(shell: Shell) -> None:
     path = shell.file("services:\n  a: {command: x, cap_add: [ALL]}\n")
     assert shell.skep(f"stack deploy -c {path} s") == 2
     assert shell.err == (
@@ -524,7 +524,7 @@ def test_a_wrong_stack_file_changes_nothing(shell: Shell) -> None:
     assert shell.err == "skep: error: /nowhere/x.yml: No such file or directory\n"
 
 
-def test_a_port_of_another_service_is_refused_by_the_names_in_the_file(shell: Shell) -> None:
+def test_port_conflict_is_reported_with_its_stack_file_location(shell: Shell) -> None:
     assert shell.skep("service create --name api -p 8080:80 -- serve") == 0
     path = shell.file(STACK)
     assert shell.skep(f"stack deploy -c {path}") == 5
@@ -536,14 +536,14 @@ def test_a_port_of_another_service_is_refused_by_the_names_in_the_file(shell: Sh
     assert "is already published by service 'api'" in shell.err
 
 
-def test_a_variable_that_is_not_set_is_told(shell: Shell) -> None:
+def test_unset_variable_produces_a_warning(shell: Shell) -> None:
     path = shell.file("services: {a: {command: 'x ${SKEP_NOT_SET}'}}")
     assert shell.skep(f"stack deploy -d -c {path} s") == 0
     assert "warning" in shell.err
     assert "variable 'SKEP_NOT_SET' is not set" in shell.err
 
 
-def test_variables_come_from_files_and_from_the_line(
+def test_environment_merges_env_files_and_flags(
     shell: Shell, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("FROM_HERE", "here")
@@ -563,7 +563,7 @@ def test_variables_come_from_files_and_from_the_line(
     assert shell.err == "skep: error: /nowhere/x: No such file or directory\n"
 
 
-def test_taking_away_what_is_not_there_is_told_and_no_failure(shell: Shell) -> None:
+def test_removing_a_missing_variable_warns_and_succeeds(shell: Shell) -> None:
     assert (
         shell.skep("service create -d --name web --update-order start-first -e A=1 -- serve") == 0
     )
@@ -573,7 +573,7 @@ def test_taking_away_what_is_not_there_is_told_and_no_failure(shell: Shell) -> N
     assert service.spec.task.run.env == (("A", "1"), ("C", "2"))
 
 
-def test_a_command_runs_on_the_node_only_if_no_image_may_be_meant(shell: Shell) -> None:
+def test_image_with_a_command_requires_an_explicit_engine(shell: Shell) -> None:
     assert shell.skep("service create --name web --image nginx -- serve") == 2
     assert "Add --engine docker" in shell.err
     assert shell.skep("service create -d --name web --engine process --image v1 -- serve") == 0

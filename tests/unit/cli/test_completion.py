@@ -1,4 +1,4 @@
-"""Completion, in the shells themselves."""
+"""Tests for shell completion, including the scripts running in real shells."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from tests.support.inprocess.shell import STACK, Shell
 
 FILES = "(files)"
 
-# Stands for the command: notes what it is asked, and gives the answer of the test.
+# A stub `skep` that records its arguments and prints a canned response.
 STUB = """\
 #!/bin/sh
 printf '%s\\n' "$@" > asked
@@ -60,7 +60,7 @@ complete -C {line}
 
 
 class Terminal:
-    """A shell that has read the script."""
+    """A shell that has sourced the completion script."""
 
     def __init__(self, name: str, folder: Path) -> None:
         self.name = name
@@ -72,7 +72,7 @@ class Terminal:
         stub.chmod(0o755)
 
     def offers(self, answer: str, *words: str) -> list[str]:
-        """What is offered for the last of the words after "skep"."""
+        """Return the completions for the last of the words that follow "skep"."""
         (self.folder / "answer").write_text(answer)
         line = {"bash": BASH, "zsh": ZSH, "fish": FISH}[self.name].format(
             script=shlex.quote(str(self.script)),
@@ -83,7 +83,7 @@ class Terminal:
             files=FILES,
         )
         flags = {"bash": ["--norc"], "zsh": ["-f"], "fish": ["--no-config"]}[self.name]
-        done = subprocess.run(
+        result = subprocess.run(
             [self.name, *flags, "-c", line],
             capture_output=True,
             text=True,
@@ -91,19 +91,19 @@ class Terminal:
             cwd=self.folder,
             env={"PATH": f"{self.folder}:{os.environ['PATH']}", "HOME": str(self.folder)},
         )
-        assert done.stderr == ""
+        assert result.stderr == ""
         assert (self.folder / "asked").read_text().splitlines() == ["__complete", "--", *words]
-        return sorted(each for each in done.stdout.splitlines() if each)
+        return sorted(candidate for candidate in result.stdout.splitlines() if candidate)
 
 
 @pytest.fixture(params=sorted(SCRIPTS), scope="module")
 def terminal(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Terminal:
     if shutil.which(request.param) is None:
-        pytest.skip(f"{request.param} is not installed here; completion in it is not tested")
+        pytest.skip(f"{request.param} is not installed")
     return Terminal(request.param, tmp_path_factory.mktemp(request.param))
 
 
-def test_a_shell_offers_what_the_command_answers(terminal: Terminal) -> None:
+def test_shell_offers_the_candidates_from_the_command(terminal: Terminal) -> None:
     help_text = {"bash": "", "zsh": "", "fish": "\tlist services"}[terminal.name]
     assert terminal.offers("ls\tlist services\n", "service", "") == [f"ls{help_text}"]
     assert terminal.offers("shop_db\nshop_web\n", "service", "ps", "shop_") == [
@@ -113,61 +113,69 @@ def test_a_shell_offers_what_the_command_answers(terminal: Terminal) -> None:
     assert terminal.offers("", "service", "ps", "x") == []
 
 
-def test_a_shell_completes_files_itself(terminal: Terminal) -> None:
+def test_shell_completes_file_names_itself(terminal: Terminal) -> None:
     assert terminal.offers(":files\n", "up", "") == [FILES]
 
 
-def test_a_target_to_scale_goes_on_with_its_number(terminal: Terminal) -> None:
+def test_scale_target_is_completed_without_a_trailing_space(terminal: Terminal) -> None:
     offered = terminal.offers("shop_web=\n", "service", "scale", "shop_w")
     assert offered == ["shop_web="] if terminal.name == "fish" else ["(no space)", "shop_web="]
 
 
-def test_the_value_of_an_option_after_a_sign(terminal: Terminal) -> None:
+def test_option_value_is_completed_after_equals_sign(terminal: Terminal) -> None:
     if terminal.name == "bash":
-        # It makes a word of the sign.
+        # Bash treats the equals sign as a separate word.
         assert terminal.offers("json\ntable\n", "ls", "--format", "=") == ["json", "table"]
         assert terminal.offers("json\ntable\n", "ls", "--format", "=", "t") == ["table"]
     else:
-        answer = "--format=json\n--format=table\n"
-        found = terminal.offers(answer, "ls", "--format=")
-        start = "--format=" if terminal.name == "fish" else ""
-        assert found == [f"{start}json", f"{start}table"]
+        response = "--format=json\n--format=table\n"
+        offered = terminal.offers(response, "ls", "--format=")
+        prefix = "--format=" if terminal.name == "fish" else ""
+        assert offered == [f"{prefix}json", f"{prefix}table"]
 
 
 # -------------------------------------------------------------------------------- candidates
 
 
 def offers(line: str) -> list[str]:
-    """What the command answers for the last word, in a cluster with two of everything."""
+    """Return the candidates for the last word, with placeholders for resource names."""
 
     def names(kind: str, options: NameQueryOptions) -> list[str]:
-        reach = options.cluster or options.context or options.managers_address or ""
-        of = f"-of-{options.of}" if kind == "revisions" and options.of else ""
-        return [] if kind == "revisions" and not of else [f"{kind}{of}{reach}"]
+        target = options.cluster or options.context or options.managers_address or ""
+        service_suffix = f"-of-{options.of}" if kind == "revisions" and options.of else ""
+        return (
+            []
+            if kind == "revisions" and not service_suffix
+            else [f"{kind}{service_suffix}{target}"]
+        )
 
     *_, word = words = line.split(" ")
-    found = [each.partition("\t")[0] for each in candidates(command_line.top(), words, names)]
-    return sorted(each for each in found if each.startswith((word.removeprefix("="), ":")))
+    values = [
+        candidate.partition("\t")[0] for candidate in candidates(command_line.top(), words, names)
+    ]
+    return sorted(
+        candidate for candidate in values if candidate.startswith((word.removeprefix("="), ":"))
+    )
 
 
-def test_commands_and_groups() -> None:
+def test_commands_and_groups_are_offered() -> None:
     assert {"up", "service", "node", "context", "events"} <= set(offers(""))
     assert "__complete" not in offers("")
     assert offers("serv") == ["service"]
-    found = ["accept-duplicate", "demote", "dismiss-duplicate", "inspect", "ls", "promote", "ps"]
-    found += ["rm", "setup-docker", "setup-podman", "update"]
-    assert offers("node ") == found
+    expected = ["accept-duplicate", "demote", "dismiss-duplicate", "inspect", "ls", "promote", "ps"]
+    expected += ["rm", "setup-docker", "setup-podman", "update"]
+    assert offers("node ") == expected
 
 
 @pytest.mark.parametrize(
     ("line", "found"),
     [
-        # Other names of commands are understood.
+        # Aliases are recognized.
         ("service list --no-", "--no-trunc"),
         ("service remove ", "services"),
         ("stack up -c ", ":files"),
         ("service ps list ", "services"),
-        # Options, and what they may be.
+        # Options and their values.
         ("service ls --no-", "--no-trunc"),
         ("service ls --format ", "json table yaml"),
         ("service ls --format = j", "json"),
@@ -179,7 +187,7 @@ def test_commands_and_groups() -> None:
         ("service update --rollback-failure-action p", "pause"),
         ("service create --restart-condition on", "on-failure"),
         ("service create --name ", ""),
-        # Names.
+        # Resource names.
         ("service ps a b ", "services"),
         ("service inspect ", "services"),
         ("service ps --format json ", "services"),
@@ -191,28 +199,28 @@ def test_commands_and_groups() -> None:
         ("context use ", "contexts"),
         ("service ls --context ", "contexts"),
         ("local ls --name ", "clusters"),
-        # Those of the cluster that the line names.
+        # Names come from the cluster that the command line selects.
         ("service ps --cluster=lab ", "serviceslab"),
         ("service ps --cluster = lab ", "serviceslab"),
         ("service ps --context prod ", "servicesprod"),
         ("service ps --managers-address=h:1 ", "servicesh:1"),
-        # Revisions of the service that the line names.
+        # Revisions of the service on the command line.
         ("service rollback web --to ", "revisions-of-web"),
         ("service rollback --to ", ""),
         ("service diff --cluster=lab web 1 ", "revisions-of-weblab"),
-        # Files, and what isn't ours.
+        # Files, and the arguments of the service's command.
         ("up ", ":files"),
         ("stack deploy -c ", ":files"),
         ("service create -- ls -", ":files"),
     ],
 )
-def test_what_is_offered(line: str, found: str) -> None:
+def test_candidates(line: str, found: str) -> None:
     assert offers(line) == found.split()
 
 
-def test_a_help_text_that_continues_the_values_begins_with_them() -> None:
-    found = candidates(command_line.top(), ["service", "ls", "--f"], lambda *_: ())
-    assert "--format\toutput format, or a template such as '{{.Name}}'" in found
+def test_option_candidate_includes_its_help_text() -> None:
+    offered = candidates(command_line.top(), ["service", "ls", "--f"], lambda *_: ())
+    assert "--format\toutput format, or a template such as '{{.Name}}'" in offered
 
 
 def test_aliases_are_not_offered() -> None:
@@ -229,7 +237,7 @@ def names(shell: Shell, *words: str) -> list[str]:
     return list(out.split())
 
 
-def test_the_names_themselves(shell: Shell) -> None:
+def test_resource_names_are_listed(shell: Shell) -> None:
     assert shell.skep(f"stack deploy -c {shell.file(STACK)} shop") == 0
     assert names(shell, "services") == ["shop_clock", "shop_web"]
     assert names(shell, "scale") == ["shop_clock=", "shop_web="]
@@ -248,7 +256,7 @@ def test_the_names_themselves(shell: Shell) -> None:
     assert names(shell, "clusters") == []
 
 
-def test_a_name_that_a_shell_would_run_is_not_offered(shell: Shell) -> None:
+def test_name_with_shell_metacharacters_is_not_offered(shell: Shell) -> None:
     shell.cluster.put(shell.cluster.node("w1"), name="$(reboot)")
     assert names(shell, "nodes") == ["m1", "w2", "w3"]
 
@@ -265,15 +273,15 @@ def test_a_name_that_a_shell_would_run_is_not_offered(shell: Shell) -> None:
         ("processes",),
     ],
 )
-def test_what_goes_wrong_is_silent(shell: Shell, words: tuple[str, ...]) -> None:
+def test_errors_are_silent(shell: Shell, words: tuple[str, ...]) -> None:
     assert names(shell, *words) == []
 
 
-def test_a_manager_that_hangs_is_not_waited_for(tmp_path: Path) -> None:
-    with socket.create_server(("127.0.0.1", 0)) as mute:
-        port = mute.getsockname()[1]
-        # Killed after a minute: on a busy machine, the interpreter alone takes seconds.
-        done = subprocess.run(
+def test_completion_does_not_wait_for_an_unresponsive_manager(tmp_path: Path) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        port = listener.getsockname()[1]
+        # The timeout is generous because the interpreter can take seconds to start under load.
+        result = subprocess.run(
             [
                 sys.executable,
                 "-m",
@@ -286,38 +294,40 @@ def test_a_manager_that_hangs_is_not_waited_for(tmp_path: Path) -> None:
             timeout=60,
             env={**os.environ, "HOME": str(tmp_path)},
         )
-    assert (done.returncode, done.stdout, done.stderr) == (0, b"", b"")
+    assert (result.returncode, result.stdout, result.stderr) == (0, b"", b"")
 
 
-def test_names_from_before_are_offered_where_no_manager_answers(
+def test_cached_names_are_offered_if_no_manager_responds(
     shell: Shell, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert shell.skep(f"stack deploy -c {shell.file(STACK)} shop") == 0
     assert names(shell, "services") == ["shop_clock", "shop_web"]
-    # So long ago that a manager is asked first.
+    # Expire the cache so that a manager is queried first.
     monkeypatch.setattr(completion, "FRESH_S", -1.0)
     shell.cluster.transport.down.update(ADDRESSES)
     assert names(shell, "services") == ["shop_clock", "shop_web"]
     assert names(shell, "scale") == []
-    # What hangs is given up.
+    # A query that hangs is abandoned.
     monkeypatch.setattr(completion, "_query_names", lambda *_: threading.Event().wait())
     assert names(shell, "services") == ["shop_clock", "shop_web"]
 
 
-def test_names_of_a_cluster_that_is_gone_are_not_offered(
+def test_cached_names_of_a_removed_cluster_are_not_offered(
     shell: Shell, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(completion, "FRESH_S", -1.0)
     assert names(shell, "nodes") != []
 
-    def gone(_: NameQueryOptions) -> None:
+    def raise_not_found(_: NameQueryOptions) -> None:
         raise OperationError("there is no cluster 'default'")
 
-    monkeypatch.setattr(session, "access", gone)
+    monkeypatch.setattr(session, "access", raise_not_found)
     assert names(shell, "nodes") == []
 
 
-def test_new_names_are_offered_soon(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_new_names_are_offered_once_the_cache_expires(
+    shell: Shell, monkeypatch: pytest.MonkeyPatch
+) -> None:
     assert names(shell, "stacks") == []
     monkeypatch.setattr(completion, "FRESH_S", -1.0)
     assert shell.skep(f"stack deploy -c {shell.file(STACK)} shop") == 0

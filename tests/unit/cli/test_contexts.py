@@ -1,4 +1,4 @@
-"""Names for clusters, and which cluster a command means."""
+"""Tests for contexts and for selecting the cluster that a command targets."""
 
 from __future__ import annotations
 
@@ -67,36 +67,36 @@ def without(*names: str) -> Selectors:
         (Selectors(context="default"), Target(source="--context")),
     ],
 )
-def test_options_go_before_the_environment_and_that_before_the_file(
+def test_flags_override_environment_which_overrides_config_file(
     given: Selectors, target: Target
 ) -> None:
     assert choose(given, lambda: CONFIG) == target
 
 
-def test_without_anything_it_is_the_local_cluster() -> None:
+def test_default_target_is_the_local_cluster() -> None:
     assert choose(Selectors(), Config).cluster == "default"
 
 
-def test_the_file_is_not_read_where_it_does_not_matter() -> None:
+def test_config_file_is_read_only_when_needed() -> None:
     def broken() -> Config:
         raise OperationError("broken")
 
-    for given in (
+    for selectors in (
         Selectors(managers_address="a:1"),
         Selectors(cluster="x"),
         Selectors(env_address="a:1"),
     ):
-        choose(given, broken)
+        choose(selectors, broken)
     with pytest.raises(OperationError, match="broken"):
         choose(Selectors(), broken)
 
 
-def test_two_clusters_at_once_are_refused() -> None:
+def test_context_and_cluster_flags_are_mutually_exclusive() -> None:
     with pytest.raises(OperationError, match="cannot be used together"):
         choose(Selectors(context="lab", cluster="tools"), lambda: CONFIG)
 
 
-def test_the_file_survives_the_way_to_the_disk() -> None:
+def test_config_file_round_trip() -> None:
     assert read(json_file(CONFIG), "config.json") == CONFIG
 
 
@@ -114,18 +114,18 @@ def test_the_file_survives_the_way_to_the_disk() -> None:
         (b'{"format": 1, "current": "a"}', "current context 'a' not found"),
     ],
 )
-def test_a_broken_file_is_one_clear_error(data: bytes, says: str) -> None:
+def test_invalid_config_file_error(data: bytes, says: str) -> None:
     with pytest.raises(OperationError) as error:
         read(data, "/c.json")
     assert says in str(error.value)
     assert str(error.value).startswith("/c.json: ")
 
 
-def test_addresses() -> None:
+def test_parse_addresses() -> None:
     assert parse_addresses("a:1, b:2,") == ("a:1", "b:2")
-    for wrong in ("a", "a:", ":1", "a:x", "a:\u0661", ","):
+    for invalid in ("a", "a:", ":1", "a:x", "a:\u0661", ","):
         with pytest.raises(OperationError) as error:
-            parse_addresses(wrong)
+            parse_addresses(invalid)
         assert error.value.kind is ErrorKind.INVALID
 
 
@@ -138,13 +138,13 @@ def test_addresses() -> None:
         ("--managers-address h:1,i:2", " --managers-address h:1,i:2"),
     ],
 )
-def test_the_next_command_is_about_the_same_cluster(line: str, suffix: str) -> None:
+def test_suggested_commands_target_the_same_cluster(line: str, suffix: str) -> None:
     assert (
         contextfile.cluster_flags(parse_as(ClusterOptions, ["node", "ls", *line.split()])) == suffix
     )
 
 
-# ------------------------------------------------------------------------ the commands
+# ------------------------------------------------------------------------ commands
 
 
 @pytest.fixture
@@ -156,9 +156,9 @@ def config(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> Path:
     return path
 
 
-def test_a_context_from_birth_to_death(shell: Shell, config: Path) -> None:
-    there = ",".join(ADDRESSES)
-    assert shell.skep(f"context create prod --managers-address {there}") == 0
+def test_context_lifecycle(shell: Shell, config: Path) -> None:
+    addresses = ",".join(ADDRESSES)
+    assert shell.skep(f"context create prod --managers-address {addresses}") == 0
     assert shell.out == "prod\n"
     assert stat.S_IMODE(config.stat().st_mode) == 0o600
     assert stat.S_IMODE(config.parent.stat().st_mode) == 0o700
@@ -183,7 +183,7 @@ def test_a_context_from_birth_to_death(shell: Shell, config: Path) -> None:
     assert [row["name"] for row in shell.rows("context ls")] == ["default"]
 
 
-def test_contexts_are_removed_all_or_none(shell: Shell, config: Path) -> None:
+def test_context_rm_is_atomic(shell: Shell, config: Path) -> None:
     shell.skep("context create a --managers-address h:1")
     assert shell.skep("context rm a nope") == 2
     assert "context 'nope' not found; available contexts: default, a" in shell.err
@@ -204,13 +204,15 @@ def test_contexts_are_removed_all_or_none(shell: Shell, config: Path) -> None:
         ("show --context nope", 2, "context 'nope' not found (from --context)"),
     ],
 )
-def test_what_is_refused(shell: Shell, config: Path, line: str, code: int, says: str) -> None:
+def test_invalid_context_commands_are_rejected(
+    shell: Shell, config: Path, line: str, code: int, says: str
+) -> None:
     shell.skep("context create a --managers-address h:1")
     assert shell.skep(f"context {line}") == code
     assert says in shell.err
 
 
-def test_unreachable_managers_are_named_with_their_context(shell: Shell, config: Path) -> None:
+def test_unreachable_error_names_the_context(shell: Shell, config: Path) -> None:
     shell.skep(f"context create prod --managers-address {','.join(ADDRESSES)}")
     shell.cluster.transport.down = set(ADDRESSES)
     assert shell.skep("node ls --context prod") == 4
@@ -218,7 +220,7 @@ def test_unreachable_managers_are_named_with_their_context(shell: Shell, config:
     assert "run 'skep context show' to see its addresses" in shell.err
 
 
-def test_a_broken_file_is_named(shell: Shell, config: Path) -> None:
+def test_invalid_config_file_is_reported_and_not_overwritten(shell: Shell, config: Path) -> None:
     config.parent.mkdir()
     config.write_text("{")
     assert shell.skep("node ls") == 1
@@ -227,7 +229,7 @@ def test_a_broken_file_is_named(shell: Shell, config: Path) -> None:
     assert config.read_text() == "{"
 
 
-def test_what_goes_before_the_context_in_use_is_said(
+def test_context_use_warns_when_the_environment_overrides_it(
     shell: Shell, config: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("SKEP_ADDRESS", "h:1")

@@ -1,4 +1,4 @@
-"""How two specs differ, by the names of a stack file."""
+"""Tests for comparing two service specs, using the field names of a stack file."""
 
 from __future__ import annotations
 
@@ -125,26 +125,26 @@ FULL = ServiceSpec(
 
 
 def others(of: msgspec.Struct, path: str = "") -> Iterator[tuple[str, Any]]:
-    """Copies of it with one field changed, however deep, and that field's path."""
+    """Yield the path of each field, at any depth, with a copy that has that field changed."""
     for name in of.__struct_fields__:
         value = getattr(of, name)
-        at = f"{path}.{name}"
-        for changed_at, changed in changed_values(value, at):
-            yield changed_at, replace(of, **{name: changed})  # type: ignore[type-var]
+        field_path = f"{path}.{name}"
+        for changed_path, changed in changed_values(value, field_path):
+            yield changed_path, replace(of, **{name: changed})  # type: ignore[type-var]
 
 
 def changed_values(value: Any, at: str) -> Iterator[tuple[str, Any]]:
     if isinstance(value, msgspec.Struct):
         yield from others(value, at)
     elif isinstance(value, enum.Enum):
-        yield from ((at, other) for other in type(value) if other is not value)
+        yield from ((at, member) for member in type(value) if member is not value)
     elif isinstance(value, tuple):
         is_pair = at.endswith("]")
         if not is_pair:
             yield at, ()
-        for place, item in enumerate(value):
-            for deeper, changed in changed_values(item, f"{at}[{place}]"):
-                yield deeper, (*value[:place], changed, *value[place + 1 :])
+        for index, item in enumerate(value):
+            for item_path, changed in changed_values(item, f"{at}[{index}]"):
+                yield item_path, (*value[:index], changed, *value[index + 1 :])
     elif isinstance(value, str):
         yield at, value + "x"
     elif isinstance(value, int | float):
@@ -154,30 +154,30 @@ def changed_values(value: Any, at: str) -> Iterator[tuple[str, Any]]:
         yield at, Fencing.KEEP if at == ".fencing" else 1
 
 
-# What a diff doesn't have: the name never changes, there is only one protocol so far, and what a
-# client has left out has its default.
+# Fields that a diff omits: the name is immutable, there is only one protocol so far, and fields
+# that the client left unset have their defaults.
 ALONE = (".name", "protocol", ".task.run.health.unset", ".written_defaults")
 CHANGED = [(at, spec) for at, spec in others(FULL) if at not in ALONE and "test" not in at]
 
 
-def test_no_field_is_left_out() -> None:
+def test_diff_covers_every_field() -> None:
     assert len(Protocol) == 2
-    silent = [at for at, spec in CHANGED if not diff.changes(FULL, spec)]
-    assert silent == []
+    undetected = [path for path, spec in CHANGED if not diff.changes(FULL, spec)]
+    assert undetected == []
     assert len(CHANGED) > 60
 
 
-def test_the_same_is_no_difference() -> None:
+def test_identical_specs_have_no_diff() -> None:
     assert diff.changes(FULL, FULL) == []
     assert diff.summary([]) == ""
 
 
-def test_what_is_gone_stands_where_it_was() -> None:
+def test_removed_fields_keep_their_position() -> None:
     old = replace(FULL, task=replace(FULL.task, run=replace(FULL.task.run, env=(("B", "2"),))))
     bare = replace(FULL.task.run, health=None, image="")
     new = replace(FULL, replicas=5, task=replace(FULL.task, run=bare))
-    found = diff.changes(old, new)
-    assert [change.field for change in found] == [
+    changes = diff.changes(old, new)
+    assert [change.field for change in changes] == [
         "image",
         "environment.B",
         "environment.A",
@@ -189,13 +189,13 @@ def test_what_is_gone_stands_where_it_was() -> None:
         "healthcheck.retries",
         "deploy.replicas",
     ]
-    assert list(diff.lines(found))[:4] == [
+    assert list(diff.lines(changes))[:4] == [
         "- image: v1",
         "- environment.B: 2",
         "+ environment.A: 1",
         "- healthcheck.test: probe me",
     ]
-    assert list(diff.lines(found))[-2:] == ["- deploy.replicas: 1", "+ deploy.replicas: 5"]
-    assert diff.summary(found) == "image, environment, healthcheck, replicas"
-    more = diff.changes(old, replace(new, labels=(), ports=()))
-    assert diff.summary(more) == "image, environment, healthcheck, ports and 2 more"
+    assert list(diff.lines(changes))[-2:] == ["- deploy.replicas: 1", "+ deploy.replicas: 5"]
+    assert diff.summary(changes) == "image, environment, healthcheck, replicas"
+    more_changes = diff.changes(old, replace(new, labels=(), ports=()))
+    assert diff.summary(more_changes) == "image, environment, healthcheck, ports and 2 more"

@@ -1,4 +1,4 @@
-"""How the command ends when it can't do what it was asked, and where it can't do it."""
+"""Tests for the CLI's error messages and exit codes."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def test_every_error_is_one_line(shell: Shell, line: str, code: int, says: str) 
     assert says in shell.err
 
 
-def test_a_manager_s_name_that_is_not_known_is_named(
+def test_unresolvable_manager_hostname_is_reported(
     shell: Shell, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def resolve(name: str) -> str:
@@ -83,13 +83,13 @@ def test_a_manager_s_name_that_is_not_known_is_named(
     )
 
 
-def test_a_closed_stdout_is_no_error(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_closed_stdout_is_not_an_error(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "stdout", None)
     assert main(["service", "ls"]) == 0
     sys.stdout.close()
 
 
-def test_a_revision_that_is_not_there_is_no_bad_usage(shell: Shell) -> None:
+def test_missing_revision_is_not_a_usage_error(shell: Shell) -> None:
     assert shell.skep("service create --name web -- serve") == 0
     for line in ("service rollback web --to 99", "service diff web 1 99", "service diff web 99"):
         assert shell.skep(line) == 1
@@ -100,49 +100,47 @@ def test_a_revision_that_is_not_there_is_no_bad_usage(shell: Shell) -> None:
     ("words", "is_told"),
     [("nginx", True), ("docker.io/my/app:1.2", True), ("nginx -g", False), ("./nginx", False)],
 )
-def test_an_image_as_the_command_is_told_from_a_program(
-    shell: Shell, words: str, is_told: bool
-) -> None:
+def test_hint_when_the_command_looks_like_an_image(shell: Shell, words: str, is_told: bool) -> None:
     error = f'"{words}" is no program on this node in PATH (/bin)'
     shell.cluster.agents.script("web", Reject(error))
     assert shell.skep(f"service create --name web --timeout 2s -- {words}") == 3
-    line = (
+    hint = (
         f"if '{words}' is an image: the process engine runs a command on the node, not an image, "
         "as in: skep service update web -- python3 -m http.server\n"
     )
-    assert (line in shell.err) == is_told
+    assert (hint in shell.err) == is_told
     shell.skep("node update w1 w2 w3 --availability pause")
     assert shell.skep("service update web --env-add A=1 --timeout 2s") == 3
     assert "is an image" not in shell.err
 
 
-def test_the_same_name_twice_is_refused(shell: Shell) -> None:
+def test_duplicate_service_name_is_rejected(shell: Shell) -> None:
     shell.skep("service create --name web -- serve")
     assert shell.skep("service create --name web -- serve") == 5
     assert "already" in shell.err
 
 
-def test_no_manager_is_unreachable(shell: Shell) -> None:
+def test_unreachable_managers_exit_with_code_4(shell: Shell) -> None:
     shell.cluster.transport.down = set(ADDRESSES)
     assert shell.skep("node ls") == 4
     assert "check that the managers are running with 'skep local ls'" in shell.err
     assert "systemctl status skep-manager" in shell.err
 
 
-def test_managers_that_answer_need_no_start(shell: Shell) -> None:
-    full = "the disk of manager m1 is nearly full"
-    shell.cluster.transport.leaderless = dict.fromkeys(ADDRESSES, full)
+def test_reachable_managers_without_a_leader_suggest_cluster_status(shell: Shell) -> None:
+    reason = "the disk of manager m1 is nearly full"
+    shell.cluster.transport.leaderless = dict.fromkeys(ADDRESSES, reason)
     assert shell.skep("service rm web") == 4
-    assert f"{full}; check the managers with 'skep cluster status'" in shell.err
+    assert f"{reason}; check the managers with 'skep cluster status'" in shell.err
 
 
-def test_a_stack_file_that_is_missing_is_told_before_managers_that_are(shell: Shell) -> None:
+def test_missing_stack_file_is_reported_before_unreachable_managers(shell: Shell) -> None:
     shell.cluster.transport.down = set(ADDRESSES)
     assert shell.skep("stack deploy -c no-such.yml") == 2
     assert "no-such.yml: No such file or directory" in shell.err
 
 
-def test_without_a_quorum_what_one_manager_has_can_be_seen(shell: Shell) -> None:
+def test_stale_reads_work_without_a_quorum(shell: Shell) -> None:
     shell.skep("service create --name web -- serve")
     shell.skep(f"stack deploy -d -c {shell.file(STACK)}")
     no_leader = "the cluster currently has no leader; try again"
@@ -160,9 +158,7 @@ def test_without_a_quorum_what_one_manager_has_can_be_seen(shell: Shell) -> None
     assert shell.skep("service rm web --stale") == 2
 
 
-def test_without_a_cluster_the_next_step_is_told(
-    shell: Shell, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_missing_cluster_suggests_skep_up(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("SKEP_ADDRESS")
     assert shell.skep("node ls") == 2
     assert "there are no local clusters; start one with 'skep up'" in shell.err
@@ -170,7 +166,7 @@ def test_without_a_cluster_the_next_step_is_told(
     assert "nothing to stop" in shell.out
 
 
-def test_a_cluster_that_is_not_there_is_told_with_those_that_are(
+def test_unknown_cluster_error_lists_the_existing_clusters(
     shell: Shell, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delenv("SKEP_ADDRESS")
@@ -181,19 +177,17 @@ def test_a_cluster_that_is_not_there_is_told_with_those_that_are(
     assert "use --cluster demo or --cluster lab; start one with 'skep up'" in shell.err
 
 
-def test_dockers_tools_get_the_identity_that_commands_use(
-    shell: Shell, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_docker_host_uses_the_cli_identity(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("SKEP_ADDRESS")
     monkeypatch.setattr(context, "_is_listening", lambda at: True)
-    of = home.Home("lab")
-    with local.open_cluster(of, core.ClusterOptions(1, 0)) as plan:
+    cluster_home = home.Home("lab")
+    with local.open_cluster(cluster_home, core.ClusterOptions(1, 0)) as plan:
         managers = ",".join(plan.control_addresses())
     assert shell.skep(f"context docker-host --managers-address {managers}") == 0
-    assert shell.err.endswith(f"DOCKER_CERT_PATH={of.identity}\n")
+    assert shell.err.endswith(f"DOCKER_CERT_PATH={cluster_home.identity}\n")
 
 
-def test_a_local_cluster_without_managers_is_told_at_once(
+def test_local_cluster_with_stopped_managers_fails_immediately(
     shell: Shell, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delenv("SKEP_ADDRESS")
@@ -207,9 +201,7 @@ def test_a_local_cluster_without_managers_is_told_at_once(
     assert "m1: not running; start it with 'skep local start'" in shell.err
 
 
-def test_a_fault_of_our_own_is_still_one_line(
-    shell: Shell, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_internal_error_is_one_line(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
     def broken(options: object) -> None:
         raise ZeroDivisionError("oops\nmore")
 
@@ -218,7 +210,7 @@ def test_a_fault_of_our_own_is_still_one_line(
     assert shell.err.startswith("skep: error: internal error: ZeroDivisionError: oops more;")
 
 
-def test_ctrl_c_is_no_traceback(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ctrl_c_exits_without_a_traceback(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
     def interrupted(options: object) -> None:
         raise KeyboardInterrupt
 
@@ -226,56 +218,59 @@ def test_ctrl_c_is_no_traceback(shell: Shell, monkeypatch: pytest.MonkeyPatch) -
     assert shell.skep("version") == 130
 
 
-# ---------------------------------------------------------------------------- the rest
+# ---------------------------------------------------------------------------- miscellaneous
 
 
 @pytest.mark.parametrize(
     ("text", "expected"), [("90", 90), ("1.5m", 90), ("1m30s", 90), ("500ms", 0.5), ("0", 0)]
 )
-def test_timeouts(text: str, expected: float) -> None:
+def test_timeout_parsing(text: str, expected: float) -> None:
     assert options.seconds(text) == expected
 
 
-def test_the_version_is_an_option_too(shell: Shell) -> None:
+def test_version_flag_matches_the_version_command(shell: Shell) -> None:
     assert shell.skep("version") == 0
-    answer = shell.out
+    expected = shell.out
     assert shell.skep("--version") == 0
-    assert shell.out == answer
+    assert shell.out == expected
 
 
-def test_version_loads_nothing_that_is_slow() -> None:
+def test_version_does_not_import_slow_modules() -> None:
     script = (
         "import sys; from skep.cli.main import main; main(['version']); "
         "print([m for m in ('grpc', 'yaml', 'google.protobuf') if m in sys.modules])"
     )
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-c", script], capture_output=True, text=True, check=True, timeout=60
     )
-    assert re.fullmatch(r"skep \d+\.\d+\.\d+\n\[\]\n", done.stdout)
+    assert re.fullmatch(r"skep \d+\.\d+\.\d+\n\[\]\n", result.stdout)
 
 
-def test_a_terminal_without_the_characters_gets_their_numbers() -> None:
+def test_non_ascii_output_is_escaped_on_an_ascii_terminal() -> None:
     script = (
         "import sys; from skep.cli.terminal import output; from skep.cli.commands import version; "
         "from skep.cli.main import main; "
         "version.show = lambda options: output.write({'a': 'wei\xdf'}, shape=sys.argv[1]); "
         "main(['version']); sys.exit(main(['\xdf']))"
     )
-    for shape, says in (("yaml", 'a: "wei\\xDF"\n'), ("json", '{\n  "a": "wei\\u00df"\n}\n')):
-        done = subprocess.run(
-            [sys.executable, "-c", script, shape],
+    for output_format, expected in (
+        ("yaml", 'a: "wei\\xDF"\n'),
+        ("json", '{\n  "a": "wei\\u00df"\n}\n'),
+    ):
+        result = subprocess.run(
+            [sys.executable, "-c", script, output_format],
             capture_output=True,
             text=True,
             timeout=60,
             env={"LC_ALL": "C", "PYTHONIOENCODING": "ascii"},
         )
-        assert done.stdout == says
-        assert "unknown command '\\xdf'" in done.stderr
+        assert result.stdout == expected
+        assert "unknown command '\\xdf'" in result.stderr
 
 
-def test_a_reader_who_has_had_enough_is_no_error() -> None:
+def test_broken_pipe_is_not_an_error() -> None:
     command = f"{sys.executable} -m skep.cli.main --help | head -1; echo ${{PIPESTATUS[0]}}"
-    done = subprocess.run(
+    result = subprocess.run(
         ["bash", "-c", command], capture_output=True, text=True, check=True, timeout=60
     )
-    assert done.stderr == ""
+    assert result.stderr == ""

@@ -1,4 +1,4 @@
-"""What happens in a cluster, told in words, and shown as objects."""
+"""Tests for `skep events`, as text and as JSON objects."""
 
 from __future__ import annotations
 
@@ -61,8 +61,8 @@ def event(
 
 
 def output(sight: ClusterSnapshot, events: Sequence[WatchEvent]) -> list[str]:
-    changes = [sight.apply(each) for each in events]
-    return [f"{each.subject}: {each.what}" for each in changes if each is not None]
+    changes = [sight.apply(item) for item in events]
+    return [f"{item.subject}: {item.what}" for item in changes if item is not None]
 
 
 def sight() -> ClusterSnapshot:
@@ -169,7 +169,7 @@ GOING_BACK = replace(
         (replace(SHOP, updated_at_ns=9), None),
     ],
 )
-def test_a_change_is_told(row: Node | Service | Task | Stack, words: str | None) -> None:
+def test_change_description(row: Node | Service | Task | Stack, words: str | None) -> None:
     assert output(sight(), [event(9, row)]) == ([words] if words else [])
 
 
@@ -185,7 +185,7 @@ def test_a_change_is_told(row: Node | Service | Task | Stack, words: str | None)
         (replace(WEB, update=PAUSED), True),
         (replace(WEB, update=GOING_BACK), True),
         (replace(WEB, update=UPDATING), False),
-        # Its words are those of a lost node, and of a failed task.
+        # The text of these changes resembles that of a lost node and a failed task.
         (
             replace(WEB, revision=2, spec=replace(SPEC, task=TaskSpec(run=RunSpec(image="lost")))),
             False,
@@ -193,47 +193,47 @@ def test_a_change_is_told(row: Node | Service | Task | Stack, words: str | None)
         (replace(W1, labels=(("state", "x -> failed"),)), False),
     ],
 )
-def test_what_has_gone_wrong_is_marked(row: Node | Service | Task, is_bad: bool) -> None:
-    seen = sight()
-    change = seen.apply(event(9, row))
+def test_failures_are_marked_as_bad(row: Node | Service | Task, is_bad: bool) -> None:
+    snapshot = sight()
+    change = snapshot.apply(event(9, row))
     assert change is not None
     assert change.is_bad is is_bad
-    # What goes wrong is one event, not each change after it.
-    last = seen.apply(event(10, row, REMOVE))
+    # Only the failure itself is marked, not later changes to the same object.
+    last = snapshot.apply(event(10, row, REMOVE))
     assert last is not None
     assert not last.is_bad
 
 
-def test_slots_that_fail_in_an_update_are_told_once() -> None:
+def test_failed_slots_of_an_update_are_reported_once() -> None:
     failing = replace(UPDATING, failed_slots=(2,), reason="slot 2: exit code 1")
     events = [event(7 + n, replace(WEB, update=u)) for n, u in enumerate((UPDATING, failing))]
-    again = event(9, replace(WEB, update=failing))
-    assert output(sight(), [*events, again]) == [
+    repeated = event(9, replace(WEB, update=failing))
+    assert output(sight(), [*events, repeated]) == [
         "service shop_web: update to revision 4 started",
         "service shop_web: slot 2 failed during the update: slot 2: exit code 1",
     ]
 
 
-def test_why_an_update_was_rolled_back_is_told_once() -> None:
-    over = replace(
+def test_rollback_reason_is_reported_once() -> None:
+    completed = replace(
         GOING_BACK,
         state=UpdateState.ROLLBACK_COMPLETED,
     )
-    updates = [replace(UPDATING, message="update in progress"), GOING_BACK, over]
-    events = [event(7 + place, replace(WEB, update=of)) for place, of in enumerate(updates)]
-    why = "failure or early termination of task a.1: exit 1"
+    updates = [replace(UPDATING, message="update in progress"), GOING_BACK, completed]
+    events = [event(7 + index, replace(WEB, update=update)) for index, update in enumerate(updates)]
+    reason = "failure or early termination of task a.1: exit 1"
     assert output(sight(), events) == [
         "service shop_web: update to revision 4 started",
-        f"service shop_web: rollback from revision 4 started: {why}",
+        f"service shop_web: rollback from revision 4 started: {reason}",
         "service shop_web: rollback from revision 4 completed",
     ]
-    # Who has seen nothing before is told all of it, once.
+    # A watcher that missed the earlier events gets the reason with the last one.
     assert output(sight(), events[2:]) == [
-        f"service shop_web: rollback from revision 4 completed: {why}"
+        f"service shop_web: rollback from revision 4 completed: {reason}"
     ]
 
 
-def test_slots_that_failed_on_the_way_back_are_told() -> None:
+def test_slots_that_fail_during_a_rollback_are_reported() -> None:
     updates = [
         replace(GOING_BACK, failed_slots=(2,)),
         replace(
@@ -243,54 +243,56 @@ def test_slots_that_failed_on_the_way_back_are_told() -> None:
             reason=f"{GOING_BACK.reason}; failed slots: 2",
         ),
     ]
-    events = [event(7 + place, replace(WEB, update=of)) for place, of in enumerate(updates)]
+    events = [event(7 + index, replace(WEB, update=update)) for index, update in enumerate(updates)]
     assert output(sight(), events)[1] == (
         "service shop_web: rollback from revision 4 completed: failed slots: 2"
     )
 
 
-def test_the_stream_tells_the_old_state_and_the_reading_only_where_it_is_older() -> None:
+def test_previous_state_comes_from_the_stream_if_the_snapshot_is_newer() -> None:
     newer = replace(TASK, version=9)
-    seen = ClusterSnapshot([W1, replace(newer, status=FAILED.status)])
+    snapshot = ClusterSnapshot([W1, replace(newer, status=FAILED.status)])
     events = [event(7, PENDING, CREATE), event(8, TASK), event(9, FAILED), event(10, FAILED)]
-    assert output(seen, events) == [
+    assert output(snapshot, events) == [
         "task shop_web.2 (abcdefghijkl): pending",
         "task shop_web.2 (abcdefghijkl) on w1: pending -> running",
         "task shop_web.2 (abcdefghijkl) on w1: running -> failed: task: non-zero exit (1)",
     ]
 
 
-def test_what_is_known_does_not_go_back_with_an_old_change() -> None:
-    seen = ClusterSnapshot([W1, replace(FAILED, version=9)])
-    output(seen, [event(8, TASK)])
-    assert [task.status.state for task in seen.all(Task)] == [TaskState.FAILED]
-    output(seen, [event(7, TASK, REMOVE)])
-    assert len(seen.all(Task)) == 1
+def test_outdated_event_does_not_revert_the_snapshot() -> None:
+    snapshot = ClusterSnapshot([W1, replace(FAILED, version=9)])
+    output(snapshot, [event(8, TASK)])
+    assert [task.status.state for task in snapshot.all(Task)] == [TaskState.FAILED]
+    output(snapshot, [event(7, TASK, REMOVE)])
+    assert len(snapshot.all(Task)) == 1
 
 
-def test_a_removal_has_the_time_of_what_came_before_it() -> None:
-    seen = sight()
-    seen.apply(event(8, W1, CREATE))
-    removal = seen.apply(event(9, FAILED, REMOVE))
+def test_removal_uses_the_time_of_the_previous_event() -> None:
+    snapshot = sight()
+    snapshot.apply(event(8, W1, CREATE))
+    removal = snapshot.apply(event(9, FAILED, REMOVE))
     assert removal is not None
     assert (removal.time, removal.what) == (8.0, "pruned")
-    assert seen.all(Task) == []
+    assert snapshot.all(Task) == []
 
 
-def test_what_is_known_follows_the_changes() -> None:
-    seen = sight()
-    output(seen, [event(9, FAILED), event(10, replace(W1, id=NodeId("w2-id"), name="w2"), CREATE)])
-    assert [task.status.state for task in seen.all(Task)] == [TaskState.FAILED]
-    assert [node.name for node in seen.all(Node)] == ["w1", "w2"]
-    assert output(seen, [event(11, replace(FAILED, node_id=NodeId("w2-id")), REMOVE)]) == [
+def test_snapshot_tracks_events() -> None:
+    snapshot = sight()
+    output(
+        snapshot, [event(9, FAILED), event(10, replace(W1, id=NodeId("w2-id"), name="w2"), CREATE)]
+    )
+    assert [task.status.state for task in snapshot.all(Task)] == [TaskState.FAILED]
+    assert [node.name for node in snapshot.all(Node)] == ["w1", "w2"]
+    assert output(snapshot, [event(11, replace(FAILED, node_id=NodeId("w2-id")), REMOVE)]) == [
         "task shop_web.2 (abcdefghijkl) on w2: pruned"
     ]
 
 
-def test_without_its_steps_a_task_is_new_and_then_runs() -> None:
+def test_intermediate_task_states_can_be_omitted() -> None:
     new = replace(PENDING, status=TaskStatus(state=TaskState.NEW))
     stuck = replace(PENDING, status=TaskStatus(state=TaskState.PENDING, error="no suitable node"))
-    gone = replace(FAILED, desired_state=DesiredState.SHUTDOWN)
+    stopped = replace(FAILED, desired_state=DesiredState.SHUTDOWN)
     events = [
         event(7, replace(new, desired_state=DesiredState.READY), CREATE),
         event(8, PENDING),
@@ -299,12 +301,12 @@ def test_without_its_steps_a_task_is_new_and_then_runs() -> None:
         event(11, status(state=TaskState.STARTING)),
         event(12, TASK),
         event(13, replace(TASK, desired_state=DesiredState.REMOVE)),
-        event(14, gone),
-        event(15, gone, REMOVE),
+        event(14, stopped),
+        event(15, stopped, REMOVE),
         event(16, replace(W1, availability=Availability.DRAIN)),
     ]
-    seen = ClusterSnapshot([W1, SHOP, WEB])
-    changes = [seen.apply(each, include_steps=False) for each in events]
+    snapshot = ClusterSnapshot([W1, SHOP, WEB])
+    changes = [snapshot.apply(watch_event, include_steps=False) for watch_event in events]
     assert [change.what for change in changes if change] == [
         "new; waiting to start",
         "pending: no suitable node",
@@ -316,11 +318,11 @@ def test_without_its_steps_a_task_is_new_and_then_runs() -> None:
     ]
 
 
-def test_a_resync_is_told_and_passes_every_filter() -> None:
-    lost = sight().apply(WatchEvent(version=90, is_resync=True))
-    assert lost is not None
-    assert "up to version 90" in lost.what
-    assert matches(lost, {"service": ["other"]})
+def test_resync_is_reported_and_matches_every_filter() -> None:
+    resync = sight().apply(WatchEvent(version=90, is_resync=True))
+    assert resync is not None
+    assert "up to version 90" in resync.what
+    assert matches(resync, {"service": ["other"]})
 
 
 @pytest.mark.parametrize(
@@ -341,12 +343,12 @@ def test_filters(filters: dict[str, list[str]], is_shown: bool) -> None:
     assert matches(change, filters) is is_shown
 
 
-def test_what_a_program_wrote_can_not_move_the_cursor() -> None:
+def test_control_characters_in_events_are_replaced() -> None:
     change = Change(version=1, time=0.0, kind="task", id="x", name="a.1", what="bad\x1b[2J\n!")
     assert format_change(change).endswith("task a.1 (x): bad [2J !")
 
 
-# ------------------------------------------------------------------------- the commands
+# ------------------------------------------------------------------------- commands
 
 
 def send_events(shell: Shell, events: list[WatchEvent]) -> None:
@@ -366,10 +368,10 @@ def send_events(shell: Shell, events: list[WatchEvent]) -> None:
 MARK = WatchEvent(version=12)
 
 
-def test_events_end_by_themselves(shell: Shell) -> None:
+def test_events_stops_at_until_version(shell: Shell) -> None:
     send_events(shell, [event(11, FAILED), event(12, W1), MARK, event(13, TASK)])
     assert shell.skep("events --until 12") == 0
-    assert [each[21:] for each in shell.out.splitlines()] == [
+    assert [line[21:] for line in shell.out.splitlines()] == [
         "task shop_web.2 (abcdefghijkl) on w1: running -> failed: task: non-zero exit (1)",
         "node w1: description changed",
     ]
@@ -382,24 +384,24 @@ def test_events_end_by_themselves(shell: Shell) -> None:
     assert shell.out == ""
 
 
-def test_a_change_beyond_the_end_is_not_shown(shell: Shell) -> None:
+def test_events_after_until_version_are_not_shown(shell: Shell) -> None:
     send_events(shell, [event(11, FAILED), event(13, TASK)])
     assert shell.skep("events --until 12 --for 10s") == 0
     assert len(shell.out.splitlines()) == 1
     assert "the last version is 12;" in shell.err
 
 
-def test_a_part_of_a_commit_is_not_all_of_it(shell: Shell) -> None:
+def test_resume_version_excludes_a_partially_received_commit(shell: Shell) -> None:
     version = shell.cluster.version + 10
     send_events(shell, [event(version + 1, W1), event(version + 2, FAILED)])
     assert shell.skep("events --for 0.2s") == 0
     assert f"the last version is {version + 1};" in shell.err
 
 
-def test_watch_shows_objects_that_a_script_can_resume_from(shell: Shell) -> None:
+def test_objects_format_includes_versions_to_resume_from(shell: Shell) -> None:
     lost = WatchEvent(version=11, is_resync=True)
-    mark = WatchEvent(version=10)
-    send_events(shell, [mark, lost, event(12, FAILED), MARK, WatchEvent(version=14)])
+    bookmark = WatchEvent(version=10)
+    send_events(shell, [bookmark, lost, event(12, FAILED), MARK, WatchEvent(version=14)])
     assert shell.skep("events --format objects --until 14") == 0
     resync, change, end = map(json.loads, shell.out.splitlines())
     assert resync == {"version": 11, "resync": True, "lost": "11-11"}
@@ -408,7 +410,7 @@ def test_watch_shows_objects_that_a_script_can_resume_from(shell: Shell) -> None
     assert end == {"version": 14}
 
 
-def test_a_stream_that_its_user_ends_is_no_failure(
+def test_interrupting_events_exits_successfully(
     shell: Shell, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def interrupted(stream: ClientStream, frame: bytes) -> None:
@@ -419,14 +421,14 @@ def test_a_stream_that_its_user_ends_is_no_failure(
     assert shell.skep("events") == 0
 
 
-def test_objects_are_filtered_by_their_kind_alone(shell: Shell) -> None:
+def test_objects_format_supports_only_the_kind_filter(shell: Shell) -> None:
     assert shell.skep("events --format objects --filter node=w1") == 2
     assert "--format objects only supports the kind= filter" in shell.err
     assert shell.skep("events --format objects --filter kind=pod") == 2
     assert "'pod': must be one of node, service, task, stack," in shell.err
 
 
-def test_unknown_filters_are_refused(shell: Shell) -> None:
-    for wrong in ("web", "colour=red", "service="):
-        assert shell.skep(f"events --filter {wrong}") == 2
+def test_unknown_filters_are_rejected(shell: Shell) -> None:
+    for invalid in ("web", "colour=red", "service="):
+        assert shell.skep(f"events --filter {invalid}") == 2
         assert "must be one of service=, node=, stack=, kind=" in shell.err

@@ -1,4 +1,4 @@
-"""What `--filter` keeps of lists."""
+"""Tests for `--filter` on list commands."""
 
 from __future__ import annotations
 
@@ -35,33 +35,33 @@ def names(lists: Shell, line: str) -> list[object]:
         ("-f name=apis -f label=team=shop", ""),
     ],
 )
-def test_services(lists: Shell, filters: str, kept: str) -> None:
+def test_service_filters(lists: Shell, filters: str, kept: str) -> None:
     assert names(lists, f"service ls {filters}") == kept.split()
 
 
-def test_services_of_a_stack_and_by_id(lists: Shell) -> None:
+def test_filter_stack_services_and_filter_by_id(lists: Shell) -> None:
     assert names(lists, "stack services shop -f name=shop_w") == ["shop_web"]
     (row,) = lists.rows("service ls -f name=shop_web")
     assert names(lists, f"service ls -f id={row['id']}") == ["shop_web"]
 
 
-def test_nodes(lists: Shell) -> None:
+def test_node_filters(lists: Shell) -> None:
     rows = lists.rows("node ls")
     for role in ("manager", "worker"):
-        kept = [row["name"] for row in rows if row["role"] == role]
-        assert names(lists, f"node ls -f role={role}") == kept
+        expected = [row["name"] for row in rows if row["role"] == role]
+        assert names(lists, f"node ls -f role={role}") == expected
     assert names(lists, f"node ls -f name={rows[0]['name']}") == [rows[0]["name"]]
 
 
-def test_tasks(lists: Shell) -> None:
+def test_task_filters(lists: Shell) -> None:
     rows = lists.rows("stack ps shop")
     nodes = {str(row["node"]) for row in rows}
     assert len(nodes) > 1
     for node in nodes:
-        kept = lists.rows(f"stack ps shop -f node={node}")
-        assert kept == [row for row in rows if row["node"] == node]
+        filtered = lists.rows(f"stack ps shop -f node={node}")
+        assert filtered == [row for row in rows if row["node"] == node]
         assert lists.rows(f"node ps {node} -f name=shop_web") == [
-            row for row in kept if str(row["name"]).startswith("shop_web")
+            row for row in filtered if str(row["name"]).startswith("shop_web")
         ]
     assert names(lists, "service ps shop_web -f name=shop_web.2") == ["shop_web.2"]
     assert names(lists, f"service ps shop_clock -f id={rows[0]['id']}") == [
@@ -69,16 +69,16 @@ def test_tasks(lists: Shell) -> None:
     ]
 
 
-def test_tasks_by_what_is_wanted_of_them(lists: Shell) -> None:
+def test_filter_tasks_by_desired_state(lists: Shell) -> None:
     assert lists.skep("service update api --env-add A=1") == 0
-    before = lists.rows("service ps api")
-    wanted = lists.rows("service ps api -f desired-state=running")
-    ended = lists.rows("service ps api -f desired-state=shutdown")
-    assert len(before) == len(wanted) + len(ended)
-    assert len(wanted) == 1
-    assert ended
-    both = "service ps api -f desired-state=running -f desired-state=shutdown"
-    assert lists.rows(both) == before
+    all_tasks = lists.rows("service ps api")
+    running = lists.rows("service ps api -f desired-state=running")
+    shut_down = lists.rows("service ps api -f desired-state=shutdown")
+    assert len(all_tasks) == len(running) + len(shut_down)
+    assert len(running) == 1
+    assert shut_down
+    line = "service ps api -f desired-state=running -f desired-state=shutdown"
+    assert lists.rows(line) == all_tasks
 
 
 @pytest.mark.parametrize(
@@ -91,7 +91,7 @@ def test_tasks_by_what_is_wanted_of_them(lists: Shell) -> None:
         ("service ps api -f node=nope", 1, "node 'nope' not found"),
     ],
 )
-def test_mistakes(lists: Shell, line: str, code: int, says: str) -> None:
+def test_invalid_filters(lists: Shell, line: str, code: int, says: str) -> None:
     assert lists.skep(line) == code
     assert re.fullmatch(r"skep: error: [^\n]+\n", lists.err)
     assert says in lists.err

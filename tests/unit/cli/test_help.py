@@ -1,4 +1,4 @@
-"""What `--help` says, and the words of Docker's that are no options of ours."""
+"""Tests for `--help` and for hints about unknown or unsupported Docker options."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ def commands(of: argparse.ArgumentParser) -> Iterator[argparse.ArgumentParser]:
     yield of
     for action in of._actions:
         if isinstance(action, argparse._SubParsersAction):
-            for each in action.choices.values():
-                yield from commands(each)
+            for child in action.choices.values():
+                yield from commands(child)
 
 
 def text(shell: Shell, line: str) -> str:
@@ -30,14 +30,16 @@ def text(shell: Shell, line: str) -> str:
 
 
 @pytest.mark.parametrize("line", ["service create", "service update"])
-def test_every_option_that_describes_a_service_is_explained(line: str) -> None:
-    (command,) = (each for each in commands(command_line.build()) if each.prog == f"skep {line}")
+def test_every_service_option_has_help(line: str) -> None:
+    (command,) = (
+        parser for parser in commands(command_line.build()) if parser.prog == f"skep {line}"
+    )
     assert [a.option_strings for a in command._actions if a.option_strings and not a.help] == []
 
 
-def test_defaults_are_told_where_they_apply(shell: Shell) -> None:
-    answer = text(shell, "service create")
-    for says in (
+def test_defaults_are_shown_for_create_but_not_for_update(shell: Shell) -> None:
+    output = text(shell, "service create")
+    for expected in (
         "--update-parallelism N maximum number of tasks replaced simultaneously (0 for all) "
         "(default: 1)",
         "--update-healthy-deadline DURATION maximum time for a new task to become healthy "
@@ -49,14 +51,14 @@ def test_defaults_are_told_where_they_apply(shell: Shell) -> None:
         "--log-opt NAME=VALUE log retention option: max-size or max-file (default: max-size=10M, "
         "max-file=2)",
     ):
-        assert says in answer
-    # What an update isn't told stays as it is.
-    answer = text(shell, "service update")
+        assert expected in output
+    # An update leaves unspecified settings unchanged, so it has no defaults.
+    output = text(shell, "service update")
     assert (
         "--update-parallelism N maximum number of tasks replaced simultaneously (0 for all) --"
-        in answer
+        in output
     )
-    assert re.search(r"--env-rm NAME remove an environment variable -", answer)
+    assert re.search(r"--env-rm NAME remove an environment variable -", output)
 
 
 @pytest.mark.parametrize(
@@ -90,7 +92,7 @@ def test_defaults_are_told_where_they_apply(shell: Shell) -> None:
         ("service rm web --detach=maybe", "invalid --detach value 'maybe': must be true or false"),
     ],
 )
-def test_an_unknown_option_is_told_with_what_is_meant(shell: Shell, line: str, says: str) -> None:
+def test_unknown_option_error_suggests_alternatives(shell: Shell, line: str, says: str) -> None:
     command = " ".join(line.split()[:2])
     assert shell.skep(line) == 2
     assert says in shell.err
@@ -110,7 +112,7 @@ def test_an_unknown_option_is_told_with_what_is_meant(shell: Shell, line: str, s
         ("-d --detach=0", False),
     ],
 )
-def test_a_switch_may_be_said_to_be_on_or_off(words: str, is_detached: bool) -> None:
+def test_boolean_flag_accepts_an_explicit_value(words: str, is_detached: bool) -> None:
     options = parse_as(ServiceRemoveOptions, ["service", "rm", *words.split(), "web"])
     assert (options.detach, options.refs) == (is_detached, ["web"])
 
@@ -124,7 +126,7 @@ def test_a_switch_may_be_said_to_be_on_or_off(words: str, is_detached: bool) -> 
         ("service create --name x -u me -w / y", "service create --name x --user me --workdir / y"),
     ],
 )
-def test_other_words_for_the_same(line: str, same: str) -> None:
+def test_aliases_parse_to_the_same_options(line: str, same: str) -> None:
     (handler, options), (same_handler, same_options) = (
         command_line.parse(words.split()) for words in (line, same)
     )
@@ -132,45 +134,47 @@ def test_other_words_for_the_same(line: str, same: str) -> None:
     assert (type(options), options) == (type(same_options), same_options)
 
 
-def test_options_that_are_missing_are_missing() -> None:
-    """Users of Docker read of these that they aren't supported yet."""
-    known = {of.prog.removeprefix("skep "): of for of in commands(command_line.build())}
+def test_options_listed_as_unsupported_do_not_exist() -> None:
+    """The CLI tells Docker users that these options are not supported yet."""
+    parsers = {
+        parser.prog.removeprefix("skep "): parser for parser in commands(command_line.build())
+    }
     for command, names in typos.UNSUPPORTED_OPTIONS.items():
-        options = {name for action in known[command]._actions for name in action.option_strings}
+        options = {name for action in parsers[command]._actions for name in action.option_strings}
         assert not names & options, command
 
 
-def test_a_noun_alone_and_help_explain_it(shell: Shell) -> None:
-    for line, same in (("", "--help"), ("service", "service --help"), ("help", "--help")):
+def test_bare_group_name_and_help_command_print_help(shell: Shell) -> None:
+    for line, equivalent in (("", "--help"), ("service", "service --help"), ("help", "--help")):
         assert shell.skep(line) == 0
-        found = shell.out
-        assert shell.skep(same) == 0
-        assert found == shell.out != ""
+        output = shell.out
+        assert shell.skep(equivalent) == 0
+        assert output == shell.out != ""
     assert shell.skep("help service create") == 0
     assert "\nexamples:\n" in shell.out
 
 
-def test_everyday_commands_come_first(shell: Shell) -> None:
+def test_common_commands_are_listed_first(shell: Shell) -> None:
     assert shell.skep("help") == 0
     assert shell.out.index("\ncommon commands:\n  up ") < shell.out.index("\n  service ")
-    # A command that no group has would be listed at the end.
+    # A command without a category would be listed at the end.
     assert "\nother commands:\n" not in shell.out
 
 
-def test_examples_are_commands() -> None:
-    known = {command.prog for command in commands(command_line.build())}
+def test_examples_parse() -> None:
+    command_names = {command.prog for command in commands(command_line.build())}
     for prog, lines in examples._EXAMPLES.items():
-        assert prog in known
+        assert prog in command_names
         for line, _ in lines:
             if not line.startswith("skep help"):
                 command_line.parse(shlex.split(line)[1:])
 
 
-def test_tasks_of_all_services_stacks_and_the_whole_cluster(shell: Shell) -> None:
+def test_top_level_ps_accepts_a_service_a_stack_or_nothing(shell: Shell) -> None:
     assert shell.skep(f"stack deploy -c {shell.file(STACK)} shop") == 0
     clock, web = ["shop_clock.1"], ["shop_web.1", "shop_web.2", "shop_web.3"]
-    for words, found in (("", clock + web), ("shop", clock + web), ("shop_web", web)):
-        assert [row["name"] for row in shell.rows(f"ps {words}")] == found
+    for target, expected in (("", clock + web), ("shop", clock + web), ("shop_web", web)):
+        assert [row["name"] for row in shell.rows(f"ps {target}")] == expected
     assert shell.skep("ps nope") == 1
     assert "nope" in shell.err
     assert shell.skep("scale shop_clock=2") == 0

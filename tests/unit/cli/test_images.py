@@ -1,4 +1,4 @@
-"""Digests of images: when commands have them asked for, and what is said and shown of them."""
+"""Tests for image digests: when commands resolve them, and how they are reported."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ ALWAYS, CHANGED, NEVER = ResolveImage.ALWAYS, ResolveImage.CHANGED, ResolveImage
 
 @pytest.fixture
 def asked(shell: Shell) -> list[ResolveImage]:
-    """The resolution mode of each write. No registry knows any image."""
+    """Record the resolution mode of each write, and make every registry lookup fail."""
     modes: list[ResolveImage] = []
     shell.cluster.agents.registry_error = WHY
 
@@ -44,7 +44,7 @@ def asked(shell: Shell) -> list[ResolveImage]:
     return modes
 
 
-def test_creating_asks_unless_told_not_to(shell: Shell, asked: list[ResolveImage]) -> None:
+def test_create_resolves_the_image_unless_disabled(shell: Shell, asked: list[ResolveImage]) -> None:
     create = "service create -d --engine docker --image web:1"
     assert shell.skep(f"{create} --name a serve") == 0
     assert shell.err == f"{WARNING}\n"
@@ -53,13 +53,13 @@ def test_creating_asks_unless_told_not_to(shell: Shell, asked: list[ResolveImage
     assert asked == [ALWAYS, NEVER]
 
 
-def test_an_update_asks_for_an_image_that_is_named(shell: Shell, asked: list[ResolveImage]) -> None:
+def test_update_always_resolves_an_explicit_image(shell: Shell, asked: list[ResolveImage]) -> None:
     create = "service create -d --engine docker --update-order start-first"
     assert shell.skep(f"{create} --name web --image web:1 serve") == 0
     asked.clear()
     assert shell.skep("service update -d web --env-add A=1") == 0
     assert shell.err == ""
-    # The same one, since its tag may have moved.
+    # The same image is resolved again, because its tag may have moved.
     assert shell.skep("service update -d web --image web:1") == 0
     assert WARNING in shell.err
     assert shell.skep("service update -d web --image web:2 --no-resolve-image") == 0
@@ -69,7 +69,9 @@ def test_an_update_asks_for_an_image_that_is_named(shell: Shell, asked: list[Res
     assert asked == [CHANGED, ALWAYS, NEVER, CHANGED]
 
 
-def test_a_deploy_asks_always_or_as_it_is_told(shell: Shell, asked: list[ResolveImage]) -> None:
+def test_deploy_resolves_images_by_default_and_honors_the_flag(
+    shell: Shell, asked: list[ResolveImage]
+) -> None:
     stack = STACK.replace("{command:", "{image: 'web:1', command:")
     line = f"stack deploy -d -c {shell.file(stack)}"
     assert shell.skep(line) == 0
@@ -86,14 +88,14 @@ def spec(name: str, digest: str = "") -> ServiceSpec:
     return ServiceSpec(name=name, task=TaskSpec(run=run))
 
 
-def test_a_warning_says_what_becomes_of_the_service() -> None:
+def test_warning_says_whether_a_previous_digest_is_used() -> None:
     specs = [spec("a"), spec("b", DIGEST), spec("c")]
     assert warnings(specs, {"a": WHY}) == [WARNING]
-    kept = f"skep: warning: {WHY}; using the previously recorded digest"
-    assert warnings(specs, {"b": WHY}) == [kept]
+    previous_digest_warning = f"skep: warning: {WHY}; using the previously recorded digest"
+    assert warnings(specs, {"b": WHY}) == [previous_digest_warning]
 
 
-def test_a_digest_is_shown_where_docker_shows_it(shell: Shell) -> None:
+def test_digest_is_shown_by_inspect_but_not_by_lists(shell: Shell) -> None:
     assert shell.skep("service create -d --engine docker --name web --image web:1 x") == 0
     digest = shell.cluster.service("web").spec.task.run.image_digest
     assert digest.startswith("sha256:")
@@ -103,4 +105,4 @@ def test_a_digest_is_shown_where_docker_shows_it(shell: Shell) -> None:
     assert shell.skep("service inspect web --pretty") == 0
     assert f"web:1@{digest}" in shell.out
     for command in ("service ls", "service ps web"):
-        assert {each["image"] for each in shell.rows(command)} == {"web:1"}
+        assert {row["image"] for row in shell.rows(command)} == {"web:1"}

@@ -1,4 +1,4 @@
-"""The ingress router's service, and what is shown of hosts."""
+"""Tests for the ingress router's service spec and for the host listing."""
 
 from __future__ import annotations
 
@@ -42,14 +42,14 @@ def test_the_router_listens_on_all_addresses_of_its_node() -> None:
     assert ports_of(replace(spec, labels=((ingress.HTTP_PORT, "80"),))) == ()
 
 
-def test_nodes_of_one_machine_have_an_address_each() -> None:
+def test_nodes_sharing_a_machine_listen_on_their_own_addresses() -> None:
     assert not is_on_one_machine([node()])
     spec = router_spec(Router(PROCESS, "/bin/traefik", http_port=8080), shares_machine=True)
     assert "--entryPoints.web.address={{.Node.Address}}:8080" in spec.task.run.args
     assert spec.task.run.user == ""
 
 
-def test_a_container_gets_the_nodes_folder() -> None:
+def test_router_container_mounts_the_router_directory() -> None:
     router = Router(DOCKER, "traefik:v3.7", settings=(("accessLog", "true"),))
     spec = router_spec(router, shares_machine=False)
     check_service(spec)
@@ -66,7 +66,7 @@ def service(name: str, *routes: HttpRoute, **labels: str) -> Service:
     return Service(id=ServiceId(name), name=name, spec=spec)
 
 
-def test_hosts_with_their_services_and_certificates() -> None:
+def test_hosts_are_listed_with_services_and_certificates() -> None:
     secured = HttpRoute(host="a.org", tls=RouteTls.AUTO)
     services = [
         service("web", secured, HttpRoute(host="b.org")),
@@ -76,15 +76,15 @@ def test_hosts_with_their_services_and_certificates() -> None:
     labels = {ingress.HOST: "a.org", ingress.EXPIRES_NS: str(YEAR_2027_NS), ingress.NEXT_NS: "1"}
     secrets = [SecretView(id="s", name="ingress-a.org", labels=pairs(labels))]
     year_2027 = YEAR_2027_NS / 10**9
-    found = hosts(services, secrets, year_2027 - 1)
-    assert found.rows == [
+    listing = hosts(services, secrets, year_2027 - 1)
+    assert listing.rows == [
         HostRow("a.org", ("web", "api"), True, year_2027, ""),
         HostRow("b.org", ("web",), False, None, ""),
     ]
-    assert found.notes == ["old: Traefik 1 labels are ignored; use the labels of version 2 or 3"]
+    assert listing.notes == ["old: Traefik 1 labels are ignored; use the labels of version 2 or 3"]
 
 
-def test_an_expired_certificate_is_a_problem() -> None:
+def test_expired_certificate_is_reported() -> None:
     services = [service("web", HttpRoute(host="a.org", tls=RouteTls.AUTO))]
     labels = {
         **{ingress.HOST: "a.org", ingress.EXPIRES_NS: str(YEAR_2027_NS), ingress.NEXT_NS: "1"},
@@ -97,21 +97,21 @@ def test_an_expired_certificate_is_a_problem() -> None:
     )
 
 
-def test_a_users_own_certificate_may_be_for_a_whole_domain() -> None:
+def test_user_provided_wildcard_certificate_covers_subdomains() -> None:
     services = [service("web", HttpRoute(host="www.a.org", tls=RouteTls.AUTO))]
-    own = SecretView(id="s", name="own", labels=((ingress.HOST, "*.a.org"),))
-    assert hosts(services, [own], 0.0).rows == [
+    wildcard = SecretView(id="s", name="own", labels=((ingress.HOST, "*.a.org"),))
+    assert hosts(services, [wildcard], 0.0).rows == [
         HostRow("www.a.org", ("web",), True, None, "", True)
     ]
 
 
-def test_a_host_that_another_service_has_is_named_everywhere(shell: Shell) -> None:
-    """In this order also by name."""
+def test_host_conflict_is_reported_by_every_command(shell: Shell) -> None:
+    """The services are created in alphabetical order, so age and name agree on precedence."""
     assert shell.skep("service create --name a --http shop.org -- serve") == 0
     assert "shop.org" not in shell.err
     assert shell.skep("service create --name b --http Shop.org -- serve") == 0
-    warned = "shop.org is routed to a, which takes precedence over b; see 'skep service why b'"
-    assert warned in shell.err
+    warning = "shop.org is routed to a, which takes precedence over b; see 'skep service why b'"
+    assert warning in shell.err
     stack = shell.file("services: {web: {command: serve, x-http: shop.org}}")
     assert shell.skep(f"stack deploy -d -c {stack} c") == 0
     assert "shop.org is routed to a, which takes precedence over c_web" in shell.err
@@ -127,16 +127,18 @@ def test_a_host_that_another_service_has_is_named_everywhere(shell: Shell) -> No
     assert "takes precedence" not in shell.out
 
 
-def test_the_router_gets_none_of_skep_s_own_ports(shell: Shell) -> None:
+def test_router_cannot_use_reserved_ports(shell: Shell) -> None:
     assert shell.skep("ingress enable --http-port 7410") == 2
     assert (
         "cannot use port 7410: ports 7410 to 7419 are reserved for Skep on all nodes" in shell.err
     )
 
 
-def test_a_router_in_containers_needs_no_traefik_on_this_machine(
+def test_containerized_router_does_not_need_a_local_traefik(
     shell: Shell, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(commands, "_find_traefik", lambda: pytest.fail("looked for the program"))
+    monkeypatch.setattr(
+        commands, "_find_traefik", lambda: pytest.fail("unexpected lookup of the traefik binary")
+    )
     shell.skep("ingress enable --engine docker -d")
     assert shell.out == "ingress\n"

@@ -1,4 +1,4 @@
-"""Jobs on the command line."""
+"""Tests for the job commands."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def only(of: Shell) -> Service:
     return service
 
 
-def test_a_job_is_created_and_waited_for(shell: Shell) -> None:
+def test_create_waits_for_the_job_to_complete(shell: Shell) -> None:
     line = "service create --name sums --mode replicated-job --replicas 4 --max-concurrent 2 -- sum"
     assert shell.skep(line) == 0
     assert "sums run 1: 4 of 4 completed, 0 running" in shell.err
@@ -51,7 +51,7 @@ def test_a_job_is_created_and_waited_for(shell: Shell) -> None:
     assert "Complete" in shell.out.splitlines()[1]
 
 
-def test_a_job_that_fails_is_a_failure(shell: Shell) -> None:
+def test_failed_job_exits_with_an_error(shell: Shell) -> None:
     shell.cluster.agents.script(None, Exit(3, error="exit code 3"))
     flags = "--mode global-job --restart-condition none --constraint node.hostname==w1"
     assert shell.skep(f"service create --name sums {flags} -- sum") == 1
@@ -60,27 +60,27 @@ def test_a_job_that_fails_is_a_failure(shell: Shell) -> None:
     assert shell.out.splitlines()[1].endswith("Failed: run 1: slot 0 failed: exit code 3")
 
 
-def test_a_drained_node_says_which_job_it_waits_for_and_how_to_end_it(shell: Shell) -> None:
+def test_drain_reports_running_jobs_and_how_to_stop_them(shell: Shell) -> None:
     shell.cluster.started_at_ns = START_NS
     shell.cluster.agents.script(None, inprocess.Run())
     shell.skep("service create -d --name sums --mode replicated-job -- sum")
-    end = "skep node update w1 --availability drain --job-deadline 0"
+    stop_command = "skep node update w1 --availability drain --job-deadline 0"
     assert shell.skep("node update w1 --availability drain --job-deadline 2h") == 0
     until = f"2027-01-14 10:00:{(shell.cluster.node('w1').jobs_end_ns or 0) // SECOND_NS % 60:02}"
-    waits = f"w1 waiting for jobs until {until}: sums.0"
-    assert shell.err == f"{waits}; to stop them now: {end}\n"
+    notice = f"w1 waiting for jobs until {until}: sums.0"
+    assert shell.err == f"{notice}; to stop them now: {stop_command}\n"
     assert shell.skep("node ls") == 0
-    assert waits in shell.err
+    assert notice in shell.err
     assert shell.skep("service why sums") == 0
     assert f"node w1 is drained; the task may run until {until}" in shell.out
-    assert end in shell.out
-    assert shell.skep(end.removeprefix("skep ")) == 0
+    assert stop_command in shell.out
+    assert shell.skep(stop_command.removeprefix("skep ")) == 0
     assert (shell.cluster.node("w1").jobs_end_ns or 0) <= shell.cluster.wall_ns()
     assert shell.skep("node update w1 --availability active --job-deadline 0") == 2
     assert shell.err.endswith("--job-deadline requires --availability drain\n")
 
 
-def test_draining_waits_as_long_for_jobs_as_they_may_run(
+def test_drain_waits_for_jobs_until_their_deadline(
     shell: Shell, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(waits, "POLL_INTERVAL_S", 5.0)
@@ -93,7 +93,7 @@ def test_draining_waits_as_long_for_jobs_as_they_may_run(
     assert shell.err.endswith("verify: w1 drained\n")
 
 
-def test_a_schedule_by_options(shell: Shell) -> None:
+def test_schedule_flags(shell: Shell) -> None:
     assert shell.skep(f"{NIGHTLY.partition(' -- ')[0]} --schedule-deadline 10m -d -- backup") == 0
     assert only(shell).spec.schedule == Schedule(
         cron="@daily", zone="Europe/Berlin", deadline_ns=600 * SECOND_NS
@@ -111,7 +111,7 @@ def test_a_schedule_by_options(shell: Shell) -> None:
     assert "invalid value 'skip': must be forbid, allow or replace" in shell.err
 
 
-def test_a_job_is_run_and_its_output_and_exit_code_are_the_command_s(shell: Shell) -> None:
+def test_job_run_wait_passes_through_output_and_exit_code(shell: Shell) -> None:
     shell.skep(NIGHTLY.replace(" -- ", " --restart-condition none -- "))
     assert shell.skep("job run backup") == 0
     assert shell.out == "1\n"
@@ -125,10 +125,10 @@ def test_a_job_is_run_and_its_output_and_exit_code_are_the_command_s(shell: Shel
     assert "run 3: slot 0 failed: exit code 42" in shell.err
 
 
-def test_a_run_that_has_to_wait_says_for_which(shell: Shell) -> None:
-    once = "--mode replicated-job --on-disconnect stop-after=30s"
+def test_queued_run_reports_the_run_it_waits_for(shell: Shell) -> None:
+    flags = "--mode replicated-job --on-disconnect stop-after=30s"
     shell.cluster.agents.script(None, inprocess.Run())
-    shell.skep(f"service create -d --name sums {once} -- sum")
+    shell.skep(f"service create -d --name sums {flags} -- sum")
     assert shell.skep("job run sums") == 0
     assert shell.out == "2\n"
     assert (
@@ -137,21 +137,21 @@ def test_a_run_that_has_to_wait_says_for_which(shell: Shell) -> None:
     )
 
 
-def test_a_run_that_takes_too_long_is_told(shell: Shell) -> None:
+def test_job_run_wait_times_out(shell: Shell) -> None:
     shell.skep(NIGHTLY)
     shell.cluster.agents.script(None, inprocess.Run())
     assert shell.skep("job run --wait --timeout 3s backup") == 3
     assert "run 1 of backup did not finish within 3 s" in shell.err
 
 
-def test_jobs_are_listed(shell: Shell) -> None:
+def test_job_ls(shell: Shell) -> None:
     shell.cluster.started_at_ns = START_NS
     shell.skep(NIGHTLY)
     shell.skep("service create --name web -- serve")
     shell.skep("job run backup")
     assert shell.skep("job ls") == 0
-    head, line = shell.out.splitlines()
-    assert columns(head) == ["ID", "NAME", "SCHEDULE", "LAST RUN", "NEXT RUN"]
+    header, line = shell.out.splitlines()
+    assert columns(header) == ["ID", "NAME", "SCHEDULE", "LAST RUN", "NEXT RUN"]
     assert columns(line)[1:] == [
         "backup",
         "@daily Europe/Berlin",
@@ -192,7 +192,7 @@ HISTORY = JobStatus(
 )
 
 
-def test_a_history_has_runs_and_gaps(shell: Shell) -> None:
+def test_job_history_shows_runs_and_gaps(shell: Shell) -> None:
     shell.skep(NIGHTLY)
     shell.cluster.freeze()
     shell.cluster.put(replace(only(shell), job=HISTORY))
@@ -227,20 +227,20 @@ def test_why_explains_a_job(shell: Shell) -> None:
     assert "backup: run 1 failed, 1 of 2 completed: slot 1 failed: exit code 9" in shell.out
     assert "skipped 1970-01-01 00:02:00 to 1970-01-01 00:03:00: run 1 had not finished" in shell.out
     assert "-> to run it now: skep job run backup" in shell.out
-    # `job run` would be refused.
-    is_running = replace(HISTORY.runs[0], state=RunState.RUNNING)
-    shell.cluster.put(replace(only(shell), job=replace(HISTORY, runs=(is_running,))))
+    # `job run` would be rejected while a run is in progress.
+    running = replace(HISTORY.runs[0], state=RunState.RUNNING)
+    shell.cluster.put(replace(only(shell), job=replace(HISTORY, runs=(running,))))
     assert shell.skep("service why backup") == 0
     assert "-> to abort run 1 and start a new run: skep service update --force backup" in shell.out
 
 
-def test_no_job(shell: Shell) -> None:
+def test_job_commands_reject_a_regular_service(shell: Shell) -> None:
     shell.skep("service create --name web -- serve")
     assert shell.skep("job history web") == 1
     assert "web is not a job: its mode is 'replicated'" in shell.err
 
 
-def test_docker_s_fields_of_a_job(shell: Shell) -> None:
+def test_inspect_shows_docker_job_fields(shell: Shell) -> None:
     shell.skep("service create --name sums --mode replicated-job --replicas 4 -- sum")
     fields = "{{.Spec.Mode.ReplicatedJob.TotalCompletions}} {{.JobStatus.JobIteration.Index}}"
     assert shell.skep("service inspect sums --format", fields) == 0

@@ -1,4 +1,4 @@
-"""`--format '{{.Name}}'` of lists, with the names that Docker has for their fields."""
+"""Tests for `--format '{{.Name}}'` templates on list commands, with Docker's field names."""
 
 from __future__ import annotations
 
@@ -36,12 +36,12 @@ def shop(shell: Shell) -> Shell:
         ("stack ps shop", "table {{.CurrentState}}", "CURRENT STATE"),
     ],
 )
-def test_fields_of_each_row(shop: Shell, line: str, template: str, first: str) -> None:
+def test_template_is_applied_to_each_row(shop: Shell, line: str, template: str, first: str) -> None:
     assert shop.skep(line, "--format", template) == 0, shop.err
     assert shop.out.splitlines()[0] == first
 
 
-def test_nodes_have_docker_s_fields(shell: Shell) -> None:
+def test_nodes_have_docker_fields(shell: Shell) -> None:
     cluster = shell.cluster
     cluster.start(managers=3)
     cluster.transport.edit(
@@ -51,8 +51,8 @@ def test_nodes_have_docker_s_fields(shell: Shell) -> None:
     cluster.put(
         worker, description=replace(worker.description, attributes=((RELEASE_ATTRIBUTE, "1.1"),))
     )
-    line = "{{.Hostname}}:{{.Self}}:{{.TLSStatus}}:{{.EngineVersion}}"
-    assert shell.skep("node ls", "--format", line) == 0, shell.err
+    template = "{{.Hostname}}:{{.Self}}:{{.TLSStatus}}:{{.EngineVersion}}"
+    assert shell.skep("node ls", "--format", template) == 0, shell.err
     assert shell.out.splitlines() == [
         "m1:true:Ready:skep 1.2",
         "m2:false:Ready:skep 1.2",
@@ -65,7 +65,7 @@ def test_nodes_have_docker_s_fields(shell: Shell) -> None:
     assert [json.loads(row)["Self"] for row in shell.out.splitlines()] == [True] + [False] * 5
 
 
-def test_the_node_itself_is_the_manager_that_answers(shell: Shell) -> None:
+def test_self_is_the_responding_manager(shell: Shell) -> None:
     shell.cluster.start(managers=3)
     shell.cluster.transport.down.add(M1)
     assert shell.skep("node ls", "--format", "{{.Hostname}} {{.Self}}") == 0, shell.err
@@ -73,9 +73,7 @@ def test_the_node_itself_is_the_manager_that_answers(shell: Shell) -> None:
     assert shell.out.count("true") == 1
 
 
-def test_only_admins_know_whose_certificate_is_outdated(
-    shop: Shell, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_tls_status_is_unknown_to_non_admins(shop: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(shop.folder)
     assert shop.skep("user create vera --role viewer") == 0, shop.err
     shop.cluster.act_as("vera")
@@ -90,7 +88,7 @@ def test_only_admins_know_whose_certificate_is_outdated(
         (1_767_225_600_000_000_000, "2026-01-01 00:00:00 +0000 UTC"),
     ],
 )
-def test_when_a_network_was_created(shop: Shell, created_ns: int, expected: str) -> None:
+def test_network_created_at_format(shop: Shell, created_ns: int, expected: str) -> None:
     def backdate(response: ListNetworksResponse) -> ListNetworksResponse:
         views = (
             replace(view, network=replace(view.network, created_at_ns=created_ns))
@@ -103,7 +101,7 @@ def test_when_a_network_was_created(shop: Shell, created_ns: int, expected: str)
     assert set(shop.out.splitlines()) == {expected}
 
 
-def test_secrets_and_volumes_have_docker_s_fields(shop: Shell) -> None:
+def test_secrets_and_volumes_have_docker_fields(shop: Shell) -> None:
     assert shop.skep("secret create key", shop.file("x", "key")) == 0, shop.err
     assert shop.skep("secret ls", "--format", "{{.Name}}<{{.Driver}}>") == 0, shop.err
     assert shop.out == "key<>\n"
@@ -112,12 +110,12 @@ def test_secrets_and_volumes_have_docker_s_fields(shop: Shell) -> None:
     assert shop.out == "local local a=b\n"
 
 
-def test_columns_that_a_table_leaves_out_are_empty(shop: Shell) -> None:
+def test_columns_omitted_from_the_table_are_empty(shop: Shell) -> None:
     assert shop.skep("service ps shop_clock", "--format", "<{{.Name}}{{.Ports}}>") == 0, shop.err
     assert set(shop.out.split()) <= {"<shop_clock.1>"}
 
 
-def test_a_whole_row_is_a_line_of_json(shop: Shell) -> None:
+def test_json_template_prints_one_row_per_line(shop: Shell) -> None:
     assert shop.skep("service ls", "--format", "{{json .}}") == 0
     names = [json.loads(line)["Name"] for line in shop.out.splitlines()]
     assert names == ["shop_clock", "shop_web"]
@@ -131,6 +129,6 @@ def test_a_whole_row_is_a_line_of_json(shop: Shell) -> None:
         ("short", "invalid format 'short': must be json, yaml"),
     ],
 )
-def test_what_is_no_field_is_refused(shop: Shell, template: str, problem: str) -> None:
+def test_invalid_templates_are_rejected(shop: Shell, template: str, problem: str) -> None:
     assert shop.skep("service ls", "--format", template) == 2
     assert problem in shop.err

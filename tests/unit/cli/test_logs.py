@@ -1,4 +1,4 @@
-"""`skep service logs`: order, looks, and what becomes of what can't be had."""
+"""Tests for `skep service logs`: ordering, formatting and unavailable logs."""
 
 from __future__ import annotations
 
@@ -39,64 +39,64 @@ def event(task_id: str, *lines: tuple[int, str], **more: Any) -> LogEvent:
 @given(
     st.lists(st.lists(st.tuples(st.integers(0, 50), st.integers(1, 4)), max_size=12), max_size=4)
 )
-def test_lines_of_all_nodes_come_in_the_order_of_their_times(
+def test_lines_from_all_nodes_are_merged_in_time_order(
     sources: list[list[tuple[int, int]]],
 ) -> None:
-    """Each source: pages of so many lines, which begin so much later than the last one ended."""
+    """Each source is a list of pages: the gap since the previous page, and a line count."""
     pages = []
     longest = 0
     for number, source in enumerate(sources):
         now = 0
-        for later, count in source:
-            now += later
-            lines = [(now + 10 * place, f"{number}") for place in range(count)]
+        for gap, count in source:
+            now += gap
+            lines = [(now + 10 * index, f"{number}") for index in range(count)]
             now = lines[-1][0]
             longest = max(longest, count)
             pages.append(event(f"t{number}", *lines))
     pages.sort(key=lambda page: page.lines[0].time_ns)
     merge = LogMerger()
-    found = []
+    merged = []
     for page in pages:
-        found += list(merge.add(page))
-        # What waits is at most a page of each source.
+        merged += list(merge.add(page))
+        # At most one page per source is buffered.
         assert len(merge._waiting) <= longest * len(sources)
-    found += list(merge.rest())
-    times = [line.time_ns for _, line in found]
+    merged += list(merge.rest())
+    times = [line.time_ns for _, line in merged]
     assert times == sorted(times)
     assert len(times) == sum(len(page.lines) for page in pages)
 
 
-def test_lines_look_as_dockers_and_line_up() -> None:
-    looks = LogFormatter()
-    looks.set_prefix("abcdefghijklmnop", "web.10", "w1")
-    one = event("t", (5, "hello"))
-    [line] = one.lines
-    assert looks.line(one, line, escape=False, use_color=False) == (
+def test_lines_are_aligned_and_formatted_like_docker() -> None:
+    formatter = LogFormatter()
+    formatter.set_prefix("abcdefghijklmnop", "web.10", "w1")
+    log_event = event("t", (5, "hello"))
+    [line] = log_event.lines
+    assert formatter.line(log_event, line, escape=False, use_color=False) == (
         b"web.1.t@w1                | hello\n"
     )
-    whole = LogFormatter(timestamps=True, no_trunc=True)
+    untruncated = LogFormatter(timestamps=True, no_trunc=True)
     named = event("abcdefghijklmnop", (1_700_000_000_000_000_005, "x"))
-    assert whole.line(named, named.lines[0], escape=False, use_color=False) == (
+    assert untruncated.line(named, named.lines[0], escape=False, use_color=False) == (
         b"2023-11-14T22:13:20.000000005Z web.1.abcdefghijklmnop@w1    | x\n"
     )
-    coloured = looks.line(one, line, escape=True, use_color=True)
-    assert coloured.startswith(b"\x1b[")
-    assert coloured.endswith(b"\x1b[0m    | hello\n")
-    assert LogFormatter(raw=True).line(one, line, escape=False, use_color=True) == b"hello\n"
+    colored = formatter.line(log_event, line, escape=True, use_color=True)
+    assert colored.startswith(b"\x1b[")
+    assert colored.endswith(b"\x1b[0m    | hello\n")
+    assert LogFormatter(raw=True).line(log_event, line, escape=False, use_color=True) == b"hello\n"
 
 
 @given(st.binary(max_size=200))
-def test_nothing_that_a_task_writes_moves_the_cursor(text: bytes) -> None:
-    shown = escape_unprintable(text).decode()
-    assert all(char.isprintable() or char == "\t" for char in shown)
+def test_control_characters_in_logs_are_escaped(text: bytes) -> None:
+    escaped = escape_unprintable(text).decode()
+    assert all(char.isprintable() or char == "\t" for char in escaped)
 
 
-def test_what_is_printable_is_left_alone() -> None:
+def test_printable_characters_are_not_escaped() -> None:
     assert escape_unprintable("grüße\t日本\r".encode()) == "grüße\t日本".encode()
     assert escape_unprintable(b"\x1b[31m\xff\x00") == b"\\x1b[31m\\xff\\x00"
 
 
-def test_times_and_tails_are_read() -> None:
+def test_parse_since_and_tail() -> None:
     assert parse_tail("all") is None
     assert parse_tail("0") == 0
     assert parse_since(None, NOW_NS) is None
@@ -115,7 +115,7 @@ def test_times_and_tails_are_read() -> None:
 
 
 class Reader:
-    """Stands in for the client's reading; remembers what it was asked for."""
+    """A fake of `Cluster.logs` that records its arguments."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.asked: dict[str, Any] = {}
@@ -127,11 +127,11 @@ class Reader:
         ) -> AsyncGenerator[LogEvent, None]:
             self.asked = {"services": len(services), "tasks": len(tasks), **query}
             self.named = [*services, *stacks]
-            for each in self.events:
+            for item in self.events:
                 await asyncio.sleep(0)
-                if isinstance(each, BaseException):
-                    raise each
-                yield each
+                if isinstance(item, BaseException):
+                    raise item
+                yield item
 
         monkeypatch.setattr(Cluster, "logs", logs)
 
@@ -146,7 +146,7 @@ def test_stdout_to_stdout_and_stderr_to_stderr(shell: Shell, reader: Reader) -> 
     err = LogLine(time_ns=2, stream=LogStream.STDERR, text=b"bad \x1b")
     reader.events = [event("t", (1, "good")), LogEvent(task_id=TaskId("t"), lines=(err,))]
     assert shell.skep("service logs --raw shop_web") == 0
-    # No terminal: bytes go through as they are.
+    # Without a terminal, bytes are passed through unchanged.
     assert (shell.out, shell.err) == ("good\n", "bad \x1b\n")
     assert reader.asked == {
         "services": 1, "tasks": 0, "tail": None, "since_ns": None, "follow": False,
@@ -154,7 +154,7 @@ def test_stdout_to_stdout_and_stderr_to_stderr(shell: Shell, reader: Reader) -> 
     }  # fmt: skip
 
 
-def test_prefixes_have_one_width_from_the_first_line(shell: Shell, reader: Reader) -> None:
+def test_prefixes_are_aligned_from_the_first_line(shell: Shell, reader: Reader) -> None:
     tasks = sorted(shell.cluster.all(Task), key=lambda task: (task.service_name, task.slot))
     clock, web = tasks[0], tasks[1]
     reader.events = [
@@ -169,7 +169,7 @@ def test_prefixes_have_one_width_from_the_first_line(shell: Shell, reader: Reade
     assert f"{web.service_id}.1.{web.id}@{web.node_id}" in shell.out
 
 
-def test_a_task_can_be_named_and_options_are_passed_on(shell: Shell, reader: Reader) -> None:
+def test_logs_accepts_a_task_and_forwards_options(shell: Shell, reader: Reader) -> None:
     task = shell.cluster.task("shop_web.1")
     line = f"service logs -f -n 3 --since 2023-11-14T22:13:20Z shop_web {task.id}"
     assert shell.skep(line) == 0
@@ -179,11 +179,11 @@ def test_a_task_can_be_named_and_options_are_passed_on(shell: Shell, reader: Rea
     }  # fmt: skip
 
 
-def test_a_stack_is_read_as_a_whole_or_by_its_services(shell: Shell, reader: Reader) -> None:
+def test_logs_accepts_a_stack_or_some_of_its_services(shell: Shell, reader: Reader) -> None:
     cluster = shell.cluster
     shop = cluster.stack("shop")
     web, clock = cluster.service("shop_web").id, cluster.service("shop_clock").id
-    for line, named in (
+    for line, expected in (
         ("logs shop", [shop.id]),
         ("logs shop_web", [web]),
         ("logs shop_clock shop", [clock, shop.id]),
@@ -192,7 +192,7 @@ def test_a_stack_is_read_as_a_whole_or_by_its_services(shell: Shell, reader: Rea
         ("stack logs shop clock shop_web", [clock, web]),
     ):
         assert shell.skep(line) == 0, shell.err
-        assert reader.named == named, line
+        assert reader.named == expected, line
     tasks = [cluster.task("shop_web.2"), cluster.task("shop_clock.1")]
     reader.events = [event(task.id, (1, "a"), name=task.name, node="w1") for task in tasks]
     assert shell.skep("stack logs shop -f --tail 2 --since 10s -t") == 0
@@ -203,16 +203,16 @@ def test_a_stack_is_read_as_a_whole_or_by_its_services(shell: Shell, reader: Rea
     }
 
 
-def test_a_stack_s_name_means_more_than_the_end_of_a_service_s(
-    shell: Shell, reader: Reader
-) -> None:
+def test_stack_name_takes_precedence_over_a_service_suffix(shell: Shell, reader: Reader) -> None:
     file = shell.file("services: {shop: {command: x}}", "old.yml")
     assert shell.skep("stack deploy -d -c", file, "old") == 0
     assert shell.skep("logs shop") == 0
     assert reader.named == [shell.cluster.stack("shop").id]
 
 
-def test_what_can_not_be_had_is_told_and_hides_nothing(shell: Shell, reader: Reader) -> None:
+def test_unavailable_logs_are_reported_and_other_logs_still_shown(
+    shell: Shell, reader: Reader
+) -> None:
     (task, *_) = shell.cluster.tasks("shop_web")
     reader.events = [event(task.id, problem="node w2 is down"), event("t", (1, "a"))]
     assert shell.skep("service logs --raw shop_web") == 1
@@ -229,24 +229,22 @@ def lost(task: Task, node: str = "w2") -> LogEvent:
     return event(task.id, name=task.name, node=node, problem=problem)
 
 
-def test_a_node_that_is_down_is_one_line_however_many_tasks_it_had(
-    shell: Shell, reader: Reader
-) -> None:
+def test_down_node_produces_one_warning_for_all_its_tasks(shell: Shell, reader: Reader) -> None:
     cluster = shell.cluster
     cluster.freeze()
     tasks = cluster.tasks("shop_web")
     for task in tasks:
         cluster.put(task, desired_state=DesiredState.SHUTDOWN)
-    gone = replace(tasks[0], id=TaskId("removed-since"))
-    reader.events = [*map(lost, tasks), lost(gone), lost(tasks[0], "w3"), event("t", (1, "a"))]
-    # Of what nobody wants any more, the rest is good enough.
+    removed = replace(tasks[0], id=TaskId("removed-since"))
+    reader.events = [*map(lost, tasks), lost(removed), lost(tasks[0], "w3"), event("t", (1, "a"))]
+    # Missing logs of tasks that are shut down are not an error.
     assert shell.skep("service logs --raw shop_web") == 0
     assert shell.out == "a\n"
     assert shell.err.splitlines() == [
         "skep: warning: node w2 is down: logs of 4 tasks are unavailable",
         f"skep: warning: node w3 is down: the output of {tasks[0].name}.{tasks[0].id} can't be had",
     ]
-    # Unless it was asked for by its name, or is still wanted.
+    # They are an error if the task was requested explicitly or should still be running.
     assert shell.skep(f"service logs --raw {tasks[0].id}") == 1
     cluster.delete(tasks[1])
     cluster.put(tasks[1])
@@ -254,7 +252,7 @@ def test_a_node_that_is_down_is_one_line_however_many_tasks_it_had(
     assert "see the warnings" in shell.err
 
 
-def test_who_follows_is_told_of_a_node_once_until_it_is_back(shell: Shell, reader: Reader) -> None:
+def test_follow_warns_once_per_node_outage(shell: Shell, reader: Reader) -> None:
     tasks = shell.cluster.tasks("shop_web")
     reader.events = [
         *map(lost, tasks),
@@ -282,16 +280,18 @@ def test_who_follows_is_told_of_a_node_once_until_it_is_back(shell: Shell, reade
         ("service logs", "SERVICE|TASK"),
     ],
 )
-def test_mistakes_are_one_clear_line(shell: Shell, reader: Reader, line: str, words: str) -> None:
+def test_invalid_arguments_are_reported(
+    shell: Shell, reader: Reader, line: str, words: str
+) -> None:
     assert shell.skep(line) != 0
     assert words in shell.err
     assert shell.out == ""
 
 
-def test_following_ends_by_an_interrupt_without_a_word(shell: Shell, reader: Reader) -> None:
+def test_interrupting_follow_exits_silently(shell: Shell, reader: Reader) -> None:
     reader.events = [event("t", (1, "a")), KeyboardInterrupt()]
     assert shell.skep("service logs --raw -f shop_web") == 0
     assert (shell.out, shell.err) == ("a\n", "")
-    # Without --follow there is an end that was not waited for.
+    # Without --follow, an interrupt leaves the output incomplete.
     reader.events = [event("t", (1, "a")), KeyboardInterrupt()]
     assert shell.skep("service logs --raw shop_web") == 130

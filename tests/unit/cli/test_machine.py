@@ -1,4 +1,4 @@
-"""`skep init`, `join` and `leave` on a machine with the data of a former node."""
+"""Tests for `skep init`, `join` and `leave`, including on a machine with a former node's data."""
 
 from __future__ import annotations
 
@@ -25,19 +25,19 @@ PLACE = "--name n1 --advertise-addr 127.32.0.9"
 
 @pytest.fixture
 def data(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """The folder of nodes' data on a machine that has none yet."""
+    """The node data directory of a fresh machine."""
     monkeypatch.setenv("SKEP_ROOT", str(shell.folder))
     return shell.folder / "var/lib"
 
 
 @pytest.mark.parametrize("line", [f"init {PLACE}", f"join {PLACE} {TOKEN} 127.0.0.1:1"])
-def test_a_machine_without_libnftables_becomes_no_node(
+def test_init_and_join_require_libnftables(
     shell: Shell, data: Path, monkeypatch: pytest.MonkeyPatch, line: str
 ) -> None:
-    """Networks wouldn't be isolated there."""
-    real = Layout(str(shell.folder))
-    real.is_real = True
-    monkeypatch.setattr(machine, "this_machine", lambda: real)
+    """Networks cannot be isolated without it."""
+    layout = Layout(str(shell.folder))
+    layout.is_real = True
+    monkeypatch.setattr(machine, "this_machine", lambda: layout)
     monkeypatch.setattr("ctypes.util.find_library", lambda name: None)
     monkeypatch.setattr("os.geteuid", lambda: 0)
     assert shell.skep(line) == 5
@@ -46,7 +46,7 @@ def test_a_machine_without_libnftables_becomes_no_node(
 
 
 @pytest.mark.parametrize("line", [f"init {PLACE}", f"join {PLACE} {TOKEN} 127.0.0.1:1"])
-def test_a_lost_configuration_does_not_cost_the_database(
+def test_missing_configuration_does_not_delete_the_database(
     shell: Shell, data: Path, line: str
 ) -> None:
     label = data / "skep-manager" / journal.LABEL
@@ -63,10 +63,10 @@ def test_a_lost_configuration_does_not_cost_the_database(
     assert "is not part of a cluster" in shell.out
 
 
-def test_a_node_without_its_configuration_leaves(shell: Shell, data: Path) -> None:
-    made = Identities(shell.folder / "made").make(Role.WORKER, "n1-id")
+def test_node_without_configuration_can_leave(shell: Shell, data: Path) -> None:
+    identity = Identities(shell.folder / "made").make(Role.WORKER, "n1-id")
     (data / "skep-agent/agent").mkdir(parents=True)
-    made.rename(data / "skep-agent/identity")
+    identity.rename(data / "skep-agent/identity")
     assert shell.skep(f"init {PLACE}") == 5
     assert shell.skep("leave") == 4
     assert "run this on a manager: skep node rm n1-id" in shell.err
@@ -75,25 +75,25 @@ def test_a_node_without_its_configuration_leaves(shell: Shell, data: Path) -> No
 
 
 def test_an_interrupted_restore_can_be_repeated(shell: Shell, data: Path) -> None:
-    """No manager has run with the database that it left."""
+    """No manager has run with the database that the restore left behind."""
     snapshot = data / "skep-manager/raft/snapshot"
     snapshot.parent.mkdir(parents=True)
     snapshot.touch()
     assert shell.skep(f"init {PLACE}") == 0, shell.err
     assert not snapshot.exists()
-    # From now on, it only has to be started.
+    # The node now only needs to be started.
     assert shell.skep("init --restore old.skep") == 5
     assert "run 'skep init' without --restore" in shell.err
     assert shell.skep("init") == 0, shell.err
 
 
-def test_without_systemd_it_prints_what_is_left_to_do(shell: Shell, data: Path) -> None:
+def test_init_without_systemd_prints_the_remaining_steps(shell: Shell, data: Path) -> None:
     assert data
     assert shell.skep(f"init {PLACE}") == 0, shell.err
     commands = [line for line in shell.out.splitlines() if "--config" in line]
     assert len(commands) == 3
     assert all(line.startswith(f"  {sys.executable} -P -m skep.") for line in commands)
-    # Repeated, it changes nothing, and the options still don't get lost.
+    # Repeating the command changes nothing, but still prints the steps for its options.
     assert shell.skep("init --autolock --storage --availability drain") == 0, shell.err
     assert shell.out.splitlines()[-3:] == [
         "  skep node update --availability drain n1",
@@ -102,7 +102,7 @@ def test_without_systemd_it_prints_what_is_left_to_do(shell: Shell, data: Path) 
     ]
 
 
-def test_setup_docker_has_an_older_node_run_containers(
+def test_setup_docker_enables_containers_on_an_existing_node(
     shell: Shell, data: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Docker was installed after `skep init`."""
@@ -126,8 +126,8 @@ def test_setup_docker_has_an_older_node_run_containers(
         assert "agent" not in shell.out
 
 
-def test_joining_at_another_port_names_the_usual_one(shell: Shell, data: Path) -> None:
-    """The port of a manager's Raft, which has the cluster's certificates as well."""
+def test_join_at_the_wrong_port_suggests_the_default_port(shell: Shell, data: Path) -> None:
+    """A manager's Raft port also presents the cluster's certificates."""
     identity = Identities(shell.folder / "made").make(Role.MANAGER, "m1")
     with tls_listener(identity) as address:
         assert shell.skep(f"join {PLACE} {TOKEN} {address}") == 4
@@ -135,8 +135,8 @@ def test_joining_at_another_port_names_the_usual_one(shell: Shell, data: Path) -
     assert "managers usually listen on port 7410" in shell.err
 
 
-def test_no_task_can_keep_a_machine_from_being_changed(tmp_path: Path) -> None:
-    """They see the folder of its configuration, and who can read a file can lock it."""
-    of = Layout(str(tmp_path))
-    with host.locked(of):
-        assert [path.stat().st_mode & 0o077 for path in of.config.iterdir()] == [0]
+def test_tasks_cannot_take_the_machine_lock(tmp_path: Path) -> None:
+    """Tasks can see the configuration directory, and anyone who can read a file can lock it."""
+    layout = Layout(str(tmp_path))
+    with host.locked(layout):
+        assert [path.stat().st_mode & 0o077 for path in layout.config.iterdir()] == [0]

@@ -1,4 +1,4 @@
-"""`skep manager ...`, and what `skep cluster` says of managers."""
+"""Tests for `skep manager` and for the manager status in `skep cluster`."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def unreachable(of: ManagerView) -> ManagerView:
 
 @pytest.fixture
 def shell(shell: Shell) -> Shell:
-    """A terminal for a cluster of three managers."""
+    """A shell connected to a cluster with three managers."""
     shell.cluster.start(managers=3)
     return shell
 
@@ -79,21 +79,21 @@ def set_figures(shell: Shell, figures: ManagerMetrics, *names: str) -> None:
     shell.cluster.transport.edit("ListManagers", ListManagersResponse, change)
 
 
-def test_status_says_who_leads_and_how_each_manager_is(shell: Shell) -> None:
+def test_status_shows_the_leader_and_each_manager(shell: Shell) -> None:
     assert shell.skep("cluster transfer-leader m2") == 0
     assert shell.skep("cluster transfer-leader m1") == 0
     shell.cluster.kill_node("m3")
     response = shell.cluster.call("ListManagers", ListManagersRequest(), ListManagersResponse)
-    figures = response.managers[0].metrics
-    assert figures is not None
-    election = figures.election
+    metrics = response.managers[0].metrics
+    assert metrics is not None
+    election = metrics.election
     set_figures(shell, replace(FIGURES, election=election), "m1")
     assert shell.skep("cluster status") == 0
-    head, spare, _, names, *rows = shell.out.splitlines()
-    assert head.startswith("m1 is the leader since 20")
-    assert head.endswith("because the previous leader transferred leadership; term 3")
-    assert spare == "2 of 3 voting managers are reachable: no further failures can be tolerated"
-    assert columns(names)[:2] == ["MANAGER", "ROLE"]
+    headline, tolerance, _, header, *rows = shell.out.splitlines()
+    assert headline.startswith("m1 is the leader since 20")
+    assert headline.endswith("because the previous leader transferred leadership; term 3")
+    assert tolerance == "2 of 3 voting managers are reachable: no further failures can be tolerated"
+    assert columns(header)[:2] == ["MANAGER", "ROLE"]
     assert columns(rows[0]) == [
         *("m1", "Leader", "Reachable", "0", "3.0 MiB (100)"),
         *("1.5 / 4.0 / 9.0 ms", "127.32.0.1:4000"),
@@ -103,11 +103,11 @@ def test_status_says_who_leads_and_how_each_manager_is(shell: Shell) -> None:
     assert (first["fsync_p99_ms"], first["log_entries"]) == (4.0, 100)
 
 
-def test_the_status_warns_of_a_full_disk(shell: Shell) -> None:
-    why = "the disk of manager m2 is nearly full: 90 MB free in /m2; free some space"
-    set_figures(shell, replace(FIGURES, disk_problem=why), "m2")
+def test_status_warns_about_a_full_disk(shell: Shell) -> None:
+    problem = "the disk of manager m2 is nearly full: 90 MB free in /m2; free some space"
+    set_figures(shell, replace(FIGURES, disk_problem=problem), "m2")
     assert shell.skep("cluster status") == 0
-    assert shell.err == f"skep: warning: {why}\n"
+    assert shell.err == f"skep: warning: {problem}\n"
 
 
 @pytest.mark.parametrize(
@@ -122,14 +122,14 @@ def test_the_status_warns_of_a_full_disk(shell: Shell) -> None:
         ),
     ],
 )
-def test_how_many_more_may_fail(managers: tuple[ManagerView, ...], says: str) -> None:
-    leader = next((each.node_id for each in managers if each.role is ManagerRole.LEADER), None)
-    found = ListManagersResponse(managers=managers, leader_id=leader, term=7)
-    assert says in summary(found)
+def test_fault_tolerance_summary(managers: tuple[ManagerView, ...], says: str) -> None:
+    leader = next((view.node_id for view in managers if view.role is ManagerRole.LEADER), None)
+    response = ListManagersResponse(managers=managers, leader_id=leader, term=7)
+    assert says in summary(response)
 
 
-def test_a_dead_manager_is_unreachable_though_its_node_is_ready(shell: Shell) -> None:
-    """An agent may run on the same machine, and go on."""
+def test_dead_manager_is_unreachable_while_its_node_is_ready(shell: Shell) -> None:
+    """An agent on the same machine may keep running."""
     shell.cluster.kill_node("m2", wait=False)
     assert shell.skep("node ls --format", "{{.Name}} {{.Status}} {{.ManagerStatus}}") == 0
     assert shell.out.splitlines()[:3] == [
@@ -143,7 +143,7 @@ def test_a_dead_manager_is_unreachable_though_its_node_is_ready(shell: Shell) ->
     assert roles == ["manager, leader", "manager, unreachable"]
 
 
-def test_leadership_is_handed_to_whom_one_says(shell: Shell) -> None:
+def test_transfer_leader(shell: Shell) -> None:
     assert shell.skep("cluster transfer-leader m3") == 0
     assert shell.out == "m3\n"
     shell.cluster.kill_node("m2")
@@ -153,14 +153,14 @@ def test_leadership_is_handed_to_whom_one_says(shell: Shell) -> None:
     assert "manager 'm9' not found; available managers: m1, m2, m3" in shell.err
 
 
-def test_managers_on_machines_come_by_other_commands(shell: Shell) -> None:
+def test_manager_add_on_a_real_cluster_suggests_promote_or_join(shell: Shell) -> None:
     assert shell.skep("manager add m4") == 2
     assert "skep node promote" in shell.err
     assert "skep join-token manager" in shell.err
     assert len(shell.rows("cluster status")) == 3
 
 
-def test_a_removal_that_is_refused_says_why(shell: Shell) -> None:
+def test_rejected_manager_removal_gives_the_reason(shell: Shell) -> None:
     shell.cluster.kill_node("m2")
     assert shell.skep("manager rm m3") == 5
     assert "unreachable: m2" in shell.err
@@ -170,27 +170,30 @@ def test_a_removal_that_is_refused_says_why(shell: Shell) -> None:
 
 
 @pytest.mark.parametrize("line", ["manager rm m3", "node demote m3"])
-def test_a_removed_manager_that_still_counts_itself_is_not_counted(
+def test_removed_manager_is_excluded_even_if_it_still_lists_itself(
     shell: Shell, monkeypatch: pytest.MonkeyPatch, line: str
 ) -> None:
-    """The removed manager answers the next call before it ends."""
+    """The removed manager serves the next call before it exits."""
     shell.cluster.transport.respond("RemoveManager", ManagersChanged())
     shell.cluster.transport.respond("SetNodeRole", shell.cluster.node("m3"))
     monkeypatch.delenv("SKEP_ADDRESS")
-    at = ",".join(f"127.32.0.{number}:4000" for number in (1, 2, 3))
-    assert shell.skep(f"context create lab --managers-address {at}") == 0
+    addresses = ",".join(f"127.32.0.{number}:4000" for number in (1, 2, 3))
+    assert shell.skep(f"context create lab --managers-address {addresses}") == 0
     assert shell.skep(f"{line} --context lab") == 0, shell.err
     assert "2 managers tolerate no more failures than 1" in shell.err
     (lab,) = (row for row in shell.rows("context ls") if row["name"] == "lab")
     assert lab["managers"] == ["127.32.0.1:4000", "127.32.0.2:4000"]
 
 
-def test_the_context_in_use_follows_its_managers(
+def test_current_context_is_updated_when_a_manager_is_removed(
     shell: Shell, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delenv("SKEP_ADDRESS")
-    for name, at in (("lab", "127.32.0.1:4000,127.32.0.2:4000"), ("tunnel", "127.0.0.1:9000")):
-        assert shell.skep(f"context create {name} --managers-address {at}") == 0
+    for name, addresses in (
+        ("lab", "127.32.0.1:4000,127.32.0.2:4000"),
+        ("tunnel", "127.0.0.1:9000"),
+    ):
+        assert shell.skep(f"context create {name} --managers-address {addresses}") == 0
     for name in ("lab", "tunnel"):
         assert shell.skep(f"manager rm m2 --context {name}") == (0 if name == "lab" else 1)
     managers = {row["name"]: row["managers"] for row in shell.rows("context ls")}
@@ -201,29 +204,29 @@ def test_the_context_in_use_follows_its_managers(
     assert managers["lab"] == ["127.32.0.1:4000"]
 
 
-# ------------------------------------------------------------------------- the local cluster
+# ------------------------------------------------------------------------- local cluster
 
 
-def test_a_local_manager_joins_with_the_first_name_and_address_that_are_free() -> None:
+def test_new_local_manager_gets_the_first_free_name_and_address() -> None:
     ids = RandomIds(random.Random("ids"))
-    founded = core.plan_cluster("demo", core.ClusterOptions(3, 1), 64, ids)
-    larger = core.with_manager(founded, None, ids)
+    initial = core.plan_cluster("demo", core.ClusterOptions(3, 1), 64, ids)
+    larger = core.with_manager(initial, None, ids)
     new = larger.nodes[-1]
     assert (new.name, larger.host(new), new.joins) == ("m4", "127.64.0.5", True)
-    again = core.with_manager(core.without_node(larger, larger.nodes[1]), None, ids).nodes[-1]
-    assert (again.name, again.number) == ("m2", 2)
+    replacement = core.with_manager(core.without_node(larger, larger.nodes[1]), None, ids).nodes[-1]
+    assert (replacement.name, replacement.number) == ("m2", 2)
     process = core.select_processes(larger, ("m4",))[0]
     config = core.config_of(larger, process, "/n/m4")
     assert (config["joins"], config["peers"]) == (True, {})
-    founder = core.config_of(larger, core.select_processes(larger, ("m1",))[0], "/n/m1")
-    assert [peer["name"] for peer in founder["peers"].values()] == ["m2", "m3"]
-    assert "joins" not in founder
+    initial_config = core.config_of(larger, core.select_processes(larger, ("m1",))[0], "/n/m1")
+    assert [peer["name"] for peer in initial_config["peers"].values()] == ["m2", "m3"]
+    assert "joins" not in initial_config
 
 
 @pytest.mark.parametrize(
     ("name", "says"), [("w1", "node 'w1' already exists"), ("../x", "invalid manager name")]
 )
-def test_names_that_a_local_manager_can_not_have(name: str, says: str) -> None:
+def test_invalid_local_manager_names(name: str, says: str) -> None:
     ids = RandomIds(random.Random("ids"))
     with pytest.raises(Rejected, match=says):
         core.with_manager(core.plan_cluster("demo", core.ClusterOptions(1, 1), 64, ids), name, ids)

@@ -1,4 +1,4 @@
-"""`skep network ...`, and where else networks are shown."""
+"""Tests for `skep network` and for network details in other commands."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ services:
 
 
 def deploy(shell: Shell) -> dict[str, Network]:
-    """The stack above, and its networks by name."""
+    """Deploy the SHOP stack and return its networks by name."""
     files = f"-c {shell.file(SHOP)} -c {shell.file(PLACEMENT, 'placement.yml')}"
     assert shell.skep(f"stack deploy {files}") == 0, shell.err
     assert shell.err.startswith("created network shop_back\ncreated network shop_front\ncreated")
@@ -51,20 +51,24 @@ def task(shell: Shell, name: str) -> Task:
 def address(shell: Shell, name: str, network: str) -> str:
     """Return the address of a task on a network."""
     network_id = shell.cluster.network(network).id
-    return next(at.address for at in task(shell, name).attachments if at.network_id == network_id)
+    return next(
+        attachment.address
+        for attachment in task(shell, name).attachments
+        if attachment.network_id == network_id
+    )
 
 
 def planes(shell: Shell, **by_node: str) -> None:
     for name, plane in by_node.items():
         row = shell.cluster.node(name)
-        output = replace(row.description, plane=plane)
-        shell.cluster.put(row, description=output)
+        description = replace(row.description, plane=plane)
+        shell.cluster.put(row, description=description)
 
 
-# ----------------------------------------------------------------------- birth to death
+# ----------------------------------------------------------------------- lifecycle
 
 
-def test_a_network_from_birth_to_death(shell: Shell) -> None:
+def test_network_lifecycle(shell: Shell) -> None:
     line = (
         "network create --driver overlay --subnet 10.9.0.0/24 --gateway 10.9.0.9 --internal "
         "--attachable --opt encrypted --opt mtu=1400 --label team=shop iotd-net"
@@ -80,9 +84,9 @@ def test_a_network_from_birth_to_death(shell: Shell) -> None:
     assert shell.skep("network create iotd-net") == 5
     assert "exists; choose another name" in shell.err
     assert shell.skep("network ls -f name=iotd") == 0
-    head, found = shell.out.splitlines()
-    assert columns(head) == ["ID", "NAME", "DRIVER", "SUBNET", "SERVICES", "TASKS", "STATUS"]
-    assert columns(found)[1:] == [
+    header, listed = shell.out.splitlines()
+    assert columns(header) == ["ID", "NAME", "DRIVER", "SUBNET", "SERVICES", "TASKS", "STATUS"]
+    assert columns(listed)[1:] == [
         "iotd-net",
         "overlay",
         "10.9.0.0/24",
@@ -99,7 +103,7 @@ def test_a_network_from_birth_to_death(shell: Shell) -> None:
     assert "network 'iotd-net' not found" in shell.err
 
 
-def test_a_network_gets_more_addresses(shell: Shell) -> None:
+def test_network_update_adds_a_subnet(shell: Shell) -> None:
     assert shell.skep("network create --subnet 10.9.0.0/24 iotd-net") == 0
     assert shell.skep("network update --subnet-add 10.9.1.0/24 iotd-net") == 0, shell.err
     assert shell.out == "iotd-net: 10.9.0.0/24, 10.9.1.0/24\n"
@@ -122,7 +126,7 @@ def test_a_network_gets_more_addresses(shell: Shell) -> None:
         ("", False),
     ],
 )
-def test_encryption_is_asked_for_in_either_way(
+def test_encryption_is_enabled_by_flag_or_option(
     shell: Shell, words: str, is_encrypted: bool
 ) -> None:
     assert shell.skep(f"network create {words} x") == 0
@@ -131,7 +135,7 @@ def test_encryption_is_asked_for_in_either_way(
     assert shell.skep("network create --opt encrypted=so y") == 2
 
 
-def test_lists_are_narrowed(shell: Shell) -> None:
+def test_network_ls_filters(shell: Shell) -> None:
     deploy(shell)
     shell.skep("network create other")
     shell.skep("network create shop_more")
@@ -142,8 +146,8 @@ def test_lists_are_narrowed(shell: Shell) -> None:
     assert names("") == ["ingress", "other", "shop_back", "shop_front", "shop_more"]
     assert names("--filter stack=shop") == ["shop_back", "shop_front"]
     stack = shell.cluster.stack("shop")
-    both = f"--filter stack=shop --filter stack={stack.id}"
-    assert names(both) == ["shop_back", "shop_front"]
+    by_name_and_id = f"--filter stack=shop --filter stack={stack.id}"
+    assert names(by_name_and_id) == ["shop_back", "shop_front"]
     assert names("-f name=shop -f label=team") == ["shop_back"]
     assert names("-f label=team=other") == []
     assert names("-f driver=overlay -f name=o") == ["other"]
@@ -153,7 +157,7 @@ def test_lists_are_narrowed(shell: Shell) -> None:
     assert "must be one of name=, id=, label=, driver=, stack=" in shell.err
 
 
-def test_a_network_that_waits_says_for_what(shell: Shell) -> None:
+def test_pending_network_shows_the_reason(shell: Shell) -> None:
     shell.skep("network create late")
     shell.cluster.freeze()
     row = shell.cluster.network("late")
@@ -167,13 +171,13 @@ def test_a_network_that_waits_says_for_what(shell: Shell) -> None:
     assert shell.out.splitlines()[1].endswith("   Removing")
 
 
-def test_one_that_is_used_stays(shell: Shell) -> None:
+def test_network_in_use_cannot_be_removed(shell: Shell) -> None:
     deploy(shell)
     assert shell.skep("network rm shop_back") == 5
     assert "is used by services shop_db, shop_web" in shell.err
 
 
-def test_removing_waits_until_it_is_gone(shell: Shell) -> None:
+def test_network_rm_waits_for_removal(shell: Shell) -> None:
     cluster = shell.cluster
 
     def leave_task_on(network: str) -> None:
@@ -200,16 +204,16 @@ def test_removing_waits_until_it_is_gone(shell: Shell) -> None:
 # ------------------------------------------------------------------------------ inspect
 
 
-def test_inspect_shows_all_there_is(shell: Shell) -> None:
-    found = deploy(shell)["shop_back"]
+def test_inspect_shows_all_fields(shell: Shell) -> None:
+    network = deploy(shell)["shop_back"]
     (view,) = json.loads(out(shell, "network inspect shop_back"))
-    assert view["network"]["id"] == found.id
+    assert view["network"]["id"] == network.id
     assert view["network"]["spec"]["labels"] == {"team": "shop"}
     assert view["services"] == ["shop_db", "shop_web"]
     line = "network inspect shop_back -f"
     assert shell.skep(line, "{{.Id}} {{.Internal}} {{.IPAM.Config}}") == 0
     config = '[{"Subnet": "10.0.0.0/24", "Gateway": "10.0.0.1"}]'
-    assert shell.out == f"{found.id} true {config}\n"
+    assert shell.out == f"{network.id} true {config}\n"
     assert shell.skep(line, "{{.services}} {{.network.vni}}") == 0
     assert shell.out == '["shop_db", "shop_web"] 1000002\n'
     assert shell.skep("network inspect shop_back --pretty -f", "{{.Id}}") == 2
@@ -220,7 +224,7 @@ def out(shell: Shell, line: str) -> str:
     return shell.out
 
 
-def test_pretty_says_who_is_on_a_network(shell: Shell) -> None:
+def test_inspect_pretty_lists_services_and_tasks(shell: Shell) -> None:
     deploy(shell)
     planes(shell, w1="kernel", w2="relay", w3="kernel")
     lines = out(shell, "network inspect --pretty shop_back").splitlines()
@@ -245,15 +249,15 @@ def test_pretty_says_who_is_on_a_network(shell: Shell) -> None:
     ]
 
 
-def test_a_service_shows_where_it_is_found(shell: Shell) -> None:
+def test_service_inspect_shows_addresses_and_aliases(shell: Shell) -> None:
     deploy(shell)
     lines = out(shell, "service inspect --pretty shop_web").splitlines()
-    at = lines.index("Endpoint Mode:           vip")
-    own = "127.36.? on w1, 127.37.? on w2, 127.38.? on w3"
-    assert lines[at + 1 : at + 4] == [
+    start = lines.index("Endpoint Mode:           vip")
+    per_node = "127.36.? on w1, 127.37.? on w2, 127.38.? on w3"
+    assert lines[start + 1 : start + 4] == [
         "Networks:",
-        f" shop_back:              {own.replace('?', '0.2')}; as web",
-        f" shop_front:             {own.replace('?', '0.3')}; as web, www",
+        f" shop_back:              {per_node.replace('?', '0.2')}; as web",
+        f" shop_front:             {per_node.replace('?', '0.3')}; as web, www",
     ]
     planes(shell, w1="kernel", w2="kernel", w3="kernel")
     assert " shop_back:              10.0.0.3; as web" in out(
@@ -264,7 +268,7 @@ def test_a_service_shows_where_it_is_found(shell: Shell) -> None:
     assert shell.out == 'vip [{"Target": "shop_back", "Aliases": ["db"]}]\n'
 
 
-def test_a_service_that_is_nowhere_yet_says_so(shell: Shell) -> None:
+def test_service_inspect_reports_an_unallocated_address(shell: Shell) -> None:
     shell.skep("network create late")
     shell.cluster.freeze()
     shell.skep(
@@ -276,29 +280,29 @@ def test_a_service_that_is_nowhere_yet_says_so(shell: Shell) -> None:
     assert "Exposed:                 53/udp" in lines
 
 
-def test_tasks_show_their_addresses_where_they_have_them_for_themselves(shell: Shell) -> None:
+def test_ps_shows_network_addresses_only_on_the_kernel_plane(shell: Shell) -> None:
     deploy(shell)
     addresses = [row.address for row in shell.cluster.tasks("shop_web")]
-    head, *others = out(shell, "service ps shop_web").splitlines()
-    assert "NETWORKS" not in head
-    assert all(own in line for own, line in zip(addresses, others, strict=True))
+    header, *lines = out(shell, "service ps shop_web").splitlines()
+    assert "NETWORKS" not in header
+    assert all(task_address in line for task_address, line in zip(addresses, lines, strict=True))
     planes(shell, w1="kernel")
-    head, first, second = out(shell, "service ps shop_web").splitlines()
-    assert columns(head)[6:8] == ["NETWORKS", "ADDRESS"]
+    header, first, second = out(shell, "service ps shop_web").splitlines()
+    assert columns(header)[6:8] == ["NETWORKS", "ADDRESS"]
     assert addresses[0] not in first
     assert addresses[1] in second
     back, front = (partial(address, shell, network=name) for name in ("shop_back", "shop_front"))
     assert f"   shop_back {back('shop_web.1')}, shop_front {front('shop_web.1')}   " in first
     assert back("shop_web.2") not in second
-    found = {row["name"]: row["networks"] for row in shell.rows("stack ps shop")}
+    networks = {row["name"]: row["networks"] for row in shell.rows("stack ps shop")}
     expected = {"shop_back": back("shop_web.2"), "shop_front": front("shop_web.2")}
-    assert found["shop_web.2"] == expected
-    assert found["shop_db.1"] == {"shop_back": back("shop_db.1")}
+    assert networks["shop_web.2"] == expected
+    assert networks["shop_db.1"] == {"shop_back": back("shop_db.1")}
     planes(shell, w1="kernel", w2="kernel", w3="kernel")
     assert "ADDRESS" not in out(shell, "service ps shop_web")
 
 
-def test_ports_say_what_they_carry(shell: Shell) -> None:
+def test_ports_show_protocol_and_proxy_settings(shell: Shell) -> None:
     shell.skep(
         "service create --name dns -p 53:53/udp "
         "-p published=80,target=80,proxy-protocol=v2,accept-proxy-protocol=true -- serve"
@@ -307,10 +311,10 @@ def test_ports_say_what_they_carry(shell: Shell) -> None:
     assert "*:53->53/udp, *:80->80/tcp (PROXY v2" in out(shell, "service inspect --pretty dns")
 
 
-def test_a_node_says_what_its_plane_is(shell: Shell) -> None:
+def test_node_inspect_shows_the_data_plane(shell: Shell) -> None:
     row = shell.cluster.node("w1")
-    output = replace(row.description, plane="kernel", attributes=(("network.vip", "bpf"),))
-    shell.cluster.put(row, description=output, ingress_address="10.0.0.3")
+    description = replace(row.description, plane="kernel", attributes=(("network.vip", "bpf"),))
+    shell.cluster.put(row, description=description, ingress_address="10.0.0.3")
     lines = out(shell, "node inspect --pretty w1 w2").splitlines()
     assert "Data plane:              kernel: networks are isolated from each other" in lines
     assert (
@@ -322,7 +326,7 @@ def test_a_node_says_what_its_plane_is(shell: Shell) -> None:
     assert out(shell, "node inspect --pretty m1").splitlines()[3].endswith("manager, leader")
 
 
-def test_the_network_of_published_ports_shows_them(shell: Shell) -> None:
+def test_ingress_network_shows_published_ports(shell: Shell) -> None:
     assert out(shell, "network inspect --pretty ingress").endswith(
         "Tasks:                   none\n"
     )
@@ -338,12 +342,12 @@ def test_the_network_of_published_ports_shows_them(shell: Shell) -> None:
 # ------------------------------------------------------------------------- stack and events
 
 
-def test_events_tell_of_networks(shell: Shell) -> None:
+def test_network_events(shell: Shell) -> None:
     shell.skep("network create front")
     row = shell.cluster.network("front")
     new = replace(row, vni=None, subnet="", version=20)
     grown = replace(row, more_subnets=("10.0.16.0/20",))
-    sight = ClusterSnapshot()
+    snapshot = ClusterSnapshot()
     events = [
         (c.WatchAction.CREATE, new),
         (c.WatchAction.UPDATE, replace(row, version=21)),
@@ -352,11 +356,11 @@ def test_events_tell_of_networks(shell: Shell) -> None:
         (c.WatchAction.UPDATE, replace(grown, version=23, is_removing=True)),
         (c.WatchAction.REMOVE, replace(grown, version=24, is_removing=True)),
     ]
-    output = [
-        sight.apply(c.WatchEvent(version=each.version, action=action, network=each))
-        for action, each in events
+    changes = [
+        snapshot.apply(c.WatchEvent(version=network.version, action=action, network=network))
+        for action, network in events
     ]
-    assert [change and (change.subject, change.what) for change in output] == [
+    assert [change and (change.subject, change.what) for change in changes] == [
         ("network front", "created, waiting for subnet allocation"),
         ("network front", "subnet 10.0.0.0/24, VXLAN ID 1000002"),
         ("network front", "no range is free"),
@@ -388,12 +392,12 @@ def test_removing_a_stack_removes_its_networks(shell: Shell) -> None:
         ("spec.networks[7].name: no", "spec.networks[7].name: no"),
     ],
 )
-def test_what_a_manager_says_of_networks_names_the_file(says: str, output: str) -> None:
+def test_manager_network_errors_get_a_file_location(says: str, output: str) -> None:
     stack = read([StackText("shop.yml", SHOP)], ReadOptions({}, name="shop"))
     assert with_file_location(says, stack) == output
 
 
-def test_the_default_network_stands_nowhere_in_a_file() -> None:
+def test_default_network_has_no_file_location() -> None:
     text = "services: {a: {command: x}}"
     stack = read([StackText("shop.yml", text)], ReadOptions({}, name="shop"))
     assert with_file_location("spec.networks[0].name: no", stack) == "network 'shop_default': no"
@@ -423,7 +427,7 @@ def said(node: str, applied: int = 41, **more: object) -> Diagnosis:
     )
 
 
-def test_the_doctor_finds_nothing(shell: Shell) -> None:
+def test_doctor_reports_nodes_in_sync(shell: Shell) -> None:
     diagnoses = (said("w1", facts=("3 networks", "bpf")), said("w2"))
     diagnose(shell, c.DiagnoseNetworkResponse(version=41, diagnoses=diagnoses))
     lines = out(shell, "network doctor").splitlines()
@@ -433,17 +437,17 @@ def test_the_doctor_finds_nothing(shell: Shell) -> None:
         ["w2", "kernel", "41 of 41", "in sync"],
     ]
     assert questions(shell) == [("", "")]
-    found = json.loads(out(shell, "network doctor --format json"))
-    assert (found["is_well"], found["nodes"][0]["facts"]) == (True, ["3 networks", "bpf"])
+    report = json.loads(out(shell, "network doctor --format json"))
+    assert (report["is_well"], report["nodes"][0]["facts"]) == (True, ["3 networks", "bpf"])
 
 
-def test_facts_of_nodes_cannot_move_the_cursor(shell: Shell) -> None:
+def test_doctor_replaces_control_characters_from_nodes(shell: Shell) -> None:
     diagnoses = (said("w1", facts=("bpf\x1b[2J",)),)
     diagnose(shell, c.DiagnoseNetworkResponse(version=41, diagnoses=diagnoses))
     assert "bpf [2J" in out(shell, "network doctor")
 
 
-def test_the_doctor_tells_what_differs(shell: Shell) -> None:
+def test_doctor_reports_problems_and_mismatches(shell: Shell) -> None:
     diagnose(
         shell,
         c.DiagnoseNetworkResponse(
@@ -473,7 +477,7 @@ def test_the_doctor_tells_what_differs(shell: Shell) -> None:
     assert json.loads(shell.out)["is_well"] is False
 
 
-def test_the_doctor_sees_a_difference_that_no_node_sees(shell: Shell) -> None:
+def test_doctor_reports_a_mismatch_between_nodes(shell: Shell) -> None:
     diagnose(
         shell,
         c.DiagnoseNetworkResponse(
@@ -484,24 +488,27 @@ def test_the_doctor_sees_a_difference_that_no_node_sees(shell: Shell) -> None:
     assert shell.err == "skep: error: the managers and 1 node are out of sync\n"
 
 
-def test_the_doctor_waits_a_little_for_a_node_that_is_behind(shell: Shell) -> None:
-    answers = iter(
+def test_doctor_waits_briefly_for_a_lagging_node(shell: Shell) -> None:
+    responses = iter(
         [
             c.DiagnoseNetworkResponse(version=41, diagnoses=(said("w1", 39), said("w2"))),
-            # Meanwhile there is more to put in force, which is not waited for.
+            # The version has advanced since the first call; the command does not wait for the new
+            # one.
             c.DiagnoseNetworkResponse(version=44, diagnoses=(said("w1", 41), said("w2"))),
         ]
     )
 
-    def answer(q: c.DiagnoseNetworkRequest) -> c.DiagnoseNetworkResponse:
-        return next(answers)
+    def respond(q: c.DiagnoseNetworkRequest) -> c.DiagnoseNetworkResponse:
+        return next(responses)
 
-    shell.cluster.transport.intercept("DiagnoseNetwork", answer)
+    shell.cluster.transport.intercept("DiagnoseNetwork", respond)
     lines = out(shell, "network doctor").splitlines()
     assert columns(lines[1])[2:] == ["41 of 44", "in sync"]
 
 
-def test_the_doctor_does_not_wait_for_good(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_doctor_stops_waiting_after_its_timeout(
+    shell: Shell, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(commands, "DOCTOR_TIMEOUT_S", 0.05)
     diagnoses = (said("w1", 39), said("w2"))
     diagnose(shell, c.DiagnoseNetworkResponse(version=41, diagnoses=diagnoses))
@@ -536,7 +543,7 @@ def probe(shell: Shell, name: str, address: str, **more: object) -> Probe:
     )
 
 
-def test_why_tells_what_a_name_leads_to(shell: Shell) -> None:
+def test_why_shows_how_a_name_resolves(shell: Shell) -> None:
     deploy(shell)
     answered(
         shell,
@@ -563,12 +570,12 @@ def test_why_tells_what_a_name_leads_to(shell: Shell) -> None:
     ]
     db = task(shell, "shop_db.1")
     assert questions(shell) == [("web", db.id)]
-    found = json.loads(out(shell, f"network why web --from {db.id[:8]} --format json"))
-    assert found["endpoints"][0]["latency_s"] == pytest.approx(0.0003)
-    assert found["advice"]
+    report = json.loads(out(shell, f"network why web --from {db.id[:8]} --format json"))
+    assert report["endpoints"][0]["latency_s"] == pytest.approx(0.0003)
+    assert report["advice"]
 
 
-def test_why_names_all_services_that_share_a_name(shell: Shell) -> None:
+def test_why_lists_all_services_that_share_a_name(shell: Shell) -> None:
     deploy(shell)
     shared = NameResolution(
         name="db",
@@ -580,30 +587,30 @@ def test_why_names_all_services_that_share_a_name(shell: Shell) -> None:
     )
     answered(shell, shared, "shop_web.1")
     lines = out(shell, "network why db --from shop_web.1").splitlines()
-    where = "virtual IP of services blog_db, shop_db on network public"
-    assert lines[0] == f"db, for shop_web.1 on w1 (kernel plane): {where}"
+    target = "virtual IP of services blog_db, shop_db on network public"
+    assert lines[0] == f"db, for shop_web.1 on w1 (kernel plane): {target}"
     assert "  reason     so" in lines
 
 
-def test_why_tells_of_a_name_with_nobody_behind_it(shell: Shell) -> None:
+def test_why_explains_a_name_without_working_endpoints(shell: Shell) -> None:
     deploy(shell)
-    nobody = NameResolution(
+    no_endpoints = NameResolution(
         name="web",
         kind="tasks",
         network="shop_back",
         service="shop_web",
         reason="no task is healthy",
     )
-    answered(shell, nobody)
+    answered(shell, no_endpoints)
     lines = out(shell, "network why web --from shop_db.1").splitlines()
     assert lines[0].endswith("task addresses of service shop_web on network shop_back")
     assert lines[1:3] == ["  addresses  none", "  reason     no task is healthy"]
     assert lines[-1] == "  -> no tasks are ready to serve: skep service why shop_web"
     failing = (probe(shell, "shop_web.1", "10.0.1.5:80", error="timed out"),)
-    answered(shell, replace(nobody, kind="vip", reason="", probes=failing))
+    answered(shell, replace(no_endpoints, kind="vip", reason="", probes=failing))
     assert "no response from 1 endpoint" in out(shell, "network why web --from shop_db.1")
-    untried = (probe(shell, "shop_web.1", "10.0.1.5"),)
-    answered(shell, replace(nobody, kind="vip", reason="", probes=untried))
+    unprobed = (probe(shell, "shop_web.1", "10.0.1.5"),)
+    answered(shell, replace(no_endpoints, kind="vip", reason="", probes=unprobed))
     lines = out(shell, "network why web --from shop_db.1").splitlines()
     assert lines[2].endswith("10.0.1.5  not probed: the service declares no port")
     assert lines[-1].endswith("skep service update shop_web --expose-add PORT")
@@ -611,27 +618,27 @@ def test_why_tells_of_a_name_with_nobody_behind_it(shell: Shell) -> None:
 
 def advice(shell: Shell, name: str, asker: str = "shop_db.1") -> str:
     answered(shell, NameResolution(name=name, kind="unknown", reason="no such name"), asker)
-    where = f"{asker} on {node_of(shell, asker)}"
+    source = f"{asker} on {node_of(shell, asker)}"
     lines = out(shell, f"network why {name} --from {asker}").splitlines()
-    assert lines[0] == f"{name}, for {where} (kernel plane): name not found: no such name"
+    assert lines[0] == f"{name}, for {source} (kernel plane): name not found: no such name"
     assert lines[1] == "  as of      version 41"
     (last,) = lines[2:]
     return last.removeprefix("  -> ")
 
 
-def test_why_says_what_to_do_about_an_unknown_name(shell: Shell) -> None:
+def test_why_gives_advice_for_an_unknown_name(shell: Shell) -> None:
     deploy(shell)
     shell.skep("network create lone")
     shell.skep("service create --name far --network name=lone,alias=distant -- serve")
     shell.skep("service create --name bare -- serve")
-    elsewhere = (
+    other_network_advice = (
         "service far is on lone, but shop_db is on shop_back; names resolve only within a "
         "network: skep service update shop_db --network-add lone"
     )
-    assert advice(shell, "far") == elsewhere
-    assert advice(shell, "distant.") == elsewhere
-    assert advice(shell, "tasks.far") == elsewhere
-    assert advice(shell, "far.2") == elsewhere
+    assert advice(shell, "far") == other_network_advice
+    assert advice(shell, "distant.") == other_network_advice
+    assert advice(shell, "tasks.far") == other_network_advice
+    assert advice(shell, "far.2") == other_network_advice
     assert advice(shell, "bare") == (
         "service bare is not attached to a network: skep service update bare --network-add "
         "shop_back"
@@ -644,7 +651,7 @@ def test_why_says_what_to_do_about_an_unknown_name(shell: Shell) -> None:
         "service shop_web is also on shop_back, but its addresses"
     )
     assert advice(shell, "shop_wbe") == "did you mean shop_web?"
-    assert advice(shell, "distnat") == f"did you mean distant? {elsewhere}"
+    assert advice(shell, "distnat") == f"did you mean distant? {other_network_advice}"
     assert advice(shell, "zzz") == "names on shop_back: db, shop_db, shop_web, web"
     assert advice(shell, "web", "bare.1") == (
         "bare is not attached to a network, and names resolve only within networks: skep service "
@@ -652,7 +659,7 @@ def test_why_says_what_to_do_about_an_unknown_name(shell: Shell) -> None:
     )
 
 
-def test_why_needs_a_task_that_lives_and_an_answer(shell: Shell) -> None:
+def test_why_requires_a_running_task_and_a_responsive_netproxy(shell: Shell) -> None:
     deploy(shell)
     assert shell.skep("network why web --from nope.1") == 1
     assert shell.err == "skep: error: task 'nope.1' not found\n"
@@ -670,7 +677,7 @@ def test_why_needs_a_task_that_lives_and_an_answer(shell: Shell) -> None:
     assert shell.skep("network why web") == 2
 
 
-def test_the_documentation_s_service_can_be_changed_as_shown(shell: Shell) -> None:
+def test_documented_network_examples_work(shell: Shell) -> None:
     text = (Path(__file__).parents[3] / "docs/cli.md").read_text()
     for name in ("front", "back", "more"):
         assert shell.skep(f"network create {name}") == 0, shell.err

@@ -1,4 +1,4 @@
-"""`skep local clean`: which nodes, when it refuses, and what it prints."""
+"""Tests for `skep local clean`: node selection, safety checks and output."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ Done = subprocess.CompletedProcess[str]
 
 
 class Machine:
-    """A local cluster of which nothing runs but what is said."""
+    """A local cluster in which only the processes in `running` are running."""
 
     def __init__(self, folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setenv("SKEP_HOME", str(folder))
-        wanted = core.ClusterOptions(1, 2)
-        self.cluster = core.plan_cluster("demo", wanted, 64, RandomIds(random.Random("x")))
+        options = core.ClusterOptions(1, 2)
+        self.cluster = core.plan_cluster("demo", options, 64, RandomIds(random.Random("x")))
         home.Home("demo").save(self.cluster)
         self.running: set[str] = set()
         self.left = {"w1": ["interface skep-ing"], "w2": list[str]()}
@@ -33,9 +33,9 @@ class Machine:
         monkeypatch.setattr(local, "clean_nodes", self._clean)
 
     def _states(self, _: home.Home, cluster: core.LocalCluster) -> list[processes.State]:
-        found = procs.ProcessInfo(1, 1, "S", 1)
+        info = procs.ProcessInfo(1, 1, "S", 1)
         return [
-            processes.State(process, found if process.name in self.running else None)
+            processes.State(process, info if process.name in self.running else None)
             for process in core.processes(cluster)
         ]
 
@@ -47,9 +47,9 @@ class Machine:
             if self.refusal and not flags:
                 results.append((node, Done([], 2, "", f"a line\nnetproxy: {self.refusal}\n")))
                 continue
-            word = "would remove" if flags == ("--dry-run",) else "removed"
-            text = "".join(f"{word}: {thing}\n" for thing in self.left[node.name])
-            if word == "removed":
+            verb = "would remove" if flags == ("--dry-run",) else "removed"
+            text = "".join(f"{verb}: {item}\n" for item in self.left[node.name])
+            if verb == "removed":
                 self.left[node.name] = []
             results.append((node, Done([], 0, text, "")))
         return results
@@ -69,7 +69,7 @@ def run(capsys: pytest.CaptureFixture[str], *words: str) -> tuple[int, str, str]
     return code, out, err
 
 
-def test_it_says_what_there_is_and_removes_it_when_told_to(
+def test_clean_is_a_dry_run_without_yes(
     machine: Machine, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert run(capsys, "w1") == (
@@ -87,7 +87,7 @@ def test_it_says_what_there_is_and_removes_it_when_told_to(
     assert run(capsys, "w1", "w1", "--yes") == (0, "w1: nothing to clean up\n", "")
 
 
-def test_a_netproxy_that_runs_is_told_by_name(
+def test_clean_fails_while_the_netproxy_is_running(
     machine: Machine, capsys: pytest.CaptureFixture[str]
 ) -> None:
     machine.running = {"w1.netproxy", "w1.agent"}
@@ -95,11 +95,13 @@ def test_a_netproxy_that_runs_is_told_by_name(
     assert code == Exit.REFUSED
     assert "w1.netproxy is still running" in err
     assert "skep local stop w1.netproxy --cluster demo" in err
-    # The other node has nothing to do with it.
+    # Other nodes are unaffected.
     assert run(capsys, "w2", "--yes")[0] == 0
 
 
-def test_tasks_that_run_are_told(machine: Machine, capsys: pytest.CaptureFixture[str]) -> None:
+def test_clean_fails_while_tasks_are_running(
+    machine: Machine, capsys: pytest.CaptureFixture[str]
+) -> None:
     machine.refusal = "tasks are still running on this node: t1 (pid 7)"
     code, _, err = run(capsys, "w1", "--yes")
     assert code == Exit.REFUSED
@@ -114,7 +116,7 @@ def test_tasks_that_run_are_told(machine: Machine, capsys: pytest.CaptureFixture
         (("m1",), "'m1' has no netproxy in local cluster 'demo'; available nodes: w1, w2"),
     ],
 )
-def test_nodes_that_cannot_be_meant(
+def test_invalid_node_selection(
     machine: Machine, capsys: pytest.CaptureFixture[str], words: tuple[str, ...], output: str
 ) -> None:
     code, _, err = run(capsys, *words)

@@ -1,4 +1,4 @@
-"""What is written while a command waits: on a terminal, and where there is none."""
+"""Tests for progress output, with and without a terminal."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from skep.cli.terminal.output import Progress
 
 
 class Screen(io.StringIO):
-    """A terminal of ten columns and four lines; `rows` is what a person sees on it."""
+    """A terminal with ten columns and four lines; `rows` is its visible content."""
 
     def isatty(self) -> bool:
         return True
@@ -23,29 +23,29 @@ class Screen(io.StringIO):
 
     @property
     def rows(self) -> list[str]:
-        lines, at = [""], 0
+        lines, row = [""], 0
         for part in re.findall("\x1b\\[[0-9]*[AJm]|\r|\n|[^\x1b\r\n]+", self.getvalue()):
             if part == "\n":
-                at += 1
-                lines += [""] * (at - len(lines) + 1)
+                row += 1
+                lines += [""] * (row - len(lines) + 1)
             elif part.endswith("A") and part.startswith("\x1b"):
-                at -= int(part[2:-1])
-                assert at >= 0, "above the first line"
+                row -= int(part[2:-1])
+                assert row >= 0, "the cursor moved above the first line"
             elif part == "\x1b[J":
-                lines[at:] = [""]
+                lines[row:] = [""]
             elif not part.startswith("\x1b") and part != "\r":
-                lines[at] += part
+                lines[row] += part
         return lines
 
 
 def terminal(monkeypatch: pytest.MonkeyPatch) -> Screen:
-    # Not as a fixture: pytest puts its own stderr back between those and the test.
-    found = Screen()
-    monkeypatch.setattr(sys, "stderr", found)
+    # Not a fixture, because pytest restores its own stderr between fixtures and the test.
+    screen = Screen()
+    monkeypatch.setattr(sys, "stderr", screen)
     monkeypatch.setattr(os, "get_terminal_size", lambda _: os.terminal_size((10, 4)))
     monkeypatch.setenv("TERM", "xterm")
     monkeypatch.delenv("NO_COLOR", raising=False)
-    return found
+    return screen
 
 
 def test_lines_are_rewritten_on_a_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -62,7 +62,7 @@ def test_lines_are_rewritten_on_a_terminal(monkeypatch: pytest.MonkeyPatch) -> N
     assert "\x1b[32mwell\x1b[0m" in screen.getvalue()
 
 
-def test_what_was_said_gives_way_to_the_last_word(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_final_message_replaces_progress(monkeypatch: pytest.MonkeyPatch) -> None:
     screen = terminal(monkeypatch)
     progress = Progress()
     progress.update("a")
@@ -73,14 +73,14 @@ def test_what_was_said_gives_way_to_the_last_word(monkeypatch: pytest.MonkeyPatc
     assert screen.rows == ["c", ""]
 
 
-def test_what_is_too_wide_or_too_much_is_cut(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_progress_is_truncated_to_the_terminal_size(monkeypatch: pytest.MonkeyPatch) -> None:
     screen = terminal(monkeypatch)
     progress = Progress()
     progress.lines(["0123456789", "b", "c", "d", "e"])
     assert screen.rows == ["01234567…", "b", "... and …"]
 
 
-def test_the_same_again_is_not_written_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unchanged_progress_is_not_redrawn(monkeypatch: pytest.MonkeyPatch) -> None:
     screen = terminal(monkeypatch)
     progress = Progress()
     progress.lines(["a"])
@@ -89,7 +89,7 @@ def test_the_same_again_is_not_written_again(monkeypatch: pytest.MonkeyPatch) ->
     assert screen.getvalue() == before
 
 
-def test_no_colour_where_none_is_wanted(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_color_disables_colors(monkeypatch: pytest.MonkeyPatch) -> None:
     screen = terminal(monkeypatch)
     monkeypatch.setenv("NO_COLOR", "1")
     Progress().done("well")
@@ -107,7 +107,7 @@ def test_a_dumb_terminal_gets_plain_lines(monkeypatch: pytest.MonkeyPatch) -> No
     assert screen.getvalue() == "a 1/3\nb 0/1\nb 1/1\nwell\n"
 
 
-def test_quiet_is_quiet(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_quiet_prints_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     screen = terminal(monkeypatch)
     progress = Progress(quiet=True)
     progress.lines(["a"])

@@ -1,4 +1,4 @@
-"""What seals a backup, asked for at a terminal."""
+"""Tests for reading a backup passphrase from a terminal or a file."""
 
 from __future__ import annotations
 
@@ -25,46 +25,46 @@ except Failure as error:
 
 
 def said_at_terminal(*answers: str) -> str:
-    """What the terminal shows in the end; each answer is given to a question of its own."""
-    ours, theirs = pty.openpty()
+    """Type one reply at each prompt, and return everything that the terminal displayed."""
+    master, slave = pty.openpty()
     process = subprocess.Popen(
         (sys.executable, "-c", PROGRAM),
-        stdin=theirs,
-        stdout=theirs,
-        stderr=theirs,
+        stdin=slave,
+        stdout=slave,
+        stderr=slave,
         start_new_session=True,
     )
-    os.close(theirs)
-    shown = b""
+    os.close(slave)
+    output = b""
     try:
-        for answer in answers:
-            asked = shown.count(b": ")
-            while shown.count(b": ") == asked:
-                shown += os.read(ours, 1024)
-            os.write(ours, f"{answer}\n".encode())
-        while not re.search(rb"(<.*>|refused.*)\r\n$", shown):
-            shown += os.read(ours, 1024)
+        for reply in answers:
+            prompt_count = output.count(b": ")
+            while output.count(b": ") == prompt_count:
+                output += os.read(master, 1024)
+            os.write(master, f"{reply}\n".encode())
+        while not re.search(rb"(<.*>|refused.*)\r\n$", output):
+            output += os.read(master, 1024)
         assert process.wait(60.0) == 0
     finally:
         process.kill()
         process.wait()
-        os.close(ours)
-    return shown.decode()
+        os.close(master)
+    return output.decode()
 
 
 @pytest.mark.process
-def test_it_is_asked_for_twice_and_not_shown() -> None:
-    shown = said_at_terminal("horse", "horse")
-    assert shown.endswith("<horse>\r\n")
-    assert shown.count("horse") == 1
+def test_passphrase_is_prompted_twice_without_echo() -> None:
+    output = said_at_terminal("horse", "horse")
+    assert output.endswith("<horse>\r\n")
+    assert output.count("horse") == 1
 
 
 @pytest.mark.process
-def test_two_that_differ_are_refused() -> None:
+def test_mismatched_passphrases_are_rejected() -> None:
     assert "refused: passphrases do not match" in said_at_terminal("horse", "house")
 
 
-def test_a_file_is_taken_without_the_end_of_its_line(tmp_path: Path) -> None:
+def test_passphrase_file_is_read_without_its_trailing_newline(tmp_path: Path) -> None:
     file = tmp_path / "passphrase"
     file.write_text("correct horse\n")
     assert passphrase.read_new(str(file)) == passphrase.read_existing(str(file)) == "correct horse"

@@ -1,4 +1,4 @@
-"""`skep user`, `skep audit`, and the file by which a user comes to a cluster."""
+"""Tests for `skep user`, `skep audit` and user credentials files."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ from tests.support.inprocess.shell import Shell
 
 @pytest.fixture
 def desk(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> Shell:
-    """A terminal in a folder of its own."""
+    """A shell with a temporary working directory."""
     monkeypatch.chdir(shell.folder)
     return shell
 
 
-def test_a_user_gets_a_file_and_a_context_of_it(
+def test_credentials_file_can_be_imported_as_a_context(
     desk: Shell, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert desk.skep("user create anna --role deployer --stacks shop* --stacks test") == 0, desk.err
@@ -40,27 +40,27 @@ def test_a_user_gets_a_file_and_a_context_of_it(
     assert desk.skep("context import anna.skep") == 0, desk.err
     assert "now the current context, authenticated as deployer anna" in desk.err
     assert desk.skep("context show --format json") == 0
-    shown = json.loads(desk.out)
-    assert shown["context"] == "anna"
-    folder = Path(shown["identity"])
-    identity = Credentials(folder).identity
+    context = json.loads(desk.out)
+    assert context["context"] == "anna"
+    identity_dir = Path(context["identity"])
+    identity = Credentials(identity_dir).identity
     assert (identity.role, identity.name) == (Role.DEPLOYER, "anna")
     assert desk.skep("user ls") == 0, desk.err
-    # A newer file replaces the older one's certificate, another user's is another context.
-    before = (folder / "cert.pem").read_bytes()
+    # A newer file replaces the certificate; another user's file needs a separate context.
+    before = (identity_dir / "cert.pem").read_bytes()
     assert desk.skep("user rotate anna --file new.skep") == 0
     assert desk.skep("context import new.skep anna") == 0, desk.err
-    assert (folder / "cert.pem").read_bytes() != before
+    assert (identity_dir / "cert.pem").read_bytes() != before
     assert desk.skep("user create bob --role viewer") == 0
     assert desk.skep("context import bob.skep anna") == 5
     assert "choose another name: skep context import FILE NAME" in desk.err
-    assert read_identity_metadata(folder).identity == identity
-    # It goes on to another machine, and away.
+    assert read_identity_metadata(identity_dir).identity == identity
+    # The context can be exported for another machine, and removed.
     assert desk.skep("context export anna --file again.skep") == 0
     assert (desk.folder / "again.skep").read_text() == (desk.folder / "new.skep").read_text()
     assert desk.skep("context use default") == 0
     assert desk.skep("context rm anna") == 0
-    assert not folder.exists()
+    assert not identity_dir.exists()
 
 
 def test_an_admin_changes_a_quota(desk: Shell) -> None:
@@ -91,7 +91,7 @@ def test_an_admin_changes_the_allowed_ports(desk: Shell) -> None:
     assert "0/7 tasks" in desk.out
 
 
-def test_a_rotation_replaces_the_user_s_file_and_no_other(desk: Shell) -> None:
+def test_rotate_overwrites_only_the_same_users_file(desk: Shell) -> None:
     assert desk.skep("user create anna --role viewer") == 0, desk.err
     assert desk.skep("user create bob --role viewer") == 0, desk.err
     path = desk.folder / "anna.skep"
@@ -99,13 +99,15 @@ def test_a_rotation_replaces_the_user_s_file_and_no_other(desk: Shell) -> None:
     assert desk.skep("user rotate anna") == 0, desk.err
     assert path.read_text() != before
     assert path.stat().st_mode & 0o777 == 0o600
-    # Nor one of another cluster, which may have a user of that name.
-    elsewhere = path.read_text().replace(json.loads(before)["identity"]["cluster_id"], "a" * 25)
-    path.write_text(elsewhere)
+    # A file for a user of the same name in another cluster is not overwritten either.
+    other_cluster_file = path.read_text().replace(
+        json.loads(before)["identity"]["cluster_id"], "a" * 25
+    )
+    path.write_text(other_cluster_file)
     for line in ("user rotate anna", "user rotate anna --file bob.skep"):
         assert desk.skep(line) == 2
         assert "already exists; choose another file" in desk.err
-    assert path.read_text() == elsewhere
+    assert path.read_text() == other_cluster_file
 
 
 @pytest.mark.parametrize(
@@ -128,7 +130,7 @@ def test_a_rotation_replaces_the_user_s_file_and_no_other(desk: Shell) -> None:
         ("audit --filter who=anna", 2, "must be one of user=, call=, subject=, refused="),
     ],
 )
-def test_what_is_refused(desk: Shell, line: str, code: int, says: str) -> None:
+def test_invalid_user_commands_are_rejected(desk: Shell, line: str, code: int, says: str) -> None:
     desk.file("{}", "there")
     assert desk.skep(line) == code, desk.err
     assert says in desk.err
@@ -136,55 +138,61 @@ def test_what_is_refused(desk: Shell, line: str, code: int, says: str) -> None:
 
 
 def known_as(desk: Shell, monkeypatch: pytest.MonkeyPatch, days: float) -> Path:
-    """A context in use, for a user whose certificate ends in so many days."""
-    folder = Identities(desk.folder / "made").make(Role.VIEWER, "vera", life_s=days * DAY_S)
+    """Switch to a context for a user with a certificate that expires in `days` days."""
+    identity_dir = Identities(desk.folder / "made").make(Role.VIEWER, "vera", life_s=days * DAY_S)
     monkeypatch.delenv("SKEP_ADDRESS")
-    context = contexts.Context(managers=("127.32.0.1:4000",), identity=str(folder))
+    context = contexts.Context(managers=("127.32.0.1:4000",), identity=str(identity_dir))
     context_store.update(lambda _: contexts.Config(current="lab", contexts={"lab": context}))
-    return folder
+    return identity_dir
 
 
-def test_a_certificate_s_end_is_told_in_time(desk: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
-    folder = known_as(desk, monkeypatch, 29)
+def test_expiring_certificate_warns_and_can_be_renewed(
+    desk: Shell, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    identity_dir = known_as(desk, monkeypatch, 29)
     assert desk.skep("service ls") == 0
     assert "to renew it, run: skep user renew" in desk.err
     assert desk.skep("user create vera --role viewer") == 0
     desk.cluster.act_as("vera")
-    key = (folder / "key.pem").read_bytes()
+    key = (identity_dir / "key.pem").read_bytes()
     assert desk.skep("user renew") == 0, desk.err
-    assert (folder / "key.pem").read_bytes() == key
+    assert (identity_dir / "key.pem").read_bytes() == key
     assert desk.skep("service ls") == 0
     assert desk.err == ""
 
 
-def test_the_only_admin_does_not_revoke_the_certificate_in_use(desk: Shell) -> None:
-    """The answer with the new one would never arrive."""
+def test_only_admin_cannot_rotate_the_certificate_in_use(desk: Shell) -> None:
+    """The response with the new certificate would never arrive."""
     assert desk.skep("user rotate admin") == 5
     assert "ask another admin, or run the command as root on a manager" in desk.err
     assert not (desk.folder / "admin.skep").exists()
 
 
-def test_the_environment_s_identity_is_renewed_as_well(
+def test_expiry_warning_applies_to_an_identity_from_the_environment(
     desk: Shell, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    folder = known_as(desk, monkeypatch, 29)
+    identity_dir = known_as(desk, monkeypatch, 29)
     monkeypatch.setenv("SKEP_ADDRESS", "127.32.0.1:4000")
-    monkeypatch.setenv("SKEP_IDENTITY", str(folder))
+    monkeypatch.setenv("SKEP_IDENTITY", str(identity_dir))
     assert desk.skep("service ls") == 0
     assert "to renew it, run: skep user renew" in desk.err
 
 
-def test_an_ended_certificate_says_what_to_do(desk: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_expired_certificate_error_suggests_rotation(
+    desk: Shell, monkeypatch: pytest.MonkeyPatch
+) -> None:
     known_as(desk, monkeypatch, -0.01)
     assert desk.skep("service ls") == 5
     assert "the certificate of viewer vera expired on" in desk.err
     assert "skep user rotate vera" in desk.err
 
 
-def test_the_log_is_shown_and_narrowed(desk: Shell) -> None:
+def test_audit_log_listing_and_filters(desk: Shell) -> None:
     entries = [
-        AuditEntry(id="", caller=f"deployer {who}", call=f"skep.v1.Control/{call}", subject=subject)
-        for who, call, subject in (
+        AuditEntry(
+            id="", caller=f"deployer {user}", call=f"skep.v1.Control/{call}", subject=subject
+        )
+        for user, call, subject in (
             ("anna", "DeployStack", "shop"),
             ("bob", "RemoveStack", "shop"),
             ("anna", "RemoveTask", "shop_web.1"),
@@ -202,8 +210,8 @@ def test_the_log_is_shown_and_narrowed(desk: Shell) -> None:
         "shop",
         "shop_web.1",
     ]
-    [refused] = desk.rows("audit --filter refused=true")
-    assert (refused["caller"], refused["count"]) == ("deployer bob", 3)
+    [denied] = desk.rows("audit --filter refused=true")
+    assert (denied["caller"], denied["count"]) == ("deployer bob", 3)
     assert [row["call"] for row in desk.rows("audit --tail 1")] == ["RemoveTask"]
     assert desk.skep("audit") == 0
     assert "RemoveStack (x3)" in desk.out

@@ -1,4 +1,4 @@
-"""A preview's files get nothing from this machine but their project and the named variables."""
+"""Tests that a preview's stack files can read only their project and the allowed variables."""
 
 from __future__ import annotations
 
@@ -93,7 +93,7 @@ def test_dotenv_cannot_choose_another_project_directory(project: Path) -> None:
         "secrets: [{source: a, target: 'a,b'}]",
     ],
 )
-def test_builds_get_nothing_else_from_the_machine(option: str) -> None:
+def test_build_options_that_access_the_host_are_rejected(option: str) -> None:
     with pytest.raises(Failure, match="build of 'web'"):
         read(f"build: {{{option}}}", "secrets: {a: {content: x}}")
 

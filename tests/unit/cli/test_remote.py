@@ -1,4 +1,4 @@
-"""`skep machine`: by a real SSH server, into a folder that stands for a machine."""
+"""Tests for `skep machine`, using a real SSH server and a directory that simulates a machine."""
 
 from __future__ import annotations
 
@@ -26,12 +26,12 @@ def machine(shell: Shell, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> It
     monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.delenv("SSH_AUTH_SOCK", raising=False)
     (tmp_path / "machine").mkdir()
-    made = Machine(tmp_path / "machine")
+    fake_machine = Machine(tmp_path / "machine")
 
     def token(q: j.GetJoinTokenRequest) -> j.GetJoinTokenResponse:
-        # There is but one port that surely answers: its own.
-        there = (f"127.0.0.1:{made.port}",)
-        return j.GetJoinTokenResponse(token=f"{TOKEN[:-1]}{q.role.value[0]}", managers=there)
+        # The SSH server's own port is the only one that is certain to accept connections.
+        managers = (f"127.0.0.1:{fake_machine.port}",)
+        return j.GetJoinTokenResponse(token=f"{TOKEN[:-1]}{q.role.value[0]}", managers=managers)
 
     def set_role(request: j.SetNodeRoleRequest) -> None:
         # The scripted agent cannot start a manager, so list one in its place.
@@ -43,8 +43,8 @@ def machine(shell: Shell, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> It
 
     shell.cluster.transport.intercept("GetJoinToken", token)
     shell.cluster.transport.intercept("SetNodeRole", set_role)
-    with made.running():
-        yield made
+    with fake_machine.running():
+        yield fake_machine
 
 
 def add(shell: Shell, machine: Machine, *more: str, user: str = "root", by_key: bool = True) -> int:
@@ -53,7 +53,7 @@ def add(shell: Shell, machine: Machine, *more: str, user: str = "root", by_key: 
     return shell.skep("machine add", f"{user}@127.0.0.1", "--port", port, *key, *more)
 
 
-def test_a_bare_machine_becomes_a_node_and_nothing_is_done_twice(
+def test_add_installs_and_joins_a_machine_and_is_idempotent(
     shell: Shell, machine: Machine, tmp_path: Path
 ) -> None:
     deb = package(tmp_path / "skep.deb")
@@ -66,19 +66,19 @@ def test_a_bare_machine_becomes_a_node_and_nothing_is_done_twice(
     assert machine.read("token") == f"{TOKEN[:-1]}w\n"
     assert not any(TOKEN[:20] in command for command in machine.commands)
 
-    # The key is known now, and the package there.
+    # The host key is now known, and the package is installed.
     (machine.root / "skep.deb").unlink()
     assert add(shell, machine, "--package", deb) == 0, shell.err
     assert not (machine.root / "skep.deb").exists()
 
-    # Nodes get new releases in an order that is the cluster's.
+    # Existing nodes are upgraded by the cluster, in its own order.
     newer = package(tmp_path / "newer.deb", "1.0")
     assert add(shell, machine, "--package", newer) == 0, shell.err
     assert "127.0.0.1 is already a node and stays on Skep 0.9" in shell.err
     assert not (machine.root / "skep.deb").exists()
 
 
-def test_a_worker_becomes_a_manager(shell: Shell, machine: Machine) -> None:
+def test_add_with_manager_role_promotes_a_worker(shell: Shell, machine: Machine) -> None:
     machine.write("release", "0.9")
     assert add(shell, machine, "--yes") == 0, shell.err
     assert add(shell, machine, "--role", "manager") == 0, shell.err
@@ -86,7 +86,7 @@ def test_a_worker_becomes_a_manager(shell: Shell, machine: Machine) -> None:
     assert shell.cluster.node("w1").desired_role is NodeRole.MANAGER
 
 
-def test_passwords_go_to_ssh_and_sudo_and_not_into_the_input_of_commands(
+def test_passwords_go_to_ssh_and_sudo_but_not_to_command_input(
     shell: Shell, machine: Machine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     machine.write("release", "0.9")
@@ -94,23 +94,23 @@ def test_passwords_go_to_ssh_and_sudo_and_not_into_the_input_of_commands(
     assert add(shell, machine, "--yes", user=USER, by_key=False) == 5
     assert "rejected every key for ada, and there is no terminal to prompt" in shell.err
 
-    answers: list[str] = []
-    monkeypatch.setattr(remote, "_ask_password", lambda question: answers.pop(0))
-    answers[:] = ["wrong", "wrong", "wrong"]
+    passwords: list[str] = []
+    monkeypatch.setattr(remote, "_ask_password", lambda question: passwords.pop(0))
+    passwords[:] = ["wrong", "wrong", "wrong"]
     assert add(shell, machine, "--yes", user=USER, by_key=False) == 5
     assert "rejected every password for ada" in shell.err
 
-    answers[:] = ["mistyped", PASSWORD, "wrong"]
+    passwords[:] = ["mistyped", PASSWORD, "wrong"]
     assert add(shell, machine, "--yes", user=USER, by_key=False) == 5
     assert "127.0.0.1: sudo: 1 incorrect attempt; log in as root" in shell.err
     assert not machine.read("joined")
 
-    answers[:] = [PASSWORD, PASSWORD]
+    passwords[:] = [PASSWORD, PASSWORD]
     assert add(shell, machine, "--yes", user=USER, by_key=False) == 0, shell.err
     assert machine.read("token") == f"{TOKEN[:-1]}w\n"
 
 
-def test_an_unknown_key_is_asked_about_and_a_changed_one_refused(
+def test_unknown_host_key_needs_confirmation_and_changed_key_is_rejected(
     shell: Shell, machine: Machine, tmp_path: Path
 ) -> None:
     assert add(shell, machine) == 5
@@ -118,18 +118,18 @@ def test_an_unknown_key_is_asked_about_and_a_changed_one_refused(
     assert "unknown host key" in shell.err
     assert not machine.commands
 
-    known = tmp_path / ".ssh/known_hosts"
-    known.parent.mkdir()
+    known_hosts = tmp_path / ".ssh/known_hosts"
+    known_hosts.parent.mkdir()
     line = f"[127.0.0.1]:{machine.port} {new_key().export_public_key().decode()}"
-    known.write_text(line)
+    known_hosts.write_text(line)
     assert add(shell, machine, "--yes") == 5
     assert "the host key of 127.0.0.1 does not match" in shell.err
     assert f"ssh-keygen -R '[127.0.0.1]:{machine.port}'" in shell.err
-    assert known.read_text() == line
+    assert known_hosts.read_text() == line
     assert not machine.commands
 
 
-def test_all_that_is_in_the_way_is_shown_before_anything_is_changed(
+def test_all_preflight_failures_are_reported_before_any_change(
     shell: Shell, machine: Machine, tmp_path: Path
 ) -> None:
     (machine.root / "run/systemd/system").rmdir()
@@ -144,7 +144,7 @@ def test_all_that_is_in_the_way_is_shown_before_anything_is_changed(
     assert len(machine.commands) == 2
 
 
-def test_a_node_of_another_cluster_is_left_alone(shell: Shell, machine: Machine) -> None:
+def test_node_of_another_cluster_is_not_modified(shell: Shell, machine: Machine) -> None:
     machine.write("release", "0.9")
     (machine.root / "etc/skep").mkdir(parents=True)
     machine.write("etc/skep/agent.json", '{"name": "x7", "node_id": "elsewhere"}')
@@ -153,7 +153,9 @@ def test_a_node_of_another_cluster_is_left_alone(shell: Shell, machine: Machine)
     assert not machine.read("joined")
 
 
-def test_what_cant_be_reached_or_understood(shell: Shell, machine: Machine, tmp_path: Path) -> None:
+def test_invalid_arguments_and_unreachable_host(
+    shell: Shell, machine: Machine, tmp_path: Path
+) -> None:
     assert shell.skep("machine add root@127.0.0.1:22") == 2
     assert "specify the port separately: root@127.0.0.1 --port 22" in shell.err
     assert shell.skep("machine add root@127.0.0.1 --identity-file nowhere") == 2
@@ -163,21 +165,21 @@ def test_what_cant_be_reached_or_understood(shell: Shell, machine: Machine, tmp_
 
 
 @pytest.mark.parametrize(("clock_s", "ahead_s"), [(99, 0), (102, 0), (90, -9), (500, 397)])
-def test_a_clock_is_wrong_only_beyond_the_time_that_asking_took(clock_s: int, ahead_s: int) -> None:
+def test_clock_skew_excludes_the_round_trip_time(clock_s: int, ahead_s: int) -> None:
     text = f"hello\nskep:clock={clock_s}\nskep:uid=0\nskep:system=Debian\nskep:arch=amd64\n"
     text += "skep:machine=x86_64\nskep:python=\nskep:release=skep 0.9\n"
-    found = facts.read(text, 100.0, 102.5)
-    assert found is not None
-    assert (found.clock_skew_s, found.release) == (ahead_s, "0.9")
+    machine_facts = facts.read(text, 100.0, 102.5)
+    assert machine_facts is not None
+    assert (machine_facts.clock_skew_s, machine_facts.release) == (ahead_s, "0.9")
 
 
-def test_user_data_joins_by_the_first_manager_that_takes_it(
+def test_cloud_init_script_joins_the_cluster(
     shell: Shell, machine: Machine, tmp_path: Path
 ) -> None:
     url = "https://example.org/skep.deb#sha256=" + "0" * 64
     assert shell.skep(f"machine cloud-init --role manager --package-url {url}") == 0, shell.err
     assert shell.out.startswith("#cloud-config\n")
-    files = {each["path"]: each["content"] for each in yaml.safe_load(shell.out)["write_files"]}
+    files = {entry["path"]: entry["content"] for entry in yaml.safe_load(shell.out)["write_files"]}
     assert files["/etc/skep/join-token"] == f"{TOKEN[:-1]}m\n"
     script = files["/etc/skep/join"]
     assert "https://example.org/skep.deb\n" in script

@@ -1,4 +1,4 @@
-"""`skep cluster restore` and `recover` on the disk of a manager, without a cluster."""
+"""Tests for `skep cluster restore` and `recover` on a manager's disk, with no cluster running."""
 
 from __future__ import annotations
 
@@ -40,14 +40,14 @@ def backup(shell: Shell) -> Path:
     database.version = 9
     database.tables.put(Cluster(id=ClusterId(OLD_ID), name="old", block=32))
     database.tables.put(Config(id=ConfigId("c"), name="motd", spec=ConfigSpec(name="motd")))
-    place = VolumeLocation(service_name="db", slot=1, node_id=NodeId("n1"))
-    database.tables.put(Volume(id=VolumeId("v"), name="data", locations=(place,)))
+    location = VolumeLocation(service_name="db", slot=1, node_id=NodeId("n1"))
+    database.tables.put(Volume(id=VolumeId("v"), name="data", locations=(location,)))
     database.tables.put(node(id=NodeId("n1"), name="w1"))
     head = BackupHead(cluster_id=ClusterId(OLD_ID), version=9, wall_ns=1, release="0")
     writer = BackupWriter()
     parts = [
         BackupPart(head=head),
-        *(BackupPart(chunk=piece) for piece in snapshot_chunks(database)),
+        *(BackupPart(chunk=chunk) for chunk in snapshot_chunks(database)),
         BackupPart(is_last=True),
     ]
     path = shell.folder / "old.skep"
@@ -74,7 +74,7 @@ def config(shell: Shell, cluster_id: str = "new-cluster", peers: object = None) 
     return path
 
 
-def test_a_first_manager_gets_the_database_and_its_operator_the_next_steps(shell: Shell) -> None:
+def test_restore_writes_the_database_and_prints_next_steps(shell: Shell) -> None:
     file = backup(shell)
     assert shell.skep(f"cluster restore {file} --config {config(shell)}") == 0, shell.err
     assert "skep join-token manager" in shell.out
@@ -83,30 +83,36 @@ def test_a_first_manager_gets_the_database_and_its_operator_the_next_steps(shell
     assert "already contains a database" in shell.err
 
 
-def test_the_old_cluster_s_id_is_not_given_to_a_new_one(shell: Shell) -> None:
+def test_restore_rejects_the_old_cluster_id(shell: Shell) -> None:
     assert shell.skep(f"cluster restore {backup(shell)} --config {config(shell, OLD_ID)}") == 5
     assert "'cluster_id' matches the old cluster" in shell.err
     assert not (shell.folder / "data").exists()
 
 
-def test_who_never_had_a_database_can_not_go_on_alone(shell: Shell) -> None:
+def test_recover_requires_a_database(shell: Shell) -> None:
     line = f"cluster recover --yes --config {config(shell)}"
     assert shell.skep(line) == 5
     assert "no database found" in shell.err
-    # And has none afterwards: it can still be given one.
+    # The failed command creates no database, so a restore still works.
     assert shell.skep(f"cluster restore {backup(shell)} --config {config(shell)}") == 0
 
 
 def start_once(path: Path) -> None:
     """Write what a manager's first start adds to its restored database."""
-    of = msgspec.json.decode(path.read_bytes(), type=ConfigFile)
+    config_file = msgspec.json.decode(path.read_bytes(), type=ConfigFile)
 
     async def start() -> None:
-        with closing(RealDisk(Path(of.data_dir))) as disk:
-            env = real_env(of.name, GrpcTransport(), disk)
+        with closing(RealDisk(Path(config_file.data_dir))) as disk:
+            env = real_env(config_file.name, GrpcTransport(), disk)
             tasks = Tasks(env, lambda error: None)
             context = Context(
-                env, of.cluster_id, of.raft_id, initial_members(of), Settings(), Stats(), tasks
+                env,
+                config_file.cluster_id,
+                config_file.raft_id,
+                initial_members(config_file),
+                Settings(),
+                Stats(),
+                tasks,
             )
             with closing(Journal(context, KeyStore(disk, env.rng))) as journal:
                 await journal.open()
@@ -118,11 +124,11 @@ def start_once(path: Path) -> None:
     ("cluster_id", "code", "says"),
     [
         ("new-cluster", 5, "nothing was changed: m2 is still running"),
-        # The lost manager's address belongs to a manager of another cluster now.
+        # The lost manager's address now belongs to a manager of another cluster.
         ("other-cluster", 0, "m1 is now the only manager"),
     ],
 )
-def test_a_manager_continues_alone_only_without_the_others(
+def test_recover_requires_the_other_managers_to_be_gone(
     shell: Shell, cluster_id: str, code: int, says: str
 ) -> None:
     assert shell.skep(f"cluster restore {backup(shell)} --config {config(shell)}") == 0
@@ -135,15 +141,15 @@ def test_a_manager_continues_alone_only_without_the_others(
     assert says in shell.out + shell.err
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files away")
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can change file ownership")
 @pytest.mark.parametrize("line", ["recover --yes", "restore {file}"])
-def test_no_third_user_touches_a_manager_s_disk(
+def test_only_root_or_the_owner_can_modify_a_manager_disk(
     shell: Shell, line: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    file, folder = backup(shell), shell.folder / "data"
-    folder.mkdir()
-    os.chown(folder, 1, 1)
+    file, data_dir = backup(shell), shell.folder / "data"
+    data_dir.mkdir()
+    os.chown(data_dir, 1, 1)
     monkeypatch.setattr(os, "geteuid", lambda: 2)
     assert shell.skep(f"cluster {line.format(file=file)} --config {config(shell)}") == 5
     assert "run this command as that user: sudo -u daemon" in shell.err
-    assert not list(folder.iterdir())
+    assert not list(data_dir.iterdir())

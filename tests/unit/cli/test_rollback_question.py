@@ -1,4 +1,4 @@
-"""The command line and the web UI ask before a stack rollback that managers flag as a downgrade."""
+"""Tests that the CLI and the web UI confirm a stack rollback that is flagged as a downgrade."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def upgraded(shell: Shell) -> Shell:
     ],
     ids=["confirmed", "declined", "no-terminal", "forced"],
 )
-def test_the_command_asks(
+def test_command_prompts_for_confirmation(
     upgraded: Shell,
     monkeypatch: pytest.MonkeyPatch,
     stdin: io.StringIO,

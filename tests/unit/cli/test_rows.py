@@ -1,4 +1,4 @@
-"""Objects as rows, and rows as text."""
+"""Tests for converting objects to rows and rendering rows as tables."""
 
 from __future__ import annotations
 
@@ -51,34 +51,34 @@ def task(slot: int, born: int, **status: object) -> Task:
 
 
 def rows(of: list[Task], *nodes: Node) -> list[dict[str, Any]]:
-    found = tasks.sort_tasks(of)
-    return fields.rows(found, tasks.fields(found, nodes))
+    sorted_tasks = tasks.sort_tasks(of)
+    return fields.rows(sorted_tasks, tasks.fields(sorted_tasks, nodes))
 
 
-def test_the_newest_of_each_slot_comes_first() -> None:
+def test_latest_task_of_each_slot_comes_first() -> None:
     node = Node(
         id=NodeId("n1"),
         name="w1",
         role=NodeRole.WORKER,
         description=NodeDescription(hostname="w1"),
     )
-    found = rows([task(2, 5), task(1, 1), task(1, 3), task(1, 2)], node)
-    assert [(row["id"], row["is_current"]) for row in found] == [
+    result = rows([task(2, 5), task(1, 1), task(1, 3), task(1, 2)], node)
+    assert [(row["id"], row["is_current"]) for row in result] == [
         ("1-3", True), ("1-2", False), ("1-1", False), ("2-5", True),
     ]  # fmt: skip
-    assert {row["node"] for row in found} == {"w1"}
+    assert {row["node"] for row in result} == {"w1"}
 
 
-def test_what_is_wanted_comes_before_what_was_tried_after_it() -> None:
+def test_desired_task_comes_before_later_failed_attempts() -> None:
     shutdown = DesiredState.SHUTDOWN
-    of = [
+    task_list = [
         replace(task(1, 1), desired_state=shutdown),
         task(1, 2),
         replace(task(1, 3), desired_state=shutdown),
         replace(task(1, 4), desired_state=shutdown),
     ]
-    found = rows(of)
-    assert [(row["id"], row["is_current"]) for row in found] == [
+    result = rows(task_list)
+    assert [(row["id"], row["is_current"]) for row in result] == [
         ("1-2", True), ("1-4", False), ("1-3", False), ("1-1", False),
     ]  # fmt: skip
 
@@ -104,27 +104,27 @@ def test_states(status: dict[str, object], words: str, monkeypatch: pytest.Monke
 
 
 def test_ports() -> None:
-    shown = (
+    ports = (
         Port(published=8080, target=80),
         Port(target=81),
         Port(published=53, target=53, mode=PortMode.HOST),
     )
-    assert ports_text(shown) == "*:8080->80/tcp, *:?->81/tcp, *:53->53/tcp (host)"
+    assert ports_text(ports) == "*:8080->80/tcp, *:?->81/tcp, *:53->53/tcp (host)"
 
 
-def test_whole_objects_show_their_defaults_too() -> None:
-    found = to_json_value(ServiceSpec(name="a", task=TaskSpec(run=RunSpec(command=("x",)))))
-    assert found["replicas"] == 1
-    assert found["task"]["restart"]["condition"] == "any"
-    assert found["task"]["run"]["command"] == ["x"]
+def test_json_objects_include_default_values() -> None:
+    value = to_json_value(ServiceSpec(name="a", task=TaskSpec(run=RunSpec(command=("x",)))))
+    assert value["replicas"] == 1
+    assert value["task"]["restart"]["condition"] == "any"
+    assert value["task"]["run"]["command"] == ["x"]
 
 
-def test_named_strings_are_maps() -> None:
+def test_key_value_pairs_become_json_maps() -> None:
     run = RunSpec(command=("a", "b"), env=(("A", "1"), ("B", "")))
-    found = to_json_value(ServiceSpec(name="a", labels=(("x", "y"),), task=TaskSpec(run=run)))
-    assert found["labels"] == {"x": "y"}
-    assert found["task"]["run"]["env"] == {"A": "1", "B": ""}
-    assert found["task"]["run"]["command"] == ["a", "b"]
+    value = to_json_value(ServiceSpec(name="a", labels=(("x", "y"),), task=TaskSpec(run=run)))
+    assert value["labels"] == {"x": "y"}
+    assert value["task"]["run"]["env"] == {"A": "1", "B": ""}
+    assert value["task"]["run"]["command"] == ["a", "b"]
     node = Node(
         id=NodeId("n"),
         name="w1",
@@ -135,15 +135,15 @@ def test_named_strings_are_maps() -> None:
     assert to_json_value(node)["labels"] == {}
 
 
-def test_a_table_without_rows_is_its_head() -> None:
+def test_empty_table_has_only_a_header() -> None:
     assert output.table(["A", "B"], []) == "A   B"
     assert output.table(["A", "B"], [["xyz", ""]]) == "A     B\nxyz"
 
 
-def test_errors_are_shortened_by_the_columns_that_they_take() -> None:
-    of = [task(1, 0, error="誤" * 50)]
-    shown = {field.title: field.value for field in tasks.fields(of, (), no_trunc=False)}
-    assert text.width(shown["ERROR"](of[0])) <= tasks.ERROR_WIDTH
+def test_errors_are_truncated_by_display_width() -> None:
+    task_list = [task(1, 0, error="誤" * 50)]
+    getters = {field.title: field.value for field in tasks.fields(task_list, (), no_trunc=False)}
+    assert text.width(getters["ERROR"](task_list[0])) <= tasks.ERROR_WIDTH
 
 
 def test_a_table_fits_the_terminal() -> None:
@@ -156,15 +156,15 @@ def test_a_table_fits_the_terminal() -> None:
     assert len(output.table(titles, [cells]).splitlines()[1]) == 80
     assert (cells[:2], cells[2][-1]) == (rows[1][1:3], "…")
     assert table.fit_to_terminal(rows, 0, {}) == table.fit_to_terminal(rows, 300, {}) == rows
-    # Narrower than what must be there.
+    # The terminal is narrower than the required columns.
     assert table.fit_to_terminal(rows, 10, {})[1][2] == "why why why…"
 
 
-def test_states_have_colours_on_a_terminal() -> None:
+def test_states_are_colored_on_a_terminal() -> None:
     rows = [["NAME", "STATUS"], ["a", "Failed"], ["b", "Ready"], ["c", ""]]
-    found = table.fit_to_terminal(rows, 80, {1: ["bad", "good", ""]})
-    assert found[1] == ["a", "\x1b[31mFailed\x1b[0m"]
-    assert found[2] == ["b", "\x1b[32mReady \x1b[0m"]
+    fitted = table.fit_to_terminal(rows, 80, {1: ["bad", "good", ""]})
+    assert fitted[1] == ["a", "\x1b[31mFailed\x1b[0m"]
+    assert fitted[2] == ["b", "\x1b[32mReady \x1b[0m"]
     plain = output.table(rows[0], rows[1:])
-    coloured = re.sub("\x1b\\[[0-9]+m", "", output.table(found[0], found[1:]))
-    assert [line.rstrip() for line in coloured.splitlines()] == plain.splitlines()
+    stripped = re.sub("\x1b\\[[0-9]+m", "", output.table(fitted[0], fitted[1:]))
+    assert [line.rstrip() for line in stripped.splitlines()] == plain.splitlines()

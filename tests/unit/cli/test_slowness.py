@@ -1,4 +1,4 @@
-"""Why a service runs, but slowly."""
+"""Tests for diagnosing why a running service is slow."""
 
 from __future__ import annotations
 
@@ -33,35 +33,35 @@ def release(step: int, revision: int, what: str = "release") -> Annotation:
     return Annotation(at_s=at_s, what=what, text=f"revision {revision}", service="web")
 
 
-def test_the_release_with_which_answers_became_slow_is_named() -> None:
+def test_latency_regression_names_the_revision() -> None:
     slow = ("shop.example.org", "p99", [0.04] * 10 + [0.9] * 10)
     service = answer(marks=[release(0, 6), release(9, 7)])
-    [found] = findings("web", ServiceMetrics(service=service, hosts=answer(slow)), {})
-    assert render_findings([found], "")[0] == Finding(
+    [finding] = findings("web", ServiceMetrics(service=service, hosts=answer(slow)), {})
+    assert render_findings([finding], "")[0] == Finding(
         about="shop.example.org",
         what="p99 latency rose from 40 ms to 900 ms with revision 7",
         advice="to roll back: skep service rollback web",
         actions=(Action(name="rollback", ref="web"),),
     )
-    # A peak, a change that nobody notices, and one without a release are none.
+    # A spike, a negligible change and a change without a release are not regressions.
     for points in ([0.04] * 10 + [0.9] * 3 + [0.04] * 7, [0.01] * 10 + [0.03] * 10):
-        quick = answer(("shop.example.org", "p99", points))
-        assert not findings("web", ServiceMetrics(service=service, hosts=quick), {})
+        unaffected = answer(("shop.example.org", "p99", points))
+        assert not findings("web", ServiceMetrics(service=service, hosts=unaffected), {})
     assert not findings("web", ServiceMetrics(service=answer(), hosts=answer(slow)), {})
 
 
-def test_too_little_is_known_right_after_a_release() -> None:
-    curve = ("web", "cpu", [0.1] * 18 + [3.0] * 2)
-    assert not findings("web", ServiceMetrics(service=answer(curve, marks=[release(17, 2)])), {})
+def test_no_finding_with_too_few_samples_after_a_release() -> None:
+    series = ("web", "cpu", [0.1] * 18 + [3.0] * 2)
+    assert not findings("web", ServiceMetrics(service=answer(series, marks=[release(17, 2)])), {})
 
 
-def test_a_release_that_needs_more_processors() -> None:
-    curve = ("web", "cpu", [0.2] * 10 + [1.9] * 10)
-    [found] = findings("web", ServiceMetrics(service=answer(curve, marks=[release(9, 2)])), {})
-    assert found.what == "CPU usage rose from 0.20 to 1.90 CPUs with revision 2"
+def test_cpu_regression_names_the_revision() -> None:
+    series = ("web", "cpu", [0.2] * 10 + [1.9] * 10)
+    [finding] = findings("web", ServiceMetrics(service=answer(series, marks=[release(9, 2)])), {})
+    assert finding.what == "CPU usage rose from 0.20 to 1.90 CPUs with revision 2"
 
 
-def test_limits_greedy_replicas_and_busy_nodes() -> None:
+def test_throttling_outlier_replicas_and_busy_nodes() -> None:
     tasks = answer(
         ("web.1", "cpu", [0.2] * 5),
         ("web.2", "cpu", [0.2] * 5),
@@ -69,15 +69,17 @@ def test_limits_greedy_replicas_and_busy_nodes() -> None:
         ("web.1", "throttled", [0.0] * 5),
         ("web.3", "throttled", [0.6] * 5),
     )
-    here = node("n1")
-    four = replace(here, description=replace(here.description, cpu_nano=4_000_000_000))
+    n1 = node("n1")
+    four_cpu_node = replace(n1, description=replace(n1.description, cpu_nano=4_000_000_000))
     nodes = answer(("n1", "cpu", [3.9] * 5), ("n2", "cpu", [1.0] * 5))
-    places = {"web.1": four, "web.2": four, "web.3": node("n2")}
-    held, greedy, busy = findings("web", ServiceMetrics(tasks=tasks, nodes=nodes), places)
-    assert (held.about, held.what) == (
+    nodes_by_task = {"web.1": four_cpu_node, "web.2": four_cpu_node, "web.3": node("n2")}
+    throttled, outlier, busy = findings(
+        "web", ServiceMetrics(tasks=tasks, nodes=nodes), nodes_by_task
+    )
+    assert (throttled.about, throttled.what) == (
         "web.3",
         "throttled by the CPU limit up to 60% of the time",
     )
-    assert greedy.about == "web.3"
-    assert greedy.what == "using 2.00 CPUs on node n2, compared with 0.20 for the other replicas"
+    assert outlier.about == "web.3"
+    assert outlier.what == "using 2.00 CPUs on node n2, compared with 0.20 for the other replicas"
     assert (busy.about, busy.what) == ("node n1", "3.90 of 4 CPUs are in use")

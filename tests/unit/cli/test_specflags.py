@@ -1,4 +1,4 @@
-"""Options of `service create` and `service update`."""
+"""Tests for the options of `service create` and `service update`."""
 
 from __future__ import annotations
 
@@ -126,12 +126,12 @@ FULL = ServiceSpec(
 )
 
 
-def test_create_with_nothing_and_with_everything() -> None:
+def test_create_with_no_flags_and_with_all_flags() -> None:
     assert create() == PLAIN
     assert create(*FULL_FLAGS.split()) == FULL
 
 
-def test_an_update_changes_what_it_names_and_nothing_else() -> None:
+def test_update_changes_only_the_specified_fields() -> None:
     assert update(FULL) == FULL
     changed = update(FULL, "--replicas", "0", "--image", "shop:2", "--limit-pids", "0")
     assert changed.replicas == 0
@@ -140,7 +140,7 @@ def test_an_update_changes_what_it_names_and_nothing_else() -> None:
     assert changed.task.run.health == FULL.task.run.health
 
 
-def test_what_a_task_does_without_a_leader() -> None:
+def test_on_disconnect_flag() -> None:
     assert update(FULL, "--on-disconnect", "keep").task.stop_after_disconnect_ns is None
     assert update(FULL, "--on-disconnect", "stop-after 1m").task.stop_after_disconnect_ns == 60 * S
     for text in ("stop", "stop-after", "keep 5s", "stop-after soon"):
@@ -148,7 +148,7 @@ def test_what_a_task_does_without_a_leader() -> None:
             update(FULL, "--on-disconnect", text)
 
 
-def test_lists_are_added_to_and_removed_from() -> None:
+def test_add_and_rm_flags_edit_lists() -> None:
     flags = (
         "--env-add A=2 --env-rm B --label-add x=y --label-rm team --publish-add 9090:80 "
         "--publish-rm 8080 --constraint-rm node.role==worker --constraint-add node.id!=x --force"
@@ -162,7 +162,7 @@ def test_lists_are_added_to_and_removed_from() -> None:
     assert changed.task.force_update == 1
 
 
-def test_a_port_is_removed_in_the_form_it_was_added_in() -> None:
+def test_publish_rm_accepts_the_same_forms_as_publish() -> None:
     both = replace(FULL, ports=(Port(target=80, published=8080), Port(target=80, published=8081)))
     assert update(both, "--publish-rm", "8080:80").ports == (Port(target=80, published=8081),)
     assert update(both, "--publish-rm", "8081/tcp").ports == (Port(target=80, published=8080),)
@@ -175,39 +175,39 @@ def test_ports_have_a_long_form() -> None:
     changed = update(FULL, "--publish-add", "published=9090,target=80,mode=host,protocol=tcp")
     assert changed.ports[-1] == Port(target=80, published=9090, mode=PortMode.HOST)
     assert update(changed, "--publish-rm", "target=80,published=9090") == FULL
-    # A new port takes the place of one with the same number outside, and is there once.
+    # A new port replaces one with the same published number, and is not duplicated.
     changed = update(FULL, "--publish-add", "8080:90", "--publish-add", "81")
     assert changed.ports == (Port(target=90, published=8080), Port(target=81))
 
 
-def test_networks_have_aliases_and_the_last_word_counts() -> None:
-    found = create(
+def test_network_aliases_and_last_flag_wins() -> None:
+    spec = create(
         *("--network", "back", "--network", "name=front,alias=www,alias=shop,alias=www"),
         *("--network", "name=back,alias=db"),
     )
-    assert found.task.networks == (
+    assert spec.task.networks == (
         NetworkUse(network="back", aliases=("db",)),
         NetworkUse(network="front", aliases=("www", "shop")),
     )
-    changed = update(found, "--network-add", "back", "--network-add", "more")
+    changed = update(spec, "--network-add", "back", "--network-add", "more")
     assert [(use.network, use.aliases) for use in changed.task.networks] == [
         ("back", ()),
         ("front", ("www", "shop")),
         ("more", ()),
     ]
-    changed = update(found, "--network-rm", "front")
+    changed = update(spec, "--network-rm", "front")
     assert [use.network for use in changed.task.networks] == ["back"]
-    # Away and on again is another way to say something else of it.
-    changed = update(found, "--network-rm", "front", "--network-add", "front")
+    # Removing and adding a network in one update also replaces its options.
+    changed = update(spec, "--network-rm", "front", "--network-add", "front")
     assert [(use.network, use.aliases) for use in changed.task.networks] == [
         ("back", ("db",)),
         ("front", ()),
     ]
 
 
-def test_ports_that_say_who_the_client_is() -> None:
-    words = "published=80,target=8080,proxy-protocol=v2,accept-proxy-protocol=true"
-    (port,) = create("--publish", words).ports
+def test_proxy_protocol_port_options() -> None:
+    port_text = "published=80,target=8080,proxy-protocol=v2,accept-proxy-protocol=true"
+    (port,) = create("--publish", port_text).ports
     assert port == Port(
         target=8080, published=80, proxy_protocol=ProxyProtocol.V2, accepts_proxy_protocol=True
     )
@@ -216,7 +216,7 @@ def test_ports_that_say_who_the_client_is() -> None:
     assert format_port(port) == "53:53/udp"
 
 
-def test_what_is_spoken_on_a_port_is_kept_and_shown() -> None:
+def test_app_protocol_is_preserved() -> None:
     spec = create("--publish", "target=80,app-protocol=http")
     assert spec.ports == (Port(target=80, app_protocol="http"),)
     assert format_port(spec.ports[0]) == "target=80,app-protocol=http"
@@ -227,35 +227,35 @@ def test_what_is_spoken_on_a_port_is_kept_and_shown() -> None:
     assert written[0]["app_protocol"] == "http"
 
 
-def test_ports_for_other_services() -> None:
-    found = create("--expose", "9000-9001", "--expose", "53/udp", "--expose", "9000")
-    texts = [format_exposed_port(port) for port in found.exposed]
+def test_exposed_ports() -> None:
+    spec = create("--expose", "9000-9001", "--expose", "53/udp", "--expose", "9000")
+    texts = [format_exposed_port(port) for port in spec.exposed]
     assert texts == ["9000/tcp", "9001/tcp", "53/udp"]
-    changed = update(found, "--expose-rm", "9000", "--expose-add", "1", "--expose-add", "53/udp")
+    changed = update(spec, "--expose-rm", "9000", "--expose-add", "1", "--expose-add", "53/udp")
     assert [port.target for port in changed.exposed] == [9001, 53, 1]
 
 
-def test_a_name_may_stand_for_the_tasks_themselves() -> None:
-    found = create("--endpoint-mode", "dnsrr")
-    assert found.endpoint_mode is EndpointMode.DNSRR
-    assert update(found, "--replicas", "2").endpoint_mode is EndpointMode.DNSRR
-    assert update(found, "--endpoint-mode", "vip").endpoint_mode is EndpointMode.VIP
-    on_nodes = "published=80,target=80,mode=host"
-    assert create("--endpoint-mode", "dnsrr", "--publish", on_nodes).ports
+def test_dnsrr_endpoint_mode() -> None:
+    spec = create("--endpoint-mode", "dnsrr")
+    assert spec.endpoint_mode is EndpointMode.DNSRR
+    assert update(spec, "--replicas", "2").endpoint_mode is EndpointMode.DNSRR
+    assert update(spec, "--endpoint-mode", "vip").endpoint_mode is EndpointMode.VIP
+    host_port = "published=80,target=80,mode=host"
+    assert create("--endpoint-mode", "dnsrr", "--publish", host_port).ports
     with pytest.raises(Failure, match="port 80:80/tcp cannot be published in ingress mode"):
         create("--endpoint-mode", "dnsrr", "--publish", "80:80")
     with pytest.raises(Failure, match="publish it with mode=host, or use --endpoint-mode vip"):
         update(FULL, "--endpoint-mode", "dnsrr")
 
 
-def test_a_new_command_is_all_that_runs_and_args_keep_the_entrypoint() -> None:
+def test_new_command_clears_the_entrypoint_but_args_keep_it() -> None:
     changed = update(PLAIN, "--entrypoint", "env -i", "--args", "serve 'a b'")
     assert changed.task.run.command == ("env", "-i")
     assert changed.task.run.args == ("serve", "a b")
-    again = update(changed, "--args", "x")
-    assert (again.task.run.command, again.task.run.args) == (("env", "-i"), ("x",))
-    again = update(changed, "--", "x")
-    assert (again.task.run.command, again.task.run.args) == ((), ("x",))
+    updated = update(changed, "--args", "x")
+    assert (updated.task.run.command, updated.task.run.args) == (("env", "-i"), ("x",))
+    updated = update(changed, "--", "x")
+    assert (updated.task.run.command, updated.task.run.args) == ((), ("x",))
     with pytest.raises(Failure, match="cannot be combined with a command"):
         update(PLAIN, "--args", "x", "--", "y")
 
@@ -265,19 +265,19 @@ def test_preferences_are_added_once_and_removed() -> None:
     changed = update(FULL, *flags.split()[:2])
     assert changed.task.placement.preferences == ("node.labels.zone", "node.labels.rack")
     assert update(changed, *flags.split()[:2]) == changed
-    gone = update(changed, "--placement-pref-rm", "spread=node.labels.zone")
-    assert gone.task.placement.preferences == ("node.labels.rack",)
+    removed = update(changed, "--placement-pref-rm", "spread=node.labels.zone")
+    assert removed.task.placement.preferences == ("node.labels.rack",)
     assert update(FULL, "--replicas-max-per-node", "0").task.placement.max_replicas_per_node is None
 
 
-def test_requests_are_waited_for_as_long_as_the_program_unless_an_option_says_more() -> None:
+def test_drain_timeout_defaults_to_the_stop_grace_period() -> None:
     assert PLAIN.task.run.drain_ns == PLAIN.task.run.stop_grace_ns
-    never = update(PLAIN, "--drain-timeout", "0s")
-    assert never.task.run.drain_ns == 0
-    assert update(never, "--drain-timeout", "") == PLAIN
+    no_drain = update(PLAIN, "--drain-timeout", "0s")
+    assert no_drain.task.run.drain_ns == 0
+    assert update(no_drain, "--drain-timeout", "") == PLAIN
 
 
-def test_a_constraint_is_the_same_with_other_blanks() -> None:
+def test_constraints_are_compared_ignoring_whitespace() -> None:
     assert update(FULL, "--constraint-add", "node.role == worker") == FULL
     changed = update(FULL, "--constraint-rm", "node.role == worker")
     assert changed.task.placement.constraints == ()
@@ -305,7 +305,7 @@ def test_a_constraint_is_the_same_with_other_blanks() -> None:
         ("--expose-rm 81", "--expose-rm: '81/tcp' not found; current values: 9100/tcp"),
     ],
 )
-def test_removing_what_is_not_there_changes_nothing_and_names_what_is(
+def test_removing_a_missing_item_changes_nothing_and_lists_current_values(
     flags: str, says: str
 ) -> None:
     assert update(FULL, *flags.split()) == FULL
@@ -313,13 +313,13 @@ def test_removing_what_is_not_there_changes_nothing_and_names_what_is(
     assert "current values: none" in missing(PLAIN, flags)
 
 
-def test_of_much_that_is_there_some_is_named() -> None:
+def test_long_list_of_current_values_is_truncated() -> None:
     full = replace(PLAIN, labels=tuple((f"l{number:02}", "") for number in range(12)))
     assert missing(full, "--label-rm x").endswith("l08, l09 and 2 more")
     assert missing(full, "--label-rm l03") == ""
 
 
-def test_an_update_of_nothing_is_known() -> None:
+def test_empty_update_is_detected() -> None:
     def is_empty(*words: str) -> bool:
         return service_flags.is_empty(
             parse_as(ServiceUpdateOptions, ["service", "update", "web", *words])
@@ -327,23 +327,23 @@ def test_an_update_of_nothing_is_known() -> None:
 
     assert is_empty()
     assert is_empty("-d", "-q", "--rollback", "--timeout", "3s")
-    for words in (
+    for args in (
         ("--replicas", "0"),
         ("--force",),
         ("--env-rm", "A"),
         ("--", "x"),
         ("--args", ""),
     ):
-        assert not is_empty(*words)
+        assert not is_empty(*args)
 
 
-def test_a_health_check_of_nothing_is_refused() -> None:
+def test_empty_health_command_is_rejected() -> None:
     for line in ("", " "):
         with pytest.raises(Failure, match="--health-cmd: command must not be empty"):
             create("--health-cmd", line)
 
 
-def test_a_health_check_is_turned_off() -> None:
+def test_no_healthcheck_disables_the_health_check() -> None:
     assert update(FULL, "--no-healthcheck").task.run.health == HealthCheck(test=("NONE",))
 
 
@@ -401,7 +401,7 @@ def test_a_health_check_is_turned_off() -> None:
         ("--health-cmd x --health-retries=-1", "--health-retries: -1 is out of range"),
     ],
 )
-def test_bad_options_are_named(flags: str, says: str) -> None:
+def test_invalid_flag_error_names_the_flag(flags: str, says: str) -> None:
     with pytest.raises(Failure) as caught:
         create(*flags.split())
     assert says in str(caught.value)
@@ -420,16 +420,16 @@ def contained(*words: str) -> RunSpec:
     return containers(*words).task.run
 
 
-def test_a_container_s_first_word_is_its_image() -> None:
+def test_first_argument_is_the_image_for_containers() -> None:
     run = contained("nginx:1.27", "--", "nginx", "-g", "daemon off;")
     assert (run.image, run.args) == ("nginx:1.27", ("nginx", "-g", "daemon off;"))
-    named = contained("--image", "nginx", "--", "sh")
-    assert (named.image, named.args) == ("nginx", ("sh",))
+    with_flag = contained("--image", "nginx", "--", "sh")
+    assert (with_flag.image, with_flag.args) == ("nginx", ("sh",))
     with pytest.raises(Failure, match="an image is required"):
         contained()
 
 
-def test_what_follows_the_first_word_is_the_command_s_own() -> None:
+def test_flags_after_the_first_argument_belong_to_the_command() -> None:
     run = contained("--env=A=1", "-l", "a=b", "nginx", "sh", "-c", "x", "-p", "80", "--", "--tty")
     assert run.args == ("sh", "-c", "x", "-p", "80", "--", "--tty")
     assert (run.image, run.env, run.container.is_tty) == ("nginx", (("A", "1"),), False)
@@ -445,7 +445,7 @@ def test_what_follows_the_first_word_is_the_command_s_own() -> None:
     ]
 
 
-def test_an_option_that_must_be_given_is_not_taken_from_the_command(
+def test_required_flag_after_the_command_is_an_error(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     with pytest.raises(SystemExit):
@@ -454,11 +454,11 @@ def test_an_option_that_must_be_given_is_not_taken_from_the_command(
         "--name was parsed as part of the command to run; move it before 'nginx'"
         in capsys.readouterr().err
     )
-    words = ["service", "create", "--name=web", "run", "--name", "x"]
-    assert parse_as(ServiceCreateOptions, words).command == ["run", "--name", "x"]
+    args = ["service", "create", "--name=web", "run", "--name", "x"]
+    assert parse_as(ServiceCreateOptions, args).command == ["run", "--name", "x"]
 
 
-def test_what_a_container_has() -> None:
+def test_container_flags() -> None:
     run = contained(
         *("--mount", "type=bind,src=/srv,dst=/data,ro", "--mount", "source=v,target=/v,movable"),
         *("--mount", "type=tmpfs,target=/tmp,tmpfs-size=16m,tmpfs-mode=1777"),
@@ -502,24 +502,24 @@ def test_what_a_container_has() -> None:
         ("--network host --network front", "cannot be combined with other networks"),
     ],
 )
-def test_bad_words_about_containers_are_named(words: str, output: str) -> None:
+def test_invalid_container_flags(words: str, output: str) -> None:
     with pytest.raises(Failure, match=re.escape(output)):
         contained(*words.split(), "web:1")
 
 
-def test_an_update_adds_mounts_and_files_and_takes_them_away() -> None:
+def test_update_adds_and_removes_mounts_configs_and_secrets() -> None:
     spec = containers("--config", "a", "web:1")
     changed = update(spec, "--config-rm", "a", "--secret-add", "key", "--mount-add", "target=/d")
     run = changed.task.run
     assert (run.configs, run.secrets) == ((), (FileReference(name="key"),))
     assert [mount.target for mount in run.mounts] == ["/d"]
     assert update(changed, "--mount-rm", "/d").task.run.mounts == ()
-    again = update(changed, "--mount-add", "target=/d,ro", "--secret-add", "source=key,uid=5")
-    assert [mount.is_read_only for mount in again.task.run.mounts] == [True]
-    assert again.task.run.secrets == (FileReference(name="key", uid="5"),)
+    replaced = update(changed, "--mount-add", "target=/d,ro", "--secret-add", "source=key,uid=5")
+    assert [mount.is_read_only for mount in replaced.task.run.mounts] == [True]
+    assert replaced.task.run.secrets == (FileReference(name="key", uid="5"),)
 
 
-# Of each list, what there is, how it is changed, and what becomes of it.
+# The initial flags, the update flags, and the flags that are equivalent to the result.
 CHANGES = [
     ("--group a --group b", "--group-rm a --group-add c --group-add b", "--group b --group c"),
     (
@@ -557,7 +557,7 @@ CHANGES = [
     ),
     ("--oom-score-adj=-5", "--oom-score-adj 7 --init=false", "--oom-score-adj 7 --init=false"),
     ("--cap-add SYS_TIME", "--cap-add NET_RAW", "--cap-add SYS_TIME --cap-add NET_RAW"),
-    # Docker's rules: back to the image's first, and only then the other way round.
+    # As in Docker, the opposite flag first restores the image's default, and only then reverses it.
     ("--cap-drop NET_RAW", "--cap-add CAP_NET_RAW", ""),
     ("--cap-add NET_RAW", "--cap-drop net_raw", ""),
     ("--cap-add NET_RAW", "--cap-add NET_RAW", "--cap-add NET_RAW"),
@@ -569,7 +569,7 @@ CHANGES = [
 
 
 @pytest.mark.parametrize(("before", "flags", "after"), CHANGES)
-def test_an_update_changes_what_containers_have(before: str, flags: str, after: str) -> None:
+def test_update_edits_container_settings(before: str, flags: str, after: str) -> None:
     old = containers(*before.split(), "web:1")
     assert update(old, *flags.split()) == containers(*after.split(), "web:1")
     assert missing(old, flags) == ""
@@ -607,43 +607,43 @@ def test_an_update_changes_what_containers_have(before: str, flags: str, after: 
     ],
     ids=lambda mount: mount.kind.value,
 )
-def test_a_mount_s_text_means_that_mount(mount: Mount) -> None:
+def test_mount_format_round_trip(mount: Mount) -> None:
     assert contained("--mount", format_mount(mount), "web:1").mounts == (mount,)
 
 
-def test_a_file_s_text_means_that_file() -> None:
-    uses = (
+def test_file_reference_format_round_trip() -> None:
+    references = (
         FileReference(name="a", target="/etc/a"),
         FileReference(name="b", target="x", uid="5", gid="6", mode=0o400),
     )
-    texts = [format_key_values(use, CONFIGS.options) for use in uses]
-    assert contained("--config", texts[0], "--config", texts[1], "web:1").configs == uses
+    texts = [format_key_values(reference, CONFIGS.options) for reference in references]
+    assert contained("--config", texts[0], "--config", texts[1], "web:1").configs == references
 
 
-def test_capabilities_that_nothing_is_said_of_stay_as_they_were_written() -> None:
+def test_update_without_capability_flags_keeps_their_spelling() -> None:
     spec = with_value(containers("web:1"), "task.run.container.cap_add", ("ALL", "cap_kill"))
     assert update(spec, "--replicas", "1") == spec
 
 
-def test_output_goes_where_a_driver_takes_it() -> None:
+def test_log_driver_flags() -> None:
     run = contained("--log-driver", "syslog", "--log-opt", "tag=a", "web:1")
     assert (run.container.log_driver, run.container.log_options) == ("syslog", (("tag", "a"),))
     spec = containers("--log-driver", "syslog", "--log-opt", "tag=a", "--log-opt", "b=c", "web:1")
-    more = update(spec, "--log-opt", "tag=x").task.run.container
-    assert more.log_options == (("b", "c"), ("tag", "x"))
+    updated = update(spec, "--log-opt", "tag=x").task.run.container
+    assert updated.log_options == (("b", "c"), ("tag", "x"))
     assert update(spec, "--log-driver", "gelf").task.run.container.log_options == ()
-    # Docker's own are what Skep does itself.
-    own = update(spec, "--log-driver", "json-file", "--log-opt", "max-file=3").task.run
-    assert (own.container, own.log.max_files) == (ContainerSpec(), 3)
+    # Docker's file drivers map to Skep's built-in logging.
+    builtin = update(spec, "--log-driver", "json-file", "--log-opt", "max-file=3").task.run
+    assert (builtin.container, builtin.log.max_files) == (ContainerSpec(), 3)
 
 
-def test_a_container_has_its_image_s_way_to_end_and_to_be_tested() -> None:
+def test_container_defaults_to_the_stop_signal_and_health_check_of_its_image() -> None:
     assert contained("web:1").stop_signal == ""
     assert contained("--stop-signal", "QUIT", "web:1").stop_signal == "SIGQUIT"
     spec = containers("--health-interval", "1s", "web:1")
     assert spec.task.run.health == HealthCheck(interval_ns=S)
-    off = update(spec, "--no-healthcheck")
-    assert update(off, "--health-retries", "2").task.run.health == HealthCheck(retries=2)
+    disabled = update(spec, "--no-healthcheck")
+    assert update(disabled, "--health-retries", "2").task.run.health == HealthCheck(retries=2)
 
 
 @pytest.mark.parametrize(
@@ -663,18 +663,18 @@ def test_a_container_has_its_image_s_way_to_end_and_to_be_tested() -> None:
         ("no colon", "no colon"),
     ],
 )
-def test_what_managers_refuse_is_told_by_the_option(says: str, output: str) -> None:
+def test_manager_errors_name_the_flag_instead_of_the_field(says: str, output: str) -> None:
     assert service_flags.replace_field_with_flag(says, is_new=False) == output
     assert service_flags.replace_field_with_flag(says, is_new=True) == output.replace(
         "t-add", "t"
     ).replace("sysctl-add", "sysctl").replace("publish-add", "publish")
 
 
-def test_a_service_on_each_node_has_no_number_of_replicas() -> None:
-    everywhere = create("--mode", "global")
-    assert everywhere == replace(PLAIN, mode=ServiceMode.GLOBAL)
-    refusal = r"^--replicas: not supported in a global mode"
-    with pytest.raises(Failure, match=refusal):
+def test_global_service_rejects_replicas() -> None:
+    spec = create("--mode", "global")
+    assert spec == replace(PLAIN, mode=ServiceMode.GLOBAL)
+    pattern = r"^--replicas: not supported in a global mode"
+    with pytest.raises(Failure, match=pattern):
         create("--mode", "global", "--replicas", "1")
-    with pytest.raises(Failure, match=refusal):
-        update(everywhere, "--replicas", "1")
+    with pytest.raises(Failure, match=pattern):
+        update(spec, "--replicas", "1")

@@ -1,4 +1,4 @@
-"""Stack files at the command line: several of them, their variables, and what they mean."""
+"""Tests for how commands read stack files: merging, interpolation and validation."""
 
 from __future__ import annotations
 
@@ -36,37 +36,37 @@ def test_later_files_are_merged_over_earlier_ones(shell: Shell, flag: str) -> No
     assert "5" in str(rows["shop_web"])
 
 
-def test_the_same_files_again_change_nothing(shell: Shell) -> None:
+def test_redeploying_the_same_files_changes_nothing(shell: Shell) -> None:
     line = f"-c {shell.file(STACK)} -c {shell.file(OVER, 'over.yml')}"
     assert shell.skep(f"stack deploy -d {line}") == 0
     assert shell.skep(f"stack deploy -d {line}") == 0
     assert shell.err == "unchanged shop_web\nunchanged shop_clock\n"
-    # Nor does the one file that means the same.
+    # Neither does the equivalent merged file.
     assert shell.skep(f"stack config {line}") == 0
     assert shell.skep(f"stack deploy -d -c {shell.file(shell.out, 'whole.yml')}") == 0
     assert shell.err == "unchanged shop_web\nunchanged shop_clock\n"
 
 
-def test_a_redeploy_keeps_what_was_scaled_unless_the_file_names_a_number(shell: Shell) -> None:
-    unsaid = shell.file("name: s\nservices: {web: {command: serve}}")
-    assert shell.skep(f"stack deploy -d -c {unsaid}") == 0
+def test_redeploy_keeps_the_scale_unless_the_file_sets_replicas(shell: Shell) -> None:
+    without_replicas = shell.file("name: s\nservices: {web: {command: serve}}")
+    assert shell.skep(f"stack deploy -d -c {without_replicas}") == 0
     assert shell.skep("service scale -d s_web=4") == 0
-    assert shell.skep(f"stack deploy -c {unsaid}") == 0
+    assert shell.skep(f"stack deploy -c {without_replicas}") == 0
     assert shell.err.startswith("unchanged s_web\n")
     assert "s_web 4/4: running" in shell.err
-    # Nor does the one file that means the same change it.
-    assert shell.skep(f"stack config -c {unsaid}") == 0
+    # The equivalent merged file does not change it either.
+    assert shell.skep(f"stack config -c {without_replicas}") == 0
     assert shell.skep(f"stack deploy -d -c {shell.file(shell.out, 'whole.yml')}") == 0
     assert shell.err == "unchanged s_web\n"
-    one = shell.file("services: {web: {deploy: {replicas: 1}}}", "one.yml")
-    assert shell.skep(f"stack deploy -d -c {unsaid} -c {one}") == 0
+    one_replica = shell.file("services: {web: {deploy: {replicas: 1}}}", "one.yml")
+    assert shell.skep(f"stack deploy -d -c {without_replicas} -c {one_replica}") == 0
     assert shell.err == (
         "updated s_web\nscaled s_web down from 4 to 1 to match the stack file; omit 'replicas' to "
         "keep the current count\n"
     )
 
 
-def test_config_prints_what_the_files_mean(shell: Shell) -> None:
+def test_config_prints_the_merged_files(shell: Shell) -> None:
     line = f"-c {shell.file(STACK)} -c {shell.file(OVER, 'over.yml')}"
     assert shell.skep(f"stack config {line}") == 0
     assert shell.err == ""
@@ -92,13 +92,13 @@ def test_config_prints_what_the_files_mean(shell: Shell) -> None:
         "      mode: replicated\n"
     )
     assert config(shell, line)["services"]["clock"]["command"] == ["tick", "1"]
-    found = config(shell, f"--no-interpolate {line} other")
-    assert found["name"] == "other"
-    assert found["services"]["clock"] == {"command": "tick ${SPEED:-1}"}
+    uninterpolated = config(shell, f"--no-interpolate {line} other")
+    assert uninterpolated["name"] == "other"
+    assert uninterpolated["services"]["clock"] == {"command": "tick ${SPEED:-1}"}
     assert shell.cluster.transport.calls == []
 
 
-def test_images_run_in_containers_where_the_default_is_processes(shell: Shell) -> None:
+def test_image_runs_in_a_container_when_the_default_engine_is_process(shell: Shell) -> None:
     cluster = shell.cluster
     with_docker = cluster.node("w1")
     for node in cluster.all(Node):
@@ -113,7 +113,7 @@ def test_images_run_in_containers_where_the_default_is_processes(shell: Shell) -
     assert service.spec.task.engine == "docker"
 
 
-def test_config_reads_images_alone_as_containers(shell: Shell) -> None:
+def test_config_treats_an_image_without_a_command_as_a_container(shell: Shell) -> None:
     image = shell.file("services: {a: {image: a, labels: {b: c}, container_name: a}}")
     assert config(shell, f"-c {image}")["x-engine"] == "docker"
     assert shell.err.count("container_name") == 1
@@ -122,7 +122,7 @@ def test_config_reads_images_alone_as_containers(shell: Shell) -> None:
     assert shell.skep(f"stack config -c {process}") == 2
     assert "engine 'process' does not support 'image without command'" in shell.err
     assert "x-engine" not in config(shell, f"-c {shell.file('services: {a: {command: a}}')}")
-    # With another mistake, it is told what is wrong for containers alone.
+    # If the file has another error, only the errors for the container engine are reported.
     assert shell.skep(f"stack config -c {shell.file('services: {a: {image: a, prts: []}}')}") == 2
     assert "prts" in shell.err
     assert "engine 'process'" not in shell.err
@@ -159,32 +159,32 @@ UNFIT = {
 
 
 @pytest.mark.parametrize("name", UNFIT)
-def test_config_warns_of_what_a_deployment_refuses(shell: Shell, name: str) -> None:
+def test_config_warns_about_errors_that_deploy_rejects(shell: Shell, name: str) -> None:
     service, error = UNFIT[name]
     path = shell.file(f"x-engine: docker\nservices: {{b: {{image: b}}, {service}}}")
     assert list(config(shell, f"-c {path}")["services"]) == ["b", "a"]
     (line,) = (line for line in shell.err.splitlines() if error in line)
     assert line.startswith(f"skep: warning: {path}:2:")
     assert line.endswith("('skep stack deploy' rejects this)")
-    for refusing in ("stack config --strict", "stack config -q", "stack deploy"):
-        assert shell.skep(f"{refusing} -c {path}") == 2
+    for command in ("stack config --strict", "stack config -q", "stack deploy"):
+        assert shell.skep(f"{command} -c {path}") == 2
         assert shell.out == ""
         (line,) = (line for line in shell.err.splitlines() if error in line)
         assert line.startswith(f"skep: error: {path}:2:")
     assert shell.rows("service ls") == []
 
 
-def test_config_takes_the_engine_for_which_less_is_refused(shell: Shell) -> None:
-    twice = "services: {a: {command: a, ports: ['80:80', '80:81']}, b: {command: b}}"
-    assert "x-engine" not in config(shell, f"-c {shell.file(twice)}")
+def test_config_picks_the_engine_with_fewer_errors(shell: Shell) -> None:
+    duplicate_port = "services: {a: {command: a, ports: ['80:80', '80:81']}, b: {command: b}}"
+    assert "x-engine" not in config(shell, f"-c {shell.file(duplicate_port)}")
     assert shell.err.count("warning") == 1
-    # An override has neither a command nor an image, and its labels are a container's.
-    over = config(shell, f"-c {shell.file('services: {a: {labels: {a: b}}}')}")
-    assert over["services"]["a"]["labels"] == {"a": "b"}
+    # An override file has neither a command nor an image, and its labels are container labels.
+    override = config(shell, f"-c {shell.file('services: {a: {labels: {a: b}}}')}")
+    assert override["services"]["a"]["labels"] == {"a": "b"}
     assert shell.err.count("warning") == 1
 
 
-def test_quiet_config_only_checks(shell: Shell) -> None:
+def test_quiet_config_only_validates(shell: Shell) -> None:
     assert shell.skep(f"stack config -q -c {shell.file(STACK)}") == 0
     assert (shell.out, shell.err) == ("", "")
     path = shell.file("services: {a: {comand: x}}")
@@ -194,7 +194,7 @@ def test_quiet_config_only_checks(shell: Shell) -> None:
     assert shell.skep("stack config") == 2
 
 
-def test_all_that_is_wrong_is_told_a_line_each(shell: Shell) -> None:
+def test_each_error_is_reported_on_its_own_line(shell: Shell) -> None:
     first = shell.file(STACK)
     second = shell.file("services:\n  web: {deploy: {replicas: x}, user: [a]}\n", "over.yml")
     assert shell.skep(f"stack deploy -c {first} -c {second}") == 2
@@ -221,7 +221,7 @@ def test_stdin_is_read_once(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> No
     assert config(shell, "-c -")["name"] == "stack"
 
 
-def test_a_deploy_guesses_no_name(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_deploy_does_not_guess_a_stack_name(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
     path = shell.file(STACK, "docker-compose.prod.yml")
     assert config(shell, f"-c {path}")["name"] == "docker-compose-prod"
     assert shell.skep(f"stack deploy -d -c {path}") == 2
@@ -238,12 +238,12 @@ def test_a_deploy_guesses_no_name(shell: Shell, monkeypatch: pytest.MonkeyPatch)
     assert shell.skep(f"stack deploy -d -c {named}") == 0
 
 
-def test_a_file_from_powershell_is_read(shell: Shell) -> None:
+def test_utf16_file_from_powershell_is_read(shell: Shell) -> None:
     (shell.folder / "shop.yml").write_bytes(STACK.encode("utf-16"))
     assert config(shell, f"-c {shell.folder}/shop.yml")["name"] == "shop"
 
 
-def test_variables_beside_the_first_file_are_read(
+def test_dotenv_next_to_the_first_file_is_read(
     shell: Shell, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (shell.folder / "sub").mkdir()
@@ -258,12 +258,12 @@ def test_variables_beside_the_first_file_are_read(
         "user": "dot",
         "deploy": {"mode": "replicated"},
     }
-    # A named file is read instead of it, and the last one counts.
+    # --env-file replaces .env, and the last file takes precedence.
     env = f"--env-file {shell.file('A=one', 'one.env')} --env-file {shell.file('A=${A}2', 'two')}"
     assert config(shell, f"-c {first} {env}")["services"]["a"]["command"] == ["one2", "shell"]
 
 
-def test_variables_that_can_not_be_read_are_refused(shell: Shell) -> None:
+def test_unreadable_or_invalid_env_file_is_rejected(shell: Shell) -> None:
     first = shell.file(STACK)
     assert shell.skep(f"stack deploy -c {first} --env-file /nowhere/x") == 2
     assert shell.err == "skep: error: /nowhere/x: No such file or directory\n"
@@ -274,7 +274,7 @@ def test_variables_that_can_not_be_read_are_refused(shell: Shell) -> None:
     assert shell.err == f"skep: error: {shell.folder}: Is a directory\n"
 
 
-def test_what_is_odd_is_told_before_the_deploy(shell: Shell) -> None:
+def test_warnings_are_printed_before_the_deploy(shell: Shell) -> None:
     path = shell.file(
         "services:\n  a: {command: x, deploy: {update_config: {order: start-first}}}\n"
     )
@@ -284,26 +284,26 @@ def test_what_is_odd_is_told_before_the_deploy(shell: Shell) -> None:
     assert (second, third) == ("created network shop_default", "created shop_a")
 
 
-def test_what_a_manager_refuses_names_the_file_that_the_service_is_in(shell: Shell) -> None:
+def test_manager_error_names_the_file_that_defines_the_service(shell: Shell) -> None:
     assert shell.skep("service create --name api -p 8081:80 -- serve") == 0
     second = shell.file("services:\n  more: {command: x, ports: ['8081:80']}\n", "over.yml")
     assert shell.skep(f"stack deploy -c {shell.file(STACK)} -c {second}") == 5
     assert shell.err.startswith(f"skep: error: {second}:2:3: service 'shop_more': port 8081/tcp is")
 
 
-def test_config_prints_files_that_a_new_cluster_can_be_given(shell: Shell) -> None:
+def test_config_output_is_valid_input(shell: Shell) -> None:
     site = shell.file("listen 80;", "site.conf")
     text = (
         "services: {web: {image: a, configs: [site]}}\n"
         "configs: {site: {file: site.conf}, unused: {external: true}}\n"
     )
-    found = config(shell, f"-c {shell.file(text)}")
-    assert found["configs"] == {"site": {"file": site}}
-    again = shell.file(shell.out, "again.json")
-    assert config(shell, f"-c {again}") == found
+    merged = config(shell, f"-c {shell.file(text)}")
+    assert merged["configs"] == {"site": {"file": site}}
+    merged_path = shell.file(shell.out, "again.json")
+    assert config(shell, f"-c {merged_path}") == merged
 
 
-def test_an_odd_line_beside_the_stack_file_stops_nothing(shell: Shell) -> None:
+def test_invalid_dotenv_line_is_skipped(shell: Shell) -> None:
     env = shell.file("A=1\nthis is odd\nB=$(x) 5$\n", ".env")
     path = shell.file("services: {web: {command: 'run $A $B'}}")
     assert config(shell, f"-c {path}")["services"]["web"]["command"] == ["run", "1", "$$(x)", "5$$"]
@@ -311,7 +311,7 @@ def test_an_odd_line_beside_the_stack_file_stops_nothing(shell: Shell) -> None:
     assert shell.skep(f"stack config --env-file {env} -c {path}") == 2
 
 
-def test_an_unset_variable_is_named_before_the_error_that_it_causes(shell: Shell) -> None:
+def test_unset_variable_is_reported_before_the_error_it_causes(shell: Shell) -> None:
     stack = "services: {web: {command: x}}\nconfigs: {a: {name: 'a-${NO}', content: x}}\n"
     assert shell.skep(f"stack deploy -c {shell.file(stack)} s") == 2
     warnings, _, error = shell.err.partition("skep: error: ")
@@ -319,7 +319,7 @@ def test_an_unset_variable_is_named_before_the_error_that_it_causes(shell: Shell
     assert "invalid name 'a-'" in error
 
 
-def test_a_folder_s_own_files_are_found_as_by_compose(
+def test_default_files_are_discovered_like_compose(
     shell: Shell, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     app = shell.folder / "My App"
@@ -337,15 +337,15 @@ def test_a_folder_s_own_files_are_found_as_by_compose(
     rows = {str(row["name"]): str(row) for row in shell.rows("service ls")}
     assert rows.keys() == {"myapp_web", "myapp_more"}
     assert "3" in rows["myapp_web"]
-    # A .env names others, and the stack.
+    # A .env file can select other files and set the stack name.
     shell.file("services: {web: {command: serve}}", "other.yaml")
     shell.file("COMPOSE_FILE=other.yaml\nCOMPOSE_PROJECT_NAME=named\n", ".env")
     monkeypatch.chdir(app)
-    found = config(shell, "")
-    assert (found["name"], found["services"]["web"]["command"]) == ("named", ["serve"])
+    merged = config(shell, "")
+    assert (merged["name"], merged["services"]["web"]["command"]) == ("named", ["serve"])
 
 
-def test_a_warning_is_shown_once_and_not_again_at_the_next_deploy(shell: Shell) -> None:
+def test_warning_is_not_repeated_on_the_next_deploy(shell: Shell) -> None:
     text = "services:\n  a: {command: x, links: [b]}\n  b: {command: x, links: [a]}\n"
     line = f"stack deploy -d -c {shell.file(text)}"
     assert shell.skep(line) == 0, shell.err
@@ -357,13 +357,13 @@ def test_a_warning_is_shown_once_and_not_again_at_the_next_deploy(shell: Shell) 
     assert "'links' has" not in shell.err
     assert "'attach' is ignored" in shell.err
     assert "1 warning is unchanged since the last deploy; run 'skep stack config'" in shell.err
-    # Of a file that can't be deployed, all are shown.
+    # All warnings are shown for a file that cannot be deployed.
     shell.file(f"{text}  d: {{portz: 1}}\n")
     assert shell.skep(line) == 2
     assert shell.err.count("'links' is ignored") == 2
 
 
-def test_a_stack_returns_to_an_earlier_revision_as_a_whole(shell: Shell) -> None:
+def test_stack_history_diff_and_rollback(shell: Shell) -> None:
     line = f"stack deploy -d -c {shell.file(STACK)}"
     assert shell.skep(line) == 0
     shell.file("services: {web: {command: serve new, ports: ['8080:80']}, extra: {command: x}}")
@@ -377,8 +377,8 @@ def test_a_stack_returns_to_an_earlier_revision_as_a_whole(shell: Shell) -> None
     assert "shop_web:\n" in shell.out
     assert "+ shop_extra added" in shell.out
     assert shell.skep("stack diff shop --format json") == 0
-    found = json.loads(shell.out)
-    assert (found["from"], found["to"]) == (1, 2)
+    diff = json.loads(shell.out)
+    assert (diff["from"], diff["to"]) == (1, 2)
     assert shell.skep("stack diff shop --live") == 0
     assert shell.out == "shop: revision 2 to live services\nno differences\n"
     assert shell.skep("service update -d --label-add by=hand shop_web") == 0
@@ -394,14 +394,14 @@ def test_a_stack_returns_to_an_earlier_revision_as_a_whole(shell: Shell) -> None
     assert "revision 9 of stack 'shop' not found; available revisions: 3, 2, 1" in shell.err
 
 
-def test_only_a_deploy_that_has_changed_something_can_be_taken_back(shell: Shell) -> None:
+def test_rollback_is_suggested_only_if_the_deploy_changed_something(shell: Shell) -> None:
     line = f"stack deploy --timeout 5s -c {shell.file(STACK)}"
-    proposal = "skep stack rollback shop --to 1"
+    suggestion = "skep stack rollback shop --to 1"
     shell.cluster.agents.script(None, Hold())
     assert shell.skep(line) == 3
     assert "stack rollback" not in shell.err
     shell.file(STACK.replace("tick", "tock"))
     assert shell.skep(line) == 3
-    assert proposal in shell.err
+    assert suggestion in shell.err
     assert shell.skep(line) == 3
-    assert proposal not in shell.err
+    assert suggestion not in shell.err

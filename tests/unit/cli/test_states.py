@@ -1,4 +1,4 @@
-"""Everything that says how a service is says the same."""
+"""Tests that all front ends report the same status for a service."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ NOW = 10**18
 N1 = node()
 UP = TaskStatus(state=TaskState.RUNNING)
 
-# What a task of the service says that has this problem.
+# The task error for each problem code.
 OF_TASKS = {
     ProblemCode.OTHER: "task: non-zero exit (3)",
     ProblemCode.NO_NODE: "no suitable node (insufficient resources on 1 node)",
@@ -41,7 +41,7 @@ OF_TASKS = {
     ProblemCode.OUT_OF_MEMORY: "out of memory: its limit is 9 bytes (OOM)",
     ProblemCode.OUT_OF_PROCESSES: "can't fork (its limit is 20 processes)",
 }
-# What the service has although all its tasks run.
+# Problems that a service can have while all its tasks are running.
 OF_SERVICES = {
     ProblemCode.NO_ADDRESS: Problem(
         cause=Cause(code=ProblemCode.NO_ADDRESS, details=(("network", "back"),))
@@ -56,7 +56,7 @@ OF_SERVICES = {
 
 
 def failing(code: ProblemCode, text: str, slot: int = 2) -> Task:
-    """A task that fails with this error, or waits for a node."""
+    """Return a task that has failed with this error, or is waiting for a node."""
     state = TaskState.PENDING if code is ProblemCode.NO_NODE else TaskState.FAILED
     cause = cause_of(text, is_started=code is not ProblemCode.NOT_STARTED)
     assert (cause or Cause()).code is code
@@ -65,45 +65,47 @@ def failing(code: ProblemCode, text: str, slot: int = 2) -> Task:
 
 
 def viewed(of: Service, *tasks: Task) -> ServiceView:
-    """The managers' views of these rows."""
+    """Return the view that a manager computes from these rows."""
     return service_view(MemoryStore(N1, of, *tasks).tables, of)
 
 
 def listed(view: ServiceView) -> str:
-    """Its status in `service ls`."""
+    """Return the service's status in `service ls`."""
     return str(next(field for field in FIELDS if field.title == "STATUS").value(view))
 
 
 def said(view: ServiceView, *tasks: Task) -> str:
-    """Its status, the same in `service ls`, on the page and in `skep top`."""
+    """Return the status, asserting that `service ls`, the web UI and `skep top` agree."""
     status = listed(view)
     assert of_service(view, list(tasks), "", 0).words == status
     assert status in "\n".join(render(State(title="", now_ns=NOW, views=(view,))))
     return status
 
 
-def test_every_kind_of_problem_is_here() -> None:
+def test_every_problem_code_is_covered() -> None:
     assert OF_TASKS.keys() | OF_SERVICES.keys() == set(ProblemCode)
 
 
 @pytest.mark.parametrize(("code", "text"), OF_TASKS.items())
-def test_the_problem_of_a_task_is_the_same_everywhere(code: ProblemCode, text: str) -> None:
-    of = service(spec=service_spec(replicas=2), ports=())
+def test_task_problem_is_reported_consistently(code: ProblemCode, text: str) -> None:
+    web = service(spec=service_spec(replicas=2), ports=())
     before = task("failing", slot=2, status=UP, created_at_ns=2, node_id=N1.id)
     tasks = task("well", slot=1, status=UP, node_id=N1.id), failing(code, text)
-    view = viewed(of, *tasks)
-    assert [(each.cause.code, each.slots) for each in view.problems] == [(code, ("web.2",))]
+    view = viewed(web, *tasks)
+    assert [(reported.cause.code, reported.slots) for reported in view.problems] == [
+        (code, ("web.2",))
+    ]
     assert said(view, *tasks) == f"Converging: web.2: {text}"
     assert f"web.2: {text}" in progress_line(view)
-    late = ServiceWaiter(None, 0.0)
-    assert not late.is_done((view,), 0.0)
-    assert f"web.2: {text}" in str(late.timeout_error(9.0))
+    waiter = ServiceWaiter(None, 0.0)
+    assert not waiter.is_done((view,), 0.0)
+    assert f"web.2: {text}" in str(waiter.timeout_error(9.0))
     assert (
         text
         in explain(DiagnosisInput(view=view, tasks=tasks, nodes=(N1,), now_ns=NOW)).findings[0].what
     )
     row = replace(tasks[1], version=9)
-    event = ClusterSnapshot([of, before]).apply(
+    event = ClusterSnapshot([web, before]).apply(
         WatchEvent(version=9, action=WatchAction.UPDATE, task=row)
     )
     assert event is not None
@@ -111,55 +113,55 @@ def test_the_problem_of_a_task_is_the_same_everywhere(code: ProblemCode, text: s
     assert event.is_bad is (code is not ProblemCode.NO_NODE)
 
 
-def test_a_restart_loop_is_the_same_everywhere_while_a_task_runs() -> None:
-    of = service(spec=service_spec(replicas=1), ports=())
+def test_restart_loop_is_reported_consistently_while_a_task_runs() -> None:
+    web = service(spec=service_spec(replicas=1), ports=())
     text = "task: non-zero exit (3)"
-    ended = replace(failing(ProblemCode.OTHER, text), desired_state=DesiredState.SHUTDOWN)
+    failed = replace(failing(ProblemCode.OTHER, text), desired_state=DesiredState.SHUTDOWN)
     new = task("new", slot=2, status=UP, created_at_ns=3, node_id=N1.id)
     new = replace(new, attempt=7, steady_after_ns=8 * SECOND_NS, healthy_at_ns=NOW)
-    tasks = ended, new
-    view = viewed(of, *tasks)
+    tasks = failed, new
+    view = viewed(web, *tasks)
     assert (view.running, view.problems[0].restarts) == (1, 7)
-    says = f"web.2: {text}, restarted 7 times"
-    assert said(view, *tasks) == f"Converging: {says}"
-    assert says in progress_line(view)
-    late = ServiceWaiter(None, 0.0)
-    assert not late.is_done((view,), 0.0)
-    assert says in str(late.timeout_error(9.0))
+    expected = f"web.2: {text}, restarted 7 times"
+    assert said(view, *tasks) == f"Converging: {expected}"
+    assert expected in progress_line(view)
+    waiter = ServiceWaiter(None, 0.0)
+    assert not waiter.is_done((view,), 0.0)
+    assert expected in str(waiter.timeout_error(9.0))
     [finding] = explain(DiagnosisInput(view=view, tasks=tasks, nodes=(N1,), now_ns=NOW)).findings
     assert "restarted 7 times; task new on n1 has been running for 0.0 s" in finding.what
     assert text in finding.what
 
 
 @pytest.mark.parametrize(("code", "found"), OF_SERVICES.items())
-def test_the_problem_of_a_service_is_the_same_everywhere(code: ProblemCode, found: Problem) -> None:
-    of = service(spec=service_spec(replicas=1), ports=())
+def test_service_problem_is_reported_consistently(code: ProblemCode, found: Problem) -> None:
+    web = service(spec=service_spec(replicas=1), ports=())
     tasks = (task("well", status=UP, node_id=N1.id),)
-    view = replace(viewed(of, *tasks), is_converged=False, problems=(found,))
+    view = replace(viewed(web, *tasks), is_converged=False, problems=(found,))
     view = with_phase(view)
     status, _, text = said(view, *tasks).partition(": ")
     assert (status, view.problems[0].cause.code) == ("Converging", code)
     assert text in progress_line(view)
     findings = explain(DiagnosisInput(view=view, tasks=tasks, nodes=(N1,), now_ns=NOW)).findings
-    # A port's finding is about its node, which the others name in the text.
+    # A port finding has the node as its subject; the other front ends put it in the text.
     assert text.endswith(findings[0].what)
 
 
-def test_a_service_gives_up_only_when_nothing_starts_any_more() -> None:
-    """One replica runs, one was given up, and one starts."""
-    once = service_spec(replicas=3)
-    once = replace(
-        once, task=replace(once.task, restart=RestartPolicy(condition=RestartCondition.NONE))
+def test_service_fails_only_when_no_task_is_still_starting() -> None:
+    """One replica is running, one will not be restarted, and one is starting."""
+    spec = service_spec(replicas=3)
+    spec = replace(
+        spec, task=replace(spec.task, restart=RestartPolicy(condition=RestartCondition.NONE))
     )
-    of = service(spec=once, ports=())
-    ended = replace(failing(ProblemCode.OTHER, "exit 3"), desired_state=DesiredState.SHUTDOWN)
+    web = service(spec=spec, ports=())
+    failed = replace(failing(ProblemCode.OTHER, "exit 3"), desired_state=DesiredState.SHUTDOWN)
     starting = task("starting", TaskState.STARTING, slot=3, node_id=N1.id)
-    well = task("well", slot=1, status=UP, node_id=N1.id)
-    view = viewed(of, well, ended, starting)
+    running = task("well", slot=1, status=UP, node_id=N1.id)
+    view = viewed(web, running, failed, starting)
     assert (view.running, view.given_up, view.phase) == (1, 1, Phase.STARTING)
     assert said(view) == "Converging: web.2: exit 3"
     assert outcome_of(view, 1) is None
-    view = viewed(of, well, ended, replace(starting, status=UP))
+    view = viewed(web, running, failed, replace(starting, status=UP))
     assert view.phase is Phase.GAVE_UP
     assert said(view) == "Failed: web.2: exit 3"
 
@@ -199,7 +201,7 @@ def updated(state: UpdateState, revision: int = 1) -> Service:
         (service(is_removing=True), Phase.REMOVING, "Removing", Exit.REFUSED),
     ],
 )
-def test_the_phase_decides_the_words_and_how_a_wait_ends(
+def test_phase_determines_the_status_and_the_exit_code(
     of: Service, phase: Phase, status: str, code: Exit | None
 ) -> None:
     view = viewed(of, task("well", status=UP, node_id=N1.id))

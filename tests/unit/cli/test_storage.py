@@ -1,4 +1,4 @@
-"""`skep config`, `secret`, `registry` and `volume`, and what stacks have of them."""
+"""Tests for `skep config`, `secret`, `registry` and `volume`, and for their use in stacks."""
 
 from __future__ import annotations
 
@@ -30,7 +30,6 @@ from skep.explain.stackerrors import with_file_location
 from skep.stackfile import ParsedStack
 from tests.support.inprocess.shell import Shell, columns
 
-# One whose tasks may have files and volumes.
 HIDDEN = "xyzzy-swordfish"
 
 
@@ -44,8 +43,8 @@ def using(
     run = RunSpec(
         image="app",
         command=("serve",),
-        configs=tuple(FileReference(name=each) for each in configs),
-        secrets=tuple(FileReference(name=each, target=each) for each in secrets),
+        configs=tuple(FileReference(name=file_name) for file_name in configs),
+        secrets=tuple(FileReference(name=file_name, target=file_name) for file_name in secrets),
     )
     return ServiceSpec(name=name, task=TaskSpec(run=run, engine=DOCKER))
 
@@ -59,7 +58,7 @@ def use(shell: Shell, spec: ServiceSpec) -> None:
 
 
 @pytest.mark.parametrize("kind", ["config", "secret"])
-def test_one_that_is_a_template(shell: Shell, kind: str) -> None:
+def test_template_config_or_secret(shell: Shell, kind: str) -> None:
     path = shell.file("slot {{.Task.Slot}}")
     assert shell.skep(f"{kind} create --template-driver golang a {path}") == 0, shell.err
     assert shell.rows(f"{kind} ls")[0]["is_template"] is True
@@ -69,7 +68,7 @@ def test_one_that_is_a_template(shell: Shell, kind: str) -> None:
 
 
 @pytest.mark.parametrize("kind", ["config", "secret"])
-def test_one_from_birth_to_death(shell: Shell, kind: str) -> None:
+def test_config_or_secret_lifecycle(shell: Shell, kind: str) -> None:
     path = shell.file("hello\n", "hello.txt")
     assert shell.skep(f"{kind} create --label team=shop -l a=b hello {path}") == 0, shell.err
     rows: list[Config | Secret] = [
@@ -84,10 +83,10 @@ def test_one_from_birth_to_death(shell: Shell, kind: str) -> None:
     assert shell.skep(f"{kind} create hello {path}") == 5
     assert f"a {kind} named 'hello' already exists and cannot be modified" in shell.err
     assert shell.skep(f"{kind} ls") == 0
-    head, found = shell.out.splitlines()
-    assert columns(head) == ["ID", "NAME", "CREATED", "UPDATED", "SERVICES"]
-    assert columns(found)[:2] == [row.id[:12], "hello"]
-    assert columns(found)[-1] == "0"
+    header, listed = shell.out.splitlines()
+    assert columns(header) == ["ID", "NAME", "CREATED", "UPDATED", "SERVICES"]
+    assert columns(listed)[:2] == [row.id[:12], "hello"]
+    assert columns(listed)[-1] == "0"
     assert shell.skep(f"{kind} ls -q") == 0
     assert shell.out == f"{row.id}\n"
     use(shell, using(configs=("hello",)) if kind == "config" else using(secrets=("hello",)))
@@ -102,14 +101,16 @@ def test_one_from_birth_to_death(shell: Shell, kind: str) -> None:
     assert f"{kind} 'hello' not found" in shell.err
 
 
-def test_content_may_come_from_stdin(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_content_can_be_read_from_stdin(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
     stdin(monkeypatch, b"a\x00\xff\n")
     assert shell.skep("config create x -") == 0, shell.err
     [row] = shell.cluster.all(Config)
     assert row.spec.data == b"a\x00\xff\n"
 
 
-def test_what_can_not_be_is_told_as_such(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_invalid_configs_and_secrets_are_rejected(
+    shell: Shell, monkeypatch: pytest.MonkeyPatch
+) -> None:
     assert shell.skep(f"config create x {shell.folder}/nosuch") == 2
     assert "nosuch: No such file or directory" in shell.err
     assert shell.skep(f"config create .x {shell.file('1')}") == 2
@@ -127,7 +128,7 @@ def test_what_can_not_be_is_told_as_such(shell: Shell, monkeypatch: pytest.Monke
 
 
 @pytest.mark.parametrize("kind", ["config", "secret"])
-def test_lists_are_narrowed(shell: Shell, kind: str) -> None:
+def test_config_and_secret_ls_filters(shell: Shell, kind: str) -> None:
     for name, labels in (("web-a", "--label tier=1"), ("web-b", ""), ("db", "--label tier=2")):
         assert shell.skep(f"{kind} create {labels} {name} {shell.file(name)}") == 0
 
@@ -144,7 +145,7 @@ def test_lists_are_narrowed(shell: Shell, kind: str) -> None:
     assert "must be one of name=, id=, label=, stack=" in shell.err
 
 
-def test_a_config_shows_what_it_holds(shell: Shell) -> None:
+def test_config_inspect_shows_its_content(shell: Shell) -> None:
     path = shell.file("one\n\ttwo \x1b[2J\n")
     shell.skep(f"config create --label a=b conf {path}")
     assert shell.skep("config inspect --pretty conf") == 0, shell.err
@@ -155,11 +156,11 @@ def test_a_config_shows_what_it_holds(shell: Shell) -> None:
     assert output[4].startswith("Created at:")
     assert output[-3:] == ["Data:", "one", "\ttwo  [2J"]
     assert shell.skep("config inspect conf") == 0
-    [found] = json.loads(shell.out)
-    whole = base64.b64decode(found["config"]["spec"]["data"])
-    assert whole == b"one\n\ttwo \x1b[2J\n"
+    [inspected] = json.loads(shell.out)
+    content = base64.b64decode(inspected["config"]["spec"]["data"])
+    assert content == b"one\n\ttwo \x1b[2J\n"
     assert shell.skep("config inspect conf -f", "{{.Spec.Name}} {{.Spec.Data}}") == 0
-    assert shell.out == f"conf {base64.b64encode(whole).decode()}\n"
+    assert shell.out == f"conf {base64.b64encode(content).decode()}\n"
     assert shell.skep("config inspect --format yaml conf") == 0
     assert "name: conf" in shell.out
     assert shell.skep("config inspect --pretty -f {{.ID}} conf") == 2
@@ -172,10 +173,10 @@ def test_a_config_shows_what_it_holds(shell: Shell) -> None:
     )
 
 
-def test_a_secret_never_shows_what_it_holds(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_secret_content_is_never_shown(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
     path = shell.file(HIDDEN, "key")
     stdin(monkeypatch, HIDDEN.encode())
-    seen = ""
+    output = ""
     for line in (
         f"secret create key {path}",
         f"secret create key {path}",
@@ -193,17 +194,17 @@ def test_a_secret_never_shows_what_it_holds(shell: Shell, monkeypatch: pytest.Mo
         "secret rm key",
     ):
         shell.skep(line)
-        seen += shell.out + shell.err
-    assert "unknown field .Spec.Data; .Spec has Name, Labels" in seen
-    assert seen.count("key\n") >= 3
-    forms = (HIDDEN, base64.b64encode(HIDDEN.encode()).decode())
-    assert not [form for form in forms if form in seen]
+        output += shell.out + shell.err
+    assert "unknown field .Spec.Data; .Spec has Name, Labels" in output
+    assert output.count("key\n") >= 3
+    encodings = (HIDDEN, base64.b64encode(HIDDEN.encode()).decode())
+    assert not [encoded for encoded in encodings if encoded in output]
 
 
 # -------------------------------------------------------------------------------- registries
 
 
-def test_a_login_from_birth_to_death(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_registry_credentials_lifecycle(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
     stdin(monkeypatch, f"{HIDDEN}\n".encode())
     assert shell.skep("registry login -u me --password-stdin https://index.docker.io/v1/") == 0
     assert shell.out == "docker.io\n"
@@ -213,8 +214,8 @@ def test_a_login_from_birth_to_death(shell: Shell, monkeypatch: pytest.MonkeyPat
     assert shell.skep("registry login -u you -p pw reg.example.com:5000") == 0
     assert "skep: warning: using --password is insecure" in shell.err
     assert shell.skep("registry ls") == 0
-    head, first, second = shell.out.splitlines()
-    assert columns(head) == ["REGISTRY", "USERNAME", "UPDATED"]
+    header, first, second = shell.out.splitlines()
+    assert columns(header) == ["REGISTRY", "USERNAME", "UPDATED"]
     assert columns(first)[:2] == ["docker.io", "me"]
     assert columns(second)[:2] == ["reg.example.com:5000", "you"]
     assert shell.skep("registry ls -q") == 0
@@ -226,23 +227,21 @@ def test_a_login_from_birth_to_death(shell: Shell, monkeypatch: pytest.MonkeyPat
     assert "registry 'docker.io' not found" in shell.err
 
 
-def test_a_password_is_asked_for_without_being_shown(
-    shell: Shell, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_password_is_prompted_without_echo(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
     class Terminal(io.StringIO):
         def isatty(self) -> bool:
             return True
 
-    asked: list[str] = []
+    prompts: list[str] = []
 
-    def ask(prompt: str, stream: object) -> str:
-        asked.append(prompt)
+    def fake_getpass(prompt: str, stream: object) -> str:
+        prompts.append(prompt)
         return HIDDEN
 
     monkeypatch.setattr(sys, "stdin", Terminal("me\n"))
-    monkeypatch.setattr(getpass, "getpass", ask)
+    monkeypatch.setattr(getpass, "getpass", fake_getpass)
     assert shell.skep("registry login") == 0, shell.err
-    assert asked == ["Password: "]
+    assert prompts == ["Password: "]
     assert shell.err.startswith("Username: ")
     [row] = shell.cluster.all(Registry)
     assert (row.username, row.password) == ("me", HIDDEN)
@@ -262,7 +261,7 @@ def test_a_password_is_asked_for_without_being_shown(
         ("login --pasword-stdin", "did you mean --password-stdin"),
     ],
 )
-def test_what_a_login_needs(
+def test_registry_login_validates_its_arguments(
     shell: Shell, monkeypatch: pytest.MonkeyPatch, line: str, says: str
 ) -> None:
     stdin(monkeypatch, b"\n")
@@ -285,7 +284,7 @@ def add_volume(shell: Shell, name: str, *places: tuple[str, int, str]) -> None:
     shell.cluster.put(row)
 
 
-def test_volumes_and_where_they_are(shell: Shell) -> None:
+def test_volume_ls_inspect_and_rm(shell: Shell) -> None:
     add_volume(shell, "data", ("db", 1, "w1-id"), ("db", 2, "w2-id"))
     add_volume(shell, "old")
     add_volume(shell, "cache", ("agent", 2, "w1-id"))
@@ -299,12 +298,12 @@ def test_volumes_and_where_they_are(shell: Shell) -> None:
     agent = TaskSpec(run=RunSpec(command=("keep",)))
     use(shell, ServiceSpec(name="agent", task=agent, mode=ServiceMode.GLOBAL))
     assert shell.skep("volume ls") == 0
-    head, cache, data, old = shell.out.splitlines()
+    header, cache, data, old = shell.out.splitlines()
     assert columns(cache) == ["cache", "local", "w1 (agent.w1)", "0"]
-    assert columns(head) == ["NAME", "DRIVER", "NODES", "SERVICES"]
+    assert columns(header) == ["NAME", "DRIVER", "NODES", "SERVICES"]
     assert columns(data) == ["data", "local", "w1 (db.1), w2 (db.2)", "1"]
     assert old.split() == ["old", "local", "0"]
-    for line, found in (
+    for line, expected in (
         ("-f name=d", "data\n"),
         ("-f node=w2", "data\n"),
         ("-f node=w3", ""),
@@ -312,12 +311,12 @@ def test_volumes_and_where_they_are(shell: Shell) -> None:
         ("-f dangling=false", "data\n"),
     ):
         assert shell.skep(f"volume ls -q {line}") == 0
-        assert shell.out == found, line
+        assert shell.out == expected, line
     assert shell.skep("volume ls -f dangling=so") == 2
     assert shell.skep("volume inspect data") == 0
-    [whole] = json.loads(shell.out)
-    assert whole["services"] == ["db"]
-    assert whole["volume"]["places"][0]["node_id"] == "w1-id"
+    [inspected] = json.loads(shell.out)
+    assert inspected["services"] == ["db"]
+    assert inspected["volume"]["places"][0]["node_id"] == "w1-id"
     assert shell.skep("volume rm data") == 5
     assert "volume 'data' is used by service db" in shell.err
     assert shell.skep("volume rm old") == 0
@@ -331,7 +330,7 @@ def test_a_volume_is_not_listed_under_the_former_name_of_its_service(shell: Shel
     assert columns(shell.out.splitlines()[1])[2] == "w2 (old.2), w1 (db.1)"
 
 
-def test_a_forced_node_removal_names_the_volumes_that_are_lost(shell: Shell) -> None:
+def test_forced_node_removal_lists_the_lost_volumes(shell: Shell) -> None:
     for name, node in (("data", "w1"), ("other", "w2")):
         lost = (LostVolume(service_name="db", slot=1, node_name=node),)
         shell.cluster.put(Volume(id=VolumeId(name), name=name, lost=lost))
@@ -341,7 +340,7 @@ def test_a_forced_node_removal_names_the_volumes_that_are_lost(shell: Shell) -> 
     assert "other" not in shell.err
 
 
-def test_removing_a_volume_deletes_its_files_and_says_where(shell: Shell) -> None:
+def test_volume_rm_deletes_files_and_reports_the_nodes(shell: Shell) -> None:
     add_volume(shell, "data", ("db", 1, "w1-id"), ("db", 2, "w2-id"))
     shell.cluster.kill_node("w2")
     assert shell.skep("volume rm data") == 2
@@ -352,27 +351,27 @@ def test_removing_a_volume_deletes_its_files_and_says_where(shell: Shell) -> Non
     assert "data: node w2 is down; it will delete its files when it reconnects\n" in shell.err
 
 
-def test_a_stack_is_removed_with_its_own_volumes_if_asked(shell: Shell) -> None:
+def test_stack_rm_volumes_removes_only_the_volumes_of_the_stack(shell: Shell) -> None:
     run = {"command": "keep", "volumes": ["data:/data", "old:/old"]}
     text = {"services": {"db": run}, "volumes": {"data": {}, "old": {"name": "old"}}}
     path = shell.file(json.dumps(text))
     for flags in ("", "--volumes --force"):
         assert shell.skep(f"stack deploy -d -c {path} shop") == 0, shell.err
         assert shell.skep(f"stack rm {flags} shop") == 0, shell.err
-        left = [row["name"] for row in shell.rows("volume ls")]
-        assert left == (["old"] if flags else ["old", "shop_data"])
+        remaining = [row["name"] for row in shell.rows("volume ls")]
+        assert remaining == (["old"] if flags else ["old", "shop_data"])
     assert shell.skep("stack rm --volumes --detach shop") == 2
 
 
-def test_a_deploy_warns_of_a_volume_with_the_data_of_another_stack(shell: Shell) -> None:
+def test_deploy_warns_about_a_volume_used_by_another_stack(shell: Shell) -> None:
     add_volume(shell, "pgdata")
     services = "services: {db: {command: keep, volumes: ['data:/data']}}"
-    own = shell.file(f"{services}\nvolumes: {{data: {{name: pgdata}}}}")
+    managed = shell.file(f"{services}\nvolumes: {{data: {{name: pgdata}}}}")
     external = shell.file(f"{services}\nvolumes: {{data: {{name: pgdata, external: true}}}}", "e")
-    assert shell.skep(f"stack deploy -d -c {own} old") == 0
-    assert shell.skep(f"stack deploy -d -c {own} old") == 0
+    assert shell.skep(f"stack deploy -d -c {managed} old") == 0
+    assert shell.skep(f"stack deploy -d -c {managed} old") == 0
     assert "pgdata" not in shell.err
-    assert shell.skep(f"stack deploy -d -c {own} new") == 0
+    assert shell.skep(f"stack deploy -d -c {managed} new") == 0
     warning = (
         "2:11: volume pgdata is also used by old_db; use a different name, or declare the volume"
     )
@@ -385,7 +384,7 @@ def test_a_deploy_warns_of_a_volume_with_the_data_of_another_stack(shell: Shell)
 
 
 def stack_of(conf: bytes, key: bytes = b"k") -> ParsedStack:
-    """As a stack file with these contents is read."""
+    """Return a parsed stack with this config and secret content."""
     spec = StackSpec(
         name="shop", services=(using("shop_web", ("shop_conf", "extra"), ("shop_key",)),)
     )
@@ -402,7 +401,7 @@ def deploy(shell: Shell, monkeypatch: pytest.MonkeyPatch, stack: ParsedStack) ->
     return shell.skep("stack deploy -c shop.yml")
 
 
-def test_a_stacks_files_are_written_first_and_named_in_its_services(
+def test_deploy_creates_configs_and_secrets_before_the_services_that_use_them(
     shell: Shell, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert deploy(shell, monkeypatch, stack_of(b"1")) == 2
@@ -412,7 +411,7 @@ def test_a_stacks_files_are_written_first_and_named_in_its_services(
     ) in shell.err
     shell.skep(f"config create extra {shell.file('x')}")
     assert deploy(shell, monkeypatch, stack_of(b"1")) == 0, shell.err
-    # The first deploy, which was refused, had written them.
+    # The first deploy had already created them before it was rejected.
     assert shell.err.startswith("created shop_web\n")
     assert deploy(shell, monkeypatch, stack_of(b"1")) == 0
     assert shell.err.startswith("unchanged shop_web\n")
@@ -420,13 +419,15 @@ def test_a_stacks_files_are_written_first_and_named_in_its_services(
     assert shell.err.startswith("created config shop_conf-2\nupdated shop_web\n")
     [service] = shell.cluster.all(Service)
     run = service.spec.task.run
-    assert [(each.name, each.target) for each in run.configs] == [
+    assert [(reference.name, reference.target) for reference in run.configs] == [
         ("shop_conf-2", "shop_conf"),
         ("extra", ""),
     ]
-    assert [(each.name, each.target) for each in run.secrets] == [("shop_key", "shop_key")]
+    assert [(reference.name, reference.target) for reference in run.secrets] == [
+        ("shop_key", "shop_key")
+    ]
     names: dict[str, str] = {row.id: row.name for row in shell.cluster.all(Config)}
-    assert [names[each.id] for each in run.configs] == ["shop_conf-2", "extra"]
+    assert [names[reference.id] for reference in run.configs] == ["shop_conf-2", "extra"]
     assert [row["name"] for row in shell.rows("config ls -f stack=shop")] == [
         "shop_conf",
         "shop_conf-2",
@@ -436,7 +437,7 @@ def test_a_stacks_files_are_written_first_and_named_in_its_services(
     assert shell.rows("secret ls") == []
 
 
-def test_a_managers_word_on_a_file_has_the_place_in_the_stack_file() -> None:
+def test_manager_error_about_a_secret_gets_a_file_location() -> None:
     message = "spec.services[0].task.run.secrets[0].name: secret 'x' not found; create it"
     output = with_file_location(message, stack_of(b"1"))
     assert output == "shop.yml:2:3: service 'shop_web': secret 'x' not found; create it"
@@ -445,37 +446,37 @@ def test_a_managers_word_on_a_file_has_the_place_in_the_stack_file() -> None:
 # -------------------------------------------------------------------------- events, completion
 
 
-def test_volumes_are_created_and_shared_ones_removed_after_a_question(shell: Shell) -> None:
+def test_shared_volume_is_created_and_removal_needs_confirmation(shell: Shell) -> None:
     assert shell.skep("volume create -d shared -o a=b media") == 2
     assert "the 'shared' driver does not accept options" in shell.err
     assert shell.skep("volume create -d shared --label team=a media") == 0
     assert shell.out == "media\n"
     assert shell.skep("volume rm media") == 2
-    question = "Delete all data in volume media (shared by all nodes)?"
-    assert f"{question} Cannot prompt without a terminal; use --force" in shell.err
+    prompt = "Delete all data in volume media (shared by all nodes)?"
+    assert f"{prompt} Cannot prompt without a terminal; use --force" in shell.err
     assert shell.skep("volume backup media " + shell.file("x")) == 5
     assert "already exists; choose another file or use --overwrite" in shell.err
 
 
-def test_events_tell_of_configs_and_secrets() -> None:
+def test_config_and_secret_events() -> None:
     spec = ConfigSpec(name="conf")
     config = Config(id=ConfigId("c1"), name="conf", spec=spec, stack="shop", version=1)
     secret = SecretView(id="s1", name="key", version=2, updated_at_ns=10**9)
-    relabelled = replace(config, spec=replace(spec, labels=pairs({"a": "b"})), version=3)
-    sight = ClusterSnapshot()
+    relabeled = replace(config, spec=replace(spec, labels=pairs({"a": "b"})), version=3)
+    snapshot = ClusterSnapshot()
     changes = [
-        sight.apply(WatchEvent(version=1, action=WatchAction.CREATE, config=config)),
-        sight.apply(WatchEvent(version=2, action=WatchAction.CREATE, secret=secret)),
-        sight.apply(WatchEvent(version=3, action=WatchAction.UPDATE, config=relabelled)),
-        sight.apply(WatchEvent(version=4, action=WatchAction.REMOVE, secret=secret)),
+        snapshot.apply(WatchEvent(version=1, action=WatchAction.CREATE, config=config)),
+        snapshot.apply(WatchEvent(version=2, action=WatchAction.CREATE, secret=secret)),
+        snapshot.apply(WatchEvent(version=3, action=WatchAction.UPDATE, config=relabeled)),
+        snapshot.apply(WatchEvent(version=4, action=WatchAction.REMOVE, secret=secret)),
     ]
-    assert [f"{each.subject}: {each.what}" for each in changes if each] == [
+    assert [f"{change.subject}: {change.what}" for change in changes if change] == [
         "config conf: created",
         "secret key: created",
         "config conf: labels changed",
         "secret key: removed",
     ]
-    assert [each.stack for each in changes if each] == ["shop", None, "shop", None]
+    assert [change.stack for change in changes if change] == ["shop", None, "shop", None]
 
 
 def test_names_are_completed(shell: Shell) -> None:
@@ -493,7 +494,7 @@ def test_names_are_completed(shell: Shell) -> None:
         assert shell.out == f"{name}\n"
 
 
-def test_what_managers_say_of_a_stack_s_files_names_the_line_of_the_stack_file(
+def test_manager_errors_about_configs_and_secrets_name_the_stack_file_line(
     shell: Shell,
 ) -> None:
     text = (
@@ -523,7 +524,7 @@ def test_what_managers_say_of_a_stack_s_files_names_the_line_of_the_stack_file(
     ],
     ids=["missing", "binary", "large"],
 )
-def test_a_bad_file_of_variables_is_told_by_the_line_that_names_it(
+def test_env_file_error_names_the_referencing_line(
     shell: Shell, data: bytes | None, says: str
 ) -> None:
     if data is not None:

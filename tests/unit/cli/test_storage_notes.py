@@ -1,4 +1,4 @@
-"""The lines in which a deploy says what happens to data."""
+"""Tests for the notes and warnings about data placement that a deploy prints."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ def test_copies_that_already_exist_get_a_warning() -> None:
         named("a", bind("/var/run/docker.sock"), replicas=2),
     ],
 )
-def test_storage_without_surprises_gets_no_line(spec: ServiceSpec) -> None:
+def test_unproblematic_storage_gets_no_note(spec: ServiceSpec) -> None:
     assert notes(spec) == ""
 
 
@@ -83,8 +83,8 @@ def test_a_constraint_that_excludes_the_data_gets_a_warning() -> None:
 
 def test_a_reader_of_data_on_two_nodes_gets_a_warning() -> None:
     specs = [named(name, bind(f"/srv/{name}")) for name in "ab"]
-    places = (placed_at("/srv/a", ("a", 1, "n1")), placed_at("/srv/b", ("b", 1, "n2")))
-    lines = notes(*specs, named("backup", bind("/srv", is_read_only=True)), volumes=places)
+    volumes = (placed_at("/srv/a", ("a", 1, "n1")), placed_at("/srv/b", ("b", 1, "n2")))
+    lines = notes(*specs, named("backup", bind("/srv", is_read_only=True)), volumes=volumes)
     assert "data on several nodes" in lines
     assert "run on one node" not in lines
 
@@ -107,7 +107,7 @@ def test_a_stop_first_replica_that_fails_over_at_once_gets_a_note() -> None:
     assert notes(named("a", volume("data"), update=stop_first)) == ""
 
 
-def test_anonymous_volumes_are_retained_or_scratch() -> None:
+def test_anonymous_volumes_are_retained_or_scratch_space() -> None:
     single = service(volume())
     lines = anonymous_volume_notes([single, replace(single, replicas=2)], ())
     assert ["are retained" in line for line in lines] == [True, False]

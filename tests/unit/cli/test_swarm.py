@@ -1,7 +1,7 @@
-"""`skep import swarm`, from an engine that answers as Docker 20.10.24 did.
+"""Tests for `skep import swarm`, against a fake engine that responds like Docker 20.10.24.
 
-`swarm.json` has these answers, without what the command doesn't read. The Swarm ran a stack of
-three services, and three services without one, on two nodes.
+`swarm.json` holds the recorded responses, without the fields that the command does not read. The
+Swarm had two nodes, and ran a stack of three services plus three standalone services.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ SHOP = """\
 
 
 class Swarm:
-    """The engine of a manager. `secrets` are files by container and path."""
+    """A Swarm manager's engine. `secrets` holds file contents by container and path."""
 
     def __init__(self, host: str) -> None:
         self.host = host
@@ -50,17 +50,17 @@ class Swarm:
         self.asked: list[str] = []
 
     def service(self, name: str) -> Any:
-        """The spec of a service."""
+        """Return the spec of a service."""
         return next(r["Spec"] for r in self.rows["services"] if r["Spec"]["Name"] == name)
 
     def answer(self, method: str, path: str, body: Any) -> tuple[int, bytes]:
-        """The answer to a call."""
+        """Return the status and body of the response to a request."""
         self.asked.append(f"{method} {path}")
         kind, _, ref = urlsplit(path).path.removeprefix("/v1.41").strip("/").partition("/")
         if method == "GET" and not ref:
             return 200, json.dumps(self.rows[kind]).encode()
         if kind == "networks":
-            # The Swarm's own object for the network "host", which lists don't have.
+            # The Swarm-scoped object for the "host" network, which lists omit.
             labels = {"com.docker.swarm.predefined": "true"}
             return 200, json.dumps({"Id": ref, "Name": "host", "Labels": labels}).encode()
         ref, _, verb = ref.partition("/")
@@ -81,7 +81,7 @@ def _frame(stream: int, data: bytes) -> bytes:
 
 @pytest.fixture
 def swarm(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Swarm]:
-    made = Swarm(f"unix://{tmp_path}/d.sock")
+    fake_swarm = Swarm(f"unix://{tmp_path}/d.sock")
 
     class Handler(BaseHTTPRequestHandler):
         protocol_version = "HTTP/1.1"
@@ -89,10 +89,10 @@ def swarm(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Swarm]:
         def do_GET(self) -> None:
             size = int(self.headers.get("Content-Length", 0))
             body = json.loads(self.rfile.read(size) or "null")
-            status, data = made.answer(self.command, self.path, body)
+            status, data = fake_swarm.answer(self.command, self.path, body)
             self.send_response(status)
             if "/start" in self.path:
-                # Docker's streams end with the connection.
+                # Docker ends a stream by closing the connection.
                 self.send_header("Connection", "Upgrade")
                 self.send_header("Upgrade", "tcp")
                 self.close_connection = True
@@ -105,20 +105,18 @@ def swarm(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Swarm]:
         do_POST = do_GET  # noqa: N815
 
         def log_message(self, *_: object) -> None:
-            """Keep quiet."""
+            """Suppress request logging."""
 
-    monkeypatch.setenv("DOCKER_HOST", made.host)
+    monkeypatch.setenv("DOCKER_HOST", fake_swarm.host)
     with ThreadingUnixStreamServer(f"{tmp_path}/d.sock", Handler) as server:
         thread = threading.Thread(target=server.serve_forever, args=(0.01,))
         thread.start()
-        yield made
+        yield fake_swarm
         server.shutdown()
         thread.join()
 
 
-def test_the_first_look_changes_nothing_and_says_what_will_differ(
-    shell: Shell, swarm: Swarm
-) -> None:
+def test_dry_run_writes_nothing_and_reports_the_differences(shell: Shell, swarm: Swarm) -> None:
     before = set(shell.folder.iterdir())
     assert shell.skep("import swarm") == 0, shell.err
     assert (
@@ -151,7 +149,7 @@ registries that may need credentials, which Docker does not expose:
     assert {line.split()[0] for line in swarm.asked} == {"GET"}
 
 
-def test_a_stack_file_reads_as_the_swarms_services(shell: Shell, swarm: Swarm) -> None:
+def test_generated_stack_file_matches_the_swarm_services(shell: Shell, swarm: Swarm) -> None:
     out = shell.folder / "out"
     assert shell.skep("import swarm", str(out)) == 0, shell.err
     text = (out / "shop.yaml").read_text()
@@ -159,19 +157,19 @@ def test_a_stack_file_reads_as_the_swarms_services(shell: Shell, swarm: Swarm) -
     (out / "secrets/shop_key").write_text("x")
     assert shell.skep(f"stack config -q -c {out}/shop.yaml") == 0, shell.err
     assert shell.skep(f"stack config --format json -c {out}/shop.yaml") == 0
-    found = json.loads(shell.out)
-    web = found["services"]["web"]
+    config = json.loads(shell.out)
+    web = config["services"]["web"]
     assert web["image"] == swarm.service("shop_web")["TaskTemplate"]["ContainerSpec"]["Image"]
     assert web["environment"] == {"GREETING": "hello $$5"}
     assert web["networks"] == {"default": None, "front": {"aliases": ["www"]}}
     assert web["deploy"]["labels"] == {"traefik.enable": "true"}
     assert "platform" not in web
-    assert found["services"]["db"]["deploy"]["placement"]["constraints"] == [
+    assert config["services"]["db"]["deploy"]["placement"]["constraints"] == [
         "node.role == manager",
         "node.hostname == srv2",
     ]
-    # Addresses that nobody asked for are Skep's to choose.
-    assert found["networks"] == {"front": {"external": True}}
+    # Skep allocates any subnet that was not configured explicitly.
+    assert config["networks"] == {"front": {"external": True}}
     assert (out / "configs/shop_site").read_text() == "listen 80;\n"
     assert shell.skep(f"stack config --format json -c {out}/hostnet.yaml") == 0
     host = json.loads(shell.out)["services"]["hostnet"]
@@ -179,7 +177,7 @@ def test_a_stack_file_reads_as_the_swarms_services(shell: Shell, swarm: Swarm) -
     assert host["deploy"]["placement"]["constraints"] == ["node.hostname == srv1"]
 
 
-def test_settings_that_docker_words_in_its_own_way(shell: Shell, swarm: Swarm) -> None:
+def test_docker_specific_settings_are_translated(shell: Shell, swarm: Swarm) -> None:
     options = {"max-size": "1m", "max-file": "3", "tag": "web"}
     swarm.service("shop_web")["TaskTemplate"]["LogDriver"] = {
         "Name": "json-file",
@@ -193,14 +191,14 @@ def test_settings_that_docker_words_in_its_own_way(shell: Shell, swarm: Swarm) -
     assert "must be fixed before" not in shell.out
     (out / "secrets/shop_key").write_text("x")
     assert shell.skep(f"stack config --format json -c {out}/shop.yaml") == 0, shell.err
-    found = json.loads(shell.out)
+    config = json.loads(shell.out)
     logging = {"options": {"max-size": "1M", "max-file": 3}}
-    assert found["services"]["web"]["logging"] == logging
-    assert found["volumes"] == {"data": {"driver_opts": {"size": "1"}}}
+    assert config["services"]["web"]["logging"] == logging
+    assert config["volumes"] == {"data": {"driver_opts": {"size": "1"}}}
     assert "--encrypted front" in (out / "prepare.sh").read_text()
 
 
-def test_what_stacks_share_is_created_by_a_script(shell: Shell, swarm: Swarm) -> None:
+def test_shared_resources_are_created_by_the_prepare_script(shell: Shell, swarm: Swarm) -> None:
     out = shell.folder / "out"
     assert shell.skep("import swarm", str(out)) == 0
     commands = (out / "prepare.sh").read_text().split("\n\n")[1].splitlines()
@@ -219,13 +217,13 @@ def test_what_stacks_share_is_created_by_a_script(shell: Shell, swarm: Swarm) ->
     ]
 
 
-def test_the_script_lists_at_its_end_what_has_failed(shell: Shell, swarm: Swarm) -> None:
-    out, program = shell.folder / "out", shell.folder / "bin/skep"
+def test_prepare_script_lists_its_failures_at_the_end(shell: Shell, swarm: Swarm) -> None:
+    out, fake_skep = shell.folder / "out", shell.folder / "bin/skep"
     assert shell.skep("import swarm", str(out)) == 0
-    program.parent.mkdir()
-    program.write_text('#!/bin/sh\ncase "$1 $2" in *inspect|"network create") exit 1; esac\n')
-    program.chmod(0o755)
-    path = f"{program.parent}:{os.environ['PATH']}"
+    fake_skep.parent.mkdir()
+    fake_skep.write_text('#!/bin/sh\ncase "$1 $2" in *inspect|"network create") exit 1; esac\n')
+    fake_skep.chmod(0o755)
+    path = f"{fake_skep.parent}:{os.environ['PATH']}"
 
     def run() -> subprocess.CompletedProcess[str]:
         command = ("sh", str(out / "prepare.sh"))
@@ -233,33 +231,31 @@ def test_the_script_lists_at_its_end_what_has_failed(shell: Shell, swarm: Swarm)
             command, env={"PATH": path}, capture_output=True, text=True, check=False
         )
 
-    done = run()
-    assert done.returncode == 1
-    assert done.stderr.endswith("run this script again:\n  network front\n")
-    program.write_text("#!/bin/sh\n")
-    done = run()
-    assert (done.returncode, done.stdout, done.stderr) == (0, "", "")
+    result = run()
+    assert result.returncode == 1
+    assert result.stderr.endswith("run this script again:\n  network front\n")
+    fake_skep.write_text("#!/bin/sh\n")
+    result = run()
+    assert (result.returncode, result.stdout, result.stderr) == (0, "", "")
 
 
-def test_a_service_that_names_no_network_is_on_its_stacks_own(shell: Shell, swarm: Swarm) -> None:
-    """As by `docker service create -p 80:80 nginx`."""
+def test_service_without_networks_uses_the_default_network(shell: Shell, swarm: Swarm) -> None:
+    """Such a service is created by `docker service create -p 80:80 nginx`."""
     out = shell.folder / "out"
     assert shell.skep("import swarm", str(out)) == 0, shell.err
     assert "networks" not in (out / "once.yaml").read_text()
     assert shell.skep(f"stack deploy -d -c {out}/once.yaml") == 0, shell.err
 
 
-def test_what_nothing_creates_is_named_before_a_stack_is_deployed(
-    shell: Shell, swarm: Swarm
-) -> None:
+def test_missing_configs_and_secrets_are_reported_before_deploy(shell: Shell, swarm: Swarm) -> None:
     for kind in ("configs", "secrets"):
         swarm.rows[kind] = [row for row in swarm.rows[kind] if "shared" not in row["Spec"]["Name"]]
     assert shell.skep("import swarm") == 0, shell.err
-    refused = shell.out.partition("must be fixed before 'skep stack deploy' accepts the files:\n")[
+    blockers = shell.out.partition("must be fixed before 'skep stack deploy' accepts the files:\n")[
         2
     ]
-    assert "cache.yaml: nothing creates the config shared.conf; create it manually" in refused
-    assert "shop.yaml: nothing creates the secret shared-key; create it manually" in refused
+    assert "cache.yaml: nothing creates the config shared.conf; create it manually" in blockers
+    assert "shop.yaml: nothing creates the secret shared-key; create it manually" in blockers
 
 
 def test_secrets_are_copied_only_on_request_and_never_shown(shell: Shell, swarm: Swarm) -> None:
@@ -269,7 +265,7 @@ def test_secrets_are_copied_only_on_request_and_never_shown(shell: Shell, swarm:
     assert shell.skep("import swarm", str(out)) == 0
     assert f"docker exec 000000000000 cat /run/secrets/key >{out}/secrets/shop_key" in shell.out
     assert not any("POST" in line for line in swarm.asked)
-    # The first container has no program to show it.
+    # The first container has no `cat` to print the secret with.
     assert shell.skep("import swarm --secrets", str(out)) == 0
     assert "s3cr" not in shell.out + shell.err
     key = out / "secrets/shop_key"
@@ -279,9 +275,11 @@ def test_secrets_are_copied_only_on_request_and_never_shown(shell: Shell, swarm:
         0o700,
         0o700,
     ]
-    # The engine of another node can't be asked.
-    shown = f"ssh srv2 docker exec 333333333333 cat /run/secrets/db.key >{out}/secrets/shared-key"
-    assert shown in shell.out
+    # The engine on another node cannot be queried.
+    manual_command = (
+        f"ssh srv2 docker exec 333333333333 cat /run/secrets/db.key >{out}/secrets/shared-key"
+    )
+    assert manual_command in shell.out
     assert not (out / "secrets/shared-key").exists()
 
 
@@ -289,7 +287,7 @@ def test_a_repeated_import_keeps_files(shell: Shell, swarm: Swarm) -> None:
     out = shell.folder / "out"
     assert shell.skep("import swarm", str(out)) == 0
     before = {path: path.read_text() for path in out.glob("*.*")}
-    # It was stopped, because Skep runs it now.
+    # The service was stopped because it now runs on Skep.
     swarm.service("shop_web")["Mode"]["Replicated"]["Replicas"] = 0
     assert shell.skep("import swarm", str(out)) == 0
     assert (
@@ -332,10 +330,10 @@ def test_everything_unsupported_is_listed_at_once(shell: Shell, swarm: Swarm) ->
     assert "#   shop_web: TaskTemplate.ContainerSpec.Mounts[0]" in text
 
 
-def test_names_that_are_taken_or_would_be_paths(shell: Shell, swarm: Swarm) -> None:
+def test_conflicting_and_path_like_names(shell: Shell, swarm: Swarm) -> None:
     swarm.service("cache")["Name"] = "shop"
     swarm.service("hostnet")["Labels"] = {"com.docker.stack.namespace": "../../x"}
-    # Clients may give a stack's label to a service of any name.
+    # Clients can put a stack label on a service with any name.
     swarm.service("once")["Labels"] = {"com.docker.stack.namespace": "shop"}
     swarm.rows["configs"][1]["Spec"]["Name"] = "../y"
     swarm.service("shop")["TaskTemplate"]["ContainerSpec"]["Configs"][0]["ConfigName"] = "../y"
@@ -367,7 +365,7 @@ def _skep(swarm: Swarm) -> None:
         (_skep, "is a Skep cluster; use --host to specify a Swarm manager"),
     ],
 )
-def test_other_engines_are_refused(
+def test_engines_other_than_a_swarm_manager_are_rejected(
     shell: Shell, swarm: Swarm, change: Callable[[Swarm], None], problem: str
 ) -> None:
     change(swarm)
@@ -375,7 +373,7 @@ def test_other_engines_are_refused(
     assert problem in shell.err
 
 
-def test_engines_that_cant_be_reached(shell: Shell) -> None:
+def test_invalid_or_unreachable_host(shell: Shell) -> None:
     for host in ("npipe:////x", "tcp://host:port", "unix://", "host"):
         assert shell.skep("import swarm --host", host) == 2
         assert "must be unix:///SOCKET, tcp://HOST:PORT or ssh://USER@HOST" in shell.err

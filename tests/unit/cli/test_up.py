@@ -1,4 +1,4 @@
-"""Where `skep up` finds addresses for a cluster, and what it says of published ports."""
+"""Tests for how `skep up` allocates a cluster's addresses and reports published ports."""
 
 from __future__ import annotations
 
@@ -28,40 +28,38 @@ HOSTS = ["127.32.0.4", "127.32.0.5"]
         (Port(target=80), []),
     ],
 )
-def test_where_a_published_port_takes_connections(
-    port: Port, places: list[tuple[str, int]]
-) -> None:
+def test_published_addresses(port: Port, places: list[tuple[str, int]]) -> None:
     assert published_addresses(port, HOSTS) == places
 
 
-def test_nothing_accepts_connections_by_a_protocol_that_is_missing(
+def test_unsupported_address_family_accepts_no_connections(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    def missing(*_: object) -> None:
+    def raise_unsupported(*_: object) -> None:
         raise OSError(errno.EAFNOSUPPORT, "Address family not supported by protocol")
 
-    monkeypatch.setattr(socket, "socket", missing)
+    monkeypatch.setattr(socket, "socket", raise_unsupported)
     assert not accepts_connections("::1", 80)
 
 
-# None of those that local clusters choose from.
+# Outside the range that local clusters allocate from.
 BLOCK = 210
 
 
 @pytest.mark.parametrize("port", msgspec.structs.astuple(Ports()))
-def test_a_block_is_taken_until_a_clusters_last_port_is_closed(port: int) -> None:
+def test_address_block_is_in_use_while_any_cluster_port_is_open(port: int) -> None:
     assert not is_listening(BLOCK, Ports())
     with socket.create_server((f"127.{BLOCK}.0.{NODE_LIMIT}", port)):
         assert is_listening(BLOCK, Ports())
 
 
-def test_metrics_are_shown_as_they_are_served() -> None:
-    """Beyond loopback addresses, that is by TLS alone."""
-    for plane, begin in (
+def test_metrics_urls_use_the_scheme_that_is_served() -> None:
+    """On addresses other than loopback, metrics are served only over TLS."""
+    for plane, prefix in (
         (core.Plane.RELAY, "http://127.64.0.1:"),
         (core.Plane.KERNEL, "https://172.30.64.1:"),
     ):
-        wanted = core.ClusterOptions(1, 0, plane=plane)
-        plan = core.plan_cluster("demo", wanted, 64, RandomIds(random.Random("x")))
+        options = core.ClusterOptions(1, 0, plane=plane)
+        plan = core.plan_cluster("demo", options, 64, RandomIds(random.Random("x")))
         (line, *_) = metrics_lines(plan)
-        assert line.split()[-1].startswith(begin)
+        assert line.split()[-1].startswith(prefix)

@@ -1,4 +1,4 @@
-"""Changing what runs, and how such a command ends: what is said, and the exit code."""
+"""Tests for the output and exit codes of commands that update a service."""
 
 from __future__ import annotations
 
@@ -70,30 +70,30 @@ def release(shell: Shell) -> Release:
     return Release(shell)
 
 
-def test_a_service_that_no_node_runs_is_warned_of(shell: Shell) -> None:
-    """Such as a global one whose constraint is misspelt: without nodes, nothing is left to do."""
-    why = "no suitable node (scheduling constraints not satisfied on 3 nodes)"
+def test_service_that_runs_on_no_node_produces_a_warning(shell: Shell) -> None:
+    """For example, a global service with a misspelled constraint converges with no tasks."""
+    reason = "no suitable node (scheduling constraints not satisfied on 3 nodes)"
     typo = "--constraint node.role==wroker"
     assert shell.skep(f"service create --name agent --mode global {typo} -- serve") == 0
     assert shell.err.splitlines()[-2:] == [
         "verify: service agent converged",
-        f"skep: warning: agent is not running on any node: {why}",
+        f"skep: warning: agent is not running on any node: {reason}",
     ]
 
 
-def test_a_node_without_room_for_a_service_is_noted() -> None:
-    why = "no suitable node (insufficient resources on 1 node)"
-    found = Problem(cause=Cause(code=ProblemCode.NO_NODE), nodes=("w2",), text=why)
+def test_node_without_capacity_produces_a_note() -> None:
+    reason = "no suitable node (insufficient resources on 1 node)"
+    problem = Problem(cause=Cause(code=ProblemCode.NO_NODE), nodes=("w2",), text=reason)
     view = ServiceView(
-        service=service(), running=2, desired=2, is_converged=True, problems=(found,)
+        service=service(), running=2, desired=2, is_converged=True, problems=(problem,)
     )
-    assert warnings([view]) == [f"skep: note: web is not yet applied on w2: {why}"]
+    assert warnings([view]) == [f"skep: note: web is not yet applied on w2: {reason}"]
 
 
-# ------------------------------------------------------------------------------ good ends
+# ------------------------------------------------------------------------------ success
 
 
-def test_an_update_is_shown_from_its_first_task_to_its_last_look(release: Release) -> None:
+def test_update_shows_progress_until_it_converges(release: Release) -> None:
     shell = release.shell
     agents = release.agents
     agents.script("web", Hold(), revision=2)
@@ -125,7 +125,7 @@ def test_an_update_is_shown_from_its_first_task_to_its_last_look(release: Releas
     ]
 
 
-def test_quiet_says_nothing_and_detached_waits_for_nothing(release: Release) -> None:
+def test_quiet_prints_no_progress_and_detach_does_not_wait(release: Release) -> None:
     assert release.shell.skep("service update web --image v2 -q") == 0
     assert (release.shell.out, release.shell.err) == ("web\n", "")
     assert release.shell.skep("service update web --image v3 -d") == 0
@@ -135,7 +135,7 @@ def test_quiet_says_nothing_and_detached_waits_for_nothing(release: Release) -> 
 
 
 @pytest.mark.parametrize("line", ["service update --rollback web", "service rollback web"])
-def test_a_rollback_by_hand_is_watched_and_is_success(release: Release, line: str) -> None:
+def test_manual_rollback_shows_progress_and_succeeds(release: Release, line: str) -> None:
     release.shell.skep("service update web --image v2 -d")
     release.wait_for(UpdateState.COMPLETED)
     release.agents.script("web", Hold(), revision=1)
@@ -154,14 +154,14 @@ def test_a_rollback_by_hand_is_watched_and_is_success(release: Release, line: st
     assert release.row.spec.task.run.image == "v1"
 
 
-def test_a_rollback_says_where_it_takes_replicas_away(release: Release) -> None:
+def test_rollback_reports_scaling_down(release: Release) -> None:
     shell = release.shell
     assert shell.skep("service scale web=5 -d") == 0
     assert shell.skep("service rollback web -d") == 0
     assert shell.err.endswith("scaled web down from 5 to 3 to match the earlier spec\n")
 
 
-def test_a_rollback_goes_to_the_revision_that_is_named(release: Release) -> None:
+def test_rollback_to_a_specific_revision(release: Release) -> None:
     shell = release.shell
     for image in ("v2", "v3"):
         shell.skep(f"service update web --image {image} -d")
@@ -176,7 +176,7 @@ def test_a_rollback_goes_to_the_revision_that_is_named(release: Release) -> None
     assert shell.skep("service rollback web --to x") == 2
 
 
-def test_an_update_of_nothing_resumes_one_that_is_paused(release: Release) -> None:
+def test_empty_update_resumes_a_paused_update(release: Release) -> None:
     release.agents.script("web", Exit(1), revision=2)
     assert release.shell.skep("service update web --image v2") == 7
     release.agents.reset()
@@ -185,10 +185,10 @@ def test_an_update_of_nothing_resumes_one_that_is_paused(release: Release) -> No
     assert release.row.revision == 2
 
 
-# ------------------------------------------------------------------------------- bad ends
+# ------------------------------------------------------------------------------- failure
 
 
-def test_what_was_rolled_back_ends_with_6_and_the_last_words_of_the_task(release: Release) -> None:
+def test_automatic_rollback_exits_with_6_and_shows_recent_logs(release: Release) -> None:
     shell = release.shell
     output = [*(f"line {n}" for n in range(20)), "\tno\x1b[2J"]
     release.agents.script("web", Hold(), revision=2, slot=2)
@@ -220,13 +220,13 @@ def test_what_was_rolled_back_ends_with_6_and_the_last_words_of_the_task(release
     ]
 
 
-def test_output_that_can_not_be_read_is_not_passed_over(release: Release) -> None:
+def test_unreadable_logs_are_reported(release: Release) -> None:
     task = release.cluster.task("web.1")
-    said = evidence(task, (), {str(task.node_id): "w1"}, task.status.message, "no answer")
-    assert said == [f"cannot read the recent logs of {task.name} on w1: no answer"]
+    lines = evidence(task, (), {str(task.node_id): "w1"}, task.status.message, "no answer")
+    assert lines == [f"cannot read the recent logs of {task.name} on w1: no answer"]
 
 
-def test_what_is_paused_ends_with_7_and_how_to_go_on(release: Release) -> None:
+def test_paused_update_exits_with_7_and_shows_next_steps(release: Release) -> None:
     release.agents.script("web", Exit(3, output=["boom"]), revision=2)
     assert release.shell.skep("service update web --image v2") == 7
     lines = release.shell.err.splitlines()
@@ -236,7 +236,7 @@ def test_what_is_paused_ends_with_7_and_how_to_go_on(release: Release) -> None:
         f"skep: error: web: update paused due to {reason}; 2 of 3 tasks running across both "
         "revisions"
     )
-    # The reason has been told already.
+    # The reason is not repeated.
     assert lines[1].startswith("recent logs of web.1 (task ")
     assert lines[2:6] == [
         "    boom",
@@ -250,7 +250,7 @@ def test_what_is_paused_ends_with_7_and_how_to_go_on(release: Release) -> None:
     )
 
 
-def test_what_takes_too_long_ends_with_3_and_the_task_that_is_late(release: Release) -> None:
+def test_timeout_exits_with_3_and_shows_the_slow_task(release: Release) -> None:
     release.agents.script("web", Hold(output=["waiting for the database"]), revision=2)
     assert release.shell.skep("service update web --image v2 --timeout 4s") == 3
     assert "skep: error: not converged after 4 s: web 2/3 (update in progress)" in release.shell.err
@@ -258,7 +258,7 @@ def test_what_takes_too_long_ends_with_3_and_the_task_that_is_late(release: Rele
     assert "  skep service why web    diagnose each slot\n" in release.shell.err
 
 
-def test_the_task_that_the_reason_names_is_the_one_that_is_shown(release: Release) -> None:
+def test_logs_are_shown_for_the_task_named_in_the_reason(release: Release) -> None:
     for slot, text in ((1, "the first"), (2, "the second")):
         crash = Exit(1, after_s=slot / 4, output=[text])
         release.agents.script("web", crash, revision=2, slot=slot)
@@ -270,7 +270,7 @@ def test_the_task_that_the_reason_names_is_the_one_that_is_shown(release: Releas
     assert "the second" not in release.shell.err
 
 
-def test_a_newer_spec_of_somebody_else_ends_with_5(release: Release) -> None:
+def test_superseded_update_exits_with_5(release: Release) -> None:
     spec = replace(release.row.spec, replicas=9)
     request = UpdateServiceRequest(request_id="other", ref="web", spec=spec)
     release.after(1.0, lambda: release.cluster.call("UpdateService", request, Service))
@@ -281,27 +281,27 @@ def test_a_newer_spec_of_somebody_else_ends_with_5(release: Release) -> None:
 
 @pytest.fixture
 def rare_looks(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Long waits without thousands of answers from the cluster."""
+    """Poll less often, so that long waits do not make thousands of calls."""
     monkeypatch.setattr(waits, "POLL_INTERVAL_S", 10.0)
     monkeypatch.setattr(stacks, "POLL_INTERVAL_S", 10.0)
 
 
 @pytest.mark.usefixtures("rare_looks")
-def test_the_wait_is_as_long_as_the_update_may_take(release: Release) -> None:
+def test_default_timeout_covers_the_whole_update(release: Release) -> None:
     release.cluster.freeze()
-    began = release.shell.cluster.now()
+    started = release.shell.cluster.now()
     assert release.shell.skep("service update web --image v2 --update-monitor 1s") == 3
-    # Three slots with 30 s to start, 10 s each to drain and to stop, 300 s for one that never
-    # starts, twice the monitor.
+    # Three slots with 30 s to start, 10 s to drain and 10 s to stop, plus 300 s for a task that
+    # never starts, plus twice the monitor period.
     assert "not converged after 452 s" in release.shell.err
-    assert release.shell.cluster.now() - began == pytest.approx(452, abs=1)
-    # Going back is slow as well, and is not a rollback of itself.
+    assert release.shell.cluster.now() - started == pytest.approx(452, abs=1)
+    # The rollback times out too, and is not reported as rolled back itself.
     assert release.shell.skep("service rollback web") == 3
     assert "not converged after 460 s" in release.shell.err
 
 
 @pytest.mark.usefixtures("rare_looks")
-def test_a_deploy_waits_as_long_as_its_slowest_update_may_take(shell: Shell) -> None:
+def test_deploy_timeout_covers_the_slowest_update(shell: Shell) -> None:
     path = shell.file(STACK)
     shell.cluster.freeze()
     assert shell.skep(f"stack deploy -c {path}") == 3
@@ -316,17 +316,17 @@ def test_a_deploy_waits_as_long_as_its_slowest_update_may_take(shell: Shell) -> 
     assert "not updated after 3 s" in shell.err
 
 
-def test_steps_are_for_the_cluster_that_the_command_was_about(release: Release) -> None:
+def test_next_steps_target_the_same_cluster(release: Release) -> None:
     release.agents.script("web", Exit(1), revision=2)
-    at = "127.32.0.1:4000"
-    assert release.shell.skep(f"service update web --image v2 --managers-address {at}") == 7
+    address = "127.32.0.1:4000"
+    assert release.shell.skep(f"service update web --image v2 --managers-address {address}") == 7
     assert (
-        f"  skep service update web --managers-address {at}     resume the update\n"
+        f"  skep service update web --managers-address {address}     resume the update\n"
         in release.shell.err
     )
 
 
-def test_a_deploy_ends_with_what_became_of_its_own_revisions(shell: Shell) -> None:
+def test_deploy_reports_the_outcome_of_its_own_revisions(shell: Shell) -> None:
     cluster = shell.cluster
     stack = STACK.replace("replicas: 3", "replicas: 3, update_config: {failure_action: rollback}")
     assert shell.skep(f"stack deploy -c {shell.file(stack)}") == 0
@@ -348,7 +348,7 @@ def test_a_deploy_ends_with_what_became_of_its_own_revisions(shell: Shell) -> No
     )
 
 
-def test_a_job_that_ran_to_its_end_is_success(release: Release) -> None:
+def test_service_that_runs_to_completion_succeeds(release: Release) -> None:
     release.agents.script("web", Exit(), revision=2)
     assert release.shell.skep("service update web --restart-condition on-failure --image v2") == 0
     assert release.shell.err.splitlines() == [
@@ -357,10 +357,10 @@ def test_a_job_that_ran_to_its_end_is_success(release: Release) -> None:
     ]
 
 
-# ------------------------------------------------------------------------------- the past
+# ------------------------------------------------------------------------------- history
 
 
-def test_the_specs_that_a_service_has_had_are_listed(release: Release) -> None:
+def test_service_history_lists_revisions(release: Release) -> None:
     shell = release.shell
     shell.skep("service update web --image v2 --env-add A=1 -d")
     release.wait_for(UpdateState.COMPLETED)
@@ -382,7 +382,7 @@ def test_the_specs_that_a_service_has_had_are_listed(release: Release) -> None:
     assert shell.out.split() == ["4", "3", "2", "1"]
 
 
-def test_two_specs_are_compared(release: Release) -> None:
+def test_service_diff_compares_two_revisions(release: Release) -> None:
     shell = release.shell
     shell.skep("service update web --image v2 --env-add A=1 --update-delay 90s -d")
     shell.skep("service update web --image v3 --env-rm A -d")
@@ -418,7 +418,7 @@ def test_two_specs_are_compared(release: Release) -> None:
     assert "web has no revision 7; available revisions: 1, 2, 3" in shell.err
 
 
-def test_differences_are_coloured_on_a_terminal_alone(
+def test_diff_is_colored_only_on_a_terminal(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setenv("TERM", "xterm")
@@ -436,7 +436,7 @@ def test_differences_are_coloured_on_a_terminal_alone(
     assert history.colorize("- a: 1") == "- a: 1"
 
 
-def test_a_service_without_a_past_has_nothing_to_compare(release: Release) -> None:
+def test_service_diff_needs_an_earlier_revision(release: Release) -> None:
     assert release.shell.skep("service diff web") == 1
     assert "has no revision before 1 to compare with" in release.shell.err
 
@@ -444,7 +444,7 @@ def test_a_service_without_a_past_has_nothing_to_compare(release: Release) -> No
 # -------------------------------------------------------------------------------- inspect
 
 
-def test_a_service_is_inspected_as_text(release: Release) -> None:
+def test_inspect_pretty(release: Release) -> None:
     shell = release.shell
     release.agents.script("web", Exit(1), revision=2, slot=2)
     shell.skep("service update web --image v2 --publish-add 80 --env-add A=1 -d")
@@ -459,17 +459,20 @@ def test_a_service_is_inspected_as_text(release: Release) -> None:
         "Replicas: 3 (2 running)",
         "Revision: 2",
     ]
-    at = lines.index("UpdateStatus:")
-    assert lines[at + 1] == "State: paused"
-    assert lines[at + 2].startswith("Started: ")
-    assert lines[at + 3].startswith("Paused: ")
-    assert lines[at + 4 : at + 6] == [f"Message: update paused due to {reason}", "Failed slots: 2"]
+    start = lines.index("UpdateStatus:")
+    assert lines[start + 1] == "State: paused"
+    assert lines[start + 2].startswith("Started: ")
+    assert lines[start + 3].startswith("Paused: ")
+    assert lines[start + 4 : start + 6] == [
+        f"Message: update paused due to {reason}",
+        "Failed slots: 2",
+    ]
     assert lines.count("On failure: pause") == 2
     for line in ("Image: v2", "Command: serve", "Env: A=1", f"Ports: *:{port.published}->80/tcp"):
         assert line in lines
 
 
-def test_what_a_container_has_is_shown_as_text(release: Release) -> None:
+def test_inspect_pretty_shows_container_settings(release: Release) -> None:
     shell = release.shell
     line = "--engine docker --health-interval 1s --hostname h --mount target=/d --sysctl net.a=1"
     assert shell.skep(f"service create -d --name box {line} box:1 serve") == 0, shell.err
@@ -477,26 +480,28 @@ def test_what_a_container_has_is_shown_as_text(release: Release) -> None:
     lines = [" ".join(line.split()) for line in shell.out.splitlines()]
     assert "Stop: image default, 10s grace period" in lines
     assert "Health check: image default, every 1s, unhealthy after 3 failures" in lines
-    shown = lines[lines.index("Container:") + 1 :]
-    assert {"hostname: h", "sysctls.net.a: 1", "volumes./d: type=volume,target=/d"} <= {*shown}
+    container_lines = lines[lines.index("Container:") + 1 :]
+    assert {"hostname: h", "sysctls.net.a: 1", "volumes./d: type=volume,target=/d"} <= {
+        *container_lines
+    }
 
 
-def test_single_fields_of_a_service_are_shown(release: Release) -> None:
+def test_inspect_template_selects_fields(release: Release) -> None:
     shell = release.shell
 
-    def shown(template: str) -> str:
+    def render(template: str) -> str:
         assert shell.skep("service inspect web -f", template) == 0, shell.err
         return shell.out
 
-    assert shown("{{.Spec.TaskTemplate.ContainerSpec.Image}}") == "v1\n"
-    assert shown("{{ .Spec.Name }}={{.Spec.Mode.Replicated.Replicas}}\\t!") == "web=3\t!\n"
-    assert shown("{{.Spec.TaskTemplate.ContainerSpec.Args}}") == '["serve"]\n'
-    assert shown("{{.service.spec.task.run.image}}") == "v1\n"
+    assert render("{{.Spec.TaskTemplate.ContainerSpec.Image}}") == "v1\n"
+    assert render("{{ .Spec.Name }}={{.Spec.Mode.Replicated.Replicas}}\\t!") == "web=3\t!\n"
+    assert render("{{.Spec.TaskTemplate.ContainerSpec.Args}}") == '["serve"]\n'
+    assert render("{{.service.spec.task.run.image}}") == "v1\n"
     updated_at = time.gmtime(release.row.updated_at_ns // 10**9)
-    assert shown("{{.UpdatedAt}}").startswith(time.strftime("%Y-%m-%dT%H:%M:%S.", updated_at))
+    assert render("{{.UpdatedAt}}").startswith(time.strftime("%Y-%m-%dT%H:%M:%S.", updated_at))
     shell.skep("service update web --image v2 -d")
-    assert shown("{{.UpdateStatus.State}}") == "updating\n"
-    for template, says in (
+    assert render("{{.UpdateStatus.State}}") == "updating\n"
+    for template, message in (
         ("{{json .Spec}}", "unsupported template action '{{json .Spec}}'; only field paths"),
         ("{{.Spec.Nme}}", "unknown field .Spec.Nme; .Spec has Name, Mode, TaskTemplate"),
         ("{{.Spec.Name.x}}", "unknown field .Spec.Name.x; .Spec.Name has no fields"),
@@ -504,12 +509,12 @@ def test_single_fields_of_a_service_are_shown(release: Release) -> None:
         ("{{.Spec.Name", "or a template"),
     ):
         assert shell.skep("service inspect web -f", template) == 2
-        assert says in shell.err
+        assert message in shell.err
         assert shell.err.count("\n") == 1
     assert shell.skep("service inspect web --pretty -f", "{{.ID}}") == 2
 
 
-# ------------------------------------------------------------------------------ interruptions
+# ------------------------------------------------------------------------------ downtime
 
 SHOP = """
 name: shop
@@ -523,7 +528,7 @@ services:
 """
 
 
-def test_a_deploy_names_the_services_that_updates_interrupt(shell: Shell) -> None:
+def test_deploy_lists_services_with_downtime_during_updates(shell: Shell) -> None:
     note = (
         "skep: note: updates cause downtime for shop_bare (it has no health check; add "
         "'healthcheck'); set 'order: start-first' if two tasks can safely run at the same time"
@@ -534,7 +539,7 @@ def test_a_deploy_names_the_services_that_updates_interrupt(shell: Shell) -> Non
     assert "interrupt" not in shell.err
 
 
-def test_the_order_that_will_apply_is_shown_with_its_reason(shell: Shell) -> None:
+def test_inspect_shows_the_effective_update_order_and_its_reason(shell: Shell) -> None:
     assert shell.skep(f"stack deploy -d -c {shell.file(SHOP)}") == 0
     for name, order in (
         ("web", "start-first (default; stop-first if no node has capacity for both tasks)"),

@@ -1,4 +1,4 @@
-"""`skep upgrade`: the order of nodes, when a manager may go, and what is taken for a package."""
+"""Tests for `skep upgrade`: node order, quorum checks and package validation."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def node(name: str, release: str = "1", state: NodeState = NodeState.READY) -> N
 def manager(
     name: str, role: ManagerRole = ManagerRole.VOTER, release: str = "1", *, is_there: bool = True
 ) -> ManagerView:
-    figures = ManagerMetrics(
+    metrics = ManagerMetrics(
         term=1,
         last_index=1,
         commit_index=1,
@@ -57,14 +57,14 @@ def manager(
         control_address="",
         raft_address="",
         is_reachable=is_there,
-        metrics=figures if is_there else None,
+        metrics=metrics if is_there else None,
     )
 
 
-def test_the_leader_is_last() -> None:
+def test_leader_is_upgraded_last() -> None:
     nodes = [node(name) for name in ("m1", "m2", "w1", "w2")]
-    found = targets(nodes, [manager("m1", ManagerRole.LEADER), manager("m2")])
-    assert [one.node.name for one in found] == ["w1", "w2", "m2", "m1"]
+    ordered = targets(nodes, [manager("m1", ManagerRole.LEADER), manager("m2")])
+    assert [target.node.name for target in ordered] == ["w1", "w2", "m2", "m1"]
 
 
 @pytest.mark.parametrize(
@@ -76,26 +76,28 @@ def test_the_leader_is_last() -> None:
         ("2", "2", NodeState.DOWN, False),
     ],
 )
-def test_a_node_is_done_with_both_programs(
+def test_node_is_upgraded_only_when_agent_and_manager_are(
     agent: str, of_manager: str, state: NodeState, is_done: bool
 ) -> None:
-    (found,) = targets([node("m1", agent, state)], [manager("m1", release=of_manager)])
-    assert found.runs_release("2") is is_done
+    (target,) = targets([node("m1", agent, state)], [manager("m1", release=of_manager)])
+    assert target.runs_release("2") is is_done
 
 
 @pytest.mark.parametrize(
     ("there", "is_allowed"),
     [("1", True), ("11", True), ("10", False), ("111", True), ("110", False), ("11110", True)],
 )
-def test_a_manager_goes_where_a_majority_stays(there: str, is_allowed: bool) -> None:
-    managers = [manager(f"m{i}", is_there=each == "1") for i, each in enumerate(there, 1)]
+def test_manager_is_restarted_only_if_quorum_remains(there: str, is_allowed: bool) -> None:
+    managers = [manager(f"m{i}", is_there=flag == "1") for i, flag in enumerate(there, 1)]
     problem = quorum_problem(managers, managers[0])
     assert (not problem) is is_allowed
     assert is_allowed or f"m{len(there)} cannot be reached" in problem
 
 
 class RestartedManager:
-    """A cluster of one node, whose manager cannot be reached the first times after its upgrade."""
+    """A single-node cluster in which the manager is unreachable for a few polls after an
+    upgrade.
+    """
 
     def __init__(self, unlock_key: str, silent: int) -> None:
         self.left = silent
@@ -116,7 +118,7 @@ class RestartedManager:
 
 
 @pytest.mark.parametrize(("key", "is_told"), [("key", True), ("", False)])
-def test_a_manager_that_needs_the_unlock_key_is_named(
+def test_upgrade_suggests_unlocking_a_locked_manager(
     key: str, is_told: bool, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(session, "POLL_INTERVAL_S", 0.0)
@@ -125,13 +127,13 @@ def test_a_manager_that_needs_the_unlock_key_is_named(
 
     def upgrade(silent: int, timeout_s: float) -> None:
         cluster: Any = RestartedManager(key, silent)
-        one = Target(node("m1"), manager("m1"))
-        asyncio.run(upgrade_node(cluster, one, packages, timeout_s))
+        target = Target(node("m1"), manager("m1"))
+        asyncio.run(upgrade_node(cluster, target, packages, timeout_s))
 
     upgrade(2, 60.0)
-    shown = capsys.readouterr()
-    assert shown.out == "m1: 2\n"
-    assert (advice in shown.err) is is_told
+    captured = capsys.readouterr()
+    assert captured.out == "m1: 2\n"
+    assert (advice in captured.err) is is_told
     with pytest.raises(Failure, match="m1 did not report 2 within 0 s") as caught:
         upgrade(1_000_000, 0.0)
     assert (advice in str(caught.value)) is is_told
@@ -190,26 +192,24 @@ def package(path: Path, control: str) -> Path:
     return path
 
 
-def test_a_package_says_what_it_is(tmp_path: Path) -> None:
+def test_read_package_returns_release_and_architecture(tmp_path: Path) -> None:
     control = "Package: skep\nVersion: 0.2.0\nArchitecture: arm64\n"
-    found = read_package(package(tmp_path / "a.deb", control))
-    assert (found.release, found.arch) == ("0.2.0", "arm64")
+    package_file = read_package(package(tmp_path / "a.deb", control))
+    assert (package_file.release, package_file.arch) == ("0.2.0", "arm64")
 
 
 @pytest.mark.parametrize("data", [b"", b"!<arch>\n", b"PK\x03\x04" + bytes(100)])
-def test_anything_else_is_refused(data: bytes, tmp_path: Path) -> None:
+def test_other_files_are_rejected(data: bytes, tmp_path: Path) -> None:
     (tmp_path / "a.deb").write_bytes(data)
     with pytest.raises(OperationError, match="is not a Skep Debian package"):
         read_package(tmp_path / "a.deb")
-    other = package(tmp_path / "b.deb", "Package: bash\nVersion: 1\nArchitecture: amd64\n")
+    other_package = package(tmp_path / "b.deb", "Package: bash\nVersion: 1\nArchitecture: amd64\n")
     with pytest.raises(OperationError, match="is not a Skep Debian package"):
-        read_package(other)
+        read_package(other_package)
 
 
-def test_a_package_that_python_can_t_unpack_is_read_by_dpkg(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Ubuntu's are packed by zstd, which Python has since 3.14."""
+def test_zstd_package_is_read_with_dpkg(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Ubuntu compresses packages with zstd, which Python supports only since 3.14."""
     file = tmp_path / "skep.deb"
     tree = tmp_path / "tree/DEBIAN"
     tree.mkdir(parents=True)
@@ -217,7 +217,7 @@ def test_a_package_that_python_can_t_unpack_is_read_by_dpkg(
     (tree / "control").write_text(f"{fields}Description: d\n")
     build = ("dpkg-deb", "-Zzstd", "--uniform-compression", "--build", str(tree.parent), str(file))
     if shutil.which("dpkg-deb") is None or subprocess.run(build, check=False).returncode:
-        pytest.skip("this machine's dpkg-deb doesn't make such packages")
+        pytest.skip("dpkg-deb is missing or cannot build zstd packages")
     assert b"control.tar.zst" in file.read_bytes()
     assert read_package(file)[:2] == ("9.9", "amd64")
     if sys.version_info < (3, 14):

@@ -1,4 +1,4 @@
-"""How a stack is as a whole: in lists, explained, and awaited."""
+"""Tests for a stack's status in `stack ls`, `stack why` and `stack wait`."""
 
 from __future__ import annotations
 
@@ -62,15 +62,15 @@ def whole(
     update: StackUpdate | None = None,
     depends: tuple[Dependency, ...] = (),
 ) -> StackView:
-    specs = tuple(each.service.spec for each in views)
+    specs = tuple(service_view.service.spec for service_view in views)
     spec = StackSpec(name="shop", services=specs, dependencies=depends)
     row = Stack(id=StackId("shop-id"), name="shop", spec=spec, revision=4, update=update)
     return evaluate(row, views)
 
 
 def updating(state: UpdateState, **more: Any) -> StackUpdate:
-    at = {"started_at_ns": NOW - 60 * S, "base_revision": 3, **more}
-    return StackUpdate(state=state, revision=4, **at)
+    values = {"started_at_ns": NOW - 60 * S, "base_revision": 3, **more}
+    return StackUpdate(state=state, revision=4, **values)
 
 
 WAITS = Dependency(service="shop_web", on="shop_db", condition=Condition.HEALTHY)
@@ -127,7 +127,7 @@ FAILED = {
             whole(WEB, update=updating(UpdateState.ROLLBACK_COMPLETED, **FAILED)),
             ("busy", "Converged, rolled back: shop_web.1: task: non-zero exit (1)"),
         ),
-        # Somebody asked for it.
+        # A manual rollback.
         (whole(WEB, update=updating(UpdateState.ROLLBACK_COMPLETED)), ("good", "Converged")),
         (whole(WEB, update=updating(UpdateState.COMPLETED)), ("good", "Converged")),
         (
@@ -136,28 +136,28 @@ FAILED = {
         ),
     ],
 )
-def test_the_state_of_a_stack_is_a_line(of: StackView, status: tuple[str, str]) -> None:
+def test_stack_status_line(of: StackView, status: tuple[str, str]) -> None:
     assert status_line(of) == status
 
 
-def test_dependencies_tell_the_cause_from_those_that_wait() -> None:
+def test_dependencies_separate_causes_from_waiting_services() -> None:
     web, worker = view("shop_web", Phase.STARTING), view("shop_worker", Phase.STARTING)
     after_start = Dependency(service="shop_worker", on="shop_db")
-    found = whole(web, worker, BROKEN_DB, depends=(WAITS, after_start))
-    assert list(found.causes) == ["shop_db"]
-    assert waiting_reasons(found) == {
+    stack = whole(web, worker, BROKEN_DB, depends=(WAITS, after_start))
+    assert list(stack.causes) == ["shop_db"]
+    assert waiting_reasons(stack) == {
         "shop_web": "waiting for shop_db to be healthy",
         "shop_worker": "waiting for shop_db to start",
     }
-    # It has started, if nothing else: the worker has a problem of its own.
-    half = replace(BROKEN_DB, desired=2, running=1)
-    found = whole(web, worker, half, depends=(WAITS, after_start))
-    assert list(found.causes) == ["shop_worker", "shop_db"]
-    # Who has what he needs waits for nothing.
+    # The database has started, so the worker is not waiting for it and is a cause itself.
+    partly_running = replace(BROKEN_DB, desired=2, running=1)
+    stack = whole(web, worker, partly_running, depends=(WAITS, after_start))
+    assert list(stack.causes) == ["shop_worker", "shop_db"]
+    # A converged service is not waiting, even if its dependency is broken.
     assert whole(WEB, BROKEN_DB, depends=(WAITS,)).waiting == ()
 
 
-def test_a_service_that_went_back_is_not_as_asked_unless_the_stack_did_too() -> None:
+def test_rolled_back_service_is_reported_only_if_it_differs_from_the_stack() -> None:
     update = UpdateStatus(
         state=UpdateState.ROLLBACK_COMPLETED,
         revision=2,
@@ -165,34 +165,36 @@ def test_a_service_that_went_back_is_not_as_asked_unless_the_stack_did_too() -> 
         policy=WEB.service.spec.update,
         started_at_ns=1,
     )
-    back = view("shop_web", Phase.ROLLED_BACK, revision=3, update=update)
-    found = whole(back, DB)
-    assert status_line(found) == ("good", "Converged")
-    assert desired_revision(found.stack, back) == 3
-    asked = replace(back.service.spec.task, force_update=1)
-    spec = replace(found.stack.spec, services=(replace(back.service.spec, task=asked),))
-    found = evaluate(replace(found.stack, spec=spec), (back, DB))
-    assert status_line(found) == ("busy", "Converged, rolled back: shop_web")
-    assert desired_revision(found.stack, back) == 2
+    rolled_back = view("shop_web", Phase.ROLLED_BACK, revision=3, update=update)
+    stack = whole(rolled_back, DB)
+    assert status_line(stack) == ("good", "Converged")
+    assert desired_revision(stack.stack, rolled_back) == 3
+    desired_task = replace(rolled_back.service.spec.task, force_update=1)
+    spec = replace(
+        stack.stack.spec, services=(replace(rolled_back.service.spec, task=desired_task),)
+    )
+    stack = evaluate(replace(stack.stack, spec=spec), (rolled_back, DB))
+    assert status_line(stack) == ("busy", "Converged, rolled back: shop_web")
+    assert desired_revision(stack.stack, rolled_back) == 2
 
 
 def story(name: str, *, is_well: bool = True) -> Diagnosis:
     return Diagnosis(service=name, is_healthy=is_well, summary=f"{name}: its story")
 
 
-def test_an_explanation_names_the_cause_and_who_waits() -> None:
+def test_diagnosis_names_the_cause_and_the_waiting_services() -> None:
     web = view("shop_web", Phase.STARTING)
-    stories = [story("shop_web", is_well=False), story("shop_db", is_well=False), story("shop_x")]
-    found = explain(whole(web, BROKEN_DB, WORKER, depends=(WAITS,)), stories, NOW)
-    assert stack_lines(found) == [
+    diagnoses = [story("shop_web", is_well=False), story("shop_db", is_well=False), story("shop_x")]
+    blocked = explain(whole(web, BROKEN_DB, WORKER, depends=(WAITS,)), diagnoses, NOW)
+    assert stack_lines(blocked) == [
         "shop: revision 4, 1 of 3 services converged; blocked by shop_db",
         "  shop_web  waiting for shop_db to be healthy",
         "shop_db: its story",
     ]
-    assert not found.is_healthy
-    well = explain(whole(WEB, DB), [story("shop_web"), story("shop_db")], NOW)
-    assert well.is_healthy
-    assert stack_lines(well) == ["shop: revision 4, 2 of 2 services converged"]
+    assert not blocked.is_healthy
+    healthy = explain(whole(WEB, DB), [story("shop_web"), story("shop_db")], NOW)
+    assert healthy.is_healthy
+    assert stack_lines(healthy) == ["shop: revision 4, 2 of 2 services converged"]
 
 
 @pytest.mark.parametrize(
@@ -251,13 +253,13 @@ def test_an_explanation_names_the_cause_and_who_waits() -> None:
         (updating(UpdateState.ROLLBACK_COMPLETED), []),
     ],
 )
-def test_an_update_is_explained_with_what_to_do(update: StackUpdate, shown: list[str]) -> None:
-    found = explain(whole(WEB, update=update), [story("shop_web")], NOW)
-    assert stack_lines(found)[1:] == shown
-    assert found.is_healthy == (not shown)
+def test_update_diagnosis_includes_advice(update: StackUpdate, shown: list[str]) -> None:
+    result = explain(whole(WEB, update=update), [story("shop_web")], NOW)
+    assert stack_lines(result)[1:] == shown
+    assert result.is_healthy == (not shown)
 
 
-def test_advice_acts_on_this_cluster() -> None:
+def test_advice_targets_the_same_cluster() -> None:
     paused = whole(WEB, update=updating(UpdateState.PAUSED))
     (finding,) = explain(paused, [], NOW, " --context test").findings
     assert finding.advice.endswith("skep stack rollback shop --to 3 --context test")
@@ -265,22 +267,22 @@ def test_advice_acts_on_this_cluster() -> None:
     assert finding.actions == (rollback,)
 
 
-def test_events_report_a_stack_s_update() -> None:
+def test_stack_update_events() -> None:
     row = whole(WEB).stack
-    sight = ClusterSnapshot([replace(row, version=1)])
+    snapshot = ClusterSnapshot([replace(row, version=1)])
 
     def event(version: int, update: StackUpdate) -> tuple[str, bool] | None:
         new = replace(row, version=version, update=update)
-        change = sight.apply(WatchEvent(version=version, action=WatchAction.UPDATE, stack=new))
+        change = snapshot.apply(WatchEvent(version=version, action=WatchAction.UPDATE, stack=new))
         return None if change is None else (change.what, change.is_bad)
 
-    begun = updating(UpdateState.UPDATING)
-    assert event(2, begun) == ("update to revision 4 started", False)
-    assert event(3, replace(begun, services=LATER)) is None
+    started = updating(UpdateState.UPDATING)
+    assert event(2, started) == ("update to revision 4 started", False)
+    assert event(3, replace(started, services=LATER)) is None
     failed = updating(UpdateState.ROLLBACK_STARTED, failed="shop_web", reason="exit 1")
     assert event(5, failed) == ("rollback from revision 4 started: shop_web: exit 1", True)
-    over = replace(failed, state=UpdateState.ROLLBACK_COMPLETED)
-    assert event(6, over) == ("rollback from revision 4 completed", False)
+    completed = replace(failed, state=UpdateState.ROLLBACK_COMPLETED)
+    assert event(6, completed) == ("rollback from revision 4 completed", False)
 
 
 # ------------------------------------------------------------------------------- commands
@@ -288,7 +290,7 @@ def test_events_report_a_stack_s_update() -> None:
 STACK = "services: {web: {command: serve, deploy: {replicas: 2}}, db: {command: store}}"
 
 
-def test_a_list_says_how_stacks_are(shell: Shell) -> None:
+def test_stack_ls_shows_the_status(shell: Shell) -> None:
     assert shell.skep("stack deploy -c", shell.file(STACK)) == 0
     assert shell.skep("stack ls") == 0
     assert shell.out.splitlines()[1].split() == ["shop", "2", "1", "Converged"]
@@ -301,12 +303,12 @@ def test_a_list_says_how_stacks_are(shell: Shell) -> None:
 
 
 def break_down(shell: Shell, name: str) -> None:
-    """Let all tasks of a service crash."""
+    """Make all tasks of a service crash."""
     shell.cluster.agents.script(name, Exit(3))
     shell.cluster.settle()
 
 
-def test_why_finds_the_cause(shell: Shell) -> None:
+def test_stack_why_finds_the_cause(shell: Shell) -> None:
     assert shell.skep("stack deploy -c", shell.file(STACK)) == 0
     assert shell.skep("stack why shop") == 0
     assert shell.out == "shop: revision 1, 2 of 2 services converged\n"
@@ -314,12 +316,12 @@ def test_why_finds_the_cause(shell: Shell) -> None:
     assert shell.skep("stack why shop") == 0
     assert shell.out.startswith("shop: revision 1, 1 of 2 services converged\nshop_db: 0 of 1")
     assert "skep service logs shop_db" in shell.out
-    (found,) = shell.rows("stack why shop")
-    assert (found["stack"], found["is_well"]) == ("shop", False)
+    (row,) = shell.rows("stack why shop")
+    assert (row["stack"], row["is_well"]) == ("shop", False)
     assert shell.skep("stack why nope") == 1
 
 
-def test_waiting_ends_as_a_deploy_would(shell: Shell) -> None:
+def test_stack_wait_exits_like_a_deploy(shell: Shell) -> None:
     assert shell.skep("stack deploy -c", shell.file(STACK)) == 0
     assert shell.skep("stack wait shop") == 0
     assert shell.err.endswith("verify: 2 services converged: shop_db 1/1, shop_web 2/2\n")
@@ -330,7 +332,7 @@ def test_waiting_ends_as_a_deploy_would(shell: Shell) -> None:
     shell.cluster.advance(30.0)
     shell.cluster.freeze()
     row = shell.cluster.stack("shop")
-    for update, code, words in (
+    for update, code, message in (
         (
             updating(UpdateState.UPDATING, services=LATER),
             3,
@@ -345,7 +347,7 @@ def test_waiting_ends_as_a_deploy_would(shell: Shell) -> None:
     ):
         shell.cluster.put(row, update=update)
         assert shell.skep("stack wait shop --timeout 5s") == code, shell.err
-        assert words in shell.err
+        assert message in shell.err
     assert shell.skep("stack wait nope") == 1
 
 
@@ -365,7 +367,7 @@ def test_a_service_that_failed_after_a_detached_deploy_fails_the_wait(shell: She
     assert shell.skep("stack wait shop") == 0
 
 
-def test_a_service_is_explained_by_the_client(shell: Shell) -> None:
+def test_client_diagnoses_services_and_stacks(shell: Shell) -> None:
     assert shell.skep("stack deploy -c", shell.file(STACK)) == 0
     task = Task(
         id=TaskId("t"),
@@ -379,20 +381,20 @@ def test_a_service_is_explained_by_the_client(shell: Shell) -> None:
     shell.cluster.freeze()
     shell.cluster.put(task)
 
-    async def go() -> None:
+    async def run() -> None:
         async with client.connect(["m"], identity="", deadline_s=1) as cluster:
             assert (await cluster.services.why("shop_web")).is_healthy
             assert (await cluster.stacks.why("shop")).is_healthy
             with pytest.raises(client.NotFound):
                 await cluster.services.why("t")
 
-    asyncio.run(go())
+    asyncio.run(run())
 
 
 # ------------------------------------------------------------------------------- previews
 
 
-def test_a_preview_runs_beside_its_stack_for_a_while(shell: Shell) -> None:
+def test_preview_runs_alongside_its_stack_and_expires(shell: Shell) -> None:
     file = shell.file(
         "name: shop\nservices: {web: {command: serve, ports: ['80:80'], x-http: shop.org}}"
     )
@@ -409,18 +411,18 @@ def test_a_preview_runs_beside_its_stack_for_a_while(shell: Shell) -> None:
     }
     assert shell.skep("stack ls") == 0
     assert [line.partition(" in ")[1] for line in shell.out.splitlines()] == ["", "", " in "]
-    for options, words in (
+    for options, message in (
         ("--preview A/B", "it is used in host names, so use up to 32 lowercase letters"),
         ("--expires 2d", "--expires requires --preview"),
         ("--allow network:proxy", "--allow requires --preview"),
         ("--preview pr-1 --allow proxy", "'proxy' is not an allowance"),
     ):
         assert shell.skep(f"deploy -c {file} {options}") == 2
-        assert words in shell.err
+        assert message in shell.err
 
 
 @pytest.mark.parametrize("name", ["", "shop"])
-def test_managers_learn_whether_the_caller_named_a_previews_stack(shell: Shell, name: str) -> None:
+def test_preview_request_says_whether_the_stack_name_was_inferred(shell: Shell, name: str) -> None:
     file = shell.file("name: shop\nservices: {web: {command: serve}}")
     assert shell.skep(f"deploy -c {file} --preview pr-1 {name}") == 0, shell.err
     requests = shell.cluster.transport.requests("DeployStack", DeployStackRequest)
@@ -428,7 +430,7 @@ def test_managers_learn_whether_the_caller_named_a_previews_stack(shell: Shell, 
     assert [preview and preview.is_stack_inferred for preview in previews] == [not name]
 
 
-def test_old_managers_get_no_preview_that_needs_isolation(shell: Shell) -> None:
+def test_preview_that_needs_isolation_is_not_sent_to_old_managers(shell: Shell) -> None:
     shell.cluster.transport.respond("PlanStack", PlanStackResponse())
     file = shell.file(
         "services: {web: {command: serve, networks: [proxy]}}\nnetworks: {proxy: {external: true}}"

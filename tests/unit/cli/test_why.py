@@ -1,4 +1,4 @@
-"""Why a service isn't as specified, as a person would explain it."""
+"""Tests for the diagnoses of `skep service why`."""
 
 from __future__ import annotations
 
@@ -43,13 +43,13 @@ NOW = 1000 * S
 
 
 def node(name: str, **fields: object) -> Node:
-    at = {"updated_at_ns": NOW - 300 * S, "state": NodeState.READY, **fields}
+    values = {"updated_at_ns": NOW - 300 * S, "state": NodeState.READY, **fields}
     return Node(
         id=NodeId(f"{name}-id"),
         name=name,
         role=NodeRole.WORKER,
         description=NodeDescription(hostname=name),
-        **at,  # type: ignore[arg-type]
+        **values,  # type: ignore[arg-type]
     )
 
 
@@ -59,12 +59,18 @@ WEB = Service(id=ServiceId("web-id"), name="web", spec=SPEC, revision=4, task_re
 
 
 def task(slot: int = 1, age_s: int = 100, **fields: Any) -> Task:
-    """A task of the present spec that runs on w1, unless told otherwise; `status` as fields."""
-    born = NOW - age_s * S
-    status = {"state": TaskState.RUNNING, "since_ns": born, **fields.pop("status", {})}
-    if why := status.get("error") or status.get("message"):
-        status["cause"] = cause_of(why, is_started=status["state"] is not TaskState.REJECTED)
-    row = {"revision": 4, "node_id": W1.id, "created_at_ns": born, "updated_at_ns": born, **fields}
+    """Return a task that by default runs the current spec on w1. `status` is a dict of fields."""
+    created_at_ns = NOW - age_s * S
+    status = {"state": TaskState.RUNNING, "since_ns": created_at_ns, **fields.pop("status", {})}
+    if reason := status.get("error") or status.get("message"):
+        status["cause"] = cause_of(reason, is_started=status["state"] is not TaskState.REJECTED)
+    row = {
+        "revision": 4,
+        "node_id": W1.id,
+        "created_at_ns": created_at_ns,
+        "updated_at_ns": created_at_ns,
+        **fields,
+    }
     return Task(
         id=TaskId(f"task{slot}-{age_s:03}-xyz"),
         service_id=WEB.id,
@@ -82,8 +88,8 @@ def failed(age_s: int, **fields: Any) -> Task:
         "exit_code": 3,
         "since_ns": NOW - (age_s - 1) * S,
     }
-    at = {"finished_at_ns": NOW - (age_s - 1) * S, "desired_state": DesiredState.SHUTDOWN, **fields}
-    return task(age_s=age_s, status=status, **at)
+    values = {"finished_at_ns": NOW - (age_s - 1) * S, "desired_state": DesiredState.SHUTDOWN, **fields}
+    return task(age_s=age_s, status=status, **values)
 
 
 PENDING = {"state": TaskState.PENDING, "message": "waiting for a node"}
@@ -101,32 +107,34 @@ def answer(
     problems: tuple[str, ...] = (),
     revisions: tuple[Revision, ...] = (),
 ) -> list[str]:
-    """What is said of a service, each finding in one line, the advice after "->"."""
-    up = [t for t in tasks if t.status.state is TaskState.RUNNING and t.status.is_healthy]
+    """Return the summary, then one line per finding with its advice after "->"."""
+    healthy = [t for t in tasks if t.status.state is TaskState.RUNNING and t.status.is_healthy]
     desired = service.spec.replicas
     view = ServiceView(
         service=service,
-        running=len(up),
+        running=len(healthy),
         desired=desired,
-        is_converged=len(up) == desired == len(tasks) and not problems,
+        is_converged=len(healthy) == desired == len(tasks) and not problems,
         problems=tuple(map(problem, problems)),
     )
     view = with_phase(view)
-    scene = DiagnosisInput(view=view, tasks=tasks, nodes=nodes, revisions=revisions, now_ns=NOW)
-    story = explain(scene)
-    assert story.is_healthy == all("% full" in finding.what for finding in story.findings)
-    found = [story.summary]
-    for each in story.findings:
-        found.append(f"{each.about}: {each.what}" + (f" -> {each.advice}" if each.advice else ""))
-    return found
+    diagnosis_input = DiagnosisInput(
+        view=view, tasks=tasks, nodes=nodes, revisions=revisions, now_ns=NOW
+    )
+    diagnosis = explain(diagnosis_input)
+    assert diagnosis.is_healthy == all("% full" in finding.what for finding in diagnosis.findings)
+    output = [diagnosis.summary]
+    for item in diagnosis.findings:
+        output.append(f"{item.about}: {item.what}" + (f" -> {item.advice}" if item.advice else ""))
+    return output
 
 
 # -------------------------------------------------------------------------------- slots
 
 
-def test_all_is_well_in_one_line() -> None:
+def test_healthy_service_is_one_line() -> None:
     assert answer([task()]) == ["web: 1 of 1 running, revision 4; converged"]
-    done = UpdateStatus(
+    completed = UpdateStatus(
         state=UpdateState.COMPLETED,
         revision=4,
         base_revision=3,
@@ -134,7 +142,7 @@ def test_all_is_well_in_one_line() -> None:
         started_at_ns=NOW - 200 * S,
         finished_at_ns=NOW - 180 * S,
     )
-    assert answer([task()], replace(WEB, update=done)) == [
+    assert answer([task()], replace(WEB, update=completed)) == [
         "web: 1 of 1 running, revision 4, updated 3 min ago; converged"
     ]
     assert answer([], replace(WEB, spec=replace(SPEC, replicas=0))) == [
@@ -163,7 +171,7 @@ FORCE = f"to run it again: skep service restart web; {LOGS}"
             ],
             "back-off: restarting in 4 s; failed 7 times, the last 2 within 19 s, last error: "
             f"exit code 3 -> {LOGS}",
-            id="crashes again and again",
+            id="crash loop",
         ),
         pytest.param(
             [failed(5, desired_state=DesiredState.RUNNING)],
@@ -174,12 +182,12 @@ FORCE = f"to run it again: skep service restart web; {LOGS}"
             [failed(9), task(age_s=3, attempt=1, status={"state": TaskState.STARTING})],
             "task task1-003-xy on w1 has been starting for 3 s; failed once, last error: exit "
             f"code 3 -> {LOGS}",
-            id="is started again",
+            id="restarting",
         ),
         pytest.param(
             [failed(9, revision=3), task(age_s=3, status={"state": TaskState.PREPARING})],
             "task task1-003-xy on w1 has been preparing for 3 s",
-            id="what failed was another spec",
+            id="failure of an earlier revision",
         ),
         pytest.param(
             [
@@ -189,11 +197,11 @@ FORCE = f"to run it again: skep service restart web; {LOGS}"
                 )
             ],
             "task task1-003-xy on w1 has been preparing for 3 s: networks: no netproxy",
-            id="can't be prepared at the moment",
+            id="preparation is blocked",
         ),
         pytest.param([failed(9, slot=1)], (
             f"failed 8 s ago: exit code 3; not restarting because of the restart policy -> {FORCE}"
-        ), id="given up"),
+        ), id="not restarted"),
         pytest.param(
             [task(status={"is_healthy": False})],
             "task task1-100-xy on w1 failed its health check (running for 100 s) and is being "
@@ -213,7 +221,7 @@ FORCE = f"to run it again: skep service restart web; {LOGS}"
             "waiting for task task1-090-xy on w1 to stop: stopping for 5 s (drain timeout 10 s, "
             "then stop grace period 10 s) -> if the task ignores its stop signal, lower "
             "--stop-grace-period; if its connections are never idle, lower --drain-timeout",
-            id="waits for its predecessor",
+            id="waiting for the old task to stop",
         ),
         pytest.param(
             [
@@ -228,7 +236,7 @@ FORCE = f"to run it again: skep service restart web; {LOGS}"
             "task task1-090-xy on w1 is still running; its replacement is pending for 5 s: no "
             "suitable node (2 nodes not available) -> start the nodes that are down, or "
             "reactivate drained or paused nodes",
-            id="a release without a place",
+            id="replacement is unschedulable",
         ),
         pytest.param(
             [
@@ -241,7 +249,7 @@ FORCE = f"to run it again: skep service restart web; {LOGS}"
             ],
             "task task1-005-xy on w1 has been preparing for 5 s: pulling web:2: 40 %; task "
             "task1-090-xy on w1 is still running",
-            id="a release that gets ready",
+            id="replacement is preparing",
         ),
         pytest.param(
             [
@@ -254,7 +262,7 @@ FORCE = f"to run it again: skep service restart web; {LOGS}"
             ],
             "task task1-005-xy on w1 has been preparing for 5 s: pulling web:2: 40 %; task "
             "task1-090-xy on w1 is still running",
-            id="a restarted task",
+            id="restart is preparing",
         ),
         pytest.param(
             [
@@ -267,7 +275,7 @@ FORCE = f"to run it again: skep service restart web; {LOGS}"
             ],
             "task task1-005-xy on w1 is ready and starts when the update reaches this slot; task "
             "task1-090-xy on w1 keeps running until then",
-            id="a release that is ready",
+            id="replacement is ready",
         ),
         pytest.param(
             [task(desired_state=DesiredState.SHUTDOWN)],
@@ -289,33 +297,37 @@ FORCE = f"to run it again: skep service restart web; {LOGS}"
         ),
     ],
 )  # fmt: skip
-def test_a_slot_that_is_not_well(tasks: list[Task], says: str) -> None:
-    # Not well it is, also where it runs.
-    _, *found = answer(tasks, problems=("web.1: something",))
-    assert found == [f"web.1: {says}"]
+def test_unhealthy_slot(tasks: list[Task], says: str) -> None:
+    # The problem marks the service as unhealthy even if its task is running.
+    _, *findings = answer(tasks, problems=("web.1: something",))
+    assert findings == [f"web.1: {says}"]
 
 
 EVERYWHERE = replace(WEB, spec=replace(SPEC, mode=ServiceMode.GLOBAL))
 
 
-def test_slots_of_a_global_service_are_called_by_their_nodes_and_wait_for_them() -> None:
+def test_global_service_slots_are_named_after_their_nodes() -> None:
     lost = replace(task(1), pinned_node_id=W1.id, lost_at_ns=NOW)
-    full = replace(pending("no suitable node (insufficient resources on 1 node)"), slot=2)
+    unschedulable = replace(pending("no suitable node (insufficient resources on 1 node)"), slot=2)
     nodes = (replace(W1, state=NodeState.DOWN), W2)
-    _, *found = answer([lost, replace(full, pinned_node_id=W2.id)], EVERYWHERE, nodes=nodes)
-    assert found[0] == "web on w1: node w1 is down; the task resumes when the node reconnects"
-    assert found[1].startswith(
+    _, *findings = answer(
+        [lost, replace(unschedulable, pinned_node_id=W2.id)], EVERYWHERE, nodes=nodes
+    )
+    assert findings[0] == "web on w1: node w1 is down; the task resumes when the node reconnects"
+    assert findings[1].startswith(
         "web on w2: pending for 100 s: no suitable node (insufficient resources on 1 node) -> "
         "each task reserves nothing: "
     )
 
 
-def test_why_a_global_service_is_on_no_node() -> None:
-    why = "no suitable node (scheduling constraints not satisfied on 2 nodes)"
-    view = ServiceView(service=EVERYWHERE, is_converged=True, problems=(problem(why),))
-    story = explain(DiagnosisInput(view=view, tasks=(), nodes=(W1, W2), now_ns=NOW))
-    assert story.summary == "web: no eligible nodes, revision 4; converged, with warnings"
-    assert [(each.about, each.what) for each in story.findings] == [("service", why)]
+def test_global_service_without_eligible_nodes() -> None:
+    reason = "no suitable node (scheduling constraints not satisfied on 2 nodes)"
+    view = ServiceView(service=EVERYWHERE, is_converged=True, problems=(problem(reason),))
+    diagnosis = explain(DiagnosisInput(view=view, tasks=(), nodes=(W1, W2), now_ns=NOW))
+    assert diagnosis.summary == "web: no eligible nodes, revision 4; converged, with warnings"
+    assert [(finding.about, finding.what) for finding in diagnosis.findings] == [
+        ("service", reason)
+    ]
 
 
 @pytest.mark.parametrize(
@@ -341,7 +353,7 @@ def test_why_a_global_service_is_on_no_node() -> None:
         ),
     ],
 )
-def test_why_nothing_follows(
+def test_reason_for_not_restarting(
     state: TaskState, exit_code: int, policy: RestartPolicy, says: str
 ) -> None:
     service = replace(WEB, spec=replace(SPEC, task=replace(SPEC.task, restart=policy)))
@@ -353,69 +365,69 @@ def test_why_nothing_follows(
     assert answer([last], service)[1] == f"web.1: {says} -> {FORCE}"
 
 
-def test_a_slot_in_which_an_older_task_serves_is_well() -> None:
+def test_slot_served_by_an_older_task_is_healthy() -> None:
     # A start-first update to revision 5 that was rolled back.
     service = replace(WEB, revision=6)
     nodes = {W1.id: W1, W2.id: W2}
     assert diagnose_slot([task(age_s=90), failed(20, revision=5)], service, nodes, NOW) is None
-    # Its successor on another node is not there yet.
+    # Its replacement on another node is not running yet.
     moving = task(age_s=3, node_id=W2.id, status={"state": TaskState.STARTING})
     assert diagnose_slot([task(age_s=90), moving], WEB, nodes, NOW) is None
-    # What the managers say of it is told all the same.
+    # A problem that the managers report is still shown.
     assert answer([task(age_s=90), moving], problems=("web.1: is being moved",))[1:] == [
         "service: web.1: is being moved"
     ]
 
 
-def test_a_task_that_no_longer_suits_its_node_waits_for_another_node() -> None:
+def test_task_on_an_ineligible_node_waits_for_a_replacement() -> None:
     reason = "no suitable node (scheduling constraints not satisfied on 1 node)"
-    found = diagnose_slot([task(age_s=200), pending(reason)], WEB, {W1.id: W1}, NOW)
-    assert found is not None
-    assert found[0] == (
+    finding = diagnose_slot([task(age_s=200), pending(reason)], WEB, {W1.id: W1}, NOW)
+    assert finding is not None
+    assert finding[0] == (
         f"task task1-200-xy on w1 is still running; its replacement is pending for 100 s: {reason}"
     )
 
 
-def test_a_replacement_without_room_beside_the_old_task() -> None:
+def test_stop_first_is_suggested_if_there_is_no_capacity_for_both_tasks() -> None:
     reason = "no suitable node (insufficient resources on 1 node)"
     for order, is_advised in ((UpdateOrder.START_FIRST, True), (UpdateOrder.STOP_FIRST, False)):
         spec = replace(SPEC, update=UpdatePolicy(order=order))
         service = replace(WEB, spec=spec)
-        found = diagnose_slot([task(age_s=200), pending(reason)], service, {W1.id: W1}, NOW)
-        assert found is not None
-        advice = as_advice(found[1]).render()
+        finding = diagnose_slot([task(age_s=200), pending(reason)], service, {W1.id: W1}, NOW)
+        assert finding is not None
+        advice = as_advice(finding[1]).render()
         assert ("skep service update web --update-order stop-first" in advice) is is_advised
 
 
-def test_a_lost_task_of_another_release_is_not_kept() -> None:
+def test_lost_task_of_an_older_revision_is_not_kept() -> None:
     """It is replaced even if its node returns."""
     reason = "no suitable node (1 node not available for new tasks)"
     lost = task(age_s=200, lost_at_ns=NOW - 150 * S)
     for revision, is_kept in ((WEB.revision, True), (WEB.revision - 1, False)):
         history = [replace(lost, revision=revision), pending(reason)]
-        found = diagnose_slot(history, WEB, {W1.id: W1}, NOW)
-        assert found is not None
-        assert ("is kept if its node" in found[0]) is is_kept
+        finding = diagnose_slot(history, WEB, {W1.id: W1}, NOW)
+        assert finding is not None
+        assert ("is kept if its node" in finding[0]) is is_kept
 
 
-def test_the_leading_task_tells_of_its_slot() -> None:
-    tried = failed(20, revision=5)
-    sick = task(age_s=90, status={"is_healthy": False})
-    assert answer([sick, tried])[1].startswith(
+def test_slot_is_diagnosed_by_its_current_task() -> None:
+    failed_update = failed(20, revision=5)
+    unhealthy = task(age_s=90, status={"is_healthy": False})
+    assert answer([unhealthy, failed_update])[1].startswith(
         "web.1: task task1-090-xy on w1 failed its health check"
     )
-    gone = failed(90)
-    assert answer([gone, tried])[1].startswith(
+    exited = failed(90)
+    assert answer([exited, failed_update])[1].startswith(
         "web.1: failed 89 s ago: exit code 3; not restarting"
     )
-    back = replace(UPDATING, state=UpdateState.ROLLBACK_STARTED, revision=5)
-    found = answer([gone, tried], replace(WEB, revision=6, update=back))
-    assert found[1].startswith("web.1: exited 89 s ago (exit code 3) and will be replaced")
+    rollback = replace(UPDATING, state=UpdateState.ROLLBACK_STARTED, revision=5)
+    output = answer([exited, failed_update], replace(WEB, revision=6, update=rollback))
+    assert output[1].startswith("web.1: exited 89 s ago (exit code 3) and will be replaced")
 
 
-def test_a_slot_whose_update_failed_is_promised_nothing() -> None:
-    over = replace(UPDATING, state=UpdateState.COMPLETED, failed_slots=(1,))
-    assert answer([task(revision=3), failed(9)], replace(WEB, update=over))[1] == (
+def test_slot_with_a_failed_update_is_not_reported_as_waiting() -> None:
+    completed = replace(UPDATING, state=UpdateState.COMPLETED, failed_slots=(1,))
+    assert answer([task(revision=3), failed(9)], replace(WEB, update=completed))[1] == (
         f"web.1: still on revision 3: the update failed in this slot -> {LOGS}"
     )
 
@@ -474,45 +486,45 @@ PLACED = TaskSpec(
         ),
     ],
 )
-def test_each_reason_of_the_scheduler_has_its_advice(reason: str, advice: str) -> None:
+def test_every_scheduler_reason_has_advice(reason: str, advice: str) -> None:
     service = replace(WEB, spec=replace(SPEC, task=PLACED))
-    _, *found = answer([pending(reason)], service)
-    assert found == [f"web.1: pending for 100 s: {reason} -> {advice}"]
+    _, *findings = answer([pending(reason)], service)
+    assert findings == [f"web.1: pending for 100 s: {reason} -> {advice}"]
 
 
-def test_constraints_that_no_node_meets_are_named() -> None:
-    run = NodeDescription(hostname="w1", engines=("process",))
+def test_unsatisfiable_constraints_are_named() -> None:
+    description = NodeDescription(hostname="w1", engines=("process",))
     constraints = ("node.role == worker", "node.labels.disk == ssd")
     spec = replace(SPEC, task=replace(SPEC.task, placement=Placement(constraints=constraints)))
     reason = "no suitable node (scheduling constraints not satisfied on 1 node)"
-    service, nodes = replace(WEB, spec=spec), {W1.id: replace(W1, description=run)}
-    found = diagnose_slot([pending(reason)], service, nodes, NOW)
-    assert found is not None
+    service, nodes = replace(WEB, spec=spec), {W1.id: replace(W1, description=description)}
+    finding = diagnose_slot([pending(reason)], service, nodes, NOW)
+    assert finding is not None
     assert (
-        as_advice(found[1])
+        as_advice(finding[1])
         .render()
         .startswith("no node satisfies node.labels.disk == ssd: change the constraints, or")
     )
 
 
-def test_a_health_check_that_has_not_succeeded_yet() -> None:
+def test_task_that_is_not_healthy_yet() -> None:
     run = replace(SPEC.task.run, health=HealthCheck(test=("CMD", "x")))
     service = replace(WEB, spec=replace(SPEC, task=replace(SPEC.task, run=run)))
-    _, found = answer([task(age_s=3, status={"state": TaskState.STARTING})], service)
-    assert found == "web.1: task task1-003-xy on w1 started 3 s ago and is not healthy yet"
+    _, finding = answer([task(age_s=3, status={"state": TaskState.STARTING})], service)
+    assert finding == "web.1: task task1-003-xy on w1 started 3 s ago and is not healthy yet"
     failing = {"state": TaskState.STARTING, "message": "health check failing: refused"}
-    _, slow = answer([task(age_s=3, status=failing)], service)
-    assert slow == f"{found}: health check failing: refused"
+    _, with_message = answer([task(age_s=3, status=failing)], service)
+    assert with_message == f"{finding}: health check failing: refused"
 
 
-def test_a_task_that_is_to_go_says_nothing_of_its_slot() -> None:
-    gone = task(age_s=3, desired_state=DesiredState.REMOVE, status={"state": TaskState.FAILED})
+def test_task_being_removed_is_ignored() -> None:
+    removing = task(age_s=3, desired_state=DesiredState.REMOVE, status={"state": TaskState.FAILED})
     view = ServiceView(service=WEB, running=1, desired=1, is_converged=True)
-    story = explain(DiagnosisInput(view=view, tasks=[task(), gone], nodes=[W1], now_ns=NOW))
-    assert story.is_healthy
+    diagnosis = explain(DiagnosisInput(view=view, tasks=[task(), removing], nodes=[W1], now_ns=NOW))
+    assert diagnosis.is_healthy
 
 
-def test_slots_of_which_the_same_is_to_be_said_are_one() -> None:
+def test_slots_with_the_same_finding_are_grouped() -> None:
     service = replace(WEB, spec=replace(SPEC, replicas=9))
     waiting = [replace(pending("no suitable node"), slot=slot) for slot in range(1, 9)]
     summary, slots, missing = answer(waiting, service)
@@ -523,20 +535,20 @@ def test_slots_of_which_the_same_is_to_be_said_are_one() -> None:
     )
 
 
-def test_more_than_a_person_reads_is_counted() -> None:
+def test_long_list_of_findings_is_truncated() -> None:
     service = replace(WEB, spec=replace(SPEC, replicas=20))
     waiting = [replace(pending(f"reason {slot}"), slot=slot) for slot in range(1, 21)]
-    found = answer(waiting, service)
-    assert len(found) == 14
-    assert found[-1] == "…: and 8 more -> skep service ps web"
+    output = answer(waiting, service)
+    assert len(output) == 14
+    assert output[-1] == "…: and 8 more -> skep service ps web"
 
 
-def test_a_spec_that_never_ran_can_be_undone() -> None:
+def test_rollback_is_suggested_for_a_revision_that_was_never_healthy() -> None:
     service = replace(WEB, previous_revision=3)
     (_, finding) = answer([failed(9, desired_state=DesiredState.RUNNING)], service)
     assert finding.endswith("; to roll back to revision 3: skep service rollback web")
-    ran = failed(9, desired_state=DesiredState.RUNNING, healthy_at_ns=NOW - 8 * S)
-    assert "rollback" not in answer([ran], service)[1]
+    was_healthy = failed(9, desired_state=DesiredState.RUNNING, healthy_at_ns=NOW - 8 * S)
+    assert "rollback" not in answer([was_healthy], service)[1]
 
 
 # ------------------------------------------------------------------------------- update
@@ -605,7 +617,7 @@ PAUSED = {
         ),
     ],
 )
-def test_an_update_is_explained(fields: dict[str, object], says: str) -> None:
+def test_update_is_explained(fields: dict[str, object], says: str) -> None:
     service = replace(WEB, update=replace(UPDATING, **fields))
     if fields.get("state") is UpdateState.ROLLBACK_COMPLETED:
         service = replace(service, revision=5)
@@ -613,38 +625,38 @@ def test_an_update_is_explained(fields: dict[str, object], says: str) -> None:
     assert answer([task()], service, revisions=revisions)[1:] == [f"update: {says}"]
 
 
-def test_a_rollback_is_not_what_was_asked_for() -> None:
-    given_up = replace(
+def test_automatic_rollback_is_a_warning() -> None:
+    rolled_back = replace(
         UPDATING,
         state=UpdateState.ROLLBACK_COMPLETED,
         finished_at_ns=NOW - S,
         reason="failure of task web.1: exit 1",
     )
-    service = replace(WEB, revision=5, update=given_up)
+    service = replace(WEB, revision=5, update=rolled_back)
     summary, finding = answer([task()], service)
     assert summary == "web: 1 of 1 running, revision 5; converged, with warnings"
-    # Each thing is said once.
+    # The reason appears only once.
     assert "failed 1 s ago: failure of task web.1: exit 1; rolled back to" in finding
-    # It was scaled or changed since: that has been done.
+    # A later change supersedes the rollback.
     assert answer([task()], replace(service, revision=6)) == [
         "web: 1 of 1 running, revision 6; converged"
     ]
 
 
-def test_a_rollback_by_hand_is_what_was_asked_for() -> None:
-    done = replace(
+def test_manual_rollback_is_not_a_warning() -> None:
+    rolled_back = replace(
         UPDATING,
         state=UpdateState.ROLLBACK_COMPLETED,
         base_revision=1,
         finished_at_ns=NOW - 180 * S,
         is_requested=True,
     )
-    assert answer([task()], replace(WEB, revision=5, update=done)) == [
+    assert answer([task()], replace(WEB, revision=5, update=rolled_back)) == [
         "web: 1 of 1 running, revision 5, rolled back to revision 1 3 min ago; converged"
     ]
 
 
-def test_an_old_task_of_a_paused_update_says_so() -> None:
+def test_outdated_task_reports_the_paused_update() -> None:
     service = replace(WEB, update=replace(UPDATING, **PAUSED))
     assert answer([task(revision=3)], service)[1] == (
         "web.1: still on revision 3: the update is paused"
@@ -669,9 +681,9 @@ def test_an_old_task_of_a_paused_update_says_so() -> None:
         ),
     ],
 )
-def test_a_taken_port_can_be_changed_by_a_whole_command(port: Port, says: str) -> None:
-    other = Port(target=90, published=9090)
-    service = replace(WEB, spec=replace(SPEC, ports=(other, port)), ports=(other, port))
+def test_port_conflict_advice_is_a_complete_command(port: Port, says: str) -> None:
+    other_port = Port(target=90, published=9090)
+    service = replace(WEB, spec=replace(SPEC, ports=(other_port, port)), ports=(other_port, port))
     problem = f"w1: port {port.published} is taken"
     (_, finding) = answer([task()], service, problems=(problem,))
     assert finding.endswith(says)
@@ -698,35 +710,37 @@ AGAIN = " -> after fixing the cause, retry immediately: skep service restart web
         ("task: non-zero exit (3)", " -> check the logs: skep service logs web"),
     ],
 )
-def test_logs_are_looked_at_where_something_ran(error: str, advice: str) -> None:
+def test_logs_are_suggested_only_if_the_task_ran(error: str, advice: str) -> None:
     state = TaskState.FAILED if "non-zero exit" in error else TaskState.REJECTED
-    ended = task(status={"state": state, "error": error})
-    found = answer([replace(ended, desired_state=DesiredState.RUNNING)])[1]
-    assert found.endswith(f"and will be replaced; failed once{advice}")
+    exited = task(status={"state": state, "error": error})
+    finding = answer([replace(exited, desired_state=DesiredState.RUNNING)])[1]
+    assert finding.endswith(f"and will be replaced; failed once{advice}")
 
 
-def test_a_job_is_retried_without_waiting_for_its_end() -> None:
+def test_job_retry_advice_uses_detach() -> None:
     status = {"state": TaskState.REJECTED, "error": "bind source /srv does not exist on this node"}
-    ended = replace(task(status=status), desired_state=DesiredState.RUNNING)
+    rejected = replace(task(status=status), desired_state=DesiredState.RUNNING)
     service = replace(WEB, spec=replace(SPEC, mode=ServiceMode.REPLICATED_JOB))
-    assert answer([ended], service)[1].endswith("retry immediately: skep service restart -d web")
+    assert answer([rejected], service)[1].endswith("retry immediately: skep service restart -d web")
 
 
 NO_PROGRAM = 'executable "nope" not found on this node in PATH (/bin)'
 
 
-def test_what_never_wrote_anything_has_no_logs_to_look_at() -> None:
-    mend = "specify an executable that exists on the nodes: skep service update web -- COMMAND"
+def test_task_that_never_started_gets_a_fix_instead_of_logs() -> None:
+    fix = "specify an executable that exists on the nodes: skep service update web -- COMMAND"
     status = {"state": TaskState.REJECTED, "error": NO_PROGRAM}
-    trying = task(status=status, desired_state=DesiredState.RUNNING)
-    assert answer([trying])[1].endswith(f"-> {mend}")
-    ended = replace(trying, desired_state=DesiredState.SHUTDOWN)
-    assert answer([ended])[1].endswith(f"-> {mend}")
-    back = replace(UPDATING, state=UpdateState.ROLLBACK_COMPLETED, cause=cause_of(NO_PROGRAM))
-    (_, finding) = answer([task()], replace(WEB, revision=5, update=back))
-    assert finding.endswith(f"-> {mend}; list the revisions: skep service history web")
-    paused = replace(back, state=UpdateState.PAUSED)
-    assert answer([task()], replace(WEB, update=paused))[1].endswith(f"or {mend}")
+    retrying = task(status=status, desired_state=DesiredState.RUNNING)
+    assert answer([retrying])[1].endswith(f"-> {fix}")
+    stopped = replace(retrying, desired_state=DesiredState.SHUTDOWN)
+    assert answer([stopped])[1].endswith(f"-> {fix}")
+    rolled_back = replace(
+        UPDATING, state=UpdateState.ROLLBACK_COMPLETED, cause=cause_of(NO_PROGRAM)
+    )
+    (_, finding) = answer([task()], replace(WEB, revision=5, update=rolled_back))
+    assert finding.endswith(f"-> {fix}; list the revisions: skep service history web")
+    paused = replace(rolled_back, state=UpdateState.PAUSED)
+    assert answer([task()], replace(WEB, update=paused))[1].endswith(f"or {fix}")
 
 
 @pytest.mark.parametrize(
@@ -761,19 +775,19 @@ def test_what_never_wrote_anything_has_no_logs_to_look_at() -> None:
         ("task: non-zero exit (1)", "check the logs: skep service logs web"),
     ],
 )
-def test_what_would_help_is_named(error: str, mend: str) -> None:
-    trying = task(status={"state": TaskState.FAILED, "error": error})
-    assert answer([trying])[1].endswith(mend.format("skep service update web"))
+def test_advice_matches_the_error(error: str, mend: str) -> None:
+    retrying = task(status={"state": TaskState.FAILED, "error": error})
+    assert answer([retrying])[1].endswith(mend.format("skep service update web"))
 
 
-def test_dns_servers_are_told_that_their_port_is_taken() -> None:
+def test_dns_server_gets_advice_about_port_53() -> None:
     port = Port(target=53, published=53, protocol=Protocol.UDP)
     service = replace(WEB, spec=replace(SPEC, ports=(port,)))
-    said = answer([failed(9, desired_state=DesiredState.RUNNING)], service)[1]
-    assert said.endswith("listen on a different port and publish that, such as 53:5353/udp")
+    finding = answer([failed(9, desired_state=DesiredState.RUNNING)], service)[1]
+    assert finding.endswith("listen on a different port and publish that, such as 53:5353/udp")
 
 
-def test_ports_that_can_not_be_served() -> None:
+def test_ports_that_cannot_be_served() -> None:
     service = replace(WEB, ports=None, spec=replace(SPEC, ports=(Port(target=80),)))
     assert answer([task()], service, problems=("w1: port 8080 is taken", "web.1: x"))[1:] == [
         "port on w1: port 8080 is taken -> if another process is using the port, stop it, or "
@@ -783,7 +797,7 @@ def test_ports_that_can_not_be_served() -> None:
 
 
 @pytest.mark.parametrize("why", [PORT_IN_USE, PORT_KEPT])
-def test_the_port_of_another_program_is_taken_by_a_command(why: str) -> None:
+def test_advice_assigns_a_host_process_port_to_services(why: str) -> None:
     assert answer([task()], WEB, problems=(f"w1: port 22: {why}",))[1:] == [
         f"port on w1: port 22: {why} -> if that process no longer needs the port, assign it to "
         "services: skep node update w1 --label-add skep.service-ports=22; or publish a different "
@@ -792,15 +806,19 @@ def test_the_port_of_another_program_is_taken_by_a_command(why: str) -> None:
 
 
 @pytest.mark.parametrize("state", [TaskState.STARTING, TaskState.FAILED])
-def test_the_ports_of_the_ingress_router_are_taken_by_a_command(state: TaskState) -> None:
-    why = f"port 80: {PORT_KEPT}; port 443: {PORT_IN_USE}"
-    own = {"state": state, "message": why, "error": why if state is TaskState.FAILED else ""}
+def test_advice_assigns_the_ingress_router_ports_to_services(state: TaskState) -> None:
+    reason = f"port 80: {PORT_KEPT}; port 443: {PORT_IN_USE}"
+    status = {
+        "state": state,
+        "message": reason,
+        "error": reason if state is TaskState.FAILED else "",
+    }
     router = replace(WEB, spec=replace(SPEC, mode=ServiceMode.GLOBAL))
     w1 = replace(W1, labels=(("skep.service-ports", "22"),))
-    found = answer([task(pinned_node_id=w1.id, status=own)], router, nodes=(w1,))[1]
-    what, _, advice = found.partition(" -> ")
+    finding = answer([task(pinned_node_id=w1.id, status=status)], router, nodes=(w1,))[1]
+    what, _, advice = finding.partition(" -> ")
     assert what.startswith("web on w1: ")
-    assert why in what
+    assert reason in what
     assert advice == (
         "if that process no longer needs the port, assign it to services: skep node update w1 "
         "--label-add skep.service-ports=22,80,443; or run the router on other nodes"
@@ -810,7 +828,7 @@ def test_the_ports_of_the_ingress_router_are_taken_by_a_command(state: TaskState
 DOWN = node("w2", state=NodeState.DOWN, message="silent for 6.1 s")
 
 
-def test_nodes_are_told_of_where_they_matter() -> None:
+def test_nodes_are_reported_only_if_they_affect_the_service() -> None:
     drained = node("w1", availability=Availability.DRAIN)
     waiting = pending("no suitable node (2 nodes not available for new tasks)")
     assert answer([waiting], nodes=(drained, DOWN, node("m1", runs_tasks=False)))[2:] == [
@@ -823,11 +841,13 @@ def test_nodes_are_told_of_where_they_matter() -> None:
     assert answer([task()], nodes=(W1, DOWN)) == ["web: 1 of 1 running, revision 4; converged"]
 
 
-def test_a_service_that_is_well_again() -> None:
+def test_recovered_service_shows_its_last_failure() -> None:
     view = ServiceView(service=WEB, running=1, desired=1, is_converged=True)
     tasks = [failed(90), failed(9), task(age_s=5)]
-    story = explain(DiagnosisInput(view=view, tasks=tasks, nodes=(W1,), revisions=(), now_ns=NOW))
-    assert story.summary == (
+    diagnosis = explain(
+        DiagnosisInput(view=view, tasks=tasks, nodes=(W1,), revisions=(), now_ns=NOW)
+    )
+    assert diagnosis.summary == (
         "web: 1 of 1 running, revision 4; converged; web.1 failed 8 s ago: exit code 3"
     )
 
@@ -849,29 +869,27 @@ def test_a_service_that_is_well_again() -> None:
         ),
     ],
 )
-def test_a_task_that_went_on_without_some_of_its_processes(
-    kills: int, limits: Resources, says: str
-) -> None:
+def test_task_that_survived_oom_kills(kills: int, limits: Resources, says: str) -> None:
     status = {"memory_kills": kills, "memory_killed_at_ns": NOW - 70 * S}
     limited = replace(WEB, spec=replace(SPEC, task=replace(SPEC.task, limits=limits)))
-    summary, *found = answer([task(status=status)], limited)
+    summary, *findings = answer([task(status=status)], limited)
     assert summary == "web: 1 of 1 running, revision 4; converged, with warnings"
-    assert found == [says]
+    assert findings == [says]
 
 
-def test_a_node_whose_engine_does_not_answer() -> None:
-    why = "cannot start containers on this node: the Docker engine does not answer"
-    hung = replace(W1.description, engines=(), attributes=((SPEC.task.engine, why),))
+def test_node_with_an_unresponsive_engine() -> None:
+    reason = "cannot start containers on this node: the Docker engine does not answer"
+    hung = replace(W1.description, engines=(), attributes=((SPEC.task.engine, reason),))
     nodes = (replace(W1, description=hung), W2)
     stopping = task(desired_state=DesiredState.SHUTDOWN)
     ready = {"state": TaskState.READY}
     new = task(age_s=5, node_id=W2.id, desired_state=DesiredState.READY, status=ready)
     assert answer([stopping, new], nodes=nodes)[1] == (
-        f"web.1: waiting for task task1-100-xy on w1 to stop; {why}"
+        f"web.1: waiting for task task1-100-xy on w1 to stop; {reason}"
     )
     preparing = task(age_s=5, status={"state": TaskState.PREPARING, "message": "preparing"})
     assert answer([preparing], nodes=nodes)[1] == (
-        f"web.1: task task1-005-xy on w1 has been preparing for 5 s; {why}"
+        f"web.1: task task1-005-xy on w1 has been preparing for 5 s; {reason}"
     )
 
 
@@ -891,8 +909,8 @@ def test_a_node_with_a_full_disk() -> None:
     assert answer([stopping, new], nodes=(replace(W1, description=full), W2))[1] == (
         "web.1: waiting for task task1-100-xy on w1 to stop: the node's disk is full"
     )
-    [said] = answer([task()], nodes=(replace(W1, description=full), W2))[1:]
-    assert said == (
+    [finding] = answer([task()], nodes=(replace(W1, description=full), W2))[1:]
+    assert finding == (
         "node w1: the disk of /var/lib/skep is full; 1 task affected -> free up disk space; until "
         "then, tasks on this node cannot start or stop"
     )
@@ -918,15 +936,17 @@ def test_a_task_on_a_lost_or_drained_node() -> None:
     )
 
 
-def test_a_task_that_waits_for_one_that_is_lost() -> None:
+def test_replacement_of_a_lost_task() -> None:
     lost = task(node_id=DOWN.id, lost_at_ns=NOW - 20 * S)
-    nowhere = {"state": TaskState.PENDING, "error": "no suitable node (...)"}
-    assert answer([lost, task(age_s=5, node_id=None, status=nowhere)], nodes=(W1, DOWN))[1] == (
+    unschedulable = {"state": TaskState.PENDING, "error": "no suitable node (...)"}
+    assert answer([lost, task(age_s=5, node_id=None, status=unschedulable)], nodes=(W1, DOWN))[
+        1
+    ] == (
         "web.1: pending for 5 s: no suitable node (...); task task1-100-xy on w2 is kept if its "
         "node reconnects"
     )
-    once = replace(WEB.spec.task, stop_after_disconnect_ns=30 * S)
-    service = replace(WEB, spec=replace(WEB.spec, task=once))
+    fenced = replace(WEB.spec.task, stop_after_disconnect_ns=30 * S)
+    service = replace(WEB, spec=replace(WEB.spec, task=fenced))
     ready = task(age_s=5, desired_state=DesiredState.READY, status={"state": TaskState.READY})
     assert answer([lost, ready], service, nodes=(W1, DOWN))[1] == (
         "web.1: waiting for task task1-100-xy on w2 to be fenced, because it must never run "
@@ -936,7 +956,7 @@ def test_a_task_that_waits_for_one_that_is_lost() -> None:
     )
 
 
-def test_a_service_on_its_way_out() -> None:
+def test_service_being_removed() -> None:
     assert answer([task()], replace(WEB, is_removing=True)) == [
         "web: being removed",
         "removal: waiting for 1 task to stop on w1 -> no action needed: the service is removed "
@@ -944,10 +964,10 @@ def test_a_service_on_its_way_out() -> None:
     ]
 
 
-# ------------------------------------------------------------------------ the command
+# ------------------------------------------------------------------------ command
 
 
-def test_the_command(shell: Shell) -> None:
+def test_service_why_command(shell: Shell) -> None:
     shell.skep("service create -q --name web --replicas 2 -- serve")
     assert shell.skep("service why web") == 0
     assert shell.out == "web: 2 of 2 running, revision 1; converged\n"
@@ -962,28 +982,28 @@ def test_the_command(shell: Shell) -> None:
     assert shell.skep("service why web") == 0
     assert "web.1  pending for" in shell.out
     assert "\x1b" not in shell.out
-    (story,) = shell.rows("service why web")
-    assert story["is_well"] is False
-    assert json.dumps(story["findings"]).count("no node") == 1
+    (diagnosis,) = shell.rows("service why web")
+    assert diagnosis["is_well"] is False
+    assert json.dumps(diagnosis["findings"]).count("no node") == 1
 
 
-def test_commands_in_an_advice_are_about_the_same_cluster() -> None:
+def test_advice_commands_target_the_same_cluster() -> None:
     view = ServiceView(service=WEB, running=0, desired=1)
-    story = explain(
+    diagnosis = explain(
         DiagnosisInput(
             view=view, tasks=[failed(9)], nodes=[W1], now_ns=NOW, cli_flags=" --context a"
         )
     )
-    assert story.findings[0].advice == (
+    assert diagnosis.findings[0].advice == (
         "to run it again: skep service restart web --context a; check the logs: skep service logs "
         "web --context a"
     )
 
 
-def test_advice_stands_below_what_it_is_about() -> None:
+def test_advice_is_printed_below_its_finding() -> None:
     view = ServiceView(service=WEB, running=0, desired=1)
-    story = explain(DiagnosisInput(view=view, tasks=[failed(9)], nodes=[W1], now_ns=NOW))
-    assert lines(story)[1:] == [
+    diagnosis = explain(DiagnosisInput(view=view, tasks=[failed(9)], nodes=[W1], now_ns=NOW))
+    assert lines(diagnosis)[1:] == [
         "  web.1  failed 8 s ago: exit code 3; not restarting because of the restart policy",
         f"         -> {FORCE}",
     ]

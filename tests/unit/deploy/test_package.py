@@ -1,4 +1,7 @@
-"""What is in Skep's package beside its modules; `make test SUITE=package` installs the whole."""
+"""Tests for the package's files other than Skep's modules.
+
+`make test SUITE=package` installs the complete package.
+"""
 
 from __future__ import annotations
 
@@ -33,30 +36,30 @@ def build() -> ModuleType:
 
 @pytest.fixture(scope="module")
 def tree(build: ModuleType, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    folder = tmp_path_factory.mktemp("package")
+    directory = tmp_path_factory.mktemp("package")
     compiled = {
         "cp311-cp311-manylinux_2_17_x86_64": "a.cpython-311-x86_64-linux-gnu.so",
         "cp313-cp313-manylinux_2_17_x86_64": "a.cpython-313-x86_64-linux-gnu.so",
         "cp313-cp313-manylinux_2_17_aarch64": "a.cpython-313-aarch64-linux-gnu.so",
     }
     for tag, name in compiled.items():
-        with zipfile.ZipFile(folder / f"a-1-{tag}.whl", "w") as wheel:
+        with zipfile.ZipFile(directory / f"a-1-{tag}.whl", "w") as wheel:
             wheel.writestr(f"a/{name}", "")
             wheel.writestr("a/__init__.py", "")
             wheel.writestr("a/a.pyx", "")
             wheel.mkdir("a-1.data/data/share/doc/a")
             wheel.writestr("a-1.data/data/share/doc/a/COPYING", "a licence")
-    found = folder / "tree"
-    build.fill(found, folder, "amd64")
-    return found
+    package_tree = directory / "tree"
+    build.fill(package_tree, directory, "amd64")
+    return package_tree
 
 
-def test_licences_of_dependencies_are_there(tree: Path) -> None:
+def test_dependency_licenses_are_included(tree: Path) -> None:
     assert (tree / "opt/skep/share/doc/a/COPYING").read_text() == "a licence"
 
 
 @pytest.mark.skipif(shutil.which("dpkg-deb") is None, reason="needs dpkg-deb")
-def test_the_same_sources_give_the_same_package_whenever_they_were_checked_out(
+def test_package_is_reproducible_regardless_of_file_times(
     build: ModuleType, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("SOURCE_DATE_EPOCH", "1800000000")
@@ -71,7 +74,7 @@ def test_the_same_sources_give_the_same_package_whenever_they_were_checked_out(
     assert packages[0] == packages[1]
 
 
-def test_a_file_for_an_unknown_place_is_refused(build: ModuleType, tmp_path: Path) -> None:
+def test_unsupported_wheel_install_location_is_rejected(build: ModuleType, tmp_path: Path) -> None:
     with zipfile.ZipFile(tmp_path / "b-1-py3-none-any.whl", "w") as wheel:
         wheel.writestr("b-1.data/headers/b.h", "")
     with pytest.raises(
@@ -80,7 +83,7 @@ def test_a_file_for_an_unknown_place_is_refused(build: ModuleType, tmp_path: Pat
         build.unpack(tmp_path, tmp_path / "lib/site", "amd64")
 
 
-def test_both_pythons_find_their_modules(tree: Path) -> None:
+def test_both_python_versions_find_their_modules(tree: Path) -> None:
     for python in ("3.11", "3.13"):
         names = {
             path.name for path in (tree / f"opt/skep/lib/python{python}/site-packages/a").iterdir()
@@ -92,7 +95,7 @@ def test_both_pythons_find_their_modules(tree: Path) -> None:
         }
 
 
-def test_units_and_their_documentation_are_where_they_say(tree: Path) -> None:
+def test_paths_in_systemd_units_exist(tree: Path) -> None:
     units = sorted((tree / "usr/lib/systemd/system").iterdir())
     assert {unit.stem for unit in units} >= {"skep-agent", "skep-manager", "skep-netproxy"}
     for unit in units:
@@ -101,7 +104,7 @@ def test_units_and_their_documentation_are_where_they_say(tree: Path) -> None:
             assert os.path.lexists(tree / "".join(path).lstrip("/")), path
 
 
-def test_shells_and_man_know_the_commands(tree: Path) -> None:
+def test_man_page_and_completions_are_included(tree: Path) -> None:
     share = tree / "usr/share"
     manual = gzip.decompress((share / "man/man1/skep.1.gz").read_bytes()).decode()
     assert "\n.B service\n" in manual
@@ -114,7 +117,7 @@ def test_shells_and_man_know_the_commands(tree: Path) -> None:
 
 
 @pytest.mark.parametrize("name", SCRIPTS)
-def test_scripts_can_be_run(name: str) -> None:
+def test_scripts_are_executable_and_valid(name: str) -> None:
     path = PACKAGE / name
     assert os.access(path, os.X_OK)
     subprocess.run(("sh", "-n", path), check=True)
@@ -123,7 +126,7 @@ def test_scripts_can_be_run(name: str) -> None:
 @pytest.mark.parametrize(
     "others", [{}, {"live-restore": True, "runtimes": {"kata": {"path": "k"}}}]
 )
-def test_a_purge_takes_only_skep_s_runtime_out_of_docker_s_configuration(
+def test_purge_removes_only_the_skep_runtime_from_daemon_json(
     tmp_path: Path, others: dict[str, object]
 ) -> None:
     file = tmp_path / "daemon.json"

@@ -1,4 +1,4 @@
-"""The files of a release: apt and sha256sum read them, and nothing depends on the day."""
+"""Tests that release files are reproducible and that apt and sha256sum accept them."""
 
 from __future__ import annotations
 
@@ -28,20 +28,20 @@ def release() -> ModuleType:
 
 @pytest.fixture
 def folder(tmp_path: Path) -> Path:
-    """A folder with a package."""
+    """A release directory that contains one package."""
     control = tmp_path / "tree/DEBIAN/control"
     control.parent.mkdir(parents=True)
     control.write_text(
         "Package: skep\nVersion: 0.1.0\nArchitecture: all\nMaintainer: Skep\nDescription: A test\n"
     )
-    found = tmp_path / "release"
-    found.mkdir()
+    directory = tmp_path / "release"
+    directory.mkdir()
     build = ("dpkg-deb", "--root-owner-group", "--build", tmp_path / "tree")
-    subprocess.run((*build, found / "skep_0.1.0_all.deb"), check=True, capture_output=True)
-    return found
+    subprocess.run((*build, directory / "skep_0.1.0_all.deb"), check=True, capture_output=True)
+    return directory
 
 
-def test_this_version_can_be_released_and_no_other(release: ModuleType) -> None:
+def test_only_the_current_version_can_be_released(release: ModuleType) -> None:
     assert list(release.problems(__version__)) == []
     assert list(release.problems("9.9.9")) == [
         f"skep/__init__.py has version {__version__}, not 9.9.9",
@@ -49,7 +49,7 @@ def test_this_version_can_be_released_and_no_other(release: ModuleType) -> None:
     ]
 
 
-def test_a_licence_is_copied_once_there_is_one(
+def test_license_is_copied_if_it_exists(
     release: ModuleType, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(release.wheels, "LICENSE", tmp_path / "LICENSE")
@@ -72,36 +72,38 @@ def test_earlier_releases_must_name_their_commits(
     ]
 
 
-def test_the_same_packages_give_the_same_index(release: ModuleType, folder: Path) -> None:
-    def written() -> dict[str, bytes]:
+def test_index_is_reproducible(release: ModuleType, folder: Path) -> None:
+    def build_index() -> dict[str, bytes]:
         release.index(folder, EPOCH)
         return {path.name: path.read_bytes() for path in folder.iterdir()}
 
-    first = written()
+    first = build_index()
     assert b"Date: Fri, 15 Jan 2027 08:00:00 GMT\n" in first["Release"]
-    assert written() == first
+    assert build_index() == first
 
 
-def test_checksums_are_those_of_all_files(release: ModuleType, folder: Path) -> None:
+def test_checksums_cover_all_files(release: ModuleType, folder: Path) -> None:
     (folder / "site").mkdir()
     (folder / "site/index.html").write_text("a page")
     release.add_sums(folder)
     check = ("sha256sum", "--check", "--strict", release.SUMS)
-    done = subprocess.run(check, cwd=folder, check=True, capture_output=True, text=True)
-    assert done.stdout == "site/index.html: OK\nskep_0.1.0_all.deb: OK\n"
+    result = subprocess.run(check, cwd=folder, check=True, capture_output=True, text=True)
+    assert result.stdout == "site/index.html: OK\nskep_0.1.0_all.deb: OK\n"
 
 
 @pytest.mark.skipif(
     not (shutil.which("gpg") and shutil.which("apt-get")), reason="needs gpg and apt-get"
 )
-def test_apt_trusts_the_signed_folder_and_no_changed_one(
+def test_apt_accepts_the_signed_repository_and_rejects_a_modified_one(
     release: ModuleType, folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     home = tmp_path / "gpg"
     home.mkdir(mode=0o700)
     monkeypatch.setenv("GNUPGHOME", str(home))
-    make = ("gpg", "--batch", "--quiet", "--passphrase", "", "--quick-generate-key")
-    subprocess.run((*make, "release-test", "ed25519", "sign"), check=True, capture_output=True)
+    generate_key = ("gpg", "--batch", "--quiet", "--passphrase", "", "--quick-generate-key")
+    subprocess.run(
+        (*generate_key, "release-test", "ed25519", "sign"), check=True, capture_output=True
+    )
     release.index(folder, EPOCH)
     release.add_sums(folder)
     release.sign(folder, "release-test")
@@ -116,7 +118,7 @@ def test_apt_trusts_the_signed_folder_and_no_changed_one(
 
 
 def apt(source: Path, state: Path) -> str:
-    """What apt knows of Skep on a machine whose only source is the folder."""
+    """Return the output of `apt-cache policy skep` with `source` as the only repository."""
     for name in ("lists/partial", "cache/archives/partial", "etc"):
         (state / name).mkdir(parents=True)
     (state / "status").touch()
@@ -132,7 +134,7 @@ def apt(source: Path, state: Path) -> str:
         "APT::Sandbox::User=",
         "APT::Update::Error-Mode=any",
     )
-    words = [word for option in options for word in ("-o", option)]
+    args = [arg for option in options for arg in ("-o", option)]
     for command in (("apt-get", "-q", "update"), ("apt-cache", "policy", "skep")):
-        done = subprocess.run((*command, *words), check=True, capture_output=True, text=True)
-    return done.stdout
+        result = subprocess.run((*command, *args), check=True, capture_output=True, text=True)
+    return result.stdout

@@ -1,4 +1,7 @@
-"""The site has all pages, commands, options, keys and methods. `make site` checks its links."""
+"""Tests that the site covers all pages, commands, options, keys and client methods.
+
+`make site` checks its links.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +24,7 @@ SITE = ROOT / "deploy/site"
 
 
 def loaded(name: str) -> ModuleType:
-    """A module of the site's, which is no package."""
+    """Import a module from the site directory, which is not a package."""
     spec = importlib.util.spec_from_file_location(f"skep_{name}", SITE / f"{name}.py")
     assert spec is not None
     assert spec.loader is not None
@@ -35,18 +38,18 @@ def references() -> ModuleType:
     return loaded("references")
 
 
-def test_the_navigation_names_every_page_once() -> None:
-    lists = re.findall(
+def test_navigation_lists_every_page_once() -> None:
+    toctrees = re.findall(
         r"```{toctree}\n(?::[^\n]*\n)*\n(.*?)```", (SITE / "index.md").read_text(), re.S
     )
-    named = " ".join(lists).split()
+    listed = " ".join(toctrees).split()
     pages = [page.stem for page in (ROOT / "docs").glob("*.md")]
-    made = re.findall(r'"(reference-\w+)\.md"', (SITE / "build.py").read_text())
-    assert made
-    assert sorted(named) == sorted([*pages, *made])
+    generated = re.findall(r'"(reference-\w+)\.md"', (SITE / "build.py").read_text())
+    assert generated
+    assert sorted(listed) == sorted([*pages, *generated])
 
 
-def test_every_command_is_there_with_its_options(references: ModuleType) -> None:
+def test_every_command_and_option_is_documented(references: ModuleType) -> None:
     sections = {
         part.partition("\n")[0]: part for part in re.split(r"\n#+ ", references.commands())[1:]
     }
@@ -63,29 +66,33 @@ def test_every_command_is_there_with_its_options(references: ModuleType) -> None
 
 
 def parser_of(command: str) -> Parser:
-    found = command_line.build()
+    parser = command_line.build()
     for word in command.split():
-        [below] = [action for action in found._actions if isinstance(action.choices, dict)]
-        assert isinstance(below.choices, dict)
-        found = below.choices[word]
-    return found
+        [subparsers] = [action for action in parser._actions if isinstance(action.choices, dict)]
+        assert isinstance(subparsers.choices, dict)
+        parser = subparsers.choices[word]
+    return parser
 
 
-def test_every_key_is_there(references: ModuleType) -> None:
+def test_every_stack_file_key_is_documented(references: ModuleType) -> None:
     text = references.stack_keys()
-    named = set(re.findall(r"`([^`]+)`", text))
-    sections = [each for each in vars(keys).values() if isinstance(each, keys.Section)]
+    documented = set(re.findall(r"`([^`]+)`", text))
+    sections = [value for value in vars(keys).values() if isinstance(value, keys.Section)]
     for section in (*sections, *keys.SECTIONS.values()):
         assert {key for key in section.supported | section.container if key not in text} == set()
-    # Swarm has no limit for the number of processes that a service reserves.
-    unread = {"", "deploy.resources.reservations.pids"}
-    assert {option.key for option in SERVICE} - named == unread
+    # Swarm does not support reserving a number of processes.
+    ignored = {"", "deploy.resources.reservations.pids"}
+    assert {option.key for option in SERVICE} - documented == ignored
 
 
-def test_the_client_is_there_with_all_methods(references: ModuleType) -> None:
+def test_every_client_method_is_documented(references: ModuleType) -> None:
     text = references.python_client()
     for name in client.__all__:
         assert re.search(rf"}} skep\.client\.{name}\b", text), name
-    for of in (client.Cluster, type(client.Cluster(None).services)):  # type: ignore[arg-type]
-        methods = [name for name, _ in inspect.getmembers(of, inspect.isfunction) if name[0] != "_"]
+    for client_class in (client.Cluster, type(client.Cluster(None).services)):  # type: ignore[arg-type]
+        methods = [
+            name
+            for name, _ in inspect.getmembers(client_class, inspect.isfunction)
+            if name[0] != "_"
+        ]
         assert [name for name in methods if f"}} {name}(" not in text] == []

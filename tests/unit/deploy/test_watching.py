@@ -1,4 +1,4 @@
-"""What Prometheus and Grafana are told to look at is what Skep shows."""
+"""Tests that the Prometheus rules and the Grafana dashboard use metrics that Skep exports."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ SHOWN_BY = (
     "netproxy/adapters/metrics.py",
     "skep/telemetry.py",
 )
-# What is made of a metric's name, by what makes the metric.
+# Series name suffixes for each metric type.
 SUFFIXES = {
     "counter": ("_total",),
     "gauge": ("",),
@@ -35,25 +35,29 @@ NAMES = re.compile(r"\b(?:skep|process)_[a-z0-9_]+\b")
 
 
 def made_in(path: str) -> Iterator[str]:
-    """The names of all series that this file makes."""
+    """Yield the names of all series that a source file defines."""
     for call in ast.walk(ast.parse((ROOT / path).read_text())):
         if not isinstance(call, ast.Call) or not isinstance(call.func, ast.Name) or not call.args:
             continue
-        maker = call.func.id.removesuffix("MetricFamily").strip("_").lower()
+        metric_type = call.func.id.removesuffix("MetricFamily").strip("_").lower()
         name = call.args[0]
-        if maker in SUFFIXES and isinstance(name, ast.Constant) and isinstance(name.value, str):
-            # Netproxy has short ways to make its own.
+        if (
+            metric_type in SUFFIXES
+            and isinstance(name, ast.Constant)
+            and isinstance(name.value, str)
+        ):
+            # The netproxy's helpers add the prefix to the name.
             is_short = not name.value.startswith("skep_")
             stem = f"skep_netproxy_{name.value}" if is_short else name.value
-            yield from (stem + suffix for suffix in SUFFIXES[maker])
+            yield from (stem + suffix for suffix in SUFFIXES[metric_type])
 
 
 @pytest.fixture(scope="module")
 def shown() -> set[str]:
     registry = CollectorRegistry()
     ProcessCollector(registry=registry)
-    of_any_process = {sample.name for metric in registry.collect() for sample in metric.samples}
-    return of_any_process.union(*map(made_in, SHOWN_BY))
+    process_metrics = {sample.name for metric in registry.collect() for sample in metric.samples}
+    return process_metrics.union(*map(made_in, SHOWN_BY))
 
 
 def dashboard() -> Any:
@@ -65,7 +69,7 @@ def rules() -> list[dict[str, Any]]:
     return [rule for group in groups for rule in group["rules"]]
 
 
-def test_the_names_are_found(shown: set[str]) -> None:
+def test_metric_names_are_discovered(shown: set[str]) -> None:
     assert {
         "skep_raft_is_leader",
         "skep_raft_commit_seconds_bucket",
@@ -78,35 +82,39 @@ def test_the_names_are_found(shown: set[str]) -> None:
     assert "skep_loop_stall_seconds" not in shown
 
 
-def test_every_panel_asks_for_what_is_there(shown: set[str]) -> None:
-    asked = NAMES.findall(json.dumps(dashboard()))
-    assert len(set(asked)) > 30
-    assert set(asked) <= shown
+def test_every_panel_queries_exported_metrics(shown: set[str]) -> None:
+    queried = NAMES.findall(json.dumps(dashboard()))
+    assert len(set(queried)) > 30
+    assert set(queried) <= shown
 
 
-def test_every_alert_asks_for_what_is_there(shown: set[str]) -> None:
+def test_every_alert_queries_exported_metrics(shown: set[str]) -> None:
     for rule in rules():
         assert set(NAMES.findall(json.dumps(rule))) <= shown, rule["alert"]
         assert rule["annotations"].keys() == {"summary", "action"}, rule["alert"]
 
 
 def test_no_alert_subtracts_from_an_aggregate_without_labels() -> None:
-    """Prometheus finds no series with the same labels then, and the alert never fires."""
+    """Prometheus would find no series with matching labels, so the alert would never fire."""
     for rule in rules():
         assert not re.match(r"(?:max|min|sum)\([^()]*\) [-+*/] skep_", rule["expr"]), rule["alert"]
 
 
 def test_panels_do_not_overlap() -> None:
-    taken: set[tuple[int, int]] = set()
+    occupied: set[tuple[int, int]] = set()
     for panel in dashboard()["panels"]:
-        at = panel["gridPos"]
-        places = {(at["x"] + x, at["y"] + y) for x in range(at["w"]) for y in range(at["h"])}
-        assert not places & taken, panel["title"]
-        assert max(x for x, _ in places) < 24, panel["title"]
-        taken |= places
+        position = panel["gridPos"]
+        cells = {
+            (position["x"] + x, position["y"] + y)
+            for x in range(position["w"])
+            for y in range(position["h"])
+        }
+        assert not cells & occupied, panel["title"]
+        assert max(x for x, _ in cells) < 24, panel["title"]
+        occupied |= cells
 
 
-def test_ports_are_those_of_a_local_cluster() -> None:
+def test_scrape_ports_match_a_local_cluster() -> None:
     jobs = yaml.safe_load((DEPLOY / "prometheus/prometheus.yml").read_text())["scrape_configs"]
     ports = {
         job["job_name"]: {

@@ -1,4 +1,4 @@
-"""The plan of a local cluster."""
+"""Tests for planning a local cluster."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def test_no_two_listeners_share_an_address() -> None:
 
 
 @pytest.mark.parametrize("block", core.BLOCKS)
-def test_every_block_keeps_to_itself(block: int) -> None:
+def test_address_blocks_do_not_overlap(block: int) -> None:
     nodes = ip_network(f"127.{block}.0.0/16")
     virtual = [ip_network(f"127.{block + k}.0.0/16") for k in range(1, core.NODE_LIMIT + 1)]
     others = [ip_network(f"127.{other}.0.0/16") for other in core.BLOCKS if other != block]
@@ -51,7 +51,7 @@ def test_every_block_keeps_to_itself(block: int) -> None:
     assert ip_address("127.0.0.1") not in nodes
 
 
-def test_a_cluster_file_survives_the_disk() -> None:
+def test_cluster_file_round_trip() -> None:
     assert core.read_cluster(json_file(plan())) == plan()
 
 
@@ -63,12 +63,12 @@ def test_a_cluster_file_survives_the_disk() -> None:
         (b"\xff", "invalid cluster file"),
     ],
 )
-def test_a_bad_cluster_file(data: bytes, says: str) -> None:
+def test_invalid_cluster_file_is_rejected(data: bytes, says: str) -> None:
     with pytest.raises(Rejected, match=says):
         core.read_cluster(data)
 
 
-def test_a_newer_cluster_file_is_left_alone() -> None:
+def test_cluster_file_from_a_newer_version_is_rejected() -> None:
     data = json_file(plan()).replace(b'"format": 1', b'"format": 9')
     with pytest.raises(Rejected, match="newer version of skep"):
         core.read_cluster(data)
@@ -78,22 +78,22 @@ def test_a_newer_cluster_file_is_left_alone() -> None:
     ("managers", "workers", "says"),
     [(0, 3, "at least one manager"), (3, 29, "at most 31 nodes"), (1, -1, "cannot create")],
 )
-def test_impossible_sizes(managers: int, workers: int, says: str) -> None:
+def test_invalid_cluster_sizes(managers: int, workers: int, says: str) -> None:
     with pytest.raises(Rejected, match=says):
         plan(managers, workers)
 
 
-def test_blocks_are_taken_in_order_until_there_is_none() -> None:
+def test_blocks_are_allocated_in_order_until_exhausted() -> None:
     assert core.choose_block(()) == 32
     assert core.choose_block({32, 96}) == 64
     with pytest.raises(Rejected, match="all 7 loopback blocks"):
         core.choose_block(set(core.BLOCKS))
 
 
-def test_configurations() -> None:
+def test_process_configurations() -> None:
     cluster = plan(2, 1)
     manager, _, agent, netproxy = core.processes(cluster)
-    other = cluster.nodes[1]
+    peer = cluster.nodes[1]
     assert core.config_of(cluster, manager, "/n/m1") == {
         "name": "m1",
         "node_id": manager.node.node_id,
@@ -108,10 +108,10 @@ def test_configurations() -> None:
         "is_local": True,
         "data_dir": "/n/m1/raft",
         "peers": {
-            str(other.raft_id): {
+            str(peer.raft_id): {
                 "raft": "127.64.0.2:7411",
                 "control": "127.64.0.2:7410",
-                "node_id": other.node_id,
+                "node_id": peer.node_id,
                 "name": "m2",
             }
         },
@@ -139,9 +139,9 @@ def test_configurations() -> None:
     }
 
 
-def test_in_the_kernel_s_plane_nodes_are_machines_of_their_own() -> None:
-    wanted = core.ClusterOptions(1, 1, core.Plane.KERNEL)
-    cluster = core.plan_cluster("demo", wanted, 64, RandomIds(random.Random("x")))
+def test_kernel_plane_gives_each_node_a_network_namespace() -> None:
+    options = core.ClusterOptions(1, 1, core.Plane.KERNEL)
+    cluster = core.plan_cluster("demo", options, 64, RandomIds(random.Random("x")))
     node = cluster.workers()[0]
     assert cluster.host(node) == "172.30.64.2"
     assert cluster.namespace(node) == "skep-64-w1"
@@ -149,23 +149,23 @@ def test_in_the_kernel_s_plane_nodes_are_machines_of_their_own() -> None:
     assert agent["plane"] == "kernel"
 
 
-def test_with_a_docker_engine_agents_run_containers_too() -> None:
+def test_docker_engine_is_configured_on_managers_and_agents() -> None:
     docker = "unix:///run/docker.sock"
-    wanted = core.ClusterOptions(1, 1, core.Plane.KERNEL, engine="docker", docker=docker)
-    cluster = core.plan_cluster("demo", wanted, 64, RandomIds(random.Random("x")))
+    options = core.ClusterOptions(1, 1, core.Plane.KERNEL, engine="docker", docker=docker)
+    cluster = core.plan_cluster("demo", options, 64, RandomIds(random.Random("x")))
     manager, agent, _ = (core.config_of(cluster, p, "/n/x") for p in core.processes(cluster))
     assert manager["default_engine"] == "docker"
     assert (agent["docker"], agent["containers_dir"]) == (docker, "/n/x/containers")
     assert core.read_cluster(json_file(cluster)) == cluster
 
 
-def test_every_process_is_told_from_all_others_by_its_command_line() -> None:
+def test_every_process_has_a_distinct_command_line() -> None:
     cluster = plan()
     lines = {}
     for process in core.processes(cluster):
-        folder = f"/home/{process.node.name}"
-        config = core.config_of(cluster, process, folder)
-        path = f"{folder}/{process.kind.name}.json"
+        directory = f"/home/{process.node.name}"
+        config = core.config_of(cluster, process, directory)
+        path = f"{directory}/{process.kind.name}.json"
         lines[process.name] = core.arguments_of(process, config, path)
     for name, line in lines.items():
         running = ("/usr/bin/python3", *line)
@@ -173,7 +173,7 @@ def test_every_process_is_told_from_all_others_by_its_command_line() -> None:
     assert not core.matches_arguments(("vim", lines["m1"][-1]), lines["m1"])
 
 
-def test_names_of_processes() -> None:
+def test_select_processes_by_name() -> None:
     cluster = plan()
     assert [p.name for p in core.select_processes(cluster, ["w2", "m1"])] == [
         "m1",

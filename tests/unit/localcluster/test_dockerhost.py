@@ -1,4 +1,4 @@
-"""Which engine the nodes of a local cluster get, and what is said of it."""
+"""Tests for selecting and validating the container engine of a local cluster."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ PODMAN = {"Components": [{"Name": "Podman Engine"}], "Version": "5.8.6"}
         (("docker", "podman"), "docker"),
     ],
 )
-def test_podman_is_taken_where_there_is_no_docker(
+def test_podman_is_used_if_docker_is_missing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, there: tuple[str, ...], found: str
 ) -> None:
     monkeypatch.delenv("DOCKER_HOST", raising=False)
@@ -43,14 +43,14 @@ def test_podman_is_taken_where_there_is_no_docker(
         ({}, {"Runtimes": {"skep": {}}, "CgroupDriver": "systemd"}, ""),
     ],
 )
-def test_what_an_engine_lacks_is_said(
+def test_missing_engine_setup_produces_a_warning(
     monkeypatch: pytest.MonkeyPatch,
     version: dict[str, Any],
     info: dict[str, Any],
     said: str,
 ) -> None:
-    answers = {"/version": version, "/info": info}
-    monkeypatch.setattr(dockerhost, "_get_json", lambda _, path: answers[path])
+    responses = {"/version": version, "/info": info}
+    monkeypatch.setattr(dockerhost, "_get_json", lambda _, path: responses[path])
     warnings: list[str] = []
     dockerhost.check_engine("unix:///run/engine.sock", warnings.append, is_kernel=True)
     output = "".join(warnings)
@@ -58,9 +58,9 @@ def test_what_an_engine_lacks_is_said(
     assert bool(output) is bool(said)
 
 
-def test_a_users_own_podman_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    answers = {"/version": PODMAN, "/info": {"Rootless": True}}
-    monkeypatch.setattr(dockerhost, "_get_json", lambda _, path: answers[path])
+def test_rootless_podman_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
+    responses = {"/version": PODMAN, "/info": {"Rootless": True}}
+    monkeypatch.setattr(dockerhost, "_get_json", lambda _, path: responses[path])
     with pytest.raises(OperationError, match="use rootful Podman"):
         dockerhost.check_engine(
             "unix:///run/user/1000/podman/podman.sock", pytest.fail, is_kernel=True

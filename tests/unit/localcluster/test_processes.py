@@ -1,4 +1,4 @@
-"""Real processes and real folders of local clusters."""
+"""Tests for local clusters that use real processes and directories."""
 
 from __future__ import annotations
 
@@ -23,52 +23,52 @@ def start(folder: Path, *arguments: str) -> procs.ProcessInfo:
     pid = procs.start_detached(
         arguments, log=folder / "logs" / "x.log", cwd=folder, environ={"LANG": "C"}
     )
-    found = procs.look_up(pid)
-    assert found is not None
-    return found
+    process = procs.look_up(pid)
+    assert process is not None
+    return process
 
 
 @pytest.mark.process
-def test_a_detached_process_is_found_stopped_and_gone(tmp_path: Path) -> None:
-    found = start(tmp_path, "/bin/sleep", "1234.5")
-    assert (found.pid, ("/bin/sleep", "1234.5")) in list(procs.command_lines())
-    assert 0 <= procs.age_s(found) < 60
-    assert procs.terminate([found], grace_s=5) == []
-    assert procs.look_up(found.pid) is None
-    assert not procs.send_signal(found, signal.SIGTERM)
+def test_detached_process_is_found_and_terminated(tmp_path: Path) -> None:
+    process = start(tmp_path, "/bin/sleep", "1234.5")
+    assert (process.pid, ("/bin/sleep", "1234.5")) in list(procs.command_lines())
+    assert 0 <= procs.age_s(process) < 60
+    assert procs.terminate([process], grace_s=5) == []
+    assert procs.look_up(process.pid) is None
+    assert not procs.send_signal(process, signal.SIGTERM)
 
 
 @pytest.mark.process
-def test_a_paused_process_follows_sigterm_and_a_deaf_one_is_killed(tmp_path: Path) -> None:
+def test_stopped_process_gets_sigterm_and_one_that_ignores_it_is_killed(tmp_path: Path) -> None:
     paused = start(tmp_path, "/bin/sleep", "1234.6")
     procs.send_signal(paused, signal.SIGSTOP)
     assert procs.terminate([paused], grace_s=5) == []
-    deaf = start(tmp_path, sys.executable, "-c", DEAF)
-    ends = time.monotonic() + 10
+    stubborn = start(tmp_path, sys.executable, "-c", DEAF)
+    deadline = time.monotonic() + 10
     while "ready" not in (tmp_path / "logs" / "x.log").read_text():
-        assert time.monotonic() < ends
+        assert time.monotonic() < deadline
         time.sleep(0.01)
-    assert procs.terminate([deaf], grace_s=0.2) == [deaf]
-    assert procs.look_up(deaf.pid) is None
+    assert procs.terminate([stubborn], grace_s=0.2) == [stubborn]
+    assert procs.look_up(stubborn.pid) is None
 
 
 @pytest.mark.process
-def test_a_process_is_gone_only_with_its_last_thread(tmp_path: Path) -> None:
-    """Until then, it may still listen on a port that the next program needs."""
-    found = start(tmp_path, sys.executable, "-c", HEADLESS)
+def test_process_exits_only_with_its_last_thread(tmp_path: Path) -> None:
+    """Until then, it may still hold a port that the next process needs."""
+    process = start(tmp_path, sys.executable, "-c", HEADLESS)
     (tmp_path / "found").touch()
-    stat = Path(f"/proc/{found.pid}/stat")
-    ends = time.monotonic() + 10
+    stat = Path(f"/proc/{process.pid}/stat")
+    deadline = time.monotonic() + 10
     while ") Z " not in stat.read_text():
-        assert time.monotonic() < ends
+        assert time.monotonic() < deadline
         time.sleep(0.01)
-    assert procs.wait_for_exit([found], 0.05) == [found]
+    assert procs.wait_for_exit([process], 0.05) == [process]
     # Such a process can still be killed.
-    os.kill(found.pid, signal.SIGKILL)
-    assert procs.wait_for_exit([found], 10) == []
+    os.kill(process.pid, signal.SIGKILL)
+    assert procs.wait_for_exit([process], 10) == []
 
 
-# Its first thread ends once the process was found, and another goes on.
+# The main thread exits once the test has looked up the process; another thread keeps running.
 HEADLESS = """
 import ctypes, os, threading, time
 threading.Thread(target=time.sleep, args=(100,)).start()
@@ -85,13 +85,13 @@ time.sleep(100)
 
 
 @pytest.mark.process
-def test_a_reused_pid_is_left_alone(tmp_path: Path) -> None:
-    found = start(tmp_path, "/bin/sleep", "1234.7")
-    earlier = found._replace(start_ticks=found.start_ticks - 1)
+def test_reused_pid_is_not_signaled(tmp_path: Path) -> None:
+    process = start(tmp_path, "/bin/sleep", "1234.7")
+    earlier = process._replace(start_ticks=process.start_ticks - 1)
     assert not procs.send_signal(earlier, signal.SIGKILL)
     assert procs.wait_for_exit([earlier], 1) == []
-    assert procs.look_up(found.pid) is not None
-    procs.terminate([found], grace_s=5)
+    assert procs.look_up(process.pid) is not None
+    procs.terminate([process], grace_s=5)
 
 
 @pytest.fixture
@@ -117,13 +117,13 @@ def test_a_cluster_is_planned_once(of: home.Home) -> None:
 
 def test_two_clusters_get_two_blocks(of: home.Home) -> None:
     with (
-        local.open_cluster(of, core.ClusterOptions(1, 0)) as one,
-        local.open_cluster(home.Home("other"), core.ClusterOptions(1, 0)) as other,
+        local.open_cluster(of, core.ClusterOptions(1, 0)) as first,
+        local.open_cluster(home.Home("other"), core.ClusterOptions(1, 0)) as second,
     ):
-        assert one.block != other.block
+        assert first.block != second.block
 
 
-def test_a_block_that_another_command_is_about_to_use_is_passed_over(of: home.Home) -> None:
+def test_block_reserved_by_another_command_cannot_be_used(of: home.Home) -> None:
     with local.open_cluster(of, core.ClusterOptions(1, 0)) as cluster:
         pass
     with home.reserve_block(cluster.block) as is_free:
@@ -142,12 +142,12 @@ def test_one_command_at_a_time(of: home.Home) -> None:
         pass
 
 
-def test_a_lock_leaves_nothing_behind(of: home.Home, tmp_path: Path) -> None:
+def test_lock_file_is_removed_on_release(of: home.Home, tmp_path: Path) -> None:
     with of.locked():
         assert [path.name for path in tmp_path.iterdir()] == [".demo.lock"]
         with pytest.raises(OperationError, match="another skep command"), of.locked():
             pass
-        # Who is refused removes nothing.
+        # A failed attempt to lock does not remove the file.
         assert (tmp_path / ".demo.lock").exists()
     assert list(tmp_path.iterdir()) == []
     with pytest.raises(Rejected), of.locked(), local.open_cluster(of, core.ClusterOptions(0, 0)):
@@ -155,27 +155,27 @@ def test_a_lock_leaves_nothing_behind(of: home.Home, tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_lock_on_a_file_that_was_removed_meanwhile_is_none(
+def test_lock_is_retried_if_its_file_was_replaced(
     of: home.Home, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    real = fcntl.flock
-    late: list[int] = []
+    real_flock = fcntl.flock
+    raced: list[int] = []
 
     def flock(fd: int, how: int) -> None:
-        if not late:
-            # Between our opening the file and our locking it, its holder ends and another begins.
-            late.append(fd)
+        if not raced:
+            # Between our open and our flock, the holder exits and another command starts.
+            raced.append(fd)
             (tmp_path / ".demo.lock").unlink()
             (tmp_path / ".demo.lock").touch()
-        real(fd, how)
+        real_flock(fd, how)
 
     monkeypatch.setattr(fcntl, "flock", flock)
     with of.locked(), pytest.raises(OperationError, match="another skep command"), of.locked():
         pass
-    assert late
+    assert raced
 
 
-def test_what_is_not_there(of: home.Home) -> None:
+def test_missing_or_invalid_cluster(of: home.Home) -> None:
     with pytest.raises(OperationError, match="cluster 'demo' not found"):
         of.require()
     of.directory.mkdir()
@@ -186,7 +186,7 @@ def test_what_is_not_there(of: home.Home) -> None:
         home.Home("../x")
 
 
-def test_the_last_words_of_a_process(of: home.Home) -> None:
+def test_last_log_line_of_an_exited_process(of: home.Home) -> None:
     with local.open_cluster(of, core.ClusterOptions(1, 0)) as cluster:
         process = core.processes(cluster)[0]
     assert processes.last_log_line(of, process) == ""
@@ -198,18 +198,18 @@ def test_the_last_words_of_a_process(of: home.Home) -> None:
 
 
 @pytest.mark.process
-def test_going_down_says_whose_tasks_take_long(
+def test_tear_down_reports_nodes_with_slow_tasks(
     of: home.Home, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with local.open_cluster(of, core.ClusterOptions(1, 3)) as cluster:
         pass
     for name in ("w1", "w2"):
         (of.directory / "nodes" / name / "tasks").mkdir()
-    real = subprocess.Popen
+    real_popen = subprocess.Popen
 
     def purge(arguments: tuple[str, ...], **options: Any) -> subprocess.Popen[str]:
         quick = "w1" in arguments[-1]
-        return real(("/bin/sleep", "0" if quick else "0.8"), **options)
+        return real_popen(("/bin/sleep", "0" if quick else "0.8"), **options)
 
     monkeypatch.setattr(subprocess, "Popen", purge)
     monkeypatch.setattr(procs, "SLOW_S", 0.4)
@@ -220,44 +220,44 @@ def test_going_down_says_whose_tasks_take_long(
 
 
 @pytest.mark.process
-def test_a_cluster_whose_folder_was_deleted_can_be_ended(tmp_path: Path) -> None:
-    folder = tmp_path / "lab"
+def test_cluster_with_a_deleted_directory_can_be_terminated(tmp_path: Path) -> None:
+    directory = tmp_path / "lab"
     script = "setsid sleep 1234.8 & echo $! >pid; wait"
-    task = start(tmp_path, "/bin/sh", "-c", script, f"{folder}/nodes/w1/tasks/t1/run.sh")
-    ends = time.monotonic() + 10
+    task = start(tmp_path, "/bin/sh", "-c", script, f"{directory}/nodes/w1/tasks/t1/run.sh")
+    deadline = time.monotonic() + 10
     while not (tmp_path / "pid").exists() or not (tmp_path / "pid").read_text():
-        assert time.monotonic() < ends
+        assert time.monotonic() < deadline
         time.sleep(0.01)
-    program = procs.look_up(int((tmp_path / "pid").read_text()))
-    assert program is not None
-    # Somebody's editor is no process of the cluster's.
-    command = ("/bin/sh", "-c", "read line", f"{folder}/nodes/w1/agent.json")
+    child = procs.look_up(int((tmp_path / "pid").read_text()))
+    assert child is not None
+    # A process that merely names one of the files, such as an editor, is not part of the cluster.
+    command = ("/bin/sh", "-c", "read line", f"{directory}/nodes/w1/agent.json")
     editor = subprocess.Popen(command, stdin=subprocess.PIPE)
     try:
-        assert orphans.terminate(folder, grace_s=5) == 2
-        assert procs.wait_for_exit([task, program], 0) == []
+        assert orphans.terminate(directory, grace_s=5) == 2
+        assert procs.wait_for_exit([task, child], 0) == []
         assert editor.poll() is None
-        assert orphans.terminate(folder, grace_s=5) == 0
+        assert orphans.terminate(directory, grace_s=5) == 0
     finally:
         editor.communicate()
 
 
 @pytest.mark.process
-def test_programs_run_side_by_side(tmp_path: Path) -> None:
+def test_commands_run_in_parallel(tmp_path: Path) -> None:
     # Each waits until the other has opened the pipe.
     os.mkfifo(tmp_path / "pipe")
-    reads = f"cat {tmp_path}/pipe; echo why >&2; exit 3"
-    commands = [("/bin/sh", "-c", reads), ("/bin/sh", "-c", f"echo first >{tmp_path}/pipe")]
+    reader = f"cat {tmp_path}/pipe; echo why >&2; exit 3"
+    commands = [("/bin/sh", "-c", reader), ("/bin/sh", "-c", f"echo first >{tmp_path}/pipe")]
     first, second = procs.run_parallel(commands, timeout_s=60.0)
     assert (first.returncode, first.stdout, procs.last_error_line(first)) == (3, "first\n", "why")
     assert second.returncode == 0
     assert procs.run_parallel((), timeout_s=1.0) == []
 
 
-def test_slow_programs_are_reported_and_killed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_slow_commands_are_reported_and_killed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(procs, "SLOW_S", 0.1)
     slow: list[int] = []
     commands = [("/bin/sleep", "1234.7")]
-    (done,) = procs.run_parallel(commands, timeout_s=0.5, on_slow=slow.append)
-    assert (done.returncode, procs.last_error_line(done)) == (-9, "no error output")
+    (result,) = procs.run_parallel(commands, timeout_s=0.5, on_slow=slow.append)
+    assert (result.returncode, procs.last_error_line(result)) == (-9, "no error output")
     assert slow == [0]

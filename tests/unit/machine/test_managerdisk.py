@@ -1,4 +1,4 @@
-"""Whose the files are that commands write for a stopped manager."""
+"""Tests for the ownership of files that commands write for a stopped manager."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from skep.machine.managerdisk import manager_disk
 NOBODY = 65534
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root can act as others")
-def test_root_leaves_a_manager_s_folder_to_its_user() -> None:
-    # pytest's own folders are closed to others.
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can act as another user")
+def test_root_writes_files_as_the_owner_of_the_manager_directory() -> None:
+    # Other users cannot access pytest's temporary directories.
     with tempfile.TemporaryDirectory() as name:
-        folder = Path(name)
-        os.chown(folder, NOBODY, NOBODY)
-        with manager_disk(folder):
-            (folder / "written").touch()
+        directory = Path(name)
+        os.chown(directory, NOBODY, NOBODY)
+        with manager_disk(directory):
+            (directory / "written").touch()
         assert os.geteuid() == 0
-        found = {(each.stat().st_uid, each.stat().st_gid) for each in folder.iterdir()}
-        assert found == {(NOBODY, NOBODY)}
+        owners = {(path.stat().st_uid, path.stat().st_gid) for path in directory.iterdir()}
+        assert owners == {(NOBODY, NOBODY)}

@@ -1,4 +1,4 @@
-"""The address pools that a new cluster gets on a machine whose network uses some."""
+"""Tests for choosing address pools that do not overlap the machine's networks."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 from skep.machine import pools
 from skep.machine.pools import free_pools, name_servers, parse_routes
 
-# A machine at 10.1.2.3/24 behind 10.1.2.1, on which an earlier cluster has left a device.
+# A machine at 10.1.2.3/24 with gateway 10.1.2.1, and an interface left by an earlier cluster.
 ROUTES = """\
 Iface Destination Gateway Flags RefCnt Use Metric Mask MTU Window IRTT
 eth0 00000000 0102010A 0003 0 0 0 00000000 0 0 0
@@ -19,11 +19,11 @@ eth0 0002010A 00000000 0001 0 0 0 00FFFFFF 0 0 0
 """
 
 
-def test_routes_and_routers_are_in_use() -> None:
-    assert [str(each) for each in parse_routes(ROUTES)] == ["10.1.2.1/32", "10.1.2.0/24"]
+def test_routes_and_gateways_are_in_use() -> None:
+    assert [str(network) for network in parse_routes(ROUTES)] == ["10.1.2.1/32", "10.1.2.0/24"]
 
 
-def test_a_joining_machine_notices_that_it_uses_addresses_of_the_cluster(
+def test_joining_machine_detects_overlap_with_cluster_pools(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     routes, resolver = tmp_path / "route", tmp_path / "resolv.conf"
@@ -49,7 +49,7 @@ def test_name_servers_are_in_use() -> None:
         (("10.255.255.53/32",), 24, ("172.20.0.0/14",)),
         (("10.255.255.53/32",), 15, ("172.20.0.0/14",)),
         (("10.0.0.0/8", "172.16.0.0/12"), 24, ("192.168.0.0/16",)),
-        # None is left, or none is as large as one network: the user has to choose.
+        # No pool is free, or none is large enough for one network, so the user has to choose.
         (("10.0.0.0/8", "172.16.0.0/12", "192.168.1.0/24"), 24, ()),
         (("10.1.2.3/32",), 12, ()),
     ],
