@@ -27,7 +27,7 @@ from skep.domain.rows.images import Blob
 from tests.unit.build.test_archive import index, saved
 
 # Larger than SMALL_BYTES, below which a layer is always sent, and incompressible.
-BASE = b"".join(hashlib.sha256(bytes([each % 251, each // 251])).digest() for each in range(9000))
+BASE = b"".join(hashlib.sha256(bytes([i % 251, i // 251])).digest() for i in range(9000))
 CHANGE = b"change"
 CONTENT = (BASE, CHANGE)
 
@@ -36,7 +36,7 @@ def digest(data: bytes) -> str:
     return f"sha256:{hashlib.sha256(data).hexdigest()}"
 
 
-CONFIG = json.dumps({"rootfs": {"diff_ids": [digest(each) for each in CONTENT]}}).encode()
+CONFIG = json.dumps({"rootfs": {"diff_ids": [digest(layer) for layer in CONTENT]}}).encode()
 
 
 class FakeCluster:

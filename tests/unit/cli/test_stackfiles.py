@@ -354,7 +354,7 @@ def test_warning_is_not_repeated_on_the_next_deploy(shell: Shell) -> None:
     assert "(and 1 other location)" in shell.err
     shell.file(f"# moved\n{text}  c: {{command: x, attach: true}}\n")
     assert shell.skep(line) == 0
-    assert "'links' has" not in shell.err
+    assert "'links' is ignored" not in shell.err
     assert "'attach' is ignored" in shell.err
     assert "1 warning is unchanged since the last deploy; run 'skep stack config'" in shell.err
     # All warnings are shown for a file that cannot be deployed.

@@ -231,7 +231,7 @@ def test_paused_update_exits_with_7_and_shows_next_steps(release: Release) -> No
     assert release.shell.skep("service update web --image v2") == 7
     lines = release.shell.err.splitlines()
     _, reason = release.failure(1)
-    lines = lines[next(at for at, line in enumerate(lines) if line.startswith("skep: error")) :]
+    lines = lines[next(i for i, line in enumerate(lines) if line.startswith("skep: error")) :]
     assert lines[0] == (
         f"skep: error: web: update paused due to {reason}; 2 of 3 tasks running across both "
         "revisions"
@@ -536,7 +536,7 @@ def test_deploy_lists_services_with_downtime_during_updates(shell: Shell) -> Non
     assert shell.skep(f"stack deploy -d -c {shell.file(SHOP)}") == 0
     assert shell.err.splitlines()[-1] == note
     assert shell.skep(f"stack deploy -d -c {shell.file(SHOP)}") == 0
-    assert "interrupt" not in shell.err
+    assert "downtime" not in shell.err
 
 
 def test_inspect_shows_the_effective_update_order_and_its_reason(shell: Shell) -> None:

@@ -88,7 +88,11 @@ def failed(age_s: int, **fields: Any) -> Task:
         "exit_code": 3,
         "since_ns": NOW - (age_s - 1) * S,
     }
-    values = {"finished_at_ns": NOW - (age_s - 1) * S, "desired_state": DesiredState.SHUTDOWN, **fields}
+    values = {
+        "finished_at_ns": NOW - (age_s - 1) * S,
+        "desired_state": DesiredState.SHUTDOWN,
+        **fields,
+    }
     return task(age_s=age_s, status=status, **values)
 
 
