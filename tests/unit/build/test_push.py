@@ -117,8 +117,8 @@ class FakeEngine:
 
     program = "docker"
 
-    def __init__(self, *, knows: bool = True, is_near: bool = True, level: int = 6) -> None:
-        self.knows, self.is_near, self.level = knows, is_near, level
+    def __init__(self, *, knows: bool = True, is_local: bool = True, level: int = 6) -> None:
+        self.knows, self.is_local, self.level = knows, is_local, level
         self.saves = 0
 
     async def save(self, image: str, read: Callable[[IO[bytes]], Any]) -> Any:
@@ -189,26 +189,26 @@ def test_push_falls_back_to_save_if_engine_would_resend_layers() -> None:
 
 
 def test_remote_engine_uses_save_instead_of_push() -> None:
-    cluster, engine = FakeCluster(), FakeEngine(is_near=False)
+    cluster, engine = FakeCluster(), FakeEngine(is_local=False)
     first = sent(cluster, engine)
     assert engine.saves == 1
     assert first.sent_bytes == first.size_bytes
     assert sent(cluster, FakeEngine()).sent_bytes == 0
 
 
-@pytest.mark.parametrize("is_near", [True, False])
-def test_push_resumes_on_the_same_node_after_disconnect(is_near: bool) -> None:
+@pytest.mark.parametrize("is_local", [True, False])
+def test_push_resumes_on_the_same_node_after_disconnect(is_local: bool) -> None:
     cluster = FakeCluster(breaks_at=1)
-    result = sent(cluster, FakeEngine(is_near=is_near))
+    result = sent(cluster, FakeEngine(is_local=is_local))
     assert cluster.asked_for == ["", "w1"]
     assert len(cluster.blobs) == 3
     assert result.image.startswith("skep.internal/shop/web:1@sha256:")
 
 
-@pytest.mark.parametrize("is_near", [True, False])
-def test_push_moves_to_another_node_if_one_is_full(is_near: bool) -> None:
+@pytest.mark.parametrize("is_local", [True, False])
+def test_push_moves_to_another_node_if_one_is_full(is_local: bool) -> None:
     cluster = FakeCluster(full_count=2)
-    sent(cluster, FakeEngine(is_near=is_near))
+    sent(cluster, FakeEngine(is_local=is_local))
     assert (cluster.node, cluster.pushes) == ("w3", 3)
     with pytest.raises(client.Refused, match="no node has space left"):
-        sent(FakeCluster(full_count=3), FakeEngine(is_near=is_near))
+        sent(FakeCluster(full_count=3), FakeEngine(is_local=is_local))

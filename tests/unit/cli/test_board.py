@@ -170,7 +170,7 @@ def test_dashboard_fits_any_terminal_size(columns: int, height: int) -> None:
     state = replace_state(
         views=tuple(view(f"service-{number:02}", 0, 1) for number in range(30)),
         changes=tuple(map(change, range(1, 50))),
-        trouble="outdated: " + "x" * 100,
+        warning="outdated: " + "x" * 100,
     )
     lines = render(state, columns, height)
     assert len(lines) == height

@@ -150,7 +150,7 @@ def test_stdout_to_stdout_and_stderr_to_stderr(shell: Shell, reader: Reader) -> 
     assert (shell.out, shell.err) == ("good\n", "bad \x1b\n")
     assert reader.asked == {
         "services": 1, "tasks": 0, "tail": None, "since_ns": None, "follow": False,
-        "has_replaced": False,
+        "include_replaced": False,
     }  # fmt: skip
 
 
@@ -175,7 +175,7 @@ def test_logs_accepts_a_task_and_forwards_options(shell: Shell, reader: Reader) 
     assert shell.skep(line) == 0
     assert reader.asked == {
         "services": 1, "tasks": 1, "tail": 3, "since_ns": NOW_NS, "follow": True,
-        "has_replaced": False,
+        "include_replaced": False,
     }  # fmt: skip
 
 

@@ -428,7 +428,7 @@ def said(node: str, applied: int = 41, **more: object) -> Diagnosis:
 
 
 def test_doctor_reports_nodes_in_sync(shell: Shell) -> None:
-    diagnoses = (said("w1", facts=("3 networks", "bpf")), said("w2"))
+    diagnoses = (said("w1", details=("3 networks", "bpf")), said("w2"))
     diagnose(shell, c.DiagnoseNetworkResponse(version=41, diagnoses=diagnoses))
     lines = out(shell, "network doctor").splitlines()
     assert [columns(line) for line in lines] == [
@@ -442,7 +442,7 @@ def test_doctor_reports_nodes_in_sync(shell: Shell) -> None:
 
 
 def test_doctor_replaces_control_characters_from_nodes(shell: Shell) -> None:
-    diagnoses = (said("w1", facts=("bpf\x1b[2J",)),)
+    diagnoses = (said("w1", details=("bpf\x1b[2J",)),)
     diagnose(shell, c.DiagnoseNetworkResponse(version=41, diagnoses=diagnoses))
     assert "bpf [2J" in out(shell, "network doctor")
 

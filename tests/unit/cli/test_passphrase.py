@@ -18,7 +18,7 @@ PROGRAM = """
 from skep.cli.terminal import passphrase
 from skep.cli.errors import Failure
 try:
-    print(f"<{passphrase.new(None)}>")
+    print(f"<{passphrase.read_new(None)}>")
 except Failure as error:
     print(f"refused: {error}")
 """
