@@ -115,12 +115,12 @@ def ways_to_subnets(patch: pytest.MonkeyPatch) -> None:
 
 def silent_machines(patch: pytest.MonkeyPatch) -> None:
     """A lost node is taken for a machine that doesn't answer."""
-    _judge(patch, answers=False)
+    _judge(patch, is_reachable=False)
 
 
 def reachable_others(patch: pytest.MonkeyPatch) -> None:
     """A node that reaches nobody takes a lost one for a machine that doesn't answer."""
-    _judge(patch, is_alone=False)
+    _judge(patch, is_isolated=False)
 
 
 def _judge(patch: pytest.MonkeyPatch, **known: bool) -> None:

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from skep.manager.authorization.core.previews import admission
 from skep.manager.orchestrator.core import downgrades
-from skep.manager.stacks.core import dependencies, partial_rollback, previews, stack_rollback
+from skep.manager.stacks.core import dependencies, partial_rollback, stack_rollback
 from tests.sim.ablations.ablation import Ablation
 
 
@@ -21,7 +22,7 @@ def _mixed(patch: pytest.MonkeyPatch) -> None:
 
 def _unchecked_previews(patch: pytest.MonkeyPatch) -> None:
     """Writes to a preview are not checked."""
-    patch.setattr(previews, "check_writes", lambda *_: None)
+    patch.setattr(admission, "check_writes", lambda *_: None)
 
 
 def _downgrading(patch: pytest.MonkeyPatch) -> None:

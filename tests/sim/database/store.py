@@ -141,7 +141,7 @@ class _Leader(LeaderClient):
         self._names = names
 
     def __getattribute__(self, name: str) -> Any:
-        if name == "is_here":
+        if name == "is_leader":
             return self._raft.is_leader
         if name == "address":
             leader = self._raft.leader

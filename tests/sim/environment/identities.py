@@ -39,18 +39,18 @@ class SimIdentity:
             role = Role.ADMIN
         name = FIRST_ADMIN if role is Role.ADMIN else machine
         self.identity = Identity(cluster_id=CLUSTER, role=role, name=name)
-        self.note = IdentityMetadata(identity=self.identity, begins_ns=0, expires_ns=FAR_NS)
+        self.metadata = IdentityMetadata(identity=self.identity, begins_ns=0, expires_ns=FAR_NS)
         # Admins are root on a manager's machine: they needn't renew anything.
         self.key = "" if role is Role.ADMIN else machine
         self.renewals = 0
 
     @property
-    def folder(self) -> SimIdentity:
+    def directory(self) -> SimIdentity:
         return self
 
     def take(self, issued: IssuedIdentity) -> None:
         """Replace the identity, as `write_identity` does in a folder."""
-        self.note = IdentityMetadata(
+        self.metadata = IdentityMetadata(
             identity=issued.identity,
             begins_ns=issued.starts_at_ns,
             expires_ns=issued.expires_at_ns,
@@ -63,7 +63,7 @@ class SimIdentity:
 
     def caller(self, method: str, wall_ns: int) -> Caller:
         """The caller of a call now. A node with an expired certificate can only renew it."""
-        identity, expires_ns = self.identity, self.note.expires_ns
+        identity, expires_ns = self.identity, self.metadata.expires_ns
         if expires_ns <= wall_ns and method == RENEW:
             identity = replace(identity, role=_RENEWING[identity.role])
             expires_ns = FAR_NS

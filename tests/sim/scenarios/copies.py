@@ -142,8 +142,8 @@ class Store:
         """See `Gluster.save`."""
         self._saved = wanted
 
-    def keep(self, wanted: StorageDirective) -> ReconcileResult:
-        """See `Gluster.keep`."""
+    def reconcile(self, wanted: StorageDirective) -> ReconcileResult:
+        """See `Gluster.reconcile`."""
         bricks = tuple(str(brick.node_id) for brick in wanted.bricks)
         if self._name not in bricks:
             return ReconcileResult(None)
