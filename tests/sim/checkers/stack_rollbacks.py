@@ -24,7 +24,7 @@ class StackRollback:
     """The stack revision that the rollback created."""
     specs: Mapping[str, ServiceSpec]
     """The services of that revision, by name."""
-    on_restored: Mapping[str, Revision]
+    restored: Mapping[str, Revision]
     """The service revisions that the rollback created, by service name."""
     missing: frozenset[str]
     """The services in `specs` that had already been removed, and may be recreated."""

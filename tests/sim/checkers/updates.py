@@ -68,7 +68,7 @@ class UpdateChecker:
     _has_person: bool = False
     _floors: dict[ServiceId, _Floor] = field(default_factory=dict)
     _right_slots: dict[ServiceId, frozenset[int]] = field(default_factory=dict)
-    _batches: dict[tuple[str, bool], int] = field(default_factory=dict)
+    _decided_at: dict[tuple[str, bool], int] = field(default_factory=dict)
     _now: int = 0
 
     def applied(self, changes: Sequence[Change], tables: Tables) -> None:
@@ -101,7 +101,7 @@ class UpdateChecker:
 
     def was_unwanted_before(self, other: TaskId, task: TaskId) -> bool:
         """Whether one task was no longer wanted when another one was decided on."""
-        ended, begun = self._batches.get((other, False)), self._batches.get((task, True))
+        ended, begun = self._decided_at.get((other, False)), self._decided_at.get((task, True))
         return ended is not None and begun is not None and ended < begun
 
     # ------------------------------------------------------------------------------ the mirror
@@ -112,9 +112,9 @@ class UpdateChecker:
             case Task():
                 tasks = self._tasks.setdefault(row.service_id, {})
                 if row.desired_state is DesiredState.RUNNING:
-                    self._batches.setdefault((row.id, True), self._now)
+                    self._decided_at.setdefault((row.id, True), self._now)
                 elif not row.is_wanted:
-                    self._batches.setdefault((row.id, False), self._now)
+                    self._decided_at.setdefault((row.id, False), self._now)
                 tasks[row.id] = row
                 if is_gone:
                     del tasks[row.id]

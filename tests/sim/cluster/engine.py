@@ -69,7 +69,7 @@ class _Process:
     """The machine's state of one task. `given` are its configs and secrets, by id."""
 
     assignment: Assignment
-    allocate: Mapping[str, bytes]
+    files: Mapping[str, bytes]
     state: ExistingState = ExistingState.PREPARED
     started: Started | None = None
     exit: Exit | None = None
@@ -180,7 +180,7 @@ class EngineHost:
         if self.rng.random() < self.behavior.prepare_error:
             raise self._error("can't be prepared")
         self.world.trace.note("engine", f"{self.machine} prepares {assignment.task.id}")
-        self._tasks.setdefault(assignment.task.id, _Process(assignment, given)).allocate = given
+        self._tasks.setdefault(assignment.task.id, _Process(assignment, given)).files = given
         self.volumes.create_container(assignment)
 
     def start(self, task_id: TaskId) -> None:
@@ -201,7 +201,7 @@ class EngineHost:
         if self.rng.random() < self.behavior.start_error:
             raise self._error("can't be started")
         self.volumes.start_container(task_id)
-        self.on_start(task.assignment, task.allocate)
+        self.on_start(task.assignment, task.files)
         self._next_pid += 1
         task.state = ExistingState.RUNNING
         task.started = Started(pid=self._next_pid, started_at_ns=self._wall_ns())

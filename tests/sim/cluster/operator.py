@@ -431,7 +431,7 @@ class Operator:
         self._serial += 1
         spec = draw_spec(self._rng, f"{prefix}{self._serial}", 8000 + self._serial)
         spec = with_hooks(spec, self._serial) if self.has_hooks else spec
-        return self.storage.interpolate_tree(self.networks.put_on(spec))
+        return self.storage.assign_to(self.networks.put_on(spec))
 
     def _has_all(self, spec: ServiceSpec) -> bool:
         """Whether all objects that a spec names, perhaps an earlier one, still exist."""

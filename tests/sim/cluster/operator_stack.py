@@ -42,7 +42,7 @@ class StackModel:
 
     def is_restored_by_rollback(self, service: Service) -> bool:
         """Whether a pending rollback wrote the service's current revision."""
-        rows = (rollback.on_restored.get(service.name) for rollback in self._pending())
+        rows = (rollback.restored.get(service.name) for rollback in self._pending())
         return any(
             row and (row.number, row.spec) == (service.revision, service.spec) for row in rows
         )
@@ -85,7 +85,7 @@ class StackModel:
             if name in rollback.specs and name not in rollback.missing:
                 self._wanted[name] = spec
         self._pruned = {}
-        for name, row in rollback.on_restored.items():
+        for name, row in rollback.restored.items():
             if name in self._wanted and row.number > self._acknowledged_revisions.get(name, 0):
                 self._wanted[name] = row.spec
 

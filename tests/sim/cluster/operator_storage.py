@@ -194,7 +194,7 @@ class Storage:
 
     # ----------------------------------------------------------------------- what services use
 
-    def interpolate_tree(self, spec: ServiceSpec) -> ServiceSpec:
+    def assign_to(self, spec: ServiceSpec) -> ServiceSpec:
         """The spec of a service, at times with a container that uses existing objects."""
         # With ports or volumes of nodes, a slot might have no suitable node.
         if not self.is_used or has_host_port(spec) or self._rng.random() < 0.3:

@@ -35,7 +35,7 @@ class Echo:
             return None
         match codec.decode(frame):
             case codec.Hello() as hello:
-                self._handshake(way[0], hello)
+                self._note_hello(way[0], hello)
                 return None
             case codec.Refused() | codec.Ping():
                 return None
@@ -43,7 +43,7 @@ class Echo:
         received.append(frame)
         return self._rng.choice(received) if self._rng.random() < self.share else None
 
-    def _handshake(self, machine: str, hello: codec.Hello) -> None:
+    def _note_hello(self, machine: str, hello: codec.Hello) -> None:
         """Forget the frames of the previous manager on this machine."""
         if self._greeted.setdefault(machine, hello) != hello:
             self._greeted[machine] = hello

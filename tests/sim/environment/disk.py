@@ -57,28 +57,28 @@ class _Content:
     durable: bytearray = field(default_factory=bytearray)
     pending: list[_Write] = field(default_factory=list)
     visible: bytearray = field(default_factory=bytearray)
-    wait_for_creation: int = 0
+    durable_writes: int = 0
     padding: bytes = b""
     durable_padding: bytes = b""
 
     @property
     def written(self) -> int:
         """How many writes this file has had, durable or not."""
-        return self.wait_for_creation + len(self.pending)
+        return self.durable_writes + len(self.pending)
 
     def settle(self, upto: int) -> None:
         """Make all writes before number `upto` durable."""
-        count = max(0, upto - self.wait_for_creation)
+        count = max(0, upto - self.durable_writes)
         for write in self.pending[:count]:
             _apply(self.durable, write)
             if write.data is None:
                 self.durable_padding = self.padding
         del self.pending[:count]
-        self.wait_for_creation += count
+        self.durable_writes += count
 
-    def set_lost_nodes(self, upto: int) -> None:
+    def mark_lost(self, upto: int) -> None:
         """A failed sync: the kernel drops these pages, though readers still see them."""
-        for write in self.pending[: max(0, upto - self.wait_for_creation)]:
+        for write in self.pending[: max(0, upto - self.durable_writes)]:
             write.is_lost = True
 
 
@@ -161,7 +161,7 @@ class SimDisk:
     def _tear(self, path: str, content: _Content) -> None:
         pending = len(content.pending)
         kept = self._rng.randint(0, pending)
-        content.settle(content.wait_for_creation + kept)
+        content.settle(content.durable_writes + kept)
         torn = b""
         if content.pending and content.pending[0].data:
             data = content.pending[0].data
@@ -205,7 +205,7 @@ class SimDisk:
 
         def finish() -> None:
             if self._fails(path):
-                content.set_lost_nodes(upto)
+                content.mark_lost(upto)
                 raise OSError(errno.EIO, f"simulated failure to sync {path}")
             content.settle(upto)
             self._trace.note("disk", f"{self.name} synced {path} up to {upto}")
