@@ -1,1 +1,1 @@
-"""Test helpers that several components share."""
+"""Test helpers shared by several components."""

@@ -1,4 +1,4 @@
-"""Runs the `skep` command with an environment of its own."""
+"""Runs the `skep` command in an isolated environment."""
 
 from __future__ import annotations
 
@@ -12,15 +12,17 @@ from tests.support.forked import ROOT
 
 
 class Commands:
-    """Runs commands in `environ`. `prefix` is put before command lines, for instance to drop
-    privileges."""
+    """Runs commands with the environment `environ`.
+
+    `prefix` is prepended to each command line, for example to drop privileges.
+    """
 
     def __init__(self, environ: dict[str, str], prefix: tuple[str, ...] = ()) -> None:
         self.environ = environ
         self._prefix = prefix
 
     def run(self, *words: str, within_s: float = 60.0) -> subprocess.CompletedProcess[str]:
-        """Run `skep words...` and return the result, successful or not."""
+        """Run `skep words...` and return the result, regardless of the exit code."""
         if forked.are_wanted() and (not self._prefix or self._prefix[0] == "nsenter"):
             return forked.run(words, self.environ, within_s, self._prefix)
         return subprocess.run(
@@ -36,11 +38,11 @@ class Commands:
 
     def skep(self, *words: str, within_s: float = 60.0) -> str:
         """Run `skep words...`, which must succeed, and return its output."""
-        done = self.run(*words, within_s=within_s)
-        assert done.returncode == 0, f"skep {' '.join(words)}: {done.stderr}\n{done.stdout}"
-        return done.stdout
+        result = self.run(*words, within_s=within_s)
+        assert result.returncode == 0, f"skep {' '.join(words)}: {result.stderr}\n{result.stdout}"
+        return result.stdout
 
     def rows(self, *words: str) -> list[dict[str, Any]]:
-        """The rows printed by `skep words... --format json`."""
+        """Run `skep words... --format json` and return the parsed rows."""
         rows: list[dict[str, Any]] = json.loads(self.skep(*words, "--format", "json"))
         return rows

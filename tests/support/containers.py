@@ -1,5 +1,4 @@
-"""The cluster of docker-compose.test.yml, whose nodes are containers that are treated like
-machines."""
+"""The cluster defined in docker-compose.test.yml, in which containers act as machines."""
 
 from __future__ import annotations
 
@@ -34,16 +33,16 @@ MANAGERS = {"m1": "172.30.250.11", "m2": "172.30.250.12", "m3": "172.30.250.13"}
 WORKERS = {"w1": "172.30.250.21", "w2": "172.30.250.22", "w3": "172.30.250.23"}
 ADDRESSES = {**MANAGERS, **WORKERS}
 IMAGE = "busybox:test"
-# Built with the nodes' image.
+# Included in the node image.
 IMAGE_FILE = "/usr/share/skep/busybox.tar"
 TARGET = 8080
-# Generous, because the nodes share this machine's processors with other programs.
+# Generous, because the nodes share this machine's CPUs with other processes.
 CONVERGED_S = 60.0
 READY_S = 60.0
-# Three heartbeats of 2 s, doubled.
+# Twice the time of three 2 s heartbeats.
 LOST_S = 12.0
 
-# Serves its own name and the release's. `held` recognizes it by the folder's name.
+# Serves the task name and the release. `actual_tasks` identifies the task by the directory name.
 SERVER = (
     "mkdir -p /tmp/www.$ID && cd /tmp/www.$ID && echo $NAME $RELEASE > index.html && "
     f"exec busybox httpd -f -p {TARGET} -h /tmp/www.$ID"
@@ -52,16 +51,16 @@ ALIVE = f"busybox nc -w 1 127.0.0.1 {TARGET} < /dev/null"
 
 
 class Containers:
-    """Assigns unique names and ports, so that tests don't collide."""
+    """A handle on the cluster. Allocates unique names and ports so that tests do not collide."""
 
     def __init__(self, project: str, directory: Path) -> None:
         self._project = project
         self._ports = itertools.count(8100)
         self._numbers = itertools.count(1)
         self.started: list[str] = []
-        # The client receives it from the first manager.
+        # The client container receives the identity from the first manager.
         self._identity = directory / "identity"
-        eventually(self._is_invited, READY_S, "the first manager lets others in")
+        eventually(self._is_invited, READY_S, "the first manager issues the client identity")
         self.sdk = sync.connect(
             [f"{address}:7410" for address in MANAGERS.values()],
             identity=str(self._identity),
@@ -72,48 +71,50 @@ class Containers:
         self.docker("cp", source, str(self._identity.parent), is_checked=False)
         return (self._identity / "identity.json").exists()
 
-    # ------------------------------------------------------------------------------ machines
+    # Machines
 
     def docker(self, *words: str, within_s: float = 60.0, is_checked: bool = True) -> str:
-        """The output of a command of the engine that runs the nodes. Fails if the command does."""
-        done = subprocess.run(
+        """Run a docker command on the host and return its output. With `check`, it must succeed."""
+        result = subprocess.run(
             ("docker", *words), capture_output=True, text=True, timeout=within_s, check=False
         )
-        assert done.returncode == 0 or not is_checked, f"docker {' '.join(words)}: {done.stderr}"
-        return done.stdout
+        assert result.returncode == 0 or not is_checked, (
+            f"docker {' '.join(words)}: {result.stderr}"
+        )
+        return result.stdout
 
     def container(self, node: str) -> str:
-        """The name of a node's container."""
-        # Versions of Compose use either separator.
-        listed = self.docker(
+        """Return the name of a node's container."""
+        # The separator in container names depends on the Compose version, so look up by label.
+        output = self.docker(
             *("ps", "--all", "--format", "{{.Names}}"),
             *("--filter", f"label=com.docker.compose.project={self._project}"),
             *("--filter", f"label=com.docker.compose.service={node}"),
         )
-        return listed.strip()
+        return output.strip()
 
     def on(self, node: str, *words: str, is_checked: bool = True) -> str:
-        """The output of a command on a node."""
+        """Run a command on a node and return its output."""
         return self.docker("exec", self.container(node), *words, is_checked=is_checked)
 
     def kill(self, *nodes: str) -> None:
-        """Cut the power of nodes."""
+        """Kill nodes, as in a power failure."""
         self.docker("kill", *map(self.container, nodes))
 
     def start(self, *nodes: str) -> None:
-        """Switch nodes on."""
+        """Start stopped nodes."""
         self.docker("start", *map(self.container, nodes))
 
     def restart(self, *nodes: str) -> None:
-        """Reboot nodes, with time to stop."""
+        """Restart nodes gracefully."""
         self.docker("restart", "--time", "10", *map(self.container, nodes))
 
     def pause(self, node: str) -> None:
-        """Suspend all processes of nodes."""
+        """Pause all processes on a node."""
         self.docker("pause", self.container(node))
 
     def unpause(self, node: str) -> None:
-        """Resume them."""
+        """Resume a paused node."""
         self.docker("unpause", self.container(node))
 
     def unplug(self, node: str) -> None:
@@ -121,7 +122,7 @@ class Containers:
         self.docker("network", "disconnect", self._network(), self.container(node))
 
     def plug(self, node: str) -> None:
-        """Reconnect it."""
+        """Reconnect a node to the network."""
         flags = ("--ip", ADDRESSES[node], "--alias", node)
         self.docker("network", "connect", *flags, self._network(), self.container(node))
 
@@ -129,11 +130,11 @@ class Containers:
         return f"{self._project}_nodes"
 
     def heal(self) -> None:
-        """Start and reconnect all nodes, whatever a test did to them."""
+        """Start, unpause and reconnect all nodes as needed."""
         for node in ADDRESSES:
-            looked = "{{.State.Status}} {{len .NetworkSettings.Networks}}"
+            template = "{{.State.Status}} {{len .NetworkSettings.Networks}}"
             state, networks = self.docker(
-                "inspect", "--format", looked, self.container(node)
+                "inspect", "--format", template, self.container(node)
             ).split()
             if state == "paused":
                 self.unpause(node)
@@ -142,14 +143,14 @@ class Containers:
             if networks == "0":
                 self.plug(node)
 
-    # -------------------------------------------------------------------------------- making
+    # Creating services
 
     def name(self, stem: str = "web") -> str:
-        """An unused name."""
+        """Return an unused name."""
         return f"{stem}{next(self._numbers)}"
 
     def port(self) -> int:
-        """An unused port."""
+        """Return an unused port."""
         return next(self._ports)
 
     def spec(
@@ -161,7 +162,7 @@ class Containers:
         release: str = "one",
         on: Sequence[str] = (),
     ) -> ServiceSpec:
-        """A service whose tasks serve their names, and are healthy when they do."""
+        """Return a spec for a service whose tasks serve their own names and have a health check."""
         run = RunSpec(
             image=IMAGE,
             command=("sh", "-c", SERVER),
@@ -189,120 +190,132 @@ class Containers:
         )
 
     def create(self, spec: ServiceSpec) -> Service:
-        """Create it, and wait until it runs."""
+        """Create a service and wait for it to converge."""
         self.started.append(spec.name)
-        # All nodes have the image; no registry has it.
+        # The image is on every node, but not in any registry.
         service = self.sdk.services.create(spec, resolve_image=ResolveImage.NEVER)
         self.converged(service)
         return service
 
     def converged(self, service: Service) -> None:
-        """Wait until only this revision runs."""
+        """Wait until only this revision of the service is running."""
         self.sdk.wait_converged({service.id: service.revision}, timeout_s=CONVERGED_S)
 
     def forget(self) -> None:
-        """Remove the tests' services, and wait until nothing of them is left on any node."""
+        """Remove the services created by tests, and wait until their tasks have exited on all
+        nodes.
+        """
         for name in self.started:
             with contextlib.suppress(ClientError):
                 self.sdk.services.remove(name)
         self.sdk.wait_removed(self.started, timeout_s=CONVERGED_S)
         self.started.clear()
-        eventually(lambda: not any(self.held().values()), CONVERGED_S, "nothing is left")
+        eventually(lambda: not any(self.held().values()), CONVERGED_S, "all tasks have exited")
 
-    # ------------------------------------------------------------------------------- looking
+    # Inspecting the cluster
 
     def nodes(self) -> dict[str, Node]:
-        """All nodes, by name."""
+        """Return all nodes by name."""
         return {node.name: node for node in self.sdk.nodes.list()}
 
     def are_ready(self, *names: str) -> None:
-        """Wait until these nodes, or all, are connected."""
-        wanted = set(names or ADDRESSES)
+        """Wait until the given nodes (by default, all nodes) are ready."""
+        expected = set(names or ADDRESSES)
 
         def ready() -> bool:
             with contextlib.suppress(ClientError):
                 nodes = self.nodes()
-                return wanted <= {n for n, node in nodes.items() if node.state is NodeState.READY}
+                return expected <= {n for n, node in nodes.items() if node.state is NodeState.READY}
             return False
 
-        eventually(ready, READY_S, f"{sorted(wanted)} are ready")
+        eventually(ready, READY_S, f"{sorted(expected)} are ready")
 
     def leader(self) -> str:
-        """The name of the leading manager."""
+        """Return the name of the leader."""
         leader_id = self.sdk.info().leader_id
         return next(name for name, node in self.nodes().items() if node.id == leader_id)
 
     def running(self, name: str) -> list[Task]:
-        """The running, wanted tasks, according to the managers."""
+        """Return the tasks that the managers report as both desired and running."""
         tasks = self.sdk.tasks.list(service=name)
         return [t for t in tasks if t.is_wanted and t.status.state is TaskState.RUNNING]
 
     def believed(self, name: str = "") -> dict[str, set[str]]:
-        """The ids of running tasks by node, according to the managers."""
+        """Return the IDs of the tasks that the managers report as running, by node."""
         names = {node.id: node.name for node in self.nodes().values()}
         tasks = self.sdk.tasks.list(service=name) if name else self.sdk.tasks.list()
-        found: dict[str, set[str]] = {node: set() for node in WORKERS}
+        task_ids: dict[str, set[str]] = {node: set() for node in WORKERS}
         for task in tasks:
             if task.node_id and task.status.state is TaskState.RUNNING and not task.is_terminal:
-                found[names[task.node_id]].add(task.id)
-        return found
+                task_ids[names[task.node_id]].add(task.id)
+        return task_ids
 
     def held(self) -> dict[str, list[str]]:
-        """The ids of tasks whose programs run, by node; duplicates appear repeatedly."""
+        """Return the IDs of the tasks that have a running process, by node, including
+        duplicates.
+        """
         return {node: self.held_by(node) for node in WORKERS}
 
     def held_by(self, node: str) -> list[str]:
-        """The ids of tasks that run on one node. The processes of containers are visible there."""
-        listed = self.on(node, "pgrep", "-a", "-f", "^busybox httpd", is_checked=False)
-        return sorted(line.rpartition("/tmp/www.")[2] for line in listed.splitlines())
+        """Return the IDs of the tasks running on a node, including those in containers."""
+        output = self.on(node, "pgrep", "-a", "-f", "^busybox httpd", is_checked=False)
+        return sorted(line.rpartition("/tmp/www.")[2] for line in output.splitlines())
 
     def containers_of(self, node: str) -> list[str]:
-        """The ids of tasks with a running container in a node's engine; empty while it doesn't
-        answer."""
+        """Return the IDs of the tasks with a running container on a node.
+
+        The result is empty while the node's engine is not responding.
+        """
         label = '{{.Label "com.docker.swarm.task.id"}}'
-        listed = self.on(node, "docker", "ps", "--no-trunc", "--format", label, is_checked=False)
-        return sorted(line for line in listed.splitlines() if line)
+        output = self.on(node, "docker", "ps", "--no-trunc", "--format", label, is_checked=False)
+        return sorted(line for line in output.splitlines() if line)
 
     def answers(self, node: str, port: int) -> str:
-        """The answer of a node's published port; "" if there is none."""
+        """Return the response body from a node's published port, or "" if the request fails."""
         with contextlib.suppress(OSError):
             status, body = get(WORKERS[node], port, timeout_s=2.0)
             return body.strip() if status == 200 else ""
         return ""
 
     def is_right(self, name: str, replicas: int, engine: str) -> str:
-        """A problem with a service: too many or too few tasks, or others than the managers know.
-        "" if there is none."""
+        """Describe how a service differs from its expected state, or return "" if it does not.
+
+        Checks the number of tasks, and that the nodes run exactly the tasks that the managers
+        report.
+        """
         tasks = self.running(name)
         if len(tasks) != replicas:
-            return f"{len(tasks)} tasks of {name} run, of {replicas}"
+            return f"{len(tasks)} of {replicas} tasks of {name} are running"
         if len({task.slot for task in tasks}) != replicas:
-            return f"two tasks have one slot: {[task.name for task in tasks]}"
-        wanted = {node: sorted(ids) for node, ids in self.believed().items()}
-        held = self.held()
-        if held != wanted:
-            return f"nodes run {held}, managers want {wanted}"
-        if engine == "docker" and (has := {n: self.containers_of(n) for n in WORKERS}) != wanted:
-            return f"engines have {has}, managers want {wanted}"
+            return f"two tasks share a slot: {[task.name for task in tasks]}"
+        reported = {node: sorted(ids) for node, ids in self.believed().items()}
+        actual = self.held()
+        if actual != reported:
+            return f"nodes are running {actual}, managers report {reported}"
+        if (
+            engine == "docker"
+            and (containers := {n: self.containers_of(n) for n in WORKERS}) != reported
+        ):
+            return f"engines have {containers}, managers report {reported}"
         return ""
 
     def settles(self, name: str, replicas: int, engine: str, within_s: float = READY_S) -> None:
-        """Wait until every node serves a service correctly, and nothing else runs."""
-        wrong = ["not looked at"]
+        """Wait until a service has its replicas and the nodes run only the reported tasks."""
+        problem = ["not checked yet"]
 
-        def right() -> bool:
+        def is_settled() -> bool:
             with contextlib.suppress(ClientError):
-                wrong[:] = [self.is_right(name, replicas, engine)]
-                return not wrong[0]
+                problem[:] = [self.is_right(name, replicas, engine)]
+                return not problem[0]
             return False
 
         try:
-            eventually(right, within_s)
+            eventually(is_settled, within_s)
         except AssertionError:
-            raise AssertionError(f"not within {within_s} s: {wrong[0]}") from None
+            raise AssertionError(f"did not settle within {within_s} s: {problem[0]}") from None
 
     def is_served(self, port: int, *, by: Sequence[str] = tuple(WORKERS)) -> None:
-        """Wait until each of these nodes forwards to a task."""
+        """Wait until each of the given nodes forwards the port to a task."""
         eventually(
             lambda: all(self.answers(node, port) for node in by), READY_S, f"{by} serve {port}"
         )
@@ -310,7 +323,7 @@ class Containers:
 
 @contextlib.contextmanager
 def container_cluster() -> Iterator[Containers]:
-    """The cluster that deploy/test-cluster has started."""
+    """Connect to the cluster started by deploy/test-cluster."""
     with tempfile.TemporaryDirectory() as directory:
         cluster = Containers(os.environ["SKEP_TEST_CLUSTER"], Path(directory))
         try:

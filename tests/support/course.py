@@ -1,5 +1,8 @@
-"""The steps of a course on Docker Swarm, with `skep` in place of `docker`, on a cluster whose
-tasks are containers. The course's stack files are rewritten in `tests/e2e/course/`."""
+"""Helpers for following a Docker Swarm course with `skep` instead of `docker`.
+
+The cluster runs its tasks in containers. Rewritten versions of the course's stack files are in
+`tests/e2e/course/`.
+"""
 
 from __future__ import annotations
 
@@ -11,15 +14,14 @@ import pytest
 from tests.support.local_cluster import ROOT, get
 from tests.support.netcluster import SHARED_PLANES, Net, has_containers
 
-# Marks tests that only the cluster with containers can run. The other planes are skipped rather
-# than left out, because pytest groups tests with a shared cluster by their position in the
-# parameters.
+# Marks tests that need the cluster with containers. The other data planes are skipped rather than
+# omitted, because pytest groups tests that share a cluster by parameter index.
 in_containers = pytest.mark.parametrize(
     "net_of_plane",
     [
         plane
         if has_containers(plane)
-        else pytest.param(plane, marks=pytest.mark.skip("its tasks are no containers"))
+        else pytest.param(plane, marks=pytest.mark.skip("requires tasks that run in containers"))
         for plane in SHARED_PLANES
     ],
     indirect=True,
@@ -27,7 +29,7 @@ in_containers = pytest.mark.parametrize(
 
 
 class Course:
-    """A reader of the course, with the cluster."""
+    """A student's session on the cluster."""
 
     def __init__(self, net: Net) -> None:
         assert net.docker is not None
@@ -37,50 +39,58 @@ class Course:
         self.run = net.cluster.run
 
     def deploy(self, stack: str, *files: str) -> subprocess.CompletedProcess[str]:
-        """Run `skep stack deploy` and return the result. Files are those of the course, or have
-        a full path."""
+        """Run `skep stack deploy` and return the result.
+
+        Each file is either the name of a course file or an absolute path.
+        """
         options = (word for file in files for word in ("-c", file_of(file)))
         return self.run("stack", "deploy", *options, stack, within_s=180.0)
 
     def deployed(self, stack: str, *files: str) -> str:
-        """The output of a deploy, which must succeed, after every node has applied it."""
-        done = self.deploy(stack, *files)
-        assert done.returncode == 0, done.stderr
+        """Deploy a stack successfully, wait until every node has applied it, and return stderr."""
+        result = self.deploy(stack, *files)
+        assert result.returncode == 0, result.stderr
         self.net.settle()
-        return done.stderr
+        return result.stderr
 
     def rows(self, *words: str) -> list[list[str]]:
-        """The cells of a table that `skep` prints."""
+        """Run a `skep` command and return the cells of the table that it prints."""
         lines = self.skep(*words).splitlines()[1:]
         return [re.split(r" {3,}", line.strip()) for line in lines]
 
     def services(self, stack: str) -> dict[str, str]:
-        """The numbers of running and wanted tasks of each service of a stack."""
+        """Return the REPLICAS column (running/desired) of each service in a stack."""
         return {row[1]: row[3] for row in self.rows("stack", "services", stack)}
 
     def page(self, port: int, path: str = "/", node: str = "w1", status: int = 200) -> str:
-        """The answer of a node's published port."""
-        found, text = get(self.net.addresses[node], port, timeout_s=15.0, path=path)
-        assert found == status, text
+        """Return the response body from a node's published port, asserting its status."""
+        actual_status, text = get(self.net.addresses[node], port, timeout_s=15.0, path=path)
+        assert actual_status == status, text
         return text.strip()
 
     def containers(self, service: str) -> list[str]:
-        """The ids of a service's running containers."""
+        """Return the IDs of a service's running containers."""
         label = "com.docker.swarm.service.name"
-        found = [each for each in self.docker.containers() if each["Labels"].get(label) == service]
-        return sorted(each["Id"] for each in found if each["State"] == "running")
+        containers = [
+            container
+            for container in self.docker.containers()
+            if container["Labels"].get(label) == service
+        ]
+        return sorted(
+            container["Id"] for container in containers if container["State"] == "running"
+        )
 
     def volumes(self) -> list[str]:
-        """The names of the Docker engine's volumes."""
-        return [each["Name"] for each in self.docker.get("/volumes")["Volumes"] or ()]
+        """Return the names of the Docker engine's volumes."""
+        return [volume["Name"] for volume in self.docker.get("/volumes")["Volumes"] or ()]
 
     def forget(self) -> None:
-        """Remove all stacks, and the remaining configs and secrets."""
-        for what in ("stack", "config", "secret"):
-            if names := self.skep(what, "ls", "-q").split():
-                self.skep(what, "rm", *names)
+        """Remove all stacks, then any remaining configs and secrets."""
+        for kind in ("stack", "config", "secret"):
+            if names := self.skep(kind, "ls", "-q").split():
+                self.skep(kind, "rm", *names)
 
 
 def file_of(name: str) -> str:
-    """The path of one of the course's files. A full path stays unchanged."""
+    """Return the path of a course file. An absolute path is returned unchanged."""
     return str(ROOT / "tests" / "e2e" / "course" / name)

@@ -1,7 +1,7 @@
-"""Substitutes for the images of a course on Docker Swarm, under their names and tags: each is
-busybox with a script that shows the same behaviour to readers of the course.
+"""Stand-ins for the images of a Docker Swarm course, with the original names and tags.
 
-Web servers answer any path; comments beside the scripts describe the special ones.
+Each is busybox with a script that reproduces the behavior that the course shows. Web servers
+respond on every path, unless the comment above the script says otherwise.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from skep.domain.base import SECOND_NS
 from tests.support.dockerd import Dockerd
 from tests.support.images import Image, archive_of, make_image
 
-# Ends at once on the stop signal, as programs in containers should.
+# Exits immediately on the stop signal, as a containerized process should.
 _CLOCK = """
 trap 'exit 0' TERM
 while :; do
@@ -21,7 +21,7 @@ while :; do
 done
 """
 
-# Runs a shell for each connection, with the script in $0.
+# Runs a shell for each connection. The script is passed in $0.
 _SERVE = """
 trap 'exit 0' TERM
 nc -ll -p "$PORT" -e sh -c "$0" &
@@ -34,7 +34,7 @@ say() { printf 'HTTP/1.0 %s\\r\\n\\r\\n%s\\n' "$1" "$2"; exit; }
 ask() { wget -q -O - "$1"; }
 """
 
-# The parts of the gallery show which container answers, by its name.
+# The gallery includes the hostname of the container that served the request.
 _ACCESS_LOG = 'say "200 OK" logged'
 _IMAGE_OF_THE_DAY = 'say "200 OK" "Comet"'
 _IMAGE_GALLERY = """
@@ -44,7 +44,7 @@ say "200 OK" "$image, $log, by $(hostname)"
 """
 
 _NUMBERS_API = 'say "200 OK" $((RANDOM % 100))'
-# The last release is broken unless it is configured not to be.
+# The latest release is broken unless it is configured otherwise.
 _NUMBERS_API_5 = '[ "$Broken" = false ] || say "500 Error" broken\n' + _NUMBERS_API
 _NUMBERS_WEB = """
 [ "$path" = /health ] && say "200 OK" ok
@@ -52,8 +52,8 @@ number=$(ask http://numbers-api/rng) || say "500 Error" "RNG service unavailable
 say "200 OK" "Random number: $number"
 """
 
-# /list shows the items, /new/ITEM adds one. They are in a file or, if the config says so, in a
-# database whose address is in the secret.
+# /list returns the items and /new/ITEM adds one. Items are stored in a file or, if the config
+# specifies it, in the database that the secret points to.
 _TODO_LIST = """
 case $path in /list | /new/*) ;; *) say "200 OK" "To-do list";; esac
 login() { sed -n "s/.*$1=\\([^;\\"]*\\).*/\\1/p" /app/config/secrets.json; }
@@ -65,7 +65,7 @@ else
 fi
 say "200 OK" "To do: $items"
 """
-# /PASSWORD/list and /PASSWORD/new/ITEM.
+# Serves /PASSWORD/list and /PASSWORD/new/ITEM.
 _POSTGRES = """
 mkdir -p "$PGDATA"
 case $path in
@@ -81,10 +81,10 @@ _CHECK = "wget -q -O /dev/null http://127.0.0.1/health"
 
 
 def make_images(docker: Dockerd) -> None:
-    """Load all images of the course into an engine."""
+    """Load all course images into an engine."""
     images = {f"diamol/{name}": image for name, image in _images().items()}
-    answer = docker.call("POST", "/images/load", data=archive_of(images))
-    assert "error" not in str(answer), answer
+    response = docker.call("POST", "/images/load", data=archive_of(images))
+    assert "error" not in str(response), response
 
 
 def _images() -> dict[str, Image]:
@@ -103,7 +103,7 @@ def _images() -> dict[str, Image]:
             ("image-gallery", _IMAGE_GALLERY),
         )
     }
-    # The web's image has a health check, the API's has none.
+    # The web image has a health check; the API image does not.
     check = {"Test": ["CMD-SHELL", _CHECK], "Interval": SECOND_NS // 2}
     api, web = _server(_NUMBERS_API), _server(_NUMBERS_WEB, Healthcheck=check)
     numbers = {
@@ -134,6 +134,6 @@ def _images() -> dict[str, Image]:
 
 
 def _server(script: str, *env: str, port: int = 80, **config: Any) -> Image:
-    """An image that answers requests with a script."""
+    """Return an image that serves HTTP requests with a script."""
     command = ["sh", "-c", _SERVE, _REQUEST + script]
     return make_image(Cmd=command, Env=[f"PORT={port}", *env], **config)

@@ -1,10 +1,12 @@
-"""Runs a Docker engine for tests: containerd and dockerd with their own folders and sockets, which
-don't touch the machine's network, with Skep's runtime and two small images. In a network namespace
-of its own, dockerd has its bridge and firewall, as on a user's machine.
+"""Runs a private Docker engine for tests, with Skep's runtime and two small images.
 
-The images are built from local files: `BUSYBOX` is one static program; `GLIBC` has the C library,
-so that names are resolved as by most programs. Tests inspect the engine through `Dockerd.get` and
-similar methods, which use plain HTTP and none of Skep's code.
+containerd and dockerd use separate directories and sockets, and do not touch the host network. When
+given a network namespace, dockerd sets up its bridge and firewall rules there, as it would on a
+user's machine.
+
+The images are built from local files. `BUSYBOX` contains one static binary. `GLIBC` includes the C
+library, so it resolves names the way most applications do. Tests inspect the engine through
+`Dockerd.get` and similar methods, which use plain HTTP and no Skep code.
 """
 
 from __future__ import annotations
@@ -35,7 +37,7 @@ from tests.support.suspended import suspend
 
 BUSYBOX = "skep-test/busybox:1"
 GLIBC = "skep-test/glibc:1"
-# Starting takes a second or two on an idle machine; CI is busy.
+# Startup takes a second or two on an idle machine, but much longer in CI.
 START_DEADLINE_S = 60.0
 CALL_DEADLINE_S = 60.0
 _PROGRAMS = ("dockerd", "containerd", "runc", "busybox")
@@ -44,18 +46,18 @@ _GLIBC_PROGRAMS = ("/bin/sh", "/bin/cat", "/bin/sleep", "/usr/bin/getent", "/usr
 
 @functools.cache
 def why_not() -> str:
-    """Why no Docker engine can run here; "" if one can."""
+    """Return the reason why a Docker engine cannot run here, or "" if it can."""
     if os.geteuid() != 0:
-        return "needs root, for a Docker engine of its own"
+        return "requires root to start a private Docker engine"
     programs = podman.PROGRAMS if podman.IS_WANTED else _PROGRAMS
     missing = [name for name in programs if shutil.which(name) is None]
     if missing:
-        return f"needs {', '.join(missing)}: apt-get install docker.io busybox-static"
+        return f"requires {', '.join(missing)}: apt-get install docker.io busybox-static"
     return ""
 
 
 class UnixConnection(http.client.HTTPConnection):
-    """HTTP over a unix socket."""
+    """An HTTP connection over a Unix socket."""
 
     def __init__(self, path: str) -> None:
         super().__init__("localhost", timeout=CALL_DEADLINE_S)
@@ -68,7 +70,7 @@ class UnixConnection(http.client.HTTPConnection):
 
 
 class ApiError(Exception):
-    """An error of the engine, with its HTTP status."""
+    """An error response from the engine, with its HTTP status."""
 
     def __init__(self, status: int, message: str) -> None:
         super().__init__(f"{status}: {message}")
@@ -76,10 +78,12 @@ class ApiError(Exception):
 
 
 class Dockerd:
-    """One engine. `start` and `kill` can be called repeatedly; `remove` ends it for good. With
-    `disk_bytes`, its images and containers are on a small disk of their own. An engine that
-    leaves control groups to systemd can run without systemd, but then starts only containers on
-    Skep's networks."""
+    """A Docker engine. It can be started and killed repeatedly until `remove` is called.
+
+    With `disk_bytes`, images and containers are stored on a dedicated tmpfs of that size. With the
+    systemd cgroup driver, the engine can run without systemd, but then it can only start containers
+    on Skep networks.
+    """
 
     def __init__(
         self,
@@ -91,7 +95,7 @@ class Dockerd:
         kind: Kind = OWN,
     ) -> None:
         self.kind = kind
-        # Socket paths must be short, and those of pytest's folders are not.
+        # Socket paths must be short, and pytest's temporary paths are too long.
         self.folder = Path(tempfile.mkdtemp(prefix="skd-", dir="/tmp"))
         self.socket = self.folder / "docker.sock"
         self.url = f"unix://{self.socket}"
@@ -107,7 +111,7 @@ class Dockerd:
         config: dict[str, Any] = {
             "live-restore": has_live_restore,
             "exec-opts": [f"native.cgroupdriver={cgroup_driver}"],
-            # The networks of local clusters.
+            # The address range of local clusters.
             "insecure-registries": ["172.30.0.0/16"],
         }
         if kind.store == "containerd":
@@ -126,24 +130,24 @@ class Dockerd:
 
     @property
     def pid(self) -> int:
-        """The pid of dockerd."""
+        """The PID of dockerd."""
         assert self._dockerd is not None
         return self._dockerd.pid
 
     @property
     def environ(self) -> dict[str, str]:
-        """The variables by which commands find this engine."""
+        """The environment variables that point commands at this engine."""
         if self.kind.is_podman:
             return podman.environment(self.folder)
         return {"DOCKER_HOST": self.url}
 
     @property
     def log(self) -> str:
-        """The log of dockerd."""
+        """The contents of dockerd's log."""
         return (self.folder / "dockerd.log").read_text(errors="replace")
 
     def start(self) -> None:
-        """Start stopped processes, and wait until the engine answers."""
+        """Start any stopped processes and wait until the engine responds."""
         if self._containerd is None and not self.kind.is_podman:
             self._containerd = self._run(
                 "containerd", "containerd", "--config", f"{self.folder}/containerd.toml"
@@ -153,27 +157,27 @@ class Dockerd:
             self._dockerd = self._run("dockerd", *self._command(), beside=self._containerd)
         deadline = time.monotonic() + START_DEADLINE_S
         while not self._answers():
-            assert self._dockerd.poll() is None, f"dockerd ended: {self.log[-2000:]}"
-            assert time.monotonic() < deadline, f"dockerd doesn't answer: {self.log[-2000:]}"
+            assert self._dockerd.poll() is None, f"dockerd exited: {self.log[-2000:]}"
+            assert time.monotonic() < deadline, f"dockerd is not responding: {self.log[-2000:]}"
             time.sleep(0.02)
 
     def kill(self, number: signal.Signals = signal.SIGKILL) -> None:
-        """End dockerd by a signal; containerd continues."""
+        """Terminate dockerd with a signal. containerd keeps running."""
         if self._dockerd is not None:
             self._dockerd.send_signal(number)
             self._dockerd.wait(START_DEADLINE_S)
             self._dockerd = None
 
     def pause(self) -> None:
-        """Suspend dockerd: it keeps its connections and answers nothing."""
+        """Suspend dockerd, so that connections stay open but get no response."""
         suspend(self.pid)
 
     def resume(self) -> None:
-        """Resume it."""
+        """Resume dockerd after `pause`."""
         os.kill(self.pid, signal.SIGCONT)
 
     def remove(self) -> None:
-        """Stop all its processes, and remove everything that it has left."""
+        """Stop all of the engine's processes and remove its files and mounts."""
         if self._dockerd is not None and self._answers():
             self.clear()
         self.kill(signal.SIGTERM)
@@ -190,84 +194,87 @@ class Dockerd:
 
     def clear(self) -> None:
         """Remove all containers and all named volumes."""
-        for each in self.get("/containers/json?all=1"):
+        for item in self.get("/containers/json?all=1"):
             with contextlib.suppress(ApiError):
-                self.call("DELETE", f"/containers/{each['Id']}?force=1&v=1")
-        for each in self.get("/volumes")["Volumes"] or ():
+                self.call("DELETE", f"/containers/{item['Id']}?force=1&v=1")
+        for item in self.get("/volumes")["Volumes"] or ():
             with contextlib.suppress(ApiError):
-                self.call("DELETE", f"/volumes/{each['Name']}?force=1")
+                self.call("DELETE", f"/volumes/{item['Name']}?force=1")
 
-    # ------------------------------------------------------------------------------ the API
+    # Engine API
 
     def call(self, method: str, path: str, body: Any = None, *, data: bytes = b"") -> Any:
-        """Call the API and return the parsed answer, or its text. Raises ApiError."""
+        """Call the API and return the parsed JSON response, or its text if it is not JSON.
+
+        Raises:
+            ApiError: The status is 400 or higher.
+        """
         connection = self.open()
         try:
             headers = {"Content-Type": "application/json" if not data else "application/x-tar"}
-            sent = data or (b"" if body is None else json.dumps(body).encode())
-            connection.request(method, f"/v1.41{path}", sent, headers)
-            answer = connection.getresponse()
-            text = answer.read().decode(errors="replace")
+            payload = data or (b"" if body is None else json.dumps(body).encode())
+            connection.request(method, f"/v1.41{path}", payload, headers)
+            response = connection.getresponse()
+            text = response.read().decode(errors="replace")
         finally:
             connection.close()
-        if answer.status >= 400:
-            raise ApiError(answer.status, text)
+        if response.status >= 400:
+            raise ApiError(response.status, text)
         with contextlib.suppress(ValueError):
             return json.loads(text)
         return text
 
     def open(self) -> http.client.HTTPConnection:
-        """A connection to the engine."""
+        """Open a connection to the engine."""
         return UnixConnection(str(self.socket))
 
     def get(self, path: str) -> Any:
-        """GET a path."""
+        """Send a GET request and return the response."""
         return self.call("GET", path)
 
     def containers(self) -> list[dict[str, Any]]:
-        """All containers, as listed."""
-        found: list[dict[str, Any]] = self.get("/containers/json?all=1")
-        return found
+        """List all containers, including stopped ones."""
+        containers: list[dict[str, Any]] = self.get("/containers/json?all=1")
+        return containers
 
     def inspect(self, name: str) -> dict[str, Any]:
-        """One container."""
-        found: dict[str, Any] = self.get(f"/containers/{name}/json")
-        return found
+        """Inspect a container."""
+        container: dict[str, Any] = self.get(f"/containers/{name}/json")
+        return container
 
     def make_image(self, name: str, files: bytes, *changes: str) -> None:
-        """Build an image of one layer: a tar of its files, and lines of a Dockerfile."""
+        """Import a single-layer image from a tar archive, applying Dockerfile instructions."""
         repository, _, tag = name.rpartition(":")
         query = [("fromSrc", "-"), ("repo", repository), ("tag", tag)]
-        query += [("changes", each) for each in changes]
-        answer = self.call("POST", f"/images/create?{urllib.parse.urlencode(query)}", data=files)
-        assert "error" not in str(answer), answer
+        query += [("changes", change) for change in changes]
+        response = self.call("POST", f"/images/create?{urllib.parse.urlencode(query)}", data=files)
+        assert "error" not in str(response), response
 
     def build_image(self, name: str, *lines: str) -> None:
         """Build an image from the lines of a Dockerfile."""
         out = io.BytesIO()
         with tarfile.open(fileobj=out, mode="w") as tar:
             _add_text(tar, "Dockerfile", "\n".join(lines) + "\n")
-        answer = self.call("POST", f"/build?t={urllib.parse.quote(name)}", data=out.getvalue())
-        assert "error" not in str(answer), answer
+        response = self.call("POST", f"/build?t={urllib.parse.quote(name)}", data=out.getvalue())
+        assert "error" not in str(response), response
 
     def shims(self) -> dict[int, str]:
-        """The shims of containers, which outlive all other processes, with the id of each one's
-        container."""
-        found = {}
-        for each in Path("/proc").iterdir():
-            if each.name.isdecimal():
+        """Return container IDs by the PID of their shim. Shims outlive the other processes."""
+        shims = {}
+        for entry in Path("/proc").iterdir():
+            if entry.name.isdecimal():
                 with contextlib.suppress(OSError):
-                    words = (each / "cmdline").read_text().split("\0")
+                    argv = (entry / "cmdline").read_text().split("\0")
                     if self.kind.is_podman:
-                        owner = podman.container_of(self.folder, words)
+                        owner = podman.container_of(self.folder, argv)
                     else:
-                        is_shim = "shim" in words[0] and f"{self.folder}/containerd.sock" in words
-                        owner = words[words.index("-id") + 1] if is_shim else ""
+                        is_shim = "shim" in argv[0] and f"{self.folder}/containerd.sock" in argv
+                        owner = argv[argv.index("-id") + 1] if is_shim else ""
                     if owner:
-                        found[int(each.name)] = owner
-        return found
+                        shims[int(entry.name)] = owner
+        return shims
 
-    # ----------------------------------------------------------------------------- the inside
+    # Internals
 
     def _command(self) -> tuple[str, ...]:
         if self.kind.is_podman:
@@ -288,7 +295,8 @@ class Dockerd:
         if beside is None or not self.kind.packages:
             command = self.kind.command(*command)
         else:
-            # Each sees the other's mounts. The first one listens once it has those of its own.
+            # The two processes must share a mount namespace. Once the first one is listening, it
+            # has set up its mounts.
             eventually((self.folder / "containerd.sock").exists, START_DEADLINE_S)
             command = ("nsenter", f"--mount=/proc/{beside.pid}/ns/mnt", *command)
         with (self.folder / f"{name}.log").open("ab") as log:
@@ -315,20 +323,20 @@ class Dockerd:
 
 @contextlib.contextmanager
 def dockerd(**settings: Any) -> Iterator[Dockerd]:
-    """An engine with the two images. The settings are those of `Dockerd`."""
-    made = Dockerd(**settings)
+    """Run an engine that has both test images. `settings` are passed to `Dockerd`."""
+    engine = Dockerd(**settings)
     try:
-        made.start()
-        made.make_image(BUSYBOX, busybox_files(), 'CMD ["sh"]', "ENV PATH=/bin")
-        made.make_image(GLIBC, glibc_files(), 'CMD ["/bin/sh"]')
-        yield made
+        engine.start()
+        engine.make_image(BUSYBOX, busybox_files(), 'CMD ["sh"]', "ENV PATH=/bin")
+        engine.make_image(GLIBC, glibc_files(), 'CMD ["/bin/sh"]')
+        yield engine
     finally:
-        made.remove()
+        engine.remove()
 
 
 @functools.cache
 def busybox_files() -> bytes:
-    """Build an image of the machine's busybox with links for all its programs."""
+    """Return a tar archive of the host's busybox, with a symlink for each applet."""
     path = shutil.which("busybox")
     assert path is not None
     names = subprocess.run([path, "--list"], check=True, capture_output=True, text=True).stdout
@@ -348,7 +356,7 @@ def busybox_files() -> bytes:
 
 @functools.cache
 def glibc_files() -> bytes:
-    """A few programs with the C library and the files that it needs to resolve names."""
+    """Return a tar archive of a few binaries, the C library, and its name resolution files."""
     out = io.BytesIO()
     with tarfile.open(fileobj=out, mode="w") as tar:
         _add_folders(tar, "bin", "etc", "tmp", "usr", "usr/bin")
@@ -370,9 +378,9 @@ def glibc_files() -> bytes:
 
 
 def libraries(program: str) -> Iterator[str]:
-    """The libraries that a program or library loads, as full paths."""
-    listed = subprocess.run(["ldd", program], check=True, capture_output=True, text=True).stdout
-    for line in listed.splitlines():
+    """Yield the absolute paths of the shared libraries that a binary or library loads."""
+    output = subprocess.run(["ldd", program], check=True, capture_output=True, text=True).stdout
+    for line in output.splitlines():
         for word in line.split():
             if word.startswith("/"):
                 yield word
@@ -380,9 +388,9 @@ def libraries(program: str) -> Iterator[str]:
 
 def _add_folders(tar: tarfile.TarFile, *names: str) -> None:
     for name in names:
-        folder = tarfile.TarInfo(name)
-        folder.type, folder.mode = tarfile.DIRTYPE, 0o1777 if name == "tmp" else 0o755
-        tar.addfile(folder)
+        entry = tarfile.TarInfo(name)
+        entry.type, entry.mode = tarfile.DIRTYPE, 0o1777 if name == "tmp" else 0o755
+        tar.addfile(entry)
 
 
 def _add_text(tar: tarfile.TarFile, name: str, text: str) -> None:

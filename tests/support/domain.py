@@ -1,4 +1,4 @@
-"""Generates any domain object from its type's annotations."""
+"""Generates arbitrary domain objects from their type annotations."""
 
 from __future__ import annotations
 
@@ -74,8 +74,8 @@ MODULES = (
     autolock,
 )
 BYTES_LIMIT = 20
-# What goes wrong first, if anything does. All of Unicode is drawn except surrogates, which UTF-8
-# can't encode.
+# Edge cases that are most likely to expose bugs. Generated text covers all of Unicode except
+# surrogates, which UTF-8 cannot encode.
 INTEGERS = (0, 1, -1, 2**31, 2**32, 2**63 - 1, -(2**63))
 FLOATS = (0.0, -0.0, 0.1, -1.5, 1e300, 5e-324, float("inf"), float("-inf"))
 TEXTS = ("", "a", "0", " ", "\0", "\n", "é", "\ufffe", "\U0010ffff")
@@ -83,10 +83,10 @@ SURROGATES = range(0xD800, 0xE000)
 
 
 def all_structs() -> list[type[Struct]]:
-    """Every domain struct, by name."""
-    found = {kind for module in MODULES for kind in _structs_in(module)}
-    found.add(identity.IssuedIdentity)
-    return sorted(found - {objects.Object}, key=lambda kind: kind.__name__)
+    """Return all domain struct types, sorted by name."""
+    structs = {kind for module in MODULES for kind in _structs_in(module)}
+    structs.add(identity.IssuedIdentity)
+    return sorted(structs - {objects.Object}, key=lambda kind: kind.__name__)
 
 
 def _structs_in(module: ModuleType) -> list[type[Struct]]:
@@ -100,27 +100,27 @@ def _structs_in(module: ModuleType) -> list[type[Struct]]:
 
 
 def least(kind: type[Struct]) -> Struct:
-    """An object with nothing but what it must have."""
+    """Return an instance with only its required fields set."""
     samples: dict[Any, Any] = {int: 0, bool: False, float: 0.0, str: "", bytes: b""}
     values: dict[str, Any] = {}
     for field in msgspec.structs.fields(kind):
         if field.required:
-            of = getattr(field.type, "__supertype__", field.type)
-            if isinstance(of, type) and issubclass(of, Struct):
-                values[field.name] = least(of)
-            elif isinstance(of, type) and issubclass(of, enum.Enum):
-                values[field.name] = next(iter(of))
+            field_type = getattr(field.type, "__supertype__", field.type)
+            if isinstance(field_type, type) and issubclass(field_type, Struct):
+                values[field.name] = least(field_type)
+            elif isinstance(field_type, type) and issubclass(field_type, enum.Enum):
+                values[field.name] = next(iter(field_type))
             else:
-                values[field.name] = samples.get(of, ())
+                values[field.name] = samples.get(field_type, ())
     return kind(**values)
 
 
 @functools.cache
 def any_of(kind: type[Struct]) -> st.SearchStrategy[Any]:
-    """Objects of this type with arbitrary valid values, in canonical form.
+    """Return a strategy for arbitrary valid instances of a type, in canonical form.
 
-    Hypothesis draws only a seed, and how many elements lists may have: it needs a hundred times as
-    long to draw each value.
+    Hypothesis draws only a seed and a maximum list length, because drawing each value would take a
+    hundred times as long.
     """
     maker = _maker(kind)
     return st.builds(
@@ -129,7 +129,7 @@ def any_of(kind: type[Struct]) -> st.SearchStrategy[Any]:
 
 
 def drawn(kind: type[Struct], rng: Random) -> Any:
-    """One such object, with lists of up to three elements."""
+    """Return a random instance of a type, with lists of up to three elements."""
     return _maker(kind)(rng, rng.randint(0, 3))
 
 
@@ -138,8 +138,7 @@ Maker = Callable[[Random, int], Any]
 
 @functools.cache
 def _maker(of: Any) -> Maker:
-    """A function that makes a value of this type from random numbers and the longest allowed
-    list."""
+    """Return a function that generates a value of this type from an RNG and a list length limit."""
     if of == Pairs:
         return lambda rng, limit: pairs(
             (_text(rng, limit), _text(rng, limit)) for _ in range(rng.randint(0, limit))
@@ -152,7 +151,7 @@ def _maker(of: Any) -> Maker:
     if typing.get_origin(of) is tuple:
         inner, dots = typing.get_args(of)
         assert dots is Ellipsis, of
-        # Looked up late, and with shorter lists: a type may contain its own.
+        # Types can be recursive, so resolve the element type lazily and reduce the limit.
         return lambda rng, limit: tuple(
             _maker(inner)(rng, limit - 1) for _ in range(rng.randint(0, limit))
         )
@@ -179,8 +178,8 @@ def _simple(of: Any) -> Maker:
 
 
 def _text(rng: Random, limit: int) -> str:
-    drawn = rng.randrange(0x110000)
+    code_point = rng.randrange(0x110000)
     return "".join(
-        rng.choice((*TEXTS, "a" if drawn in SURROGATES else chr(drawn)))
+        rng.choice((*TEXTS, "a" if code_point in SURROGATES else chr(code_point)))
         for _ in range(rng.randint(0, limit))
     )

@@ -1,4 +1,4 @@
-"""The effort of some work, which is the same on every machine, unlike its time."""
+"""Measures work in function calls, which unlike elapsed time is the same on every machine."""
 
 from __future__ import annotations
 
@@ -11,22 +11,22 @@ from types import FrameType
 
 @dataclass
 class Effort:
-    """The number of functions that were called."""
+    """The number of function calls made."""
 
     calls: int = 0
 
 
 @contextlib.contextmanager
 def measured() -> Iterator[Effort]:
-    """Count the functions that this thread calls meanwhile."""
+    """Count the function calls that this thread makes inside the context."""
     effort = Effort()
 
     def count(_frame: FrameType, event: str, _argument: object) -> None:
         effort.calls += event in ("call", "c_call")
 
-    earlier = sys.getprofile()
+    previous = sys.getprofile()
     sys.setprofile(count)
     try:
         yield effort
     finally:
-        sys.setprofile(earlier)
+        sys.setprofile(previous)

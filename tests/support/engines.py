@@ -1,4 +1,4 @@
-"""Engines of several kinds side by side, as clusters and the machines that build for them have."""
+"""Container engine variants, for testing clusters and build machines that mix them."""
 
 from __future__ import annotations
 
@@ -10,9 +10,12 @@ from tests.support.suite import suite_root, with_suite
 
 
 class Kind(NamedTuple):
-    """An engine and its commands, from these packages of a Debian suite, or without them the
-    machine's own. With Docker from 28 on, the `store` "containerd" keeps images there, as new
-    installations of 29 do."""
+    """A container engine and its CLI, from packages of a Debian suite.
+
+    Without `packages`, the host's installation is used. With Docker 28 or later, setting `store` to
+    "containerd" selects the containerd image store, which is the default for new installations of
+    Docker 29.
+    """
 
     name: str
     suite: str = ""
@@ -21,7 +24,7 @@ class Kind(NamedTuple):
     is_podman: bool = False
 
     def command(self, *words: str) -> tuple[str, ...]:
-        """A command line that runs this with the packages' programs. Raises Unavailable."""
+        """Wrap a command so that it runs with the packages' binaries. Raises Unavailable."""
         if not self.packages:
             return words
         return with_suite(suite_root(self.suite, self.packages), *words)

@@ -1,9 +1,8 @@
-"""Runs `skep` commands and the processes of local clusters without starting a Python interpreter
-for each.
+"""A fork server that runs `skep` commands and local cluster processes without starting Python.
 
-`python -m tests.support.forked SOCKET` is a server that has imported everything they need and forks
-for each one. They behave as usual; only the imports, which take most of their processor time, are
-saved. `make test` starts one server for all of its groups, others one for each pytest.
+`python -m tests.support.forked SOCKET` imports everything that they need and then forks for each
+one. The processes behave as usual, but skip the imports, which account for most of their CPU time.
+`make test` starts one server for all of its groups; otherwise each pytest process starts its own.
 """
 
 from __future__ import annotations
@@ -40,15 +39,17 @@ START_DEADLINE_S = 60.0
 KILLED_S = 10.0
 REQUEST_BYTES = 1 << 20
 BACKLOG = 16
-# The number of files, apart from its output, that a fork can be given, and one above their numbers.
+# The maximum number of file descriptors passed to a fork, excluding its output, and a number that
+# is higher than all of them.
 MOST_PASSED = 4
 ABOVE_ALL = 512
 LONGEST_COMMAND = 4096
-# The last argument of a process with such forks reserves room for their command lines.
+# Passed as the server's last argument, to reserve space for the command lines of its forks.
 ROOM = " " * LONGEST_COMMAND
-# The environment variable with the address of a server that is there already.
+# Environment variable with the address of a server that is already running.
 SHARED = "SKEP_TEST_FORKS"
-# The environment variable of a benchmark: forks start sooner than programs, and share their memory.
+# Environment variable that disables forks. Benchmarks set it, because forks start faster than real
+# processes and share memory.
 UNWANTED = "SKEP_TEST_NO_FORKS"
 COMMAND = "skep.cli.main"
 MODULES = (
@@ -61,8 +62,8 @@ MODULES = (
     "skep.netproxy.dns.main",
 )
 PYTHONPATH = os.environ.get("PYTHONPATH")
-# Modules that they import on demand. The server itself must not use gRPC: its forks could not
-# continue.
+# Modules that the processes import lazily. The server itself must not use gRPC, which would not
+# work in its forks afterwards.
 LATER = (
     "skep.rpc.transport",
     "skep.netproxy.kernel.adapters.plane",
@@ -77,9 +78,11 @@ LATER = (
 
 
 class Fork:
-    """A module that runs in a fork of the server, with the part of `subprocess.Popen` that
-    clusters use. A detached one outlives the process that started it. The output of others is
-    kept, unless it is `written_to` a file."""
+    """A module running in a fork of the server. Implements the subset of `Popen` that clusters use.
+
+    A detached fork outlives the process that started it. Otherwise, output is captured unless
+    `written_to` specifies a file.
+    """
 
     def __init__(
         self,
@@ -127,8 +130,7 @@ class Fork:
 
 
 class Program(Fork):
-    """One that runs until it is told to end, with the part of `subprocess.Popen` that nodes and
-    managers use."""
+    """A long-running fork. Implements the subset of `Popen` that nodes and managers use."""
 
     def __init__(
         self, command: Sequence[str], environ: Mapping[str, str], folder: Path, output: IO[bytes]
@@ -168,16 +170,18 @@ class Program(Fork):
 
 
 class RelayWorker:
-    """A relay worker in a fork, with the part of `subprocess.Popen` that netproxy uses."""
+    """A forked relay worker. Implements the subset of `Popen` that netproxy uses."""
 
     def __init__(self, command: Sequence[str], pass_fds: Sequence[int], stdin: int) -> None:
         assert stdin == subprocess.DEVNULL
         self.pid = Fork(command, os.environ, Path.cwd(), sys.stderr.buffer, pass_fds).pid
 
     def poll(self) -> int | None:
-        """None while it runs; its exit status isn't known."""
-        found = procs.look_up(self.pid)
-        return None if found and found.state != "Z" else 0
+        """Return None while the worker is running, then 0. The real exit status is not
+        available.
+        """
+        process = procs.look_up(self.pid)
+        return None if process and process.state != "Z" else 0
 
     def kill(self) -> None:
         """See `subprocess.Popen.kill`."""
@@ -186,8 +190,10 @@ class RelayWorker:
 
 
 class DnsStarter:
-    """The command that starts a DNS process, with the part of `asyncio.subprocess.Process` that
-    netproxy uses."""
+    """The forked command that starts a DNS process.
+
+    Implements the subset of `asyncio.subprocess.Process` that netproxy uses.
+    """
 
     def __init__(self, command: Sequence[str]) -> None:
         self.returncode: int | None = None
@@ -214,13 +220,15 @@ def _text_in(file: int) -> str:
 
 
 def are_wanted() -> bool:
-    """Whether forks may stand in for programs."""
+    """Return whether forks may be used instead of new processes."""
     return UNWANTED not in os.environ
 
 
 def start(command: Sequence[str], output: IO[bytes]) -> Program | subprocess.Popen[bytes]:
-    """Start `python -m MODULE ...` without input in the repository's root: as a fork, unless it has
-    another prefix than that by which nsenter enters namespaces."""
+    """Start `python -m MODULE ...` in the repository root, without stdin.
+
+    The command is forked, unless it has a prefix other than nsenter.
+    """
     if are_wanted() and command[0] in (sys.executable, "nsenter"):
         return Program(command, os.environ, ROOT, output)
     return subprocess.Popen(
@@ -234,30 +242,32 @@ def run(
     within_s: float,
     prefix: tuple[str, ...] = (),
 ) -> subprocess.CompletedProcess[str]:
-    """Run `skep words...` in the repository's root. The only `prefix` is that by which nsenter
-    enters namespaces. Raises subprocess.TimeoutExpired."""
+    """Run `skep words...` in the repository root.
+
+    The only supported `prefix` is an nsenter command. Raises subprocess.TimeoutExpired.
+    """
     child = Fork((*prefix, sys.executable, "-m", COMMAND, *words), environ)
-    found = procs.look_up(child.pid)
+    process = procs.look_up(child.pid)
     try:
         output, errors = child.communicate(within_s)
     except BaseException:
-        # One that is interrupted as well: it holds the lock that `skep down` needs.
+        # Also kill the command on an interrupt, because it holds the lock that `skep down` needs.
         child.kill()
-        procs.wait_for_exit([found] if found else [], KILLED_S)
+        procs.wait_for_exit([process] if process else [], KILLED_S)
         raise
     return subprocess.CompletedProcess(words, child.returncode, output, errors)
 
 
 @contextmanager
 def forking() -> Iterator[None]:
-    """While this is open, all processes of clusters that this process starts are forks."""
+    """Use forks for all cluster processes that this process starts inside the context."""
     with mock.patch.object(procs, "subprocess", _with(subprocess, Popen=_popen)):
         yield
 
 
 @contextmanager
 def forking_for_netproxy() -> Iterator[None]:
-    """While this is open, relay workers and DNS processes that this process starts are forks."""
+    """Use forks for the relay workers and DNS processes started inside the context."""
     relay = importlib.import_module("skep.netproxy.relay.adapters.process")
     dns = importlib.import_module("skep.netproxy.dns.adapters.client")
     with (
@@ -268,9 +278,9 @@ def forking_for_netproxy() -> Iterator[None]:
 
 
 def _popen(command: Sequence[str], **options: Any) -> Fork | subprocess.Popen[Any]:
-    """A fork, if the command is one of Skep's own programs of this release."""
-    is_other = options.get("env", os.environ).get("PYTHONPATH") != PYTHONPATH
-    if is_other or _module_of(command) not in MODULES:
+    """Fork if the command is a Skep module of this release; otherwise start a subprocess."""
+    is_other_release = options.get("env", os.environ).get("PYTHONPATH") != PYTHONPATH
+    if is_other_release or _module_of(command) not in MODULES:
         return subprocess.Popen(command, **options)
     if options.get("start_new_session"):
         return Fork(command, options["env"], options["cwd"], options["stdout"])
@@ -278,7 +288,7 @@ def _popen(command: Sequence[str], **options: Any) -> Fork | subprocess.Popen[An
 
 
 def _start_relay(command: Sequence[str], **options: Any) -> RelayWorker | subprocess.Popen[Any]:
-    """Start a relay worker. In a node's own network namespace, the server can't be reached."""
+    """Start a relay worker, as a subprocess if a node's network namespace hides the server."""
     try:
         return RelayWorker(command, **options)
     except ConnectionRefusedError:
@@ -286,7 +296,7 @@ def _start_relay(command: Sequence[str], **options: Any) -> RelayWorker | subpro
 
 
 async def _start_dns(*command: str, **options: Any) -> DnsStarter | asyncio.subprocess.Process:
-    """Start a DNS process; see `_start_relay`."""
+    """Start a DNS process, as a subprocess if a node's network namespace hides the server."""
     try:
         return DnsStarter(command)
     except ConnectionRefusedError:
@@ -294,7 +304,7 @@ async def _start_dns(*command: str, **options: Any) -> DnsStarter | asyncio.subp
 
 
 def ensure_server() -> None:
-    """Start the server now, and not when an event loop is waiting for its first fork."""
+    """Start the server now, so that the first fork does not block an event loop."""
     _server()
 
 
@@ -303,7 +313,7 @@ def _with(module: ModuleType, **replaced: Any) -> SimpleNamespace:
 
 
 def _module_of(command: Sequence[str]) -> str:
-    """The module that a Python command line runs; "" for other programs."""
+    """Return the module that a Python command line runs, or "" for any other command."""
     if sys.executable not in command:
         return ""
     flag, *rest = [word for word in command[command.index(sys.executable) + 1 :] if word != "-P"]
@@ -312,41 +322,41 @@ def _module_of(command: Sequence[str]) -> str:
 
 @functools.cache
 def _server() -> str:
-    """The address of this process's server, which ends with this process."""
+    """Return the server's address, starting a server tied to this process if there is none."""
     if shared := os.environ.get(SHARED):
         return f"\0{shared}"
     address = f"\0skep-test-commands-{os.getpid()}"
-    # In a group of its own: after Ctrl-C it is still needed, for the commands that clean up.
+    # Use a separate process group, because cleanup commands still need the server after Ctrl-C.
     command = (sys.executable, "-m", "tests.support.forked", address[1:], ROOM)
     server = subprocess.Popen(command, cwd=ROOT, process_group=0)
     atexit.register(server.wait)
     atexit.register(server.terminate)
-    ends = time.monotonic() + START_DEADLINE_S
+    deadline = time.monotonic() + START_DEADLINE_S
     while True:
         with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as probe:
             if probe.connect_ex(address) == 0:
                 return address
-        assert server.poll() is None, "the server of commands has ended"
-        assert time.monotonic() < ends, "the server of commands doesn't start"
+        assert server.poll() is None, "the fork server exited"
+        assert time.monotonic() < deadline, "timed out waiting for the fork server to start"
         time.sleep(0.01)
 
 
-# ------------------------------------------------------------------------------------- the server
+# Server
 
 
 def load() -> None:
-    """Import what forks need."""
+    """Import the modules that forks need."""
     commands = importlib.import_module("skep.cli.commands")
-    for each in pkgutil.iter_modules(commands.__path__, "skep.cli.commands."):
-        importlib.import_module(each.name)
+    for module in pkgutil.iter_modules(commands.__path__, "skep.cli.commands."):
+        importlib.import_module(module.name)
     for name in (*MODULES, *LATER):
         importlib.import_module(name)
     gc.freeze()
 
 
 def serve(address: str) -> None:
-    """Fork for each connection, until the process that started this one ends."""
-    starter = os.pidfd_open(os.getppid())
+    """Fork for each connection, until the parent process exits."""
+    parent = os.pidfd_open(os.getppid())
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)
     with (
         socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener,
@@ -355,7 +365,7 @@ def serve(address: str) -> None:
     ):
         listener.bind(f"\0{address}")
         listener.listen(BACKLOG)
-        while starter not in select.select([listener.fileno(), starter], [], [])[0]:
+        while parent not in select.select([listener.fileno(), parent], [], [])[0]:
             connection, _ = listener.accept()
             with connection:
                 if os.fork() == 0:
@@ -364,13 +374,13 @@ def serve(address: str) -> None:
 
 
 def _answer(connection: socket.socket, address: str) -> NoReturn:
-    """Run the requested module and send its exit code. It is killed if the client disconnects."""
+    """Run the requested module and send its exit code. Kill it if the client disconnects."""
     # Commands start processes through the same server.
     globals()["_server"] = lambda: address
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     request, files, _, _ = socket.recv_fds(connection, REQUEST_BYTES, 2 + MOST_PASSED)
     if request:
-        command, environ, folder, is_detached, passed = json.loads(request)
+        command, environ, cwd, is_detached, passed = json.loads(request)
         pid = os.fork()
         if pid == 0:
             show(command[command.index(sys.executable) :])
@@ -378,10 +388,10 @@ def _answer(connection: socket.socket, address: str) -> NoReturn:
                 os.setsid()
             connection.send(b"%d" % os.getpid())
             connection.close()
-            _become(command, environ, folder, dict(zip((1, 2, *passed), files, strict=True)))
+            _become(command, environ, cwd, dict(zip((1, 2, *passed), files, strict=True)))
         if not is_detached:
-            ended = os.pidfd_open(pid)
-            if ended not in select.select([ended, connection.fileno()], [], [])[0]:
+            pidfd = os.pidfd_open(pid)
+            if pidfd not in select.select([pidfd, connection.fileno()], [], [])[0]:
                 os.kill(pid, signal.SIGKILL)
             code = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
             with contextlib.suppress(BrokenPipeError):
@@ -390,18 +400,21 @@ def _answer(connection: socket.socket, address: str) -> NoReturn:
 
 
 def show(command: Sequence[str]) -> None:
-    """Show this command line in /proc, by which clusters find their processes, in place of the
-    server's; proc(5) describes arg_start and arg_end."""
+    """Replace the server's command line in /proc, which clusters use to find their processes.
+
+    See proc(5) for arg_start and arg_end.
+    """
     stat = Path("/proc/self/stat").read_text().rpartition(")")[2].split()
-    begin, end = int(stat[45]), int(stat[46])
-    room = end - begin
-    # Clusters look for programs, whose lines are short; commands may have hundreds of names.
-    text = b"".join(os.fsencode(word) + b"\0" for word in command)[:room].ljust(room, b"\0")
-    ctypes.memmove(begin, text, len(text))
+    start, end = int(stat[45]), int(stat[46])
+    size = end - start
+    # Truncating is safe: clusters only search for daemons, which have short command lines. CLI
+    # commands can have hundreds of arguments.
+    text = b"".join(os.fsencode(word) + b"\0" for word in command)[:size].ljust(size, b"\0")
+    ctypes.memmove(start, text, len(text))
 
 
 def _enter(first: str, *others: str) -> None:
-    """Do what nsenter does with `--net=NAMESPACE`, or with `--target=PID --mount --net`."""
+    """Emulate nsenter with `--net=NAMESPACE` or with `--target=PID --mount --net`."""
     netns = importlib.import_module("skep.netproxy.linux.netns")
     name, _, value = first.partition("=")
     if name == "--net":
@@ -411,14 +424,16 @@ def _enter(first: str, *others: str) -> None:
     mounts = os.open(f"/proc/{value}/ns/mnt", os.O_RDONLY)
     netns.enter(Path(f"/proc/{value}/ns/net"))
     if ctypes.CDLL(None, use_errno=True).setns(mounts, 0) != 0:
-        raise OSError(ctypes.get_errno(), "the mounts can't be entered")
+        raise OSError(ctypes.get_errno(), "failed to enter the mount namespace")
     os.close(mounts)
 
 
 def _become(
     command: Sequence[str], environ: Mapping[str, str], folder: str, files: Mapping[int, int]
 ) -> NoReturn:
-    """Run the command in this process, with these files by the numbers that they get."""
+    """Run the command in this process. `files` maps target descriptor numbers to open
+    descriptors.
+    """
     if command[0] != sys.executable:
         _enter(*command[1 : command.index("--")])
     # gRPC reads its environment variables when it is imported.
@@ -427,7 +442,7 @@ def _become(
     os.environ.update({**grpc, **environ})
     os.chdir(folder)
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
-    # First out of the way: a number may be that of another file here.
+    # Move the descriptors out of the way first, because a target number may be in use by another.
     moved = {number: fcntl.fcntl(file, fcntl.F_DUPFD, ABOVE_ALL) for number, file in files.items()}
     for file in files.values():
         os.close(file)

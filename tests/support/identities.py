@@ -1,4 +1,4 @@
-"""Certificates for tests: a cluster's authority, and folders of identities."""
+"""Certificates for tests: a cluster CA and identity directories."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from skep.runtime.env import RandomIds
 
 
 class Identities:
-    """One cluster's identities, each in a folder below `folder`."""
+    """The identities of one cluster, each in a subdirectory of `directory`."""
 
     def __init__(self, folder: Path, cluster_id: str = "c1") -> None:
         self.folder = folder
@@ -25,25 +25,25 @@ class Identities:
         )
 
     def make(self, role: Role, name: str, life_s: float | None = None) -> Path:
-        """The folder of a new identity."""
-        folder = self.folder / f"{role.value}-{name}"
+        """Create an identity and return its directory."""
+        directory = self.folder / f"{role.value}-{name}"
         key = certificates.new_key()
-        write_identity(folder, self.issue(role, name, certificates.public_key(key), life_s), key)
-        return folder
+        write_identity(directory, self.issue(role, name, certificates.public_key(key), life_s), key)
+        return directory
 
     def issue(
         self, role: Role, name: str, public: bytes, life_s: float | None = None
     ) -> IssuedIdentity:
-        """A certificate for a public key."""
+        """Issue a certificate for a public key."""
         identity = Identity(cluster_id=self.cluster_id, role=role, name=name)
         return authority.issue(self.authority, public, identity, time.time_ns(), life_s)
 
     def founder(self, name: str) -> Path:
-        """The folder of a manager that creates the cluster together with others."""
-        folder = self.make(Role.MANAGER, name)
-        write_bootstrap_ca(folder, self.authority)
-        return folder
+        """Create the identity directory of one of the managers that bootstrap the cluster."""
+        directory = self.make(Role.MANAGER, name)
+        write_bootstrap_ca(directory, self.authority)
+        return directory
 
     def credentials(self, role: Role, name: str, life_s: float | None = None) -> Credentials:
-        """A new identity in the form that processes use."""
+        """Create an identity and return it as `Credentials`."""
         return Credentials(self.make(role, name, life_s))

@@ -1,4 +1,4 @@
-"""Sends images of an engine to a cluster as `skep image push` does."""
+"""Pushes images from an engine to a cluster, like `skep image push`."""
 
 from __future__ import annotations
 
@@ -26,26 +26,29 @@ def push(
     name: str,
     cut: tuple[int, Work] | None = None,
 ) -> PushResult:
-    """Send an image, which becomes `name` ("shop/web:1"). `cut` is called once so many bytes have
-    been sent, before more are. Raises ClientError."""
+    """Push an image as `name`, such as "shop/web:1". Raises ClientError.
+
+    `cut` is a byte count and a callback. After that many bytes, the push pauses until the callback
+    returns.
+    """
     write = PushTarget.write if cut is None else _cutting(*cut)
     with mock.patch.object(PushTarget, "write", write):
-        (sent,) = push_all(docker, cluster, (image, name))
-    return sent
+        (result,) = push_all(docker, cluster, (image, name))
+    return result
 
 
 def push_all(docker: Dockerd, cluster: LocalCluster, *images: tuple[str, str]) -> list[PushResult]:
-    """Send several images at the same time, each with its new name."""
+    """Push several images concurrently. Each is given as (image, new name)."""
 
     async def run() -> list[PushResult]:
         engine = Engine(DOCKER, (), {**os.environ, "DOCKER_HOST": docker.url})
         managers, identity = cluster.sdk.info().managers, cluster.identity
         async with connect(managers, identity=identity, deadline_s=CALL_DEADLINE_S) as client:
-            sending = [
+            pushes = [
                 push_image(client.images, engine, await engine.inspect_image(image), name, _ignore)
                 for image, name in images
             ]
-            return await asyncio.gather(*sending)
+            return await asyncio.gather(*pushes)
 
     return asyncio.run(run())
 

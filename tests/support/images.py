@@ -1,5 +1,4 @@
-"""Builds images without a registry or engine: as blobs for a test registry, and as an archive
-for `docker load`."""
+"""Builds images without a registry or engine, as registry blobs or a `docker load` archive."""
 
 from __future__ import annotations
 
@@ -31,7 +30,7 @@ def digest_of(data: bytes) -> str:
 
 @dataclass(frozen=True)
 class Image:
-    """One image: its blobs by their digests, its manifest, and its unpacked layers."""
+    """An image: its blobs by digest, its manifest, and its uncompressed layers."""
 
     blobs: dict[str, bytes]
     manifest: bytes
@@ -44,12 +43,12 @@ class Image:
 
     @property
     def id(self) -> str:
-        """Its id in an engine."""
+        """The image ID that an engine reports."""
         return digest_of(self.config)
 
 
 def archive_of(images: Mapping[str, Image]) -> bytes:
-    """An archive for `docker load`: images by their names. Shared layers are included once."""
+    """Return a `docker load` archive of the images, keyed by name. Shared layers appear once."""
     files: dict[str, bytes] = {}
     manifest = []
     for name, image in images.items():
@@ -66,14 +65,17 @@ def archive_of(images: Mapping[str, Image]) -> bytes:
 
 
 def make_image(*files: dict[str, bytes], architecture: str = "amd64", **config: Any) -> Image:
-    """An image with a layer for each of `files` (path to content) on top of one with busybox;
-    `config` has the settings for its containers: Cmd, Healthcheck, ExposedPorts ..."""
+    """Return an image with a busybox base layer and one layer for each mapping in `files`.
+
+    Each mapping is from path to content. `config` is the container configuration, such as Cmd,
+    Healthcheck and ExposedPorts.
+    """
     return image_of((_tools(), *map(layer_of, files)), architecture, **{"Cmd": ["sh"], **config})
 
 
 def image_of(layers: tuple[bytes, ...], architecture: str = "amd64", **config: Any) -> Image:
-    """An image of these layers, which are tar archives."""
-    packed = [_packed(layer) for layer in layers]
+    """Return an image with the given layers, which are tar archives."""
+    compressed = [_packed(layer) for layer in layers]
     body = {
         "architecture": architecture,
         "os": "linux",
@@ -87,14 +89,14 @@ def image_of(layers: tuple[bytes, ...], architecture: str = "amd64", **config: A
         "schemaVersion": 2,
         "mediaType": MANIFEST,
         "config": _described(_CONFIG, encoded),
-        "layers": [_described(_LAYER, each) for each in packed],
+        "layers": [_described(_LAYER, blob) for blob in compressed],
     }
-    blobs = {digest_of(each): each for each in (encoded, *packed)}
+    blobs = {digest_of(blob): blob for blob in (encoded, *compressed)}
     return Image(blobs, json.dumps(manifest).encode(), encoded, layers)
 
 
 def list_of(image: Image, architecture: str) -> bytes:
-    """A manifest list that offers this image for one architecture only."""
+    """Return a manifest list that contains the image for a single architecture."""
     entry = {
         "mediaType": MANIFEST,
         "size": len(image.manifest),
@@ -109,7 +111,7 @@ def _described(media_type: str, data: bytes) -> dict[str, object]:
     return {"mediaType": media_type, "size": len(data), "digest": digest_of(data)}
 
 
-# Images share their first layers, which are large.
+# Cached because images share their large base layers.
 @functools.lru_cache(maxsize=8)
 def _packed(layer: bytes) -> bytes:
     return gzip.compress(layer, compresslevel=1, mtime=0)
@@ -119,9 +121,9 @@ def _packed(layer: bytes) -> bytes:
 def _tools() -> bytes:
     out = io.BytesIO()
     with tarfile.open(fileobj=out, mode="w") as tar:
-        for folder in ("bin", "tmp", "dev", "proc", "sys", "etc"):
-            info = tarfile.TarInfo(folder)
-            info.type, info.mode = tarfile.DIRTYPE, 0o1777 if folder == "tmp" else 0o755
+        for directory in ("bin", "tmp", "dev", "proc", "sys", "etc"):
+            info = tarfile.TarInfo(directory)
+            info.type, info.mode = tarfile.DIRTYPE, 0o1777 if directory == "tmp" else 0o755
             tar.addfile(info)
         _add(tar, "bin/busybox", BUSYBOX.read_bytes(), 0o755)
         for name in _TOOLS:
@@ -132,7 +134,7 @@ def _tools() -> bytes:
 
 
 def layer_of(files: dict[str, bytes]) -> bytes:
-    """A layer with these programs, by their paths."""
+    """Return a layer with these executable files, keyed by path."""
     out = io.BytesIO()
     with tarfile.open(fileobj=out, mode="w") as tar:
         for path, content in files.items():

@@ -1,12 +1,12 @@
 """Checks that a history of database operations is linearizable.
 
-Clients record their operations, with times and results. A history is linearizable if each operation
-can be given one moment between its call and its answer so that all answers are correct in that
-order (Herlihy and Wing). An operation without an answer may have happened at any time after its
-call, or never.
+Clients record their operations with times and results. A history is linearizable if each operation
+can be assigned a point in time between its call and its response such that all responses are
+correct in that order (Herlihy and Wing). An operation without a response may have taken effect at
+any time after its call, or never.
 
-The search is that of Wing and Gong, with Lowe's cache of visited states. Independent groups of keys
-are checked separately, which is equivalent and much faster.
+The search is Wing and Gong's algorithm, with Lowe's cache of visited states. Independent groups of
+keys are checked separately, which is equivalent and much faster.
 """
 
 from __future__ import annotations
@@ -18,10 +18,10 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 Pairs = tuple[tuple[str, str | None], ...]
-"""Keys and their values; None is a missing key."""
+"""Key-value pairs. A value of None means that the key is absent."""
 
 NEVER = math.inf
-# Far more than any history needs if clients have few concurrent operations.
+# Far more than any history needs when clients have few concurrent operations.
 STEPS_LIMIT = 2_000_000
 
 
@@ -35,10 +35,10 @@ class Outcome(enum.Enum):
 
 @dataclass(frozen=True, slots=True)
 class Operation:
-    """One transaction: if all of `expects` holds, `writes` are written; otherwise it is refused.
+    """A transaction that applies `writes` if all of `expects` holds, and is rejected otherwise.
 
-    A read has its result as `expects`, and an unconditional write has none. All times are from one
-    clock, in seconds.
+    For a read, `expects` is the result. An unconditional write has no `expects`. All times are in
+    seconds, from the same clock.
     """
 
     client: str
@@ -57,19 +57,23 @@ class Operation:
 
 
 class Undecided(Exception):
-    """The search was given up because too many operations were concurrent."""
+    """The search was abandoned because too many operations were concurrent."""
 
 
 def anomaly(history: Iterable[Operation], initial: Mapping[str, str | None] = {}) -> str | None:
-    """The part of the history that no order explains, or None. Raises Undecided."""
+    """Describe the part of a history that is not linearizable, or return None.
+
+    Raises:
+        Undecided: The search exceeded `STEPS_LIMIT`.
+    """
     for part in _apart(list(history)):
-        if (found := _Search(part, initial).run()) is not None:
-            return found
+        if (description := _Search(part, initial).run()) is not None:
+            return description
     return None
 
 
 def _apart(history: list[Operation]) -> Iterator[list[Operation]]:
-    """The operations in groups without common keys."""
+    """Split the operations into groups that share no keys."""
     group_of: dict[str, str] = {}
 
     def group(key: str) -> str:
@@ -78,9 +82,9 @@ def _apart(history: list[Operation]) -> Iterator[list[Operation]]:
         return key
 
     for operation in history:
-        first, *others = [key for key, _ in operation.expects + operation.writes]
-        for other in others:
-            group_of[group(other)] = group(first)
+        first, *rest = [key for key, _ in operation.expects + operation.writes]
+        for other_key in rest:
+            group_of[group(other_key)] = group(first)
     parts: dict[str, list[Operation]] = defaultdict(list)
     for operation in history:
         parts[group((operation.expects + operation.writes)[0][0])].append(operation)
@@ -92,8 +96,11 @@ State = tuple[str | None, ...]
 
 @dataclass(frozen=True, slots=True)
 class _Place:
-    """The state of a partial order: it contains all answered operations before `first`, those of
-    the bits `ahead` behind it, and those of the bits `guessed` of the unanswered ones."""
+    """A partial linearization and the state that it produces.
+
+    It contains all completed operations before index `first`, the later ones in the bit set `ahead`
+    (relative to `first`), and the operations without a response in the bit set `guessed`.
+    """
 
     first: int
     ahead: int
@@ -102,36 +109,36 @@ class _Place:
 
 
 class _Search:
-    """The orders of one group of operations."""
+    """A search for a linearization of one group of operations."""
 
     def __init__(self, history: list[Operation], initial: Mapping[str, str | None]) -> None:
         history = sorted(history, key=lambda operation: operation.called_at)
-        keys = sorted({key for one in history for key, _ in one.expects + one.writes})
-        self._places = {key: place for place, key in enumerate(keys)}
+        keys = sorted({key for op in history for key, _ in op.expects + op.writes})
+        self._places = {key: index for index, key in enumerate(keys)}
         self._initial = tuple(initial.get(key) for key in keys)
-        self._answered = [one for one in history if one.outcome is not Outcome.UNKNOWN]
-        self._unanswered = [one for one in history if one.outcome is Outcome.UNKNOWN and one.writes]
+        self._answered = [op for op in history if op.outcome is not Outcome.UNKNOWN]
+        self._unanswered = [op for op in history if op.outcome is Outcome.UNKNOWN and op.writes]
 
     def run(self) -> str | None:
-        """See `anomaly`."""
+        """Run the search and return the same result as `anomaly`."""
         start = _Place(0, 0, 0, self._initial)
-        seen, waiting, furthest = {start}, [start], start
-        while waiting:
-            place = waiting.pop()
-            if place.first == len(self._answered):
+        seen, stack, furthest = {start}, [start], start
+        while stack:
+            node = stack.pop()
+            if node.first == len(self._answered):
                 return None
-            if (place.first, place.ahead) > (furthest.first, furthest.ahead):
-                furthest = place
-            for following in self._following(place):
-                if following not in seen:
-                    seen.add(following)
-                    waiting.append(following)
+            if (node.first, node.ahead) > (furthest.first, furthest.ahead):
+                furthest = node
+            for successor in self._following(node):
+                if successor not in seen:
+                    seen.add(successor)
+                    stack.append(successor)
             if len(seen) > STEPS_LIMIT:
                 raise Undecided(f"{len(self._answered)} operations, {STEPS_LIMIT} steps")
         return self._describe(furthest)
 
     def _following(self, place: _Place) -> list[_Place]:
-        """The operations that may come next; the most promising one is last."""
+        """Return the nodes that can follow this one, with the most promising last."""
         due = self._due(place)
         possible = []
         for number in reversed(due):
@@ -139,22 +146,24 @@ class _Search:
             if self._holds(operation, place.state) is not (operation.outcome is Outcome.DONE):
                 continue
             if operation.outcome is Outcome.REFUSED or not operation.writes:
-                # It changes nothing, so it can be placed here without trying alternatives.
+                # The operation changes nothing, so it can go here without trying alternatives.
                 return [self._with(place, number)]
             possible.append(self._with(place, number))
         return self._guesses(place, [self._answered[number] for number in due]) + possible
 
     def _due(self, place: _Place) -> list[int]:
-        """The answered operations that were called before any remaining one was answered."""
-        found, ends = [], NEVER
+        """Return the remaining completed operations that were called before any of them
+        returned.
+        """
+        numbers, first_return = [], NEVER
         for number in range(place.first, len(self._answered)):
             operation = self._answered[number]
-            if operation.called_at > ends:
+            if operation.called_at > first_return:
                 break
             if not place.ahead >> (number - place.first) & 1:
-                found.append(number)
-                ends = min(ends, operation.returned_at)
-        return found
+                numbers.append(number)
+                first_return = min(first_return, operation.returned_at)
+        return numbers
 
     def _with(self, place: _Place, number: int) -> _Place:
         operation = self._answered[number]
@@ -167,18 +176,20 @@ class _Search:
         return _Place(first, ahead, place.guessed, state)
 
     def _guesses(self, place: _Place, due: Sequence[Operation]) -> list[_Place]:
-        """Unanswered operations that may have happened now, if that explains an answer."""
-        ends = min(operation.returned_at for operation in due)
-        open_ = [
+        """Return successors that apply an operation with no response, if that explains a result."""
+        first_return = min(operation.returned_at for operation in due)
+        pending = [
             (number, operation)
             for number, operation in enumerate(self._unanswered)
-            if operation.called_at <= ends and not place.guessed >> number & 1
+            if operation.called_at <= first_return and not place.guessed >> number & 1
         ]
-        wanted = {pair for one in due if one.outcome is Outcome.DONE for pair in one.expects}
-        wanted |= {pair for _, operation in open_ for pair in operation.expects}
-        # It was refused although its condition holds, so another operation must have changed the
-        # value.
-        unwanted = {key for one in due if one.outcome is Outcome.REFUSED for key, _ in one.expects}
+        needed_values = {pair for op in due if op.outcome is Outcome.DONE for pair in op.expects}
+        needed_values |= {pair for _, operation in pending for pair in operation.expects}
+        # If an operation was rejected although its condition holds, another one must have changed
+        # the value.
+        rejected_keys = {
+            key for op in due if op.outcome is Outcome.REFUSED for key, _ in op.expects
+        }
         return [
             _Place(
                 place.first,
@@ -186,13 +197,13 @@ class _Search:
                 place.guessed | 1 << number,
                 self._written(operation, place.state),
             )
-            for number, operation in open_
+            for number, operation in pending
             if self._holds(operation, place.state)
             and (
                 len({key for key, _ in operation.expects + operation.writes}) > 1
-                # A write that no operation needs now can as well happen later, or never.
-                or operation.writes[0] in wanted
-                or operation.writes[0][0] in unwanted
+                # A write that no operation needs yet can just as well happen later, or never.
+                or operation.writes[0] in needed_values
+                or operation.writes[0][0] in rejected_keys
             )
         ]
 
@@ -206,6 +217,6 @@ class _Search:
         return tuple(new)
 
     def _describe(self, place: _Place) -> str:
-        state = " ".join(f"{key}={place.state[at]}" for key, at in self._places.items())
+        state = " ".join(f"{key}={place.state[index]}" for key, index in self._places.items())
         due = "\n".join(f"  {self._answered[number]}" for number in self._due(place))
         return f"with {state}, nothing explains all of these:\n{due}"

@@ -1,10 +1,10 @@
-"""Load on published ports from a strict client: one connection per request, no retries.
+"""Generates load on published ports with a strict client: one connection per request, no retries.
 
-Some clients connect and send late, others send their request in two parts, so there are always open
-requests that a drain must wait for.
+Some clients wait after connecting and others send their request in two parts, so a drain always has
+in-flight requests to wait for.
 
-Every request without a complete answer is a failure and recorded with its time, so that it can be
-found in the logs.
+Every request without a complete response counts as a failure. Its time is recorded so that it can
+be found in the logs.
 """
 
 from __future__ import annotations
@@ -21,24 +21,24 @@ from types import TracebackType
 
 FIRST_PART, SECOND_PART = b"GET / HTTP/1.1\r\nHost: lo", b"ad\r\nConnection: close\r\n\r\n"
 
-# Every n-th request comes from a slow client. The numbers are primes, so that each node gets some
-# of each kind.
+# Every nth request comes from a slow client. The intervals are prime so that each node gets both
+# kinds.
 LATE_EVERY, HALTING_EVERY = 7, 5
 SLOW_S = 0.25
 
-# A draining server may be slow, but an answer that takes this long counts as lost.
+# A draining server may be slow, but a response that takes this long counts as lost.
 TIMEOUT_S = 10.0
 
-# The limit for concurrent requests; further ones are sent late, not dropped.
+# Maximum number of concurrent requests. Further requests are delayed, not dropped.
 CLIENTS = 64
 
-# The number of failures that a report shows; all are counted.
+# Maximum number of failures that a report lists. All failures are counted.
 SHOWN_LIMIT = 20
 
 
 @dataclass(frozen=True)
 class Asked:
-    """One request; `why` is the reason if there was no complete answer, or empty."""
+    """The result of one request. `error` is empty if the response was complete."""
 
     at: datetime
     address: str
@@ -50,14 +50,14 @@ class Asked:
     def __str__(self) -> str:
         when = self.at.strftime("%H:%M:%S.%f")[:-3]
         return (
-            f"{when} {self.address} from port {self.local_port}: {self.why or 'answered'} after "
+            f"{when} {self.address} from port {self.local_port}: {self.why or 'succeeded'} after "
             f"{self.after_s:.3f} s (connected after {self.connected_s:.3f} s)"
         )
 
 
 @dataclass
 class Report:
-    """The results. `answered_by` counts the first lines of the answers."""
+    """The results of a load run. `served_by` counts responses by the first line of their body."""
 
     asked: Counter[str] = field(default_factory=Counter)
     answered_by: Counter[str] = field(default_factory=Counter)
@@ -67,28 +67,28 @@ class Report:
 
     @property
     def total(self) -> int:
-        """The number of sent requests."""
+        """The number of requests sent."""
         return self.asked.total()
 
     def versions(self) -> set[str]:
-        """The releases that answered."""
+        """Return the application versions that served responses."""
         return self._warned(r"version (\S+)")
 
     def nodes(self) -> set[str]:
-        """The nodes whose replicas answered."""
+        """Return the nodes whose replicas served responses."""
         return self._warned(r" on (\w+)")
 
     def _warned(self, pattern: str) -> set[str]:
-        found = (re.search(pattern, line) for line in self.answered_by)
-        return {match.group(1) for match in found if match}
+        matches = (re.search(pattern, line) for line in self.answered_by)
+        return {match.group(1) for match in matches if match}
 
     def __str__(self) -> str:
         head = f"{self.total} requests in {self.lasted_s:.1f} s, {len(self.failures)} failed"
-        shown = [*map(str, self.failures[:SHOWN_LIMIT]), f"the slowest one: {self.slowest}"]
-        return "\n".join([head, *shown])
+        details = [*map(str, self.failures[:SHOWN_LIMIT]), f"slowest request: {self.slowest}"]
+        return "\n".join([head, *details])
 
     def note(self, asked: Asked) -> None:
-        """Record the end of a request."""
+        """Record a finished request."""
         if self.slowest is None or asked.after_s > self.slowest.after_s:
             self.slowest = asked
         if asked.why:
@@ -96,8 +96,10 @@ class Report:
 
 
 class Load:
-    """Sends `per_s` requests a second, to each of `addresses` in turn, while its `async with`
-    block runs, for at most `limit_s`. The report is complete afterwards."""
+    """Sends `per_s` requests per second to `addresses`, round-robin, inside an `async with` block.
+
+    It stops after at most `limit_s` seconds. The report is complete when the block exits.
+    """
 
     def __init__(
         self,
@@ -144,40 +146,40 @@ class Load:
     async def _ask(self, number: int) -> None:
         address = self._addresses[number % len(self._addresses)]
         host, _, port = address.rpartition(":")
-        at, began = datetime.now(UTC), time.monotonic()
+        at, started = datetime.now(UTC), time.monotonic()
         local_port, connected_s = 0, 0.0
         self.report.asked[address] += 1
-        why, writer = "", None
+        failure, writer = "", None
         try:
             async with asyncio.timeout(TIMEOUT_S):
                 reader, writer = await asyncio.open_connection(host, int(port))
-                connected_s = time.monotonic() - began
+                connected_s = time.monotonic() - started
                 local_port = writer.get_extra_info("sockname")[1]
                 await asyncio.sleep(SLOW_S if number % LATE_EVERY == 0 else 0)
                 writer.write(FIRST_PART)
                 await asyncio.sleep(SLOW_S if number % HALTING_EVERY == 0 else 0)
                 writer.write(SECOND_PART)
-                answer = await reader.read(-1)
-            why = self._read(answer)
+                response = await reader.read(-1)
+            failure = self._read(response)
         except TimeoutError:
-            why = "no answer in time"
+            failure = "timed out waiting for the response"
         except OSError as error:
-            why = f"{type(error).__name__}: {error}"
+            failure = f"{type(error).__name__}: {error}"
         finally:
             if writer is not None:
                 writer.close()
-        after_s = time.monotonic() - began
-        self.report.note(Asked(at, address, local_port, connected_s, after_s, why))
+        after_s = time.monotonic() - started
+        self.report.note(Asked(at, address, local_port, connected_s, after_s, failure))
 
     def _read(self, answer: bytes) -> str:
-        """Why this answer is incomplete; empty if it is complete."""
+        """Count a complete response and return "", or return what is wrong with it."""
         head, end, body = answer.partition(b"\r\n\r\n")
         if not end:
-            return f"cut short after {len(answer)} bytes"
+            return f"response truncated after {len(answer)} bytes"
         length = re.search(rb"(?i)content-length: *(\d+)", head)
         if not head.startswith(b"HTTP/1.1 200 ") or length is None:
-            return f"answered {head[:60]!r}"
+            return f"unexpected response {head[:60]!r}"
         if len(body) != int(length.group(1)):
-            return f"body cut short at {len(body)} bytes of {int(length.group(1))}"
+            return f"body truncated at {len(body)} of {int(length.group(1))} bytes"
         self.report.answered_by[body.partition(b"\n")[0].decode()] += 1
         return ""

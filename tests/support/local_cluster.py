@@ -1,7 +1,7 @@
-"""A real local cluster, controlled by the `skep` command as a user would.
+"""A real local cluster, driven with the `skep` command as a user would.
 
 Tests inspect it through the Python client in this process, because each command starts a Python
-interpreter, whose processor time the cluster needs.
+interpreter and takes CPU time away from the cluster.
 """
 
 from __future__ import annotations
@@ -33,56 +33,58 @@ EXAMPLE = ROOT / "examples" / "timecheck.yaml"
 WEB = "web"
 CLOCK = "timecheck"
 POLL_S = 0.05
-# Long waits poll less often: the interval is this share of the elapsed time.
+# Long waits poll less often: the interval is this fraction of the elapsed time.
 LATER = 0.1
 LONGEST_POLL_S = 1.0
 # An election takes about a second, and longer on a busy machine.
 CALL_S = 10.0
-# The number of log lines of each process in the report of a failed test.
+# The number of log lines per process in the report of a failed test.
 LOG_LINES = 15
 
 
 class LocalCluster(Commands):
-    """One cluster with its own home folder."""
+    """A local cluster with a private home directory."""
 
     def __init__(self, home: Path, prefix: tuple[str, ...] = ()) -> None:
-        own = {"SKEP_HOME": str(home), "XDG_CACHE_HOME": f"{home}-cache", "NO_COLOR": "1"}
-        super().__init__({**os.environ, **own}, prefix)
+        overrides = {"SKEP_HOME": str(home), "XDG_CACHE_HOME": f"{home}-cache", "NO_COLOR": "1"}
+        super().__init__({**os.environ, **overrides}, prefix)
         self.home = home
         self._clients: dict[tuple[str, ...], sync.Cluster] = {}
 
-    # --------------------------------------------------------------------------- looking
+    # Inspecting the cluster
 
     @property
     def identity(self) -> str:
-        """The folder of its admin's identity."""
+        """The directory of the admin identity."""
         return str(self.home / "default/identity")
 
     @property
     def sdk(self) -> sync.Cluster:
-        """A client of its current managers."""
-        of, plan = self._plan()
+        """A client for the cluster's current managers."""
+        home, plan = self._plan()
         addresses = plan.control_addresses()
         if addresses not in self._clients:
             self._clients[addresses] = sync.connect(
-                addresses, identity=str(of.identity), deadline_s=CALL_S
+                addresses, identity=str(home.identity), deadline_s=CALL_S
             )
         return self._clients[addresses]
 
     def nodes(self) -> list[dict[str, Any]]:
-        """The rows of `skep node ls`."""
+        """Return the rows of `skep node ls`."""
         managers = self.sdk.managers.snapshot()
-        found = self.sdk.nodes.list()
-        return fields.rows(found, nodes.fields(managers))
+        node_list = self.sdk.nodes.list()
+        return fields.rows(node_list, nodes.fields(managers))
 
     def tasks(self, service: str = WEB) -> list[dict[str, Any]]:
-        """The rows of `skep service ps`, including ended tasks, without columns that come from
-        specs."""
-        found = tasks.sort_tasks(self.sdk.tasks.list(service=service, all=True))
-        return fields.rows(found, tasks.fields(found, self.sdk.nodes.list()))
+        """Return the rows of `skep service ps`, including terminated tasks.
+
+        Columns that come from the service spec are omitted.
+        """
+        task_list = tasks.sort_tasks(self.sdk.tasks.list(service=service, all=True))
+        return fields.rows(task_list, tasks.fields(task_list, self.sdk.nodes.list()))
 
     def running(self, service: str = WEB) -> list[dict[str, Any]]:
-        """The running, wanted tasks."""
+        """Return the tasks whose actual and desired states are both running."""
         return [
             task
             for task in self.tasks(service)
@@ -90,50 +92,54 @@ class LocalCluster(Commands):
         ]
 
     def is_led(self) -> bool:
-        """Whether a leader answers."""
+        """Return whether the cluster responds and has a leader."""
         try:
             return bool(self.sdk.info().leader_id)
         except ClientError:
             return False
 
     def leader(self) -> str:
-        """The name of the leading manager; "" during an election."""
+        """Return the name of the leader, or "" during an election."""
         return next((str(node["name"]) for node in self.nodes() if node["leader"]), "")
 
     def workers(self) -> list[dict[str, Any]]:
-        """The rows of the workers."""
+        """Return the rows of `skep node ls` for workers."""
         return [node for node in self.nodes() if node["role"] == "worker"]
 
     def processes(self) -> list[dict[str, Any]]:
-        """Its own processes, as `skep local ls` lists them. Stopped ones have no pid."""
-        of, plan = self._plan()
+        """Return the cluster's processes as `skep local ls` lists them. Stopped ones have no
+        PID.
+        """
+        home, plan = self._plan()
         return [
             {
                 "name": process.name,
                 "kind": process.kind.name.lower(),
-                "pid": found.pid if found else None,
+                "pid": running.pid if running else None,
                 "address": core.address_of(plan, process),
                 "metrics": core.metrics_address(plan, process),
-                "log": str(of.log_path(process)),
+                "log": str(home.log_path(process)),
             }
-            for process, found in processes.states(of, plan)
+            for process, running in processes.states(home, plan)
         ]
 
     def pid_of(self, name: str) -> int:
-        """The pid of one of the cluster's own processes."""
+        """Return the PID of one of the cluster's processes."""
         row = next(row for row in self.processes() if row["name"] == name)
         return int(row["pid"])
 
     def _plan(self) -> tuple[Home, core.LocalCluster]:
-        """Its folder, and the files of its nodes there."""
-        of = Home("default")
-        of.directory = self.home / of.name
-        of.logs, of.identity = of.directory / "logs", of.directory / "identity"
-        return of, of.require()
+        """Return the cluster's home directory and the node layout stored there."""
+        home = Home("default")
+        home.directory = self.home / home.name
+        home.logs, home.identity = home.directory / "logs", home.directory / "identity"
+        return home, home.require()
 
     def story(self) -> str:
-        """Its processes and nodes, and the last log lines of each process, for a failed test.
-        Stopped processes come first."""
+        """Return a report for a failed test: processes, nodes, and the end of each log.
+
+        The logs of stopped processes come first.
+        """
         parts = [self.run("local", "ls").stdout, self.run("node", "ls").stdout]
         running = {row["name"] for row in self.processes() if row["pid"]}
         logs = sorted(self.home.glob("*/logs/*.log"), key=lambda log: (log.stem in running, log))
@@ -142,41 +148,50 @@ class LocalCluster(Commands):
             parts.append("\n".join((f"{log.stem}:", *lines, "")))
         return "\n".join(parts)
 
-    # -------------------------------------------------------------------------- breaking
+    # Injecting faults
 
     def kill(self, *names: str) -> None:
-        """SIGKILL processes, or all of a node's own processes."""
-        of, plan = self._plan()
-        wanted = processes.choose(plan, [*names])
-        found = [state.running for state in processes.states(of, plan) if state.process in wanted]
-        assert any(found), f"{names} don't run"
-        local.kill(each for each in found if each)
+        """Send SIGKILL to the named processes. A node name selects all of the node's daemons."""
+        home, plan = self._plan()
+        selected = processes.choose(plan, [*names])
+        running = [
+            state.running for state in processes.states(home, plan) if state.process in selected
+        ]
+        assert any(running), f"{names} not running"
+        local.kill(process for process in running if process)
 
     def start(self, *names: str) -> None:
-        """Restart processes, or all of a node's. This avoids a command, because an agent that is
-        away for 6 s loses its tasks."""
+        """Restart the named processes. A node name selects all of the node's daemons.
+
+        This avoids the slower CLI where possible, because an agent that is down for 6 s loses its
+        tasks.
+        """
         if self._prefix:
             self.skep("local", "start", *names)
             return
-        of, plan = self._plan()
+        home, plan = self._plan()
         with mock.patch.dict(os.environ, self.environ, clear=True), forked.forking():
-            local.start(of, plan, processes.choose(plan, [*names]), print)
+            local.start(home, plan, processes.choose(plan, [*names]), print)
 
     def down(self) -> None:
-        """Run `skep down`. An error is only printed."""
+        """Run `skep down`. Errors are printed, not raised."""
         for client in self._clients.values():
             client.close()
         self._clients.clear()
-        if (done := self.run("down", within_s=120.0)).returncode:
-            print(f"skep down has ended with {done.returncode}: {done.stderr}", file=sys.stderr)
+        if (result := self.run("down", within_s=120.0)).returncode:
+            print(
+                f"skep down exited with code {result.returncode}: {result.stderr}", file=sys.stderr
+            )
 
 
 @contextmanager
 def local_cluster(
     home: Path, *flags: str, stack: Path | None = EXAMPLE, prefix: tuple[str, ...] = ()
 ) -> Iterator[LocalCluster]:
-    """A cluster that runs during the block. `prefix` is put before command lines, for instance
-    to drop privileges."""
+    """Run a local cluster for the duration of the context.
+
+    `prefix` is prepended to each command line, for example to drop privileges.
+    """
     cluster = LocalCluster(home, prefix)
     try:
         cluster.skep("up", *(() if stack is None else (str(stack),)), *flags, within_s=120.0)
@@ -186,42 +201,44 @@ def local_cluster(
 
 
 def eventually(look: Callable[[], T], within_s: float, what: str = "") -> T:
-    """Poll until `look` returns a true value, and return it; fails after `within_s`."""
-    first = time.monotonic()
+    """Poll until `condition` returns a truthy value, and return it. Fail after `within_s`."""
+    started = time.monotonic()
     while True:
-        begun = time.monotonic()
-        found = look()
-        if found:
-            return found
+        poll_started = time.monotonic()
+        result = look()
+        if result:
+            return result
         now = time.monotonic()
-        if now > first + within_s:
-            raise AssertionError(f"not within {within_s} s: {what or look}")
-        # Polling takes processor time, here and in the cluster, that the awaited event may need.
-        pause_s = max(POLL_S, 2 * (now - begun), LATER * (now - first))
+        if now > started + within_s:
+            raise AssertionError(f"timed out after {within_s} s waiting for: {what or look}")
+        # Polling uses CPU, both here and in the cluster, which can delay the awaited event.
+        pause_s = max(POLL_S, 2 * (now - poll_started), LATER * (now - started))
         time.sleep(min(pause_s, LONGEST_POLL_S))
 
 
 def contents(folder: Path) -> dict[Path, bytes]:
-    """All files below a folder. They are read again if one has gone meanwhile: programs write to
-    another file first, and rename it."""
+    """Return the contents of all files under a directory.
+
+    Starts over if a file disappears, which happens when a process renames a temporary file.
+    """
     while True:
         with contextlib.suppress(FileNotFoundError):
             return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
 
 
 def get(address: str, port: int = 8080, timeout_s: float = 5.0, path: str = "/") -> tuple[int, str]:
-    """One GET over a new connection: status and body."""
+    """Send a GET request over a new connection and return the status and body."""
     connection = http.client.HTTPConnection(address, port, timeout=timeout_s)
     try:
         connection.request("GET", path)
-        answer = connection.getresponse()
-        return answer.status, answer.read().decode()
+        response = connection.getresponse()
+        return response.status, response.read().decode()
     finally:
         connection.close()
 
 
 def is_alive(pid: int) -> bool:
-    """Whether a process exists and isn't a zombie."""
+    """Return whether a process exists and is not a zombie."""
     try:
         state = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
     except (FileNotFoundError, ProcessLookupError):
@@ -230,5 +247,5 @@ def is_alive(pid: int) -> bool:
 
 
 def kill_pid(pid: int) -> None:
-    """SIGKILL."""
+    """Send SIGKILL to a process."""
     os.kill(pid, signal.SIGKILL)

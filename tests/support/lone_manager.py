@@ -1,4 +1,4 @@
-"""A cluster of one manager, started as on a machine."""
+"""A single-manager cluster, started the same way as on a real machine."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.support.loopback import own_host
 
 
 def config_in(folder: Path, **fields: object) -> Path:
-    """Its manager.json."""
+    """Create the identities and manager.json in a directory, and return the file's path."""
     path = folder / "manager.json"
     identities = Identities(folder / "identities")
     identities.make(Role.ADMIN, "admin")
@@ -39,13 +39,13 @@ def config_in(folder: Path, **fields: object) -> Path:
 
 
 def command(config: Path) -> list[str]:
-    """Its command line."""
+    """Return the manager's command line."""
     return [sys.executable, "-m", "skep.manager.main", "--config", str(config)]
 
 
 @contextmanager
 def lone_manager(config: Path) -> Iterator[sync.Cluster]:
-    """A client, while the manager runs."""
+    """Run the manager for the duration of the context, and yield a client for it."""
     admin = str(config.parent / "identities/admin-admin")
     with subprocess.Popen(command(config), stderr=subprocess.DEVNULL) as manager:
         try:

@@ -1,5 +1,7 @@
-"""Machines set up by `skep init` and `skep join`, each a folder with a loopback address. They
-have no systemd; this module starts and stops their programs instead."""
+"""Simulated machines for `skep init` and `skep join`, each a directory and a loopback address.
+
+There is no systemd, so this module starts and stops their daemons.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +27,7 @@ STOP_S = 20.0
 
 
 class Machine(Commands):
-    """One machine. `block` is the cluster's range of addresses."""
+    """A simulated machine. `block` selects the cluster's address range."""
 
     def __init__(self, folder: Path, block: int, number: int) -> None:
         self.name = f"n{number}"
@@ -43,15 +45,15 @@ class Machine(Commands):
         super().__init__(environ)
 
     def config(self, program: str) -> Path:
-        """The configuration of one of its programs."""
+        """Return the path of a daemon's configuration file."""
         return self.root / f"etc/skep/{program}.json"
 
     def log(self, program: str) -> str:
-        """The log of a program."""
+        """Return the contents of a daemon's log."""
         return (self.root / f"{program}.log").read_text(errors="replace")
 
     def start(self, *programs: str) -> None:
-        """Start programs; by default all that have a configuration."""
+        """Start the given daemons, or by default all that have a configuration file."""
         for program in programs or tuple(p for p in MODULES if self.config(p).exists()):
             command = (*self._prefix, sys.executable, "-P", "-m", MODULES[program])
             with (self.root / f"{program}.log").open("ab") as log:
@@ -60,7 +62,7 @@ class Machine(Commands):
                 )
 
     def stop(self) -> None:
-        """Stop all of its programs."""
+        """Stop all of the machine's daemons."""
         for process in self.processes.values():
             process.terminate()
         for process in self.processes.values():
@@ -73,7 +75,7 @@ class Machine(Commands):
 
 
 def _kill_what_is_left(folder: Path) -> None:
-    """Tasks and DNS processes outlive the programs; each leads a process group."""
+    """Kill the tasks and DNS processes, which outlive the daemons. Each leads a process group."""
     for pid, arguments in procs.command_lines():
         if pid != os.getpid() and any(str(folder) in word for word in arguments):
             with contextlib.suppress(ProcessLookupError):
@@ -83,17 +85,17 @@ def _kill_what_is_left(folder: Path) -> None:
 
 @contextmanager
 def machines(folder: Path, count: int) -> Iterator[tuple[Machine, ...]]:
-    """A number of machines, at addresses that no other cluster on this computer uses."""
+    """Create `count` machines at addresses that no other cluster on this host uses."""
     for block in reversed(core.BLOCKS):
         with home.reserve_block(block) as is_free:
             if not is_free or home.is_listening(block, core.Ports()):
                 continue
-            made = tuple(Machine(folder, block, number) for number in range(1, count + 1))
+            created = tuple(Machine(folder, block, number) for number in range(1, count + 1))
             try:
-                yield made
+                yield created
             finally:
-                for machine in made:
+                for machine in created:
                     machine.stop()
                 _kill_what_is_left(folder)
             return
-    raise AssertionError("no block of loopback addresses is free")
+    raise AssertionError("no free block of loopback addresses")

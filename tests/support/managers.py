@@ -19,34 +19,34 @@ LOG_LINES = 40
 
 
 class Managers:
-    """A cluster that consists of managers only. `prefixes` are put before their command lines."""
+    """A cluster of managers only. `prefixes` has a command prefix for each manager."""
 
     def __init__(
         self, folder: Path, count: int = 3, prefixes: Sequence[tuple[str, ...]] = ()
     ) -> None:
         host = own_host()
         self.names = tuple(f"m{number}" for number in range(1, count + 1))
-        self.addresses = tuple(f"{host}:{7400 + 10 * place}" for place in range(count))
+        self.addresses = tuple(f"{host}:{7400 + 10 * index}" for index in range(count))
         self._folder = folder
         self._prefixes = tuple(prefixes) or ((),) * count
         self._processes: dict[str, forked.Program | subprocess.Popen[bytes]] = {}
         self.identities = identities = Identities(folder / "identities")
         self.admin = str(identities.make(Role.ADMIN, "admin"))
         rows = {
-            str(place + 1): {
-                "raft": f"{host}:{7401 + 10 * place}",
-                "control": self.addresses[place],
+            str(index + 1): {
+                "raft": f"{host}:{7401 + 10 * index}",
+                "control": self.addresses[index],
                 "node_id": name,
                 "name": name,
             }
-            for place, name in enumerate(self.names)
+            for index, name in enumerate(self.names)
         }
-        for place, name in enumerate(self.names):
+        for index, name in enumerate(self.names):
             config = {
-                **rows[str(place + 1)],
+                **rows[str(index + 1)],
                 "cluster_id": "c1",
-                "raft_id": place + 1,
-                "metrics": f"{host}:{7402 + 10 * place}",
+                "raft_id": index + 1,
+                "metrics": f"{host}:{7402 + 10 * index}",
                 "peers": {raft_id: row for raft_id, row in rows.items() if row["name"] != name},
                 "data_dir": str(folder / name),
                 "identity": str(identities.founder(name)),
@@ -74,13 +74,13 @@ class Managers:
             print(f"{name} (exit code {process.poll()}):", *lines[-LOG_LINES:], sep="\n")
 
     def pid(self, name: str) -> int:
-        """The process of a running manager."""
+        """Return the PID of a running manager."""
         process = self._processes[name]
-        assert process.poll() is None, f"{name} has ended: see {self._folder / name}.log"
+        assert process.poll() is None, f"{name} exited: see {self._folder / name}.log"
         return process.pid
 
     def command(self, name: str) -> tuple[str, ...]:
-        """A manager's command line."""
+        """Return a manager's command line."""
         config = str(self._folder / f"{name}.json")
         prefix = self._prefixes[self.names.index(name)]
         return (*prefix, sys.executable, "-m", "skep.manager.main", "--config", config)
@@ -91,9 +91,9 @@ class Managers:
             self._processes[name] = forked.start(self.command(name), log)
 
     def send(self, name: str, number: signal.Signals) -> None:
-        """Send a signal; after SIGKILL, wait until the process has ended."""
+        """Send a signal to a manager. After SIGKILL, wait for it to exit."""
         process = self._processes[name]
-        assert process.poll() is None, f"{name} has ended: see {self._folder / name}.log"
+        assert process.poll() is None, f"{name} exited: see {self._folder / name}.log"
         process.send_signal(number)
         if number is signal.SIGKILL:
             process.wait(STOP_S)

@@ -1,5 +1,4 @@
-"""A cluster for tests of networks: its services consist of peers (`netpeer.py`), which execute
-commands."""
+"""A cluster for network tests. Its services run peers (`netpeer.py`) that execute commands."""
 
 from __future__ import annotations
 
@@ -42,26 +41,26 @@ from tests.support.local_cluster import LocalCluster, eventually, local_cluster
 from tests.support.pythonimage import PYTHON, make_python_image
 
 PEER = Path(netpeer.__file__)
-# The port of peers, in every task.
+# The port that the peer listens on in every task.
 TARGET = 7000
 CONVERGED_S = 60.0
 SETTLED_S = 20.0
-# The nftables table that separates nodes.
+# The nftables table that partitions nodes.
 CUT = "skt-cut"
 PLANES = {
     "relay": (),
     "kernel": ("--plane", "kernel", "--vip", "bpf", "--ports", "bpf"),
     "kernel-nft": ("--plane", "kernel", "--vip", "nft", "--ports", "nft"),
-    # The kernel plane with containers, with both kinds of virtual addresses.
+    # The kernel data plane with containers, once for each virtual IP implementation.
     "containers": ("--plane", "kernel", "--vip", "bpf", "--engine", "docker"),
     "containers-nft": ("--plane", "kernel", "--vip", "nft", "--ports", "nft", "--engine", "docker"),
 }
 # Whether to run slow tests that rarely fail.
 IS_LONG = bool(os.environ.get("SKEP_NET_LONG"))
-# The planes of the clusters that all tests of networks share. The kernel plane treats processes and
-# containers alike.
+# The data planes of the clusters that all network tests share. The kernel data plane treats
+# processes and containers the same way.
 SHARED_PLANES = ("relay", "containers", *(("kernel",) if IS_LONG else ()))
-# The variables that the process engine sets for tasks; for containers, the spec sets them.
+# The variables that the process engine sets for tasks. For containers, the spec sets them.
 IDENTITY = {
     "SKEP_SERVICE_NAME": "{{.Service.Name}}",
     "SKEP_TASK_ADDRESS": "{{.Task.Address}}",
@@ -71,11 +70,13 @@ IDENTITY = {
 
 
 class Refused(OSError):
-    """A task could not execute a command; the message is the task's."""
+    """A task failed to execute a command. The message is the task's error."""
 
 
 class Net:
-    """Assigns unique names and ports, so that tests don't collide."""
+    """A cluster for network tests. Allocates unique names and ports so that tests do not
+    collide.
+    """
 
     def __init__(
         self, plane: str, cluster: LocalCluster, ready: Path, docker: Dockerd | None = None
@@ -88,7 +89,7 @@ class Net:
         self.workers = tuple(sorted(name for name in self.addresses if name.startswith("w")))
         managers = [f"{at}:7410" for name, at in self.addresses.items() if name.startswith("m")]
         self.sdk = sync.connect(managers, identity=cluster.identity)
-        # The address of this machine for tasks of nodes with their own namespaces.
+        # The host's address as seen from nodes that have their own network namespace.
         self.own_address = self._own_address()
         self.idle: Idle | None = None
         self._ready = ready
@@ -96,14 +97,14 @@ class Net:
         self._ports = itertools.count(8100)
         self._numbers = itertools.count(1)
 
-    # ------------------------------------------------------------------------------ making
+    # Creating services and networks
 
     def name(self, stem: str) -> str:
-        """An unused name."""
+        """Return an unused name."""
         return f"{stem}{next(self._numbers)}"
 
     def port(self) -> int:
-        """An unused port."""
+        """Return an unused port."""
         return next(self._ports)
 
     def network(self, stem: str = "net", **fields: Any) -> str:
@@ -120,7 +121,7 @@ class Net:
         publish: Sequence[Port] = (),
         env: dict[str, str] | None = None,
     ) -> ServiceSpec:
-        """A service of peers. Its port is exposed on its networks."""
+        """Return a spec for a service of peers, with the peer port exposed on its networks."""
         ready = f"{self._ready}/{{{{.Task.ID}}}}"
         run = RunSpec(
             command=("python3", "-S", str(PEER), str(TARGET), ready),
@@ -137,7 +138,7 @@ class Net:
             run = self._in_container(run)
         uses = tuple(NetworkUse(network=use) if isinstance(use, str) else use for use in on)
         constraints = (f"node.hostname == {node}",) if node else ()
-        exposed = tuple(ExposedPort(target=TARGET, protocol=each) for each in Protocol)
+        exposed = tuple(ExposedPort(target=TARGET, protocol=protocol) for protocol in Protocol)
         return ServiceSpec(
             name=self.name(stem),
             replicas=replicas,
@@ -153,10 +154,10 @@ class Net:
         )
 
     def _in_container(self, run: RunSpec) -> RunSpec:
-        """The same in a container, with the program and the folder of ready files mounted."""
-        program, ready = str(PEER.parent), str(self._ready)
+        """Adapt a run spec to a container, mounting the peer script and the ready files."""
+        script_dir, ready = str(PEER.parent), str(self._ready)
         mounts = (
-            Mount(kind=MountKind.BIND, source=program, target=program, is_read_only=True),
+            Mount(kind=MountKind.BIND, source=script_dir, target=script_dir, is_read_only=True),
             # All nodes share this directory, so it must not pin tasks.
             Mount(kind=MountKind.BIND, source=ready, target=ready, is_movable=True),
         )
@@ -169,123 +170,124 @@ class Net:
         return self.sdk.services.create(spec)
 
     def start(self, *specs: ServiceSpec) -> list[str]:
-        """Create services, and wait until every node has applied them; returns their names."""
-        made = [self.create(spec) for spec in specs]
-        self.sdk.wait_converged([each.id for each in made], timeout_s=CONVERGED_S)
+        """Create services, wait until every node has applied them, and return their names."""
+        services = [self.create(spec) for spec in specs]
+        self.sdk.wait_converged([service.id for service in services], timeout_s=CONVERGED_S)
         self.settle()
         return [spec.name for spec in specs]
 
     def peers(self, stem: str, **fields: Any) -> str:
-        """`start` of one `spec`."""
+        """Start one service of peers and return its name. `fields` are passed to `spec`."""
         (name,) = self.start(self.spec(stem, **fields))
         return name
 
     def peers_without(self, node: str, stem: str, **fields: Any) -> str:
-        """`peers` on other nodes than this one, without waiting."""
+        """Start a service of peers that avoids a node, without waiting for nodes to apply it."""
         spec = self.spec(stem, **fields)
         placement = Placement(constraints=(f"node.hostname != {node}",))
-        made = self.create(replace(spec, task=replace(spec.task, placement=placement)))
-        self.sdk.wait_converged([made.id], timeout_s=CONVERGED_S)
+        service = self.create(replace(spec, task=replace(spec.task, placement=placement)))
+        self.sdk.wait_converged([service.id], timeout_s=CONVERGED_S)
         return spec.name
 
     def agent(self, *on: str | NetworkUse, node: str = "") -> Agent:
-        """A task on these networks that executes commands."""
+        """Start a task on these networks that executes commands."""
         (agent,) = self.agents(on, nodes=(node,))
         return agent
 
     def agents(self, *groups: Sequence[str | NetworkUse], nodes: Sequence[str]) -> list[Agent]:
-        """One for each group of networks, or all in one group, each on a different node."""
-        wanted = list(zip(groups * len(nodes) if len(groups) == 1 else groups, nodes, strict=True))
-        ports = [self.port() for _ in wanted]
+        """Start one agent per node, each on its own group of networks or all on the only group."""
+        placements = list(
+            zip(groups * len(nodes) if len(groups) == 1 else groups, nodes, strict=True)
+        )
+        ports = [self.port() for _ in placements]
         specs = [
             self.spec("agent", on=on, node=node, publish=[ingress(port)])
-            for (on, node), port in zip(wanted, ports, strict=True)
+            for (on, node), port in zip(placements, ports, strict=True)
         ]
         names = self.start(*specs)
-        at = self.addresses[self.workers[0]]
-        return [Agent(name, at, port) for name, port in zip(names, ports, strict=True)]
+        host = self.addresses[self.workers[0]]
+        return [Agent(name, host, port) for name, port in zip(names, ports, strict=True)]
 
     def scale(self, name: str, replicas: int, *, is_settled: bool = True) -> None:
-        """Scale, and wait until every node has applied it."""
+        """Scale a service and, by default, wait until every node has applied the change."""
         service = self.sdk.services.scale(name, replicas)
         self.sdk.wait_converged({service.id: service.revision}, timeout_s=CONVERGED_S)
         if is_settled:
             self.settle()
 
     def remove(self, *names: str) -> None:
-        """Remove services, and wait until nothing is left of them."""
+        """Remove services and wait until they are gone."""
         for name in names:
             self.sdk.services.remove(name)
         self.sdk.wait_removed(names, timeout_s=CONVERGED_S)
         self._started.difference_update(names)
 
     def forget(self) -> None:
-        """Remove the services that were started, except kept ones, without waiting."""
+        """Remove the started services, except those passed to `keep`, without waiting."""
         for name in sorted(self._started):
             with contextlib.suppress(NotFound):
                 self.sdk.services.remove(name)
         self._started.clear()
 
     def keep(self, *names: str) -> None:
-        """Exclude these services from `forget`."""
+        """Exclude these services from `clean_up`."""
         self._started.difference_update(names)
 
-    # ----------------------------------------------------------------------------- looking
+    # Inspecting the cluster
 
     def settle(self, within_s: float = SETTLED_S) -> None:
         """Wait until every node has applied the managers' current state."""
         version = 0
 
-        def are_there() -> bool:
+        def is_applied() -> bool:
             nonlocal version
-            # Each node compares its kernel with what it should hold, which takes it a while.
-            answer = self.sdk.networks.diagnose()
-            version = version or answer.version
-            return not answer.unresponsive and not diagnosis.is_behind(answer, version)
+            # This is slow, because each node compares its kernel state with the desired state.
+            response = self.sdk.networks.diagnose()
+            version = version or response.version
+            return not response.unresponsive and not diagnosis.is_behind(response, version)
 
-        eventually(are_there, within_s, "every node has the managers' word")
+        eventually(is_applied, within_s, "every node has applied the managers' state")
 
     def troubles(self) -> list[str]:
-        """The problems that `skep network doctor` reports."""
-        answer = self.sdk.networks.diagnose()
+        """Return the problems that `skep network doctor` reports."""
+        response = self.sdk.networks.diagnose()
         names = {str(node.id): node.name for node in self.sdk.nodes.list()}
-        found = diagnosis.build_report(answer, names, 0)
-        return diagnosis.details(found)
+        report = diagnosis.build_report(response, names, 0)
+        return diagnosis.details(report)
 
     def nodes_of(self, name: str) -> set[str]:
-        """The names of the nodes that a service's tasks are assigned to."""
+        """Return the names of the nodes that a service's tasks are assigned to."""
         names = {node.id: node.name for node in self.sdk.nodes.list()}
         tasks = self.sdk.tasks.list(service=name)
         return {names[task.node_id] for task in tasks if task.is_wanted and task.node_id}
 
     def pids(self, name: str) -> dict[str, int]:
-        """The processes of a service's wanted tasks, by task name."""
+        """Return the PIDs of a service's desired tasks, by task name."""
         tasks = self.sdk.tasks.list(service=name)
         return {task.name: int(task.status.pid or 0) for task in tasks if task.is_wanted}
 
     def on(self, node: str, *words: str) -> subprocess.CompletedProcess[str]:
         """Run a command on a node."""
-        entering: tuple[str, ...] = ()
+        prefix: tuple[str, ...] = ()
         if self.is_kernel:
-            entering = ("nsenter", f"--net={self.namespace(node)}", "--")
+            prefix = ("nsenter", f"--net={self.namespace(node)}", "--")
         return subprocess.run(
-            (*entering, *words), capture_output=True, text=True, timeout=30.0, check=False
+            (*prefix, *words), capture_output=True, text=True, timeout=30.0, check=False
         )
 
     def peer_on(self, node: str, call: str) -> Any:
-        """The value of an expression with `netpeer`'s functions, evaluated in a process on a
-        node."""
-        program = f"import json; from netpeer import *; print(json.dumps({call}))"
-        done = self.on(
-            *(node, "env", f"PYTHONPATH={PEER.parent}", sys.executable, "-S", "-c", program)
+        """Evaluate an expression that uses `netpeer` functions in a process on a node."""
+        script = f"import json; from netpeer import *; print(json.dumps({call}))"
+        result = self.on(
+            *(node, "env", f"PYTHONPATH={PEER.parent}", sys.executable, "-S", "-c", script)
         )
-        assert done.returncode == 0, done.stderr
-        return json.loads(done.stdout)
+        assert result.returncode == 0, result.stderr
+        return json.loads(result.stdout)
 
     def processes_of(self, node: str) -> list[int]:
-        """The pids of all processes of a node: its own, shims, and tasks."""
-        mark = f"{self.cluster.home}/default/nodes/{node}/"
-        found, parents = set(), {}
+        """Return the PIDs of all of a node's processes: daemons, shims and tasks."""
+        marker = f"{self.cluster.home}/default/nodes/{node}/"
+        pids, parents = set(), {}
         for entry in Path("/proc").iterdir():
             if not entry.name.isdigit():
                 continue
@@ -293,26 +295,26 @@ class Net:
                 parents[int(entry.name)] = int(
                     (entry / "stat").read_text().rpartition(")")[2].split()[1]
                 )
-                if mark.encode() in (entry / "cmdline").read_bytes():
-                    found.add(int(entry.name))
+                if marker.encode() in (entry / "cmdline").read_bytes():
+                    pids.add(int(entry.name))
         if self.docker is not None:
-            found |= {pid for pid in self._containers_of(node) if pid}
-        while more := {pid for pid, parent in parents.items() if parent in found} - found:
-            found |= more
-        return sorted(found)
+            pids |= {pid for pid in self._containers_of(node) if pid}
+        while more := {pid for pid, parent in parents.items() if parent in pids} - pids:
+            pids |= more
+        return sorted(pids)
 
     def _containers_of(self, node: str) -> list[int]:
-        """The first processes of a node's containers."""
+        """Return the PIDs of the main processes of a node's containers."""
         assert self.docker is not None
-        ids = {each.name: each.id for each in self.sdk.nodes.list(allow_stale=True)}
+        ids = {item.name: item.id for item in self.sdk.nodes.list(allow_stale=True)}
         return [
-            int(self.docker.inspect(each["Id"])["State"]["Pid"])
-            for each in self.docker.containers()
-            if each["Labels"].get("io.skep.node") == ids[node]
+            int(self.docker.inspect(item["Id"])["State"]["Pid"])
+            for item in self.docker.containers()
+            if item["Labels"].get("io.skep.node") == ids[node]
         ]
 
     def set_lost_nodes(self, node: str) -> None:
-        """Kill all processes of a node, as if its power was cut."""
+        """Kill all processes of a node, as in a power failure."""
         if self.is_kernel:
             self.plug(node, is_in=False)
         for pid in self.processes_of(node):
@@ -320,40 +322,40 @@ class Net:
                 os.kill(pid, signal.SIGKILL)
 
     def plug(self, node: str, *, is_in: bool) -> None:
-        """Disconnect or reconnect a node's link (kernel plane)."""
+        """Connect or disconnect a node's link. Kernel data plane only."""
         self.change_port(node, "set", "up" if is_in else "down")
 
     def part(self, node: str, *others: str) -> None:
-        """Drop all packets between a node and others until `heal` (kernel plane)."""
-        addresses = ", ".join(self.addresses[other] for other in others)
+        """Drop all packets between a node and `peers` until `heal`. Kernel data plane only."""
+        addresses = ", ".join(self.addresses[peer] for peer in others)
         chains = (("in", "input", "saddr"), ("out", "output", "daddr"))
         rules = "".join(
             f"add chain ip {CUT} {name} {{ type filter hook {hook} priority -300; }}\n"
-            f"add rule ip {CUT} {name} ip {which} {{ {addresses} }} drop\n"
-            for name, hook, which in chains
+            f"add rule ip {CUT} {name} ip {match} {{ {addresses} }} drop\n"
+            for name, hook, match in chains
         )
         rules = f"add table ip {CUT}\n{rules}"
-        done = self.on(node, "nft", rules)
-        assert done.returncode == 0, done.stderr
+        result = self.on(node, "nft", rules)
+        assert result.returncode == 0, result.stderr
 
     def heal(self, node: str) -> None:
-        """Undo `part`."""
-        done = self.on(node, "nft", f"delete table ip {CUT}")
-        assert done.returncode == 0, done.stderr
+        """Undo `partition`."""
+        result = self.on(node, "nft", f"delete table ip {CUT}")
+        assert result.returncode == 0, result.stderr
 
     def change_port(self, node: str, verb: str, *words: str) -> None:
-        """`ip link VERB` for the port that the node's link is connected to (kernel plane)."""
+        """Run `ip link VERB` on the bridge port of a node's link. Kernel data plane only."""
         underlay, port = f"skep-{self.block}-underlay", f"skep{self.block}-{node}"
         command = ("ip", "-n", underlay, "link", verb, port, *words)
         subprocess.run(command, check=True, timeout=30.0)
 
     @property
     def block(self) -> str:
-        """The second or third number of all its addresses."""
+        """The octet, second or third, that identifies this cluster in all of its addresses."""
         return next(iter(self.addresses.values())).split(".")[2 if self.is_kernel else 1]
 
     def namespace(self, node: str) -> Path:
-        """The file of a node's network namespace (kernel plane)."""
+        """Return the path of a node's network namespace. Kernel data plane only."""
         return netns.FOLDER / f"skep-{self.block}-{node}"
 
     def _own_address(self) -> str:
@@ -367,8 +369,9 @@ class Net:
 
 
 class Idle:
-    """Idle connections between nodes: one through a node without the replica, and one by its
-    virtual address."""
+    """Two idle cross-node connections: one through the routing mesh and one through a virtual
+    IP.
+    """
 
     def __init__(self, net: Net) -> None:
         port, front = net.port(), net.network("idle")
@@ -383,21 +386,21 @@ class Idle:
 
     @property
     def age_s(self) -> float:
-        """The duration of the silence."""
+        """How long the connections have been idle."""
         return time.monotonic() - self._since
 
     def end(self) -> None:
-        """Check that both still work."""
+        """Assert that both connections still work."""
         assert netpeer.said(self._connection, "late") == "late"
         assert self._agent.do("say", key="idle", text="late") == "late"
 
     def close(self) -> None:
-        """Close them."""
+        """Close the routing mesh connection."""
         self._connection.close()
 
 
 class Agent:
-    """A task that executes commands, each over a new connection."""
+    """A client for a task that executes commands. Each command uses a new connection."""
 
     def __init__(self, name: str, host: str, port: int) -> None:
         self.name = name
@@ -405,56 +408,56 @@ class Agent:
         self.port = port
 
     def do(self, what: str, within_s: float = 60.0, **arguments: Any) -> Any:
-        """Execute a command; see `netpeer.Orders`. Raises Refused."""
+        """Execute a command from `netpeer.Commands`. Raises CommandFailed."""
         connection, _ = netpeer.dial(self.host, self.port, timeout_s=within_s)
         with connection:
             connection.sendall(b"order\n")
-            answer = json.loads(netpeer.said(connection, json.dumps({"do": what, **arguments})))
-        if "error" in answer:
-            raise Refused(answer["error"])
-        return answer["ok"]
+            response = json.loads(netpeer.said(connection, json.dumps({"do": what, **arguments})))
+        if "error" in response:
+            raise Refused(response["error"])
+        return response["ok"]
 
     def names(self, name: str) -> list[str]:
-        """The addresses that a name resolves to, sorted."""
+        """Return the sorted addresses that a name resolves to."""
         return sorted(self.do("resolve", name=name)["addresses"])
 
     def is_unknown(self, name: str) -> bool:
-        """Whether the name doesn't exist."""
+        """Return whether resolving the name gives NXDOMAIN."""
         return bool(self.do("resolve", name=name)["rcode"] == 3)
 
     def greeted(self, host: str, count: int = 1, port: int = TARGET) -> list[str]:
-        """The names of the servers that answer, one for each new connection."""
+        """Open `count` connections and return the name of the server that handled each."""
         return [words[0] for words in self.do("greet", host=host, port=port, count=count)]
 
 
 def ingress(published: int, protocol: Protocol = Protocol.TCP, **fields: Any) -> Port:
-    """A published port that leads to a peer."""
+    """Return a published port that targets the peer port."""
     return Port(target=TARGET, published=published, protocol=protocol, **fields)
 
 
 def has_containers(plane: str) -> bool:
-    """Whether tasks are containers there."""
+    """Return whether tasks run in containers on this data plane."""
     return plane.startswith("containers")
 
 
 def why_not(plane: str) -> str:
-    """Why this machine can't run this plane; "" if it can."""
+    """Return the reason why this host cannot run the data plane, or "" if it can."""
     if plane == "relay":
         return ""
     if reason := netns.why_not():
         return reason
     if has_containers(plane) and (reason := no_dockerd()):
         return reason
-    by_what = (nft_vips if plane.endswith("-nft") else bpf_vips).unsupported_reason()
-    return f"no virtual addresses of this kind here: {by_what}" if by_what else ""
+    unsupported = (nft_vips if plane.endswith("-nft") else bpf_vips).unsupported_reason()
+    return f"this virtual IP mode is not supported here: {unsupported}" if unsupported else ""
 
 
 @contextlib.contextmanager
 def net_cluster(plane: str, home: Path, *flags: str, prefix: tuple[str, ...] = ()) -> Iterator[Net]:
-    """Three managers and three workers, unless the `flags` for `skep up` say otherwise."""
+    """Run a cluster of three managers and three workers, unless `skep up` flags override that."""
     ready = home / "ready"
     ready.mkdir()
-    # Tasks of any user write there.
+    # Tasks write here, and may run as any user.
     ready.chmod(0o777)
     with contextlib.ExitStack() as stack:
         docker = None

@@ -1,8 +1,8 @@
-"""Several nodes on one machine: network namespaces connected by an underlay.
+"""Simulates several nodes on one machine, as network namespaces connected by an underlay.
 
-A `Lab` has one namespace per node, all on a bridge in a separate namespace, so that nothing of it
-is visible to the machine or to parallel tests. Namespaces are named by their file; code runs there
-as a function in its own thread, or as a process.
+A `Lab` has one namespace per node. The bridge that connects them is in a separate namespace, so the
+host and parallel tests cannot see any of it. Namespaces are identified by path. Code runs in them
+either as a function in a dedicated thread or as a process.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ COMMAND_TIMEOUT_S = 30.0
 
 
 def run_in(namespace: Path, work: Callable[..., T], *args: Any) -> T:
-    """Run `work(*args)` in the namespace, in a new thread, and return or raise its result."""
+    """Run `work(*args)` in a new thread in the namespace. Return its result or raise its error."""
     libc = ctypes.CDLL(None, use_errno=True)
     results: list[T] = []
     errors: list[BaseException] = []
@@ -56,7 +56,7 @@ def run_in(namespace: Path, work: Callable[..., T], *args: Any) -> T:
 
 
 class Lab:
-    """Nodes "n1", "n2" … with the addresses 10.200.0.1, 10.200.0.2 … on their eth0."""
+    """Nodes "n1", "n2", ... with the addresses 10.200.0.1, 10.200.0.2, ... on eth0."""
 
     def __init__(self, nodes: int, mtu: int = 1500) -> None:
         self.name = f"skt-{secrets.token_hex(4)}"
@@ -65,11 +65,11 @@ class Lab:
         self._processes: list[subprocess.Popen[str]] = []
 
     def make(self) -> None:
-        """Create the namespaces and the underlay; call `remove` afterwards even if this raises."""
+        """Create the namespaces and the underlay. Call `remove` afterwards, even if this fails."""
         switch = f"{self.name}-sw"
         _ip("netns", "add", switch)
         _ip("-n", switch, "link", "add", "br0", "mtu", str(self._mtu), "type", "bridge")
-        # Otherwise the machine's firewall would process each bridged frame.
+        # Otherwise the host firewall would process every bridged frame.
         run_in(FOLDER / switch, _let_bridges_alone)
         _ip("-n", switch, "link", "set", "br0", "up")
         for number, node in enumerate(self.nodes, 1):
@@ -86,11 +86,11 @@ class Lab:
             self._settle(node)
 
     def address(self, node: str) -> str:
-        """The node's address on the underlay."""
+        """Return a node's address on the underlay."""
         return f"10.200.0.{self.nodes.index(node) + 1}"
 
     def path(self, node: str) -> Path:
-        """The file of the node's namespace."""
+        """Return the path of a node's network namespace."""
         return FOLDER / f"{self.name}-{node}"
 
     def run(self, node: str, work: Callable[..., T], *args: Any) -> T:
@@ -98,9 +98,9 @@ class Lab:
         return run_in(self.path(node), work, *args)
 
     def start(self, namespace: Path, *command: str) -> subprocess.Popen[str]:
-        """Start a process in a namespace; it is killed with the lab at the latest.
+        """Start a process in a namespace. `remove` kills it if it is still running.
 
-        Its output is text in pipes; its mounts and files are those of the machine.
+        Its standard streams are text pipes. It shares the host's mounts and files.
         """
 
         def start() -> subprocess.Popen[str]:
@@ -113,13 +113,13 @@ class Lab:
         return process
 
     def command(self, namespace: Path, *command: str) -> str:
-        """The output of a command in that namespace; raises AssertionError if it fails."""
+        """Run a command in a namespace and return its output. Raises AssertionError if it fails."""
         result = self.attempt(namespace, *command)
         assert result.returncode == 0, f"{command}: {result.stderr or result.stdout}"
         return result.stdout
 
     def attempt(self, namespace: Path, *command: str) -> subprocess.CompletedProcess[str]:
-        """The result of a command in that namespace."""
+        """Run a command in a namespace and return the result, regardless of the exit code."""
         return run_in(namespace, _run, command)
 
     def cut(self, node: str, *, is_cut: bool = True) -> None:
@@ -130,14 +130,16 @@ class Lab:
             self._settle(node)
 
     def _settle(self, node: str) -> None:
-        """Have both ends of a node's link pass packets now. By itself the kernel lets them do so up
-        to a second after they are up, and drops packets until then; but it doesn't answer for a
-        link whose change it hasn't finished."""
+        """Wait until both ends of a node's link pass packets.
+
+        The kernel can take up to a second to activate a link after it is set up, and drops packets
+        until then. Querying the link makes the kernel finish the pending change first.
+        """
         _ip("-n", f"{self.name}-sw", "link", "show", f"p{self.nodes.index(node) + 1}")
         _ip("-n", f"{self.name}-{node}", "link", "show", "eth0")
 
     def remove(self) -> None:
-        """Stop the processes of `start` and remove all namespaces; idempotent."""
+        """Kill the processes from `start` and remove all namespaces. Idempotent."""
         for process in self._processes:
             process.kill()
             process.communicate()
@@ -148,31 +150,35 @@ class Lab:
 
 @contextlib.contextmanager
 def lab(nodes: int, mtu: int = 1500) -> Iterator[Lab]:
-    """A lab with this number of nodes, removed at the end."""
-    made = Lab(nodes, mtu)
+    """Create a lab with this many nodes, and remove it when the context exits."""
+    instance = Lab(nodes, mtu)
     try:
-        made.make()
-        yield made
+        instance.make()
+        yield instance
     finally:
-        made.remove()
+        instance.remove()
 
 
 def why_not() -> str:
-    """Why this machine can't run a `Lab`; "" if it can."""
+    """Return the reason why this host cannot run a `Lab`, or "" if it can."""
     if os.geteuid() != 0:
-        return "network namespaces need root"
+        return "network namespaces require root"
     if shutil.which("nft") is None:
-        return "nftables is missing: apt-get install nftables"
+        return "nft not found: apt-get install nftables"
     probe = (
         "ip link add skt-b type bridge && ip link add skt-v type veth peer skt-w && "
         "ip link add skt-x type vxlan id 1 local 127.0.0.1 dstport 4789"
     )
     result = _run(["unshare", "--net", "sh", "-ec", probe])
-    return f"no namespaces, veth or VXLAN here: {result.stderr}" if result.returncode else ""
+    return (
+        f"network namespaces, veth or VXLAN not supported: {result.stderr}"
+        if result.returncode
+        else ""
+    )
 
 
 def needs_namespaces() -> pytest.MarkDecorator:
-    """For `pytestmark`: skips tests where no `Lab` can run."""
+    """Return a mark for `pytestmark` that skips tests if a `Lab` cannot run."""
     reason = why_not()
     return pytest.mark.skipif(bool(reason), reason=reason)
 

@@ -1,20 +1,23 @@
-"""The program in the tasks of network tests: a server that reports its clients, and a client that
-executes commands, so that names and virtual addresses are used from inside real tasks.
+"""The process that runs in the tasks of network tests.
+
+It is both a server that reports its clients and a client that executes commands, so that tests can
+use DNS names and virtual IPs from inside real tasks.
 
     python3 -S netpeer.py PORT [READY_FILE]
 
-On PORT it takes TCP and UDP. A TCP connection begins with its greeting, "NAME.SLOT NODE HOST PORT",
-the latter two being the client as it sees it (or, with PROXY_PROTOCOL in its environment, as the
-header says). Then the client sends one line that says what to do:
+It listens on PORT for TCP and UDP. On each TCP connection it first sends a greeting,
+"NAME.SLOT NODE HOST PORT". HOST and PORT are the client's address as the server sees it, or the
+address in the PROXY protocol header if PROXY_PROTOCOL is set in the environment. The client then
+sends one line to select a mode:
 
-    echo        what comes is sent back; at its end, how much it was and its SHA-256
-    sink        the same, but nothing is sent back meanwhile
-    source N    N bytes go out, and their end; then what comes is counted as above, for `last`
-    last        what the last `source` or `sink` got
-    order       lines of JSON, each answered by one: see `Orders`
+    echo        echo all input; at EOF, send its size and SHA-256
+    sink        like echo, but only send the size and SHA-256
+    source N    send N bytes and EOF; then record the size and SHA-256 of the input for `last`
+    last        send the result of the last `source` or `sink`
+    order       read lines of JSON and respond to each with one line; see `Commands`
 
-On SIGTERM it takes no more connections and ends with the last that is open. It uses nothing but
-the standard library and starts in a few hundredths of a second.
+On SIGTERM it stops accepting connections and exits when the last one closes. It uses only the
+standard library and starts in a few hundredths of a second.
 """
 
 from __future__ import annotations
@@ -39,7 +42,7 @@ V2_MARK = b"\r\n\r\n\0\r\nQUIT\n"
 
 
 def who() -> str:
-    """This task's name, and its node's."""
+    """Return this task's name and its node's name."""
     env = os.environ
     return f"{env.get('SKEP_SERVICE_NAME')}.{env.get('SKEP_TASK_SLOT')} {env.get('SKEP_NODE_NAME')}"
 
@@ -55,18 +58,18 @@ def pattern(size: int) -> Iterator[bytes]:
 
 
 def digest_of(size: int) -> str:
-    """The size and checksum of `pattern`'s data, in the form of the server's answer."""
-    seen = hashlib.sha256()
+    """Return the size and checksum of `pattern(size)`, formatted like the server's response."""
+    digest = hashlib.sha256()
     for chunk in pattern(size):
-        seen.update(chunk)
-    return f"{size} {seen.hexdigest()}"
+        digest.update(chunk)
+    return f"{size} {digest.hexdigest()}"
 
 
-# --------------------------------------------------------------------------------- server
+# Server
 
 
 class Server:
-    """One listener and its connections."""
+    """The state shared by a listener's connections."""
 
     def __init__(self) -> None:
         self.open: set[socket.socket] = set()
@@ -94,28 +97,28 @@ class Server:
             connection.sendall(f"{self.last}\n".encode())
         elif words[0] == "order":
             for line in stream:
-                answer = self.orders.obey(json.loads(line))
-                connection.sendall(json.dumps(answer).encode() + b"\n")
+                response = self.orders.obey(json.loads(line))
+                connection.sendall(json.dumps(response).encode() + b"\n")
         else:
             if words[0] == "source":
                 for chunk in pattern(int(words[1])):
                     connection.sendall(chunk)
                 connection.shutdown(socket.SHUT_WR)
-            seen, size = hashlib.sha256(), 0
+            digest, size = hashlib.sha256(), 0
             while chunk := stream.read1(CHUNK):  # type: ignore[attr-defined]
-                seen.update(chunk)
+                digest.update(chunk)
                 size += len(chunk)
                 if words[0] == "echo":
                     connection.sendall(chunk)
-            output = f"{size} {seen.hexdigest()}"
+            summary = f"{size} {digest.hexdigest()}"
             if words[0] != "echo":
-                self.last = output
+                self.last = summary
             if words[0] != "source":
-                connection.sendall(f"{output}\n".encode())
+                connection.sendall(f"{summary}\n".encode())
 
 
 def read_header(stream: IO[bytes]) -> tuple[str, int]:
-    """The client that a PROXY protocol header names, of either version."""
+    """Read a PROXY protocol header, version 1 or 2, and return the client address."""
     start = stream.read(12)
     if start != V2_MARK:
         words = (start + stream.readline()).decode().split()
@@ -136,17 +139,17 @@ def answer_datagrams(udp: socket.socket) -> None:
 
 
 def main(arguments: list[str]) -> None:
-    where = (os.environ.get("SKEP_TASK_ADDRESS", "127.0.0.1"), int(arguments[0]))
-    listener = socket.create_server(where, backlog=1024)
+    bind_address = (os.environ.get("SKEP_TASK_ADDRESS", "127.0.0.1"), int(arguments[0]))
+    listener = socket.create_server(bind_address, backlog=1024)
     udp = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
-    udp.bind(where)
+    udp.bind(bind_address)
     threading.Thread(target=answer_datagrams, args=(udp,), daemon=True).start()
     server, stopping = Server(), list[float]()
     signal.signal(signal.SIGTERM, lambda *_: stopping.append(time.monotonic()))
     for path in arguments[1:]:
         open(path, "w").close()
     listener.settimeout(ACCEPT_S / 2)
-    # Connections that the kernel has accepted are served, too, however late.
+    # Also serve connections that the kernel has already accepted, however late they arrive.
     while True:
         try:
             connection, peer = listener.accept()
@@ -161,21 +164,21 @@ def main(arguments: list[str]) -> None:
         time.sleep(ACCEPT_S / 2)
 
 
-# --------------------------------------------------------------------------------- client
+# Client
 
 
 def hello(connection: socket.socket) -> list[str]:
-    """The greeting: name, node, and the address and port that the server sees."""
+    """Read the greeting: task name, node, and the client address and port that the server sees."""
     line = connection.makefile("rb", buffering=0).readline().decode()
     if not line.endswith("\n"):
-        raise ConnectionResetError(f"a greeting cut short: {line!r}")
+        raise ConnectionResetError(f"truncated greeting: {line!r}")
     return line.split()
 
 
 def dial(
     host: str, port: int, source: str = "", timeout_s: float = TIMEOUT_S
 ) -> tuple[socket.socket, list[str]]:
-    """A connection and its greeting."""
+    """Connect to a peer and return the connection and its greeting."""
     connection = socket.create_connection(
         (host, port), timeout=timeout_s, source_address=(source, 0) if source else None
     )
@@ -187,29 +190,29 @@ def dial(
 
 
 def rest(connection: socket.socket) -> bytes:
-    """All data until the end of the connection."""
+    """Read until the connection is closed."""
     with connection.makefile("rb") as stream:
         return stream.read()
 
 
 def said(connection: socket.socket, text: str) -> str:
-    """Send one line and read its echo."""
+    """Send one line and return the response line."""
     connection.sendall(text.encode() + b"\n")
-    got = b""
-    while not got.endswith(b"\n"):
+    received = b""
+    while not received.endswith(b"\n"):
         if not (chunk := connection.recv(CHUNK)):
-            raise ConnectionResetError(f"closed after {got!r}")
-        got += chunk
-    return got.decode()[:-1]
+            raise ConnectionResetError(f"closed after {received!r}")
+        received += chunk
+    return received.decode()[:-1]
 
 
 def greet(host: str, port: int) -> list[str]:
-    """One complete conversation; returns the greeting."""
+    """Run a complete echo exchange on a new connection and return the greeting."""
     connection, greeting = dial(host, port)
     with connection:
         connection.sendall(b"echo\n")
         if said(connection, "here") != "here":
-            raise ConnectionResetError("another echo")
+            raise ConnectionResetError("unexpected echo")
         connection.shutdown(socket.SHUT_WR)
         while connection.recv(CHUNK):
             pass
@@ -219,7 +222,7 @@ def greet(host: str, port: int) -> list[str]:
 def ask_udp(
     host: str, port: int, text: str = "here", is_connected: bool = True, timeout_s: float = 2.0
 ) -> list[str]:
-    """The answer to one datagram, as words; the last one is its text."""
+    """Send one datagram and return the words of the response. The last word is the echoed text."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     with socket.socket(family, socket.SOCK_DGRAM) as udp:
         udp.settimeout(timeout_s)
@@ -230,12 +233,12 @@ def ask_udp(
             udp.sendto(text.encode(), (host, port))
         data, peer = udp.recvfrom(CHUNK)
     if peer[:2] != (host, port):
-        raise OSError(f"answered by {peer}, not by {host}")
+        raise OSError(f"response came from {peer}, expected {host}")
     return data.decode().split()
 
 
 class Load:
-    """Opens new connections continuously from a few threads, limited only by the pace."""
+    """Opens new connections continuously from a few threads, at a fixed rate."""
 
     def __init__(self, places: list[tuple[str, int]], per_s: float, threads: int = 4) -> None:
         self.by_name: dict[str, int] = {}
@@ -254,15 +257,15 @@ class Load:
         while not self._stop.wait(max(0.0, due - time.monotonic())):
             due = max(due + self._pause_s, time.monotonic() - 1.0)
             host, port = self._places[self.total % len(self._places)]
-            began = time.time()
+            started = time.time()
             try:
-                name, why = greet(host, port)[0], ""
+                name, failure = greet(host, port)[0], ""
             except OSError as error:
-                name, why = "", f"{began:.3f} {host}:{port} {type(error).__name__}: {error}"
+                name, failure = "", f"{started:.3f} {host}:{port} {type(error).__name__}: {error}"
             with self._lock:
                 self.total += 1
-                if why:
-                    self.failures.append(f"{why} after {time.time() - began:.3f} s")
+                if failure:
+                    self.failures.append(f"{failure} after {time.time() - started:.3f} s")
                 else:
                     self.by_name[name] = self.by_name.get(name, 0) + 1
 
@@ -283,18 +286,18 @@ class Load:
 
 
 def name_server() -> tuple[str, int]:
-    """The address of this task's DNS server."""
-    if output := os.environ.get("SKEP_DNS"):
-        host, _, port = output.rpartition(":") if ":" in output else (output, "", "53")
+    """Return the address of this task's DNS server."""
+    if configured := os.environ.get("SKEP_DNS"):
+        host, _, port = configured.rpartition(":") if ":" in configured else (configured, "", "53")
         return host, int(port)
     with open("/etc/resolv.conf") as lines:
         return next(line.split()[1] for line in lines if line.startswith("nameserver")), 53
 
 
 def resolve(name: str, kind: int = 1, timeout_s: float = 5.0) -> dict[str, Any]:
-    """The response code, the IPv4 addresses, and how many seconds it took."""
+    """Send a DNS query and return the response code, the IPv4 addresses and the elapsed time."""
     labels = b"".join(bytes([len(part)]) + part.encode() for part in name.split("."))
-    began = time.monotonic()
+    started = time.monotonic()
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as udp:
         udp.settimeout(timeout_s)
         udp.connect(name_server())
@@ -302,22 +305,22 @@ def resolve(name: str, kind: int = 1, timeout_s: float = 5.0) -> dict[str, Any]:
             struct.pack(">6H", 7, 0x100, 1, 0, 0, 0) + labels + struct.pack(">BHH", 0, kind, 1)
         )
         data = udp.recv(CHUNK)
-    took_s = time.monotonic() - began
+    took_s = time.monotonic() - started
     _, flags, _, answers, _, _ = struct.unpack(">6H", data[:12])
-    at, found = 12 + len(labels) + 5, []
+    offset, addresses = 12 + len(labels) + 5, []
     for _ in range(answers):
-        while data[at] and data[at] < 0xC0:
-            at += data[at] + 1
-        at += 2 if data[at] else 1
-        type_, _, _, length = struct.unpack(">HHIH", data[at : at + 10])
+        while data[offset] and data[offset] < 0xC0:
+            offset += data[offset] + 1
+        offset += 2 if data[offset] else 1
+        type_, _, _, length = struct.unpack(">HHIH", data[offset : offset + 10])
         if (type_, length) == (1, 4):
-            found.append(socket.inet_ntoa(data[at + 10 : at + 14]))
-        at += 10 + length
-    return {"rcode": flags & 15, "addresses": found, "took_s": took_s}
+            addresses.append(socket.inet_ntoa(data[offset + 10 : offset + 14]))
+        offset += 10 + length
+    return {"rcode": flags & 15, "addresses": addresses, "took_s": took_s}
 
 
 class Orders:
-    """The commands that a client may send: {"do": NAME, ...} with the arguments by name."""
+    """The commands that a client can send, as {"do": NAME, ...} with named arguments."""
 
     def __init__(self) -> None:
         self.load: Load | None = None
@@ -333,36 +336,36 @@ class Orders:
         return resolve(name, kind)
 
     def do_look_up(self, name: str) -> list[str]:
-        """Resolve a name as regular programs do, using /etc/resolv.conf."""
-        found = socket.getaddrinfo(name, 80, socket.AF_INET, socket.SOCK_STREAM)
-        return sorted(str(each[4][0]) for each in found)
+        """Resolve a name the way applications do, using /etc/resolv.conf."""
+        results = socket.getaddrinfo(name, 80, socket.AF_INET, socket.SOCK_STREAM)
+        return sorted(str(result[4][0]) for result in results)
 
     def do_greet(self, host: str, port: int, count: int = 1) -> list[list[str]]:
         return [greet(address(host), port) for _ in range(count)]
 
     def do_touch(self, host: str, port: int, timeout_s: float = 2.0) -> None:
-        """Connect, and wait for the greeting: what isn't a peer may take connections as well."""
+        """Connect and wait for the greeting, since something other than a peer may accept too."""
         dial(host, port, timeout_s=timeout_s)[0].close()
 
     def do_intrude(self, host: str, port: int, is_secured: bool, timeout_s: float = 2.0) -> str:
-        """Request metrics without TLS, or by TLS without a certificate; returns the answer."""
-        connection, got = socket.create_connection((host, port), timeout=timeout_s), b""
+        """Request metrics without TLS or without a client certificate, and return the response."""
+        connection, response = socket.create_connection((host, port), timeout=timeout_s), b""
         with contextlib.suppress(OSError), connection:
             if is_secured:
                 connection = secured(connection)
             connection.sendall(b"GET /metrics HTTP/1.0\r\n\r\n")
             while chunk := connection.recv(CHUNK):
-                got += chunk
-        return got.decode(errors="replace")
+                response += chunk
+        return response.decode(errors="replace")
 
     def do_udp(
         self, host: str, port: int, count: int = 1, is_connected: bool = True
     ) -> list[list[str]]:
-        place = address(host)
-        return [ask_udp(place, port, f"n{n}", is_connected) for n in range(count)]
+        ip = address(host)
+        return [ask_udp(ip, port, f"n{n}", is_connected) for n in range(count)]
 
     def do_send(self, host: str, port: int, size: int) -> tuple[str, str]:
-        """Send data to a sink; returns its answer and the expected one."""
+        """Send data to a sink, and return its actual and expected responses."""
         connection, _ = dial(address(host), port, timeout_s=300)
         with connection:
             connection.sendall(b"sink\n")
@@ -393,8 +396,8 @@ class Orders:
 
 
 def secured(connection: socket.socket) -> socket.socket:
-    """TLS without verification of the server."""
-    # Few tasks need it, and importing it takes as long as everything else.
+    """Wrap a connection in TLS without verifying the server."""
+    # Few tasks need ssl, and importing it doubles the startup time.
     import ssl
 
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -404,13 +407,13 @@ def secured(connection: socket.socket) -> socket.socket:
 
 
 def address(name: str) -> str:
-    """An address unchanged, or a name resolved by this task's DNS server."""
+    """Resolve a name with this task's DNS server. An IP address is returned unchanged."""
     if name.replace(".", "").isdigit():
         return name
-    answer = resolve(name)
-    if not answer["addresses"]:
-        raise OSError(f"{name}: rcode {answer['rcode']}")
-    return str(answer["addresses"][0])
+    response = resolve(name)
+    if not response["addresses"]:
+        raise OSError(f"{name}: rcode {response['rcode']}")
+    return str(response["addresses"][0])
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Invariants of networks in any state of the database."""
+"""Network invariants that must hold in every state of the store."""
 
 from __future__ import annotations
 
@@ -14,17 +14,17 @@ from skep.domain.spec.service import TaskSpec
 from skep.manager.services.revisions import spec_of
 from skep.manager.store.core.tables import View
 
-# Most texts are the same in each of thousands of states.
+# Cached because the same subnets appear in thousands of states.
 _network = functools.lru_cache(1 << 12)(ipaddress.IPv4Network)
 
 
 def faults(view: View) -> list[str]:
-    """The violations, as readable text."""
+    """Return a description of each violated invariant."""
     return [*_ranges(view), *_addresses(view), *_unequipped(view)]
 
 
 def is_network_row(row: object) -> bool:
-    """Whether `faults` should check this row."""
+    """Return whether a row is relevant to `violations`."""
     if isinstance(row, Task):
         return bool(row.attachments)
     if isinstance(row, Service):
@@ -36,19 +36,19 @@ def _ranges(view: View) -> Iterator[str]:
     networks = [row for row in view.all(Network) if row.vni is not None]
     vnis = [row.vni for row in networks]
     if len(set(vnis)) < len(vnis):
-        yield f"a VXLAN id is given twice: {sorted(map(str, vnis))}"
+        yield f"duplicate VXLAN ID: {sorted(map(str, vnis))}"
     if sum(row.is_ingress for row in view.all(Network)) > 1:
-        yield "there are two ingress networks"
+        yield "more than one ingress network"
     seen: list[tuple[str, str]] = []
     for row in networks:
         if not _is_in(row.gateway, row.subnet):
-            yield f"the gateway of {row.name} is {row.gateway}, outside of {row.subnet}"
+            yield f"gateway {row.gateway} of {row.name} is outside {row.subnet}"
         for subnet in row.subnets:
-            # A later explicit subnet may overlap with one that was assigned earlier.
+            # An explicit subnet may overlap one that was allocated earlier.
             clashes = () if subnet == row.spec.subnet else seen
-            for other, its in clashes:
-                if _network(subnet).overlaps(_network(its)):
-                    yield f"{row.name} ({subnet}) overlaps with {other} ({its})"
+            for other_name, other_subnet in clashes:
+                if _network(subnet).overlaps(_network(other_subnet)):
+                    yield f"{row.name} ({subnet}) overlaps with {other_name} ({other_subnet})"
             seen.append((row.name, subnet))
 
 
@@ -57,17 +57,20 @@ def _addresses(view: View) -> Iterator[str]:
     owners: dict[tuple[NetworkId, str], str] = {}
     for network_id, address, owner in _held(view):
         if network_id not in nets:
-            yield f"{owner} has {address} on a network that is gone"
+            yield f"{owner} has {address} on a network that does not exist"
             continue
         name, subnets = nets[network_id]
-        if not any(_is_in(address, each) and not _is_edge(address, each) for each in subnets):
-            yield f"{owner} has {address} on {name}, which is {', '.join(subnets)}"
-        other = owners.setdefault((network_id, address), owner)
-        if other != owner:
-            yield f"{address} on {name} is that of {other} and of {owner}"
+        if not any(_is_in(address, subnet) and not _is_edge(address, subnet) for subnet in subnets):
+            yield (
+                f"{owner} has {address} on {name}, which is not a host address in "
+                f"{', '.join(subnets)}"
+            )
+        first_owner = owners.setdefault((network_id, address), owner)
+        if first_owner != owner:
+            yield f"{address} on {name} is allocated to both {first_owner} and {owner}"
     indexes = [vip.index for service in view.all(Service) for vip in service.vips]
     if len(set(indexes)) < len(indexes):
-        yield f"a virtual address has another one's index: {sorted(indexes)}"
+        yield f"duplicate virtual IP index: {sorted(indexes)}"
 
 
 @functools.lru_cache(1 << 16)
@@ -77,7 +80,7 @@ def _is_in(address: str, subnet: str) -> bool:
 
 @functools.lru_cache(1 << 16)
 def _is_edge(address: str, subnet: str) -> bool:
-    """Whether it is the first or last address, which no host may have."""
+    """Return whether an address is the first or last in a subnet, which hosts cannot use."""
     net = _network(subnet)
     return ipaddress.IPv4Address(address) in (net[0], net[-1])
 
@@ -101,7 +104,7 @@ def _held(view: View) -> Iterator[tuple[NetworkId, str, str]]:
 
 
 def _unequipped(view: View) -> Iterator[str]:
-    """A task that may be placed is on all networks of its own revision, and on no others."""
+    """Check that each schedulable task is attached to exactly the networks of its revision."""
     for task in view.all(Task):
         is_placeable = order(TaskState.PENDING) <= order(task.status.state)
         spec = spec_of(view, task.service_id, task.revision)
@@ -109,15 +112,18 @@ def _unequipped(view: View) -> Iterator[str]:
             continue
         names = {use.network for use in spec.task.networks}
         if spec.ports:
-            # Also in host mode: it connects a node's own namespace with its tasks' namespaces.
+            # Also in host mode, where it connects the node's namespace to those of its tasks.
             names.add("ingress")
         rows = (view.get(Network, attachment.network_id) for attachment in task.attachments)
-        has = {row.name if row is not None else "?" for row in rows}
-        if has != names:
-            yield f"task {task.id} is on {sorted(has)}, its spec says {sorted(names)}"
+        attached = {row.name if row is not None else "?" for row in rows}
+        if attached != names:
+            yield (
+                f"task {task.id} is attached to {sorted(attached)}, but its spec requires "
+                f"{sorted(names)}"
+            )
 
 
 def task_spec(view: View, task: Task) -> TaskSpec | None:
-    """The spec of a task, if its revision still exists."""
+    """Return a task's spec, or None if its revision no longer exists."""
     spec = spec_of(view, task.service_id, task.revision)
     return None if spec is None else spec.task

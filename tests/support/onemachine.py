@@ -1,4 +1,4 @@
-"""One machine with a Docker engine: a cluster of a single node, as `skep init` makes it."""
+"""A single-node cluster on a machine with a Docker engine, as created by `skep init`."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from tests.support.dockerd import Dockerd
 from tests.support.local_cluster import eventually
 from tests.support.machines import MODULES, Machine
 
-# A Swarm names its node after the machine, too.
+# Swarm also names its node after the hostname.
 NAME = socket.gethostname().partition(".")[0]
 READY_S = 60.0
 
 
 class Host(Machine):
-    """A machine with a network namespace, which a Swarm may have as well."""
+    """A machine in a network namespace, which it may share with a swarm."""
 
     def __init__(self, folder: Path, namespace: Path, address: str, docker: Dockerd) -> None:
         super().__init__(folder, 0, 1)
@@ -44,13 +44,14 @@ class Host(Machine):
         eventually(lambda: self._nodes() == [ready], READY_S, "the node is ready")
 
     def _nodes(self) -> list[dict[str, Any]]:
-        done = self.run("node", "ls", "--format", "json")
+        result = self.run("node", "ls", "--format", "json")
         return [
-            {key: row[key] for key in ("name", "status")} for row in json.loads(done.stdout or "[]")
+            {key: row[key] for key in ("name", "status")}
+            for row in json.loads(result.stdout or "[]")
         ]
 
     def clean(self) -> None:
-        """End everything, and remove what netproxy has created."""
+        """Stop all processes and remove everything that netproxy created."""
         self.stop()
         if (config := self.config("netproxy")).exists():
             self.docker.clear()

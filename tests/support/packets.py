@@ -1,4 +1,4 @@
-"""Captures the frames of a network namespace, or of one interface there."""
+"""Captures frames in a network namespace, on all interfaces or just one."""
 
 from __future__ import annotations
 
@@ -10,13 +10,15 @@ from tests.support.netns import run_in
 
 ETH_P_ALL = 3
 IPV4, UDP = b"\x08\x00", 17
-# Offset in a VXLAN frame over UDP over IPv4 without options.
+# Position of the VNI in a VXLAN frame over UDP and IPv4 without options.
 VNI = slice(46, 49)
 
 
 def packet_socket(interface: str = "") -> socket.socket:
-    """Sends and receives frames on an interface of the calling thread's namespace, or receives
-    on all interfaces."""
+    """Open a packet socket in the calling thread's namespace.
+
+    With `interface`, it sends and receives on that interface. Otherwise it receives on all.
+    """
     sock = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(ETH_P_ALL))
     if interface:
         sock.bind((interface, ETH_P_ALL))
@@ -25,7 +27,7 @@ def packet_socket(interface: str = "") -> socket.socket:
 
 
 class Wire:
-    """All frames since its creation, or since `forget`, in both directions."""
+    """Captures frames in both directions, since it was created or last cleared."""
 
     def __init__(self, namespace: Path, interface: str = "") -> None:
         self._socket = run_in(namespace, packet_socket, interface)
@@ -42,7 +44,7 @@ class Wire:
         self._socket.close()
 
     def read(self) -> list[bytes]:
-        """The frames."""
+        """Return the captured frames."""
         with contextlib.suppress(BlockingIOError):
             while True:
                 self._frames.append(self._socket.recv(65536))
@@ -54,14 +56,14 @@ class Wire:
         self._frames.clear()
 
     def has(self, part: bytes) -> bool:
-        """Whether any frame contains these bytes."""
+        """Return whether any frame contains these bytes."""
         return any(part in frame for frame in self.read())
 
     def udp(self, port: int) -> list[bytes]:
-        """The frames of IPv4 to a UDP port."""
-        there = port.to_bytes(2, "big")
+        """Return the IPv4 frames sent to a UDP port."""
+        port_bytes = port.to_bytes(2, "big")
         return [
             frame
             for frame in self.read()
-            if frame[12:14] == IPV4 and frame[23] == UDP and frame[36:38] == there
+            if frame[12:14] == IPV4 and frame[23] == UDP and frame[36:38] == port_bytes
         ]

@@ -1,4 +1,4 @@
-"""A certificate authority for tests: Pebble, with a name server that sends it to the cluster."""
+"""An ACME CA for tests: Pebble, with a DNS server that resolves every name to the cluster."""
 
 from __future__ import annotations
 
@@ -24,31 +24,33 @@ from tests.support.local_cluster import eventually
 
 PROGRAMS = ("pebble", "pebble-challtestsrv")
 IS_THERE = all(map(shutil.which, PROGRAMS))
-WHY_NOT = "there is no pebble: apt-get install pebble"
+WHY_NOT = "pebble not found: apt-get install pebble"
 HOST = "127.0.0.1"
 STARTED_S = 20.0
 
 
 @dataclass(frozen=True)
 class Pebble:
-    """A running authority. `own_root` is the file by which its own HTTPS is checked, and `root`
-    the certificate (PEM) by which those that it issues are."""
+    """A running Pebble server."""
 
     directory: str
+    """URL of the ACME directory."""
     own_root: Path
+    """CA file for verifying Pebble's HTTPS endpoint."""
     root: str
+    """Root certificate, in PEM format, for verifying the certificates that Pebble issues."""
 
 
 def _free_ports(host: str, number: int) -> list[int]:
     sockets = [socket.create_server((host, 0)) for _ in range(number)]
-    ports = [each.getsockname()[1] for each in sockets]
-    for each in sockets:
-        each.close()
+    ports = [sock.getsockname()[1] for sock in sockets]
+    for sock in sockets:
+        sock.close()
     return ports
 
 
 def _write_identity(folder: Path, host: str) -> tuple[Path, Path]:
-    """A certificate for Pebble's own address, signed by itself."""
+    """Write a self-signed certificate and key for Pebble's address, and return their paths."""
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "pebble")])
     now = datetime.datetime.now(datetime.UTC)
@@ -81,7 +83,7 @@ def pebble(
     lifetime_s: int = 90 * 86400,
     host: str = HOST,
 ) -> Iterator[Pebble]:
-    """An authority at `host` that asks for challenges at `address`, whatever a name is."""
+    """Run a CA at `host` that validates the challenges for every name at `address`."""
     chain, private = _write_identity(folder, host)
     api, management, dns, control = _free_ports(host, 4)
     config = {
@@ -96,16 +98,16 @@ def pebble(
     path = folder / "pebble.json"
     path.write_text(json.dumps({"pebble": config}))
     environ = {**os.environ, "PEBBLE_VA_NOSLEEP": "1", "PEBBLE_WFE_NONCEREJECT": "0"}
-    names = ("-defaultIPv4", address, "-defaultIPv6", "", "-dns01", f"{host}:{dns}")
-    none = ("-http01", "", "-https01", "", "-tlsalpn01", "")
+    dns_flags = ("-defaultIPv4", address, "-defaultIPv6", "", "-dns01", f"{host}:{dns}")
+    disable_flags = ("-http01", "", "-https01", "", "-tlsalpn01", "")
     commands = (
-        ("pebble-challtestsrv", "-management", f"{host}:{control}", *names),
+        ("pebble-challtestsrv", "-management", f"{host}:{control}", *dns_flags),
         ("pebble", "-config", str(path), "-dnsserver", f"{host}:{dns}"),
     )
     with open(folder / "pebble.log", "ab") as log:
         running = [
             subprocess.Popen(
-                (*command, *none) if command[0] != "pebble" else command,
+                (*command, *disable_flags) if command[0] != "pebble" else command,
                 env=environ,
                 stdout=log,
                 stderr=log,
@@ -114,13 +116,15 @@ def pebble(
         ]
         try:
             eventually(
-                lambda: _is_open(host, api) and _is_open(host, control), STARTED_S, "pebble listens"
+                lambda: _is_open(host, api) and _is_open(host, control),
+                STARTED_S,
+                "pebble is listening",
             )
-            trusting = ssl.create_default_context(cafile=str(chain))
+            tls_context = ssl.create_default_context(cafile=str(chain))
             with urllib.request.urlopen(
-                f"https://{host}:{management}/roots/0", context=trusting
-            ) as answer:
-                yield Pebble(f"https://{host}:{api}/dir", chain, answer.read().decode())
+                f"https://{host}:{management}/roots/0", context=tls_context
+            ) as response:
+                yield Pebble(f"https://{host}:{api}/dir", chain, response.read().decode())
         finally:
             for process in running:
                 process.kill()

@@ -1,6 +1,6 @@
-"""Runs a Podman service in place of dockerd, with its own folders, for the tests of Docker's API.
+"""Runs a Podman service with private directories in place of dockerd, for Docker API tests.
 
-`make test SUITE=podman` uses it; see `Dockerd`.
+Used by `make test SUITE=podman`; see `Dockerd`.
 """
 
 from __future__ import annotations
@@ -13,21 +13,19 @@ import pytest
 
 from skep.localcluster.namespaces import HOST_NUMBER
 
-# Set by `make test SUITE=podman`: "podman" makes the tests use Podman.
+# `make test SUITE=podman` sets this variable to "podman".
 IS_WANTED = os.environ.get("SKEP_TEST_ENGINE") == "podman"
 needs_dockerd = pytest.mark.skipif(
     IS_WANTED,
-    reason="containers of Podman neither end nor get lost with its service, as those of dockerd do",
+    reason="unlike dockerd, Podman does not stop or lose containers when its service exits",
 )
-needs_podman = pytest.mark.skipif(
-    not IS_WANTED, reason="is of Podman alone: make test SUITE=podman"
-)
+needs_podman = pytest.mark.skipif(not IS_WANTED, reason="requires Podman: make test SUITE=podman")
 PROGRAMS = ("podman", "conmon", "runc", "catatonit", "busybox")
 
 
 def configure(folder: Path, data: Path) -> None:
-    """Write all configuration that it would otherwise read from /etc/containers."""
-    # crun, Podman's first choice, refuses machines with control groups of both versions.
+    """Write all the configuration that Podman would otherwise read from /etc/containers."""
+    # crun, Podman's default runtime, does not support hosts with both cgroup v1 and v2.
     (folder / "containers.conf").write_text(
         f'[engine]\nruntime = "runc"\ncgroup_manager = "cgroupfs"\n'
         'exit_command_delay = 30\nevents_logger = "file"\n'
@@ -36,12 +34,12 @@ def configure(folder: Path, data: Path) -> None:
     (folder / "storage.conf").write_text(
         f'[storage]\ndriver = "overlay"\ngraphroot = "{data}"\nrunroot = "{folder}/run"\n'
     )
-    # Docker allows insecure registries on loopback by default, and in tests also at this machine's
-    # address in local clusters. Podman knows no ranges.
+    # Docker allows insecure registries on loopback by default, and in tests also at the host's
+    # address in local clusters. Podman does not support address ranges.
     insecure = ("127.0.0.1", *(f"172.30.{block}.{HOST_NUMBER}" for block in range(256)))
     (folder / "registries.conf").write_text(
         'unqualified-search-registries = ["docker.io"]\n'
-        + "".join(f'[[registry]]\nlocation = "{each}"\ninsecure = true\n' for each in insecure)
+        + "".join(f'[[registry]]\nlocation = "{host}"\ninsecure = true\n' for host in insecure)
     )
     policy = folder / ".config" / "containers" / "policy.json"
     policy.parent.mkdir(parents=True)
@@ -49,7 +47,7 @@ def configure(folder: Path, data: Path) -> None:
 
 
 def environment(folder: Path) -> dict[str, str]:
-    """The environment variables that point to these files."""
+    """Return the environment variables that point Podman at these files."""
     return {
         "HOME": str(folder),
         "XDG_CONFIG_HOME": f"{folder}/.config",
@@ -60,17 +58,16 @@ def environment(folder: Path) -> dict[str, str]:
 
 
 def command(url: str) -> tuple[str, ...]:
-    """The service at an address."""
+    """Return the command that runs the API service at `url`."""
     return ("podman", "system", "service", "--time=0", url)
 
 
 def short(name: str) -> str:
-    """An image's name as Docker lists it; Podman puts a registry before every name."""
+    """Return an image name as Docker lists it. Podman always includes the registry."""
     return name.removeprefix("docker.io/").removeprefix("library/")
 
 
 def container_of(folder: Path, words: list[str]) -> str:
-    """The id of the container that a conmon process belongs to, by its command line; "" for
-    others."""
-    is_holder = words[0].endswith("conmon") and any(f"{folder}/" in word for word in words)
-    return words[words.index("-c") + 1] if is_holder else ""
+    """Return the container ID in a conmon command line, or "" for any other process."""
+    is_conmon = words[0].endswith("conmon") and any(f"{folder}/" in word for word in words)
+    return words[words.index("-c") + 1] if is_conmon else ""

@@ -1,4 +1,4 @@
-"""Problems of services by their text, as if managers, workers and netproxies had met them."""
+"""Builds service problems from their text, as managers, workers and netproxy would report them."""
 
 from __future__ import annotations
 
@@ -14,25 +14,28 @@ _SLOT = re.compile(r"[\w-]+\.\w+")
 
 
 def cause_of(error: str, *, is_started: bool = True) -> Cause | None:
-    """The cause that a task's status has beside its error."""
+    """Return the cause that accompanies this error in a task's status."""
     if error.startswith("unhealthy: "):
         return causes.classify_health_failure(error)
     if not error.startswith("no suitable node"):
         return causes.classify_failure(error, is_started=is_started)
-    said = {each.name: re.sub(r"^\d+ nodes? ", "", each.explain(1)) for each in FILTERS}
-    facts = sorted((name, "1") for name, words in said.items() if words[:12] in error)
-    return Cause(code=ProblemCode.NO_NODE, details=tuple(facts))
+    messages = {
+        node_filter.name: re.sub(r"^\d+ nodes? ", "", node_filter.explain(1))
+        for node_filter in FILTERS
+    }
+    details = sorted((name, "1") for name, message in messages.items() if message[:12] in error)
+    return Cause(code=ProblemCode.NO_NODE, details=tuple(details))
 
 
 def problem(text: str) -> Problem:
-    """The problem that is shown as this text."""
+    """Return the problem that is displayed as this text."""
     where, _, what = text.partition(": ")
     if _SLOT.fullmatch(where):
-        found = Problem(cause=cause_of(what) or Cause(), slots=(where,), text=what)
+        result = Problem(cause=cause_of(what) or Cause(), slots=(where,), text=what)
     elif what.startswith("port "):
         cause = port_cause(what)
-        found = Problem(cause=replace(cause, details=(("node", where), *cause.details)), text=what)
+        result = Problem(cause=replace(cause, details=(("node", where), *cause.details)), text=what)
     else:
-        found = Problem(cause=cause_of(text) or Cause(), text=text)
-    assert problem_text(found) == text
-    return found
+        result = Problem(cause=cause_of(text) or Cause(), text=text)
+    assert problem_text(result) == text
+    return result

@@ -1,8 +1,8 @@
-"""Clients that use a cluster's database as registers, and record their operations.
+"""Clients that use a cluster's store as a set of registers and record their operations.
 
-A register is a label of a node: `node/label`. Clients put, delete, swap and read them through the
-control API, with one request id for all attempts, as every client does.
-`tests.support.linearizable` checks the records.
+A register is a node label, `node/label`. Clients put, delete, compare-and-swap and read registers
+through the control API. Like any client, they reuse one request ID for all attempts.
+`tests.support.linearizable` checks the recorded history.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from tests.support.linearizable import NEVER, Operation, Outcome
 
 
 class History:
-    """The operations, including those that never received an answer."""
+    """The recorded operations, including those that never received a response."""
 
     def __init__(self, now: Callable[[], float]) -> None:
         self._now = now
@@ -35,8 +35,10 @@ class History:
     def called(
         self, client: str, writes: linearizable.Pairs = (), expects: linearizable.Pairs = ()
     ) -> int:
-        """Record the start of an operation and return its number. Without an answer it may have
-        happened."""
+        """Record the start of an operation and return its number.
+
+        Until a response is recorded, its outcome is unknown.
+        """
         self._serial += 1
         self._open[self._serial] = Operation(
             client, self._now(), NEVER, expects, writes, Outcome.UNKNOWN
@@ -49,33 +51,34 @@ class History:
         expects: linearizable.Pairs = (),
         outcome: Outcome = Outcome.DONE,
     ) -> None:
-        """Record that it happened, or was refused; `expects` is what it found or required."""
-        begun = self._open.pop(number)
+        """Record that an operation succeeded or was rejected, and what it read or required."""
+        started = self._open.pop(number)
         self._answered.append(
-            Operation(begun.client, begun.called_at, self._now(), expects, begun.writes, outcome)
+            Operation(
+                started.client, started.called_at, self._now(), expects, started.writes, outcome
+            )
         )
 
     def decided(self, number: int, expects: linearizable.Pairs) -> None:
-        """Record a read's result, which is valid whether or not the client received an answer."""
+        """Record a read's result, which holds whether or not the client received a response."""
         self._open[number] = replace(self._open[number], expects=expects)
 
     def forget(self, number: int) -> None:
-        """Record that nothing happened, or that nothing is known."""
+        """Drop an operation that had no effect or that provides no information."""
         del self._open[number]
 
     def operations(self) -> list[Operation]:
-        """All operations that carry information: not reads without an answer or without a
-        result."""
-        answered = [one for one in self._answered if one.expects or one.writes]
-        return [*answered, *(begun for begun in self._open.values() if begun.writes)]
+        """Return all operations, except reads that have no response or no result."""
+        completed = [op for op in self._answered if op.expects or op.writes]
+        return [*completed, *(op for op in self._open.values() if op.writes)]
 
 
 class Clerk:
-    """One client, which alternates between its `callers`. `registers` are pairs of a node and a
-    label.
+    """A client that picks one of its `callers` at random for each call.
 
-    A swap is refused when the node has changed. If other clients change the same nodes, this says
-    nothing about the register: such refusals are recorded only if `is_alone`.
+    `registers` are (node, label) pairs. A swap is rejected if the node has changed. When other
+    clients write to the same nodes, a rejection implies nothing about the register, so it is only
+    recorded if `is_alone` is set.
     """
 
     def __init__(
@@ -98,7 +101,7 @@ class Clerk:
         self._seen: dict[tuple[str, str], Node] = {}
 
     async def act(self) -> None:
-        """Do one random operation."""
+        """Perform one random operation."""
         register = self._rng.choice(self._registers)
         draw = self._rng.random()
         if draw < 0.45:
@@ -111,7 +114,7 @@ class Clerk:
             await self._swap(register)
 
     async def read(self, register: tuple[str, str]) -> None:
-        """Read a register as it is now."""
+        """Read the current value of a register."""
         node, label = register
         number = self._history.called(self.name)
         try:
@@ -128,7 +131,7 @@ class Clerk:
             await self.read(register)
 
     async def read_stale(self) -> Node | None:
-        """A manager's possibly stale view of a node; None if it has none."""
+        """Return a manager's possibly stale view of a node, or None if it has none."""
         node, _ = self._rng.choice(self._registers)
         try:
             return await self._caller().call(
@@ -142,7 +145,7 @@ class Clerk:
         await self._update(number, self._request(register, value), ())
 
     async def _swap(self, register: tuple[str, str]) -> None:
-        """Write only if the node hasn't changed since this client read it."""
+        """Write only if the node has not changed since this client read it."""
         seen = self._seen.get(register)
         if seen is None:
             await self.read(register)
@@ -158,11 +161,11 @@ class Clerk:
         try:
             await self._caller().call("UpdateNode", request, Node)
         except Unavailable:
-            self._history.forget(number)  # "Nothing was done."
+            self._history.forget(number)  # The request had no effect.
         except OutcomeUnknown:
             pass
         except Conflict:
-            # A register that was empty may be empty again, and yet have changed.
+            # An empty register may have changed and become empty again.
             if self._is_alone and expects[0][1] is not None:
                 self._history.answered(number, expects, Outcome.REFUSED)
             else:
@@ -187,7 +190,7 @@ class Clerk:
         return self._rng.choice(self._callers)
 
     def _new_value(self) -> str:
-        """A value that was never written before."""
+        """Return a value that has never been written."""
         self._written += 1
         return f"{self.name}-{self._written}"
 

@@ -1,7 +1,7 @@
-"""A minimal image registry for Docker Engine that can fail like real ones.
+"""A minimal image registry for Docker Engine, with fault injection.
 
-It implements the read half of the distribution protocol without TLS. Engines accept that on
-127.0.0.1; those of tests do so on the networks of local clusters as well.
+It implements the pull side of the distribution protocol, without TLS. Engines accept that on
+127.0.0.1, and test engines also accept it on the networks of local clusters.
 """
 
 from __future__ import annotations
@@ -23,19 +23,18 @@ _PIECE = 64 * 1024
 
 @dataclass
 class Registry:
-    """Its images, its behaviour, and the received requests.
-
-    `auth` is "" for open access, "basic", or "token" (clients exchange their login for a token
-    first). `fail_status` answers everything; `bytes_per_s` slows blobs down; `is_hung` answers
-    nothing until the registry is closed.
-    """
+    """A registry's images, its behavior, and the requests it has received."""
 
     auth: str = ""
+    """"" for anonymous access, "basic", or "token" (credentials are exchanged for a token)."""
     users: dict[str, str] = field(default_factory=dict)
     fail_status: int = 0
+    """If set, every request fails with this HTTP status."""
     fail_body: str = ""
     bytes_per_s: float | None = None
+    """If set, limits the download rate of blobs."""
     is_hung: bool = False
+    """Whether requests hang until the registry is closed."""
     host: str = "127.0.0.1"
     port: int = 0
     asked: list[str] = field(default_factory=list)
@@ -50,14 +49,14 @@ class Registry:
         return f"{self.host}:{self.port}"
 
     def put(self, repository: str, tag: str, image: Image) -> str:
-        """Add an image; returns its name."""
+        """Add an image and return its full name."""
         self._blobs.update(image.blobs)
         for reference in (tag, image.digest):
             self._manifests[repository, reference] = (MANIFEST, image.manifest)
         return f"{self.server}/{repository}:{tag}"
 
     def put_list(self, repository: str, tag: str, image: Image, architecture: str) -> str:
-        """Add an image for one architecture only, with a manifest that says so."""
+        """Add an image under a manifest list with a single architecture, and return its name."""
         name = self.put(repository, f"{tag}-{architecture}", image)
         body = list_of(image, architecture)
         for reference in (tag, digest_of(body)):
@@ -65,8 +64,8 @@ class Registry:
         return f"{name.rpartition(':')[0]}:{tag}"
 
     def count(self, part: str) -> int:
-        """The number of requests with this text in their paths."""
-        return sum(part in each for each in self.asked)
+        """Return the number of requests whose method and path contain this text."""
+        return sum(part in request for request in self.asked)
 
     async def answer(self, request: web.Request) -> web.StreamResponse:
         self.asked.append(f"{request.method} {request.path}")
@@ -77,8 +76,8 @@ class Registry:
             return web.Response(status=self.fail_status, text=self.fail_body, content_type=kind)
         if request.path == "/token":
             return self._give_token(request)
-        if (refusal := self._refuse(request)) is not None:
-            return refusal
+        if (challenge := self._refuse(request)) is not None:
+            return challenge
         if request.path in ("/v2", "/v2/"):
             return web.json_response({})
         repository, kind, reference = request.path.removeprefix("/v2/").rsplit("/", 2)
@@ -90,10 +89,10 @@ class Registry:
         return await self._blob(request, reference, blob)
 
     def _manifest(self, request: web.Request, repository: str, reference: str) -> web.Response:
-        found = self._manifests.get((repository, reference))
-        if found is None:
+        manifest = self._manifests.get((repository, reference))
+        if manifest is None:
             return _error(404, "MANIFEST_UNKNOWN", "manifest unknown")
-        media_type, body = found
+        media_type, body = manifest
         headers = {"Docker-Content-Digest": digest_of(body), "Content-Type": media_type}
         return web.Response(body=body, headers=headers)
 
@@ -105,19 +104,19 @@ class Registry:
         self.record_message += 1
         try:
             await response.prepare(request)
-            for place in range(0, len(blob), _PIECE):
-                piece = blob[place : place + _PIECE]
-                await response.write(piece)
-                await asyncio.sleep(len(piece) / self.bytes_per_s)
+            for offset in range(0, len(blob), _PIECE):
+                chunk = blob[offset : offset + _PIECE]
+                await response.write(chunk)
+                await asyncio.sleep(len(chunk) / self.bytes_per_s)
         finally:
             self.record_message -= 1
         return response
 
     def _login(self, request: web.Request) -> str | None:
-        scheme, _, words = request.headers.get("Authorization", "").partition(" ")
+        scheme, _, encoded = request.headers.get("Authorization", "").partition(" ")
         if scheme != "Basic":
             return None
-        user, _, password = base64.b64decode(words).decode().partition(":")
+        user, _, password = base64.b64decode(encoded).decode().partition(":")
         return user if self.users.get(user) == password else None
 
     def _give_token(self, request: web.Request) -> web.Response:
@@ -132,9 +131,9 @@ class Registry:
             challenge = f'Bearer realm="http://{self.server}/token",service="tests"'
         else:
             return None
-        refusal = _error(401, "UNAUTHORIZED", "authentication required")
-        refusal.headers["WWW-Authenticate"] = challenge
-        return refusal
+        response = _error(401, "UNAUTHORIZED", "authentication required")
+        response.headers["WWW-Authenticate"] = challenge
+        return response
 
 
 def _error(status: int, code: str, message: str) -> web.Response:
@@ -143,7 +142,7 @@ def _error(status: int, code: str, message: str) -> web.Response:
 
 @asynccontextmanager
 async def serving(registry: Registry) -> AsyncIterator[Registry]:
-    """Serve it during the block."""
+    """Serve the registry for the duration of the context."""
     app = web.Application()
     app.router.add_route("*", "/{path:.*}", registry.answer)
     runner = web.AppRunner(app, shutdown_timeout=0.1)
@@ -160,7 +159,7 @@ async def serving(registry: Registry) -> AsyncIterator[Registry]:
 
 @contextmanager
 def served(registry: Registry) -> Iterator[Registry]:
-    """The same for tests without an event loop: it runs one in a thread."""
+    """Serve the registry from a background thread, for tests without an event loop."""
     is_ready, loop = threading.Event(), asyncio.new_event_loop()
     end = asyncio.Event()
 

@@ -1,4 +1,4 @@
-"""The resources that the tasks of a node may use together."""
+"""Computes the total resources reserved by the tasks on a node."""
 
 from __future__ import annotations
 
@@ -12,17 +12,20 @@ from tests.support.networks import task_spec
 
 
 def reserved(tables: Tables, node_id: NodeId, amount: Callable[[Resources], int | None]) -> int:
-    """The sum of a node's reservations. A task that hasn't started may have the place of the others
-    of its slot, which stop first: then only the largest reservation counts."""
+    """Return the sum of a node's reservations.
+
+    A task that has not started may take over the reservation of the other tasks in its slot, which
+    stop first. In that case only the larger reservation counts.
+    """
     started: dict[tuple[ServiceId, tuple[int, int]], int] = {}
     waiting: dict[tuple[ServiceId, tuple[int, int]], int] = {}
     for task in tables.tasks_of_node(node_id):
         spec = task_spec(tables, task)
         if task.is_terminal or spec is None:
             continue
-        slot, own = (task.service_id, task.run_slot), amount(spec.reservations) or 0
+        slot, requested = (task.service_id, task.run_slot), amount(spec.reservations) or 0
         if order(task.status.state) >= order(TaskState.STARTING):
-            started[slot] = started.get(slot, 0) + own
+            started[slot] = started.get(slot, 0) + requested
         else:
-            waiting[slot] = max(waiting.get(slot, 0), own)
+            waiting[slot] = max(waiting.get(slot, 0), requested)
     return sum(max(started.get(key, 0), waiting.get(key, 0)) for key in started | waiting)

@@ -1,4 +1,4 @@
-"""Reference material, in a folder `shared` above the repository, which not every machine has."""
+"""Optional reference material, in a `shared` directory above the repository."""
 
 from __future__ import annotations
 
@@ -8,6 +8,6 @@ ROOT = Path(__file__).parents[2]
 
 
 def shared(path: str) -> Path:
-    """Where this is: also for a worktree, which may be a folder deeper."""
-    places = [folder / "shared" / path for folder in ROOT.parents]
-    return next((place for place in places if place.exists()), places[0])
+    """Return the path of a shared file. Searches all parents, since worktrees are nested deeper."""
+    candidates = [parent / "shared" / path for parent in ROOT.parents]
+    return next((candidate for candidate in candidates if candidate.exists()), candidates[0])

@@ -7,7 +7,7 @@ from collections.abc import Callable, Coroutine, Iterable
 from skep.runtime.env import Env
 from tests.sim.environment.world import World, simulate
 
-# Enough that a test which depends on the order of callbacks fails with one of them.
+# Enough seeds that a test that depends on callback order fails with at least one.
 SEEDS = range(6)
 
 

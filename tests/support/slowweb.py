@@ -1,9 +1,9 @@
-"""A web server that knows nothing of draining: each answer takes a while, and SIGTERM ends it at
-once, whatever is under way.
+"""A slow web server without graceful shutdown: it exits on SIGTERM even with requests in flight.
 
-    python3 slowweb.py PORT SECONDS READY       makes the file READY once it listens
+    python3 slowweb.py PORT SECONDS READY
 
-Connections are kept alive, unless the client says otherwise.
+Each response takes SECONDS. The file READY is created once the server is listening. Connections are
+kept alive unless the client asks to close them.
 """
 
 import os
@@ -32,7 +32,7 @@ def answer(connection: socket.socket, after_s: float) -> None:
 
 
 def main() -> None:
-    # Otherwise it would ignore the signal as the first process of a container.
+    # As PID 1 in a container, the process would otherwise ignore the signal.
     signal.signal(signal.SIGTERM, lambda *_: os._exit(143))
     port, after_s, ready = int(sys.argv[1]), float(sys.argv[2]), sys.argv[3]
     server = socket.create_server((os.environ["SKEP_TASK_ADDRESS"], port), backlog=128)

@@ -1,6 +1,8 @@
-"""An SSH server in this process for a simulated machine: a folder with a real shell, in which
-commands that would change the system (apt-get, skep, sudo ...) are scripts that record their
-arguments."""
+"""An in-process SSH server for a simulated machine.
+
+The machine is a directory with a real shell. Commands that would change the system (apt-get, skep,
+sudo, ...) are replaced by scripts that record their arguments.
+"""
 
 from __future__ import annotations
 
@@ -39,7 +41,7 @@ PROGRAMS = {
         mkdir -p "$SKEP_ROOT/etc/skep"
         echo '{"name": "w1", "node_id": "w1-id"}' >"$SKEP_ROOT/etc/skep/agent.json"
     """,
-    # sudo(8)'s prompt for a password.
+    # Emulates the password prompt of sudo(8).
     "sudo": f"""
         if [ "$1" = -n ]; then echo "sudo: a password is required" >&2; exit 1; fi
         [ "$1 $2 $3 $4 $5" = "-k -S -p  --" ] || exit 2
@@ -52,12 +54,12 @@ PROGRAMS = {
 
 
 def new_key() -> asyncssh.SSHKey:
-    """A key pair, for a host or a user."""
+    """Generate a host or user key pair."""
     return asyncssh.generate_private_key("ssh-ed25519")
 
 
 class Machine:
-    """The machine. `commands` are the received ones."""
+    """A simulated machine. `commands` lists the commands that it has received."""
 
     def __init__(self, root: Path) -> None:
         self.root = root
@@ -76,11 +78,11 @@ class Machine:
         self.write("arch", "amd64")
 
     def write(self, name: str, text: str) -> None:
-        """The path of one of its files."""
+        """Write one line to a file on the machine."""
         (self.root / name).write_text(f"{text}\n")
 
     def read(self, name: str) -> str:
-        """The content of one of its files; "" if it doesn't exist."""
+        """Return the contents of a file on the machine, or "" if it does not exist."""
         path = self.root / name
         return path.read_text() if path.exists() else ""
 
@@ -88,17 +90,17 @@ class Machine:
         command = process.command or ""
         self.commands.append(command)
         path = f"{self.root}/bin:/usr/sbin:/usr/bin:/sbin:/bin"
-        done = await asyncio.create_subprocess_exec(
+        shell = await asyncio.create_subprocess_exec(
             *("sh", "-c", command),
             env={"PATH": path, "SKEP_ROOT": str(self.root)},
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
         )
-        out, said = await done.communicate(await process.stdin.read())
+        out, err = await shell.communicate(await process.stdin.read())
         process.stdout.write(out)
-        process.stderr.write(said)
-        process.exit(done.returncode or 0)
+        process.stderr.write(err)
+        process.exit(shell.returncode or 0)
 
     async def _run(self, is_up: threading.Event, ends: asyncio.Event) -> None:
         class Server(asyncssh.SSHServer):
@@ -125,23 +127,24 @@ class Machine:
 
     @contextmanager
     def running(self) -> Iterator[None]:
-        """Accept connections on an event loop of its own, because the commands under test have
-        theirs."""
-        is_up, ends = threading.Event(), asyncio.Event()
+        """Accept connections on a separate event loop, because the commands under test run their
+        own.
+        """
+        is_up, stop = threading.Event(), asyncio.Event()
         loop = asyncio.new_event_loop()
-        thread = threading.Thread(target=loop.run_until_complete, args=(self._run(is_up, ends),))
+        thread = threading.Thread(target=loop.run_until_complete, args=(self._run(is_up, stop),))
         thread.start()
         try:
             assert is_up.wait(30)
             yield
         finally:
-            loop.call_soon_threadsafe(ends.set)
+            loop.call_soon_threadsafe(stop.set)
             thread.join()
             loop.close()
 
 
 def package(path: Path, release: str = "0.9", arch: str = "amd64") -> str:
-    """The path of a Debian package of Skep that contains only its control file."""
+    """Write a Skep Debian package that contains only a control file, and return its path."""
     control = f"Package: skep\nVersion: {release}\nArchitecture: {arch}\n".encode()
     packed = io.BytesIO()
     with tarfile.open(fileobj=packed, mode="w:xz") as tar:

@@ -1,7 +1,8 @@
-"""Machines that store shared volumes with GlusterFS.
+"""Simulated machines that store shared volumes with GlusterFS.
 
-It has one place for its files on each machine, and one name for its mounts. So each machine here
-has not only a network of its own, but also mounts: the same paths lead to its own folders.
+GlusterFS uses fixed paths for its files and a fixed name for its mounts. Each machine therefore has
+a mount namespace as well as a network namespace, so that the same paths lead to private
+directories.
 """
 
 from __future__ import annotations
@@ -25,35 +26,35 @@ from tests.support.machines import MODULES
 from tests.support.netns import Lab
 
 READY_S = 240.0
-# How long nodes' certificates are valid: they are renewed while others read and write.
+# Lifetime of node certificates. It is short so that they are renewed during reads and writes.
 LIFE_S = 60
-# System folders in which GlusterFS keeps something.
+# System directories in which GlusterFS stores files.
 FOLDERS = ("/var/lib/glusterd", "/var/log/glusterfs", "/usr/lib/ssl", "/etc/ssl")
 MAKE_MOUNTS = """
-for folder in "$@"; do mount --bind "$MACHINE$folder" "$folder"; done
+for dir in "$@"; do mount --bind "$MACHINE$dir" "$dir"; done
 mount --bind "$MACHINE/root" "$SKEP_ROOT"
 mount -t tmpfs tmpfs /run
 mkdir /run/gluster /run/tmp
-# GlusterFS writes to /tmp by the same names on all machines. The tests and Skep may be there, too.
+# GlusterFS uses the same names in /tmp on all machines. The tests and Skep may be in /tmp, too.
 mount --rbind /tmp /run/tmp
 mount -t tmpfs tmpfs /tmp
-for folder in "$(dirname "$MACHINE")" "$REPOSITORY"; do
-    case $folder in /tmp/*)
-        mkdir -p "$folder"
-        mount --rbind "/run$folder" "$folder"
+for dir in "$(dirname "$MACHINE")" "$REPOSITORY"; do
+    case $dir in /tmp/*)
+        mkdir -p "$dir"
+        mount --rbind "/run$dir" "$dir"
     esac
 done
-# Tasks' mount points are made there.
+# Task mount points are created here.
 mount -t tmpfs tmpfs /srv
-# GlusterFS asks for the names of addresses, and waits long for a server that doesn't answer.
+# GlusterFS does reverse lookups, and waits a long time for an unresponsive DNS server.
 echo "127.0.0.1 localhost" > /run/hosts
 for number in 1 2 3 4 5 6 7 8 9; do echo "10.200.0.$number n$number" >> /run/hosts; done
 mount --bind /run/hosts /etc/hosts
-# Before its first start, GlusterFS runs this program 20 times, for copies elsewhere: 13 s.
+# On first start, GlusterFS runs this geo-replication helper 20 times, which takes 13 s.
 printf '#!/bin/sh\\necho gsyncd' > /run/gsyncd
 chmod +x /run/gsyncd
 for program in /usr/lib/*/glusterfs/gsyncd; do mount --bind /run/gsyncd "$program"; done
-# A peer that is cut off is noticed after half a minute otherwise.
+# By default, it takes half a minute to detect a disconnected peer.
 sed 's/keepalive-time .*/keepalive-time 1/
 s/keepalive-interval .*/keepalive-interval 1\\n option transport.socket.keepalive-count 3/' \\
     /etc/glusterfs/glusterd.vol > /run/glusterd.vol
@@ -64,16 +65,16 @@ exec sleep infinity
 
 
 def why_not() -> str:
-    """Why there can be no such machines here; "" if there can."""
+    """Return the reason why this host cannot run storage machines, or "" if it can."""
     if reason := netns.why_not():
         return reason
     if shutil.which("glusterd") is None:
-        return "GlusterFS is missing: apt-get install glusterfs-server"
-    return "" if Path("/dev/fuse").exists() else "there is no /dev/fuse"
+        return "GlusterFS not found: apt-get install glusterfs-server"
+    return "" if Path("/dev/fuse").exists() else "/dev/fuse not found"
 
 
 class StoringMachine(Commands):
-    """One machine, whose files are in `folder`. `root` is the same path on all."""
+    """A machine with its files in `directory`. `root` is the same path on every machine."""
 
     def __init__(self, lab: Lab, name: str, folder: Path, root: Path) -> None:
         self.name = name
@@ -82,12 +83,12 @@ class StoringMachine(Commands):
         self.root = root
         self._lab = lab
         self.programs: dict[str, Fork] = {}
-        for each in FOLDERS:
-            (folder / each[1:]).parent.mkdir(parents=True, exist_ok=True)
-            if each.endswith("/ssl"):
-                shutil.copytree(each, folder / each[1:], symlinks=True)
+        for path in FOLDERS:
+            (folder / path[1:]).parent.mkdir(parents=True, exist_ok=True)
+            if path.endswith("/ssl"):
+                shutil.copytree(path, folder / path[1:], symlinks=True)
             else:
-                (folder / each[1:]).mkdir()
+                (folder / path[1:]).mkdir()
         (folder / "root").mkdir()
         environ = {
             **os.environ,
@@ -111,7 +112,7 @@ class StoringMachine(Commands):
         super().__init__(environ, ("nsenter", target, "--mount", "--net", "--"))
 
     def start(self, *programs: str) -> None:
-        """Start programs of Skep. Agents get no netproxy."""
+        """Start Skep daemons. Agents run without netproxy."""
         for program in programs:
             module = (sys.executable, "-P", "-m", MODULES[program])
             config = f"{self.root}/etc/skep/{program}.json"
@@ -126,8 +127,8 @@ class StoringMachine(Commands):
         file.write_text(json.dumps({**json.loads(file.read_text()), "netproxy": "", "plane": ""}))
 
     def execute(self, *command: str, within_s: float = 60.0) -> str:
-        """The output of a command on this machine."""
-        done = subprocess.run(
+        """Run a command on this machine and return its output."""
+        result = subprocess.run(
             [*self._prefix, *command],
             env=self.environ,
             capture_output=True,
@@ -135,41 +136,41 @@ class StoringMachine(Commands):
             timeout=within_s,
             check=False,
         )
-        assert done.returncode == 0, f"{command}: {done.stderr}"
-        return done.stdout
+        assert result.returncode == 0, f"{command}: {result.stderr}"
+        return result.stdout
 
     def finds(self, pattern: str) -> bool:
-        """Whether there is such a file on this machine."""
+        """Return whether any path on this machine matches a glob pattern."""
         return bool(self.execute("sh", "-c", f"ls -d {pattern} 2>/dev/null || true"))
 
     @property
     def brick(self) -> Path:
-        """Its copy of all volumes."""
+        """The directory with this machine's replica of all volumes."""
         return self.folder / "root/var/lib/skep-agent/storage/brick/files/volumes"
 
     def pids(self) -> list[int]:
-        """All of its processes but the one that holds its mounts."""
+        """Return the PIDs of its processes, except the one that holds the mount namespace."""
         name = self._lab.path(self.name).name
-        found = subprocess.run(
+        output = subprocess.run(
             ("ip", "netns", "pids", name), capture_output=True, text=True, check=False
         ).stdout
-        return [int(pid) for pid in found.split() if int(pid) != self._holder.pid]
+        return [int(pid) for pid in output.split() if int(pid) != self._holder.pid]
 
     def find_pid(self, name: str) -> int:
-        """The oldest of its processes with this name."""
+        """Return the lowest PID among its processes with this name."""
         for pid in sorted(self.pids()):
             with contextlib.suppress(OSError):
                 if Path(f"/proc/{pid}/comm").read_text() == f"{name}\n":
                     return pid
-        raise AssertionError(f"no {name} runs on {self.name}")
+        raise AssertionError(f"{name} is not running on {self.name}")
 
     def set_lost_nodes(self) -> None:
-        """Cut it off, and kill all that runs there."""
+        """Disconnect the machine and kill all of its processes."""
         self._lab.cut(self.name)
         self.kill()
 
     def kill(self) -> None:
-        """Kill all that runs there."""
+        """Kill all of the machine's processes."""
         while pids := self.pids():
             for pid in pids:
                 with contextlib.suppress(ProcessLookupError):
@@ -179,7 +180,7 @@ class StoringMachine(Commands):
                     os.waitpid(pid, 0)
 
     def end(self) -> None:
-        """End it for good."""
+        """Kill all processes and release the mount namespace."""
         self.kill()
         self._holder.kill()
         self._holder.communicate()
@@ -187,25 +188,25 @@ class StoringMachine(Commands):
 
 @contextlib.contextmanager
 def storing_machines(folder: Path, count: int) -> Iterator[tuple[StoringMachine, ...]]:
-    """A number of machines, "n1" and so on."""
+    """Create `count` machines, named "n1", "n2" and so on."""
     root = folder / "root"
     root.mkdir()
     with netns.lab(count) as lab:
-        made = []
+        created = []
         try:
             for name in lab.nodes:
-                made.append(StoringMachine(lab, name, folder / name, root))
-            yield tuple(made)
+                created.append(StoringMachine(lab, name, folder / name, root))
+            yield tuple(created)
         finally:
-            for machine in made:
+            for machine in created:
                 machine.end()
 
 
-# One process, since starting the command takes longer than what it asks for.
+# Polls from a single process, because starting the CLI takes longer than the query itself.
 WAIT = """
 import sys, time
 from skep.client import ClientError, sync
-address, identity, is_whole, *wanted = sys.argv[1:]
+address, identity, is_whole, *expected = sys.argv[1:]
 with sync.connect([address + ":7410"], identity=identity) as cluster:
     while True:
         try:
@@ -213,7 +214,7 @@ with sync.connect([address + ":7410"], identity=identity) as cluster:
             names = {node.id: node.name for node in cluster.nodes.list()}
             stored = [names.get(brick.node_id) for brick in view.pool.bricks]
             is_applied = view.pool.applied == view.pool.serial
-            if stored == wanted and is_applied and not (is_whole and view.problems):
+            if stored == expected and is_applied and not (is_whole and view.problems):
                 break
         except ClientError:
             pass
@@ -222,9 +223,9 @@ with sync.connect([address + ":7410"], identity=identity) as cluster:
 
 
 def wait_stored(first: StoringMachine, *on: str, is_whole: bool = True) -> None:
-    """Wait until these nodes have copies, which lack nothing if `is_whole`."""
+    """Wait until these nodes hold the replicas and, with `is_whole`, there are no problems."""
     identity = f"{first.root}/var/lib/skep-manager/identity"
-    program = (
+    command = (
         sys.executable,
         "-c",
         WAIT,
@@ -233,38 +234,40 @@ def wait_stored(first: StoringMachine, *on: str, is_whole: bool = True) -> None:
         "whole" if is_whole else "",
         *on,
     )
-    first.execute(*program, within_s=READY_S)
+    first.execute(*command, within_s=READY_S)
 
 
 @contextlib.contextmanager
 def storing_cluster(folder: Path, count: int) -> Iterator[tuple[StoringMachine, ...]]:
-    """A cluster of such machines, of which the first is the manager. The storage begins with one
-    copy and gets another when the third node joins. A lost node is replaced after a second. There
-    are no netproxies, so that tasks have to be on their node's network."""
+    """Run a cluster of storage machines, with the first as the manager.
+
+    The storage starts with one replica and is expanded when the third node joins. A lost node is
+    replaced after one second. There is no netproxy, so tasks must use the host network.
+    """
     with storing_machines(folder, count) as machines:
-        first, *others = machines
-        life = ("--cert-expiry", f"{LIFE_S}s")
-        first.skep("init", "--name", first.name, "--advertise-addr", first.address, *life)
+        first, *workers = machines
+        expiry_flags = ("--cert-expiry", f"{LIFE_S}s")
+        first.skep("init", "--name", first.name, "--advertise-addr", first.address, *expiry_flags)
         first.start("manager", "agent")
 
-        def begins() -> bool:
+        def enable_storage() -> bool:
             return first.run("storage", "enable").returncode == 0
 
-        eventually(begins, READY_S, "the first node stores")
+        eventually(enable_storage, READY_S, "storage is enabled on the first node")
         token = first.skep("join-token", "worker", "-q").strip()
 
         def join(machine: StoringMachine) -> None:
-            own = ("--name", machine.name, "--advertise-addr", machine.address)
-            machine.skep("join", *own, token, first.address)
+            flags = ("--name", machine.name, "--advertise-addr", machine.address)
+            machine.skep("join", *flags, token, first.address)
             machine.start("agent")
 
-        # The first three are to store.
+        # The first three nodes must be the storage nodes.
         with ThreadPoolExecutor() as pool:
-            list(pool.map(join, others[:2]))
-        for machine in others[2:]:
+            list(pool.map(join, workers[:2]))
+        for machine in workers[2:]:
             join(machine)
-        # A single copy is a problem.
+        # A single replica is always reported as a problem.
         wait_stored(first, *(machine.name for machine in machines[:3]), is_whole=count > 1)
-        # Not before: on a busy machine, a node that joins may look lost for a while.
+        # Set this last, because on a busy host a joining node can briefly appear to be lost.
         first.skep("storage", "enable", "--replace-after", "1s")
         yield machines

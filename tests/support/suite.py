@@ -1,17 +1,17 @@
-"""Packages of another Debian suite, unpacked beside the machine's own, and programs run with them.
+"""Unpacks packages of another Debian suite and runs commands with them.
 
-Tests thus meet libraries and daemons that are newer (or older) than the machine's. One test does:
+This lets tests use libraries and daemons that are newer or older than the host's. In a single test:
 
     root = suite_root("sid", ["libnftables1"])
     subprocess.run(with_suite(root, "python3", "-c", ...))
 
-or all of pytest runs with them:
+For a whole pytest run:
 
     python -m tests.support.suite sid docker.io -- .venv/bin/python -m pytest tests/...
 
-Nothing is installed. The packages come from the mirror that the machine's own come from, and apt
-verifies their signatures. A root stays in the user's cache folder and is used again as it is; for
-newer packages, remove that folder.
+Nothing is installed. The packages come from the host's mirror, and apt verifies their signatures.
+The unpacked root is stored in the user's cache directory and never refreshed; delete it to get
+newer packages.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 _KEYRING = Path("/usr/share/keyrings/debian-archive-keyring.gpg")
-# Debian's folders that are links into /usr; packages of older suites still have files below them.
+# Debian's top-level symlinks into /usr. Packages of older suites still install files there.
 _MERGED = ("bin", "lib", "lib32", "lib64", "sbin")
 _NETWORK_TIMEOUT_S = 30
 # The conventional exit status of a skipped test.
@@ -36,42 +36,51 @@ UNAVAILABLE = 77
 
 
 class Unavailable(Exception):
-    """The packages can't be downloaded; the message is the reason to skip a test."""
+    """The packages cannot be downloaded. The message can be used as a skip reason."""
 
 
 def suite_root(suite: str, packages: Sequence[str], arch: str = "") -> Path:
-    """The folder with these packages and their dependencies, unpacked, for this machine or
-    another `arch`. The first call takes up to a minute. Raises Unavailable."""
+    """Return a directory in which these packages and their dependencies are unpacked.
+
+    `arch` defaults to the host's architecture. The first call takes up to a minute.
+
+    Raises:
+        Unavailable: The packages cannot be downloaded.
+    """
     cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "skep-tests"
     name = arch + hashlib.sha256(" ".join(sorted(packages)).encode()).hexdigest()[:12]
     root = cache / f"{suite}-{name}"
     cache.mkdir(parents=True, exist_ok=True)
     with (cache / f"{root.name}.lock").open("w") as lock:
-        # Parallel tests download only once.
+        # Lock so that parallel tests download only once.
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not root.exists():
-            with tempfile.TemporaryDirectory(dir=cache) as folder:
-                _make(Path(folder), suite, packages, arch).rename(root)
+            with tempfile.TemporaryDirectory(dir=cache) as directory:
+                _make(Path(directory), suite, packages, arch).rename(root)
     return root
 
 
 def with_suite(root: Path, *command: str) -> tuple[str, ...]:
-    """A command line that runs `command` as root with the suite's programs and libraries: its
-    /usr is mounted over the machine's, for this process and its children only. All other paths
-    are the machine's, and later mounts are visible."""
+    """Wrap a command so that it runs with the suite's binaries and libraries. Requires root.
+
+    The suite's /usr is overlaid on the host's, for the command and its children only. All other
+    paths are the host's, and later host mounts are visible.
+    """
     script = 'mount -t overlay -o "lowerdir=$0/usr:/usr" skep-suite /usr && exec "$@"'
     return ("unshare", "--mount", "--propagation", "slave", "sh", "-c", script, str(root), *command)
 
 
 def versions(root: Path) -> dict[str, str]:
-    """The versions of the unpacked packages."""
+    """Return the versions of the unpacked packages, by name."""
     lines = (root / "packages").read_text().splitlines()
     return dict(line.split(" ", 1) for line in lines)
 
 
 def _make(folder: Path, suite: str, packages: Sequence[str], arch: str) -> Path:
     if shutil.which("apt-get") is None or not _KEYRING.exists():
-        raise Unavailable(f"needs apt and Debian's keys, for packages of {suite}")
+        raise Unavailable(
+            f"requires apt and the Debian archive keyring to download packages of {suite}"
+        )
     for name in ("lists/partial", "archives/partial", "etc", "root/usr"):
         (folder / name).mkdir(parents=True)
     # With no package marked as installed, apt downloads all dependencies.
@@ -86,11 +95,11 @@ def _make(folder: Path, suite: str, packages: Sequence[str], arch: str) -> Path:
     for name in _MERGED:
         (root / "usr" / name).mkdir()
         (root / name).symlink_to(f"usr/{name}")
-    found = sorted((folder / "archives").glob("*.deb"))
-    for package in found:
+    debs = sorted((folder / "archives").glob("*.deb"))
+    for package in debs:
         _unpack(package, root)
-    shown = ("dpkg-deb", "--show", "--showformat", "${Package} ${Version}\n")
-    (root / "packages").write_text("".join(_run(suite, *shown, str(each)) for each in found))
+    show_command = ("dpkg-deb", "--show", "--showformat", "${Package} ${Version}\n")
+    (root / "packages").write_text("".join(_run(suite, *show_command, str(deb)) for deb in debs))
     return root
 
 
@@ -117,20 +126,20 @@ def _options(folder: Path) -> Iterator[str]:
 
 
 def archive() -> str:
-    """The mirror that the machine uses; it has the other suites as well."""
+    """Return the URL of the host's Debian mirror, which also serves the other suites."""
     release = dict(
         line.split("=", 1) for line in Path("/etc/os-release").read_text().splitlines() if line
     )
     codename = release.get("VERSION_CODENAME", "")
     uris = _run("Debian", "apt-get", "--print-uris", "update")
-    found = re.search(rf"^'(\S+)/dists/{re.escape(codename)}/InRelease'", uris, re.MULTILINE)
-    if release.get("ID") != "debian" or found is None:
-        raise Unavailable("needs Debian, for packages of another suite")
-    return found[1]
+    match = re.search(rf"^'(\S+)/dists/{re.escape(codename)}/InRelease'", uris, re.MULTILINE)
+    if release.get("ID") != "debian" or match is None:
+        raise Unavailable("requires Debian to download packages of another suite")
+    return match[1]
 
 
 def _unpack(package: Path, root: Path) -> None:
-    """Unpack its files, without running its scripts."""
+    """Extract a package's files without running its maintainer scripts."""
     files = subprocess.Popen(["dpkg-deb", "--fsys-tarfile", package], stdout=subprocess.PIPE)
     with files:
         tar = ("tar", "--extract", "--keep-directory-symlink", "--directory", str(root))
@@ -139,32 +148,36 @@ def _unpack(package: Path, root: Path) -> None:
 
 
 def _run(suite: str, *command: str) -> str:
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
-    if done.returncode != 0:
-        errors = (line for line in done.stderr.splitlines() if line.startswith("E: "))
-        said = next(errors, f"{command[0]} failed")
-        raise Unavailable(f"packages of {suite} can't be had here: {said}")
-    return done.stdout
+    result = subprocess.run(command, capture_output=True, text=True, check=False)
+    if result.returncode != 0:
+        errors = (line for line in result.stderr.splitlines() if line.startswith("E: "))
+        reason = next(errors, f"{command[0]} failed")
+        raise Unavailable(f"failed to download packages of {suite}: {reason}")
+    return result.stdout
 
 
 def main() -> int:
-    """Run a command with packages of a suite. If they can't be downloaded, print a message and
-    return UNAVAILABLE; with `--or-installed`, run it with the machine's own."""
+    """Run a command with the packages of a suite.
+
+    If they cannot be downloaded, print a message and return UNAVAILABLE or, with `--or-installed`,
+    run the command with the installed packages.
+    """
     separator = sys.argv.index("--") if "--" in sys.argv else 0
     suite, *packages = sys.argv[1:separator] or [""]
-    has_choice = suite == "--or-installed"
-    if has_choice:
+    allow_installed = suite == "--or-installed"
+    if allow_installed:
         suite, *packages = packages or [""]
     if not packages or os.geteuid() != 0:
         print(
-            "as root: python -m tests.support.suite SUITE PACKAGE... -- COMMAND...", file=sys.stderr
+            "usage (as root): python -m tests.support.suite SUITE PACKAGE... -- COMMAND...",
+            file=sys.stderr,
         )
         return 2
     try:
         root = suite_root(suite, packages)
     except Unavailable as error:
-        if has_choice:
-            print(f"with the machine's own packages: {error}", flush=True)
+        if allow_installed:
+            print(f"using the installed packages: {error}", flush=True)
             os.execvp(sys.argv[separator + 1], sys.argv[separator + 1 :])
         print(f"skipped: {error}")
         return UNAVAILABLE

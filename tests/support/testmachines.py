@@ -1,9 +1,9 @@
-"""The Debian machines of deploy/test-machines, with Docker engines that get the images of
-`hubimages` as if they came from Docker Hub.
+"""The Debian machines of deploy/test-machines.
+
+Their Docker engines pull the images in `hubimages` as if they came from Docker Hub. To keep the
+machines running across test runs, until Ctrl-C:
 
     python -m tests.support.testmachines PACKAGE.deb
-
-keeps them until Ctrl-C, for tests that are repeated.
 """
 
 from __future__ import annotations
@@ -23,16 +23,16 @@ from tests.support.local_cluster import ROOT
 from tests.support.registry import Registry, served
 
 PROGRAM = str(ROOT / "deploy/test-machines")
-# This machine, as the others see it.
+# The host's address as seen from the machines.
 HERE = "172.31.77.1"
 ADDRESSES = {
     name: f"172.31.77.{number}"
     for name, number in {"m1": 11, "m2": 12, "m3": 13, "w1": 21, "w2": 22}.items()
 }
 PORT, PRIVATE_PORT = 5000, 5001
-# The login at the registry that has a reader's own images only.
+# Credentials for the private registry, which has only the reader's images.
 LOGIN = {"ci": "a-token"}
-# Where readers of pages are, with the package.
+# The working directory for documentation examples. It contains the package.
 FOLDER = "/root/pages"
 READY = Path("/run/skep-machines/ready")
 BOOT_S = 1800.0
@@ -40,9 +40,9 @@ COMMAND_S = 300.0
 
 
 def inside(name: str, *words: str, is_checked: bool = True, within_s: float = COMMAND_S) -> str:
-    """The output of a command on a machine."""
+    """Run a command on a machine and return its output."""
     command = (PROGRAM, "in", name, *words)
-    done = subprocess.run(
+    result = subprocess.run(
         command,
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
@@ -51,12 +51,12 @@ def inside(name: str, *words: str, is_checked: bool = True, within_s: float = CO
         check=False,
         timeout=within_s,
     )
-    assert done.returncode == 0 or not is_checked, f"{name}: {' '.join(words)}\n{done.stdout}"
-    return done.stdout
+    assert result.returncode == 0 or not is_checked, f"{name}: {' '.join(words)}\n{result.stdout}"
+    return result.stdout
 
 
 def clean(*names: str) -> None:
-    """Take Skep's clusters, containers and volumes off machines, and leave the package."""
+    """Remove clusters, containers and volumes from machines, but keep Skep installed."""
     for name in names:
         inside(name, "skep", "down", is_checked=False)
         inside(name, "skep", "leave", "--force", is_checked=False)
@@ -71,12 +71,14 @@ def clean(*names: str) -> None:
 
 @contextlib.contextmanager
 def machines(package: Path) -> Iterator[None]:
-    """They run during the block, with the package. Those that are kept stay as they are."""
+    """Run the machines with the package installed. If they are already up, reuse them as is."""
     if READY.exists():
         yield
         return
-    # Others' machines would be removed at the end.
-    assert not READY.parent.exists(), f"{READY.parent}: there are test machines already"
+    # Otherwise teardown would remove machines that belong to another run.
+    assert not READY.parent.exists(), (
+        f"{READY.parent} already exists: test machines are already running"
+    )
     environ = {**os.environ, "DOCKER": "1"}
     try:
         subprocess.run((PROGRAM, "up", str(package)), env=environ, check=True, timeout=BOOT_S)
@@ -89,7 +91,7 @@ def machines(package: Path) -> Iterator[None]:
 
 @contextlib.contextmanager
 def registries() -> Iterator[None]:
-    """Docker Hub, as the machines know it, and a private registry."""
+    """Serve a Docker Hub mirror and a private registry for the machines."""
     private = Registry(host=HERE, port=PRIVATE_PORT, auth="basic", users=LOGIN)
     with served(Registry(host=HERE, port=PORT)) as hub, served(private):
         for name, image in images(with_gitea=True).items():
@@ -102,7 +104,7 @@ def registries() -> Iterator[None]:
 
 
 def _use(name: str, hub: Registry) -> None:
-    """Let a machine's engine get images there."""
+    """Configure a machine's engine to pull images through `hub`."""
     config = {
         "registry-mirrors": [f"http://{hub.server}"],
         "insecure-registries": [f"{HERE}:{PRIVATE_PORT}"],

@@ -1,4 +1,4 @@
-"""A program of this machine that answers one TLS connection with a certificate."""
+"""A local server that accepts one TLS connection and presents a certificate."""
 
 from __future__ import annotations
 
@@ -14,19 +14,19 @@ ANSWER_DEADLINE_S = 10.0
 
 @contextmanager
 def tls_listener(identity: Path, *protocols: str) -> Iterator[str]:
-    """Its address. `identity` is its folder, `protocols` those that it has by ALPN."""
+    """Serve with the identity in a directory and these ALPN protocols, and yield the address."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(identity / "cert.pem", identity / "key.pem")
     context.set_alpn_protocols(protocols)
 
-    def answer() -> None:
+    def serve() -> None:
         plain, _ = listener.accept()
-        with plain, context.wrap_socket(plain, server_side=True) as secured:
-            secured.recv(1)
+        with plain, context.wrap_socket(plain, server_side=True) as tls:
+            tls.recv(1)
 
     with socket.create_server(("127.0.0.1", 0)) as listener:
         listener.settimeout(ANSWER_DEADLINE_S)
-        thread = threading.Thread(target=answer)
+        thread = threading.Thread(target=serve)
         thread.start()
         yield "{}:{}".format(*listener.getsockname())
         thread.join()

@@ -1,5 +1,4 @@
-"""Load on the ingress router: clients that keep a connection for several requests, as
-browsers do."""
+"""Generates load on the ingress router, with clients that reuse connections as browsers do."""
 
 from __future__ import annotations
 
@@ -22,7 +21,7 @@ _LENGTH = re.compile(rb"(?i)\r\ncontent-length: *(\d+)")
 
 @dataclass
 class Visits:
-    """The results of the requests. `repeated` counts those that were sent once more."""
+    """The results of a load run. `retried` counts requests that were sent again."""
 
     total: int = 0
     repeated: int = 0
@@ -32,22 +31,24 @@ class Visits:
     lasted_s: float = 0.0
 
     def versions(self) -> set[str]:
-        """The releases that answered."""
-        found = (re.search(r"version (\S+)", line) for line in self.answered_by)
-        return {match.group(1) for match in found if match}
+        """Return the application versions that served responses."""
+        matches = (re.search(r"version (\S+)", line) for line in self.answered_by)
+        return {match.group(1) for match in matches if match}
 
     def __str__(self) -> str:
         head = (
             f"{self.total} requests in {self.lasted_s:.1f} s, {len(self.failures)} failed, "
-            f"{self.repeated} sent again, the slowest took {self.slowest_s:.2f} s"
+            f"{self.repeated} retried, the slowest took {self.slowest_s:.2f} s"
         )
         return "\n".join([head, *self.failures[:SHOWN_LIMIT]])
 
 
 class Visitors:
-    """Sends about `per_s` requests a second to these addresses while its `async with` block runs,
-    by HTTPS if it is told which certificates are `trusted`.
-    With `retries`, a failed request is sent to the next address as often."""
+    """Sends about `per_s` requests per second to these addresses, inside an `async with` block.
+
+    Uses HTTPS if `trusted` is given. A failed request is retried on the next address, up to
+    `retries` times.
+    """
 
     def __init__(
         self,
@@ -84,7 +85,7 @@ class Visitors:
         self.visits.lasted_s = time.monotonic() - self._began
 
     async def _client(self, number: int) -> None:
-        """Each request is due a pause after the last one; a failed one ends its connection."""
+        """Send requests at a fixed interval. A failed request closes its connection."""
         failures = 0
         while not self._is_over:
             number += 1
@@ -92,7 +93,7 @@ class Visitors:
             writer = None
             try:
                 for _ in range(REQUESTS):
-                    began = time.monotonic()
+                    started = time.monotonic()
                     async with asyncio.timeout(TIMEOUT_S):
                         if writer is None:
                             reader, writer = await asyncio.open_connection(
@@ -104,7 +105,7 @@ class Visitors:
                         line = await self._ask(reader, writer)
                     self.visits.total += 1
                     self.visits.answered_by[line] += 1
-                    took_s = time.monotonic() - began
+                    took_s = time.monotonic() - started
                     self.visits.slowest_s = max(self.visits.slowest_s, took_s)
                     failures = 0
                     await asyncio.sleep(max(0.0, self._pause_s - took_s))
@@ -118,8 +119,8 @@ class Visitors:
                     failures = 0
                     self.visits.total += 1
                     at_s = time.monotonic() - self._began
-                    why = f"{type(error).__name__}: {error}"
-                    self.visits.failures.append(f"after {at_s:.1f} s, {host}:{port}: {why}")
+                    reason = f"{type(error).__name__}: {error}"
+                    self.visits.failures.append(f"after {at_s:.1f} s, {host}:{port}: {reason}")
             finally:
                 if writer is not None:
                     writer.close()
@@ -129,6 +130,6 @@ class Visitors:
         head = await reader.readuntil(b"\r\n\r\n")
         length = _LENGTH.search(head)
         if not head.startswith(b"HTTP/1.1 200 ") or length is None:
-            raise ValueError(f"answered {head[:60]!r}")
+            raise ValueError(f"unexpected response {head[:60]!r}")
         body = await reader.readexactly(int(length[1]))
         return body.partition(b"\n")[0].decode()

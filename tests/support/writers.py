@@ -1,11 +1,11 @@
-"""Programs that write to a shared volume, each as a task of its own:
+"""Scripts that write to a shared volume. Each runs as a task.
 
-writers.py together FOLDER NOTES   two tasks write to the same files at the same time, and then one
-                                   reads what the other has replaced; NOTES/stale says how often
-                                   that was old
-writers.py synced FOLDER NOTES     lines that are synced; NOTES has those that were acknowledged
+    writers.py together DIR NOTES   Two tasks write to the same files concurrently. Then one reads
+                                    a file that the other replaces, and writes the number of stale
+                                    reads to NOTES/stale.
+    writers.py synced DIR NOTES     Write and sync lines, and record acknowledged lines in NOTES.
 
-NOTES is a folder that both see without the shared volume.
+NOTES is a directory outside the shared volume that all tasks can access.
 """
 
 from __future__ import annotations
@@ -18,12 +18,12 @@ import time
 from pathlib import Path
 
 LINES, ROWS, REPLACEMENTS = 200, 40, 16
-# Each transaction takes several rounds between the nodes.
+# Batched because each transaction takes several round trips between the nodes.
 ROWS_AT_ONCE = 4
 
 
 def together(folder: Path, notes: Path) -> None:
-    """Append to one file that is held open, and to one table, and replace a file."""
+    """Append to an open file, insert into a table, and replace a file, alongside another task."""
     slot = os.environ["SKEP_TASK_SLOT"]
     (notes / f"ready-{slot}").touch()
     while len(list(notes.glob("ready-*"))) < 2:
@@ -46,12 +46,12 @@ def together(folder: Path, notes: Path) -> None:
 
 
 def content(number: int) -> str:
-    """Of the same length twice, short and long."""
+    """Return content whose length alternates between short and long every two numbers."""
     return f"{number:08d}" * (20_000 if number & 2 else 1)
 
 
 def replace(file: Path, notes: Path) -> None:
-    """Replace a file, and wait until it was read."""
+    """Replace a file repeatedly, waiting each time until the other task has read it."""
     with (notes / "written").open("w", 1) as written, (notes / "read").open() as read:
         for number in range(REPLACEMENTS):
             file.write_text(content(number))
@@ -60,7 +60,7 @@ def replace(file: Path, notes: Path) -> None:
 
 
 def read_replaced(file: Path, notes: Path) -> None:
-    """Read it as soon as it was replaced."""
+    """Read the file immediately after each replacement, and record the number of stale reads."""
     stale = 0
     with (notes / "written").open() as written, (notes / "read").open("w", 1) as read:
         for number in range(REPLACEMENTS):
@@ -71,7 +71,7 @@ def read_replaced(file: Path, notes: Path) -> None:
 
 
 def synced(folder: Path, notes: Path) -> None:
-    """Write for as long as it works."""
+    """Append and sync lines until a write fails."""
     name = os.environ["SKEP_TASK_ID"]
     file = os.open(folder / name, os.O_WRONLY | os.O_APPEND | os.O_CREAT)
     with (notes / name).open("w", buffering=1) as noted:

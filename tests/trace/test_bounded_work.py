@@ -1,4 +1,4 @@
-"""The leader's work grows no faster than the specs, and no single step of it grows without end."""
+"""The leader's work is linear in the size of the specs, and each step is bounded."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ def test_thousands_of_stored_preferences_do_not_stop_the_scheduler(stage: Stage)
     assert {task.node_id for task in stage.tasks()} == {"n1", "n2"}
 
 
-def test_costly_tasks_are_placed_in_parts_and_do_not_delay_others(
+def test_expensive_tasks_are_scheduled_in_batches_without_delaying_others(
     stage: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(budget, "SERVICE_STEPS_LIMIT", 5 * 32)
@@ -97,7 +97,7 @@ def test_costly_tasks_are_placed_in_parts_and_do_not_delay_others(
 
 
 @pytest.mark.parametrize("volume", ["data", "{{.Node.ID}}"])
-def test_a_volume_never_grows_beyond_a_command(
+def test_volume_row_never_exceeds_command_size(
     stage: Stage, monkeypatch: pytest.MonkeyPatch, volume: str
 ) -> None:
     monkeypatch.setattr(volumes, "LOCATIONS_LIMIT_BYTES", 1_000)
@@ -112,7 +112,7 @@ def test_a_volume_never_grows_beyond_a_command(
     assert not stage.task("web.1").is_terminal
 
 
-def test_a_gate_releases_many_services_in_several_steps(stage: Stage) -> None:
+def test_many_dependents_are_released_in_batches(stage: Stage) -> None:
     names = [f"web{n}" for n in range(RELEASES_LIMIT + 3)]
     gates = tuple(Dependency(service=name, on="db") for name in names)
     stage.deploy(shop(app("db"), *(app(name, replicas=0) for name in names), dependencies=gates))
@@ -124,7 +124,7 @@ def test_a_gate_releases_many_services_in_several_steps(stage: Stage) -> None:
     assert stage.store.tables.count(Service) == 1 + len(names)
 
 
-def test_an_update_without_room_is_linear_in_replicas() -> None:
+def test_update_without_capacity_is_linear_in_replicas() -> None:
     def measure(replicas: int) -> int:
         stage = Stage()
         stage.register("n1")
@@ -146,7 +146,7 @@ def test_an_update_without_room_is_linear_in_replicas() -> None:
     assert measure(64) < 4.5 * measure(16)
 
 
-def test_tasks_of_one_revision_share_their_assignments_spec(stage: Stage) -> None:
+def test_assignments_of_same_revision_share_spec(stage: Stage) -> None:
     stage.create(spec(replicas=4, ports=(Port(target=80),)))
     stage.settle()
     tables = stage.store.tables

@@ -1,4 +1,6 @@
-"""What the leader writes later for a user gets that user's permissions, as they are by then."""
+"""Deferred writes that the leader makes for a user are subject to that user's current
+permissions.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +36,7 @@ __all__ = ["stage"]
 
 ANNA = User(id="anna", role=UserRole.DEPLOYER, stacks=("shop*",))
 ROOT = User(id="root", role=UserRole.ADMIN)
-# A new service may crash until its deadline for becoming healthy.
+# A new service may keep crashing until its deadline for becoming healthy.
 FAILED_S = 400
 PORTS = (Port(target=80, published=8080),)
 HOST = Mount(kind=MountKind.BIND, source="/srv/canary", target="/host", is_read_only=True)
@@ -45,7 +47,7 @@ def app(name: str, version: int = 1, **changes: Any) -> ServiceSpec:
 
 
 def deploy(stage: Stage, user: User, spec: StackSpec, **how: Any) -> None:
-    """Deploy as `Control` does."""
+    """Deploy a stack the same way as `Control`."""
 
     def write(tx: Transaction) -> None:
         if tx.get(User, user.id) is None:
@@ -75,10 +77,10 @@ def gated(**changes: Any) -> StackSpec:
 
 
 def plant(stage: Stage, spec: ServiceSpec) -> StackSpec:
-    """Put a spec into the current revision without any check, as Skep 0.2.0 could."""
+    """Put a spec into the current revision without authorization, as Skep 0.2.0 allowed."""
     stack = stage.stack()
-    others = (old for old in stack.spec.services if old.name != spec.name)
-    planted = replace(stack.spec, services=(*others, spec))
+    other_services = (old for old in stack.spec.services if old.name != spec.name)
+    planted = replace(stack.spec, services=(*other_services, spec))
 
     def write(tx: Transaction) -> None:
         row = tx.get(StackRevision, stack_revision_id(stack.id, stack.revision))
@@ -89,7 +91,7 @@ def plant(stage: Stage, spec: ServiceSpec) -> StackSpec:
     return planted
 
 
-def test_a_job_that_a_rollback_only_stores_is_authorized(stage: Stage) -> None:
+def test_rollback_authorizes_job_that_it_only_stores(stage: Stage) -> None:
     job = app("job", mode=ServiceMode.REPLICATED_JOB, mounts=(HOST,))
     with pytest.raises(CallError, match="only admins"):
         deploy(stage, ANNA, shop(app("web"), job), is_rollback=True)
@@ -97,7 +99,7 @@ def test_a_job_that_a_rollback_only_stores_is_authorized(stage: Stage) -> None:
 
 
 @pytest.mark.parametrize("user", [ANNA, ROOT])
-def test_a_gate_opens_for_its_author_and_is_audited(stage: Stage, user: User) -> None:
+def test_dependent_is_released_as_author_and_audited(stage: Stage, user: User) -> None:
     deploy(stage, user, gated(mounts=(HOST,) if user is ROOT else ()))
     assert not exists(stage, "web")
     run(stage)
@@ -106,7 +108,7 @@ def test_a_gate_opens_for_its_author_and_is_audited(stage: Stage, user: User) ->
 
 
 @pytest.mark.parametrize(
-    ("user", "change", "why"),
+    ("user", "change", "reason"),
     [
         (ANNA, None, "deployer anna has been removed"),
         (ROOT, None, "admin root has been removed"),
@@ -114,18 +116,18 @@ def test_a_gate_opens_for_its_author_and_is_audited(stage: Stage, user: User) ->
         (ANNA, replace(ANNA, stacks=("bank",)), "is limited to the stacks bank"),
     ],
 )
-def test_a_rejected_step_pauses_the_release(
-    stage: Stage, user: User, change: User | None, why: str
+def test_rejected_step_pauses_release(
+    stage: Stage, user: User, change: User | None, reason: str
 ) -> None:
     deploy(stage, user, gated())
     stage.store.commit(lambda tx: tx.update(change) if change else tx.remove(User, user.id))
     run(stage)
     assert (update(stage).state, exists(stage, "web")) == (UpdateState.PAUSED, False)
-    assert why in update(stage).message
+    assert reason in update(stage).message
     assert audited(stage) == [(f"{user.role.value} {user.id}", "ContinueDeploy", True)]
 
 
-def test_an_update_without_an_author_gets_a_deployer_s_permissions(stage: Stage) -> None:
+def test_update_without_author_gets_deployer_permissions(stage: Stage) -> None:
     deploy(stage, ROOT, gated(mounts=(HOST,)))
     stack = stage.stack()
     stage.store.commit(
@@ -136,11 +138,11 @@ def test_an_update_without_an_author_gets_a_deployer_s_permissions(stage: Stage)
 
 
 def _replace_with_bad_release(stage: Stage, user: User) -> None:
-    """Prune `old` at once, by giving its port to a service that fails."""
+    """Prune `old` immediately, by giving its port to a service that fails."""
     deploy(stage, user, shop(app("new", CRASHING, ports=PORTS)), prune=True)
 
 
-def test_a_rollback_restores_what_has_run_after_its_author_is_removed(stage: Stage) -> None:
+def test_rollback_restores_previous_spec_after_author_is_removed(stage: Stage) -> None:
     deploy(stage, ROOT, shop(app("old", mounts=(HOST,), ports=PORTS)))
     run(stage)
     _replace_with_bad_release(stage, ANNA)
@@ -154,7 +156,7 @@ def test_a_rollback_restores_what_has_run_after_its_author_is_removed(stage: Sta
 
 
 @pytest.mark.parametrize("user", [ANNA, ROOT])
-def test_a_rollback_gives_a_spec_that_never_ran_no_privileges(stage: Stage, user: User) -> None:
+def test_rollback_denies_privileges_to_spec_that_never_ran(stage: Stage, user: User) -> None:
     deploy(stage, ANNA, shop(app("old", ports=PORTS)))
     run(stage)
     plant(stage, app("old", mounts=(HOST,), ports=PORTS))
@@ -164,14 +166,14 @@ def test_a_rollback_gives_a_spec_that_never_ran_no_privileges(stage: Stage, user
     assert "only admins" in update(stage).message
 
 
-def test_an_admin_s_rollback_gives_an_unchecked_job_no_privileges(stage: Stage) -> None:
+def test_admin_rollback_denies_privileges_to_unchecked_job(stage: Stage) -> None:
     deploy(stage, ANNA, shop(app("job", mode=ServiceMode.REPLICATED_JOB)))
     planted = plant(stage, app("job", mode=ServiceMode.REPLICATED_JOB, mounts=(HOST,)))
     with pytest.raises(CallError, match="only admins"):
         deploy(stage, ROOT, planted, is_rollback=True)
 
 
-def test_a_reconciler_cannot_write_a_spec_on_no_one_s_behalf(stage: Stage) -> None:
+def test_reconciler_cannot_write_spec_without_author(stage: Stage) -> None:
     deploy(stage, ANNA, shop(app("web")))
     web = stage.store.tables.named(Service, "web")
     changed = replace(web, spec=app("web", mounts=(HOST,)))
@@ -189,7 +191,7 @@ def test_an_unchecked_job_is_recognized_after_its_digest_is_replaced(stage: Stag
 
 
 @pytest.mark.parametrize("is_checked", [True, False])
-def test_a_rollback_restores_a_service_that_has_lost_the_stack_s_revision(
+def test_rollback_restores_service_whose_stack_revision_was_pruned(
     stage: Stage, is_checked: bool
 ) -> None:
     old = partial(app, "old", mounts=(HOST,), ports=PORTS)
@@ -225,9 +227,7 @@ def _assert_unchanged(stage: Stage, spec: ServiceSpec) -> None:
 
 
 @pytest.mark.parametrize("user", [ANNA, ROOT])
-def test_a_rollback_does_not_remove_another_stack_s_service_of_the_same_name(
-    stage: Stage, user: User
-) -> None:
+def test_rollback_keeps_same_named_service_of_another_stack(stage: Stage, user: User) -> None:
     deploy(stage, user, shop(app("db")))
     run(stage)
     failing = replace(gated(), services=(app("db", CRASHING), app("web")))
@@ -239,7 +239,7 @@ def test_a_rollback_does_not_remove_another_stack_s_service_of_the_same_name(
 
 
 @pytest.mark.parametrize("user", [ANNA, ROOT])
-def test_a_gate_does_not_overwrite_another_stack_s_service_of_the_same_name(
+def test_releasing_dependent_keeps_same_named_service_of_another_stack(
     stage: Stage, user: User
 ) -> None:
     deploy(stage, user, gated())

@@ -1,4 +1,6 @@
-"""Traces of jobs that must never run twice at a time: whose turn it is, and what ends for whom."""
+"""Traces of exclusive jobs, whose runs must never overlap: which run waits and which is
+replaced.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +34,7 @@ __all__ = ["stage"]
 
 ONCE = RestartPolicy(condition=RestartCondition.NONE)
 TOO_MUCH = Resources(memory_bytes=1 << 50)
-# Stop after 10 s without a leader, 10 s of grace, and the managers' margin.
+# 10 s without a leader, a 10 s grace period, and the managers' margin.
 CERTAIN_S = 25.1
 
 
@@ -52,19 +54,19 @@ def runs(of: Stage) -> tuple[Run, ...]:
 
 
 def states(of: Stage) -> list[tuple[int, str]]:
-    """The revision and the state of each run."""
+    """Return the revision and state of each run."""
     return [(run.revision, run.status) for run in runs(of)]
 
 
 def at_work(of: Stage) -> list[tuple[int, int]]:
-    """The run and slot of each task that is running, as its worker knows."""
+    """Return the run and slot of each task that is running according to its worker."""
     placed = (task for task in of.tasks() if task.node_id in of.workers)
     running = (task for task in placed if of.status(task).state is TaskState.RUNNING)
     return sorted(task.run_slot for task in running)
 
 
 def end(of: Stage, state: TaskState = TaskState.COMPLETE, slot: int | None = None) -> None:
-    """Running tasks end, all or those of one slot."""
+    """Finish all running tasks, or only those in one slot."""
     for task in of.tasks():
         if task.status.state is TaskState.RUNNING and slot in (None, task.slot):
             of.report(task, state, "" if state is TaskState.COMPLETE else "exit 1")
@@ -78,12 +80,12 @@ def begin(of: Stage, spec: ServiceSpec) -> Task:
 
 
 def is_certain(of: Stage, node: str) -> None:
-    """The node has been silent until its exclusive tasks have certainly ended."""
+    """Treat the node as silent for long enough that its exclusive tasks must have stopped."""
     of.store.commit(lambda tx: mark_fenced_tasks(tx, NodeId(node), CERTAIN_S, 100))
     of.run()
 
 
-def test_a_newer_spec_waits_for_the_end_and_several_make_one_run(stage: Stage) -> None:
+def test_updates_wait_for_active_run_and_coalesce_into_one_run(stage: Stage) -> None:
     old = begin(stage, migration(1))
     for version in (2, 3, 4):
         stage.update(migration(version))
@@ -101,7 +103,7 @@ def test_a_newer_spec_waits_for_the_end_and_several_make_one_run(stage: Stage) -
     assert states(stage) == [(1, "complete"), (4, "complete")]
 
 
-def test_other_jobs_stay_as_swarm_has_them(stage: Stage) -> None:
+def test_non_exclusive_job_is_replaced_as_in_swarm(stage: Stage) -> None:
     begin(stage, migration(1, stop_after_disconnect_ns=None))
     stage.update(migration(2, stop_after_disconnect_ns=None))
     stage.run()
@@ -113,7 +115,7 @@ def force(of: Stage) -> None:
 
 
 @pytest.mark.parametrize("ask", [force, Stage.run_job])
-def test_a_run_by_hand_waits_as_well(stage: Stage, ask: Callable[[Stage], object]) -> None:
+def test_manual_run_waits_for_active_run(stage: Stage, ask: Callable[[Stage], object]) -> None:
     begin(stage, migration(1))
     ask(stage)
     stage.run_job()
@@ -124,7 +126,7 @@ def test_a_run_by_hand_waits_as_well(stage: Stage, ask: Callable[[Stage], object
     assert at_work(stage) == [(2, 0)]
 
 
-def test_the_spec_that_is_at_work_needs_no_other_run(stage: Stage) -> None:
+def test_reverting_to_active_spec_needs_no_new_run(stage: Stage) -> None:
     begin(stage, migration(1))
     stage.update(migration(2))
     stage.run()
@@ -137,7 +139,7 @@ def test_the_spec_that_is_at_work_needs_no_other_run(stage: Stage) -> None:
     assert service_view(stage.store.tables, stage.service()).is_converged
 
 
-def test_a_run_that_waits_for_a_node_gives_way_at_once(stage: Stage) -> None:
+def test_run_waiting_for_node_is_replaced_immediately(stage: Stage) -> None:
     stage.create(migration(1, reservations=TOO_MUCH))
     stage.run()
     stage.update(migration(2))
@@ -146,7 +148,7 @@ def test_a_run_that_waits_for_a_node_gives_way_at_once(stage: Stage) -> None:
     assert runs(stage)[0].message == "the job's spec changed and no task was running"
 
 
-def test_a_run_that_waits_for_its_next_attempt_gives_way_at_once(stage: Stage) -> None:
+def test_run_waiting_for_retry_is_replaced_immediately(stage: Stage) -> None:
     begin(stage, migration(1, restart=RestartPolicy(delay_ns=60 * SECOND_NS)))
     end(stage, TaskState.FAILED)
     assert states(stage) == [(1, "running")]
@@ -155,7 +157,7 @@ def test_a_run_that_waits_for_its_next_attempt_gives_way_at_once(stage: Stage) -
     assert states(stage) == [(1, "replaced"), (2, "running")]
 
 
-def test_a_run_that_pulls_its_image_gives_way_at_once(stage: Stage) -> None:
+def test_run_pulling_image_is_replaced_immediately(stage: Stage) -> None:
     stage.create(migration(1))
     stage.settle()
     stage.report(stage.task("web.0"), TaskState.PREPARING)
@@ -164,8 +166,8 @@ def test_a_run_that_pulls_its_image_gives_way_at_once(stage: Stage) -> None:
     assert states(stage) == [(1, "replaced"), (2, "running")]
 
 
-def test_a_task_that_may_have_begun_counts_as_at_work(stage: Stage) -> None:
-    """Its worker has been asked to start it, and has yet to report that."""
+def test_task_that_may_have_started_counts_as_running(stage: Stage) -> None:
+    """The worker has been told to start the task but has not reported back yet."""
     stage.create(migration(1))
     stage.settle()
     stage.report(stage.task("web.0"), TaskState.READY)
@@ -175,8 +177,8 @@ def test_a_task_that_may_have_begun_counts_as_at_work(stage: Stage) -> None:
     assert at_work(stage) == [(1, 0)]
 
 
-def test_a_failed_task_is_not_tried_again_while_a_newer_run_waits(stage: Stage) -> None:
-    """Not even if there is no pause, and others of its run are at work."""
+def test_failed_task_is_not_retried_while_newer_run_waits(stage: Stage) -> None:
+    """This holds even with no restart delay and with other tasks of the run still running."""
     begin(stage, migration(1, replicas=2, restart=RestartPolicy(delay_ns=0)))
     stage.update(migration(2))
     stage.run()
@@ -187,7 +189,7 @@ def test_a_failed_task_is_not_tried_again_while_a_newer_run_waits(stage: Stage) 
     assert (runs(stage)[0].completed, runs(stage)[0].exit_code) == (1, 1)
 
 
-def test_all_slots_of_a_run_have_their_turn_before_the_next_run(stage: Stage) -> None:
+def test_all_slots_of_run_finish_before_next_run(stage: Stage) -> None:
     begin(stage, migration(1, replicas=3, max_concurrent=1))
     stage.update(migration(2))
     stage.run()
@@ -197,7 +199,7 @@ def test_all_slots_of_a_run_have_their_turn_before_the_next_run(stage: Stage) ->
     assert states(stage) == [(1, "complete"), (2, "running")]
 
 
-def test_a_run_ends_by_hand_for_the_next_one(stage: Stage) -> None:
+def test_stopping_tasks_manually_lets_next_run_start(stage: Stage) -> None:
     begin(stage, migration(1, replicas=2))
     stage.update(migration(2))
     stage.run()
@@ -208,10 +210,10 @@ def test_a_run_ends_by_hand_for_the_next_one(stage: Stage) -> None:
     assert runs(stage)[0].message.startswith("slot 0 failed: ")
 
 
-# --------------------------------------------------------------------------------- lost nodes
+# Lost nodes
 
 
-def test_a_lost_task_is_replaced_once_it_has_certainly_ended(stage: Stage) -> None:
+def test_lost_task_is_replaced_after_fencing(stage: Stage) -> None:
     old = begin(stage, migration(1))
     stage.mark_down(str(old.node_id))
     stage.run()
@@ -224,14 +226,14 @@ def test_a_lost_task_is_replaced_once_it_has_certainly_ended(stage: Stage) -> No
     assert states(stage) == [(1, "running")]
 
 
-def test_a_newer_spec_waits_for_a_lost_task(stage: Stage) -> None:
-    """It may begin elsewhere, but not beside it; nor does its node's return end the task."""
+def test_newer_spec_waits_for_lost_task(stage: Stage) -> None:
+    """The new run must not overlap the lost task, and the node's return does not stop that task."""
     old = begin(stage, migration(1))
     stage.mark_down(str(old.node_id))
     stage.run()
     stage.update(migration(2, replicas=3))
     stage.run()
-    # Longer than jobs wait otherwise for lost nodes.
+    # Longer than other jobs wait for lost nodes.
     stage.advance(3600.0)
     stage.run()
     assert states(stage) == [(1, "running"), (2, "waiting")]
@@ -245,8 +247,8 @@ def test_a_newer_spec_waits_for_a_lost_task(stage: Stage) -> None:
     assert [run for run, _ in at_work(stage) if run == 2] == [2, 2, 2]
 
 
-def test_a_newer_run_waits_until_the_tasks_of_an_ended_one_have_stopped(stage: Stage) -> None:
-    """One that was getting ready when its node was lost."""
+def test_newer_run_waits_for_tasks_of_replaced_run_to_stop(stage: Stage) -> None:
+    """The old task was still being prepared when its node was lost."""
     stage.create(migration(1))
     stage.settle()
     old = stage.task("web.0")
@@ -260,7 +262,7 @@ def test_a_newer_run_waits_until_the_tasks_of_an_ended_one_have_stopped(stage: S
     assert states(stage) == [(1, "replaced"), (2, "running")]
 
 
-def test_its_node_can_not_be_removed_before(stage: Stage) -> None:
+def test_node_cannot_be_removed_before_fencing(stage: Stage) -> None:
     old = begin(stage, migration(1))
     stage.mark_down(str(old.node_id))
     stage.run()
@@ -272,7 +274,7 @@ def test_its_node_can_not_be_removed_before(stage: Stage) -> None:
     assert len(at_work(stage)) == 1
 
 
-def test_a_drained_node_hands_over_when_its_task_has_stopped(stage: Stage) -> None:
+def test_drained_task_is_replaced_only_after_it_stops(stage: Stage) -> None:
     old = begin(stage, migration(1))
     stage.set_availability(str(old.node_id), Availability.DRAIN, job_deadline_s=0.0)
     stage.settle()
@@ -281,7 +283,7 @@ def test_a_drained_node_hands_over_when_its_task_has_stopped(stage: Stage) -> No
     assert [task.node_id != old.node_id for task in stage.tasks() if not task.is_terminal] == [True]
 
 
-def test_a_new_leader_keeps_the_turns(stage: Stage) -> None:
+def test_new_leader_preserves_run_order(stage: Stage) -> None:
     begin(stage, migration(1))
     stage.update(migration(2))
     for _ in range(3):
@@ -294,10 +296,10 @@ def test_a_new_leader_keeps_the_turns(stage: Stage) -> None:
     assert at_work(stage) == [(2, 0)]
 
 
-# ------------------------------------------------------------------------------- on each node
+# Global jobs
 
 
-def test_a_global_job_waits_for_all_nodes(stage: Stage) -> None:
+def test_global_job_waits_for_all_nodes(stage: Stage) -> None:
     mode = ServiceMode.GLOBAL_JOB
     begin(stage, migration(1, mode=mode))
     stage.update(migration(2, mode=mode))
@@ -312,7 +314,7 @@ def test_a_global_job_waits_for_all_nodes(stage: Stage) -> None:
     assert states(stage) == [(1, "failed"), (2, "running")]
 
 
-def test_a_global_job_does_not_wait_forever_for_a_lost_node(stage: Stage) -> None:
+def test_global_job_times_out_waiting_for_lost_node(stage: Stage) -> None:
     begin(stage, migration(1, mode=ServiceMode.GLOBAL_JOB))
     stage.mark_down("n2")
     stage.run()
@@ -326,18 +328,20 @@ def test_a_global_job_does_not_wait_forever_for_a_lost_node(stage: Stage) -> Non
     assert states(stage) == [(1, "failed")]
 
 
-# ------------------------------------------------------------------------- what users are shown
+# Status output
 
 
 def why(of: Stage) -> str:
-    """The output of `skep service why`."""
+    """Return the output of `skep service why`."""
     view = service_view(of.store.tables, of.service())
     nodes = tuple(of.store.tables.all(Node))
-    scene = DiagnosisInput(view=view, tasks=of.tasks(), nodes=nodes, now_ns=of.store.wall_ns)
-    return "\n".join(lines(diagnose(scene)))
+    diagnosis_input = DiagnosisInput(
+        view=view, tasks=of.tasks(), nodes=nodes, now_ns=of.store.wall_ns
+    )
+    return "\n".join(lines(diagnose(diagnosis_input)))
 
 
-def test_a_waiting_run_says_for_what_and_how_to_end_that(stage: Stage) -> None:
+def test_waiting_run_reports_blocker_and_how_to_abort_it(stage: Stage) -> None:
     old = begin(stage, migration(1))
     stage.update(migration(2))
     stage.run()
@@ -355,7 +359,7 @@ def test_a_waiting_run_says_for_what_and_how_to_end_that(stage: Stage) -> None:
     assert status_line(service_view(stage.store.tables, stage.service())) == ("busy", "Running")
 
 
-def test_a_waiting_run_says_when_a_lost_task_has_certainly_ended(stage: Stage) -> None:
+def test_waiting_run_reports_when_lost_task_will_be_fenced(stage: Stage) -> None:
     old = begin(stage, migration(1))
     stage.mark_down(str(old.node_id))
     stage.run()

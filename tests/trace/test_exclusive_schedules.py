@@ -1,4 +1,4 @@
-"""Traces of jobs that must never run twice at a time, and have a schedule or runs by hand."""
+"""Traces of exclusive jobs that run on a schedule or are started manually."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ __all__ = ["stage"]
 
 
 @pytest.mark.parametrize(("overlap", "run"), [(Overlap.FORBID, 1), (Overlap.REPLACE, 2)])
-def test_a_schedule_says_whether_the_next_run_ends_one(
+def test_overlap_policy_decides_whether_next_run_replaces_active_run(
     stage: Stage, overlap: Overlap, run: int
 ) -> None:
     stage.create(migration(1, schedule=Schedule(cron="* * * * *", overlap=overlap), replicas=2))
@@ -28,18 +28,18 @@ def test_a_schedule_says_whether_the_next_run_ends_one(
     assert at_work(stage) == [(run, 0), (run, 1)]
 
 
-def test_a_schedule_can_not_allow_runs_beside_each_other(stage: Stage) -> None:
+def test_exclusive_job_rejects_overlap_allow(stage: Stage) -> None:
     with pytest.raises(Rejected, match=r"^spec\.schedule\.overlap: this job must never run twice"):
         stage.create(migration(1, schedule=Schedule(cron="@daily", overlap=Overlap.ALLOW)))
 
 
-def test_a_new_spec_of_a_scheduled_job_waits_for_its_time(stage: Stage) -> None:
-    begin_at = Schedule(cron="* * * * *")
-    stage.create(migration(1, schedule=begin_at))
+def test_new_spec_of_scheduled_job_waits_for_schedule(stage: Stage) -> None:
+    every_minute = Schedule(cron="* * * * *")
+    stage.create(migration(1, schedule=every_minute))
     stage.run()
     stage.advance(40.0)
     stage.run()
-    stage.update(migration(2, schedule=begin_at))
+    stage.update(migration(2, schedule=every_minute))
     stage.run()
     assert states(stage) == [(1, "running")]
     stage.run_job()
@@ -48,7 +48,7 @@ def test_a_new_spec_of_a_scheduled_job_waits_for_its_time(stage: Stage) -> None:
     assert states(stage) == [(1, "complete"), (2, "running")]
 
 
-def test_a_forced_update_replaces_a_run_that_fails_by_one_run(stage: Stage) -> None:
+def test_forced_update_replaces_failing_run_with_single_run(stage: Stage) -> None:
     schedule, restart = Schedule(cron="0 3 * * *"), RestartPolicy(delay_ns=600 * SECOND_NS)
     stage.create(migration(1, schedule=schedule, restart=restart))
     stage.run_job()
@@ -59,8 +59,8 @@ def test_a_forced_update_replaces_a_run_that_fails_by_one_run(stage: Stage) -> N
     assert states(stage) == [(1, "replaced"), (2, "running")]
 
 
-def test_a_change_that_keeps_the_tasks_keeps_the_run_that_waits(stage: Stage) -> None:
-    """It was asked for by hand, and is no consequence of another spec."""
+def test_waiting_manual_run_survives_change_that_keeps_tasks(stage: Stage) -> None:
+    """The waiting run was requested manually; it was not caused by a spec change."""
     begin(stage, migration(1))
     stage.run_job()
     stage.update(migration(1, replicas=2))

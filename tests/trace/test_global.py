@@ -1,5 +1,4 @@
-"""Traces of global services, which have a slot on each suitable node. Tasks are named by their
-node."""
+"""Traces of global services, which have one slot per eligible node. Tasks are named by node."""
 
 from __future__ import annotations
 
@@ -49,7 +48,7 @@ def started(stage: Stage, **changes: Any) -> None:
     stage.events()
 
 
-def test_each_node_gets_one_task_also_one_that_joins(stage: Stage) -> None:
+def test_every_node_gets_one_task_including_new_nodes(stage: Stage) -> None:
     stage.create(everywhere())
     stage.run()
     assert_events(
@@ -75,7 +74,7 @@ def test_each_node_gets_one_task_also_one_that_joins(stage: Stage) -> None:
     )
 
 
-def test_a_node_that_is_drained_stops_its_task_and_gets_one_when_it_is_back(stage: Stage) -> None:
+def test_drained_node_loses_task_until_reactivated(stage: Stage) -> None:
     started(stage)
     stage.set_availability("n1", Availability.DRAIN)
     stage.run()
@@ -96,7 +95,7 @@ def test_a_node_that_is_drained_stops_its_task_and_gets_one_when_it_is_back(stag
     )
 
 
-def test_a_paused_node_keeps_its_task_and_gets_none(stage: Stage) -> None:
+def test_paused_node_keeps_its_task_but_gets_no_new_one(stage: Stage) -> None:
     stage.set_availability("n2", Availability.PAUSE)
     started(stage)
     stage.set_availability("n1", Availability.PAUSE)
@@ -138,7 +137,7 @@ def test_a_paused_node_keeps_its_task_and_gets_none(stage: Stage) -> None:
     )
 
 
-def test_a_label_determines_which_nodes_have_a_task(stage: Stage) -> None:
+def test_node_labels_determine_placement(stage: Stage) -> None:
     stage.label("n1", disk="ssd")
     started(stage, placement=ON_SSD)
     stage.label("n1")
@@ -165,7 +164,7 @@ def test_a_label_determines_which_nodes_have_a_task(stage: Stage) -> None:
     )
 
 
-def test_a_lost_node_keeps_its_task_when_it_returns(stage: Stage) -> None:
+def test_lost_node_keeps_task_when_it_returns(stage: Stage) -> None:
     started(stage)
     stage.mark_down("n1")
     stage.run()
@@ -204,7 +203,7 @@ def test_a_rebooted_node_gets_a_new_task(stage: Stage) -> None:
     )
 
 
-def test_a_removed_node_leaves_no_slot(stage: Stage) -> None:
+def test_removing_node_removes_its_slot(stage: Stage) -> None:
     started(stage)
     stage.set_lost_nodes("n1")
     stage.run()
@@ -223,20 +222,20 @@ def test_a_removed_node_leaves_no_slot(stage: Stage) -> None:
     assert [task.name for task in stage.tasks()] == ["web.n2"]
 
 
-# ---------------------------------------------------------------------- encrypted networks
+# Encrypted networks
 
 WIREGUARD = ((ENCRYPTION_ATTRIBUTE, "wireguard by the kernel"),)
 ON_ENCRYPTED = (NetworkUse(network="private"),)
 
 
 def with_encrypted_network(stage: Stage) -> None:
-    """An encrypted network, and a third node, the only one that supports it."""
+    """Create an encrypted network, and a third node that is the only one to support it."""
     stage.register("n3", notes=WIREGUARD)
     stage.create_network(NetworkSpec(name="private", is_encrypted=True))
     stage.run()
 
 
-def test_only_nodes_that_support_encrypted_networks_get_a_task_on_one(stage: Stage) -> None:
+def test_encrypted_network_limits_tasks_to_supporting_nodes(stage: Stage) -> None:
     with_encrypted_network(stage)
     stage.create(everywhere(networks=ON_ENCRYPTED))
     stage.run()
@@ -260,7 +259,7 @@ def test_only_nodes_that_support_encrypted_networks_get_a_task_on_one(stage: Sta
     )
 
 
-def test_an_update_to_an_encrypted_network_removes_tasks_of_nodes_without_support(
+def test_update_to_encrypted_network_removes_tasks_from_unsupported_nodes(
     stage: Stage,
 ) -> None:
     with_encrypted_network(stage)
@@ -276,7 +275,7 @@ def test_an_update_to_an_encrypted_network_removes_tasks_of_nodes_without_suppor
     assert [task.name for task in stage.tasks() if task.is_wanted] == ["web.n3"]
 
 
-def test_a_waiting_task_is_removed_when_its_node_loses_the_support_that_it_needs(
+def test_pending_task_is_removed_when_node_loses_encryption_support(
     stage: Stage,
 ) -> None:
     with_encrypted_network(stage)
@@ -287,14 +286,14 @@ def test_a_waiting_task_is_removed_when_its_node_loses_the_support_that_it_needs
     assert stage.tasks() == []
 
 
-def test_a_global_job_runs_only_on_nodes_that_support_its_networks(stage: Stage) -> None:
+def test_global_job_runs_only_on_nodes_that_support_its_networks(stage: Stage) -> None:
     with_encrypted_network(stage)
     stage.create(spec(mode=ServiceMode.GLOBAL_JOB, networks=ON_ENCRYPTED))
     stage.run()
     assert [task.node_id for task in stage.tasks()] == ["n3"]
 
 
-def test_a_service_that_no_node_supports_reports_the_reason(stage: Stage) -> None:
+def test_service_without_eligible_node_reports_reason(stage: Stage) -> None:
     with_encrypted_network(stage)
     stage.register("n3")
     stage.create(everywhere(networks=ON_ENCRYPTED))
@@ -304,7 +303,7 @@ def test_a_service_that_no_node_supports_reports_the_reason(stage: Stage) -> Non
     assert problems(view) == ("no suitable node (encrypted networks not supported on 3 nodes)",)
 
 
-def test_a_paused_update_from_a_spec_that_no_node_supports_says_so(stage: Stage) -> None:
+def test_paused_update_reports_that_old_spec_has_no_eligible_node(stage: Stage) -> None:
     stage.create(everywhere(placement=ON_SSD))
     stage.run()
     stage.update(everywhere(image="v2", restart=RestartPolicy(condition=RestartCondition.NONE)))
@@ -317,7 +316,7 @@ def test_a_paused_update_from_a_spec_that_no_node_supports_says_so(stage: Stage)
     assert problem == "no suitable node (scheduling constraints not satisfied on 2 nodes)"
 
 
-def test_a_service_is_shown_while_its_only_node_returns_with_a_removed_task(stage: Stage) -> None:
+def test_status_is_computed_while_only_node_returns_with_removed_task(stage: Stage) -> None:
     stage.label("n1", disk="ssd")
     started(stage, placement=ON_SSD)
     stage.mark_down("n1")
@@ -331,10 +330,10 @@ def test_a_service_is_shown_while_its_only_node_returns_with_a_removed_task(stag
     assert (view.running, view.desired, view.is_converged) == (1, 1, True)
 
 
-# ---------------------------------------------------------------------------------- updates
+# Updates
 
 
-def test_an_update_takes_nodes_by_its_parallelism_and_one_that_joins_at_once(stage: Stage) -> None:
+def test_update_respects_parallelism_but_new_node_starts_immediately(stage: Stage) -> None:
     started(stage)
     stage.update(everywhere(image="v2", update=UpdatePolicy(delay_ns=10 * SECOND_NS)))
     stage.run()
@@ -379,7 +378,7 @@ def test_an_update_takes_nodes_by_its_parallelism_and_one_that_joins_at_once(sta
     )
 
 
-def test_an_update_skips_a_lost_node_which_gets_the_release_when_it_returns(
+def test_update_skips_lost_node_until_it_returns(
     stage: Stage,
 ) -> None:
     started(stage)
@@ -457,7 +456,7 @@ def test_a_node_lost_during_an_update_is_not_a_failure(stage: Stage) -> None:
     )
 
 
-def test_an_update_leaves_a_paused_node_alone_until_it_is_active(stage: Stage) -> None:
+def test_update_skips_paused_node_until_it_is_active(stage: Stage) -> None:
     started(stage)
     stage.set_availability("n1", Availability.PAUSE)
     stage.update(everywhere(image="v2"))
@@ -497,7 +496,7 @@ def test_an_update_leaves_a_paused_node_alone_until_it_is_active(stage: Stage) -
     )
 
 
-def test_a_task_with_a_host_port_stops_before_its_successor_starts(stage: Stage) -> None:
+def test_task_with_host_port_stops_before_replacement_starts(stage: Stage) -> None:
     port = Port(target=80, published=8080, mode=PortMode.HOST)
     started(stage, ports=(port,))
     stage.update(everywhere(image="v2", ports=(port,), update=START_FIRST))
@@ -526,7 +525,7 @@ def test_a_task_with_a_host_port_stops_before_its_successor_starts(stage: Stage)
     )
 
 
-def test_start_first_runs_both_tasks_of_a_node_for_a_moment(stage: Stage) -> None:
+def test_start_first_briefly_runs_two_tasks_on_node(stage: Stage) -> None:
     started(stage)
     stage.update(everywhere(image="v2", update=START_FIRST))
     stage.run()
@@ -558,7 +557,7 @@ def test_a_bad_release_is_rolled_back_on_the_first_node(stage: Stage) -> None:
     stage.run()
     states = [line for line in stage.events().splitlines() if ".n2" in line or "rollback" in line]
     assert states[0].endswith("due to failure or early termination of task web.n1b: exit 1")
-    # Nothing was stopped yet.
+    # No task had been stopped yet.
     assert len(states) == 2
     assert "rollback completed" in states[1]
     assert [(task.name, task.revision) for task in stage.tasks() if task.is_wanted] == [
@@ -567,7 +566,7 @@ def test_a_bad_release_is_rolled_back_on_the_first_node(stage: Stage) -> None:
     ]
 
 
-def test_nodes_excluded_by_the_new_spec_lose_their_task_in_turn(stage: Stage) -> None:
+def test_nodes_excluded_by_new_spec_lose_task_during_rollout(stage: Stage) -> None:
     stage.label("n2", disk="ssd")
     started(stage)
     stage.update(everywhere(image="v2", placement=ON_SSD))
@@ -613,40 +612,40 @@ def test_a_completed_task_is_not_repeated_when_its_node_returns(stage: Stage) ->
 
 
 def test_a_global_service_converges_on_the_available_nodes(stage: Stage) -> None:
-    def seen() -> tuple[int, int, bool]:
+    def counts() -> tuple[int, int, bool]:
         view = service_view(stage.store.tables, stage.service())
         return view.running, view.desired, view.is_converged
 
     stage.register("n3")
     stage.create(everywhere())
-    assert seen() == (0, 3, False)
+    assert counts() == (0, 3, False)
     stage.run()
-    assert seen() == (3, 3, True)
+    assert counts() == (3, 3, True)
     stage.mark_down("n1")
     stage.settle()
-    assert seen() == (2, 2, True)
+    assert counts() == (2, 2, True)
     stage.set_availability("n2", Availability.PAUSE)
     stage.update(everywhere(image="v2"))
     stage.run()
     stage.advance(5)
     # The paused node's old task keeps running.
-    assert seen() == (2, 2, True)
+    assert counts() == (2, 2, True)
     [old] = [task for task in stage.tasks() if task.node_id == "n2"]
     stage.report(old, TaskState.FAILED)
     stage.run()
-    assert seen() == (1, 1, True)
+    assert counts() == (1, 1, True)
     stage.set_availability("n2", Availability.ACTIVE)
-    assert seen() == (1, 2, False)
+    assert counts() == (1, 2, False)
     stage.register("n1")
     stage.run()
-    assert seen() == (3, 3, True)
+    assert counts() == (3, 3, True)
     stage.set_availability("n1", Availability.DRAIN)
-    assert seen() == (3, 2, False)
+    assert counts() == (3, 2, False)
     stage.run()
-    assert seen() == (2, 2, True)
+    assert counts() == (2, 2, True)
 
 
-# ------------------------------------------------------------------------- nodes without room
+# Nodes without capacity
 
 GIB = 1 << 30
 SMALL, LARGE = (Resources(memory_bytes=gib * GIB) for gib in (1, 4))
@@ -654,12 +653,12 @@ TWO_AT_ONCE = UpdatePolicy(parallelism=2, failure_action=FailureAction.ROLLBACK)
 
 
 def beside_a_large_service(*, on: str = "n1") -> Stage:
-    """Three nodes of 8 GiB, of which one has 2 GiB left."""
+    """Return a cluster of three 8 GiB nodes, one of which has only 2 GiB free."""
     stage = Stage()
     for name in ("n1", "n2", "n3"):
         stage.register(name)
-    place = Placement(constraints=(f"node.hostname == {on}",))
-    stage.create(spec("db", reservations=Resources(memory_bytes=6 * GIB), placement=place))
+    placement = Placement(constraints=(f"node.hostname == {on}",))
+    stage.create(spec("db", reservations=Resources(memory_bytes=6 * GIB), placement=placement))
     stage.run()
     return stage
 
@@ -671,15 +670,15 @@ def rest(stage: Stage, seconds: float) -> None:
 
 
 def has(stage: Stage) -> dict[str, int]:
-    """The revision that runs on each node."""
-    up = (task for task in stage.tasks() if is_running(task))
-    return {str(task.node_id): task.revision for task in up}
+    """Return the revision that is running on each node."""
+    running = (task for task in stage.tasks() if is_running(task))
+    return {str(task.node_id): task.revision for task in running}
 
 
 @pytest.mark.parametrize("on", ["n1", "n2", "n3"])
 @pytest.mark.parametrize("order", UpdateOrder)
 @pytest.mark.parametrize("policy", [UpdatePolicy(), TWO_AT_ONCE])
-def test_a_full_node_keeps_a_release_from_no_other(
+def test_full_node_does_not_block_update_of_other_nodes(
     on: str, order: UpdateOrder, policy: UpdatePolicy
 ) -> None:
     stage = beside_a_large_service(on=on)
@@ -687,23 +686,23 @@ def test_a_full_node_keeps_a_release_from_no_other(
     stage.run()
     stage.update(everywhere(reservations=LARGE, update=replace(policy, order=order)))
     rest(stage, 30)
-    others = {"n1": 2, "n2": 2, "n3": 2}
-    assert has(stage) == others | {on: 1}
+    updated = {"n1": 2, "n2": 2, "n3": 2}
+    assert has(stage) == updated | {on: 1}
     assert status_of(stage).state is UpdateState.COMPLETED
     view = service_view(stage.store.tables, stage.service())
     assert (view.running, view.desired, view.is_converged) == (3, 3, True)
-    why = f"not yet applied on {on}: no suitable node (insufficient resources on 1 node)"
-    assert status_line(view) == ("good", f"Converged: {why}")
+    problem = f"not yet applied on {on}: no suitable node (insufficient resources on 1 node)"
+    assert status_line(view) == ("good", f"Converged: {problem}")
     rest(stage, 600)
     assert status_of(stage).state is UpdateState.COMPLETED
-    # It gets the release when there is room.
+    # The node is updated once it has capacity.
     stage.remove("db")
     rest(stage, 30)
-    assert has(stage) == others
+    assert has(stage) == updated
     assert not service_view(stage.store.tables, stage.service()).problems
 
 
-def test_a_release_that_fits_on_no_node_has_failed() -> None:
+def test_update_that_fits_on_no_node_fails() -> None:
     stage = beside_a_large_service()
     stage.create(everywhere(reservations=SMALL))
     stage.run()
@@ -716,30 +715,30 @@ def test_a_release_that_fits_on_no_node_has_failed() -> None:
     assert has(stage) == {"n1": 1, "n2": 1, "n3": 1}
 
 
-def test_a_new_service_has_converged_without_a_full_node() -> None:
+def test_new_service_converges_despite_one_full_node() -> None:
     stage = beside_a_large_service()
     stage.create(everywhere(reservations=LARGE))
     stage.run()
     view = service_view(stage.store.tables, stage.service())
     assert (view.running, view.desired, view.is_converged) == (2, 2, True)
-    why = "not yet applied on n1: no suitable node (insufficient resources on 1 node)"
-    assert problems(view) == (why,)
+    problem = "not yet applied on n1: no suitable node (insufficient resources on 1 node)"
+    assert problems(view) == (problem,)
 
 
-def test_a_new_service_without_room_anywhere_has_not_converged(stage: Stage) -> None:
+def test_new_service_does_not_converge_if_all_nodes_are_full(stage: Stage) -> None:
     stage.create(everywhere(reservations=Resources(memory_bytes=9 * GIB)))
     stage.run()
     view = service_view(stage.store.tables, stage.service())
     assert (view.running, view.desired, view.is_converged) == (0, 2, False)
 
 
-def test_a_host_port_that_another_service_has_on_one_node_keeps_no_other_from_it() -> None:
+def test_host_port_conflict_on_one_node_does_not_block_others() -> None:
     stage = Stage()
     for name in ("n1", "n2", "n3"):
         stage.register(name)
     port = Port(target=80, published=8080, mode=PortMode.HOST)
-    place = Placement(constraints=("node.hostname == n1",))
-    stage.create(spec("db", ports=(port,), placement=place))
+    placement = Placement(constraints=("node.hostname == n1",))
+    stage.create(spec("db", ports=(port,), placement=placement))
     stage.create(everywhere())
     stage.run()
     stage.update(everywhere(ports=(port,)))
@@ -748,7 +747,7 @@ def test_a_host_port_that_another_service_has_on_one_node_keeps_no_other_from_it
     assert status_of(stage).state is UpdateState.COMPLETED
 
 
-def test_a_full_node_keeps_a_job_from_no_other() -> None:
+def test_full_node_does_not_block_job_on_other_nodes() -> None:
     stage = beside_a_large_service()
     stage.create(spec(mode=ServiceMode.GLOBAL_JOB, reservations=LARGE))
     stage.run()
@@ -758,7 +757,7 @@ def test_a_full_node_keeps_a_job_from_no_other() -> None:
         if task.node_id is not None:
             stage.report(task, TaskState.COMPLETE)
     stage.run()
-    # Who waits for the job learns of the node that has yet to run it.
+    # A client that waits for the job is told which node has not run it yet.
     view = service_view(stage.store.tables, stage.service())
     assert (view.is_converged, view.completed) == (True, 2)
     assert [problem.nodes for problem in view.problems] == [("n1",)]
@@ -767,15 +766,17 @@ def test_a_full_node_keeps_a_job_from_no_other() -> None:
     assert has(stage) == {"n1": 1}
 
 
-# --------------------------------------------------------- nodes that can't start the release
+# Nodes that cannot start the new version
 
 
 def lacks(*nodes: str) -> Behaviour:
-    """Workers that can't prepare tasks of later revisions: they lack a device, say."""
+    """Return a behavior in which these nodes reject later revisions, as if a device were
+    missing.
+    """
 
     def behave(task: Task, state: TaskState | None) -> TaskState | None:
-        is_refused = task.node_id in nodes and task.revision > 1 and state is TaskState.READY
-        return TaskState.REJECTED if is_refused else state
+        is_rejected = task.node_id in nodes and task.revision > 1 and state is TaskState.READY
+        return TaskState.REJECTED if is_rejected else state
 
     return behave
 
@@ -790,7 +791,7 @@ def rest_with(stage: Stage, seconds: float, behave: Behaviour) -> None:
 
 @pytest.mark.parametrize("node", ["n1", "n3"])
 @pytest.mark.parametrize("policy", [UpdatePolicy(), TWO_AT_ONCE])
-def test_a_node_that_can_not_start_a_release_keeps_it_from_no_other(
+def test_node_that_rejects_update_does_not_block_other_nodes(
     stage: Stage, node: str, policy: UpdatePolicy
 ) -> None:
     stage.register("n3")
@@ -801,13 +802,13 @@ def test_a_node_that_can_not_start_a_release_keeps_it_from_no_other(
     assert status_of(stage).state is UpdateState.COMPLETED
     view = service_view(stage.store.tables, stage.service())
     assert status_line(view) == ("good", f"Converged: not yet applied on {node}: exit 1")
-    # It tries again.
+    # The node retries.
     rest(stage, 60)
     assert has(stage) == {"n1": 2, "n2": 2, "n3": 2}
     assert status_line(service_view(stage.store.tables, stage.service())) == ("good", "Converged")
 
 
-def test_a_release_that_two_nodes_can_not_start_has_failed(stage: Stage) -> None:
+def test_update_fails_when_two_nodes_reject_it(stage: Stage) -> None:
     stage.register("n3")
     started(stage)
     stage.update(everywhere(image="v2", update=UpdatePolicy(failure_action=FailureAction.ROLLBACK)))
@@ -816,7 +817,7 @@ def test_a_release_that_two_nodes_can_not_start_has_failed(stage: Stage) -> None
     assert has(stage) == {"n1": 1, "n2": 1, "n3": 1}
 
 
-def test_the_only_node_that_can_not_start_a_release_decides() -> None:
+def test_update_pauses_when_only_node_rejects_it() -> None:
     stage = Stage()
     stage.register("n1")
     started(stage)

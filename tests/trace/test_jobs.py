@@ -1,4 +1,4 @@
-"""Traces of jobs: the tasks of their runs, and when a run ends."""
+"""Traces of jobs: the tasks of each run, and when a run finishes."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def job(replicas: int = 1, **changes: Any) -> ServiceSpec:
 
 
 def up(of: Stage) -> list[str]:
-    """The slots that are running, in order."""
+    """Return the names of the running tasks, in slot order."""
     return [task.name for task in of.tasks() if task.status.state is TaskState.RUNNING]
 
 
@@ -51,7 +51,7 @@ def last_run(of: Stage) -> tuple[RunState, int]:
     return runs_of(of)[-1].state, runs_of(of)[-1].completed
 
 
-def test_a_job_runs_until_all_have_completed(stage: Stage) -> None:
+def test_job_runs_until_all_slots_complete(stage: Stage) -> None:
     stage.create(job(3, max_concurrent=2))
     stage.run()
     assert up(stage) == ["web.0", "web.1"]
@@ -74,13 +74,13 @@ def test_a_job_runs_until_all_have_completed(stage: Stage) -> None:
     assert_events(stage, "")
 
 
-def test_a_job_without_tasks_is_over_at_once(stage: Stage) -> None:
+def test_job_without_replicas_completes_immediately(stage: Stage) -> None:
     stage.create(job(0))
     stage.run()
     assert last_run(stage) == (RunState.COMPLETE, 0)
 
 
-def test_a_slot_that_failed_for_good_is_not_filled_again(stage: Stage) -> None:
+def test_permanently_failed_slot_is_not_refilled(stage: Stage) -> None:
     stage.create(job(3, max_concurrent=2, restart=ONCE))
     stage.run()
     stage.fail("web.0")
@@ -94,8 +94,8 @@ def test_a_slot_that_failed_for_good_is_not_filled_again(stage: Stage) -> None:
     assert len(stage.tasks()) == 3
 
 
-def test_attempts_end_at_their_limit(stage: Stage) -> None:
-    """`any` means `on-failure`: completed tasks aren't repeated."""
+def test_retries_stop_at_max_attempts(stage: Stage) -> None:
+    """For jobs, `any` means `on-failure`: completed tasks are not restarted."""
     stage.create(job(1, restart=RestartPolicy(max_attempts=2, delay_ns=SECOND_NS)))
     stage.run()
     for _ in range(3):
@@ -109,8 +109,8 @@ def test_attempts_end_at_their_limit(stage: Stage) -> None:
     assert last_run(stage) == (RunState.FAILED, 0)
 
 
-def test_a_program_that_does_not_exist_is_not_tried_constantly(stage: Stage) -> None:
-    """Tasks get ready during their restart delay, so they also fail then."""
+def test_rejected_task_is_retried_with_backoff(stage: Stage) -> None:
+    """Tasks are prepared during their restart delay, so they can also fail during it."""
 
     def rejected(_: Task, state: TaskState | None) -> TaskState | None:
         return TaskState.REJECTED if state in (TaskState.READY, TaskState.RUNNING) else state
@@ -125,7 +125,7 @@ def test_a_program_that_does_not_exist_is_not_tried_constantly(stage: Stage) -> 
     assert stage.task("web.0").attempt in range(3, 9)
 
 
-def test_a_new_spec_is_a_new_run(stage: Stage) -> None:
+def test_new_spec_starts_new_run(stage: Stage) -> None:
     stage.create(job(2))
     stage.run()
     complete(stage, "web.0")
@@ -142,23 +142,23 @@ def test_a_new_spec_is_a_new_run(stage: Stage) -> None:
     assert last_run(stage) == (RunState.COMPLETE, 2)
 
 
-def test_a_spec_with_the_same_tasks_keeps_what_runs(stage: Stage) -> None:
-    """Fewer slots: those that run may end, and no others begin."""
+def test_spec_change_that_keeps_tasks_keeps_active_run(stage: Stage) -> None:
+    """After scaling down, running tasks may finish and no new ones start."""
     stage.create(job(6, max_concurrent=3))
     stage.run()
-    begun = [task.id for task in stage.tasks()]
+    started = [task.id for task in stage.tasks()]
     stage.update(job(2, max_concurrent=3, labels=(("team", "a"),)))
     stage.run()
-    assert [task.id for task in stage.tasks() if not task.is_terminal] == begun
+    assert [task.id for task in stage.tasks() if not task.is_terminal] == started
     complete(stage, "web.0", "web.1", "web.2")
     assert [(run.number, *last_run(stage)) for run in runs_of(stage)] == [(1, RunState.COMPLETE, 3)]
-    # Once nothing runs, each new spec is a new run.
+    # Once no run is active, every new spec starts a new run.
     stage.update(job(2))
     stage.run()
     assert [run.number for run in runs_of(stage)] == [1, 2]
 
 
-def test_more_slots_are_added_to_what_runs(stage: Stage) -> None:
+def test_scaling_up_adds_slots_to_active_run(stage: Stage) -> None:
     stage.create(job(1))
     stage.run()
     stage.update(job(3))
@@ -167,7 +167,7 @@ def test_more_slots_are_added_to_what_runs(stage: Stage) -> None:
     assert [run.number for run in runs_of(stage)] == [1]
 
 
-def test_a_completion_on_a_node_that_was_lost_counts_once(stage: Stage) -> None:
+def test_completion_on_lost_node_counts_once(stage: Stage) -> None:
     stage.create(job(2))
     stage.run()
     old = stage.task("web.0")
@@ -183,7 +183,7 @@ def test_a_completion_on_a_node_that_was_lost_counts_once(stage: Stage) -> None:
     assert last_run(stage) == (RunState.COMPLETE, 2)
 
 
-def test_a_task_whose_node_is_back_goes_on_and_its_successor_ends(stage: Stage) -> None:
+def test_task_continues_and_replacement_stops_when_node_returns(stage: Stage) -> None:
     stage.create(job(1))
     stage.run()
     old = stage.task("web.0")
@@ -197,7 +197,7 @@ def test_a_task_whose_node_is_back_goes_on_and_its_successor_ends(stage: Stage) 
     assert last_run(stage) == (RunState.COMPLETE, 1)
 
 
-def test_a_task_whose_node_is_lost_again_is_kept_again(stage: Stage) -> None:
+def test_task_survives_repeated_loss_of_its_node(stage: Stage) -> None:
     stage.create(job(1))
     stage.run()
     old = stage.task("web.0")
@@ -210,7 +210,7 @@ def test_a_task_whose_node_is_lost_again_is_kept_again(stage: Stage) -> None:
         assert [task.id for task in stage.tasks() if task.is_wanted] == [old.id]
 
 
-def test_attempts_beside_a_lost_node_end_at_their_limit(stage: Stage) -> None:
+def test_replacement_of_lost_task_respects_max_attempts(stage: Stage) -> None:
     stage.create(job(1, restart=ONCE))
     stage.run()
     stage.mark_down(str(stage.task("web.0").node_id))
@@ -221,7 +221,7 @@ def test_attempts_beside_a_lost_node_end_at_their_limit(stage: Stage) -> None:
     assert len(stage.tasks()) == 2
 
 
-def test_a_drained_node_keeps_a_running_job_until_it_ends(stage: Stage) -> None:
+def test_drain_waits_for_running_job(stage: Stage) -> None:
     stage.create(job(1, restart=ONCE))
     stage.run()
     old = stage.task("web.0")
@@ -234,7 +234,7 @@ def test_a_drained_node_keeps_a_running_job_until_it_ends(stage: Stage) -> None:
     assert last_run(stage) == (RunState.COMPLETE, 1)
 
 
-def test_a_drained_node_gives_its_task_to_another_after_the_deadline(stage: Stage) -> None:
+def test_drain_moves_job_task_after_deadline(stage: Stage) -> None:
     stage.create(job(1, restart=ONCE))
     stage.run()
     old = stage.task("web.0")
@@ -251,8 +251,8 @@ def test_a_drained_node_gives_its_task_to_another_after_the_deadline(stage: Stag
     assert last_run(stage) == (RunState.COMPLETE, 1)
 
 
-def test_an_operator_ends_a_drains_wait_for_jobs(stage: Stage) -> None:
-    """A drain that is repeated changes the deadline only if it names one."""
+def test_operator_can_shorten_drain_deadline(stage: Stage) -> None:
+    """Repeating a drain changes the deadline only if a new one is specified."""
     stage.create(job(1))
     stage.run()
     old = stage.task("web.0")
@@ -266,7 +266,7 @@ def test_an_operator_ends_a_drains_wait_for_jobs(stage: Stage) -> None:
     assert stage.task("web.0").node_id != old.node_id
 
 
-def test_a_task_that_has_not_begun_leaves_a_drained_node_at_once(stage: Stage) -> None:
+def test_drain_moves_unstarted_task_immediately(stage: Stage) -> None:
     stage.create(job(1))
     stage.settle()
     old = stage.task("web.0")
@@ -276,7 +276,7 @@ def test_a_task_that_has_not_begun_leaves_a_drained_node_at_once(stage: Stage) -
     assert stage.task("web.0").node_id != old.node_id
 
 
-def test_a_running_job_stays_on_a_node_that_no_longer_meets_its_constraints(stage: Stage) -> None:
+def test_running_job_stays_on_node_that_no_longer_matches_constraints(stage: Stage) -> None:
     stage.label("n1", disk="ssd")
     stage.create(job(1, placement=Placement(constraints=("node.labels.disk == ssd",))))
     stage.run()
@@ -288,9 +288,8 @@ def test_a_running_job_stays_on_a_node_that_no_longer_meets_its_constraints(stag
     assert len(stage.tasks()) == 1
 
 
-def test_the_view_of_a_job_counts_its_slots(stage: Stage) -> None:
-    """Running, desired, completed, given up, and whether the job has converged, counted as in
-    Docker."""
+def test_job_status_counts_slots(stage: Stage) -> None:
+    """The running, desired, completed and failed counts and convergence match Docker's."""
 
     def counts() -> tuple[int, int, int, int, bool]:
         view = service_view(stage.store.tables, stage.service())
@@ -314,7 +313,7 @@ def test_the_view_of_a_job_counts_its_slots(stage: Stage) -> None:
     assert counts() == (0, 1, 1, 0, True)
 
 
-# -------------------------------------------------------------------------- on every node
+# Global jobs
 
 
 def everywhere(**changes: Any) -> ServiceSpec:
@@ -328,7 +327,7 @@ def complete_on(of: Stage, *nodes: str) -> None:
     of.run()
 
 
-def test_a_job_on_every_node_runs_once_on_each_also_on_later_ones(stage: Stage) -> None:
+def test_global_job_runs_once_per_node_including_new_nodes(stage: Stage) -> None:
     stage.create(everywhere())
     stage.run()
     assert sorted(up(stage)) == ["web.n1", "web.n2"]
@@ -343,7 +342,7 @@ def test_a_job_on_every_node_runs_once_on_each_also_on_later_ones(stage: Stage) 
     assert [run.number for run in runs_of(stage)] == [1]
 
 
-def test_a_job_on_every_node_waits_for_the_first_one() -> None:
+def test_global_job_waits_for_first_node() -> None:
     stage = Stage()
     stage.create(everywhere())
     stage.run()
@@ -354,7 +353,7 @@ def test_a_job_on_every_node_waits_for_the_first_one() -> None:
     assert last_run(stage) == (RunState.COMPLETE, 1)
 
 
-def test_attempts_on_every_node_end_at_their_limit(stage: Stage) -> None:
+def test_global_job_retries_stop_at_max_attempts(stage: Stage) -> None:
     stage.create(everywhere(restart=RestartPolicy(max_attempts=1, delay_ns=0)))
     stage.run()
     complete_on(stage, "n1")
@@ -368,7 +367,7 @@ def test_attempts_on_every_node_end_at_their_limit(stage: Stage) -> None:
     assert len(stage.tasks()) == 3
 
 
-def test_a_job_on_every_node_ends_on_a_drained_one_until_the_deadline(stage: Stage) -> None:
+def test_global_job_runs_on_drained_node_until_deadline(stage: Stage) -> None:
     stage.create(everywhere())
     stage.run()
     stage.set_availability("n2", Availability.DRAIN, job_deadline_s=60.0)
@@ -381,7 +380,7 @@ def test_a_job_on_every_node_ends_on_a_drained_one_until_the_deadline(stage: Sta
     assert last_run(stage) == (RunState.COMPLETE, 1)
 
 
-def test_a_job_waits_for_a_lost_node_but_not_forever(stage: Stage) -> None:
+def test_global_job_times_out_waiting_for_lost_node(stage: Stage) -> None:
     stage.create(everywhere())
     stage.run()
     stage.mark_down("n2")
@@ -392,7 +391,7 @@ def test_a_job_waits_for_a_lost_node_but_not_forever(stage: Stage) -> None:
     assert last_run(stage) == (RunState.FAILED, 1)
 
 
-def test_a_completion_on_a_node_that_is_back_counts(stage: Stage) -> None:
+def test_completion_counts_when_lost_node_returns(stage: Stage) -> None:
     stage.create(everywhere())
     stage.run()
     stage.mark_down("n2")
@@ -431,7 +430,7 @@ def test_a_new_leader_continues_the_run(stage: Stage) -> None:
     assert len(stage.tasks()) == 5
 
 
-def test_a_removed_job_leaves_nothing(stage: Stage) -> None:
+def test_removing_job_removes_its_tasks(stage: Stage) -> None:
     stage.create(job(2))
     stage.run()
     complete(stage, "web.0")

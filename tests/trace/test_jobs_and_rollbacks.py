@@ -1,5 +1,4 @@
-"""Traces of jobs whose spec is restored by a rollback of something else, and of failed ones that
-are deployed again."""
+"""Traces of jobs whose spec is restored by a stack rollback, and of redeploying failed jobs."""
 
 from __future__ import annotations
 
@@ -29,7 +28,7 @@ def migration(version: int, **changes: Any) -> ServiceSpec:
 
 
 def end(of: Stage, state: TaskState = TaskState.COMPLETE) -> None:
-    """All running tasks end."""
+    """Finish all running tasks."""
     for task in of.tasks():
         if task.status.state is TaskState.RUNNING:
             of.report(task, state, "" if state is TaskState.COMPLETE else "exit 1")
@@ -37,7 +36,7 @@ def end(of: Stage, state: TaskState = TaskState.COMPLETE) -> None:
 
 
 def go_back(of: Stage, to: int, *, is_automatic: bool = False) -> Service:
-    """The job returns to an earlier revision as part of its stack."""
+    """Roll the job back to an earlier revision, as a stack rollback does."""
 
     def write(tx: Transaction) -> Service:
         service = of.service()
@@ -47,20 +46,20 @@ def go_back(of: Stage, to: int, *, is_automatic: bool = False) -> Service:
             tx, service, row, "its stack", automatic=is_automatic, start_run=is_automatic
         )
 
-    back = of.store.commit(write)
+    restored = of.store.commit(write)
     of.run()
-    return back
+    return restored
 
 
 def retry(of: Stage) -> bool:
-    """Whether a deploy that changes nothing begins another run."""
+    """Simulate a deploy without changes, and return whether it starts another run."""
 
     def write(tx: Transaction) -> bool:
         service = of.service()
-        again = retry_job(service, tx.now_ns, tx.tasks_of_service(service.id))
-        if again is not None:
-            tx.update(again)
-        return again is not None
+        retried = retry_job(service, tx.now_ns, tx.tasks_of_service(service.id))
+        if retried is not None:
+            tx.update(retried)
+        return retried is not None
 
     is_retried = of.store.commit(write)
     of.run()
@@ -77,23 +76,23 @@ COMPLETE, FAILED = RunState.COMPLETE, RunState.FAILED
 
 
 @pytest.mark.parametrize("is_automatic", [False, True])
-def test_a_stacks_rollback_runs_no_old_migration(stage: Stage, is_automatic: bool) -> None:
+def test_stack_rollback_does_not_rerun_old_migration(stage: Stage, is_automatic: bool) -> None:
     stage.create(migration(1))
     stage.run()
     end(stage)
     stage.update(migration(2))
     stage.run()
     end(stage, TaskState.FAILED)
-    back = go_back(stage, 1, is_automatic=is_automatic)
-    assert back.spec == migration(1)
+    restored = go_back(stage, 1, is_automatic=is_automatic)
+    assert restored.spec == migration(1)
     assert runs(stage) == [(1, COMPLETE), (2, FAILED)]
     view = service_view(stage.store.tables, stage.service())
     assert (view.is_converged, view.completed, view.problems) == (True, 1, ())
-    # Nor does the next deploy, since this migration has completed.
+    # The next deploy does not rerun it either, because this migration has completed.
     assert not retry(stage)
 
 
-def test_a_rollback_of_the_job_itself_runs_it(stage: Stage) -> None:
+def test_direct_job_rollback_starts_run(stage: Stage) -> None:
     stage.create(migration(1))
     stage.run()
     end(stage)
@@ -105,7 +104,7 @@ def test_a_rollback_of_the_job_itself_runs_it(stage: Stage) -> None:
     assert runs(stage) == [(1, COMPLETE), (2, COMPLETE), (1, RunState.RUNNING)]
 
 
-def test_a_change_that_is_part_of_a_rollback_runs_nothing(stage: Stage) -> None:
+def test_change_during_rollback_does_not_start_run(stage: Stage) -> None:
     stage.create(migration(1))
     stage.run()
     end(stage)
@@ -120,10 +119,10 @@ def test_a_change_that_is_part_of_a_rollback_runs_nothing(stage: Stage) -> None:
     assert not retry(stage)
 
 
-def test_a_migration_that_runs_may_end_after_a_rollback_but_is_not_tried_again(
+def test_running_migration_may_finish_after_rollback_but_is_not_retried(
     stage: Stage,
 ) -> None:
-    for last in (TaskState.COMPLETE, TaskState.FAILED):
+    for final_state in (TaskState.COMPLETE, TaskState.FAILED):
         stage.create(migration(1, restart=RestartPolicy()))
         stage.run()
         end(stage)
@@ -131,17 +130,17 @@ def test_a_migration_that_runs_may_end_after_a_rollback_but_is_not_tried_again(
         stage.run()
         go_back(stage, 1)
         assert runs(stage)[-1] == (2, RunState.RUNNING)
-        end(stage, last)
+        end(stage, final_state)
         stage.advance(60.0)
         stage.run()
-        assert runs(stage)[-1] == (2, COMPLETE if last is TaskState.COMPLETE else FAILED)
+        assert runs(stage)[-1] == (2, COMPLETE if final_state is TaskState.COMPLETE else FAILED)
         assert not any(task.status.state is TaskState.RUNNING for task in stage.tasks())
         stage.remove("web")
         stage.run()
 
 
-def test_a_rollback_without_a_run_is_remembered_as_complete(stage: Stage) -> None:
-    """However many releases have failed since."""
+def test_rolled_back_job_remembers_its_completed_run(stage: Stage) -> None:
+    """This holds no matter how many releases have failed since."""
     stage.create(migration(1))
     stage.run()
     end(stage)
@@ -154,7 +153,7 @@ def test_a_rollback_without_a_run_is_remembered_as_complete(stage: Stage) -> Non
     assert not retry(stage)
 
 
-def test_a_node_that_joins_runs_nothing_of_a_spec_that_was_given_up(stage: Stage) -> None:
+def test_new_node_does_not_run_abandoned_spec(stage: Stage) -> None:
     stage.create(migration(1, mode=ServiceMode.GLOBAL_JOB))
     stage.run()
     end(stage)
@@ -167,7 +166,7 @@ def test_a_node_that_joins_runs_nothing_of_a_spec_that_was_given_up(stage: Stage
     assert runs(stage) == [(1, COMPLETE), (2, FAILED)]
 
 
-def test_the_next_deploy_tries_a_failed_job_again(stage: Stage) -> None:
+def test_next_deploy_retries_failed_job(stage: Stage) -> None:
     stage.create(migration(1))
     stage.run()
     assert not retry(stage)
@@ -179,7 +178,7 @@ def test_the_next_deploy_tries_a_failed_job_again(stage: Stage) -> None:
     assert not retry(stage)
 
 
-def test_a_schedule_decides_itself_when_a_failed_job_is_run_again(stage: Stage) -> None:
+def test_deploy_does_not_retry_failed_scheduled_job(stage: Stage) -> None:
     stage.create(migration(1, schedule=Schedule(cron="* * * * *")))
     stage.run()
     stage.advance(40.0)

@@ -1,5 +1,4 @@
-"""Traces of networks: how addresses are assigned and released, and what is reported if there are
-none."""
+"""Traces of networks: how addresses are allocated and released, and how exhaustion is reported."""
 
 from __future__ import annotations
 
@@ -55,27 +54,27 @@ def on(*names: str, **changes: Any) -> ServiceSpec:
 
 
 def row(stage: Stage, name: str = "back") -> Network:
-    found = stage.network(name)
-    assert found is not None
-    return found
+    network = stage.network(name)
+    assert network is not None
+    return network
 
 
 def addresses(stage: Stage, network: str = "back", service: str = "web") -> list[str]:
-    """The addresses of a service's live tasks, by slot."""
+    """Return the addresses of a service's non-terminal tasks, in slot order."""
     network_id = row(stage, network).id
     return [
-        at.address
+        attachment.address
         for task in stage.tasks(service)
         if not task.is_terminal
-        for at in task.attachments
-        if at.network_id == network_id
+        for attachment in task.attachments
+        if attachment.network_id == network_id
     ]
 
 
 def vips(stage: Stage, service: str = "web") -> list[tuple[str, str, int]]:
-    names = {each.id: each.name for each in stage.store.tables.all(Network)}
-    found = stage.service(service).vips
-    return [(names[vip.network_id], vip.address, vip.index) for vip in found]
+    names = {network.id: network.name for network in stage.store.tables.all(Network)}
+    allocated = stage.service(service).vips
+    return [(names[vip.network_id], vip.address, vip.index) for vip in allocated]
 
 
 def set_pools(stage: Stage, *pools: str, prefix: int = 24) -> None:
@@ -84,13 +83,13 @@ def set_pools(stage: Stage, *pools: str, prefix: int = 24) -> None:
     stage.store.commit(lambda tx: tx.update(changed))
 
 
-# -------------------------------------------------------------------------------- networks
+# Networks
 
 
-def test_networks_get_ids_and_ranges_in_turn() -> None:
+def test_networks_get_sequential_ids_and_subnets() -> None:
     stage = stage_with(net("a"), net("b", subnet="10.0.1.0/24", gateway="10.0.1.9"), net("c"))
-    found = [(n.name, n.vni, n.subnet, n.gateway) for n in stage.store.tables.all(Network)]
-    assert found == [
+    networks = [(n.name, n.vni, n.subnet, n.gateway) for n in stage.store.tables.all(Network)]
+    assert networks == [
         ("ingress", 1_000_001, "10.255.0.0/16", "10.255.0.1"),
         ("a", 1_000_002, "10.0.0.0/24", "10.0.0.1"),
         ("b", 1_000_003, "10.0.1.0/24", "10.0.1.9"),
@@ -98,7 +97,7 @@ def test_networks_get_ids_and_ranges_in_turn() -> None:
     ]
 
 
-def test_released_ids_and_ranges_are_reused_late() -> None:
+def test_released_ids_and_subnets_are_not_reused_immediately() -> None:
     stage = stage_with(net("a"))
     stage.remove_network("a")
     stage.create_network(net("b"))
@@ -107,7 +106,7 @@ def test_released_ids_and_ranges_are_reused_late() -> None:
     assert (row(stage, "b").vni, row(stage, "b").subnet) == (1_000_003, "10.0.1.0/24")
 
 
-def test_two_networks_may_ask_for_one_range() -> None:
+def test_two_networks_can_use_same_explicit_subnet() -> None:
     stage = stage_with(net("a", subnet=FIVE), net("b", subnet=FIVE))
     assert row(stage, "a").subnet == row(stage, "b").subnet == FIVE
     stage.create(on("a"))
@@ -116,7 +115,7 @@ def test_two_networks_may_ask_for_one_range() -> None:
     assert addresses(stage, "a") == addresses(stage, "b", "db") == ["10.1.0.3"]
 
 
-def test_a_network_without_a_free_range_reports_it_and_gets_the_next_free_one() -> None:
+def test_network_reports_exhausted_pool_and_gets_next_free_subnet() -> None:
     stage = Stage()
     set_pools(stage, "10.3.0.0/23")
     stage.register("n1")
@@ -153,7 +152,7 @@ def test_a_network_without_a_free_range_reports_it_and_gets_the_next_free_one() 
         (("192.168.7.0/28", "10.8.0.0/13"), 24, "10.8.0.0/17"),
     ],
 )
-def test_the_ingress_network_is_of_the_clusters_pools(
+def test_ingress_subnet_comes_from_cluster_pools(
     pools: tuple[str, ...], prefix: int, subnet: str
 ) -> None:
     stage = Stage()
@@ -166,10 +165,10 @@ def test_the_ingress_network_is_of_the_clusters_pools(
     assert stage.node("n1").ingress_address
 
 
-# --------------------------------------------------------------------------- services and tasks
+# Services and tasks
 
 
-def test_a_service_has_one_virtual_address_per_network_and_tasks_one_each() -> None:
+def test_service_gets_one_vip_and_task_one_address_per_network() -> None:
     stage = stage_with(net("front"), net("back"))
     stage.create(on("front", "back", replicas=2))
     stage.run()
@@ -177,15 +176,15 @@ def test_a_service_has_one_virtual_address_per_network_and_tasks_one_each() -> N
     assert addresses(stage, "front") == ["10.0.0.3", "10.0.0.4"]
     assert addresses(stage, "back") == ["10.0.1.3", "10.0.1.4"]
     view = network_views(stage.store.tables, [row(stage, "back"), row(stage, "ingress")])
-    assert [(each.services, each.tasks) for each in view] == [(("web",), 2), ((), 0)]
+    assert [(item.services, item.tasks) for item in view] == [(("web",), 2), ((), 0)]
 
 
-def test_services_with_published_ports_are_on_ingress_without_a_virtual_address() -> None:
+def test_published_service_joins_ingress_without_vip() -> None:
     stage = stage_with()
     stage.create(spec(ports=(Port(target=53, protocol=Protocol.UDP),)))
     stage.run()
     assert vips(stage) == []
-    # The nodes got their addresses first.
+    # The nodes were allocated addresses first.
     assert [stage.node(name).ingress_address for name in ("n1", "n2")] == [
         "10.255.0.2",
         "10.255.0.3",
@@ -193,7 +192,7 @@ def test_services_with_published_ports_are_on_ingress_without_a_virtual_address(
     assert addresses(stage, "ingress") == ["10.255.0.4"]
 
 
-def test_unchanged_virtual_addresses_stay_and_dnsrr_frees_them_without_new_tasks() -> None:
+def test_dnsrr_releases_vips_without_replacing_tasks() -> None:
     stage = stage_with(net("front"), net("back"))
     stage.create(on("front"))
     stage.run()
@@ -210,7 +209,7 @@ def test_unchanged_virtual_addresses_stay_and_dnsrr_frees_them_without_new_tasks
     assert before != vips(stage)[:1]
 
 
-def test_a_virtual_address_lives_until_the_last_task_on_its_network_has_ended() -> None:
+def test_vip_is_kept_until_last_task_on_network_exits() -> None:
     stage = stage_with(net("old"), net("new"))
     policy = UpdatePolicy(order=UpdateOrder.START_FIRST)
     stage.create(on("old", update=policy))
@@ -224,7 +223,7 @@ def test_a_virtual_address_lives_until_the_last_task_on_its_network_has_ended() 
     assert [name for name, _, _ in vips(stage)] == ["new"]
 
 
-def test_an_update_that_is_taken_back_brings_the_same_virtual_address_back() -> None:
+def test_rollback_restores_same_vip() -> None:
     stage = stage_with(net("old"), net("new"))
     stage.create(on("old", replicas=2))
     stage.run()
@@ -236,7 +235,7 @@ def test_an_update_that_is_taken_back_brings_the_same_virtual_address_back() -> 
     assert vips(stage) == before
 
 
-def test_aliases_need_no_new_tasks_and_networks_do() -> None:
+def test_changing_networks_replaces_tasks_but_changing_aliases_does_not() -> None:
     stage = stage_with(net("front"), net("back"))
     stage.create(on("front", "back"))
     stage.run()
@@ -252,7 +251,7 @@ def test_aliases_need_no_new_tasks_and_networks_do() -> None:
     assert len(stage.task("web.1").attachments) == 1
 
 
-def test_a_task_on_a_full_network_reports_it_until_an_address_is_free() -> None:
+def test_task_reports_full_network_until_address_is_free() -> None:
     stage = stage_with(net(subnet=FIVE))
     stage.create(on("back", replicas=5))
     stage.run()
@@ -293,7 +292,7 @@ def test_a_full_network_grows_and_its_tasks_keep_their_addresses() -> None:
     assert row(stage, "later").subnet == "10.0.32.0/24"
 
 
-def test_a_network_that_was_full_under_an_earlier_release_grows() -> None:
+def test_full_network_grows_once_all_nodes_are_upgraded() -> None:
     stage = stage_with(net())
     stage.register("n3", notes=())
     stage.create(on("back", replicas=253))
@@ -309,7 +308,7 @@ def test_a_network_that_was_full_under_an_earlier_release_grows() -> None:
     assert stage.store.tables.get(Task, waiting.id).status.state is TaskState.RUNNING
 
 
-def test_a_node_that_is_off_keeps_no_network_from_growing() -> None:
+def test_down_node_does_not_block_network_growth() -> None:
     stage = stage_with(net())
     stage.register("n3", notes=())
     stage.set_lost_nodes("n3")
@@ -318,7 +317,7 @@ def test_a_node_that_is_off_keeps_no_network_from_growing() -> None:
     assert {task.status.state for task in stage.tasks()} == {TaskState.RUNNING}
 
 
-def test_networks_leave_the_addresses_of_nodes_alone() -> None:
+def test_subnets_avoid_node_addresses() -> None:
     stage = stage_with(nodes=1)
     node = stage.node("n1")
     changed = replace(node, description=replace(node.description, address="10.0.0.7"))
@@ -328,13 +327,13 @@ def test_networks_leave_the_addresses_of_nodes_alone() -> None:
     assert row(stage).subnet == "10.0.1.0/24"
 
 
-def test_networks_of_a_small_pool_share_it() -> None:
+def test_networks_share_small_pool() -> None:
     stage = Stage()
     set_pools(stage, "10.3.0.0/24", prefix=28)
     stage.register("n1")
     stage.create_network(net())
     stage.create(on("back", replicas=60))
-    # The ingress network grows as others do.
+    # The ingress network grows like any other.
     stage.create(spec(name="site", replicas=14, ports=(Port(target=80),)))
     stage.run()
     tasks = [*stage.tasks(), *stage.tasks("site")]
@@ -349,7 +348,7 @@ def test_networks_of_a_small_pool_share_it() -> None:
     ]
 
 
-def test_a_network_with_a_chosen_subnet_gets_another_on_request() -> None:
+def test_subnet_can_be_added_to_network_with_explicit_subnet() -> None:
     stage = stage_with(net(subnet=FIVE), net("other", subnet="10.2.0.0/24"))
     stage.create(on("back", "other", replicas=5))
     stage.run()
@@ -359,7 +358,7 @@ def test_a_network_with_a_chosen_subnet_gets_another_on_request() -> None:
         request = UpdateNetworkRequest(request_id="r", ref="back", subnets_added=subnets)
         return stage.store.commit(lambda tx: update_network(tx, request))
 
-    for subnet, why in (
+    for subnet, message in (
         (
             "10.1.0.0/28",
             r"10\.1\.0\.0/28 overlaps with the network's existing subnet 10\.1\.0\.0/29",
@@ -367,7 +366,7 @@ def test_a_network_with_a_chosen_subnet_gets_another_on_request() -> None:
         ("10.1.0.9/28", "is not in canonical form; use"),
         ("10.2.0.0/28", r"service 'web'.*'other' \(10\.2\.0\.0/24\) overlaps with 'back'"),
     ):
-        with pytest.raises((CallError, Rejected), match=why):
+        with pytest.raises((CallError, Rejected), match=message):
             add(subnet)
     assert add("10.1.1.0/29").subnets == (FIVE, "10.1.1.0/29")
     stage.run()
@@ -377,7 +376,7 @@ def test_a_network_with_a_chosen_subnet_gets_another_on_request() -> None:
     assert found.attachments[0].address.startswith("10.1.1.")
 
 
-def test_a_task_waits_for_the_address_of_its_service(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_task_waits_for_service_vip(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("skep.manager.allocator.core.networks.RELAY_VIPS", 2)
     stage = stage_with(net())
     stage.create(on("back"))
@@ -405,16 +404,16 @@ def test_a_task_gets_all_of_its_addresses_or_none() -> None:
     assert len(stage.task("db.1").attachments) == 2
 
 
-def test_a_task_keeps_its_addresses_until_it_has_ended() -> None:
+def test_task_keeps_addresses_until_it_exits() -> None:
     stage = stage_with(net(subnet="10.1.0.0/29"))
     stage.create(on("back", replicas=4))
     stage.run()
-    held = set(addresses(stage))
+    allocated = set(addresses(stage))
     for task in stage.tasks():
         stage.remove_task(task.id)
     stage.settle()
-    # The tasks are stopping, and their successors wait.
-    assert set(addresses(stage)) == held
+    # The tasks are stopping, and their replacements are waiting.
+    assert set(addresses(stage)) == allocated
     new = [task for task in stage.tasks() if task.status.state is TaskState.NEW]
     assert {task.status.error.partition(":")[0] for task in new} == {
         "network back has no free address"
@@ -424,7 +423,7 @@ def test_a_task_keeps_its_addresses_until_it_has_ended() -> None:
     assert not any(task.status.error for task in stage.tasks() if task.is_wanted)
 
 
-def test_ended_tasks_in_the_history_hold_no_addresses() -> None:
+def test_terminal_tasks_hold_no_addresses() -> None:
     stage = stage_with(net(subnet=FIVE))
     stage.create(on("back", replicas=2))
     for _ in range(4):
@@ -436,7 +435,7 @@ def test_ended_tasks_in_the_history_hold_no_addresses() -> None:
     assert len(addresses(stage)) == 2
 
 
-def test_a_task_is_on_the_networks_of_its_own_revision() -> None:
+def test_task_is_attached_to_networks_of_its_revision() -> None:
     stage = stage_with(net("old"), net("new"))
     stage.create(on("old", replicas=2))
     stage.run()
@@ -444,20 +443,20 @@ def test_a_task_is_on_the_networks_of_its_own_revision() -> None:
     stage.settle()
     stage.work()
     stage.settle()
-    # One slot is updated at a time; the other one's task ends meanwhile.
+    # One slot is updated at a time. During the first, the other slot's task fails.
     [unchanged] = [t for t in stage.tasks() if t.is_wanted and t.revision == 1]
     stage.report(unchanged, TaskState.FAILED, "exit 1")
     stage.settle()
     names = {
         (task.revision, row_.name)
         for task in stage.tasks()
-        for at in task.attachments
-        if (row_ := stage.store.tables.get(Network, at.network_id)) is not None
+        for attachment in task.attachments
+        if (row_ := stage.store.tables.get(Network, attachment.network_id)) is not None
     }
     assert names <= {(1, "old"), (2, "new")}
 
 
-def test_a_new_leader_assigns_no_address_twice() -> None:
+def test_new_leader_does_not_allocate_address_twice() -> None:
     stage = stage_with(net())
     stage.create(on("back", replicas=3))
     stage.run()
@@ -469,7 +468,7 @@ def test_a_new_leader_assigns_no_address_twice() -> None:
     assert before < set(addresses(stage)) | {address for _, address, _ in vips(stage)}
 
 
-def test_a_removed_nodes_address_is_given_back() -> None:
+def test_removing_node_releases_its_address() -> None:
     stage = Stage()
     set_pools(stage, "192.168.7.0/28", prefix=29)
     for name in ("n1", "n2", "n3", "n4", "n5"):
@@ -479,17 +478,17 @@ def test_a_removed_nodes_address_is_given_back() -> None:
     stage.register("n6")
     stage.run()
     assert stage.node("n6").ingress_address == ""
-    gone = stage.node("n1").ingress_address
+    released = stage.node("n1").ingress_address
     stage.set_lost_nodes("n1")
     stage.remove_node("n1")
     stage.run()
-    assert stage.node("n6").ingress_address == gone
+    assert stage.node("n6").ingress_address == released
 
 
-# --------------------------------------------------------------------------------- removal
+# Removal
 
 
-def test_a_network_goes_when_its_last_task_has_ended() -> None:
+def test_network_can_be_removed_after_last_task_exits() -> None:
     stage = stage_with(net())
     stage.create(on("back", endpoint_mode=EndpointMode.DNSRR))
     stage.run()
@@ -507,7 +506,7 @@ def test_a_network_goes_when_its_last_task_has_ended() -> None:
     assert stage.network("back") is None
 
 
-def test_a_network_stays_while_a_task_of_a_silent_node_may_be_on_it() -> None:
+def test_network_removal_waits_for_tasks_on_down_node() -> None:
     stage = stage_with(net())
     stage.create(on("back", endpoint_mode=EndpointMode.DNSRR))
     stage.run()
@@ -527,7 +526,7 @@ def test_a_network_stays_while_a_task_of_a_silent_node_may_be_on_it() -> None:
     assert stage.network("back") is None
 
 
-def test_a_network_waits_for_services_that_are_being_removed() -> None:
+def test_network_removal_waits_for_service_removal() -> None:
     stage = stage_with(net())
     stage.create(on("back"))
     stage.run()
@@ -544,7 +543,7 @@ def test_a_network_waits_for_services_that_are_being_removed() -> None:
     stage.create_network(net())
 
 
-def test_a_rollback_that_lacks_its_network_is_refused() -> None:
+def test_rollback_is_rejected_if_network_is_missing() -> None:
     stage = stage_with(net())
     stage.create(on("back"))
     stage.run()
@@ -559,16 +558,16 @@ def test_a_rollback_that_lacks_its_network_is_refused() -> None:
     assert caught.value.details == {"field": "revision.task.networks[0].network"}
 
 
-def test_an_automatic_rollback_that_lacks_its_network_pauses_the_update() -> None:
+def test_automatic_rollback_pauses_if_network_is_missing() -> None:
     stage = stage_with(net())
     policy = UpdatePolicy(failure_action=FailureAction.ROLLBACK)
     stage.create(on("back", update=policy))
     stage.run()
     stage.update(spec(update=policy))
     stage.run()
-    # The API refuses this while the update is on trial.
-    going = replace(row(stage), is_removing=True)
-    stage.store.commit(lambda tx: tx.update(going))
+    # The API rejects this while the update is being monitored.
+    removing = replace(row(stage), is_removing=True)
+    stage.store.commit(lambda tx: tx.update(removing))
     stage.fail("web.1")
     stage.run()
     status = stage.service().update
@@ -577,17 +576,17 @@ def test_an_automatic_rollback_that_lacks_its_network_pauses_the_update() -> Non
     assert "because network 'back' is being removed" in status.message
 
 
-# ----------------------------------------------------------------------------------- effort
+# Performance
 
 
-def test_one_new_task_among_ten_thousand_takes_little_work() -> None:
+def test_allocating_one_task_among_ten_thousand_is_cheap() -> None:
     stage = stage_with(net("front", subnet="10.64.0.0/12"), net("back", subnet="10.96.0.0/12"))
     stage.create(on("front", "back", replicas=0))
     stage.run()
     service, networks = stage.service(), (row(stage, "front").id, row(stage, "back").id)
     for number in range(10_000):
         stage.store.tables.put(_running(service, number, networks))
-    # Other tests check the invariants, which would take longer than what is measured here.
+    # Skip the invariant checks, which other tests cover and which would dominate the run time.
     stage.store.on_commit = lambda changes: None
     LiveIndex.passes_per_check = None
     stage.restart("allocator")

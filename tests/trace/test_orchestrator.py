@@ -42,7 +42,7 @@ def test_a_service_is_created_scaled_up_and_scaled_down(stage: Stage) -> None:
         0.0 web.4a running
         """,
     )
-    # Replicas on the most crowded node are removed first, high numbers before low ones.
+    # Replicas on the most loaded node are removed first, highest slot first.
     stage.update(spec(replicas=1))
     stage.run()
     assert_events(
@@ -61,7 +61,7 @@ def test_a_service_is_created_scaled_up_and_scaled_down(stage: Stage) -> None:
     )
 
 
-def test_a_removed_service_is_stopped_and_then_forgotten(stage: Stage) -> None:
+def test_removed_service_is_stopped_then_deleted(stage: Stage) -> None:
     stage.create(spec(replicas=2))
     stage.run()
     stage.events()
@@ -111,7 +111,7 @@ def test_a_removed_service_does_not_wait_for_a_lost_node(stage: Stage) -> None:
     )
 
 
-def test_a_task_removed_by_hand_is_followed_by_another_once_it_has_stopped(stage: Stage) -> None:
+def test_manually_removed_task_is_replaced_after_it_stops(stage: Stage) -> None:
     stage.create(spec())
     stage.run()
     stage.fail("web.1")
@@ -119,7 +119,7 @@ def test_a_task_removed_by_hand_is_followed_by_another_once_it_has_stopped(stage
     stage.advance(5.0)
     stage.run()
     stage.events()
-    # The slot has an older failed task, which must not be mistaken for the newest.
+    # The slot has an older failed task, which must not be mistaken for the latest.
     stage.remove_task("web.1")
     stage.run()
     assert_events(
@@ -136,13 +136,13 @@ def test_a_task_removed_by_hand_is_followed_by_another_once_it_has_stopped(stage
     )
 
 
-def test_history_is_kept_up_to_its_limit(stage: Stage) -> None:
+def test_task_history_is_retained_up_to_limit(stage: Stage) -> None:
     stage.create(spec(restart=RestartPolicy(delay_ns=0)))
     for _ in range(8):
         stage.run()
         stage.fail("web.1")
         stage.run()
-        # Longer than the pauses after quick failures.
+        # Longer than the backoff after quick failures.
         stage.advance(60.0)
     stage.run()
     assert [task.status.state for task in stage.tasks()] == [TaskState.FAILED] * 5 + [

@@ -1,5 +1,8 @@
-"""Traces of exclusive services: a slot's next task starts only when the previous one has
-certainly ended, however long that takes."""
+"""Traces of exclusive services.
+
+A slot's next task starts only when the previous one is known to have stopped, however long that
+takes.
+"""
 
 from __future__ import annotations
 
@@ -22,13 +25,12 @@ __all__ = ["stage"]
 
 
 def once(**changes: Any) -> ServiceSpec:
-    """A service whose tasks stop 10 s after their node lost the leader, with a grace period of
-    10 s."""
+    """Return a spec whose tasks stop 10 s after losing the leader, with a 10 s grace period."""
     return spec(stop_after_disconnect_ns=10 * SECOND_NS, **changes)
 
 
 def silent_for(stage: Stage, node: str, seconds: float) -> None:
-    """A node has been silent for this long."""
+    """Mark the tasks that must have stopped after a node has been silent for this long."""
     stage.store.commit(lambda tx: mark_fenced_tasks(tx, NodeId(node), seconds, 100))
 
 
@@ -38,7 +40,7 @@ def begin(stage: Stage, of: ServiceSpec) -> None:
     stage.events()
 
 
-def test_a_lost_task_is_replaced_once_its_worker_must_have_stopped_it(stage: Stage) -> None:
+def test_lost_task_is_replaced_after_fencing(stage: Stage) -> None:
     begin(stage, once())
     stage.mark_down("n1")
     stage.run()
@@ -67,7 +69,7 @@ def test_a_lost_task_is_replaced_once_its_worker_must_have_stopped_it(stage: Sta
     )
 
 
-def test_a_lost_task_whose_node_returns_in_time_is_kept(stage: Stage) -> None:
+def test_lost_task_is_kept_if_node_returns_in_time(stage: Stage) -> None:
     begin(stage, once())
     stage.mark_down("n1")
     stage.run()
@@ -108,7 +110,7 @@ def test_scaling_down_and_up_waits_for_a_lost_task(stage: Stage) -> None:
     assert stage.events().endswith("running")
 
 
-def test_its_name_is_free_again_once_a_lost_task_has_ended(stage: Stage) -> None:
+def test_service_name_is_released_after_lost_task_is_fenced(stage: Stage) -> None:
     begin(stage, once())
     stage.mark_down("n1")
     stage.run()
@@ -121,7 +123,7 @@ def test_its_name_is_free_again_once_a_lost_task_has_ended(stage: Stage) -> None
     stage.create(once())
 
 
-def test_its_node_is_removed_once_a_lost_task_has_ended(stage: Stage) -> None:
+def test_node_can_be_removed_after_lost_task_is_fenced(stage: Stage) -> None:
     begin(stage, once())
     stage.mark_down("n1")
     stage.run()
@@ -131,7 +133,7 @@ def test_its_node_is_removed_once_a_lost_task_has_ended(stage: Stage) -> None:
     stage.remove_node("n1")
 
 
-def test_a_drained_node_stops_its_task_when_the_next_one_is_ready(stage: Stage) -> None:
+def test_drained_task_stops_when_replacement_is_ready(stage: Stage) -> None:
     begin(stage, once())
     stage.set_availability("n1", Availability.DRAIN)
     stage.run()
@@ -151,7 +153,7 @@ def test_a_drained_node_stops_its_task_when_the_next_one_is_ready(stage: Stage) 
 
 
 @pytest.mark.parametrize(("before", "after"), [(once, once), (once, spec), (spec, once)])
-def test_an_update_stops_first_whatever_its_order_says(
+def test_update_is_stop_first_regardless_of_order(
     stage: Stage, before: Callable[..., ServiceSpec], after: Callable[..., ServiceSpec]
 ) -> None:
     policy = UpdatePolicy(order=UpdateOrder.START_FIRST)
@@ -162,7 +164,7 @@ def test_an_update_stops_first_whatever_its_order_says(
     assert events.index("web.1a shutdown") < events.index("web.1b running")
 
 
-def test_a_task_goes_on_if_the_node_that_was_ready_to_take_it_is_lost(stage: Stage) -> None:
+def test_task_keeps_running_if_node_of_ready_replacement_is_lost(stage: Stage) -> None:
     begin(stage, once())
     stage.set_availability("n1", Availability.DRAIN)
     stage.settle()

@@ -12,7 +12,7 @@ from tests.trace.support.stage import Stage, spec
 __all__ = ["stage"]
 
 
-def test_tasks_of_a_lost_node_are_replaced_at_once_without_using_an_attempt(stage: Stage) -> None:
+def test_lost_tasks_are_replaced_immediately_without_using_attempt(stage: Stage) -> None:
     stage.create(spec(replicas=2, restart=RestartPolicy(max_attempts=1)))
     stage.run()
     stage.events()
@@ -40,7 +40,7 @@ def test_tasks_of_a_lost_node_are_replaced_at_once_without_using_an_attempt(stag
     )
 
 
-def test_a_drained_node_hands_its_task_over_once_another_is_healthy(stage: Stage) -> None:
+def test_drained_task_stops_after_replacement_is_healthy(stage: Stage) -> None:
     stage.create(spec(replicas=2))
     stage.run()
     stage.events()
@@ -83,7 +83,7 @@ def test_a_paused_node_keeps_its_tasks_and_gets_no_new_ones(stage: Stage) -> Non
     )
 
 
-def test_a_drained_node_is_emptied_no_faster_than_an_update_would(stage: Stage) -> None:
+def test_drain_respects_update_parallelism(stage: Stage) -> None:
     stage.set_availability("n2", Availability.PAUSE)
     stage.create(spec(replicas=3, update=UpdatePolicy(parallelism=2)))
     stage.run()
@@ -120,7 +120,7 @@ def test_a_drained_node_is_emptied_no_faster_than_an_update_would(stage: Stage) 
     )
 
 
-def test_a_task_without_another_node_finally_leaves_a_drained_one(stage: Stage) -> None:
+def test_drained_task_stops_after_deadline_if_no_node_is_available(stage: Stage) -> None:
     stage.set_availability("n2", Availability.PAUSE)
     stage.create(spec(update=UpdatePolicy(healthy_deadline_ns=60 * SECOND_NS)))
     stage.run()
@@ -148,7 +148,7 @@ def test_a_task_without_another_node_finally_leaves_a_drained_one(stage: Stage) 
     )
 
 
-def test_a_task_whose_successor_was_given_up_finally_leaves_a_drained_node(
+def test_drained_task_stops_after_deadline_if_replacement_exhausts_attempts(
     stage: Stage,
 ) -> None:
     stage.create(
@@ -189,14 +189,14 @@ def test_a_task_whose_successor_was_given_up_finally_leaves_a_drained_node(
     )
 
 
-def test_a_constraint_that_no_node_meets_stops_nothing(stage: Stage) -> None:
-    """Such as a misspelt one. The tasks run until another node suits them."""
+def test_unsatisfiable_constraint_stops_no_task(stage: Stage) -> None:
+    """With a misspelled constraint, for example, tasks keep running until a node matches."""
     policy = UpdatePolicy(healthy_deadline_ns=60 * SECOND_NS)
     stage.create(spec(replicas=2, update=policy))
     stage.run()
     stage.events()
-    misspelt = Placement(constraints=("node.labels.dsik == ssd",))
-    stage.update(spec(replicas=2, update=policy, placement=misspelt))
+    misspelled = Placement(constraints=("node.labels.dsik == ssd",))
+    stage.update(spec(replicas=2, update=policy, placement=misspelled))
     stage.run()
     stage.advance(24 * 3600.0)
     stage.run()
@@ -211,15 +211,15 @@ def test_a_constraint_that_no_node_meets_stops_nothing(stage: Stage) -> None:
     )
 
 
-def test_a_move_whose_successor_was_given_up_is_tried_again_later(stage: Stage) -> None:
-    """The new constraint leads to a node where the program doesn't start."""
+def test_failed_move_is_retried_later(stage: Stage) -> None:
+    """The new constraint selects a node on which the task fails to start."""
     policy = UpdatePolicy(healthy_deadline_ns=60 * SECOND_NS)
     restart = RestartPolicy(max_attempts=1, delay_ns=0)
     stage.create(spec(restart=restart, update=policy))
     stage.run()
     stage.events()
-    there = Placement(constraints=("node.hostname != n1",))
-    stage.update(spec(restart=restart, update=policy, placement=there))
+    elsewhere = Placement(constraints=("node.hostname != n1",))
+    stage.update(spec(restart=restart, update=policy, placement=elsewhere))
     for _ in range(2):
         stage.settle()
         stage.fail("web.1")
@@ -240,8 +240,8 @@ def test_a_move_whose_successor_was_given_up_is_tried_again_later(stage: Stage) 
     )
 
 
-def test_a_corrected_constraint_moves_a_task_at_once(stage: Stage) -> None:
-    """Although the service has just given up on moving it elsewhere."""
+def test_corrected_constraint_moves_task_immediately(stage: Stage) -> None:
+    """This holds even though a move to another node has just failed."""
     stage.register("n3")
     restart = RestartPolicy(max_attempts=1, delay_ns=0)
     stage.create(spec(restart=restart))
@@ -267,7 +267,7 @@ def test_a_corrected_constraint_moves_a_task_at_once(stage: Stage) -> None:
     )
 
 
-def test_more_replicas_than_a_node_may_have_move_start_first(stage: Stage) -> None:
+def test_replicas_above_per_node_limit_move_start_first(stage: Stage) -> None:
     stage.set_availability("n2", Availability.PAUSE)
     stage.create(spec(replicas=3))
     stage.run()
@@ -287,11 +287,11 @@ def test_more_replicas_than_a_node_may_have_move_start_first(stage: Stage) -> No
     )
 
 
-def test_a_task_that_does_not_stop_blocks_its_slot_only_for_a_while(stage: Stage) -> None:
+def test_task_that_does_not_stop_blocks_slot_until_timeout(stage: Stage) -> None:
     stage.create(spec(stop_grace_ns=2 * SECOND_NS))
     stage.run()
     stage.events()
-    # The newest spec determines how long the old task may take: 20 s to drain and 20 s to end.
+    # The latest spec determines how long the old task may take: 20 s to drain and 20 s to exit.
     stage.update(spec(image="v2", stop_grace_ns=20 * SECOND_NS))
     stage.settle()
     stage.report(stage.task("web.1"), TaskState.READY)
@@ -317,7 +317,7 @@ def test_a_task_that_does_not_stop_blocks_its_slot_only_for_a_while(stage: Stage
     )
 
 
-def test_a_node_that_loses_its_label_loses_the_task(stage: Stage) -> None:
+def test_task_moves_when_node_loses_label(stage: Stage) -> None:
     stage.label("n1", disk="ssd")
     stage.create(spec(placement=Placement(constraints=("node.labels.disk == ssd",))))
     stage.run()
@@ -346,7 +346,7 @@ def test_a_node_that_loses_its_label_loses_the_task(stage: Stage) -> None:
     )
 
 
-def test_a_constraint_that_is_added_moves_only_the_tasks_that_break_it(stage: Stage) -> None:
+def test_new_constraint_moves_only_violating_tasks(stage: Stage) -> None:
     stage.label("n1", disk="ssd")
     stage.create(spec(replicas=2))
     stage.run()
@@ -386,9 +386,8 @@ def test_tasks_of_a_removed_node_are_replaced(stage: Stage) -> None:
     )
 
 
-def test_a_new_task_waits_for_the_one_before_the_lost_one(stage: Stage) -> None:
-    """The node of its direct predecessor is lost, but the task before that is still stopping
-    elsewhere."""
+def test_new_task_waits_for_predecessor_of_lost_task(stage: Stage) -> None:
+    """Its direct predecessor is on a lost node, but the task before that is still stopping."""
     stage.create(spec())
     stage.run()
     stage.set_availability("n1", Availability.PAUSE)
@@ -420,10 +419,10 @@ def test_a_new_task_waits_for_the_one_before_the_lost_one(stage: Stage) -> None:
     )
 
 
-def test_a_successor_on_a_drained_node_is_replaced_only_after_the_oldest_task_has_stopped(
+def test_drained_replacement_is_replaced_only_after_oldest_task_stops(
     stage: Stage,
 ) -> None:
-    """# Otherwise, three tasks of one slot would run."""
+    """Otherwise, three tasks of the same slot would be running."""
     policy = UpdatePolicy(order=UpdateOrder.START_FIRST)
     stage.register("n3")
     stage.create(spec(image="v1", update=policy))
@@ -459,11 +458,12 @@ def test_a_successor_on_a_drained_node_is_replaced_only_after_the_oldest_task_ha
     )
 
 
-def test_a_task_given_up_with_its_failed_successor_stops_before_the_next_one_starts(
+def test_expired_task_with_failed_replacement_stops_before_next_starts(
     stage: Stage,
 ) -> None:
-    """The same pass finds that its time on the drained node is over and that its successor has
-    ended."""
+    """A single pass finds both that the drain deadline has passed and that the replacement
+    failed.
+    """
     stage.register("n3")
     policy = UpdatePolicy(healthy_deadline_ns=60 * SECOND_NS)
     stage.create(spec(restart=RestartPolicy(delay_ns=0), update=policy))

@@ -1,4 +1,4 @@
-"""Traces of tasks that fail, and are replaced or given up."""
+"""Traces of tasks that fail and are either replaced or abandoned."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def test_a_failed_task_is_replaced_after_its_delay(stage: Stage) -> None:
     )
 
 
-def test_a_delay_outlives_the_leader(stage: Stage) -> None:
+def test_restart_delay_survives_leader_change(stage: Stage) -> None:
     stage.create(spec())
     stage.run()
     stage.fail("web.1")
@@ -66,7 +66,7 @@ def test_a_delay_outlives_the_leader(stage: Stage) -> None:
     )
 
 
-def test_a_new_leader_whose_clock_is_behind_still_ends_the_delay_in_time(stage: Stage) -> None:
+def test_restart_delay_ends_on_time_if_new_leader_clock_is_behind(stage: Stage) -> None:
     stage.create(spec())
     stage.run()
     stage.fail("web.1")
@@ -85,7 +85,7 @@ def test_a_new_leader_whose_clock_is_behind_still_ends_the_delay_in_time(stage: 
     )
 
 
-def test_a_task_whose_attempts_are_exhausted_is_given_up_until_the_spec_changes(
+def test_exhausted_slot_is_not_restarted_until_spec_changes(
     stage: Stage,
 ) -> None:
     restart = RestartPolicy(max_attempts=1, delay_ns=0)
@@ -127,7 +127,7 @@ def test_a_task_whose_attempts_are_exhausted_is_given_up_until_the_spec_changes(
     )
 
 
-def test_raising_the_attempt_limit_restarts_a_given_up_task(stage: Stage) -> None:
+def test_raising_attempt_limit_restarts_exhausted_slot(stage: Stage) -> None:
     stage.create(spec(restart=RestartPolicy(condition=RestartCondition.NONE, delay_ns=0)))
     stage.run()
     stage.fail("web.1")
@@ -145,7 +145,7 @@ def test_raising_the_attempt_limit_restarts_a_given_up_task(stage: Stage) -> Non
     )
 
 
-def test_attempts_within_a_window_are_forgiven_after_it(stage: Stage) -> None:
+def test_attempts_outside_window_do_not_count(stage: Stage) -> None:
     restart = RestartPolicy(max_attempts=1, delay_ns=0, window_ns=10 * SECOND_NS)
     stage.create(spec(restart=restart))
     stage.run()
@@ -174,7 +174,7 @@ def test_attempts_within_a_window_are_forgiven_after_it(stage: Stage) -> None:
         11.0 web.1c to stop
         """,
     )
-    # The limit was exceeded then, and that decision stays.
+    # Once the limit is exceeded, the decision is permanent.
     stage.advance(600.0)
     stage.lead()
     stage.run()
@@ -183,10 +183,10 @@ def test_attempts_within_a_window_are_forgiven_after_it(stage: Stage) -> None:
 
 @pytest.mark.parametrize("delay_s", [0, 5])
 @pytest.mark.parametrize("has_new_leader", [False, True])
-def test_tasks_that_fail_quickly_are_given_up_despite_long_pauses(
+def test_quick_failures_exhaust_attempts_despite_long_backoff(
     stage: Stage, delay_s: int, *, has_new_leader: bool
 ) -> None:
-    """Eight attempts within 30 s, not counting the pauses between them."""
+    """The limit is eight attempts within 30 s, excluding the backoff between them."""
     restart = RestartPolicy(max_attempts=8, delay_ns=delay_s * SECOND_NS, window_ns=30 * SECOND_NS)
     stage.create(spec(restart=restart))
     for _ in range(600):
@@ -201,7 +201,7 @@ def test_tasks_that_fail_quickly_are_given_up_despite_long_pauses(
     assert not any(task.is_wanted for task in stage.tasks())
 
 
-def test_tasks_that_fail_rarely_are_not_given_up(stage: Stage) -> None:
+def test_rare_failures_do_not_exhaust_attempts(stage: Stage) -> None:
     restart = RestartPolicy(max_attempts=3, delay_ns=20 * SECOND_NS, window_ns=30 * SECOND_NS)
     stage.create(spec(restart=restart))
     for _ in range(10):
@@ -231,15 +231,15 @@ def test_a_completed_task_is_not_replaced(stage: Stage) -> None:
 
 
 @pytest.mark.parametrize(("delay_s", "attempts"), [(5, 6), (0, 6)])
-def test_rejected_tasks_are_retried_with_pauses(stage: Stage, delay_s: int, attempts: int) -> None:
+def test_rejected_tasks_are_retried_with_backoff(stage: Stage, delay_s: int, attempts: int) -> None:
     """A replacement is prepared during its delay, and may be rejected immediately."""
     stage.create(spec(replicas=1, restart=RestartPolicy(delay_ns=delay_s * SECOND_NS)))
     tried = set()
     for _ in range(250):
         stage.settle()
-        newest = max(stage.tasks(), key=lambda task: (task.created_at_ns, task.attempt))
-        tried.add(newest.id)
-        if not newest.is_terminal:
+        latest = max(stage.tasks(), key=lambda task: (task.created_at_ns, task.attempt))
+        tried.add(latest.id)
+        if not latest.is_terminal:
             stage.fail("web.1", TaskState.REJECTED, "no such program")
         stage.advance(0.1)
     assert len(tried) == attempts
@@ -250,7 +250,7 @@ def state(of: Stage) -> str:
 
 
 def live(of: Stage, seconds: float, end: TaskState = TaskState.FAILED) -> None:
-    """The task runs for so long, and ends; the next one starts after its delay."""
+    """Let the task run for `seconds` and exit, then wait for its replacement to start."""
     of.advance(seconds)
     of.fail("web.1", end)
     of.run()
@@ -259,10 +259,8 @@ def live(of: Stage, seconds: float, end: TaskState = TaskState.FAILED) -> None:
 
 
 @pytest.mark.parametrize("life_s", [0.5, 4.0, 60.0])
-def test_a_service_has_not_converged_while_its_tasks_end_again_and_again(
-    stage: Stage, life_s: float
-) -> None:
-    """Also if it runs for a minute each time, until its health check fails, say."""
+def test_service_in_crash_loop_is_not_converged(stage: Stage, life_s: float) -> None:
+    """This includes tasks that run for a minute each time, such as until a health check fails."""
     stage.create(spec())
     stage.run()
     for _ in range(2):
@@ -278,7 +276,7 @@ def test_a_service_has_not_converged_while_its_tasks_end_again_and_again(
     assert state(stage) == "Converged"
 
 
-def test_a_program_that_ends_without_an_error_is_restarted_as_often(stage: Stage) -> None:
+def test_repeated_clean_exits_count_as_crash_loop(stage: Stage) -> None:
     stage.create(spec())
     stage.run()
     for _ in range(3):
@@ -286,7 +284,7 @@ def test_a_program_that_ends_without_an_error_is_restarted_as_often(stage: Stage
     assert state(stage) == "Converging: web.1: exited unexpectedly (exit code 0), restarted 3 times"
 
 
-def test_a_restart_loop_is_one_without_its_history(stage: Stage) -> None:
+def test_crash_loop_is_detected_without_task_history(stage: Stage) -> None:
     stage.create(spec())
     stage.run()
     for _ in range(3):
@@ -300,7 +298,7 @@ def test_a_restart_loop_is_one_without_its_history(stage: Stage) -> None:
     assert state(stage) == "Converged"
 
 
-def test_failures_far_apart_are_no_loop(stage: Stage) -> None:
+def test_infrequent_failures_are_not_crash_loop(stage: Stage) -> None:
     stage.create(spec())
     stage.run()
     for _ in range(4):
@@ -308,7 +306,7 @@ def test_failures_far_apart_are_no_loop(stage: Stage) -> None:
         assert state(stage) == "Converged"
 
 
-def test_a_task_that_fails_again_and_again_is_not_steady_on_another_node(stage: Stage) -> None:
+def test_crash_loop_status_follows_task_to_another_node(stage: Stage) -> None:
     stage.create(spec())
     stage.run()
     for _ in range(3):
@@ -320,7 +318,7 @@ def test_a_task_that_fails_again_and_again_is_not_steady_on_another_node(stage: 
     assert state(stage) == "Converging: web.1: exit 1, restarted 3 times"
 
 
-def test_a_new_release_has_nothing_to_do_with_the_failures_of_the_last_one(stage: Stage) -> None:
+def test_update_resets_crash_loop_status(stage: Stage) -> None:
     stage.create(spec())
     stage.run()
     for _ in range(3):
@@ -331,7 +329,7 @@ def test_a_new_release_has_nothing_to_do_with_the_failures_of_the_last_one(stage
     assert state(stage) == "Converged"
 
 
-def test_a_service_on_every_node_has_not_converged_while_one_task_fails(stage: Stage) -> None:
+def test_global_service_is_not_converged_while_one_task_crash_loops(stage: Stage) -> None:
     stage.create(spec(mode=ServiceMode.GLOBAL))
     stage.run()
     for _ in range(3):

@@ -1,4 +1,4 @@
-"""Traces of nodes that return after a silence, perhaps with running tasks."""
+"""Traces of nodes that return after being down, possibly with their tasks still running."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ __all__ = ["stage"]
 
 
 def tied(**changes: Any) -> ServiceSpec:
-    """A service that may run only on n1."""
+    """Return a spec for a service that can only run on n1."""
     return spec(placement=Placement(constraints=("node.hostname == n1",)), **changes)
 
 
 def silent(stage: Stage, of: ServiceSpec) -> None:
-    """n1 runs the service, and then becomes silent."""
+    """Start the service on n1, then mark n1 as down."""
     stage.create(of)
     stage.run()
     stage.events()
@@ -28,7 +28,7 @@ def silent(stage: Stage, of: ServiceSpec) -> None:
     stage.run()
 
 
-def test_a_task_that_still_runs_when_its_node_returns_is_kept(stage: Stage) -> None:
+def test_running_task_is_kept_when_node_returns(stage: Stage) -> None:
     silent(stage, tied())
     stage.register("n1")
     stage.run()
@@ -48,7 +48,7 @@ def test_a_task_that_still_runs_when_its_node_returns_is_kept(stage: Stage) -> N
     )
 
 
-def test_a_task_is_kept_while_its_successor_elsewhere_is_not_healthy(stage: Stage) -> None:
+def test_task_is_kept_if_replacement_is_not_yet_healthy(stage: Stage) -> None:
     stage.create(spec())
     stage.run()
     stage.events()
@@ -72,7 +72,7 @@ def test_a_task_is_kept_while_its_successor_elsewhere_is_not_healthy(stage: Stag
     )
 
 
-def test_a_task_that_was_replaced_stops_when_its_node_returns(stage: Stage) -> None:
+def test_replaced_task_stops_when_node_returns(stage: Stage) -> None:
     silent(stage, spec())
     stage.register("n1")
     stage.run()
@@ -89,7 +89,7 @@ def test_a_task_that_was_replaced_stops_when_its_node_returns(stage: Stage) -> N
     )
 
 
-def test_a_successor_is_given_up_only_once_the_worker_has_reported(stage: Stage) -> None:
+def test_replacement_is_kept_until_returning_worker_reports(stage: Stage) -> None:
     """A rebooted machine also returns, but without its tasks."""
     stage.create(tied(restart=RestartPolicy(max_attempts=1)))
     stage.run()
@@ -122,7 +122,7 @@ def test_a_new_leader_keeps_tasks_that_were_marked_as_lost(stage: Stage) -> None
     assert [task.id for task in stage.tasks()] == [first.id]
 
 
-def test_a_task_outlives_several_losses_of_its_node_and_of_its_successors(stage: Stage) -> None:
+def test_task_survives_repeated_loss_of_its_node_and_its_replacements(stage: Stage) -> None:
     stage.create(spec())
     stage.run()
     first = stage.task("web.1")
@@ -140,7 +140,7 @@ def test_a_task_outlives_several_losses_of_its_node_and_of_its_successors(stage:
     assert [(task.id, task.is_wanted) for task in alive] == [(first.id, True)]
 
 
-def test_a_task_whose_successors_were_given_up_is_kept_when_its_node_returns(stage: Stage) -> None:
+def test_task_is_kept_when_node_returns_after_replacements_exhaust_attempts(stage: Stage) -> None:
     stage.create(spec(restart=RestartPolicy(max_attempts=1, delay_ns=0)))
     stage.run()
     first = stage.task("web.1")
@@ -150,7 +150,7 @@ def test_a_task_whose_successors_were_given_up_is_kept_when_its_node_returns(sta
         stage.fail("web.1")
     stage.run()
     stage.advance(60.0)
-    assert len(stage.tasks()) == 3, "the restart policy allows no more"
+    assert len(stage.tasks()) == 3, "the restart policy allows no more attempts"
     stage.register("n1")
     stage.run()
     assert [task.id for task in stage.tasks() if task.is_wanted] == [first.id]
@@ -159,7 +159,7 @@ def test_a_task_whose_successors_were_given_up_is_kept_when_its_node_returns(sta
     assert not view.problems
 
 
-def test_an_update_during_the_loss_of_a_node_replaces_its_tasks(stage: Stage) -> None:
+def test_update_while_node_is_down_replaces_its_tasks(stage: Stage) -> None:
     silent(stage, tied(image="v1"))
     stage.update(tied(image="v2"))
     stage.run()
@@ -169,7 +169,7 @@ def test_an_update_during_the_loss_of_a_node_replaces_its_tasks(stage: Stage) ->
     assert [(task.revision, task.status.state) for task in alive] == [(2, TaskState.RUNNING)]
 
 
-def test_a_node_drained_while_it_is_away_hands_its_task_over_once_it_is_back(stage: Stage) -> None:
+def test_node_drained_while_down_gives_up_its_task(stage: Stage) -> None:
     stage.register("n3")
     stage.create(spec())
     stage.run()

@@ -49,7 +49,7 @@ def test_a_changed_spec_is_rolled_out_one_at_a_time_stop_first(stage: Stage) -> 
     )
 
 
-def test_a_newer_spec_takes_over_one_that_is_stuck(stage: Stage) -> None:
+def test_newer_spec_supersedes_stuck_update(stage: Stage) -> None:
     stage.create(spec(replicas=2, image="v1"))
     stage.run()
     stage.events()
@@ -88,7 +88,7 @@ def test_a_newer_spec_takes_over_one_that_is_stuck(stage: Stage) -> None:
     )
 
 
-def test_a_spec_that_fails_for_good_stops_the_rollout(stage: Stage) -> None:
+def test_permanently_failing_spec_pauses_rollout(stage: Stage) -> None:
     restart = RestartPolicy(max_attempts=1, delay_ns=0)
     stage.create(spec(replicas=2, image="v1", restart=restart))
     stage.run()
@@ -124,15 +124,17 @@ def test_a_spec_that_fails_for_good_stops_the_rollout(stage: Stage) -> None:
     )
 
 
-def test_an_update_that_needs_less_makes_room_for_a_waiting_slot(stage: Stage) -> None:
-    """Two large tasks fill both nodes, and the third slot was never placed. Only the update
-    itself can make room for it, so the update must not wait for that slot."""
+def test_update_with_smaller_reservation_frees_capacity_for_pending_slot(stage: Stage) -> None:
+    """The update must not wait for the pending slot, because only the update can free capacity.
+
+    Two large tasks fill both nodes, so the third slot was never scheduled.
+    """
     stage.create(spec(replicas=3, image="v1", reservations=Resources(memory_bytes=5 * GIB)))
     stage.run()
     stage.events()
     smaller = Resources(memory_bytes=4 * GIB)
     stage.update(spec(replicas=3, image="v2", reservations=smaller, update=UNWATCHED))
     stage.run()
-    wanted = [task for task in stage.tasks() if task.is_wanted]
-    assert {(task.revision, task.status.state) for task in wanted} == {(2, TaskState.RUNNING)}
-    assert len(wanted) == 3
+    desired = [task for task in stage.tasks() if task.is_wanted]
+    assert {(task.revision, task.status.state) for task in desired} == {(2, TaskState.RUNNING)}
+    assert len(desired) == 3

@@ -1,4 +1,4 @@
-"""Small stacks whose services wait for each other, in virtual time."""
+"""Small stacks with dependencies between their services, in virtual time."""
 
 from __future__ import annotations
 
@@ -11,5 +11,5 @@ pytestmark = pytest.mark.skipif(not CASES, reason=f"{PATH} is missing")
 
 
 @pytest.mark.parametrize("name", CASES or [""])
-def test_a_case(name: str) -> None:
+def test_case(name: str) -> None:
     PLAYS[name](Operator(CASES[name]["files"]))

@@ -1,4 +1,4 @@
-"""An automatic rollback never starts an earlier version on data that a later one has touched."""
+"""An automatic rollback never starts an older version on data that a newer one may have written."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ __all__ = ["stage"]
 DATA = Mount(kind=MountKind.VOLUME, source="data", target="/data")
 OPT_IN = UpdatePolicy(failure_action=FailureAction.ROLLBACK)
 START_FIRST = UpdatePolicy(order=UpdateOrder.START_FIRST)
-# The workers in these tests treat tasks by the version in their command.
+# In these tests, the version in a task's command determines how its worker behaves.
 CRASHING, UNPULLABLE = 66, 77
 
 
@@ -65,7 +65,7 @@ def version_of(stage: Stage, task: Task) -> int:
 
 
 def workers(stage: Stage, stalled: Collection[str] = ()) -> Behaviour:
-    """Workers that crash or reject bad versions, and report nothing for `stalled` services."""
+    """Return a behavior that crashes or rejects bad versions and ignores `stalled` services."""
 
     def behave(task: Task, state: TaskState | None) -> TaskState | None:
         if task.service_name in stalled:
@@ -95,14 +95,16 @@ def deploy(stage: Stage, *services: ServiceSpec, prune: bool = False, **changes:
 
 
 def fail_web(stage: Stage) -> None:
-    """Fail the update of web, and run nothing but the managers until the rollback has started."""
+    """Fail the update of web, and run only the managers until the rollback has started."""
     stage.fail("web.1")
     stage.settle()
     assert update(stage).failed == "web"
 
 
 def specified(stage: Stage) -> dict[str, int]:
-    """The versions in the stack's spec, which must be valid and match the services."""
+    """Return the versions in the stack's spec, asserting that it is valid and matches the
+    services.
+    """
     spec = stage.stack().spec
     check_stack(spec)
     for expected in spec.services:
@@ -124,12 +126,12 @@ def current_revision(stage: Stage) -> StackRevision:
 
 @pytest.fixture
 def running(stage: Stage) -> Stage:
-    """A stack with version 1 of db and web."""
+    """Return a stage with a stack that runs version 1 of db and web."""
     deploy(stage, db(1), service("web"))
     return stage
 
 
-# ------------------------------------------------------------------------ which services stay
+# Which services keep the new version
 
 
 @pytest.mark.parametrize(
@@ -203,7 +205,7 @@ def test_a_restart_with_a_dependency_is_not_a_new_version(running: Stage) -> Non
     assert update(running).partial is None
 
 
-def test_a_new_service_with_storage_stays(stage: Stage) -> None:
+def test_new_service_with_storage_is_retained(stage: Stage) -> None:
     deploy(stage, service("web"))
     deploy(stage, service("web", CRASHING), db(2), service("cache"))
     assert specified(stage) == {"web": 1, "db": 2}
@@ -211,7 +213,7 @@ def test_a_new_service_with_storage_stays(stage: Stage) -> None:
     assert not exists(stage, "cache")
 
 
-def test_a_job_that_has_written_stays_and_does_not_run_again(stage: Stage) -> None:
+def test_job_with_storage_is_retained_and_not_rerun(stage: Stage) -> None:
     needs = (after("web", "migrate", Condition.COMPLETED),)
     deploy(stage, job(1, mounts=(DATA,)), service("web"), dependencies=needs)
     deploy(stage, job(2, mounts=(DATA,)), service("web", CRASHING), dependencies=needs)
@@ -224,7 +226,7 @@ def test_a_job_that_has_written_stays_and_does_not_run_again(stage: Stage) -> No
 
 
 @pytest.mark.parametrize(("step", "expected"), [(2, 2), (CRASHING, 1)])
-def test_pre_start_jobs_share_the_fate_of_their_service(
+def test_pre_start_jobs_are_retained_or_rolled_back_with_their_service(
     stage: Stage, step: int, expected: int
 ) -> None:
     def release(version: int, web: int) -> StackSpec:
@@ -243,7 +245,7 @@ def test_pre_start_jobs_share_the_fate_of_their_service(
     assert "pre-start" not in (update(stage).partial or PartialRollback()).message
 
 
-# ----------------------------------------------------------------- what counts as having started
+# What counts as having started
 
 
 def test_a_task_that_is_only_prepared_is_canceled(running: Stage) -> None:
@@ -261,7 +263,7 @@ def test_a_task_that_is_only_prepared_is_canceled(running: Stage) -> None:
 
 
 @pytest.mark.parametrize("is_lost", [False, True])
-def test_a_task_that_may_start_counts_before_it_is_reported(running: Stage, is_lost: bool) -> None:
+def test_task_allowed_to_start_counts_before_it_is_reported(running: Stage, is_lost: bool) -> None:
     running.deploy(shop(db(2), service("web", 2)))
     while running.task("db.1").revision == 1 or running.task("db.1").desired_state is not (
         DesiredState.RUNNING
@@ -316,9 +318,7 @@ def test_a_start_from_before_a_manual_rollback_does_not_count(running: Stage) ->
 
 
 @pytest.mark.parametrize("third", [2, UNPULLABLE])
-def test_a_version_that_an_unfinished_deploy_started_is_the_limit(
-    running: Stage, third: int
-) -> None:
+def test_rollback_stops_at_version_started_by_unfinished_deploy(running: Stage, third: int) -> None:
     running.deploy(shop(db(2), service("web", CRASHING)), keep_on_failure=True)
     run(running)
     assert update(running).state is UpdateState.PAUSED
@@ -343,7 +343,7 @@ def test_a_single_service_does_not_roll_back_past_a_version_that_wrote(stage: St
     stage.update(db(2))
     run(stage, 2)
     assert commands(stage, "db") == {"2"}
-    # Without storage its default failure action is rollback, and version 2 is still on trial.
+    # Without storage, the default failure action is rollback. Version 2 is still being monitored.
     stage.update(db(CRASHING, mounts=()))
     run(stage)
     assert commands(stage, "db") == {"2"}
@@ -384,7 +384,7 @@ def test_a_service_of_a_docker_stack_rolls_back_only_on_request(
     assert status.state is state
 
 
-# ----------------------------------------------------------------- the retained service fails
+# The retained service fails
 
 
 def test_a_failed_database_is_reported_down_and_the_rest_rolls_back(running: Stage) -> None:
@@ -394,9 +394,9 @@ def test_a_failed_database_is_reported_down_and_the_rest_rolls_back(running: Sta
     assert update(running).message.endswith("; db is down")
     assert (partial(running).failed, partial(running).rollback_to) == (("db",), 1)
     tables = running.store.tables
-    whole = evaluate(running.stack(), [service_view(tables, row) for row in tables.all(Service)])
-    assert status_line(whole)[0] == "bad"
-    finding = explain(whole, ()).findings[1]
+    view = evaluate(running.stack(), [service_view(tables, row) for row in tables.all(Service)])
+    assert status_line(view)[0] == "bad"
+    finding = explain(view, ()).findings[1]
     assert finding.what.endswith("db is down")
     assert finding.advice.endswith("skep stack rollback shop --to 1")
     # A retry fails the same way, and still points to the revision that worked.
@@ -433,10 +433,10 @@ def test_the_rollback_waits_for_a_retained_service_and_reports_its_failure(runni
     assert "; db is down: " in update(running).message
 
 
-# ---------------------------------------------------------------- what the retained version needs
+# Resources that the retained version needs
 
 
-def test_configs_secrets_and_networks_of_the_new_version_stay(running: Stage) -> None:
+def test_configs_secrets_and_networks_of_retained_version_are_kept(running: Stage) -> None:
     config = CreateConfigRequest(
         request_id="r", spec=ConfigSpec(name="conf", data=b"2"), stack="shop", is_versioned=True
     )
@@ -475,7 +475,7 @@ def test_reversed_dependencies_do_not_form_a_cycle(stage: Stage) -> None:
     assert specified(stage) == {"db": 2, "api": 1, "web": 1}
 
 
-def test_a_service_whose_port_was_taken_over_stays_too(stage: Stage) -> None:
+def test_service_whose_port_was_taken_over_is_also_retained(stage: Stage) -> None:
     port = (Port(target=5432, published=5432),)
     needs = (after("web", "db", Condition.HEALTHY),)
     deploy(stage, db(1), service("proxy", ports=port), service("web"))
@@ -487,7 +487,9 @@ def test_a_service_whose_port_was_taken_over_stays_too(stage: Stage) -> None:
 
 
 @pytest.mark.parametrize("ports", [(), (Port(target=5432, published=5432),)])
-def test_a_renamed_database_does_not_come_back(stage: Stage, ports: tuple[Port, ...]) -> None:
+def test_renamed_database_is_not_restored_under_old_name(
+    stage: Stage, ports: tuple[Port, ...]
+) -> None:
     deploy(stage, db(1, ports=ports), service("web"))
     needs = (after("web", "postgres", Condition.HEALTHY),)
     new = (db(2, "postgres", ports=ports), service("web", CRASHING))
@@ -526,7 +528,7 @@ def test_a_failed_rename_restores_the_version_that_last_wrote(stage: Stage) -> N
     assert commands(stage, "db") == {"2"}
 
 
-# --------------------------------------------------------------------------------- afterwards
+# After a partial rollback
 
 
 def roll_back(stage: Stage, number: int, *, force: bool = False) -> None:
@@ -540,7 +542,7 @@ def roll_back(stage: Stage, number: int, *, force: bool = False) -> None:
 
 @pytest.fixture
 def mixed(running: Stage) -> Stage:
-    """A stack after a partial rollback, with version 2 of db and version 1 of web."""
+    """Return a stage after a partial rollback, with version 2 of db and version 1 of web."""
     needs = (after("web", "db", Condition.HEALTHY),)
     deploy(running, db(2), service("web", CRASHING), dependencies=needs)
     return running
@@ -576,7 +578,7 @@ def test_a_manual_rollback_that_downgrades_nothing_needs_no_confirmation(running
     assert specified(running) == {"db": 1, "web": 1}
 
 
-def test_a_plan_says_how_rollbacks_treat_each_service(mixed: Stage) -> None:
+def test_plan_reports_rollback_behavior_of_each_service(mixed: Stage) -> None:
     def flagged(spec: StackSpec, flag: str) -> list[str]:
         return [row.name for row in mixed.plan(spec).services if getattr(row, flag)]
 

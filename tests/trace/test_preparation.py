@@ -1,4 +1,4 @@
-"""Traces of updates whose new tasks get ready before the old ones stop."""
+"""Traces of updates whose new tasks are prepared before the old ones stop."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from tests.trace.support.stage import Behaviour, Stage, spec
 
 __all__ = ["stage"]
 
-# In the first two cases a node has no room for the old task beside the new one.
+# In the first two cases, the old and the new task do not fit on the same node.
 KINDS: dict[str, dict[str, Any]] = {
     "memory": {"reservations": Resources(memory_bytes=5 << 30)},
     "host port": {"ports": (Port(target=80, published=8080, mode=PortMode.HOST),)},
@@ -41,26 +41,26 @@ ENDS = {
 
 
 def without_image(task: Task, state: TaskState | None) -> TaskState | None:
-    """The workers can't prepare the second release."""
+    """Simulate workers that cannot prepare revision 2."""
     is_next = state in (TaskState.READY, TaskState.RUNNING) and task.healthy_at_ns is None
     return TaskState.REJECTED if task.revision == 2 and is_next else state
 
 
 def slow(task: Task, state: TaskState | None) -> TaskState | None:
-    """The workers still pull the second release's image."""
+    """Simulate workers that are still pulling the image of revision 2."""
     return None if task.revision == 2 and state is TaskState.READY else state
 
 
 def go(stage: Stage, seconds: int, behave: Behaviour | None = None) -> int:
-    """Let time pass. Returns the fewest tasks that were running meanwhile."""
-    least = len(running(stage))
+    """Run the cluster for `seconds`, and return the minimum number of running tasks."""
+    minimum = len(running(stage))
     for _ in range(seconds):
         stage.settle()
         while stage.work(behave):
             stage.settle()
-            least = min(least, len(running(stage)))
+            minimum = min(minimum, len(running(stage)))
         stage.advance(1.0)
-    return least
+    return minimum
 
 
 @pytest.mark.parametrize("action", FailureAction)
@@ -103,7 +103,7 @@ def test_the_old_task_serves_while_the_image_is_pulled(stage: Stage) -> None:
     )
 
 
-def test_an_image_that_is_never_there_fails_at_the_deadline(stage: Stage) -> None:
+def test_image_pull_that_never_finishes_fails_at_deadline(stage: Stage) -> None:
     stage.create(spec(image="v1"))
     stage.run()
     stage.update(spec(image="v2", update=UpdatePolicy(healthy_deadline_ns=20 * SECOND_NS)))
@@ -113,8 +113,8 @@ def test_an_image_that_is_never_there_fails_at_the_deadline(stage: Stage) -> Non
     assert [task.revision for task in stage.tasks() if task.is_wanted] == [1]
 
 
-def test_a_registry_that_comes_back_ends_the_failure(stage: Stage) -> None:
-    """The policy says to continue, so that each slot is tried again."""
+def test_update_recovers_when_registry_returns(stage: Stage) -> None:
+    """The failure action is `continue`, so every slot is retried."""
     policy = UpdatePolicy(failure_action=FailureAction.CONTINUE)
     stage.create(spec(replicas=2, image="v1", update=policy))
     stage.run()
@@ -124,7 +124,7 @@ def test_a_registry_that_comes_back_ends_the_failure(stage: Stage) -> None:
     assert running(stage) == [2, 2]
 
 
-def test_a_lost_node_takes_only_the_prepared_task_with_it(stage: Stage) -> None:
+def test_losing_node_of_prepared_task_does_not_affect_old_task(stage: Stage) -> None:
     stage.set_availability("n2", Availability.PAUSE)
     stage.create(spec(image="v1"))
     stage.run()
@@ -152,7 +152,7 @@ def test_a_lost_node_takes_only_the_prepared_task_with_it(stage: Stage) -> None:
     )
 
 
-def test_the_next_slot_gets_ready_ahead_and_keeps_its_release_if_its_task_ends(
+def test_slot_prepared_ahead_restarts_on_old_revision_if_its_task_fails(
     stage: Stage,
 ) -> None:
     policy = UpdatePolicy(delay_ns=60 * SECOND_NS)
@@ -188,7 +188,7 @@ def test_the_next_slot_gets_ready_ahead_and_keeps_its_release_if_its_task_ends(
     assert running(stage) == [2, 2, 2]
 
 
-def test_a_newer_release_replaces_one_that_still_gets_ready(stage: Stage) -> None:
+def test_newer_update_replaces_task_that_is_still_preparing(stage: Stage) -> None:
     stage.create(spec(image="v1"))
     stage.run()
     stage.update(spec(image="v2"))
@@ -212,7 +212,7 @@ def test_a_newer_release_replaces_one_that_still_gets_ready(stage: Stage) -> Non
     )
 
 
-def test_a_paused_update_removes_what_it_has_prepared(stage: Stage) -> None:
+def test_paused_update_removes_prepared_tasks(stage: Stage) -> None:
     stage.create(spec(replicas=3, image="v1"))
     stage.run()
     stage.update(spec(replicas=3, image="v2"))
@@ -220,12 +220,12 @@ def test_a_paused_update_removes_what_it_has_prepared(stage: Stage) -> None:
     stage.fail("web.1")
     stage.run()
     assert status_of(stage).state is UpdateState.PAUSED
-    wanted = [(task.slot, task.revision) for task in stage.tasks() if task.is_wanted]
-    assert wanted == [(1, 2), (2, 1), (3, 1)]
+    desired = [(task.slot, task.revision) for task in stage.tasks() if task.is_wanted]
+    assert desired == [(1, 2), (2, 1), (3, 1)]
 
 
-def test_a_slot_has_its_full_time_when_a_resumed_update_reaches_it(stage: Stage) -> None:
-    """It failed before, and others are updated first, for longer than the healthy deadline."""
+def test_resumed_update_gives_each_slot_its_full_deadline(stage: Stage) -> None:
+    """The slot failed earlier, and updating the other slots takes longer than its deadline."""
     policy = UpdatePolicy(
         order=UpdateOrder.START_FIRST,
         delay_ns=60 * SECOND_NS,

@@ -1,4 +1,4 @@
-"""Traces of previews, which end by themselves."""
+"""Traces of previews, which expire automatically."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ LIFETIME_NS = 3 * DAY_S * SECOND_NS
 
 @pytest.fixture
 def stage() -> Stage:
-    """A cluster with two empty nodes that can use shared volumes."""
+    """Return a cluster with two empty nodes that support shared volumes."""
     stage = Stage()
     for name in ("n1", "n2"):
         stage.register(
@@ -37,7 +37,9 @@ def mount(source: str, **more: Any) -> Mount:
 
 
 def shop(name: str = "shop-pr1", **more: Any) -> StackSpec:
-    """A database with a volume of its own and one of others, and a site that needs it."""
+    """Return a stack with a site and a database, which mounts a stack volume and an external
+    one.
+    """
     mounts = (mount(f"{name}_data"), mount("media"))
     db = spec(f"{name}_db", mounts=mounts)
     web = spec(f"{name}_web", mounts=(mount(f"{name}_shared", driver=SHARED),))
@@ -53,21 +55,21 @@ def left(of: Stage) -> list[str]:
     return [row.name for kind in (Stack, Service, Task) for row in tables.all(kind)]
 
 
-def test_a_preview_ends_with_its_volumes_unless_it_is_deployed_again(stage: Stage) -> None:
+def test_preview_expires_with_its_volumes_unless_redeployed(stage: Stage) -> None:
     SHARED_DELETED.clear()
     stage.deploy(shop(), lifetime_ns=LIFETIME_NS)
     stage.run()
     assert volumes(stage) == {"shop-pr1_data", "media", "shop-pr1_shared"}
     stage.advance(2 * DAY_S)
     stage.deploy(shop(), lifetime_ns=LIFETIME_NS)
-    # What isn't a preview's deploy changes nothing about its end.
+    # A deploy without a lifetime does not change the expiration time.
     stage.deploy(shop())
     stage.advance(2 * DAY_S)
     stage.run()
     assert stage.stack("shop-pr1").revision == 1
     assert len(stage.tasks("shop-pr1_db")) == 1
     stage.advance(DAY_S)
-    # Its tasks are still there.
+    # The preview's tasks have not stopped yet.
     assert "shop-pr1_data" in volumes(stage)
     assert SHARED_DELETED == []
     stage.run()
@@ -76,10 +78,10 @@ def test_a_preview_ends_with_its_volumes_unless_it_is_deployed_again(stage: Stag
     assert volumes(stage) == {"media"}
     assert SHARED_DELETED == ["shop-pr1_shared"]
     nodes = stage.store.tables.all(Node)
-    assert {each.name for node in nodes for each in node.removed_volumes} == {"shop-pr1_data"}
+    assert {volume.name for node in nodes for volume in node.removed_volumes} == {"shop-pr1_data"}
 
 
-def test_a_new_leader_goes_on_where_the_last_one_was(stage: Stage) -> None:
+def test_new_leader_continues_expiration(stage: Stage) -> None:
     stage.deploy(shop(), lifetime_ns=LIFETIME_NS)
     stage.run()
     stage.lead()
@@ -92,7 +94,7 @@ def test_a_new_leader_goes_on_where_the_last_one_was(stage: Stage) -> None:
     assert volumes(stage) == {"media"}
 
 
-def test_services_end_in_their_order(stage: Stage) -> None:
+def test_services_stop_in_reverse_dependency_order(stage: Stage) -> None:
     needs = Dependency(service="shop-pr1_web", on="shop-pr1_db", condition=Condition.STARTED)
     stage.deploy(shop(dependencies=(needs,)), lifetime_ns=LIFETIME_NS)
     stage.run()
@@ -106,13 +108,13 @@ def test_services_end_in_their_order(stage: Stage) -> None:
     assert volumes(stage) == {"media"}
 
 
-def test_a_volume_that_is_used_again_stays(stage: Stage) -> None:
+def test_reused_volume_is_kept(stage: Stage) -> None:
     stage.deploy(shop(), lifetime_ns=LIFETIME_NS)
     stage.run()
     stage.advance(3 * DAY_S)
     for name in ("shop-pr1_db", "shop-pr1_web"):
         assert [task.is_wanted for task in stage.tasks(name)] == [False]
-    # Its services have yet to stop; the volume belongs to the new stack from now on.
+    # The preview's services have not stopped yet. From now on, the new stack owns the volume.
     stage.work()
     stage.settle()
     stage.deploy(shop())
@@ -137,7 +139,7 @@ def test_expiry_waits_while_another_stack_uses_the_previews_network(stage: Stage
     assert left(stage) == []
 
 
-def test_a_stack_that_is_to_stay_never_becomes_a_preview(stage: Stage) -> None:
+def test_regular_stack_cannot_become_preview(stage: Stage) -> None:
     stage.deploy(shop())
     with pytest.raises(CallError, match="'shop-pr1' already exists and is not a preview"):
         stage.deploy(shop(), lifetime_ns=LIFETIME_NS)

@@ -1,4 +1,4 @@
-"""Releases of whole stacks, from their files, in virtual time."""
+"""Stack deployments from Compose files, in virtual time."""
 
 from __future__ import annotations
 
@@ -21,17 +21,17 @@ def cluster(text: str) -> Operator:
     return Operator({"compose.yaml": textwrap.dedent(text)})
 
 
-def edit(on: Operator, old: str, new: str) -> None:
-    assert old in on.files["compose.yaml"]
-    on.files["compose.yaml"] = on.files["compose.yaml"].replace(old, new)
+def edit(operator: Operator, old: str, new: str) -> None:
+    assert old in operator.files["compose.yaml"]
+    operator.files["compose.yaml"] = operator.files["compose.yaml"].replace(old, new)
 
 
 def deployed(text: str) -> Operator:
-    """A cluster on which this has been deployed."""
-    on = cluster(text)
-    assert on.deploy() == Exit.OK
-    on.events()
-    return on
+    """Return a cluster on which this file has been deployed."""
+    operator = cluster(text)
+    assert operator.deploy() == Exit.OK
+    operator.events()
+    return operator
 
 
 RENAMED = """
@@ -45,69 +45,69 @@ RENAMED = """
 AFTER_JOB = "front: {depends_on: {job: {condition: service_completed_successfully}}, "
 
 
-def test_a_renamed_service_serves_until_the_new_one_may_begin() -> None:
-    on = deployed(RENAMED)
-    edit(on, "web: {", AFTER_JOB)
-    assert on.deploy(V="2", is_pruning=True) == Exit.OK
-    assert on.events()[:3] == ["job.0 starts", "job.0 ends 0", "front.1 starts"]
-    assert on.running() == {"front": 1}
+def test_renamed_service_serves_until_new_one_can_start() -> None:
+    operator = deployed(RENAMED)
+    edit(operator, "web: {", AFTER_JOB)
+    assert operator.deploy(V="2", is_pruning=True) == Exit.OK
+    assert operator.events()[:3] == ["job.0 starts", "job.0 ends 0", "front.1 starts"]
+    assert operator.running() == {"front": 1}
 
 
-def test_a_failed_migration_leaves_a_renamed_service_alone() -> None:
-    on = deployed(RENAMED)
-    edit(on, "web: {", AFTER_JOB)
-    assert on.deploy(V="2", E="1", is_pruning=True) == Exit.ERROR
-    assert on.events() == ["job.0 starts", "job.0 ends 1"]
-    assert on.running() == {"web": 1}
+def test_failed_migration_leaves_renamed_service_unchanged() -> None:
+    operator = deployed(RENAMED)
+    edit(operator, "web: {", AFTER_JOB)
+    assert operator.deploy(V="2", E="1", is_pruning=True) == Exit.ERROR
+    assert operator.events() == ["job.0 starts", "job.0 ends 1"]
+    assert operator.running() == {"web": 1}
 
 
-def test_a_new_service_that_crashes_takes_the_deploy_back() -> None:
-    on = deployed("services: {web: {image: box}}")
-    edit(on, "web: {", "new: {image: box, command: sh -c 'exit 3'}, web: {scale: 2, ")
-    assert on.deploy() == Exit.ROLLED_BACK
-    assert "s_new failed: s_new.1: task: non-zero exit (3)" in on.said
-    assert on.running() == {"web": 1}
+def test_crashing_new_service_rolls_back_deploy() -> None:
+    operator = deployed("services: {web: {image: box}}")
+    edit(operator, "web: {", "new: {image: box, command: sh -c 'exit 3'}, web: {scale: 2, ")
+    assert operator.deploy() == Exit.ROLLED_BACK
+    assert "s_new failed: s_new.1: task: non-zero exit (3)" in operator.said
+    assert operator.running() == {"web": 1}
 
 
-def test_a_new_service_that_ends_at_once_completes_no_release() -> None:
-    on = cluster("services: {web: {image: box, command: sh -c 'sleep 0.5; exit 3'}}")
-    assert on.deploy() == Exit.ERROR
-    assert "s_web failed" in on.said
-    assert on.stack.complete_revision == 0
+def test_new_service_that_exits_immediately_fails_deploy() -> None:
+    operator = cluster("services: {web: {image: box, command: sh -c 'sleep 0.5; exit 3'}}")
+    assert operator.deploy() == Exit.ERROR
+    assert "s_web failed" in operator.said
+    assert operator.stack.complete_revision == 0
 
 
 @pytest.mark.parametrize("condition", ["service_started", "service_healthy"])
-def test_a_service_without_replicas_is_waited_for_by_none(condition: str) -> None:
-    on = deployed(
+def test_dependency_without_replicas_is_satisfied(condition: str) -> None:
+    operator = deployed(
         f"""
         services:
           app: {{image: "box:${{V:-1}}", depends_on: {{db: {{condition: {condition}}}}}}}
           db: {{image: "box:${{D:-1}}", scale: 0}}
         """
     )
-    assert on.running() == {"app": 1}
-    assert on.deploy(V="2") == Exit.OK
-    assert "app.1 starts" in on.events()
-    assert on.deploy(V="3", D="2") == Exit.OK
-    assert "app.1 starts" in on.events()
+    assert operator.running() == {"app": 1}
+    assert operator.deploy(V="2") == Exit.OK
+    assert "app.1 starts" in operator.events()
+    assert operator.deploy(V="3", D="2") == Exit.OK
+    assert "app.1 starts" in operator.events()
 
 
-def test_slots_without_a_node_are_not_waited_for() -> None:
-    on = cluster(
+def test_dependents_do_not_wait_for_unschedulable_slots() -> None:
+    operator = cluster(
         """
         services:
           app: {image: box, depends_on: {db: {condition: service_healthy}}}
           db: {image: box, deploy: {replicas: 3, placement: {max_replicas_per_node: 1}}}
         """
     )
-    assert on.deploy() == Exit.TIMED_OUT
-    assert "s_db 2/3 (s_db.3: no suitable node" in on.said
-    assert on.running() == {"app": 1, "db": 2}
-    assert on.update.state is UpdateState.COMPLETED
+    assert operator.deploy() == Exit.TIMED_OUT
+    assert "s_db 2/3 (s_db.3: no suitable node" in operator.said
+    assert operator.running() == {"app": 1, "db": 2}
+    assert operator.update.state is UpdateState.COMPLETED
 
 
 def test_only_direct_dependents_are_restarted() -> None:
-    on = deployed(
+    operator = deployed(
         """
         services:
           a: {image: box, depends_on: {b: {condition: service_started, restart: true}}}
@@ -115,8 +115,8 @@ def test_only_direct_dependents_are_restarted() -> None:
           c: {image: "box:${V:-1}"}
         """
     )
-    assert on.deploy(V="2") == Exit.OK
-    events = on.events()
+    assert operator.deploy(V="2") == Exit.OK
+    events = operator.events()
     assert is_in_order(events, "c.1 starts", "b.1 gets its stop signal", "b.1 starts")
     assert "a.1 starts" not in events
 
@@ -130,46 +130,46 @@ NEW_APP = ["app.1 gets its stop signal", "app.1 ends 143", "app.1 starts"]
 
 
 def test_a_newer_deploy_waits_for_a_running_migration() -> None:
-    on = deployed(MIGRATED)
-    assert on.deploy(V="2", interrupted_after_s=4.0) == Exit.INTERRUPTED
-    assert on.deploy(V="3") == Exit.OK
-    assert on.events() == [*("job.0 starts", "job.0 ends 0") * 2, *NEW_APP]
+    operator = deployed(MIGRATED)
+    assert operator.deploy(V="2", interrupted_after_s=4.0) == Exit.INTERRUPTED
+    assert operator.deploy(V="3") == Exit.OK
+    assert operator.events() == [*("job.0 starts", "job.0 ends 0") * 2, *NEW_APP]
 
 
 @pytest.mark.parametrize("is_pruning", [False, True])
-def test_a_failed_job_is_taken_out_of_the_file(is_pruning: bool) -> None:
-    on = cluster(
+def test_deploy_succeeds_after_failed_job_is_removed_from_file(is_pruning: bool) -> None:
+    operator = cluster(
         """
         services:
           app: {image: box, depends_on: {job: {condition: service_completed_successfully}}}
           job: {image: box, command: sh -c 'exit 1'}
         """
     )
-    assert on.deploy() == Exit.ERROR
-    on.files["compose.yaml"] = "services: {app: {image: box}}"
-    assert on.deploy(is_pruning=is_pruning) == Exit.OK
-    assert on.running() == {"app": 1}
+    assert operator.deploy() == Exit.ERROR
+    operator.files["compose.yaml"] = "services: {app: {image: box}}"
+    assert operator.deploy(is_pruning=is_pruning) == Exit.OK
+    assert operator.running() == {"app": 1}
 
 
-def test_the_first_migration_of_a_stack_fails() -> None:
-    on = deployed("services: {app: {image: box}}")
-    on.files["compose.yaml"] = """
+def test_failed_first_migration_rolls_back_stack() -> None:
+    operator = deployed("services: {app: {image: box}}")
+    operator.files["compose.yaml"] = """
 services:
   app: {image: "box:2", depends_on: {job: {condition: service_completed_successfully}}}
   job: {image: box, command: "sh -c 'exit ${E:-0}'"}
 """
     for _ in range(2):
-        assert on.deploy(E="1") == Exit.ERROR
-        assert "recent logs of s_job.0" in on.said
-        assert on.events() == ["job.0 starts", "job.0 ends 1"]
-        assert on.running() == {"app": 1}
-        assert on.update.state is UpdateState.ROLLBACK_COMPLETED
-    assert on.deploy() == Exit.OK
-    assert on.events() == ["job.0 starts", "job.0 ends 0", *NEW_APP]
+        assert operator.deploy(E="1") == Exit.ERROR
+        assert "recent logs of s_job.0" in operator.said
+        assert operator.events() == ["job.0 starts", "job.0 ends 1"]
+        assert operator.running() == {"app": 1}
+        assert operator.update.state is UpdateState.ROLLBACK_COMPLETED
+    assert operator.deploy() == Exit.OK
+    assert operator.events() == ["job.0 starts", "job.0 ends 0", *NEW_APP]
 
 
-def test_a_rollback_says_which_migrations_stay() -> None:
-    on = deployed(
+def test_rollback_reports_completed_migrations() -> None:
+    operator = deployed(
         """
         services:
           app:
@@ -180,8 +180,8 @@ def test_a_rollback_says_which_migrations_stay() -> None:
           job: {image: "box:${V:-1}", command: sleep 1}
         """
     )
-    assert on.deploy(V="2", E="1") == Exit.ROLLED_BACK
-    assert "job s_job already completed; its effects are not rolled back" in on.said
+    assert operator.deploy(V="2", E="1") == Exit.ROLLED_BACK
+    assert "job s_job already completed; its effects are not rolled back" in operator.said
 
 
 STEPS = """
@@ -192,24 +192,24 @@ STEPS = """
     """
 
 
-def test_a_failed_step_leaves_nothing_done() -> None:
-    on = deployed(STEPS)
-    assert on.deploy(V="2", E="1") == Exit.ERROR
-    assert "s_app-pre-start-1 failed" in on.said
-    assert "its effects are not" not in on.said
-    assert on.running() == {"app": 1}
+def test_failed_pre_start_step_reports_no_lasting_effects() -> None:
+    operator = deployed(STEPS)
+    assert operator.deploy(V="2", E="1") == Exit.ERROR
+    assert "s_app-pre-start-1 failed" in operator.said
+    assert "its effects are not" not in operator.said
+    assert operator.running() == {"app": 1}
 
 
-def test_steps_go_with_their_definition() -> None:
-    on = deployed(STEPS)
-    edit(on, "pre_start:", "x-former:")
-    assert on.deploy() == Exit.OK
-    assert "kept" not in on.said
-    assert on.stage.store.tables.named(Service, "s_app-pre-start-1") is None
+def test_pre_start_job_is_removed_with_its_definition() -> None:
+    operator = deployed(STEPS)
+    edit(operator, "pre_start:", "x-former:")
+    assert operator.deploy() == Exit.OK
+    assert "kept" not in operator.said
+    assert operator.stage.store.tables.named(Service, "s_app-pre-start-1") is None
 
 
-def test_a_release_is_paused_while_what_it_needs_is_unhealthy() -> None:
-    on = deployed(
+def test_deploy_pauses_if_dependency_is_unhealthy() -> None:
+    operator = deployed(
         """
         services:
           app: {image: "box:${V:-1}", depends_on: {db: {condition: service_healthy}}}
@@ -220,70 +220,72 @@ def test_a_release_is_paused_while_what_it_needs_is_unhealthy() -> None:
             healthcheck: {test: [CMD, test, -e, /ok], interval: 0.5s, retries: 2}
         """
     )
-    on.execute("db", "touch", "/s/bad")
-    on.execute("db", "rm", "/ok")
-    on.sleep(5.0)
-    assert on.deploy(V="2") == Exit.PAUSED
-    assert "s_db failed: not healthy after 300 s" in on.said
-    assert not any(event.startswith("app") for event in on.events())
-    assert on.running()["app"] == 1
-    on.execute("db", "rm", "/s/bad")
-    on.sleep(600.0)
-    assert on.deploy(V="2") == Exit.OK
-    assert on.events()[-1] == "app.1 starts"
+    operator.execute("db", "touch", "/s/bad")
+    operator.execute("db", "rm", "/ok")
+    operator.sleep(5.0)
+    assert operator.deploy(V="2") == Exit.PAUSED
+    assert "s_db failed: not healthy after 300 s" in operator.said
+    assert not any(event.startswith("app") for event in operator.events())
+    assert operator.running()["app"] == 1
+    operator.execute("db", "rm", "/s/bad")
+    operator.sleep(600.0)
+    assert operator.deploy(V="2") == Exit.OK
+    assert operator.events()[-1] == "app.1 starts"
 
 
-def test_a_migration_that_is_removed_has_failed() -> None:
-    on = deployed(MIGRATED)
-    assert on.deploy(V="2", interrupted_after_s=4.0) == Exit.INTERRUPTED
-    on.stage.remove("s_job")
-    on.sleep(60.0)
-    assert on.events() == ["job.0 starts", "job.0 gets its stop signal", "job.0 ends 0"]
-    assert "s_job failed: it was removed" in on.update.message
+def test_removed_migration_counts_as_failed() -> None:
+    operator = deployed(MIGRATED)
+    assert operator.deploy(V="2", interrupted_after_s=4.0) == Exit.INTERRUPTED
+    operator.stage.remove("s_job")
+    operator.sleep(60.0)
+    assert operator.events() == ["job.0 starts", "job.0 gets its stop signal", "job.0 ends 0"]
+    assert "s_job failed: it was removed" in operator.update.message
 
 
-def test_a_lost_migration_is_tried_again_once_it_has_certainly_ended() -> None:
-    on = deployed(MIGRATED)
-    assert on.deploy(V="2", interrupted_after_s=4.0) == Exit.INTERRUPTED
-    node = on.node_of("job")
-    on.engines.set_lost_nodes(node)
-    on.sleep(600.0)
-    assert on.events() == ["job.0 starts"]
-    on.mark_ended(node)
-    on.sleep(60.0)
-    assert on.events() == ["job.0 starts", "job.0 ends 0", *NEW_APP]
-    assert on.update.state is UpdateState.COMPLETED
+def test_lost_migration_is_retried_after_fencing() -> None:
+    operator = deployed(MIGRATED)
+    assert operator.deploy(V="2", interrupted_after_s=4.0) == Exit.INTERRUPTED
+    node = operator.node_of("job")
+    operator.engines.set_lost_nodes(node)
+    operator.sleep(600.0)
+    assert operator.events() == ["job.0 starts"]
+    operator.mark_ended(node)
+    operator.sleep(60.0)
+    assert operator.events() == ["job.0 starts", "job.0 ends 0", *NEW_APP]
+    assert operator.update.state is UpdateState.COMPLETED
 
 
-def test_a_new_leader_goes_on_with_a_release() -> None:
-    on = deployed(MIGRATED)
-    assert on.deploy(V="2", interrupted_after_s=4.0) == Exit.INTERRUPTED
-    on.stage.lead()
-    on.sleep(30.0)
-    assert on.events() == ["job.0 starts", "job.0 ends 0", *NEW_APP]
+def test_new_leader_continues_deploy() -> None:
+    operator = deployed(MIGRATED)
+    assert operator.deploy(V="2", interrupted_after_s=4.0) == Exit.INTERRUPTED
+    operator.stage.lead()
+    operator.sleep(30.0)
+    assert operator.events() == ["job.0 starts", "job.0 ends 0", *NEW_APP]
 
 
-def test_a_stack_is_checked_without_its_file() -> None:
-    on = cluster("services: {a: {image: box}, b: {image: box}}")
-    spec = read_files(on.files, (), {}).spec
-    circle = (Dependency(service="s_a", on="s_b"), Dependency(service="s_b", on="s_a"))
+def test_manager_validates_dependencies() -> None:
+    operator = cluster("services: {a: {image: box}, b: {image: box}}")
+    spec = read_files(operator.files, (), {}).spec
+    cycle = (Dependency(service="s_a", on="s_b"), Dependency(service="s_b", on="s_a"))
     with pytest.raises(Rejected, match="circular dependency: s_a -> s_b -> s_a"):
-        on.stage.deploy(replace(spec, dependencies=circle))
+        operator.stage.deploy(replace(spec, dependencies=cycle))
     with pytest.raises(Rejected, match="service 's_c' not found in this stack"):
-        on.stage.deploy(replace(spec, dependencies=(Dependency(service="s_a", on="s_c"),)))
+        operator.stage.deploy(replace(spec, dependencies=(Dependency(service="s_a", on="s_c"),)))
 
 
-def test_a_release_of_one_service_has_its_steps_and_leaves_the_others_as_they_are() -> None:
+def test_updating_one_service_includes_its_pre_start_jobs_only() -> None:
     steps = "{image: box, pre_start: [{command: 'true'}]}"
-    on = deployed(f"services: {{web: {steps}, api: {steps}, old: {{image: box}}}}")
-    stack = on.stack.spec
-    present = {each.name: each for each in stack.services if each.name != "s_old"}
+    operator = deployed(f"services: {{web: {steps}, api: {steps}, old: {{image: box}}}}")
+    stack = operator.stack.spec
+    present = {service.name: service for service in stack.services if service.name != "s_old"}
     present["s_api"] = replace(present["s_api"], replicas=5)
     web = present["s_web"]
     assert not needs_steps(web, replace(web, replicas=2, task=replace(web.task, force_update=1)))
     new = replace(web, task=replace(web.task, run=replace(web.task.run, image="box:2")))
     assert needs_steps(web, new)
-    after = {each.name: each for each in with_release(stack, present.values(), new).services}
+    after = {
+        service.name: service for service in with_release(stack, present.values(), new).services
+    }
     assert after.keys() == present.keys()
     scaled = with_release(stack, present.values(), replace(new, replicas=3))
     assert "s_web" in set(stack.replicas_kept) - set(scaled.replicas_kept)

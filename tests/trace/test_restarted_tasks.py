@@ -1,5 +1,7 @@
-"""Traces of single tasks that a user restarts. Those that serve continue until their successors are
-ready."""
+"""Traces of individual tasks that a user restarts.
+
+A serving task keeps running until its replacement is ready.
+"""
 
 from __future__ import annotations
 
@@ -18,39 +20,39 @@ from tests.trace.support.stage import Behaviour, Stage, spec
 
 __all__ = ["stage"]
 
-# In the first two cases no node has room for the old task beside the new one.
+# In the first two cases, the old and the new task do not fit on the same node.
 KINDS: dict[str, dict[str, Any]] = {
     "memory": {"reservations": Resources(memory_bytes=5 << 30)},
     "host port": {"ports": (Port(target=80, published=8080, mode=PortMode.HOST),)},
     "global": {"mode": ServiceMode.GLOBAL, "replicas": 1},
     "plain": {},
-    "never twice": {"stop_after_disconnect_ns": 10 * SECOND_NS},
+    "exclusive": {"stop_after_disconnect_ns": 10 * SECOND_NS},
 }
 
 
 def without_image(_: Task, state: TaskState | None) -> TaskState | None:
-    """The image is gone from its registry."""
+    """Simulate an image that has been deleted from its registry."""
     return TaskState.REJECTED if state is TaskState.READY else state
 
 
 def slow(_: Task, state: TaskState | None) -> TaskState | None:
-    """The workers still pull the image."""
+    """Simulate workers that are still pulling the image."""
     return None if state is TaskState.READY else state
 
 
 def go(stage: Stage, behave: Behaviour) -> int:
-    """Let ten minutes pass. Returns the fewest tasks that were running meanwhile."""
-    least = len(running(stage))
+    """Run the cluster for ten minutes, and return the minimum number of running tasks."""
+    minimum = len(running(stage))
     for _ in range(10):
         stage.settle()
         while stage.work(behave):
             stage.settle()
-            least = min(least, len(running(stage)))
+            minimum = min(minimum, len(running(stage)))
         stage.advance(60.0)
-    return least
+    return minimum
 
 
-def test_a_restarted_task_serves_until_its_successor_is_ready(stage: Stage) -> None:
+def test_restarted_task_serves_until_replacement_is_ready(stage: Stage) -> None:
     stage.create(spec(image="v1"))
     stage.run()
     stage.events()
@@ -72,7 +74,7 @@ def test_a_restarted_task_serves_until_its_successor_is_ready(stage: Stage) -> N
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_a_restart_whose_image_is_gone_stops_nothing(stage: Stage, kind: str) -> None:
+def test_restart_with_missing_image_stops_nothing(stage: Stage, kind: str) -> None:
     stage.create(spec(image="v1", **{"replicas": 2, **KINDS[kind]}))
     stage.run()
     old = stage.tasks()[0]
@@ -86,7 +88,7 @@ def test_a_restart_whose_image_is_gone_stops_nothing(stage: Stage, kind: str) ->
     assert running(stage) == [1, 1]
 
 
-def test_a_task_that_fails_while_its_successor_gets_ready_is_replaced_by_it(stage: Stage) -> None:
+def test_task_that_fails_during_restart_gets_prepared_replacement(stage: Stage) -> None:
     stage.create(spec(image="v1"))
     stage.run()
     old, new = stage.task("web.1"), stage.restart_task("web.1")
@@ -97,7 +99,7 @@ def test_a_task_that_fails_while_its_successor_gets_ready_is_replaced_by_it(stag
     assert running(stage) == [1]
 
 
-def test_a_task_that_does_not_serve_is_stopped_at_once(stage: Stage) -> None:
+def test_restart_stops_non_serving_task_immediately(stage: Stage) -> None:
     stage.create(spec(image="v1"))
     stage.settle()
     old = stage.task("web.1")
@@ -107,7 +109,7 @@ def test_a_task_that_does_not_serve_is_stopped_at_once(stage: Stage) -> None:
     assert running(stage) == [1]
 
 
-def test_a_restart_is_asked_for_twice(stage: Stage) -> None:
+def test_restart_is_idempotent(stage: Stage) -> None:
     stage.create(spec(image="v1"))
     stage.run()
     old = stage.task("web.1")
@@ -116,7 +118,7 @@ def test_a_restart_is_asked_for_twice(stage: Stage) -> None:
     assert len(stage.tasks()) == 2
 
 
-def test_a_task_of_a_drained_node_runs_until_its_successor_does(stage: Stage) -> None:
+def test_task_drained_during_restart_serves_until_replacement_runs(stage: Stage) -> None:
     stage.create(spec(image="v1"))
     stage.run()
     stage.restart_task("web.1")
@@ -140,7 +142,7 @@ def test_a_task_of_a_drained_node_runs_until_its_successor_does(stage: Stage) ->
     )
 
 
-def test_a_successor_whose_node_is_lost_is_given_up(stage: Stage) -> None:
+def test_restart_is_abandoned_if_replacement_node_is_lost(stage: Stage) -> None:
     stage.create(spec(image="v1"))
     stage.run()
     old = stage.task("web.1")
@@ -152,7 +154,7 @@ def test_a_successor_whose_node_is_lost_is_given_up(stage: Stage) -> None:
     assert [task.id for task in stage.tasks() if task.is_wanted] == [old.id]
 
 
-def test_a_paused_update_keeps_each_release_when_tasks_are_restarted(stage: Stage) -> None:
+def test_restarted_tasks_keep_their_revision_during_paused_update(stage: Stage) -> None:
     stage.create(spec(image="v1", replicas=3))
     stage.run()
     stage.update(spec(image="v2", replicas=3))

@@ -1,5 +1,4 @@
-"""Rare cases of updates, rollbacks and moves in which a release was misjudged or a slot was
-stuck."""
+"""Edge cases of updates, rollbacks and moves that once led to a wrong outcome or a stuck slot."""
 
 from __future__ import annotations
 
@@ -70,7 +69,7 @@ def rest(stage: Stage, seconds: float, times: int = 1) -> None:
         stage.run()
 
 
-# ---------------------------------------------------------------------- where tasks may be
+# Placement
 
 
 def test_old_tasks_are_limited_per_node_by_their_own_spec(stage: Stage) -> None:
@@ -83,7 +82,7 @@ def test_old_tasks_are_limited_per_node_by_their_own_spec(stage: Stage) -> None:
     assert running(stage) == [2, 2, 2, 2]
 
 
-def test_old_tasks_must_meet_the_newest_constraints_of_their_revision(stage: Stage) -> None:
+def test_old_tasks_use_latest_constraints_of_their_revision(stage: Stage) -> None:
     stage.label("n1", disk="ssd")
     stage.label("n2", disk="hdd")
     ssd, hdd = (Placement(constraints=(f"node.labels.disk == {kind}",)) for kind in ("ssd", "hdd"))
@@ -110,10 +109,10 @@ def test_a_service_has_not_converged_while_a_node_has_too_many_replicas(stage: S
     assert service_view(stage.store.tables, stage.service()).is_converged
 
 
-# ------------------------------------------------------------------------ the healthy deadline
+# The healthy deadline
 
 
-def test_a_task_that_dies_long_after_it_was_watched_has_all_the_time_again(stage: Stage) -> None:
+def test_crash_after_monitor_period_does_not_fail_update(stage: Stage) -> None:
     stage.create(spec(replicas=2, image="v1"))
     stage.run()
     slow = UpdatePolicy(delay_ns=600 * SECOND_NS)
@@ -125,27 +124,27 @@ def test_a_task_that_dies_long_after_it_was_watched_has_all_the_time_again(stage
     assert state_of(stage) is UpdateState.UPDATING
 
 
-def test_a_lost_node_is_never_a_failed_slot(stage: Stage) -> None:
+def test_lost_node_does_not_count_as_failed_slot(stage: Stage) -> None:
     stage.create(spec(replicas=2, image="v1"))
     stage.run()
     slow = UpdatePolicy(delay_ns=600 * SECOND_NS)
     stage.update(spec(replicas=2, image="v2", update=slow))
     stage.run()
     stage.advance(350)
-    home = next(str(task.node_id) for task in stage.tasks() if task.slot == 1 and is_running(task))
-    stage.set_lost_nodes(home)
-    stage.remove_node(home)
+    node = next(str(task.node_id) for task in stage.tasks() if task.slot == 1 and is_running(task))
+    stage.set_lost_nodes(node)
+    stage.remove_node(node)
     stage.run()
     assert state_of(stage) is UpdateState.UPDATING
 
 
 def test_an_old_task_that_crashes_during_a_rollback_does_not_fail_it(stage: Stage) -> None:
     policy = UpdatePolicy(failure_action=ROLLBACK, delay_ns=20 * SECOND_NS)
-    back = UpdatePolicy(delay_ns=10 * SECOND_NS)
+    rollback_policy = UpdatePolicy(delay_ns=10 * SECOND_NS)
     stage.create(spec(replicas=3, image="v1"))
     stage.run()
     stage.advance(3600)
-    stage.update(spec(replicas=3, image="v2", update=policy, rollback=back))
+    stage.update(spec(replicas=3, image="v2", update=policy, rollback=rollback_policy))
     stage.run()
     rest(stage, 20.0)
     assert running(stage) == [2, 2, 1]
@@ -179,11 +178,11 @@ def test_the_deadline_starts_when_the_old_task_has_stopped(stage: Stage) -> None
     ("slow", "reported_ns"),
     [
         (HealthCheck(test=("CMD", "check"), timeout_ns=60 * SECOND_NS), 0),
-        # The image's own check, which only workers know.
+        # The image's built-in health check, which only workers know about.
         (None, 60 * SECOND_NS),
     ],
 )
-def test_no_deadline_ends_before_the_first_health_test_could(
+def test_deadline_allows_time_for_first_health_check(
     stage: Stage, slow: HealthCheck | None, reported_ns: int
 ) -> None:
     stage.start_bound_ns = reported_ns
@@ -192,13 +191,13 @@ def test_no_deadline_ends_before_the_first_health_test_could(
     stage.run()
     stage.update(spec(image="v2", health=slow, update=policy))
 
-    def tested(task: Task, state: TaskState | None) -> TaskState | None:
+    def stay_starting(task: Task, state: TaskState | None) -> TaskState | None:
         is_new = task.revision == 2 and state is TaskState.RUNNING
         return TaskState.STARTING if is_new else state
 
     stage.settle()
     for _ in range(3):
-        stage.work(tested)
+        stage.work(stay_starting)
         stage.settle()
     stage.advance(79.0)
     assert state_of(stage) is UpdateState.UPDATING
@@ -217,7 +216,7 @@ def test_a_task_that_never_started_gets_no_time_for_health_checks(stage: Stage) 
     assert state_of(stage) is UpdateState.PAUSED
 
 
-# ------------------------------------------------------------------------------- draining
+# Draining
 
 
 def test_a_node_can_be_drained_while_a_start_first_update_is_paused(stage: Stage) -> None:
@@ -237,21 +236,21 @@ def test_a_node_can_be_drained_while_a_start_first_update_is_paused(stage: Stage
     assert not [task for task in stage.tasks() if is_running(task) and task.node_id == "n1"]
 
 
-def test_a_drained_node_becomes_empty_even_if_the_successor_crashes(stage: Stage) -> None:
+def test_drain_completes_even_if_replacement_crashes(stage: Stage) -> None:
     stage.create(spec(image="v1"))
     stage.run()
-    home = str(stage.tasks()[0].node_id)
-    stage.set_availability(home, Availability.DRAIN)
+    node = str(stage.tasks()[0].node_id)
+    stage.set_availability(node, Availability.DRAIN)
 
     def crash_elsewhere(task: Task, state: TaskState | None) -> TaskState | None:
-        is_bad = task.node_id != home and state is TaskState.RUNNING
+        is_bad = task.node_id != node and state is TaskState.RUNNING
         return TaskState.FAILED if is_bad else state
 
     go(stage, 330, crash_elsewhere)
-    assert not [task for task in stage.tasks() if is_running(task) and task.node_id == home]
+    assert not [task for task in stage.tasks() if is_running(task) and task.node_id == node]
 
 
-def test_slots_that_no_node_will_take_leave_a_node_together(stage: Stage) -> None:
+def test_unschedulable_slots_leave_drained_node_together(stage: Stage) -> None:
     stage.set_availability("n2", Availability.PAUSE)
     stage.create(spec(replicas=4))
     stage.run()
@@ -261,29 +260,29 @@ def test_slots_that_no_node_will_take_leave_a_node_together(stage: Stage) -> Non
     assert not running(stage)
 
 
-def test_a_proven_slot_that_moves_does_not_fail_the_update(stage: Stage) -> None:
+def test_moving_verified_slot_does_not_fail_update(stage: Stage) -> None:
     policy = UpdatePolicy(delay_ns=600 * SECOND_NS, failure_action=ROLLBACK)
     stage.create(spec(replicas=2, image="v1"))
     stage.run()
     stage.update(spec(replicas=2, image="v2", update=policy))
     stage.run()
-    home = next(str(task.node_id) for task in stage.tasks() if task.slot == 1 and is_running(task))
-    stage.set_availability({"n1": "n2", "n2": "n1"}[home], Availability.PAUSE)
+    node = next(str(task.node_id) for task in stage.tasks() if task.slot == 1 and is_running(task))
+    stage.set_availability({"n1": "n2", "n2": "n1"}[node], Availability.PAUSE)
     stage.advance(100)
-    stage.set_availability(home, Availability.DRAIN)
+    stage.set_availability(node, Availability.DRAIN)
     stage.run()
     stage.advance(300.5)
     assert status_of(stage).failed_slots == ()
     assert stage.service().task_revision == 2
 
 
-# ------------------------------------------------------------------------------- completion
+# Completion
 
 
 @pytest.mark.parametrize("replicas", [0, 2])
-def test_an_update_is_not_complete_before_anything_was_tried(stage: Stage, replicas: int) -> None:
-    far = Placement(constraints=("node.labels.disk == ssd",))
-    stage.create(spec(replicas=replicas, image="v1", placement=far))
+def test_update_does_not_complete_before_any_task_has_run(stage: Stage, replicas: int) -> None:
+    unsatisfiable = Placement(constraints=("node.labels.disk == ssd",))
+    stage.create(spec(replicas=replicas, image="v1", placement=unsatisfiable))
     stage.run()
     stage.update(spec(replicas=2, image="v2", update=UpdatePolicy(failure_action=ROLLBACK)))
     for _ in range(4):
@@ -291,7 +290,7 @@ def test_an_update_is_not_complete_before_anything_was_tried(stage: Stage, repli
     assert state_of(stage) is UpdateState.UPDATING
 
 
-def test_completed_tasks_are_updated_with_the_delay_between_them(stage: Stage) -> None:
+def test_update_delay_applies_to_completed_tasks(stage: Stage) -> None:
     slow = UpdatePolicy(delay_ns=60 * SECOND_NS)
     stage.create(spec(replicas=2, image="v1", restart=NEVER))
     stage.run()
@@ -304,10 +303,10 @@ def test_completed_tasks_are_updated_with_the_delay_between_them(stage: Stage) -
     assert [t.revision for t in stage.tasks() if t.slot == 2 and t.is_wanted] == [2]
 
 
-# --------------------------------------------------------------------------------- resuming
+# Resuming
 
 
-def test_a_slot_that_was_given_up_is_tried_again_when_the_update_resumes(stage: Stage) -> None:
+def test_resumed_update_retries_exhausted_slot(stage: Stage) -> None:
     second = spec(replicas=2, image="v2", restart=NEVER)
     stage.create(spec(replicas=2, image="v1", restart=NEVER))
     stage.run()
@@ -325,7 +324,7 @@ def test_a_slot_that_was_given_up_is_tried_again_when_the_update_resumes(stage: 
     assert state_of(stage) is UpdateState.COMPLETED
 
 
-def test_a_slow_release_gets_all_its_time_again_when_the_update_resumes(stage: Stage) -> None:
+def test_resumed_update_resets_healthy_deadline(stage: Stage) -> None:
     second = spec(replicas=2, image="v2", update=UpdatePolicy(healthy_deadline_ns=20 * SECOND_NS))
     stage.create(spec(replicas=2, image="v1"))
     stage.run()
@@ -344,7 +343,7 @@ def test_a_slow_release_gets_all_its_time_again_when_the_update_resumes(stage: S
 
 
 @pytest.mark.parametrize("how", ["update", "stack"])
-def test_resuming_a_release_that_crashes_late_loses_no_further_slot(stage: Stage, how: str) -> None:
+def test_resuming_late_crashing_update_affects_no_more_slots(stage: Stage, how: str) -> None:
     def deploy(image: str, other: str) -> None:
         policy = UpdatePolicy(delay_ns=5 * SECOND_NS)
         web = spec(
@@ -353,11 +352,11 @@ def test_resuming_a_release_that_crashes_late_loses_no_further_slot(stage: Stage
         if how == "update":
             (stage.create if image == "v1" else stage.update)(web)
             return
-        of = StackSpec(name="s", services=(web, spec("other", image=other)))
-        request = DeployStackRequest(request_id="r", spec=of, keep_on_failure=True)
+        stack_spec = StackSpec(name="s", services=(web, spec("other", image=other)))
+        request = DeployStackRequest(request_id="r", spec=stack_spec, keep_on_failure=True)
         stage.store.commit(lambda tx: stacks.deploy_stack(tx, request, stage.env.ids.new_id))
 
-    def late(task: Task, state: TaskState | None) -> TaskState | None:
+    def crash_late(task: Task, state: TaskState | None) -> TaskState | None:
         is_bad = task.service_name == "web" and task.revision == 2 and not task.is_terminal
         is_due = (
             task.healthy_at_ns is not None
@@ -368,21 +367,21 @@ def test_resuming_a_release_that_crashes_late_loses_no_further_slot(stage: Stage
     deploy("v1", "a")
     stage.run()
     deploy("v2", "a")
-    go(stage, 20, late, 0.5)
-    for turn in range(2):
+    go(stage, 20, crash_late, 0.5)
+    for attempt in range(2):
         while not any(task.revision == 2 and is_running(task) for task in stage.tasks()):
-            go(stage, 1, late, 0.5)
-        deploy("v2", f"b{turn}")
-        go(stage, 40, late, 0.5)
+            go(stage, 1, crash_late, 0.5)
+        deploy("v2", f"b{attempt}")
+        go(stage, 40, crash_late, 0.5)
         assert state_of(stage) is UpdateState.PAUSED
     has_run = (task for task in stage.tasks("web") if task.healthy_at_ns is not None)
     assert {task.slot for task in has_run if task.revision == 2} == {1}
 
 
-# ---------------------------------------------------------------------------- there and back
+# Returning to an earlier spec
 
 
-def test_a_job_whose_release_was_right_before_runs_again(stage: Stage) -> None:
+def test_completed_task_runs_again_when_its_spec_is_restored(stage: Stage) -> None:
     for image in ("v1", "v2"):
         (stage.create if image == "v1" else stage.update)(spec(image=image, restart=NEVER))
         stage.run()
@@ -408,7 +407,7 @@ def test_a_job_that_was_rolled_back_runs_again(stage: Stage) -> None:
     assert service_view(stage.store.tables, stage.service()).is_converged
 
 
-def test_a_release_that_was_given_up_is_tried_again_when_it_is_asked_for_again(
+def test_exhausted_revision_is_retried_when_deployed_again(
     stage: Stage,
 ) -> None:
     for image in ("v1", "v2"):
@@ -444,9 +443,9 @@ def test_a_rollback_does_not_wait_for_untouched_slots(stage: Stage) -> None:
     stage.update(spec(replicas=2, image="v2", update=policy))
     stage.run()
     stage.advance(1)
-    home = next(str(task.node_id) for task in stage.tasks() if task.slot == 2)
-    stage.set_availability({"n1": "n2", "n2": "n1"}[home], Availability.PAUSE)
-    stage.set_lost_nodes(home)
+    node = next(str(task.node_id) for task in stage.tasks() if task.slot == 2)
+    stage.set_availability({"n1": "n2", "n2": "n1"}[node], Availability.PAUSE)
+    stage.set_lost_nodes(node)
     stage.run()
     stage.advance(310)
     stage.run()
@@ -490,7 +489,7 @@ def test_a_rollback_keeps_replicas_that_were_scaled_during_the_update(stage: Sta
     assert (stage.service().spec.replicas, stage.service().spec.task.run.image) == (5, "v1")
 
 
-def test_replicas_that_came_with_the_failed_release_go_with_it(stage: Stage) -> None:
+def test_rollback_reverts_replica_count_of_failed_update(stage: Stage) -> None:
     stage.create(spec(replicas=2, image="v1"))
     stage.run()
     stage.update(spec(replicas=5, image="v2", update=UpdatePolicy(failure_action=ROLLBACK)))
@@ -502,7 +501,7 @@ def test_replicas_that_came_with_the_failed_release_go_with_it(stage: Stage) -> 
     assert (stage.service().spec.replicas, stage.service().spec.task.run.image) == (2, "v1")
 
 
-# ------------------------------------------------------------------ what a paused update keeps
+# Paused updates
 
 
 def test_a_task_removed_during_a_paused_update_is_replaced_by_the_same_revision(
@@ -521,7 +520,7 @@ def test_a_task_removed_during_a_paused_update_is_replaced_by_the_same_revision(
     assert {task.slot: task.revision for task in stage.tasks() if task.is_wanted}[3] == 1
 
 
-def test_slots_that_are_added_while_an_update_is_paused_get_the_release_before(
+def test_slots_added_during_paused_update_get_previous_revision(
     stage: Stage,
 ) -> None:
     second = spec(replicas=2, image="v2", update=UpdatePolicy(delay_ns=5 * SECOND_NS))
@@ -538,10 +537,10 @@ def test_slots_that_are_added_while_an_update_is_paused_get_the_release_before(
     assert running(stage) == [2, 1, 1, 1]
 
 
-# -------------------------------------------------------------------------------- handovers
+# Handovers
 
 
-def test_a_task_does_not_hand_over_to_one_whose_node_is_lost(stage: Stage) -> None:
+def test_old_task_keeps_running_if_replacement_node_is_lost(stage: Stage) -> None:
     stage.create(spec(image="v1"))
     stage.run()
     stage.set_availability("n1", Availability.PAUSE)
@@ -569,10 +568,10 @@ def test_scaling_down_keeps_the_slot_that_serves(stage: Stage) -> None:
     assert running(stage)
 
 
-# ---------------------------------------------------------------------------------- verdicts
+# Update outcomes
 
 
-def test_a_task_that_becomes_unhealthy_within_the_monitor_period_has_failed(
+def test_task_that_becomes_unhealthy_during_monitor_period_fails_update(
     stage: Stage,
 ) -> None:
     stage.create(spec(replicas=2, image="v1"))
@@ -586,11 +585,11 @@ def test_a_task_that_becomes_unhealthy_within_the_monitor_period_has_failed(
     stage.actors = {}
     old = stage.status(task)
     assert task.node_id is not None
-    sick = TaskStatus(
+    unhealthy = TaskStatus(
         state=old.state, counter=old.counter + 1, is_healthy=False, message="gone sick"
     )
-    stage.workers[task.node_id].statuses[task.id] = sick
-    stage.send(task.node_id, TaskReport(task_id=task.id, status=sick))
+    stage.workers[task.node_id].statuses[task.id] = unhealthy
+    stage.send(task.node_id, TaskReport(task_id=task.id, status=unhealthy))
     stage.clock.advance(4)
     stage.lead()
     stage.settle()
@@ -600,7 +599,7 @@ def test_a_task_that_becomes_unhealthy_within_the_monitor_period_has_failed(
     assert state_of(stage) is UpdateState.PAUSED
 
 
-def test_an_update_that_can_not_be_rolled_back_names_the_slots_that_failed(stage: Stage) -> None:
+def test_update_that_cannot_roll_back_reports_failed_slots(stage: Stage) -> None:
     stage.create(spec(image="v1", ports=(Port(target=80, published=8080),)))
     stage.run()
     stage.update(spec(image="v2", update=UpdatePolicy(failure_action=ROLLBACK)))
@@ -612,10 +611,10 @@ def test_an_update_that_can_not_be_rolled_back_names_the_slots_that_failed(stage
     assert status_of(stage).failed_slots == (1,)
 
 
-def test_the_spec_of_the_tasks_before_an_update_is_kept_as_long_as_they_may_come_again(
+def test_previous_task_revision_is_retained_while_it_may_be_needed(
     stage: Stage,
 ) -> None:
-    """Their revision is older than any in the history, since the service was only scaled."""
+    """The service was only scaled, so its task revision is older than the revision history."""
     stage.create(spec(replicas=1, image="v1"))
     for replicas in range(2, 16):
         stage.update(spec(replicas=replicas, image="v1"))
@@ -624,7 +623,7 @@ def test_the_spec_of_the_tasks_before_an_update_is_kept_as_long_as_they_may_come
     stage.update(second)
     stage.run()
     for _ in range(8):
-        # Often enough that the tasks of the previous release are no longer in the history.
+        # Fail often enough to push the previous revision's tasks out of the task history.
         for slot in (1, 2):
             stage.fail(f"web.{slot}")
         stage.run()
@@ -634,6 +633,6 @@ def test_the_spec_of_the_tasks_before_an_update_is_kept_as_long_as_they_may_come
     stage.update(replace(second, replicas=3))
     stage.run()
     added = stage.task("web.3")
-    kept = [row.number for row in stage.store.tables.revisions_of(stage.service().id)]
+    retained = [row.number for row in stage.store.tables.revisions_of(stage.service().id)]
     assert added.revision == 1
-    assert 1 in kept
+    assert 1 in retained

@@ -1,4 +1,4 @@
-"""Traces of updates whose policy has no order or failure action."""
+"""Traces of updates whose policy does not specify an order or a failure action."""
 
 from __future__ import annotations
 
@@ -29,13 +29,13 @@ VOLUME = Mount(kind=MountKind.VOLUME, source="data", target="/data")
 
 
 def web(image: str, **changes: Any) -> ServiceSpec:
-    """A service in containers, with a health check and nothing said of its updates."""
+    """Return a container service with a health check and no update policy."""
     health = HealthCheck(test=("CMD", "probe"))
     return spec(**{"image": image, "engine": DOCKER, "health": health, **changes})
 
 
 def big(image: str, **changes: Any) -> ServiceSpec:
-    """The same, but a node has no room for two of its tasks."""
+    """Return a `web` spec that is too large for two of its tasks to share a node."""
     return web(image, reservations=Resources(memory_bytes=5 * GIB), **changes)
 
 
@@ -46,7 +46,7 @@ def cluster(nodes: int = 1) -> Stage:
     return stage
 
 
-def test_a_release_starts_before_the_old_one_stops_by_default() -> None:
+def test_default_order_is_start_first() -> None:
     stage = cluster()
     stage.create(web("v1"))
     stage.run()
@@ -64,11 +64,11 @@ def test_a_release_starts_before_the_old_one_stops_by_default() -> None:
         0.0 web.1a shutdown
         """,
     )
-    # The spec stays as it was written.
+    # The defaults are not written to the spec.
     assert stage.service().spec.update == UpdatePolicy()
 
 
-def test_a_bad_release_goes_back_by_itself_and_interrupts_nothing() -> None:
+def test_bad_update_rolls_back_automatically_without_downtime() -> None:
     stage = cluster()
     stage.create(web("v1"))
     stage.run()
@@ -83,7 +83,7 @@ def test_a_bad_release_goes_back_by_itself_and_interrupts_nothing() -> None:
     assert (task.revision, task.created_at_ns) == (1, stage.tasks()[0].created_at_ns)
 
 
-def test_without_room_for_both_tasks_the_old_one_stops_first() -> None:
+def test_update_falls_back_to_stop_first_without_capacity() -> None:
     stage = cluster()
     stage.create(big("v1"))
     stage.run()
@@ -110,32 +110,31 @@ def test_without_room_for_both_tasks_the_old_one_stops_first() -> None:
     assert status_of(stage).state is UpdateState.COMPLETED
 
 
-def test_a_slot_waits_for_the_room_of_a_task_that_is_stopping() -> None:
-    """Three nodes have room for three of four tasks: the second slot needs what the first one's old
-    task leaves."""
+def test_slot_waits_for_capacity_of_stopping_task() -> None:
+    """The nodes fit three of the four tasks, so slot 2 needs the capacity that slot 1 frees."""
     stage = cluster(3)
     stage.create(big("v1", replicas=2))
     stage.run()
     stage.update(big("v2", replicas=2))
-    least = 2
+    minimum = 2
     for _ in range(30):
         stage.settle()
         while stage.work():
-            least = min(least, len(running(stage)))
+            minimum = min(minimum, len(running(stage)))
             stage.settle()
         stage.advance(1.0)
     assert status_of(stage).state is UpdateState.COMPLETED
     assert running(stage) == [2, 2]
-    assert least == 2
+    assert minimum == 2
 
 
-def test_room_that_vanishes_during_an_update_does_not_stop_it() -> None:
+def test_update_completes_if_spare_capacity_is_lost() -> None:
     stage = cluster(2)
     stage.create(big("v1"))
     stage.run()
-    other = "n2" if stage.task("web.1").node_id == "n1" else "n1"
+    spare_node = "n2" if stage.task("web.1").node_id == "n1" else "n1"
     stage.update(big("v2"))
-    stage.set_lost_nodes(other)
+    stage.set_lost_nodes(spare_node)
     stage.run()
     stage.advance(11.0)
     stage.run()
@@ -144,7 +143,7 @@ def test_room_that_vanishes_during_an_update_does_not_stop_it() -> None:
     assert running(stage) == [2]
 
 
-def test_a_chosen_start_first_never_stops_the_old_task_for_room() -> None:
+def test_explicit_start_first_never_falls_back_to_stop_first() -> None:
     stage = cluster()
     stage.create(big("v1"))
     stage.run()
@@ -156,7 +155,7 @@ def test_a_chosen_start_first_never_stops_the_old_task_for_room() -> None:
 
 
 @pytest.mark.parametrize(
-    ("said", "decided"),
+    ("specified", "resolved"),
     [
         ({}, (START, ROLLBACK)),
         ({"order": STOP}, (STOP, ROLLBACK)),
@@ -164,29 +163,29 @@ def test_a_chosen_start_first_never_stops_the_old_task_for_room() -> None:
         ({"order": START, "failure_action": FailureAction.CONTINUE}, (START, "continue")),
     ],
 )
-def test_order_and_failure_action_are_decided_each_by_itself(
-    said: dict[str, Any], decided: tuple[Any, Any]
+def test_order_and_failure_action_default_independently(
+    specified: dict[str, Any], resolved: tuple[Any, Any]
 ) -> None:
     stage = cluster()
     stage.create(web("v1"))
     stage.run()
-    stage.update(web("v2", update=UpdatePolicy(**said)))
+    stage.update(web("v2", update=UpdatePolicy(**specified)))
     policy = status_of(stage).policy
-    assert (policy.order, policy.failure_action) == (decided[0], FailureAction(decided[1]))
+    assert (policy.order, policy.failure_action) == (resolved[0], FailureAction(resolved[1]))
 
 
-def test_the_health_check_of_an_image_counts() -> None:
+def test_image_health_check_enables_start_first() -> None:
     stage = cluster()
     stage.create(web("v1", health=None))
     stage.run()
     task = stage.task("web.1")
-    tested = replace(stage.status(task), has_image_check=True, counter=100)
-    stage.store.commit(lambda tx: tx.update(replace(task, status=tested)))
+    with_check = replace(stage.status(task), has_image_check=True, counter=100)
+    stage.store.commit(lambda tx: tx.update(replace(task, status=with_check)))
     stage.update(web("v2", health=None))
     assert status_of(stage).policy.order is START
 
 
-def test_a_process_that_writes_to_files_of_its_node_stops_first() -> None:
+def test_process_that_writes_local_files_stops_first() -> None:
     stage = cluster()
     command = ("db", "{{.Task.Address}}")
     stage.create(web("v1", engine=PROCESS, command=command))
@@ -199,8 +198,8 @@ def test_a_process_that_writes_to_files_of_its_node_stops_first() -> None:
     assert (policy.order, policy.failure_action) == (STOP, PAUSE)
 
 
-def test_a_decision_holds_until_the_update_is_over() -> None:
-    """An update that an older version has begun says nothing of an order: that was stop-first."""
+def test_resolved_policy_is_fixed_for_duration_of_update() -> None:
+    """An update started by an older Skep version records no order, which meant stop-first."""
     stage = cluster()
     stage.create(web("v1", replicas=2))
     stage.run()
@@ -228,7 +227,7 @@ def test_a_rollback_to_a_spec_with_a_volume_stops_first() -> None:
     assert running(stage) == [1]
 
 
-def test_an_interrupted_update_begins_with_a_new_decision() -> None:
+def test_superseding_update_resolves_policy_again() -> None:
     policy = UpdatePolicy(delay_ns=10 * SECOND_NS)
     stage = cluster()
     stage.create(web("v1", replicas=2))
@@ -239,9 +238,8 @@ def test_an_interrupted_update_begins_with_a_new_decision() -> None:
     assert status_of(stage).policy.order is STOP
 
 
-def test_a_bad_command_of_a_process_interrupts_nothing() -> None:
-    """The nodes have the relay plane, where processes need an address of their own. The present
-    release has one."""
+def test_bad_process_command_causes_no_downtime() -> None:
+    """On the relay data plane, a process must bind its task address. The current revision does."""
     stage = cluster()
     good = web("v1", engine=PROCESS, command=("serve", "{{.Task.Address}}:80"))
     stage.create(good)

@@ -1,4 +1,4 @@
-"""Traces of updates in clusters without room for some slots, or for the new release."""
+"""Traces of updates in clusters that lack capacity for some slots or for the new revision."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ ROLLBACK = UpdatePolicy(failure_action=FailureAction.ROLLBACK)
 
 # Ways to limit each of three nodes to one replica, or to tie each replica to a node.
 FULL: dict[str, dict[str, Any]] = {
-    "one a node": {"placement": Placement(max_replicas_per_node=1)},
+    "one per node": {"placement": Placement(max_replicas_per_node=1)},
     "memory": {"reservations": Resources(memory_bytes=5 * GIB)},
     "host port": {"ports": (Port(target=80, published=8080, mode=PortMode.HOST),)},
     "volume": {
@@ -45,7 +45,7 @@ FULL: dict[str, dict[str, Any]] = {
 
 @pytest.fixture
 def stage() -> Stage:
-    """A cluster with three empty nodes."""
+    """Return a cluster with three empty nodes."""
     stage = Stage()
     for name in ("n1", "n2", "n3"):
         stage.register(name)
@@ -53,15 +53,15 @@ def stage() -> Stage:
 
 
 def rest(stage: Stage, seconds: int) -> int:
-    """Let time pass. Returns the fewest replicas that were running meanwhile."""
-    least = len(running(stage))
+    """Run the cluster for `seconds`, and return the minimum number of running replicas."""
+    minimum = len(running(stage))
     for _ in range(seconds):
         stage.settle()
         while stage.work():
             stage.settle()
-            least = min(least, len(running(stage)))
+            minimum = min(minimum, len(running(stage)))
         stage.advance(1.0)
-    return least
+    return minimum
 
 
 def full(kind: str, image: str, **changes: Any) -> ServiceSpec:
@@ -83,7 +83,7 @@ def test_a_lost_node_does_not_delay_an_update(
     assert rest(stage, 30) >= 1
     assert running(stage) == [2, 2]
     assert status_of(stage).state is UpdateState.COMPLETED
-    # Unplaced slots get the release when there is room.
+    # Unscheduled slots are updated once there is capacity.
     stage.register(node)
     rest(stage, 2)
     assert running(stage) == [2, 2, 2]
@@ -107,8 +107,8 @@ def test_a_rollback_does_not_wait_for_unplaced_slots(stage: Stage, kind: str) ->
 @pytest.mark.parametrize(
     ("kind", "order"),
     [
-        ("one a node", UpdateOrder.STOP_FIRST),
-        ("one a node", UpdateOrder.START_FIRST),
+        ("one per node", UpdateOrder.STOP_FIRST),
+        ("one per node", UpdateOrder.START_FIRST),
         ("memory", UpdateOrder.STOP_FIRST),
         ("host port", UpdateOrder.START_FIRST),
     ],
@@ -123,8 +123,8 @@ def test_no_healthy_replica_is_lost_while_a_node_accepts_no_tasks(
     stage.run()
     assert running(stage) == [1, 1, 1]
     stage.update(full(kind, "v2", update=UpdatePolicy(order=order)))
-    least = rest(stage, 30)
-    assert least >= (3 if order is UpdateOrder.START_FIRST and kind != "host port" else 2)
+    minimum = rest(stage, 30)
+    assert minimum >= (3 if order is UpdateOrder.START_FIRST and kind != "host port" else 2)
     assert running(stage) == [1, 2, 2]
     assert status_of(stage).state is UpdateState.COMPLETED
     stage.set_availability(node, Availability.ACTIVE)
@@ -132,12 +132,12 @@ def test_no_healthy_replica_is_lost_while_a_node_accepts_no_tasks(
     assert running(stage) == [2, 2, 2]
 
 
-def test_without_room_for_start_first_stop_first_helps(stage: Stage) -> None:
-    """Old and new tasks don't fit on a node together."""
-    first = UpdatePolicy(order=UpdateOrder.START_FIRST, healthy_deadline_ns=20 * SECOND_NS)
+def test_stop_first_succeeds_where_start_first_lacks_capacity(stage: Stage) -> None:
+    """The old and the new task do not fit on the same node."""
+    start_first = UpdatePolicy(order=UpdateOrder.START_FIRST, healthy_deadline_ns=20 * SECOND_NS)
     stage.create(full("memory", "v1"))
     stage.run()
-    stage.update(full("memory", "v2", update=first))
+    stage.update(full("memory", "v2", update=start_first))
     assert rest(stage, 30) == 3
     assert status_of(stage).state is UpdateState.PAUSED
     stage.update(full("memory", "v2", update=UpdatePolicy()))
@@ -145,13 +145,13 @@ def test_without_room_for_start_first_stop_first_helps(stage: Stage) -> None:
     assert running(stage) == [2, 2, 2]
 
 
-def test_a_drained_node_becomes_empty_even_if_the_release_can_not_be_placed(stage: Stage) -> None:
+def test_drain_completes_even_if_new_revision_is_unschedulable(stage: Stage) -> None:
     policy = UpdatePolicy(healthy_deadline_ns=60 * SECOND_NS)
-    stage.create(full("one a node", "v1"))
+    stage.create(full("one per node", "v1"))
     stage.run()
     stage.set_availability("n2", Availability.DRAIN)
     stage.run()
-    stage.update(full("one a node", "v2", update=policy))
+    stage.update(full("one per node", "v2", update=policy))
     rest(stage, 70)
     assert running(stage) == [2, 2]
     stage.set_availability("n2", Availability.ACTIVE)
@@ -159,21 +159,21 @@ def test_a_drained_node_becomes_empty_even_if_the_release_can_not_be_placed(stag
     assert running(stage) == [2, 2, 2]
 
 
-def test_a_task_has_its_time_to_move_though_the_release_crashed_there_before(stage: Stage) -> None:
-    """Its successor can't run anywhere else, because the other nodes are paused."""
-    first = UpdatePolicy(order=UpdateOrder.START_FIRST, healthy_deadline_ns=20 * SECOND_NS)
+def test_drained_task_gets_full_deadline_despite_earlier_crashes(stage: Stage) -> None:
+    """Its replacement cannot run anywhere else, because the other nodes are paused."""
+    start_first = UpdatePolicy(order=UpdateOrder.START_FIRST, healthy_deadline_ns=20 * SECOND_NS)
     for name in ("n2", "n3"):
         stage.set_availability(name, Availability.PAUSE)
     stage.create(spec(image="v1"))
     stage.run()
-    stage.update(spec(image="v2", update=first))
+    stage.update(spec(image="v2", update=start_first))
     for _ in range(30):
         stage.settle()
         if stage.tasks()[-1].status.state is TaskState.ASSIGNED:
             stage.fail("web.1")
         stage.advance(1.0)
     assert status_of(stage).state is UpdateState.PAUSED
-    stage.update(spec(image="v2", update=first))
+    stage.update(spec(image="v2", update=start_first))
     stage.set_availability(str(stage.tasks()[0].node_id), Availability.DRAIN)
     rest(stage, 18)
     assert running(stage) == [1]
@@ -181,20 +181,20 @@ def test_a_task_has_its_time_to_move_though_the_release_crashed_there_before(sta
     assert running(stage) == []
 
 
-def test_maintenance_does_not_wait_for_a_task_whose_volume_can_not_move(stage: Stage) -> None:
+def test_drain_does_not_wait_for_task_with_local_volume(stage: Stage) -> None:
     stage.create(spec(image="v1", **FULL["volume"]))
     stage.run()
-    home = str(stage.tasks()[0].node_id)
-    stage.set_availability(home, Availability.DRAIN)
+    node = str(stage.tasks()[0].node_id)
+    stage.set_availability(node, Availability.DRAIN)
     rest(stage, 3)
     assert running(stage) == []
-    stage.set_availability(home, Availability.ACTIVE)
+    stage.set_availability(node, Availability.ACTIVE)
     rest(stage, 3)
     assert running(stage) == [1]
-    assert str(stage.tasks()[-1].node_id) == home
+    assert str(stage.tasks()[-1].node_id) == node
 
 
-def test_a_release_that_failed_wherever_it_had_a_place_is_not_complete(stage: Stage) -> None:
+def test_update_does_not_complete_if_all_scheduled_tasks_failed(stage: Stage) -> None:
     policy = UpdatePolicy(max_failure_ratio=0.7, parallelism=0)
     stage.create(full("volume", "v1"))
     stage.run()
@@ -209,7 +209,7 @@ def test_a_release_that_failed_wherever_it_had_a_place_is_not_complete(stage: St
 
 
 def crash(stage: Stage, seconds: int) -> None:
-    """Let time pass while each task of the second release fails at its start."""
+    """Run the cluster for `seconds` while every task of revision 2 fails at startup."""
 
     def behave(task: Task, state: TaskState | None) -> TaskState | None:
         return TaskState.FAILED if task.revision == 2 and state is TaskState.RUNNING else state
@@ -231,7 +231,7 @@ NOWHERE: dict[str, dict[str, Any]] = {
 @pytest.mark.parametrize("action", FailureAction)
 @pytest.mark.parametrize("order", UpdateOrder)
 @pytest.mark.parametrize("kind", NOWHERE)
-def test_a_release_that_fits_nowhere_stops_no_replica(
+def test_unschedulable_update_stops_no_replica(
     stage: Stage, kind: str, order: UpdateOrder, action: FailureAction
 ) -> None:
     if kind == "host port":
@@ -255,19 +255,19 @@ def test_a_release_that_fits_nowhere_stops_no_replica(
         assert "no suitable node" in status.message
 
 
-def test_a_release_that_fits_on_one_node_stops_no_replica_elsewhere(stage: Stage) -> None:
-    one = Placement(constraints=("node.labels.disk == ssd",), max_replicas_per_node=1)
+def test_update_that_fits_one_node_stops_no_replica_elsewhere(stage: Stage) -> None:
+    placement = Placement(constraints=("node.labels.disk == ssd",), max_replicas_per_node=1)
     stage.label("n2", disk="ssd")
     stage.create(spec(replicas=3, image="v1"))
     stage.run()
-    stage.update(spec(replicas=3, image="v2", placement=one))
+    stage.update(spec(replicas=3, image="v2", placement=placement))
     assert rest(stage, 400) >= 2
     assert len(running(stage)) == 3
     assert status_of(stage).state is UpdateState.PAUSED
 
 
 def test_capacity_freed_by_an_update_is_reserved_for_its_slot(stage: Stage) -> None:
-    """Another service has waited longer for memory."""
+    """This holds even though another service has been waiting longer for memory."""
     stage.create(full("memory", "v1"))
     stage.run()
     stage.create(spec("other", replicas=3, reservations=Resources(memory_bytes=5 * GIB)))
@@ -277,8 +277,8 @@ def test_capacity_freed_by_an_update_is_reserved_for_its_slot(stage: Stage) -> N
     assert running(stage) == [2, 2, 2]
 
 
-def test_a_release_that_found_its_place_later_is_tried_then(stage: Stage) -> None:
-    """The failure action is to continue, and no node has the label yet."""
+def test_update_proceeds_once_it_becomes_schedulable(stage: Stage) -> None:
+    """The failure action is `continue`, and initially no node has the label."""
     policy = UpdatePolicy(failure_action=FailureAction.CONTINUE, healthy_deadline_ns=20 * SECOND_NS)
     ssd = Placement(constraints=("node.labels.disk == ssd",))
     memory = Resources(memory_bytes=5 * GIB)
@@ -292,13 +292,13 @@ def test_a_release_that_found_its_place_later_is_tried_then(stage: Stage) -> Non
     assert running(stage) == [2, 2, 2]
 
 
-def test_a_release_that_has_no_place_for_now_is_tried_by_its_policy_later(stage: Stage) -> None:
-    """The update isn't complete meanwhile; otherwise nothing would stop a bad release later."""
-    stage.create(full("one a node", "v1"))
+def test_temporarily_unschedulable_update_still_applies_its_policy(stage: Stage) -> None:
+    """The update must not complete while it waits, or nothing would stop a bad revision later."""
+    stage.create(full("one per node", "v1"))
     stage.run()
     for name in ("n1", "n2", "n3"):
         stage.set_availability(name, Availability.PAUSE)
-    stage.update(full("one a node", "v2", update=ROLLBACK, restart=RestartPolicy(delay_ns=0)))
+    stage.update(full("one per node", "v2", update=ROLLBACK, restart=RestartPolicy(delay_ns=0)))
     assert rest(stage, 400) == 3
     assert status_of(stage).state is UpdateState.UPDATING
     for name in ("n1", "n2", "n3"):
@@ -339,15 +339,15 @@ def test_a_replica_that_a_paused_update_did_not_reach_keeps_running(
 
 @pytest.mark.parametrize("parallelism", [0, 2])
 @pytest.mark.parametrize("kind", FULL)
-def test_copies_that_change_together_keep_their_places(
+def test_replicas_updated_in_parallel_keep_their_nodes(
     stage: Stage, kind: str, parallelism: int
 ) -> None:
     stage.create(full(kind, "v1"))
     stage.run()
-    homes = {task.slot: task.node_id for task in stage.tasks()}
+    nodes = {task.slot: task.node_id for task in stage.tasks()}
     stage.update(full(kind, "v2", update=UpdatePolicy(parallelism=parallelism)))
     stage.run()
     rest(stage, 10)
     new = [task for task in stage.tasks() if task.revision == 2]
-    assert {task.slot: task.node_id for task in new} == homes
+    assert {task.slot: task.node_id for task in new} == nodes
     assert len(new) == 3

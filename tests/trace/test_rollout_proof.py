@@ -1,4 +1,4 @@
-"""Traces of how the first slots of an update prove the release, before the others follow."""
+"""Traces of how the first slots of an update verify the new revision before the others follow."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ __all__ = ["stage"]
 
 
 def tried(stage: Stage) -> set[int]:
-    """The slots whose old task was stopped for the release, or where it has run."""
+    """Return the slots in which the old task was stopped or the new revision has run."""
     return {
         task.slot
         for task in stage.tasks()
@@ -35,7 +35,7 @@ def tried(stage: Stage) -> set[int]:
 
 
 def crash_after_a_second(stage: Stage) -> Behaviour:
-    """`sh -c "sleep 1; exit 1"`, which counts as healthy until then."""
+    """Return a behavior like `sh -c "sleep 1; exit 1"`, which is healthy until it exits."""
 
     def behave(task: Task, state: TaskState | None) -> TaskState | None:
         since_ns = task.healthy_at_ns
@@ -47,34 +47,34 @@ def crash_after_a_second(stage: Stage) -> Behaviour:
 
 
 def go(stage: Stage, seconds: int, behave: Behaviour | None = None) -> int:
-    """Let time pass. Returns the fewest slots that were serving meanwhile."""
-    least = 100
+    """Run the cluster for `seconds`, and return the minimum number of serving slots."""
+    minimum = 100
     for _ in range(5 * seconds):
         stage.settle()
         while stage.work(behave):
             stage.settle()
-        least = min(least, len({task.slot for task in stage.tasks() if is_running(task)}))
+        minimum = min(minimum, len({task.slot for task in stage.tasks() if is_running(task)}))
         stage.advance(0.2)
-    return least
+    return minimum
 
 
 @pytest.mark.parametrize("action", [FailureAction.PAUSE, FailureAction.ROLLBACK])
 @pytest.mark.parametrize("order", UpdateOrder)
 @pytest.mark.parametrize("parallelism", [1, 2])
-def test_a_release_that_crashes_late_gets_no_further_than_its_first_slots(
+def test_late_crash_affects_only_first_batch(
     stage: Stage, parallelism: int, order: UpdateOrder, action: FailureAction
 ) -> None:
     policy = UpdatePolicy(parallelism=parallelism, order=order, failure_action=action)
     stage.create(spec(replicas=5, image="v1"))
     stage.run()
     stage.update(spec(replicas=5, image="v2", update=policy, restart=RestartPolicy(delay_ns=0)))
-    least = go(stage, 60, crash_after_a_second(stage))
+    minimum = go(stage, 60, crash_after_a_second(stage))
     assert tried(stage) == set(range(1, parallelism + 1))
-    assert least >= (5 if order is UpdateOrder.START_FIRST else 5 - parallelism)
+    assert minimum >= (5 if order is UpdateOrder.START_FIRST else 5 - parallelism)
 
 
 @pytest.mark.parametrize("order", UpdateOrder)
-def test_additional_slots_prove_the_release_before_any_task_is_replaced(
+def test_added_slots_verify_revision_before_any_task_is_replaced(
     stage: Stage, order: UpdateOrder
 ) -> None:
     policy = UpdatePolicy(order=order)
@@ -91,11 +91,11 @@ def test_additional_slots_prove_the_release_before_any_task_is_replaced(
     assert {task.revision for task in stage.tasks() if is_running(task)} == {3}
 
 
-def test_an_additional_slot_without_a_node_holds_up_no_update(stage: Stage) -> None:
-    most = Placement(max_replicas_per_node=1)
-    stage.create(spec(replicas=2, image="v1", placement=most))
+def test_unschedulable_added_slot_does_not_block_update(stage: Stage) -> None:
+    placement = Placement(max_replicas_per_node=1)
+    stage.create(spec(replicas=2, image="v1", placement=placement))
     stage.run()
-    stage.update(spec(replicas=3, image="v2", placement=most))
+    stage.update(spec(replicas=3, image="v2", placement=placement))
     stage.run()
     stage.advance(5.0)
     stage.run()
@@ -114,7 +114,7 @@ def test_a_bad_release_stops_no_replica_with_start_first_and_no_parallelism_limi
 
 
 @pytest.mark.parametrize("has_new_leader", [False, True])
-def test_only_the_second_batch_waits_for_the_proof(stage: Stage, *, has_new_leader: bool) -> None:
+def test_only_second_batch_waits_for_monitor_period(stage: Stage, *, has_new_leader: bool) -> None:
     stage.create(spec(replicas=10, image="v1"))
     stage.run()
     stage.update(spec(replicas=10, image="v2", update=UpdatePolicy(parallelism=2)))
@@ -153,7 +153,7 @@ def test_the_second_batch_waits_for_the_whole_first_one(stage: Stage) -> None:
     assert tried(stage) == {1, 2, 3, 4}
 
 
-def test_without_a_monitor_time_the_update_goes_on_at_once(stage: Stage) -> None:
+def test_update_proceeds_immediately_without_monitor_period(stage: Stage) -> None:
     stage.create(spec(replicas=10, image="v1"))
     stage.run()
     stage.update(spec(replicas=10, image="v2", update=UpdatePolicy(parallelism=2, monitor_ns=0)))
@@ -163,7 +163,9 @@ def test_without_a_monitor_time_the_update_goes_on_at_once(stage: Stage) -> None
 
 
 @pytest.mark.parametrize("order", UpdateOrder)
-def test_being_healthy_by_a_test_is_proof_enough(stage: Stage, order: UpdateOrder) -> None:
+def test_passing_health_check_skips_wait_for_monitor_period(
+    stage: Stage, order: UpdateOrder
+) -> None:
     health = HealthCheck(test=("CMD", "check"))
     policy = UpdatePolicy(order=order, monitor_ns=60 * SECOND_NS)
     stage.create(spec(replicas=5, image="v1", health=health))
@@ -173,7 +175,7 @@ def test_being_healthy_by_a_test_is_proof_enough(stage: Stage, order: UpdateOrde
     assert running(stage) == [2] * 5
 
 
-def test_a_rollback_does_not_wait_for_proof_of_the_old_release(stage: Stage) -> None:
+def test_rollback_does_not_wait_to_verify_old_revision(stage: Stage) -> None:
     for image in ("v1", "v2"):
         (stage.create if image == "v1" else stage.update)(
             spec(replicas=5, image=image, update=UpdatePolicy(monitor_ns=0))
@@ -184,9 +186,8 @@ def test_a_rollback_does_not_wait_for_proof_of_the_old_release(stage: Stage) -> 
     assert running(stage) == [1] * 5
 
 
-def test_old_tasks_keep_running_while_an_unproven_update_is_paused(stage: Stage) -> None:
-    """Of two slots that are updated together, one has crashed, and the other may do so at any
-    moment."""
+def test_old_tasks_keep_running_while_unverified_update_is_paused(stage: Stage) -> None:
+    """One of the two slots in the batch has crashed, and the other may crash at any time."""
     policy = UpdatePolicy(parallelism=2, order=UpdateOrder.START_FIRST)
     new = spec(replicas=3, image="v2", update=policy, restart=RestartPolicy(delay_ns=0))
     stage.create(spec(replicas=3, image="v1"))
@@ -207,14 +208,14 @@ def test_old_tasks_keep_running_while_an_unproven_update_is_paused(stage: Stage)
     assert running(stage) == [2, 2, 2]
 
 
-def test_a_node_is_drained_while_the_release_is_on_trial(stage: Stage) -> None:
+def test_node_can_be_drained_during_monitor_period(stage: Stage) -> None:
     policy = UpdatePolicy(order=UpdateOrder.START_FIRST)
     stage.create(spec(replicas=2, image="v1"))
     stage.run()
     stage.update(spec(replicas=2, image="v2", update=policy))
     stage.run()
-    home = str(stage.task("web.1").node_id)
-    stage.set_availability(home, Availability.DRAIN)
+    node = str(stage.task("web.1").node_id)
+    stage.set_availability(node, Availability.DRAIN)
     assert go(stage, 20) == 2
     assert running(stage) == [2, 2]
-    assert not [task for task in stage.tasks() if is_running(task) and task.node_id == home]
+    assert not [task for task in stage.tasks() if is_running(task) and task.node_id == node]

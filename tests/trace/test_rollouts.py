@@ -45,7 +45,7 @@ def running_revisions(stage: Stage) -> list[int]:
     return [task.revision for task in stage.tasks() if is_running(task)]
 
 
-# ------------------------------------------------------------------------------ going well
+# Successful updates
 
 
 def test_start_first_stops_the_old_task_once_the_new_one_is_healthy(stage: Stage) -> None:
@@ -63,7 +63,8 @@ def test_start_first_stops_the_old_task_once_the_new_one_is_healthy(stage: Stage
         0.0 web.1b running
         """,
     )
-    # The first slot must prove the release before an old task stops or the next slot is updated.
+    # The first slot must pass its monitor period before an old task stops or the next slot is
+    # updated.
     stage.advance(4.9)
     assert_events(stage, "")
     stage.advance(0.1)
@@ -87,7 +88,7 @@ def test_start_first_stops_the_old_task_once_the_new_one_is_healthy(stage: Stage
     assert_events(stage, "10.0 web completed: update completed")
 
 
-def test_as_many_slots_change_at_a_time_as_the_policy_says_with_a_pause_between(
+def test_update_respects_parallelism_and_delay(
     stage: Stage,
 ) -> None:
     policy = UpdatePolicy(parallelism=2, delay_ns=3 * SECOND_NS, monitor_ns=0)
@@ -158,7 +159,7 @@ def test_slots_that_are_not_serving_are_updated_first(stage: Stage) -> None:
     assert stage.events().splitlines()[1].startswith("0.0 web.2c created")
 
 
-def test_a_new_leader_goes_on_where_the_old_one_was(stage: Stage) -> None:
+def test_new_leader_continues_update(stage: Stage) -> None:
     policy = UpdatePolicy(delay_ns=10 * SECOND_NS)
     stage.create(spec(replicas=2, image="v1"))
     stage.run()
@@ -178,18 +179,18 @@ def test_a_new_leader_goes_on_where_the_old_one_was(stage: Stage) -> None:
     assert status_of(stage).state is UpdateState.COMPLETED
 
 
-def test_scaling_while_an_update_is_under_way_lets_it_go_on(stage: Stage) -> None:
+def test_scaling_does_not_interrupt_update(stage: Stage) -> None:
     policy = UpdatePolicy(delay_ns=10 * SECOND_NS)
     stage.create(spec(replicas=2, image="v1"))
     stage.run()
     new = spec(replicas=2, image="v2", update=policy)
     stage.update(new)
     stage.run()
-    began_ns = status_of(stage).started_at_ns
+    started_at_ns = status_of(stage).started_at_ns
     stage.update(replace(new, replicas=3))
     stage.run()
     status = status_of(stage)
-    assert (status.state, status.started_at_ns) == (UpdateState.UPDATING, began_ns)
+    assert (status.state, status.started_at_ns) == (UpdateState.UPDATING, started_at_ns)
     assert (status.revision, status.base_revision) == (3, 1)
     stage.advance(10.0)
     stage.run()
@@ -199,7 +200,7 @@ def test_scaling_while_an_update_is_under_way_lets_it_go_on(stage: Stage) -> Non
 
 
 def test_a_host_port_is_freed_before_the_new_task_starts(stage: Stage) -> None:
-    """The node has only one such port, and its successor gets ready all the same."""
+    """The replacement is prepared on the node even though the old task still holds the port."""
     ports = (Port(target=80, published=8080, mode=PortMode.HOST),)
     stage.create(spec(image="v1", ports=ports))
     stage.run()
@@ -222,10 +223,10 @@ def test_a_host_port_is_freed_before_the_new_task_starts(stage: Stage) -> None:
     )
 
 
-# ------------------------------------------------------------------------------ going wrong
+# Failed updates
 
 
-def test_a_release_that_fails_late_is_rolled_back_to_what_ran_before(stage: Stage) -> None:
+def test_late_failure_rolls_back_to_previous_revision(stage: Stage) -> None:
     policy = UpdatePolicy(
         failure_action=FailureAction.ROLLBACK,
         order=UpdateOrder.START_FIRST,
@@ -283,7 +284,8 @@ def test_a_rollback_keeps_the_tasks_that_still_run(stage: Stage) -> None:
         0.0 web rollback_completed: rollback completed (update rolled back due to failure or early termination of task web.1b: exit 1)
         """,  # noqa: E501 - the messages are one line each
     )
-    # Attempts of the failed release don't count: when the old task ends, it is replaced as usual.
+    # Attempts of the failed revision do not count: when the old task exits, it is replaced as
+    # usual.
     stage.report(next(task for task in stage.tasks() if task.is_wanted), TaskState.FAILED, "late")
     stage.run()
     stage.advance(5.0)
@@ -310,7 +312,7 @@ def test_a_paused_update_waits_for_an_operator_and_keeps_old_slots(stage: Stage)
     stage.advance(60.0)
     stage.run()
     assert running_revisions(stage) == [2, 1, 1]
-    # Scaling doesn't resume the update.
+    # Scaling does not resume the update.
     stage.update(replace(new, replicas=4))
     stage.run()
     assert status_of(stage).state is UpdateState.PAUSED
@@ -322,7 +324,7 @@ def test_a_paused_update_waits_for_an_operator_and_keeps_old_slots(stage: Stage)
     assert running_revisions(stage) == [2, 2, 2, 2]
 
 
-def test_a_newer_spec_replaces_an_update_and_goes_back_to_the_last_good_one(stage: Stage) -> None:
+def test_superseding_update_rolls_back_to_last_good_revision(stage: Stage) -> None:
     policy = replace(START_FIRST, failure_action=FailureAction.ROLLBACK)
     stage.create(spec(replicas=2, image="v1"))
     stage.run()
@@ -338,7 +340,7 @@ def test_a_newer_spec_replaces_an_update_and_goes_back_to_the_last_good_one(stag
     assert stage.service().spec.task.run.image == "v1"
 
 
-def test_a_failing_rollback_is_watched_and_pauses(stage: Stage) -> None:
+def test_failing_rollback_pauses(stage: Stage) -> None:
     policy = UpdatePolicy(failure_action=FailureAction.ROLLBACK)
     restart = RestartPolicy(delay_ns=0)
     for image in ("v1", "v2"):
@@ -352,16 +354,15 @@ def test_a_failing_rollback_is_watched_and_pauses(stage: Stage) -> None:
     status = status_of(stage)
     assert status.state is UpdateState.ROLLBACK_PAUSED
     assert status.message.startswith("rollback paused due to failure or early termination of task")
-    # The old release is restarted as its policy says, and an operator can intervene.
+    # The old revision is restarted according to its policy, and an operator can intervene.
     stage.advance(60.0)
     stage.run()
     assert status_of(stage).state is UpdateState.ROLLBACK_PAUSED
     assert running_revisions(stage) == [1]
 
 
-def test_some_slots_may_fail(stage: Stage) -> None:
-    """SwarmKit's table, S34: every other one of 4 slots fails, and the second failure is too
-    many."""
+def test_update_tolerates_failures_up_to_max_failure_ratio(stage: Stage) -> None:
+    """SwarmKit scenario S34: every other slot of four fails, and two failures exceed the ratio."""
     policy = UpdatePolicy(
         failure_action=FailureAction.ROLLBACK, max_failure_ratio=0.4, monitor_ns=0
     )
@@ -385,7 +386,7 @@ def test_some_slots_may_fail(stage: Stage) -> None:
     assert running_revisions(stage) == [1, 1, 1, 1]
 
 
-def test_without_a_spec_to_go_back_to_an_update_is_paused(stage: Stage) -> None:
+def test_update_pauses_if_previous_spec_cannot_be_restored(stage: Stage) -> None:
     policy = UpdatePolicy(failure_action=FailureAction.ROLLBACK)
     stage.create(spec(image="v1", ports=(Port(target=80, published=8080),)))
     stage.run()
@@ -400,10 +401,10 @@ def test_without_a_spec_to_go_back_to_an_update_is_paused(stage: Stage) -> None:
     assert "port 8080/tcp is already published by service 'other'" in (status_of(stage).message)
 
 
-# ------------------------------------------------------------------------- rollback by hand
+# Manual rollbacks
 
 
-def test_a_rollback_by_hand_goes_back_and_forth(stage: Stage) -> None:
+def test_repeated_manual_rollback_toggles_between_revisions(stage: Stage) -> None:
     for image in ("v1", "v2"):
         old = spec(replicas=2, image=image, update=UpdatePolicy(monitor_ns=0))
         (stage.create if image == "v1" else stage.update)(old)
@@ -453,19 +454,19 @@ def test_after_an_automatic_rollback_another_one_needs_an_explicit_revision(stag
     assert stage.service().spec.task.run.image == "v2"
 
 
-# ----------------------------------------------------- five bad releases, whatever the policy
+# Five kinds of bad release, under every policy
 
 
 @dataclass
 class Release:
-    """A second release that fails in its own way; the first one is good."""
+    """Simulates one kind of failure in an update from revision 1 to revision 2."""
 
     kind: str
     stage: Stage
 
     def behave(self, task: Task, state: TaskState | None) -> TaskState | None:
         if self.kind == "hangs at stop" and state is TaskState.SHUTDOWN and task.revision == 1:
-            # The previous release hangs, and is killed long after its grace period.
+            # The old task hangs, and is killed long after its grace period.
             is_killed = self.stage.store.wall_ns - task.updated_at_ns >= STOP_MARGIN_NS
             return state if is_killed else None
         if task.revision == 1 or task.desired_state is not DesiredState.RUNNING:
@@ -490,11 +491,11 @@ class Release:
     def _turn_unhealthy(self, task: Task) -> None:
         assert task.node_id is not None
         old = self.stage.status(task)
-        sick = TaskStatus(
+        unhealthy = TaskStatus(
             state=old.state, counter=old.counter + 1, is_healthy=False, message="gone sick"
         )
-        self.stage.workers[task.node_id].statuses[task.id] = sick
-        self.stage.send(task.node_id, TaskReport(task_id=task.id, status=sick))
+        self.stage.workers[task.node_id].statuses[task.id] = unhealthy
+        self.stage.send(task.node_id, TaskReport(task_id=task.id, status=unhealthy))
 
 
 def _spec_of_second(kind: str, policy: UpdatePolicy) -> Any:
@@ -526,14 +527,14 @@ REASONS = {
 @pytest.mark.parametrize("order", UpdateOrder)
 @pytest.mark.parametrize("action", FailureAction)
 @pytest.mark.parametrize("kind", BAD_RELEASES)
-def test_a_bad_release_ends_as_its_policy_says(
+def test_bad_release_is_handled_according_to_policy(
     stage: Stage, kind: str, action: FailureAction, order: UpdateOrder
 ) -> None:
     policy = UpdatePolicy(
         failure_action=action,
         order=order,
-        # With a delay at least as long as the monitor period, each slot proves the release to the
-        # next.
+        # The delay is at least as long as the monitor period, so each slot is verified before the
+        # next one starts.
         delay_ns=5 * SECOND_NS,
         healthy_deadline_ns=20 * SECOND_NS,
     )
@@ -541,19 +542,19 @@ def test_a_bad_release_ends_as_its_policy_says(
     stage.run()
     stage.update(_spec_of_second(kind, policy))
     release = Release(kind, stage)
-    least = 3
+    minimum = 3
     for _ in range(400):
         stage.settle()
         while stage.work(release.behave):
             stage.settle()
         serving = {task.slot for task in stage.tasks() if is_running(task)}
-        least = min(least, len(serving))
+        minimum = min(minimum, len(serving))
         stage.advance(0.5)
     status = status_of(stage)
     if kind == "hangs at stop":
         # The release itself is fine; the update waits for each old task, but not forever.
         assert status.state is UpdateState.COMPLETED
-        assert least >= (3 if order is UpdateOrder.START_FIRST else 2)
+        assert minimum >= (3 if order is UpdateOrder.START_FIRST else 2)
         assert running_revisions_wanted(stage) == [2, 2, 2]
         return
     expected = {
@@ -575,28 +576,28 @@ def test_a_bad_release_ends_as_its_policy_says(
     if action is not FailureAction.CONTINUE:
         assert REASONS[kind] in status.message
         assert "task web.1" in status.message
-        assert least >= 2
+        assert minimum >= 2
         # In a paused start-first update, the first slot loses its old task only if the new one
         # crashes late.
         if order is UpdateOrder.START_FIRST and kind in ("never starts", "crashes at once"):
-            assert least == 3
+            assert minimum == 3
     elif order is UpdateOrder.START_FIRST and kind in ("never starts", "crashes at once"):
-        assert least == 3
+        assert minimum == 3
         assert running_revisions(stage) == [1, 1, 1]
     if action is FailureAction.ROLLBACK:
         assert running_revisions(stage) == [1, 1, 1]
         assert stage.service().spec.task.run.image == "v1"
 
 
-def test_an_unhealthy_task_has_failed_however_long_it_takes_to_stop(stage: Stage) -> None:
+def test_unhealthy_task_fails_update_even_if_slow_to_stop(stage: Stage) -> None:
     stage.create(spec(replicas=2, image="v1"))
     stage.run()
     stage.update(spec(replicas=2, image="v2", update=START_FIRST))
     release = Release("turns unhealthy", stage)
 
     def hangs(task: Task, state: TaskState | None) -> TaskState | None:
-        is_sick = task.status.state is TaskState.RUNNING and not task.status.is_healthy
-        return None if is_sick else release.behave(task, state)
+        is_unhealthy = task.status.state is TaskState.RUNNING and not task.status.is_healthy
+        return None if is_unhealthy else release.behave(task, state)
 
     for _ in range(20):
         stage.settle()
@@ -611,7 +612,7 @@ def running_revisions_wanted(stage: Stage) -> list[int]:
     return [task.revision for task in stage.tasks() if task.is_wanted and is_running(task)]
 
 
-def test_draining_during_an_update_does_not_spread_an_unproven_release(stage: Stage) -> None:
+def test_drain_during_update_does_not_spread_unverified_revision(stage: Stage) -> None:
     stage.register("n3")
     policy = UpdatePolicy(delay_ns=30 * SECOND_NS)
     stage.create(spec(replicas=3, image="v1"))
@@ -619,18 +620,18 @@ def test_draining_during_an_update_does_not_spread_an_unproven_release(stage: St
     stage.update(spec(replicas=3, image="v2", update=policy))
     stage.run()
     assert running_revisions(stage) == [2, 1, 1]
-    home = next(task.node_id for task in stage.tasks() if task.slot == 3)
-    stage.set_availability(str(home), Availability.DRAIN)
+    node = next(task.node_id for task in stage.tasks() if task.slot == 3)
+    stage.set_availability(str(node), Availability.DRAIN)
     stage.run()
     assert running_revisions(stage) == [2, 1, 1]
-    assert all(task.node_id != home for task in stage.tasks() if is_running(task))
+    assert all(task.node_id != node for task in stage.tasks() if is_running(task))
 
 
-# ------------------------------------------------------------------------- what the storms found
+# Regressions found by randomized tests
 
 
-def test_a_task_that_may_stay_after_all_stays(stage: Stage) -> None:
-    """Its successor would wait forever for the port that it holds."""
+def test_canceled_drain_keeps_task_and_removes_replacement(stage: Stage) -> None:
+    """The replacement would wait forever for the port that the task holds."""
     ports = (Port(target=80, published=8080, mode=PortMode.HOST),)
     stage.create(spec(replicas=2, ports=ports))
     stage.run()
@@ -653,8 +654,10 @@ def test_a_task_that_may_stay_after_all_stays(stage: Stage) -> None:
     assert service_view(stage.store.tables, stage.service()).is_converged
 
 
-def test_each_move_has_its_own_time(stage: Stage) -> None:
-    """A successor that was given up because the task could stay doesn't count in the next move."""
+def test_each_move_gets_its_own_deadline(stage: Stage) -> None:
+    """A replacement that was removed because the drain was canceled does not affect the next
+    move.
+    """
     policy = UpdatePolicy(healthy_deadline_ns=20 * SECOND_NS)
     stage.set_availability("n2", Availability.PAUSE)
     stage.create(spec(update=policy))
@@ -670,7 +673,7 @@ def test_each_move_has_its_own_time(stage: Stage) -> None:
     assert [task.id for task in stage.tasks() if task.is_wanted] == [first.id]
 
 
-def test_a_successor_given_up_earlier_does_not_shorten_a_later_move(stage: Stage) -> None:
+def test_earlier_failed_replacement_does_not_shorten_later_move(stage: Stage) -> None:
     restart = RestartPolicy(condition=RestartCondition.NONE)
     policy = UpdatePolicy(healthy_deadline_ns=20 * SECOND_NS)
     stage.create(spec(restart=restart, update=policy))

@@ -1,5 +1,4 @@
-"""Traces of scheduled jobs: which runs start when, across changes of the leader and of its
-clock."""
+"""Traces of scheduled jobs: when runs start, including across leader changes and clock jumps."""
 
 from __future__ import annotations
 
@@ -18,7 +17,7 @@ from tests.trace.support.stage import Stage, spec
 
 __all__ = ["stage"]
 
-# The stage's clock begins at 22:13:20 UTC.
+# The stage's clock starts at 22:13:20 UTC.
 FIRST_S = 40.0
 
 
@@ -27,9 +26,9 @@ def job(cron: str = "* * * * *", **changes: Any) -> ServiceSpec:
 
 
 def status(of: Stage) -> JobStatus:
-    found = of.service().job
-    assert found is not None
-    return found
+    job_status = of.service().job
+    assert job_status is not None
+    return job_status
 
 
 def at(time_ns: int | None) -> str:
@@ -41,7 +40,7 @@ def planned(runs: tuple[Run, ...]) -> list[str]:
 
 
 def pass_time(of: Stage, seconds: float, *, completes: bool = True) -> None:
-    """Let time pass in small steps, in which tasks complete."""
+    """Advance the clock in 10 s steps, by default completing running tasks after each."""
     for _ in range(int(seconds / 10)):
         of.advance(10.0)
         of.run()
@@ -66,7 +65,7 @@ def test_a_scheduled_job_waits_for_its_time(stage: Stage) -> None:
     assert at(status(stage).next_ns) == "22:15"
 
 
-def test_only_the_newest_runs_are_kept(stage: Stage) -> None:
+def test_only_latest_runs_are_retained(stage: Stage) -> None:
     stage.create(job(history=2))
     pass_time(stage, 300)
     assert [run.number for run in status(stage).runs] == [4, 5]
@@ -103,14 +102,14 @@ def test_a_new_leader_neither_misses_nor_repeats_a_run(stage: Stage) -> None:
 
 
 def lead_later(of: Stage, seconds: float) -> None:
-    """There is no leader for a while."""
+    """Start a new leader after `seconds` without one."""
     of.clock.at += seconds
     of.clock.timers.clear()
     of.lead()
     of.run()
 
 
-def test_without_a_deadline_the_newest_run_begins_late(stage: Stage) -> None:
+def test_latest_missed_run_starts_late_without_deadline(stage: Stage) -> None:
     stage.create(job())
     stage.run()
     lead_later(stage, 600)
@@ -119,7 +118,7 @@ def test_without_a_deadline_the_newest_run_begins_late(stage: Stage) -> None:
     assert (gap.reason, at(gap.first_ns), at(gap.last_ns)) == (GapReason.MISSED, "22:14", "22:22")
 
 
-def test_within_the_deadline_all_runs_begin(stage: Stage) -> None:
+def test_all_missed_runs_within_deadline_start(stage: Stage) -> None:
     stage.create(job(deadline_ns=200 * SECOND_NS, overlap=Overlap.ALLOW))
     stage.run()
     lead_later(stage, 600)
@@ -138,7 +137,7 @@ def test_a_daily_run_beyond_its_deadline_is_missed(stage: Stage) -> None:
 
 
 @pytest.mark.parametrize("ahead_s", [300.0, 3600.0, 400 * 86400.0])
-def test_a_clock_that_is_ahead_for_a_while_costs_no_run(stage: Stage, ahead_s: float) -> None:
+def test_temporary_forward_clock_jump_skips_no_run(stage: Stage, ahead_s: float) -> None:
     stage.create(job(history=100))
     pass_time(stage, 60)
     stage.clock.wall_offset_s = ahead_s
@@ -192,7 +191,7 @@ def test_a_paused_schedule_starts_no_runs(stage: Stage) -> None:
     assert status(stage).gaps == ()
 
 
-def test_a_job_is_run_by_hand(stage: Stage) -> None:
+def test_scheduled_job_can_be_run_manually(stage: Stage) -> None:
     stage.create(job("0 3 * * *"))
     assert stage.run_job() == 1
     stage.run()
@@ -206,7 +205,7 @@ def test_a_job_is_run_by_hand(stage: Stage) -> None:
     assert [run.state for run in status(stage).runs] == [RunState.COMPLETE] * 2
 
 
-def test_a_new_schedule_is_followed_at_once(stage: Stage) -> None:
+def test_new_schedule_takes_effect_immediately(stage: Stage) -> None:
     stage.create(job("0 3 * * *"))
     stage.run()
     stage.update(job("30 22 * * *"))

@@ -19,7 +19,7 @@ __all__ = ["stage"]
 
 
 def anonymous(name: str, role: str = "") -> ServiceSpec:
-    """A database whose data is in its image's volume."""
+    """Return a database spec that keeps its data in the image's anonymous volume."""
     spec = db(1, name, mounts=())
     run = replace(spec.task.run, env=(("ROLE", role),))
     return replace(spec, task=replace(spec.task, run=run))
@@ -34,14 +34,14 @@ def report_volume(stage: Stage, name: str) -> tuple[tuple[str, str], ...]:
     return volumes
 
 
-def test_a_service_with_named_storage_is_not_a_rival(stage: Stage) -> None:
+def test_service_with_named_storage_does_not_make_rename_ambiguous(stage: Stage) -> None:
     deploy(stage, anonymous("a"), db(1, "b"))
     volumes = report_volume(stage, "a")
     deploy(stage, anonymous("x"), db(1, "y"), prune=True)
     assert stage.task("x.1").volumes == volumes
 
 
-def test_services_of_one_image_are_told_apart_by_their_environment(stage: Stage) -> None:
+def test_services_with_same_image_are_matched_by_environment(stage: Stage) -> None:
     deploy(stage, anonymous("a", "orders"), anonymous("b", "users"))
     orders, users = report_volume(stage, "a"), report_volume(stage, "b")
     deploy(stage, anonymous("x", "users"), anonymous("y", "orders"), prune=True)
@@ -62,16 +62,16 @@ def test_an_ambiguous_rename_is_rejected(stage: Stage, new_names: tuple[str, ...
 
 def test_a_successor_of_two_services_inherits_the_slots_of_both(stage: Stage) -> None:
     deploy(stage, replace(db(1, "a"), replicas=2), replace(db(1, "b"), replicas=1))
-    # Without tasks of its own, all locations of the successor are inherited.
+    # The successor has no tasks, so all of its locations are inherited.
     merged = replace(db(1, "x"), replicas=0)
     mounts = {mount for name in "ab" for mount in db(1, name).task.run.mounts}
     ordered = sorted(mounts, key=lambda mount: mount.source)
     run = replace(
-        merged.task.run, mounts=tuple(replace(at, target=f"/{at.source}") for at in ordered)
+        merged.task.run, mounts=tuple(replace(item, target=f"/{item.source}") for item in ordered)
     )
     deploy(stage, replace(merged, task=replace(merged.task, run=run)), prune=True)
     volumes = list(stage.store.tables.all(Volume))
     assert volumes
     for volume in volumes:
-        old = {at.slot for at in volume.locations if at.service_name != "x"}
-        assert {at.slot for at in volume.locations if at.service_name == "x"} == old
+        old = {item.slot for item in volume.locations if item.service_name != "x"}
+        assert {item.slot for item in volume.locations if item.service_name == "x"} == old

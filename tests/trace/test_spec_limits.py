@@ -1,4 +1,4 @@
-"""A deployer's specs have limits, which never block what a service already has."""
+"""Limits apply to a deployer's specs, but never to what a service already has."""
 
 from __future__ import annotations
 
@@ -90,7 +90,7 @@ def publish(count: int) -> tuple[Port, ...]:
         ({"mounts": mount("{{.Task.Slot}}" * 9)}, "9 templates"),
     ],
 )
-def test_only_an_admin_exceeds_the_limits_of_one_spec(
+def test_only_admin_can_exceed_spec_limits(
     stage: Stage, changes: dict[str, Any], message: str
 ) -> None:
     with pytest.raises(CallError, match=message):
@@ -98,7 +98,7 @@ def test_only_an_admin_exceeds_the_limits_of_one_spec(
     deploy(stage, ROOT, shop(app("web", **changes)))
 
 
-def test_a_preview_has_the_limits_even_if_an_admin_deploys_it(stage: Stage) -> None:
+def test_limits_apply_to_preview_deployed_by_admin(stage: Stage) -> None:
     spec = StackSpec(name="shop-pr1", services=(app("shop-pr1_web", placement=constrain(33)),))
     preview = PreviewSpec(name="pr1", stack="shop")
     with pytest.raises(CallError, match="33 items"):

@@ -1,4 +1,4 @@
-"""Traces of stacks whose services wait for each other, and are taken back together."""
+"""Traces of stacks whose services depend on each other and are rolled back together."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ TRIO = (
 
 
 def shop(release: int = 1, *more: ServiceSpec, db: int = 1) -> StackSpec:
-    """A database, a migration that waits for it, and a site that waits for the migration."""
+    """Return a stack in which a site depends on a migration, which depends on a database."""
     services = (service("web", release, replicas=2), job(release), service("db", db), *more)
     return StackSpec(name="shop", services=services, dependencies=TRIO)
 
@@ -71,20 +71,20 @@ def exists(of: Stage, name: str) -> bool:
 
 
 def update(of: Stage) -> StackUpdate:
-    found = of.stack().update
-    assert found is not None
-    return found
+    stack_update = of.stack().update
+    assert stack_update is not None
+    return stack_update
 
 
 def commands(of: Stage, name: str) -> set[str]:
-    """The releases of the tasks that serve."""
-    found = set()
+    """Return the release numbers in the commands of the serving tasks."""
+    releases = set()
     for task in of.tasks(name):
         if task.status.state is TaskState.RUNNING and task.is_wanted:
             rows = of.store.tables.revisions_of(task.service_id)
             row = next(row for row in rows if row.number == task.revision)
-            found.add(row.spec.task.run.command[1])
-    return found
+            releases.add(row.spec.task.run.command[1])
+    return releases
 
 
 def migration(of: Stage) -> Task:
@@ -108,7 +108,7 @@ def deployed(of: Stage, release: int = 1) -> None:
     assert update(of).state is UpdateState.COMPLETED
 
 
-def test_each_waits_for_what_it_needs(stage: Stage) -> None:
+def test_services_wait_for_their_dependencies(stage: Stage) -> None:
     stage.deploy(shop())
     assert not exists(stage, "migrate")
     assert not exists(stage, "web")
@@ -145,9 +145,9 @@ def test_the_old_release_serves_until_the_migration_is_complete(stage: Stage) ->
     assert update(stage).state is UpdateState.COMPLETED
 
 
-def test_a_failed_deploy_goes_back_to_what_docker_clients_have_deployed(stage: Stage) -> None:
-    for of in shop().services:
-        stage.create(of, stack="shop")
+def test_failed_deploy_rolls_back_to_services_created_by_docker_clients(stage: Stage) -> None:
+    for service_spec in shop().services:
+        stage.create(service_spec, stack="shop")
     stage.run()
     end_migration(stage)
     stage.advance(60.0)
@@ -165,7 +165,7 @@ def test_a_failed_deploy_goes_back_to_what_docker_clients_have_deployed(stage: S
     assert update(stage).state is UpdateState.ROLLBACK_COMPLETED
 
 
-def test_a_failed_migration_leaves_everything_as_it_was(stage: Stage) -> None:
+def test_failed_migration_rolls_back_whole_stack(stage: Stage) -> None:
     deployed(stage)
     stage.deploy(shop(2, db=2))
     stage.run()
@@ -177,13 +177,13 @@ def test_a_failed_migration_leaves_everything_as_it_was(stage: Stage) -> None:
     stage.run()
     assert commands(stage, "web") == {"1"}
     assert commands(stage, "db") == {"1"}
-    found = update(stage)
-    assert found.state is UpdateState.ROLLBACK_COMPLETED
-    assert found.failed == "migrate"
-    assert "no such table" in found.reason
+    stack_update = update(stage)
+    assert stack_update.state is UpdateState.ROLLBACK_COMPLETED
+    assert stack_update.failed == "migrate"
+    assert "no such table" in stack_update.reason
     assert stage.stack().spec == shop(1)
     assert stage.stack().revision == stage.stack().complete_revision == 3
-    # No migration was run for it.
+    # The rollback did not run a migration.
     assert all(task.is_terminal for task in stage.tasks("migrate"))
     # The next deploy tries again.
     stage.deploy(shop(2))
@@ -196,7 +196,7 @@ def test_a_failed_migration_leaves_everything_as_it_was(stage: Stage) -> None:
     assert commands(stage, "web") == {"2"}
 
 
-def test_a_failed_first_deploy_leaves_what_runs(stage: Stage) -> None:
+def test_failed_first_deploy_keeps_running_services(stage: Stage) -> None:
     stage.deploy(shop())
     stage.run()
     end_migration(stage, is_good=False)
@@ -213,7 +213,7 @@ def test_a_failed_first_deploy_leaves_what_runs(stage: Stage) -> None:
     assert update(stage).state is UpdateState.COMPLETED
 
 
-def test_nothing_runs_without_a_change(stage: Stage) -> None:
+def test_unchanged_deploy_does_not_rerun_job(stage: Stage) -> None:
     deployed(stage)
     tasks = {task.id for task in stage.tasks("migrate")}
     before = stage.stack()
@@ -222,11 +222,11 @@ def test_nothing_runs_without_a_change(stage: Stage) -> None:
     assert {task.id for task in stage.tasks("migrate")} == tasks
 
 
-def test_more_replicas_wait_for_nothing(stage: Stage) -> None:
+def test_scaling_does_not_wait_for_dependencies(stage: Stage) -> None:
     deployed(stage)
     spec = shop()
     services = tuple(
-        replace(each, replicas=3) if each.name == "web" else each for each in spec.services
+        replace(item, replicas=3) if item.name == "web" else item for item in spec.services
     )
     stage.fail("db.1")
     stage.deploy(replace(spec, services=services))
@@ -245,8 +245,8 @@ def test_a_second_deploy_waits_for_the_first(stage: Stage) -> None:
     assert commands(stage, "web") == {"1"}
 
 
-@pytest.mark.parametrize("is_kept", [False, True])
-def test_a_service_that_fails_takes_the_others_with_it(stage: Stage, is_kept: bool) -> None:
+@pytest.mark.parametrize("keep_on_failure", [False, True])
+def test_failed_service_rolls_back_other_services(stage: Stage, keep_on_failure: bool) -> None:
     deployed(stage)
     worker = service("worker", 1)
     stage.deploy(shop(1, worker))
@@ -254,7 +254,7 @@ def test_a_service_that_fails_takes_the_others_with_it(stage: Stage, is_kept: bo
     stage.advance(60.0)
     stage.run()
     bad = replace(service("worker", 2), update=UpdatePolicy(failure_action=FailureAction.ROLLBACK))
-    stage.deploy(shop(2, bad, service("new")), keep_on_failure=is_kept)
+    stage.deploy(shop(2, bad, service("new")), keep_on_failure=keep_on_failure)
 
     def fail(task: Task, state: TaskState | None) -> TaskState | None:
         is_bad = task.service_name == "worker" and task.revision > 1
@@ -264,13 +264,13 @@ def test_a_service_that_fails_takes_the_others_with_it(stage: Stage, is_kept: bo
         stage.settle()
         stage.work(fail)
         stage.advance(1.0)
-    if not is_kept:
+    if not keep_on_failure:
         for _ in range(20):
             stage.run()
             stage.advance(10.0)
     assert update(stage).failed == "worker"
     assert commands(stage, "worker") == {"1"}
-    if is_kept:
+    if keep_on_failure:
         assert update(stage).state is UpdateState.PAUSED
         assert exists(stage, "new")
         return
@@ -279,7 +279,7 @@ def test_a_service_that_fails_takes_the_others_with_it(stage: Stage, is_kept: bo
     assert not exists(stage, "new")
 
 
-def test_what_others_can_do_without_may_fail(stage: Stage) -> None:
+def test_optional_dependency_may_fail(stage: Stage) -> None:
     needs = after("web", "migrate", Condition.COMPLETED, is_required=False)
     stage.deploy(StackSpec(name="shop", services=(service("web"), job()), dependencies=(needs,)))
     stage.run()
@@ -288,44 +288,44 @@ def test_what_others_can_do_without_may_fail(stage: Stage) -> None:
     assert commands(stage, "web") == {"1"}
 
 
-def test_an_unhealthy_database_is_waited_out(stage: Stage) -> None:
+def test_deploy_waits_for_unhealthy_dependency_until_deadline(stage: Stage) -> None:
     deployed(stage)
     stage.deploy(shop())
 
-    def sick(task: Task, state: TaskState | None) -> TaskState | None:
-        is_sick = task.service_name == "db" and state is TaskState.RUNNING
-        return None if is_sick else state
+    def stall_db(task: Task, state: TaskState | None) -> TaskState | None:
+        is_stalled = task.service_name == "db" and state is TaskState.RUNNING
+        return None if is_stalled else state
 
     stage.fail("db.1")
     stage.deploy(shop(2))
     for _ in range(100):
         stage.settle()
-        stage.work(sick)
+        stage.work(stall_db)
         stage.advance(1.0)
     assert update(stage).state is UpdateState.UPDATING
     assert not [task for task in stage.tasks("migrate") if not task.is_terminal]
     for _ in range(300):
         stage.settle()
-        stage.work(sick)
+        stage.work(stall_db)
         stage.advance(1.0)
     assert update(stage).failed == "db"
     assert "not healthy after 300 s" in update(stage).reason
     assert commands(stage, "web") == {"1"}
 
 
-def test_dependents_are_restarted_after_what_they_need(stage: Stage) -> None:
+def test_dependents_restart_after_their_dependency(stage: Stage) -> None:
     needs = after("web", "db", Condition.HEALTHY, is_restarted=True)
 
-    def of(release: int) -> StackSpec:
+    def stack_spec(release: int) -> StackSpec:
         services = (service("web", replicas=2), service("db", release))
         return StackSpec(name="shop", services=services, dependencies=(needs,))
 
-    stage.deploy(of(1))
+    stage.deploy(stack_spec(1))
     stage.run()
     before = {task.id for task in stage.tasks("web")}
     stage.advance(60.0)
     stage.run()
-    stage.deploy(of(2))
+    stage.deploy(stack_spec(2))
     for _ in range(10):
         stage.run()
         stage.advance(10.0)
@@ -336,7 +336,7 @@ def test_dependents_are_restarted_after_what_they_need(stage: Stage) -> None:
     assert update(stage).state is UpdateState.COMPLETED
 
 
-def test_dependents_follow_a_service_that_is_updated_by_itself(stage: Stage) -> None:
+def test_dependents_restart_when_dependency_is_updated_directly(stage: Stage) -> None:
     needs = after("web", "db", Condition.HEALTHY, is_restarted=True)
     services = (service("web", replicas=2), service("db"))
     stage.deploy(StackSpec(name="shop", services=services, dependencies=(needs,)))
@@ -350,7 +350,7 @@ def test_dependents_follow_a_service_that_is_updated_by_itself(stage: Stage) -> 
     serving = {t.id for t in stage.tasks("web") if t.status.state is TaskState.RUNNING}
     assert len(serving) == 2
     assert not serving & before
-    # More replicas are no reason.
+    # Scaling the dependency does not restart its dependents.
     stage.update(service("db", 2, replicas=2))
     for _ in range(5):
         stage.run()
@@ -378,7 +378,7 @@ def test_a_rollback_runs_no_migration(stage: Stage) -> None:
     assert update(stage).state is UpdateState.COMPLETED
 
 
-def test_what_the_stack_no_longer_names_goes_last(stage: Stage) -> None:
+def test_pruned_service_is_removed_last(stage: Stage) -> None:
     deployed(stage)
     stage.deploy(shop(1, service("cache")))
     stage.run()
@@ -402,7 +402,7 @@ def test_a_pruned_service_stays_if_its_port_is_not_taken_over(stage: Stage) -> N
     assert not stage.service("cache").is_removing
 
 
-def test_a_stack_is_removed_from_its_end(stage: Stage) -> None:
+def test_stack_is_removed_in_reverse_dependency_order(stage: Stage) -> None:
     deployed(stage)
     stage.remove_stack()
     stage.settle()
@@ -415,7 +415,7 @@ def test_a_stack_is_removed_from_its_end(stage: Stage) -> None:
     assert stage.store.tables.named(Stack, "shop") is None
 
 
-def test_a_lost_node_keeps_no_stack_from_its_removal(stage: Stage) -> None:
+def test_lost_node_does_not_block_stack_removal(stage: Stage) -> None:
     deployed(stage)
     for task in stage.tasks("web"):
         if task.node_id is not None:
@@ -425,13 +425,13 @@ def test_a_lost_node_keeps_no_stack_from_its_removal(stage: Stage) -> None:
     assert stage.store.tables.named(Stack, "shop") is None
 
 
-# ------------------------------------------------------------------------------------- plans
+# Plans
 
 
-def test_a_plan_says_what_a_deploy_then_does(stage: Stage) -> None:
+def test_plan_matches_deploy(stage: Stage) -> None:
     first = stage.plan(shop())
-    assert [each.name for each in first.services] == ["db", "migrate", "web"]
-    assert [each.change for each in first.services] == [
+    assert [item.name for item in first.services] == ["db", "migrate", "web"]
+    assert [item.change for item in first.services] == [
         PlannedChange.CREATE,
         PlannedChange.RUN,
         PlannedChange.CREATE,
@@ -439,10 +439,10 @@ def test_a_plan_says_what_a_deploy_then_does(stage: Stage) -> None:
     assert first.services[2].waits_for == ("migrate",)
     assert stage.store.tables.named(Stack, "shop") is None
     deployed(stage)
-    nothing = stage.plan(shop())
-    assert not nothing.is_changed
-    assert {each.change for each in nothing.services} == {PlannedChange.NONE}
-    second = {each.name: each for each in stage.plan(shop(2), prune=True).services}
+    unchanged = stage.plan(shop())
+    assert not unchanged.is_changed
+    assert {item.change for item in unchanged.services} == {PlannedChange.NONE}
+    second = {item.name: item for item in stage.plan(shop(2), prune=True).services}
     assert second["db"].change is PlannedChange.NONE
     assert second["migrate"].change is PlannedChange.RUN
     assert second["migrate"].waits_for == ()
@@ -451,15 +451,15 @@ def test_a_plan_says_what_a_deploy_then_does(stage: Stage) -> None:
     assert stage.deploy(shop()) == before
 
 
-def test_a_plan_names_what_does_not_fit(stage: Stage) -> None:
+def test_plan_reports_unschedulable_tasks(stage: Stage) -> None:
     big = service("big", reservations=Resources(memory_bytes=5 << 30), replicas=4)
-    [found] = stage.plan(StackSpec(name="shop", services=(big,))).services
+    [planned] = stage.plan(StackSpec(name="shop", services=(big,))).services
     nodes = stage.store.tables.count(Node)
-    assert (found.tasks, found.unplaced) == (4, 4 - nodes)
-    assert "resources" in found.problem
+    assert (planned.tasks, planned.unplaced) == (4, 4 - nodes)
+    assert "resources" in planned.problem
 
 
-def test_a_deploy_of_what_runs_since_a_rollback_says_that_it_is_wanted(stage: Stage) -> None:
+def test_redeploying_rolled_back_spec_completes_stack_update(stage: Stage) -> None:
     stage.deploy(StackSpec(name="shop", services=(service("web"),)))
     stage.run()
     stage.advance(10)

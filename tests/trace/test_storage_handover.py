@@ -1,4 +1,4 @@
-"""Storage passes from one task or service to the next without a second writer."""
+"""Storage is handed over between tasks or services without ever having two writers."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def on(*constraints: str, **more: Any) -> Placement:
     return Placement(constraints=constraints, **more)
 
 
-# ------------------------------------------------------------------------------------- one writer
+# Single writer
 
 
 @pytest.mark.parametrize(
@@ -102,7 +102,7 @@ def test_a_new_service_waits_for_a_removed_writer(stage: Stage) -> None:
     assert len(running(stage, "postgres")) == 1
 
 
-# ---------------------------------------------------------------------------------------- renames
+# Renames
 
 
 def test_a_rename_without_prune_is_rejected(stage: Stage) -> None:
@@ -112,7 +112,7 @@ def test_a_rename_without_prune_is_rejected(stage: Stage) -> None:
     assert not exists(stage, "postgres")
 
 
-def test_services_that_are_left_out_are_not_renamed(stage: Stage) -> None:
+def test_omitted_services_are_not_treated_as_renamed(stage: Stage) -> None:
     deploy(stage, db(1), db(1, "worker"))
     deploy(stage, db(2, "worker"))
     deploy(stage, db(1, "tools"), omitted=("db", "worker"))
@@ -126,13 +126,13 @@ def test_a_successor_starts_on_the_same_data_after_the_old_service(
     stage: Stage, more: dict[str, Any]
 ) -> None:
     deploy(stage, db(1, **more))
-    home = nodes_of(stage, "db")
+    original_nodes = nodes_of(stage, "db")
     stage.deploy(shop(db(1, "postgres", **more)), prune=True)
     run(stage, stalled=("db",))
     assert stage.service("db").is_removing
     assert running(stage, "postgres") == []
     run(stage)
-    assert (exists(stage, "db"), nodes_of(stage, "postgres")) == (False, home)
+    assert (exists(stage, "db"), nodes_of(stage, "postgres")) == (False, original_nodes)
     assert update(stage).state is UpdateState.COMPLETED
     assert stage.service("postgres").ports == more.get("ports", ())
 
@@ -173,12 +173,12 @@ def test_an_abandoned_successor_never_starts(stage: Stage, prune: bool) -> None:
 
 def test_a_successor_follows_a_host_path_into_a_subdirectory(stage: Stage) -> None:
     deploy(stage, db(1, mounts=(BIND,)))
-    home = nodes_of(stage, "db")
+    original_nodes = nodes_of(stage, "db")
     deploy(stage, db(1, "postgres", mounts=(replace(BIND, source="/srv/pg/data"),)), prune=True)
-    assert nodes_of(stage, "postgres") == home
+    assert nodes_of(stage, "postgres") == original_nodes
 
 
-def test_a_new_writer_waits_for_a_service_that_has_yet_to_give_up_the_volume(stage: Stage) -> None:
+def test_new_writer_waits_until_old_service_releases_volume(stage: Stage) -> None:
     deploy(stage, db(1))
     services = (db(2, mounts=()), db(1, "postgres"), service("cache"))
     with pytest.raises(CallError, match="takes over storage from 'db', which depends on it"):
@@ -199,11 +199,11 @@ def test_scaling_after_a_failed_update_does_not_downgrade_the_data(stage: Stage)
     assert {version_of(stage, task) for task in stage.tasks("db")} == {CRASHING}
 
 
-# ------------------------------------------------------------------------------ anonymous volumes
+# Anonymous volumes
 
 
 def with_retained_volume(stage: Stage, slot: int) -> None:
-    """Deploy db, scaled to zero, with an anonymous volume on n2 that a slot has had."""
+    """Deploy db with zero replicas, and an anonymous volume on n2 retained from `slot`."""
     deploy(stage, db(1, mounts=(), replicas=0))
     row = Volume(
         id=VolumeId("v"),
@@ -220,7 +220,7 @@ def holders(stage: Stage, *names: str) -> list[tuple[str, str | None]]:
 
 
 @pytest.mark.parametrize(("slot", "counts"), [(2, (1, 2)), (3, (2, 1))])
-def test_a_retained_volume_has_one_holder_whatever_the_scale(
+def test_retained_volume_has_one_holder_at_any_scale(
     stage: Stage, slot: int, counts: tuple[int, ...]
 ) -> None:
     with_retained_volume(stage, slot)
@@ -238,7 +238,7 @@ def test_the_old_name_loses_an_inherited_volume(stage: Stage) -> None:
     assert holders(stage, "db", "postgres") == [("postgres.1", "n2")]
 
 
-# ---------------------------------------------------------------------------------------- fencing
+# Fencing
 
 
 def fenced_after(stage: Stage) -> int | None:
@@ -265,7 +265,7 @@ def test_a_single_writer_of_shared_storage_is_fenced(
     assert fenced_after(stage) == (DEFAULT_STOP_AFTER_NS if is_fenced else None)
 
 
-def test_a_path_that_may_turn_out_to_be_a_network_mount_is_fenced(stage: Stage) -> None:
+def test_possible_network_mount_is_fenced(stage: Stage) -> None:
     stage.register("n1", notes=((MOUNTS_ATTRIBUTE, "automount /srv"),))
     deploy(stage, db(1, mounts=(BIND,)))
     assert fenced_after(stage) == DEFAULT_STOP_AFTER_NS
@@ -283,7 +283,7 @@ def test_scaling_keeps_the_fencing_and_the_task(stage: Stage) -> None:
     assert fenced_after(stage) is None
 
 
-def test_a_service_from_before_the_default_is_fenced_at_its_next_deploy(stage: Stage) -> None:
+def test_service_that_predates_default_is_fenced_at_next_deploy(stage: Stage) -> None:
     spec = db(1, mounts=(NFS,))
     deploy(stage, replace(spec, fencing=Fencing.KEEP))
 
@@ -303,19 +303,19 @@ def test_a_service_from_before_the_default_is_fenced_at_its_next_deploy(stage: S
     assert fenced_after(stage) == DEFAULT_STOP_AFTER_NS
 
 
-# -------------------------------------------------------------------------------------- placement
+# Placement
 
 
 def test_a_bind_mount_from_before_an_upgrade_pins_its_task(stage: Stage) -> None:
     deploy(stage, db(1, mounts=(BIND,)))
-    [home] = nodes_of(stage, "db")
+    [node] = nodes_of(stage, "db")
     [row] = stage.store.tables.all(Volume)
     stage.store.commit(lambda tx: tx.remove(Volume, row.id))
     stage.lead()
     stage.settle()
-    stage.set_lost_nodes(str(home))
+    stage.set_lost_nodes(str(node))
     run(stage)
-    assert f"bind mount /srv/pg of this slot is on node {home}" in stage.task("db.1").status.error
+    assert f"bind mount /srv/pg of this slot is on node {node}" in stage.task("db.1").status.error
 
 
 def test_a_network_mount_fails_over_only_to_nodes_that_have_it(stage: Stage) -> None:
@@ -345,7 +345,7 @@ def test_a_stack_is_placed_as_a_whole(stage: Stage) -> None:
     assert nodes_of(stage, "db", "web", "shipper") == {"n2"}
 
 
-def test_a_service_cannot_leave_its_volume_behind_with_its_engine(stage: Stage) -> None:
+def test_engine_change_is_rejected_if_it_would_strand_volume(stage: Stage) -> None:
     deploy(stage, db(1))
     with pytest.raises(CallError, match="was created by engine 'docker'"):
         stage.update(db(2, engine=PROCESS, image=""))
@@ -353,7 +353,8 @@ def test_a_service_cannot_leave_its_volume_behind_with_its_engine(stage: Stage) 
 
 def test_services_on_different_nodes_may_use_the_same_host_path(stage: Stage) -> None:
     specs = (
-        db(1, at, mounts=(BIND,), placement=on(f"node.hostname == {at}")) for at in ("n1", "n2")
+        db(1, node, mounts=(BIND,), placement=on(f"node.hostname == {node}"))
+        for node in ("n1", "n2")
     )
     deploy(stage, *specs)
     assert nodes_of(stage, "n1", "n2") == {"n1", "n2"}
@@ -361,8 +362,8 @@ def test_services_on_different_nodes_may_use_the_same_host_path(stage: Stage) ->
 
 def test_a_scale_down_keeps_the_slot_that_a_scale_up_would_restart(stage: Stage) -> None:
     deploy(stage, db(1, replicas=2))
-    home = stage.task("db.1").node_id
+    node = stage.task("db.1").node_id
     stage.fail("db.1")
     stage.settle()
     deploy(stage, db(1, replicas=1))
-    assert [(task.slot, task.node_id) for task in running(stage, "db")] == [(1, home)]
+    assert [(task.slot, task.node_id) for task in running(stage, "db")] == [(1, node)]

@@ -1,4 +1,4 @@
-"""Traces of jobs whose runs get nowhere: they must not keep away the run that would succeed."""
+"""Traces of jobs with stuck runs, which must not block a run that would succeed."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ REPAIRED = ("backup", "--password", "right")
 DAILY = Schedule(cron="14 22 * * *")
 MINUTELY = Schedule(cron="* * * * *")
 TOO_MUCH = Resources(memory_bytes=1 << 50)
-# The stage's clock begins at 22:13:20 UTC.
+# The stage's clock starts at 22:13:20 UTC.
 FIRST_S = 40.0
 
 
@@ -49,18 +49,18 @@ def states(of: Stage) -> list[RunState]:
 
 
 def end_tasks(of: Stage) -> None:
-    """Running tasks end: with an error, unless they have the right password."""
+    """Finish all running tasks. They fail unless they have the right password."""
     for task in of.tasks():
         if task.status.state is TaskState.RUNNING:
             revision = of.store.tables.revisions_of(task.service_id)
             command = next(r for r in revision if r.number == task.revision).spec.task.run.command
-            is_right = command == REPAIRED
-            of.report(task, TaskState.COMPLETE if is_right else TaskState.FAILED, "exit 1")
+            is_repaired = command == REPAIRED
+            of.report(task, TaskState.COMPLETE if is_repaired else TaskState.FAILED, "exit 1")
     of.run()
 
 
 def pass_time(of: Stage, seconds: float) -> None:
-    """Let time pass in small steps, in which tasks end."""
+    """Advance the clock in 10 s steps, finishing running tasks after each."""
     for _ in range(int(seconds / 10)):
         of.advance(10.0)
         of.run()
@@ -68,15 +68,15 @@ def pass_time(of: Stage, seconds: float) -> None:
 
 
 def begin(of: Stage, spec: ServiceSpec) -> None:
-    """Create a job, and let its first run start."""
+    """Create a job and advance to the start of its first run."""
     of.create(spec)
     of.run()
     of.advance(FIRST_S)
     of.run()
 
 
-def test_a_repaired_job_does_not_wait_for_the_run_that_fails(stage: Stage) -> None:
-    """The operator doesn't have to wait for the next day, either."""
+def test_fixed_spec_replaces_failing_run(stage: Stage) -> None:
+    """The operator does not have to wait for the next day's run either."""
     begin(stage, job(restart=RestartPolicy(max_attempts=0)))
     pass_time(stage, 600)
     assert states(stage) == [RunState.RUNNING]
@@ -88,10 +88,8 @@ def test_a_repaired_job_does_not_wait_for_the_run_that_fails(stage: Stage) -> No
 
 
 @pytest.mark.parametrize("state", [None, TaskState.PREPARING])
-def test_a_run_that_can_not_begin_is_replaced_with_a_new_spec(
-    stage: Stage, state: TaskState | None
-) -> None:
-    """It has no node, or pulls an image without end."""
+def test_new_spec_replaces_run_that_cannot_start(stage: Stage, state: TaskState | None) -> None:
+    """The run either has no suitable node or is stuck pulling its image."""
     if state is None:
         begin(stage, job(reservations=TOO_MUCH))
     else:
@@ -115,7 +113,7 @@ def test_a_task_that_runs_may_finish_with_the_old_spec(stage: Stage) -> None:
     assert states(stage) == [RunState.COMPLETE]
 
 
-def test_a_task_that_fails_after_a_repair_is_not_tried_again_with_the_old_spec(
+def test_task_that_fails_after_fix_is_not_retried_with_old_spec(
     stage: Stage,
 ) -> None:
     begin(stage, job())
@@ -136,8 +134,8 @@ def test_a_paused_job_is_not_run_by_a_new_spec(stage: Stage) -> None:
     assert states(stage) == [RunState.REPLACED]
 
 
-def test_planned_runs_are_given_up_after_some_attempts(stage: Stage) -> None:
-    """They take ten minutes, so that a database may be away for a while."""
+def test_scheduled_run_fails_after_default_attempts(stage: Stage) -> None:
+    """The attempts span ten minutes, to tolerate a temporary database outage."""
     begin(stage, job())
     end_tasks(stage)
     pass_time(stage, 580)
@@ -148,39 +146,39 @@ def test_planned_runs_are_given_up_after_some_attempts(stage: Stage) -> None:
     assert stage.task("web.0").attempt == SCHEDULED_ATTEMPTS
 
 
-def test_each_planned_time_has_its_run_though_the_earlier_ones_fail(stage: Stage) -> None:
+def test_every_scheduled_time_gets_run_despite_earlier_failures(stage: Stage) -> None:
     begin(stage, job(MINUTELY))
     pass_time(stage, 300)
     assert states(stage) == [*[RunState.FAILED] * 5, RunState.RUNNING]
     assert "slot 0 had not completed when the next run was due: exit 1" in runs(stage)[0].message
 
 
-def test_attempts_as_the_user_said_keep_the_next_run_waiting(stage: Stage) -> None:
+def test_explicit_max_attempts_blocks_next_run(stage: Stage) -> None:
     begin(stage, job(MINUTELY, restart=RestartPolicy(max_attempts=0)))
     pass_time(stage, 1200)
     assert states(stage) == [RunState.RUNNING]
     assert stage.task("web.0").attempt > SCHEDULED_ATTEMPTS
 
 
-def test_a_full_node_does_not_keep_a_job_from_the_other_nodes(stage: Stage) -> None:
-    other = spec(
+def test_full_node_does_not_block_job_on_other_nodes(stage: Stage) -> None:
+    big = spec(
         "big",
         reservations=Resources(memory_bytes=8 << 30),
         placement=Placement(constraints=("node.id==n2",)),
     )
-    stage.create(other)
+    stage.create(big)
     reserved = Resources(memory_bytes=1 << 30)
     begin(
         stage, job(MINUTELY, mode=ServiceMode.GLOBAL_JOB, command=REPAIRED, reservations=reserved)
     )
     pass_time(stage, 120)
-    ended = [run for run in runs(stage) if not run.is_active]
-    assert [(run.state, run.completed) for run in ended] == [(RunState.FAILED, 1)] * 2
-    assert "insufficient resources" in ended[0].message
+    finished = [run for run in runs(stage) if not run.is_active]
+    assert [(run.state, run.completed) for run in finished] == [(RunState.FAILED, 1)] * 2
+    assert "insufficient resources" in finished[0].message
 
 
 @pytest.mark.parametrize("schedule", [None, DAILY])
-def test_a_run_by_hand_replaces_one_that_waits(stage: Stage, schedule: Schedule | None) -> None:
+def test_manual_run_replaces_run_waiting_for_retry(stage: Stage, schedule: Schedule | None) -> None:
     begin(stage, job(schedule, restart=RestartPolicy(max_attempts=0)))
     with pytest.raises(CallError, match="is still active"):
         stage.run_job()
@@ -192,7 +190,7 @@ def test_a_run_by_hand_replaces_one_that_waits(stage: Stage, schedule: Schedule 
     assert states(stage) == [RunState.REPLACED, RunState.RUNNING]
 
 
-def test_many_runs_that_fail_side_by_side_become_one_of_the_new_spec(stage: Stage) -> None:
+def test_new_spec_replaces_concurrent_failing_runs_with_one(stage: Stage) -> None:
     schedule = replace(MINUTELY, overlap=Overlap.ALLOW)
     begin(stage, job(schedule, restart=RestartPolicy(max_attempts=0, delay_ns=300 * SECOND_NS)))
     pass_time(stage, 180)
@@ -202,8 +200,8 @@ def test_many_runs_that_fail_side_by_side_become_one_of_the_new_spec(stage: Stag
     assert states(stage) == [*[RunState.REPLACED] * 4, RunState.COMPLETE]
 
 
-def test_a_lost_node_holds_the_place_of_a_repaired_job_for_ten_minutes(stage: Stage) -> None:
-    """Its task may still be running. That it can't run elsewhere must not matter forever."""
+def test_lost_node_delays_fixed_job_for_ten_minutes(stage: Stage) -> None:
+    """The lost task may still be running, but it must not block the new run forever."""
     begin(stage, job())
     stage.set_availability("n2", Availability.PAUSE)
     stage.set_lost_nodes("n1")

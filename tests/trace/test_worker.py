@@ -1,6 +1,7 @@
-"""Lives of an agent, as they read in its trace: what happens, and below it what is asked for.
+"""Traces of an agent. Each event is followed by the effects that it causes, indented.
 
-Of a task, `#5` is the counter of its status: five moves, or other news, since it was assigned.
+A suffix such as `#5` is a task's status counter: five transitions or other updates since the task
+was assigned.
 """
 
 from __future__ import annotations
@@ -18,47 +19,47 @@ def trace(text: str) -> str:
     return textwrap.dedent(text).strip("\n")
 
 
-def test_the_life_of_a_published_task_with_a_health_test() -> None:
-    play = AgentDriver()
+def test_lifecycle_of_published_task_with_health_check() -> None:
+    driver = AgentDriver()
     web = assignment(is_published=True, health=HEALTH)
-    play.begin()
-    play.open_session("s1", 3)
-    play.now = 0.01
-    play.saved()
-    play.assign_all(web)
-    play.now = 0.02
-    play.done(Call.PREPARE, "t1")
-    play.started("t1")
-    play.now = 0.035
-    play.flush()
-    play.saved()
-    play.stored()
-    play.now = 1.02
-    play.due(Call.PROBE, "t1")
-    play.record_result("t1")
-    play.now = 1.05
-    play.flush()
-    play.saved()
-    play.stored()
-    play.now = 60.0
-    play.change(with_desired_state(web, DesiredState.SHUTDOWN))
-    play.now = 60.5
-    play.drained("t1")
-    play.now = 60.7
-    play.due(Call.DRAIN, "t1")
-    play.now = 61.7
-    play.done(Call.DRAIN, "t1")
-    play.now = 61.8
-    play.ended("t1", 143)
-    play.done(Call.STOP, "t1")
-    play.flush()
-    play.saved()
-    play.stored()
-    play.now = 90.0
-    play.change(with_desired_state(web, DesiredState.REMOVE))
-    play.done(Call.REMOVE, "t1")
-    play.flush()
-    assert play.text == trace(
+    driver.begin()
+    driver.open_session("s1", 3)
+    driver.now = 0.01
+    driver.saved()
+    driver.assign_all(web)
+    driver.now = 0.02
+    driver.done(Call.PREPARE, "t1")
+    driver.started("t1")
+    driver.now = 0.035
+    driver.flush()
+    driver.saved()
+    driver.stored()
+    driver.now = 1.02
+    driver.due(Call.PROBE, "t1")
+    driver.record_result("t1")
+    driver.now = 1.05
+    driver.flush()
+    driver.saved()
+    driver.stored()
+    driver.now = 60.0
+    driver.change(with_desired_state(web, DesiredState.SHUTDOWN))
+    driver.now = 60.5
+    driver.drained("t1")
+    driver.now = 60.7
+    driver.due(Call.DRAIN, "t1")
+    driver.now = 61.7
+    driver.done(Call.DRAIN, "t1")
+    driver.now = 61.8
+    driver.ended("t1", 143)
+    driver.done(Call.STOP, "t1")
+    driver.flush()
+    driver.saved()
+    driver.stored()
+    driver.now = 90.0
+    driver.change(with_desired_state(web, DesiredState.REMOVE))
+    driver.done(Call.REMOVE, "t1")
+    driver.flush()
+    assert driver.text == trace(
         """
         0 the agent begins; its engine holds nothing
         0 the leader of term 3 opens session s1
@@ -122,29 +123,29 @@ def test_the_life_of_a_published_task_with_a_health_test() -> None:
     )
 
 
-def test_a_restarted_agent_adopts_what_runs() -> None:
+def test_restarted_agent_adopts_running_tasks() -> None:
     before = AgentDriver()
     tasks = [assignment("runs"), assignment("ended")]
     before.quickly_run(*tasks)
-    play = AgentDriver(before.disk)
-    play.now = 100.0
-    play.begin(
+    driver = AgentDriver(before.disk)
+    driver.now = 100.0
+    driver.begin(
         existing("runs", ExistingState.RUNNING),
         existing("ended", ExistingState.ENDED, exit_code=7),
         existing("orphan", ExistingState.RUNNING, pid=102),
     )
-    play.open_session("s2", 1)
-    play.now = 100.005
-    play.saved()
-    play.stored()
-    play.assign_all(*tasks)
-    play.ended("orphan", 143)
-    play.done(Call.STOP, "orphan")
-    play.done(Call.REMOVE, "orphan")
-    play.now = 101.0
-    play.flush()
-    play.saved()
-    assert play.text == trace(
+    driver.open_session("s2", 1)
+    driver.now = 100.005
+    driver.saved()
+    driver.stored()
+    driver.assign_all(*tasks)
+    driver.ended("orphan", 143)
+    driver.done(Call.STOP, "orphan")
+    driver.done(Call.REMOVE, "orphan")
+    driver.now = 101.0
+    driver.flush()
+    driver.saved()
+    assert driver.text == trace(
         """
         100 the agent begins; its engine holds runs running, ended ended, orphan running
             ended: running -> failed, process exited
@@ -172,26 +173,26 @@ def test_a_restarted_agent_adopts_what_runs() -> None:
     )
 
 
-def test_a_leader_changes_and_the_old_one_comes_back() -> None:
-    play = AgentDriver()
+def test_agent_rejects_old_leader_after_leader_change() -> None:
+    driver = AgentDriver()
     web = assignment()
-    play.quickly_run(web)
-    play.now = 10.0
-    play.lose_session()
-    play.now = 11.0
-    play.ended("t1", 1, "it broke")
-    play.now = 11.025
-    play.flush()
-    play.saved()
-    play.now = 12.0
-    play.open_session("s2", 2)
-    play.assign_all(web)
-    play.saved()
-    play.stored()
-    play.now = 13.0
-    play.open_session("s3", 1)
-    play.assign_all(assignment("t9"))
-    assert play.text == trace(
+    driver.quickly_run(web)
+    driver.now = 10.0
+    driver.lose_session()
+    driver.now = 11.0
+    driver.ended("t1", 1, "it broke")
+    driver.now = 11.025
+    driver.flush()
+    driver.saved()
+    driver.now = 12.0
+    driver.open_session("s2", 2)
+    driver.assign_all(web)
+    driver.saved()
+    driver.stored()
+    driver.now = 13.0
+    driver.open_session("s3", 1)
+    driver.assign_all(assignment("t9"))
+    assert driver.text == trace(
         """
         10 the session is lost
         11 t1 ends with 1
@@ -214,22 +215,22 @@ def test_a_leader_changes_and_the_old_one_comes_back() -> None:
     )
 
 
-def test_a_worker_that_was_lost_stops_what_was_replaced() -> None:
-    play = AgentDriver()
+def test_reconnected_worker_stops_replaced_tasks() -> None:
+    driver = AgentDriver()
     stays, replaced = assignment("stays"), assignment("replaced", is_published=True)
-    play.quickly_run(stays, replaced)
-    play.now = 10.0
-    play.lose_session()
-    play.now = 40.0
-    play.open_session("s2", 1)
-    play.assign_all(stays)
-    play.now = 40.1
-    play.ended("replaced", 143)
-    play.done(Call.STOP, "replaced")
-    play.done(Call.REMOVE, "replaced")
-    play.flush()
-    play.saved()
-    assert play.text == trace(
+    driver.quickly_run(stays, replaced)
+    driver.now = 10.0
+    driver.lose_session()
+    driver.now = 40.0
+    driver.open_session("s2", 1)
+    driver.assign_all(stays)
+    driver.now = 40.1
+    driver.ended("replaced", 143)
+    driver.done(Call.STOP, "replaced")
+    driver.done(Call.REMOVE, "replaced")
+    driver.flush()
+    driver.saved()
+    assert driver.text == trace(
         """
         10 the session is lost
         40 the leader of term 1 opens session s2

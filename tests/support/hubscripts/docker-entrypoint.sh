@@ -1,4 +1,4 @@
 #!/bin/sh
-# Runs the image's program; what begins with a hyphen is an option of Traefik.
+# Runs the given command. If the first argument is a flag, the command is traefik.
 [ "${1#-}" = "$1" ] || set -- traefik "$@"
 exec "$@"

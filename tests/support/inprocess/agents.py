@@ -296,7 +296,7 @@ class Agent:
                 advance(TaskState.RUNNING, pid=4000 + task.slot)
 
     def _is_due(self, task_id: TaskId, after_s: float) -> bool:
-        """Whether a task has run for `after_s` seconds. The first call starts its timer."""
+        """Return whether a task has run for `after_s` seconds. The first call starts its timer."""
         now = self._env.now()
         if task_id not in self._exit_at:
             self._exit_at[task_id] = now + after_s
@@ -313,8 +313,8 @@ class Agent:
         with contextlib.suppress(CallError, StreamBroken):
             stream = await self._open(address, PUBLISH)
             await _send(stream, session.LogMessage(header=header))
-            for wanted in request.tasks:
-                await _send(stream, session.LogMessage(page=self._read_log(wanted, request)))
+            for task_request in request.tasks:
+                await _send(stream, session.LogMessage(page=self._read_log(task_request, request)))
             await stream.receive()
 
     def _read_log(

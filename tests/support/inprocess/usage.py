@@ -11,9 +11,9 @@ def constant_usage(request: GetHistoryRequest, value: float, *services: str) -> 
     """Return a time series response in which every metric of these services is `value`."""
     points = (value,) * (request.since_s // request.step_s)
     measures = MEASURES if request.of is HistoryOf.SERVICES else ()
-    curves = tuple(
+    series = tuple(
         Series(name=name, measure=measure, points=points)
         for name in services
         for measure in measures
     )
-    return GetHistoryResponse(first_s=0, step_s=request.step_s, series=curves)
+    return GetHistoryResponse(first_s=0, step_s=request.step_s, series=series)

@@ -1,6 +1,6 @@
-"""Workers whose tasks do what their commands say, in virtual time.
+"""Simulated workers that interpret their tasks' commands in virtual time.
 
-The life of each task is the real one of `skep.worker.core`; only its engine is played here.
+The task state machine is the real one from `skep.worker.core`. Only the engine is simulated.
 """
 
 from __future__ import annotations
@@ -35,19 +35,19 @@ from tests.trace.support import programs
 from tests.trace.support.programs import Files, Program
 from tests.trace.support.stage import Stage
 
-# What an image runs if nothing else is said.
+# The command that an image runs by default.
 DEFAULT = ("serve",)
 PID = 100
 
 
 def words_of(run: RunSpec) -> tuple[str, ...]:
-    """The program of a task."""
+    """Return a task's command line."""
     return (*run.command, *run.args) or DEFAULT
 
 
 @dataclass
 class _Running:
-    """A task on its node. `program` is None before its start and after its end."""
+    """A task on its node. `program` is None before it starts and after it exits."""
 
     machine: TaskMachine
     files: Files
@@ -58,9 +58,12 @@ class _Running:
 
 
 class Engines:
-    """The engines of all nodes. `events` are starts, good health and ends of tasks, in order:
-    "db.1 starts", "db.1 is healthy", "job.0 ends 3". `hooks` are those that have begun, such as
-    "app.1 post_start sleep 1"."""
+    """The engines of all nodes.
+
+    `events` records task starts, passed health checks and exits in order, such as "db.1 starts",
+    "db.1 is healthy" and "job.0 ends 3". `hooks` records the hooks that have started, such as
+    "app.1 post_start sleep 1".
+    """
 
     def __init__(self, stage: Stage) -> None:
         self.stage = stage
@@ -69,10 +72,10 @@ class Engines:
         self.shared: dict[str, set[str]] = {}
         self.tasks: dict[TaskId, _Running] = {}
 
-    # ------------------------------------------------------------------------------------- time
+    # Time
 
     def advance(self, seconds: float) -> None:
-        """Let time pass from one event to the next."""
+        """Advance the clock, settling after each timer."""
         clock = self.stage.clock
         until = clock.at + seconds
         self.settle()
@@ -82,15 +85,15 @@ class Engines:
             self.settle()
 
     def settle(self) -> None:
-        """Let leader and workers do what can be done at once."""
-        is_news = True
-        while is_news:
+        """Run the leader and the workers until nothing changes, without advancing the clock."""
+        changed = True
+        while changed:
             self.stage.settle()
-            is_news = self._assign()
-            is_news |= self._report()
+            changed = self._assign()
+            changed |= self._report()
 
     def set_lost_nodes(self, node: str) -> None:
-        """A machine dies with its tasks, and the leader has noticed."""
+        """Kill a node with its tasks, and mark it as down."""
         for task_id, running in tuple(self.tasks.items()):
             if running.machine.assignment.task.node_id == node:
                 running.program = None
@@ -98,17 +101,20 @@ class Engines:
         self.stage.set_lost_nodes(node)
 
     def execute(self, service: str, words: tuple[str, ...]) -> None:
-        """Run a program in the tasks of a service."""
-        for each in tuple(self.tasks.values()):
-            if each.program is not None and each.machine.assignment.task.service_name == service:
-                self._ended(programs.run(words, each.files))
+        """Run a command in each task of a service."""
+        for running in tuple(self.tasks.values()):
+            if (
+                running.program is not None
+                and running.machine.assignment.task.service_name == service
+            ):
+                self._ended(programs.run(words, running.files))
 
-    # -------------------------------------------------------------------------------- the agent
+    # Agent
 
     def _assign(self) -> bool:
-        """Give workers their tasks, and their newest desired states."""
+        """Deliver assignments and desired states to workers, and return whether any changed."""
         rows = {row.id: row for row in self.stage.store.tables.all(Task)}
-        is_news = False
+        changed = False
         for task_id in self.tasks.keys() - rows.keys():
             self.tasks.pop(task_id).program = None
         for task in rows.values():
@@ -117,42 +123,42 @@ class Engines:
             running = self.tasks.get(task.id)
             if running is None and not task.is_terminal:
                 self._add_task(task)
-                is_news = True
+                changed = True
             elif running is not None and running.machine.desired is not task.desired_state:
                 machine = running.machine
                 self._apply_plan(running, machine.set_desired(self._at(), task.desired_state))
                 if task.desired_state in (DesiredState.SHUTDOWN, DesiredState.REMOVE):
                     self._apply_plan(running, machine.drain(self._at()))
-                is_news = True
-        return is_news
+                changed = True
+        return changed
 
     def _add_task(self, task: Task) -> None:
         row = self.stage.store.tables.get(Revision, revision_id(task.service_id, task.revision))
         assert row is not None, task
         assignment = Assignment(task=task, spec=row.spec)
         mounts = row.spec.task.run.mounts
-        shared = {each.target: self.shared.setdefault(each.source, set()) for each in mounts}
+        shared = {mount.target: self.shared.setdefault(mount.source, set()) for mount in mounts}
         machine = TaskMachine(assignment, task.status, partial(self._blocker, task.node_id))
         running = self.tasks[task.id] = _Running(machine, Files(shared))
         self._apply_plan(running, machine.start(self._at(), None))
 
     def _blocker(self, node: NodeId | None, new: TaskMachine) -> str:
-        machines = (each.machine for each in self.tasks.values())
-        here = [each for each in machines if each.assignment.task.node_id == node]
-        return start_blocker(new, here, (), has_leader=True)
+        machines = (item.machine for item in self.tasks.values())
+        on_node = [item for item in machines if item.assignment.task.node_id == node]
+        return start_blocker(new, on_node, (), has_leader=True)
 
     def _report(self) -> bool:
-        is_news = False
+        changed = False
         for task_id, running in tuple(self.tasks.items()):
             status, node = running.machine.status, running.machine.assignment.task.node_id
             assert node is not None, running
             if status.counter > running.reported and self.stage.can_report(node):
                 running.reported = status.counter
                 self.stage.workers[node].statuses[task_id] = status
-                is_news |= self.stage.send(node, TaskReport(task_id=task_id, status=status))
-        return is_news
+                changed |= self.stage.send(node, TaskReport(task_id=task_id, status=status))
+        return changed
 
-    # ------------------------------------------------------------------------------- the engine
+    # Engine
 
     def _at(self) -> EventTime:
         return EventTime(self.stage.clock.now(), self.stage.clock.wall())
@@ -161,8 +167,8 @@ class Engines:
         for effect in effects:
             match effect:
                 case ScheduleCall(call, task_id, due):
-                    come_due = partial(self._handle_due, running, CallDue(task_id, call, due))
-                    self.stage.clock.call_at(due, come_due)
+                    on_due = partial(self._handle_due, running, CallDue(task_id, call, due))
+                    self.stage.clock.call_at(due, on_due)
                 case StartCall(call):
                     self._call(running, effect)
 
@@ -189,68 +195,68 @@ class Engines:
                 pass
             case Call.PROBE:
                 assert effect.health is not None, effect
-                is_sick = self._ended(programs.run(effect.health.test[1:], running.files))
-                was_sick = running.machine.status.state.value == "starting"
-                self._done(running, Call.PROBE, "exit code 1" if is_sick else None)
-                if was_sick and not is_sick:
+                is_unhealthy = self._ended(programs.run(effect.health.test[1:], running.files))
+                was_starting = running.machine.status.state.value == "starting"
+                self._done(running, Call.PROBE, "exit code 1" if is_unhealthy else None)
+                if was_starting and not is_unhealthy:
                     self._say(running, "is healthy")
             case Call.STOP if running.program is not None:
                 program, grace_s = running.program, run.stop_grace_ns / SECOND_NS
                 running.is_stopping = True
-                late_s = programs.stop_s(words_of(run), grace_s)
+                delay_s = programs.stop_s(words_of(run), grace_s)
                 self._say(running, "gets its stop signal")
                 kill = partial(self._end, running, program, 143)
-                self.stage.clock.call_at(self.stage.clock.now() + late_s, kill)
+                self.stage.clock.call_at(self.stage.clock.now() + delay_s, kill)
             case call:
                 self._done(running, call, None)
 
     def _run_hooks(self, running: _Running, call: Call, hooks: Sequence[Hook]) -> None:
-        """Run hooks one after the other, until one fails."""
+        """Run hooks in order until one fails."""
         if not hooks:
             running.hook = None
             self._done(running, call, None)
             return
-        hook, *others = hooks
+        hook, *remaining = hooks
         name = running.machine.assignment.task.name
         self.hooks.append(f"{name} {KEYS[call]} {shlex.join(hook.command)}")
         program = running.hook = programs.run(hook.command, running.files)
 
-        def go_on() -> None:
+        def resume() -> None:
             if running.hook is not program:
                 return
             try:
-                self.stage.clock.call_at(self.stage.clock.now() + next(program), go_on)
-            except StopIteration as ended:
-                if not ended.value:
-                    self._run_hooks(running, call, others)
+                self.stage.clock.call_at(self.stage.clock.now() + next(program), resume)
+            except StopIteration as stop:
+                if not stop.value:
+                    self._run_hooks(running, call, remaining)
                     return
-                why = f"{KEYS[call]} failed: exit code {ended.value}"
+                error = f"{KEYS[call]} failed: exit code {stop.value}"
                 task_id = running.machine.assignment.task.id
-                failed = CallFailed(task_id, call, why, is_retryable=False)
+                failed = CallFailed(task_id, call, error, is_retryable=False)
                 self._apply_plan(running, running.machine.step(self._at(), failed))
 
-        go_on()
+        resume()
 
     def _ended(self, program: Program) -> int:
-        """The exit code of a program that ends at once."""
+        """Return the exit code of a program that exits without sleeping."""
         try:
             next(program)
-        except StopIteration as ended:
-            return int(ended.value)
-        raise AssertionError("it goes on")
+        except StopIteration as stop:
+            return int(stop.value)
+        raise AssertionError("the program did not exit immediately")
 
     def _go_on(self, running: _Running, program: Program) -> None:
-        """Run a program until it sleeps or ends."""
+        """Run a program until it sleeps or exits."""
         if running.program is not program:
             return
         try:
             pause_s = next(program)
-        except StopIteration as ended:
-            self._end(running, program, ended.value)
+        except StopIteration as stop:
+            self._end(running, program, stop.value)
             return
         if pause_s < math.inf:
-            later = partial(self._go_on, running, program)
-            self.stage.clock.call_at(self.stage.clock.now() + pause_s, later)
+            resume = partial(self._go_on, running, program)
+            self.stage.clock.call_at(self.stage.clock.now() + pause_s, resume)
 
     def _end(self, running: _Running, program: Program, exit_code: int) -> None:
         if running.program is not program:

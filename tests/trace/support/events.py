@@ -1,4 +1,4 @@
-"""Helpers for all traces."""
+"""Helpers shared by all trace tests."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.trace.support.stage import Stage
 
 @pytest.fixture
 def stage() -> Stage:
-    """A cluster with two empty nodes."""
+    """Return a cluster with two empty nodes."""
     stage = Stage()
     stage.register("n1")
     stage.register("n2")
@@ -21,17 +21,17 @@ def stage() -> Stage:
 
 
 def status_of(stage: Stage) -> UpdateStatus:
-    """The update state of "web"."""
+    """Return the update status of the service "web"."""
     status = stage.service().update
     assert status is not None
     return status
 
 
 def running(stage: Stage) -> list[int]:
-    """The revisions of the running tasks, in order."""
+    """Return the sorted revisions of the running tasks."""
     return sorted(task.revision for task in stage.tasks() if is_running(task))
 
 
 def assert_events(stage: Stage, expected: str) -> None:
-    """Compare the events since the last call."""
+    """Assert that the events since the last call match the expected trace."""
     assert stage.events() == textwrap.dedent(expected).strip("\n")

@@ -30,7 +30,7 @@ class _Timer:
 
 @dataclass
 class InstantClock:
-    """`skep.runtime.env.Clock`, without waiting."""
+    """An implementation of `skep.runtime.env.Clock` that never waits."""
 
     at: float = 0.0
     wall_offset_s: float = 0.0
@@ -47,10 +47,10 @@ class InstantClock:
         return self.timers[-1]
 
     async def sleep(self, delay_s: float) -> None:
-        assert delay_s == 0, "no reconciler waits"
+        assert delay_s == 0, "reconcilers must not wait"
 
     async def within(self, deadline_s: float, awaitable: Awaitable[T]) -> T:
-        raise AssertionError("no reconciler waits")
+        raise AssertionError("reconcilers must not wait")
 
     def advance(self, seconds: float) -> None:
         until = self.at + seconds
@@ -67,8 +67,10 @@ class InstantClock:
 
 
 class InstantStore:
-    """The part of `skep.manager.store.store.Store` that reconcilers use. Every commit is
-    checked."""
+    """The subset of `skep.manager.store.store.Store` that reconcilers use.
+
+    `on_commit` is called after every commit, to check invariants.
+    """
 
     def __init__(self, clock: InstantClock) -> None:
         self.database = Database()
@@ -98,7 +100,7 @@ class InstantStore:
         return lambda: self._subscribers.remove(callback)
 
     def add_trigger(self, trigger: object, kinds: object, *, term: int) -> Callable[[], None]:
-        """Tests see each component's decisions in commands of their own."""
+        """Ignore the trigger, so that each component's decisions are committed separately."""
         return lambda: None
 
     async def update(self, fn: Callable[[Transaction], T], *, term: int | None = None) -> T:

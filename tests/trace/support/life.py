@@ -1,7 +1,7 @@
-"""Random events in a cluster, as actions that can be taken in any order.
+"""Random cluster events, as actions that can be taken in any order.
 
-An action that isn't possible at the moment does nothing. At the end all faults are removed, and the
-cluster must then reach the state that its specs describe.
+An action that is not currently possible does nothing. At the end all faults are cleared, and the
+cluster must converge to the state that its specs describe.
 """
 
 from __future__ import annotations
@@ -28,8 +28,8 @@ from skep.manager.resources.core.status import service_view
 from tests.trace.support.stage import Stage
 
 NAMES = ("web", "db")
-# "one" and "other" share addresses, enough for both services at their largest during an update;
-# "far" gets its own.
+# "one" and "other" share a subnet that is large enough for both services at their peak during an
+# update. "far" is allocated a separate subnet.
 NETWORKS = {
     "one": NetworkSpec(name="one", subnet="10.9.0.0/27"),
     "other": NetworkSpec(name="other", subnet="10.9.0.0/27"),
@@ -37,9 +37,9 @@ NETWORKS = {
 }
 NODES = ("n1", "n2", "n3")
 GIB = 1 << 30
-# Longer than any delay, and than any wait for a task that doesn't stop.
+# Longer than any delay, including the wait for a task that does not stop.
 LONG_S = 60.0
-# The statuses that workers report.
+# The states that workers can report.
 REPORTS = tuple(
     state
     for state in TaskState
@@ -48,15 +48,18 @@ REPORTS = tuple(
 
 
 class Life:
-    """One cluster. `limit` is the number of changes that one pass may write. The services in
-    `everywhere` are global, whatever their specs say."""
+    """A cluster driven by random actions.
+
+    `limit` is the number of changes that one pass may write. The services in `global_services` are
+    global, regardless of their specs.
+    """
 
     def __init__(self, limit: int, everywhere: Collection[str] = ()) -> None:
         self._everywhere = everywhere
         self._patches = ExitStack()
         for name in ("orchestrator", "allocator", "scheduler"):
-            where = f"skep.manager.{name}.actor.CHANGES_LIMIT"
-            self._patches.enter_context(mock.patch(where, limit))
+            target = f"skep.manager.{name}.actor.CHANGES_LIMIT"
+            self._patches.enter_context(mock.patch(target, limit))
         self.stage = Stage()
         for node in NODES[:2]:
             self.register(node)
@@ -64,26 +67,26 @@ class Life:
             self.create_network(network)
 
     def end(self) -> None:
-        """Remove all faults, check that the cluster converges, and restore the settings."""
+        """Clear all faults, check that the cluster converges, and restore the patched limits."""
         with closing(self):
             self._converge()
 
     def close(self) -> None:
-        """Restore the settings."""
+        """Restore the patched limits."""
         self._patches.close()
 
-    # ----------------------------------------------------------------------------- what people do
+    # User actions
 
     def deploy(self, of: ServiceSpec) -> None:
         if of.name in self._everywhere:
             of = replace(of, mode=ServiceMode.GLOBAL, replicas=1)
         if any(port.mode is PortMode.INGRESS for port in of.ports):
-            # It would be refused without a virtual address.
+            # Ingress ports are rejected without a virtual IP.
             of = replace(of, endpoint_mode=EndpointMode.VIP)
         try:
             (self.stage.create if self._find(of.name) is None else self.stage.update)(of)
         except CallError:
-            return  # The port is taken, or a network missing, or the service is being removed.
+            return  # Port in use, network not found, or service being removed.
 
     def scale(self, name: str, replicas: int) -> None:
         service = self._find(name)
@@ -96,7 +99,7 @@ class Life:
             try:
                 self.stage.roll_back(name, revision)
             except CallError:
-                return  # There is nothing to go back to, or it wants what isn't there.
+                return  # No earlier revision, or it refers to something that is gone.
 
     def remove(self, name: str) -> None:
         if self._find(name) is not None:
@@ -112,7 +115,7 @@ class Life:
             try:
                 self.stage.remove_network(name)
             except CallError:
-                return  # A service needs it.
+                return  # A service is using it.
 
     def show(self) -> None:
         for service in self.stage.store.tables.all(Service):
@@ -142,9 +145,9 @@ class Life:
             try:
                 self.stage.remove_node(node)
             except CallError:
-                return  # It may run what must never run twice.
+                return  # It may still be running an exclusive task.
 
-    # --------------------------------------------------------------------------- what nodes do
+    # Node and worker actions
 
     def register(self, node: str) -> None:
         self.stage.register(node, memory_bytes=4 * GIB)
@@ -154,7 +157,7 @@ class Life:
             (self.stage.set_lost_nodes if is_dead else self.stage.mark_down)(node)
 
     def mark_ended(self, node: str) -> None:
-        """A lost node has been silent for so long that it has stopped its exclusive tasks."""
+        """Treat a lost node as silent for long enough to have stopped its exclusive tasks."""
         row: Node | None = self.stage.store.tables.get(Node, node)
         if row is not None and row.state is NodeState.DOWN:
             self.stage.store.commit(lambda tx: mark_fenced_tasks(tx, row.id, 2 * LONG_S, 100))
@@ -163,9 +166,9 @@ class Life:
         self.stage.work()
 
     def report(self, pick: int, state: TaskState, is_lost: bool) -> None:
-        """A task gets on or ends. Workers start none that is only to be ready."""
+        """Report that a task advanced or exited. Tasks with desired state READY never start."""
         is_start = state in (TaskState.STARTING, TaskState.RUNNING)
-        able = [
+        candidates = [
             task
             for task in self.stage.store.tables.all(Task)
             if task.node_id is not None
@@ -173,14 +176,16 @@ class Life:
             and order(self.stage.status(task).state) < min(order(TaskState.COMPLETE), order(state))
             and not (is_start and task.desired_state is DesiredState.READY)
         ]
-        if able:
-            self.stage.report(able[pick % len(able)], state, "so it is", is_lost=is_lost)
+        if candidates:
+            self.stage.report(
+                candidates[pick % len(candidates)], state, "so it is", is_lost=is_lost
+            )
 
     def resend(self, node: str, place: int) -> None:
         if NodeId(node) in self.stage.workers:
             self.stage.resend(node, place)
 
-    # ------------------------------------------------------------------------- what managers do
+    # Manager actions
 
     def step(self, name: str) -> None:
         self.stage.step(name)
@@ -200,11 +205,11 @@ class Life:
     def change_leader(self) -> None:
         self.stage.lead()
 
-    # ------------------------------------------------------------------------------ what holds
+    # Checks
 
     def _find(self, name: str) -> Service | None:
-        found: Service | None = self.stage.store.tables.named(Service, name)
-        return found
+        service: Service | None = self.stage.store.tables.named(Service, name)
+        return service
 
     def _any_task(self, pick: int) -> Task | None:
         tasks = tuple(self.stage.store.tables.all(Task))
@@ -219,7 +224,7 @@ class Life:
         for _ in range(10):
             stage.run()
             stage.advance(LONG_S)
-        # A paused update waits for an operator, who tries again.
+        # A paused update needs an operator to retry it.
         for service in tuple(stage.store.tables.all(Service)):
             if not service.is_removing:
                 stage.update(service.spec)
@@ -230,22 +235,24 @@ class Life:
         before = stage.store.database.version
         stage.lead()
         stage.run()
-        assert stage.store.database.version == before, "a new leader finds something to do"
-        known = set()
+        assert stage.store.database.version == before, (
+            "a new leader made changes to a converged cluster"
+        )
+        service_ids = set()
         for service in stage.store.tables.all(Service):
-            assert not service.is_removing, f"{service.name} is never gone"
+            assert not service.is_removing, f"service {service.name} was never removed"
             self._check_converged(service)
-            known.add(service.id)
-        assert {task.service_id for task in stage.store.tables.all(Task)} <= known
+            service_ids.add(service.id)
+        assert {task.service_id for task in stage.store.tables.all(Task)} <= service_ids
         for network in stage.store.tables.all(Network):
-            assert not network.is_removing, f"{network.name} is never gone"
+            assert not network.is_removing, f"network {network.name} was never removed"
             assert network.vni is not None, network
         for node in stage.store.tables.all(Node):
             assert node.ingress_address, node
         self._empty()
 
     def _empty(self) -> None:
-        """Once everything is removed, all addresses and ports are free again."""
+        """Remove all services and networks, and check that only the ingress network remains."""
         stage = self.stage
         for service in tuple(stage.store.tables.all(Service)):
             stage.remove(service.name)
@@ -262,21 +269,21 @@ class Life:
     def _check_converged(self, service: Service) -> None:
         tables = self.stage.store.tables
         tasks = sorted(tables.tasks_of_service(service.id), key=lambda task: task.created_at_ns)
-        # After a rollback, an older task of the slot may be the one that runs.
-        newest = list({task.slot: task for task in tasks}.values())
-        wanted = {task.slot: task for task in tasks if task.is_wanted}
-        newest = [wanted.get(task.slot, task) for task in newest]
+        # After a rollback, the running task of a slot may not be its latest.
+        latest = list({task.slot: task for task in tasks}.values())
+        desired = {task.slot: task for task in tasks if task.is_wanted}
+        latest = [desired.get(task.slot, task) for task in latest]
         if service.name in self._everywhere:
-            assert {task.pinned_node_id for task in newest} == set(NODES), newest
+            assert {task.pinned_node_id for task in latest} == set(NODES), latest
         else:
-            assert len(newest) == service.spec.replicas, newest
+            assert len(latest) == service.spec.replicas, latest
         policy = service.spec.task.restart
-        given_up = [task for task in newest if task.is_terminal]
+        given_up = [task for task in latest if task.is_terminal]
         if policy.condition is RestartCondition.ANY and policy.max_attempts is None:
             assert not given_up, given_up
         for task in tasks:
-            is_right = task in newest and task.status.state is TaskState.RUNNING
-            assert is_right or task.is_terminal, task
+            is_serving = task in latest and task.status.state is TaskState.RUNNING
+            assert is_serving or task.is_terminal, task
         if not given_up:
             view = service_view(tables, service)
             assert view.is_converged, view

@@ -1,7 +1,7 @@
-"""The command `skep deploy` on a cluster in virtual time.
+"""Runs `skep deploy` against a cluster in virtual time.
 
-The command's own code runs, with a client that calls the leader's functions directly. Whatever it
-waits for happens while it sleeps.
+The real command code runs with a client that calls the leader's functions directly. The cluster
+makes progress while the command sleeps.
 """
 
 from __future__ import annotations
@@ -40,11 +40,11 @@ T = TypeVar("T")
 
 
 class Interrupted(Exception):
-    """The command was ended by Ctrl-C."""
+    """The command was interrupted with Ctrl-C."""
 
 
 class _Clock:
-    """Sleeps until the cluster has got on by as much."""
+    """A clock that advances the cluster instead of sleeping."""
 
     def __init__(self, engines: Engines, interrupted_at: float | None) -> None:
         self._engines = engines
@@ -63,7 +63,7 @@ class _Clock:
 
 
 class _Caller:
-    """Carries out calls at once."""
+    """Executes API calls synchronously."""
 
     def __init__(self, engines: Engines, clock: _Clock) -> None:
         self.clock = clock
@@ -72,24 +72,24 @@ class _Caller:
         self._store = engines.stage.store
 
     async def call(self, method: str, request: Any, answer: type[T], **how: Any) -> T:
-        name = "_" + "".join(f"_{each.lower()}" if each.isupper() else each for each in method)[1:]
+        name = "_" + "".join(f"_{char.lower()}" if char.isupper() else char for char in method)[1:]
         try:
-            found = cast("Callable[[Any], T]", getattr(self, name))(request)
+            response = cast("Callable[[Any], T]", getattr(self, name))(request)
         except CallError as error:
             raise from_call(error) from None
-        assert isinstance(found, answer), method
+        assert isinstance(response, answer), method
         self._engines.settle()
-        return found
+        return response
 
     async def open(self, method: str, request: Any, **how: Any) -> Any:
-        raise Unavailable("tasks have no output here")
+        raise Unavailable("task logs are not simulated")
 
     def _deploy_stack(self, request: control.DeployStackRequest) -> control.DeployStackResponse:
         def write(tx: Transaction) -> control.DeployStackResponse:
-            answer = stacks.deploy_stack(tx, request, self.ids.new_id)
-            stack = tx.get(Stack, answer.stack.id)
-            assert stack is not None, answer
-            return replace(answer, stack=stack_updates.hold_back(tx, stack))
+            response = stacks.deploy_stack(tx, request, self.ids.new_id)
+            stack = tx.get(Stack, response.stack.id)
+            assert stack is not None, response
+            return replace(response, stack=stack_updates.hold_back(tx, stack))
 
         return self._store.commit(write)
 
@@ -103,8 +103,8 @@ class _Caller:
     def _list_services(self, request: control.ListServicesRequest) -> control.ListServicesResponse:
         tables = self._store.tables
         rows = sorted(tables.all(Service), key=lambda row: str(row.name))
-        found = tuple(service_view(tables, row) for row in rows)
-        return control.ListServicesResponse(services=found, version=self._store.version)
+        views = tuple(service_view(tables, row) for row in rows)
+        return control.ListServicesResponse(services=views, version=self._store.version)
 
     def _list_revisions(
         self, request: control.ListRevisionsRequest
@@ -127,7 +127,7 @@ class _Caller:
 
 
 class Operator:
-    """`tests.order.plays.Deployer` in virtual time."""
+    """An implementation of `tests.order.plays.Deployer` in virtual time."""
 
     deadline_s = 300.0
 
@@ -139,7 +139,7 @@ class Operator:
         self.files = dict(files)
         self.said = ""
 
-    # -------------------------------------------------------------------------------- commands
+    # Commands
 
     def deploy(
         self,
@@ -152,7 +152,7 @@ class Operator:
         """Run `skep deploy` and return its exit code."""
         warnings: list[str] = []
         try:
-            found = read_files(self.files, names, environ, warnings.append)
+            parsed = read_files(self.files, names, environ, warnings.append)
         except StackFileError as error:
             self.said = "\n".join((*warnings, str(error), *error.additional_errors))
             return Exit.USAGE
@@ -161,7 +161,7 @@ class Operator:
             prune=is_pruning, keep=is_kept, detach=False, timeout=None, quiet=True
         )
         return self._run(
-            lambda cluster: deploy_and_wait(cluster, found, options), interrupted_after_s
+            lambda cluster: deploy_and_wait(cluster, parsed, options), interrupted_after_s
         )
 
     def _run(
@@ -169,8 +169,10 @@ class Operator:
         command: Callable[[Cluster], Coroutine[Any, Any, object]],
         interrupted_after_s: float | None = None,
     ) -> int:
-        ends = None if interrupted_after_s is None else self.stage.clock.at + interrupted_after_s
-        caller = _Caller(self.engines, _Clock(self.engines, ends))
+        interrupt_at = (
+            None if interrupted_after_s is None else self.stage.clock.at + interrupted_after_s
+        )
+        caller = _Caller(self.engines, _Clock(self.engines, interrupt_at))
         output = StringIO()
         try:
             with redirect_stderr(output):
@@ -197,46 +199,46 @@ class Operator:
         self.engines.advance(60.0)
 
     def sleep(self, seconds: float) -> None:
-        """Let time pass."""
+        """Advance the clock."""
         self.engines.advance(seconds)
 
     def execute(self, service: str, *words: str) -> None:
-        """Run a program in the tasks of a service."""
+        """Run a command in each task of a service."""
         self.engines.execute(f"{NAME}_{service}", words)
 
     def node_of(self, service: str) -> str:
-        """The node that runs a task of a service."""
-        found = [
-            each.machine.assignment.task.node_id
-            for each in self.engines.tasks.values()
-            if each.program is not None
-            and each.machine.assignment.task.service_name == f"{NAME}_{service}"
+        """Return a node that is running a task of the service."""
+        node_ids = [
+            running.machine.assignment.task.node_id
+            for running in self.engines.tasks.values()
+            if running.program is not None
+            and running.machine.assignment.task.service_name == f"{NAME}_{service}"
         ]
-        assert found, f"no task of {service} runs"
-        return str(found[0])
+        assert node_ids, f"no task of {service} is running"
+        return str(node_ids[0])
 
     def mark_ended(self, node: str) -> None:
-        """A lost node has been silent for so long that its exclusive tasks have ended."""
+        """Treat a lost node as silent for long enough to have stopped its exclusive tasks."""
         self.stage.store.commit(lambda tx: mark_fenced_tasks(tx, NodeId(node), 3600.0, 100))
 
-    # ---------------------------------------------------------------------------- what happened
+    # Results
 
     def events(self) -> list[str]:
-        """What tasks have done since the last call, such as "db.1 starts"."""
+        """Return the task events since the last call, such as "db.1 starts"."""
         events, self.engines.events = self.engines.events, []
         return [event.removeprefix(f"{NAME}_") for event in events]
 
     def hooks(self) -> list[str]:
-        """The hooks that have begun since the last call."""
+        """Return the hooks that have started since the last call."""
         hooks, self.engines.hooks = self.engines.hooks, []
         return [hook.removeprefix(f"{NAME}_") for hook in hooks]
 
     def running(self) -> dict[str, int]:
-        """How many tasks of each service run."""
+        """Return the number of running tasks of each service."""
         names = [
-            each.machine.assignment.task.service_name.removeprefix(f"{NAME}_")
-            for each in self.engines.tasks.values()
-            if each.program is not None
+            task.machine.assignment.task.service_name.removeprefix(f"{NAME}_")
+            for task in self.engines.tasks.values()
+            if task.program is not None
         ]
         return {name: names.count(name) for name in sorted(names)}
 
@@ -247,6 +249,6 @@ class Operator:
 
     @property
     def update(self) -> StackUpdate:
-        """The newest update of the stack."""
+        """The stack's latest update."""
         assert self.stack.update is not None
         return self.stack.update

@@ -1,6 +1,6 @@
-"""Programs of tasks in virtual time: a few commands, and as much of the shell as small cases need.
+"""Simulated task processes in virtual time: a few commands and a minimal shell.
 
-A program is a generator of the seconds that it sleeps, and returns its exit code.
+A program is a generator that yields the number of seconds to sleep and returns its exit code.
 """
 
 from __future__ import annotations
@@ -14,20 +14,26 @@ Program = Generator[float, None, int]
 
 
 class Files:
-    """The files that a task sees: its own, and those in folders that it shares with others."""
+    """The files that a task sees: private ones, and those in directories shared with other
+    tasks.
+    """
 
     def __init__(self, shared: Mapping[str, set[str]]) -> None:
         self._shared = shared
         self._own: set[str] = set()
 
     def of(self, path: str) -> set[str]:
-        """The files beside this one."""
-        folders = (files for at, files in self._shared.items() if path.startswith(f"{at}/"))
-        return next(folders, self._own)
+        """Return the set of files, shared or private, that a path belongs to."""
+        matches = (
+            files
+            for mount_point, files in self._shared.items()
+            if path.startswith(f"{mount_point}/")
+        )
+        return next(matches, self._own)
 
 
 def run(words: Sequence[str], files: Files) -> Program:
-    """One command, which may be a shell with a script."""
+    """Run one command, which may be `sh -c` with a script."""
     match list(words):
         case ["sh", "-c", script]:
             return (yield from _script(script, files))
@@ -48,7 +54,7 @@ def run(words: Sequence[str], files: Files) -> Program:
         case ["true"] | ["echo", *_]:
             pass
         case _:
-            raise AssertionError(f"no such program: {words}")
+            raise AssertionError(f"command not found: {words}")
     return 0
 
 
@@ -72,8 +78,11 @@ def _script(text: str, files: Files) -> Program:
 
 
 def stop_s(words: Sequence[str], grace_s: float) -> float:
-    """How long a program takes to end after its stop signal. `serve 1` needs a second; what isn't
-    made for containers ignores the signal there, and is killed after the grace period."""
+    """Return how long a program takes to exit after its stop signal.
+
+    `serve 1` takes one second. Other commands are not designed for containers: they ignore the
+    signal and are killed after the grace period.
+    """
     name, *rest = words[-1].rpartition("exec ")[2].split() if words[0] == "sh" else words
     if name != "serve":
         return grace_s

@@ -24,8 +24,10 @@ from tests.trace.support.instant import InstantStore
 
 
 def check_move(old: Task, new: Task, writer: Writer) -> None:
-    """Every change of state must be legal for the component that writes it. Workers may skip
-    states."""
+    """Check that the component that wrote a state transition is allowed to make it.
+
+    Workers may skip states.
+    """
     before, after = old.status.state, new.status.state
     if before is after:
         return
@@ -37,14 +39,14 @@ def check_move(old: Task, new: Task, writer: Writer) -> None:
 
 
 def check(store: InstantStore, lost: Collection[TaskId]) -> None:
-    """Check the invariants. `lost` are the tasks whose nodes were ever lost."""
+    """Check the invariants. `lost` contains the tasks that were ever on a lost node."""
     tables = store.database.tables
     tables.check_invariants()
-    wanted: dict[tuple[ServiceId, int, int], list[Task]] = {}
+    desired: dict[tuple[ServiceId, int, int], list[Task]] = {}
     addresses: dict[str, TaskId] = {}
     for task in tables.all(Task):
         if task.is_wanted:
-            wanted.setdefault((task.service_id, task.run, task.slot), []).append(task)
+            desired.setdefault((task.service_id, task.run, task.slot), []).append(task)
         if task.address and not task.is_terminal:
             assert addresses.setdefault(task.address, task.id) == task.id, task.address
         assert (
@@ -52,26 +54,34 @@ def check(store: InstantStore, lost: Collection[TaskId]) -> None:
             or task.node_id
             or (task.status.state is TaskState.SHUTDOWN)
         ), task
-    for slot, tasks in wanted.items():
-        # One wanted task, or two during a hand-over if the older one has served or was lost.
-        assert len(tasks) <= 2, f"slot {slot} is wanted {len(tasks)} times: {tasks}"
+    for slot, tasks in desired.items():
+        # A slot has one desired task, or two during a handover if the older one has served or was
+        # lost.
+        assert len(tasks) <= 2, f"slot {slot} has {len(tasks)} desired tasks: {tasks}"
         if len(tasks) == 2:
             older = min(tasks, key=lambda task: (task.created_at_ns, task.version))
             may_serve = older.healthy_at_ns is not None or older.id in lost
-            assert may_serve, f"slot {slot} keeps what never served: {tasks}"
+            assert may_serve, f"slot {slot} keeps an old task that never served: {tasks}"
     _check_ports(store)
     _check_reservations(store)
-    assert not (found := faults(tables)), found
+    assert not (problems := faults(tables)), problems
 
 
 def check_starts(store: InstantStore, changes: Sequence[Change]) -> None:
-    """Before a task starts, the stopping tasks of its slot on known nodes must have ended, or
-    had enough time. Predecessors that run until it is healthy don't count."""
+    """Check that a task starts only after the stopping tasks in its slot have exited.
+
+    Tasks on unknown or down nodes and tasks that have had enough time to stop are ignored, as are
+    predecessors that keep running until the new task is healthy.
+    """
     tables = store.database.tables
     for change in changes:
         new, old = change.row, change.old
-        was_to_run = isinstance(old, Task) and old.desired_state is DesiredState.RUNNING
-        if not isinstance(new, Task) or was_to_run or new.desired_state is not DesiredState.RUNNING:
+        was_running = isinstance(old, Task) and old.desired_state is DesiredState.RUNNING
+        if (
+            not isinstance(new, Task)
+            or was_running
+            or new.desired_state is not DesiredState.RUNNING
+        ):
             continue
         _check_alone(store, new)
         for other in tables.tasks_of_service(new.service_id):
@@ -80,27 +90,30 @@ def check_starts(store: InstantStore, changes: Sequence[Change]) -> None:
                 continue
             node = tables.get(Node, other.node_id or "")
             may_run = not other.is_terminal and node is not None and node.state != NodeState.DOWN
-            is_to_stop = other.desired_state is DesiredState.SHUTDOWN
-            is_left = other.slot == new.slot and is_to_stop and may_run
-            assert not is_left, f"{new.name} is to run while {other} has not stopped"
+            is_stopping = other.desired_state is DesiredState.SHUTDOWN
+            is_blocking = other.slot == new.slot and is_stopping and may_run
+            assert not is_blocking, f"{new.name} was started before {other} stopped"
 
 
 def _check_alone(store: InstantStore, new: Task) -> None:
-    """No task starts while an exclusive task of its slot may be running, or one of another run
-    of its job."""
+    """Check that no task starts while an exclusive task of its slot or another run may be
+    running.
+    """
     tables = store.database.tables
     for other in tables.tasks_of_service(new.service_id):
-        of = task_spec(tables, other)
-        is_other = (other.slot == new.slot or other.run != new.run) and other.id != new.id
+        other_spec = task_spec(tables, other)
+        conflicts = (other.slot == new.slot or other.run != new.run) and other.id != new.id
         may_run = other.node_id is not None and not other.is_terminal
-        is_alone = of is None or not of.is_exclusive
-        assert is_alone or not (is_other and may_run), f"{new.name} is to run beside {other}"
+        may_overlap = other_spec is None or not other_spec.is_exclusive
+        assert may_overlap or not (conflicts and may_run), (
+            f"{new.name} was started while exclusive task {other} may be running"
+        )
 
 
 def _check_ports(store: InstantStore) -> None:
     owners: dict[tuple[int, str], str] = {}
     for service in store.tables.all(Service):
-        # One that is being removed passes its ports on.
+        # A service that is being removed releases its ports.
         for port in () if service.is_removing else service.ports or ():
             assert port.published is not None, service
             key = (port.published, port.protocol.value)
@@ -111,5 +124,7 @@ def _check_ports(store: InstantStore) -> None:
 def _check_reservations(store: InstantStore) -> None:
     tables = store.tables
     for node in tables.all(Node):
-        held = reserved(tables, node.id, lambda of: of.memory_bytes)
-        assert held <= node.description.memory_bytes, f"{node.name} holds {held} bytes"
+        reserved_bytes = reserved(tables, node.id, lambda resources: resources.memory_bytes)
+        assert reserved_bytes <= node.description.memory_bytes, (
+            f"{node.name} is overcommitted: {reserved_bytes} bytes reserved"
+        )

@@ -1,7 +1,8 @@
-"""The leader's reconcilers on a database in memory, with workers that follow their assignments.
+"""Runs the leader's reconcilers on an in-memory store, with simulated workers.
 
-There is no Raft and no event loop: a pass runs when a test requests it, commits immediately, and is
-checked immediately. Time passes only when a test advances it. Events are recorded line by line.
+There is no Raft and no event loop. A pass runs when a test requests it, and its changes are
+committed and checked immediately. Time passes only when a test advances it. Events are recorded as
+lines of text.
 """
 
 from __future__ import annotations
@@ -64,11 +65,11 @@ from tests.trace.support.promises import check, check_move, check_starts
 
 T = TypeVar("T")
 
-# The state to which a worker takes a task, given the one that a healthy worker would choose. None
-# leaves the task as it is.
+# Given the state that a healthy worker would move a task to, returns the state to report instead.
+# None leaves the task unchanged.
 Behaviour = Callable[[Task, TaskState | None], TaskState | None]
 
-# Far more than any test needs; reconcilers that never come to rest reach it.
+# Far more than any test needs. Only reconcilers that never settle reach it.
 PASSES_LIMIT = 3_000
 
 SHARED_DELETED: list[str] = []
@@ -90,16 +91,16 @@ ACTORS: dict[str, tuple[Callable[..., Reconciler], Writer]] = {
 
 
 def at_once(work: Coroutine[Any, Any, T]) -> T:
-    """The result of a coroutine that never waits."""
+    """Run a coroutine that never suspends, and return its result."""
     try:
         work.send(None)
-    except StopIteration as ended:
-        return cast("T", ended.value)
-    raise AssertionError("it waited")
+    except StopIteration as stop:
+        return cast("T", stop.value)
+    raise AssertionError("the coroutine suspended")
 
 
 def spec(name: str = "web", **changes: Any) -> ServiceSpec:
-    """A service's spec; fields of the task's and the run's specs can be given directly."""
+    """Return a service spec. Fields of `TaskSpec` and `RunSpec` can be passed directly."""
     run = {k: changes.pop(k) for k in RunSpec.__struct_fields__ if k in changes}
     task = {k: changes.pop(k) for k in TaskSpec.__struct_fields__ if k in changes}
     return ServiceSpec(
@@ -140,7 +141,7 @@ class Stage:
         self.actors: dict[str, Reconciler] = {}
         self.term = 0
         self.passes = 0
-        # What workers report of the health checks of starting tasks.
+        # The `start_bound_ns` that workers report for the health checks of starting tasks.
         self.start_bound_ns = 0
         self._boxes: dict[str, Mailbox[Any]] = {}
         self._lines: list[str] = []
@@ -151,10 +152,10 @@ class Stage:
         self.store.commit(lambda tx: tx.create(Cluster(id="c1")))
         self.lead()
 
-    # ------------------------------------------------------------------------------ the leader
+    # Leader
 
     def lead(self) -> None:
-        """Start the reconcilers of a new leader, which know only the database."""
+        """Start the reconcilers of a new leader, which has no state other than the store."""
         for actor in self.actors.values():
             at_once(actor.stopped())
         self.actors = {}
@@ -164,7 +165,7 @@ class Stage:
             self.restart(name)
 
     def restart(self, name: str) -> None:
-        """Replace a reconciler after a crash; the new one keeps the mailbox."""
+        """Replace a reconciler as if it had crashed. The new one keeps the mailbox."""
         if name in self.actors:
             at_once(self.actors[name].stopped())
         kind = ACTORS[name][0]
@@ -173,7 +174,7 @@ class Stage:
         at_once(self.actors[name].started())
 
     def step(self, name: str) -> bool:
-        """Run one pass of a reconciler. Returns False if no key is queued."""
+        """Run one pass of a reconciler. Return False if no key is queued."""
         if not len(self._boxes[name]):
             return False
         self.passes += 1
@@ -185,26 +186,26 @@ class Stage:
         return True
 
     def settle(self) -> int:
-        """Run reconcilers until no key is queued; returns how many runs that took."""
+        """Run the reconcilers until no key is queued, and return the number of passes."""
         before = self.passes
         while any([self.step(name) for name in ACTORS]):
-            assert self.passes - before < PASSES_LIMIT, "the reconcilers never come to rest"
+            assert self.passes - before < PASSES_LIMIT, "the reconcilers never settled"
         return self.passes - before
 
     def advance(self, seconds: float) -> None:
-        """Let time pass, slightly more than requested, and run what is due."""
+        """Advance the clock by slightly more than `seconds`, and run everything that is due."""
         self.clock.advance(seconds + 0.001)
         self.settle()
 
     def run(self) -> None:
-        """Run reconcilers and workers until nothing changes. Time stands still."""
+        """Run the reconcilers and workers until nothing changes, without advancing the clock."""
         for _ in range(PASSES_LIMIT):
             self.settle()
             if not self.work():
                 return
-        raise AssertionError("workers and reconcilers never come to rest")
+        raise AssertionError("the workers and reconcilers never settled")
 
-    # --------------------------------------------------------------------------------- people
+    # User actions
 
     def create(self, of: ServiceSpec, stack: str = "") -> Service:
         request = CreateServiceRequest(request_id="r", spec=of, stack=stack)
@@ -297,7 +298,7 @@ class Stage:
         self.store.commit(lambda tx: nodes.remove_node(tx, request))
         del self.workers[NodeId(node)]
 
-    # ---------------------------------------------------------------------------------- nodes
+    # Nodes
 
     def register(
         self,
@@ -308,7 +309,7 @@ class Stage:
         memory_bytes: int = 8 << 30,
         notes: Pairs = ((SUBNETS_ATTRIBUTE, "8"),),
     ) -> None:
-        """A worker registers, for the first time or again."""
+        """Register a worker, or register it again after it was down."""
         description = NodeDescription(
             hostname=name,
             plane="relay",
@@ -337,19 +338,21 @@ class Stage:
         self.store.commit(write)
         worker = self.workers.setdefault(node_id, Worker())
         worker.is_alive = True
-        held = {task.id for task in self.store.tables.tasks_of_node(node_id)}
-        worker.statuses = {k: status for k, status in worker.statuses.items() if k in held}
+        assigned = {task.id for task in self.store.tables.tasks_of_node(node_id)}
+        worker.statuses = {k: status for k, status in worker.statuses.items() if k in assigned}
 
     def mark_down(self, name: str) -> None:
-        """A node has been silent for too long; its tasks keep running."""
+        """Mark a node as down after missed heartbeats. Its tasks keep running."""
         node = self.node(name)
         if node.state is not NodeState.DOWN:
             self._say(f"{name} is down")
             self.store.commit(lambda tx: tx.update(replace(node, state=NodeState.DOWN)))
 
     def set_lost_nodes(self, name: str) -> None:
-        """A machine dies with all of its tasks, and the leader has noticed. When it returns, its
-        worker reports that."""
+        """Kill a node with its tasks, and mark it as down.
+
+        When the node returns, its worker reports the tasks as failed.
+        """
         worker = self.workers[NodeId(name)]
         worker.is_alive = False
         statuses = {task.id: self.status(task) for task in self.store.tables.tasks_of_node(name)}
@@ -369,12 +372,14 @@ class Stage:
         worker = self.workers.get(NodeId(name))
         return worker is not None and worker.is_alive and self.node(name).state is NodeState.READY
 
-    # -------------------------------------------------------------------------------- workers
+    # Workers
 
     def work(self, behave: Behaviour | None = None) -> bool:
-        """Every worker takes its tasks to their desired state, or to the one that `behave`
-        returns. Returns whether anything was reported."""
-        is_news = False
+        """Move every task to its desired state, or to the state that `behave` returns.
+
+        Return whether anything was reported.
+        """
+        reported = False
         for task in tuple(self.store.tables.all(Task)):
             if task.node_id is not None and self.can_report(task.node_id):
                 desired = task.desired_state
@@ -385,15 +390,15 @@ class Stage:
                     state = behave(task, state)
                 if state is not None:
                     self.report(task, state, "" if state not in _BAD_ENDS else "exit 1")
-                    is_news = True
+                    reported = True
                 elif self.status(task).counter > task.status.counter or task.lost_at_ns is not None:
-                    is_news |= self.send(
+                    reported |= self.send(
                         task.node_id, TaskReport(task_id=task.id, status=self.status(task))
                     )
-        return is_news
+        return reported
 
     def _is_held_up(self, task: Task) -> bool:
-        """Whether the worker delays a task because another one of its slot is running there."""
+        """Return whether a task must wait for another task of its slot on the same node."""
         return any(
             other.id != task.id
             and other.name == task.name
@@ -405,7 +410,9 @@ class Stage:
     def report(
         self, task: Task, state: TaskState, error: str = "", *, is_lost: bool = False
     ) -> None:
-        """A worker reports a task's state. `is_lost`: the report doesn't arrive yet."""
+        """Report a task's state from its worker. With `is_lost`, the report is not delivered
+        yet.
+        """
         assert task.node_id is not None
         old = self.status(task)
         status = TaskStatus(
@@ -424,7 +431,7 @@ class Stage:
             self.send(task.node_id, report)
 
     def resend(self, node: str, place: int) -> None:
-        """An old report arrives again, or late."""
+        """Deliver an old report, either late or as a duplicate."""
         sent = self.workers[NodeId(node)].sent
         if sent:
             self.send(NodeId(node), sent[place % len(sent)])
@@ -441,15 +448,15 @@ class Stage:
         assert task.node_id is not None
         return self.workers[task.node_id].statuses.get(task.id, task.status)
 
-    # --------------------------------------------------------------------------- what there is
+    # Lookups
 
     def service(self, name: str = "web") -> Service:
-        found = self.store.tables.named(Service, name)
-        assert found is not None, name
-        return cast("Service", found)
+        service = self.store.tables.named(Service, name)
+        assert service is not None, name
+        return cast("Service", service)
 
     def tasks(self, name: str = "web") -> list[Task]:
-        """A service's tasks by slot, oldest first."""
+        """Return a service's tasks, ordered by slot and then by age."""
         rows = [task for task in self.store.tables.all(Task) if task.service_name == name]
         return sorted(rows, key=lambda task: (task.slot, task.created_at_ns))
 
@@ -457,16 +464,16 @@ class Stage:
         return cast("Network | None", self.store.tables.named(Network, name))
 
     def task(self, name: str) -> Task:
-        """The newest task of a slot, such as "web.1"."""
+        """Return the latest task of a slot, such as "web.1"."""
         return [task for task in self.tasks(name.rpartition(".")[0]) if task.name == name][-1]
 
     def fail(self, name: str, state: TaskState = TaskState.FAILED, error: str = "exit 1") -> None:
         self.report(self.task(name), state, "" if state is TaskState.COMPLETE else error)
 
-    # ------------------------------------------------------------------------------ the events
+    # Events
 
     def events(self) -> str:
-        """The events since the last call."""
+        """Return the events since the last call, one per line."""
         lines, self._lines = self._lines, []
         return "\n".join(lines)
 
@@ -495,16 +502,16 @@ class Stage:
         check_starts(self.store, changes)
 
     def _tell_runs(self, name: str, job: JobStatus, before: JobStatus | None) -> None:
-        known = before or JobStatus()
+        previous = before or JobStatus()
         for run in job.runs:
-            if run.number not in {each.number for each in known.runs}:
+            if run.number not in {old_run.number for old_run in previous.runs}:
                 self._say(f"{name} run {run.number} begins")
-            if not run.is_active and run not in known.runs:
+            if not run.is_active and run not in previous.runs:
                 counts = f"{run.completed} of {run.wanted}"
-                why = f" ({run.message})" if run.message else ""
-                self._say(f"{name} run {run.number} {run.state.value}, {counts}{why}")
+                reason = f" ({run.message})" if run.message else ""
+                self._say(f"{name} run {run.number} {run.state.value}, {counts}{reason}")
         for gap in job.gaps:
-            if gap not in known.gaps:
+            if gap not in previous.gaps:
                 self._say(f"{name} {gap.reason.value}: {gap.message}")
 
     def _tell(self, action: WatchAction, task: Task, old: Task | None) -> None:
@@ -521,16 +528,16 @@ class Stage:
             return
         assert old is not None
         check_move(old, task, self._writer)
-        said = []
+        parts = []
         if task.desired_state is not old.desired_state:
-            said.append(f"to {_WANTED[task.desired_state]}")
+            parts.append(f"to {_WANTED[task.desired_state]}")
         if task.status.state is not old.status.state and task.status.state is not TaskState.PENDING:
             where = f" to {task.node_id}" if task.status.state is TaskState.ASSIGNED else ""
-            said.append(f"{task.status.state.value}{where}")
+            parts.append(f"{task.status.state.value}{where}")
         if task.status.error and task.status.error != old.status.error:
-            said.append(f"({task.status.error})")
-        if said:
-            self._say(f"{name} {' '.join(said)}")
+            parts.append(f"({task.status.error})")
+        if parts:
+            self._say(f"{name} {' '.join(parts)}")
 
 
 _BAD_ENDS = (TaskState.FAILED, TaskState.REJECTED)
@@ -544,8 +551,7 @@ _WANTED = {
 
 
 def _wanted_state(state: TaskState, desired: DesiredState) -> TaskState | None:
-    """The next state to which a healthy worker takes a task; None if it has reached the desired
-    one."""
+    """Return the state that a healthy worker moves a task to, or None if there is nothing to do."""
     if state in TERMINAL:
         return None
     if desired in (DesiredState.SHUTDOWN, DesiredState.REMOVE):
