@@ -29,7 +29,9 @@ def test_overlap_policy_decides_whether_next_run_replaces_active_run(
 
 
 def test_exclusive_job_rejects_overlap_allow(stage: Stage) -> None:
-    with pytest.raises(Rejected, match=r"^spec\.schedule\.overlap: this job must never run twice"):
+    with pytest.raises(
+        Rejected, match=r"^spec\.schedule\.overlap: runs of this job must not overlap"
+    ):
         stage.create(migration(1, schedule=Schedule(cron="@daily", overlap=Overlap.ALLOW)))
 
 

@@ -361,7 +361,9 @@ ABLATIONS = {
         _restored_revisions, "calm", range(9, 29), ("run, and are not right",)
     ),
     # A task keeps its addresses until it has ended.
-    "held addresses": Ablation(_held_addresses, "cluster", range(17, 70), ("is that of task",)),
+    "held addresses": Ablation(
+        _held_addresses, "cluster", range(17, 70), ("is allocated to both task",)
+    ),
     # A task that is only reached by names and virtual addresses is drained as well.
     "drain hold on networks": Ablation(
         networks.drain_of_networks,
