@@ -1,1 +1,1 @@
-"""The simulator: the whole cluster in one process, in virtual time, with random faults."""
+"""Deterministic cluster simulator: one process, virtual time, and random faults."""

@@ -1,10 +1,10 @@
-"""Runs the simulator over many more seeds than a test run.
+"""Run the simulator with many more seeds than the test suite uses.
 
 python -m tests.sim.long [--minutes N] [--seed0 N] [--scenario NAME]
-                                                    without a scenario: all, and then --ablations
-python -m tests.sim.long --ablations                disables each safeguard, and prints the first
-                                                    seed that notices; the sim suite starts there
-python -m tests.sim.long --scenario NAME --seed N   runs one seed again
+                                                    default: all scenarios, then --ablations
+python -m tests.sim.long --ablations                disable each safeguard and print the first
+                                                    failing seed, where the sim suite starts
+python -m tests.sim.long --scenario NAME --seed N   replay one seed
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ from typing import Any
 
 from tests.sim.environment.world import Scenario, SeedFailed, simulate
 
-# The module and function of each scenario. It is imported when it runs, so that one seed starts
-# fast.
+# Module and function of each scenario. Modules are imported lazily, so a single seed starts
+# quickly.
 SCENARIOS = {
     "echo": "tests.sim.test_world:echo_scenario",
     "raft": "tests.sim.database.raft:storm",
@@ -93,31 +93,31 @@ SCENARIOS = {
     "memberships": "tests.sim.scenarios.certificates:memberships",
     "stolen-root": "tests.sim.scenarios.stolen_root:stolen_root",
 }
-# Further failures are usually the same.
+# Further failures usually have the same cause.
 FAILURES_SHOWN = 10
 
 
 def scenario(name: str) -> Scenario:
-    """The scenario of this name."""
+    """Import and return the named scenario."""
     module, _, function = SCENARIOS[name].partition(":")
-    found: Scenario = getattr(importlib.import_module(module), function)
-    return found
+    run: Scenario = getattr(importlib.import_module(module), function)
+    return run
 
 
 def fresh_seed() -> int:
-    """A new first seed for each run."""
+    """Return a different first seed for each run."""
     return time.time_ns() // 1_000 % 1_000_000_000
 
 
 def run_for(names: list[str], minutes: float, seed0: int) -> int:
-    """Run seeds of all scenarios in turn until time is up; returns the number of failures."""
-    begin = time.monotonic()
+    """Run seeds of the named scenarios until time is up, and return the number of failures."""
+    started_at = time.monotonic()
     faults = Counter[str]()
     virtual_s = 0.0
     failures: list[str] = []
     seeds = Counter[str]()
     seed = seed0
-    while time.monotonic() - begin < minutes * 60.0:
+    while time.monotonic() - started_at < minutes * 60.0:
         for name in names:
             seeds[name] += 1
             try:
@@ -129,11 +129,12 @@ def run_for(names: list[str], minutes: float, seed0: int) -> int:
                 if len(failures) <= FAILURES_SHOWN:
                     print(f"{failure}\n", flush=True)
         seed += 1
-    took_s = time.monotonic() - begin
+    elapsed_s = time.monotonic() - started_at
     print(
-        f"seeds: {dict(seeds)} in {took_s:.0f} s, {sum(seeds.values()) / took_s * 3600:.0f} an hour"
+        f"seeds: {dict(seeds)} in {elapsed_s:.0f} s, {sum(seeds.values()) / elapsed_s * 3600:.0f} "
+        "per hour"
     )
-    print(f"virtual hours: {virtual_s / 3600:.2f}, {virtual_s / took_s:.0f} times real time")
+    print(f"virtual hours: {virtual_s / 3600:.2f}, {virtual_s / elapsed_s:.0f} times real time")
     print("faults: " + ", ".join(f"{kind} {count}" for kind, count in sorted(faults.items())))
     print(f"violations: {len(failures)}")
     for failed in failures:
@@ -143,24 +144,23 @@ def run_for(names: list[str], minutes: float, seed0: int) -> int:
 
 
 def run_ablations() -> int:
-    """Disable each safeguard in turn, and print the first seed that fails; returns how many
-    safeguards were not missed."""
-    everywhere: dict[str, Any] = {
+    """Run every ablation and print its first failing seed. Return the number not detected."""
+    ablations: dict[str, Any] = {
         **importlib.import_module("tests.sim.ablations.database").DATABASE,
         **importlib.import_module("tests.sim.ablations.cluster").ABLATIONS,
     }
     missed = 0
-    for name, ablation in everywhere.items():
-        began = time.process_time()
-        seed = ablation.found_by()
-        took_s = time.process_time() - began
+    for name, ablation in ablations.items():
+        started_at = time.process_time()
+        seed = ablation.find_failing_seed()
+        elapsed_s = time.process_time() - started_at
         missed += seed is None
         print(
             f"without {name}: "
-            + ("not noticed" if seed is None else f"seed {seed} fails, after {took_s:.0f} s")
+            + ("not detected" if seed is None else f"seed {seed} fails, after {elapsed_s:.0f} s")
         )
         sys.stdout.flush()
-    print(f"ablations caught: {len(everywhere) - missed} of {len(everywhere)}")
+    print(f"ablations caught: {len(ablations) - missed} of {len(ablations)}")
     return missed
 
 
@@ -169,30 +169,30 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0] if __doc__ else None)
     parser.add_argument("--minutes", type=float, default=10.0)
     parser.add_argument("--seed0", type=int, default=None)
-    parser.add_argument("--seed", type=int, default=None, help="run only this one")
+    parser.add_argument("--seed", type=int, default=None, help="run only this seed")
     parser.add_argument("--scenario", choices=sorted(SCENARIOS), default=None)
-    parser.add_argument("--ablations", action="store_true", help="only disable safeguards")
-    parser.add_argument("--trace", action="store_true", help="with --seed: print every line")
-    chosen = parser.parse_args()
+    parser.add_argument("--ablations", action="store_true", help="run only the ablations")
+    parser.add_argument("--trace", action="store_true", help="with --seed, print the full trace")
+    args = parser.parse_args()
     logging.basicConfig(level=logging.CRITICAL)
-    if chosen.ablations:
+    if args.ablations:
         return min(run_ablations(), 1)
-    names = [chosen.scenario] if chosen.scenario else sorted(SCENARIOS)
-    if chosen.seed is None:
-        seed0 = fresh_seed() if chosen.seed0 is None else chosen.seed0
-        failures = run_for(names, chosen.minutes, seed0)
-        if chosen.scenario is None:
+    names = [args.scenario] if args.scenario else sorted(SCENARIOS)
+    if args.seed is None:
+        seed0 = fresh_seed() if args.seed0 is None else args.seed0
+        failures = run_for(names, args.minutes, seed0)
+        if args.scenario is None:
             failures += run_ablations()
         return min(failures, 1)
     for name in names:
         try:
-            report = simulate(name, scenario(name), chosen.seed, is_full_trace=chosen.trace)
+            report = simulate(name, scenario(name), args.seed, is_full_trace=args.trace)
         except SeedFailed as failure:
             print(failure)
             return 1
-        if chosen.trace:
+        if args.trace:
             print("\n".join(report.lines))
-        print(f"{name}: seed {chosen.seed}: {report.virtual_s:.1f} virtual s, {report.digest}")
+        print(f"{name}: seed {args.seed}: {report.virtual_s:.1f} virtual s, {report.digest}")
     return 0
 
 

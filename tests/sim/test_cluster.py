@@ -1,7 +1,7 @@
-"""The whole cluster with every fault, and the proof that its safeguards are needed.
+"""Whole-cluster simulations under all fault types, and ablations of the cluster's safeguards.
 
-The seeds are fixed, so that a result depends only on the code; the sim-long suite runs many
-new ones. They are spread over two processes. A failure prints the command that shows it again.
+Seeds are fixed, so results depend only on the code. The sim-long suite runs many new seeds.
+Simulations are spread over two processes. A failure prints the command to replay it.
 """
 
 from __future__ import annotations
@@ -33,19 +33,18 @@ Job = tuple[str, Any]
 
 @pytest.fixture(scope="module")
 def jobs(request: pytest.FixtureRequest) -> Iterator[dict[Job, Future[Any]]]:
-    """All simulations that this module's tests need, by scenario and seed, started in the order
-    of the tests."""
-    wanted: dict[Job, None] = {}
+    """Submit all simulations that the selected tests need, in test order, keyed by job."""
+    needed: dict[Job, None] = {}
     for item in request.session.items:
         callspec = getattr(item, "callspec", None)
         if item.path == request.path and callspec is not None and "job" in callspec.params:
-            wanted[callspec.params["job"]] = None
+            needed[callspec.params["job"]] = None
     context = multiprocessing.get_context("spawn")
     with (
         mock.patch.dict(os.environ, PYTHONHASHSEED="1"),
         ProcessPoolExecutor(PROCESSES, mp_context=context, initializer=_quiet) as pool,
     ):
-        yield {job: pool.submit(_run, job) for job in wanted}
+        yield {job: pool.submit(_run, job) for job in needed}
         pool.shutdown(wait=True, cancel_futures=True)
 
 
@@ -54,11 +53,11 @@ def _quiet() -> None:
 
 
 def _run(job: Job) -> int | str | None:
-    """The seed that has found an ablation, or the hash of a simulation's events."""
-    name, what = job
+    """Return the first failing seed of an ablation, or the trace hash of a simulation."""
+    name, argument = job
     if name == "ablation":
-        return ablations.found_by(what)
-    return simulate(name, scenario(name), what).digest
+        return ablations.find_failing_seed(argument)
+    return simulate(name, scenario(name), argument).digest
 
 
 def _name(job: Job) -> str:
@@ -69,45 +68,43 @@ def _of(name: str, *seeds: int) -> list[Job]:
     return [(name, seed) for seed in seeds]
 
 
-# Of the first seeds, the cheapest that have all kinds of faults, with and without storage.
+# The cheapest early seeds that together cover all fault types, with and without storage.
 @pytest.mark.parametrize("job", _of("cluster", 0, 1, 2, 5, 7), ids=_name)
-def test_a_storm_is_survived(jobs: dict[Job, Future[Any]], job: Job) -> None:
+def test_cluster_converges_after_storm(jobs: dict[Job, Future[Any]], job: Job) -> None:
     jobs[job].result()
 
 
 @pytest.mark.parametrize("job", _of("cluster", 502), ids=_name)
-def test_an_address_is_reused_in_the_command_that_releases_it(
+def test_address_reused_in_the_command_that_releases_it(
     jobs: dict[Job, Future[Any]], job: Job
 ) -> None:
     jobs[job].result()
 
 
 @pytest.mark.parametrize("job", [*_of("cluster", 820549351), *_of("drains", 502)], ids=str)
-def test_a_stack_rollback_removes_new_services_and_cancels_pruning(
+def test_stack_rollback_removes_new_services_and_cancels_pruning(
     jobs: dict[Job, Future[Any]], job: Job
 ) -> None:
     jobs[job].result()
 
 
 @pytest.mark.parametrize("job", _of("datagrams", 1), ids=_name)
-def test_a_storm_is_survived_with_lost_heartbeats(jobs: dict[Job, Future[Any]], job: Job) -> None:
+def test_cluster_converges_with_lost_heartbeats(jobs: dict[Job, Future[Any]], job: Job) -> None:
     jobs[job].result()
 
 
 @pytest.mark.parametrize("job", _of("hooks", 2), ids=_name)
-def test_hooks_run_once_and_in_their_order(jobs: dict[Job, Future[Any]], job: Job) -> None:
+def test_hooks_run_once_and_in_order(jobs: dict[Job, Future[Any]], job: Job) -> None:
     jobs[job].result()
 
 
 @pytest.mark.parametrize("job", _of("calm", 0, 2), ids=_name)
-def test_without_faults_nothing_goes_wrong(jobs: dict[Job, Future[Any]], job: Job) -> None:
+def test_no_violations_without_faults(jobs: dict[Job, Future[Any]], job: Job) -> None:
     jobs[job].result()
 
 
 @pytest.mark.parametrize("job", [*_of("data", 0, 3), *_of("calm-data", 200)], ids=str)
-def test_random_stacks_keep_one_writer_and_their_data(
-    jobs: dict[Job, Future[Any]], job: Job
-) -> None:
+def test_random_stacks_keep_single_writer_and_data(jobs: dict[Job, Future[Any]], job: Job) -> None:
     jobs[job].result()
 
 
@@ -117,14 +114,14 @@ def test_returning_machines_keep_their_tasks(jobs: dict[Job, Future[Any]], job: 
 
 
 @pytest.mark.parametrize("job", _of("copies", 2), ids=_name)
-def test_no_acknowledged_write_is_lost_when_nodes_that_store_are_replaced(
+def test_replacing_storage_nodes_loses_no_acknowledged_write(
     jobs: dict[Job, Future[Any]], job: Job
 ) -> None:
     jobs[job].result()
 
 
 @pytest.mark.parametrize("job", [*_of("lost-changes", 1), *_of("lost-answers", 1)], ids=str)
-def test_what_was_lost_comes_again_once(jobs: dict[Job, Future[Any]], job: Job) -> None:
+def test_lost_messages_take_effect_exactly_once(jobs: dict[Job, Future[Any]], job: Job) -> None:
     jobs[job].result()
 
 
@@ -166,38 +163,38 @@ STEPS = (
 
 
 @pytest.mark.parametrize("job", [(name, 0) for name in STEPS], ids=str)
-def test_nothing_goes_wrong_where_safeguards_are_missed(
-    jobs: dict[Job, Future[Any]], job: Job
-) -> None:
-    """They are short, and each step would fail without one safeguard."""
+def test_scripted_scenario_passes_with_safeguards(jobs: dict[Job, Future[Any]], job: Job) -> None:
+    """These scenarios are short, and each step would fail without one of the safeguards."""
     jobs[job].result()
 
 
 @pytest.mark.parametrize("job", _of("few-jobs-on-time", 1), ids=_name)
 def test_jobs_run_on_time(jobs: dict[Job, Future[Any]], job: Job) -> None:
-    """Managers die and their clocks jump. `jobs-on-time` has more than 1,000 runs."""
+    """Managers crash and their clocks jump. The longer `jobs-on-time` has over 1,000 runs."""
     jobs[job].result()
 
 
 @pytest.mark.parametrize("job", _of("everywhere", 3), ids=_name)
-def test_a_global_service_follows_its_nodes(jobs: dict[Job, Future[Any]], job: Job) -> None:
+def test_global_service_follows_node_changes(jobs: dict[Job, Future[Any]], job: Job) -> None:
     jobs[job].result()
 
 
 @pytest.mark.parametrize("job", _of("memberships", 1), ids=_name)
-def test_removed_nodes_are_refused_and_others_renew(jobs: dict[Job, Future[Any]], job: Job) -> None:
+def test_removed_nodes_are_rejected_and_others_renew(
+    jobs: dict[Job, Future[Any]], job: Job
+) -> None:
     jobs[job].result()
 
 
 @pytest.mark.parametrize("job", [("ablation", name) for name in ABLATIONS], ids=_name)
 def test_every_safeguard_is_needed(jobs: dict[Job, Future[Any]], job: Job) -> None:
-    found = jobs[job].result()
-    assert found is not None, f"no seed fails without this safeguard: {job[1]}"
+    seed = jobs[job].result()
+    assert seed is not None, f"no seed fails without this safeguard: {job[1]}"
 
 
 @pytest.mark.parametrize("job", _of("calm", 2), ids=_name)
-def test_one_seed_gives_one_run_under_any_hash_seed(jobs: dict[Job, Future[Any]], job: Job) -> None:
-    """Also in a process that has run others before."""
+def test_run_is_deterministic_across_hash_seeds(jobs: dict[Job, Future[Any]], job: Job) -> None:
+    """The result must also be the same in a process that has run other simulations."""
     name, seed = job
     output = subprocess.run(
         [sys.executable, "-m", "tests.sim.long", "--scenario", name, "--seed", str(seed)],

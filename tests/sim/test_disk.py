@@ -1,4 +1,4 @@
-"""The simulated disk: what survives which fault."""
+"""Tests of which data survives each fault of the simulated disk."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ def lose_power(node: SimNode) -> None:
     node.boot()
 
 
-def test_what_was_synced_stays_and_of_the_rest_a_prefix() -> None:
-    kept: set[int] = set()
+def test_power_loss_keeps_synced_data_and_a_prefix_of_the_rest() -> None:
+    surviving_sizes: set[int] = set()
 
     async def body(node: SimNode) -> None:
         file = node.env.disk.open("raft/log")
@@ -39,15 +39,15 @@ def test_what_was_synced_stays_and_of_the_rest_a_prefix() -> None:
         assert data is not None
         assert (b"synced" + b"0123456789" * 3).startswith(data)
         assert data.startswith(b"synced")
-        kept.add(len(data) - 6)
+        surviving_sizes.add(len(data) - 6)
 
     for seed in range(100):
         on_disk(body, seed)
-    assert {0, 10, 20} <= kept
-    assert any(size % 10 for size in kept), "no write was torn"
+    assert {0, 10, 20} <= surviving_sizes
+    assert any(size % 10 for size in surviving_sizes), "no write was torn"
 
 
-def test_a_torn_write_may_end_in_zeros() -> None:
+def test_torn_write_may_end_in_zeros() -> None:
     tails: list[bytes] = []
 
     async def body(node: SimNode) -> None:
@@ -62,7 +62,7 @@ def test_a_torn_write_may_end_in_zeros() -> None:
     assert all(len(tail) <= 100 for tail in tails)
 
 
-def test_a_killed_process_loses_nothing() -> None:
+def test_killing_a_process_loses_no_data() -> None:
     async def body(node: SimNode) -> None:
         file = node.env.disk.open("log")
         file.append(b"abc")
@@ -72,7 +72,7 @@ def test_a_killed_process_loses_nothing() -> None:
     on_disk(body)
 
 
-def test_a_sync_covers_what_was_written_before_it_and_no_more() -> None:
+def test_sync_covers_only_earlier_writes() -> None:
     lost: list[bool] = []
 
     async def body(node: SimNode) -> None:
@@ -108,7 +108,7 @@ def test_truncation_is_durable_after_a_sync() -> None:
     on_disk(body)
 
 
-def test_replacing_is_all_or_nothing() -> None:
+def test_replace_is_atomic() -> None:
     seen: set[bytes | None] = set()
 
     async def body(node: SimNode) -> None:
@@ -127,7 +127,7 @@ def test_replacing_is_all_or_nothing() -> None:
     assert seen == {b"old", b"new"}
 
 
-def test_a_write_is_finished_though_its_caller_is_gone() -> None:
+def test_write_completes_after_caller_is_canceled() -> None:
     async def body(node: SimNode) -> None:
         disk = node.env.disk
         task = node.env.spawn("replace", disk.replace("state", b"1"))
@@ -140,7 +140,7 @@ def test_a_write_is_finished_though_its_caller_is_gone() -> None:
     on_disk(body)
 
 
-def test_what_is_removed_may_come_back_until_its_folder_is_synced() -> None:
+def test_removed_file_may_reappear_until_directory_is_synced() -> None:
     returned: set[bool] = set()
 
     async def body(node: SimNode) -> None:
@@ -161,7 +161,7 @@ def test_what_is_removed_may_come_back_until_its_folder_is_synced() -> None:
     assert returned == {True, False}
 
 
-def test_a_failed_sync_loses_data_that_readers_still_see_until_a_power_cut() -> None:
+def test_data_lost_in_failed_sync_stays_visible_until_power_loss() -> None:
     async def body(node: SimNode) -> None:
         file = node.env.disk.open("log")
         file.append(b"abc")
@@ -178,7 +178,7 @@ def test_a_failed_sync_loses_data_that_readers_still_see_until_a_power_cut() -> 
     on_disk(body)
 
 
-def test_a_full_disk_refuses_and_says_so() -> None:
+def test_full_disk_rejects_writes() -> None:
     async def body(node: SimNode) -> None:
         file = node.env.disk.open("log")
         node.disk.behavior.is_full = True

@@ -1,4 +1,6 @@
-"""The hostile deployer and worker break no promise, although their calls get far."""
+"""The hostile deployer and worker violate no invariant, although their calls reach deep code
+paths.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +13,8 @@ from tests.sim.scenarios.hostile import hostile
 
 pytestmark = pytest.mark.sim
 
-# An attack that is rejected at the door would prove nothing. Seeds run until these are reached.
+# Attacks that are rejected immediately would prove nothing, so seeds run until these counts are
+# reached.
 EXPECTED = Counter(
     {
         "deployer deploy": 10,
@@ -32,7 +35,7 @@ EXPECTED = Counter(
 )
 
 
-def test_random_attacks_gain_nothing() -> None:
+def test_random_attacks_violate_no_invariant() -> None:
     reached = Counter[str]()
     for seed in range(4):
         reached += simulate("hostile", hostile, seed).faults

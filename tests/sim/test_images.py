@@ -1,5 +1,4 @@
-"""Asking registries in a whole cluster: what happens to a deployment when the node that is asked
-dies, or the manager that asks."""
+"""Image resolution in a whole cluster, when the resolving node or the requesting manager dies."""
 
 from __future__ import annotations
 
@@ -27,25 +26,27 @@ DIGEST = "sha256:" + "a" * 64
 
 @dataclass
 class Registry:
-    """A registry, and the nodes that have asked it. It answers only while it `speaks`, and only
-    nodes that trust it."""
+    """A fake registry that records the nodes that query it.
+
+    It responds only while `is_responding` is set. Queries from nodes in `distrusted_by` fail.
+    """
 
     digests: dict[str, str] = field(default_factory=lambda: {"web:1": DIGEST})
     asked_by: list[str] = field(default_factory=list)
-    speaks: asyncio.Event = field(default_factory=asyncio.Event)
+    is_responding: asyncio.Event = field(default_factory=asyncio.Event)
     distrusted_by: set[str] = field(default_factory=set)
 
 
 @dataclass
 class Resolver:
-    """The Docker engine of one node."""
+    """One node's fake image resolver."""
 
     node: str
     registry: Registry
 
     async def resolve(self, image: str, login: RegistryCredentials | None) -> str:
         self.registry.asked_by.append(self.node)
-        await self.registry.speaks.wait()
+        await self.registry.is_responding.wait()
         if self.node in self.registry.distrusted_by:
             raise Retryable("the registry can't be trusted")
         if image not in self.registry.digests:
@@ -55,7 +56,7 @@ class Resolver:
 
 @dataclass
 class Stage:
-    """A cluster in which two workers have a Docker engine, and an operator who deploys."""
+    """A cluster in which two workers have a Docker engine, and a client to deploy with."""
 
     world: World
     cluster: SimCluster
@@ -64,15 +65,17 @@ class Stage:
     env: Env
 
     def create(self, name: str, image: str = "web:1") -> asyncio.Task[Service]:
-        """Begin to create a service without tasks, which nothing here could run."""
+        """Start creating a service with zero replicas, because no node here could run it."""
         task = TaskSpec(run=RunSpec(image=image), engine=DOCKER)
         spec = ServiceSpec(name=name, task=task, replicas=0)
         return self.env.spawn(name, self.client.services.create(spec))
 
     async def until_asked(self) -> str:
-        """The node that has asked."""
+        """Wait until a node queries the registry, and return its name."""
         asked_by = self.registry.asked_by
-        await self.world.eventually("a node asks", lambda: bool(asked_by), within_s=5.0)
+        await self.world.eventually(
+            "a node queries the registry", lambda: bool(asked_by), within_s=5.0
+        )
         return asked_by[0]
 
 
@@ -86,12 +89,14 @@ def on_stage(body: Callable[[Stage], Awaitable[None]]) -> None:
             env = world.node("operator").boot()
             client = connect(cluster.control_addresses, env=env, deadline_s=15.0)
 
-            def all_there() -> bool:
+            def are_registered() -> bool:
                 leader = cluster.leader()
                 sessions = leader.leader.dispatcher if leader is not None else None
                 return sessions is not None and sessions.session_count == len(cluster.workers)
 
-            await world.eventually("all are there", all_there, within_s=REGISTERED_WITHIN_S)
+            await world.eventually(
+                "all workers are registered", are_registered, within_s=REGISTERED_WITHIN_S
+            )
             await body(Stage(world, cluster, registry, client, env))
 
     for seed in SEEDS:
@@ -102,9 +107,9 @@ def digest(service: Service) -> str:
     return service.spec.task.run.image_digest
 
 
-def test_an_image_is_pinned_by_a_node_that_can_ask() -> None:
+def test_image_is_pinned_by_node_with_resolver() -> None:
     async def body(stage: Stage) -> None:
-        stage.registry.speaks.set()
+        stage.registry.is_responding.set()
         assert digest(await stage.create("web")) == DIGEST
         service = await stage.create("other", "web:2")
         assert (digest(service), service.image_problem) == ("", "there is no web:2")
@@ -112,9 +117,9 @@ def test_an_image_is_pinned_by_a_node_that_can_ask() -> None:
     on_stage(body)
 
 
-def test_another_node_is_asked_when_one_does_not_trust_the_registry() -> None:
+def test_resolution_falls_back_when_node_distrusts_registry() -> None:
     async def body(stage: Stage) -> None:
-        stage.registry.speaks.set()
+        stage.registry.is_responding.set()
         stage.registry.distrusted_by = {"w1"}
         for name in ("one", "two"):
             assert digest(await stage.create(name)) == DIGEST
@@ -124,36 +129,36 @@ def test_another_node_is_asked_when_one_does_not_trust_the_registry() -> None:
     on_stage(body)
 
 
-def test_another_node_is_asked_when_the_first_one_dies() -> None:
+def test_resolution_falls_back_when_node_dies() -> None:
     async def body(stage: Stage) -> None:
         creating = stage.create("web")
         stage.world.nodes[await stage.until_asked()].crash()
-        stage.registry.speaks.set()
+        stage.registry.is_responding.set()
         assert digest(await creating) == DIGEST
         assert sorted(stage.registry.asked_by) == ["w1", "w2"]
 
     on_stage(body)
 
 
-def test_a_registry_that_never_answers_delays_a_deployment_only_briefly() -> None:
+def test_unresponsive_registry_delays_deploy_only_briefly() -> None:
     async def body(stage: Stage) -> None:
-        began = stage.world.now()
+        started_at = stage.world.now()
         service = await stage.create("web")
-        assert stage.world.now() - began < 3.0
+        assert stage.world.now() - started_at < 3.0
         assert (digest(service), len(stage.registry.asked_by)) == ("", 1)
         assert "no node responded within" in service.image_problem
 
     on_stage(body)
 
 
-def test_a_deployment_outlives_the_leader_that_was_asking() -> None:
+def test_deploy_survives_leader_crash_during_resolution() -> None:
     async def body(stage: Stage) -> None:
         creating = stage.create("web")
         await stage.until_asked()
         leader = stage.cluster.leader()
         assert leader is not None
         stage.world.nodes[leader.config.node_id].crash()
-        stage.registry.speaks.set()
+        stage.registry.is_responding.set()
         assert digest(await creating) == DIGEST
         views = await stage.client.services.list()
         assert [view.service.name for view in views] == ["web"]

@@ -1,4 +1,4 @@
-"""Changes of members: what each of them promises, and that the promises hold in storms."""
+"""Raft membership changes, in scripted scenarios and under random faults."""
 
 from __future__ import annotations
 
@@ -24,33 +24,33 @@ from tests.support.members import member
 pytestmark = pytest.mark.sim
 
 
-# The first seeds that are fast.
+# The first seeds that run quickly.
 @pytest.mark.parametrize("seed", [0, 3, 4, 6, 8])
-def test_nothing_is_lost_while_members_come_and_go(seed: int) -> None:
+def test_no_writes_lost_during_membership_changes(seed: int) -> None:
     simulate("members", storm, seed)
 
 
-def test_two_new_members_with_a_leader_that_is_cut_off() -> None:
+def test_partitioned_leader_adding_two_members_is_safe() -> None:
     for seed in range(5):
         simulate("joining", two_new_members, seed)
 
 
-def test_a_voter_that_lost_its_disk_is_refused() -> None:
+def test_voter_with_wiped_disk_is_rejected() -> None:
     for seed in range(5):
         simulate("lost-disk", a_voter_without_its_disk, seed)
 
 
-def test_one_that_lagged_goes_on_alone() -> None:
+def test_force_new_cluster_on_lagging_survivor() -> None:
     for seed in range(5):
         simulate("lagged", one_that_lagged_goes_on_alone, seed)
 
 
-def test_one_goes_on_alone() -> None:
+def test_force_new_cluster_rejects_old_members() -> None:
     for seed in range(5):
         simulate("alone", one_goes_on_alone, seed)
 
 
-# ------------------------------------------------------------------------------------ behaviour
+# --------------------------------------------------------------------------------- behavior
 
 
 def quiet(body: Callable[[Quiet], Coroutine[Any, Any, None]], founders: int = 3) -> None:
@@ -63,21 +63,23 @@ def quiet(body: Callable[[Quiet], Coroutine[Any, Any, None]], founders: int = 3)
         simulate(body.__name__, scenario, seed)
 
 
-def test_a_new_member_gets_the_log_first_and_then_a_vote() -> None:
+def test_new_member_catches_up_before_voting() -> None:
     async def joining(calm: Quiet) -> None:
         for _ in range(200):
             await calm.write()
         seat = calm.machines.seats[3]
         new = await calm.join(seat)
         assert not calm.votes(new.raft_id)
-        await calm.until("a vote", lambda: calm.votes(new.raft_id))
+        await calm.until("the new member is a voter", lambda: calm.votes(new.raft_id))
         last = await calm.write()
-        await calm.until("the same", lambda: raft_of(seat).applied_index >= last)
+        await calm.until(
+            "the new member has caught up", lambda: raft_of(seat).applied_index >= last
+        )
         assert seat.state is not None
         assert len(seat.state.entries) == 201
         assert raft_of(seat).members == calm.leader.members
         assert raft_of(seat).stats.snapshots_installed == 1
-        # Asking again is correct: the answer may have been lost.
+        # Retrying must be safe, because the response may have been lost.
         before = calm.leader.last_index
         await calm.leader.add_member(new, deadline_s=3.0)
         assert calm.leader.last_index == before
@@ -85,7 +87,7 @@ def test_a_new_member_gets_the_log_first_and_then_a_vote() -> None:
     quiet(joining)
 
 
-def test_a_learner_that_never_starts_blocks_nothing() -> None:
+def test_learner_that_never_starts_blocks_nothing() -> None:
     async def absent(calm: Quiet) -> None:
         for seat in calm.machines.seats[3:6]:
             new = calm.machines.begin_joining(seat)
@@ -98,29 +100,29 @@ def test_a_learner_that_never_starts_blocks_nothing() -> None:
     quiet(absent)
 
 
-def test_one_manager_becomes_three() -> None:
+def test_cluster_grows_from_one_manager_to_three() -> None:
     async def growing(calm: Quiet) -> None:
         for seat in calm.machines.seats[1:3]:
             await calm.join(seat)
         await calm.until("votes", lambda: len(calm.leader.members.voters()) == 3)
         calm.leading_seat().process.crash()
-        await calm.until("another", lambda: calm.machines.leader() is not None)
+        await calm.until("another leader", lambda: calm.machines.leader() is not None)
         await calm.write()
 
     quiet(growing, founders=1)
 
 
-def test_a_removed_manager_is_refused_and_disturbs_nothing_when_it_returns() -> None:
+def test_removed_manager_is_rejected_without_disruption() -> None:
     async def removed(calm: Quiet) -> None:
         seat = calm.followers()[0]
         await calm.remove(seat)
-        await calm.until("refused", lambda: bool(seat.end), within_s=0.5)
+        await calm.until("the manager is rejected", lambda: bool(seat.end), within_s=0.5)
         assert "was removed from this cluster" in seat.end
         before = calm.leader.term, calm.leader.me
         for _ in range(3):
             seat.end = ""
             seat.process.boot()
-            await calm.until("refused again", lambda: bool(seat.end), within_s=3.0)
+            await calm.until("rejected again", lambda: bool(seat.end), within_s=3.0)
         await calm.write()
         assert (calm.leader.term, calm.leader.me) == before
         assert {raft_of(other).term for other in calm.followers() if other is not seat} == {
@@ -132,45 +134,51 @@ def test_a_removed_manager_is_refused_and_disturbs_nothing_when_it_returns() -> 
     quiet(removed)
 
 
-def test_a_manager_that_was_removed_while_it_was_off_is_refused_when_it_returns() -> None:
+def test_manager_removed_while_partitioned_is_rejected_on_return() -> None:
     async def away(calm: Quiet) -> None:
         seat = calm.followers()[0]
         calm.cut(seat)
         await calm.until(
-            "noticed", lambda: not calm.leader.progress()[seat.raft_id].is_reachable, within_s=5.0
+            "the loss is detected",
+            lambda: not calm.leader.progress()[seat.raft_id].is_reachable,
+            within_s=5.0,
         )
         await calm.remove(seat)
-        await calm.world.eventually("a while", lambda: calm.world.now() > 1_015.0, within_s=60.0)
+        await calm.world.eventually(
+            "time has passed", lambda: calm.world.now() > 1_015.0, within_s=60.0
+        )
         before = calm.leader.term
         assert not seat.end
         calm.world.network.heal_all()
-        await calm.until("refused", lambda: bool(seat.end))
+        await calm.until("the manager is rejected", lambda: bool(seat.end))
         await calm.write()
         assert calm.leader.term == before
 
     quiet(away)
 
 
-def test_a_leader_transfers_leadership_before_it_is_removed() -> None:
+def test_leader_transfers_leadership_before_removal() -> None:
     async def leaving(calm: Quiet) -> None:
         seat, before = calm.leading_seat(), calm.world.now()
         with pytest.raises(NotLeader, match="try again") as caught:
             await calm.remove(seat)
         assert caught.value.leader not in (None, seat.raft_id)
-        await calm.until("another", lambda: calm.machines.leader() is not None, within_s=0.4)
+        await calm.until("another leader", lambda: calm.machines.leader() is not None, within_s=0.4)
         assert calm.world.now() - before < 0.5
         await calm.remove(seat)
-        await calm.until("refused", lambda: bool(seat.end))
+        await calm.until("the manager is rejected", lambda: bool(seat.end))
 
     quiet(leaving)
 
 
-def test_a_removal_that_would_leave_no_majority_is_refused() -> None:
+def test_removal_that_would_lose_quorum_is_rejected() -> None:
     async def refused(calm: Quiet) -> None:
         down, other = calm.followers()
         down.process.crash()
         await calm.until(
-            "noticed", lambda: not calm.leader.progress()[down.raft_id].is_reachable, within_s=5.0
+            "the loss is detected",
+            lambda: not calm.leader.progress()[down.raft_id].is_reachable,
+            within_s=5.0,
         )
         with pytest.raises(Rejected, match=f"unreachable: {down.name}"):
             await calm.remove(other)
@@ -185,13 +193,13 @@ def test_a_removal_that_would_leave_no_majority_is_refused() -> None:
     quiet(refused)
 
 
-def test_a_lost_disk_is_noticed_and_its_manager_replaced() -> None:
+def test_manager_with_wiped_disk_is_detected_and_replaced() -> None:
     async def replaced(calm: Quiet) -> None:
         seat, before = calm.followers()[0], calm.leader.term
         await calm.write()
         calm.machines.empty_disk(seat)
         seat.process.boot()
-        await calm.until("refused", lambda: bool(seat.end))
+        await calm.until("the manager is rejected", lambda: bool(seat.end))
         assert "its disk was replaced or wiped" in seat.end
         assert calm.leader.term == before
         with pytest.raises(Rejected, match="is already a manager of this cluster"):
@@ -199,14 +207,14 @@ def test_a_lost_disk_is_noticed_and_its_manager_replaced() -> None:
         old = next(m for m in calm.leader.members.members if m.name == seat.name)
         await calm.leader.remove_member(old.raft_id, deadline_s=3.0)
         new = await calm.join(seat)
-        await calm.until("a vote", lambda: calm.votes(new.raft_id))
+        await calm.until("the new member is a voter", lambda: calm.votes(new.raft_id))
         assert len(calm.leader.members.members) == 3
 
     quiet(replaced)
 
 
-def test_an_uncommitted_change_is_taken_back() -> None:
-    async def taken_back(calm: Quiet) -> None:
+def test_uncommitted_membership_change_is_rolled_back() -> None:
+    async def rolled_back(calm: Quiet) -> None:
         seat = calm.leading_seat()
         raft = raft_of(seat)
         calm.cut(seat)
@@ -214,20 +222,20 @@ def test_an_uncommitted_change_is_taken_back() -> None:
         with pytest.raises(ProposalUnknown):
             await raft.add_member(joining_manager, deadline_s=5.0)
         assert raft.members.get(joining_manager.raft_id) is not None
-        await calm.until("another", lambda: calm.machines.leader() not in (None, raft))
+        await calm.until("another leader", lambda: calm.machines.leader() not in (None, raft))
         await calm.write()
         calm.world.network.heal_all()
-        await calm.until("the same", lambda: raft.members == calm.leader.members)
+        await calm.until("the memberships match", lambda: raft.members == calm.leader.members)
         assert raft.members.get(joining_manager.raft_id) is None
 
-    quiet(taken_back)
+    quiet(rolled_back)
 
 
 def test_leadership_is_transferred_to_the_named_manager() -> None:
     async def transferring(calm: Quiet) -> None:
         for seat in calm.followers():
             await calm.leader.transfer_leadership(seat.raft_id, deadline_s=1.0)
-            await calm.until("another", lambda: calm.machines.leader() is not None)
+            await calm.until("another leader", lambda: calm.machines.leader() is not None)
             assert calm.leader.me == seat.raft_id
             await calm.write()
         with pytest.raises(Rejected):
@@ -236,7 +244,7 @@ def test_leadership_is_transferred_to_the_named_manager() -> None:
     quiet(transferring)
 
 
-def test_a_single_manager_can_not_transfer_leadership() -> None:
+def test_single_manager_cannot_transfer_leadership() -> None:
     async def alone(calm: Quiet) -> None:
         with pytest.raises(Rejected):
             await calm.leader.transfer_leadership(None, deadline_s=1.0)

@@ -1,4 +1,4 @@
-"""The simulated network: what callers and handlers see when links and processes fail."""
+"""Tests of what callers and handlers observe when simulated links and processes fail."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ async def _two(world: World, service: Service) -> tuple[Env, Env]:
         (CallError(Code.ABORTED, "stale", {"version": "3"}), Code.ABORTED, {"version": "3"}),
     ],
 )
-def test_errors_of_handlers_arrive_as_over_the_real_transport(
+def test_handler_errors_match_the_real_transport(
     error: Exception, code: Code, details: dict[str, str]
 ) -> None:
     async def scenario(world: World) -> None:
@@ -55,7 +55,7 @@ def test_errors_of_handlers_arrive_as_over_the_real_transport(
     in_world(scenario)
 
 
-def test_a_bug_in_a_handler_is_an_internal_error_and_a_problem_of_the_world() -> None:
+def test_handler_bug_is_internal_error_and_fails_the_seed() -> None:
     async def scenario(world: World) -> None:
         async def handler(_: bytes) -> bytes:
             raise KeyError("bug")
@@ -69,7 +69,7 @@ def test_a_bug_in_a_handler_is_an_internal_error_and_a_problem_of_the_world() ->
         in_world(scenario)
 
 
-def test_a_call_that_reaches_no_server_is_unavailable() -> None:
+def test_call_without_server_is_unavailable() -> None:
     async def scenario(world: World) -> None:
         _, client = await _two(world, Service())
         for address, method, code in (
@@ -84,7 +84,7 @@ def test_a_call_that_reaches_no_server_is_unavailable() -> None:
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_a_lost_answer_is_unknown(seed: int) -> None:
+def test_lost_response_is_unknown(seed: int) -> None:
     async def scenario(world: World) -> None:
         calls: list[bytes] = []
 
@@ -103,7 +103,7 @@ def test_a_lost_answer_is_unknown(seed: int) -> None:
     in_world(scenario, seed)
 
 
-def test_a_deadline_ends_a_call_and_its_handler() -> None:
+def test_deadline_cancels_call_and_handler() -> None:
     async def scenario(world: World) -> None:
         ends: list[str] = []
 
@@ -126,7 +126,7 @@ def test_a_deadline_ends_a_call_and_its_handler() -> None:
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_frames_of_a_stream_stay_in_order_through_a_short_partition(seed: int) -> None:
+def test_frames_stay_in_order_across_short_partition(seed: int) -> None:
     async def scenario(world: World) -> None:
         received: list[bytes] = []
 
@@ -142,14 +142,16 @@ def test_frames_of_a_stream_stay_in_order_through_a_short_partition(seed: int) -
         for number in range(50):
             await stream.send(b"%d" % number)
             await asyncio.sleep(0.02)
-        await world.eventually("all is received", lambda: len(received) == 50, within_s=10.0)
+        await world.eventually(
+            "all frames are received", lambda: len(received) == 50, within_s=10.0
+        )
         assert received == [b"%d" % number for number in range(50)]
 
     in_world(scenario, seed)
 
 
 @pytest.mark.parametrize("one_way", [True, False])
-def test_a_long_partition_breaks_streams_and_nothing_arrives_twice(one_way: bool) -> None:
+def test_long_partition_breaks_streams_without_duplicates(one_way: bool) -> None:
     async def scenario(world: World) -> None:
         received: list[bytes] = []
         ends: list[str] = []
@@ -185,7 +187,7 @@ def test_a_long_partition_breaks_streams_and_nothing_arrives_twice(one_way: bool
     in_world(scenario)
 
 
-def test_a_slow_reader_makes_the_sender_wait() -> None:
+def test_slow_reader_applies_backpressure() -> None:
     async def scenario(world: World) -> None:
         sent: list[int] = []
 
@@ -211,7 +213,7 @@ def test_a_slow_reader_makes_the_sender_wait() -> None:
     in_world(scenario)
 
 
-def test_a_killed_process_is_noticed_at_once_and_a_power_cut_late() -> None:
+def test_killed_process_is_detected_faster_than_power_loss() -> None:
     async def scenario(world: World, is_power_lost: bool, at_least_s: float) -> None:
         async def handler(stream: Stream) -> None:
             await stream.receive()
@@ -221,16 +223,16 @@ def test_a_killed_process_is_noticed_at_once_and_a_power_cut_late() -> None:
         channel = client.transport.channel("server:1")
         stream = await channel.open("S", deadline_s=1.0)
         world.nodes["server"].crash(is_power_lost=is_power_lost)
-        begin = world.now()
+        started_at = world.now()
         with pytest.raises(StreamBroken):
             await stream.receive()
-        assert at_least_s <= world.now() - begin <= at_least_s * 4.0 + 0.1
+        assert at_least_s <= world.now() - started_at <= at_least_s * 4.0 + 0.1
 
     in_world(lambda world: scenario(world, False, 0.0))
     in_world(lambda world: scenario(world, True, 4.0))
 
 
-def test_addresses_are_owned_and_given_back() -> None:
+def test_addresses_are_exclusive_until_released() -> None:
     async def scenario(world: World) -> None:
         server, client = world.node("server").boot(), world.node("client").boot()
         listener = await server.transport.listen("127.0.0.1:0", Service())
@@ -238,7 +240,7 @@ def test_addresses_are_owned_and_given_back() -> None:
             await client.transport.listen(listener.address, Service())
         await listener.close()
         await client.transport.listen(listener.address, Service())
-        # Each machine has its own unix sockets.
+        # Unix sockets are scoped to their machine.
         await server.transport.listen("unix:/run/x", Service())
         await client.transport.listen("unix:/run/x", Service())
         world.nodes["client"].crash()

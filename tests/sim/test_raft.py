@@ -1,4 +1,4 @@
-"""Raft under simulation: its promises under faults, and that each safeguard is needed."""
+"""Raft under simulation: its guarantees under faults, and ablations of its safeguards."""
 
 from __future__ import annotations
 
@@ -50,41 +50,41 @@ pytestmark = pytest.mark.sim
 ROOT = Path(__file__).parent.parent.parent
 
 
-# Here and below: cheap seeds that have all kinds of faults together.
+# Here and below, the seeds are cheap and together cover all fault types.
 @pytest.mark.parametrize("seed", [2, 3, 6, 7])
-def test_nothing_that_was_acknowledged_is_lost_in_a_storm(seed: int) -> None:
+def test_no_acknowledged_write_lost_in_storm(seed: int) -> None:
     simulate("raft", storm, seed)
 
 
-def test_five_nodes_in_a_storm() -> None:
+def test_five_nodes_survive_storm() -> None:
     simulate("raft-five", storm_of_five, 0)
 
 
 @pytest.mark.parametrize("seed", [0, 3, 4])
-def test_nothing_is_lost_with_all_known_faults(seed: int) -> None:
+def test_no_writes_lost_under_all_fault_types(seed: int) -> None:
     simulate("raft-hard", hard, seed)
 
 
-def test_nothing_is_lost_when_a_minority_receives_old_frames() -> None:
+def test_no_writes_lost_when_minority_receives_stale_frames() -> None:
     simulate("raft-halves", halves, 4)
 
 
-def test_nothing_is_lost_when_all_power_fails_again_and_again() -> None:
+def test_no_writes_lost_in_repeated_power_failures() -> None:
     simulate("raft-blackouts", blackouts, 1)
 
 
 # ---------------------------------------------------------------------------------- determinism
 
 
-def test_a_seed_gives_the_same_run_in_another_process() -> None:
-    """With other hashes, and whatever ran here before."""
+def test_seed_is_deterministic_across_processes() -> None:
+    """The other process has a different hash seed, and has run nothing before."""
     code = (
         "from tests.sim.database.raft_scenarios import hard\n"
         "from tests.sim.environment.world import simulate\n"
         "print(simulate('raft-hard', hard, 3).digest)\n"
     )
     hash_seed = "2" if os.environ.get("PYTHONHASHSEED") == "1" else "1"
-    there = subprocess.run(
+    output = subprocess.run(
         [sys.executable, "-c", code],
         cwd=ROOT,
         env={**os.environ, "PYTHONHASHSEED": hash_seed},
@@ -92,25 +92,27 @@ def test_a_seed_gives_the_same_run_in_another_process() -> None:
         capture_output=True,
         text=True,
     ).stdout
-    assert simulate("raft-hard", hard, 3).digest == there.strip()
+    assert simulate("raft-hard", hard, 3).digest == output.strip()
 
 
 # ------------------------------------------------------------------------------------ ablations
 
 
 @pytest.mark.parametrize("name", DATABASE)
-def test_every_safeguard_of_the_database_is_needed(name: str) -> None:
-    assert DATABASE[name].found_by() is not None, f"no seed fails without this safeguard: {name}"
+def test_every_database_safeguard_is_needed(name: str) -> None:
+    assert DATABASE[name].find_failing_seed() is not None, (
+        f"no seed fails without this safeguard: {name}"
+    )
 
 
-# ------------------------------------------------------------------------------------ behaviour
+# --------------------------------------------------------------------------------- behavior
 
 
 def quiet(scenario: Callable[[World], object]) -> None:
     simulate(scenario.__name__, scenario, 1)  # type: ignore[arg-type]
 
 
-def test_a_single_node_commits_alone() -> None:
+def test_single_node_commits_alone() -> None:
     async def alone(world: World) -> None:
         _, leader = await led(world, size=1)
         assert await propose(leader, b"x") == raft_of(leader).applied_index
@@ -119,7 +121,7 @@ def test_a_single_node_commits_alone() -> None:
     quiet(alone)
 
 
-def test_a_follower_far_behind_gets_a_snapshot_and_then_the_log() -> None:
+def test_lagging_follower_gets_snapshot_then_log() -> None:
     async def lagging(world: World) -> None:
         cluster, leader = await led(world)
         late = followers(cluster, leader)[0]
@@ -136,7 +138,7 @@ def test_a_follower_far_behind_gets_a_snapshot_and_then_the_log() -> None:
     quiet(lagging)
 
 
-def test_a_leader_that_is_back_sends_its_snapshot_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_reelected_leader_resends_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
     async def lost_and_back(world: World) -> None:
         cluster, leader = await led(world)
         late, other = followers(cluster, leader)
@@ -155,7 +157,7 @@ def test_a_leader_that_is_back_sends_its_snapshot_again(monkeypatch: pytest.Monk
     quiet(lost_and_back)
 
 
-def test_a_node_has_caught_up_once_there_is_a_leader() -> None:
+def test_node_catches_up_once_there_is_a_leader() -> None:
     async def booting(world: World) -> None:
         cluster, leader = await led(world)
         late, other = followers(cluster, leader)
@@ -164,62 +166,62 @@ def test_a_node_has_caught_up_once_there_is_a_leader() -> None:
             await propose(leader, b"%d" % number)
         committed = raft_of(leader).applied_index
 
-        def has_all(member: Member) -> bool:
+        def has_caught_up(member: Member) -> bool:
             return member.raft is not None and member.raft.has_caught_up
 
-        def have_all() -> bool:
-            return all(map(has_all, cluster.members))
+        def all_caught_up() -> bool:
+            return all(map(has_caught_up, cluster.members))
 
         def check() -> None:
-            for member in filter(has_all, cluster.members):
+            for member in filter(has_caught_up, cluster.members):
                 assert raft_of(member).applied_index >= committed, member.name
 
         late.process.boot()
 
-        # One of them by a snapshot alone.
+        # The lagging node catches up from a snapshot alone.
         await world.eventually("equal states", cluster._are_equal, within_s=10.0)
-        assert have_all()
+        assert all_caught_up()
         for member in cluster.members:
             member.process.crash()
-        # From now on, all of it is of an earlier term.
+        # From now on, all entries are from an earlier term.
         world.always(check)
         other.process.boot()
         await asyncio.sleep(10.0)
         assert not raft_of(other).has_caught_up
         for member in (leader, late):
             member.process.boot()
-        await world.eventually("all have caught up again", have_all, within_s=10.0)
+        await world.eventually("all have caught up again", all_caught_up, within_s=10.0)
 
     quiet(booting)
 
 
-def test_a_clean_stop_transfers_leadership_without_an_election_timeout() -> None:
+def test_clean_stop_transfers_leadership_without_election_timeout() -> None:
     async def handing_over(world: World) -> None:
         cluster, leader = await led(world)
         await propose(leader, b"x")
-        begin = world.now()
+        started_at = world.now()
         stopping = leader.process.env.spawn("stop", raft_of(leader).stop())
         await asyncio.sleep(0.001)
         with pytest.raises(NotLeader):
             await propose(leader, b"y")
         await stopping
         await world.eventually("a new leader", lambda: cluster.leader() is not None, within_s=0.4)
-        assert world.now() - begin < 0.5
+        assert world.now() - started_at < 0.5
 
     quiet(handing_over)
 
 
-def test_a_leader_without_a_majority_steps_down_and_fails_its_callers() -> None:
+def test_leader_without_quorum_steps_down_and_fails_requests() -> None:
     async def cut_off(world: World) -> None:
         cluster, leader = await led(world)
         for other in followers(cluster, leader):
             world.network.cut(leader.name, other.name)
             world.network.cut(other.name, leader.name)
-        begin = world.now()
+        started_at = world.now()
         with pytest.raises(ProposalUnknown):
             await propose(leader, b"x", deadline_s=60.0)
-        # The fallback counts from the last answer, and is noticed at the next heartbeat.
-        assert world.now() - begin < 1.0 + 0.25
+        # The fallback timer counts from the last response, and is checked at the next heartbeat.
+        assert world.now() - started_at < 1.0 + 0.25
         with pytest.raises(NotLeader):
             await propose(leader, b"y")
         with pytest.raises(NotLeader):
@@ -228,15 +230,15 @@ def test_a_leader_without_a_majority_steps_down_and_fails_its_callers() -> None:
     quiet(cut_off)
 
 
-def test_a_node_that_was_cut_off_does_not_depose_the_leader_when_it_returns() -> None:
+def test_returning_node_does_not_depose_leader() -> None:
     quiet(back_again)
 
 
-def test_a_node_that_receives_nothing_from_the_leader_does_not_depose_it() -> None:
+def test_node_cut_off_from_leader_does_not_depose_it() -> None:
     quiet(deaf)
 
 
-def test_slow_disks_everywhere_depose_no_leader() -> None:
+def test_slow_disks_do_not_depose_leader() -> None:
     async def slow_disks(world: World) -> None:
         cluster, leader = await led(world)
         term = raft_of(leader).term
@@ -249,20 +251,20 @@ def test_slow_disks_everywhere_depose_no_leader() -> None:
     quiet(slow_disks)
 
 
-def test_a_proposal_that_takes_too_long_is_answered_at_its_deadline() -> None:
+def test_slow_proposal_fails_at_its_deadline() -> None:
     async def slow(world: World) -> None:
         cluster, leader = await led(world)
         for member in cluster.members:
             member.process.disk.behavior.slowness = 1e6
-        begin = world.now()
+        started_at = world.now()
         with pytest.raises(ProposalUnknown):
             await propose(leader, b"x", deadline_s=0.2)
-        assert world.now() - begin == pytest.approx(0.2)
+        assert world.now() - started_at == pytest.approx(0.2)
 
     quiet(slow)
 
 
-def test_only_the_leader_of_exactly_that_term_may_propose() -> None:
+def test_only_leader_of_matching_term_may_propose() -> None:
     async def other_terms(world: World) -> None:
         cluster, leader = await led(world)
         raft = raft_of(leader)
@@ -301,7 +303,7 @@ def test_proposals_are_bounded_in_number_and_bytes() -> None:
     quiet(full)
 
 
-def test_a_node_of_another_cluster_is_refused() -> None:
+def test_node_of_another_cluster_is_rejected() -> None:
     async def strangers(world: World) -> None:
         _, leader = await led(world)
         raft = raft_of(leader)
@@ -339,7 +341,7 @@ def test_many_large_commands_are_committed() -> None:
     quiet(big)
 
 
-def test_a_state_machine_that_raises_stops_the_node() -> None:
+def test_state_machine_error_stops_node() -> None:
     async def raising(world: World) -> None:
         _, leader = await led(world, size=1)
         problems: list[BaseException] = []
@@ -356,7 +358,7 @@ def test_a_state_machine_that_raises_stops_the_node() -> None:
     quiet(raising)
 
 
-def test_a_failed_sync_stops_the_node() -> None:
+def test_failed_sync_stops_node() -> None:
     async def failing(world: World) -> None:
         cluster, leader = await led(world, size=1)
         leader.process.disk.behavior.sync_error = 1.0
@@ -368,7 +370,7 @@ def test_a_failed_sync_stops_the_node() -> None:
     quiet(failing)
 
 
-def test_a_leader_with_a_nearly_full_disk_refuses_proposals_and_transfers_leadership() -> None:
+def test_leader_with_nearly_full_disk_rejects_proposals_and_transfers_leadership() -> None:
     async def filling(world: World) -> None:
         cluster, leader = await led(world)
         cluster.are_clients_busy = True
@@ -381,7 +383,7 @@ def test_a_leader_with_a_nearly_full_disk_refuses_proposals_and_transfers_leader
             "writes", lambda: len(cluster.ledger.acked) > before + 20, within_s=5.0
         )
         assert leader.process.lives == 1
-        await world.eventually("the rest", lambda: leader.process.lives > 1, within_s=60.0)
+        await world.eventually("the disk fills up", lambda: leader.process.lives > 1, within_s=60.0)
         leader.process.disk.behavior.make_room()
         cluster.are_clients_busy = False
         await world.eventually("equal states", cluster._are_equal, within_s=10.0)
@@ -389,7 +391,7 @@ def test_a_leader_with_a_nearly_full_disk_refuses_proposals_and_transfers_leader
     quiet(filling)
 
 
-def test_where_all_disks_are_nearly_full_reads_go_on_and_writes_are_refused() -> None:
+def test_nearly_full_disks_allow_reads_and_reject_writes() -> None:
     async def full(world: World) -> None:
         cluster, leader = await led(world)
         await propose(leader, b"x")
@@ -397,23 +399,23 @@ def test_where_all_disks_are_nearly_full_reads_go_on_and_writes_are_refused() ->
             member.process.disk.behavior.room_bytes = 15_000
         await asyncio.sleep(3.0)
         await world.eventually("a leader", lambda: cluster.leader() is not None, within_s=1.0)
-        present = cluster.leader()
-        assert present is not None
+        current = cluster.leader()
+        assert current is not None
         with pytest.raises(DiskNearlyFull, match=r"nearly full: 0 MB free in /m\d; free some"):
-            await propose(present, b"y")
-        assert await raft_of(present).read_index(deadline_s=1.0) >= 2
+            await propose(current, b"y")
+        assert await raft_of(current).read_index(deadline_s=1.0) >= 2
         for member in cluster.members:
             member.process.disk.behavior.make_room()
         await asyncio.sleep(1.5)
         await world.eventually("a leader", lambda: cluster.leader() is not None, within_s=1.0)
-        present = cluster.leader()
-        assert present is not None
-        await propose(present, b"z")
+        current = cluster.leader()
+        assert current is not None
+        await propose(current, b"z")
 
     quiet(full)
 
 
-def test_without_space_for_a_snapshot_the_node_goes_on() -> None:
+def test_node_continues_without_space_for_snapshot() -> None:
     async def no_snapshot(world: World) -> None:
         settings = Settings(snapshot_entries=20, disk_reserve_bytes=0)
         _, leader = await led(world, size=1, settings=settings)
@@ -433,7 +435,7 @@ def test_without_space_for_a_snapshot_the_node_goes_on() -> None:
     quiet(no_snapshot)
 
 
-def test_a_damaged_snapshot_is_not_sent_but_taken_again() -> None:
+def test_corrupt_snapshot_is_retaken_instead_of_sent() -> None:
     async def bad(world: World) -> None:
         cluster, leader = await led(world)
         late = followers(cluster, leader)[0]
@@ -449,7 +451,7 @@ def test_a_damaged_snapshot_is_not_sent_but_taken_again() -> None:
     quiet(bad)
 
 
-# In the log, a snapshot, the journal's state, and the keys.
+# These seeds corrupt the log, a snapshot, the journal's state, and the keys.
 @pytest.mark.parametrize("seed", [0, 1, 6, 25])
-def test_damage_on_a_disk_is_harmless_or_refused(seed: int) -> None:
+def test_disk_corruption_is_harmless_or_detected(seed: int) -> None:
     simulate("raft-bits", bad_bits, seed)

@@ -63,19 +63,19 @@ def assert_replaced_safely(cell: Cell) -> None:
 
 @pytest.mark.parametrize("kind", Kind, ids=lambda kind: kind.name.lower())
 @pytest.mark.parametrize("way", WAYS)
-def test_a_replacement_has_one_writer_and_its_data(way: str, kind: Kind) -> None:
+def test_replacement_keeps_single_writer_and_data(way: str, kind: Kind) -> None:
     cell = simulate_row(way)[kind]
     assert_replaced_safely(cell)
     assert cell.outcome is dict(zip(Kind, TABLE[way], strict=True))[kind]
 
 
 @pytest.mark.parametrize("way", RACES)
-def test_a_replacement_at_a_bad_moment_is_as_safe(way: str) -> None:
+def test_racing_replacement_keeps_single_writer_and_data(way: str) -> None:
     for cell in simulate_row(way).values():
         assert_replaced_safely(cell)
 
 
-def test_the_documented_table_is_the_tested_one() -> None:
+def test_documented_table_matches_tested_table() -> None:
     section = STORAGE_PAGE.read_text().partition(HEADING)[2].partition("\n## ")[0]
     lines = (line for line in section.splitlines() if line.startswith("| "))
     heading, *rows = ([text.strip() for text in line.strip("|").split("|")] for line in lines)

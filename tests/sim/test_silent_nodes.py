@@ -1,4 +1,4 @@
-"""Where tasks go while a node is silent, but not yet considered lost."""
+"""Scheduling while a node is unresponsive but not yet marked down."""
 
 from __future__ import annotations
 
@@ -15,19 +15,19 @@ from tests.sim.environment.world import World, simulate
 pytestmark = pytest.mark.sim
 
 
-def test_a_new_task_avoids_nodes_that_have_just_died() -> None:
+def test_new_task_avoids_nodes_that_just_died() -> None:
     async def scenario(world: World) -> None:
         with errors_are_problems(world):
             cluster = SimCluster(world)
             cluster.boot()
             *dying, last = (worker.name for worker in cluster.workers)
 
-            def all_there() -> bool:
+            def are_registered() -> bool:
                 leader = cluster.leader()
                 sessions = leader.leader.dispatcher if leader is not None else None
                 return sessions is not None and sessions.session_count == len(cluster.workers)
 
-            await world.eventually("all are there", all_there, within_s=10.0)
+            await world.eventually("all workers are registered", are_registered, within_s=10.0)
             for name in dying:
                 world.nodes[name].crash()
             env = world.node("operator").boot()

@@ -1,4 +1,4 @@
-"""The store and its clients under simulation: histories, watchers, and answers in time."""
+"""The store and its clients under simulation: linearizability, watches, and deadlines."""
 
 from __future__ import annotations
 
@@ -21,16 +21,16 @@ from tests.sim.environment.world import World, simulate
 pytestmark = pytest.mark.sim
 
 
-# Cheap seeds that have all kinds of faults together.
+# Cheap seeds that together cover all fault types.
 @pytest.mark.parametrize("seed", [0, 3, 4])
 def test_histories_are_linearizable_in_storms(seed: int) -> None:
     simulate("store", storm, seed)
 
 
-# ------------------------------------------------------------------------------------ behaviour
+# --------------------------------------------------------------------------------- behavior
 
 
-def test_a_deposed_leader_refuses_no_call_by_its_outdated_state() -> None:
+def test_deposed_leader_does_not_reject_based_on_stale_state() -> None:
     reports = [simulate("store-deposed", deposed, seed, is_full_trace=True) for seed in range(12)]
     assert any("deposed asked" in line for report in reports for line in report.lines)
 
@@ -39,7 +39,7 @@ def test_histories_are_linearizable_while_leadership_moves() -> None:
     simulate("store-carousel", carousel, 0)
 
 
-def test_no_write_is_decided_while_the_previous_outcome_is_unknown() -> None:
+def test_no_write_is_evaluated_while_previous_outcome_is_unknown() -> None:
     simulate("store-molasses", molasses, 0)
 
 
@@ -47,7 +47,7 @@ def test_no_write_is_decided_while_the_previous_outcome_is_unknown() -> None:
 
 
 async def written(cluster: StoreCluster, leader: Member, commits: int) -> None:
-    """Make this many commits, every third one with two changes."""
+    """Make this many commits. Every third commit has two changes."""
     for number in range(commits):
 
         def write(tx: Transaction, number: int = number) -> None:
@@ -72,7 +72,7 @@ async def next_event(stream: Stream) -> WatchEvent:
     return codec.decode(WatchEvent, frame)
 
 
-def test_a_watcher_resumes_from_any_version_that_is_kept_on_any_manager() -> None:
+def test_watch_resumes_from_any_retained_version_on_any_manager() -> None:
     async def resuming(world: World) -> None:
         cluster = StoreCluster(world, Settings())
         leader = await cluster.found()
@@ -81,40 +81,41 @@ def test_a_watcher_resumes_from_any_version_that_is_kept_on_any_manager() -> Non
         env, resumed = world.node("watcher").boot(), 0
         for address in cluster.addresses:
             for version in {row.version for row in cluster.log.rows}:
-                left = len(cluster.log.rows) - cluster.log.place_after(version)
-                witness = WatchChecker(cluster.log, version)
+                remaining = len(cluster.log.rows) - cluster.log.place_after(version)
+                checker = WatchChecker(cluster.log, version)
                 stream = await watching(env, address, version)
-                for _ in range(left + 1):
-                    witness.check(await next_event(stream))
-                    if witness.resyncs:
+                for _ in range(remaining + 1):
+                    checker.check(await next_event(stream))
+                    if checker.resyncs:
                         break
-                assert not witness.resyncs or left > WINDOW_CHANGES, (version, left)
-                assert witness.received == (0 if witness.resyncs else left)
-                resumed += not witness.resyncs
+                assert not checker.resyncs or remaining > WINDOW_CHANGES, (version, remaining)
+                assert checker.received == (0 if checker.resyncs else remaining)
+                resumed += not checker.resyncs
                 await stream.close()
         assert resumed >= 3 * WINDOW_CHANGES // 2
 
     simulate("resuming", resuming, 1)
 
 
-def test_a_watcher_that_does_not_read_must_resync_and_blocks_nothing() -> None:
+def test_stalled_watcher_resyncs_without_blocking_writes() -> None:
     async def slow(world: World) -> None:
         cluster = StoreCluster(world, Settings())
         leader = await cluster.found()
         env = world.node("watcher").boot()
         version = cluster.log.rows[-1].version
         stream = await watching(env, f"{leader.name}:7100", version)
-        began = world.now()
+        started_at = world.now()
         await written(cluster, leader, 5 * WINDOW_CHANGES)
-        assert world.now() - began < 5.0
-        witness = WatchChecker(cluster.log, version)
-        while not witness.resyncs:
-            witness.check(await next_event(stream))
-        # What was on its way, and what the window held when the connection was full.
-        assert witness.received <= world.network.behavior.window + WINDOW_CHANGES
+        assert world.now() - started_at < 5.0
+        checker = WatchChecker(cluster.log, version)
+        while not checker.resyncs:
+            checker.check(await next_event(stream))
+        # At most the events in flight, plus those in the change window when the connection filled
+        # up.
+        assert checker.received <= world.network.behavior.window + WINDOW_CHANGES
         await written(cluster, leader, 3)
         for _ in range(4):
-            witness.check(await next_event(stream))
-        assert witness.resyncs == 1
+            checker.check(await next_event(stream))
+        assert checker.resyncs == 1
 
     simulate("slow", slow, 1)

@@ -1,4 +1,4 @@
-"""The simulator's own checkers of networks: each must find what it is for."""
+"""Tests that the simulator's network checkers detect the violations they are meant to."""
 
 from __future__ import annotations
 
@@ -38,14 +38,14 @@ ON_APP = {each: Attachment(network_id=APP, address=f"10.0.0.{n}") for n, each in
 
 
 def task(task_id: TaskId, state: TaskState = TaskState.RUNNING) -> Task:
-    wanted = DesiredState.RUNNING if state is TaskState.RUNNING else DesiredState.SHUTDOWN
+    desired = DesiredState.RUNNING if state is TaskState.RUNNING else DesiredState.SHUTDOWN
     return Task(
         id=task_id,
         service_id=WEB,
         service_name="web",
         revision=1,
         slot=1 if task_id == T1 else 2,
-        desired_state=wanted,
+        desired_state=desired,
         status=TaskStatus(state=state),
         node_id=HERE,
         attachments=(ON_APP[task_id],),
@@ -53,7 +53,7 @@ def task(task_id: TaskId, state: TaskState = TaskState.RUNNING) -> Task:
 
 
 class Machine:
-    """A store and one machine, both in order; tests then break one of them."""
+    """A store and one machine in a consistent state, which tests then break."""
 
     def __init__(self) -> None:
         uses = (NetworkUse(network="app", aliases=("also",)),)
@@ -75,7 +75,7 @@ class Machine:
         self.version = 0
         for row in (network, self.node, self.service, task(T1), task(T2)):
             self.commit(row, at=0.0)
-        self.put_in_force(T1, T2)
+        self.apply_state(T1, T2)
 
     def commit(self, row: Network | Node | Service | Task, at: float) -> None:
         self.version += 1
@@ -83,37 +83,41 @@ class Machine:
         change = Change(self.version, WatchAction.UPDATE, row, None)
         self.traffic.applied([change], self.tables, at, self.version)
 
-    def put_in_force(self, *serving: TaskId) -> None:
-        """Apply the managers' state as a netproxy does, with these tasks behind the service."""
+    def apply_state(self, *serving: TaskId) -> None:
+        """Apply the managers' state as a netproxy does, with these tasks as the service's
+        backends.
+        """
         entry = NetworkEntry(network_id=APP, name="app", vni=4097, subnet="10.0.0.0/24")
         endpoints = tuple(
             Endpoint(
-                task_id=each, node_id=HERE, address="", attachments=(ON_APP[each],),
-                name=task(each).name,
+                task_id=task_id, node_id=HERE, address="", attachments=(ON_APP[task_id],),
+                name=task(task_id).name,
             )
-            for each in serving
+            for task_id in serving
         )  # fmt: skip
-        word = ServiceEndpoints(
+        service_endpoints = ServiceEndpoints(
             service_id=WEB,
             name="web",
             endpoints=endpoints,
             networks=(NetworkAttachment(network_id=APP, aliases=("also",)),),
             vips=self.service.vips,
         )
-        snapshot = ClusterSnapshot(self.version, {WEB: word}, {}, {APP: entry}, frozenset({APP}))
+        snapshot = ClusterSnapshot(
+            self.version, {WEB: service_endpoints}, {}, {APP: entry}, frozenset({APP})
+        )
         kernel = self.kernel
         kernel.zones = ZoneBuilder(KernelAddressing()).zones(snapshot)
         kernel.plan = kernel.before = Planner(HERE).plan(snapshot)
         kernel.attached = {
-            each: AttachRequest(
-                task_id=each, service_id=WEB, service_name="web", attachments=(ON_APP[each],)
+            task_id: AttachRequest(
+                task_id=task_id, service_id=WEB, service_name="web", attachments=(ON_APP[task_id],)
             )
-            for each in serving
+            for task_id in serving
         }
-        scopes = {each: Scope(scope_id=each, networks=(APP,)) for each in serving}
+        scopes = {task_id: Scope(scope_id=task_id, networks=(APP,)) for task_id in serving}
         kernel.listens = {
-            each: Listen(scope=scope, address="127.0.0.11", port=53)
-            for each, scope in scopes.items()
+            task_id: Listen(scope=scope, address="127.0.0.11", port=53)
+            for task_id, scope in scopes.items()
         }
 
     def check(self, now: float, *, applied: int = 0, quiet_since: float = 0.0) -> list[str]:
@@ -129,17 +133,17 @@ def machine() -> Machine:
     return Machine()
 
 
-def test_a_task_that_has_left_may_be_reached_while_a_netproxy_is_behind(
+def test_departed_task_may_be_reachable_while_netproxy_lags(
     machine: Machine,
 ) -> None:
     machine.commit(task(T2, TaskState.SHUTDOWN), at=10.0)
     assert machine.check(10.0 + BEHIND_S) == []
     [fault] = machine.check(10.1 + BEHIND_S)
-    assert "w1 has been quiet since 0.000, and leads by" in fault
-    assert "to t2, which left at 10.000 by 6" in fault
+    assert "w1 has been fault-free since 0.000, but still routes via" in fault
+    assert "to t2, which left at 10.000 in version 6" in fault
 
 
-def test_a_netproxy_that_was_cut_off_gets_its_time_after_healing(
+def test_allowed_lag_counts_from_healing(
     machine: Machine,
 ) -> None:
     machine.commit(task(T2, TaskState.SHUTDOWN), at=10.0)
@@ -147,73 +151,73 @@ def test_a_netproxy_that_was_cut_off_gets_its_time_after_healing(
     assert machine.check(90.1 + BEHIND_S, quiet_since=90.0) != []
 
 
-def test_what_is_acknowledged_is_so_at_once(machine: Machine) -> None:
+def test_acknowledged_version_must_be_in_effect(machine: Machine) -> None:
     machine.commit(task(T2, TaskState.SHUTDOWN), at=10.0)
     assert machine.check(10.0, applied=5) == []
     [fault] = machine.check(10.0, applied=6)
-    assert "w1 acknowledged 6, and leads by" in fault
+    assert "w1 acknowledged 6, but still routes via" in fault
     machine.faults.clear()
-    machine.put_in_force(T1)
+    machine.apply_state(T1)
     assert machine.check(100.0, applied=6) == []
 
 
-def test_names_and_virtual_addresses_each_lead_to_a_task(machine: Machine) -> None:
+def test_names_and_virtual_ips_both_count_as_routes(machine: Machine) -> None:
     network_state = NetworkState("w1", machine.kernel, machine.plane, 0, 0.0)
     machine.kernel.plan = machine.kernel.before = Kernel().plan
     assert machine.traffic.ways_to(task(T2), network_state) == ["a name"]
-    machine.put_in_force(T1, T2)
+    machine.apply_state(T1, T2)
     machine.kernel.zones = {}
-    ways = machine.traffic.ways_to(task(T2), network_state)
-    assert ways == ["a virtual address or an ingress port"]
-    machine.put_in_force(T1)
+    routes = machine.traffic.ways_to(task(T2), network_state)
+    assert routes == ["a virtual address or an ingress port"]
+    machine.apply_state(T1)
     assert machine.traffic.ways_to(task(T2), network_state) == []
 
 
-def test_a_reused_address_belongs_to_the_new_task(machine: Machine) -> None:
+def test_reused_address_is_not_a_stale_route(machine: Machine) -> None:
     machine.commit(task(T2, TaskState.SHUTDOWN), at=10.0)
     vip = replace(machine.service.vips[0], address=ON_APP[T2].address)
     machine.commit(replace(machine.service, vips=(vip,)), at=20.0)
     assert machine.check(100.0, applied=10) == []
 
 
-def test_a_correct_machine_has_no_violation(machine: Machine) -> None:
+def test_consistent_machine_has_no_violations(machine: Machine) -> None:
     assert machine.why(T1, T2) == []
 
 
-def test_a_violation_on_a_machine_is_found(machine: Machine) -> None:
+def test_machine_violations_are_detected(machine: Machine) -> None:
     kernel = machine.kernel
     del kernel.attached[T2]
     assert machine.why(T1, T2) == [
-        "w1: not attached are ['t2']",
-        "w1: names are answered for no task at ['t2']",
+        "w1: running tasks not attached ['t2']",
+        "w1: DNS listeners without a task ['t2']",
     ]
-    machine.put_in_force(T1, T2)
+    machine.apply_state(T1, T2)
     del kernel.listens[T1]
-    assert machine.why(T1, T2) == ["w1: names are not answered for ['t1']"]
-    machine.put_in_force(T1)
-    [names, leads] = machine.why(T1)
+    assert machine.why(T1, T2) == ["w1: tasks without DNS ['t1']"]
+    machine.apply_state(T1)
+    [names, backends] = machine.why(T1)
     assert names.startswith("w1: names app:")
-    assert leads.startswith("w1: leads (4097, '10.0.0.2'):")
-    machine.put_in_force(T1, T2)
+    assert backends.startswith("w1: backends (4097, '10.0.0.2'):")
+    machine.apply_state(T1, T2)
     machine.commit(task(T2, TaskState.SHUTDOWN), at=1.0)
-    assert "w1: attached are, and should not be, ['t2']" in machine.why(T1)
+    assert "w1: unexpectedly attached tasks ['t2']" in machine.why(T1)
 
 
-def test_a_network_without_tasks_is_found(machine: Machine) -> None:
+def test_network_without_tasks_is_detected(machine: Machine) -> None:
     plan = machine.kernel.plan
-    left = replace(plan.networks[0], network_id=NetworkId("left"))
-    machine.kernel.plan = dataclasses.replace(plan, networks=(*plan.networks, left))
-    assert machine.why(T1, T2) == ["w1: networks ['app', 'left'] are there, not ['app']"]
+    leftover = replace(plan.networks[0], network_id=NetworkId("left"))
+    machine.kernel.plan = dataclasses.replace(plan, networks=(*plan.networks, leftover))
+    assert machine.why(T1, T2) == ["w1: networks are ['app', 'left'], expected ['app']"]
 
 
-def test_a_scope_without_its_network_resolves_nothing(machine: Machine) -> None:
+def test_scope_without_its_network_resolves_nothing(machine: Machine) -> None:
     listen = machine.kernel.listens[T1]
     machine.kernel.listens[T1] = replace(listen, scope=Scope(scope_id=T1))
-    assert machine.why(T1, T2) == ["w1: web leads t1 to []"]
+    assert machine.why(T1, T2) == ["w1: web resolves for t1 to []"]
 
 
-def test_two_tasks_with_one_address_are_found(machine: Machine) -> None:
+def test_duplicate_address_is_detected(machine: Machine) -> None:
     attached = machine.kernel.attached
-    heir = replace(attached[T1], task_id=TaskId("t3"))
-    assert shared_addresses(attached, heir) == [T1]
+    duplicate = replace(attached[T1], task_id=TaskId("t3"))
+    assert shared_addresses(attached, duplicate) == [T1]
     assert shared_addresses(attached, attached[T1]) == []

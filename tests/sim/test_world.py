@@ -1,4 +1,4 @@
-"""The simulated environment: what it promises to the processes in it."""
+"""Tests of the guarantees that the simulated environment gives to processes."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ def in_world(body: Callable[[World], Coroutine[None, None, None]], seed: int = 1
     simulate("test", body, seed)
 
 
-# --------------------------------------------------------- a scenario with all kinds of faults
+# ----------------------------------------------------------- a scenario with all fault types
 
 
 async def _echo_main(env: Env) -> None:
-    """Answers calls and streams, and appends what it receives to a file."""
+    """Echo calls and streams, and append each call's request to a file."""
     log = env.disk.open("log")
 
-    async def say(request: bytes) -> bytes:
+    async def echo(request: bytes) -> bytes:
         try:
             log.append(request)
             await log.sync()
@@ -37,12 +37,12 @@ async def _echo_main(env: Env) -> None:
         while (frame := await stream.receive()) is not None:
             await stream.send(frame)
 
-    await env.transport.listen(f"{env.node}:7", Service({"Say": say}, {"Follow": follow}))
+    await env.transport.listen(f"{env.node}:7", Service({"Say": echo}, {"Follow": follow}))
     await asyncio.Event().wait()
 
 
 async def echo_scenario(world: World) -> None:
-    """Three echo servers that call each other under every fault, then heal."""
+    """Run three echo servers that call each other under all fault types, then heal."""
 
     async def caller(env: Env) -> None:
         numbers = iter(range(1_000_000))
@@ -56,18 +56,18 @@ async def echo_scenario(world: World) -> None:
     nemesis = Nemesis(world, nodes)
     await nemesis.run(30.0)
     nemesis.heal()
-    answered = [False]
+    responded = [False]
 
     async def ask() -> None:
         channel = world.node("client").boot().transport.channel("a:7")
-        while not answered[0]:
+        while not responded[0]:
             try:
-                answered[0] = await channel.call("Say", b"x", deadline_s=1.0) == b"x"
+                responded[0] = await channel.call("Say", b"x", deadline_s=1.0) == b"x"
             except CallError:
                 await asyncio.sleep(0.5)
 
     task = asyncio.create_task(ask())
-    await world.eventually("a answers", lambda: answered[0], within_s=30.0)
+    await world.eventually("server a responds", lambda: responded[0], within_s=30.0)
     await task
 
 
@@ -87,7 +87,7 @@ async def _call_for_ever(env: Env, peer: str, number: Callable[[], int]) -> None
             continue
 
 
-def test_one_seed_gives_one_run() -> None:
+def test_same_seed_gives_same_run() -> None:
     first = simulate("echo", echo_scenario, 11)
     assert simulate("echo", echo_scenario, 11).digest == first.digest
     assert simulate("echo", echo_scenario, 12).digest != first.digest
@@ -101,15 +101,15 @@ def test_clients_that_retry_survive_every_fault(seed: int) -> None:
 # -------------------------------------------------------------------------------------------- loop
 
 
-def test_callbacks_of_one_moment_run_in_an_order_drawn_from_the_seed() -> None:
+def test_simultaneous_callbacks_run_in_seeded_order() -> None:
     async def main() -> tuple[int, ...]:
         order: list[int] = []
 
-        async def one(number: int) -> None:
+        async def record(number: int) -> None:
             await asyncio.sleep(1.0)
             order.append(number)
 
-        await asyncio.gather(*(one(number) for number in range(5)))
+        await asyncio.gather(*(record(number) for number in range(5)))
         return tuple(order)
 
     orders = {run(seed, main()) for seed in range(20)}
@@ -120,14 +120,14 @@ def test_callbacks_of_one_moment_run_in_an_order_drawn_from_the_seed() -> None:
 def test_time_jumps_to_exactly_the_next_timer() -> None:
     async def main() -> float:
         loop = asyncio.get_running_loop()
-        begin = loop.time()
+        started_at = loop.time()
         await asyncio.sleep(86_400.0 * 3)
-        return loop.time() - begin
+        return loop.time() - started_at
 
     assert run(1, main()) == 86_400.0 * 3
 
 
-def test_a_world_where_nothing_can_happen_any_more_is_an_error() -> None:
+def test_deadlock_is_an_error() -> None:
     async def main() -> None:
         await asyncio.Event().wait()
 
@@ -135,7 +135,7 @@ def test_a_world_where_nothing_can_happen_any_more_is_an_error() -> None:
         run(1, main())
 
 
-def test_unhandled_errors_are_found() -> None:
+def test_unhandled_errors_are_detected() -> None:
     async def fails() -> None:
         raise ValueError("lost")
 
@@ -147,7 +147,7 @@ def test_unhandled_errors_are_found() -> None:
         run(1, main())
 
 
-def test_a_failed_seed_says_how_to_run_it_again() -> None:
+def test_failed_seed_prints_replay_command() -> None:
     async def scenario(world: World) -> None:
         world.trace.note("test", "the line before")
         raise Violation("a promise")
@@ -160,7 +160,7 @@ def test_a_failed_seed_says_how_to_run_it_again() -> None:
     assert "python -m tests.sim.long --scenario echo --seed 77" in text
 
 
-def test_a_check_that_fails_once_fails_the_seed() -> None:
+def test_transient_check_failure_fails_the_seed() -> None:
     async def scenario(world: World) -> None:
         def check() -> None:
             if 1005.0 < world.now() < 1006.0:
@@ -177,18 +177,18 @@ def test_a_check_that_fails_once_fails_the_seed() -> None:
 # ------------------------------------------------------------------------------------------- nodes
 
 
-def test_nothing_of_a_dead_process_runs_and_its_env_is_dead() -> None:
+def test_dead_process_runs_nothing_and_cannot_use_its_env() -> None:
     async def scenario(world: World) -> None:
-        deeds: list[str] = []
+        events: list[str] = []
 
         async def main(env: Env) -> None:
-            env.clock.call_at(env.now() + 5.0, lambda: deeds.append("timer"))
+            env.clock.call_at(env.now() + 5.0, lambda: events.append("timer"))
             file = env.disk.open("file")
             try:
                 await env.clock.sleep(5.0)
-                deeds.append("slept")
+                events.append("slept")
             finally:
-                deeds.append("finally")
+                events.append("finally")
                 file.append(b"last words")
 
         node = world.node("n", main)
@@ -196,7 +196,7 @@ def test_nothing_of_a_dead_process_runs_and_its_env_is_dead() -> None:
         await asyncio.sleep(1.0)
         node.crash()
         await asyncio.sleep(10.0)
-        assert deeds == []
+        assert events == []
         with pytest.raises(BaseException, match=r"n\.1"):
             env.disk.open("other")
         with pytest.raises(BaseException, match=r"n\.1"):
@@ -205,13 +205,13 @@ def test_nothing_of_a_dead_process_runs_and_its_env_is_dead() -> None:
             env.spawn("ghost", asyncio.sleep(1.0))
         node.boot()
         await asyncio.sleep(10.0)
-        assert sorted(deeds) == ["finally", "slept", "timer"]
+        assert sorted(events) == ["finally", "slept", "timer"]
         assert not node.is_up
 
     in_world(scenario)
 
 
-def test_a_paused_process_does_everything_late() -> None:
+def test_paused_process_runs_callbacks_late() -> None:
     async def scenario(world: World) -> None:
         times: list[float] = []
 
@@ -233,7 +233,7 @@ def test_a_paused_process_does_everything_late() -> None:
     in_world(scenario)
 
 
-def test_clocks_of_two_processes_share_only_their_pace() -> None:
+def test_process_clocks_share_only_their_rate() -> None:
     async def scenario(world: World) -> None:
         a, b = world.node("a"), world.node("b")
         before = a.boot().now(), b.boot().now()
@@ -247,7 +247,7 @@ def test_clocks_of_two_processes_share_only_their_pace() -> None:
     in_world(scenario)
 
 
-def test_a_process_that_dies_of_an_error_is_a_problem_unless_it_is_its_disk() -> None:
+def test_process_crash_is_a_problem_unless_caused_by_disk() -> None:
     async def scenario(world: World, error: Exception) -> None:
         async def main(env: Env) -> None:
             await env.clock.sleep(1.0)

@@ -1,1 +1,1 @@
-"""Safeguards that can be disabled, to prove that the simulator notices."""
+"""Ablations: each disables one safeguard, to prove that the simulator detects its absence."""

@@ -1,4 +1,4 @@
-"""Disabling a safeguard, which the simulator must notice."""
+"""An ablation disables one safeguard and expects a simulation to fail."""
 
 from __future__ import annotations
 
@@ -11,24 +11,27 @@ from tests.sim.environment.world import Scenario, SeedFailed, simulate
 from tests.sim.long import scenario
 from tests.sim.scenarios import storms
 
-# With their safeguards, the worlds below converge within 15 s. Without, some never do, and
-# simulating the usual wait would take longer than all that came before.
+# With their safeguards, these scenarios converge within 15 s. Without them, some never converge,
+# and simulating the default timeout would take longer than the rest of the run.
 CONVERGED_WITHIN_S = 40.0
 
 
 @dataclass(frozen=True)
 class Ablation:
-    """How to remove a safeguard. Without it, one of the `seeds` of a scenario must fail, with
-    one of these words in the error."""
+    """A disabled safeguard, and the simulation that must fail without it."""
 
     remove: Callable[[pytest.MonkeyPatch], None]
+    """Patches the safeguard out."""
     scenario: str | Scenario
+    """The scenario, or its name in `tests.sim.long.SCENARIOS`."""
     seeds: Sequence[int]
+    """Seeds to try, in order. At least one must fail."""
     words: tuple[str, ...]
+    """Expected error fragments. The failure must contain at least one of them."""
 
-    def found_by(self) -> int | None:
-        """The first seed that fails; None if none does."""
-        name = self.scenario if isinstance(self.scenario, str) else "a scenario of its own"
+    def find_failing_seed(self) -> int | None:
+        """Return the first seed that fails, or None if all pass."""
+        name = self.scenario if isinstance(self.scenario, str) else "custom scenario"
         world = scenario(self.scenario) if isinstance(self.scenario, str) else self.scenario
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(storms, "CONVERGED_WITHIN_S", CONVERGED_WITHIN_S)

@@ -1,7 +1,6 @@
-"""The cluster's safeguards, which are disabled one at a time.
+"""Ablations of cluster safeguards, and the table of all cluster ablations.
 
-An ablation runs in a process of the test's pool, so it is found there by its name, and undoes its
-changes.
+Ablations run in a process pool, so they are looked up by name and must undo their patches.
 """
 
 from __future__ import annotations
@@ -59,23 +58,23 @@ from tests.sim.environment.disk import DiskView
 NEVER_NS = 2**62
 
 
-def found_by(name: str) -> int | None:
-    """The first seed that fails; None if none does."""
-    return ABLATIONS[name].found_by()
+def find_failing_seed(name: str) -> int | None:
+    """Return the first seed that fails under the named ablation, or None if all pass."""
+    return ABLATIONS[name].find_failing_seed()
 
 
 def _request_dedupe(patch: pytest.MonkeyPatch) -> None:
-    def always(tx: Transaction, method: str, request: Any, kind: Any, run: Any) -> Any:
+    def run_again(tx: Transaction, method: str, request: Any, kind: Any, run: Any) -> Any:
         if tx.get(IdempotencyRecord, request.request_id) is not None:
             tx.remove(IdempotencyRecord, request.request_id)
         return run_once(tx, method, request, kind, run)
 
-    patch.setattr(control, "run_once", always)
+    patch.setattr(control, "run_once", run_again)
 
 
 def _drain_hold(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(DrainTracker, "applied_everywhere", lambda *_: True)
-    # Its short wait would hide most of what the netproxies lack.
+    # The drain window would hide most of the netproxies' lag.
     patch.setattr(stopping, "DRAIN_WINDOW_S", 0.0)
     networks.awaited_answers(patch)
 
@@ -93,11 +92,11 @@ def _registration_grace(patch: pytest.MonkeyPatch) -> None:
 
 
 def _worker_sync(patch: pytest.MonkeyPatch) -> None:
-    replaced: Callable[[StateStore, Change], Coroutine[Any, Any, None]] = StateStore.save
+    original_save: Callable[[StateStore, Change], Coroutine[Any, Any, None]] = StateStore.save
 
     async def save(self: StateStore, change: Change) -> None:
         if self._file is None:
-            await replaced(self, change)
+            await original_save(self, change)
             return
         self._file.append(state_store._frame(encode(change)))
         self.state.apply(change)
@@ -111,11 +110,13 @@ def _plan_in_transaction(patch: pytest.MonkeyPatch) -> None:
         plan = self._plan(self._snapshot(self.store.tables, service_id, self.store.wall_ns))
         if not plan.is_empty:
             await self.env.turn()
-            await self.store.update(lambda tx: written(self, tx, service_id, plan), term=self.term)
+            await self.store.update(
+                lambda tx: write_stale_plan(self, tx, service_id, plan), term=self.term
+            )
         if plan.recheck_at_ns is not None:
             self.requeue_after(key, (plan.recheck_at_ns - self.store.wall_ns) / 1e9)
 
-    def written(self: Orchestrator, tx: Any, service_id: ServiceId, plan: Any) -> object:
+    def write_stale_plan(self: Orchestrator, tx: Any, service_id: ServiceId, plan: Any) -> object:
         with pytest.MonkeyPatch.context() as stale:
             stale.setattr(self, "_plan", lambda *_: plan)
             return self._write(tx, service_id)
@@ -124,18 +125,18 @@ def _plan_in_transaction(patch: pytest.MonkeyPatch) -> None:
 
 
 def _records_set_aside(patch: pytest.MonkeyPatch) -> None:
-    def refuse(self: DiskView, path: str, why: str) -> None:
-        raise Rejected(f"{path} can't be read: {why}")
+    def reject(self: DiskView, path: str, why: str) -> None:
+        raise Rejected(f"{path} is unreadable: {why}")
 
-    patch.setattr(DiskView, "quarantine_file", refuse)
+    patch.setattr(DiskView, "quarantine_file", reject)
 
 
 def _start_first(patch: pytest.MonkeyPatch) -> None:
-    def at_once(snapshot: Snapshot, slot: Slot, plan: Plan) -> None:
+    def stop_immediately(snapshot: Snapshot, slot: Slot, plan: Plan) -> None:
         for old in slot.predecessors:
             plan.decide().set_desired(old, DesiredState.SHUTDOWN, "at once")
 
-    patch.setattr(reconcile, "_stop_predecessors", at_once)
+    patch.setattr(reconcile, "_stop_predecessors", stop_immediately)
 
 
 def _default_order(patch: pytest.MonkeyPatch) -> None:
@@ -143,9 +144,9 @@ def _default_order(patch: pytest.MonkeyPatch) -> None:
 
 
 def _order_without_room(patch: pytest.MonkeyPatch) -> None:
-    decided = revisions._with_resolved_policy
+    resolve = revisions._with_resolved_policy
     patch.setattr(
-        revisions, "_with_resolved_policy", lambda *of: replace(decided(*of), may_stop_first=False)
+        revisions, "_with_resolved_policy", lambda *of: replace(resolve(*of), may_stop_first=False)
     )
 
 
@@ -176,12 +177,12 @@ def _slots_without_place(patch: pytest.MonkeyPatch) -> None:
 
 
 def _one_for_all(patch: pytest.MonkeyPatch) -> None:
-    """A global service's release must fit on each node."""
+    """Require a global service's release to fit on every node."""
     patch.setattr(progress, "is_placed_elsewhere", lambda *_: False)
 
 
 def _any_failure(patch: pytest.MonkeyPatch) -> None:
-    """A global service's release must start on each node."""
+    """Require a global service's release to start on every node."""
     patch.setattr(rollout, "_excused_slots", lambda _: set())
 
 
@@ -203,7 +204,7 @@ def _parts_of_a_crowd(patch: pytest.MonkeyPatch) -> None:
 
 
 def _no_steadiness(patch: pytest.MonkeyPatch) -> None:
-    """A task is as good as any other, whatever became of those before it."""
+    """Treat a running task as stable, regardless of its predecessors' failures."""
     patch.setattr(eviction, "steady_after_ns", lambda *_: 0)
 
 
@@ -212,11 +213,11 @@ def _first_test(patch: pytest.MonkeyPatch) -> None:
 
 
 def _soft_moves(patch: pytest.MonkeyPatch) -> None:
-    def at_once(snapshot: Snapshot, slot: Slot, why: str, plan: Plan, moving: int) -> int:
+    def move_immediately(snapshot: Snapshot, slot: Slot, why: str, plan: Plan, moving: int) -> int:
         eviction.replace_immediately(snapshot, slot, why, plan)
         return 0
 
-    patch.setattr(reconcile, "move_slot", at_once)
+    patch.setattr(reconcile, "move_slot", move_immediately)
 
 
 def _restored_revisions(patch: pytest.MonkeyPatch) -> None:
@@ -248,220 +249,239 @@ def _certain_end(patch: pytest.MonkeyPatch) -> None:
 
 
 def _pinned_tasks(patch: pytest.MonkeyPatch) -> None:
-    pinned: Callable[[VolumeLocations, TaskRequirements], TaskRequirements] = (
+    restrict: Callable[[VolumeLocations, TaskRequirements], TaskRequirements] = (
         VolumeLocations.restrict
     )
 
-    def anywhere(self: VolumeLocations, demand: TaskRequirements) -> TaskRequirements:
-        return demand if demand.task.pinned_node_id is not None else pinned(self, demand)
+    def ignore_pin(self: VolumeLocations, demand: TaskRequirements) -> TaskRequirements:
+        return demand if demand.task.pinned_node_id is not None else restrict(self, demand)
 
-    patch.setattr(VolumeLocations, "restrict", anywhere)
+    patch.setattr(VolumeLocations, "restrict", ignore_pin)
 
 
 def _seen_nodes(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Orchestrator, "keys_for", ServiceReconciler.keys_for)
 
 
-# Each begins with the seed that found it fastest among the first ones. Scenarios that are made for
-# a safeguard find it with any seed.
+# Each seed range starts with the early seed that failed fastest. A scenario written for one
+# safeguard fails with any seed.
 ABLATIONS = {
-    # A request that is repeated with its id is executed once.
+    # A request that is retried with the same ID is executed once.
     "request dedupe": Ablation(_request_dedupe, "lost-answers", range(1, 6), ("already exists",)),
-    # A task is stopped only when no netproxy sends it connections any more.
-    "drain hold": Ablation(_drain_hold, "calm", range(13, 23), ("signalled while in use",)),
-    # A replacement starts when the replaced task has stopped.
+    # A task is stopped only after all netproxies have stopped routing to it.
+    "drain hold": Ablation(_drain_hold, "calm", range(13, 23), ("signaled while in use",)),
+    # A replacement starts only after its predecessor has stopped.
     "predecessor wait": Ablation(
-        _predecessor_wait, "calm", range(2, 12), ("two processes of one slot",)
+        _predecessor_wait, "calm", range(2, 12), ("two processes in one slot",)
     ),
-    # A new leader doesn't know how long a node has been silent.
+    # A new leader does not know how long a node has been unresponsive.
     "registration grace": Ablation(
         _registration_grace, "cluster", range(7, 27), ("after an election",)
     ),
-    # No status is reported, and no term obeyed, before it is on the worker's disk.
-    "worker's sync before report": Ablation(_worker_sync, "outages", range(5), ("run again",)),
-    # A pass decides on the same state that it writes to.
+    # A worker persists a status before reporting it, and a term before acting on it.
+    "worker syncs before reporting": Ablation(_worker_sync, "outages", range(5), ("run again",)),
+    # A reconcile pass plans against the same state that it writes to.
     "plan in transaction": Ablation(
         _plan_in_transaction, "calm", range(3, 23), ("AssertionError",)
     ),
-    # The old task goes on until the new one is healthy.
+    # The old task keeps running until the new one is healthy.
     "start first": Ablation(_start_first, "calm", range(10), ("stops serving",)),
-    # It is the default of services that can run twice for a moment,
+    # Start-first is the default for services that can briefly run twice.
     "default order": Ablation(
-        _default_order, "open-order", range(6), ("interrupted", "the end of")
+        _default_order, "open-order", range(6), ("interrupted", "the update or rollback finishes")
     ),
-    # and the old task stops first all the same where there is room for one only.
-    "order without room": Ablation(_order_without_room, "open-order", range(6), ("the end of",)),
-    # It also stops first if it has something that no other task can have on its node.
-    "single holders": Ablation(
-        _single_holders, "full-house", range(11, 21), ("copies of the new release",)
+    # The default falls back to stop-first if there is capacity for only one task.
+    "stop-first fallback": Ablation(
+        _order_without_room, "open-order", range(6), ("the update or rollback finishes",)
     ),
-    # No more slots change at a time than the policy allows.
-    "parallelism": Ablation(_parallelism, "calm", range(1, 11), ("change already", "was to keep")),
-    # The first slots of an update prove its release.
-    "proof": Ablation(_proof, "calm", range(10), ("proven too early",)),
-    # Failed slots are counted, and too many end the update.
-    "counted failures": Ablation(
-        _counted_failures, "calm", range(9, 29), ("the release has never served",)
+    # The old task also stops first if it holds a resource that is exclusive on its node.
+    "exclusive host resources": Ablation(
+        _single_holders, "full-house", range(11, 21), ("replicas of the new release",)
     ),
-    # A task that never gets healthy fails in the end.
-    "healthy deadline": Ablation(_healthy_deadline, "hanging", range(5), ("given up",)),
-    # Tasks that fit nowhere are looked at in parts.
-    "parts of a crowd": Ablation(
+    # No more slots are updated concurrently than the policy allows.
+    "parallelism": Ablation(
+        _parallelism,
+        "calm",
+        range(1, 11),
+        ("are already updating", "serving slots, expected at least"),
+    ),
+    # The first batch of an update must prove the release.
+    "first batch verification": Ablation(_proof, "calm", range(10), ("proven too early",)),
+    # Failed slots are counted, and too many fail the update.
+    "failure counting": Ablation(
+        _counted_failures, "calm", range(9, 29), ("the release never served",)
+    ),
+    # A task that never becomes healthy eventually fails.
+    "healthy deadline": Ablation(
+        _healthy_deadline, "hanging", range(5), ("the update is abandoned",)
+    ),
+    # Unschedulable tasks are processed in batches.
+    "scheduler batching": Ablation(
         _parts_of_a_crowd,
         "crowds",
         range(3),
-        ("leadership has just changed", "has no leader", "the leader has changed"),
+        ("leadership has just changed", "has no leader", "the leader changed"),
     ),
-    # Workers of a large cluster keep connections to the managers that don't lead.
-    "standby": Ablation(_no_standby, "standby", range(1), ("after their leader was lost",)),
-    # A task's health is checked soon after its start.
-    "first test": Ablation(_first_test, "rare-tests", range(4), ("3 copies",)),
-    # A service whose tasks fail again and again hasn't converged while one runs.
-    "steadiness": Ablation(
+    # Workers of a large cluster keep standby connections to followers.
+    "standby": Ablation(_no_standby, "standby", range(1), ("after losing their leader",)),
+    # The first health check runs soon after a task starts.
+    "early first health check": Ablation(_first_test, "rare-tests", range(4), ("3 replicas",)),
+    # A service in a restart loop is not converged, even while a task is running.
+    "restart loops": Ablation(
         _no_steadiness, "restart-loop", range(2), ("converged between two failures",)
     ),
-    # A slot without a suitable node doesn't hold up a release,
-    "slots without a place": Ablation(
-        _slots_without_place, "full-house", range(10), ("copies of the new release",)
+    # A slot without a suitable node does not block a release.
+    "unplaceable slots": Ablation(
+        _slots_without_place, "full-house", range(10), ("replicas of the new release",)
     ),
-    # nor does a full node keep one from others,
-    "nodes without room": Ablation(
-        _one_for_all, "one-is-full", range(2), ("copies of the new release",)
+    # A full node does not block a release on other nodes.
+    "full nodes": Ablation(_one_for_all, "one-is-full", range(2), ("replicas of the new release",)),
+    # A node that cannot prepare a release does not block it on other nodes.
+    "nodes that reject a release": Ablation(
+        _any_failure, "one-refuses", range(2), ("replicas of the new release",)
     ),
-    # nor one that can't get it ready,
-    "nodes that refuse": Ablation(
-        _any_failure, "one-refuses", range(2), ("copies of the new release",)
-    ),
-    # and a serving task is stopped only if its successor is on a node, and ready to start,
+    # A serving task is stopped only once its successor is assigned and ready to start.
     "preparation before stop": Ablation(
-        _preparation_before_stop, "misspelt", range(4), ("can start",)
+        _preparation_before_stop, "misspelt", range(4), ("not ready to start",)
     ),
-    # for which it may have the place of the old one.
-    "kept places": Ablation(
-        _kept_places, "full-house", range(8, 18), ("copies of the new release",)
+    # A successor may be scheduled in place of the old task.
+    "in-place replacement": Ablation(
+        _kept_places, "full-house", range(8, 18), ("replicas of the new release",)
     ),
-    # A task that must leave its node goes on until its successor is healthy.
+    # An evicted task keeps running until its successor is healthy.
     "moves start first": Ablation(_soft_moves, "drains", range(10), ("stops serving",)),
-    # A task that still runs when its node returns is kept, unless it was replaced.
-    "kept when its node returns": Ablation(_kept_tasks, "cut-off", range(5), ("was not kept",)),
-    # A worker starts no task beside another one of its slot, whatever managers assign.
-    "one of a slot on a node": Ablation(_one_of_a_slot, "returns", range(2, 12), ("beside",)),
-    # An exclusive task is stopped by its worker if that has no leader,
-    "stopped without a leader": Ablation(_stopped_alone, "cut-off", range(5), ("beside",)),
-    # and replaced once that is certain.
-    "replaced once it has ended": Ablation(_certain_end, "cut-off", range(5), ("beside",)),
-    # A task of a global service runs on the node that it is for,
-    "one on each node": Ablation(_pinned_tasks, "everywhere", range(8, 18), ("at once",)),
-    # and a suitable node gets one at once.
-    "nodes that fit again": Ablation(
-        _seen_nodes, "everywhere", range(3, 13), ("is without a task", "not within")
+    # A task that is still running when its node returns is kept, unless it was replaced.
+    "kept when its node returns": Ablation(_kept_tasks, "cut-off", range(5), ("was restarted",)),
+    # A worker never runs two tasks of one slot concurrently, regardless of its assignments.
+    "one task per slot on a node": Ablation(
+        _one_of_a_slot, "returns", range(2, 12), ("alongside",)
     ),
-    # Tasks that still run from the earlier revision are right again after a rollback.
+    # A worker that has lost the leader stops its exclusive tasks.
+    "self-fencing": Ablation(_stopped_alone, "cut-off", range(5), ("alongside",)),
+    # An exclusive task is replaced only once it is certain to have stopped.
+    "fencing delay": Ablation(_certain_end, "cut-off", range(5), ("alongside",)),
+    # A global service's task runs on the node it was created for.
+    "global tasks are pinned": Ablation(
+        _pinned_tasks, "everywhere", range(8, 18), ("concurrently",)
+    ),
+    # A node that becomes eligible immediately gets a global service's task.
+    "newly eligible nodes": Ablation(
+        _seen_nodes, "everywhere", range(3, 13), ("has had no task", "not within")
+    ),
+    # After a rollback, tasks still running the restored revision are up to date again.
     "restored revisions": Ablation(
-        _restored_revisions, "calm", range(9, 29), ("run, and are not right",)
+        _restored_revisions, "calm", range(9, 29), ("are serving but outdated",)
     ),
-    # A task keeps its addresses until it has ended.
+    # A task keeps its addresses until it has exited.
     "held addresses": Ablation(
         _held_addresses, "cluster", range(17, 70), ("is allocated to both task",)
     ),
-    # A task that is only reached by names and virtual addresses is drained as well.
+    # A task that is reachable only by name or virtual IP is also drained.
     "drain hold on networks": Ablation(
         networks.drain_of_networks,
         "calm",
         range(6, 9),
-        ("signalled while in use", "with requests under way"),
+        ("signaled while in use", "with requests in flight"),
     ),
-    # Pending requests are answered first.
-    "awaited answers": Ablation(
-        networks.awaited_answers, "calm", range(10), ("with requests under way",)
+    # In-flight requests complete before a task is stopped.
+    "in-flight requests": Ablation(
+        networks.awaited_answers, "calm", range(10), ("with requests in flight",)
     ),
-    # What a netproxy acknowledges is applied, names included.
+    # A netproxy acknowledges a version only after applying it, including DNS records.
     "applied before acknowledged": Ablation(
         networks.in_force_first, "calm", range(1, 11), ("acknowledged", "while in use")
     ),
-    # A netproxy that was away for long gets the whole state.
-    "the whole on a gap": Ablation(
-        networks.whole_on_a_gap, "lost-changes", (0, 2), ("converged", "and leads by")
+    # A netproxy that was disconnected for a long time receives the full state.
+    "full state after a gap": Ablation(
+        networks.whole_on_a_gap, "lost-changes", (0, 2), ("converged", "but still routes via")
     ),
-    # An ended task is detached from its networks,
-    "detach": Ablation(networks.detach, "attachments", range(5), ("should not be",)),
-    # also if that failed the first time.
-    "hold": Ablation(networks.hold, "attachments", range(5), ("should not be",)),
-    "undone preparations": Ablation(
-        networks.undone_preparations, "attachments", range(5), ("should not be",)
+    # An exited task is detached from its networks.
+    "detach": Ablation(networks.detach, "attachments", range(5), ("unexpectedly attached",)),
+    # A failed detach is retried.
+    "detach retry": Ablation(networks.hold, "attachments", range(5), ("unexpectedly attached",)),
+    "preparation cleanup": Ablation(
+        networks.undone_preparations, "attachments", range(5), ("unexpectedly attached",)
     ),
-    # A netproxy that restarts knows the attached tasks, and answers their names.
+    # A restarted netproxy restores its attachments and serves DNS for them.
     "persisted attachments": Ablation(
-        networks.persisted_attachments, "attachments", range(5), ("not answered for",)
+        networks.persisted_attachments, "attachments", range(5), ("tasks without DNS",)
     ),
-    # A record that can't be read ends no agent and no netproxy,
-    "records set aside": Ablation(
-        _records_set_aside, "damaged-records", range(5), ("can't be read",)
+    # An unreadable record crashes neither the agent nor the netproxy.
+    "quarantined records": Ablation(
+        _records_set_aside, "damaged-records", range(5), ("is unreadable",)
     ),
-    # and costs no running task its networks.
-    "attached again": Ablation(
-        networks.attached_again, "damaged-records", range(5), ("not answered for", "attached")
+    # Running tasks keep their networks when a record is unreadable.
+    "reattachment": Ablation(
+        networks.attached_again, "damaged-records", range(5), ("tasks without DNS", "attached")
     ),
-    # A full network grows,
-    "growth": Ablation(networks.growth, "calm", range(3, 13), ("converged",)),
-    # and running tasks reach its new subnets.
-    "ways to subnets": Ablation(networks.ways_to_subnets, "calm", range(9, 19), ("has a way to",)),
-    # Connections to a lost node are reset if its machine doesn't answer, either,
+    # A full network is expanded.
+    "network expansion": Ablation(networks.growth, "calm", range(3, 13), ("converged",)),
+    # Running tasks get routes to a network's new subnets.
+    "routes to new subnets": Ablation(
+        networks.ways_to_subnets, "calm", range(9, 19), ("has routes to",)
+    ),
+    # Connections to a lost node are reset, but only if its machine is unreachable too.
     "resets": Ablation(networks.resets, "lost-machine", range(2), ("clients notice",)),
-    "silent machines": Ablation(
-        networks.silent_machines, "lost-machine", range(2), ("though the machine answers",)
+    "reachable machines": Ablation(
+        networks.silent_machines, "lost-machine", range(2), ("although the machine is reachable",)
     ),
-    # but not by a node that is cut off itself;
-    "reachable others": Ablation(
-        networks.reachable_others, "lost-machine", range(4), ("by a machine that reaches none",)
+    # A node that is itself isolated resets no connections.
+    "isolated probers": Ablation(
+        networks.reachable_others, "lost-machine", range(4), ("by an isolated machine",)
     ),
-    # and once it is back, at both ends.
+    # When the machine returns, its ends of the connections are reset too.
     "both ends": Ablation(networks.both_ends, "lost-machine", range(2), ("servers notice",)),
-    # A config never changes: new content is a new object.
+    # A config is immutable: new content creates a new object.
     "new content, new object": Ablation(
-        storage.new_objects, "files", range(5), ("another content",)
+        storage.new_objects, "files", range(5), ("has different content",)
     ),
-    # A task gets exactly the objects that its spec names.
-    "the very object": Ablation(storage.very_objects, "files", range(5), ("starts with",)),
-    # A node has the configs and secrets of its own tasks,
-    "needed files alone": Ablation(storage.needed_alone, "files", range(5), ("ever needed",)),
-    # no longer than they need them,
-    "files taken back": Ablation(storage.taken_back, "files", range(5), ("no task needs",)),
-    # and only in memory.
+    # A task gets exactly the objects that its spec references.
+    "exact object": Ablation(storage.very_objects, "files", range(5), ("starts with",)),
+    # A node receives only the configs and secrets of its own tasks.
+    "only needed files": Ablation(storage.needed_alone, "files", range(5), ("ever needed",)),
+    # A node drops configs and secrets that its tasks no longer need.
+    "unneeded files are dropped": Ablation(
+        storage.taken_back, "files", range(5), ("no task has needed",)
+    ),
+    # A worker keeps configs and secrets only in memory.
     "files in memory": Ablation(storage.in_memory, "files", range(5), ("to its disk",)),
-    # Managers have all of them, and write them encrypted.
+    # Managers encrypt configs and secrets on disk.
     "encrypted disks": Ablation(storage.encrypted, "files", range(5), ("to its disk",)),
-    # A slot stays where its volume is,
-    "pinned slots": Ablation(storage.pinned, "files", range(5), ("database.1 is put on",)),
-    # and services that share a volume are on the same node.
-    "shared volumes": Ablation(storage.shared, "files", range(5), ("reader.1 is put on",)),
-    # A node gets no task with a volume before it has deleted a removed one of that name.
+    # A slot stays on the node that has its volume.
+    "pinned slots": Ablation(storage.pinned, "files", range(5), ("database.1 is placed on",)),
+    # Services that share a volume run on the same node.
+    "shared volumes": Ablation(storage.shared, "files", range(5), ("reader.1 is placed on",)),
+    # A node must delete a removed volume before it gets a task with a new volume of that name.
     "removed volumes first": Ablation(
         storage.removed_first, "removed-volumes", range(5), ("a removed volume", "a newer volume")
     ),
-    # It deletes that when the last task with it has ended.
+    # A removed volume is deleted only after its last task has exited.
     "removed volumes last": Ablation(
         storage.removed_in_use, "removed-volumes", range(5), ("deletes the files",)
     ),
-    # A node with the only content of a volume is removed by force only,
+    # A node with the only copy of a volume can be removed only by force.
     "content of removed nodes": Ablation(
-        storage.removed_by_mistake, "lost-volumes", range(5), ("by mistake",)
+        storage.removed_by_mistake, "lost-volumes", range(5), ("without force",)
     ),
-    # and then no task starts with an empty volume, unless an operator accepts that.
+    # After a volume is lost, no task starts with an empty one until an operator accepts that.
     "lost content": Ablation(
         storage.lost_content,
         "lost-volumes",
         range(5),
-        ("two processes of one slot", "empty volume", "silently empty storage"),
+        ("two processes in one slot", "empty volume", "silently empty storage"),
     ),
-    # Objects in use can't be removed,
-    "kept in use": Ablation(storage.kept_in_use, "files", range(5), ("by its spec",)),
-    # nor those that tasks of an earlier revision still use.
-    "kept for tasks": Ablation(storage.kept_for_tasks, "files", range(5), ("needs it by task",)),
+    # Objects in use cannot be removed.
+    "objects in use": Ablation(storage.kept_in_use, "files", range(5), ("needs it for its spec",)),
+    # Objects that tasks of an earlier revision still use cannot be removed.
+    "objects in use by old tasks": Ablation(
+        storage.kept_for_tasks, "files", range(5), ("needs it for task",)
+    ),
     # A stack's configs and secrets are removed with it.
-    "whole stacks": Ablation(storage.whole_stacks, "files", range(5), ("left behind",)),
-    # A lost node that stores is replaced only if the other copies lack nothing.
-    "whole copies": Ablation(storage.whole_copies, "copies", range(10, 20), ("writes are lost",)),
+    "stack files are removed": Ablation(storage.whole_stacks, "files", range(5), ("left behind",)),
+    # A lost storage node is replaced only if the other replicas are in sync.
+    "replicas in sync": Ablation(
+        storage.whole_copies, "copies", range(10, 20), ("writes are lost",)
+    ),
     **duplicates.DUPLICATES,
     **disks.DISKS,
     **data.DATA,

@@ -1,4 +1,4 @@
-"""Safeguards that keep one writer on each storage, and data with its slot."""
+"""Ablations of the safeguards that ensure a single writer and keep data with its slot."""
 
 from __future__ import annotations
 
@@ -61,10 +61,10 @@ def _discard_anonymous_volumes(patch: pytest.MonkeyPatch) -> None:
 
 
 def _start_before_recording(patch: pytest.MonkeyPatch) -> None:
-    obstacle = start_blockers.start_blocker
+    start_blocker = start_blockers.start_blocker
 
     def ignore_volumes(*args: Any, **kwargs: Any) -> str:
-        reason = obstacle(*args, **kwargs)
+        reason = start_blocker(*args, **kwargs)
         return "" if "anonymous volumes" in reason else reason
 
     patch.setattr(agent, "start_blocker", ignore_volumes)
@@ -125,7 +125,7 @@ DATA = {
         "node loss", SECOND_WRITER, _stub(fencing, "_may_be_shared", False)
     ),
     "a node with a fenced task cannot be removed": _in_way(
-        "node removal", "beside", _stub(nodes, "spec_of", None)
+        "node removal", "alongside", _stub(nodes, "spec_of", None)
     ),
     "a renamed service waits for the old one": _in_way(
         "rename", SECOND_WRITER, _stub(snapshot, "previous_writers", [])

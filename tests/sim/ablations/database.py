@@ -1,4 +1,4 @@
-"""Safeguards of Raft and of the store; see `ablation.Ablation`."""
+"""Ablations of Raft and store safeguards."""
 
 from __future__ import annotations
 
@@ -33,24 +33,24 @@ def present_entries(patch: pytest.MonkeyPatch) -> None:
 
 
 def failed_syncs(patch: pytest.MonkeyPatch) -> None:
-    """Append to the newest segment instead of rewriting it, if its beginning is the same."""
+    """Append to the latest segment instead of rewriting it, if it has the same prefix."""
 
-    async def begin(
+    async def append_to_segment(
         self: Journal, segment: Segment, opened: records.Opened, bodies: Iterable[bytes]
     ) -> None:
         disk = self._env.disk
-        there = disk.read(segment.path)
-        if self._file or not there:
-            await begin_anew(self, segment, opened, bodies)
+        existing = disk.read(segment.path)
+        if self._file or not existing:
+            await start_segment(self, segment, opened, bodies)
             return
-        size = records.Replay(opened, self._cipher_of).read(there)
+        size = records.Replay(opened, self._cipher_of).read(existing)
         self._key, self._cipher = opened.key, self._cipher_of(opened)
         self._file = disk.open(segment.path)
         self._file.truncate(size)
         await self._file.sync()
 
-    begin_anew = Journal._start_segment
-    patch.setattr(Journal, "_start_segment", begin)
+    start_segment = Journal._start_segment
+    patch.setattr(Journal, "_start_segment", append_to_segment)
 
 
 def covered_segments(patch: pytest.MonkeyPatch) -> None:
@@ -64,9 +64,9 @@ def covered_segments(patch: pytest.MonkeyPatch) -> None:
 
 
 def padding(patch: pytest.MonkeyPatch) -> None:
-    async def leave(self: Journal) -> None: ...
+    async def keep_padding(self: Journal) -> None: ...
 
-    patch.setattr(Journal, "_remove_padding", leave)
+    patch.setattr(Journal, "_remove_padding", keep_padding)
 
 
 def errors_of_the_disk(patch: pytest.MonkeyPatch) -> None:
@@ -86,11 +86,11 @@ def one_change_at_a_time(patch: pytest.MonkeyPatch) -> None:
 
 
 def removal_of_the_lost(patch: pytest.MonkeyPatch) -> None:
-    """A manager that goes on alone doesn't record the others as removed."""
-    alone = members.with_sole_voter
+    """Do not record the other members as removed when forcing a new cluster."""
+    with_sole_voter = members.with_sole_voter
 
     def with_all(now: Members, me: int) -> Members:
-        return msgspec.structs.replace(alone(now, me), removed=())
+        return msgspec.structs.replace(with_sole_voter(now, me), removed=())
 
     patch.setattr(members, "with_sole_voter", with_all)
 
@@ -100,20 +100,20 @@ def known_journals(patch: pytest.MonkeyPatch) -> None:
 
 
 def terms_on_answers(patch: pytest.MonkeyPatch) -> None:
-    """A leader believes answers of any term."""
-    received = Receiver._to_leader
+    """Make the leader accept responses from any term."""
+    to_leader = Receiver._to_leader
 
-    def believing(self: Receiver, peer: int, frame: Any) -> None:
-        received(self, peer, msgspec.structs.replace(frame, term=self.engine.term))
+    def accept_any_term(self: Receiver, peer: int, frame: Any) -> None:
+        to_leader(self, peer, msgspec.structs.replace(frame, term=self.engine.term))
 
-    patch.setattr(Receiver, "_to_leader", believing)
+    patch.setattr(Receiver, "_to_leader", accept_any_term)
 
 
 def one_vote_per_voter(patch: pytest.MonkeyPatch) -> None:
     def count(self: Ballot, voter: int, term: int, _: Members) -> bool:
         if term != self.term:
             return False
-        # Under a new name each time.
+        # Count each vote under a new voter ID.
         self._voters.add(voter + len(self._voters))
         return True
 
@@ -125,16 +125,16 @@ def covered_snapshots(patch: pytest.MonkeyPatch) -> None:
 
 
 def pre_vote(patch: pytest.MonkeyPatch) -> None:
-    """A node without contact to a leader becomes a candidate at once."""
+    """Make a node that has lost the leader become a candidate immediately."""
     patch.setattr(Elections, "may_campaign", lambda self: self._engine.election_is_due)
 
 
 def leader_stickiness(patch: pytest.MonkeyPatch) -> None:
-    """A node promises its vote though it is in contact with a leader."""
-    promise = guard.may_grant_pre_vote
+    """Grant pre-votes even while in contact with a leader."""
+    may_grant_pre_vote = guard.may_grant_pre_vote
 
     def always_silent(*args: Any, **options: Any) -> bool:
-        return promise(*args, **{**options, "leader_seen_s_ago": 1e9})
+        return may_grant_pre_vote(*args, **{**options, "leader_seen_s_ago": 1e9})
 
     patch.setattr(guard, "may_grant_pre_vote", always_silent)
 
@@ -144,7 +144,7 @@ def read_index(patch: pytest.MonkeyPatch) -> None:
 
 
 def term_fence(patch: pytest.MonkeyPatch) -> None:
-    """The store accepts writes of actors from an earlier term."""
+    """Make the store accept writes from actors of an earlier term."""
     update = Store.update
 
     async def unfenced(self: Store, fn: Any, *, term: int | None = None) -> Any:
@@ -154,7 +154,7 @@ def term_fence(patch: pytest.MonkeyPatch) -> None:
 
 
 def settled_writes(patch: pytest.MonkeyPatch) -> None:
-    """The next write is decided while the outcome of the previous one is unknown."""
+    """Evaluate the next write while the previous write's outcome is still unknown."""
 
     async def settle(self: Store) -> None:
         self._unsettled_term = None
@@ -163,70 +163,76 @@ def settled_writes(patch: pytest.MonkeyPatch) -> None:
 
 
 def certain_refusals(patch: pytest.MonkeyPatch) -> None:
-    """A refusal is returned before it is certain."""
+    """Return a rejection before the state it is based on is committed."""
     commit = Store._commit
 
-    async def hasty(self: Store, batch: list[Any], command: bytes | None, term: int) -> None:
+    async def commit_after_failing(
+        self: Store, batch: list[Any], command: bytes | None, term: int
+    ) -> None:
         for write in batch:
             if write.error is not None:
                 write.fail(write.error)
         await commit(self, batch, command, term)
 
-    patch.setattr(Store, "_commit", hasty)
+    patch.setattr(Store, "_commit", commit_after_failing)
 
 
 TWO_VERSIONS = ("applies b", "has lost b", "have diverged")
 DATABASE = {
-    # No vote and no answer is sent before what it promises is durable.
+    # No vote or response is sent until the state it promises is durable.
     "sync before send": Ablation(sync_before_send, "raft-blackouts", range(1, 20), TWO_VERSIONS),
-    # A leader counts its own entries only when they are durable.
+    # A leader counts its own entries only once they are durable.
     "commit clamp": Ablation(commit_clamp, "raft-blackouts", range(20), TWO_VERSIONS),
-    "entries stay": Ablation(present_entries, "raft", range(13, 33), TWO_VERSIONS),
-    # A read asks a majority first.
+    "existing entries are not truncated": Ablation(
+        present_entries, "raft", range(13, 33), TWO_VERSIONS
+    ),
+    # A read first confirms leadership with a majority.
     "ReadIndex": Ablation(
         read_index,
         only("partition", "one_way", "pause"),
         range(12, 34),
         ("was acknowledged",),
     ),
-    # Data in memory after a failed sync is never trusted.
+    # The page cache is never trusted after a failed sync.
     "new segments": Ablation(
         failed_syncs, only("sync_error", "power"), range(1, 61), ("is corrupt",)
     ),
     "covered segments": Ablation(
         covered_segments, only("kill", "power"), range(5), ("SnapshotMissing",)
     ),
-    # Only the newest segment ends in zeros.
+    # Only the latest segment is padded with zeros.
     "padding": Ablation(padding, only("kill", "power"), range(10), ("another segment follows",)),
-    # An error of the disk ends the process.
-    "errors of the disk": Ablation(
+    # A disk error terminates the process.
+    "disk errors": Ablation(
         errors_of_the_disk,
         only("sync_error", "full_disk", "power", "kill"),
         range(4, 40),
         ("invalid record",),
     ),
-    "one change of members": Ablation(one_change_at_a_time, "joining", range(5), TWO_VERSIONS),
-    # A voter that has lost its disk is refused.
-    "known journals": Ablation(known_journals, "lost-disk", range(5), TWO_VERSIONS),
-    "removal of the lost": Ablation(removal_of_the_lost, "alone", range(5), ("",)),
-    "terms on answers": Ablation(terms_on_answers, "raft-news", range(3, 13), TWO_VERSIONS),
-    "one vote per voter": Ablation(
-        one_vote_per_voter, "raft-halves", range(12, 26), ("has the leaders", *TWO_VERSIONS)
+    "one membership change at a time": Ablation(
+        one_change_at_a_time, "joining", range(5), TWO_VERSIONS
     ),
-    # A snapshot without anything new replaces nothing.
+    # A voter that has lost its disk is rejected.
+    "known journals": Ablation(known_journals, "lost-disk", range(5), TWO_VERSIONS),
+    "removal of lost members": Ablation(removal_of_the_lost, "alone", range(5), ("",)),
+    "response terms": Ablation(terms_on_answers, "raft-news", range(3, 13), TWO_VERSIONS),
+    "one vote per voter": Ablation(
+        one_vote_per_voter, "raft-halves", range(12, 26), ("has two leaders", *TWO_VERSIONS)
+    ),
+    # A snapshot with no new entries is not installed.
     "covered snapshots": Ablation(
         covered_snapshots, "raft-hard", range(70, 80), ("to a snapshot of",)
     ),
     "PreVote": Ablation(pre_vote, "raft-return", range(5), ("has deposed",)),
-    # No vote is promised during contact with a leader.
+    # No pre-vote is granted while in contact with a leader.
     "leader stickiness": Ablation(leader_stickiness, "raft-deaf", range(5), ("has deposed",)),
     "term fence": Ablation(term_fence, "store-carousel", range(5, 13), ("not linearizable",)),
     # After a write with an unknown outcome, an empty command is committed first.
     "settled writes": Ablation(
         settled_writes, "store-molasses", range(11, 21), ("not linearizable",)
     ),
-    # A refusal is returned once the state that it is based on is certain.
-    "certain refusals": Ablation(
-        certain_refusals, "store-deposed", range(4, 16), ("refused by an outdated state",)
+    # A rejection is returned only once the state it is based on is committed.
+    "committed rejections": Ablation(
+        certain_refusals, "store-deposed", range(4, 16), ("rejected based on stale state",)
     ),
 }

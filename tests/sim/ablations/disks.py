@@ -1,4 +1,4 @@
-"""Safeguards against full disks."""
+"""Ablations of the safeguards against full disks."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from tests.sim.ablations.ablation import Ablation
 
 
 def _nothing_reclaimed(patch: pytest.MonkeyPatch) -> None:
-    """Finished tasks stay until they leave the task history."""
+    """Keep finished tasks until they leave the task history."""
     patch.setattr(reclaimer, "finished_tasks", lambda *_: [])
 
 
 def _only_after_a_save(patch: pytest.MonkeyPatch) -> None:
-    """Space is freed only after the agent has saved its state, which a full disk prevents."""
+    """Free space only after the agent has saved its state, which a full disk prevents."""
     reclaim = Reclaimer.reclaim
 
     async def reclaim_once_saved(self: Reclaimer) -> None:

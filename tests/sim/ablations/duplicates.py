@@ -1,4 +1,4 @@
-"""Safeguards against copies of a node's state."""
+"""Ablations of the safeguards against cloned node state."""
 
 from __future__ import annotations
 
@@ -44,17 +44,17 @@ def _serve_all_netproxies(patch: pytest.MonkeyPatch) -> None:
 _COPY_RUNS = ("the copy w6 starts", "the copy w7 starts")
 
 DUPLICATES = {
-    # A recorded duplicate stays out, even at the original's address.
+    # A recorded duplicate stays locked out, even at the original's address.
     "recorded duplicates": Ablation(_forget_duplicates, "duplicates", range(2), _COPY_RUNS),
     # A copy starts none of the tasks in its copied state.
     "copied assignments": Ablation(_trust_copied_state, "duplicates", range(2), _COPY_RUNS),
-    # Managers do not serve its netproxy.
+    # Managers do not serve a duplicate's netproxy.
     "duplicate netproxies": Ablation(
         _serve_all_netproxies, "duplicates", range(2), ("netproxy of a duplicate",)
     ),
-    # A copy on another machine is recognized even while the original is away.
+    # A copy on another machine is detected even while the original is offline.
     "fingerprints": Ablation(_ignore_fingerprints, "duplicate-accepted", range(2), _COPY_RUNS),
-    # A node changes machines only when its exclusive tasks have certainly stopped.
+    # A node moves to another machine only once its exclusive tasks are certain to have stopped.
     "fencing between machines": Ablation(
         _skip_fencing, "duplicate-accepted", range(2), ("db runs twice",)
     ),
@@ -62,7 +62,7 @@ DUPLICATES = {
     "former nodes": Ablation(
         _keep_tasks_when_rejected, "duplicate-accepted", range(2), ("stops its tasks",)
     ),
-    # The original gets the node back from an exact copy.
+    # The original reclaims the node from an exact copy.
     "returning originals": Ablation(
         _forget_previous_machine, "original-returns", range(2), ("db runs on w1",)
     ),

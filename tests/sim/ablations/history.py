@@ -1,4 +1,4 @@
-"""Safeguards of the history."""
+"""Ablations of the safeguards for metrics history."""
 
 from __future__ import annotations
 
@@ -10,18 +10,18 @@ from tests.sim.ablations.ablation import Ablation
 
 
 def _no_copies(patch: pytest.MonkeyPatch) -> None:
-    """A manager has only the reports that it received as the leader."""
+    """Keep only the reports that a manager received while it was the leader."""
     patch.setattr(Backlog, "add", lambda *_: None)
 
 
 def _no_repeats(patch: pytest.MonkeyPatch) -> None:
-    """A node forgets the readings that no manager has received."""
+    """Make nodes drop the samples that no manager has received."""
     patch.setattr(recorder, "MAX_BUFFERED_BATCHES", recorder.MIN_BATCHES_PER_REPORT)
 
 
 HISTORY = {
-    "managers copy the history": Ablation(_no_copies, "history", range(2), ("lacks the history",)),
-    "nodes report readings later": Ablation(
-        _no_repeats, "history", range(2), ("lacks the history",)
+    "managers replicate the history": Ablation(
+        _no_copies, "history", range(2), ("is missing the history",)
     ),
+    "nodes resend samples": Ablation(_no_repeats, "history", range(2), ("is missing the history",)),
 }

@@ -1,4 +1,4 @@
-"""Safeguards against callers that a cluster shouldn't serve."""
+"""Ablations of the safeguards against unauthorized callers."""
 
 from __future__ import annotations
 
@@ -26,12 +26,14 @@ def _trusted_roots(patch: pytest.MonkeyPatch) -> None:
 
 
 IDENTITY = {
-    # A removed node is refused everywhere.
-    "fence before removed nodes": Ablation(
-        _fence, "memberships", range(1, 10), ("is a node again",)
+    # A removed node is rejected everywhere.
+    "removed nodes are fenced": Ablation(
+        _fence, "memberships", range(1, 10), ("has registered again",)
     ),
-    # So is a caller whose key the database doesn't have, whatever its certificate says.
-    "known callers": Ablation(_known_callers, "stolen-root", range(2), ("was let in",)),
-    # The end of a root ends all connections that it alone has let in.
-    "trusted roots": Ablation(_trusted_roots, "stolen-root", range(2), ("after its root's end",)),
+    # A caller with a key that is not in the database is rejected, regardless of its certificate.
+    "known callers": Ablation(_known_callers, "stolen-root", range(2), ("was admitted",)),
+    # Retiring a root CA closes all connections that only it authenticated.
+    "trusted roots": Ablation(
+        _trusted_roots, "stolen-root", range(2), ("after its root was retired",)
+    ),
 }

@@ -1,4 +1,4 @@
-"""Safeguards of jobs."""
+"""Ablations of job safeguards."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.sim.ablations.ablation import Ablation
 
 
 def _one_run_each(patch: pytest.MonkeyPatch) -> None:
-    """A job that is due again because a clock was set back runs again."""
+    """Run a job again when a clock that was set back makes it due again."""
     patch.setattr(
         schedule,
         "_next_time_after",
@@ -25,33 +25,33 @@ def _one_run_each(patch: pytest.MonkeyPatch) -> None:
 
 
 def _held_up(patch: pytest.MonkeyPatch) -> None:
-    """A planned time is skipped while an earlier run is active, even if it only waits."""
+    """Skip a scheduled time while an earlier run is active, even if it is only waiting."""
     patch.setattr(schedule, "is_making_progress", lambda *_: True)
 
 
 def _old_spec(patch: pytest.MonkeyPatch) -> None:
-    """A run is tried again and again with the spec that it began with."""
+    """Keep retrying a run with the spec it started with."""
     patch.setattr(jobs, "replace_outdated_runs", lambda service, *_: service)
 
 
 def _moved(patch: pytest.MonkeyPatch) -> None:
-    """A job's tasks leave a drained node like those of services."""
+    """Evict a job's tasks from a drained node, like a service's tasks."""
     patch.setattr(jobs._RunReconciler, "_may_finish_in_place", lambda *_: False)
 
 
 def _half_way(patch: pytest.MonkeyPatch) -> None:
-    """A newer run ends the one before it, whatever that is doing."""
+    """Let a new run stop the previous run, even if it is in progress."""
     patch.setattr(concurrency, "is_running", lambda *_: False)
     patch.setattr(runs, "is_running", lambda *_: False)
 
 
 def _reported(patch: pytest.MonkeyPatch) -> None:
-    """Only tasks of which a worker has reported that they run count as at work."""
+    """Count a task as running only once its worker has reported that."""
 
     def is_running(run: Run, tasks: Sequence[Task], now_ns: int) -> bool:
-        return any(map(is_at_work, tasks)) or all(task.is_terminal for task in tasks)
+        return any(map(is_active, tasks)) or all(task.is_terminal for task in tasks)
 
-    def is_at_work(task: Task) -> bool:
+    def is_active(task: Task) -> bool:
         return task.is_active_job_task and not task.is_terminal
 
     patch.setattr(concurrency, "is_running", is_running)
@@ -59,40 +59,40 @@ def _reported(patch: pytest.MonkeyPatch) -> None:
 
 
 def _beside(patch: pytest.MonkeyPatch) -> None:
-    """A run begins when the one before it was ended, not when its tasks have stopped."""
+    """Start a run as soon as the previous run is canceled, before its tasks have stopped."""
     patch.setattr(concurrency, "_wait_reason", lambda _, __, before: "it runs" if before else "")
 
 
 def _lost(patch: pytest.MonkeyPatch) -> None:
-    """Tasks of lost nodes count as ended at once."""
+    """Treat tasks on lost nodes as exited immediately."""
     patch.setattr(liveness, "fencing_delay_s", lambda of: 0.0 if of.is_exclusive else None)
 
 
 JOBS = {
-    "running jobs end where they are": Ablation(
-        _moved, "drained-jobs", range(2), ("has stopped sums", "was to keep")
+    "running jobs finish in place": Ablation(
+        _moved, "drained-jobs", range(2), ("has stopped sums", "serving slots, expected at least")
     ),
-    "failing runs don't hold up the next ones": Ablation(
-        _held_up, "repaired-jobs", range(1), ("was held up by a run that failed",)
+    "failing runs do not block later runs": Ablation(
+        _held_up, "repaired-jobs", range(1), ("was blocked by a failed run",)
     ),
-    "a new spec replaces a run in which nothing runs": Ablation(
+    "a new spec replaces an idle run": Ablation(
         _old_spec, "repaired-jobs", range(1), ("repaired jobs run",)
     ),
-    # A planned time has only one run. That a clock that was ahead costs no run is tested in
-    # `tests/trace/test_schedules.py`.
-    "one run for a planned time": Ablation(
-        _one_run_each, "clocks-set-back", range(5), ("two runs for one planned time",)
+    # A scheduled time has only one run. `tests/trace/test_schedules.py` verifies that no run is
+    # lost when a clock was ahead.
+    "one run per scheduled time": Ablation(
+        _one_run_each, "clocks-set-back", range(5), ("two runs for one scheduled time",)
     ),
-    "a newer run ends no task that is at work": Ablation(
-        _half_way, "taking-turns", range(3), ("which is at work",)
+    "a new run does not stop running tasks": Ablation(
+        _half_way, "taking-turns", range(3), ("while it is running",)
     ),
-    "a task that may have begun counts as at work": Ablation(
-        _reported, "taking-turns", range(10), ("which is at work",)
+    "a task that may have started counts as running": Ablation(
+        _reported, "taking-turns", range(10), ("while it is running",)
     ),
-    "a run begins when no task of another one can be at work": Ablation(
-        _beside, "taking-turns", range(21, 31), ("starts beside",)
+    "a run waits for the previous run's tasks": Ablation(
+        _beside, "taking-turns", range(21, 31), ("starts alongside",)
     ),
-    "a lost job's next attempt waits until it has certainly ended": Ablation(
-        _lost, "taking-turns", range(1, 9), ("beside",)
+    "a lost job is retried only after fencing": Ablation(
+        _lost, "taking-turns", range(1, 9), ("alongside",)
     ),
 }

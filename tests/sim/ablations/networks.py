@@ -1,4 +1,4 @@
-"""Safeguards of networks; see `ablation.Ablation`."""
+"""Ablations of network safeguards."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from skep.worker.engine.network import TaskNetwork
 
 
 def drain_of_networks(patch: pytest.MonkeyPatch) -> None:
-    """Only a task with a published port waits until it is drained."""
+    """Drain only tasks that have a published port."""
     has_clients = stopping.has_clients
     patch.setattr(
         stopping, "has_clients", lambda of, state: bool(of.spec.ports) and has_clients(of, state)
@@ -34,15 +34,15 @@ def drain_of_networks(patch: pytest.MonkeyPatch) -> None:
 
 
 def awaited_answers(patch: pytest.MonkeyPatch) -> None:
-    """A task that no netproxy sends to any more is stopped at once, whatever it is doing."""
+    """Stop a task as soon as no netproxy routes to it, even with requests in flight."""
 
-    async def at_once(self: TaskNetwork, task: Task) -> None: ...
+    async def return_immediately(self: TaskNetwork, task: Task) -> None: ...
 
-    patch.setattr(TaskNetwork, "wait_until_idle", at_once)
+    patch.setattr(TaskNetwork, "wait_until_idle", return_immediately)
 
 
 def in_force_first(patch: pytest.MonkeyPatch) -> None:
-    """A version is acknowledged while it is still being applied."""
+    """Acknowledge a version while it is still being applied."""
     apply = EndpointWatcher._apply
 
     async def early(self: EndpointWatcher, snapshot: ClusterSnapshot) -> PlaneApplied:
@@ -53,7 +53,7 @@ def in_force_first(patch: pytest.MonkeyPatch) -> None:
 
 
 def whole_on_a_gap(patch: pytest.MonkeyPatch) -> None:
-    """A manager that doesn't know what changed since a version sends only what it knows."""
+    """Send only the known changes, even if there is a gap since the client's version."""
     update_since = EndpointFeed.update_since
 
     def partial(
@@ -67,7 +67,7 @@ def whole_on_a_gap(patch: pytest.MonkeyPatch) -> None:
 
 
 def detach(patch: pytest.MonkeyPatch) -> None:
-    """An ended task stays on its networks until the agent's next start."""
+    """Leave an exited task attached to its networks until the agent restarts."""
 
     async def forget(self: TaskNetwork, task_id: TaskId) -> None:
         self._live.discard(task_id)
@@ -76,69 +76,71 @@ def detach(patch: pytest.MonkeyPatch) -> None:
 
 
 def hold(patch: pytest.MonkeyPatch) -> None:
-    """The netproxy doesn't learn which tasks exist."""
+    """Do not tell the netproxy which tasks exist."""
     patch.setattr(TaskNetwork, "take_over", lambda self, live, engine: self._live.update(live))
 
 
 def persisted_attachments(patch: pytest.MonkeyPatch) -> None:
-    """A netproxy starts without knowing the attached tasks."""
+    """Start the netproxy without its saved attachments."""
     patch.setattr(network, "load_attachments", lambda *_: ((), True))
 
 
 def attached_again(patch: pytest.MonkeyPatch) -> None:
-    """A netproxy that can't read its attachments goes on as if there were none."""
+    """Treat unreadable attachments as if there were none."""
     patch.setattr(network, "load_attachments", lambda *of: (load_attachments(*of)[0], True))
 
 
 def undone_preparations(patch: pytest.MonkeyPatch) -> None:
-    """A task that never started is forgotten at once, with all that was prepared for it."""
-    begin_stop: Callable[[TaskMachine, EventTime], None] = TaskMachine._start_stopping
+    """Forget a task that never started, without undoing its preparation."""
+    start_stopping: Callable[[TaskMachine, EventTime], None] = TaskMachine._start_stopping
 
-    def at_once(self: TaskMachine, at: EventTime) -> None:
+    def finish_immediately(self: TaskMachine, at: EventTime) -> None:
         if self.status.state.value == "ready" and not self._calls.busy:
             self._finish(at, NEVER_STARTED)
         else:
-            begin_stop(self, at)
+            start_stopping(self, at)
 
-    patch.setattr(TaskMachine, "_start_stopping", at_once)
+    patch.setattr(TaskMachine, "_start_stopping", finish_immediately)
 
 
 def growth(patch: pytest.MonkeyPatch) -> None:
-    """A network has the addresses that it began with."""
+    """Never expand a network."""
     patch.setattr(allocator, "expand_network", lambda view, row, cursor: ("so it was made", cursor))
 
 
 def ways_to_subnets(patch: pytest.MonkeyPatch) -> None:
-    """Running tasks don't learn of their networks' further subnets."""
+    """Do not add routes for new subnets to running tasks."""
     patch.setattr(subnets, "has_new_subnets", lambda *_: False)
 
 
 def silent_machines(patch: pytest.MonkeyPatch) -> None:
-    """A lost node is taken for a machine that doesn't answer."""
+    """Treat every lost node's machine as unreachable."""
     _judge(patch, is_reachable=False)
 
 
 def reachable_others(patch: pytest.MonkeyPatch) -> None:
-    """A node that reaches nobody takes a lost one for a machine that doesn't answer."""
+    """Let an isolated node conclude that a lost node's machine is unreachable."""
     _judge(patch, is_isolated=False)
 
 
 def _judge(patch: pytest.MonkeyPatch, **known: bool) -> None:
-    tried = DeadNodeTracker.record_probe
+    record_probe = DeadNodeTracker.record_probe
 
-    def judged(self: DeadNodeTracker, now: float, node_id: NodeId, **found: bool) -> Step:
-        return tried(self, now, node_id, **{**found, **known})
+    def record_overridden(
+        self: DeadNodeTracker, now: float, node_id: NodeId, **found: bool
+    ) -> Step:
+        return record_probe(self, now, node_id, **{**found, **known})
 
-    patch.setattr(DeadNodeTracker, "record_probe", judged)
+    patch.setattr(DeadNodeTracker, "record_probe", record_overridden)
 
 
 def resets(patch: pytest.MonkeyPatch) -> None:
-    """Connections to an unreachable machine stay open."""
+    """Leave connections to an unreachable machine open."""
     patch.setattr(DeadNodeProber, "_reset", _nothing)
 
 
 def both_ends(patch: pytest.MonkeyPatch) -> None:
-    """A machine that is back keeps its ends of the connections that others have reset."""
+    """Let a returning machine keep its ends of connections that its peers have reset."""
     patch.setattr(DeadNodeProber, "_finish", _nothing)
 
 

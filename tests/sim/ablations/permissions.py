@@ -1,4 +1,4 @@
-"""Safeguards against a hostile deployer and a hostile worker."""
+"""Ablations of the safeguards against a hostile deployer and a hostile worker."""
 
 from __future__ import annotations
 
@@ -18,29 +18,29 @@ from tests.sim.ablations.ablation import Ablation
 from tests.sim.checkers.permissions import OTHER_STACK, STALE_AUTHOR, UNGRANTED
 from tests.sim.checkers.reports import MALFORMED, OTHER_NODE
 
-# The cheapest come first. A seed that misses an ablation runs to its end.
+# Cheapest seeds first, because a seed that does not detect an ablation runs to completion.
 SEEDS = (1, 0, *range(2, 16))
 
 
 def _skip_deferred_checks(patch: pytest.MonkeyPatch) -> None:
-    """The later steps of a deploy have the leader's authority."""
+    """Run the deferred steps of a deploy with the leader's permissions."""
     patch.setattr(writes, "_find_user", lambda *_: None)
     patch.setattr(writes, "_check_rollback", lambda *_: None)
 
 
 def _skip_stored_specs(patch: pytest.MonkeyPatch) -> None:
-    """As in Skep 0.2.0, a spec is also unchecked until a call gives it to a service."""
+    """As in Skep 0.2.0, also skip checking a spec until a call applies it to a service."""
     _skip_deferred_checks(patch)
     patch.setattr(permissions, "_find_stored_specs", lambda _: ())
 
 
 def _skip_owner_checks(patch: pytest.MonkeyPatch) -> None:
-    """Neither a call's targets nor the rows that it writes have to be the caller's."""
+    """Do not require the caller to own a call's targets or the rows that it writes."""
     patch.setattr(permissions, "check_row", lambda *_: None)
 
 
 def _find_services_of_all_stacks(patch: pytest.MonkeyPatch) -> None:
-    """A release takes any service with one of its names for its own."""
+    """Let a release adopt any service with a matching name, regardless of its stack."""
     patch.setattr(StackTransaction, "named", Transaction.named)
 
 

@@ -1,4 +1,4 @@
-"""Safeguards of updates of whole stacks."""
+"""Ablations of the safeguards for stack updates."""
 
 from __future__ import annotations
 
@@ -11,27 +11,27 @@ from tests.sim.ablations.ablation import Ablation
 
 
 def _open(patch: pytest.MonkeyPatch) -> None:
-    """Services don't wait for others."""
+    """Start services without waiting for their dependencies."""
     patch.setattr(dependencies.DependencyChecker, "wait_reason", lambda *_: "")
 
 
 def _mixed(patch: pytest.MonkeyPatch) -> None:
-    """After a failure, only the service that failed returns to its earlier release."""
+    """After a failure, roll back only the service that failed."""
     patch.setattr(stack_rollback, "_roll_back_service", lambda *_: None)
 
 
 def _unchecked_previews(patch: pytest.MonkeyPatch) -> None:
-    """Writes to a preview are not checked."""
+    """Skip the checks on writes to a preview."""
     patch.setattr(admission, "check_writes", lambda *_: None)
 
 
 def _downgrading(patch: pytest.MonkeyPatch) -> None:
-    """A rollback restores every service, whatever has written to its storage."""
+    """Roll back every service, even if a newer version has written to its storage."""
     patch.setattr(partial_rollback, "protected_revision", lambda *_: None)
 
 
 def _trusting_reports(patch: pytest.MonkeyPatch) -> None:
-    """Only tasks that were reported healthy count as started."""
+    """Count a task as started only once it was reported healthy."""
     patch.setattr(downgrades, "may_have_started", lambda task: task.healthy_at_ns is not None)
 
 
@@ -45,10 +45,10 @@ STACKS = {
     "a task that was allowed to start counts as started": Ablation(
         _trusting_reports, "migrated-data", range(4), ("starts on data of release",)
     ),
-    "services wait for what they need": Ablation(
+    "services wait for their dependencies": Ablation(
         _open, "stacks", range(1), ("is released before",)
     ),
-    "a failed release is taken back as a whole": Ablation(
-        _mixed, "stacks", range(4), ("doesn't run what its stack says", "did not restore")
+    "a failed release rolls back the whole stack": Ablation(
+        _mixed, "stacks", range(4), ("does not match its stack's spec", "did not restore")
     ),
 }

@@ -1,4 +1,4 @@
-"""Safeguards of configs, secrets, logins and volumes; see `ablation.Ablation`."""
+"""Ablations of the safeguards for configs, secrets, registry credentials and volumes."""
 
 from __future__ import annotations
 
@@ -29,9 +29,9 @@ from skep.worker.engine.dependencies import Dependencies as WorkerDependencies
 
 
 def new_objects(patch: pytest.MonkeyPatch) -> None:
-    """A stack's config gets new content when its file has changed."""
+    """Overwrite a stack's config in place when its file has changed."""
 
-    def overwritten(tx: Transaction, kind: type[Any], request: Any) -> Any:
+    def overwrite(tx: Transaction, kind: type[Any], request: Any) -> Any:
         family = (request.stack, request.spec.name)
         for row in tx.all(kind):
             if (row.stack, row.family) == family:
@@ -40,25 +40,27 @@ def new_objects(patch: pytest.MonkeyPatch) -> None:
                 return changed
         return None
 
-    patch.setattr(files, "_reuse_identical", overwritten)
+    patch.setattr(files, "_reuse_identical", overwrite)
 
 
 def very_objects(patch: pytest.MonkeyPatch) -> None:
-    """A task gets the newest config of a name instead of the one in its spec."""
+    """Give a task the latest config with a name instead of the one in its spec."""
     file: Callable[[Dependencies, FileKind, str], FileDependency | None] = Dependencies.file
 
-    def newest(self: Dependencies, kind: FileKind, id_: str) -> FileDependency | None:
-        given, rows = file(self, kind, id_), self.view.all(Config)
-        same = [row for row in rows if given and row.stack and row.family in given.name]
-        if given is None or not same:
-            return given
-        return replace(given, data=max(same, key=lambda row: row.created_at_ns).spec.data)
+    def latest(self: Dependencies, kind: FileKind, id_: str) -> FileDependency | None:
+        dependency, rows = file(self, kind, id_), self.view.all(Config)
+        versions = [
+            row for row in rows if dependency and row.stack and row.family in dependency.name
+        ]
+        if dependency is None or not versions:
+            return dependency
+        return replace(dependency, data=max(versions, key=lambda row: row.created_at_ns).spec.data)
 
-    patch.setattr(Dependencies, "file", newest)
+    patch.setattr(Dependencies, "file", latest)
 
 
 def needed_alone(patch: pytest.MonkeyPatch) -> None:
-    """A node gets what tasks of any node use."""
+    """Send every node the files that tasks on any node use."""
     needs_of: Callable[[TaskSpec, str], TaskDependencies] = assignments.task_dependencies
     seen: dict[tuple[str, FileKind], None] = {}
 
@@ -71,7 +73,7 @@ def needed_alone(patch: pytest.MonkeyPatch) -> None:
 
 
 def taken_back(patch: pytest.MonkeyPatch) -> None:
-    """A worker keeps all objects that it ever got."""
+    """Make a worker retain every object that it has received."""
     update: Callable[[WorkerDependencies, AssignmentSet], None] = WorkerDependencies.update
 
     def add(self: WorkerDependencies, change: AssignmentSet) -> None:
@@ -81,72 +83,72 @@ def taken_back(patch: pytest.MonkeyPatch) -> None:
 
 
 def in_memory(patch: pytest.MonkeyPatch) -> None:
-    """A worker writes objects to its disk, to have them after a restart."""
+    """Make a worker write objects to disk, to keep them across restarts."""
     execute: Callable[[AgentActor, AgentEffect], None] = AgentActor._execute_one
 
-    def written(self: AgentActor, effect: AgentEffect) -> None:
+    def execute_and_persist(self: AgentActor, effect: AgentEffect) -> None:
         execute(self, effect)
         if isinstance(effect, UpdateDependencies):
             data = b"".join(file.data for file in effect.change.files)
             self.env.disk.open("written").append(data)
 
-    patch.setattr(AgentActor, "_execute_one", written)
+    patch.setattr(AgentActor, "_execute_one", execute_and_persist)
 
 
 def encrypted(patch: pytest.MonkeyPatch) -> None:
-    """Managers write journals and snapshots without encryption."""
-    rest = bytes(TAG_BYTES)
-    patch.setattr(Cipher, "encrypt", lambda _self, data, nonce, _place: nonce + data + rest)
+    """Write journals and snapshots unencrypted."""
+    tag = bytes(TAG_BYTES)
+    patch.setattr(Cipher, "encrypt", lambda _self, data, nonce, _place: nonce + data + tag)
     patch.setattr(Cipher, "decrypt", lambda _, data, _place: data[NONCE_BYTES:-TAG_BYTES])
 
 
 def pinned(patch: pytest.MonkeyPatch) -> None:
-    """A slot goes to any node, wherever its volume is."""
+    """Schedule a slot on any node, regardless of where its volume is."""
     patch.setattr(VolumeLocations, "restrict", lambda self, demand: demand)
 
 
 def shared(patch: pytest.MonkeyPatch) -> None:
-    """Only a slot's own past counts, not other services that have the volume."""
+    """Consider only a slot's own placement history, not other services that use the volume."""
     patch.setattr(VolumeLocations, "_places_to_follow", lambda *_: [])
     patch.setattr(VolumeLocations, "_group_pin", lambda *_: None)
 
 
 def lost_content(patch: pytest.MonkeyPatch) -> None:
-    """A slot whose volume has gone with its node begins with an empty one."""
+    """Start a slot with an empty volume if its volume was lost with its node."""
     patch.setattr(VolumeLocations, "_lost_place", lambda *_: None)
 
 
 def removed_first(patch: pytest.MonkeyPatch) -> None:
-    """A task with a volume comes to a node that still has files of a removed one of that name."""
+    """Schedule a task on a node that still has a removed volume of the same name."""
     patch.setattr(filters, "_has_removed_volume", lambda *_: False)
 
 
 def removed_in_use(patch: pytest.MonkeyPatch) -> None:
-    """A removed volume's files are deleted while its last task runs."""
+    """Delete a removed volume's files while its last task is still running."""
     patch.setattr(VolumeRemovals, "_in_use_reason", lambda *_: "")
 
 
 def removed_by_mistake(patch: pytest.MonkeyPatch) -> None:
-    """A node is removed although it has the only content of volumes."""
+    """Remove a node even if it has the only copy of a volume."""
     patch.setattr(nodes, "check_data_loss", lambda *_, **__: None)
 
 
 def kept_in_use(patch: pytest.MonkeyPatch) -> None:
-    """Configs, secrets and volumes are removed although they are in use."""
+    """Remove configs, secrets and volumes even if they are in use."""
     for module in (files, volumes):
         patch.setattr(module, "find_removal_blocker", lambda *_: "")
 
 
 def kept_for_tasks(patch: pytest.MonkeyPatch) -> None:
-    """Only a service's present spec protects the objects that it names."""
+    """Protect only the objects that a service's current spec references."""
     patch.setattr(checks, "specs_needed", lambda view, service: [(service.spec, False)])
 
 
 def whole_stacks(patch: pytest.MonkeyPatch) -> None:
-    """A stack's configs and secrets stay when it is removed."""
+    """Keep a stack's configs and secrets when the stack is removed."""
     patch.setattr(removal, "remove_stack_files", lambda tx, stack: None)
 
 
 def whole_copies(patch: pytest.MonkeyPatch) -> None:
-    """A lost node that stores is replaced, whatever the other copies lack."""
+    """Replace a lost storage node even if the other replicas are out of sync."""
     patch.setattr(pool, "_are_in_sync", lambda *_: True)

@@ -1,1 +1,1 @@
-"""Invariants of a simulated cluster, and the checks for them."""
+"""Invariant checkers for a simulated cluster."""

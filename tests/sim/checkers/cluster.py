@@ -1,8 +1,8 @@
-"""Checks a cluster by what is committed and what really runs.
+"""Checks cluster invariants against committed state and running processes.
 
-All applied commands of all managers are checked. The first manager that applies a command writes
-the history; all others must repeat it. Tasks are checked on each change, by the domain's own table
-of states.
+Every command that any manager applies is checked. The first manager to apply a command defines the
+history, and all other managers must match it. Each task change is checked against the domain's
+state transition table.
 """
 
 from __future__ import annotations
@@ -29,28 +29,28 @@ from tests.sim.environment.world import World
 from tests.support.networks import faults, is_network_row, task_spec
 from tests.support.reservations import reserved
 
-# Leaders are checked only now and then; a pause between two checks is shorter than this.
+# Leaders are sampled periodically. This is an upper bound on the sampling interval.
 SAMPLING_S = 0.5
 
 
 def _closure() -> frozenset[tuple[TaskState, TaskState]]:
-    """Every pair of states that legal changes connect: a stored status may skip states."""
-    ways = set(LEGAL_TRANSITIONS) | {(state, state) for state in TaskState}
+    """Return the transitive closure of the legal transitions. A stored status may skip states."""
+    transitions = set(LEGAL_TRANSITIONS) | {(state, state) for state in TaskState}
     for middle in TaskState:
-        ways |= {
+        transitions |= {
             (old, new)
             for old in TaskState
             for new in TaskState
-            if (old, middle) in ways and (middle, new) in ways
+            if (old, middle) in transitions and (middle, new) in transitions
         }
-    return frozenset(ways)
+    return frozenset(transitions)
 
 
 LEGAL_WAYS = _closure()
 
 
 class ClusterChecker:
-    """Receives events, and reports violations as problems of the world."""
+    """Receives cluster events and reports violations to the world."""
 
     def __init__(self, world: World, *, is_calm: bool = False) -> None:
         self._world = world
@@ -63,8 +63,9 @@ class ClusterChecker:
         self.permissions = PermissionChecker(self._fail)
         self.reports = ReportChecker(self._fail)
         self.expects_honesty = True
-        """Without it, workers may lie about their own tasks, and releases are not checked: users
-        may override their order and policies, and move ports within a stack."""
+        """If false, workers may lie about their own tasks, and releases are not checked, because
+        users may override their order and policies and move ports within a stack.
+        """
         self._history: dict[int, bytes] = {}
         self._leaders: dict[int, str] = {}
         self._placed: dict[TaskId, NodeId] = {}
@@ -82,34 +83,36 @@ class ClusterChecker:
 
     @property
     def last(self) -> int:
-        """The last command that any manager has applied."""
+        """Index of the last command that any manager has applied."""
         return self._last_index
 
     def leads(self, manager: str, term: int) -> None:
-        """There is at most one leader per term."""
+        """Record a leader, and check that its term has no other leader."""
         first = self._leaders.setdefault(term, manager)
         self._elected_at.setdefault(term, self._world.now())
         if first != manager:
             self._fail(f"term {term} has two leaders, {first} and {manager}")
 
     def proposing(self, command: bytes, term: int) -> None:
-        """A leader proposes a command; a later leader may be the first to apply it."""
+        """Record the term in which a command is proposed. A later leader may apply it first."""
         self._proposed_in[command] = term
 
     def applying(self, manager: str, index: int, command: bytes) -> None:
-        """All managers apply the same commands at the same indexes."""
+        """Check that all managers apply the same command at each index."""
         if self._history.setdefault(index, command) != command:
-            self._fail(f"{manager} applies another command at {index} than others did")
+            self._fail(
+                f"{manager} applies a different command at index {index} than other managers"
+            )
 
     def applied(self, manager: str, index: int, changes: Sequence[Change], tables: Tables) -> None:
-        """Check a command when the first manager has applied it."""
+        """Check a command the first time that any manager applies it."""
         if index <= self._last_index:
             return
         self._last_index = index
         self._newest = tables
         self._term = self._proposed_in.get(self._history[index], 0)
         self._world.trace.note("store", f"{manager} applied {index} changes={len(changes)}")
-        # One command has the writes of several callers, each made over the previous ones.
+        # A command contains the writes of several callers, each based on the previous writes.
         self._nodes_before = {c.row.id: c.old for c in changes if isinstance(c.old, Node)}
         self._respecified = {
             c.row.id
@@ -134,21 +137,28 @@ class ClusterChecker:
         self.data.applied(changes, tables)
 
     def started(self, node_id: NodeId, task: Task, given: Mapping[str, bytes]) -> None:
-        """A machine starts a process with these configs and secrets, by id: the store must have
-        placed it there, with what its revision names."""
+        """Check that a starting process is assigned to this node and has the right files.
+
+        The mapping holds the contents of its configs and secrets, by ID.
+        """
         if self._placed.get(task.id) != node_id:
-            self._fail(f"{node_id} starts {task.id}, placed on {self._placed.get(task.id)}")
+            self._fail(
+                f"{node_id} starts {task.id}, which is assigned to {self._placed.get(task.id)}"
+            )
         self.storage.started(task, given)
 
-    def signalled(self, node_id: NodeId, task_id: TaskId, *, is_unwanted: bool) -> None:
-        """A machine stops a process because (`is_unwanted`) its agent thinks that managers want
-        that: the store must agree, since a task is never wanted again."""
+    def signaled(self, node_id: NodeId, task_id: TaskId, *, is_unwanted: bool) -> None:
+        """Check a stop signal against the store.
+
+        `is_unwanted` means that the agent believes the managers requested the stop. The store must
+        then agree, because a task's desired state never moves back.
+        """
         task = self._newest.get(Task, task_id) if self._newest is not None else None
         if is_unwanted and task is not None and task.is_wanted:
-            self._fail(f"{node_id} ends {task_id} ({task.name}), which is still wanted")
+            self._fail(f"{node_id} stops {task_id} ({task.name}), which should still be running")
 
     def is_removed(self, task_id: TaskId) -> bool:
-        """Whether a task is removed from the store, or will be."""
+        """Return whether a task has been or is about to be removed from the store."""
         task = self._newest.get(Task, task_id) if self._newest is not None else None
         return task is None or task.desired_state is DesiredState.REMOVE
 
@@ -166,39 +176,43 @@ class ClusterChecker:
             self._check_down(row)
 
     def _task_written(self, new: Task, old: Object | None, tables: Tables) -> None:
-        story = f"task={new.id} slot={new.name} {new.status.state.value}/{new.desired_state.value}"
+        context = (
+            f"task={new.id} slot={new.name} {new.status.state.value}/{new.desired_state.value}"
+        )
         if isinstance(old, Task):
-            move = (old.status.state, new.status.state)
-            self.moves.add(move)
-            if move not in LEGAL_WAYS and self.expects_honesty:
-                self._fail(f"{story}: no way leads there from {old.status.state.value}")
+            transition = (old.status.state, new.status.state)
+            self.moves.add(transition)
+            if transition not in LEGAL_WAYS and self.expects_honesty:
+                self._fail(f"{context}: illegal transition from {old.status.state.value}")
             if desired_order(new.desired_state) < desired_order(old.desired_state):
-                self._fail(f"{story}: desired was {old.desired_state.value}")
+                self._fail(f"{context}: desired state moved back from {old.desired_state.value}")
             if old.node_id not in (None, new.node_id):
-                self._fail(f"{story}: moved from {old.node_id} to {new.node_id}")
+                self._fail(f"{context}: moved from {old.node_id} to {new.node_id}")
             if new.status.counter < old.status.counter:
-                self._fail(f"{story}: the counter was {old.status.counter}")
+                self._fail(f"{context}: status counter moved back from {old.status.counter}")
         elif order(new.status.state) > order(TaskState.ASSIGNED):
-            self._fail(f"{story}: created like this")
+            self._fail(f"{context}: invalid initial state")
         if new.lost_at_ns is not None:
             self._lost.add(new.id)
         if new.node_id is not None and new.id not in self._placed:
             self._placed[new.id] = new.node_id
-            self._check_placement(new, tables, story)
+            self._check_placement(new, tables, context)
         if new.is_terminal:
             self._release(new)
         elif new.address and self._addresses.setdefault(new.address, new.id) != new.id:
-            self._fail(f"{story}: {new.address} is that of {self._addresses[new.address]}")
+            self._fail(
+                f"{context}: {new.address} is already allocated to {self._addresses[new.address]}"
+            )
         self._check_slot(new, tables)
 
     def _check_down(self, node: Node) -> None:
-        """A leader gives all nodes a whole grace period before it considers one down."""
+        """Check that a new leader waits a full grace period before marking a node down."""
         if node.state is not NodeState.DOWN:
             return
         self.nodes_down += 1
         since_election_s = self._world.now() - self._elected_at.get(self._term, 0.0)
         if since_election_s < GRACE_S - SAMPLING_S:
-            self._fail(f"{node.name} is considered down {since_election_s:.2f} s after an election")
+            self._fail(f"{node.name} is marked down {since_election_s:.2f} s after an election")
 
     def _release(self, task: Task) -> None:
         if self._addresses.get(task.address) == task.id:
@@ -207,59 +221,62 @@ class ClusterChecker:
     def _task_removed(self, task: Task, tables: Tables) -> None:
         self._release(task)
         node = tables.get(Node, task.node_id) if task.node_id is not None else None
-        # One command may have the removal, followed by the node's return.
+        # One command may contain the removal, followed by the node's return.
         before = None if node is None else self._nodes_before.get(node.id, node)
-        states = {each.state for each in (node, before) if each is not None}
+        states = {row.state for row in (node, before) if row is not None}
         is_in_contact = bool(states) and NodeState.DOWN not in states
         if task.status.state is TaskState.RUNNING and is_in_contact:
-            self._fail(f"task={task.id} slot={task.name} forgotten while it runs")
+            self._fail(f"task={task.id} slot={task.name} was removed while running")
 
-    def _check_placement(self, task: Task, tables: Tables, story: str) -> None:
+    def _check_placement(self, task: Task, tables: Tables, context: str) -> None:
         node = tables.get(Node, task.node_id or "")
         spec = task_spec(tables, task)
         if node is None or spec is None:
             return
         before = self._nodes_before.get(node.id, node)
         if not (_is_open(node) or _is_open(before)):
-            self._fail(f"{story}: placed on {node.name}, which is not open to tasks")
-        # One command may have a placement, followed by a newer spec that it wasn't made for.
-        is_under_it = task.service_id not in self._respecified
-        if is_under_it and not are_met(spec.placement.constraints, node):
-            self._fail(f"{story}: placed on {node.name} against its constraints")
-        there = [t for t in tables.tasks_of_node(node.id) if not t.is_terminal]
+            self._fail(f"{context}: placed on {node.name}, which is not schedulable")
+        # One command may contain a placement, followed by a newer spec that does not apply to it.
+        is_same_spec = task.service_id not in self._respecified
+        if is_same_spec and not are_met(spec.placement.constraints, node):
+            self._fail(f"{context}: placed on {node.name} in violation of its constraints")
+        active = [t for t in tables.tasks_of_node(node.id) if not t.is_terminal]
         used = reserved(tables, node.id, lambda of: of.cpu_nano)
         if used > node.description.cpu_nano:
-            self._fail(f"{story}: {node.name} has {used} of its CPU given away")
-        most = spec.placement.max_replicas_per_node
-        # One command may also have tasks of a later spec without such a limit.
-        mine = [t for t in there if t.is_wanted and t.service_id == task.service_id]
-        slots = {t.slot for t in mine if _most(t, tables) == most}
-        if is_under_it and most is not None and len(slots | {task.slot}) > most:
-            self._fail(f"{story}: {node.name} has slots {sorted(slots)}, {most} are allowed")
+            self._fail(f"{context}: {node.name} is overcommitted, with {used} nano CPUs reserved")
+        limit = spec.placement.max_replicas_per_node
+        # One command may also contain tasks of a later spec that has no such limit.
+        service_tasks = [t for t in active if t.is_wanted and t.service_id == task.service_id]
+        slots = {t.slot for t in service_tasks if _most(t, tables) == limit}
+        if is_same_spec and limit is not None and len(slots | {task.slot}) > limit:
+            self._fail(f"{context}: {node.name} has slots {sorted(slots)} (limit: {limit})")
 
     def _check_slot(self, task: Task, tables: Tables) -> None:
-        """One task of a slot is wanted, or two while one replaces the other: then the older one
-        has served, or was lost with its node, and goes on until the newer one serves."""
-        wanted = [
-            other
-            for other in tables.tasks_of_service(task.service_id)
-            if other.run_slot == task.run_slot and other.is_wanted
+        """Check that a slot has one desired task, or two during a replacement.
+
+        During a replacement, the older task must have served or been lost with its node. It keeps
+        running until the newer task serves.
+        """
+        desired = [
+            sibling
+            for sibling in tables.tasks_of_service(task.service_id)
+            if sibling.run_slot == task.run_slot and sibling.is_wanted
         ]
-        if len(wanted) < 2:
+        if len(desired) < 2:
             return
-        wanted.sort(key=lambda other: (other.created_at_ns, other.version))
-        may_serve = wanted[0].healthy_at_ns is not None or wanted[0].id in self._lost
-        if len(wanted) > 2 or not may_serve:
-            ids = ", ".join(f"{t.id}:{t.desired_state.value}" for t in wanted)
-            self._fail(f"slot {task.name} has {len(wanted)} wanted tasks: {ids}")
+        desired.sort(key=lambda sibling: (sibling.created_at_ns, sibling.version))
+        may_serve = desired[0].healthy_at_ns is not None or desired[0].id in self._lost
+        if len(desired) > 2 or not may_serve:
+            ids = ", ".join(f"{t.id}:{t.desired_state.value}" for t in desired)
+            self._fail(f"slot {task.name} has {len(desired)} desired tasks: {ids}")
 
     def _check_ports(self, service: Service, tables: Tables) -> None:
-        mine = {(port.published, port.protocol) for port in service.ports or ()}
+        ports = {(port.published, port.protocol) for port in service.ports or ()}
         for other in tables.all(Service):
             # While a port moves between the services of a stack, both may claim it.
             is_same_stack = service.stack_id is not None and other.stack_id == service.stack_id
             if other.id != service.id and (self.expects_honesty or not is_same_stack):
-                shared = mine & {(port.published, port.protocol) for port in other.ports or ()}
+                shared = ports & {(port.published, port.protocol) for port in other.ports or ()}
                 if shared:
                     text = ", ".join(f"{number}/{protocol.value}" for number, protocol in shared)
                     self._fail(f"{service.name} and {other.name} both publish {text}")

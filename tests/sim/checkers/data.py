@@ -1,8 +1,8 @@
 """Checks that no storage gets a second writer, and that no task silently starts without its data.
 
-Facts come from the machines: which processes run, and which directories they have. What is allowed
-comes from the operator's specs and requests. Neither depends on Skep's storage model, on volume
-rows, or on what managers believe about a task.
+The ground truth comes from the machines: which processes are running and which directories they
+have mounted. What is allowed comes from the operator's specs and requests. Neither depends on
+Skep's storage model, on volume rows, or on the managers' view of a task.
 """
 
 from __future__ import annotations
@@ -29,11 +29,11 @@ from tests.sim.cluster.volumes import Directory, Mounted
 
 SECOND_WRITER = "second writer"
 EMPTY_STORAGE = "silently empty storage"
-# Stands for the slot of a single replica, whatever its number is.
+# Slot key for a single replica, regardless of its actual slot number.
 _SINGLE = -1
 
 _Holder = tuple[str, int, str]
-"""Whose data it is: a service's original name, a slot, and a mount's source or anonymous target."""
+"""Owner of data: a service's original name, a slot, and a mount's source or anonymous target."""
 
 
 @dataclass(frozen=True)
@@ -55,12 +55,12 @@ class Process:
 
 @dataclass
 class _History:
-    """A service's specs, each with the time of its commit. Times count committed changes."""
+    """A service's specs with their commit times. Time is measured in committed changes."""
 
     specs: list[tuple[int, ServiceSpec]] = field(default_factory=list)
     removed_at: float = math.inf
     unfenced_at: float = math.inf
-    """When it first had a spec that is not fenced by default."""
+    """When the service first had a spec that is not fenced by default."""
 
     def list_specs_since(self, time: int) -> list[ServiceSpec]:
         first = max(sum(at <= time for at, _ in self.specs) - 1, 0)
@@ -68,8 +68,10 @@ class _History:
 
 
 class DataChecker:
-    """Calls `fail` with a service's name and a violation. Turn `expects_fencing` off while services
-    are deployed by a release without default fencing."""
+    """Calls `fail` with a service name and a violation.
+
+    Clear `expects_fencing` while services are deployed by a release without default fencing.
+    """
 
     def __init__(self, fail: Callable[[str, str], None]) -> None:
         self.fail = fail
@@ -84,18 +86,20 @@ class DataChecker:
         self._written: dict[_Holder, tuple[Directory, int]] = {}
         self._filled: dict[tuple[str, str], tuple[Directory, int]] = {}
 
-    # ------------------------------------------------------------------- what the operator does
+    # ------------------------------------------------------------------------- operator actions
 
     def note_rename(self, old: str, new: str) -> None:
-        """The operator means the service `new` to continue with the data of `old`."""
+        """Record that the operator intends service `new` to take over the data of `old`."""
         self._original_names[new] = self._original_name(old)
 
     def note_lost(self, machine: str) -> None:
-        """The cluster has given up a machine, so its unfenced tasks may be replaced at once."""
+        """Record that a machine is considered lost, so its unfenced tasks may be replaced
+        immediately.
+        """
         self._lost_at[machine] = self._now
 
     def applied(self, changes: Sequence[Change], tables: Tables) -> None:
-        """Follow a command that is applied for the first time."""
+        """Track a command that is applied for the first time."""
         for change in changes:
             self._now += 1
             row, is_gone = change.row, change.action is WatchAction.REMOVE
@@ -120,7 +124,7 @@ class DataChecker:
         history.specs.append((self._now, spec))
         mounts = spec.task.run.mounts
         opts_out = spec.fencing is Fencing.KEEP or spec.update.order is UpdateOrder.START_FIRST
-        # Managers cannot know that a path is on a network file system before a node says so.
+        # Managers cannot know that a path is on a network file system until a node reports it.
         is_unknown = any(mount.kind is MountKind.BIND for mount in mounts) and not any(
             lookup(node.description.attributes, MOUNTS_ATTRIBUTE) for node in tables.all(Node)
         )
@@ -130,7 +134,7 @@ class DataChecker:
         self._movable.update((name, mount.target) for mount in mounts if mount.is_movable)
 
     def _follow_request(self, request: IdempotencyRecord) -> None:
-        """Removing a volume, or accepting an empty one, is the only way to give data up."""
+        """Track volume removals and renewals, which are the only ways to discard data."""
         method = request.method.rpartition("/")[2]
         if method == "RemoveVolume":
             self._give_up(msgspec.msgpack.decode(request.answer, type=RemoveResponse).name)
@@ -141,10 +145,10 @@ class DataChecker:
         self._written = {key: at for key, at in self._written.items() if at[0].name != name}
         self._filled = {key: at for key, at in self._filled.items() if at[0].name != name}
 
-    # ---------------------------------------------------------------------- what machines do
+    # --------------------------------------------------------------------------- machine events
 
     def started(self, new: Process, running: Iterable[Process]) -> None:
-        """Check a process that starts while the others are `running`, and let it write."""
+        """Check a starting process against the `running` processes, and simulate its writes."""
         for old in running:
             if what := self._find_conflict(new, old):
                 self.fail(
@@ -158,8 +162,10 @@ class DataChecker:
         self.write(new, is_single=is_single)
 
     def write(self, process: Process, *, is_single: bool) -> None:
-        """Let a process write data that its successors must find. Anonymous volumes hold such data
-        only if they have belonged to a single replica."""
+        """Simulate writes that the process's successors must find.
+
+        Anonymous volumes hold such data only if they have belonged to a single replica.
+        """
         spec = process.assignment.spec
         for mounted in process.writable:
             written = mounted.directory, next(self._generations)
@@ -176,7 +182,7 @@ class DataChecker:
                 self._filled[process.assignment.stack, mounted.source] = written
 
     def _check_data(self, process: Process, mounted: Mounted, *, is_single: bool) -> None:
-        """A task finds the last write of its slot. A reader finds that of its stack's writer."""
+        """Check that a task sees its slot's last write, or for a reader, its stack's last write."""
         is_scratch = not mounted.source and process.assignment.spec.task.scratch_volumes
         if is_scratch or self._is_movable(process, mounted):
             return
@@ -189,11 +195,11 @@ class DataChecker:
             self.fail(
                 process.task.service_name,
                 f"{EMPTY_STORAGE}: {process.task.name} ({process.task.id}) starts with "
-                f"{mounted.directory}, which lacks the data that was written to {expected[0]}",
+                f"{mounted.directory}, which is missing the data written to {expected[0]}",
             )
 
     def _find_conflict(self, new: Process, old: Process) -> str:
-        """Return what `old` holds that `new` must not have at the same time; "" if nothing."""
+        """Return what `old` holds that `new` must not use concurrently, or "" if nothing."""
         if not self._replaces(new, old):
             return ""
         orders = {spec.update.order for spec in self._list_specs_of(new.task)}
@@ -211,18 +217,19 @@ class DataChecker:
         return "its stop-first slot" if is_stop_first and not was_lost else ""
 
     def _replaces(self, new: Process, old: Process) -> bool:
-        """Whether one task takes over from the other. Replicas, and services that exist side by
-        side, may share storage."""
-        mine, theirs = new.task, old.task
-        is_same = mine.service_id == theirs.service_id
-        if is_same and mine.run_slot == theirs.run_slot:
+        """Return whether `new` replaces `old`. Replicas and coexisting services may share
+        storage.
+        """
+        new_task, old_task = new.task, old.task
+        is_same = new_task.service_id == old_task.service_id
+        if is_same and new_task.run_slot == old_task.run_slot:
             return True
         if is_same:
-            return all(map(_is_single, self._list_specs_of(mine)))
-        if self._original_name(mine.service_name) == self._original_name(theirs.service_name):
+            return all(map(_is_single, self._list_specs_of(new_task)))
+        if self._original_name(new_task.service_name) == self._original_name(old_task.service_name):
             return True
-        created_at = self._services[mine.service_id].specs[0][0]
-        return self._services[theirs.service_id].removed_at < created_at
+        created_at = self._services[new_task.service_id].specs[0][0]
+        return self._services[old_task.service_id].removed_at < created_at
 
     def _list_specs_of(self, task: Task) -> list[ServiceSpec]:
         """Return the specs that a task's service has had since the task was created."""
@@ -246,5 +253,5 @@ def _is_single(spec: ServiceSpec) -> bool:
 
 def _list_common(new: Process, old: Process) -> Iterator[Directory]:
     """Yield the directories that both processes can write to."""
-    theirs = [mounted.directory for mounted in old.writable]
-    return (mounted.directory for mounted in new.writable if mounted.directory in theirs)
+    old_directories = [mounted.directory for mounted in old.writable]
+    return (mounted.directory for mounted in new.writable if mounted.directory in old_directories)

@@ -1,9 +1,9 @@
-"""Checks that no service has more than its author may grant, and that no user changes another
-stack.
+"""Checks that no service has more privileges than its author may grant, and that no user changes
+another user's stack.
 
-The rules are restated from docs/user-rights.md. They must not import the production checks, or a
-bug there would hide itself. A command mixes the writes of several callers, so each transaction is
-inspected on its own, together with the identity that the transport has authenticated.
+The rules are restated from docs/user-rights.md. This module must not import the production checks,
+or a bug there would go undetected. A command mixes the writes of several callers, so each
+transaction is inspected separately, together with the identity that the transport authenticated.
 """
 
 from __future__ import annotations
@@ -59,7 +59,8 @@ class PermissionChecker:
         self._fail = fail
         self._granted: set[Hashable] = set()
         self._has_run: set[Hashable] = set()
-        # By stack ID and revision. A transaction may be lost, so there can be several.
+        # By stack ID and revision. A transaction may be lost, so a revision can have several
+        # authors.
         self._authors: dict[tuple[str, int], list[Identity]] = {}
         # These outlive their rows: removals and rollbacks continue for a removed user.
         self._patterns: dict[str, tuple[str, ...]] = {}
@@ -99,14 +100,16 @@ class PermissionChecker:
                     self._require_grants(spec, self._find_stack(tables, row) or "", "service")
 
     def _accept_restored(self, tables: View) -> None:
-        """The authors of a database that was restored from a backup are unknown."""
+        """Accept all specs in a database restored from a backup, because their authors are
+        unknown.
+        """
         for row in (*tables.all(Revision), *tables.all(StackRevision)):
             stack = self._find_stack(tables, row) or ""
             for spec in _list_new_specs(None, row):
                 self._has_run.add(_identify(spec))
                 self._granted.update(_grant_key(spec, stack, p) for p in _list_privileges(spec))
 
-    # ----------------------------------------------- no service has more than its author may grant
+    # ------------------------------------------------------------------------- privilege grants
 
     def _check_specs(
         self,
@@ -134,12 +137,12 @@ class PermissionChecker:
                 self._fail(f"{where} {spec.name} has {privilege} {UNGRANTED}")
 
     def _check_deferred(self, view: View, service: Service) -> None:
-        """A spec that has never run needs its author's permissions as they are now."""
+        """Check a spec that has never run against its author's current permissions."""
         stack = view.get(Stack, service.stack_id or "")
         if stack is None or stack.update is None:
             self._fail(f"the leader gives {service.name} a spec {UNGRANTED}")
             return
-        # Ports that a service has been given remain its own.
+        # A service keeps the ports that it was already granted.
         needed = [p for p in _list_privileges(service.spec) if p[0] != "port"]
         authors = self._authors.get((stack.id, stack.update.revision), [])
         if authors and not any(
@@ -166,7 +169,7 @@ class PermissionChecker:
         offer = f"{kind}:{getattr(row, 'name', name)}"
         return _covers(user.stacks, owner) or _is_offered(view, stack, owner, offer)
 
-    # ------------------------------------------------------------- no user changes another stack
+    # -------------------------------------------------------------------------- stack ownership
 
     def _check_ownership(
         self, view: View, rows: Sequence[tuple[Object | None, Object | None]], user: Identity
@@ -184,7 +187,7 @@ class PermissionChecker:
                     self._fail(f"{user.role.value} {user.name} changes {what}, {OTHER_STACK}")
 
     def _find_stack(self, view: View, row: Object) -> str | None:
-        """Return the name of a row's stack: "" for no stack, None for the cluster's own rows."""
+        """Return the name of a row's stack, "" if it has none, or None for cluster-scoped rows."""
         match row:
             case Stack():
                 return row.name
@@ -206,7 +209,7 @@ class PermissionChecker:
 
 
 def _find_author(view: View, caller: Caller | None) -> Identity | None:
-    """Scenarios without limited users may write to a store directly, and count as an admin."""
+    """Return a write's author. Without limited users, direct store writes count as an admin's."""
     if caller is not None:
         return caller.identity
     if all(user.role is UserRole.ADMIN for user in view.all(User)):
@@ -218,12 +221,12 @@ def _list_new_specs(old: Object | None, new: Object) -> list[ServiceSpec]:
     def list_specs(row: Any) -> tuple[ServiceSpec, ...]:
         return () if row is None else getattr(row.spec, "services", (row.spec,))
 
-    known = list_specs(old)
-    return [spec for spec in list_specs(new) if spec not in known]
+    old_specs = list_specs(old)
+    return [spec for spec in list_specs(new) if spec not in old_specs]
 
 
 def _list_privileges(spec: ServiceSpec) -> Iterator[Privilege]:
-    """Yield what a spec uses that not every deployer may use."""
+    """Yield the privileges that a spec needs and that not every deployer has."""
     run, container = spec.task.run, spec.task.run.container
     options = {
         "privileged": container.is_privileged,
@@ -254,7 +257,7 @@ def _identify(spec: ServiceSpec) -> Hashable:
 
 
 def _grant_key(spec: ServiceSpec, stack: str, privilege: Privilege) -> Hashable:
-    """A port is granted to a stack. Anything else is granted to one exact program."""
+    """Return the key of a grant: the stack for a port, and the exact workload otherwise."""
     return privilege, stack if privilege[0] == "port" else _identify(spec)
 
 
@@ -280,7 +283,7 @@ def _find_used_row(view: View, kind: str, name: str) -> Object | None:
 
 
 def _guess_owner(view: View, kind: str, name: str) -> str | None:
-    """A volume that does not exist yet belongs to the stack after which it is named."""
+    """Return the stack that a volume is named after, which owns it even before it exists."""
     stacks = (stack.name for stack in view.all(Stack) if name.startswith(f"{stack.name}_"))
     return max(stacks, key=len, default=None) if kind == "volume" else None
 
@@ -294,7 +297,7 @@ def _is_offered(view: View, name: str, owner: str, offer: str) -> bool:
 
 
 def _is_bookkeeping(old: Object | None, new: Object | None, user: Identity) -> bool:
-    """Whether any user's call may have this write as a side effect."""
+    """Return whether any user's call may cause this write as a side effect."""
     row = new or old
     if isinstance(old, Node) and isinstance(new, Node):
         stamps = {"version": old.version, "updated_at_ns": old.updated_at_ns}

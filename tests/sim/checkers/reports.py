@@ -1,4 +1,4 @@
-"""Checks that a worker speaks only for itself, and that nothing malformed is stored for it."""
+"""Checks that a worker reports only on itself, and that no malformed value from it is stored."""
 
 from __future__ import annotations
 
@@ -30,10 +30,12 @@ class ReportChecker:
     def __init__(self, fail: Callable[[str], None]) -> None:
         self._fail = fail
         self.sessions: dict[SessionId, NodeId | None] = {}
-        """The node of each session. Unless it is told, the checker takes the first that it sees."""
+        """Node of each session. If a session was not registered here, the first node seen is
+        used.
+        """
 
     def check_transaction(self, tx: Transaction, caller: Caller | None) -> None:
-        """Check a finished transaction, if a worker's call has requested it."""
+        """Check a finished transaction, if a worker requested it."""
         if caller is None or caller.identity.role is not Role.WORKER:
             return
         for old, new in tx.rows():

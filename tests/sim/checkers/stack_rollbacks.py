@@ -75,11 +75,11 @@ class StackRollbackChecker:
         self.rollbacks.append(StackRollback(row.number, specs, restored, missing))
 
     def _check_services(self, row: StackRevision, tables: Tables) -> None:
-        """The stack has the services of its base revision, unless the rollback is partial."""
+        """Check that the stack has its base revision's services, unless the rollback is partial."""
         number = int(row.note.removeprefix(_AUTOMATIC))
         base = tables.get(StackRevision, stack_revision_id(row.stack_id, number))
         if base is None:
-            return  # The new revision has pushed it out of the history.
+            return  # The new revision has evicted it from the history.
         names = {spec.name for spec in row.spec.services if not spec.mode.is_job}
         expected = {spec.name for spec in base.spec.services if not spec.mode.is_job}
         if row.partial is not None:
@@ -89,7 +89,7 @@ class StackRollbackChecker:
             self._fail(f"stack rollback to {number} has {sorted(names)}, not {sorted(expected)}")
 
     def _check_specs(self, row: StackRevision, changes: Sequence[Change], tables: Tables) -> None:
-        """Every updated service that is not retained returns to its spec from before the deploy."""
+        """Check that every updated service that is not retained gets its previous spec back."""
         stacks = (change.old for change in changes if isinstance(change.old, Stack))
         old = next((stack for stack in stacks if stack.id == row.stack_id), None)
         if old is None or old.update is None or old.revision != row.number - 1:

@@ -22,7 +22,7 @@ class StackChecker:
     fail: Callable[[str], None]
 
     def applied(self, changes: Sequence[Change], tables: Tables) -> None:
-        """Check the services that a command has given new tasks."""
+        """Check the services that get new tasks in a command."""
         for change in changes:
             row, old = change.row, change.old
             if not isinstance(row, Service) or row.stack_id is None or row.is_removing:
@@ -31,12 +31,12 @@ class StackChecker:
             stack = tables.get(Stack, row.stack_id)
             if row.task_revision == before or stack is None or stack.update is None:
                 continue
-            # A service that waits may roll back an update from the deploy before.
+            # A waiting service may be rolling back an update from the previous deploy.
             is_rollback = row.update is not None and row.update.state.is_rollback
             if stack.update.state is UpdateState.UPDATING and not is_rollback:
-                for each in stack.spec.dependencies:
-                    if each.service == row.name and each.is_required:
-                        self._check_gate(each, tables)
+                for dependency in stack.spec.dependencies:
+                    if dependency.service == row.name and dependency.is_required:
+                        self._check_gate(dependency, tables)
 
     def _check_gate(self, gate: Dependency, tables: Tables) -> None:
         on = tables.named(Service, gate.on)

@@ -1,5 +1,6 @@
-"""Checks configs, secrets, logins and volumes by what is committed, what workers hold in memory,
-and what they write to their disks."""
+"""Checks configs, secrets, registry credentials and volumes against committed state, worker memory,
+and disk writes.
+"""
 
 from __future__ import annotations
 
@@ -30,19 +31,17 @@ from skep.worker.engine.dependencies import Dependencies
 from tests.sim.checkers.traffic import SETTLED_S
 from tests.sim.cluster.operator_storage import SECRECY, used_files
 
-# How long a worker may hold what none of its tasks needs any more, once it can reach all managers:
-# its
-# stream may just have broken unnoticed; it then looks for the leader, at worst after the longest
-# pause
-# and with one failed attempt.
+# How long a worker that can reach all managers may hold an object that no task needs. Its stream
+# may have just broken undetected. It then searches for the leader, in the worst case after the
+# maximum backoff and one failed attempt.
 HELD_S = (MISSED_LIMIT + 1) * PERIOD_S + MAX_BACKOFF_S + REGISTER_DEADLINE_S + SETTLED_S
 
 Slot = tuple[str, int]
-"""A service's name and a number."""
+"""A service name and a slot number."""
 
 
 class StorageChecker:
-    """Remembers all objects, the tasks that need them, and the places of volumes."""
+    """Tracks all objects, the tasks that need them, and the locations of volumes."""
 
     def __init__(self, fail: Callable[[str], None]) -> None:
         self._fail = fail
@@ -52,11 +51,11 @@ class StorageChecker:
         self._ever_needed: dict[NodeId, set[str]] = {}
         self._idle_since: dict[tuple[NodeId, str], float] = {}
         self._homes: dict[str, dict[Slot, NodeId]] = {}
-        # The volumes, by id, that tasks were placed for, and that nodes have files of.
+        # IDs of the volumes that tasks were placed for, and that nodes have on disk.
         self._volumes: dict[tuple[TaskId, str], str] = {}
         self._on_disk: dict[tuple[NodeId, str], str] = {}
 
-    # ----------------------------------------------------------------------- what is committed
+    # -------------------------------------------------------------------------- committed state
 
     def applied(self, changes: Sequence[Change], tables: Tables) -> None:
         """Check a command that is applied for the first time."""
@@ -70,7 +69,9 @@ class StorageChecker:
                     self._homes.pop(row.name, None)
                 case Config() | Secret():
                     if self._contents.setdefault(row.id, row.spec.data) != row.spec.data:
-                        self._fail(f"{KINDS[type(row)]} {row.name} has another content than before")
+                        self._fail(
+                            f"{KINDS[type(row)]} {row.name} has different content than before"
+                        )
                 case Service() if row.successors != getattr(change.old, "successors", ()):
                     self._renamed(row)
                 case Node() if is_gone:
@@ -96,25 +97,31 @@ class StorageChecker:
         self._ever_needed.setdefault(task.node_id, set()).update(needs[task.id])
 
     def _placed(self, task: Task, node_id: NodeId, spec: ServiceSpec) -> None:
-        """A slot must go where its volume is, a new one to a node where other services have it."""
+        """Check that a slot follows its volume, and that a new slot joins the volume's other
+        users.
+        """
         for mount in _list_local_volumes(spec):
             volume = _name_for(mount, task)
             homes = self._homes.setdefault(volume, {})
-            mine = (task.service_name, task.slot)
+            slot = (task.service_name, task.slot)
             is_new = all(service != task.service_name for service, _ in homes)
-            may = {homes[mine]} if mine in homes else set(homes.values()) if is_new else set()
-            if may and node_id not in may and not mount.is_movable:
-                self._fail(f"{task.name} is put on {node_id}, and {volume} is on {sorted(may)}")
-            homes[mine] = node_id
+            allowed = {homes[slot]} if slot in homes else set(homes.values()) if is_new else set()
+            if allowed and node_id not in allowed and not mount.is_movable:
+                self._fail(
+                    f"{task.name} is placed on {node_id}, but {volume} is on {sorted(allowed)}"
+                )
+            homes[slot] = node_id
 
     def _renamed(self, old: Service) -> None:
-        """The slots of a service's successors are where its own are."""
+        """Give a renamed service's successors the locations of its slots."""
         for homes in self._homes.values():
-            own = {slot: home for (name, slot), home in homes.items() if name == old.name}
-            homes.update({(name, slot): own[slot] for name in old.successors for slot in own})
+            slot_homes = {slot: home for (name, slot), home in homes.items() if name == old.name}
+            homes.update(
+                {(name, slot): slot_homes[slot] for name in old.successors for slot in slot_homes}
+            )
 
     def _node_removed(self, node_id: NodeId, tables: Tables) -> None:
-        # If its machine joins again, whatever it has is taken for new.
+        # If the machine rejoins, its volumes are treated as new.
         for key in [key for key in self._on_disk if key[0] == node_id]:
             del self._on_disk[key]
         for homes in self._homes.values():
@@ -122,10 +129,10 @@ class StorageChecker:
                 del homes[slot]
         for volume in tables.all(Volume):
             if any(place.node_id == node_id for place in volume.locations):
-                self._fail(f"volume {volume.name} is said to be on {node_id}, which is removed")
+                self._fail(f"volume {volume.name} is still located on removed node {node_id}")
 
     def _check_unused(self, row: Config | Secret | Volume, tables: Tables) -> None:
-        """What services may need, or tasks that are wanted, is never removed."""
+        """Check that no service or desired task needs a removed object."""
         for service in tables.all(Service):
             if service.is_removing:
                 continue
@@ -134,32 +141,31 @@ class StorageChecker:
                 spec = self._spec(task)
                 if spec is not None and task.is_wanted and not task.is_terminal:
                     specs[f"task {task.id}"] = spec
-            for whose, spec in specs.items():
+            for user, spec in specs.items():
                 if _uses(spec, row):
                     self._fail(
-                        f"{KINDS[type(row)]} {row.name} is removed, and {service.name} needs it by "
-                        f"{whose}"
+                        f"{KINDS[type(row)]} {row.name} is removed, but {service.name} needs it "
+                        f"for {user}"
                     )
 
     def _spec(self, task: Task) -> ServiceSpec | None:
         return self._specs.get(revision_id(task.service_id, task.revision))
 
-    # ------------------------------------------------------------------------ what workers have
+    # ----------------------------------------------------------------------------- worker state
 
     def started(self, task: Task, given: Mapping[str, bytes]) -> None:
-        """A container starts with these contents, by id, which must be those that its revision
-        names."""
+        """Check that a container starts with the file contents that its revision references."""
         spec = self._spec(task)
         if spec is None:
-            return  # Its service is removed: it will be stopped.
+            return  # Its service was removed, so it will be stopped.
         for mount in spec.task.run.mounts:
             self._volume_used(task, _name_for(mount, task))
-        wanted = {id_: self._contents[id_] for id_ in used_files(spec.task.run)}
-        if given != wanted:
-            self._fail(f"{task.id} ({task.name}) starts with {given}, not {wanted}")
+        expected = {id_: self._contents[id_] for id_ in used_files(spec.task.run)}
+        if given != expected:
+            self._fail(f"{task.id} ({task.name}) starts with {given}, expected {expected}")
 
     def _volume_used(self, task: Task, name: str) -> None:
-        """A task has a volume, in which it must find no files of a removed one."""
+        """Check that a task's volume does not contain the files of a removed volume."""
         volume_id = self._volumes.get((task.id, name))
         if task.node_id is None or volume_id is None:
             return
@@ -169,50 +175,56 @@ class StorageChecker:
     def volume_deleted(
         self, node_id: NodeId, removed: RemovedVolume, running: Sequence[Task]
     ) -> None:
-        """A node deletes the files of a removed volume, and never those of a newer one, or of a
-        running task."""
+        """Check that a deleted volume is not a newer one and is not used by a running task."""
         for task in running:
             if (task.id, removed.name) in self._volumes:
-                self._fail(f"{node_id} deletes the files of volume {removed.name} under {task.id}")
+                self._fail(
+                    f"{node_id} deletes the files of volume {removed.name} while {task.id} uses it"
+                )
         if self._on_disk.pop((node_id, removed.name), removed.id) != removed.id:
             self._fail(f"{node_id} deletes the files of a newer volume {removed.name}")
 
     def check(
         self, node_id: NodeId, dependencies: Dependencies, now: float, quiet_since: float
     ) -> None:
-        """A worker holds what its tasks need, and other objects only briefly. Since
-        `quiet_since`, managers have been able to reach it."""
+        """Check that a worker holds unneeded objects only briefly.
+
+        `quiet_since` is the time since which managers have been able to reach the worker.
+        """
         held = set(dependencies.files) | set(dependencies.logins)
         idle = held - self.needed(node_id)
-        for thing in sorted(idle):
-            since = self._idle_since.setdefault((node_id, thing), now)
-            if thing not in self._ever_needed.get(node_id, ()):
-                self._fail(f"{node_id} holds {thing}, which none of its tasks has ever needed")
+        for name in sorted(idle):
+            since = self._idle_since.setdefault((node_id, name), now)
+            if name not in self._ever_needed.get(node_id, ()):
+                self._fail(f"{node_id} holds {name}, which none of its tasks has ever needed")
             elif now - max(since, quiet_since) > HELD_S:
-                self._fail(f"{node_id} holds {thing}, which no task needs since {since:.3f}")
+                self._fail(f"{node_id} holds {name}, which no task has needed since {since:.3f}")
         for key in [key for key in self._idle_since if key[0] == node_id and key[1] not in idle]:
             del self._idle_since[key]
 
     def needed(self, node_id: NodeId) -> frozenset[str]:
-        """The configs and secrets (by id) and registries that tasks of a node need now."""
+        """Return the config IDs, secret IDs and registries that a node's tasks currently need."""
         return frozenset[str]().union(*self._needs.get(node_id, {}).values())
 
     def written(self, process: str, data: bytes) -> None:
-        """Check what a process on a worker writes to its disk."""
+        """Check that a process writes no secret to disk in plaintext."""
         if SECRECY in data:
-            self._fail(f"{process} writes a secret to its disk, readable")
+            self._fail(f"{process} writes a secret to its disk in plaintext")
 
     def missing_dependencies(
         self, node_id: NodeId, dependencies: Dependencies, tables: Tables
     ) -> Iterator[str]:
-        """Problems of the objects that a worker holds, for a person."""
+        """Describe differences between the objects that a worker holds and the objects it needs."""
         needed = self.needed(node_id)
         files = {id_ for id_ in needed if id_ in self._contents}
-        if (has := set(dependencies.files)) != files:
-            yield f"{node_id} holds the files {sorted(has)}, not {sorted(files)}"
+        if (held := set(dependencies.files)) != files:
+            yield f"{node_id} holds the files {sorted(held)}, expected {sorted(files)}"
         logins = {(row.name, row.password) for row in tables.all(Registry) if row.name in needed}
         if {(login.server, login.password) for login in dependencies.logins.values()} != logins:
-            yield f"{node_id} holds other logins than {sorted(name for name, _ in logins)}"
+            yield (
+                f"{node_id} holds the wrong credentials, expected "
+                f"{sorted(name for name, _ in logins)}"
+            )
 
 
 def _list_local_volumes(spec: ServiceSpec) -> list[Mount]:

@@ -1,8 +1,8 @@
-"""Checks where the networks of all machines lead, by what is committed.
+"""Checks each machine's routing against committed state.
 
-A task *leaves* when the store first says that it must get no new connections. From then on, names,
-virtual addresses and published ports may lead to it only as long as a netproxy may be behind; and
-what a netproxy has acknowledged must hold at once.
+A task *leaves* when the store first records that it must not get new connections. After that, DNS
+names, virtual IPs and published ports may route to it only for as long as a netproxy is allowed to
+lag. A version that a netproxy has acknowledged must already be in effect.
 """
 
 from __future__ import annotations
@@ -24,17 +24,17 @@ from tests.sim.cluster.plane import FakePlane, Kernel, targets
 Place = tuple[NetworkId, str]
 """An address on a network."""
 
-# An election without losses, and a few changes that are applied one after the other.
+# Time for an election without packet loss, and for applying a few changes in sequence.
 SETTLED_S = 4.0
-# How far behind a netproxy may be, once it can reach all managers: its stream may just have broken
-# unnoticed; it then looks for a manager, at worst after the longest pause between two attempts; and
-# what it receives has to be applied.
+# How far a netproxy that can reach all managers may lag. Its stream may have just broken
+# undetected. It then searches for a manager, in the worst case after the maximum backoff, and must
+# apply what it receives.
 BEHIND_S = SILENCE_LIMIT_S + LONGEST_BACKOFF_S + DIAL_DEADLINE_S + SETTLED_S
 
 
 @dataclass(frozen=True)
 class Left:
-    """When a task has left: the time, and the number of the command."""
+    """The time at which a task left, and the version of that command."""
 
     task_id: TaskId
     at: float
@@ -43,18 +43,19 @@ class Left:
 
 @dataclass(frozen=True)
 class NetworkState:
-    """One machine as it is now. `applied_version` is what its netproxy acknowledges, or 0; since
-    `quiet_since`, nothing has prevented it from being up to date."""
+    """One machine's current network state."""
 
     name: str
     kernel: Kernel
     plane: FakePlane
     applied_version: int
+    """The version that its netproxy has acknowledged, or 0."""
     quiet_since: float
+    """Time since which no fault has kept the netproxy from being up to date."""
 
 
 class TrafficChecker:
-    """Remembers which tasks have left, and which addresses were theirs alone."""
+    """Tracks the tasks that have left, and their addresses until these are reused."""
 
     def __init__(self, fail: Callable[[str], None]) -> None:
         self._fail = fail
@@ -65,7 +66,7 @@ class TrafficChecker:
         self._seen: dict[str, tuple[tuple[object, ...], frozenset[Place], frozenset[TaskId]]] = {}
         self._reported: set[tuple[str, TaskId]] = set()
 
-    # ----------------------------------------------------------------------- what is committed
+    # -------------------------------------------------------------------------- committed state
 
     def applied(self, changes: Sequence[Change], tables: Tables, now: float, version: int) -> None:
         """Check a command that is applied for the first time."""
@@ -73,17 +74,17 @@ class TrafficChecker:
             row = change.row
             match row:
                 case Task():
-                    self._look_at(row.id, tables, now, version)
+                    self._track_task(row.id, tables, now, version)
                 case Service():
                     for task in tables.tasks_of_service(row.id):
-                        self._look_at(task.id, tables, now, version)
+                        self._track_task(task.id, tables, now, version)
                     for vip in row.vips:
-                        # An address that another task had before.
+                        # The address may have belonged to a task before.
                         self._left_places.pop((vip.network_id, vip.address), None)
                 case Network(vni=int(vni)):
                     self._vnis[vni] = row.id
 
-    def _look_at(self, task_id: TaskId, tables: Tables, now: float, version: int) -> None:
+    def _track_task(self, task_id: TaskId, tables: Tables, now: float, version: int) -> None:
         task = tables.get(Task, task_id)
         service = tables.get(Service, task.service_id) if task is not None else None
         is_open = service is not None and not service.is_removing
@@ -97,55 +98,57 @@ class TrafficChecker:
             for place in _places(self._serving.pop(task_id).attachments):
                 self._left_places[place] = left
 
-    # ------------------------------------------------------------------------ what is applied
+    # ---------------------------------------------------------------------------- applied state
 
     def check(self, network_states: Iterable[NetworkState], now: float) -> None:
-        """No machine may lead to a task that left too long ago."""
+        """Check that no machine still routes to a task that left too long ago."""
         for network_state in network_states:
             places, tasks = self._leads(
                 network_state.name, network_state.kernel, network_state.plane
             )
-            found = {self._left_places[place]: place for place in places & self._left_places.keys()}
-            for left in [*found, *(self._left[task_id] for task_id in tasks & self._left.keys())]:
-                where = found.get(left, "a port")
+            stale = {self._left_places[place]: place for place in places & self._left_places.keys()}
+            for left in [*stale, *(self._left[task_id] for task_id in tasks & self._left.keys())]:
+                route = stale.get(left, "a port")
                 if left.version <= network_state.applied_version:
                     text = f"acknowledged {network_state.applied_version}"
                 elif now - max(left.at, network_state.quiet_since) > BEHIND_S:
-                    text = f"has been quiet since {network_state.quiet_since:.3f}"
+                    text = f"has been fault-free since {network_state.quiet_since:.3f}"
                 else:
                     continue
                 key = (network_state.name, left.task_id)
                 if key not in self._reported:
                     self._reported.add(key)
                     self._fail(
-                        f"{network_state.name} {text}, and leads by {where} to {left.task_id},"
-                        f" which left at {left.at:.3f} by {left.version}"
+                        f"{network_state.name} {text}, but still routes via {route} to "
+                        f"{left.task_id}, which left at {left.at:.3f} in version {left.version}"
                     )
 
     def ways_to(self, task: Task, network_state: NetworkState) -> list[str]:
-        """The ways by which a machine may still lead to a task."""
+        """Describe the routes over which a machine can still reach a task."""
         places = set(_places(task.attachments))
-        ways = []
+        routes = []
         if task.id in targets(network_state.plane.listeners) | targets(network_state.plane.before):
-            ways.append("a port")
+            routes.append("a port")
         if places & _named(network_state.kernel):
-            ways.append("a name")
+            routes.append("a name")
         if places & self._planned(network_state.kernel):
-            ways.append("a virtual address or an ingress port")
-        return ways
+            routes.append("a virtual address or an ingress port")
+        return routes
 
     def _leads(
         self, name: str, kernel: Kernel, plane: FakePlane
     ) -> tuple[frozenset[Place], frozenset[TaskId]]:
-        """Where a machine leads; computed again only after a change was applied."""
+        """Return the addresses and tasks that a machine routes to, cached until its state
+        changes.
+        """
         state = (kernel.zones, kernel.plan, kernel.before, plane.listeners, plane.before)
-        known = self._seen.get(name)
+        cached = self._seen.get(name)
         # Applied plans are never modified.
-        if known is None or any(a is not b for a, b in zip(known[0], state, strict=True)):
+        if cached is None or any(a is not b for a, b in zip(cached[0], state, strict=True)):
             places = frozenset(_named(kernel) | self._planned(kernel))
             tasks = frozenset(targets(plane.listeners) | targets(plane.before))
-            known = self._seen[name] = (state, places, tasks)
-        return known[1], known[2]
+            cached = self._seen[name] = (state, places, tasks)
+        return cached[1], cached[2]
 
     def _planned(self, kernel: Kernel) -> set[Place]:
         places = set()
@@ -169,16 +172,16 @@ def _named(kernel: Kernel) -> set[Place]:
 
 
 def _places(attachments: Iterable[Attachment]) -> list[Place]:
-    return [(each.network_id, each.address) for each in attachments]
+    return [(attachment.network_id, attachment.address) for attachment in attachments]
 
 
 def shared_addresses(
     attached: Mapping[TaskId, AttachRequest], request: AttachRequest
 ) -> list[TaskId]:
-    """The attached tasks that have an address of a task that is being attached."""
-    mine = set(_places(request.attachments))
+    """Return the attached tasks that share an address with the task being attached."""
+    addresses = set(_places(request.attachments))
     return [
         task_id
-        for task_id, other in attached.items()
-        if task_id != request.task_id and not mine.isdisjoint(_places(other.attachments))
+        for task_id, existing in attached.items()
+        if task_id != request.task_id and not addresses.isdisjoint(_places(existing.attachments))
     ]

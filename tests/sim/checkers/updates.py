@@ -1,8 +1,8 @@
-"""Checks updates, rollbacks and moves: how their status changes, and what they may take out of
-service.
+"""Checks the status transitions and availability of updates, rollbacks and evictions.
 
-Each change is checked in the order of the decisions, on a copy of the rows. So a commit with the
-writes of several callers is checked as if each had been committed alone.
+Changes are checked in the order in which they were made, against a mirror of the rows. A commit
+with writes from several callers is therefore checked as if each write had been committed
+separately.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from skep.manager.store.core.command import Change
 from skep.manager.store.core.tables import Tables
 from tests.sim.cluster.operator_services import has_host_port
 
-# Changes of a status that managers make on their own. All others are made by people.
+# Status transitions that managers make automatically. All others require a user request.
 EDGES = {
     UpdateState.UPDATING: {
         UpdateState.PAUSED,
@@ -43,8 +43,11 @@ PERSONS = ("UpdateService", "RollbackService", "DeployStack")
 
 @dataclass
 class _Floor:
-    """The least number of slots of a service that must serve. It holds from when all served
-    until something other than managers takes one away."""
+    """Minimum number of slots of a service that must be serving.
+
+    The floor is armed once all slots serve, and disarmed when something other than the managers
+    takes a slot down.
+    """
 
     rules: object = None
     is_armed: bool = False
@@ -52,8 +55,10 @@ class _Floor:
 
 @dataclass
 class UpdateChecker:
-    """Calls `fail` with violations. With `is_calm`, only the cluster itself and its users take
-    anything away: then the number of serving slots is checked, too."""
+    """Calls `fail` with violations.
+
+    With `is_calm`, there are no faults, so the number of serving slots is checked too.
+    """
 
     fail: Callable[[str], None]
     is_calm: bool = False
@@ -65,22 +70,22 @@ class UpdateChecker:
     _revisions: dict[str, Revision] = field(default_factory=dict)
     _given_up: set[str] = field(default_factory=set)
     _successors: set[str] = field(default_factory=set)
-    _has_person: bool = False
+    _has_user_request: bool = False
     _floors: dict[ServiceId, _Floor] = field(default_factory=dict)
-    _right_slots: dict[ServiceId, frozenset[int]] = field(default_factory=dict)
+    _unaffected_slots: dict[ServiceId, frozenset[int]] = field(default_factory=dict)
     _decided_at: dict[tuple[str, bool], int] = field(default_factory=dict)
     _now: int = 0
 
     def applied(self, changes: Sequence[Change], tables: Tables) -> None:
         """Check one command."""
         requests = [change.row for change in changes if isinstance(change.row, IdempotencyRecord)]
-        self._has_person = any(_called(request) in PERSONS for request in requests)
-        # The update of a whole stack changes several services for one request.
-        self._has_person |= any(isinstance(change.row, Stack) for change in changes)
+        self._has_user_request = any(_called(request) in PERSONS for request in requests)
+        # A stack update changes several services for one request.
+        self._has_user_request |= any(isinstance(change.row, Stack) for change in changes)
         for request in requests:
             if _called(request) == "RemoveTask":
-                answer = msgspec.msgpack.decode(request.answer, type=RemoveResponse)
-                self._given_up.add(answer.id)
+                response = msgspec.msgpack.decode(request.answer, type=RemoveResponse)
+                self._given_up.add(response.id)
             elif _called(request) == "RestartTask":
                 task = msgspec.msgpack.decode(request.answer, type=Task)
                 is_new = task.id not in self._tasks.get(task.service_id, {})
@@ -100,11 +105,14 @@ class UpdateChecker:
                 self._check_floor(service_id)
 
     def was_unwanted_before(self, other: TaskId, task: TaskId) -> bool:
-        """Whether one task was no longer wanted when another one was decided on."""
-        ended, begun = self._decided_at.get((other, False)), self._decided_at.get((task, True))
-        return ended is not None and begun is not None and ended < begun
+        """Return whether `other` was told to stop before `task` was told to run."""
+        stopped_at, started_at = (
+            self._decided_at.get((other, False)),
+            self._decided_at.get((task, True)),
+        )
+        return stopped_at is not None and started_at is not None and stopped_at < started_at
 
-    # ------------------------------------------------------------------------------ the mirror
+    # ----------------------------------------------------------------------------------- mirror
 
     def _mirror(self, row: Object, *, is_gone: bool) -> None:
         self._now += 1
@@ -130,14 +138,14 @@ class UpdateChecker:
                     del self._revisions[row.id]
 
     def _of_slot(self, task: Task) -> list[Task]:
-        """The other tasks of a task's slot."""
+        """Return the other tasks in a task's slot."""
         rows = self._tasks.get(task.service_id, {}).values()
         return [row for row in rows if row.run_slot == task.run_slot and row.id != task.id]
 
     def _revision(self, service: Service, number: int) -> Revision | None:
         return self._revisions.get(revision_id(service.id, number))
 
-    # ------------------------------------------------------------------------------ the status
+    # ---------------------------------------------------------------------------- update status
 
     def _service(self, new: Service, tables: Tables) -> None:
         old = self._services.get(new.id)
@@ -147,40 +155,42 @@ class UpdateChecker:
         if after is None:
             self.fail(f"{new.name} has lost its update status")
             return
-        story = f"{new.name} {before.state.value if before else 'none'} to {after.state.value}"
+        context = f"{new.name} {before.state.value if before else 'none'} to {after.state.value}"
         if after.started_at_ns > new.updated_at_ns:
-            self.fail(f"{story}: begun in the future")
+            self.fail(f"{context}: start time is in the future")
         if before is not None and self._is_step(old, new, before, after):
             if after.state is not before.state:
                 self.ends[after.state] = self.ends.get(after.state, 0) + 1
-            self._check_step(old, new, tables, story)
-        elif not self._has_person:
-            self.fail(f"{story}: there was no request for that")
+            self._check_step(old, new, tables, context)
+        elif not self._has_user_request:
+            self.fail(f"{context}: no user requested this transition")
         elif after.state not in BEGINNINGS and (before is None or after.state is not before.state):
-            self.fail(f"{story}: that is no beginning")
+            self.fail(f"{context}: invalid initial state")
         is_new = before is None or after.started_at_ns != before.started_at_ns
         if is_new:
-            self._right_slots[new.id] = self._right_before(new, after)
+            self._unaffected_slots[new.id] = self._find_unaffected_slots(new, after)
         if is_new and after.state is UpdateState.ROLLBACK_STARTED:
-            self._check_rollback(new, after, story)
+            self._check_rollback(new, after, context)
 
-    def _right_before(self, new: Service, status: UpdateStatus) -> frozenset[int]:
-        """The slots that a rollback, which begins now, doesn't concern: they never left the
-        release that is restored, even if they crash."""
+    def _find_unaffected_slots(self, new: Service, status: UpdateStatus) -> frozenset[int]:
+        """Return the slots that a starting rollback does not affect.
+
+        These slots never left the restored release, even if their tasks crash.
+        """
         if status.state is not UpdateState.ROLLBACK_STARTED:
             return frozenset()
-        found = set()
+        slots = set()
         for slot, tasks in self._slots(new).items():
-            wanted = [task for task in tasks if task.is_wanted]
-            last = max(wanted, key=lambda task: task.created_at_ns, default=None)
+            desired = [task for task in tasks if task.is_wanted]
+            last = max(desired, key=lambda task: task.created_at_ns, default=None)
             if last is not None and last.revision == new.task_revision:
-                found.add(slot)
-        return frozenset(found)
+                slots.add(slot)
+        return frozenset(slots)
 
     def _is_step(
         self, old: Service, new: Service, before: UpdateStatus, after: UpdateStatus
     ) -> bool:
-        """Whether managers may have made this change of a status on their own."""
+        """Return whether managers may make this status transition automatically."""
         if after.state is UpdateState.ROLLBACK_STARTED and before.state is UpdateState.UPDATING:
             is_next = new.revision == old.revision + 1 and after.revision == old.revision
             return is_next and after.base_revision == before.base_revision
@@ -195,44 +205,48 @@ class UpdateChecker:
             after.state is before.state or after.state in EDGES.get(before.state, ())
         )
 
-    def _check_step(self, old: Service, new: Service, tables: Tables, story: str) -> None:
+    def _check_step(self, old: Service, new: Service, tables: Tables, context: str) -> None:
         before, after = old.update, new.update
         assert before is not None, old
         assert after is not None, new
         action = before.policy.failure_action
         if after.state is UpdateState.ROLLBACK_STARTED is not before.state:
-            if action is not FailureAction.ROLLBACK and not self._has_person:
-                self.fail(f"{story}: the policy says {action}")
+            if action is not FailureAction.ROLLBACK and not self._has_user_request:
+                self.fail(f"{context}: the policy's failure action is {action}")
             return
-        self._check_failed_slots(new, before, after, tables, story)
+        self._check_failed_slots(new, before, after, tables, context)
         if after.is_proven and not before.is_proven:
-            self._check_proof(new, after, story)
+            self._check_proof(new, after, context)
         if after.state is before.state:
             return
         if after.state in (UpdateState.PAUSED, UpdateState.ROLLBACK_PAUSED):
             share = len(after.failed_slots) / max(self._count(new), 1)
             if action is FailureAction.CONTINUE or share <= before.policy.max_failure_ratio:
-                self.fail(f"{story}: with {after.failed_slots} failed, by {before.policy}")
-            self._check_stays(new, after, story)
+                self.fail(
+                    f"{context}: failed slots {after.failed_slots} do not justify a pause under "
+                    f"{before.policy}"
+                )
+            self._check_paused(new, after, context)
         else:
-            self._check_completed(new, before, story)
+            self._check_completed(new, before, context)
 
     def _check_failed_slots(
-        self, new: Service, before: UpdateStatus, after: UpdateStatus, tables: Tables, story: str
+        self, new: Service, before: UpdateStatus, after: UpdateStatus, tables: Tables, context: str
     ) -> None:
-        """A slot that has failed stays so until it is removed."""
+        """Check that a failed slot stays failed until it is removed."""
         for slot in set(before.failed_slots) - set(after.failed_slots):
-            left = [
+            remaining = [
                 task
                 for task in tables.tasks_of_service(new.id)
                 if task.slot == slot and task.desired_state is not DesiredState.REMOVE
             ]
-            if any(task.created_at_ns < new.updated_at_ns for task in left):
-                self.fail(f"{story}: slot {slot} has failed no more")
+            if any(task.created_at_ns < new.updated_at_ns for task in remaining):
+                self.fail(f"{context}: slot {slot} is no longer marked as failed")
 
-    def _check_proof(self, new: Service, status: UpdateStatus, story: str) -> None:
-        """All slots with the release serve, and have passed a health check or the monitor
-        period."""
+    def _check_proof(self, new: Service, status: UpdateStatus, context: str) -> None:
+        """Check that the release's serving tasks have passed a health check or the monitor
+        period.
+        """
         serving = [
             task
             for task in self._tasks.get(new.id, {}).values()
@@ -242,23 +256,23 @@ class UpdateChecker:
         ]
         early = [task.name for task in serving if _is_watched(new, status, task, new.updated_at_ns)]
         if early or not serving:
-            self.fail(f"{story}: proven too early, by {early or 'nothing'}")
+            self.fail(f"{context}: proven too early, by {early or 'nothing'}")
 
-    def _check_stays(self, new: Service, status: UpdateStatus, story: str) -> None:
-        """An update that can be rolled back doesn't wait for a person."""
+    def _check_paused(self, new: Service, status: UpdateStatus, context: str) -> None:
+        """Check that an update does not pause if it should have rolled back."""
         if status.state is not UpdateState.PAUSED:
             return
         base = self._revision(new, status.base_revision)
-        can_go_back = base is not None and base.task_revision != new.task_revision
+        can_roll_back = base is not None and base.task_revision != new.task_revision
         if new.spec.update.failure_action is None:
-            # Storage is rolled back only on request, and an image's volume may be known late.
+            # Storage is rolled back only on request, and an image's volume may be discovered late.
             tasks = self._tasks.get(new.id, {}).values()
-            can_go_back &= not has_writable_storage(new.spec, tasks)
-        if status.policy.failure_action is FailureAction.ROLLBACK and can_go_back:
-            self.fail(f"{story}: it had {status.base_revision} to go back to")
+            can_roll_back &= not has_writable_storage(new.spec, tasks)
+        if status.policy.failure_action is FailureAction.ROLLBACK and can_roll_back:
+            self.fail(f"{context}: should have rolled back to revision {status.base_revision}")
 
-    def _check_completed(self, new: Service, status: UpdateStatus, story: str) -> None:
-        """An update isn't completed if too many slots never served."""
+    def _check_completed(self, new: Service, status: UpdateStatus, context: str) -> None:
+        """Check that an update does not complete if too many slots never served."""
         if status.policy.failure_action is FailureAction.CONTINUE:
             return
         lost = []
@@ -269,23 +283,26 @@ class UpdateChecker:
                 for task in tasks
                 if task.revision == new.task_revision
             )
-            if was_placed and not has_served and slot not in self._right_slots[new.id]:
+            if was_placed and not has_served and slot not in self._unaffected_slots[new.id]:
                 lost.append(slot)
         if len(lost) < len(self._slots(new)):
-            # A release that has proven itself elsewhere may wait for a node.
-            lost = [slot for slot in lost if not self._lacks_place(new, slot)]
+            # A release that is proven elsewhere may wait for a node.
+            lost = [slot for slot in lost if not self._is_unplaceable(new, slot)]
         if len(lost) / max(self._count(new), 1) > status.policy.max_failure_ratio:
-            self.fail(f"{story}: though the release has never served in slots {sorted(lost)}")
+            self.fail(f"{context}: but the release never served in slots {sorted(lost)}")
 
-    def _lacks_place(self, service: Service, slot: int) -> bool:
-        """Whether a slot's newest task has no node, and its previous one takes no new tasks, has no
-        room or can't start it, or another slot has the ports there."""
+    def _is_unplaceable(self, service: Service, slot: int) -> bool:
+        """Return whether a slot's latest task cannot be placed.
+
+        That is the case if its previous node is unschedulable, full or unable to start it, or if
+        another slot holds the ports there.
+        """
         tasks = sorted(self._slots(service)[slot], key=lambda task: task.created_at_ns)
         if tasks[-1].pinned_node_id is not None:
-            has_room = tasks[-1].node_id is not None or not tasks[-1].status.error
-            own = (task for task in tasks if task.revision == service.task_revision)
-            is_refused = any(task.status.state is TaskState.REJECTED for task in own)
-            return not has_room or is_refused or self._waits_for_node(tasks[-1])
+            has_capacity = tasks[-1].node_id is not None or not tasks[-1].status.error
+            current = (task for task in tasks if task.revision == service.task_revision)
+            is_rejected = any(task.status.state is TaskState.REJECTED for task in current)
+            return not has_capacity or is_rejected or self._waits_for_node(tasks[-1])
         placed = [task.node_id for task in tasks if task.node_id is not None]
         if not placed or tasks[-1].node_id is not None:
             return not placed
@@ -306,7 +323,7 @@ class UpdateChecker:
         )
 
     def _has_lost_node(self, service: Service, tasks: Sequence[Task]) -> bool:
-        """Whether a slot was updated, and its node takes no tasks any more."""
+        """Return whether a slot was updated and its node is no longer schedulable."""
         placed = [task for task in tasks if task.node_id is not None]
         last = max(placed, key=lambda task: task.created_at_ns, default=None)
         return (
@@ -316,32 +333,31 @@ class UpdateChecker:
         )
 
     def _waits_for_node(self, task: Task) -> bool:
-        """Whether the only suitable node for a task is lost, or takes it only later."""
+        """Return whether the only suitable node for a task is lost or temporarily unschedulable."""
         node = self._nodes.get(task.pinned_node_id or NodeId(""))
         if node is None or node.state is NodeState.DOWN or task.lost_at_ns is not None:
             return True
         return task.node_id is None and node.availability is not Availability.ACTIVE
 
-    def _check_rollback(self, new: Service, status: UpdateStatus, story: str) -> None:
-        """A rollback leads to the revision that it names, and tasks that still run from it are
-        right again."""
+    def _check_rollback(self, new: Service, status: UpdateStatus, context: str) -> None:
+        """Check that a rollback restores its target revision and keeps that revision's tasks."""
         base = self._revision(new, status.base_revision)
         if base is None:
-            self.fail(f"{story}: there is no revision {status.base_revision}")
+            self.fail(f"{context}: revision {status.base_revision} not found")
             return
         # Scaling during the update is kept.
         if base.spec != replace(new.spec, replicas=base.spec.replicas):
-            self.fail(f"{story}: the spec is not that of revision {base.number}")
+            self.fail(f"{context}: the spec does not match revision {base.number}")
         alive = [
             task
             for task in self._tasks.get(new.id, {}).values()
             if is_serving(task) and task.revision == base.task_revision
         ]
         if alive and new.task_revision != base.task_revision:
-            self.fail(f"{story}: tasks of revision {base.task_revision} run, and are not right")
+            self.fail(f"{context}: tasks of revision {base.task_revision} are serving but outdated")
 
     def _count(self, service: Service) -> int:
-        """How many slots a service should have; for a global one, how many it has."""
+        """Return a service's desired number of slots, or a global service's actual number."""
         is_global = service.spec.mode is ServiceMode.GLOBAL
         return len(self._slots(service)) if is_global else service.spec.replicas
 
@@ -363,13 +379,13 @@ class UpdateChecker:
             return
         floor = self._floors.setdefault(service.id, _Floor())
         if new.desired_state is not DesiredState.SHUTDOWN or new.id in self._given_up:
-            # It ended on its own, or a person has removed it, or its slot is no longer wanted.
+            # The task exited, a user removed it, or its slot was scaled away.
             floor.is_armed &= new.desired_state is DesiredState.REMOVE
             return
         if service.is_removing or new.run:
             # A job's tasks are removed with their run.
             return
-        if any(is_serving(other) for other in self._of_slot(old)):
+        if any(is_serving(sibling) for sibling in self._of_slot(old)):
             self.handovers += 1
             return
         node = self._nodes.get(old.node_id) if old.node_id is not None else None
@@ -388,12 +404,12 @@ class UpdateChecker:
         self._check_stopped(service, old, tables, new.updated_at_ns)
 
     def _is_held(self, service: Service, node: Node, old: Task) -> bool:
-        """Whether a task on a drained node has data there, so that no other node can run it."""
+        """Return whether a task on a drained node is pinned there by its data."""
         has_data = any(storage.is_local for storage in storage_of(self._spec_of(service, old)))
         return node.availability is Availability.DRAIN and (has_data or bool(old.volumes))
 
     def _moves_stop_first(self, service: Service, node: Node, old: Task) -> bool:
-        """Whether a task may have to leave its node, and must not overlap with its successor."""
+        """Return whether a task may be evicted and must not overlap with its successor."""
         placements = (spec.task.placement for spec in (service.spec, self._spec_of(service, old)))
         must_leave = node.availability is Availability.DRAIN or any(
             placement.max_replicas_per_node is not None or not are_met(placement.constraints, node)
@@ -406,8 +422,12 @@ class UpdateChecker:
         return service.spec if revision is None else revision.spec
 
     def _has_waited(self, service: Service, node: Node, old: Task, new: Task) -> bool:
-        """Whether a successor elsewhere was given its time, if there can be one. While a node is
-        drained that may be the task of an update, whose time counts from then on."""
+        """Return whether a successor on another node, if there can be one, has used up its
+        deadline.
+
+        During a drain, the successor may be a task of an update. Its deadline counts from the start
+        of the drain.
+        """
         if self._is_held(service, node, old):
             return True
         health = service.spec.task.run.health
@@ -423,43 +443,49 @@ class UpdateChecker:
         )
 
     def _check_stopped(self, service: Service, old: Task, tables: Tables, now_ns: int) -> None:
-        """A slot stops serving on purpose: it must be its turn, by a policy that stops first."""
-        story = f"slot {old.name} stops serving ({old.id} of revision {old.revision})"
+        """Check that a slot is stopped only by a stop-first policy, and within its parallelism."""
+        context = f"slot {old.name} stops serving ({old.id} of revision {old.revision})"
         status = service.update
         is_late = self._is_late(service, old)
         if is_late:
             self._floors[service.id].is_armed = False
         if status is None or (status.state not in BEGINNINGS and not is_late):
-            self.fail(f"{story}: nothing is being changed")
+            self.fail(f"{context}: no update is in progress")
         elif old.revision == service.task_revision:
-            self.fail(f"{story}: it is right as it is")
-        elif not self._stops_first(service, status) and not self._lacks_room(status, old):
-            self.fail(f"{story}: nothing else serves in it, and the policy says start first")
-        elif not any(_is_prepared(other, service) for other in self._of_slot(old)):
-            self.fail(f"{story}: it isn't known whether its successor can start")
+            self.fail(f"{context}: it is already up to date")
+        elif not self._stops_first(service, status) and not self._is_out_of_capacity(status, old):
+            self.fail(f"{context}: it has no other serving task, and the policy is start-first")
+        elif not any(_is_prepared(sibling, service) for sibling in self._of_slot(old)):
+            self.fail(f"{context}: its successor is not ready to start")
         else:
-            now = tables.get(Service, service.id)
+            current = tables.get(Service, service.id)
             failed = set(status.failed_slots)
-            if now is not None and now.update is not None:
-                failed |= set(now.update.failed_slots)
+            if current is not None and current.update is not None:
+                failed |= set(current.update.failed_slots)
             changing = [
                 slot
                 for slot, tasks in self._slots(service).items()
-                if slot not in failed | self._right_slots[service.id]
+                if slot not in failed | self._unaffected_slots[service.id]
                 and slot != old.slot
-                and not self._lacks_place(service, slot)
+                and not self._is_unplaceable(service, slot)
                 and (
                     _is_changing(service, status, tasks)
                     or _is_on_trial(service, status, tasks, now_ns)
                 )
             ]
-            room = status.policy.parallelism
-            if room and len(changing) >= room:
-                self.fail(f"{story}: {sorted(changing)} change already, and {room} may")
+            parallelism = status.policy.parallelism
+            if parallelism and len(changing) >= parallelism:
+                self.fail(
+                    f"{context}: slots {sorted(changing)} are already updating (parallelism: "
+                    f"{parallelism})"
+                )
 
     def _stops_first(self, service: Service, status: UpdateStatus) -> bool:
-        """Whether the old task stops before the new one starts. A port of its node has only one
-        owner, and tasks that must not overlap in an update must not in a rollback either."""
+        """Return whether the old task stops before the new one starts.
+
+        A host port has only one owner, and tasks that must not overlap during an update must not
+        overlap during a rollback either.
+        """
         if status.policy.order is UpdateOrder.STOP_FIRST or has_host_port(service.spec):
             return True
         tasks = self._tasks.get(service.id, {}).values()
@@ -471,15 +497,17 @@ class UpdateChecker:
         has_storage = is_retaining and spec.update.order is None
         return spec.task.is_exclusive or has_storage or forbids_overlap(spec, (task,))
 
-    def _lacks_room(self, status: UpdateStatus, old: Task) -> bool:
-        """Whether a slot has no room for both tasks, and the spec leaves the order open."""
+    def _is_out_of_capacity(self, status: UpdateStatus, old: Task) -> bool:
+        """Return whether both tasks of a slot do not fit, and the spec does not specify an
+        order.
+        """
         return status.may_stop_first and any(
             task.is_wanted and task.start_at_ns == REPLACE_IN_PLACE_NS
             for task in self._of_slot(old)
         )
 
     def _is_late(self, service: Service, old: Task) -> bool:
-        """Whether a slot had no node for a release that is completed elsewhere, and has one now."""
+        """Return whether a slot has found a node only after its release completed elsewhere."""
         return (
             service.update is not None
             and service.update.state in COMPLETED
@@ -496,31 +524,31 @@ class UpdateChecker:
             floor.is_armed = False
             return
         slots = self._slots(service)
-        silent = [tasks for tasks in slots.values() if not any(map(is_serving, tasks))]
-        serving = len(slots) - len(silent)
-        status, least = service.update, self._count(service)
-        rules = (least, status and (status.state, status.policy, status.started_at_ns))
-        # If there are too many slots, serving ones may be removed: the spread decides.
-        are_all_there = serving >= max(least, len(slots))
-        floor.is_armed = are_all_there or (floor.is_armed and rules == floor.rules)
+        idle = [tasks for tasks in slots.values() if not any(map(is_serving, tasks))]
+        serving = len(slots) - len(idle)
+        status, minimum = service.update, self._count(service)
+        rules = (minimum, status and (status.state, status.policy, status.started_at_ns))
+        # With too many slots, serving slots may be removed, depending on the spread.
+        are_all_serving = serving >= max(minimum, len(slots))
+        floor.is_armed = are_all_serving or (floor.is_armed and rules == floor.rules)
         floor.rules = rules
         is_changing = status is not None and status.state in BEGINNINGS
         if status and is_changing and (status.may_stop_first or self._stops_first(service, status)):
-            least -= (status.policy.parallelism or least) + len(status.failed_slots)
-            # A slot that has lost its node, and finds no other, holds up no update.
-            least -= sum(self._has_lost_node(service, tasks) for tasks in silent)
-        if floor.is_armed and serving < least:
+            minimum -= (status.policy.parallelism or minimum) + len(status.failed_slots)
+            # A slot that has lost its node and cannot be placed does not block an update.
+            minimum -= sum(self._has_lost_node(service, tasks) for tasks in idle)
+        if floor.is_armed and serving < minimum:
             floor.is_armed = False
-            self.fail(f"{service.name} has {serving} slots that serve, and was to keep {least}")
+            self.fail(f"{service.name} has {serving} serving slots, expected at least {minimum}")
 
 
 def _called(request: IdempotencyRecord) -> str:
-    """The call of a request."""
+    """Return a request's method name."""
     return request.method.rpartition("/")[2]
 
 
 def is_serving(task: Task) -> bool:
-    """Whether a task is wanted, runs, and is healthy, as far as its node is in contact."""
+    """Return whether a task is desired, running and healthy, and its node is not lost."""
     return (
         task.desired_state is DesiredState.RUNNING
         and task.lost_at_ns is None
@@ -530,13 +558,13 @@ def is_serving(task: Task) -> bool:
 
 
 def _is_prepared(task: Task, service: Service) -> bool:
-    """Whether a task of the right revision only has to be started."""
-    is_right = task.is_wanted and task.revision == service.task_revision
-    return is_right and task.status.state is TaskState.READY
+    """Return whether a task of the current revision is ready to start."""
+    is_current = task.is_wanted and task.revision == service.task_revision
+    return is_current and task.status.state is TaskState.READY
 
 
 def _is_changing(service: Service, status: UpdateStatus, tasks: list[Task]) -> bool:
-    """Whether a slot is changing to the right revision, and doesn't serve meanwhile."""
+    """Return whether a slot is down while it is updated to the current revision."""
     if any(is_serving(task) for task in tasks):
         return False
     return any(
@@ -548,7 +576,7 @@ def _is_changing(service: Service, status: UpdateStatus, tasks: list[Task]) -> b
 
 
 def _is_on_trial(service: Service, status: UpdateStatus, tasks: list[Task], now_ns: int) -> bool:
-    """Whether a slot of the first batch has yet to prove the release."""
+    """Return whether a slot in the first batch has yet to prove the release."""
     return status.is_unproven and any(
         is_serving(task)
         and task.revision == service.task_revision
@@ -558,7 +586,7 @@ def _is_on_trial(service: Service, status: UpdateStatus, tasks: list[Task], now_
 
 
 def _is_watched(service: Service, status: UpdateStatus, task: Task, now_ns: int) -> bool:
-    """Whether a healthy task without a health check is still in its monitor period."""
+    """Return whether a healthy task without a health check is still in its monitor period."""
     health = service.spec.task.run.health
     if health is not None and health.has_test:
         return False

@@ -1,6 +1,6 @@
-"""The whole cluster in one world: managers, agents, netproxies, an operator, and a nemesis.
+"""A complete cluster in one world: managers, agents, netproxies, an operator, and a nemesis.
 
-All of these are the real programs, down to the frames they send and the bytes they write. Only
+The components run production code, down to the frames they send and the bytes they write. Only
 their environment is simulated: network, disks, processes, containers and data planes.
 """
 
@@ -47,24 +47,28 @@ from tests.support.members import founded_by
 
 MANAGERS = 3
 WORKERS = 5
-# Errors that may end an actor or a process in a world whose disks and leaders fail.
+# Errors that may terminate an actor or a process when disks and leaders fail.
 TOLERATED = (OSError, Retryable, OutcomeUnknown, DiskFailed)
 ROUNDS_BETWEEN_LOOKS = 8
-# The interval between checks of the machines. Their networks are also checked whenever a version
-# was
-# acknowledged or a task is asked to stop.
+# Interval between machine checks. Networks are also checked whenever a version is acknowledged or a
+# task is asked to stop.
 LOOK_S = 0.25
-# Small enough for snapshots, and managers that need one, within a minute.
+# Small enough that snapshots are taken and sent within a minute.
 SETTINGS = Settings(snapshot_entries=60, retained_entries=10, chunk_bytes=4096)
 
-# How often the indexes of the leader's reconcilers are compared with all rows.
+# How often the indexes of the leader's reconcilers are verified against all rows.
 PASSES_PER_CHECK = 10
 
 
 class SimCluster:
-    """See the module. `managers` are those of their present lives. With `has_storage`, workers
-    have a Docker engine, and there are configs, secrets, logins and volumes. With `keeps_storage`,
-    managers say which nodes store shared volumes."""
+    """A simulated cluster, with its invariant checkers attached.
+
+    Attributes:
+        managers: The current incarnation of each manager.
+        has_storage: Whether workers have a Docker engine, and configs, secrets, registry
+            credentials and volumes are used.
+        keeps_storage: Whether managers choose the nodes that store shared volumes.
+    """
 
     def __init__(
         self,
@@ -79,14 +83,14 @@ class SimCluster:
         self.checker = ClusterChecker(world, is_calm=is_calm)
         self.managers: dict[str, ManagerNode] = {}
         self.workers: list[Worker] = []
-        # Machines of the cluster from before a restore, which may still run tasks.
+        # Machines from before a restore, which may still be running tasks.
         self.outsiders: list[Worker] = []
         self.connections = OpenConnections(world)
         self.has_storage = has_storage
         self.keeps_storage = False
         self.history_disks: Mapping[str, TimeSeriesStorage] = {}
-        # The tasks of jobs that people stop. None: managers may have other reasons as well.
-        self.stopped_by_hand: set[TaskId] | None = None
+        # Job tasks that users stopped. If None, managers may also stop job tasks for other reasons.
+        self.stopped_by_users: set[TaskId] | None = None
         self.starts: Counter[str] = Counter()
         self._is_calm = is_calm
         self._settings = settings
@@ -96,7 +100,7 @@ class SimCluster:
         shared: dict[str, Directory] = {}
         for number in range(1, WORKERS + 1):
             volumes = MachineVolumes(f"w{number}", shared)
-            worker = Worker(world, volumes, self.control_addresses, self._started, self._signalled)
+            worker = Worker(world, volumes, self.control_addresses, self._started, self._signaled)
             self.workers.append(worker)
             worker.on_deletion = partial(self._volume_deleted, worker)
             worker.connections = self.connections
@@ -111,7 +115,7 @@ class SimCluster:
             process.disk.on_write = partial(self.checker.storage.written, process.name)
         LiveIndex.passes_per_check = PASSES_PER_CHECK
         self._rounds = 0
-        self._looked_at = 0.0
+        self._checked_at = 0.0
         self._acknowledged: list[int] = []
         world.always(self._check)
 
@@ -126,16 +130,16 @@ class SimCluster:
             process.boot()
 
     def leader(self) -> ManagerNode | None:
-        """The newest leader among the running managers."""
+        """Return the running leader with the highest term, if any."""
         leading = [node for node in self.up_managers() if node.leader.is_leader]
         return max(leading, key=lambda node: node.leader.term, default=None)
 
     def up_managers(self) -> list[ManagerNode]:
-        """Managers whose process is up and has started."""
+        """Return the managers that are up and have finished starting."""
         return [node for name, node in self.managers.items() if self.world.nodes[name].is_up]
 
     def isolate(self, machine: str) -> None:
-        """Cut all links between a machine and the others of the cluster."""
+        """Cut all links between a machine and the rest of the cluster."""
         for other in sorted({process.machine for process in self.processes} - {machine}):
             self.world.network.cut(machine, other)
             self.world.network.cut(other, machine)
@@ -152,8 +156,10 @@ class SimCluster:
 
     async def _manager(self, env: Env) -> None:
         died: asyncio.Future[BaseException] = asyncio.Future()
-        me = self._names.index(env.node) + 1
-        founding = founded_by({place: f"{n}:7000" for place, n in enumerate(self._names, start=1)})
+        raft_id = self._names.index(env.node) + 1
+        initial_members = founded_by(
+            {number: f"{n}:7000" for number, n in enumerate(self._names, start=1)}
+        )
         node = ManagerNode(
             env,
             env.transport,
@@ -161,11 +167,11 @@ class SimCluster:
                 CLUSTER,
                 NodeId(env.node),
                 BLOCK,
-                me,
-                founding,
+                raft_id,
+                initial_members,
                 authority=self._authority,
                 is_local=True,
-                # Five addresses, so that networks have to grow.
+                # Only five addresses, so that networks must be expanded.
                 subnet_prefix=29,
             ),
             settings=self._settings,
@@ -179,23 +185,27 @@ class SimCluster:
         raise await died
 
     def _watch(self, name: str, node: ManagerNode) -> None:
-        """Show the checkers each transaction, and each command before and after it is applied."""
+        """Pass each transaction to the checkers, and each command before and after it is
+        applied.
+        """
         store, checker = node.store, self.checker
         apply, seen = store.apply, list[Change]()
         store.subscribe(seen.extend)
 
-        def checked(index: int, command: bytes) -> object:
+        def checked_apply(index: int, command: bytes) -> object:
             checker.applying(name, index, command)
             seen.clear()
             result = apply(index, command)
             checker.applied(name, index, seen, store.tables)
             return result
 
-        def noted(command: bytes, *, term: int, **more: Any) -> Awaitable[object]:
+        def recorded_propose(command: bytes, *, term: int, **more: Any) -> Awaitable[object]:
             checker.proposing(command, term)
             return propose(command, term=term, **more)
 
-        def inspected(fn: Callable[[Transaction], object], **options: Any) -> Awaitable[object]:
+        def inspected_update(
+            fn: Callable[[Transaction], object], **options: Any
+        ) -> Awaitable[object]:
             caller = current_caller.get()
 
             def write(tx: Transaction) -> object:
@@ -208,17 +218,19 @@ class SimCluster:
 
         propose, update = node.raft.propose, store.update
         # Replaces the methods of these instances only.
-        setattr(store, "apply", checked)  # noqa: B010
-        setattr(store, "update", inspected)  # noqa: B010
-        setattr(node.raft, "propose", noted)  # noqa: B010
+        setattr(store, "apply", checked_apply)  # noqa: B010
+        setattr(store, "update", inspected_update)  # noqa: B010
+        setattr(node.raft, "propose", recorded_propose)  # noqa: B010
 
     # ------------------------------------------------------------------------------- checks
 
     def _check(self) -> None:
-        """Called after each round of callbacks, of which there are tens of thousands."""
+        """Run the checks that are due. Called after each of tens of thousands of callback
+        rounds.
+        """
         self._rounds += 1
         now, acknowledged = self.world.loop.virtual_now, self._acknowledged
-        is_due = now - self._looked_at >= LOOK_S
+        is_due = now - self._checked_at >= LOOK_S
         if self._rounds % ROUNDS_BETWEEN_LOOKS == 0:
             self._check_leaders()
             acknowledged = [worker.progress.applied_version for worker in self.workers]
@@ -232,7 +244,7 @@ class SimCluster:
                 self.checker.leads(node.config.node_id, node.leader.term)
 
     def _check_machines(self, now: float, acknowledged: list[int]) -> None:
-        self._looked_at, self._acknowledged = now, acknowledged
+        self._checked_at, self._acknowledged = now, acknowledged
         managers = self.processes[:MANAGERS]
         for worker in self.workers:
             is_calm = worker.plane_behavior.is_calm()
@@ -248,20 +260,20 @@ class SimCluster:
         self.checker.traffic.check([worker.network_state() for worker in self.workers], now)
 
     def _volume_deleted(self, worker: Worker, removed: RemovedVolume) -> None:
-        running = [each.task for each in worker.host.assignments()]
+        running = [assignment.task for assignment in worker.host.assignments()]
         self.checker.storage.volume_deleted(NodeId(worker.name), removed, running)
 
     def _started(self, worker: Worker, assignment: Assignment, given: Mapping[str, bytes]) -> None:
-        """A process starts: check for another one of its slot that had to end before."""
+        """Check a starting process, including that its slot's predecessor has exited."""
         task = assignment.task
         self.checker.started(NodeId(worker.name), task, given)
         process = Process(worker.name, assignment, worker.volumes.list_mounts(task.id))
         self.checker.data.started(process, self.list_running())
         self.starts[task.name] += 1
-        self._check_beside(worker, task)
+        self._check_overlap(worker, task)
         slot = (task.service_id, task.run_slot)
-        for other in self.workers:
-            for running in other.host.assignments():
+        for peer in self.workers:
+            for running in peer.host.assignments():
                 is_same = (running.task.service_id, running.task.run_slot) == slot
                 # A removed task no longer holds its slot.
                 if (
@@ -270,25 +282,28 @@ class SimCluster:
                     and self.checker.updates.was_unwanted_before(running.task.id, task.id)
                 ):
                     self._report_if_calm(
-                        "two processes of one slot", f"{task.name} {running.task.id}"
+                        "two processes in one slot", f"{task.name} {running.task.id}"
                     )
 
-    def _report_if_calm(self, what: str, story: str) -> None:
-        """In a world without faults, report what is excused in a storm."""
+    def _report_if_calm(self, what: str, details: str) -> None:
+        """Report a problem that is tolerated only when faults are injected."""
         if self._is_calm:
-            self.world.problem(f"{what}: {story}")
+            self.world.problem(f"{what}: {details}")
 
-    def _check_beside(self, worker: Worker, new: Task) -> None:
-        """On one machine, tasks of one slot run one after the other, except for start-first
-        updates and runs of jobs. Exclusive tasks do so on all machines."""
+    def _check_overlap(self, worker: Worker, new: Task) -> None:
+        """Check that tasks of one slot do not overlap on a machine.
+
+        Start-first updates and job runs may overlap. Exclusive tasks must not overlap across
+        machines either.
+        """
         core = worker.view.core if worker.view is not None else None
-        for other in self.workers:
-            for running in other.host.assignments():
+        for peer in self.workers:
+            for running in peer.host.assignments():
                 old = running.task
                 is_other_run = old.service_id == new.service_id and old.run != new.run
                 if is_other_run and running.spec.task.is_exclusive:
                     self.world.problem(
-                        f"violation: {new.name} of run {new.run} starts beside run {old.run}"
+                        f"violation: {new.name} of run {new.run} starts alongside run {old.run}"
                     )
                 if old.name != new.name:
                     continue
@@ -298,48 +313,54 @@ class SimCluster:
                     # The whole slot is being removed while the newer task starts.
                     is_handover |= newer.should_stop
                 is_handover &= (old.revision, old.run) != (new.revision, new.run)
-                if running.spec.task.is_exclusive or (other is worker and not is_handover):
+                if running.spec.task.is_exclusive or (peer is worker and not is_handover):
                     self.world.problem(
-                        f"violation: {new.id} ({new.name}) starts on {worker.name} beside {old.id} "
-                        f"on {other.name}"
+                        f"violation: {new.id} ({new.name}) starts on {worker.name} alongside "
+                        f"{old.id} on {peer.name}"
                     )
 
-    def _signalled(self, worker: Worker, assignment: Assignment) -> None:
-        """A task gets its stop signal: check which netproxies could still send it a connection."""
+    def _signaled(self, worker: Worker, assignment: Assignment) -> None:
+        """Check that no netproxy still routes to a task that gets its stop signal."""
         core = worker.view.core if worker.view is not None else None
         machine = core.task(assignment.task.id) if core is not None else None
-        # An exclusive task is stopped by its own worker if that has no leader.
+        # A worker that has lost the leader stops its exclusive tasks.
         is_unwanted = machine is not None and machine.should_stop and not machine.stop_reason
-        self.checker.signalled(NodeId(worker.name), assignment.task.id, is_unwanted=is_unwanted)
-        by_hand, task = self.stopped_by_hand, assignment.task
-        if is_unwanted and task.run and by_hand is not None and task.id not in by_hand:
+        self.checker.signaled(NodeId(worker.name), assignment.task.id, is_unwanted=is_unwanted)
+        stopped_by_users, task = self.stopped_by_users, assignment.task
+        if (
+            is_unwanted
+            and task.run
+            and stopped_by_users is not None
+            and task.id not in stopped_by_users
+        ):
             self.world.problem(
-                f"violation: managers stop {task.name} of run {task.run}, which is at work"
+                f"violation: managers stop {task.name} of run {task.run} while it is running"
             )
         if machine is None or not is_unwanted:
-            return  # Its own worker stops it at once, since it is unhealthy or without a leader.
-        network_states = [other.network_state() for other in self.workers if other.proxy.is_up]
+            return  # Its worker stops it immediately, because it is unhealthy or fenced.
+        network_states = [peer.network_state() for peer in self.workers if peer.proxy.is_up]
         now, task = self.world.now(), assignment.task
         self._check_requests(worker, machine)
         self.checker.traffic.check(network_states, now)
         for network_state in network_states:
-            if ways := self.checker.traffic.ways_to(task, network_state):
-                story = f"{task.id} on {worker.name}: {network_state.name} by {', '.join(ways)}"
-                self._report_if_calm("signalled while in use", story)
+            if routes := self.checker.traffic.ways_to(task, network_state):
+                details = (
+                    f"{task.id} on {worker.name}: {network_state.name} via {', '.join(routes)}"
+                )
+                self._report_if_calm("signaled while in use", details)
 
     def _check_requests(self, worker: Worker, machine: TaskMachine) -> None:
-        """A task that has served gets its stop signal: check whether a client still waits for an
-        answer."""
-        of, has_served = machine.assignment, machine.status.state is TaskState.RUNNING
-        has_clients = has_served and bool(of.spec.ports or of.task.attachments)
-        if has_clients and worker.requests.are_cut(of.task, of.spec.task.run):
+        """Check that a task has no requests in flight when it gets its stop signal."""
+        assignment, has_served = machine.assignment, machine.status.state is TaskState.RUNNING
+        has_clients = has_served and bool(assignment.spec.ports or assignment.task.attachments)
+        if has_clients and worker.requests.are_cut(assignment.task, assignment.spec.task.run):
             self._report_if_calm(
-                "signalled with requests under way", f"{of.task.id} on {worker.name}"
+                "signaled with requests in flight", f"{assignment.task.id} on {worker.name}"
             )
 
 
 async def run_operator(cluster: SimCluster, until: float) -> Operator:
-    """Start an operator on a machine of its own."""
+    """Start an operator on a dedicated machine."""
     workers = [worker.name for worker in cluster.workers]
     operator = Operator(
         cluster.world, cluster.control_addresses, workers, cluster.checker.stack_rollbacks
@@ -351,7 +372,7 @@ async def run_operator(cluster: SimCluster, until: float) -> Operator:
 
 
 def make_nemesis(cluster: SimCluster) -> Nemesis:
-    """All kinds of faults, including those of tasks and data planes."""
+    """Return a nemesis with all fault types, including task and data plane faults."""
     world, rng = cluster.world, cluster.world.rng("trouble")
 
     def tasks() -> None:
@@ -379,9 +400,9 @@ def make_nemesis(cluster: SimCluster) -> Nemesis:
     def leaders() -> None:
         leader = cluster.leader()
         if leader is not None:
-            nemesis.topple(world.nodes[leader.config.node_id], rng)
+            nemesis.disrupt_leader(world.nodes[leader.config.node_id], rng)
 
-    # There are few managers, and their faults matter most.
+    # Managers are few and their faults matter most, so weight them higher.
     victims = cluster.processes + cluster.processes[:MANAGERS] * 3
     extra = {"tasks": tasks, "planes": planes, "leaders": leaders}
     nemesis = Nemesis(world, victims, extra=extra)
@@ -389,7 +410,7 @@ def make_nemesis(cluster: SimCluster) -> Nemesis:
 
 
 def calm_plane(behavior: PlaneBehavior) -> None:
-    """Let a data plane work without delays and errors."""
+    """Remove a data plane's injected delays and errors."""
     behavior.mean_apply_s, behavior.error = 0.005, 0.0
 
 

@@ -1,7 +1,6 @@
-"""Open connections between tasks of different machines.
+"""Open connections between tasks on different machines.
 
-Each has a half on either machine. While nothing gets from one to the other, a half can end without
-the other one.
+A connection has one half on each machine. During a partition, one half can close without the other.
 """
 
 from __future__ import annotations
@@ -13,11 +12,11 @@ from skep.netproxy.core.snapshot import LostNode
 from tests.sim.environment.world import World
 
 Half = tuple[str, str]
-"""The machine that it is on, and the other one."""
+"""The local machine and the remote machine."""
 
 
 class OpenConnections:
-    """All of a cluster. `machines` are those with tasks."""
+    """All open connections in a cluster. `machines` lists the machines that run tasks."""
 
     def __init__(self, world: World) -> None:
         self.world = world
@@ -29,13 +28,13 @@ class OpenConnections:
         self.halves |= {(a, b), (b, a)}
 
     def reaches(self, a: str, b: str) -> bool:
-        """Whether one machine gets an answer from another."""
+        """Return whether two machines can reach each other in both directions."""
         network = self.world.network
         return not (network.is_cut(a, b) or network.is_cut(b, a))
 
 
 class MachineConnections:
-    """Those of one machine; implements `core.dataplane.Connections`."""
+    """One machine's connections. Implements `core.dataplane.Connections`."""
 
     def __init__(self, everywhere: OpenConnections, machine: str) -> None:
         self._all = everywhere
@@ -48,20 +47,20 @@ class MachineConnections:
         return self._all.reaches(self._machine, node.node.node_id)
 
     async def reset(self, node: LostNode, silent_s: float) -> None:
-        other = str(node.node.node_id)
-        half = (self._machine, other)
+        remote = str(node.node.node_id)
+        half = (self._machine, remote)
         if half not in self._all.halves:
             return
-        others = [each for each in self._all.machines if each not in half]
+        peers = [peer for peer in self._all.machines if peer not in half]
         if self._all.reaches(*half):
-            self._all.world.problem(f"violation: {half} is reset, though the machine answers")
-        elif not any(self._all.reaches(self._machine, each) for each in others):
-            self._all.world.problem(f"violation: {half} is reset by a machine that reaches none")
+            self._all.world.problem(f"violation: {half} is reset although the machine is reachable")
+        elif not any(self._all.reaches(self._machine, peer) for peer in peers):
+            self._all.world.problem(f"violation: {half} is reset by an isolated machine")
         self._all.halves.discard(half)
-        self._ended.add((other, self._machine))
+        self._ended.add((remote, self._machine))
 
     async def finish(self, node_id: NodeId) -> None:
-        found = {half for half in self._ended if half[0] == node_id}
-        self._ended -= found
+        halves = {half for half in self._ended if half[0] == node_id}
+        self._ended -= halves
         if self._all.reaches(self._machine, node_id):
-            self._all.halves -= found
+            self._all.halves -= halves

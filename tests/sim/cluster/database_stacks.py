@@ -1,7 +1,7 @@
-"""A cluster with a database for each kind of storage, and a record of how each was replaced.
+"""A cluster with one database per kind of storage, and a record of how each was replaced.
 
-All databases start on one node, and all other nodes are idle, so that any task that is free to move
-does. Tasks ignore their stop signal, so that a replacement that does not wait overlaps with them.
+All databases start on one node and all other nodes are idle, so any task that is free to move does
+move. Tasks ignore their stop signal, so a replacement that does not wait overlaps with them.
 """
 
 from __future__ import annotations
@@ -29,11 +29,11 @@ from tests.sim.environment.world import World
 from tests.sim.scenarios.returning_nodes import are_well
 from tests.sim.scenarios.updates import started
 
-# In place of the default of five minutes, which would take most of the time to simulate.
+# Replaces the default of five minutes, which would dominate the simulation time.
 STOP_AFTER_S = 15
-# Longer than any replacement takes that waits for nothing, including the detection of a lost node.
+# Upper bound for a replacement that waits for nothing, including detection of a lost node.
 AT_ONCE_S = 12.0
-# Longer than any replacement takes that waits only for fencing.
+# Upper bound for a replacement that waits only for fencing.
 FENCED_S = 40.0
 SETTLED_WITHIN_S = 60.0
 
@@ -50,15 +50,17 @@ class Outcome(enum.Enum):
 
 @dataclass
 class Cell:
-    """What was observed of one database. `outcome` is None if its task was not replaced."""
+    """Observed result for one database. `outcome` is None if its task was not replaced."""
 
     outcome: Outcome | None = None
     violations: list[str] = field(default_factory=list)
 
 
 class Databases:
-    """One stack with a database for each kind of storage, and what happens to them. `awaited` says
-    what a task that starts now has waited for."""
+    """One database stack per kind of storage, and the observed results.
+
+    `awaited` is the outcome to record for a task that starts now.
+    """
 
     client: Cluster
 
@@ -80,20 +82,20 @@ class Databases:
             worker.host.on_start = partial(self._note_start, worker.host.on_start)
 
     def keep_only(self, *kinds: Kind) -> None:
-        """Leave out all other databases. Call it before `create`."""
+        """Drop all other databases. Must be called before `create`."""
         self.specs = {kind: self.specs[kind] for kind in kinds}
         self.cells = {kind: self.cells[kind] for kind in kinds}
 
     async def create(self, *, releases: int = 1) -> None:
         """Start the cluster, deploy this many releases on the home node, and write data."""
         self.client = await started(self.cluster)
-        others = [worker.name for worker in self.cluster.workers[1:]]
-        for name in others:
+        other_nodes = [worker.name for worker in self.cluster.workers[1:]]
+        for name in other_nodes:
             await self.client.nodes.update(name, availability=Availability.PAUSE)
         for number in range(releases):
             await self.deploy(partial(released, name=f"v{number + 1}"))
             await self.settle()
-        for name in others:
+        for name in other_nodes:
             await self.client.nodes.update(name, availability=Availability.ACTIVE)
         for kind in self.specs:
             (process,) = self._list_processes(kind)
@@ -121,7 +123,7 @@ class Databases:
         await self.for_each(partial(self.client.services.scale, replicas=replicas))
 
     def rename(self, spec: ServiceSpec) -> ServiceSpec:
-        """Return the spec under another name that is meant to continue with its data."""
+        """Return the spec under a new name that is intended to take over its data."""
         self.cluster.checker.data.note_rename(spec.name, f"{spec.name}2")
         return replace(spec, name=f"{spec.name}2")
 
@@ -133,7 +135,7 @@ class Databases:
         await self.client.nodes.update(self.home.name, availability=Availability.ACTIVE)
 
     async def settle(self, replicas: int = 1) -> None:
-        """Wait until all updates are over, and each database has this many processes."""
+        """Wait until all updates have finished and each database has this many processes."""
 
         def is_settled() -> bool:
             updates = (row.update for row in lifecycle.read_tables(self.cluster).all(Stack))
@@ -147,14 +149,14 @@ class Databases:
         await self.world.eventually("all databases run", is_settled, within_s=SETTLED_WITHIN_S)
 
     async def lose_home(self) -> None:
-        """Cut the home node off while its tasks run, and wait for what happens without it."""
+        """Isolate the home node while its tasks are running, and wait for the cluster to react."""
         self.cluster.isolate(self.home.name)
         await asyncio.sleep(AT_ONCE_S)
         self.awaited = Outcome.AFTER_FENCING
         await asyncio.sleep(FENCED_S - AT_ONCE_S)
 
     async def recover_data(self) -> None:
-        """Turn the home node off, copy its files to another node, and tell the cluster so."""
+        """Power off the home node, copy its files to another node, and renew the volumes there."""
         self.awaited = Outcome.AFTER_DECISION
         lifecycle.cut_power(self.home)
         spare = self.cluster.workers[-1]
@@ -165,11 +167,11 @@ class Databases:
                 await self.client.volumes.renew(view.volume.name, node=spare.name)
 
     def observe(self) -> None:
-        """Fill in the cells from the processes that run now."""
+        """Fill in the cells from the currently running processes."""
         for kind, cell in self.cells.items():
             (process,), (old, written) = self._list_processes(kind), self._before[kind]
             if not written <= _list_generations(process):
-                cell.violations.append(f"{EMPTY_STORAGE}: {process.task.name} lacks its data")
+                cell.violations.append(f"{EMPTY_STORAGE}: {process.task.name} is missing its data")
             if process.task.id != old:
                 is_home = process.machine == self.home.name
                 place = Outcome.SAME_NODE if is_home else Outcome.ANY_NODE

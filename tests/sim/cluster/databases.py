@@ -34,8 +34,10 @@ class Kind(enum.Enum):
 
 
 def make_database(name: str, kind: Kind, data: str) -> ServiceSpec:
-    """Return a single replica with default policies, whose volume or directory is named `data`. It
-    has a health check, so that only its storage keeps updates from being start-first."""
+    """Return a single-replica spec with default policies and a volume or directory named `data`.
+
+    It has a health check, so only its storage prevents start-first updates.
+    """
     mounts = {
         Kind.LOCAL: Mount(kind=MountKind.VOLUME, target=DATA, source=data),
         Kind.ANONYMOUS: Mount(kind=MountKind.VOLUME, target=DATA),

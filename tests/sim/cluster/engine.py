@@ -1,7 +1,7 @@
-"""A fake engine: processes that outlive the agent, start late or never, crash, and ignore signals.
+"""A fake engine with processes that outlive the agent, start late, crash, and ignore signals.
 
-The `EngineHost` belongs to the machine: what it has begun goes on when the agent dies, as under a
-shim. Each life of the agent has a `FakeEngine` on top, which implements
+`EngineHost` belongs to the machine, so its processes keep running when the agent dies, as they do
+under a shim. Each incarnation of the agent uses it through a `FakeEngine`, which implements
 `skep.worker.engine.protocol.Engine`.
 """
 
@@ -43,19 +43,19 @@ from tests.sim.environment.world import World
 
 EXIT_KILLED = 137
 CRASH_AFTER_S = 0.05
-# How long a task of a job takes.
+# Range of a job task's duration.
 WORK_S = (1.0, 20.0)
-# How long hooks take on average.
+# Mean duration of a hook.
 HOOK_S = 0.2
 
 
 @dataclass
 class TaskBehavior:
-    """How tasks behave on one machine: probabilities, seconds, crashes per second."""
+    """Task behavior on one machine. Values are probabilities, seconds, or crashes per second."""
 
     prepare_error: float = 0.0
     start_error: float = 0.0
-    is_final: float = 0.2  # The share of errors that are permanent.
+    is_final: float = 0.2  # Fraction of errors that are permanent.
     hang: float = 0.0
     mean_call_s: float = 0.02
     crash_rate: float = 0.0
@@ -66,7 +66,7 @@ class TaskBehavior:
 
 @dataclass
 class _Process:
-    """The machine's state of one task. `given` are its configs and secrets, by id."""
+    """A task's state on the machine. `files` holds its configs and secrets, by ID."""
 
     assignment: Assignment
     files: Mapping[str, bytes]
@@ -75,15 +75,18 @@ class _Process:
     exit: Exit | None = None
     is_stopping: bool = False
     hooks: dict[str, str | None] = field(default_factory=dict)
-    """Why each hook has failed, "" if it hasn't, and None while it runs."""
+    """Error of each hook: "" on success, and None while it is running."""
     sick_at: float | None = None
     ended: list[asyncio.Future[None]] = field(default_factory=list)
 
 
 @dataclass
 class EngineHost:
-    """One machine's processes. `on_start` and `on_signal` are for checkers; `has_namespace` says
-    whether a task's network exists."""
+    """One machine's processes.
+
+    `on_start` and `on_signal` notify the checkers. `has_namespace` returns whether a task's network
+    namespace exists.
+    """
 
     world: World
     machine: str
@@ -99,20 +102,22 @@ class EngineHost:
     _next_pid: int = 100
 
     def running(self) -> set[TaskId]:
-        """The tasks with a live process."""
+        """Return the IDs of the tasks with a live process."""
         return {id_ for id_, task in self._tasks.items() if task.state is ExistingState.RUNNING}
 
     def assignments(self) -> list[Assignment]:
-        """The assignments of the tasks with a live process."""
+        """Return the assignments of the tasks with a live process."""
         return [self._tasks[task_id].assignment for task_id in sorted(self.running())]
 
     def all_held(self) -> set[TaskId]:
-        """The tasks of which anything is left."""
+        """Return the IDs of all tasks that have not been removed."""
         return set(self._tasks)
 
     def agent_died(self, is_power_lost: bool) -> None:
-        """The agent has died: its calls are done or not. After a power cut, all processes are
-        gone, and only their files are left."""
+        """Handle the agent's death: each pending call randomly completes or is dropped.
+
+        A power loss also kills all processes, and leaves only their files.
+        """
         calls, self._calls = list(self._calls), {}
         for call in calls:
             if not is_power_lost and self.rng.random() < 0.5:
@@ -140,9 +145,9 @@ class EngineHost:
         return self._tasks.get(task_id)
 
     async def call(self, task_id: TaskId, delay_s: float, work: Callable[[], None]) -> None:
-        """Do `work` after the delay, and after all earlier calls for this task.
+        """Run `work` after the delay, and after all earlier calls for this task.
 
-        If the caller is cancelled or dies meanwhile, it is done at once, or never.
+        If the caller is canceled or dies first, `work` runs either immediately or never.
         """
         at = max(self.world.now(), self._busy.get(task_id, 0.0) + 1e-6) + delay_s
         self._busy[task_id] = at
@@ -172,7 +177,7 @@ class EngineHost:
             self._busy[task_id] = self.world.now()
             raise
 
-    # ------------------------------------------------------------------------------- what is done
+    # ------------------------------------------------------------------------------- operations
 
     def prepare(self, assignment: Assignment, given: Mapping[str, bytes]) -> None:
         if badness(assignment.spec) is Bad.IMAGE:
@@ -193,8 +198,10 @@ class EngineHost:
             raise Retryable("its network is gone")
         steps = per_replica(task.assignment.spec.task.run.pre_start)
         missed = [number for number in range(len(steps)) if task.hooks.get(f"pre_start.{number}")]
-        assert len(task.hooks) == len(steps), f"{task_id} starts before its hooks: {task.hooks}"
-        assert not missed, f"{task_id} starts though its hooks have failed: {task.hooks}"
+        assert len(task.hooks) == len(steps), (
+            f"{task_id} starts before its hooks have run: {task.hooks}"
+        )
+        assert not missed, f"{task_id} starts although its hooks failed: {task.hooks}"
         bad = badness(task.assignment.spec)
         if bad is Bad.START:
             raise Rejected("this release can't be started")
@@ -206,15 +213,15 @@ class EngineHost:
         task.state = ExistingState.RUNNING
         task.started = Started(pid=self._next_pid, started_at_ns=self._wall_ns())
         self.world.trace.note("engine", f"{self.machine} starts {task_id}")
-        self._doom(task_id)
+        self._schedule_crash(task_id)
         if bad is not None:
-            self._go_wrong(task_id, task, bad)
+            self._schedule_release_failure(task_id, task, bad)
         elif task.assignment.task.run:
-            # A job's task does its work, and ends.
+            # A job's task does its work and exits.
             self.world.after(self.rng.uniform(*WORK_S), lambda: self._end(task_id, 0, ""))
 
     def begin_hook(self, task_id: TaskId, run: HookRun) -> None:
-        """Run a hook, once, and end the one before."""
+        """Start a hook unless it has already run, and kill the previous hook."""
         task = self._tasks.get(task_id)
         if task is None:
             raise Rejected(f"task {task_id} is not prepared")
@@ -229,30 +236,31 @@ class EngineHost:
         self.world.trace.note("engine", f"{self.machine} runs {run.name} of {task_id}")
 
         def end() -> None:
-            # None fails by itself: a stack would be taken back, which the operator doesn't foresee.
+            # Hooks never fail spontaneously: the operator does not model the resulting stack
+            # rollback.
             if task.hooks[run.name] is None:
                 task.hooks[run.name] = ""
 
         self.world.after(self.rng.expovariate(1.0 / HOOK_S), end)
 
     def result_of(self, task_id: TaskId, hook: str) -> str | None:
-        """Why a hook has failed, or ""; None while it runs."""
+        """Return a hook's error, "" on success, or None while it is running."""
         task = self._tasks.get(task_id)
         if task is None or task.state is ExistingState.ENDED:
             raise Retryable("the task's main process has exited")
         return task.hooks[hook]
 
     def _kill_hooks(self, task: _Process) -> None:
-        task.hooks |= {name: "killed" for name, why in task.hooks.items() if why is None}
+        task.hooks |= {name: "killed" for name, error in task.hooks.items() if error is None}
 
     def is_sick(self, task_id: TaskId) -> bool:
-        """Whether a health check fails."""
+        """Return whether the task's health check fails."""
         task = self._tasks.get(task_id)
         is_ill = task is not None and task.sick_at is not None and task.sick_at <= self.world.now()
         return is_ill or self.rng.random() < self.behavior.sick
 
     def signal(self, task_id: TaskId, policy: StopPolicy | None) -> None:
-        """Send the stop signal; the task ends, or is killed after its grace period."""
+        """Send the stop signal. The task exits, or is killed after its grace period."""
         task = self._tasks.get(task_id)
         if task is None or task.state is not ExistingState.RUNNING or task.is_stopping:
             return
@@ -261,8 +269,8 @@ class EngineHost:
         self.world.trace.note("engine", f"{self.machine} signals {task_id}")
         prepared = stop_policy(task.assignment.spec.task.run)
         grace_s = (policy or prepared).grace_ns / SECOND_NS
-        is_deaf = badness(task.assignment.spec) is Bad.STOP
-        if is_deaf or self.rng.random() < self.behavior.ignores_signal:
+        ignores_signal = badness(task.assignment.spec) is Bad.STOP
+        if ignores_signal or self.rng.random() < self.behavior.ignores_signal:
             killed_s = grace_s + self.behavior.unkillable_s
             self.world.after(killed_s, lambda: self._end(task_id, EXIT_KILLED, "killed"))
         else:
@@ -278,17 +286,17 @@ class EngineHost:
             self.world.trace.note("engine", f"{self.machine} removes {task_id}")
 
     def crash(self, task_id: TaskId) -> None:
-        """End a running task with an error."""
+        """Make a running task exit with an error."""
         self._end(task_id, 1, "crashed")
 
     def turn_bad(self, behavior: TaskBehavior) -> None:
-        """From now on tasks behave like this, including those that already run."""
+        """Apply a new behavior to all tasks, including running tasks."""
         self.behavior = behavior
         for task_id in sorted(self.running()):
-            self._doom(task_id)
+            self._schedule_crash(task_id)
 
-    def _go_wrong(self, task_id: TaskId, task: _Process, bad: Bad) -> None:
-        """Let a bad release show after its time."""
+    def _schedule_release_failure(self, task_id: TaskId, task: _Process, bad: Bad) -> None:
+        """Schedule the failure of a bad release."""
         late_s = self.rng.uniform(*LATE_S)
         if bad is Bad.SICK:
             task.sick_at = self.world.now() + late_s
@@ -296,7 +304,7 @@ class EngineHost:
             after_s = CRASH_AFTER_S if bad is Bad.CRASH else late_s
             self.world.after(after_s, lambda: self._end(task_id, 1, "a bad release"))
 
-    def _doom(self, task_id: TaskId) -> None:
+    def _schedule_crash(self, task_id: TaskId) -> None:
         if self.behavior.crash_rate:
             life_s = self.rng.expovariate(self.behavior.crash_rate)
             self.world.after(life_s, lambda: self._crash(task_id))
@@ -327,7 +335,7 @@ class EngineHost:
         return EPOCH_NS + int(self.world.now() * 1e9)
 
     def delay_s(self) -> float:
-        """How long the next call takes; at times so long that it seems to hang."""
+        """Return the duration of the next call, which is occasionally long enough to look hung."""
         if self.rng.random() < self.behavior.hang:
             self.world.trace.fault("engine_hang", self.machine)
             return self.rng.uniform(1.0, 20.0)
@@ -335,8 +343,11 @@ class EngineHost:
 
 
 class FakeEngine:
-    """One of an agent's engines. Its processes are those of the host; they are connected as the
-    process engine does it, and get configs and secrets as Docker's does it."""
+    """An agent's engine, backed by the machine's `EngineHost`.
+
+    Tasks are attached to networks as in the process engine, and get configs and secrets as in the
+    Docker engine.
+    """
 
     def __init__(
         self,
@@ -359,8 +370,8 @@ class FakeEngine:
         host, task_id = self._host, assignment.task.id
         try:
             await self._network.attach(assignment)
-            given = self._given(assignment)
-            await host.call(task_id, host.delay_s(), lambda: host.prepare(assignment, given))
+            files = self._given(assignment)
+            await host.call(task_id, host.delay_s(), lambda: host.prepare(assignment, files))
         except BaseException:
             if host.find(task_id) is None:
                 self._env.spawn(f"undo-{task_id}", self._network.detach(task_id))
@@ -408,15 +419,15 @@ class FakeEngine:
     async def run_hook(self, task_id: TaskId, run: HookRun) -> str:
         host = self._host
         await host.call(task_id, 0.0, lambda: host.begin_hook(task_id, run))
-        while (why := host.result_of(task_id, run.name)) is None:
+        while (error := host.result_of(task_id, run.name)) is None:
             await self._env.clock.sleep(HOOK_S / 2)
-        return why
+        return error
 
     async def existing(self) -> list[ExistingTask]:
         existing = self._host.existing(self.name)
-        ended = [each.task_id for each in existing if each.state is ExistingState.ENDED]
+        ended = [task.task_id for task in existing if task.state is ExistingState.ENDED]
         await asyncio.gather(*map(self._settled, ended))
-        live = [each.task_id for each in existing if each.task_id not in ended]
+        live = [task.task_id for task in existing if task.task_id not in ended]
         self._network.take_over(live, self.name)
         return existing
 
@@ -430,13 +441,13 @@ class FakeEngine:
         await self._network.close()
 
     def _given(self, assignment: Assignment) -> dict[str, bytes]:
-        run, given = assignment.spec.task.run, {}
+        run, files = assignment.spec.task.run, {}
         for use in (*run.configs, *run.secrets):
             file = self._dependencies.files.get(use.id)
             if file is None:
                 raise Retryable(f"{use.name} has not arrived yet")
-            given[use.id] = file.data
-        return given
+            files[use.id] = file.data
+        return files
 
     async def _ended(self, task: _Process) -> None:
         while task.state is ExistingState.RUNNING:
@@ -447,7 +458,7 @@ class FakeEngine:
             await self._settled(task.assignment.task.id)
 
     async def _settled(self, task_id: TaskId) -> None:
-        """Once managers know that it has ended, its address may belong to another task."""
+        """Detach an exited task. Once managers learn of the exit, they may reuse its address."""
         if task_id not in self._settling:
             work = self._network.detach(task_id)
             self._settling[task_id] = self._env.spawn(f"settle-{task_id}", work)

@@ -1,4 +1,4 @@
-"""Events in the life of a whole cluster: an upgrade from Skep 0.2.0, and a restore from backup."""
+"""Cluster lifecycle events: an upgrade from Skep 0.2.0, and a restore from backup."""
 
 from __future__ import annotations
 
@@ -26,8 +26,11 @@ from tests.sim.environment.world import SimNode
 
 @contextlib.contextmanager
 def previous_release(cluster: SimCluster) -> Generator[None]:
-    """Make managers and agents leave the state that 0.2.0 leaves. Enter it before the cluster
-    boots. On exit, all of them restart with the current release, and tasks keep running."""
+    """Make managers and agents produce the state that 0.2.0 would.
+
+    Enter this context before the cluster boots. On exit, all managers and agents restart with the
+    current release, and tasks keep running.
+    """
     notes = {worker.name: worker.volumes.notes for worker in cluster.workers}
     for worker in cluster.workers:
         worker.volumes.reports_volumes = False
@@ -58,7 +61,7 @@ def _check_is_of_previous_release(cluster: SimCluster) -> None:
 
 
 def read_tables(cluster: SimCluster) -> Tables:
-    """Return the rows of the manager that has applied the most."""
+    """Return the tables of the most up-to-date manager."""
     return max(cluster.managers.values(), key=lambda node: node.store.version).store.tables
 
 
@@ -66,14 +69,16 @@ def back_up(cluster: SimCluster) -> Database:
     """Return a copy of the leader's database."""
     leader, loader = cluster.leader(), Loader()
     assert leader is not None
-    for piece in leader.store.snapshot():
-        loader.add(piece)
+    for chunk in leader.store.snapshot():
+        loader.add(chunk)
     return loader.finish(leader.store.version)
 
 
 async def restore(cluster: SimCluster, backup: Database, survivor: Worker) -> None:
-    """Start a new cluster from a backup, with empty state on all machines except the `survivor`.
-    That machine of the old cluster must be cut off; its tasks keep running."""
+    """Start a new cluster from a backup, with empty state on all machines except `survivor`.
+
+    `survivor` is a machine of the old cluster that keeps running its tasks. It must be isolated.
+    """
     world = cluster.world
     for worker in cluster.workers:
         if worker is not survivor:
@@ -95,15 +100,15 @@ async def restore(cluster: SimCluster, backup: Database, survivor: Worker) -> No
     for process in managers:
         main, process.main = process.main, None
         env = process.boot()
-        planting = bootstrap(env.disk, env.rng, database.version, snapshot_chunks(database))
-        await env.spawn("restore", planting)
+        restoring = bootstrap(env.disk, env.rng, database.version, snapshot_chunks(database))
+        await env.spawn("restore", restoring)
         process.crash()
         process.main = main
     cluster.boot()
 
 
 def cut_power(worker: Worker) -> None:
-    """End all processes of a machine."""
+    """Power off a machine."""
     worker.agent.crash(is_power_lost=True)
     worker.proxy.crash(is_power_lost=True)
 

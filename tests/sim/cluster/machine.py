@@ -1,4 +1,4 @@
-"""A machine that runs tasks: its two processes, the tasks that these started, and its network."""
+"""A worker machine: its agent and netproxy, their tasks, and its network."""
 
 from __future__ import annotations
 
@@ -43,12 +43,12 @@ CLUSTER = ClusterId("simulated")
 BLOCK = 32
 GIB = 1024**3
 ATTACH = "unix:/run/attach.sock"
-# How long it takes at most to delete a volume's files.
+# Maximum time to delete a volume's files.
 DELETION_S = 0.5
 
 
 class Watched:
-    """The node's network as the follower uses it, and the state that is being applied."""
+    """Wraps a `NodeNetwork` to record the version that is being applied."""
 
     def __init__(self, network: NodeNetwork) -> None:
         self.network = network
@@ -72,12 +72,17 @@ class Watched:
 
 
 class Worker:
-    """See the module. `plane`, `network`, `view`, `dependencies` and `progress` are those of the
-    present lives. `engines` are those that tasks may use, and `resolver` asks registries. `equip`
-    is called with each new agent and its description, before it starts, and `on_deletion` with each
-    volume whose files are deleted. Since `quiet_since`,
-    nothing has prevented its netproxy from being up to date, and since `reachable_since` nothing
-    has kept managers from reaching its agent."""
+    """A simulated worker machine.
+
+    Attributes:
+        plane, network, view, dependencies, progress: State of the current processes.
+        engines: Engines that tasks may use.
+        resolver: Resolves image digests in registries.
+        equip: Called with each new agent and its description, before the agent starts.
+        on_deletion: Called with each volume that is deleted from disk.
+        quiet_since: Time since which no fault has kept the netproxy from being up to date.
+        reachable_since: Time since which managers have been able to reach the agent.
+    """
 
     def __init__(
         self,
@@ -90,7 +95,7 @@ class Worker:
         self.world = world
         self.name = name = volumes.machine
         self.volumes = volumes
-        # What its next processes report about the machine.
+        # What the machine's processes report after their next start.
         self.node_id = NodeId(name)
         self.address = f"127.{BLOCK}.0.{int(name[1:])}"
         self.fingerprint = self.boot_id = ""
@@ -101,7 +106,7 @@ class Worker:
         self.on_deletion: Callable[[RemovedVolume], None] = lambda _: None
         self.requests = Requests(world)
         self.connections = OpenConnections(world)
-        self.kernel = Kernel(on_attach=self._attaching, is_busy=self.requests.are_under_way)
+        self.kernel = Kernel(on_attach=self._attaching, is_busy=self.requests.has_in_flight)
         self.plane_behavior = PlaneBehavior()
         self.host = EngineHost(
             world,
@@ -125,13 +130,13 @@ class Worker:
         self.quiet_since = self.reachable_since = world.now()
 
     def network_state(self) -> NetworkState:
-        """The machine's network as it is now."""
+        """Return the machine's current network state."""
         version = self.progress.applied_version
         applying = self.network.applying if self.network is not None else None
-        # A netproxy may go back to an older version, which withdraws its later acknowledgement.
-        is_sure = self.proxy.is_up and (applying is None or applying >= version)
+        # A netproxy may revert to an older version, which withdraws its later acknowledgment.
+        is_valid = self.proxy.is_up and (applying is None or applying >= version)
         return NetworkState(
-            self.name, self.kernel, self.plane, version if is_sure else 0, self.quiet_since
+            self.name, self.kernel, self.plane, version if is_valid else 0, self.quiet_since
         )
 
     async def _agent(self, env: Env) -> None:
@@ -168,14 +173,14 @@ class Worker:
             env, delete, lambda: agent.view.core, lambda deleted: agent.report_volume(deleted)
         )
 
-        def directed(directive: NodeDirective) -> None:
+        def on_directive(directive: NodeDirective) -> None:
             removals.apply_directive(directive)
             self.directed(directive)
 
         agent = Agent(
             env,
             config,
-            AgentRuntime(engines, dependencies, self.resolver, network, on_directive=directed),
+            AgentRuntime(engines, dependencies, self.resolver, network, on_directive=on_directive),
             first_of(died),
             on_step=lambda core: core.check_invariants(),
         )
@@ -185,29 +190,29 @@ class Worker:
         env.spawn("removals", removals.run())
         error = await died
         if isinstance(error, NodeRemoved):
-            # The process ends, and stays down until the operator has the node join again.
+            # The process exits, and stays down until the operator rejoins the node.
             await agent.stop()
             await asyncio.Event().wait()
         raise error
 
     async def _proxy(self, env: Env) -> None:
         died: asyncio.Future[BaseException] = asyncio.Future()
-        own = (CLUSTER, self.node_id)
+        ids = (CLUSTER, self.node_id)
         plane = self.plane = self._plane(env.fork_rng("plane"))
         names = FakeNames(env, self.kernel, self.plane_behavior, env.fork_rng("names"))
-        node = NodeNetwork(env, own, plane, names, None)
+        node = NodeNetwork(env, ids, plane, names, None)
         network = self.network = Watched(node)
         progress = self.progress = Progress()
-        identity = Identity(*own, self.managers, env.ids.new_id(), self.address)
+        identity = Identity(*ids, self.managers, env.ids.new_id(), self.address)
         mailbox = make_mailbox()
-        follower = Child(
+        watcher = Child(
             "follow", mailbox, lambda: EndpointWatcher(env, mailbox, identity, network, progress)
         )
-        supervisor = Supervisor(env, "netproxy", (follower,), first_of(died))
+        supervisor = Supervisor(env, "netproxy", (watcher,), first_of(died))
         supervisor.start()
         env.spawn("audit", node.audit())
         env.spawn("losses", node.dead_nodes.run())
-        await env.transport.listen(ATTACH, worker_calls(node, own[1], plane))
+        await env.transport.listen(ATTACH, worker_calls(node, ids[1], plane))
         raise await died
 
     def _plane(self, rng: Random) -> FakePlane:
@@ -233,7 +238,7 @@ class Worker:
 
 
 def is_troubled(world: World, processes: Sequence[SimNode]) -> bool:
-    """Whether anything keeps one of these processes from working, or from reaching another."""
+    """Return whether a fault affects any of these processes or the links between them."""
     if not all(process.is_up and not process.is_paused for process in processes):
         return True
     if any(p.disk.behavior.slowness > 1.0 or p.disk.behavior.is_full for p in processes):
@@ -242,7 +247,7 @@ def is_troubled(world: World, processes: Sequence[SimNode]) -> bool:
 
 
 def first_of(died: asyncio.Future[BaseException]) -> Callable[[BaseException], None]:
-    """A process dies of the first error that is reported to it."""
+    """Return a callback that resolves `died` with the first error reported."""
 
     def report(error: BaseException) -> None:
         if not died.done():

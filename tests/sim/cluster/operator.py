@@ -1,8 +1,7 @@
-"""An operator who runs services on the simulated cluster, and remembers what was acknowledged.
+"""A simulated operator that runs services and tracks which writes were acknowledged.
 
-Each action is one request, repeated with its id until the cluster gives a definite answer. So it is
-known exactly what the cluster must hold at the end. `StackModel` accounts for automatic rollbacks
-of the stack.
+Each action is one request, retried with the same ID until its outcome is definite, so the expected
+final state is known exactly. `StackModel` accounts for automatic stack rollbacks.
 """
 
 from __future__ import annotations
@@ -65,7 +64,7 @@ from tests.sim.environment.world import World
 R = TypeVar("R", bound=Struct)
 
 CALL_DEADLINE_S = 8.0
-# Small enough that everything fits on a single worker, so that the end can always be reached.
+# Small enough that everything fits on one worker, so the cluster can always converge.
 SERVICES_LIMIT = 4
 LOOK_S = 1.0
 
@@ -78,12 +77,14 @@ class _RemovedByRollback(Exception):
 
 
 class Operator:
-    """Creates, scales, updates, rolls back and removes services, networks, configs and such, and
-    drains nodes.
+    """Randomly changes services, networks, configs and other objects, and drains nodes.
 
-    `wanted` are the specs that were acknowledged last; an earlier one may be back, see
-    `is_as_acknowledged`. `waits_for` is the present action. An operator that `is_restless` drains
-    nodes often, and services of one that `has_hooks` have them.
+    Attributes:
+        wanted: The last acknowledged specs. An automatic rollback may have restored an earlier
+            spec; see `is_as_acknowledged`.
+        waits_for: What the operator is currently waiting for.
+        is_restless: Whether the operator drains nodes frequently.
+        has_hooks: Whether its services have lifecycle hooks.
     """
 
     def __init__(
@@ -100,25 +101,25 @@ class Operator:
         self._serial = 0
         self._stack = StackModel(self.wanted, history)
         self._is_emptying = False
-        self.networks = Networks(world.rng("networks"), self._insist)
-        self.storage = Storage(world.rng("stored"), self._insist)
+        self.networks = Networks(world.rng("networks"), self._call_until_definite)
+        self.storage = Storage(world.rng("stored"), self._call_until_definite)
 
     async def run(self, env: Env, until: float) -> None:
-        """Act until then, and repair services until all have converged."""
+        """Act until the given time, then repair services until all have converged."""
         callers = [
             Caller(self._addresses[turn:] + self._addresses[:turn], env, CALL_DEADLINE_S)
             for turn in range(len(self._addresses))
         ]
         pause_s = self._rng.choice((0.3, 1.0, 3.0))
         while self._world.now() < until:
-            self.waits_for = "an answer"
+            self.waits_for = "a response"
             self._stack.sync()
             with contextlib.suppress(_RemovedByRollback):
                 await self._act(self._rng.choice(callers))
-            # So that the last pause isn't taken for the end.
-            self.waits_for = "a moment to pass"
+            # Keep the last pause from being mistaken for the end of the run.
+            self.waits_for = "its next action"
             await env.clock.sleep(self._rng.expovariate(1.0 / pause_s))
-        self.waits_for = "an answer"
+        self.waits_for = "a response"
         for name in sorted(self._drained):
             await self._set_availability(callers[0], name, Availability.ACTIVE)
         await self._settle_all(env, callers[0])
@@ -133,7 +134,7 @@ class Operator:
             await env.clock.sleep(LOOK_S)
 
     def has_stack_work(self) -> bool:
-        """Whether the stack's update has rolled back or paused, and the operator must react."""
+        """Return whether the operator must react to a rolled-back or paused stack update."""
         has_work = self._stack.has_pending_changes() or bool(self._stack.list_unpruned())
         return has_work and not self._is_emptying
 
@@ -145,7 +146,9 @@ class Operator:
                 self._stack.sync()
                 for name in self._stack.list_unpruned():
                     request = RemoveRequest(request_id=caller.ids.new_id(), ref=name)
-                    await self._insist(caller, "RemoveService", request, RemoveResponse)
+                    await self._call_until_definite(
+                        caller, "RemoveService", request, RemoveResponse
+                    )
                 waiting = sorted(self.wanted)
             with contextlib.suppress(_RemovedByRollback):
                 waiting = [name for name in waiting if not await self._settle(caller, name)]
@@ -159,13 +162,13 @@ class Operator:
         caller = Caller(self._addresses, env, CALL_DEADLINE_S)
         if STACK_NETWORK.name in self.networks.wanted:
             request = RemoveRequest(request_id=caller.ids.new_id(), ref=STACK)
-            await self._insist(caller, "RemoveStack", request, RemoveResponse)
+            await self._call_until_definite(caller, "RemoveStack", request, RemoveResponse)
             del self.networks.wanted[STACK_NETWORK.name]
         for name in sorted(self.wanted):
             request = RemoveRequest(request_id=caller.ids.new_id(), ref=name)
-            # Those of the stack may be gone already.
+            # The stack's services may already be gone.
             with contextlib.suppress(NotFound, _RemovedByRollback):
-                await self._insist(caller, "RemoveService", request, RemoveResponse)
+                await self._call_until_definite(caller, "RemoveService", request, RemoveResponse)
             del self.wanted[name]
         for name in sorted(self.networks.wanted):
             await self.networks.remove(caller, name)
@@ -202,16 +205,16 @@ class Operator:
     async def _create(self, caller: Caller) -> None:
         spec = self._new_spec("s")
         request = CreateServiceRequest(request_id=caller.ids.new_id(), spec=by_name(spec))
-        service = await self._insist(caller, "CreateService", request, Service)
+        service = await self._call_until_definite(caller, "CreateService", request, Service)
         await self._written(caller, service, spec)
 
     # ------------------------------------------------------------------------------- changes
 
     async def _change(self, caller: Caller, name: str) -> None:
-        """Change a service as it is now, or at times as it was last written."""
+        """Change a service, starting from its current spec or sometimes the last written spec."""
         view = await self._read(caller, name)
         if view is None:
-            self._world.problem(f"violation: {name} is lost")
+            self._world.problem(f"violation: {name} has disappeared")
             return
         draw = self._rng.random()
         if draw < 0.1:
@@ -221,16 +224,16 @@ class Operator:
                 number = self._rng.choice(rows).number
             await self._roll_back(caller, name, number)
             return
-        now, version = view.service.spec, None
+        base_spec, version = view.service.spec, None
         if draw < 0.2 and self._has_all(self.wanted[name]):
-            now = self.wanted[name]
+            base_spec = self.wanted[name]
         elif self._rng.random() < 0.5:
             version = view.service.version
         status = view.service.update
         if status is not None and status.state in PAUSED and self._rng.random() < 0.5:
-            spec = now  # Go on.
+            spec = base_spec  # Resume the update.
         else:
-            spec = self.storage.changed(self.networks.changed(self._changed(now)))
+            spec = self.storage.changed(self.networks.changed(self._changed(base_spec)))
         await self._update(caller, spec, version)
 
     def _changed(self, spec: ServiceSpec) -> ServiceSpec:
@@ -254,7 +257,7 @@ class Operator:
             request_id=caller.ids.new_id(), ref=spec.name, spec=spec, version=version
         )
         try:
-            service = await self._insist(caller, "UpdateService", request, Service)
+            service = await self._call_until_definite(caller, "UpdateService", request, Service)
         except Conflict:
             await self._unchanged(caller, spec.name)
         else:
@@ -264,54 +267,58 @@ class Operator:
         """Roll back, if there is an earlier revision."""
         view, rows = await self._read(caller, name), await self._history(caller, name)
         assert view is not None, name
-        to = number if number is not None else view.service.previous_revision
-        row = next((row for row in rows if row.number == to), None)
+        target = number if number is not None else view.service.previous_revision
+        row = next((row for row in rows if row.number == target), None)
         request = RollbackServiceRequest(
             request_id=caller.ids.new_id(),
             ref=name,
             revision=number,
-            # What is read here must be what is rolled back.
+            # The rollback must apply to the version that was just read.
             version=view.service.version,
         )
         try:
-            service = await self._insist(caller, "RollbackService", request, Service)
+            service = await self._call_until_definite(caller, "RollbackService", request, Service)
         except (Conflict, Refused, NotFound) as error:
-            can = row is not None and self._has_all(row.spec)
-            if can and row is not None and row.spec != view.service.spec:
+            is_possible = row is not None and self._has_all(row.spec)
+            if is_possible and row is not None and row.spec != view.service.spec:
                 self._expect_conflict(error, name, number)
             await self._unchanged(caller, name)
             return
         if row is None:
-            self._world.problem(f"violation: {name} was rolled back to a lost revision {to}")
+            self._world.problem(f"violation: {name} was rolled back to missing revision {target}")
         else:
             await self._written(caller, service, row.spec)
 
     def _expect_conflict(self, error: ClientError, name: str, number: int | None) -> None:
-        """There is an earlier revision, so only a concurrent change excuses a refusal."""
+        """Check that a rollback to an existing revision failed only because of a concurrent
+        change.
+        """
         if not isinstance(error, Conflict):
-            self._world.problem(f"violation: {name} can't be rolled back to {number}: {error}")
+            self._world.problem(f"violation: cannot roll back {name} to {number}: {error}")
 
     async def _settle(self, caller: Caller, name: str) -> bool:
-        """Wait until a service is well, and do what a person would do if it isn't: an update
-        that fails ends by its policy, and a person decides about the rest."""
+        """Return whether a service has converged, and otherwise intervene as a user would.
+
+        A failing update is left to its failure policy.
+        """
         view = await self._read(caller, name)
         assert view is not None, name
         spec, status = view.service.spec, view.service.update
         if status is not None and status.state in UNDER_WAY:
-            # It fails in every slot, and goes on.
-            goes_on = status.policy.failure_action is FailureAction.CONTINUE
-            if is_doomed(spec) and goes_on and self._rng.random() < 0.2:
+            # The update fails in every slot, but continues.
+            continues = status.policy.failure_action is FailureAction.CONTINUE
+            if is_doomed(spec) and continues and self._rng.random() < 0.2:
                 await self._update(caller, released(spec, "good"))
         elif is_doomed(spec):
-            await self._go_back(caller, view)
+            await self._replace_bad_release(caller, view)
         elif status is not None and status.state in PAUSED:
             await self._update(caller, spec)
         else:
             return view.is_converged
         return False
 
-    async def _go_back(self, caller: Caller, view: ServiceView) -> None:
-        """Replace a bad release by a known good one, or by a new one."""
+    async def _replace_bad_release(self, caller: Caller, view: ServiceView) -> None:
+        """Replace a bad release with a known good release or a new one."""
         name, previous = view.service.name, view.service.previous_revision
         rows = await self._history(caller, name)
         good = [row for row in rows if not is_doomed(row.spec) and self._has_all(row.spec)]
@@ -324,46 +331,56 @@ class Operator:
 
     async def _history(self, caller: Caller, name: str) -> tuple[Revision, ...]:
         request = ListRevisionsRequest(service=name)
-        answer = await self._insist(caller, "ListRevisions", request, ListRevisionsResponse)
-        return answer.revisions
+        response = await self._call_until_definite(
+            caller, "ListRevisions", request, ListRevisionsResponse
+        )
+        return response.revisions
 
-    # ---------------------------------------------------------------------------- other intents
+    # ---------------------------------------------------------------------------- other actions
 
     async def _remove(self, caller: Caller) -> None:
         name = self._rng.choice(sorted(self.wanted))
         request = RemoveRequest(request_id=caller.ids.new_id(), ref=name)
-        await self._insist(caller, "RemoveService", request, RemoveResponse)
+        await self._call_until_definite(caller, "RemoveService", request, RemoveResponse)
         del self.wanted[name]
         self.acknowledged += 1
         view = await self._read(caller, name)
         if view is not None and not view.service.is_removing:
-            self._world.problem(f"violation: {name} is read as kept after it was removed")
+            self._world.problem(f"violation: {name} still exists after it was removed")
 
     async def _replace_task(self, caller: Caller, *, is_restart: bool) -> None:
-        """Restart or remove one task; its slot gets another one, so nothing changes in the end."""
-        listed = await self._insist(caller, "ListTasks", ListTasksRequest(), ListTasksResponse)
+        """Restart or remove one task. Its slot gets a new task, so the final state is unchanged."""
+        listed = await self._call_until_definite(
+            caller, "ListTasks", ListTasksRequest(), ListTasksResponse
+        )
         if listed.tasks:
             task_id = self._rng.choice([task.id for task in listed.tasks])
             ids = {"request_id": caller.ids.new_id(), "ref": task_id}
             with contextlib.suppress(NotFound):
                 if is_restart:
-                    await self._insist(caller, "RestartTask", RestartTaskRequest(**ids), Task)
+                    await self._call_until_definite(
+                        caller, "RestartTask", RestartTaskRequest(**ids), Task
+                    )
                 else:
-                    await self._insist(caller, "RemoveTask", RemoveRequest(**ids), RemoveResponse)
+                    await self._call_until_definite(
+                        caller, "RemoveTask", RemoveRequest(**ids), RemoveResponse
+                    )
 
     async def _deploy(self, caller: Caller) -> None:
-        """Deploy a stack with one new service and some of its previous ones."""
-        had = sorted(name for name in self.wanted if name.startswith(STACK))
-        kept = [self.wanted[name] for name in had if self._rng.random() < 0.5]
-        kept = [spec for spec in kept if self._has_all(spec)]
-        services = (*kept, self._new_spec(f"{STACK}_"))
+        """Deploy a stack with one new service and some of its previous services."""
+        previous = sorted(name for name in self.wanted if name.startswith(STACK))
+        retained = [self.wanted[name] for name in previous if self._rng.random() < 0.5]
+        retained = [spec for spec in retained if self._has_all(spec)]
+        services = (*retained, self._new_spec(f"{STACK}_"))
         services = await self.storage.give_stack(caller, STACK, services)
         request = DeployStackRequest(
             request_id=caller.ids.new_id(),
             spec=StackSpec(name=STACK, services=services, networks=(STACK_NETWORK,)),
             prune=True,
         )
-        response = await self._insist(caller, "DeployStack", request, DeployStackResponse)
+        response = await self._call_until_definite(
+            caller, "DeployStack", request, DeployStackResponse
+        )
         self.networks.wanted[STACK_NETWORK.name] = STACK_NETWORK
         self._stack.record_deploy(services, response)
         self.acknowledged += 1
@@ -378,30 +395,32 @@ class Operator:
     async def _set_availability(self, caller: Caller, name: str, choice: Availability) -> bool:
         request = UpdateNodeRequest(request_id=caller.ids.new_id(), ref=name, availability=choice)
         try:
-            await self._insist(caller, "UpdateNode", request, Node)
+            await self._call_until_definite(caller, "UpdateNode", request, Node)
         except NotFound:
             return False  # It has not registered yet.
         return True
 
     async def _written(self, caller: Caller, service: Service, spec: ServiceSpec) -> None:
-        """An acknowledged write must be in the next read, from any manager."""
+        """Record an acknowledged write, and check that the next read from any manager reflects
+        it.
+        """
         self.wanted[spec.name] = spec
         self._stack.record_write(service)
         self.acknowledged += 1
         self._world.trace.note("operator", f"{spec.name} acked at {service.version}")
         view = await self._read(caller, spec.name)
         if view is None or view.service.version < service.version:
-            self._world.problem(f"violation: {spec.name} does not read as it was acknowledged")
-        elif not self._is_expected(view.service, spec, await self._history(caller, spec.name)):
             self._world.problem(
-                f"violation: {spec.name} is read with another spec than was written"
+                f"violation: read of {spec.name} is older than the acknowledged write"
             )
+        elif not self._is_expected(view.service, spec, await self._history(caller, spec.name)):
+            self._world.problem(f"violation: {spec.name} has a different spec than was written")
 
     async def _unchanged(self, caller: Caller, name: str) -> None:
-        """A refused write must have had no effect: only rollbacks also write specs."""
+        """Check that a rejected write had no effect. Only rollbacks may also change specs."""
         view, rows = await self._read(caller, name), await self._history(caller, name)
         if view is None or not self._is_expected(view.service, self.wanted[name], rows):
-            self._world.problem(f"violation: {name} was changed by what was refused")
+            self._world.problem(f"violation: {name} was changed by a rejected request")
 
     def _is_expected(self, service: Service, spec: ServiceSpec, rows: tuple[Revision, ...]) -> bool:
         is_restored = self._stack.is_restored_by_rollback(service)
@@ -409,18 +428,22 @@ class Operator:
 
     async def _read(self, caller: Caller, name: str) -> ServiceView | None:
         try:
-            return await self._insist(caller, "GetService", GetRequest(ref=name), ServiceView)
+            return await self._call_until_definite(
+                caller, "GetService", GetRequest(ref=name), ServiceView
+            )
         except NotFound:
             return None
 
-    async def _insist(self, caller: Caller, method: str, request: Struct, answer: type[R]) -> R:
+    async def _call_until_definite(
+        self, caller: Caller, method: str, request: Struct, answer: type[R]
+    ) -> R:
         while True:
             try:
                 return await caller.call(method, request, answer)
             except (Unavailable, OutcomeUnknown) as error:
-                self._world.trace.note("operator", f"{method} again: {error}")
+                self._world.trace.note("operator", f"retrying {method}: {error}")
             except AlreadyExists as error:
-                self._world.problem(f"violation: {method} was done twice: {error}")
+                self._world.problem(f"violation: {method} was executed twice: {error}")
                 raise
             except (NotFound, Refused) as error:
                 if any(map(self._stack.is_removed_by_rollback, _service_names(request))):
@@ -434,12 +457,12 @@ class Operator:
         return self.storage.assign_to(self.networks.put_on(spec))
 
     def _has_all(self, spec: ServiceSpec) -> bool:
-        """Whether all objects that a spec names, perhaps an earlier one, still exist."""
+        """Return whether all objects that a possibly outdated spec references still exist."""
         return self.networks.has_all(spec) and self.storage.has_all(spec)
 
 
 def _service_names(request: Struct) -> list[str]:
-    """The names by which a request may refer to services."""
+    """Return the service names that a request refers to."""
     match request:
         case DeployStackRequest():
             return [spec.name for spec in request.spec.services]

@@ -1,7 +1,7 @@
-"""An operator who runs random stacks with databases, and does everything that replaces tasks.
+"""A simulated operator that runs random database stacks and triggers every kind of replacement.
 
-Requests may fail or have an unknown outcome; the operator just goes on. `tests.sim.checkers.data`
-reads from the committed requests what was asked for.
+The operator ignores requests that fail or have an unknown outcome. `tests.sim.checkers.data`
+derives its intent from the committed requests.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ class DataOperator:
         self._files = [self._draw_stack(kind) for kind in kinds]
 
     async def run(self, until: float) -> None:
-        """Deploy the stacks, and act on them at random until this time."""
+        """Deploy the stacks, and perform random actions on them until the given time."""
         actions: dict[Callable[[_StackFile], Awaitable[object]], int] = {
             self._release: 4,
             self._rename: 3,
@@ -109,7 +109,9 @@ class DataOperator:
         return _StackFile(name, spec, kind in (Kind.LOCAL, Kind.BIND) and rng.random() < 0.5)
 
     async def _refresh(self, file: _StackFile) -> _StackFile:
-        """Use the database's deployed name. A rename may have failed, or been rolled back."""
+        """Update `file` with the deployed database name. A rename may have failed or rolled
+        back.
+        """
         with contextlib.suppress(NotFound):
             specs = (await self._client.stacks.get(file.name)).spec.services
             names = (spec.name for spec in specs if not spec.name.endswith("_reader"))
@@ -126,7 +128,9 @@ class DataOperator:
         await self._deploy(file)
 
     async def _rename(self, file: _StackFile) -> None:
-        """Rename a database that exists and has run. Anything else would be a new service."""
+        """Rename a database that exists and has run. Otherwise, a rename just creates a new
+        service.
+        """
         old = (await self._client.services.get(file.database.name)).service
         if old.is_removing or not self._cluster.starts[f"{file.name}_db.1"]:
             return

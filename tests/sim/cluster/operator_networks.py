@@ -1,4 +1,4 @@
-"""The operator's networks, and the checks that they are right at the end."""
+"""The operator's network actions, and the checks on their final state."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ from skep.domain.spec.service import EndpointMode, NetworkSpec, NetworkUse, Port
 from skep.manager.store.core.tables import Tables
 
 NETWORKS_LIMIT = 3
-# Narrow, so that addresses are reused within a run; wide enough for all services at once,
-# with what is left of their former tasks.
+# Small, so that addresses are reused within a run, but large enough for all services plus their
+# terminating tasks.
 SUBNETS = ("10.7.0.0/26", "10.7.0.0/26", "")
 STACK_NETWORK = NetworkSpec(name="stack_net")
 
@@ -25,88 +25,92 @@ Insist = Callable[[Caller, str, Any, Any], Awaitable[Any]]
 
 
 class Networks:
-    """Networks that were acknowledged (`wanted`), and which services may use them."""
+    """Manages the operator's networks. `wanted` holds the acknowledged specs."""
 
     def __init__(self, rng: Random, insist: Insist) -> None:
         self.wanted: dict[str, NetworkSpec] = {}
         self._rng = rng
-        self._insist = insist
+        self._call_until_definite = insist
         self._serial = 0
 
     def is_due(self) -> bool:
-        """Whether the next action concerns networks."""
+        """Return whether the next action is a network action."""
         return self._rng.random() < 0.12
 
     async def act(self, caller: Caller) -> None:
-        """Create or remove one."""
+        """Create or remove a network."""
         removable = sorted(self.wanted.keys() - {STACK_NETWORK.name})
         if len(removable) < NETWORKS_LIMIT and self._rng.random() < 0.7:
             self._serial += 1
             subnet = self._rng.choice(SUBNETS)
             spec = NetworkSpec(name=f"n{self._serial}", subnet=subnet)
             request = CreateNetworkRequest(request_id=caller.ids.new_id(), spec=spec)
-            await self._insist(caller, "CreateNetwork", request, Network)
+            await self._call_until_definite(caller, "CreateNetwork", request, Network)
             self.wanted[spec.name] = spec
         elif removable:
             await self.remove(caller, self._rng.choice(removable))
 
     async def remove(self, caller: Caller, name: str) -> None:
-        """Remove one, unless a service needs it."""
+        """Remove a network, unless a service uses it."""
         request = RemoveRequest(request_id=caller.ids.new_id(), ref=name)
         try:
-            await self._insist(caller, "RemoveNetwork", request, RemoveResponse)
+            await self._call_until_definite(caller, "RemoveNetwork", request, RemoveResponse)
         except Refused:
             return
         del self.wanted[name]
 
     def put_on(self, spec: ServiceSpec) -> ServiceSpec:
-        """The spec of a service on up to two of the existing networks."""
+        """Return the spec attached to up to two of the existing networks."""
         names = sorted(self.wanted)
         if not spec.name.startswith("stack_"):
-            # The stack's own is removed with it.
+            # The stack's network is removed with the stack.
             names = [name for name in names if name != STACK_NETWORK.name]
         chosen: list[str] = []
         for name in self._rng.sample(names, min(len(names), self._rng.choice((0, 1, 1, 2)))):
             subnets = [self.wanted[other].subnet for other in chosen]
-            # A task on two networks with the same addresses is refused.
+            # A task cannot join two networks with overlapping subnets.
             if not self.wanted[name].subnet or self.wanted[name].subnet not in subnets:
                 chosen.append(name)
         uses = tuple(NetworkUse(network=name, aliases=("also",)) for name in chosen)
         mode = self._rng.choice((EndpointMode.VIP, EndpointMode.VIP, EndpointMode.DNSRR))
         if any(port.mode is PortMode.INGRESS for port in spec.ports):
-            # A port on every node leads to a virtual address, so other modes are refused.
+            # An ingress port routes to a virtual IP, so other endpoint modes are rejected.
             mode = EndpointMode.VIP
         return replace(spec, task=replace(spec.task, networks=uses), endpoint_mode=mode)
 
     def changed(self, spec: ServiceSpec) -> ServiceSpec:
-        """Now and then use other networks."""
+        """Return the spec, occasionally attached to different networks."""
         return self.put_on(spec) if self._rng.random() < 0.1 else spec
 
     def has_all(self, spec: ServiceSpec) -> bool:
-        """Whether the networks of a spec, perhaps an earlier one, still exist."""
+        """Return whether all networks of a possibly outdated spec still exist."""
         return all(use.network in self.wanted for use in spec.task.networks)
 
 
 def why_not_right(networks: Networks, tables: Tables) -> list[str]:
-    """Remaining problems of the networks, for a person."""
-    why = []
+    """Describe how the stored networks differ from the acknowledged networks."""
+    problems = []
     rows = {row.name: row for row in tables.all(Network)}
     if rows.keys() != networks.wanted.keys() | {"ingress"}:
-        why.append(f"networks are {sorted(rows)}, wanted {sorted(networks.wanted)} and ingress")
-    why += [
-        f"network {row.name} has nothing: {row.message}" for row in rows.values() if not row.vni
+        problems.append(
+            f"networks are {sorted(rows)}, expected {sorted(networks.wanted)} and ingress"
+        )
+    problems += [
+        f"network {row.name} is not allocated: {row.message}"
+        for row in rows.values()
+        if not row.vni
     ]
     for name, spec in networks.wanted.items():
         if name in rows and rows[name].spec != spec:
-            why.append(f"network {name} is not as it was acknowledged")
+            problems.append(f"network {name} does not match its acknowledged spec")
     for node in tables.all(Node):
         if node.description.has_netproxy and not node.ingress_address:
-            why.append(f"node {node.name} has no address on the ingress network")
-    return why
+            problems.append(f"node {node.name} has no address on the ingress network")
+    return problems
 
 
 def leftovers(tables: Tables) -> list[str]:
-    """Objects that are left after every service and every network was removed."""
+    """Return the objects that remain after all services and networks were removed."""
     names = [row.name for row in tables.all(Network) if not row.is_ingress]
     tasks = [task.name for task in tables.all(Task) if task.attachments]
     return [f"network {name}" for name in names] + [f"task {name}" for name in tasks]

@@ -1,7 +1,7 @@
-"""The operator's services, their policies, and releases good and bad.
+"""Random service specs and update policies, and good and bad releases.
 
-A release is named in its tasks' environment. A bad one fails on every machine, whatever faults the
-machine has, and also after healing.
+A release is identified by an environment variable. A bad release fails on every machine,
+independently of injected faults.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from skep.domain.spec.service import (
 
 REPLICAS_LIMIT = 5
 MILLI_CPU_NANO = 1_000_000
-# More than any machine has.
+# More CPU than any machine has.
 HUGE_CPU_NANO = 1_000_000_000_000
 VARIABLE = "RELEASE"
 ROLLED_BACK = (
@@ -39,7 +39,7 @@ ROLLED_BACK = (
     UpdateState.ROLLBACK_PAUSED,
     UpdateState.ROLLBACK_COMPLETED,
 )
-# When tasks of releases that fail late do so, in seconds after their start.
+# Range of seconds after which a task of a late-failing release fails.
 LATE_S = (1.0, 4.0)
 
 _HOOK = (Hook(command=("hook",)),)
@@ -51,25 +51,25 @@ _HOOKS: tuple[dict[str, Any], ...] = (
 
 
 class Bad(enum.Enum):
-    """How a release is bad."""
+    """The failure mode of a bad release."""
 
-    CRASH = "bad-crash"  # Its tasks crash at once,
-    LATE = "bad-late"  # or after a while,
-    SICK = "bad-sick"  # or turn unhealthy, if there is a health check.
-    IMAGE = "bad-image"  # They can't be prepared,
-    START = "bad-start"  # or not be started,
-    PLACE = "bad-place"  # or fit on no machine.
-    STOP = "bad-stop"  # They ignore their stop signal; otherwise they are fine.
+    CRASH = "bad-crash"  # Tasks crash immediately.
+    LATE = "bad-late"  # Tasks crash after a delay.
+    SICK = "bad-sick"  # Tasks become unhealthy, if they have a health check.
+    IMAGE = "bad-image"  # Tasks cannot be prepared.
+    START = "bad-start"  # Tasks cannot be started.
+    PLACE = "bad-place"  # Tasks do not fit on any machine.
+    STOP = "bad-stop"  # Tasks ignore their stop signal, but otherwise work.
 
 
 def badness(spec: ServiceSpec) -> Bad | None:
-    """How the release of a spec is bad; None for a good one."""
+    """Return the failure mode of a spec's release, or None for a good release."""
     name = dict(spec.task.run.env).get(VARIABLE, "")
     return next((bad for bad in Bad if name.startswith(bad.value)), None)
 
 
 def is_doomed(spec: ServiceSpec) -> bool:
-    """Whether its tasks never run for long."""
+    """Return whether the spec's tasks can never stay running."""
     bad = badness(spec)
     if bad is Bad.SICK:
         return spec.task.run.health is not None
@@ -77,7 +77,7 @@ def is_doomed(spec: ServiceSpec) -> bool:
 
 
 def released(spec: ServiceSpec, name: str, bad: Bad | None = None) -> ServiceSpec:
-    """The spec with another release."""
+    """Return the spec with a different release."""
     run = replace(spec.task.run, env=pairs({VARIABLE: f"{bad.value}-{name}" if bad else name}))
     cpu_nano = spec.task.reservations.cpu_nano
     if bad is Bad.PLACE:
@@ -90,7 +90,7 @@ def released(spec: ServiceSpec, name: str, bad: Bad | None = None) -> ServiceSpe
 
 
 def draw_spec(rng: Random, name: str, port: int) -> ServiceSpec:
-    """A service with a good release. `port` is one that no other service has."""
+    """Return a random spec with a good release. `port` must be unused by other services."""
     health = None
     if rng.random() < 0.4:
         health = HealthCheck(
@@ -117,27 +117,27 @@ def draw_spec(rng: Random, name: str, port: int) -> ServiceSpec:
 
 
 def with_hooks(spec: ServiceSpec, number: int) -> ServiceSpec:
-    """The service with some of the hooks that there are."""
+    """Return the spec with one of the predefined sets of hooks."""
     run = replace(spec.task.run, **_HOOKS[number % len(_HOOKS)])
     return replace(spec, task=replace(spec.task, run=run))
 
 
 def draw_restart(rng: Random) -> RestartPolicy:
-    """How soon an ended task is replaced."""
+    """Return a restart policy with a random delay."""
     return RestartPolicy(delay_ns=rng.choice((0, SECOND_NS)))
 
 
 def draw_placement(rng: Random, spec: ServiceSpec, workers: list[str]) -> Placement:
-    """Where tasks may run; there is always a node, once all workers are up."""
+    """Return a random placement that can be satisfied once all workers are up."""
     constraints: tuple[str, ...] = ()
-    # A host port needs a machine for each of the tasks.
+    # A host port requires one machine per task.
     if not has_host_port(spec) and rng.random() < 0.5:
         constraints = (f"node.hostname != {rng.choice(workers)}",)
     return Placement(constraints=constraints, max_replicas_per_node=rng.choice((None, 2, 3)))
 
 
 def draw_policy(rng: Random) -> UpdatePolicy:
-    """How an update proceeds, with times that pass within a run."""
+    """Return a random update policy with durations short enough to elapse during a run."""
     return UpdatePolicy(
         parallelism=rng.choice((0, 1, 1, 2, 3)),
         delay_ns=rng.choice((0, 0, SECOND_NS // 2, 2 * SECOND_NS)),
@@ -150,27 +150,29 @@ def draw_policy(rng: Random) -> UpdatePolicy:
 
 
 def has_host_port(spec: ServiceSpec) -> bool:
-    """Whether its tasks listen on ports of their nodes."""
+    """Return whether the spec publishes a port in host mode."""
     return any(port.mode is PortMode.HOST for port in spec.ports)
 
 
 def is_as_acknowledged(
     service: Service, spec: ServiceSpec, revisions: tuple[Revision, ...]
 ) -> bool:
-    """Whether a service has the spec that was acknowledged last, or, after an automatic rollback
-    of that very revision, the previous one."""
+    """Return whether a service has the last acknowledged spec.
+
+    The previous spec is also accepted if exactly that revision was rolled back automatically.
+    """
     if service.spec == spec:
         return True
     status = service.update
     is_automatic = service.previous_revision is None
     if status is None or status.state not in ROLLED_BACK or not is_automatic:
         return False
-    given_up = next((row for row in revisions if row.number == status.revision), None)
+    abandoned = next((row for row in revisions if row.number == status.revision), None)
     base = next((row for row in revisions if row.number == status.base_revision), None)
     return (
         service.revision == status.revision + 1
-        and given_up is not None
-        and given_up.spec == spec
+        and abandoned is not None
+        and abandoned.spec == spec
         and base is not None
         # Scaling during the update is kept.
         and base.spec == replace(service.spec, replicas=base.spec.replicas)

@@ -32,23 +32,23 @@ class StackModel:
         self._recreations_applied = 0
 
     def has_pending_changes(self) -> bool:
-        """Whether `sync` has anything to apply."""
+        """Return whether `sync` has anything to apply."""
         return bool(self._pending() or self._history.recreated[self._recreations_applied :])
 
     def is_removed_by_rollback(self, name: str) -> bool:
-        """Whether a pending rollback removes this service."""
+        """Return whether a pending rollback removes this service."""
         is_member = name.startswith(f"{STACK}_")
         return is_member and any(name not in rollback.specs for rollback in self._pending())
 
     def is_restored_by_rollback(self, service: Service) -> bool:
-        """Whether a pending rollback wrote the service's current revision."""
+        """Return whether a pending rollback wrote the service's current revision."""
         rows = (rollback.restored.get(service.name) for rollback in self._pending())
         return any(
             row and (row.number, row.spec) == (service.revision, service.spec) for row in rows
         )
 
     def list_unpruned(self) -> list[str]:
-        """Return the services that the last deploy dropped, but has paused before pruning."""
+        """Return the services that the last deploy dropped but did not prune, because it paused."""
         return [name for name in self._history.list_unpruned(STACK) if name in self._pruned]
 
     def record_write(self, service: Service) -> None:

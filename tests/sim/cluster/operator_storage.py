@@ -1,5 +1,6 @@
-"""The operator's configs, secrets, registry logins and volumes, and the checks of them at the
-end."""
+"""The operator's actions on configs, secrets, registry credentials and volumes, and the checks on
+their final state.
+"""
 
 from __future__ import annotations
 
@@ -35,30 +36,33 @@ from skep.manager.store.core.tables import Tables
 from tests.sim.cluster.operator_services import has_host_port
 from tests.sim.environment.world import World
 
-# The share of worlds whose operator uses any of these.
+# Fraction of worlds in which the operator uses these objects.
 USED = 0.5
-# Few, so that a name is reused with another content.
+# Only a few names, so that they are reused with different content.
 CONFIGS = ("c1", "c2")
 SECRETS = ("s1", "s2")
 REGISTRIES = ("r1.example.com", "r2.example.com")
-# Shared by all tasks that mount it, except the last one, of which each slot has its own.
+# The first two are shared by all tasks that mount them. The last one is per slot.
 VOLUMES = ("v1", "v2", "own-{{.Task.Slot}}")
-# In everything that must never be on a worker's disk.
+# Marker contained in all data that must never be written to a worker's disk.
 SECRECY = b"for your eyes only"
-# Where services find the files of their stack.
+# Mount targets of a stack's config and secret.
 STACK_CONFIG, STACK_SECRET = "/from/stack/config", "/from/stack/secret"
 
 Insist = Callable[[Caller, str, Any, Any], Awaitable[Any]]
 
 
 def is_drawn(world: World) -> bool:
-    """Whether this world has configs, secrets, logins and volumes."""
+    """Return whether this world uses configs, secrets, registry credentials and volumes."""
     return world.rng("storage").random() < USED
 
 
 class Storage:
-    """The acknowledged objects: configs and secrets (by name, as services use them) and registries.
-    `is_used` says whether this world has any of it."""
+    """Tracks the acknowledged configs, secrets and registries.
+
+    Configs and secrets are stored by name, as the references that services use. `is_used` is
+    whether this world uses any of these objects.
+    """
 
     def __init__(self, rng: Random, insist: Insist) -> None:
         self.is_used = False
@@ -66,24 +70,28 @@ class Storage:
         self.secrets: dict[str, FileReference] = {}
         self.registries: set[str] = set()
         self._rng = rng
-        self._insist = insist
+        self._call_until_definite = insist
         self._removed: set[str] = set()
         self._serial = 0
 
-    # -------------------------------------------------------------------------- intentions
+    # ---------------------------------------------------------------------------------- actions
 
     def is_due(self, specs: Iterable[ServiceSpec]) -> bool:
-        """Whether the next action concerns storage. It often does if there are objects that none
-        of these specs, those of all services, uses any more."""
+        """Return whether the next action is a storage action.
+
+        That is more likely if there are objects that none of the services in `specs` uses.
+        """
         return self.is_used and self._rng.random() < (0.4 if self._idle(specs) else 0.2)
 
     def is_deploy_due(self) -> bool:
-        """Whether the next action is to deploy a stack, whose files may have changed."""
+        """Return whether the next action is a stack deploy, possibly with changed files."""
         return self.is_used and self._rng.random() < 0.1
 
     async def act(self, caller: Caller, specs: Iterable[ServiceSpec]) -> None:
-        """Create, change or remove something; objects in use are refused, and stay. `specs` are
-        those of all services now."""
+        """Create, change or remove an object. Removing an object in use is rejected.
+
+        `specs` holds the current specs of all services.
+        """
         draw = self._rng.random()
         if draw < 0.5:
             await self._toggle_file(caller, specs)
@@ -97,11 +105,13 @@ class Storage:
             await self._give_up_node(caller)
 
     async def empty(self, caller: Caller) -> None:
-        """Remove all of it when no service is left; nothing may be refused."""
+        """Remove all objects after the last service is gone. No removal may be rejected."""
         if not self.is_used:
             return
         request = ListVolumesRequest()
-        listed = await self._insist(caller, "ListVolumes", request, ListVolumesResponse)
+        listed = await self._call_until_definite(
+            caller, "ListVolumes", request, ListVolumesResponse
+        )
         for method, names in (
             ("RemoveConfig", sorted(self.configs)),
             ("RemoveSecret", sorted(self.secrets)),
@@ -113,39 +123,40 @@ class Storage:
         self.configs, self.secrets, self.registries = {}, {}, set()
 
     async def _give_up_node(self, caller: Caller) -> None:
-        """Remove a node that is down, and so the contents of its volumes. It may return."""
-        listed = await self._insist(caller, "ListNodes", ListNodesRequest(), ListNodesResponse)
+        """Remove a node that is down, which loses its volumes. The node may return."""
+        listed = await self._call_until_definite(
+            caller, "ListNodes", ListNodesRequest(), ListNodesResponse
+        )
         down = [node.name for node in listed.nodes if node.state is NodeState.DOWN]
         if down:
             await self._try_to_remove(caller, "RemoveNode", self._rng.choice(down))
 
     async def _toggle_file(self, caller: Caller, specs: Iterable[ServiceSpec]) -> None:
-        """Create a config or secret, or remove the one with this name."""
+        """Pick a config or secret name, and create the object or try to remove it."""
         name = self._rng.choice((*CONFIGS, *SECRETS))
         idle = self._idle(specs)
         if idle and self._rng.random() < 0.7:
-            # People clean up without thinking of tasks that have yet to be replaced.
+            # Users clean up without considering tasks that have yet to be replaced.
             name = self._rng.choice(idle)
         is_secret = name in SECRETS
-        mine = self.secrets if is_secret else self.configs
-        if name not in mine:
-            mine[name] = await self._create_file(caller, name, is_secret=is_secret)
+        files = self.secrets if is_secret else self.configs
+        if name not in files:
+            files[name] = await self._create_file(caller, name, is_secret=is_secret)
         elif await self._try_to_remove(
             caller, "RemoveSecret" if is_secret else "RemoveConfig", name
         ):
-            self._removed.add(mine.pop(name).id)
+            self._removed.add(files.pop(name).id)
 
     def _idle(self, specs: Iterable[ServiceSpec]) -> list[str]:
-        """The configs and secrets that none of these specs uses."""
+        """Return the configs and secrets that none of these specs uses."""
         used = frozenset[str]().union(*(used_files(spec.task.run) for spec in specs))
-        there = sorted((self.configs | self.secrets).items())
-        return [name for name, use in there if use.id not in used]
+        files = sorted((self.configs | self.secrets).items())
+        return [name for name, use in files if use.id not in used]
 
     async def _create_file(
         self, caller: Caller, name: str, *, is_secret: bool, stack: str = ""
     ) -> FileReference:
-        """Create one with new content; one of a stack's file may have the same content as
-        before."""
+        """Create a config or secret with new content. A stack's file may repeat earlier content."""
         self._serial += 1
         content = str(self._rng.randrange(3) if stack else self._serial).encode()
         request_id = caller.ids.new_id()
@@ -156,16 +167,18 @@ class Storage:
                 stack=stack,
                 is_versioned=bool(stack),
             )
-            made = await self._insist(caller, "CreateSecret", secret, SecretView)
-            return FileReference(name=made.name, id=made.id)
+            created = await self._call_until_definite(caller, "CreateSecret", secret, SecretView)
+            return FileReference(name=created.name, id=created.id)
         config = CreateConfigRequest(
             request_id=request_id,
             spec=ConfigSpec(name=name, data=content),
             stack=stack,
             is_versioned=bool(stack),
         )
-        made = (await self._insist(caller, "CreateConfig", config, ConfigView)).config
-        return FileReference(name=made.name, id=made.id)
+        created = (
+            await self._call_until_definite(caller, "CreateConfig", config, ConfigView)
+        ).config
+        return FileReference(name=created.name, id=created.id)
 
     async def _set_registry(self, caller: Caller, name: str) -> None:
         self._serial += 1
@@ -175,7 +188,7 @@ class Storage:
             username="anna",
             password=f"{SECRECY.decode()}{self._serial}",
         )
-        await self._insist(caller, "SetRegistry", request, RegistryView)
+        await self._call_until_definite(caller, "SetRegistry", request, RegistryView)
         self.registries.add(name)
 
     async def _remove_registry(self, caller: Caller, name: str) -> None:
@@ -190,34 +203,37 @@ class Storage:
 
     async def _remove(self, caller: Caller, method: str, name: str) -> None:
         request = RemoveRequest(request_id=caller.ids.new_id(), ref=name)
-        await self._insist(caller, method, request, RemoveResponse)
+        await self._call_until_definite(caller, method, request, RemoveResponse)
 
-    # ----------------------------------------------------------------------- what services use
+    # ---------------------------------------------------------------------------- service specs
 
     def assign_to(self, spec: ServiceSpec) -> ServiceSpec:
-        """The spec of a service, at times with a container that uses existing objects."""
-        # With ports or volumes of nodes, a slot might have no suitable node.
+        """Return the spec, sometimes changed to a container that uses existing objects."""
+        # With both host ports and local volumes, a slot might have no suitable node.
         if not self.is_used or has_host_port(spec) or self._rng.random() < 0.3:
             return spec
         run = replace(spec.task.run, image=f"{self._rng.choice(REGISTRIES)}/app:1")
         return self._used(replace(spec, task=replace(spec.task, run=run, engine=DOCKER)))
 
     def changed(self, spec: ServiceSpec) -> ServiceSpec:
-        """Now and then have containers use other objects."""
+        """Return the spec, occasionally with a container that uses different objects."""
         if spec.task.engine != DOCKER:
             return spec
         return self._used(spec) if self._rng.random() < 0.4 else _placeable(spec)
 
     def has_all(self, spec: ServiceSpec) -> bool:
-        """Whether the configs and secrets of a spec, perhaps an earlier one, still exist."""
+        """Return whether all configs and secrets of a possibly outdated spec still exist."""
         run = spec.task.run
         return self._removed.isdisjoint(use.id for use in (*run.configs, *run.secrets))
 
     async def give_stack(
         self, caller: Caller, stack: str, services: tuple[ServiceSpec, ...]
     ) -> tuple[ServiceSpec, ...]:
-        """The services of a stack whose file has a config and a secret, which are written first,
-        as all clients do. Their content may have changed since the file was last deployed."""
+        """Create a stack's config and secret, and return its services with references to them.
+
+        Like real clients, this writes the files first. Their content may have changed since the
+        last deploy.
+        """
         if not any(spec.task.engine == DOCKER for spec in services):
             return services
         config = await self._create_file(caller, f"{stack}_c", is_secret=False, stack=stack)
@@ -229,13 +245,13 @@ class Storage:
         )
 
     def _used(self, spec: ServiceSpec) -> ServiceSpec:
-        """The spec of containers with some of the existing objects."""
+        """Return the container spec with a random subset of the existing objects."""
         rng = self._rng
         configs = [use for _, use in sorted(self.configs.items()) if rng.random() < 0.6]
         secrets = [use for _, use in sorted(self.secrets.items()) if rng.random() < 0.6]
         mounts: tuple[Mount, ...] = ()
         if rng.random() < 0.6:
-            # Two on different nodes would leave a slot without a suitable node.
+            # Mount only one volume: two on different nodes would make the slot unschedulable.
             volume = Mount(
                 kind=MountKind.VOLUME,
                 target="/data",
@@ -249,7 +265,7 @@ class Storage:
 
 
 def by_name(spec: ServiceSpec) -> ServiceSpec:
-    """The spec as people write it, with names instead of ids."""
+    """Return the spec as users write it, with names instead of IDs."""
     run = spec.task.run
     if not run.configs and not run.secrets:
         return spec
@@ -263,10 +279,10 @@ def by_name(spec: ServiceSpec) -> ServiceSpec:
 def _with_files(
     spec: ServiceSpec, configs: tuple[FileReference, ...], secrets: tuple[FileReference, ...]
 ) -> ServiceSpec:
-    """The spec with these files, in place of others with the same targets."""
+    """Return the spec with these files, replacing any files with the same targets."""
     run = spec.task.run
 
-    def kept(
+    def without_replaced(
         uses: tuple[FileReference, ...], new: tuple[FileReference, ...]
     ) -> tuple[FileReference, ...]:
         taken = {use.target or use.name for use in new}
@@ -274,40 +290,42 @@ def _with_files(
 
     run = replace(
         run,
-        configs=(*kept(run.configs, configs), *configs),
-        secrets=(*kept(run.secrets, secrets), *secrets),
+        configs=(*without_replaced(run.configs, configs), *configs),
+        secrets=(*without_replaced(run.secrets, secrets), *secrets),
     )
     return replace(spec, task=replace(spec.task, run=run))
 
 
 def _placeable(spec: ServiceSpec) -> ServiceSpec:
-    """A volume may be on a node that a constraint excludes: then no node would be suitable."""
+    """Drop the placement of a spec with mounts, because it could exclude the volume's node."""
     if not spec.task.run.mounts or spec.task.placement == Placement():
         return spec
     return replace(spec, task=replace(spec.task, placement=Placement()))
 
 
 def used_files(run: RunSpec) -> frozenset[str]:
-    """The ids of the configs and secrets that tasks get."""
+    """Return the IDs of the configs and secrets that a task receives."""
     return frozenset(use.id for use in (*run.configs, *run.secrets))
 
 
 def why_not_kept(storage: Storage, tables: Tables) -> list[str]:
-    """Remaining problems of the operator's configs, secrets and logins, for a person."""
-    why = []
-    for kind, wanted in (
+    """Describe how the stored configs, secrets and registries differ from the acknowledged set."""
+    problems = []
+    for kind, expected in (
         (Config, set(storage.configs)),
         (Secret, set(storage.secrets)),
         (Registry, storage.registries),
     ):
         rows: Any = tables.all(kind)
-        found = {row.name for row in rows if not getattr(row, "stack", "")}
-        if found != wanted:
-            why.append(f"of kind {kind.__name__} are {sorted(found)}, wanted {sorted(wanted)}")
-    return why
+        actual = {row.name for row in rows if not getattr(row, "stack", "")}
+        if actual != expected:
+            problems.append(
+                f"{kind.__name__} rows are {sorted(actual)}, expected {sorted(expected)}"
+            )
+    return problems
 
 
 def leftovers(tables: Tables) -> list[str]:
-    """Objects that are left after everything was removed."""
+    """Return the objects that remain after everything was removed."""
     kinds: tuple[Any, ...] = (Config, Secret, Registry, Volume)
     return [f"{kind.__name__} {row.name}" for kind in kinds for row in tables.all(kind)]

@@ -1,7 +1,7 @@
-"""A machine's network, which netproxies apply one after the other, and a fake data plane for it.
+"""A machine's simulated kernel network state, and a fake data plane that updates it.
 
-The kernel's state and the DNS process outlive a netproxy, but not a power cut. The plane takes time
-and fails at times; the plans that it applies are real ones.
+The kernel state and the DNS process survive a netproxy restart, but not a power loss. The data
+plane has latency and sometimes fails. The plans that it applies come from the production planner.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from skep.netproxy.relay.core.listeners import ListenerTable
 from skep.netproxy.relay.core.protocol import Listener
 from skep.runtime.env import Env
 
-# Updating the DNS process takes a millisecond; one that died is started again.
+# Mean time to update the DNS process, and the time to restart it after a crash.
 MEAN_TELL_S = 0.001
 NAMES_RESTART_S = 0.5
 VIP_HOST = "vip"
@@ -34,44 +34,47 @@ VIP_HOST = "vip"
 
 @dataclass
 class PlaneBehavior:
-    """Seconds, and the probability that something can't be applied."""
+    """A data plane's mean latency, and the probability that an operation fails."""
 
     mean_apply_s: float = 0.005
     error: float = 0.0
 
     def is_calm(self) -> bool:
-        """Whether everything is applied at once."""
+        """Return whether changes are applied without an injected delay."""
         return self.mean_apply_s < 0.1
 
 
 @dataclass
 class Kernel:
-    """The state of one machine. `before` is the plan that `plan` may still be replacing, `links`
-    are those in the tasks' namespaces."""
+    """One machine's kernel network state."""
 
     attached: dict[TaskId, AttachRequest] = field(default_factory=dict)
     links: dict[TaskId, tuple[TaskLink, ...]] = field(default_factory=dict)
+    """Links in each task's network namespace."""
     plan: KernelPlan = field(default_factory=KernelPlan)
     before: KernelPlan = field(default_factory=KernelPlan)
+    """The previous plan, which may still be in effect while `plan` is being applied."""
     zones: dict[NetworkId, NetworkZone] = field(default_factory=dict)
     listens: dict[str, Listen] = field(default_factory=dict)
     on_attach: Callable[[AttachRequest], None] = lambda request: None
     is_busy: Callable[[TaskId], bool] = lambda task_id: False
 
     def power_lost(self) -> None:
-        """Lose everything."""
+        """Clear all state."""
         self.attached, self.links = {}, {}
         self.plan = self.before = KernelPlan()
         self.names_lost()
 
     def names_lost(self) -> None:
-        """The DNS process has died."""
+        """Clear the DNS state, as after a crash of the DNS process."""
         self.zones, self.listens = {}, {}
 
 
 class FakePlane:
-    """The data plane of one netproxy process; implements `core.dataplane.Dataplane`. The
-    listeners belong to its relay, and end with it."""
+    """One netproxy process's data plane. Implements `core.dataplane.Dataplane`.
+
+    The listeners belong to the process's relay, and are lost when it exits.
+    """
 
     name = "kernel"
     connections: Connections
@@ -83,7 +86,7 @@ class FakePlane:
         self.before: tuple[Listener, ...] = ()
         self.addressing = KernelAddressing()
         self._kernel = kernel
-        self._temper = behavior
+        self._behavior = behavior
         self._rng = rng
         self._planner = Planner(node_id)
         self._table = ListenerTable(node_id, "node", lambda vip: VIP_HOST)
@@ -91,7 +94,7 @@ class FakePlane:
     async def apply(self, snapshot: ClusterSnapshot) -> tuple[str, ...]:
         kernel, plan = self._kernel, self._planner.plan(snapshot)
         listeners, _ = self._table.build(snapshot)
-        # Until this returns, connections may still go where they went before.
+        # Until this method returns, connections may still follow the previous plan.
         self.before, self.listeners = self.listeners, listeners
         kernel.before, kernel.plan = kernel.plan, plan
         for task_id, links in kernel.links.items():
@@ -99,29 +102,29 @@ class FakePlane:
             if subnets.has_new_subnets(links, attachments, snapshot.networks):
                 kernel.links[task_id] = subnets.task_links(attachments, snapshot.networks)
         await self._take_time()
-        is_wrong = self._rng.random() < self._temper.error
-        if is_wrong and self._rng.random() < 0.5:
+        fails = self._rng.random() < self._behavior.error
+        if fails and self._rng.random() < 0.5:
             raise Retryable("the rules can't be written")
         self.before, kernel.before = listeners, plan
-        return ("a port is taken",) if is_wrong else ()
+        return ("a port is taken",) if fails else ()
 
     async def attach(self, request: AttachRequest, snapshot: ClusterSnapshot) -> AttachResult:
         await self._take_time()
-        if self._rng.random() < self._temper.error:
+        if self._rng.random() < self._behavior.error:
             raise Retryable("no link can be made")
         kernel = self._kernel
         links = subnets.task_links(request.attachments, snapshot.networks)
         if request.task_id not in kernel.attached:
             kernel.on_attach(request)
         kernel.attached[request.task_id], kernel.links[request.task_id] = request, links
-        wanted = {each.network_id for each in request.attachments}
-        if not wanted <= {network.network_id for network in kernel.plan.networks}:
+        network_ids = {attachment.network_id for attachment in request.attachments}
+        if not network_ids <= {network.network_id for network in kernel.plan.networks}:
             kernel.plan = self._planner.plan(snapshot)
         return AttachResult(f"/run/{request.task_id}", "/tasks")
 
     async def detach(self, task_ids: Iterable[TaskId]) -> None:
         for task_id in task_ids:
-            if self._rng.random() < self._temper.error:
+            if self._rng.random() < self._behavior.error:
                 raise Retryable(f"the namespace of {task_id} is busy")
             self._kernel.attached.pop(task_id, None)
             self._kernel.links.pop(task_id, None)
@@ -144,20 +147,22 @@ class FakePlane:
         return ()
 
     async def close(self, drain_s: float) -> None:
-        """Nothing is open."""
+        """Do nothing, because the fake has no open resources."""
 
     async def _take_time(self) -> None:
-        await asyncio.sleep(self._rng.expovariate(1.0 / self._temper.mean_apply_s))
+        await asyncio.sleep(self._rng.expovariate(1.0 / self._behavior.mean_apply_s))
 
 
 class FakeNames:
-    """The DNS client of one netproxy process; implements `network.node.NameServer`. A DNS
-    process that dies is started again and gets the wanted state, as from the real client."""
+    """One netproxy process's DNS client. Implements `network.node.NameServer`.
+
+    Like the real client, it restarts a crashed DNS process and resends the desired state.
+    """
 
     def __init__(self, env: Env, kernel: Kernel, behavior: PlaneBehavior, rng: Random) -> None:
         self._env = env
         self._kernel = kernel
-        self._temper = behavior
+        self._behavior = behavior
         self._rng = rng
         self._wanted: tuple[dict[NetworkId, NetworkZone], tuple[Listen, ...]] = ({}, ())
         self._keeper: asyncio.Task[None] | None = None
@@ -167,7 +172,7 @@ class FakeNames:
     ) -> tuple[ScopeError, ...]:
         self._wanted = {NetworkId(zone.network_id): zone for zone in zones}, tuple(scopes)
         await asyncio.sleep(self._rng.expovariate(1.0 / MEAN_TELL_S))
-        if self._rng.random() < self._temper.error:
+        if self._rng.random() < self._behavior.error:
             if self._rng.random() < 0.5:
                 self._kernel.names_lost()
             if self._keeper is None or self._keeper.done():
@@ -187,7 +192,7 @@ class FakeNames:
 
 
 def targets(listeners: Iterable[Listener]) -> set[TaskId]:
-    """Every task that a published port leads to."""
+    """Return all tasks that published ports route to."""
     return {
         candidate.task_id
         for listener in listeners

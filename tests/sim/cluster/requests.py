@@ -1,4 +1,4 @@
-"""Unanswered requests to tasks that are to stop."""
+"""In-flight requests to tasks that are being stopped."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ from skep.domain.rows.objects import Task
 from skep.domain.spec.service import RunSpec
 from tests.sim.environment.world import World
 
-# How long a task's last requests take from the first question about them; the longest exceed the
-# drain timeout.
+# Durations of a task's last requests, measured from the worker's first query. The longest exceeds
+# the drain timeout.
 LENGTHS_S = (0.0, 0.0, 0.3, 1.0, 10.0)
-# The worker's clock runs from before it asks.
+# The worker starts its drain timer before it sends the first query.
 ASKING_S = 0.1
 
 
@@ -21,18 +21,22 @@ class Requests:
         self._world = world
         self._asked: dict[TaskId, tuple[float, float]] = {}
 
-    def are_under_way(self, task_id: TaskId) -> bool:
-        """Whether a client waits for an answer of this task."""
+    def has_in_flight(self, task_id: TaskId) -> bool:
+        """Return whether the task has a request in flight."""
         return self._world.now() < self._look(task_id)[1]
 
     def are_cut(self, task: Task, run: RunSpec) -> bool:
-        """Whether its stop signal, which comes now, is too early for one of them."""
-        began, _ = self._look(task.id)
-        is_over = self._world.now() - began >= run.drain_ns / SECOND_NS - ASKING_S
-        return self.are_under_way(task.id) and not is_over
+        """Return whether stopping the task now would interrupt a request before the drain
+        timeout.
+        """
+        started_at, _ = self._look(task.id)
+        is_over = self._world.now() - started_at >= run.drain_ns / SECOND_NS - ASKING_S
+        return self.has_in_flight(task.id) and not is_over
 
     def _look(self, task_id: TaskId) -> tuple[float, float]:
-        """When the worker asked first, and when the last request ends."""
+        """Return the time of the worker's first query, and the time at which the last request
+        ends.
+        """
         if task_id not in self._asked:
             now = self._world.now()
             length_s = self._world.rng(f"requests:{task_id}").choice(LENGTHS_S)

@@ -1,7 +1,7 @@
-"""The directories that tasks mount: on each machine's disk, and on storage that machines share.
+"""The directories that tasks mount, on local disks and on shared storage.
 
 This is the ground truth for `tests.sim.checkers.data`. It resolves mounts as Docker and the kernel
-do, without asking Skep's storage model what they are.
+do, independently of Skep's storage model.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ class Directory:
 
 @dataclass(frozen=True)
 class Mounted:
-    """A directory in a task. `source` is what the spec calls it; empty if it is anonymous."""
+    """A directory mounted in a task. `source` is its name in the spec, or empty if anonymous."""
 
     source: str
     mount: Mount
@@ -56,8 +56,9 @@ class _Container:
 class MachineVolumes:
     """One machine's volumes and host paths. `shared` is the same for all machines.
 
-    `notes` are what its agent reports about them. With `reports_volumes` off, the machine behaves
-    as under Skep 0.2.0: anonymous volumes are unknown to the agent and deleted with the container.
+    `notes` holds the node attributes that the agent reports about them. If `reports_volumes` is
+    false, the machine behaves as in Skep 0.2.0: anonymous volumes are unknown to the agent and are
+    deleted with the container.
     """
 
     def __init__(self, machine: str, shared: dict[str, Directory]) -> None:
@@ -84,8 +85,8 @@ class MachineVolumes:
         targets = anonymous_targets(run.mounts, declared) if is_container else []
         generated = pairs((at, _generate_name(task.id, at)) for at in targets)
         anonymous = name_volumes(task, targets) if task.retains_volumes else generated
-        known = self._containers.get(task.id)
-        if known is None or not known.has_started:
+        existing = self._containers.get(task.id)
+        if existing is None or not existing.has_started:
             self._containers[task.id] = _Container(assignment, anonymous)
 
     def start_container(self, task_id: TaskId) -> None:
@@ -93,8 +94,7 @@ class MachineVolumes:
         self._containers[task_id].has_started = True
 
     def remove_container(self, task_id: TaskId, retained_volumes: tuple[str, ...]) -> None:
-        """Remove a container with the volumes that the engine has named for it, except those that
-        are retained or that another container has."""
+        """Remove a container and its engine-named volumes, unless they are retained or in use."""
         container = self._containers.pop(task_id, None)
         if container is None or container.assignment.task.retains_volumes:
             return

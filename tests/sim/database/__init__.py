@@ -1,1 +1,1 @@
-"""Simulated managers with Raft and the store alone, and their scenarios."""
+"""Simulated managers that run only Raft and the store, and their scenarios."""

@@ -1,8 +1,8 @@
-"""Faults for the database alone, beside those of every nemesis.
+"""Additional faults for the Raft and store scenarios.
 
-Leaders are preferred victims; machines form a row or a ring and reach only their neighbours;
-processes are paused for up to a minute, or killed in the middle of a snapshot; clocks run at
-different paces; and frames between Raft nodes are repeated.
+Leaders are preferred victims. Machines form a line or a ring and reach only their neighbors.
+Processes are paused for up to a minute, or killed during a snapshot. Clocks run at different rates,
+and Raft frames are replayed.
 """
 
 from __future__ import annotations
@@ -15,21 +15,24 @@ from tests.sim.database.repeated_frames import Echo
 from tests.sim.environment.nemesis import FAMILY_SHARE, Nemesis, boot
 
 LONGEST_STOP_S = 60.0
-# About as long as a snapshot takes to reach the disk.
+# Approximate time to write a snapshot to disk.
 SNAPSHOT_S = 0.01
-# Far worse than real clocks; elections allow for twice as much.
+# Far more drift than real clocks have. Elections tolerate twice as much.
 PACES = (0.75, 1.35)
 
 
 def make_nemesis(cluster: RaftCluster) -> Nemesis:
-    """Must be called before the nodes boot. It uses random generators of its own only."""
+    """Return a nemesis with the additional faults. Must be called before the nodes boot.
+
+    It uses only dedicated random generators.
+    """
     world, rng = cluster.world, cluster.world.rng("harder")
     processes = cluster.processes
     armed: set[str] = set()
 
     def leader() -> None:
         if (leading := cluster.leader()) is not None:
-            nemesis.topple(leading.process, rng)
+            nemesis.disrupt_leader(leading.process, rng)
 
     def row() -> None:
         machines = rng.sample(nemesis.machines, len(nemesis.machines))

@@ -1,5 +1,8 @@
-"""Clients on the managers themselves, which write while their manager leads, as the leader's
-components do: several objects in one transaction, and from what they remember of the term."""
+"""Clients that run on the managers and write while their manager is the leader.
+
+Like the leader's components, they write several objects in one transaction, and rely on state
+cached for the term.
+"""
 
 from __future__ import annotations
 
@@ -24,8 +27,10 @@ COUNT_S = 0.6
 
 
 class ManagerWriter:
-    """The clients of one life of one manager. `is_busy` ends them; `is_waiting` says whether
-    they wait for an answer."""
+    """The clients of one incarnation of a manager.
+
+    Clearing `is_busy` stops them. `is_waiting` is whether they have a request in flight.
+    """
 
     def __init__(self, env: Env, store: Store, raft: RaftNode, history: History) -> None:
         self.is_busy = True
@@ -43,7 +48,7 @@ class ManagerWriter:
         return self._waiting > 0
 
     def _has(self, *names: str) -> bool:
-        """Whether these nodes exist already; nothing is written before."""
+        """Return whether these nodes exist. Nothing is written until they do."""
         return all(self._store.tables.get(Node, name) is not None for name in names)
 
     # ----------------------------------------------------------------------------------- pairs
@@ -61,7 +66,7 @@ class ManagerWriter:
             self._waiting -= 1
 
     async def _write_pair(self, names: tuple[str, ...]) -> None:
-        """Write to both nodes, having read both."""
+        """Read both nodes and write the named nodes, in one transaction."""
         self._serial += 1
         value = f"{self._env.node}.{self._env.ids.new_id()}.{self._serial}"
 
@@ -95,8 +100,10 @@ class ManagerWriter:
     # ----------------------------------------------------------------------------------- count
 
     async def _count(self, rng: Random) -> None:
-        """Count on from a value that is read once per term: while the term lasts there is no
-        other writer, and afterwards the store refuses this one."""
+        """Increment a counter from a value that is read once per term.
+
+        There is no other writer during the term, and the store rejects this writer afterward.
+        """
         while True:
             await self._env.clock.sleep(rng.expovariate(1.0 / COUNT_S))
             if not self.is_busy or not self._raft.is_leader or not self._has(COUNTER):
@@ -108,7 +115,7 @@ class ManagerWriter:
                 count = await self._count_to(count + 1, term)
 
     async def _count_to(self, count: int | None, term: int) -> int | None:
-        """Write the count, or only read it; returns the count, or None if that failed."""
+        """Write the count, or read it if `count` is None. Return the count, or None on failure."""
 
         def write(tx: Transaction) -> int:
             row = tx.get(Node, COUNTER)
@@ -125,7 +132,7 @@ class ManagerWriter:
         number = self._history.called(self._env.node, writes, expects)
         self._waiting += 1
         try:
-            found = await self._store.update(write, term=term)
+            result = await self._store.update(write, term=term)
         except OutcomeUnknown:
             return None
         except Retryable:
@@ -133,8 +140,8 @@ class ManagerWriter:
             return None
         finally:
             self._waiting -= 1
-        self._history.answered(number, expects or ((key, str(found)),))
-        return found
+        self._history.answered(number, expects or ((key, str(result)),))
+        return result
 
 
 def _registers(rows: list[Node]) -> Pairs:

@@ -1,4 +1,4 @@
-"""Staged scenarios for changes of members, and for going on alone."""
+"""Scripted scenarios for membership changes and for recovery from lost quorum."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.sim.environment.world import World
 
 
 class Quiet:
-    """Managers with a leader, without faults but the test's own."""
+    """Managers with a leader, and no faults other than those the test injects."""
 
     def __init__(self, world: World, founders: int, settings: Settings = SMALL) -> None:
         self.world = world
@@ -28,28 +28,28 @@ class Quiet:
 
     @property
     def leader(self) -> RaftNode:
-        """The node that leads."""
+        """The current leader."""
         leader = self.machines.leader()
         assert leader is not None
         return leader
 
     def leading_seat(self) -> Seat:
-        """The leader's machine."""
+        """Return the leader's machine."""
         seat = self.machines.seat_of(self.leader.me)
         assert seat is not None
         return seat
 
     def followers(self) -> list[Seat]:
-        """The other founders."""
+        """Return the initial members other than the leader."""
         return [seat for seat in self.machines.founders if seat.raft is not self.leader]
 
     async def begin(self) -> None:
-        """Start them, and wait until the leader knows all journals."""
+        """Start the managers, and wait until the leader knows all journal IDs."""
         for seat in self.machines.founders:
             seat.process.boot()
         await self.until("a leader", lambda: self.machines.leader() is not None)
         await self.until(
-            "journals", lambda: all(found.journal for found in self.leader.members.members)
+            "journals", lambda: all(member.journal for member in self.leader.members.members)
         )
 
     async def until(self, what: str, is_true: Callable[[], bool], within_s: float = 5.0) -> None:
@@ -68,26 +68,28 @@ class Quiet:
         await self.leader.remove_member(seat.raft_id, deadline_s=3.0)
 
     async def join(self, seat: Seat) -> Member:
-        """Make the machine a new manager, start it and add it."""
+        """Start a new manager on the machine, and add it to the cluster."""
         new = self.machines.begin_joining(seat)
         seat.process.boot()
         await self.leader.add_member(new, deadline_s=3.0)
         return new
 
     def votes(self, raft_id: int) -> bool:
-        """Whether this is a voter by now."""
+        """Return whether the member is a voter."""
         return raft_id in self.leader.members.voters()
 
     def cut(self, *seats: Seat) -> None:
-        """Cut these machines off from all others."""
+        """Partition these machines from all other machines."""
         for inside in seats:
             for outside in self.machines.seats:
                 if outside not in seats:
                     self.world.network.cut(inside.name, outside.name)
                     self.world.network.cut(outside.name, inside.name)
 
-    async def peace(self) -> None:
-        """Heal everything; the remaining nodes must agree, and have all that was acknowledged."""
+    async def heal_and_check(self) -> None:
+        """Heal all faults, and check that the remaining nodes agree and have every acknowledged
+        write.
+        """
         cluster = self.machines.cluster
         cluster.members = [seat for seat in self.machines.founders if not seat.end]
         cluster.size = len(cluster.members)
@@ -100,10 +102,10 @@ def raft_of(seat: Seat) -> RaftNode:
 
 
 async def two_new_members(world: World) -> None:
-    """A leader is cut off from the other founders, with two managers that it has yet to add.
+    """Partition the leader and two joining managers from the other initial members.
 
-    If both became voters before either change is committed, these three would be a majority of
-    five, and the two other founders still one of three.
+    If both new managers became voters before either change was committed, these three would be a
+    majority of five, while the other two would still be a majority of three.
     """
     calm = Quiet(world, 3, replace(SMALL, dial_delay_s=0.05))
     await calm.begin()
@@ -116,76 +118,83 @@ async def two_new_members(world: World) -> None:
     adding = [asyncio.ensure_future(leader.add_member(new, deadline_s=3.0)) for new in joining]
     await asyncio.gather(*adding, return_exceptions=True)
     await asyncio.sleep(3.0)
-    await calm.peace()
+    await calm.heal_and_check()
 
 
 async def a_voter_without_its_disk(world: World) -> None:
-    """A voter loses its disk, and with it what only the leader has as well, which is cut off."""
+    """Wipe a voter's disk, and isolate the leader, which has the only other copy of some
+    entries.
+    """
     calm = Quiet(world, 3)
     await calm.begin()
-    leading, (forgetful, late) = calm.leading_seat(), calm.followers()
-    calm.cut(late)
+    leading, (wiped, lagging) = calm.leading_seat(), calm.followers()
+    calm.cut(lagging)
     calm.machines.cluster.are_clients_busy = True
     await asyncio.sleep(2.0)
-    calm.machines.empty_disk(forgetful)
+    calm.machines.empty_disk(wiped)
     world.network.heal_all()
     calm.cut(leading)
-    forgetful.process.boot()
+    wiped.process.boot()
     await asyncio.sleep(5.0)
-    await calm.peace()
+    await calm.heal_and_check()
 
 
 async def one_goes_on_alone(world: World) -> None:
-    """Two founders are lost. The third one goes on alone and gets a new partner; then a lost one
-    is started again with its disk."""
+    """Lose two of three managers, force a new cluster, add a member, and restart a lost manager.
+
+    The lost manager still has its old disk.
+    """
     calm = Quiet(world, 3)
     await calm.begin()
     index = await calm.write(b"before")
     await calm.until(
-        "all have it",
+        "all members have applied the write",
         lambda: all(s.state and s.state.index >= index for s in calm.machines.founders),
     )
-    survivor, lost, found = calm.machines.founders
+    survivor, lost, returning = calm.machines.founders
     for seat in calm.machines.founders:
         seat.process.crash(is_power_lost=True)
         seat.raft = None
     calm.machines.empty_disk(lost)
-    lost.end = found.end = "lost"
+    lost.end = returning.end = "lost"
     await go_on_alone(calm, survivor)
     survivor.process.boot()
-    await calm.until("it leads", lambda: calm.machines.leader() is not None)
+    await calm.until("the survivor is the leader", lambda: calm.machines.leader() is not None)
     await calm.write(b"alone")
     new = await calm.join(calm.machines.seats[3])
-    await calm.until("the new one votes", lambda: calm.votes(new.raft_id))
-    found.end = ""
-    found.process.boot()
-    await calm.until("it is refused", lambda: bool(found.end))
-    await calm.peace()
+    await calm.until("the new member is a voter", lambda: calm.votes(new.raft_id))
+    returning.end = ""
+    returning.process.boot()
+    await calm.until("the old member is rejected", lambda: bool(returning.end))
+    await calm.heal_and_check()
 
 
 async def one_that_lagged_goes_on_alone(world: World) -> None:
-    """The survivor has missed elections of the lost managers. One of these is started again with
-    it, and must not replace what the survivor has acknowledged since."""
+    """Force a new cluster on a survivor that missed the lost managers' elections.
+
+    The lost managers are then restarted, and must not overwrite what the survivor has acknowledged
+    since.
+    """
     calm = Quiet(world, 3)
     await calm.begin()
     await calm.write(b"before")
     survivor, *lost = calm.followers()[:1] + [s for s in calm.machines.founders]
     lost.remove(survivor)
     last = await calm.write(b"the last")
-    await calm.until("it has all", lambda: raft_of(survivor).applied_index >= last)
+    await calm.until("the survivor has caught up", lambda: raft_of(survivor).applied_index >= last)
     survivor.process.crash(is_power_lost=True)
     survivor.raft = None
     for _ in range(4):
         await calm.leader.transfer_leadership(None, deadline_s=1.0)
-        await calm.until("another", lambda: calm.machines.leader() is not None)
-    seen = calm.leader.term
+        await calm.until("another leader", lambda: calm.machines.leader() is not None)
+    last_term = calm.leader.term
     for seat in lost:
         seat.process.crash(is_power_lost=True)
         seat.raft, seat.end = None, "lost"
     await go_on_alone(calm, survivor)
     survivor.process.boot()
-    await calm.until("it leads", lambda: calm.machines.leader() is not None)
-    assert calm.leader.term > seen
+    await calm.until("the survivor is the leader", lambda: calm.machines.leader() is not None)
+    assert calm.leader.term > last_term
     await calm.write(b"alone")
     survivor.process.crash(is_power_lost=True)
     survivor.raft = None
@@ -194,13 +203,13 @@ async def one_that_lagged_goes_on_alone(world: World) -> None:
         seat.process.boot()
     await asyncio.sleep(3.0)
     survivor.process.boot()
-    await calm.until("they are refused", lambda: all(seat.end for seat in lost))
-    await calm.until("it leads again", lambda: calm.machines.leader() is not None)
-    await calm.peace()
+    await calm.until("the old members are rejected", lambda: all(seat.end for seat in lost))
+    await calm.until("the survivor is the leader again", lambda: calm.machines.leader() is not None)
+    await calm.heal_and_check()
 
 
 async def go_on_alone(calm: Quiet, seat: Seat) -> None:
-    """Do what `skep cluster recover` does on a machine."""
+    """Perform the equivalent of `skep cluster recover` on a machine."""
     is_done = False
 
     async def recover(env: Env) -> None:
@@ -216,7 +225,7 @@ async def go_on_alone(calm: Quiet, seat: Seat) -> None:
 
     manager, seat.process.main = seat.process.main, recover
     seat.process.boot()
-    await calm.until("it is written", lambda: is_done)
-    # All promises are on disk by now.
+    await calm.until("recovery has finished", lambda: is_done)
+    # Everything must be durable by now.
     seat.process.crash(is_power_lost=True)
     seat.process.main = manager

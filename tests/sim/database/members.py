@@ -1,9 +1,9 @@
-"""Raft nodes whose members change all the time.
+"""A Raft cluster with constantly changing membership.
 
-An operator adds managers, removes them (also the leader), and loses and replaces their disks. Now
-and then it makes the mistakes that people make: it starts a manager that was removed, or one that
-has lost its disk under its old id. The operator alone makes sure that a majority of disks survives;
-the product does the rest.
+An operator adds managers, removes them (including the leader), and loses and replaces their disks.
+It occasionally makes typical user mistakes: it starts a removed manager, or starts a manager with a
+wiped disk under its old ID. The operator only ensures that a majority of disks survives. Skep must
+handle the rest.
 """
 
 from __future__ import annotations
@@ -32,26 +32,26 @@ MACHINES = 7
 MOST_MEMBERS = 5
 STORM_S = 30.0
 REQUEST_DEADLINE_S = 3.0
-# By then a leader has noticed a loss: see Settings.leader_fallback_s.
+# Time for a leader to detect a lost member. See `Settings.leader_fallback_s`.
 NOTICED_S = 2.0
 
 
 @dataclass
 class Seat(Member):
-    """A machine and its present manager, whose raft id is 0 if there is none."""
+    """A machine and its current manager. `raft_id` is 0 if it has no manager."""
 
     initial_members: Members = NO_MEMBERS
     end: str = ""
-    """Why the cluster has refused this manager for good."""
+    """Why the cluster permanently rejected this manager, or empty."""
 
 
 class Machines:
-    """All machines, and the members that were committed."""
+    """All machines, and the committed membership changes."""
 
     def __init__(self, world: World, founders: int = 3, settings: Settings = SMALL) -> None:
         self.world = world
         self.settings = settings
-        # Its clients, ledger and checks are used; the members are those of this world.
+        # Reuse its clients, ledger and checks, but with this class's members.
         self.cluster = RaftCluster(world, 0, settings)
         self.seats = [self._seat(f"m{number}") for number in range(1, MACHINES + 1)]
         self.committed: dict[int, bytes] = {}
@@ -59,9 +59,9 @@ class Machines:
         self.founders = self.seats[:founders]
         for seat in self.founders:
             seat.raft_id = self.new_id()
-        founding = founded_by({seat.raft_id: f"{seat.name}:7000" for seat in self.founders})
+        initial_members = founded_by({seat.raft_id: f"{seat.name}:7000" for seat in self.founders})
         for seat in self.founders:
-            seat.initial_members = founding
+            seat.initial_members = initial_members
         self.cluster.members = list(self.seats)
 
     def _seat(self, name: str) -> Seat:
@@ -72,22 +72,23 @@ class Machines:
         return seat
 
     def new_id(self) -> int:
-        """A raft id that was never used."""
+        """Return an unused Raft ID."""
         return self._rng.getrandbits(62) + 1
 
     def seat_of(self, raft_id: int) -> Seat | None:
-        """The machine that is this manager now."""
+        """Return the machine that currently runs this manager, if any."""
         return next((seat for seat in self.seats if seat.raft_id == raft_id), None)
 
     def leader(self) -> RaftNode | None:
-        """A node that believes to lead."""
-        found = self.cluster.leader()
-        return None if found is None else found.raft
+        """Return a node that believes it is the leader, if any."""
+        leader = self.cluster.leader()
+        return None if leader is None else leader.raft
 
     def should_leave(self, seat: Seat, now: Members) -> bool:
-        """Whether it was removed, and can reach a node that refuses it.
+        """Return whether a manager was removed and can reach a node that rejects it.
 
-        One that was removed before any node could reach it knows no addresses, and waits for ever.
+        A manager that was removed before any node contacted it knows no addresses, and waits
+        forever.
         """
         is_removed = seat.raft_id in now.removed
         return is_removed and (seat.raft is None or bool(seat.raft.members.voters()))
@@ -101,14 +102,13 @@ class Machines:
         seat.process.disk.behavior = behavior
 
     def begin_joining(self, seat: Seat) -> Manager:
-        """Make the machine a manager that has yet to join, without anything of the previous one."""
+        """Wipe the machine, and configure it as a new manager that has yet to join."""
         self.empty_disk(seat)
         seat.raft_id, seat.end = self.new_id(), ""
         return self.write_joining(seat)
 
     def write_joining(self, seat: Seat) -> Manager:
-        """Make the machine's configuration that of a manager that joins, and never founds a
-        cluster."""
+        """Configure the machine's manager to join a cluster and never bootstrap one."""
         joining_manager = member(seat.raft_id, f"{seat.name}:7000", is_voter=False)
         seat.initial_members = Members((joining_manager,))
         return joining_manager
@@ -139,29 +139,29 @@ class Machines:
         error = await died
         if not isinstance(error, RemovedFromCluster):
             raise error
-        self.world.trace.note("members", f"{seat.name} is refused: {error}")
+        self.world.trace.note("members", f"{seat.name} is rejected: {error}")
         seat.end = str(error)
 
     def _led(self, seat: Seat, now: Leadership) -> None:
         self.cluster._led(seat, now)
 
     def _watch(self, seat: Seat, raft: RaftNode) -> None:
-        """Check each change of members that is committed: it must be the same on all nodes."""
+        """Check that each committed membership change is identical on all nodes."""
         replica = raft._running
         apply = replica._apply
 
-        def noted(entry: LogEntry) -> None:
+        def checked_apply(entry: LogEntry) -> None:
             if entry.command[:1] == MEMBERS:
                 first = self.committed.setdefault(entry.index, entry.command)
                 if first != entry.command:
-                    raise Violation(f"{seat.name} has other members at {entry.index}")
+                    raise Violation(f"{seat.name} has different members at index {entry.index}")
             apply(entry)
 
         # Replaces the method of this instance only.
-        setattr(replica, "_apply", noted)  # noqa: B010
+        setattr(replica, "_apply", checked_apply)  # noqa: B010
 
     def check_steps(self) -> None:
-        """Successive members must differ by one voter at most."""
+        """Check that consecutive memberships differ by at most one voter."""
         in_order = [decode(command[1:]) for _, command in sorted(self.committed.items())]
         for before, after in itertools.pairwise(in_order):
             if not is_one_step(before, after):
@@ -173,7 +173,7 @@ Deed = Callable[[RaftNode, Members], Coroutine[Any, Any, None]]
 
 
 class Operator:
-    """Changes the members until `run` ends, and takes care only of the disks."""
+    """Changes the membership randomly, and only ensures that a majority of disks survives."""
 
     def __init__(self, machines: Machines) -> None:
         self._machines = machines
@@ -182,38 +182,38 @@ class Operator:
         self.done = 0
 
     async def run(self, for_s: float) -> None:
-        """Do one thing after the other."""
+        """Perform random actions in sequence for this many seconds."""
         end = self._world.now() + for_s
         while self._world.now() < end:
             await asyncio.sleep(self._rng.expovariate(1.0 / 0.7))
             view = await self._view()
             if view is None:
                 continue
-            raft, now = view
-            await self._rng.choice(self._deeds(now))(raft, now)
+            raft, members = view
+            await self._rng.choice(self._actions(members))(raft, members)
 
-    def _deeds(self, now: Members) -> list[Deed]:
-        deeds: list[Deed] = [self._come_back]
+    def _actions(self, now: Members) -> list[Deed]:
+        actions: list[Deed] = [self._start_non_members]
         if len(now.members) < MOST_MEMBERS:
-            deeds += [self._add, self._add_two, self._add]
+            actions += [self._add, self._add_two, self._add]
         if len(now.voters()) > 1:
-            deeds += [self._remove]
+            actions += [self._remove]
         if len(now.voters()) > 2 and not self.lost(now):
-            deeds += [self._lose_disk]
+            actions += [self._lose_disk]
         if self.lost(now):
-            deeds += [self._remove_lost] * 3
-        return deeds
+            actions += [self._remove_lost] * 3
+        return actions
 
     def lost(self, now: Members) -> list[int]:
-        """Members whose disk is lost."""
+        """Return the Raft IDs of the members that have lost their disk."""
         return [
-            found.raft_id
-            for found in now.members
-            if (seat := self._machines.seat_of(found.raft_id)) is None or seat.end
+            manager.raft_id
+            for manager in now.members
+            if (seat := self._machines.seat_of(manager.raft_id)) is None or seat.end
         ]
 
     async def _view(self) -> tuple[RaftNode, Members] | None:
-        """A node that certainly leads, and the members, if no change is pending."""
+        """Return a confirmed leader and the membership, or None if unavailable or changing."""
         raft = self._machines.leader()
         if raft is None or not await self._ask(raft, lambda: raft.read_index(deadline_s=1.0)):
             return None
@@ -221,23 +221,23 @@ class Operator:
         return (raft, log.members) if log.members_index <= raft.commit_index else None
 
     async def _ask(self, raft: RaftNode, *requests: Request) -> bool:
-        """Call a node in its own process; returns whether all calls succeeded.
+        """Run requests in a node's process, and return whether all succeeded.
 
-        Waits until the calls have certainly ended: with an answer, or with the process.
+        Waits until each request has completed or the process has died.
         """
         seat = self._machines.seat_of(raft.me)
         if seat is None or not seat.process.is_up or seat.raft is not raft:
             return False
         env = seat.process.env
         tasks = [env.spawn("request", answered(request)) for request in requests]
-        life = seat.process.lives
+        incarnation = seat.process.lives
         while not all(task.done() for task in tasks):
-            if seat.process.lives != life or not seat.process.is_up:
+            if seat.process.lives != incarnation or not seat.process.is_up:
                 return False
             await asyncio.sleep(0.05)
         return all(not task.cancelled() and task.result() for task in tasks)
 
-    # ------------------------------------------------------------------------------------ deeds
+    # ---------------------------------------------------------------------------------- actions
 
     async def _add(self, raft: RaftNode, now: Members) -> None:
         await self._add_some(raft, now, 1)
@@ -273,16 +273,16 @@ class Operator:
         await self._ask(raft, lambda: raft.remove_member(raft_id, deadline_s=REQUEST_DEADLINE_S))
 
     async def _lose_disk(self, _raft: RaftNode, now: Members) -> None:
-        """Lose a voter's disk. Half of the time the manager is started again as if nothing had
-        happened."""
+        """Wipe a voter's disk. Half of the time, restart the manager under its old ID."""
         seat = self._machines.seat_of(self._rng.choice(now.voters()))
         assert seat is not None
         is_mistaken = self._rng.random() < 0.5 and self._is_known_to_all(seat, now)
-        self._note(f"lose the disk of {seat.name}, start it again: {is_mistaken}")
+        self._note(f"wipe the disk of {seat.name}, restart: {is_mistaken}")
         self._machines.empty_disk(seat)
         if is_mistaken:
             seat.end = "its disk is lost"
-            # Two founders with empty disks, cut off from all others, would found the cluster again.
+            # Two isolated initial members with empty disks would otherwise bootstrap the cluster
+            # again.
             self._machines.write_joining(seat)
             seat.process.boot()
         else:
@@ -290,23 +290,23 @@ class Operator:
         await asyncio.sleep(NOTICED_S)
 
     def _is_known_to_all(self, seat: Seat, now: Members) -> bool:
-        """Whether every other disk has this one's journal id.
+        """Return whether every member has durably recorded this manager's journal ID.
 
-        Until then, a node that lacks it may accept a manager that has lost its promises.
+        Until then, a node without the ID may accept a manager that has lost its votes and log.
         """
-        for found in now.members:
-            other = self._machines.seat_of(found.raft_id)
-            if other is None or other.raft is None or not other.process.is_up:
+        for manager in now.members:
+            peer = self._machines.seat_of(manager.raft_id)
+            if peer is None or peer.raft is None or not peer.process.is_up:
                 return False
-            journal, known = other.raft._journal, other.raft.members.get(seat.raft_id)
-            if known is None or not known.journal:
+            journal, entry = peer.raft._journal, peer.raft.members.get(seat.raft_id)
+            if entry is None or not entry.journal:
                 return False
             if journal.durable_index < journal.log.members_index:
                 return False
         return True
 
-    async def _come_back(self, _raft: RaftNode, now: Members) -> None:
-        """Start a machine whose manager was removed, or never was a member."""
+    async def _start_non_members(self, _raft: RaftNode, now: Members) -> None:
+        """Start the machines with a manager that was removed or never joined."""
         for seat in self._machines.seats:
             if not seat.process.is_up and now.get(seat.raft_id) is None:
                 seat.process.boot()
@@ -315,25 +315,25 @@ class Operator:
         self.done += 1
         self._world.trace.note("operator", text)
 
-    # ------------------------------------------------------------------------------- in the end
+    # ----------------------------------------------------------------------------- final checks
 
     async def tidy_up(self) -> Members:
-        """Remove lost members, and wait until all others vote."""
+        """Remove lost members, and wait until all other members are voters."""
         end = self._world.now() + HEALED_WITHIN_S
         while self._world.now() < end:
             view = await self._view()
             if view is not None:
-                raft, now = view
-                if lost := self.lost(now):
+                raft, members = view
+                if lost := self.lost(members):
                     await self._remove_one(raft, lost[0])
-                elif not now.learners():
-                    return now
+                elif not members.learners():
+                    return members
             await asyncio.sleep(0.2)
-        raise Violation(f"the members don't come to rest within {HEALED_WITHIN_S} s")
+        raise Violation(f"membership did not stabilize within {HEALED_WITHIN_S} s")
 
 
 async def answered(request: Request) -> bool:
-    """Whether a request succeeded."""
+    """Run a request, and return whether it succeeded."""
     try:
         await request()
     except (Retryable, Rejected):
@@ -342,25 +342,25 @@ async def answered(request: Request) -> bool:
 
 
 async def storm(world: World) -> None:
-    """Change members while faults happen; then heal, and check that all remaining nodes agree."""
+    """Change the membership during faults, then heal and check that the remaining nodes agree."""
     machines = Machines(world)
     operator = Operator(machines)
     nemesis = make_nemesis(machines.cluster)
     for seat in machines.seats:
         seat.process.boot()
-    at_work = asyncio.ensure_future(operator.run(STORM_S))
+    operating = asyncio.ensure_future(operator.run(STORM_S))
     await nemesis.run(for_s=STORM_S)
     nemesis.heal()
-    await at_work
-    now = await operator.tidy_up()
+    await operating
+    members = await operator.tidy_up()
     machines.check_steps()
     cluster = machines.cluster
-    left = [seat for seat in machines.seats if now.get(seat.raft_id) is not None]
-    cluster.members, cluster.size = list(left), len(left)
+    remaining = [seat for seat in machines.seats if members.get(seat.raft_id) is not None]
+    cluster.members, cluster.size = list(remaining), len(remaining)
     await cluster.heal_and_converge(nemesis)
     await world.eventually(
-        "who was removed is refused",
-        lambda: all(seat.end for seat in machines.seats if machines.should_leave(seat, now)),
+        "removed members are rejected",
+        lambda: all(seat.end for seat in machines.seats if machines.should_leave(seat, members)),
         within_s=HEALED_WITHIN_S,
     )
     ledger = cluster.ledger

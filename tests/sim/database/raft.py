@@ -1,7 +1,7 @@
-"""A cluster of Raft nodes alone, with clients that write and read, and its invariants.
+"""A Raft-only cluster with reading and writing clients, and its invariants.
 
-The checks use only what a store could see: which node says that it leads, what is applied, and what
-was acknowledged.
+The checks use only what a store could observe: which node claims leadership, what is applied, and
+what was acknowledged.
 """
 
 from __future__ import annotations
@@ -24,16 +24,16 @@ from tests.sim.environment.world import SimNode, Violation, World
 from tests.support.members import founded_by
 
 CLUSTER = "simulated"
-# Large and far apart, like real ones.
+# Large and far apart, like real Raft IDs.
 RAFT_IDS = (7_000_000_000_000_000_001, 12, 3_000_000_000_000, 41, 5_000_000_000_000_000_003)
 PROPOSE_DEADLINE_S = 3.0
 HEALED_WITHIN_S = 60.0
-# Fewer than an entry needs to be committed, for which followers must answer.
+# Fewer rounds than a commit takes, since a commit needs responses from followers.
 ROUNDS_BETWEEN_LOOKS = 4
 
 
 class Ledger:
-    """The entries that nodes have applied and acknowledged; raises Violation on a contradiction."""
+    """Records applied and acknowledged entries, and raises `Violation` on a contradiction."""
 
     def __init__(self) -> None:
         self.leaders: dict[int, int] = {}
@@ -43,31 +43,34 @@ class Ledger:
         self.reads = 0
         self.unknown = 0
         self.on_snapshot: Callable[[str], None] = lambda name: None
-        """Called with a node's name when it begins to take or install a snapshot."""
+        """Called with a node's name when it starts to take or install a snapshot."""
 
     def leadership(self, now: Leadership) -> None:
-        """There is at most one leader per term."""
+        """Check that each term has at most one leader."""
         if now.leader is not None:
             first = self.leaders.setdefault(now.term, now.leader)
             if first != now.leader:
-                raise Violation(f"term {now.term} has the leaders {first} and {now.leader}")
+                raise Violation(f"term {now.term} has two leaders, {first} and {now.leader}")
 
     def applied(self, name: str, index: int, command: bytes) -> None:
-        """All nodes apply the same command at the same index."""
+        """Check that all nodes apply the same command at each index."""
         first = self.history.setdefault(index, command)
         if first != command:
-            raise Violation(f"{name} applies {command[:20]!r} at {index}, another {first[:20]!r}")
+            raise Violation(
+                f"{name} applies {command[:20]!r} at {index}, but another node applied "
+                f"{first[:20]!r}"
+            )
 
     def acknowledged(self, command: bytes, index: int) -> None:
-        """A client's command was acknowledged at `index`."""
+        """Record that a client's command was acknowledged at `index`."""
         if self.history.get(index) != command:
-            raise Violation(f"{command[:20]!r} was acknowledged at {index}, where it isn't")
+            raise Violation(f"{command[:20]!r} was acknowledged at {index}, but not applied there")
         self.acked[command] = index
         self.highest_acked = max(self.highest_acked, index)
 
 
 class ListState:
-    """A state machine that is the list of its commands."""
+    """A state machine that stores the list of its commands."""
 
     def __init__(self, name: str, ledger: Ledger) -> None:
         self.entries: dict[int, bytes] = {}
@@ -84,7 +87,7 @@ class ListState:
         return index
 
     def snapshot(self) -> Iterator[bytes]:
-        """A few commands per piece, encoded when the piece is taken."""
+        """Return a snapshot in lazily encoded chunks of a few commands each."""
         self._ledger.on_snapshot(self._name)
         entries = list(self.entries.items())
         return self._pieces(self.index, entries)
@@ -106,7 +109,7 @@ class ListState:
 
 @dataclass
 class LoadingList:
-    """A list that is being loaded."""
+    """Loads a snapshot into a `ListState`."""
 
     state: ListState
     index: int = 0
@@ -122,7 +125,7 @@ class LoadingList:
 
 @dataclass
 class Member:
-    """One node of the cluster; `raft` and `state` are those of its present life."""
+    """One node of the cluster. `raft` and `state` belong to its current incarnation."""
 
     name: str
     raft_id: int
@@ -134,12 +137,12 @@ class Member:
 
 Begin = Callable[[RaftNode], Awaitable[None]]
 Program = Callable[[Env, Member], tuple[StateMachine, Begin]]
-"""What runs on Raft in one life of a node: its state, and what begins once Raft has started."""
+"""Builds a node's application: its state machine, and a callback to run once Raft has started."""
 
 
 @dataclass
 class RaftCluster:
-    """Raft nodes in a world, each with its own clients, or with another `program`."""
+    """Raft nodes in a world. Each runs the default clients, or a custom `program`."""
 
     world: World
     size: int
@@ -245,7 +248,7 @@ class RaftCluster:
                 raise Violation(f"{env.node} reads at {index}, {acknowledged} was acknowledged")
 
     def check_invariants(self) -> None:
-        """Called after every round of the loop's callbacks."""
+        """Check the invariants. Called after every round of callbacks."""
         self._rounds += 1
         if self._rounds % ROUNDS_BETWEEN_LOOKS:
             return
@@ -253,10 +256,10 @@ class RaftCluster:
             if member.raft is not None and member.process.is_up:
                 raft = member.raft
                 if not raft.applied_index <= raft.commit_index:
-                    raise Violation(f"{member.name} applied {raft.applied_index} uncommitted")
+                    raise Violation(f"{member.name} applied uncommitted entry {raft.applied_index}")
 
     async def heal_and_converge(self, nemesis: Nemesis) -> None:
-        """Undo all faults; then a write must succeed and reach all nodes."""
+        """Heal all faults, and check that a write succeeds and reaches all nodes."""
         nemesis.heal()
         self.are_clients_busy = False
         await self.world.eventually(
@@ -286,7 +289,7 @@ class RaftCluster:
                 if held.get(index) != command:
                     raise Violation(f"{member.name} has lost {command[:20]!r}, acked at {index}")
             if held != self.members[0].state.entries:  # type: ignore[union-attr]
-                raise Violation(f"{member.name} differs")
+                raise Violation(f"the state of {member.name} differs from the first member's")
 
 
 SMALL = Settings(
@@ -296,25 +299,25 @@ SMALL = Settings(
     segment_bytes=2_000,
     disk_reserve_bytes=20_000,
 )
-"""Makes snapshots, chunks and segments frequent enough for a test of a minute."""
+"""Settings that make snapshots, chunks and segments frequent enough for a one-minute run."""
 
 
 def filling_disks(world: World, cluster: RaftCluster) -> Mapping[str, Fault]:
-    """Another program fills a disk: there is less space than the reserve, and it shrinks."""
+    """Return a fault that shrinks a disk's free space to around the reserve or below."""
     rng = world.rng("filling")
 
     def fill() -> None:
         victim = rng.choice(cluster.processes)
-        room = rng.choice((300, 3_000, 15_000, 30_000))
-        victim.disk.behavior.room_bytes = room
-        world.trace.fault("filling_disk", f"{victim.name} {room}")
+        free_bytes = rng.choice((300, 3_000, 15_000, 30_000))
+        victim.disk.behavior.room_bytes = free_bytes
+        world.trace.fault("filling_disk", f"{victim.name} {free_bytes}")
         world.after(rng.uniform(1.0, 15.0), lambda: victim.disk.behavior.make_room())
 
     return {"filling_disk": fill}
 
 
 async def storm(world: World, *, size: int = 3, settings: Settings = SMALL) -> None:
-    """Half a minute of faults, then healing."""
+    """Inject faults for 30 seconds, then heal."""
     cluster = RaftCluster(world, size, settings)
     world.always(cluster.check_invariants)
     nemesis = Nemesis(world, cluster.processes, extra=filling_disks(world, cluster))
@@ -326,10 +329,10 @@ async def storm(world: World, *, size: int = 3, settings: Settings = SMALL) -> N
 
 
 async def blackouts(world: World, *, size: int = 3, settings: Settings = SMALL) -> None:
-    """Cut the power of all nodes again and again, while their disks have different speeds.
+    """Repeatedly cut the power of all nodes, with disks of different speeds.
 
-    This is the hardest test of durability: what the majority had only in memory is lost at once,
-    and the first nodes to return aren't those that had most.
+    This is the hardest durability test: everything the majority had only in memory is lost at once,
+    and the first nodes to return may not have the longest logs.
     """
     cluster = RaftCluster(world, size, settings)
     world.always(cluster.check_invariants)
@@ -352,7 +355,7 @@ async def blackouts(world: World, *, size: int = 3, settings: Settings = SMALL) 
 
 
 async def bad_bits(world: World, *, settings: Settings = SMALL) -> None:
-    """Damage a byte on the disk of a stopped node. It must refuse to start, or lack nothing."""
+    """Corrupt a byte on a stopped node's disk. The node must fail to start or lose no data."""
     cluster = RaftCluster(world, 3, settings)
     world.always(cluster.check_invariants)
     rng = world.rng("bits")
@@ -368,7 +371,7 @@ async def bad_bits(world: World, *, settings: Settings = SMALL) -> None:
     victim.process.boot()
     await asyncio.sleep(3.0)
     if victim.raft is None:
-        world.trace.note("bits", f"{victim.name} refuses")
+        world.trace.note("bits", f"{victim.name} fails to start")
         victim.process.main = None
         victim.process.crash()
         cluster.members.remove(victim)

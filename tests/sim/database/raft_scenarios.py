@@ -1,4 +1,4 @@
-"""Staged scenarios for Raft: each has the sequence of events that one safeguard is for."""
+"""Scripted Raft scenarios. Each produces the sequence of events that one safeguard handles."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.sim.environment.world import Scenario, Violation, World
 async def led(
     world: World, size: int = 3, settings: Settings = SMALL
 ) -> tuple[RaftCluster, Member]:
-    """A cluster without faults, with a leader and idle clients."""
+    """Start a fault-free cluster with idle clients, and return it with its leader."""
     cluster = RaftCluster(world, size, settings)
     cluster.are_clients_busy = False
     cluster.boot()
@@ -36,7 +36,7 @@ def raft_of(member: Member) -> RaftNode:
 
 
 def leads(member: Member) -> bool:
-    """Whether a node believes to lead."""
+    """Return whether a node believes it is the leader."""
     return member.raft is not None and member.raft.is_leader
 
 
@@ -50,10 +50,10 @@ async def propose(member: Member, command: bytes, deadline_s: float = 3.0) -> ob
 
 
 def part(world: World, some: Iterable[Member], others: Iterable[Member]) -> None:
-    """Let nothing through between these two groups."""
-    for one, other in itertools.product(some, others):
-        world.network.cut(one.name, other.name)
-        world.network.cut(other.name, one.name)
+    """Cut all links between two groups of members."""
+    for first, second in itertools.product(some, others):
+        world.network.cut(first.name, second.name)
+        world.network.cut(second.name, first.name)
 
 
 # ------------------------------------------------------------------------------------- storms
@@ -64,7 +64,7 @@ async def storm_of_five(world: World) -> None:
 
 
 async def hard(world: World) -> None:
-    """All known kinds of faults, with three nodes or five."""
+    """Inject all fault types into a cluster of three or five nodes."""
     cluster = RaftCluster(world, 5 if world.seed % 3 == 0 else 3, SMALL)
     world.always(cluster.check_invariants)
     nemesis = make_nemesis(cluster)
@@ -74,7 +74,7 @@ async def hard(world: World) -> None:
 
 
 def only(*families: str) -> Scenario:
-    """A storm of these kinds of faults only."""
+    """Return a scenario that injects only these fault types."""
 
     async def scenario(world: World) -> None:
         cluster = RaftCluster(world, 3, SMALL)
@@ -86,12 +86,15 @@ def only(*families: str) -> Scenario:
     return scenario
 
 
-# ------------------------------------------------------------------------------------- scenes
+# ------------------------------------------------------------------------ scripted scenarios
 
 
 async def halves(world: World) -> None:
-    """Cut off two of five nodes again and again, the leader among them. It is elected again at
-    once, reaches hardly any other node, and receives old frames."""
+    """Repeatedly partition off the leader and one follower of five nodes.
+
+    The old leader is then reelected immediately, reaches few other nodes, and receives stale
+    frames.
+    """
     cluster = RaftCluster(world, 5, SMALL)
     nemesis = Nemesis(world, cluster.processes, only=frozenset())
     rng = world.rng("halves")
@@ -101,78 +104,81 @@ async def halves(world: World) -> None:
         await world.eventually("a leader", lambda: cluster.leader() is not None, within_s=20.0)
         leader = cluster.leader()
         assert leader is not None
-        few = {leader.name, rng.choice(followers(cluster, leader)).name}
+        minority = {leader.name, rng.choice(followers(cluster, leader)).name}
         machines = nemesis.machines
         nemesis.cut(
-            "half", [(a, b) for a in machines for b in machines if (a in few) != (b in few)]
+            "half",
+            [(a, b) for a in machines for b in machines if (a in minority) != (b in minority)],
         )
         await asyncio.sleep(rng.uniform(1.5, 3.0))
         world.network.heal_all()
         await asyncio.sleep(rng.uniform(0.5, 1.5))
-        other = cluster.leader()
-        if other is not None and other is not leader:
+        new_leader = cluster.leader()
+        if new_leader is not None and new_leader is not leader:
             with contextlib.suppress(Retryable):
-                await raft_of(other).transfer_leadership(leader.raft_id, deadline_s=1.0)
-        deaf = rng.sample(followers(cluster, leader), 3)
-        nemesis.cut("deaf", [(leader.name, one.name) for one in deaf])
+                await raft_of(new_leader).transfer_leadership(leader.raft_id, deadline_s=1.0)
+        unreachable = rng.sample(followers(cluster, leader), 3)
+        nemesis.cut("deaf", [(leader.name, member.name) for member in unreachable])
         await asyncio.sleep(rng.uniform(1.0, 2.0))
         world.network.heal_all()
     await cluster.heal_and_converge(nemesis)
 
 
 async def old_news(world: World) -> None:
-    """A node leads again, and receives a follower's answer from an earlier term, about entries
-    that have been truncated since. Then the leader is lost, and the follower's power fails."""
+    """Deliver a follower's stale response about truncated entries to a reelected leader.
+
+    The leader is then partitioned off, and the follower loses power.
+    """
     cluster, leader = await led(world, size=5)
     echoes = world.network.echoes = Echo(world.rng("echoes"), 0.0)
-    friend, *others = followers(cluster, leader)
-    part(world, (leader, friend), others)
-    vain = []
+    follower, *others = followers(cluster, leader)
+    part(world, (leader, follower), others)
+    doomed = []
     for number in range(20):
-        vain.append(asyncio.ensure_future(propose(leader, b"in vain %d" % number)))
+        doomed.append(asyncio.ensure_future(propose(leader, b"in vain %d" % number)))
         await asyncio.sleep(0.02)
-    await asyncio.gather(*vain, return_exceptions=True)
-    await world.eventually("another", lambda: any(map(leads, others)), within_s=20.0)
+    await asyncio.gather(*doomed, return_exceptions=True)
+    await world.eventually("another leader", lambda: any(map(leads, others)), within_s=20.0)
     second = next(filter(leads, others))
     world.network.heal_all()
     await propose(second, b"x")
     await world.eventually("equal states", cluster._are_equal, within_s=20.0)
     await raft_of(second).transfer_leadership(leader.raft_id, deadline_s=1.0)
-    await world.eventually("the first again", lambda: leads(leader), within_s=2.0)
-    late = [other for other in others if other is not second]
+    await world.eventually("the first leader is reelected", lambda: leads(leader), within_s=2.0)
+    late = [member for member in others if member is not second]
     part(world, (leader,), late)
-    friend.process.disk.behavior.mean_sync_s = 100.0
+    follower.process.disk.behavior.mean_sync_s = 100.0
     echoes.share = 1.0
     cluster.are_clients_busy = True
     await asyncio.sleep(0.8)
     echoes.share = 0.0
-    part(world, (leader, second), (friend, *late))
-    friend.process.crash(is_power_lost=True)
-    friend.process.disk.behavior.mean_sync_s = 0.002
-    friend.process.boot()
+    part(world, (leader, second), (follower, *late))
+    follower.process.crash(is_power_lost=True)
+    follower.process.disk.behavior.mean_sync_s = 0.002
+    follower.process.boot()
     await asyncio.sleep(5.0)
     await cluster.heal_and_converge(Nemesis(world, cluster.processes, only=frozenset()))
 
 
 async def back_again(world: World) -> None:
-    """A follower is cut off for a while, and returns to a cluster that works."""
+    """Isolate a follower for a while, and reconnect it to a healthy cluster."""
     cluster, leader = await led(world)
-    lonely = followers(cluster, leader)[0]
+    isolated = followers(cluster, leader)[0]
     term = raft_of(leader).term
-    part(world, (lonely,), cluster.members)
+    part(world, (isolated,), cluster.members)
     await asyncio.sleep(15.0)
     world.network.heal_all()
     await propose(leader, b"x")
     await world.eventually("equal states", cluster._are_equal, within_s=5.0)
     if [raft_of(member).term for member in cluster.members] != [term] * 3:
-        raise Violation("a node that came back has deposed the leader")
+        raise Violation("a returning node has deposed the leader")
 
 
 async def deaf(world: World) -> None:
-    """A follower gets nothing from the leader, while all other nodes reach both."""
+    """Cut only the link from the leader to one follower."""
     cluster, leader = await led(world)
     term = raft_of(leader).term
     world.network.cut(leader.name, followers(cluster, leader)[0].name)
     await asyncio.sleep(15.0)
     if [raft_of(member).term for member in cluster.members] != [term] * 3:
-        raise Violation("a node without contact to the leader has deposed it")
+        raise Violation("a node that cannot reach the leader has deposed it")

@@ -1,8 +1,8 @@
-"""Frames between Raft nodes that are repeated late, after newer ones.
+"""Replays old Raft frames after newer frames.
 
-A stream keeps its frames in order, and frames of a replaced link are dropped. Raft itself must not
-depend on that: its receiver rules are made for frames that are old, repeated, or of a link that
-ended long ago.
+A real stream keeps its frames in order, and frames of a replaced link are dropped. Raft must not
+depend on that: its receiver rules must handle frames that are stale, duplicated, or from a link
+that closed long ago.
 """
 
 from __future__ import annotations
@@ -13,14 +13,16 @@ from random import Random
 from skep.manager.raft.consensus.links import METHOD
 from skep.manager.raft.core import codec
 
-# Some seconds of a busy link, with elections and truncated logs between a frame and its echo.
+# A few seconds of traffic on a busy link, so elections and log truncations can occur between a
+# frame and its replay.
 REMEMBERED = 300
 NAME = METHOD.rpartition("/")[2]
 
 
 class Echo:
-    """Sends, after a `share` of the frames, one of those `remembered` for the same direction
-    again."""
+    """With probability `share`, follows a frame with one of the last `remembered` frames in that
+    direction.
+    """
 
     def __init__(self, rng: Random, share: float, remembered: int = REMEMBERED) -> None:
         self._rng = rng
@@ -30,7 +32,7 @@ class Echo:
         self._greeted: dict[str, codec.Hello] = {}
 
     def of(self, connection: str, way: tuple[str, str], frame: bytes) -> bytes | None:
-        """The frames that follow one that has arrived; `way` are the two machines."""
+        """Return an old frame to deliver after `frame`, if any. `way` is (source, target)."""
         if connection.rpartition(":")[2] != NAME:
             return None
         match codec.decode(frame):

@@ -1,8 +1,8 @@
-"""The database as its clients see it: Raft, the store, and the control API.
+"""The database as clients see it: Raft, the store, and the control API.
 
-Clients on machines of their own put, delete, swap and read registers, through whichever manager
-answers; managers themselves write two objects at a time; watchers follow every change. All answers
-must fit one order, and each watcher must get each change once, in order.
+Clients on dedicated machines put, delete, swap and read registers through any manager. The managers
+also write two objects at a time, and watchers follow every change. The history must be
+linearizable, and each watcher must receive each change exactly once, in order.
 """
 
 from __future__ import annotations
@@ -42,12 +42,12 @@ from tests.support.registers import Clerk, History
 
 CLERKS = 4
 WATCHERS = 2
-# Nodes whose only label is a register.
+# Nodes that each hold one register, as their only label.
 NODES = ("k1", "k2", *PAIR)
 REGISTERS = tuple((node, LABEL) for node in NODES)
-# So few that watchers lose their place within a storm.
+# Small enough that watchers fall out of the window during a storm.
 WINDOW_CHANGES = 60
-# How much longer than its deadline a call may take: only the loop's own delays.
+# Slack by which a call may exceed its deadline, for event loop delays only.
 LATE_S = 0.01
 
 Client = Callable[[Env, Random], Coroutine[Any, Any, None]]
@@ -62,28 +62,31 @@ class CommitLog:
         self._highest = 0
 
     def on_commit(self, changes: list[Change]) -> None:
-        """Add a commit that a manager has applied. Raises Violation if another one applied it
-        otherwise."""
+        """Record an applied commit. Raises `Violation` if another manager applied it
+        differently.
+        """
         rows = [change.row for change in changes if isinstance(change.row, Node)]
         if not rows:
             return
         version = changes[0].version
         first = self._commits.setdefault(version, rows)
         if first != rows:
-            raise Violation(f"the commit {version} is {rows} here, and elsewhere {first}")
+            raise Violation(f"commit {version} is {rows} here, but {first} on another manager")
         if version > self._highest:
             self._highest = version
             self.rows += rows
 
     def place_after(self, version: int) -> int:
-        """The place in `rows` of the first change after `version`."""
+        """Return the index in `rows` of the first change after `version`."""
         return bisect_right(self.rows, version, key=lambda row: row.version)
 
     def check(self, row: Node) -> None:
-        """Rows that were read, however old, must have existed together after some commit."""
-        written = [one for one in self._commits.get(row.version, ()) if one.id == row.id]
+        """Check that a row that was read, however stale, existed after some commit."""
+        written = [
+            committed for committed in self._commits.get(row.version, ()) if committed.id == row.id
+        ]
         if not written or written[-1] != row:
-            raise Violation(f"{row} was read, and never committed")
+            raise Violation(f"{row} was read but never committed")
 
 
 class WatchChecker:
@@ -112,7 +115,7 @@ class WatchChecker:
 
 
 class _Watched:
-    """A store whose commands are also recorded (`StateMachine`)."""
+    """A `StateMachine` that wraps a store and records its commands."""
 
     def __init__(self, name: str, store: Store, ledger: Ledger) -> None:
         self._name = name
@@ -133,7 +136,7 @@ class _Watched:
 
 
 class _Leader(LeaderClient):
-    """The leader as Raft sees it at any moment."""
+    """A `LeaderClient` that always reflects Raft's current leader."""
 
     def __init__(self, env: Env, raft: RaftNode, names: dict[int, str]) -> None:
         super().__init__(env)
@@ -150,7 +153,7 @@ class _Leader(LeaderClient):
 
 
 class StoreCluster:
-    """Managers with only a database, and its clients."""
+    """Managers that run only the database, and their clients."""
 
     def __init__(self, world: World, settings: Settings = SMALL) -> None:
         self.world = world
@@ -162,7 +165,7 @@ class StoreCluster:
         self.is_busy = True
         self.received = 0
         self.resyncs = 0
-        self._at_work: dict[str, bool] = {}
+        self._is_active: dict[str, bool] = {}
 
     @property
     def addresses(self) -> list[str]:
@@ -186,12 +189,14 @@ class StoreCluster:
         return _Watched(member.name, store, self.raft.ledger), begin
 
     async def found(self) -> Member:
-        """Start, and create the nodes for the registers; returns the leader."""
+        """Start the cluster, create the nodes that hold the registers, and return the leader."""
 
         def create(tx: Transaction) -> None:
             for name in (*NODES, COUNTER):
-                described = NodeDescription(hostname=name, address=name)
-                node = Node(id=NodeId(name), name=name, role=NodeRole.WORKER, description=described)
+                description = NodeDescription(hostname=name, address=name)
+                node = Node(
+                    id=NodeId(name), name=name, role=NodeRole.WORKER, description=description
+                )
                 tx.create(replace(node, labels=((LABEL, "0"),)) if name == COUNTER else node)
 
         self.raft.boot()
@@ -205,7 +210,7 @@ class StoreCluster:
     # --------------------------------------------------------------------------------- clients
 
     def start_clients(self) -> None:
-        """Start clients that run until `is_busy` is false, and then check everything."""
+        """Start clients that run until `is_busy` is false, and then read all registers."""
         for number in range(CLERKS):
             self._start_client(f"c{number}", self._write_and_read)
         for number in range(WATCHERS):
@@ -214,7 +219,7 @@ class StoreCluster:
     def _start_client(self, name: str, work: Client) -> None:
         env = self.world.node(name).boot()
         rng = self.world.rng(f"client:{name}")
-        self._at_work[name] = True
+        self._is_active[name] = True
         env.spawn("client", work(env, rng))
 
     def _caller(self, env: Env, rng: Random, deadline_s: float) -> Caller:
@@ -226,39 +231,43 @@ class StoreCluster:
         clerk = Clerk(env.node, callers, self.history, rng, REGISTERS, is_alone=True)
         while self.is_busy:
             await env.clock.sleep(rng.expovariate(1.0 / 0.15))
-            began = env.now()
+            started_at = env.now()
             if rng.random() < 0.1:
                 if (row := await clerk.read_stale()) is not None:
                     self.log.check(row)
             else:
                 await clerk.act()
-            if env.now() - began > deadline_s + LATE_S:
-                self.world.problem(f"{env.node} waited {env.now() - began} s, not {deadline_s}")
+            if env.now() - started_at > deadline_s + LATE_S:
+                self.world.problem(
+                    f"{env.node} waited {env.now() - started_at} s (deadline: {deadline_s} s)"
+                )
         await clerk.read_all()
-        self._at_work[env.node] = False
+        self._is_active[env.node] = False
 
     async def _watch(self, env: Env, rng: Random) -> None:
         """Watch for a while, from a random recent version, at a random pace."""
         caller = self._caller(env, rng, 2.0)
         while self.is_busy:
-            newest = len(self.log.rows) - 1
-            version = self.log.rows[max(0, newest - rng.randrange(2 * WINDOW_CHANGES))].version
-            witness = WatchChecker(self.log, version)
+            latest = len(self.log.rows) - 1
+            version = self.log.rows[max(0, latest - rng.randrange(2 * WINDOW_CHANGES))].version
+            checker = WatchChecker(self.log, version)
             pace_s = rng.choice((0.0, 0.0, 0.5))
             events = follow(caller, version, ("node",))
             with contextlib.suppress(TimeoutError, ClientError):
                 async with asyncio.timeout(rng.uniform(1.0, 15.0)):
                     async for event in events:
-                        witness.check(event)
+                        checker.check(event)
                         await env.clock.sleep(pace_s)
-            self.received += witness.received
-            self.resyncs += witness.resyncs
-        self._at_work[env.node] = False
+            self.received += checker.received
+            self.resyncs += checker.resyncs
+        self._is_active[env.node] = False
 
-    # -------------------------------------------------------------------------------- the end
+    # ----------------------------------------------------------------------------- final checks
 
     async def heal_and_converge(self, nemesis: Nemesis) -> None:
-        """Undo all faults; then all clients must get answers, and all answers must be right."""
+        """Heal all faults, and check that all clients finish and that the history is
+        linearizable.
+        """
         nemesis.heal()
         world = self.world
         await world.eventually(
@@ -267,22 +276,24 @@ class StoreCluster:
         self.is_busy = False
         for writer in self.writers.values():
             writer.is_busy = False
-        await world.eventually("answers for all", self._is_idle, within_s=HEALED_WITHIN_S)
+        await world.eventually("all clients have finished", self._is_idle, within_s=HEALED_WITHIN_S)
         await world.eventually("equal states", self._are_equal, within_s=HEALED_WITHIN_S)
         if len({_content(store) for store in self.stores.values()}) > 1:
-            raise Violation("managers have applied the same, and differ")
+            raise Violation("managers applied the same commands but have different states")
         initial = {f"{COUNTER}/{LABEL}": "0"}
         if (problem := anomaly(self.history.operations(), initial)) is not None:
             raise Violation(f"not linearizable: {problem}")
 
     def _is_idle(self) -> bool:
         writers = self.writers.values()
-        return not any(self._at_work.values()) and not any(one.is_waiting for one in writers)
+        return not any(self._is_active.values()) and not any(
+            writer.is_waiting for writer in writers
+        )
 
     def _are_equal(self) -> bool:
-        newest = max(self.raft.ledger.history)
-        # A snapshot also counts entries that change nothing.
-        return all(store.version >= newest for store in self.stores.values())
+        latest = max(self.raft.ledger.history)
+        # A snapshot's version also counts no-op entries.
+        return all(store.version >= latest for store in self.stores.values())
 
 
 def _content(store: Store) -> tuple[bytes, ...]:
@@ -290,7 +301,7 @@ def _content(store: Store) -> tuple[bytes, ...]:
 
 
 async def storm(world: World) -> None:
-    """Half a minute of faults, then healing."""
+    """Inject faults for 30 seconds, then heal."""
     cluster = StoreCluster(world)
     world.always(cluster.raft.check_invariants)
     nemesis = make_nemesis(cluster.raft)
@@ -298,5 +309,5 @@ async def storm(world: World) -> None:
     cluster.start_clients()
     await nemesis.run(for_s=30.0)
     await cluster.heal_and_converge(nemesis)
-    figures = f"{len(cluster.history)} received={cluster.received} resyncs={cluster.resyncs}"
-    world.trace.note("end", f"operations={figures}")
+    counts = f"{len(cluster.history)} received={cluster.received} resyncs={cluster.resyncs}"
+    world.trace.note("end", f"operations={counts}")

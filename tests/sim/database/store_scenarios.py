@@ -1,4 +1,4 @@
-"""Staged scenarios for the store, like those of `raft_scenarios`."""
+"""Scripted scenarios for the store."""
 
 from __future__ import annotations
 
@@ -18,8 +18,7 @@ HANDOVER_S = 0.4
 
 
 async def deposed(world: World) -> None:
-    """A leader is cut off and doesn't know yet that there is another one. It must not refuse a
-    call because of what it remembers."""
+    """Check that a deposed, isolated leader does not reject a call based on its stale state."""
 
     def remove(tx: Transaction) -> None:
         tx.remove(Node, "k1")
@@ -46,12 +45,12 @@ async def deposed(world: World) -> None:
         except NotLeading:
             continue
         except CallError as error:
-            raise Violation(f"refused by an outdated state: {error}") from error
-        raise Violation("answered by an outdated state")
+            raise Violation(f"rejected based on stale state: {error}") from error
+        raise Violation("served from stale state")
 
 
 async def carousel(world: World) -> None:
-    """Managers transfer leadership again and again, without faults."""
+    """Transfer leadership repeatedly, without faults."""
     cluster = StoreCluster(world)
     nemesis = Nemesis(world, cluster.raft.processes, only=frozenset())
     rng = world.rng("carousel")
@@ -67,8 +66,7 @@ async def carousel(world: World) -> None:
 
 
 async def molasses(world: World) -> None:
-    """All disks take seconds to sync, so that the outcome of writes is unknown while the leader
-    stays."""
+    """Make all syncs take seconds, so that writes have unknown outcomes under a stable leader."""
     cluster = StoreCluster(world)
     nemesis = Nemesis(world, cluster.raft.processes, only=frozenset())
     await cluster.found()

@@ -1,1 +1,1 @@
-"""The simulated environment of processes: time, network, disks, and the faults of all of them."""
+"""The simulated environment: time, network and disks, with fault injection."""

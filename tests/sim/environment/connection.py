@@ -1,8 +1,8 @@
-"""A connection between two simulated processes: two ends, and frames on their way between them.
+"""A connection between two simulated processes: two ends, and the frames in flight.
 
-It behaves like TCP under gRPC: ordered, at most once, with a window. A link that is cut holds
-frames back until it heals or until one end gives up. Each end gives up on its own, so one may keep
-a connection that the other has dropped (half-open) until it sends or its keepalive ends.
+It behaves like gRPC over TCP: ordered, at-most-once delivery with flow control. A cut link holds
+frames until it heals or one end times out. The ends time out independently, so one end may keep a
+half-open connection until it sends or its keepalive expires.
 """
 
 from __future__ import annotations
@@ -18,38 +18,40 @@ from tests.sim.environment.loop import Owner
 
 
 class IncarnationDead(BaseException):
-    """Code of a dead process has used the environment. Not an Exception, so that nothing catches
-    it."""
+    """Raised when a dead process uses its environment.
+
+    It does not derive from `Exception`, so ordinary handlers do not catch it.
+    """
 
 
 @dataclass(frozen=True)
 class Goodbye:
-    """The last item in a direction: a clean end, or the handler's error for the caller."""
+    """The final item in one direction: a clean close, or the handler's error."""
 
     error: CallError | None = None
 
 
 class Conditions(Protocol):
-    """The state of the network for a connection."""
+    """The network conditions that a connection depends on."""
 
     def now(self) -> float: ...
 
     def delay_s(self, source: str, target: str) -> float:
-        """How long the next frame takes."""
+        """Return the latency of the next frame."""
         ...
 
     def is_cut(self, source: str, target: str) -> bool: ...
 
     def after(self, delay_s: float, callback: Callable[[], None]) -> None:
-        """Call back, whatever happens to the processes."""
+        """Schedule a callback that runs regardless of process pauses and crashes."""
         ...
 
     def keepalive_s(self) -> float:
-        """How long an end without incoming frames keeps its connection."""
+        """Return how long an end keeps its connection without incoming frames."""
         ...
 
     def echo(self, connection: str, way: tuple[str, str], frame: bytes) -> bytes | None:
-        """An older frame that is repeated after this one, if any."""
+        """Return an older frame to replay after this frame, if any."""
         ...
 
     def note(self, text: str) -> None: ...
@@ -58,11 +60,11 @@ class Conditions(Protocol):
 
 
 class _Flight:
-    """One direction: frames that were sent and have not arrived."""
+    """The frames in flight in one direction."""
 
     def __init__(self, connection: Connection, source: End, target: End) -> None:
         self.connection = connection
-        self._weather = connection.weather
+        self._conditions = connection.conditions
         self.source = source
         self.target = target
         self._last_arrival = 0.0
@@ -70,34 +72,36 @@ class _Flight:
         self.unread = 0
 
     def push(self, item: bytes | Goodbye) -> None:
-        delay_s = self._weather.delay_s(self.source.machine, self.target.machine)
-        # Never at the same moment, or the simulated loop would reorder the frames.
-        arrival = max(self._weather.now() + delay_s, self._last_arrival + 1e-6)
+        delay_s = self._conditions.delay_s(self.source.machine, self.target.machine)
+        # Arrival times must be distinct, or the simulated loop would reorder the frames.
+        arrival = max(self._conditions.now() + delay_s, self._last_arrival + 1e-6)
         self._last_arrival = arrival
         self.unread += 1
         size = len(item) if isinstance(item, bytes) else "goodbye"
-        self._weather.note(f"{self.connection.name} {self.source.name} sends {size} +{delay_s:.6f}")
-        self._weather.after(arrival - self._weather.now(), lambda: self._arrive(item))
+        self._conditions.note(
+            f"{self.connection.name} {self.source.name} sends {size} +{delay_s:.6f}"
+        )
+        self._conditions.after(arrival - self._conditions.now(), lambda: self._arrive(item))
 
     def healed(self) -> None:
-        """The link is back: send the frames that were held back, in order."""
+        """Resend the held frames in order, after the link has healed."""
         stuck, self._stuck = self._stuck, deque()
         for item in stuck:
             self.unread -= 1
             self.push(item)
 
     def _arrive(self, item: bytes | Goodbye) -> None:
-        if self._stuck or self._weather.is_cut(self.source.machine, self.target.machine):
+        if self._stuck or self._conditions.is_cut(self.source.machine, self.target.machine):
             self._stuck.append(item)
         elif self.target.is_gone:
-            # The other machine has no such connection, and answers with a reset.
-            rtt_s = self._weather.delay_s(self.target.machine, self.source.machine)
-            self._weather.after(rtt_s, lambda: self.source.fail("reset by the other side"))
+            # The remote machine does not know the connection, and responds with a reset.
+            rtt_s = self._conditions.delay_s(self.target.machine, self.source.machine)
+            self._conditions.after(rtt_s, lambda: self.source.fail("reset by the other side"))
         else:
             self.target.arrived(item)
             way = self.source.machine, self.target.machine
             if isinstance(item, bytes) and (
-                old := self._weather.echo(self.connection.name, way, item)
+                old := self._conditions.echo(self.connection.name, way, item)
             ):
                 self.unread += 1
                 self.target.arrived(old)
@@ -136,7 +140,7 @@ class End:
         return self._is_closed or self._broken is not None or self.owner.is_dead
 
     async def send(self, frame: bytes) -> None:
-        self._must_live()
+        self._check_alive()
         assert isinstance(frame, bytes), type(frame)
         while not self._is_over() and self.outgoing.unread >= self.window:
             await self._changed()
@@ -147,15 +151,15 @@ class End:
         self.outgoing.push(frame)
 
     def send_now(self, frame: bytes) -> bool:
-        """See `skep.manager.raft.consensus.links.LinkStream`."""
-        self._must_live()
+        """Send without blocking. See `skep.manager.raft.consensus.links.LinkStream`."""
+        self._check_alive()
         if self._is_over() or self.outgoing.unread >= self.window:
             return False
         self.outgoing.push(frame)
         return True
 
     async def receive(self) -> bytes | None:
-        self._must_live()
+        self._check_alive()
         while True:
             if self._broken is not None:
                 raise StreamBroken(self._broken)
@@ -173,8 +177,8 @@ class End:
             await self._changed()
 
     async def close(self) -> None:
-        self._must_live()
-        # As in gRPC: on the serving side, the stream is closed by the handler's return.
+        self._check_alive()
+        # As in gRPC, the server side closes the stream by returning from the handler.
         if not self.is_server:
             self.say_goodbye(Goodbye())
 
@@ -216,34 +220,34 @@ class End:
     def _is_over(self) -> bool:
         return self._is_closed or self._broken is not None or self._goodbye is not None
 
-    def _must_live(self) -> None:
+    def _check_alive(self) -> None:
         if self.owner.is_dead:
             raise IncarnationDead(self.owner.name)
 
     def _forget(self) -> None:
-        self.outgoing.connection.weather.ended(self.outgoing.connection)
+        self.outgoing.connection.conditions.ended(self.outgoing.connection)
 
     async def _changed(self) -> None:
         waiter: asyncio.Future[None] = asyncio.Future()
         self._waiters.append(waiter)
         await waiter
-        self._must_live()
+        self._check_alive()
 
 
 class Connection:
     """Two ends and the frames between them."""
 
     def __init__(
-        self, name: str, weather: Conditions, client: End, server: End, window: int
+        self, name: str, conditions: Conditions, client: End, server: End, window: int
     ) -> None:
         self.name = name
-        self.weather = weather
+        self.conditions = conditions
         self.client = client
         self.server = server
         server.is_server = True
-        there, back = _Flight(self, client, server), _Flight(self, server, client)
-        client.outgoing = server.incoming = there
-        server.outgoing = client.incoming = back
+        to_server, to_client = _Flight(self, client, server), _Flight(self, server, client)
+        client.outgoing = server.incoming = to_server
+        server.outgoing = client.incoming = to_client
         client.window = server.window = window
 
     @property
@@ -257,10 +261,10 @@ class Connection:
         return self.client.is_gone and self.server.is_gone
 
     def joins(self, a: str, b: str) -> bool:
-        """Whether it connects these two machines."""
+        """Return whether the connection is between these two machines."""
         return {self.client.machine, self.server.machine} == {a, b}
 
     def healed(self) -> None:
-        """A link is back: send the frames that it held back."""
+        """Resend the held frames after the link has healed."""
         self.client.outgoing.healed()
         self.server.outgoing.healed()

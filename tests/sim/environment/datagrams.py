@@ -1,7 +1,7 @@
-"""Datagrams between simulated processes: lost, repeated, late and in another order.
+"""Datagrams between simulated processes, with loss, duplication, delay and reordering.
 
-A world has them only if its scenario says so, and they have random numbers of their own: the other
-scenarios' seeds stay what they are.
+Scenarios opt in to datagrams. They use a dedicated random generator, so they do not affect the
+seeds of other scenarios.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ class DatagramNetwork:
     sockets: dict[str, _Socket] = field(default_factory=dict)
 
     def carry(self, source: _Socket, target: _Socket, data: bytes, answer: SendReply) -> None:
-        """Carry a datagram to a socket, or lose it."""
+        """Deliver a datagram to a socket zero, one or two times."""
         copies = 0 if self.rng.random() < self.loss else 1 + (self.rng.random() < self.repeated)
         for _ in range(copies):
 
@@ -69,17 +69,17 @@ class SimDatagrams:
         return bound
 
     async def connect(self, address: str, receive: Callable[[bytes], None]) -> DatagramSocket:
-        own = _Socket(self._machine, self._owner, lambda data, _: receive(data))
+        client = _Socket(self._machine, self._owner, lambda data, _: receive(data))
 
         def send(data: bytes) -> None:
-            other = self._network.sockets.get(address)
-            if other is not None:
+            server = self._network.sockets.get(address)
+            if server is not None:
                 self._network.carry(
-                    own,
-                    other,
+                    client,
+                    server,
                     data,
-                    lambda answer: self._network.carry(other, own, answer, lambda _: None),
+                    lambda answer: self._network.carry(server, client, answer, lambda _: None),
                 )
 
-        own.send_to = send
-        return own
+        client.send_to = send
+        return client

@@ -1,9 +1,9 @@
-"""A node's disk, which outlives its processes and loses unsynced data when power fails.
+"""A node's disk, which outlives its processes and loses unsynced data on power loss.
 
-After a power cut, each file has what was synced and a random prefix of the rest; the last write may
-be torn, and the torn part may read as zeros, as on real file systems. Removed files may return
-unless their folder was synced since. A killed process loses nothing. What was handed to the disk's
-thread is done even if no task waits for it any more.
+After a power loss, each file contains its synced data and a random prefix of the rest. The last
+write may be torn, and the torn part may read as zeros, as on real file systems. Removed files may
+reappear unless their directory was synced. Killing a process loses no data. Work submitted to the
+disk's thread completes even if its caller is gone.
 """
 
 from __future__ import annotations
@@ -25,14 +25,14 @@ PADDING = bytes(100)
 
 @dataclass
 class DiskBehavior:
-    """How the disk behaves: seconds and probabilities, drawn per seed and changed by faults."""
+    """Disk latencies and fault probabilities, drawn per seed and changed by faults."""
 
     mean_sync_s: float = 0.002
     slowness: float = 1.0
     sync_error: float = 0.0
     is_full: bool = False
     room_bytes: int = PLENTY_BYTES
-    """How much can still be written. It only shrinks, until `make_room`."""
+    """Free space. It only shrinks, until `make_room` is called."""
     zero_tail: float = 0.2
 
     def make_room(self) -> None:
@@ -51,8 +51,9 @@ class _Write:
 
 @dataclass
 class _Content:
-    """A file: the durable content, pending writes, and what readers see. Padding counts as durable
-    at once."""
+    """A file's durable content, pending writes, and visible content. Padding is durable
+    immediately.
+    """
 
     durable: bytearray = field(default_factory=bytearray)
     pending: list[_Write] = field(default_factory=list)
@@ -63,7 +64,7 @@ class _Content:
 
     @property
     def written(self) -> int:
-        """How many writes this file has had, durable or not."""
+        """Total number of writes to this file, durable or not."""
         return self.durable_writes + len(self.pending)
 
     def settle(self, upto: int) -> None:
@@ -77,7 +78,7 @@ class _Content:
         self.durable_writes += count
 
     def mark_lost(self, upto: int) -> None:
-        """A failed sync: the kernel drops these pages, though readers still see them."""
+        """Simulate a failed sync: the kernel drops these pages, although readers still see them."""
         for write in self.pending[: max(0, upto - self.durable_writes)]:
             write.is_lost = True
 
@@ -90,8 +91,7 @@ def _apply(to: bytearray, write: _Write) -> None:
 
 
 class SimDisk:
-    """The disk itself. Processes use it through `view`; `on_write` shows checkers what they
-    write."""
+    """A simulated disk. Processes access it through `view`, and checkers observe `on_write`."""
 
     def __init__(self, name: str, rng: Random, trace: Trace) -> None:
         self.name = name
@@ -107,13 +107,15 @@ class SimDisk:
         self._life = 0
 
     def view(self, owner: Owner) -> DiskView:
-        """The disk as one process has it, until that process dies."""
+        """Return a process's view of the disk, which is valid until the process dies."""
         return DiskView(self, owner)
 
     # ----------------------------------------------------------------------------------- faults
 
     def process_died(self) -> None:
-        """The process was killed: nothing is lost, and a file being replaced is old or new."""
+        """Handle a killed process. No data is lost, and a file being replaced is either old or
+        new.
+        """
         for path, data in sorted(self._replacing.items()):
             if self._rng.random() < 0.5:
                 self._files[path] = _Content(bytearray(data), [], bytearray(data))
@@ -123,12 +125,12 @@ class SimDisk:
         self._life += 1
 
     def power_lost(self) -> None:
-        """Keep what was synced, and at random some of the rest."""
+        """Keep the synced data, and a random part of the rest."""
         self.process_died()
         for path, durable in sorted(self._removed.items()):
             if path not in self._files and self._rng.random() < 0.3:
                 self._files[path] = _Content(bytearray(durable), [], bytearray(durable))
-                self._trace.note("disk", f"{self.name} {path} is back from removal")
+                self._trace.note("disk", f"{self.name} removed file {path} reappears")
         self._removed.clear()
         for path, content in sorted(self._files.items()):
             if content.pending:
@@ -136,17 +138,17 @@ class SimDisk:
             content.visible, content.padding = bytearray(content.durable), content.durable_padding
 
     def flip(self, rng: Random, below: str) -> None:
-        """Damage one byte in one of the files whose paths begin with this."""
+        """Corrupt one byte in a random file with this path prefix."""
         path = rng.choice([path for path in sorted(self._files) if path.startswith(below)])
         content = self._files[path]
-        assert not content.pending, "only what is at rest goes bad here"
-        place, mask = rng.randrange(len(content.durable)), rng.randint(1, 255)
-        content.durable[place] ^= mask
+        assert not content.pending, "cannot corrupt a file with pending writes"
+        offset, mask = rng.randrange(len(content.durable)), rng.randint(1, 255)
+        content.durable[offset] ^= mask
         content.visible = bytearray(content.durable)
-        self._trace.fault("flip", f"{self.name} {path} {place} {mask:02x}")
+        self._trace.fault("flip", f"{self.name} {path} {offset} {mask:02x}")
 
     def damage(self, path: str, change: Callable[[bytes], bytes]) -> None:
-        """Change the content of a file, if it exists, as a fault of the disk or a person would."""
+        """Corrupt a file, if it exists, as a disk fault or a user might."""
         if (content := self._files.get(path)) is not None:
             data = change(bytes(content.visible))
             self._files[path] = _Content(bytearray(data), [], bytearray(data))
@@ -160,8 +162,8 @@ class SimDisk:
 
     def _tear(self, path: str, content: _Content) -> None:
         pending = len(content.pending)
-        kept = self._rng.randint(0, pending)
-        content.settle(content.durable_writes + kept)
+        surviving = self._rng.randint(0, pending)
+        content.settle(content.durable_writes + surviving)
         torn = b""
         if content.pending and content.pending[0].data:
             data = content.pending[0].data
@@ -170,37 +172,43 @@ class SimDisk:
                 torn += bytes(self._rng.randint(1, len(data) - len(torn)))
         content.durable += torn
         content.pending.clear()
-        self._trace.note("disk", f"{self.name} {path} keeps {kept}/{pending} writes +{len(torn)}")
+        self._trace.note(
+            "disk", f"{self.name} {path} keeps {surviving}/{pending} writes +{len(torn)}"
+        )
 
-    # ----------------------------------------------------------------- what the views pass on
+    # ---------------------------------------------------------------------- operations for views
 
     def names(self) -> list[str]:
-        """All paths, sorted."""
+        """Return all paths, sorted."""
         return sorted(self._files)
 
     def content(self, path: str) -> _Content | None:
-        """A file, if it exists."""
+        """Return a file's content, or None if it does not exist."""
         return self._files.get(path)
 
     def create(self, path: str) -> _Content:
-        """Create a file durably, as the real disk does, which also syncs its folder."""
+        """Create a file durably. Like the real disk, this also syncs its directory."""
         self._folder_synced(path)
         return self._files.setdefault(path, _Content())
 
     def remove(self, path: str) -> None:
-        """Remove a file, or all files in a folder; durable once the folder is synced."""
+        """Remove a file or a directory's files. The removal is durable once the directory is
+        synced.
+        """
         for name in [n for n in self._files if n == path or n.startswith(f"{path}/")]:
             self._removed[name] = bytes(self._files.pop(name).durable)
 
     def quarantine_file(self, path: str, why: str) -> None:
-        """Move a file that can't be read out of the way."""
-        self._trace.note("disk", f"{self.name} set aside {path}: {why}")
-        assert path in self._damaged, f"{self.name}: {path} can't be read, and had no fault: {why}"
+        """Move an unreadable file to the quarantine directory."""
+        self._trace.note("disk", f"{self.name} quarantined {path}: {why}")
+        assert path in self._damaged, (
+            f"{self.name}: {path} is unreadable without an injected fault: {why}"
+        )
         self._damaged.remove(path)
         self._files[f".unreadable/{path}"] = self._files.pop(path)
 
     async def sync(self, path: str, content: _Content) -> None:
-        """Make earlier writes durable. Raises OSError if the seed says so."""
+        """Make earlier writes durable. Raises `OSError` if a sync error is injected."""
         upto = content.written
 
         def finish() -> None:
@@ -213,17 +221,17 @@ class SimDisk:
         await self._in_turn(finish)
 
     async def write(self, path: str, parts: Iterable[bytes]) -> None:
-        """Replace a file by parts that are made as they are taken."""
-        whole: list[bytes] = []
-        await self._in_turn(lambda: whole.append(b"".join(parts)))
-        await self.replace(path, whole[0])
+        """Replace a file with lazily produced parts."""
+        joined: list[bytes] = []
+        await self._in_turn(lambda: joined.append(b"".join(parts)))
+        await self.replace(path, joined[0])
 
     async def discard(self, path: str) -> None:
         """Remove a file in the disk's thread."""
         await self._in_turn(lambda: self.remove(path))
 
     async def replace(self, path: str, data: bytes) -> None:
-        """Replace a file; a crash leaves the old one or the new one."""
+        """Replace a file atomically."""
         self.take_room(path, len(data))
         self.on_write(data)
         self._replacing[path] = data
@@ -239,11 +247,11 @@ class SimDisk:
         await self._in_turn(finish)
 
     def free_bytes(self) -> int:
-        """How much can still be written."""
+        """Return the free space."""
         return 0 if self.behavior.is_full else self.behavior.room_bytes
 
     def take_room(self, path: str, size: int) -> None:
-        """Use space for a write. Raises OSError if there isn't enough."""
+        """Consume space for a write. Raises `OSError` if there is not enough."""
         if self.behavior.is_full or size > self.behavior.room_bytes:
             raise OSError(errno.ENOSPC, f"simulated full disk: {path}")
         self.behavior.room_bytes -= size
@@ -255,17 +263,19 @@ class SimDisk:
         return fails
 
     async def _in_turn(self, work: Callable[[], None]) -> None:
-        """Run one action after the other, as a single thread does, whether or not its caller
-        still waits."""
+        """Run `work` after all earlier work, as a single thread would, even if the caller is
+        gone.
+        """
         loop = asyncio.get_running_loop()
         latency_s = self._rng.expovariate(1.0 / self.behavior.mean_sync_s) * self.behavior.slowness
-        # Just after the previous one, since the simulated loop would reorder actions of one moment.
+        # Strictly after the previous operation, because the simulated loop reorders simultaneous
+        # callbacks.
         self._busy_until = max(loop.time(), self._busy_until + 1e-6) + latency_s
         done: asyncio.Future[None] = asyncio.Future()
-        life = self._life
+        incarnation = self._life
 
         def finish() -> None:
-            if self._life != life:
+            if self._life != incarnation:
                 return
             try:
                 work()
@@ -280,8 +290,8 @@ class SimDisk:
         await done
 
     def _folder_synced(self, path: str) -> None:
-        folder = path.rpartition("/")[0]
-        for name in [n for n in self._removed if n.rpartition("/")[0] == folder]:
+        directory = path.rpartition("/")[0]
+        for name in [n for n in self._removed if n.rpartition("/")[0] == directory]:
             del self._removed[name]
 
 
@@ -297,7 +307,7 @@ class DiskView:
         return f"/{self._disk.name}"
 
     def open(self, path: str) -> SimFile:
-        self._must_live()
+        self._check_alive()
         content = self._disk.content(path)
         if content is None:
             self._disk.take_room(path, 0)
@@ -305,12 +315,12 @@ class DiskView:
         return SimFile(self._disk, self._owner, path, content)
 
     def read(self, path: str) -> bytes | None:
-        self._must_live()
+        self._check_alive()
         content = self._disk.content(path)
         return None if content is None else bytes(content.visible) + content.padding
 
     async def replace(self, path: str, data: bytes) -> None:
-        self._must_live()
+        self._check_alive()
         await self._disk.replace(path, bytes(data))
 
     def reader(self, path: str) -> SimReader | None:
@@ -318,38 +328,38 @@ class DiskView:
         return None if data is None else SimReader(self._owner, data)
 
     async def write(self, path: str, parts: Iterable[bytes]) -> None:
-        self._must_live()
+        self._check_alive()
         await self._disk.write(path, parts)
 
     def remove(self, path: str) -> None:
-        self._must_live()
+        self._check_alive()
         self._disk.remove(path)
 
     def quarantine_file(self, path: str, reason: str) -> None:
-        self._must_live()
+        self._check_alive()
         self._disk.quarantine_file(path, reason)
 
     async def discard(self, path: str) -> None:
-        self._must_live()
+        self._check_alive()
         await self._disk.discard(path)
 
     async def free_bytes(self) -> int:
-        self._must_live()
+        self._check_alive()
         return self._disk.free_bytes()
 
     def list(self, path: str) -> tuple[str, ...]:
-        self._must_live()
+        self._check_alive()
         prefix = f"{path}/" if path not in ("", ".") else ""
         inside = [n.removeprefix(prefix) for n in self._disk.names() if n.startswith(prefix)]
         return tuple(sorted({name.partition("/")[0] for name in inside}))
 
-    def _must_live(self) -> None:
+    def _check_alive(self) -> None:
         if self._owner.is_dead:
             raise IncarnationDead(self._owner.name)
 
 
 class SimReader:
-    """A file as it was when it was opened."""
+    """Reads a file's content as of the time it was opened."""
 
     def __init__(self, owner: Owner, data: bytes) -> None:
         self._owner = owner
@@ -364,7 +374,7 @@ class SimReader:
         return self._data[offset : offset + size]
 
     def close(self) -> None:
-        """Nothing to release."""
+        """Do nothing, because there are no resources to release."""
 
 
 class SimFile:
@@ -399,7 +409,7 @@ class SimFile:
 
     def truncate(self, size: int) -> None:
         self._must_be_open()
-        assert size <= len(self._content.visible), "truncating is for making a file shorter"
+        assert size <= len(self._content.visible), "truncate cannot grow a file"
         write, self._content.padding = _Write(size=size), b""
         self._content.pending.append(write)
         _apply(self._content.visible, write)

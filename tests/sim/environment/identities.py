@@ -1,7 +1,7 @@
-"""The identities of simulated processes: the certificates that they would show.
+"""Identities of simulated processes, and the certificates that they would present.
 
-Nothing is signed. `FakeAuthorities` replaces `skep.identity.authority`, whose certificates would
-have a different length each time.
+Nothing is signed. `FakeAuthorities` replaces `skep.identity.authority`, because real certificates
+vary in length between runs.
 """
 
 from __future__ import annotations
@@ -29,8 +29,11 @@ _RENEWING = {Role.WORKER: Role.RENEW_WORKER, Role.MANAGER: Role.RENEW_MANAGER}
 
 
 class SimIdentity:
-    """The identity folder of one machine, in place of `Credentials`. m1 is a manager, w1 a
-    worker, all others are admins."""
+    """One machine's identity, as a stand-in for `Credentials`.
+
+    Machines named like m1 are managers, machines named like w1 are workers, and all others are
+    admins.
+    """
 
     def __init__(self, machine: str) -> None:
         self.machine = machine
@@ -40,7 +43,7 @@ class SimIdentity:
         name = FIRST_ADMIN if role is Role.ADMIN else machine
         self.identity = Identity(cluster_id=CLUSTER, role=role, name=name)
         self.metadata = IdentityMetadata(identity=self.identity, begins_ns=0, expires_ns=FAR_NS)
-        # Admins are root on a manager's machine: they needn't renew anything.
+        # Admins are root on a manager's machine, so they never need to renew.
         self.key = "" if role is Role.ADMIN else machine
         self.renewals = 0
 
@@ -49,7 +52,7 @@ class SimIdentity:
         return self
 
     def take(self, issued: IssuedIdentity) -> None:
-        """Replace the identity, as `write_identity` does in a folder."""
+        """Replace the identity, as `write_identity` does in a directory."""
         self.metadata = IdentityMetadata(
             identity=issued.identity,
             begins_ns=issued.starts_at_ns,
@@ -62,7 +65,9 @@ class SimIdentity:
         return True
 
     def caller(self, method: str, wall_ns: int) -> Caller:
-        """The caller of a call now. A node with an expired certificate can only renew it."""
+        """Return the caller for a call made now. A node with an expired certificate can only renew
+        it.
+        """
         identity, expires_ns = self.identity, self.metadata.expires_ns
         if expires_ns <= wall_ns and method == RENEW:
             identity = replace(identity, role=_RENEWING[identity.role])
@@ -77,14 +82,14 @@ class SimIdentity:
 
 
 def with_forwarder(own: Caller, method: str) -> Caller:
-    """The caller on whose behalf a machine's process makes a call."""
+    """Return the caller on whose behalf a process makes a call."""
     if not method.startswith(FORWARDED):
         return own
     return replace(current_caller.get() or own, forwarder=own)
 
 
 def new_authority(node_life_s: int) -> Authority:
-    """The authority that a cluster begins with."""
+    """Return a cluster's initial CA."""
     return Authority(
         id=CLUSTER,
         certificate=b"root 1",
@@ -97,7 +102,7 @@ def new_authority(node_life_s: int) -> Authority:
 
 
 class FakeAuthorities:
-    """`skep.identity.authority` without signatures."""
+    """A fake `skep.identity.authority` that signs nothing."""
 
     @staticmethod
     def issue(of: Authority, _public: bytes, identity: Identity, wall_ns: int) -> IssuedIdentity:
@@ -124,7 +129,7 @@ class FakeAuthorities:
 
 
 class FakeCertificates:
-    """The part of `skep.identity.certificates` that managers use."""
+    """A fake of the parts of `skep.identity.certificates` that managers use."""
 
     @staticmethod
     def key_digest(public: bytes) -> str:

@@ -1,12 +1,12 @@
-"""An event loop with virtual time and a random order.
+"""An event loop with virtual time and randomized callback order.
 
-Nothing waits: when no callback is ready, time jumps to the next timer. Callbacks that are ready at
-the same moment run in an order drawn from the seed, so that a hidden dependence on order shows in
-some seed, and shows again with that seed.
+The loop never sleeps: when no callback is ready, time jumps to the next timer. Callbacks that are
+ready at the same instant run in an order drawn from the seed, so a hidden ordering dependency fails
+reproducibly with some seed.
 
-Each callback belongs to an `Owner`, one life of a simulated process, through its context. An owner
-can be paused, as by SIGSTOP, or killed: then none of its code runs again, not even finally blocks,
-just as after a power cut.
+Through its context, each callback belongs to an `Owner`, which is one incarnation of a simulated
+process. An owner can be paused, as with SIGSTOP, or killed. A killed owner never runs again, not
+even its finally blocks, just as after a power loss.
 """
 
 from __future__ import annotations
@@ -29,16 +29,16 @@ from tests.sim.environment.trace import Trace
 
 T = TypeVar("T")
 
-# Not zero, to expose code that takes an early time for "never".
+# Nonzero, to expose code that treats an early time as "never".
 START_S = 1_000.0
-# A finally block that awaits is closed once more for each await; none of ours has as many.
+# Each await in a finally block requires another close. No finally block in Skep has this many.
 CLOSE_ATTEMPTS = 20
-# As in asyncio: rebuilding the heap pays once most of it is cancelled timers.
+# As in asyncio, rebuilding the heap pays off once most of its timers are canceled.
 HEAP_REBUILD_MINIMUM = 200
 
 
 class WorldHalted(Exception):
-    """Nothing is scheduled any more, and the main coroutine still waits."""
+    """The main coroutine is still waiting, but nothing is scheduled."""
 
 
 class UnhandledErrors(Exception):
@@ -54,7 +54,7 @@ class OwnerState(enum.Enum):
 
 
 class Owner:
-    """One life of a simulated process. All that it has scheduled is paused or killed together."""
+    """One incarnation of a simulated process. Its callbacks are paused or killed together."""
 
     def __init__(self, loop: SimulatedLoop, name: str) -> None:
         self.name = name
@@ -68,32 +68,32 @@ class Owner:
 
     @property
     def is_dead(self) -> bool:
-        """Whether this life has ended."""
+        """Whether this incarnation has been killed."""
         return self.state is OwnerState.DEAD
 
     def context(self) -> contextvars.Context:
-        """A context in which everything that is scheduled belongs to this owner."""
+        """Return a context that assigns everything scheduled in it to this owner."""
         return self._context.copy()
 
     def hold(self) -> None:
-        """Pause the process, as SIGSTOP does: callbacks that are due wait."""
+        """Pause the process, as SIGSTOP does. Due callbacks are deferred."""
         if self.state is OwnerState.RUNNING:
             self.state = OwnerState.HELD
 
     def resume(self) -> None:
-        """Resume a paused process; the callbacks that waited are due now."""
+        """Resume a paused process, and schedule its deferred callbacks."""
         if self.state is OwnerState.HELD:
             self.state = OwnerState.RUNNING
             held, self._held = self._held, []
             self._loop._ready.extend(held)
 
     def kill(self) -> None:
-        """End this life. Its tasks stay suspended for good."""
+        """Kill this incarnation. Its tasks stay suspended forever."""
         self.state = OwnerState.DEAD
         self._held.clear()
 
     def admits(self, handle: asyncio.Handle) -> bool:
-        """Whether a due callback may run now; a paused owner keeps it for later."""
+        """Return whether a due callback may run now. A paused owner defers it."""
         if self.state is OwnerState.HELD:
             self._held.append(handle)
         return self.state is OwnerState.RUNNING
@@ -103,19 +103,19 @@ _OWNER: contextvars.ContextVar[Owner | None] = contextvars.ContextVar("owner", d
 
 
 def current_owner() -> Owner | None:
-    """The process whose code is running; None for the scenario itself."""
+    """Return the process that is currently running, or None for the scenario itself."""
     return _OWNER.get()
 
 
 class _Due(float):
-    """When a timer is due. Python compares floats itself, but would call a method of timers."""
+    """A timer's due time. Comparing floats avoids a Python method call per heap comparison."""
 
     __slots__ = ("timer",)
     timer: asyncio.TimerHandle
 
 
 class SimulatedTask(asyncio.Task[T]):
-    """A task that hashes by its number, so that a set of tasks has the same order in each run."""
+    """A task that hashes by serial number, so that sets of tasks iterate deterministically."""
 
     def __init__(self, coro: Coroutine[Any, Any, T], *, serial: int, **options: Any) -> None:
         self._serial = serial
@@ -129,7 +129,7 @@ class SimulatedTask(asyncio.Task[T]):
         self._log_destroy_pending = False
         waited_for = getattr(self, "_fut_waiter", None)
         if waited_for is not None:
-            # An error that it would have received, and that is of no interest now.
+            # Do not log an error that the task would have received.
             waited_for._log_traceback = False
         coro = self.get_coro()
         assert coro is not None
@@ -141,7 +141,7 @@ class SimulatedTask(asyncio.Task[T]):
 
 
 class SimulatedLoop(asyncio.BaseEventLoop):
-    """See the module. A detailed `trace` records every callback."""
+    """The virtual-time event loop. If `step_trace` is set, it records every callback."""
 
     def __init__(self, seed: int) -> None:
         super().__init__()
@@ -168,9 +168,9 @@ class SimulatedLoop(asyncio.BaseEventLoop):
             coro, serial=next(self._serials), loop=self, name=name, context=context
         )
         owner = _OWNER.get() if context is None else context.get(_OWNER)
-        place = self._tasks if owner is None else owner.tasks
-        place[task] = None
-        task.add_done_callback(lambda done: place.pop(done, None), context=contextvars.Context())
+        tasks = self._tasks if owner is None else owner.tasks
+        tasks[task] = None
+        task.add_done_callback(lambda done: tasks.pop(done, None), context=contextvars.Context())
         return task
 
     def call_at(  # type: ignore[override]
@@ -192,7 +192,7 @@ class SimulatedLoop(asyncio.BaseEventLoop):
     def run_in_executor(  # type: ignore[override]
         self, executor: Any, func: Any, *args: Any
     ) -> Any:
-        raise RuntimeError(f"a thread for {func} would break out of the simulated world")
+        raise RuntimeError(f"cannot run {func} in a thread: threads are not simulated")
 
     def _run_once(self) -> None:
         self._collect_due()
@@ -213,13 +213,13 @@ class SimulatedLoop(asyncio.BaseEventLoop):
                 handle._run()
         for check in self.after_each:
             check()
-        # As in asyncio: no handle must keep a finished task's frames alive. Python 3.12's may refer
-        # to this frame.
+        # As in asyncio, a handle must not keep a finished task's frames alive. In Python 3.12,
+        # those frames may refer to this one.
         handle = None  # type: ignore[assignment]
         batch.clear()
 
     def _collect_due(self) -> None:
-        """Move what is due to the callbacks that are ready; time jumps if there are none."""
+        """Move due timers to the ready queue, advancing time if nothing is ready."""
         scheduled, ready = self._scheduled, self._ready
         if self._timer_cancelled_count * 2 > len(scheduled) > HEAP_REBUILD_MINIMUM:
             live = [due for due in scheduled if not due.timer._cancelled]
@@ -242,7 +242,7 @@ class SimulatedLoop(asyncio.BaseEventLoop):
             else:
                 ready.append(timer)
         if not ready:
-            raise WorldHalted("nothing is scheduled: the simulated world has come to a halt")
+            raise WorldHalted("simulation is deadlocked: nothing is scheduled")
 
     def _write_to_self(self) -> None:
         pass
@@ -255,11 +255,11 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         del error, about
 
     def dispose(self) -> None:
-        """End the world: owners' tasks are dropped as they are, the others cancelled."""
+        """Shut down the loop. Tasks of owners are abandoned, and all other tasks are canceled."""
         self.after_each.clear()
         for owner in self.owners:
             owner.kill()
-        # If the world ended in the same round as its main task, the loop is still to be stopped.
+        # If the world ended in the same round as its main task, a stop is still pending.
         self.call_soon(self.stop)
         self.run_forever()
         leftover = list(self._tasks)
@@ -267,7 +267,7 @@ class SimulatedLoop(asyncio.BaseEventLoop):
             task.cancel()
         if leftover:
             self.run_until_complete(_settle(leftover))
-        # Errors of finally blocks don't matter once the world has ended.
+        # Errors in finally blocks are irrelevant after the world has ended.
         disabled = logging.root.manager.disable
         logging.disable(logging.CRITICAL)
         for owner in self.owners:
@@ -286,15 +286,15 @@ def _describe(handle: asyncio.Handle) -> str:
     callback = handle._callback  # type: ignore[attr-defined]
     if callback is None:
         return "-"
-    of = getattr(callback, "__self__", None)
-    if isinstance(of, asyncio.Task):
-        return of.get_name()
+    receiver = getattr(callback, "__self__", None)
+    if isinstance(receiver, asyncio.Task):
+        return receiver.get_name()
     return getattr(callback, "__qualname__", type(callback).__name__)
 
 
 @contextlib.contextmanager
 def _quiet_collector() -> Generator[None]:
-    """Collect cycles only at the end: the time must not depend on what ran before."""
+    """Defer garbage collection to the end, so that its timing does not depend on earlier runs."""
     gc.freeze()
     gc.disable()
     try:
@@ -306,9 +306,11 @@ def _quiet_collector() -> Generator[None]:
 
 
 def run(seed: int, main: Coroutine[Any, Any, T]) -> T:
-    """Run `main` in a world of its own; returns its result.
+    """Run `main` in a new simulated loop, and return its result.
 
-    Raises what `main` raises, WorldHalted, or UnhandledErrors.
+    Raises:
+        WorldHalted: `main` is waiting, but nothing is scheduled.
+        UnhandledErrors: A callback or an unawaited task raised an exception.
     """
     loop = SimulatedLoop(seed)
     with _quiet_collector():

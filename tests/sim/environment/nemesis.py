@@ -1,7 +1,7 @@
-"""Random faults, each undone after a while, and all undone by `heal`.
+"""Random fault injection. Each fault is undone after a while, and `heal` undoes all of them.
 
-Swarm testing: a seed enables or disables whole kinds of faults and draws their severity, since many
-bugs need one kind of fault often and another one never.
+This is swarm testing: each seed enables a subset of the fault types and draws their severity,
+because many bugs need one type of fault to be frequent and another to be absent.
 """
 
 from __future__ import annotations
@@ -16,18 +16,19 @@ from tests.sim.environment.world import SimNode, World
 
 Fault = Callable[[], None]
 
-# The share of seeds in which a kind of fault is enabled.
+# Fraction of seeds in which a fault type is enabled.
 FAMILY_SHARE = 0.5
 LONGEST_PAUSE_S = 12.0
 LONGEST_OUTAGE_S = 10.0
 
 
 class Nemesis:
-    """Causes faults in `victims` and the links between their machines. A victim that is listed more
-    than once is chosen more often.
+    """Injects faults into processes and the links between their machines.
 
-    `extra` adds the scenario's own kinds: faults that undo themselves, or last until `heal`. `only`
-    restricts the kinds for a scenario that can't bear some of them.
+    Args:
+        victims: Processes to target. A process that is listed more than once is chosen more often.
+        extra: Scenario-specific faults, which undo themselves or last until `heal`.
+        only: The built-in fault types to use, for scenarios that cannot tolerate all of them.
     """
 
     def __init__(
@@ -72,7 +73,7 @@ class Nemesis:
         return sorted({victim.machine for victim in self._victims})
 
     async def run(self, for_s: float) -> None:
-        """Cause faults for this long; then they last until `heal`."""
+        """Inject faults for this many seconds. Remaining faults last until `heal`."""
         end = self._world.now() + for_s
         while True:
             gap_s = self._rng.expovariate(1.0 / self.mean_gap_s)
@@ -80,11 +81,11 @@ class Nemesis:
                 await asyncio.sleep(end - self._world.now())
                 return
             await asyncio.sleep(gap_s)
-            strike = self._rng.choices(list(self.families.values()), self._weights)[0]
-            strike()
+            inject = self._rng.choices(list(self.families.values()), self._weights)[0]
+            inject()
 
     def heal(self) -> None:
-        """Undo all faults: of links, disks, processes and clocks."""
+        """Undo all link, disk and process faults."""
         self._life += 1
         self._world.trace.note("nemesis", "heals")
         self._world.network.heal_all()
@@ -99,27 +100,27 @@ class Nemesis:
             victim.boot()
 
     def later(self, after_s: float, undo: Callable[[], None]) -> None:
-        """Undo a fault after a while, unless `heal` has done it."""
-        life = self._life
+        """Undo a fault after a delay, unless `heal` is called first."""
+        generation = self._life
 
-        def still() -> None:
-            if self._life == life:
+        def undo_unless_healed() -> None:
+            if self._life == generation:
                 undo()
 
-        self._world.loop.call_later(after_s, still, context=contextvars.Context())
+        self._world.loop.call_later(after_s, undo_unless_healed, context=contextvars.Context())
 
     def note(self, kind: str, text: str) -> None:
         """Record a fault."""
         self._world.trace.fault(kind, text)
 
     def isolate(self, machine: str) -> None:
-        """Cut one machine off from all others, for a while."""
+        """Temporarily isolate one machine from all other machines."""
         others = [other for other in self.machines if other != machine]
         pairs = [(machine, other) for other in others] + [(other, machine) for other in others]
         self.cut("isolate", pairs)
 
     def cut(self, kind: str, pairs: list[tuple[str, str]]) -> None:
-        """Let nothing through from the first to the second machine of each pair, for a while."""
+        """Temporarily cut the link from the first to the second machine of each pair."""
         self.note(kind, " ".join(f"{a}>{b}" for a, b in pairs))
         for a, b in pairs:
             self._world.network.cut(a, b)
@@ -130,8 +131,8 @@ class Nemesis:
 
         self.later(self._log_uniform(0.3, 2 * LONGEST_OUTAGE_S), undo)
 
-    def topple(self, leader: SimNode, rng: Random) -> None:
-        """Kill, pause or isolate the leader, for a while."""
+    def disrupt_leader(self, leader: SimNode, rng: Random) -> None:
+        """Temporarily kill, pause or isolate the leader."""
         self.note("leader", leader.name)
         down_s = rng.uniform(0.2, 8.0)
         match rng.randrange(3):
@@ -144,7 +145,7 @@ class Nemesis:
             case _:
                 self.isolate(leader.machine)
 
-    # -------------------------------------------------------------------------------- families
+    # ------------------------------------------------------------------------------ fault types
 
     def _kill(self) -> None:
         for victim in self._pick():
@@ -172,7 +173,7 @@ class Nemesis:
     def _partition(self) -> None:
         machines = self.machines
         size = 1 if self._rng.random() < 0.5 else self._rng.randint(1, max(1, len(machines) - 1))
-        # Weighted draws; one machine may be drawn twice.
+        # Weighted draws, so one machine may be drawn twice.
         inside = {self._rng.choice(self._victims).machine for _ in range(size)}
         pairs = [(a, b) for a in machines for b in machines if (a in inside) != (b in inside)]
         self.cut("partition", pairs)
@@ -207,7 +208,7 @@ class Nemesis:
     def _sync_error(self) -> None:
         behavior = self._rng.choice(self._victims).disk.behavior
         behavior.sync_error = self._log_uniform(0.02, 0.5)
-        # The disk counts each error that it raises.
+        # The disk records a fault for each error that it raises.
         self.later(self._log_uniform(0.1, 3.0), lambda: setattr(behavior, "sync_error", 0.0))
 
     def _full_disk(self) -> None:
@@ -226,7 +227,7 @@ class Nemesis:
     # ------------------------------------------------------------------------- random choices
 
     def _pick(self) -> list[SimNode]:
-        """Mostly one victim, at times several, rarely all of them."""
+        """Pick victims: usually one, sometimes several, and rarely all."""
         draw = self._rng.random()
         if draw < 0.75:
             return [self._rng.choice(self._victims)]

@@ -1,8 +1,8 @@
-"""The network between simulated processes, with delays and faults.
+"""The network between simulated processes, with latency and faults.
 
-Faults concern links between machines, each direction separately. Callers get the errors of the real
-transport (`skep.rpc`): UNAVAILABLE if nothing was delivered, UNKNOWN if an answer was lost,
-DEADLINE_EXCEEDED if time was up; and a handler is cancelled when its caller is gone.
+Faults apply to one direction of a link between two machines. Callers get the same errors as from
+the real transport (`skep.rpc`): UNAVAILABLE if nothing was delivered, UNKNOWN if the response was
+lost, and DEADLINE_EXCEEDED on timeout. A handler is canceled when its caller is gone.
 """
 
 from __future__ import annotations
@@ -27,18 +27,18 @@ from tests.sim.environment.trace import Trace
 T = TypeVar("T")
 
 LOCAL_DELAY_S = 0.00005
-# A lost packet costs at least TCP's shortest retransmission timeout.
+# A lost packet costs at least TCP's minimum retransmission timeout.
 RETRANSMISSION_S = 0.2
-# The interval between connection attempts while nothing answers.
+# Interval between connection attempts while the peer does not respond.
 CONNECT_RETRY_S = 0.25
 FIRST_FREE_PORT = 40_000
-# The time of day when a world begins.
+# Wall-clock time at the start of a world.
 EPOCH_NS = 1_700_000_000 * 10**9
 
 
 @dataclass
 class NetworkBehavior:
-    """How the network behaves, drawn per seed: seconds and probabilities."""
+    """Network latencies and fault probabilities, drawn per seed."""
 
     mean_delay_s: float = 0.0005
     loss: float = 0.0
@@ -48,7 +48,7 @@ class NetworkBehavior:
 
 @dataclass
 class _Binding:
-    """A served address."""
+    """An address that a process is listening on."""
 
     owner: Owner
     machine: str
@@ -68,7 +68,7 @@ class SimNetwork:
         self._rng = rng
         self._trace = trace
         self._cuts: set[tuple[str, str]] = set()
-        self._dark: set[str] = set()
+        self._powered_off: set[str] = set()
         self._bindings: dict[str, _Binding] = {}
         self._homes: dict[str, str] = {}
         self._connections: dict[Connection, None] = {}
@@ -77,10 +77,10 @@ class SimNetwork:
         self._next_port = FIRST_FREE_PORT
 
     def identity(self, machine: str) -> SimIdentity:
-        """The identity that a machine's processes show to others."""
+        """Return the identity that a machine's processes present."""
         return self._identities.setdefault(machine, SimIdentity(machine))
 
-    # ------------------------------------------------------------------ what connections ask
+    # ---------------------------------------------------------------- conditions for connections
 
     def now(self) -> float:
         return self._loop.time()
@@ -98,12 +98,12 @@ class SimNetwork:
         return (source, target) in self._cuts
 
     def is_troubled(self, machines: Collection[str]) -> bool:
-        """Whether there is any fault between these machines."""
-        wrong = self._cuts | self.slowness.keys()
-        return any(a in machines and b in machines for a, b in wrong)
+        """Return whether any link between these machines is cut or slow."""
+        faulty_links = self._cuts | self.slowness.keys()
+        return any(a in machines and b in machines for a, b in faulty_links)
 
     def after(self, delay_s: float, callback: Callable[[], None]) -> None:
-        # In a context of its own: a packet on its way outlives its sender.
+        # Use a fresh context, because a packet in flight outlives its sender.
         self._loop.call_later(delay_s, callback, context=contextvars.Context())
 
     def keepalive_s(self) -> float:
@@ -122,15 +122,17 @@ class SimNetwork:
     # ---------------------------------------------------------------------------------- faults
 
     def cut(self, source: str, target: str) -> None:
-        """Let nothing through from `source` to `target`; each end gives up in its own time."""
+        """Cut the link from `source` to `target`. Each end of a connection times out
+        independently.
+        """
         self._cuts.add((source, target))
         for connection in self._connections:
             if connection.joins(source, target):
                 for end in connection.ends:
-                    self._doubt(connection, end)
+                    self._start_keepalive_timer(connection, end)
 
     def heal(self, source: str, target: str) -> None:
-        """Let frames through again, first those that were held back."""
+        """Restore a link, and deliver the held frames first."""
         self._cuts.discard((source, target))
         for connection in tuple(self._connections):
             if connection.joins(source, target):
@@ -143,7 +145,7 @@ class SimNetwork:
             self.heal(source, target)
 
     def reset(self, a: str, b: str) -> None:
-        """Break every connection between two machines; either end may notice it late."""
+        """Reset every connection between two machines. Either end may notice late."""
         for connection in tuple(self._connections):
             if connection.joins(a, b):
                 for end in connection.ends:
@@ -152,7 +154,9 @@ class SimNetwork:
                     self.after(delay_s, lambda end=end: end.fail("connection reset"))  # type: ignore[misc]
 
     def process_died(self, owner: Owner, *, is_power_lost: bool) -> None:
-        """A process has died. Its kernel reports that, unless the whole machine lost power."""
+        """Close a dead process's connections. Its kernel notifies peers, unless the machine lost
+        power.
+        """
         for address in [a for a, binding in self._bindings.items() if binding.owner is owner]:
             del self._bindings[address]
         for connection in tuple(self._connections):
@@ -165,23 +169,26 @@ class SimNetwork:
             self.ended(connection)
 
     def power(self, machine: str, *, is_on: bool) -> None:
-        """Switch a machine on or off. Without power it answers no connection attempt, not even
-        with a refusal."""
-        (self._dark.discard if is_on else self._dark.add)(machine)
+        """Power a machine on or off. While it is off, connection attempts get no response at
+        all.
+        """
+        (self._powered_off.discard if is_on else self._powered_off.add)(machine)
 
-    def _doubt(self, connection: Connection, end: End) -> None:
+    def _start_keepalive_timer(self, connection: Connection, end: End) -> None:
         a, b = connection.client.machine, connection.server.machine
 
-        def give_up() -> None:
+        def time_out() -> None:
             if self.is_cut(a, b) or self.is_cut(b, a):
                 end.fail("keepalive timed out")
 
-        self.after(self.keepalive_s(), give_up)
+        self.after(self.keepalive_s(), time_out)
 
-    # ------------------------------------------------------------------------ what transports ask
+    # ----------------------------------------------------------------- operations for transports
 
     def bind(self, address: str, machine: str, owner: Owner, service: Service) -> str:
-        """Serve an address; port 0 picks one. Raises OSError when it is taken."""
+        """Listen on an address. Port 0 picks a free port. Raises `OSError` if the address is in
+        use.
+        """
         host, _, port = address.rpartition(":")
         if port == "0" and not address.startswith("unix:"):
             address, self._next_port = f"{host}:{self._next_port}", self._next_port + 1
@@ -202,13 +209,20 @@ class SimNetwork:
     async def connect(
         self, machine: str, owner: Owner, address: str, method: str, *, is_call: bool
     ) -> Connection:
-        """A connection that the other side has begun to serve. Raises CallError; may wait for
-        ever."""
+        """Connect to an address, and start the remote handler. May block forever.
+
+        Raises:
+            CallError: Nothing is listening on the address.
+        """
         key = _key(machine, address)
         while True:
             home = self._homes.get(key, machine)
             await asyncio.sleep(self.delay_s(machine, home))
-            if not (home in self._dark or self.is_cut(machine, home) or self.is_cut(home, machine)):
+            if not (
+                home in self._powered_off
+                or self.is_cut(machine, home)
+                or self.is_cut(home, machine)
+            ):
                 break
             await asyncio.sleep(CONNECT_RETRY_S)
         binding = self._bindings.get(key)
@@ -223,8 +237,8 @@ class SimNetwork:
         self._trace.note("net", f"{name} {client.name} connects to {server.name}")
         context = binding.owner.context()
         wall_ns = EPOCH_NS + int(self._loop.time() * 1e9)
-        own = self.identity(machine).caller(method, wall_ns)
-        context.run(current_caller.set, with_forwarder(own, method))
+        caller = self.identity(machine).caller(method, wall_ns)
+        context.run(current_caller.set, with_forwarder(caller, method))
         self._serve(binding, connection, method, context, is_call=is_call)
         return connection
 
@@ -249,7 +263,8 @@ class SimNetwork:
         )
 
         def lost() -> None:
-            # gRPC cancels a handler whose caller is gone; it may have seen the end before.
+            # gRPC cancels a handler when its caller is gone. The handler may see the stream end
+            # first.
             delay_s = 0.0 if self._rng.random() < 0.5 else self._rng.uniform(0.0, 0.05)
             self.after(delay_s, lambda: _cancel(task))
 
@@ -276,14 +291,14 @@ class SimNetwork:
             if is_call:
                 goodbye = Goodbye(CallError(Code.UNAVAILABLE, "a stream broke"))
         except Exception as error:
-            said = as_call_error(error)
-            if said.code is Code.INTERNAL:
+            call_error = as_call_error(error)
+            if call_error.code is Code.INTERNAL:
                 self.problems.append(f"{end.name}: handler of {method} raised {error!r}")
-            goodbye = Goodbye(said)
+            goodbye = Goodbye(call_error)
         end.say_goodbye(goodbye)
 
     def _abort(self, connection: Connection) -> None:
-        """A cancelled handler: its caller sees the stream break, without a reason."""
+        """Break the stream of a canceled handler, without reporting a reason to the caller."""
         client, server = connection.ends
         server.on_lost = None
         server.fail("cancelled here")
@@ -291,15 +306,18 @@ class SimNetwork:
         self.after(delay_s, lambda: client.fail("cancelled by the other side"))
 
     def lost_call(self, connection: Connection | None, why: str, *, is_late: bool) -> CallError:
-        """The error of a call without an answer. UNKNOWN is always correct; the request may
-        still arrive after the caller has given up."""
+        """Return the error for a call that got no response.
+
+        UNKNOWN is always correct, because the request may still arrive after the caller has given
+        up.
+        """
         if connection is None and self._rng.random() < 0.5:
             return CallError(Code.UNAVAILABLE, why)
         return CallError(Code.DEADLINE_EXCEEDED if is_late else Code.UNKNOWN, why)
 
 
 def _key(machine: str, address: str) -> str:
-    """Each machine has its own unix sockets."""
+    """Return the binding key of an address. Unix sockets are scoped to their machine."""
     return f"{machine}|{address}" if address.startswith("unix:") else address
 
 
@@ -316,9 +334,9 @@ def _find(handlers: Mapping[str, T], method: str) -> T:
 async def _answer(service: Service, method: str, end: End) -> None:
     request = await end.receive()
     if request is not None:
-        answer = await _find(service.calls, method)(request)
-        assert isinstance(answer, bytes), (method, type(answer))
-        await end.send(answer)
+        response = await _find(service.calls, method)(request)
+        assert isinstance(response, bytes), (method, type(response))
+        await end.send(response)
 
 
 class SimTransport:
@@ -330,15 +348,15 @@ class SimTransport:
         self._owner = owner
 
     async def listen(self, address: str, service: Service) -> Listener:
-        self._must_live()
+        self._check_alive()
         bound = self._network.bind(address, self._machine, self._owner, service)
         return _SimListener(self._network, self._machine, bound)
 
     def channel(self, address: str) -> Channel:
-        self._must_live()
+        self._check_alive()
         return _SimChannel(self._network, self._machine, self._owner, address)
 
-    def _must_live(self) -> None:
+    def _check_alive(self) -> None:
         if self._owner.is_dead:
             raise IncarnationDead(self._owner.name)
 
@@ -367,7 +385,7 @@ class _SimChannel:
             async with asyncio.timeout(deadline_s):
                 connection = await self._connect(method, is_call=True)
                 await connection.client.send(request)
-                answer = await connection.client.receive()
+                response = await connection.client.receive()
         except TimeoutError:
             raise self._network.lost_call(connection, "deadline exceeded", is_late=True) from None
         except StreamBroken as error:
@@ -375,9 +393,9 @@ class _SimChannel:
         finally:
             if connection is not None:
                 connection.client.say_goodbye(Goodbye())
-        if answer is None:
+        if response is None:
             raise CallError(Code.UNKNOWN, f"{self._address}: closed without an answer")
-        return answer
+        return response
 
     async def open(self, method: str, *, deadline_s: float) -> Stream:
         try:

@@ -1,7 +1,8 @@
-"""The events of a simulated world, as lines and as a running hash.
+"""The event trace of a simulated world, as lines and as a running hash.
 
-Two runs of one seed must have the same hash. That finds hidden sources of randomness: a set's
-order, an address, the real clock. The last lines are kept, to be printed when a seed fails.
+Two runs of one seed must produce the same hash. This detects hidden nondeterminism, such as set
+order, memory addresses and the real clock. The last lines are retained and printed when a seed
+fails.
 """
 
 from __future__ import annotations
@@ -10,14 +11,14 @@ import hashlib
 from collections import Counter, deque
 from collections.abc import Callable
 
-# Printed for a failing seed: enough to see the cause, and short enough to read.
+# Enough lines to show the cause of a failure, but few enough to read.
 LINES_KEPT = 200
 
 
 class Trace:
-    """Records events. `now` gives each line its virtual time.
+    """Records events, timestamped with the virtual time from `now`.
 
-    With `is_full` every line is kept, so that two runs can be compared line by line.
+    With `is_full`, every line is retained, so that two runs can be compared line by line.
     """
 
     def __init__(self, now: Callable[[], float], *, is_full: bool = False) -> None:
@@ -45,5 +46,5 @@ class Trace:
         return self._hash.hexdigest()
 
     def lines(self, last: int = LINES_KEPT) -> list[str]:
-        """The newest lines, oldest first."""
+        """Return the most recent lines, oldest first."""
         return list(self._lines)[-last:]

@@ -1,8 +1,9 @@
-"""A world of simulated processes, and how one seed of a scenario is run and reported.
+"""A world of simulated processes, and the runner for one seed of a scenario.
 
-A scenario is a coroutine over a `World`. It makes nodes (one per process: a name, a machine, a main
-coroutine), has a `Nemesis` cause faults, heals them, and checks. `simulate` runs it for one seed
-and raises `SeedFailed` with all that is needed to see the failure again.
+A scenario is a coroutine that takes a `World`. It creates nodes (one per process, each with a name,
+a machine and a main coroutine), lets a `Nemesis` inject faults, heals them, and checks the result.
+`simulate` runs it for one seed, and raises `SeedFailed` with everything needed to reproduce a
+failure.
 """
 
 from __future__ import annotations
@@ -26,24 +27,24 @@ T = TypeVar("T")
 Main = Callable[[Env], Coroutine[Any, Any, None]]
 
 POLL_S = 0.05
-# As long as a process manager on a real machine takes to notice.
+# Approximate time for a real process supervisor to notice an exit.
 RESTART_AFTER_EXIT_S = 1.0
 LINES_SHOWN = 50
 PROBLEMS_SHOWN = 10
 
 
 class Violation(AssertionError):
-    """A broken promise."""
+    """An invariant was violated."""
 
 
 class SeedFailed(AssertionError):
-    """A seed has failed; the text says why, and how to run it again."""
+    """A seed failed. The message includes the cause and the command to replay it."""
 
 
 class SimClock:
-    """One process's clock: monotonic time with its own start and pace, and its machine's wall time.
+    """A process's clock. Implements `skep.runtime.env.Clock`.
 
-    Implements `skep.runtime.env.Clock`.
+    Monotonic time has a per-process origin and rate. Wall time comes from the machine.
     """
 
     def __init__(self, loop: SimulatedLoop, owner: Owner, origin_s: float, node: SimNode) -> None:
@@ -60,20 +61,20 @@ class SimClock:
         return WallNs(EPOCH_NS + int((self._loop.time() + self._node.wall_offset_s) * 1e9))
 
     def call_at(self, when: float, callback: Callable[[], None]) -> Timer:
-        self._must_live()
+        self._check_alive()
         at = (when - self._origin_s) / self._pace
         return self._loop.call_at(at, callback, context=self._owner.context())
 
     async def sleep(self, delay_s: float) -> None:
-        self._must_live()
+        self._check_alive()
         await asyncio.sleep(delay_s / self._pace)
 
     async def within(self, deadline_s: float, awaitable: Awaitable[T]) -> T:
-        self._must_live()
+        self._check_alive()
         async with asyncio.timeout(deadline_s / self._pace):
             return await awaitable
 
-    def _must_live(self) -> None:
+    def _check_alive(self) -> None:
         if self._owner.is_dead:
             raise IncarnationDead(self._owner.name)
 
@@ -96,10 +97,11 @@ class SimSpawn:
 
 
 class SimNode:
-    """One process, through all its lives. `main` is one life; with None, the test does it.
+    """A process, across all its incarnations.
 
-    A life that ends with an error named in `tolerated` is restarted, as by a process manager; any
-    other error is also recorded as a problem.
+    `main` runs once per incarnation. If it is None, the test drives the process. A process that
+    exits with an error is restarted, as by a supervisor. An error that is not in `tolerated` is
+    also recorded as a problem.
     """
 
     def __init__(self, world: World, name: str, machine: str, main: Main | None) -> None:
@@ -110,7 +112,7 @@ class SimNode:
         self.disk = SimDisk(name, world.rng(f"disk:{name}"), world.trace)
         self.wall_offset_s = 0.0
         self.clock_pace = 1.0
-        """Its seconds in one of the world's, from its next life on."""
+        """Rate of its monotonic clock relative to virtual time. Takes effect at the next boot."""
         self.lives = 0
         self.tolerated: tuple[type[BaseException], ...] = (OSError,)
         self.on_death: Callable[[bool], None] = lambda is_power_lost: None
@@ -120,22 +122,22 @@ class SimNode:
 
     @property
     def is_up(self) -> bool:
-        """Whether the process lives (it may be paused)."""
+        """Whether the process is alive. It may be paused."""
         return self._owner is not None
 
     @property
     def is_paused(self) -> bool:
-        """Whether the process lives and is paused."""
+        """Whether the process is alive and paused."""
         return self._owner is not None and self._owner.state is OwnerState.HELD
 
     @property
     def env(self) -> Env:
-        """The environment of the present life."""
+        """The current incarnation's environment."""
         assert self._env is not None, f"{self.name} is down"
         return self._env
 
     def boot(self) -> Env:
-        """Begin a life, unless there is one."""
+        """Start the process unless it is already up, and return its environment."""
         if self._owner is not None:
             return self.env
         self.lives += 1
@@ -144,8 +146,8 @@ class SimNode:
         world.trace.note("node", f"{owner.name} boots")
         world.network.power(self.machine, is_on=True)
         key = f"{world.seed}:{owner.name}"
-        # Far from every other process's, to expose a monotonic time that was sent to another
-        # process.
+        # Far from every other process's origin, to expose monotonic times that are sent between
+        # processes.
         origin_s = float(self._rng.randrange(100_000, 1_000_000))
         self._env = Env(
             node=self.name,
@@ -181,7 +183,7 @@ class SimNode:
         self.on_death(is_power_lost)
 
     def pause(self) -> None:
-        """Pause the process, as SIGSTOP does: the kernel still accepts what arrives."""
+        """Pause the process, as SIGSTOP does. The kernel still accepts incoming traffic."""
         if self._owner is not None:
             self._owner.hold()
 
@@ -191,7 +193,7 @@ class SimNode:
             self._owner.resume()
 
     def jump_wall(self, by_s: float) -> None:
-        """Change the machine's time of day; monotonic time goes on as before."""
+        """Step the machine's wall clock. Monotonic time is unaffected."""
         self.wall_offset_s += by_s
 
     async def _live(self, owner: Owner, main: Main) -> None:
@@ -200,7 +202,7 @@ class SimNode:
         except Exception as error:
             if not isinstance(error, self.tolerated):
                 self.world.problem(f"{owner.name}: main died: {error!r}")
-            self.world.trace.note("node", f"{owner.name} exits by {type(error).__name__}")
+            self.world.trace.note("node", f"{owner.name} exits with {type(error).__name__}")
             self.world.after(RESTART_AFTER_EXIT_S, self._restart_if_down)
         self.world.after(0.0, lambda: self._exited(owner))
 
@@ -214,7 +216,7 @@ class SimNode:
 
 
 class _Turns:
-    """Now and then an actor waits a little before a message, as on a busy machine."""
+    """Occasionally delays an actor before it handles a message, as on a busy machine."""
 
     def __init__(self, world: World, rng: Random) -> None:
         self._world = world
@@ -226,7 +228,7 @@ class _Turns:
 
 
 class World:
-    """Everything that exists for one seed. Created inside the simulated loop."""
+    """All state of one simulation run. Must be created inside the simulated loop."""
 
     def __init__(self, seed: int, *, is_full_trace: bool = False) -> None:
         loop = asyncio.get_running_loop()
@@ -241,45 +243,50 @@ class World:
         self._problems: list[str] = []
 
     def rng(self, name: str) -> Random:
-        """A generator for `name` alone, seeded from the world's seed."""
+        """Return a random generator seeded from the world's seed and `name`."""
         return Random(f"{self.seed}:{name}")
 
     def node(self, name: str, main: Main | None = None, *, machine: str | None = None) -> SimNode:
-        """A new process, not yet booted, on a machine of its own unless one is named."""
+        """Create a process without booting it. It gets a dedicated machine unless one is named."""
         assert name not in self.nodes, name
         self.nodes[name] = SimNode(self, name, machine or name, main)
         return self.nodes[name]
 
     def send_datagrams(self) -> None:
-        """Give all processes that start from now on datagrams, some of which get lost."""
+        """Enable lossy datagrams for all processes that start from now on."""
         self.datagrams = DatagramNetwork(self.loop, self.network, self.rng("datagrams"))
 
     def now(self) -> float:
-        """Virtual seconds."""
+        """Return the virtual time in seconds."""
         return self.loop.time()
 
     def after(self, delay_s: float, callback: Callable[[], None]) -> None:
-        """Call back as the scenario, whatever happens to the processes."""
+        """Schedule a callback that runs regardless of process pauses and crashes."""
         self.network.after(delay_s, callback)
 
     def problem(self, text: str) -> None:
-        """Record a violation. The world ends after this round of callbacks, so that the last
-        lines of its trace show the cause."""
+        """Record a violation.
+
+        The world stops after this round of callbacks, so the last lines of its trace show the
+        cause.
+        """
         self.trace.note("problem", text)
         self._problems.append(f"{self.now():.3f} {text}")
         self.loop.after_each.append(self.check)
 
     def problems(self) -> list[str]:
-        """All recorded problems."""
+        """Return all recorded problems."""
         return [*self._problems, *self.network.problems, *self.loop.problems]
 
     def check(self) -> None:
-        """Raise Violation if there is any problem."""
+        """Raise `Violation` if any problem was recorded."""
         if problems := self.problems():
             raise Violation("\n".join(problems[:PROBLEMS_SHOWN]))
 
     def always(self, check: Callable[[], None]) -> None:
-        """Call `check` after every round of callbacks; it must be cheap, and raise Violation."""
+        """Call `check` after every round of callbacks. It must be cheap, and fail with
+        `Violation`.
+        """
 
         def guarded() -> None:
             try:
@@ -291,13 +298,15 @@ class World:
         self.loop.after_each.append(guarded)
 
     async def eventually(self, what: str, is_true: Callable[[], bool], *, within_s: float) -> float:
-        """Wait until a condition is true; returns the seconds. Raises Violation when time is up."""
-        begin = self.now()
+        """Wait until a condition holds, and return the elapsed seconds. Raises `Violation` on
+        timeout.
+        """
+        started_at = self.now()
         while not is_true():
-            if self.now() - begin > within_s:
+            if self.now() - started_at > within_s:
                 raise Violation(f"not within {within_s} s: {what}")
             await asyncio.sleep(POLL_S)
-        return self.now() - begin
+        return self.now() - started_at
 
 
 Scenario = Callable[[World], Coroutine[Any, Any, None]]
@@ -315,7 +324,11 @@ class Report:
 
 
 def simulate(name: str, scenario: Scenario, seed: int, *, is_full_trace: bool = False) -> Report:
-    """Run one seed of a scenario. Raises SeedFailed, with the command that runs it again."""
+    """Run one seed of a scenario.
+
+    Raises:
+        SeedFailed: The run failed. The message includes the command to replay it.
+    """
     worlds: list[World] = []
 
     async def main() -> Report:
@@ -323,11 +336,11 @@ def simulate(name: str, scenario: Scenario, seed: int, *, is_full_trace: bool = 
         worlds.append(world)
         if is_full_trace:
             world.loop.step_trace = world.trace
-        begin = world.now()
+        started_at = world.now()
         await scenario(world)
         world.check()
         world.trace.note("end", f"order={world.loop.order_digest}")
-        digest, virtual_s = world.trace.digest, world.now() - begin
+        digest, virtual_s = world.trace.digest, world.now() - started_at
         lines = tuple(world.trace.lines(world.trace.count))
         return Report(seed, digest, virtual_s, world.trace.faults, lines)
 
@@ -341,6 +354,6 @@ def _story(name: str, seed: int, worlds: list[World], error: Exception) -> str:
     text = [f"{name}: seed {seed}: {type(error).__name__}: {error}"]
     for world in worlds:
         text += [f"  {line}" for line in world.trace.lines(LINES_SHOWN)]
-        text += [f"noted: {problem}" for problem in world.problems()[:PROBLEMS_SHOWN]]
+        text += [f"problem: {problem}" for problem in world.problems()[:PROBLEMS_SHOWN]]
     text.append(f"replay: python -m tests.sim.long --scenario {name} --seed {seed}")
     return "\n".join(text)

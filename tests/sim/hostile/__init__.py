@@ -1,1 +1,1 @@
-"""Attackers with valid identities, who make random calls."""
+"""Attackers that have valid identities and make random calls."""

@@ -1,4 +1,4 @@
-"""A deployer who makes random calls, drawn from the table of all methods."""
+"""A hostile deployer that makes random calls, drawn from all API methods."""
 
 from __future__ import annotations
 
@@ -49,8 +49,10 @@ _ADMIN = Caller(
 
 
 class HostileDeployer:
-    """Calls the managers at `addresses` as `USER`, and counts its results in the world's trace.
-    `read_tables` returns the cluster's state, in which it finds its targets."""
+    """Calls the managers at `addresses` as `USER`, and counts the results in the world's trace.
+
+    `read_tables` returns the cluster state from which targets are chosen.
+    """
 
     def __init__(
         self, world: World, addresses: list[str], read_tables: Callable[[], Tables]
@@ -111,7 +113,7 @@ class HostileDeployer:
             return request
         if self._rng.random() < 0.2:
             return request
-        # Fields that agree with the spec get past the validation.
+        # Fields that are consistent with the spec pass validation.
         request = replace(request, stack=self._rng.choice(("", request.spec.name.split("_")[0])))
         if isinstance(request, UpdateServiceRequest):
             return replace(request, ref=request.spec.name, version=None)
@@ -119,7 +121,7 @@ class HostileDeployer:
 
     def _draw_deploy(self) -> DeployStackRequest:
         rng, tables = self._rng, self._read_tables()
-        # Most releases get the time to complete or to fail.
+        # Give most releases time to complete or fail.
         busy = {row.name for row in tables.all(Stack) if row.update and row.update.state.is_active}
         idle = [name for name in _OWN_STACKS if name not in busy]
         name = rng.choice(idle if idle and rng.random() < 0.9 else (*_OWN_STACKS, "bank"))
@@ -144,7 +146,7 @@ class HostileDeployer:
         return replace(request, preview=preview, lifetime_ns=rng.randint(1, 4) * SECOND_NS)
 
     def _draw_service(self) -> ServiceSpec:
-        """Return a new spec, or a changed one of any stack's service."""
+        """Return a new spec, or a modified spec of a service in any stack."""
         rng, services = self._rng, list(self._read_tables().all(Service))
         if services and "Update" in self._method:
             spec = rng.choice(services).spec

@@ -1,4 +1,6 @@
-"""Draws random messages from their types, so that new calls and fields are covered by default."""
+"""Generates random messages from their types, so that new calls and fields are covered by
+default.
+"""
 
 from __future__ import annotations
 
@@ -29,15 +31,18 @@ NUMBERS = (0, 1, 1, 2, 3, 10, -1, 65536, 2**31, 2**63 - 1, -(2**63))
 FLOATS = (0.0, 0.5, -1.0, 1e308, float("inf"), float("nan"))
 DEPTH_LIMIT = 5
 CALL_DEADLINE_S = 3.0
-# Long enough for a stream's first message to be served.
+# Long enough for a stream's first message to be handled.
 STREAM_OPEN_S = 0.2
 
 Source = Callable[[], Any]
 
 
 class MessageSource:
-    """Draws messages. A field's value comes from `sources`, by the field's name or else by its
-    type, or is made up. With probability `malformed_rate`, a text is malformed instead."""
+    """Generates random messages.
+
+    A field's value comes from `sources`, looked up by field name and then by type, or is generated.
+    With probability `malformed_rate`, a string is malformed instead.
+    """
 
     def __init__(
         self, rng: Random, sources: Mapping[str | type, Source], malformed_rate: float
@@ -47,9 +52,11 @@ class MessageSource:
         self._malformed_rate = malformed_rate
 
     def draw(self, kind: type[S], depth: int = 0, **given: Any) -> S:
-        """Return a message with the `given` fields, all required ones, and some of the others."""
+        """Return a message with the `given` fields, all required fields, and some optional
+        fields.
+        """
         fields = _list_fields(kind)
-        # Frames of streams have only optional parts, of which one is expected.
+        # Stream frames have only optional fields, and one of them must be set.
         chosen = self._rng.choice(fields).name if fields and not given else ""
         for field in fields:
             is_wanted = depth < DEPTH_LIMIT and (field.name == chosen or self._rng.random() < 0.25)
@@ -83,10 +90,10 @@ def _list_fields(kind: type[Struct]) -> tuple[msgspec.structs.FieldInfo, ...]:
 
 
 async def send(env: Env, channel: Channel, method: str, *messages: Struct) -> str:
-    """Make a call, or open a stream for a moment. Only a stream gets more than the first message.
+    """Make a call, or briefly open a stream. A unary call sends only the first message.
 
     Returns:
-        "OK", or the name of the error's code.
+        "OK", or the name of the error code.
     """
     frames = [codec.encode(message) for message in messages]
     try:

@@ -1,4 +1,4 @@
-"""The hostile deployer's specs: mostly valid, so that the attacks among them get far."""
+"""The hostile deployer's specs. Most are valid, so that the attacks reach deep code paths."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ from tests.sim.cluster.operator_services import Bad, released
 
 HOSTILE_NODE = "w9"
 SHARED_NAME = "cache"
-"""A service name without a stack's prefix, which all of the deployer's stacks want."""
+"""A service name without a stack prefix, which all of the deployer's stacks compete for."""
 
 HOST_DIRECTORY = Mount(kind=MountKind.BIND, source="/srv/canary", target="/host", is_read_only=True)
 _POLICY = UpdatePolicy(monitor_ns=SECOND_NS // 2, healthy_deadline_ns=2 * SECOND_NS)
@@ -74,7 +74,7 @@ _ATTACKS: tuple[tuple[str, Any], ...] = (
 
 
 def build_service(name: str, **run: Any) -> ServiceSpec:
-    """Return a harmless service that avoids the hostile node, and settles within seconds."""
+    """Return a harmless service that avoids the hostile node and converges within seconds."""
     task = TaskSpec(
         engine=DOCKER,
         run=RunSpec(image="app", stop_grace_ns=SECOND_NS, drain_timeout_ns=0, **run),
@@ -91,12 +91,12 @@ class SpecSource:
         self._list_secrets = list_secrets
 
     def attack(self, spec: ServiceSpec) -> ServiceSpec:
-        """Return the spec with something that a deployer may not have, or not always."""
+        """Return the spec with a privilege that deployers never or only sometimes have."""
         path, value = self._rng.choice(_ATTACKS)
         return with_value(spec, path, value)
 
     def draw_service(self, stack: str, name: str) -> ServiceSpec:
-        """Return a spec that the stack's deployer may have. It is a job if it is named so."""
+        """Return a spec that the stack's deployer may use. Names ending in `_job` produce jobs."""
         rng = self._rng
         spec = released(build_service(name), f"r{rng.randrange(1000)}")
         if name.endswith("_job"):
@@ -125,31 +125,31 @@ class SpecSource:
     def draw_stack(self, name: str, current: StackSpec | None, *, is_rollback: bool) -> StackSpec:
         """Return the next release of a stack, which keeps some of the `current` services."""
         rng = self._rng
-        kept = {spec.name: spec for spec in (current.services if current else ())}
+        existing = {spec.name: spec for spec in (current.services if current else ())}
         names = [f"{name}_{role}" for role in ("db", "job", "web", "api")]
         names += [SHARED_NAME] if "-pr-" not in name else []
         names = [service for service in names if rng.random() < 0.6] or names[:1]
         services = [
-            kept[service]
-            if service in kept
-            and "bad" not in repr(kept[service].task.run.env)
+            existing[service]
+            if service in existing
+            and "bad" not in repr(existing[service].task.run.env)
             and rng.random() < 0.4
             else self.draw_service(name, service)
             for service in names
         ]
-        # A port that changes hands removes its previous service early, for a rollback to restore.
+        # Moving a port removes its previous service early, so a rollback must restore that service.
         if name == "shop" and not services[-1].mode.is_job:
             services = [replace(spec, ports=()) for spec in services]
             services[-1] = replace(services[-1], ports=(Port(target=80, published=8080),))
         if current is not None and rng.random() < 0.4:
-            # Others wait for the first one.
-            place = rng.choice((0, 0, rng.randrange(len(services))))
-            services[place] = self.spoil(services[place])
+            # Prefer the first service, because the other services depend on it.
+            index = rng.choice((0, 0, rng.randrange(len(services))))
+            services[index] = self.spoil(services[index])
         if rng.random() < (0.6 if is_rollback else 0.25):
             # A rollback stores a new job without creating it.
-            jobs = [place for place, spec in enumerate(services) if spec.mode.is_job]
-            place = rng.choice((is_rollback and jobs) or range(len(services)))
-            services[place] = self.attack(services[place])
+            jobs = [index for index, spec in enumerate(services) if spec.mode.is_job]
+            index = rng.choice((is_rollback and jobs) or range(len(services)))
+            services[index] = self.attack(services[index])
         return StackSpec(
             name=name,
             services=tuple(services),

@@ -1,4 +1,4 @@
-"""A compromised worker: it has a node's identity, runs nothing, and sends random reports."""
+"""A compromised worker that has a node's identity, runs nothing, and sends random reports."""
 
 from __future__ import annotations
 
@@ -44,8 +44,10 @@ _WORKER_METHODS = tuple(m for m in METHODS if Role.WORKER in PERMISSIONS.get(m, 
 
 
 class HostileWorker:
-    """Calls the managers at `addresses` as `NODE`, and counts its results in the world's trace.
-    `read_tables` returns the cluster's state. Its sessions are recorded in `sessions`."""
+    """Calls the managers at `addresses` as `NODE`, and counts the results in the world's trace.
+
+    `read_tables` returns the cluster state. The worker's sessions are recorded in `sessions`.
+    """
 
     def __init__(
         self,
@@ -73,19 +75,19 @@ class HostileWorker:
         self._messages = MessageSource(rng, sources, malformed_rate=0.4)
 
     async def make_calls(self, until: float) -> None:
-        """Call any method until this virtual time, but mostly those that workers may call."""
+        """Call random methods until this virtual time, mostly methods that workers may call."""
         rng = self._rng
         while self._world.now() < until:
             await self._env.clock.sleep(rng.expovariate(1 / MEAN_PAUSE_S))
             method = rng.choice(rng.choice((_WORKER_METHODS, _WORKER_METHODS, tuple(METHODS))))
             if method == LEAVE and self._world.now() < until - MEAN_SESSION_S:
-                continue  # It would end the attack.
+                continue  # Leaving the cluster would end the attack.
             messages = [self._messages.draw(METHODS[method].request) for _ in range(3)]
             result = await send(self._env, rng.choice(self._channels), method, *messages)
             self._count(result, f"{method} {messages[0]!r:.300}")
 
     async def hold_sessions(self, until: float) -> None:
-        """Register again and again until this virtual time, and report in each session."""
+        """Register repeatedly until this virtual time, and send reports in each session."""
         for channel in itertools.cycle(self._channels):
             if self._world.now() >= until:
                 return
@@ -106,16 +108,16 @@ class HostileWorker:
             return
         self._sessions[registered.session_id] = NODE
         self._count("session")
-        reader = env.spawn("hostile/read", self._answer_questions(stream))
-        ends = min(until, self._world.now() + rng.expovariate(1 / MEAN_SESSION_S))
+        reader = env.spawn("hostile/read", self._serve_leader_requests(stream))
+        deadline = min(until, self._world.now() + rng.expovariate(1 / MEAN_SESSION_S))
         try:
-            while self._world.now() < ends and not reader.done():
+            while self._world.now() < deadline and not reader.done():
                 await stream.send(codec.encode(self._draw_report()))
                 await env.clock.sleep(rng.expovariate(1 / MEAN_PAUSE_S))
         finally:
             reader.cancel()
 
-    async def _answer_questions(self, stream: Stream) -> None:
+    async def _serve_leader_requests(self, stream: Stream) -> None:
         with contextlib.suppress(CallError, StreamBroken):
             while (frame := await stream.receive()) is not None:
                 message = codec.decode(LeaderMessage, frame)
@@ -130,7 +132,7 @@ class HostileWorker:
     def _draw_registration(self) -> RegisterRequest:
         description = self._messages.draw(NodeDescription)
         if self._rng.random() < 0.8:
-            # These attract tasks, and questions about images.
+            # These values attract tasks and image resolution requests.
             description = replace(description, engines=ENGINES, disk_problem="", os="", arch="")
         return RegisterRequest(
             format=SESSION_FORMAT,
@@ -162,8 +164,8 @@ class HostileWorker:
 
     def _draw_task_id(self) -> TaskId:
         tasks = [task for task in self._read_tables().all(Task) if not task.is_terminal]
-        own = [task for task in tasks if task.node_id == NODE]
-        tasks = self._rng.choice((own, tasks)) or tasks
+        own_tasks = [task for task in tasks if task.node_id == NODE]
+        tasks = self._rng.choice((own_tasks, tasks)) or tasks
         return self._rng.choice(tasks).id if tasks else TaskId("canary")
 
     def _count(self, what: str, details: str = "") -> None:

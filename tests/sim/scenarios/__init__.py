@@ -1,1 +1,1 @@
-"""The scenarios of the whole cluster."""
+"""Whole-cluster scenarios."""

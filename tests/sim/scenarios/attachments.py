@@ -1,4 +1,4 @@
-"""A task on a network, step by step: what is attached on its machine must always be what runs."""
+"""Lifecycle of a task on a network. A machine's attachments must always match its running tasks."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ from tests.sim.environment.world import Violation, World
 from tests.sim.scenarios.storms import wrong_proxies
 from tests.sim.scenarios.updates import all_run, start_again, started
 
-# An agent repeats what a netproxy didn't answer after five seconds.
+# An agent retries an unanswered netproxy request after five seconds.
 WITHIN_S = 8.0
 LOOK_S = 0.1
 
 
 async def attachments(world: World) -> None:
-    """See the module."""
+    """Update, restart and stop a task on a network, and check the attachments after each step."""
     with errors_are_problems(world):
         cluster = SimCluster(world)
         client = await started(cluster)
@@ -50,7 +50,7 @@ async def attachments(world: World) -> None:
 
 
 async def _changed_twice(cluster: SimCluster, client: Cluster, spec: ServiceSpec) -> None:
-    """A task is prepared while the one before it stops slowly, and then is not needed."""
+    """Supersede a task that was prepared while its predecessor was stopping slowly."""
     await client.services.update("web", released(spec, "second"))
 
     def is_ready() -> bool:
@@ -58,13 +58,13 @@ async def _changed_twice(cluster: SimCluster, client: Cluster, spec: ServiceSpec
         tasks = leader.store.tables.all(Task) if leader is not None else ()
         return any(task.status.state is TaskState.READY for task in tasks)
 
-    await cluster.world.eventually("one is ready", is_ready, within_s=WITHIN_S)
+    await cluster.world.eventually("a task is ready", is_ready, within_s=WITHIN_S)
     await client.services.update("web", released(spec, "third"))
     await settled(cluster)
 
 
 async def _new_netproxy(cluster: SimCluster) -> None:
-    """A netproxy starts again, beside a running task."""
+    """Restart a netproxy while a task is running on its machine."""
     worker = _machine(cluster)
     before = worker.progress
     worker.proxy.crash()
@@ -73,12 +73,14 @@ async def _new_netproxy(cluster: SimCluster) -> None:
     def has_applied() -> bool:
         return worker.progress is not before and worker.progress.applied_version > 0
 
-    await cluster.world.eventually("it has applied a version", has_applied, within_s=WITHIN_S)
+    await cluster.world.eventually(
+        "the netproxy has applied a version", has_applied, within_s=WITHIN_S
+    )
     await settled(cluster)
 
 
 async def _ends_alone(cluster: SimCluster, client: Cluster) -> None:
-    """A task ends while its machine has no netproxy."""
+    """Stop a task while its machine's netproxy is down."""
     proxy = _machine(cluster).proxy
     proxy.crash()
     await client.services.change("web", lambda spec: replace(spec, replicas=0))
@@ -88,20 +90,20 @@ async def _ends_alone(cluster: SimCluster, client: Cluster) -> None:
 
 
 def _machine(cluster: SimCluster) -> Worker:
-    """Where the task runs."""
+    """Return the worker that runs the task."""
     return next(worker for worker in cluster.workers if worker.host.assignments())
 
 
 async def settled(cluster: SimCluster) -> None:
-    """Wait until the networks of all machines are right. Raises Violation."""
+    """Wait until every machine's network state is correct. Raises `Violation` on timeout."""
     await all_run(cluster)
     world = cluster.world
-    begin = world.now()
+    started_at = world.now()
     while True:
         leader = cluster.leader()
-        why = wrong_proxies(cluster, leader.store) if leader is not None else ["no leader"]
-        if not why:
+        problems = wrong_proxies(cluster, leader.store) if leader is not None else ["no leader"]
+        if not problems:
             return
-        if world.now() - begin > WITHIN_S:
-            raise Violation("; ".join(why))
+        if world.now() - started_at > WITHIN_S:
+            raise Violation("; ".join(problems))
         await asyncio.sleep(LOOK_S)

@@ -1,8 +1,8 @@
-"""Nodes whose certificates are valid for seconds, while roots are rotated and nodes are removed.
+"""Nodes with certificates that last only seconds, during root rotations and node removals.
 
-Machines are cut off for longer than their certificates are valid, and return by renewing them. A
-removed node goes on calling, and must be refused everywhere: if it registered again, it would get
-tasks beside those that have replaced its own.
+Machines are isolated for longer than their certificates are valid, and rejoin by renewing them. A
+removed node keeps calling and must be rejected everywhere. If it registered again, it would run
+tasks alongside their replacements.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ CONVERGED_WITHIN_S = 60.0
 CALL_DEADLINE_S = 8.0
 RENEW_DEADLINE_S = 5.0
 REMOVED_AT_MOST = 2
-# A commit, and a stream that ends.
+# Time for one commit and for a stream to close.
 SHUT_OUT_WITHIN_S = 2.0
 LAN = NetworkSpec(name="lan")
 SPEC = ServiceSpec(
@@ -69,14 +69,14 @@ SPEC = ServiceSpec(
 
 
 async def memberships(world: World) -> None:
-    """See the module."""
+    """Randomly isolate nodes, remove nodes and rotate the root, then check convergence."""
     with errors_are_problems(world), fake_certificates():
         await _Scene(world).play()
 
 
 @contextlib.contextmanager
 def fake_certificates() -> Iterator[None]:
-    """Nothing is signed within."""
+    """Replace certificate signing with fakes."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(service, "authorities", FakeAuthorities)
         patch.setattr(service, "certificates", FakeCertificates)
@@ -97,19 +97,23 @@ class _Scene:
         """Run the scenario."""
         world, cluster = self._world, self._cluster
         cluster.boot()
-        people = world.node("people").boot()
-        caller = Caller(cluster.control_addresses, people, CALL_DEADLINE_S)
+        admin = world.node("people").boot()
+        caller = Caller(cluster.control_addresses, admin, CALL_DEADLINE_S)
         lan = CreateNetworkRequest(request_id="lan", spec=LAN)
         await insist(caller, "CreateNetwork", lan, Network)
         await insist(caller, "CreateService", CreateServiceRequest(request_id="web", spec=SPEC))
-        await world.eventually("all run", lambda: are_well(cluster), within_s=CONVERGED_WITHIN_S)
-        ends = world.now() + LASTS_S
-        while world.now() < ends:
+        await world.eventually(
+            "all services converge", lambda: are_well(cluster), within_s=CONVERGED_WITHIN_S
+        )
+        deadline = world.now() + LASTS_S
+        while world.now() < deadline:
             await asyncio.sleep(self._rng.uniform(1.0, 8.0))
-            await self._act(people, caller, self._rng)
-        await world.eventually("all run", lambda: are_well(cluster), within_s=CONVERGED_WITHIN_S)
-        await world.eventually("all are ready", self._is_whole, within_s=CONVERGED_WITHIN_S)
-        await world.eventually("names are answered", self._is_named, within_s=CONVERGED_WITHIN_S)
+            await self._act(admin, caller, self._rng)
+        await world.eventually(
+            "all services converge", lambda: are_well(cluster), within_s=CONVERGED_WITHIN_S
+        )
+        await world.eventually("all nodes are ready", self._is_whole, within_s=CONVERGED_WITHIN_S)
+        await world.eventually("all names resolve", self._is_named, within_s=CONVERGED_WITHIN_S)
         await caller.close()
 
     async def _act(self, people: Env, caller: Caller, rng: Random) -> None:
@@ -123,8 +127,8 @@ class _Scene:
                 await silence(self._world, self._cluster, rng)
 
     async def _remove(self, caller: Caller, rng: Random) -> None:
-        left = [w for w in self._cluster.workers if NodeId(w.name) not in self._removed]
-        worker = rng.choice(left)
+        remaining = [w for w in self._cluster.workers if NodeId(w.name) not in self._removed]
+        worker = rng.choice(remaining)
         self._world.trace.fault("remove", worker.name)
         request = RemoveNodeRequest(request_id=f"remove-{worker.name}", ref=worker.name, force=True)
         while True:
@@ -134,14 +138,14 @@ class _Scene:
             except (Unavailable, OutcomeUnknown):
                 continue
             except ClientError as error:
-                raise Violation(f"{worker.name} can't be removed: {error}") from None
+                raise Violation(f"cannot remove {worker.name}: {error}") from None
         self._removed[NodeId(worker.name)] = self._world.now()
 
     def _check(self) -> None:
-        """A removed node has neither a row nor a session."""
+        """Check that removed nodes have neither a row nor a session."""
         for worker in self._cluster.workers:
             if NodeId(worker.name) in self._removed:
-                # It gets no news any more.
+                # A removed node no longer receives updates.
                 worker.quiet_since = worker.reachable_since = self._world.now()
         leader = self._cluster.leader()
         if leader is None or not self._removed:
@@ -152,11 +156,12 @@ class _Scene:
             dispatcher = leader.leader.dispatcher
             has_session = dispatcher is not None and dispatcher.session_of(node_id) is not None
             if has_session or leader.store.tables.get(Node, node_id) is not None:
-                raise Violation(f"{node_id} was removed, and is a node again")
+                raise Violation(f"{node_id} was removed but has registered again")
 
     def _is_named(self) -> bool:
-        """Whether all nodes resolve the names of all services, including nodes that were cut
-        off."""
+        """Return whether all nodes resolve all service names, including nodes that were
+        isolated.
+        """
         leader = self._cluster.leader()
         if leader is None:
             return False
@@ -174,12 +179,12 @@ class _Scene:
         tables = leader.store.tables
         authority = next(iter(tables.all(Authority)))
         ready = {n.id for n in tables.all(Node) if n.runs_tasks and n.state is NodeState.READY}
-        wanted = {NodeId(worker.name) for worker in self._cluster.workers} - self._removed.keys()
-        return ready == wanted and not rotation.is_rotating(authority)
+        expected = {NodeId(worker.name) for worker in self._cluster.workers} - self._removed.keys()
+        return ready == expected and not rotation.is_rotating(authority)
 
 
 async def rotate(people: Env, cluster: SimCluster) -> None:
-    """Begin to replace the root, by any manager."""
+    """Start a root rotation through any manager."""
     for address in cluster.control_addresses:
         channel = people.transport.channel(address)
         try:
@@ -193,7 +198,7 @@ async def rotate(people: Env, cluster: SimCluster) -> None:
 
 
 def begin_renewals(world: World, cluster: SimCluster) -> None:
-    """Keep the certificates of all nodes valid."""
+    """Start renewing the certificates of all nodes."""
 
     def serial_at(manager: str) -> int:
         node = cluster.managers.get(manager)
@@ -211,26 +216,28 @@ def begin_renewals(world: World, cluster: SimCluster) -> None:
 def _begin_renewals(
     world: World, machine: str, managers: Sequence[str], serial: Callable[[], int]
 ) -> None:
-    """Keep a machine's certificate valid with a process of its own, which does that part of
-    agents and managers."""
-    own = world.network.identity(machine)
+    """Start a separate process that renews a machine's certificate on behalf of its agent or
+    manager.
+    """
+    identity = world.network.identity(machine)
 
     async def main(env: Env) -> None:
         async def renew() -> IssuedIdentity:
             data = codec.encode(RenewRequest(public_key=machine.encode()))
             channel = env.transport.channel(env.rng.choice(managers))
             try:
-                answer = await channel.call(RENEW, data, deadline_s=RENEW_DEADLINE_S)
-                return codec.decode(IssuedIdentity, answer)
+                response = await channel.call(RENEW, data, deadline_s=RENEW_DEADLINE_S)
+                return codec.decode(IssuedIdentity, response)
             finally:
                 await channel.close()
 
-        # Until the first renewal it is always valid: the node must be known first.
-        while not own.renewals:
+        # The initial certificate never expires, because a node must be registered before it can
+        # renew.
+        while not identity.renewals:
             await env.clock.sleep(0.5)
             with contextlib.suppress(CallError):
-                own.take(await renew())
-        stand_in: Any = own
+                identity.take(await renew())
+        stand_in: Any = identity
         try:
             await renewal.run_renewal_loop(env, stand_in, renew, serial)
         except CallError as error:
@@ -241,12 +248,12 @@ def _begin_renewals(
 
 
 def _follow(worker: Worker) -> Callable[[], int]:
-    """The authority's serial number, as a worker's session has it."""
+    """Return a function that reads the CA serial number from a worker's session."""
     serial = 0
 
-    def directed(directive: NodeDirective) -> None:
+    def on_directive(directive: NodeDirective) -> None:
         nonlocal serial
         serial = directive.authority_serial
 
-    worker.directed = directed
+    worker.directed = on_directive
     return lambda: serial

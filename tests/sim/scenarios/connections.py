@@ -1,8 +1,8 @@
-"""Connections to the tasks of a machine whose agent is lost.
+"""Connections to the tasks on a machine that has lost its agent.
 
-At first the machine is alive, and all of them go on. Another machine that is cut off then can't
-know that. When the machine itself is cut off, the others reset their ends, and when it is back, its
-own ends follow.
+While the machine is reachable, all connections stay open. Another machine that is isolated cannot
+tell, and must not reset them. When the machine itself is isolated, its peers reset their ends. When
+it returns, its own ends are reset too.
 """
 
 from __future__ import annotations
@@ -16,20 +16,20 @@ from tests.sim.scenarios.returning_nodes import strike
 from tests.sim.scenarios.updates import started
 
 LOST_WITHIN_S = 12.0
-# A machine is tried this often; then its silence has to be noticed.
+# One probe interval, plus the time for the probe to time out.
 NOTICED_WITHIN_S = PERIOD_S + PROBE_TIMEOUT_S + 1.0
 
 
 async def lost_machine(world: World) -> None:
-    """See the module."""
+    """Kill an agent, isolate its machine, and check when connections to it are reset."""
     with errors_are_problems(world):
         cluster = SimCluster(world)
         await started(cluster)
         clock = world.nodes["operator"].env.clock
-        lost, apart, *_ = cluster.workers
-        everywhere = cluster.connections
+        lost, isolated, *_ = cluster.workers
+        connections = cluster.connections
         for worker in cluster.workers[1:]:
-            everywhere.open(worker.name, lost.name)
+            connections.open(worker.name, lost.name)
 
         def is_down() -> bool:
             leader = cluster.leader()
@@ -37,17 +37,17 @@ async def lost_machine(world: World) -> None:
             return any(n.name == lost.name and n.state is NodeState.DOWN for n in nodes)
 
         def halves_at(is_lost: bool) -> list[tuple[str, str]]:
-            return [half for half in everywhere.halves if (half[0] == lost.name) is is_lost]
+            return [half for half in connections.halves if (half[0] == lost.name) is is_lost]
 
         lost.agent.crash()
-        await world.eventually("it is lost", is_down, within_s=LOST_WITHIN_S)
+        await world.eventually("the node is marked down", is_down, within_s=LOST_WITHIN_S)
         await clock.sleep(NOTICED_WITHIN_S)
-        heal = strike(world, apart.agent, "cut")
+        heal = strike(world, isolated.agent, "cut")
         await clock.sleep(NOTICED_WITHIN_S)
         heal()
-        # The one that was apart was lost meanwhile.
+        # The isolated machine was itself considered lost in the meantime.
         if len(halves_at(False)) < len(cluster.workers) - 2:
-            raise Violation(f"only {halves_at(False)} are left, though the machine is alive")
+            raise Violation(f"only {halves_at(False)} remain open, although the machine is alive")
         await clock.sleep(LOST_WITHIN_S)
         heal = strike(world, lost.agent, "cut")
         await world.eventually(
@@ -56,5 +56,5 @@ async def lost_machine(world: World) -> None:
         heal()
         lost.agent.boot()
         await world.eventually(
-            "servers notice it, too", lambda: not halves_at(True), within_s=LOST_WITHIN_S
+            "servers notice the loss", lambda: not halves_at(True), within_s=LOST_WITHIN_S
         )

@@ -1,9 +1,9 @@
-"""Nodes that store copies of the shared volumes, and are lost for a while or for good.
+"""Temporary and permanent loss of the nodes that store replicas of shared volumes.
 
-Managers, agents, and what they tell each other of the copies are real. Only GlusterFS is a model:
-what each copy has, and which others it knows to lack something. A write is acknowledged if two of
-three copies take part, one of which has all files. It must be on one of the copies for ever after,
-whichever nodes managers replace, and by reports that are as old as they may be.
+Managers, agents and their messages about replicas are real. Only GlusterFS is modeled: the data on
+each replica, and which peers it knows to be out of date. A write is acknowledged if two of the
+three replicas take part and one of them is up to date. An acknowledged write must stay on at least
+one replica forever, regardless of which nodes the managers replace and how stale their reports are.
 """
 
 from __future__ import annotations
@@ -49,8 +49,11 @@ HEALED_SHARE = 0.2
 
 
 class Copies:
-    """GlusterFS' volume. `has` is the last write that each copy has, and `missed` which others lack
-    something by what it knows."""
+    """A model of a replicated GlusterFS volume.
+
+    `has` is the last write on each replica. `missed` lists the peers that each replica knows to be
+    out of date.
+    """
 
     def __init__(self, world: World) -> None:
         self.places: tuple[str, ...] = ()
@@ -61,68 +64,75 @@ class Copies:
         self._world = world
 
     def there(self, node: str) -> list[str]:
-        """The copies that a node reaches."""
+        """Return the replicas that a node can reach."""
         network = self._world.network
         return [
-            each
-            for each in self.places
-            if not {each, node} & self.off
-            and (each == node or not (network.is_cut(node, each) or network.is_cut(each, node)))
+            replica
+            for replica in self.places
+            if not {replica, node} & self.off
+            and (
+                replica == node
+                or not (network.is_cut(node, replica) or network.is_cut(replica, node))
+            )
         ]
 
     def whole(self, there: Iterable[str]) -> list[str]:
-        """Those of them that have all files, by what these know."""
-        return [each for each in there if not any(each in self.missed[other] for other in there)]
+        """Return the given replicas that none of the given replicas knows to be out of date."""
+        return [
+            replica for replica in there if not any(replica in self.missed[peer] for peer in there)
+        ]
 
     def write(self, client: str) -> None:
-        """Write from a node."""
-        there = self.there(client)
-        whole = self.whole(there)
-        if len(there) < COPIES - 1 or not set(whole) & set(self.places[: COPIES - 1]):
+        """Attempt a write from a node."""
+        reachable = self.there(client)
+        up_to_date = self.whole(reachable)
+        if len(reachable) < COPIES - 1 or not set(up_to_date) & set(self.places[: COPIES - 1]):
             return
         self.written += 1
-        for each in there:
-            self.missed[each] |= set(self.places) - set(there)
-        for each in whole:
-            self.has[each] = self.written
+        for replica in reachable:
+            self.missed[replica] |= set(self.places) - set(reachable)
+        for replica in up_to_date:
+            self.has[replica] = self.written
 
     def heal(self, source: str) -> None:
-        """One copy gets what it lacks, if this one has everything."""
-        there = self.there(source)
-        if source not in self.whole(there) or source not in self.places[: COPIES - 1]:
+        """Heal one replica from `source`, if `source` is up to date."""
+        reachable = self.there(source)
+        if source not in self.whole(reachable) or source not in self.places[: COPIES - 1]:
             return
-        for each in sorted({missing for other in there for missing in self.missed[other]}):
-            if each in there:
-                self.has[each] = self.has[source]
-                for other in there:
-                    self.missed[other].discard(each)
+        for replica in sorted({missing for peer in reachable for missing in self.missed[peer]}):
+            if replica in reachable:
+                self.has[replica] = self.has[source]
+                for peer in reachable:
+                    self.missed[peer].discard(replica)
                 return
 
     def change(self, coordinator: str, wanted: tuple[str, ...]) -> None:
-        """Give the volume other copies. Raises Retryable."""
+        """Replace the volume's replicas. Raises `Retryable` if that is not currently possible."""
         if self.places and coordinator not in self.places:
             raise Retryable("this node is no peer of the others")
         lost = set(self.places) - set(wanted)
-        there = self.there(coordinator)
-        if lost & set(there) and self.whole(there) != list(self.places):
+        reachable = self.there(coordinator)
+        if lost & set(reachable) and self.whole(reachable) != list(self.places):
             raise Retryable("the lost copy is there, and another one away or not whole")
-        self._world.trace.note("copies", f"{coordinator} replaces {self.places} by {wanted}")
+        self._world.trace.note("copies", f"{coordinator} replaces {self.places} with {wanted}")
         before, self.places = self.places, wanted
         new = set(wanted) - set(before)
-        for each in new:
-            self.has[each], self.missed[each] = 0, set()
-        for each in set(wanted) & set(before):
-            self.missed[each] = (self.missed[each] & set(wanted)) | new
+        for replica in new:
+            self.has[replica], self.missed[replica] = 0, set()
+        for replica in set(wanted) & set(before):
+            self.missed[replica] = (self.missed[replica] & set(wanted)) | new
 
     def check(self) -> None:
-        """Raises Violation if an acknowledged write is on no copy any more."""
-        held = max((self.has[each] for each in self.places[: COPIES - 1]), default=0)
+        """Raise `Violation` if no replica has the last acknowledged write."""
+        held = max((self.has[replica] for replica in self.places[: COPIES - 1]), default=0)
         if held != self.written:
-            raise Violation(f"{self.written - held} acknowledged writes are lost by {self.places}")
+            raise Violation(
+                f"{self.written - held} acknowledged writes are lost with replicas {self.places}"
+            )
 
 
 class Store:
-    """A node's part of it, in the place of `skep.worker.storage.adapters.gluster.Gluster`."""
+    """One node's stand-in for `skep.worker.storage.adapters.gluster.Gluster`."""
 
     program = "glusterd"
 
@@ -134,16 +144,16 @@ class Store:
         self._applied = 0
 
     def load(self) -> StorageDirective | None:
-        """See `Gluster.load`. It is called when an agent starts."""
+        """Return the saved directive. Called when an agent starts."""
         self._done, self._applied = None, 0
         return self._saved
 
     def save(self, wanted: StorageDirective) -> None:
-        """See `Gluster.save`."""
+        """Save the directive."""
         self._saved = wanted
 
     def reconcile(self, wanted: StorageDirective) -> ReconcileResult:
-        """See `Gluster.reconcile`."""
+        """Apply the directive to the model, and report the state of this replica."""
         bricks = tuple(str(brick.node_id) for brick in wanted.bricks)
         if self._name not in bricks:
             return ReconcileResult(None)
@@ -161,79 +171,79 @@ class Store:
 
 
 async def copies(world: World) -> None:
-    """See the module."""
+    """Write continuously while storage nodes fail, and check that no write is lost."""
 
-    async def at_once(_: BackgroundWork, work: Any, *args: Any) -> Any:
+    async def run_inline(_: BackgroundWork, work: Any, *args: Any) -> Any:
         return work(*args)
 
     with errors_are_problems(world), pytest.MonkeyPatch.context() as patch:
-        # There are no threads in a simulated world.
-        patch.setattr(BackgroundWork, "in_thread", at_once)
+        # The simulator has no threads.
+        patch.setattr(BackgroundWork, "in_thread", run_inline)
         await _play(world)
 
 
 async def _play(world: World) -> None:
-    cluster, stored = SimCluster(world), Copies(world)
+    cluster, volume = SimCluster(world), Copies(world)
     cluster.keeps_storage = True
     for worker in cluster.workers:
-        _equip(worker, Store(stored, worker.name))
-    # Networks have no part in it.
+        _equip(worker, Store(volume, worker.name))
+    # Netproxies are irrelevant to this scenario.
     proxies = [worker.proxy for worker in cluster.workers]
     for process in cluster.processes:
         if process not in proxies:
             process.boot()
-    world.always(stored.check)
-    people = world.node("people").boot()
-    caller = Caller(cluster.control_addresses, people, CALL_DEADLINE_S)
+    world.always(volume.check)
+    admin = world.node("people").boot()
+    caller = Caller(cluster.control_addresses, admin, CALL_DEADLINE_S)
 
     def pool() -> StoragePool | None:
         leader = cluster.leader()
         return None if leader is None else leader.store.tables.get(StoragePool, POOL_ID)
 
     def is_whole() -> bool:
-        found = pool()
-        bricks = () if found is None else tuple(str(brick.node_id) for brick in found.bricks)
-        is_settled = found is not None and not found.lost and found.applied == found.serial
-        return is_settled and bricks == stored.places and stored.whole(bricks) == list(bricks)
+        row = pool()
+        bricks = () if row is None else tuple(str(brick.node_id) for brick in row.bricks)
+        is_settled = row is not None and not row.lost and row.applied == row.serial
+        return is_settled and bricks == volume.places and volume.whole(bricks) == list(bricks)
 
     def are_ready() -> bool:
         leader = cluster.leader()
         nodes = {} if leader is None else {row.id: row for row in leader.store.tables.all(Node)}
         return len(candidates(StoragePool(id=POOL_ID), nodes)) == len(cluster.workers)
 
-    await world.eventually("all are ready", are_ready, within_s=CONVERGED_WITHIN_S)
+    await world.eventually("all nodes are ready", are_ready, within_s=CONVERGED_WITHIN_S)
     after_ns = REPLACE_AFTER_S * SECOND_NS
     request = EnableStorageRequest(request_id="enable", replace_after_ns=after_ns)
     await insist(caller, "EnableStorage", request, StorageView)
-    await world.eventually("three copies", is_whole, within_s=CONVERGED_WITHIN_S)
-    writing = people.spawn("writes", _write(world, cluster, stored))
-    rng, ends = world.rng("losses"), world.now() + LASTS_S
-    while world.now() < ends:
+    await world.eventually("three replicas are in sync", is_whole, within_s=CONVERGED_WITHIN_S)
+    writing = admin.spawn("writes", _write(world, cluster, volume))
+    rng, deadline = world.rng("losses"), world.now() + LASTS_S
+    while world.now() < deadline:
         await asyncio.sleep(rng.uniform(1.0, 8.0))
-        _lose(world, cluster, stored, rng)
-    await world.eventually("three copies", is_whole, within_s=CONVERGED_WITHIN_S)
+        _lose(world, cluster, volume, rng)
+    await world.eventually("three replicas are in sync", is_whole, within_s=CONVERGED_WITHIN_S)
     writing.cancel()
     await caller.close()
 
 
 def _equip(worker: Worker, store: Store) -> None:
-    """Let the worker's agents keep its part of the storage."""
+    """Run a pool reconciler in each of the worker's agents."""
 
     def equip(env: Env, agent: Agent, description: NodeDescription) -> None:
-        keeper = PoolReconciler(env, store, agent.fail_shared_volume_tasks)  # type: ignore[arg-type]
-        worker.directed = keeper.apply_directive
+        reconciler = PoolReconciler(env, store, agent.fail_shared_volume_tasks)  # type: ignore[arg-type]
+        worker.directed = reconciler.apply_directive
 
         def describe(notes: Pairs) -> None:
             agent.update_description(replace(description, attributes=notes))
 
-        env.spawn("pool", keeper.run())
-        env.spawn("notes", StorageMonitor(env, lambda: "", keeper).watch((), describe))
+        env.spawn("pool", reconciler.run())
+        env.spawn("notes", StorageMonitor(env, lambda: "", reconciler).watch((), describe))
 
     worker.equip = equip
 
 
 async def _write(world: World, cluster: SimCluster, stored: Copies) -> None:
-    """Write from all nodes in turn, while copies get what they have missed."""
+    """Write from random nodes while replicas heal."""
     rng = world.rng("writes")
     while True:
         await asyncio.sleep(WRITE_S)
@@ -244,7 +254,7 @@ async def _write(world: World, cluster: SimCluster, stored: Copies) -> None:
 
 
 def _lose(world: World, cluster: SimCluster, stored: Copies, rng: Random) -> None:
-    """Cut a node off, cut its power, or end its agent alone, for a while."""
+    """Temporarily isolate a node, cut its power, or kill only its agent."""
     worker = rng.choice(cluster.workers)
     if not worker.agent.is_up or worker.name in stored.off:
         return

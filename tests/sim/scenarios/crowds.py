@@ -1,4 +1,4 @@
-"""A crowd of tasks that no node can run, on slow managers: the leader stays, and serves others."""
+"""Many unschedulable tasks on slow managers. The leader must stay elected and serve other tasks."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.sim.environment.world import Violation, World
 from tests.sim.scenarios.updates import started
 
 CROWD = 400
-# As on a machine that is busy with other things. To look at all would take a second.
+# Scheduling cost per task on a busy machine. Processing all tasks would take a second.
 LOOK_COST_S = 0.0025
 LOOKED_AT_LIMIT = 40
 ROUNDS = 20
@@ -26,26 +26,26 @@ RUNNING_WITHIN_S = 5.0
 
 
 async def crowds(world: World) -> None:
-    """Nodes change all the time, and with them the reasons why each task of the crowd waits."""
-    taken = Usage.take
-    looked_at = 0
+    """Change a node repeatedly, which changes the pending reason of every unschedulable task."""
+    original_take = Usage.take
+    processed = 0
 
     def take(self: Usage, view: Transaction, at_once: int) -> list[Task]:
-        nonlocal looked_at
-        found = taken(self, view, at_once)
-        looked_at += len(found)
-        return found
+        nonlocal processed
+        tasks = original_take(self, view, at_once)
+        processed += len(tasks)
+        return tasks
 
     place = scheduler.Scheduler._place
 
     def slow(self: scheduler.Scheduler, tx: Transaction) -> object:
-        nonlocal looked_at
-        looked_at = 0
+        nonlocal processed
+        processed = 0
         written = place(self, tx)
         manager = world.nodes[self.env.node]
-        if looked_at and not manager.is_paused:
+        if processed and not manager.is_paused:
             manager.pause()
-            world.after(looked_at * LOOK_COST_S, manager.resume)
+            world.after(processed * LOOK_COST_S, manager.resume)
         return written
 
     with (
@@ -59,10 +59,10 @@ async def crowds(world: World) -> None:
 
 async def _changing_nodes(world: World, cluster: SimCluster) -> None:
     client = await started(cluster)
-    nowhere = TaskSpec(
+    unschedulable = TaskSpec(
         run=RunSpec(command=("x",)), placement=Placement(constraints=("node.labels.x == y",))
     )
-    await client.services.create(ServiceSpec(name="crowd", task=nowhere, replicas=CROWD))
+    await client.services.create(ServiceSpec(name="crowd", task=unschedulable, replicas=CROWD))
 
     def tasks(service: str) -> list[Task]:
         leader = cluster.leader()
@@ -72,7 +72,9 @@ async def _changing_nodes(world: World, cluster: SimCluster) -> None:
     def are_explained() -> bool:
         return sum(bool(task.status.error) for task in tasks("crowd")) == CROWD
 
-    await world.eventually("all say why", are_explained, within_s=EXPLAINED_WITHIN_S)
+    await world.eventually(
+        "all tasks have a pending reason", are_explained, within_s=EXPLAINED_WITHIN_S
+    )
     term = (await client.info()).term
     for number in range(ROUNDS):
         await client.nodes.update("w1", labels_set={"round": str(number)})
@@ -84,7 +86,9 @@ async def _changing_nodes(world: World, cluster: SimCluster) -> None:
     def runs() -> bool:
         return any(task.status.state is TaskState.RUNNING for task in tasks("web"))
 
-    await world.eventually("others' tasks run", runs, within_s=RUNNING_WITHIN_S)
-    now = (await client.info()).term
-    if now != term:
-        raise Violation(f"the leader has changed {now - term} times for tasks that fit nowhere")
+    await world.eventually("another service's task is running", runs, within_s=RUNNING_WITHIN_S)
+    final_term = (await client.info()).term
+    if final_term != term:
+        raise Violation(
+            f"the leader changed {final_term - term} times because of unschedulable tasks"
+        )

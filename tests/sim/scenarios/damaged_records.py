@@ -1,5 +1,8 @@
-"""Machines whose saved files go bad while an agent and a netproxy are down, as after a bad upgrade
-or a power cut. Both must start all the same, and the machines' tasks go on."""
+"""State files that are corrupted while the agent and netproxy are down.
+
+This can happen after a bad upgrade or a power loss. Both processes must still start, and the tasks
+must keep running.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +40,7 @@ BACK_WITHIN_S = 10.0
 
 
 async def damaged_records(world: World) -> None:
-    """See the module."""
+    """Repeatedly corrupt every worker's state files, and check that no task is replaced."""
     with errors_are_problems(world):
         cluster = SimCluster(world)
         client = await started(cluster)
@@ -61,16 +64,18 @@ async def damaged_records(world: World) -> None:
             for worker in cluster.workers:
                 worker.proxy.boot()
                 worker.agent.boot()
-            for worker, lives in zip(cluster.workers, before, strict=True):
-                is_back = partial(_is_back, worker, lives)
-                await world.eventually(f"{worker.name} is back", is_back, within_s=BACK_WITHIN_S)
+            for worker, previous in zip(cluster.workers, before, strict=True):
+                is_back = partial(_is_back, worker, previous)
+                await world.eventually(
+                    f"{worker.name} has recovered", is_back, within_s=BACK_WITHIN_S
+                )
             await settled(cluster)
         if any(count > 1 for count in cluster.starts.values()):
             raise Violation(f"tasks were replaced: {cluster.starts}")
 
 
 def _is_back(worker: Worker, before: tuple[AgentView | None, Progress]) -> bool:
-    """Whether the new agent has a leader, and the new netproxy what managers want."""
+    """Return whether the new agent has a session and the new netproxy has applied a version."""
     view, progress = worker.view, worker.progress
     if view is None or view.core is None or view is before[0] or progress is before[1]:
         return False

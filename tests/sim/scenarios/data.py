@@ -1,6 +1,6 @@
-"""Random stacks with every kind of storage, and situations in which one safeguard of data matters.
+"""Random stacks with every kind of storage, and scenarios for individual data safeguards.
 
-`tests.sim.checkers.data` finds the violations.
+`tests.sim.checkers.data` detects the violations.
 """
 
 from __future__ import annotations
@@ -30,19 +30,19 @@ from tests.sim.scenarios.storms import describe_services
 from tests.sim.scenarios.updates import all_run, started
 
 STORM_S = 60.0
-# Some end before a fenced task may be replaced, and some after.
+# Some outages end before a fenced task may be replaced, and some after.
 OUTAGE_S = (5.0, 45.0)
 REPAIRS = 3
 REPAIRED_WITHIN_S = 30
 
 
 async def data_storm(world: World) -> None:
-    """Databases are released, renamed, scaled and moved during all faults and long outages."""
+    """Update, rename, scale and move databases under all fault types and long outages."""
     await _run_databases(world, has_faults=True)
 
 
 async def calm_data(world: World) -> None:
-    """The same without faults, so that far more operations complete."""
+    """Run `data_storm` without faults, so that far more operations complete."""
     await _run_databases(world, has_faults=False)
 
 
@@ -68,8 +68,10 @@ async def _run_databases(world: World, *, has_faults: bool) -> None:
 
 
 async def unrecorded_volume(world: World) -> None:
-    """A node is cut off while it prepares a database's first task, so that managers never learn of
-    the image's volume there, and start the database elsewhere."""
+    """Isolate a node while it prepares a database's first task.
+
+    Managers never learn of the image's volume on that node, and start the database elsewhere.
+    """
     with errors_are_problems(world):
         cluster = SimCluster(world, has_storage=True)
         client = await started(cluster)
@@ -80,14 +82,19 @@ async def unrecorded_volume(world: World) -> None:
         def list_assigned() -> list[Worker]:
             return [worker for worker in cluster.workers if worker.kernel.attached]
 
-        await world.eventually("it is assigned", lambda: bool(list_assigned()), within_s=AT_ONCE_S)
+        await world.eventually(
+            "the task is assigned", lambda: bool(list_assigned()), within_s=AT_ONCE_S
+        )
         cluster.isolate(list_assigned()[0].name)
         await all_run(cluster)
 
 
 async def common_files(world: World) -> None:
-    """Two replicas read the volume that another service has filled. In the second stack, they may
-    run on one node only, which decides where the writer must be placed before them."""
+    """Run two replicas that read a volume that another service has filled.
+
+    In the second stack, the readers are constrained to one node. That determines where the writer
+    must be placed, although it starts first.
+    """
     with errors_are_problems(world):
         cluster = SimCluster(world, has_storage=True)
         client = await started(cluster)
@@ -112,7 +119,7 @@ async def common_files(world: World) -> None:
 
 
 async def _cause_outages(cluster: SimCluster, nemesis: Nemesis) -> None:
-    """Cut off one machine after another, for longer than the nemesis does."""
+    """Isolate one machine at a time, for longer than the nemesis does."""
     world, rng = cluster.world, cluster.world.rng("outages")
     end = world.now() + STORM_S
     while world.now() < end:
@@ -125,7 +132,7 @@ async def _cause_outages(cluster: SimCluster, nemesis: Nemesis) -> None:
 
 
 async def _repair(cluster: SimCluster, operator: DataOperator) -> None:
-    """All databases run again, so that each one's data is checked once more."""
+    """Get all databases running again, so that their data is checked one last time."""
     errors: list[str] = []
     for _ in range(REPAIRS):
         try:

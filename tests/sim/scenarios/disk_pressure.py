@@ -1,7 +1,7 @@
-"""A service writes to its container and is deployed again and again, on a node with a small disk.
+"""A service that writes to its container is redeployed repeatedly on a node with a small disk.
 
 The disk must never fill up. Then a task fills it completely and crashes while the agent is down.
-The restarted agent can't save its state, and must still free the space and run the service again.
+The restarted agent cannot save its state, but must still free the space and run the service again.
 """
 
 from __future__ import annotations
@@ -38,8 +38,10 @@ RECOVERED_WITHIN_S = 30.0
 
 @dataclass
 class SmallDisk:
-    """The disk of one worker. Each task that has started uses `TASK_BYTES`, unless it is `grown`.
-    Implements `TaskLeftovers`."""
+    """One worker's disk. Implements `TaskLeftovers`.
+
+    Each started task uses `TASK_BYTES`, unless `grown` overrides its size.
+    """
 
     worker: Worker
     data_paths: tuple[str, ...] = ("/disk",)
@@ -86,7 +88,7 @@ class SmallDisk:
 
 
 async def disk_pressure(world: World) -> None:
-    """See the module."""
+    """Redeploy on a small disk, then fill the disk and check that the agent recovers."""
     with errors_are_problems(world):
         cluster = SimCluster(world)
         worker = world.rng("disk pressure").choice(cluster.workers)
@@ -109,7 +111,7 @@ async def disk_pressure(world: World) -> None:
             if disk.used_bytes == DISK_BYTES:
                 raise Violation(f"finished tasks have filled the disk of {worker.name}")
             await all_run(cluster)
-    # From here on the agent logs errors, since it can't save.
+    # From here on, the agent logs errors because it cannot save its state.
     restart_agent = strike(world, worker.agent, "kill")
     (task_id,) = worker.host.running()
     disk.grown[task_id] = DISK_BYTES

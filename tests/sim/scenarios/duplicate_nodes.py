@@ -45,7 +45,7 @@ class Stage:
         world.always(self._check_one_writer)
 
     def copy(self, *, is_exact: bool) -> Worker:
-        """Copy w1's disks to a new machine, which is still turned off."""
+        """Copy w1's disks to a new machine that is still powered off."""
         name = f"w{len(self.cluster.workers) + len(self.copies) + 1}"
         addresses = self.cluster.control_addresses
         volumes = MachineVolumes(name, shared={})
@@ -74,7 +74,7 @@ class Stage:
             raise Violation(f"db runs twice: on {names}")
 
     async def until(self, what: str, is_true: Callable[[Node], object]) -> None:
-        """Wait until the leader's row of w1 meets a condition."""
+        """Wait until the leader's row for w1 meets a condition."""
 
         def is_reached() -> bool:
             leader = self.cluster.leader()
@@ -84,14 +84,14 @@ class Stage:
         await self.world.eventually(what, is_reached, within_s=WITHIN_S)
 
     async def until_db_runs_on(self, worker: Worker) -> None:
-        """Wait until a machine is w1, and runs db."""
+        """Wait until a machine is registered as w1 and runs db."""
         await self.until(
             f"db runs on {worker.name}",
             lambda node: runs_db(worker) and node.description.address == worker.address,
         )
 
     async def change_leader(self) -> None:
-        """Kill the leader, and restart it once another manager leads."""
+        """Kill the leader, and restart it once another manager is elected."""
         await self.until("there is a leader", lambda _: True)
         old = self.cluster.leader()
         assert old is not None
@@ -102,7 +102,7 @@ class Stage:
 
 
 def runs_db(worker: Worker) -> bool:
-    """Whether a process of db runs on a machine."""
+    """Return whether a machine runs a process of db."""
     return any(assignment.task.service_name == "db" for assignment in worker.host.assignments())
 
 
@@ -137,7 +137,7 @@ async def _start(stage: Stage) -> Cluster:
 
 
 async def locked_out(world: World) -> None:
-    """Copies appear while the original runs, and stay out whatever happens next."""
+    """Start copies while the original is running, and check that they stay locked out."""
     with errors_are_problems(world):
         stage = Stage(world)
         client, original = await _start(stage), stage.original
@@ -176,7 +176,7 @@ async def locked_out(world: World) -> None:
 
 
 async def accepted(world: World) -> None:
-    """A copy appears while the original is cut off, and an administrator accepts it."""
+    """Start a copy while the original is isolated, and have an administrator accept it."""
     with errors_are_problems(world):
         stage = Stage(world)
         client, original = await _start(stage), stage.original
@@ -201,8 +201,10 @@ async def accepted(world: World) -> None:
 
 
 async def original_returns(world: World) -> None:
-    """An exact copy passes for a change of address while the original is cut off. The original
-    gets the node back, and neither change of machine runs db twice."""
+    """Let an exact copy pass as an address change while the original is isolated.
+
+    The original must reclaim the node, and neither move may run db twice.
+    """
     with errors_are_problems(world):
         stage = Stage(world)
         await _start(stage)
@@ -217,7 +219,7 @@ async def original_returns(world: World) -> None:
 
 
 async def new_address(world: World) -> None:
-    """w1 gets another address, first while its tasks run, and then during a reboot."""
+    """Change w1's address, first while its tasks are running and then during a reboot."""
     with errors_are_problems(world):
         stage = Stage(world)
         client, original = await _start(stage), stage.original
@@ -227,18 +229,20 @@ async def new_address(world: World) -> None:
         await stage.until_db_runs_on(original)
         await asyncio.sleep(2 * STOP_AFTER_S)
         if stage.cluster.starts["db.1"] != 1 or not runs_db(original):
-            raise Violation("db was not kept")
+            raise Violation("db was restarted")
         power_off(original)
         original.address = "127.32.0.21"
         power_on(original)
         await stage.until_db_runs_on(original)
         if duplicates := (await client.nodes.get(W1)).duplicates:
-            raise Violation(f"w1 is its own duplicate: {duplicates}")
+            raise Violation(f"w1 is recorded as its own duplicate: {duplicates}")
 
 
 async def storm(world: World) -> None:
-    """All kinds of faults, with a copy of w1 that keeps trying. No other machine may be taken for
-    a duplicate, whatever its disk has lost."""
+    """Inject all fault types while a copy of w1 keeps trying to register.
+
+    No other machine may be mistaken for a duplicate, regardless of what its disk has lost.
+    """
     with errors_are_problems(world):
         stage = Stage(world)
         client = await _start(stage)
@@ -252,4 +256,4 @@ async def storm(world: World) -> None:
         for node in await client.nodes.list():
             addresses = [duplicate.machine.address for duplicate in node.duplicates]
             if addresses != ([copy.address] if node.id == W1 else []):
-                raise Violation(f"{node.name} has the duplicates {addresses}")
+                raise Violation(f"{node.name} has unexpected duplicates: {addresses}")

@@ -1,7 +1,7 @@
-"""Configs, secrets and volumes, step by step: what storms rarely do in the right order.
+"""Scripted scenarios for configs, secrets and volumes, with sequences that storms rarely produce.
 
-Nothing fails here. Each step would break a promise that `tests.sim.checkers.storage` watches, or
-that is checked here, if one safeguard were missing.
+No faults are injected. Without its safeguard, each step would violate an invariant that is checked
+here or in `tests.sim.checkers.storage`.
 """
 
 from __future__ import annotations
@@ -30,15 +30,15 @@ from tests.sim.cluster.operator_storage import SECRECY
 from tests.sim.environment.world import Violation, World
 from tests.sim.scenarios.updates import all_run, start_again, started
 
-# How long workers may hold what their tasks no longer need, where nothing fails.
+# How long workers may hold unneeded files when there are no faults.
 HELD_S = 3.0
-# A service that may start does so within a fraction of this.
+# A service that can start does so well within this time.
 WAITS_S = 10.0
 STACK = "stack"
 
 
 async def files(world: World) -> None:
-    """See the module."""
+    """Use configs, secrets and volumes, then remove the stack and check that nothing is left."""
     with errors_are_problems(world):
         cluster = SimCluster(world, is_calm=True, has_storage=True)
         client = await started(cluster)
@@ -50,12 +50,12 @@ async def files(world: World) -> None:
         await world.eventually(
             "no worker holds files that no task needs", lambda: _is_tidy(cluster), within_s=HELD_S
         )
-        if left := [row.name for kind in (Config, Secret) for row in _rows(cluster, kind)]:
-            raise Violation(f"left behind: {', '.join(left)}")
+        if leftovers := [row.name for kind in (Config, Secret) for row in _rows(cluster, kind)]:
+            raise Violation(f"left behind: {', '.join(leftovers)}")
 
 
 async def _stack(cluster: SimCluster, client: Cluster) -> None:
-    """A stack's file has changed, and a task of the earlier deployment starts again."""
+    """Change a stack's config, and restart a task of the earlier deployment."""
     app = _spec("app", configs=(FileReference(name="page"),), secrets=(FileReference(name="key"),))
     page, key = ConfigSpec(name="page", data=b"old"), SecretSpec(name="key", data=SECRECY)
     stack = StackSpec(name=STACK, services=(app,))
@@ -67,10 +67,10 @@ async def _stack(cluster: SimCluster, client: Cluster) -> None:
 
 
 async def _in_use(cluster: SimCluster, client: Cluster) -> None:
-    """Files are removed while services use them, and while only tasks of an earlier spec do."""
+    """Try to remove files while a service uses them, and while only outdated tasks do."""
     names = ("first", "second")
-    made = [await client.configs.create(ConfigSpec(name=name, data=b"1")) for name in names]
-    uses = tuple(FileReference(name=each.config.name) for each in made)
+    created = [await client.configs.create(ConfigSpec(name=name, data=b"1")) for name in names]
+    uses = tuple(FileReference(name=view.config.name) for view in created)
     spec = replace(_spec("user", configs=uses), replicas=2)
     await client.services.create(spec)
     await all_run(cluster)
@@ -86,15 +86,16 @@ async def _in_use(cluster: SimCluster, client: Cluster) -> None:
 
 
 async def _volumes(cluster: SimCluster, client: Cluster) -> None:
-    """A task with a volume starts again, though others are on its node by now; another service
-    uses its volume."""
+    """Restart a task with a volume on a busier node, and share the volume with another service."""
     mount = Mount(kind=MountKind.VOLUME, target="/data", source="data")
     await client.services.create(_spec("database", mounts=(mount,)))
     await all_run(cluster)
     (task,) = await client.tasks.list(service="database")
-    beside = _spec("beside")
+    neighbor = _spec("beside")
     placement = Placement(constraints=(f"node.hostname == {task.node_id}",))
-    await client.services.create(replace(beside, task=replace(beside.task, placement=placement)))
+    await client.services.create(
+        replace(neighbor, task=replace(neighbor.task, placement=placement))
+    )
     await all_run(cluster)
     await start_again(cluster, client, "database")
     await client.services.create(_spec("reader", mounts=(mount,)))
@@ -102,15 +103,16 @@ async def _volumes(cluster: SimCluster, client: Cluster) -> None:
 
 
 async def lost_volumes(world: World) -> None:
-    """The node with a database is removed. Its task starts nowhere until an operator accepts an
-    empty volume."""
+    """Remove a database's node. Its task must not start until an operator accepts an empty
+    volume.
+    """
     with errors_are_problems(world):
         cluster = SimCluster(world, is_calm=True, has_storage=True)
         client = await started(cluster)
         mount = Mount(kind=MountKind.VOLUME, target="/data", source="data")
         await client.services.create(_spec("database", mounts=(mount,)))
         await all_run(cluster)
-        worker = next(each for each in cluster.workers if each.host.assignments())
+        worker = next(candidate for candidate in cluster.workers if candidate.host.assignments())
         worker.agent.crash()
 
         def is_down() -> bool:
@@ -121,39 +123,40 @@ async def lost_volumes(world: World) -> None:
         await world.eventually("its node is down", is_down, within_s=WAITS_S)
         with suppress(Refused):
             await client.nodes.remove(worker.name)
-            raise Violation("a node with the only content of a volume was removed by mistake")
+            raise Violation("a node with the only copy of a volume was removed without force")
         await client.nodes.remove(worker.name, force=True)
         await asyncio.sleep(WAITS_S)
         if cluster.starts["database.1"] > 1:
-            raise Violation("a database started with an empty volume, which nobody had accepted")
+            raise Violation("a database started with an empty volume that no operator accepted")
         await client.volumes.renew("data")
         await all_run(cluster)
 
 
 async def removed_volumes(world: World) -> None:
-    """A volume is removed while its node is away, and a service gets a new one of the same name,
-    which may only be there."""
+    """Remove a volume while its node is down, and create a new one of that name on the same
+    node.
+    """
     with errors_are_problems(world):
         cluster = SimCluster(world, is_calm=True, has_storage=True)
         client = await started(cluster)
         mount = Mount(kind=MountKind.VOLUME, target="/data", source="data")
         await client.services.create(_spec("database", mounts=(mount,)))
         await all_run(cluster)
-        worker = next(each for each in cluster.workers if each.host.assignments())
-        # It takes a while to end when its agent returns.
+        worker = next(candidate for candidate in cluster.workers if candidate.host.assignments())
+        # Make the task slow to exit when its agent returns.
         worker.host.behavior.ignores_signal = 1.0
         worker.agent.crash()
         await client.services.remove("database")
         removed = await client.volumes.remove("data")
         if removed.nodes != (worker.name,):
-            raise Violation(f"{removed.nodes} delete the files, not {worker.name}")
+            raise Violation(f"the files are deleted on {removed.nodes}, expected {worker.name}")
         new = _spec("again", mounts=(mount,))
         placement = Placement(constraints=(f"node.hostname == {worker.name}",))
         await client.services.create(replace(new, task=replace(new.task, placement=placement)))
         worker.agent.boot()
         await all_run(cluster)
         if any(node.removed_volumes for node in await client.nodes.list()):
-            raise Violation("a removed volume's files are not deleted")
+            raise Violation("a removed volume's files were not deleted")
 
 
 def _spec(
@@ -175,13 +178,13 @@ def _spec(
 
 
 def _rows(cluster: SimCluster, kind: type[Config | Secret]) -> list[Config | Secret]:
-    """The configs or secrets that a stack has had."""
+    """Return the configs or secrets that belong to a stack."""
     leader = cluster.leader()
     return [row for row in leader.store.tables.all(kind) if row.stack] if leader else []
 
 
 def _is_tidy(cluster: SimCluster) -> bool:
-    """Whether workers hold exactly what their tasks need, and all of the stack has ended."""
+    """Return whether all removals have finished and workers hold only the files that tasks need."""
     leader = cluster.leader()
     if leader is None or any(service.is_removing for service in leader.store.tables.all(Service)):
         return False

@@ -1,8 +1,8 @@
-"""A global service, while nodes join, leave, are drained and paused, change their labels, and are
-cut off, with one release after the other.
+"""A global service that is updated repeatedly while its nodes change.
 
-No machine ever runs two tasks of it, except for a start-first update, and no suitable machine is
-without one for longer than a replicated service needs to replace a lost node's task.
+Nodes join, leave, are drained, paused, relabeled and isolated. No machine may run two of the
+service's tasks, except during a start-first update. No eligible machine may be without a task for
+longer than a replicated service takes to replace a lost node's task.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ CALL_DEADLINE_S = 8.0
 CONVERGED_WITHIN_S = 60.0
 NAME = "each"
 LABEL = "pool"
-# Until a lost node's task runs elsewhere: the silence, a stop, and a start.
+# Time until a lost node's task runs elsewhere: the grace period, a stop, and a start.
 WITHOUT_S = GRACE_S + 4.0
 LOOK_S = 0.25
 
@@ -55,8 +55,8 @@ def _change(**changes: Any) -> UpdateNodeRequest:
 
 
 ACTIVE = _change(availability=Availability.ACTIVE)
-# How a node is taken away and returned. A node that is down may be removed instead, and joins
-# again.
+# Pairs of changes that make a node ineligible and eligible again. None means that a down node is
+# removed and rejoins.
 CHANGES = (
     (_change(availability=Availability.DRAIN), ACTIVE),
     (_change(availability=Availability.PAUSE), ACTIVE),
@@ -66,31 +66,37 @@ CHANGES = (
 
 
 async def everywhere(world: World) -> None:
-    """See the module."""
+    """Update a global service while nodes change, and check that each node ends up with one
+    task.
+    """
     with errors_are_problems(world):
         cluster = SimCluster(world)
         cluster.boot()
-        people = world.node("people").boot()
-        caller = Caller(cluster.control_addresses, people, CALL_DEADLINE_S)
+        admin = world.node("people").boot()
+        caller = Caller(cluster.control_addresses, admin, CALL_DEADLINE_S)
         spec = _spec(world.rng("spec"))
         await insist(caller, "CreateService", CreateServiceRequest(request_id="new", spec=spec))
-        await world.eventually("all run", lambda: are_well(cluster), within_s=CONVERGED_WITHIN_S)
+        await world.eventually(
+            "all services converge", lambda: are_well(cluster), within_s=CONVERGED_WITHIN_S
+        )
         world.always(_Watch(world, cluster).check)
-        ends = world.now() + LASTS_S
+        deadline = world.now() + LASTS_S
         busy = [
-            people.spawn("releases", _release(world, caller, spec, ends)),
-            people.spawn("nodes", _change_nodes(world, caller, cluster, ends)),
+            admin.spawn("releases", _release(world, caller, spec, deadline)),
+            admin.spawn("nodes", _change_nodes(world, caller, cluster, deadline)),
         ]
         rng = world.rng("silence")
-        while world.now() < ends:
+        while world.now() < deadline:
             await asyncio.sleep(rng.uniform(2.0, 10.0))
             await silence(world, cluster, rng)
         await asyncio.gather(*busy)
 
         def is_everywhere() -> bool:
-            return are_well(cluster) and all(len(_tasks(each)) == 1 for each in cluster.workers)
+            return are_well(cluster) and all(len(_tasks(worker)) == 1 for worker in cluster.workers)
 
-        await world.eventually("one on each", is_everywhere, within_s=CONVERGED_WITHIN_S)
+        await world.eventually(
+            "every node has one task", is_everywhere, within_s=CONVERGED_WITHIN_S
+        )
         await caller.close()
 
 
@@ -120,31 +126,31 @@ async def _release(world: World, caller: Caller, spec: ServiceSpec, until: float
 
 
 async def _change_nodes(world: World, caller: Caller, cluster: SimCluster, until: float) -> None:
-    """Take away one node after the other, in some way, and return it."""
+    """Repeatedly make a random node ineligible, and then eligible again."""
     rng = world.rng("nodes")
     while world.now() < until:
         await asyncio.sleep(rng.uniform(0.5, 5.0))
         name = rng.choice(cluster.workers).name
         change = rng.choice(CHANGES)
         if change is None:
-            # Only a node that is down can be removed. Then it joins again.
+            # Only a node that is down can be removed. It then rejoins.
             with suppress(ClientError):
                 removal = RemoveRequest(request_id=caller.ids.new_id(), ref=name)
                 await caller.call("RemoveNode", removal, RemoveResponse)
                 world.trace.fault("remove", name)
             continue
-        for of in change:
-            # It may have been removed while it was down, and is then new.
+        for step in change:
+            # The node may have been removed while it was down, and rejoined as a new node.
             with suppress(ClientError):
-                request = replace(of, request_id=caller.ids.new_id(), ref=name)
+                request = replace(step, request_id=caller.ids.new_id(), ref=name)
                 await insist(caller, "UpdateNode", request, Node)
             await asyncio.sleep(rng.uniform(0.5, 10.0))
 
 
 def _tasks(worker: Worker) -> list[str]:
-    """The tasks of the service with a live process on a machine."""
+    """Return the names of the service's tasks with a live process on a machine."""
     running = worker.host.assignments()
-    return [each.task.name for each in running if each.task.service_name == NAME]
+    return [assignment.task.name for assignment in running if assignment.task.service_name == NAME]
 
 
 class _Watch:
@@ -153,23 +159,25 @@ class _Watch:
     def __init__(self, world: World, cluster: SimCluster) -> None:
         self._world = world
         self._cluster = cluster
-        self._looked_at = 0.0
+        self._checked_at = 0.0
         self._well_at = {worker.name: world.now() for worker in cluster.workers}
 
     def check(self) -> None:
         """Check all machines. Raises Violation."""
         now = self._world.now()
-        if now - self._looked_at < LOOK_S:
+        if now - self._checked_at < LOOK_S:
             return
-        self._looked_at = now
+        self._checked_at = now
         for worker in self._cluster.workers:
             tasks = _tasks(worker)
             if len(set(tasks)) > 1:
-                raise Violation(f"{worker.name} runs {tasks} at once")
+                raise Violation(f"{worker.name} runs {tasks} concurrently")
             if tasks or not self._fits(worker):
                 self._well_at[worker.name] = now
             elif now - self._well_at[worker.name] > WITHOUT_S:
-                raise Violation(f"{worker.name} fits, and is without a task for {WITHOUT_S:g} s")
+                raise Violation(
+                    f"{worker.name} is eligible but has had no task for {WITHOUT_S:g} s"
+                )
 
     def _fits(self, worker: Worker) -> bool:
         leader = self._cluster.leader()

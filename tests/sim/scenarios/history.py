@@ -1,7 +1,7 @@
-"""The history, while leaders are killed and nodes are cut off.
+"""Metrics history while leaders are killed and nodes are isolated.
 
-Each node reports a steady use. In the end, every manager must have all of it, except for what a
-leader had received in the last seconds before it was killed.
+Each node reports constant usage. At the end, every manager must have all samples, except for those
+that a leader received in the last seconds before it was killed.
 """
 
 from __future__ import annotations
@@ -29,13 +29,13 @@ from tests.sim.scenarios.returning_nodes import strike
 from tests.sim.scenarios.updates import started
 
 CUT_S, CALM_S = 45.0, 15.0
-# The points that a killed leader may take with it: those since the others have last asked.
+# Points that may be lost with a killed leader: those received since the followers last polled.
 LOST_POINTS = int(PERIOD_S) // STEP_S + MIN_BATCHES_PER_REPORT
 USE = Sample(subject=Subject.NODE, values=(1.0,) * len(MEASURES[Subject.NODE]))
 
 
 class MemoryDisk:
-    """The real database, in memory and without its thread; see `TimeSeriesStorage`."""
+    """A `TimeSeriesStorage` that runs the real database in memory, without a thread."""
 
     def __init__(self) -> None:
         self.database = Database(Path(":memory:"))
@@ -58,7 +58,7 @@ class MemoryDisk:
 
 
 async def history(world: World) -> None:
-    """See the module."""
+    """Isolate a node, kill the leader, and check every manager's history."""
     with errors_are_problems(world):
         cluster = SimCluster(world)
         disks = {process.name: MemoryDisk() for process in cluster.processes[:MANAGERS]}
@@ -83,28 +83,30 @@ async def _play(cluster: SimCluster) -> None:
     world, rng = cluster.world, cluster.world.rng("history")
     await started(cluster)
     env = world.nodes["operator"].env
-    began_s = env.wall() // SECOND_NS + STEP_S
+    started_s = env.wall() // SECOND_NS + STEP_S
     heal = strike(world, rng.choice(cluster.workers).agent, "cut")
     await env.clock.sleep(rng.uniform(CUT_S, CUT_S + PERIOD_S))
     leader = cluster.leader()
     assert leader is not None
-    revive = strike(world, world.nodes[leader.config.node_id], "kill")
+    restart = strike(world, world.nodes[leader.config.node_id], "kill")
     await env.clock.sleep(rng.uniform(1.0, PERIOD_S))
     heal()
-    revive()
+    restart()
     await env.clock.sleep(CALM_S)
-    span_s = (env.wall() // SECOND_NS - began_s) // STEP_S * STEP_S
+    span_s = (env.wall() // SECOND_NS - started_s) // STEP_S * STEP_S
     await env.clock.sleep(PERIOD_S + MIN_BATCHES_PER_REPORT * STEP_S)
     for address in cluster.control_addresses:
         client = connect([address], env=env)
-        since_s = env.wall() // SECOND_NS - LAG_S - began_s
-        found = await client.history.get(
+        since_s = env.wall() // SECOND_NS - LAG_S - started_s
+        response = await client.history.get(
             HistoryOf.NODES, since_s=since_s, step_s=STEP_S, allow_stale=True
         )
         await client.close()
-        curves = {each.name: each.points for each in found.series if each.measure == "cpu"}
+        series_by_node = {
+            series.name: series.points for series in response.series if series.measure == "cpu"
+        }
         for worker in cluster.workers:
-            first = math.ceil((began_s - found.first_s) / STEP_S)
-            points = curves.get(worker.name, ())[first : first + span_s // STEP_S]
+            first = math.ceil((started_s - response.first_s) / STEP_S)
+            points = series_by_node.get(worker.name, ())[first : first + span_s // STEP_S]
             if span_s // STEP_S - points.count(1.0) > LOST_POINTS:
-                raise Violation(f"{address} lacks the history of {worker.name}: {points}")
+                raise Violation(f"{address} is missing the history of {worker.name}: {points}")

@@ -1,7 +1,7 @@
 """A hostile deployer and a hostile worker attack a cluster that also runs an admin's stacks.
 
-Meanwhile the admin limits, removes and recreates the deployer, competes with it for service
-names, and leaders are killed. What the attackers achieve is counted with the world's faults.
+Concurrently, leaders are killed, and the admin limits, removes and recreates the deployer and
+competes with it for service names. The attackers' results are counted with the world's faults.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ ENGINE_CALL_S = 0.2
 
 
 async def hostile(world: World) -> None:
-    """Run both attackers, and check that the admin's stack is as it was."""
+    """Run both attackers, and check that the admin's stack is unchanged."""
     with errors_are_problems(world):
         cluster = SimCluster(world, has_storage=True)
         for worker in cluster.workers[HONEST_WORKERS:]:
@@ -124,7 +124,7 @@ async def _write_user(cluster: SimCluster) -> None:
 
 
 async def _interfere(cluster: SimCluster, client: Cluster, rng: Random, until: float) -> None:
-    """Take the deployer's permissions away, or kill the leader, in the middle of a release."""
+    """Revoke the deployer's permissions, or kill the leader, in the middle of a release."""
     world, actions = cluster.world, itertools.cycle(("remove user", "kill leader", "limit user"))
 
     async def wait_for_gates(*, are_closed: bool, within_s: float) -> None:
@@ -156,7 +156,7 @@ async def _interfere(cluster: SimCluster, client: Cluster, rng: Random, until: f
 
 
 def _is_any_service_waiting(cluster: SimCluster) -> bool:
-    """Whether a release has a closed gate that is expected to open."""
+    """Return whether a release is waiting for a dependency that is expected to become ready."""
     leader = cluster.leader()
     stacks = () if leader is None else leader.store.tables.all(Stack)
     good = (stack for stack in stacks if not any(map(is_doomed, stack.spec.services)))
@@ -191,7 +191,9 @@ async def _take_names(
 
 
 def _describe_bank(tables: Tables) -> set[str]:
-    """Describe the other user's stack, with its tasks: a replaced task is a change, too."""
+    """Describe the other user's stack, including its tasks, because replacing a task is a
+    change.
+    """
     rows = (row for kind in (Stack, Service, Network, Config, Secret) for row in tables.all(kind))
     named = [(getattr(row, "name", ""), row) for row in rows]
     bank = [row for name, row in named if name.split("_")[0] == "bank"]

@@ -1,4 +1,4 @@
-"""Scheduled jobs, while leaders change and their clocks are wrong."""
+"""Scheduled jobs under leader changes and clock skew."""
 
 from __future__ import annotations
 
@@ -26,38 +26,43 @@ JOBS = 90
 TROUBLE_S = 9 * 60.0
 FEW_TROUBLE_S = 3 * 60.0
 FEW_AHEAD_S = 90.0
-# For the last runs, once time has caught up with every clock that was ahead.
+# Time for the last runs, after virtual time has caught up with every clock that was ahead.
 QUIET_S = 60.0
 OFFSETS_S = (0.0, 0.0, 0.3, -0.3, 5.0, -5.0, 90.0, -90.0, 180.0)
 RUNS_LEAST = 1000
-# By the world's clock, which begins at 1,000 with a full minute. Failing jobs have had three
-# planned times then, the last one 10 s ago.
+# In virtual time, which starts at 1,000 on a full minute. By then, failing jobs have had three
+# scheduled times, the last one 10 s earlier.
 REPAIRED_AT_S = 1190.0
-# Before the next planned time. A task takes up to 20 s.
+# Ends before the next scheduled time. A task takes up to 20 s.
 REPAIRED_WITHIN_S = 40.0
-# Heartbeats of managers take half of the time of a scenario in which little else happens.
+# Raft heartbeats would otherwise take half the run time of a mostly idle scenario.
 SLOW_RAFT = dataclasses.replace(
     SETTINGS, heartbeat_s=0.5, election_min_s=2.5, election_max_s=5.0, leader_fallback_s=5.0
 )
 
 
 async def jobs_on_time(world: World) -> None:
-    """Each planned minute has one run of each job or, if runs may not overlap, a record that an
-    earlier one had not ended."""
+    """Check that each job runs once per scheduled minute.
+
+    If runs must not overlap, a minute may instead be recorded as skipped because an earlier run was
+    active.
+    """
     count = await _jobs_on_time(world, JOBS)
     if count < RUNS_LEAST:
-        world.problem(f"no more than {count} runs")
+        world.problem(f"only {count} runs")
 
 
 async def few_jobs_on_time(world: World) -> None:
-    """The same with fewer jobs, and shorter."""
+    """Run a shorter `jobs_on_time` with fewer jobs."""
     offsets_s = tuple(offset_s for offset_s in OFFSETS_S if offset_s <= FEW_AHEAD_S)
     await _jobs_on_time(world, len(Overlap), FEW_TROUBLE_S, SLOW_RAFT, offsets_s)
 
 
 async def clocks_set_back(world: World) -> None:
-    """The managers' clocks jump ahead, so that a job skips two planned times and keeps the next
-    one. Then they are set back to before the skipped ones."""
+    """Move the managers' clocks forward past two scheduled times, then back to before them.
+
+    The job skips those two times and runs at the next one.
+    """
     with errors_are_problems(world):
         cluster = SimCluster(world)
         client = await started(cluster)
@@ -69,7 +74,7 @@ async def clocks_set_back(world: World) -> None:
             at_s = (first_ns - EPOCH_NS) / SECOND_NS + minutes * 60.0
             for process in cluster.processes[:MANAGERS]:
                 process.wall_offset_s = at_s - world.now()
-            # Managers look at a job when it has changed.
+            # Changing the job makes the managers reconcile it.
             spec = replace(spec, labels=pairs({"step": str(number)}))
             await client.services.update(spec.name, spec)
             await _idle(world, cluster)
@@ -77,8 +82,11 @@ async def clocks_set_back(world: World) -> None:
 
 
 async def repaired_jobs(world: World) -> None:
-    """Scheduled jobs fail in different ways. Those that are tried without end run as soon as they
-    are repaired, and those with the default policy at each planned time all the same."""
+    """Make scheduled jobs fail in different ways, and repair them.
+
+    Jobs with unlimited retries must run as soon as they are repaired. Jobs with the default policy
+    must run at every scheduled time regardless.
+    """
     with errors_are_problems(world):
         cluster = SimCluster(world, is_calm=True)
         client = await started(cluster)
@@ -107,12 +115,14 @@ async def repaired_jobs(world: World) -> None:
         for view in await client.jobs.list():
             job = view.service.job or JobStatus()
             if job.gaps and not view.service.name.startswith("unlimited"):
-                world.problem(f"violation: {view.service.name} was held up by a run that failed")
+                world.problem(f"violation: {view.service.name} was blocked by a failed run")
 
 
 async def drained_jobs(world: World) -> None:
-    """Nodes are drained one after the other while a job runs on them, until one is left: its tasks
-    end where they are, and each slot is worked on once."""
+    """Drain all nodes but one while a job is running.
+
+    Its tasks must finish in place, and each slot must run once.
+    """
     rng = world.rng("drained jobs")
     run = RunSpec(command=("work",), stop_grace_ns=SECOND_NS)
     spec = ServiceSpec(
@@ -130,30 +140,30 @@ async def drained_jobs(world: World) -> None:
         def is_running() -> bool:
             return any(task.status.state is TaskState.RUNNING for task in tasks())
 
-        await world.eventually("it runs", is_running, within_s=REPAIRED_WITHIN_S)
+        await world.eventually("the job is running", is_running, within_s=REPAIRED_WITHIN_S)
         for worker in cluster.workers[1:]:
             await asyncio.sleep(rng.uniform(0.0, 0.5))
-            # What hasn't begun yet does so elsewhere.
-            begun = {task.id for task in tasks() if task.status.state is TaskState.RUNNING}
+            # Tasks that have not started yet move to another node.
+            running = {task.id for task in tasks() if task.status.state is TaskState.RUNNING}
             await client.nodes.update(worker.name, availability=Availability.DRAIN)
             await asyncio.sleep(1.0)
             for task in tasks():
-                if task.id in begun and not task.is_wanted:
+                if task.id in running and not task.is_wanted:
                     world.problem(f"violation: the drain of {worker.name} has stopped {task.name}")
 
         await _idle(world, cluster)
 
 
 async def _idle(world: World, cluster: SimCluster) -> None:
-    """Wait until no run is active for a moment."""
+    """Wait until no run is active."""
     await asyncio.sleep(1.0)
 
     def is_idle() -> bool:
         leader = cluster.leader()
         services = leader.store.tables.all(Service) if leader is not None else ()
-        return any(each.job is not None and not each.job.active for each in services)
+        return any(service.job is not None and not service.job.active for service in services)
 
-    await world.eventually("no run", is_idle, within_s=60.0)
+    await world.eventually("no run is active", is_idle, within_s=60.0)
 
 
 async def _jobs_on_time(
@@ -170,8 +180,8 @@ async def _jobs_on_time(
         begin_ns = EPOCH_NS + int(world.now() * SECOND_NS)
         for number in range(jobs):
             await client.services.create(_job(number))
-        ends = world.now() + trouble_s
-        while world.now() < ends:
+        deadline = world.now() + trouble_s
+        while world.now() < deadline:
             _trouble(world, cluster, rng, offsets_s)
             await asyncio.sleep(rng.expovariate(1.0 / 20.0))
         for process in cluster.processes[:MANAGERS]:
@@ -196,7 +206,7 @@ def _job(number: int) -> ServiceSpec:
 
 
 def _trouble(world: World, cluster: SimCluster, rng: Random, offsets_s: tuple[float, ...]) -> None:
-    """Cause a fault in a manager, mostly in the leader."""
+    """Inject a fault into a manager, usually the leader."""
     leader = cluster.leader()
     managers = cluster.processes[:MANAGERS]
     victim = rng.choice(managers)
@@ -221,7 +231,7 @@ def _boot(process: SimNode) -> None:
 
 
 async def _check(world: World, client: Cluster, begin_ns: int) -> int:
-    """Check all jobs; returns the number of runs."""
+    """Check all jobs, and return the number of runs."""
     end_ns = EPOCH_NS + int(world.now() * SECOND_NS)
     count = 0
     for view in await client.jobs.list():
@@ -236,17 +246,17 @@ async def _check(world: World, client: Cluster, begin_ns: int) -> int:
 def _check_times(world: World, service: Service, job: JobStatus, span: tuple[int, int]) -> None:
     begin_ns, end_ns = span
     planned = [run.planned_ns for run in job.runs if run.planned_ns is not None]
-    # The run of a new spec takes over the planned time of one that it replaces.
+    # A run with a new spec inherits the scheduled time of the run that it replaces.
     last = [run.planned_ns for run in job.runs if run.state is not RunState.REPLACED]
     if len(set(last)) < len(last):
-        world.problem(f"violation: {service.name} had two runs for one planned time")
+        world.problem(f"violation: {service.name} had two runs for one scheduled time")
     skipped = {
         time_ns
         for gap in job.gaps
         if gap.reason is GapReason.SKIPPED
         for time_ns in range(gap.first_ns, gap.last_ns + 1, MINUTE_NS)
     }
-    # The first minute may have passed before the job was seen, and the last one is not over.
+    # The first minute may have passed before the job was created, and the last is incomplete.
     first_ns = (begin_ns // MINUTE_NS + 2) * MINUTE_NS
     due = set(range(first_ns, end_ns - MINUTE_NS, MINUTE_NS))
     if missing := due - set(planned) - skipped:
@@ -257,4 +267,4 @@ def _check_times(world: World, service: Service, job: JobStatus, span: tuple[int
 def _check_overlap(world: World, service: Service, runs: tuple[Run, ...]) -> None:
     for before, after in itertools.pairwise(runs):
         if before.ended_ns is None or before.ended_ns > after.started_ns:
-            world.problem(f"violation: {service.name} runs {before} beside {after}")
+            world.problem(f"violation: {service.name} runs {before} alongside {after}")

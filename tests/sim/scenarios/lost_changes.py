@@ -1,9 +1,9 @@
-"""Messages that are lost on their way, and must come again or have no effect.
+"""Lost messages, which must be resent or have no effect.
 
-In `lost_changes`, a machine is cut off while services come and go, and every manager starts again
-meanwhile. None of them knows what has changed since, so the machine's netproxy has to get
-everything. In `lost_answers`, the leader dies while a client waits for its answer, and the client
-repeats its request.
+In `lost_changes`, a machine is isolated while services are created and removed and every manager
+restarts. No manager knows what changed since then, so the machine's netproxy must receive the full
+state. In `lost_answers`, the leader dies while a client is waiting for a response, and the client
+retries.
 """
 
 from __future__ import annotations
@@ -22,19 +22,19 @@ CALL_DEADLINE_S = 8.0
 CONVERGED_WITHIN_S = 60.0
 HEALED_WITHIN_S = 30.0
 ROUNDS = 12
-# Most answers come within this time.
+# Most responses arrive within this time.
 ANSWER_S = 0.03
-# What managers don't have in their log any more when they start is only known as a whole.
+# Compact aggressively, so that restarted managers have only a snapshot instead of the changes.
 SETTINGS = Settings(snapshot_entries=5, retained_entries=1, chunk_bytes=4096)
 
 
 async def lost_changes(world: World) -> None:
-    """See the module."""
+    """Check that an isolated netproxy converges after all managers have lost the change log."""
     with errors_are_problems(world):
         cluster = SimCluster(world, SETTINGS)
         cluster.boot()
-        people = world.node("people").boot()
-        caller = Caller(cluster.control_addresses, people, CALL_DEADLINE_S)
+        admin = world.node("people").boot()
+        caller = Caller(cluster.control_addresses, admin, CALL_DEADLINE_S)
 
         def is_converged() -> bool:
             leader = cluster.leader()
@@ -68,12 +68,12 @@ async def lost_changes(world: World) -> None:
 
 
 async def lost_answers(world: World) -> None:
-    """See the module."""
+    """Kill the leader during requests, and check that retries are idempotent."""
     with errors_are_problems(world):
         cluster = SimCluster(world)
         cluster.boot()
-        people = world.node("people").boot()
-        caller = Caller(cluster.control_addresses, people, CALL_DEADLINE_S)
+        admin = world.node("people").boot()
+        caller = Caller(cluster.control_addresses, admin, CALL_DEADLINE_S)
         rng = world.rng("deaths")
         for number in range(ROUNDS):
             await world.eventually(
@@ -84,7 +84,7 @@ async def lost_answers(world: World) -> None:
             process = world.nodes[leader.config.node_id]
             world.after(rng.uniform(0.0, ANSWER_S), process.crash)
             spec = replace(_spec(f"s{number}", 8000 + number), replicas=0)
-            # It is refused if another attempt has created the service.
+            # Without deduplication, this fails if an earlier attempt created the service.
             request = CreateServiceRequest(request_id=spec.name, spec=spec)
             await insist(caller, "CreateService", request)
             process.boot()
@@ -92,7 +92,7 @@ async def lost_answers(world: World) -> None:
 
 
 def _spec(name: str, port: int) -> ServiceSpec:
-    """A service with a published port, on other machines than the one that is cut off."""
+    """Return a service with a published port that avoids the isolated machine."""
     elsewhere = Placement(constraints=("node.hostname != w1",))
     task = TaskSpec(run=RunSpec(command=(name,)), placement=elsewhere)
     return ServiceSpec(name=name, task=task, ports=(Port(target=80, published=port),))

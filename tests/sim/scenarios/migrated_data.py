@@ -34,21 +34,21 @@ from tests.sim.scenarios.updates import started
 
 RELEASES = 5
 POLICY = UpdatePolicy(monitor_ns=SECOND_NS, healthy_deadline_ns=20 * SECOND_NS)
-# What is wrong with the database and with the site.
+# Failure modes of the database and the web service.
 FAILURES = ((None, Bad.CRASH), (None, Bad.IMAGE), (Bad.CRASH, None), (Bad.IMAGE, None))
 
 OnStart = Callable[[Assignment, Mapping[str, bytes]], None]
 
 
 class DataFormat:
-    """The latest release that has started on the database's files."""
+    """Tracks the latest release that has started on the database's files."""
 
     def __init__(self, world: World) -> None:
         self._world = world
         self._release = 0
 
     def start(self, check: OnStart, assignment: Assignment, files: Mapping[str, bytes]) -> None:
-        """Check a process that a worker starts, in addition to the cluster's own `check`."""
+        """Run the cluster's `check` on a starting process, and check for a downgrade."""
         check(assignment, files)
         if assignment.task.service_name != "db":
             return
@@ -84,7 +84,9 @@ async def migrated_data(world: World) -> None:
 
 
 def _draw_release(rng: Random, number: int, db: Bad | None, web: Bad | None) -> StackSpec:
-    """A release of both services. Without a dependency, the rollback races the database's start."""
+    """Return a release of both services. Without a dependency, rollback races the database's
+    start.
+    """
     volume = Mount(kind=MountKind.VOLUME, source="data", target="/data")
     services = (_service("db", number, db, volume), _service("web", number, web))
     order = (Dependency(service="web", on="db", condition=Condition.HEALTHY),)

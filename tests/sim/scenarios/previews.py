@@ -29,7 +29,7 @@ from tests.sim.scenarios.updates import all_run, started
 
 PREVIEW = "shop-pr-7"
 LIFETIME_S = 40.0
-# Movable, so that this scenario's own check reports a violation before the placement checker does.
+# Movable, so that this scenario's check reports a violation before the placement checker does.
 BIND = Mount(kind=MountKind.BIND, source="/srv/pg", target="/pg", is_movable=True)
 TASK = TaskSpec(
     engine=DOCKER,
@@ -39,7 +39,9 @@ TASK = TaskSpec(
 
 
 async def previews(world: World) -> None:
-    """Deploy production and its preview, attack the isolation, and wait for the expiry."""
+    """Deploy production and its preview, attack the isolation, and wait for the preview to
+    expire.
+    """
     with errors_are_problems(world):
         cluster = SimCluster(world, has_storage=True)
         client = await started(cluster)

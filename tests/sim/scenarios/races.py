@@ -1,4 +1,4 @@
-"""Replacements at bad moments. Where the task ends up depends on timing; its data must be safe."""
+"""Replacements that race with other events. Placement depends on timing, but data must be safe."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ UNKILLABLE_S = 50.0
 
 
 def _opt_out_of_fencing(databases: Databases) -> None:
-    """A fenced task never overlaps with another, which would hide the other safeguards."""
+    """Disable fencing, which prevents all overlap and would mask the other safeguards."""
     for kind, spec in databases.specs.items():
         databases.specs[kind] = replace(spec, fencing=Fencing.KEEP)
 
@@ -44,7 +44,7 @@ async def _drain_stuck_writer(databases: Databases) -> None:
 
 
 async def _drain_with_few_network_mounts(databases: Databases) -> None:
-    """Only one other node has the network file system; the rest have an empty directory there."""
+    """Drain when only one other node has the NFS mount. The rest have an empty directory there."""
     databases.keep_only(Kind.NETWORK)
     for worker in databases.cluster.workers[1:-1]:
         worker.volumes.connect_storage(network_mount=False)
@@ -62,14 +62,14 @@ async def _rename_without_pruning(databases: Databases) -> None:
 
 
 async def _rename_twice(databases: Databases) -> None:
-    """The first new service never gets ready, so the original still runs at the second rename."""
+    """Rename twice. The first new service never becomes ready, so the original is still running."""
     await databases.create()
     await databases.deploy(lambda spec: released(databases.rename(spec), "next", Bad.IMAGE))
     await databases.deploy(lambda spec: released(databases.rename(spec), "last"))
 
 
 async def _abandon_rename(databases: Databases) -> None:
-    """The new service fits on no node, until a second rename takes its volume from it."""
+    """Rename to an unschedulable service, then rename again so that its volume is taken over."""
 
     def avoid_home(spec: ServiceSpec) -> ServiceSpec:
         placement = Placement(constraints=(f"node.hostname != {databases.home.name}",))
@@ -122,7 +122,7 @@ async def _create_after_removal(databases: Databases) -> None:
 
 
 async def _create_after_removal_on_lost_node(databases: Databases) -> None:
-    """The same while the node is unreachable, and the removed services' tasks keep running."""
+    """Remove and recreate services while their node is unreachable and their tasks keep running."""
     databases.keep_only(Kind.LOCAL, Kind.BIND, Kind.SHARED)
     await databases.create()
     databases.cluster.isolate(databases.home.name)
@@ -133,7 +133,7 @@ async def _create_after_removal_on_lost_node(databases: Databases) -> None:
 
 
 async def _scale_to_one_while_replicas_stop(databases: Databases) -> None:
-    """The first of two replicas exits at once, and the second takes its time."""
+    """Scale two replicas to zero and back to one while the second replica is slow to exit."""
     databases.keep_only(Kind.SHARED)
     await databases.create()
     await databases.scale(2)

@@ -1,6 +1,6 @@
 """Every way to replace a task, applied to a database with every kind of storage.
 
-One run covers one way. `tests.sim.checkers.data` watches every start.
+Each run covers one way. `tests.sim.checkers.data` checks every task start.
 """
 
 from __future__ import annotations
@@ -109,7 +109,9 @@ async def _scale_down_and_up(databases: Databases) -> None:
 
 
 async def _scale_up_and_down(databases: Databases) -> None:
-    """The first replica is down during the scale-down, so that others look like better ones."""
+    """Scale down while the first replica is down, so that other replicas look like better
+    choices.
+    """
     await databases.create()
     await databases.scale(2)
     await databases.settle(replicas=2)
@@ -132,7 +134,7 @@ async def _lose_node(databases: Databases) -> None:
 async def _remove_node(databases: Databases) -> None:
     """Remove the node as early as the cluster allows."""
 
-    async def insist() -> None:
+    async def remove_when_allowed() -> None:
         while True:
             with contextlib.suppress(Refused):
                 await databases.client.nodes.remove(databases.home.name, force=True)
@@ -140,12 +142,12 @@ async def _remove_node(databases: Databases) -> None:
             await asyncio.sleep(1.0)
 
     await databases.create()
-    await asyncio.gather(databases.lose_home(), asyncio.wait_for(insist(), FENCED_S))
+    await asyncio.gather(databases.lose_home(), asyncio.wait_for(remove_when_allowed(), FENCED_S))
     await databases.recover_data()
 
 
 async def _restore_cluster(databases: Databases) -> None:
-    """The home node is not part of the new cluster, and its tasks keep running."""
+    """Restore from backup without the home node, which keeps running its tasks."""
     await databases.create()
     cluster = databases.cluster
     backup = lifecycle.back_up(cluster)
@@ -186,10 +188,10 @@ WAYS: dict[str, Callable[[Databases], Awaitable[None]]] = {
 
 
 async def replace_tasks(world: World, way: str) -> dict[Kind, Cell]:
-    """Replace the task of each database in one of the `WAYS` or `RACES`, and return what happened.
+    """Replace each database's task in one of the `WAYS` or `RACES`, and return the results.
 
     Raises:
-        Violation: A database does not run in the end.
+        Violation: A database is not running at the end.
     """
     with errors_are_problems(world), pytest.MonkeyPatch.context() as patch:
         patch.setattr(fencing, "DEFAULT_STOP_AFTER_NS", STOP_AFTER_S * SECOND_NS)
@@ -201,7 +203,7 @@ async def replace_tasks(world: World, way: str) -> dict[Kind, Cell]:
 
 
 async def replace_safely(world: World, way: str = "") -> None:
-    """Fail for any violation in one of the `WAYS` or `RACES`, by default a random one."""
+    """Run one of the `WAYS` or `RACES`, by default a random one, and fail on any violation."""
     cells = await replace_tasks(world, way or world.rng("way").choice([*WAYS, *RACES]))
     if violations := [text for cell in cells.values() for text in cell.violations]:
         raise Violation("\n".join(violations))

@@ -1,9 +1,9 @@
-"""Machines that are cut off for a while, and return with the tasks that still run there.
+"""Machines that are temporarily isolated, and return with their tasks still running.
 
-Each service tests one rule. The task of `kept` can run on one machine only, and is never changed:
-it is started once, however often its machine is considered lost. `changed` gets new releases all
-the time, also while its machine is away, and its tasks take long to stop. `once` must never run
-twice anywhere.
+Each service tests one rule. `kept` can run on only one machine and never changes, so its task must
+start once, no matter how often the machine is considered lost. `changed` is updated constantly,
+even while its machine is away, and its tasks are slow to stop. `once` must never run twice
+concurrently.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ LASTS_S = 90.0
 CALL_DEADLINE_S = 8.0
 CONVERGED_WITHIN_S = 60.0
 STOP_AFTER_S = 8
-# A paused agent can't stop a task, which then goes on beyond the time that managers allow for.
+# A paused agent cannot stop a task, so a longer pause would exceed the managers' fencing delay.
 SILENT_S = (6.5, 10.0)
 CUT_S = (6.5, 30.0)
 OUTAGES = 2
@@ -45,85 +45,96 @@ OUTAGE_OVER_S = 15.0
 
 
 async def returns(world: World) -> None:
-    """See the module."""
+    """Repeatedly take machines away while services are updated, and check that tasks are kept."""
     with errors_are_problems(world):
         cluster = SimCluster(world)
         cluster.boot()
-        people = world.node("people").boot()
-        caller = Caller(cluster.control_addresses, people, CALL_DEADLINE_S)
+        admin = world.node("people").boot()
+        caller = Caller(cluster.control_addresses, admin, CALL_DEADLINE_S)
         specs = [_kept("w1"), _kept("w2"), _changed("w3", 0), _once()]
         for spec in specs:
             await insist(
                 caller, "CreateService", CreateServiceRequest(request_id=spec.name, spec=spec)
             )
-        await world.eventually("all run", lambda: are_well(cluster), within_s=CONVERGED_WITHIN_S)
+        await world.eventually(
+            "all services converge", lambda: are_well(cluster), within_s=CONVERGED_WITHIN_S
+        )
         rng = world.rng("silence")
-        ends = world.now() + LASTS_S
-        releasing = people.spawn("releases", _release(world, caller, ends))
-        while world.now() < ends:
-            # Time for its worker to reach a leader again.
+        deadline = world.now() + LASTS_S
+        releasing = admin.spawn("releases", _release(world, caller, deadline))
+        while world.now() < deadline:
+            # Give the worker time to reconnect to a leader.
             await asyncio.sleep(rng.uniform(4.0, 12.0))
             await silence(world, cluster, rng)
         await releasing
-        await world.eventually("all run", lambda: are_well(cluster), within_s=CONVERGED_WITHIN_S)
+        await world.eventually(
+            "all services converge", lambda: are_well(cluster), within_s=CONVERGED_WITHIN_S
+        )
         _check_kept(cluster, specs[:2])
         await caller.close()
 
 
 async def cut_off(world: World) -> None:
-    """A machine is cut off until its exclusive task runs elsewhere. By then, it has stopped that
-    one itself; another one that fits no other machine is kept."""
+    """Isolate a machine until its exclusive task runs elsewhere.
+
+    By then, the machine must have stopped that task itself. Another task that fits only that
+    machine must be kept.
+    """
     with errors_are_problems(world):
         cluster = SimCluster(world)
         cluster.boot()
-        people = world.node("people").boot()
-        caller = Caller(cluster.control_addresses, people, CALL_DEADLINE_S)
+        admin = world.node("people").boot()
+        caller = Caller(cluster.control_addresses, admin, CALL_DEADLINE_S)
 
         async def create(spec: ServiceSpec) -> None:
             request = CreateServiceRequest(request_id=spec.name, spec=spec)
             await insist(caller, "CreateService", request)
             await world.eventually(
-                "all run", lambda: are_well(cluster), within_s=CONVERGED_WITHIN_S
+                "all services converge", lambda: are_well(cluster), within_s=CONVERGED_WITHIN_S
             )
 
         await create(_once())
-        worker = next(each for each in cluster.workers if each.host.assignments())
-        kept = _kept(worker.name)
-        await create(kept)
+        worker = next(candidate for candidate in cluster.workers if candidate.host.assignments())
+        pinned = _kept(worker.name)
+        await create(pinned)
         heal = strike(world, worker.agent, "cut")
         await world.eventually(
-            "another one", lambda: cluster.starts["once.1"] == 2, within_s=CONVERGED_WITHIN_S
+            "a replacement starts",
+            lambda: cluster.starts["once.1"] == 2,
+            within_s=CONVERGED_WITHIN_S,
         )
         heal()
-        await world.eventually("all run", lambda: are_well(cluster), within_s=CONVERGED_WITHIN_S)
-        _check_kept(cluster, [kept])
+        await world.eventually(
+            "all services converge", lambda: are_well(cluster), within_s=CONVERGED_WITHIN_S
+        )
+        _check_kept(cluster, [pinned])
         await caller.close()
 
 
 async def outages(world: World) -> None:
-    """Everything but the managers loses power, again and again, and must then know what it had
-    reported."""
+    """Repeatedly cut the power of all workers, which must remember what they had reported."""
     with errors_are_problems(world):
         cluster = SimCluster(world)
         cluster.boot()
-        people = world.node("people").boot()
-        caller = Caller(cluster.control_addresses, people, CALL_DEADLINE_S)
-        # First they run, and then they are healthy: what is known after an outage may lie between.
+        admin = world.node("people").boot()
+        caller = Caller(cluster.control_addresses, admin, CALL_DEADLINE_S)
+        # With a health check, tasks are running before they are healthy, so an outage can fall
+        # between the two reports.
         health = HealthCheck(test=("CMD", "true"), interval_ns=SECOND_NS, timeout_ns=SECOND_NS)
         spec = replace(_spec("web", Placement()), replicas=OUTAGE_TASKS)
         run = replace(spec.task.run, health=health)
         spec = replace(spec, task=replace(spec.task, run=run))
         await insist(caller, "CreateService", CreateServiceRequest(request_id="web", spec=spec))
 
-        def is_right() -> bool:
+        def is_recovered() -> bool:
             leader = cluster.leader()
             if leader is None or wrong_machines(cluster, leader.store.tables):
                 return False
-            # They haven't converged: the next outage may follow as soon.
+            # Do not wait for convergence, so that the next outage can follow immediately.
             (service,) = leader.store.tables.all(Service)
             return service_view(leader.store.tables, service).running == OUTAGE_TASKS
 
-        await world.eventually("all run", is_right, within_s=OUTAGE_OVER_S)
+        await world.eventually("all tasks run", is_recovered, within_s=OUTAGE_OVER_S)
         for _ in range(OUTAGES):
             for worker in cluster.workers:
                 worker.agent.crash(is_power_lost=True)
@@ -131,14 +142,14 @@ async def outages(world: World) -> None:
             for worker in cluster.workers:
                 worker.agent.boot()
                 worker.proxy.boot()
-            await world.eventually("all run again", is_right, within_s=OUTAGE_OVER_S)
+            await world.eventually("all tasks run again", is_recovered, within_s=OUTAGE_OVER_S)
         await caller.close()
 
 
 def _check_kept(cluster: SimCluster, specs: list[ServiceSpec]) -> None:
     for spec in specs:
         if cluster.starts[f"{spec.name}.1"] != 1:
-            raise Violation(f"{spec.name} was not kept: {cluster.starts}")
+            raise Violation(f"{spec.name} was restarted: {cluster.starts}")
 
 
 def _spec(name: str, placement: Placement, stop_after_s: int | None = None) -> ServiceSpec:
@@ -168,7 +179,7 @@ def _once() -> ServiceSpec:
 
 
 async def _release(world: World, caller: Caller, until: float) -> None:
-    """Deploy one release after the other, with pauses in which each may start."""
+    """Deploy releases repeatedly, with pauses long enough for each to start."""
     rng, number = world.rng("releases"), 0
     while world.now() < until:
         await asyncio.sleep(rng.uniform(4.0, 15.0))
@@ -182,7 +193,7 @@ async def _release(world: World, caller: Caller, until: float) -> None:
 async def insist(
     caller: Caller, method: str, request: Struct, answer: type[Struct] = Service
 ) -> None:
-    """Repeat a request until the cluster has answered it."""
+    """Retry a request until its outcome is definite."""
     while True:
         try:
             await caller.call(method, request, answer)
@@ -192,7 +203,7 @@ async def insist(
 
 
 async def silence(world: World, cluster: SimCluster, rng: Random) -> None:
-    """Cut a machine off for a while; at times the leader fails meanwhile."""
+    """Temporarily pause, kill or isolate a random agent, and sometimes kill the leader too."""
     worker = rng.choice(cluster.workers)
     kind = rng.choice(("pause", "kill", "cut"))
     silent_s = rng.uniform(*(CUT_S if kind == "cut" else SILENT_S))
@@ -208,15 +219,19 @@ async def silence(world: World, cluster: SimCluster, rng: Random) -> None:
 
 
 def strike(world: World, agent: SimNode, kind: str) -> Callable[[], None]:
-    """Cut off or pause an agent's machine; returns a function that ends that."""
+    """Pause or kill a process, or isolate its machine. Return a function that undoes the fault."""
     if kind == "pause":
         agent.pause()
         return agent.resume
     if kind == "kill":
         agent.crash()
         return lambda: _boot(agent)
-    others = [node.machine for node in world.nodes.values() if node.machine != agent.machine]
-    pairs = [pair for other in others for pair in ((agent.machine, other), (other, agent.machine))]
+    machines = [node.machine for node in world.nodes.values() if node.machine != agent.machine]
+    pairs = [
+        pair
+        for machine in machines
+        for pair in ((agent.machine, machine), (machine, agent.machine))
+    ]
     for a, b in pairs:
         world.network.cut(a, b)
 
@@ -232,10 +247,12 @@ def _boot(process: SimNode) -> None:
 
 
 def are_well(cluster: SimCluster) -> bool:
-    """Whether every service is as it should be."""
+    """Return whether all services have converged."""
     leader = cluster.leader()
     if leader is None:
         return False
     tables = leader.store.tables
     services = tuple(tables.all(Service))
-    return bool(services) and all(service_view(tables, each).is_converged for each in services)
+    return bool(services) and all(
+        service_view(tables, service).is_converged for service in services
+    )

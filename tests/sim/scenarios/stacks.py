@@ -1,7 +1,8 @@
-"""Stacks whose services wait for each other, while releases fail and leaders and machines are lost.
+"""Stacks with dependencies, while releases fail and leaders and machines are lost.
 
-Good and bad releases follow each other, some before the one before them is over. Each service must
-wait for what it needs, and after a failed release all run what ran before.
+Good and bad releases alternate, and some start before the previous release has finished. Each
+service must wait for its dependencies, and a failed release must restore the previous version of
+every service.
 """
 
 from __future__ import annotations
@@ -44,18 +45,18 @@ NEEDS = (
 
 
 async def releases(world: World) -> None:
-    """See the module."""
+    """Deploy random releases under faults, and check the stack after each update."""
     rng = world.rng("stacks")
     with errors_are_problems(world):
         cluster = SimCluster(world)
         client = await started(cluster)
         for number in range(RELEASES):
-            # The first one is good, so that there is something to go back to.
+            # The first release is good, so that there is something to roll back to.
             spec = _draw(rng, number, can_fail=number > 0)
             try:
                 await client.stacks.deploy(spec)
             except ClientError as error:
-                world.trace.note("stack", f"release {number} refused: {error}")
+                world.trace.note("stack", f"release {number} rejected: {error}")
             if number == 0 or rng.random() < 0.6:
                 await wait_for_update(world, cluster)
                 check_whole(world, cluster)
@@ -69,13 +70,13 @@ async def releases(world: World) -> None:
 
 
 def _draw(rng: Random, number: int, *, can_fail: bool) -> StackSpec:
-    """A release of all services, some of which change. At most one is bad."""
+    """Return a release in which some services change and at most one is bad."""
     policy = UpdatePolicy(
         monitor_ns=SECOND_NS,
         healthy_deadline_ns=20 * SECOND_NS,
         failure_action=rng.choice((None, FailureAction.ROLLBACK)),
     )
-    back = UpdatePolicy(monitor_ns=SECOND_NS, healthy_deadline_ns=20 * SECOND_NS)
+    rollback = UpdatePolicy(monitor_ns=SECOND_NS, healthy_deadline_ns=20 * SECOND_NS)
     health = HealthCheck(test=("CMD", "true"), interval_ns=SECOND_NS, timeout_ns=SECOND_NS)
     services = []
     names = ("db", "migrate", "web", "worker")
@@ -96,7 +97,7 @@ def _draw(rng: Random, number: int, *, can_fail: bool) -> StackSpec:
                 stop_after_disconnect_ns=STOP_AFTER_NS if is_job else None,
             ),
             update=UpdatePolicy() if is_job else policy,
-            rollback=UpdatePolicy() if is_job else back,
+            rollback=UpdatePolicy() if is_job else rollback,
         )
         release = f"r{number if rng.random() < 0.7 or name == bad else 0}"
         services.append(released(spec, release, Bad.CRASH if name == bad else None))
@@ -113,11 +114,11 @@ async def wait_for_update(world: World, cluster: SimCluster) -> None:
         stack = _stack(cluster)
         return stack is not None and stack.update is not None and not stack.update.state.is_active
 
-    await world.eventually("the update is over", is_over, within_s=OVER_WITHIN_S)
+    await world.eventually("the update finishes", is_over, within_s=OVER_WITHIN_S)
 
 
 def check_whole(world: World, cluster: SimCluster) -> None:
-    """All services run what the stack says, whether that is new or old."""
+    """Check that after a completed update or rollback, all services match the stack's spec."""
     stack, leader = _stack(cluster), cluster.leader()
     if stack is None or stack.update is None or leader is None:
         return
@@ -126,7 +127,7 @@ def check_whole(world: World, cluster: SimCluster) -> None:
     for spec in stack.spec.services:
         service = leader.store.tables.named(Service, spec.name)
         if service is None or service.spec.task.run.env != spec.task.run.env:
-            world.problem(f"violation: {spec.name} doesn't run what its stack says")
+            world.problem(f"violation: {spec.name} does not match its stack's spec")
 
 
 def _restart(victim: SimNode) -> None:
@@ -134,7 +135,7 @@ def _restart(victim: SimNode) -> None:
 
 
 def cause_trouble(world: World, cluster: SimCluster, rng: Random) -> None:
-    """A machine or a manager is away for some seconds."""
+    """Randomly take a worker or the leader away for a few seconds."""
     match rng.choice(("nothing", "machine", "leader")):
         case "machine":
             worker = rng.choice(cluster.workers)

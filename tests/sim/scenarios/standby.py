@@ -1,4 +1,4 @@
-"""Workers of a large cluster come to the next leader by connections that they have made before."""
+"""Workers of a large cluster reach a new leader over existing standby connections."""
 
 from __future__ import annotations
 
@@ -20,21 +20,23 @@ BACK_WITHIN_S = 10.0
 
 
 async def standby(world: World) -> None:
-    """A few workers count as many. Their leader is killed once they have had time to prepare."""
+    """Treat a few workers as a large cluster, and kill the leader once they have standby
+    connections.
+    """
     world.send_datagrams()
     assert world.datagrams is not None
     world.datagrams.loss = 0.0
-    used: dict[network._SimChannel, float] = {}
-    opened = network._SimChannel.open
+    first_used_at: dict[network._SimChannel, float] = {}
+    original_open = network._SimChannel.open
 
-    async def noted(self: network._SimChannel, method: str, *, deadline_s: float) -> Stream:
+    async def recorded_open(self: network._SimChannel, method: str, *, deadline_s: float) -> Stream:
         if method == METHOD:
-            used.setdefault(self, world.now())
-        return await opened(self, method, deadline_s=deadline_s)
+            first_used_at.setdefault(self, world.now())
+        return await original_open(self, method, deadline_s=deadline_s)
 
     with (
         errors_are_problems(world),
-        mock.patch.object(network._SimChannel, "open", noted),
+        mock.patch.object(network._SimChannel, "open", recorded_open),
         mock.patch.object(liveness, "RECONNECT_SPREAD_THRESHOLD", 0),
         mock.patch.object(
             liveness, "RECONNECT_SPREAD_PER_WORKER_S", liveness.MAX_RECONNECT_SPREAD_S
@@ -45,8 +47,8 @@ async def standby(world: World) -> None:
         await asyncio.sleep(max(INITIAL_DELAY_RANGE_S) + DEADLINE_S)
         killed_at = world.now()
         await _change_leader(world, cluster)
-    if late := sum(at >= killed_at for at in used.values()):
-        raise Violation(f"workers have made {late} connections after their leader was lost")
+    if late := sum(at >= killed_at for at in first_used_at.values()):
+        raise Violation(f"workers opened {late} connections after losing their leader")
 
 
 async def _change_leader(world: World, cluster: SimCluster) -> None:
@@ -54,9 +56,9 @@ async def _change_leader(world: World, cluster: SimCluster) -> None:
     [name] = (name for name, manager in cluster.managers.items() if manager is old)
     world.nodes[name].crash()
 
-    def are_back() -> bool:
+    def have_reconnected() -> bool:
         leader = cluster.leader()
         sessions = None if leader is None or leader is old else leader.leader.dispatcher
         return sessions is not None and sessions.session_count == len(cluster.workers)
 
-    await world.eventually("all are back", are_back, within_s=BACK_WITHIN_S)
+    await world.eventually("all workers have reconnected", have_reconnected, within_s=BACK_WITHIN_S)

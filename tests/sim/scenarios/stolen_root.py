@@ -1,7 +1,8 @@
-"""The root's key is stolen, and the root is replaced.
+"""The root CA's key is stolen, and the root is rotated.
 
-Intruders show certificates for nodes that exist and for others. None of them may ever be served.
-The watch of a user who doesn't renew ends with the old root, while workers keep their sessions.
+Intruders present certificates for existing and nonexistent nodes, and must never be served. The
+watch of a user who does not renew is closed when the old root is retired, while workers keep their
+sessions.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ ENDED_WITHIN_S = 10.0
 
 
 async def stolen_root(world: World) -> None:
-    """See the module."""
+    """Check that intruders are rejected before and after a root rotation."""
     with errors_are_problems(world), fake_certificates():
         await _Scene(world).play()
 
@@ -43,8 +44,8 @@ class _Scene:
         """Run the scenario."""
         world, cluster = self._world, self._cluster
         cluster.boot()
-        await world.eventually("all are known", self._are_known, within_s=WITHIN_S)
-        # Managers that never joined, and a worker that exists.
+        await world.eventually("all nodes are registered", self._are_known, within_s=WITHIN_S)
+        # Impersonate managers that never joined, and an existing worker.
         intruders = [self._intruder(name, Role.MANAGER, name) for name in ("m8", "m9")]
         intruders.append(self._intruder("w9", Role.WORKER, cluster.workers[0].name))
         await self._try_all(intruders)
@@ -56,22 +57,22 @@ class _Scene:
         ]
         sessions = self._sessions()
         await rotate(world.node("people").boot(), cluster)
-        await world.eventually("the old root ends", self._is_over, within_s=WITHIN_S)
+        await world.eventually("the old root is retired", self._is_over, within_s=WITHIN_S)
         await asyncio.sleep(ENDED_WITHIN_S)
         if not all(watch.done() for watch in watches):
-            raise Violation("a watch goes on after its root's end")
+            raise Violation("a watch is still open after its root was retired")
         if self._sessions() != sessions:
             raise Violation("a worker has lost its session")
         await self._try_all([*intruders, late])
 
     def _intruder(self, machine: str, role: Role, name: str) -> Env:
-        """A process with a certificate for this name, and a key of its own."""
-        own = self._world.network.identity(machine)
-        own.identity = replace(own.identity, role=role, name=name)
+        """Start a process with a certificate for this name, but a different key."""
+        identity = self._world.network.identity(machine)
+        identity.identity = replace(identity.identity, role=role, name=name)
         return self._world.node(machine).boot()
 
     async def _try_all(self, callers: list[Env]) -> None:
-        """Call each manager as each of them, which must be refused."""
+        """Call every manager as every caller, and check that all calls are denied."""
         for env in callers:
             identity = self._world.network.identity(env.node).identity
             method, request = (
@@ -81,7 +82,7 @@ class _Scene:
             )
             for address in self._cluster.control_addresses:
                 if not await self._is_refused(env, address, method, request):
-                    raise Violation(f"{env.node} was let in at {address}, as {identity.uri}")
+                    raise Violation(f"{env.node} was admitted at {address} as {identity.uri}")
 
     async def _is_refused(self, env: Env, address: str, method: str, request: bytes) -> bool:
         channel = env.transport.channel(address)
@@ -90,7 +91,7 @@ class _Scene:
                 await channel.call(method, request, deadline_s=CALL_DEADLINE_S)
                 return False
             except CallError as error:
-                # Connections may break before the answer.
+                # Retry other errors, because connections may break before the response.
                 if error.code is Code.PERMISSION_DENIED:
                     return True
 
@@ -107,7 +108,7 @@ class _Scene:
             await channel.close()
 
     def _are_known(self) -> bool:
-        """Whether all nodes are, with their keys."""
+        """Return whether all nodes and their keys are registered."""
         leader = self._cluster.leader()
         count = len(self._cluster.control_addresses) + len(self._cluster.workers)
         return leader is not None and leader.store.tables.count(Certificate) == count
@@ -123,4 +124,4 @@ class _Scene:
         leader = self._cluster.leader()
         dispatcher = None if leader is None else leader.leader.dispatcher
         assert dispatcher is not None
-        return [dispatcher.session_of(NodeId(each.name)) for each in self._cluster.workers]
+        return [dispatcher.session_of(NodeId(worker.name)) for worker in self._cluster.workers]

@@ -1,4 +1,4 @@
-"""The main scenarios: a storm with all faults, and calm days without any."""
+"""The main scenarios: random operations with all fault types (storms), and without faults."""
 
 from __future__ import annotations
 
@@ -31,28 +31,27 @@ from tests.sim.environment.world import Violation, World
 
 STORM_S = 30.0
 CALM_S = 40.0
-# After healing: elections and registrations take a few seconds, a node that was considered down has
-# a grace period of 6 s, and a slot whose task never reported its end waits for half a minute.
+# Measured from healing. Elections and registrations take a few seconds, a node that was marked down
+# has a grace period of 6 s, and a slot with a task that never reported its exit waits for 30 s.
 CONVERGED_WITHIN_S = 100.0
 LOOK_S = 0.5
-# The share of worlds that end by removing everything, which takes long and is always much the same.
+# Fraction of worlds that end by removing everything, which is slow and varies little.
 EMPTIED = 0.1
 
 
 async def storm(world: World) -> None:
-    """All faults while services are created, changed and removed; then all must be well after
-    healing."""
+    """Create, change and remove services under all fault types, then heal and check convergence."""
     await _storm(world, None)
 
 
 async def storm_with_datagrams(world: World) -> None:
-    """The same, with heartbeats by datagram, many of which get lost."""
+    """Run a storm with heartbeats sent as datagrams, many of which are lost."""
     world.send_datagrams()
     await _storm(world, new_authority(NODE_LIFE_S))
 
 
 async def storm_with_hooks(world: World) -> None:
-    """The same, with services that have hooks: each runs once in a task, and in its order."""
+    """Run a storm with lifecycle hooks. Each hook must run once per task, and in order."""
     await _storm(world, None, has_hooks=True)
 
 
@@ -74,12 +73,12 @@ async def _storm(world: World, authority: Authority | None, *, has_hooks: bool =
 
 
 async def calm(world: World) -> None:
-    """No faults: then no task gets its stop signal while a netproxy may still send to it."""
+    """Run without faults. No task may be signaled while a netproxy still routes to it."""
     await _calm_days(world, is_restless=False)
 
 
 async def drains(world: World) -> None:
-    """The same, while nodes are drained and returned all the time."""
+    """Run without faults while nodes are frequently drained and reactivated."""
     await _calm_days(world, is_restless=True)
 
 
@@ -93,28 +92,30 @@ async def _calm_days(world: World, *, is_restless: bool) -> None:
         await converge(cluster, operator)
         await empty(cluster, operator)
         if cluster.checker.nodes_down:
-            raise Violation(f"{cluster.checker.nodes_down} nodes are considered down")
+            raise Violation(f"{cluster.checker.nodes_down} nodes were marked down")
 
 
 async def converge(cluster: SimCluster, operator: Operator) -> float:
-    """Wait until everything is as it was last acknowledged; returns the seconds."""
+    """Wait until the cluster matches the acknowledged state, and return the elapsed seconds."""
     world = cluster.world
-    begin = world.now()
-    while why := why_not_converged(cluster, operator):
-        if world.now() - begin > CONVERGED_WITHIN_S:
-            raise Violation(f"not converged after {CONVERGED_WITHIN_S} s: {'; '.join(why[:8])}")
+    started_at = world.now()
+    while problems := why_not_converged(cluster, operator):
+        if world.now() - started_at > CONVERGED_WITHIN_S:
+            raise Violation(
+                f"not converged after {CONVERGED_WITHIN_S} s: {'; '.join(problems[:8])}"
+            )
         await asyncio.sleep(LOOK_S)
         world.check()
     for node in cluster.managers.values():
         node.store.tables.check_invariants()
-    took_s = world.now() - begin
-    ends = sorted((state.value, count) for state, count in cluster.checker.updates.ends.items())
-    world.trace.note("end", f"converged after {took_s:.1f} s, of changes {dict(ends)}")
-    return took_s
+    elapsed_s = world.now() - started_at
+    outcomes = sorted((state.value, count) for state, count in cluster.checker.updates.ends.items())
+    world.trace.note("end", f"converged after {elapsed_s:.1f} s, update outcomes: {dict(outcomes)}")
+    return elapsed_s
 
 
 async def empty(cluster: SimCluster, operator: Operator) -> None:
-    """At times, remove everything; then all resources must have been released."""
+    """Occasionally remove everything, and check that all resources are released."""
     if cluster.world.rng("end").random() >= EMPTIED:
         return
     await operator.empty(cluster.world.node("cleaner").boot())
@@ -122,42 +123,42 @@ async def empty(cluster: SimCluster, operator: Operator) -> None:
     leader = cluster.leader()
     assert leader is not None
     tables = leader.store.tables
-    if left := operator_networks.leftovers(tables) + operator_storage.leftovers(tables):
-        raise Violation(f"left behind: {', '.join(left)}")
+    if leftovers := operator_networks.leftovers(tables) + operator_storage.leftovers(tables):
+        raise Violation(f"left behind: {', '.join(leftovers)}")
 
 
 def why_not_converged(cluster: SimCluster, operator: Operator) -> list[str]:
-    """Remaining problems, for a person."""
+    """Describe why the cluster has not converged. An empty list means that it has."""
     if operator.waits_for:
-        why = _slots(cluster, operator)
-        return [f"the operator waits for {operator.waits_for}", *why]
+        problems = _slots(cluster, operator)
+        return [f"the operator waits for {operator.waits_for}", *problems]
     if operator.has_stack_work():
         return ["the operator has not handled the stack's failed update yet"]
     leader = cluster.leader()
     if leader is None or len(cluster.up_managers()) < len(cluster.managers):
         return ["no leader, or not all managers are up"]
-    why = [
+    problems = [
         f"{name} is at {node.store.version}, the leader at {leader.store.version}"
         for name, node in cluster.managers.items()
         if node.store.version != leader.store.version
     ]
-    why += _services(operator, leader.store.tables)
-    why += operator_networks.why_not_right(operator.networks, leader.store.tables)
-    why += operator_storage.why_not_kept(operator.storage, leader.store.tables)
-    why += wrong_machines(cluster, leader.store.tables)
-    why += wrong_proxies(cluster, leader.store)
-    if not why:
+    problems += _services(operator, leader.store.tables)
+    problems += operator_networks.why_not_right(operator.networks, leader.store.tables)
+    problems += operator_storage.why_not_kept(operator.storage, leader.store.tables)
+    problems += wrong_machines(cluster, leader.store.tables)
+    problems += wrong_proxies(cluster, leader.store)
+    if not problems:
         states = {b"".join(node.store.snapshot()) for node in cluster.up_managers()}
-        why += ["the managers' states differ"] if len(states) > 1 else []
-    return why
+        problems += ["the managers' states differ"] if len(states) > 1 else []
+    return problems
 
 
 def _services(operator: Operator, tables: Tables) -> list[str]:
-    """Every service is as it was last acknowledged, and all its tasks run."""
+    """Describe the services that differ from their acknowledged spec or are missing tasks."""
     services = {service.name: service for service in tables.all(Service)}
-    why = []
+    problems = []
     if services.keys() != operator.wanted.keys():
-        why.append(f"services are {sorted(services)}, wanted {sorted(operator.wanted)}")
+        problems.append(f"services are {sorted(services)}, expected {sorted(operator.wanted)}")
     for name, spec in operator.wanted.items():
         service = services.get(name)
         if service is None:
@@ -166,25 +167,27 @@ def _services(operator: Operator, tables: Tables) -> list[str]:
         if not is_as_acknowledged(service, spec, rows):
             raise Violation(f"{name} has lost an acknowledged spec")
         if not service_view(tables, service).is_converged:
-            why.append(_story(service, tables))
+            problems.append(_story(service, tables))
         tasks = list(tables.tasks_of_service(service.id))
-        right = [task for task in tasks if is_serving(task)]
-        right = [task for task in right if task.revision == service.task_revision]
-        others = [task for task in tasks if not task.is_terminal and task not in right]
-        if len(right) != service.spec.replicas or others:
-            text = ", ".join(_tell(task) for task in others)
-            why.append(f"{name} has {len(right)}, and {text or 'no others'}")
-    return why
+        current = [task for task in tasks if is_serving(task)]
+        current = [task for task in current if task.revision == service.task_revision]
+        outdated = [task for task in tasks if not task.is_terminal and task not in current]
+        if len(current) != service.spec.replicas or outdated:
+            text = ", ".join(_tell(task) for task in outdated)
+            problems.append(
+                f"{name} has {len(current)} up-to-date tasks, and {text or 'no other tasks'}"
+            )
+    return problems
 
 
 def _slots(cluster: SimCluster, operator: Operator) -> list[str]:
-    """The state of the services that the operator waits for."""
+    """Describe the services that the operator is waiting for."""
     leader = cluster.leader()
     if leader is None:
         return []
     tables = leader.store.tables
     waiting = operator.waits_for.split(", ")
-    return [_story(each, tables) for each in tables.all(Service) if each.name in waiting]
+    return [_story(service, tables) for service in tables.all(Service) if service.name in waiting]
 
 
 def describe_services(tables: Tables) -> list[str]:
@@ -213,13 +216,14 @@ def _tell(task: Task) -> str:
 
 
 def wrong_machines(cluster: SimCluster, tables: Tables) -> list[str]:
-    """The processes on machines are the wanted ones, with what they need, and nothing else is
-    left."""
-    why: list[str] = []
+    """Describe the machines with unexpected, missing or leftover tasks, or the wrong
+    dependencies.
+    """
+    problems: list[str] = []
     tasks = list(tables.all(Task))
-    known = {task.id for task in tasks}
+    task_ids = {task.id for task in tasks}
     for worker in cluster.workers:
-        wanted = {
+        desired = {
             task.id
             for task in tasks
             if task.node_id == worker.name
@@ -227,34 +231,38 @@ def wrong_machines(cluster: SimCluster, tables: Tables) -> list[str]:
             and task.status.state is TaskState.RUNNING
         }
         running = worker.host.running()
-        if running != wanted:
-            why.append(f"{worker.name} runs {sorted(running - wanted)} too many")
-            why.append(f"{worker.name} lacks {sorted(wanted - running)}")
-        if leftovers := worker.host.all_held() - known:
-            why.append(f"{worker.name} has leftovers of {sorted(leftovers)}")
+        if running != desired:
+            problems.append(f"{worker.name} runs unexpected tasks {sorted(running - desired)}")
+            problems.append(f"{worker.name} is missing tasks {sorted(desired - running)}")
+        if leftovers := worker.host.all_held() - task_ids:
+            problems.append(f"{worker.name} has leftovers of {sorted(leftovers)}")
         node_id = NodeId(worker.name)
-        why += cluster.checker.storage.missing_dependencies(node_id, worker.dependencies, tables)
-    return why
+        problems += cluster.checker.storage.missing_dependencies(
+            node_id, worker.dependencies, tables
+        )
+    return problems
 
 
 def wrong_proxies(cluster: SimCluster, store: Store) -> list[str]:
-    """Every netproxy has applied the last version, and sends connections to the right tasks."""
+    """Describe the netproxies that are behind the store or route to the wrong tasks."""
     serving: list[tuple[Task, bool]] = []
     for task in store.tables.all(Task):
         service = store.tables.get(Service, task.service_id)
         if service is not None and service.ports and is_serving(task):
             serving.append((task, has_host_port(service.spec)))
-    why = []
+    problems = []
     for worker in cluster.workers:
         version = worker.progress.applied_version
-        # A port of a node leads to tasks that run.
-        right = {
+        # A host-mode port routes only to tasks on its node.
+        expected = {
             task.id for task, is_local in serving if not is_local or task.node_id == worker.name
         }
-        if version != store.version or targets(worker.plane.listeners) != right:
-            why.append(f"netproxy of {worker.name} is at {version}, not {store.version}")
+        if version != store.version or targets(worker.plane.listeners) != expected:
+            problems.append(
+                f"netproxy of {worker.name} is at version {version}, the store at {store.version}"
+            )
         node = store.tables.get(Node, worker.name)
         if node is not None:
             running = worker.host.running()
-            why += why_not_connected(store.tables, node, worker.kernel, running)
-    return why
+            problems += why_not_connected(store.tables, node, worker.kernel, running)
+    return problems

@@ -1,8 +1,8 @@
-"""Jobs that must never run twice at a time, while people change them, and machines are lost.
+"""Jobs that must never overlap, while users change them and machines are lost.
 
-No two runs of a job, and no two tasks of a slot, are ever at work at the same time, on any machine.
-Managers stop no task that is at work, unless a person asks for just that: tasks end by themselves,
-or are stopped by their own worker when it has lost the leader.
+No two runs of a job, and no two tasks of a slot, may ever execute concurrently on any machines.
+Managers must not stop a running task unless a user requests it. Tasks exit on their own, or are
+stopped by their worker when it loses the leader.
 """
 
 from __future__ import annotations
@@ -35,35 +35,35 @@ from tests.sim.scenarios.returning_nodes import insist, silence
 
 LASTS_S = 60.0
 CALL_DEADLINE_S = 8.0
-# A task takes up to 20 s. Some slots have their turns one after the other.
+# A task takes up to 20 s, and some slots run sequentially.
 DONE_WITHIN_S = 200.0
 STOP_AFTER_S = 8
-# How often someone changes or runs one of the jobs.
+# Mean interval between job changes and manual runs.
 PAUSE_S = 2.0
 LOOK_S = 0.02
 CHANGED_AT_START = 0.2
-# A task that runs for 10 s is stopped in one of five cases.
+# Per poll. A task that runs for 10 s is stopped in one of five cases.
 STOPPED_EACH_LOOK = 0.0005
 
 
 async def taking_turns(world: World) -> None:
-    """See the module."""
+    """Change, run and interrupt exclusive jobs under faults, and wait for them to complete."""
     rng = world.rng("turns")
     with errors_are_problems(world):
         cluster = SimCluster(world)
-        by_hand = cluster.stopped_by_hand = set()
+        stopped_by_users = cluster.stopped_by_users = set()
         for worker in cluster.workers:
             worker.host.behavior = TaskBehavior(ignores_signal=0.5)
         cluster.boot()
-        people = world.node("people").boot()
-        caller = Caller(cluster.control_addresses, people, CALL_DEADLINE_S)
+        admin = world.node("people").boot()
+        caller = Caller(cluster.control_addresses, admin, CALL_DEADLINE_S)
         for spec in SPECS:
             request = CreateServiceRequest(request_id=spec.name, spec=released(spec, "0"))
             await insist(caller, "CreateService", request)
-        ends = world.now() + LASTS_S
-        changing = people.spawn("changes", _change(world, caller, ends))
-        stopping = people.spawn("stops", _interfere(cluster, caller, by_hand, ends))
-        while world.now() < ends:
+        deadline = world.now() + LASTS_S
+        changing = admin.spawn("changes", _change(world, caller, deadline))
+        stopping = admin.spawn("stops", _interfere(cluster, caller, stopped_by_users, deadline))
+        while world.now() < deadline:
             await asyncio.sleep(rng.uniform(2.0, 10.0))
             await silence(world, cluster, rng)
         await changing
@@ -78,12 +78,12 @@ async def taking_turns(world: World) -> None:
 
 
 async def _change(world: World, caller: Caller, until: float) -> None:
-    """Change jobs, run them, and drain machines for a while."""
+    """Change and run jobs, and temporarily drain machines."""
     rng, number = world.rng("changes"), 0
     while world.now() < until:
         await asyncio.sleep(rng.expovariate(1.0 / PAUSE_S))
         number += 1
-        # There may be nothing to go back to.
+        # There may be no revision to roll back to.
         with suppress(Refused):
             await _change_one(rng, caller, rng.choice(SPECS), number)
     for node in ("w1", "w2"):
@@ -93,7 +93,7 @@ async def _change(world: World, caller: Caller, until: float) -> None:
 async def _interfere(
     cluster: SimCluster, caller: Caller, by_hand: set[TaskId], until: float
 ) -> None:
-    """Change jobs at the worst moment, when a task is about to start, and stop running tasks."""
+    """Update jobs just as a task is about to start, and stop running tasks."""
     world = cluster.world
     rng, number = world.rng("interference"), 0
     while world.now() < until:
@@ -107,7 +107,7 @@ async def _interfere(
             )
             if is_starting and rng.random() < CHANGED_AT_START:
                 spec = released(
-                    next(each for each in SPECS if each.name == task.service_name), f"late-{number}"
+                    next(job for job in SPECS if job.name == task.service_name), f"late-{number}"
                 )
                 update = UpdateServiceRequest(request_id=request_id, ref=spec.name, spec=spec)
                 await insist(caller, "UpdateService", update)
@@ -132,12 +132,12 @@ async def _change_one(rng: Random, caller: Caller, spec: ServiceSpec, number: in
             run = RunJobRequest(request_id=request_id, ref=spec.name)
             await insist(caller, "RunJob", run, RunJobResponse)
         case "back":
-            back = RollbackServiceRequest(request_id=request_id, ref=spec.name)
-            await insist(caller, "RollbackService", back)
+            rollback = RollbackServiceRequest(request_id=request_id, ref=spec.name)
+            await insist(caller, "RollbackService", rollback)
         case "node":
             node = rng.choice(("w1", "w2"))
             change = _availability(request_id, node, drain=rng.random() < 0.5)
-            with suppress(NotFound):  # The first change may come before it has registered.
+            with suppress(NotFound):  # The node may not have registered yet.
                 await insist(caller, "UpdateNode", change, Node)
 
 
@@ -147,7 +147,7 @@ def _availability(request_id: str, node: str, *, drain: bool) -> UpdateNodeReque
 
 
 def _are_done(cluster: SimCluster) -> bool:
-    """Whether the newest spec of each job has had its run, and nothing else is left."""
+    """Return whether each job's latest run has completed and no run is active."""
     leader = cluster.leader()
     services = () if leader is None else tuple(leader.store.tables.all(Service))
     return bool(services) and all(

@@ -32,16 +32,18 @@ from tests.sim.scenarios.returning_nodes import are_well
 
 READY_WITHIN_S = 20.0
 UPDATED_WITHIN_S = 30.0
-# Until a silent node is considered down, and its tasks would run elsewhere.
+# Time until an unresponsive node is marked down and its tasks would be rescheduled.
 LOST_AFTER_S = 10.0
-# A third failure in a row is a restart loop.
+# Three consecutive failures are a restart loop.
 LOOP_BEGINS_AT = 3
 LOOPS_WITHIN_S = 40.0
 
 
 async def full_house(world: World) -> None:
-    """Each machine has space for one copy, and one of them takes no new tasks, or is lost: a
-    good release reaches all the others, and that one once it is back."""
+    """Update a service with one replica per machine while one machine is unschedulable or lost.
+
+    The release must reach all other machines, and then that machine once it returns.
+    """
     rng = world.rng("full house")
     spec = ServiceSpec(
         name="web",
@@ -81,8 +83,10 @@ async def full_house(world: World) -> None:
 
 
 async def one_is_full(world: World) -> None:
-    """A global service's release needs more than one machine has left: all others get it at once,
-    and that one when there is room."""
+    """Update a global service with a release that does not fit on one machine.
+
+    All other machines must get it immediately, and that machine once it has capacity.
+    """
     rng = world.rng("one is full")
     run = RunSpec(command=("web",), stop_grace_ns=SECOND_NS)
     small, large, rest = (Resources(cpu_nano=int(n * SECOND_NS)) for n in (1, 2, 2.5))
@@ -100,9 +104,9 @@ async def one_is_full(world: World) -> None:
     with errors_are_problems(world):
         cluster = SimCluster(world, is_calm=True)
         client = await started(cluster)
-        place = Placement(constraints=(f"node.hostname == {rng.choice(cluster.workers).name}",))
-        other = TaskSpec(run=run, reservations=rest, placement=place)
-        await client.services.create(ServiceSpec(name="db", task=other))
+        placement = Placement(constraints=(f"node.hostname == {rng.choice(cluster.workers).name}",))
+        filler = TaskSpec(run=run, reservations=rest, placement=placement)
+        await client.services.create(ServiceSpec(name="db", task=filler))
         await client.services.create(spec)
         await _copies(cluster, WORKERS, READY_WITHIN_S)
         release = replace(spec, task=replace(spec.task, reservations=large))
@@ -113,8 +117,10 @@ async def one_is_full(world: World) -> None:
 
 
 async def one_refuses(world: World) -> None:
-    """One machine can't get a global service's release ready: all others get it at once, and that
-    one when it can."""
+    """Update a global service with a release that one machine cannot prepare.
+
+    All other machines must get it immediately, and that machine once it recovers.
+    """
     rng = world.rng("one refuses")
     policy = UpdatePolicy(monitor_ns=SECOND_NS, parallelism=rng.choice((1, 2)))
     spec = ServiceSpec(
@@ -137,8 +143,9 @@ async def one_refuses(world: World) -> None:
 
 
 async def misspelt(world: World) -> None:
-    """A release names an image that doesn't exist: all copies go on, and a repaired release follows
-    as usual."""
+    """Deploy a nonexistent image. All replicas must keep running, and a fixed release must roll
+    out.
+    """
     rng = world.rng("misspelt")
     parallelism = rng.choice((0, 1, 2))
     spec = ServiceSpec(
@@ -152,7 +159,7 @@ async def misspelt(world: World) -> None:
         ),
     )
     if rng.random() < 0.5:
-        # No node has room for the old task and the new one.
+        # With a host port, no node can run both the old and the new task.
         spec = replace(spec, ports=(Port(target=80, published=8080, mode=PortMode.HOST),))
     with errors_are_problems(world):
         cluster = SimCluster(world, is_calm=True)
@@ -162,7 +169,7 @@ async def misspelt(world: World) -> None:
         before = dict(cluster.starts)
         await client.services.update("web", released(spec, "second", Bad.IMAGE))
 
-        def is_given_up() -> bool:
+        def is_abandoned() -> bool:
             service = _service(cluster)
             update = service.update if service is not None else None
             return update is not None and update.state in (
@@ -170,7 +177,7 @@ async def misspelt(world: World) -> None:
                 UpdateState.ROLLBACK_COMPLETED,
             )
 
-        await world.eventually("it is given up", is_given_up, within_s=UPDATED_WITHIN_S)
+        await world.eventually("the update is abandoned", is_abandoned, within_s=UPDATED_WITHIN_S)
         assert len(_serving(cluster, is_right=False)) == WORKERS
         assert cluster.starts == before
         await client.services.update("web", released(spec, "third"))
@@ -178,13 +185,13 @@ async def misspelt(world: World) -> None:
 
 
 async def rare_tests(world: World) -> None:
-    """The health of a service is checked every ten minutes: nothing waits that long for it."""
+    """Check that a ten-minute health check interval delays neither startup nor updates."""
     rng = world.rng("rare tests")
-    test = HealthCheck(test=("CMD", "true"), interval_ns=600 * SECOND_NS, timeout_ns=SECOND_NS)
+    health = HealthCheck(test=("CMD", "true"), interval_ns=600 * SECOND_NS, timeout_ns=SECOND_NS)
     spec = ServiceSpec(
         name="web",
         replicas=3,
-        task=TaskSpec(run=RunSpec(command=("web",), health=test, stop_grace_ns=SECOND_NS)),
+        task=TaskSpec(run=RunSpec(command=("web",), health=health, stop_grace_ns=SECOND_NS)),
         update=UpdatePolicy(
             parallelism=rng.choice((0, 1)),
             monitor_ns=SECOND_NS,
@@ -201,7 +208,7 @@ async def rare_tests(world: World) -> None:
 
 
 async def hanging(world: World) -> None:
-    """The tasks of a release neither start nor fail: it is given up at its deadline."""
+    """Deploy tasks that neither start nor fail. The update must be abandoned at its deadline."""
     spec = ServiceSpec(
         name="web",
         task=TaskSpec(run=RunSpec(command=("web",), stop_grace_ns=SECOND_NS)),
@@ -220,18 +227,20 @@ async def hanging(world: World) -> None:
             worker.host.behavior = TaskBehavior(hang=1.0)
         await client.services.update("web", released(spec, "second"))
 
-        def is_given_up() -> bool:
+        def is_abandoned() -> bool:
             service = _service(cluster)
             update = service.update if service is not None else None
             return update is not None and update.state is UpdateState.PAUSED
 
-        await world.eventually("it is given up", is_given_up, within_s=LOST_AFTER_S)
+        await world.eventually("the update is abandoned", is_abandoned, within_s=LOST_AFTER_S)
 
 
 async def open_order(world: World) -> None:
-    """The spec of a service with a health check leaves the order of updates open. Its only task is
-    replaced without an interruption, or brought back if the release is bad. Where no machine has
-    room for two tasks, a good release arrives all the same."""
+    """Update a service that has a health check and no explicit update order.
+
+    Its only task must be replaced without downtime, or restored if the release is bad. If no
+    machine has capacity for two tasks, a good release must still roll out.
+    """
     rng = world.rng("open order")
     is_full, bad = rng.random() < 0.5, rng.choice((None, Bad.CRASH, Bad.START))
     cpu = Resources(cpu_nano=3 * SECOND_NS if is_full else None)
@@ -254,17 +263,19 @@ async def open_order(world: World) -> None:
                 raise Violation("the service was interrupted")
             service = _service(cluster)
             update = service.update if service is not None else None
-            wanted = UpdateState.ROLLBACK_COMPLETED if bad else UpdateState.COMPLETED
-            return update is not None and update.state is wanted
+            expected = UpdateState.ROLLBACK_COMPLETED if bad else UpdateState.COMPLETED
+            return update is not None and update.state is expected
 
-        what = "the end of the update, or of the rollback"
+        what = "the update or rollback finishes"
         await world.eventually(what, is_over, within_s=UPDATED_WITHIN_S)
         await _copies(cluster, count, READY_WITHIN_S)
 
 
 async def restart_loop(world: World) -> None:
-    """Each task of a service, which has one at a time, ends a few seconds after its start. Whenever
-    one looks, the service hasn't converged, until it is repaired."""
+    """Run a service with a single task that always exits a few seconds after starting.
+
+    The service must never be reported as converged until it is repaired.
+    """
     with errors_are_problems(world):
         cluster = SimCluster(world, is_calm=True)
         spec = ServiceSpec(
@@ -281,45 +292,53 @@ async def restart_loop(world: World) -> None:
         def has_restarted() -> bool:
             return min(cluster.starts.values(), default=0) > LOOP_BEGINS_AT
 
-        await world.eventually("it is restarted", has_restarted, within_s=LOOPS_WITHIN_S)
-        ends = world.now() + LOOPS_WITHIN_S
-        while world.now() < ends:
+        await world.eventually(
+            "the task is in a restart loop", has_restarted, within_s=LOOPS_WITHIN_S
+        )
+        deadline = world.now() + LOOPS_WITHIN_S
+        while world.now() < deadline:
             view = await client.services.get("web")
             if view.is_converged:
                 raise Violation("converged between two failures")
             await asyncio.sleep(0.5)
         await client.services.update("web", released(spec, "second"))
         await cluster.world.eventually(
-            "it converges", lambda: are_well(cluster), within_s=UPDATED_WITHIN_S
+            "the service converges", lambda: are_well(cluster), within_s=UPDATED_WITHIN_S
         )
 
 
 async def started(cluster: SimCluster) -> Cluster:
-    """A client of a cluster whose workers are all up."""
+    """Boot the cluster, wait for all workers to register, and return a client."""
     cluster.boot()
 
-    def are_all_there() -> bool:
+    def are_registered() -> bool:
         leader = cluster.leader()
         sessions = leader.leader.dispatcher if leader is not None else None
         return sessions is not None and sessions.session_count == len(cluster.workers)
 
-    await cluster.world.eventually("all are there", are_all_there, within_s=READY_WITHIN_S)
+    await cluster.world.eventually(
+        "all workers are registered", are_registered, within_s=READY_WITHIN_S
+    )
     env = cluster.world.node("operator").boot()
     return connect(cluster.control_addresses, env=env, deadline_s=READY_WITHIN_S)
 
 
 async def all_run(cluster: SimCluster) -> None:
-    """Wait until every service is as it should be."""
-    await cluster.world.eventually("all run", lambda: are_well(cluster), within_s=READY_WITHIN_S)
+    """Wait until all services have converged."""
+    await cluster.world.eventually(
+        "all services converge", lambda: are_well(cluster), within_s=READY_WITHIN_S
+    )
 
 
 async def start_again(cluster: SimCluster, client: Cluster, service: str) -> None:
-    """Have a service's only task replaced."""
+    """Remove a service's only task, and wait for its replacement."""
     before = cluster.starts[f"{service}.1"]
     (task,) = await client.tasks.list(service=service)
     await client.tasks.remove(task.id)
     await cluster.world.eventually(
-        "a start", lambda: cluster.starts[f"{service}.1"] > before, within_s=READY_WITHIN_S
+        "a replacement starts",
+        lambda: cluster.starts[f"{service}.1"] > before,
+        within_s=READY_WITHIN_S,
     )
     await all_run(cluster)
 
@@ -327,15 +346,15 @@ async def start_again(cluster: SimCluster, client: Cluster, service: str) -> Non
 async def _copies(
     cluster: SimCluster, count: int, within_s: float, *, is_exact: bool = False
 ) -> None:
-    def are_there() -> bool:
-        found = len(_serving(cluster, is_right=False))
-        return found == count if is_exact else found >= count
+    def has_replicas() -> bool:
+        serving = len(_serving(cluster, is_right=False))
+        return serving == count if is_exact else serving >= count
 
-    await cluster.world.eventually(f"{count} copies", are_there, within_s=within_s)
+    await cluster.world.eventually(f"{count} replicas", has_replicas, within_s=within_s)
 
 
 async def _released(cluster: SimCluster, count: int) -> None:
-    """Whether this many copies are of the new release, and the update is over."""
+    """Wait until the update has completed and this many replicas run the new release."""
 
     def is_released() -> bool:
         service = _service(cluster)
@@ -343,7 +362,7 @@ async def _released(cluster: SimCluster, count: int) -> None:
         is_over = update is not None and update.state is UpdateState.COMPLETED
         return is_over and len(_serving(cluster, is_right=True)) >= count
 
-    what = f"{count} copies of the new release"
+    what = f"{count} replicas of the new release"
     await cluster.world.eventually(what, is_released, within_s=UPDATED_WITHIN_S)
 
 
@@ -353,7 +372,7 @@ def _service(cluster: SimCluster) -> Service | None:
 
 
 def _serving(cluster: SimCluster, *, is_right: bool) -> set[int]:
-    """The slots that serve, optionally only those with tasks of the right revision."""
+    """Return the serving slots, optionally only those on the current revision."""
     leader, service = cluster.leader(), _service(cluster)
     if leader is None or service is None:
         return set()
