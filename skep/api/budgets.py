@@ -50,7 +50,7 @@ LINES = Budget(length=8 * KIB, items=10_000)
 DEFAULT = Budget(length=8 * KIB, items=1000, reject_excess=True)
 """The fallback for fields not listed below. `test_worker_fields.py` fails if a field uses it."""
 
-# The transport's limit. The statuses and metrics of a large node can come close to it.
+# The transport's message size limit. The statuses and metrics of a large node can come close to it.
 _LARGE = 8 * MIB
 _SMALL = 64 * KIB
 
@@ -126,7 +126,8 @@ FIELD_BUDGETS: Mapping[str, Mapping[str, Budget]] = {
         "task_id": WORD,
         "position": WORD,
         "problem": TEXT,
-        # A page is about 32 KiB, possibly all empty lines, plus up to 1 MiB of hook output.
+        # A log page is about 32 KiB, which may consist entirely of empty lines, plus up to 1 MiB of
+        # hook output.
         "lines": Budget(items=100_000),
     },
     "LogLine": {"text": Budget(length=4 * MIB)},
@@ -191,7 +192,7 @@ _log = create_rejection_log(__name__)
 
 @dataclass(slots=True)
 class _Usage:
-    """Per-message state: the truncated fields, and running item counts for fields with a
+    """Budget usage of one message: its truncated fields, and item counts for fields with a
     `total`.
     """
 
@@ -200,7 +201,9 @@ class _Usage:
 
 
 _Fit = Callable[[Any, _Usage], Any]
-"""A function that fits a value into its budget. It returns the same object if it already fits."""
+"""A function that truncates a value to its budget. It returns the same object if the value already
+fits.
+"""
 
 
 def get_message_budget(kind: type[Struct]) -> int | None:
@@ -261,7 +264,9 @@ def _compile_struct(kind: type[Struct]) -> _Fit:
 
 
 def _compile(annotation: Any, budget: Budget, name: str) -> _Fit | None:
-    """Return a function that fits values of a type into a budget, or None for fixed-size types."""
+    """Return a function that enforces a budget on values of a type, or None for fixed-size
+    types.
+    """
     annotation = unwrap_type(annotation)
 
     def truncate(value: Any, limit: int, usage: _Usage) -> Any:

@@ -1,7 +1,7 @@
 """Encoding and decoding of the domain objects that are sent over the wire.
 
 Skep's components exchange MessagePack: each object is a map keyed by field name that omits fields
-with default values. New releases only add fields that have defaults, and older releases ignore
+with default values. New versions only add fields that have defaults, and older versions ignore
 them. Clients in other languages can send protobuf, which `skep.rpc.protobuf_codec` converts on
 arrival.
 """
@@ -146,8 +146,9 @@ def _locate_error(annotation: Any, data: bytes | msgspec.Raw, error: Exception) 
 def _iter_parts(
     annotation: Any, data: bytes | msgspec.Raw
 ) -> Iterator[tuple[str, Any, msgspec.Raw | None]]:
-    """Yield the name, type and raw data of each field or item. A missing required field has
-    None.
+    """Yield the name, type and raw data of each field or item.
+
+    The data is None for a required field that is missing.
     """
     annotation = unwrap_type(annotation)
     with contextlib.suppress(*_DECODE_ERRORS):

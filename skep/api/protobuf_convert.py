@@ -85,7 +85,9 @@ _Write = Callable[[Any, Message, str], None]
 
 
 class _FieldConverter(typing.NamedTuple):
-    """The converters for one field. `read` and `write` are None for scalars, which need none."""
+    """The converters for one field. `read` and `write` are None for scalars, which need no
+    conversion.
+    """
 
     name: str
     attribute: str

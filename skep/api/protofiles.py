@@ -145,8 +145,9 @@ def _render_file(file: str, description: str) -> str:
 
 
 def file_of_service(service: str) -> str:
-    """Return the name of the file that defines a service, which is that of its first request
-    type.
+    """Return the name of the .proto file that defines a service.
+
+    A service is defined in the same file as its first request type.
     """
     return _file_of(next(iter(SERVICES[service].values())).request)
 
@@ -201,7 +202,9 @@ def _read_field_docstrings(module: str) -> dict[tuple[str, str], str]:
 
 
 def _with_wire_names(text: str, kind: type) -> str:
-    """Replace the quoted Python names of API types, and of the fields of `kind`, by wire names."""
+    """Replace quoted Python names of API types and of the fields of `kind` with their wire
+    names.
+    """
     names = {api_type.__name__: get_wire_name(api_type) for api_type in api_types()}
     if issubclass(kind, Struct):
         names.update(get_wire_fields(kind))

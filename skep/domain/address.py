@@ -30,7 +30,7 @@ WIREGUARD_PORT = 51820
 GLUSTER_PORT = 24007
 """The TCP port of GlusterFS's management daemon."""
 GLUSTER_BRICK_PORTS = range(49152, 61000)
-"""The TCP ports from which GlusterFS picks one for each brick."""
+"""The TCP port range from which GlusterFS assigns a port to each brick."""
 SKEP_PORTS = range(7410, 7420)
 """The ports reserved for Skep on every node, because any node may become a manager or run an
 ingress router.
@@ -84,8 +84,8 @@ def format_address(address: Address) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
-# Node numbers of the loopback plan are 1 to 31, so that 127.(B+k) stays in the cluster's own block.
-# The last 255 addresses of a node's block are for its DNS listeners.
+# Loopback addressing uses node numbers 1 to 31, so that 127.(B+k) stays within the cluster's
+# address block. The last 255 addresses of a node's block are reserved for its DNS listeners.
 RELAY_VIPS = 255 * 256
 
 
@@ -112,7 +112,7 @@ def endpoint_url(address: Address) -> str:
 
 
 def relay_vip(block: int, node_number: int, index: int) -> str:
-    """Return the address on which a node listens for a virtual IP in the relay plane.
+    """Return the address on which a node listens for a virtual IP in the relay data plane.
 
     The address is 127.(block + node_number).x.y, where x.y encodes the cluster-wide `index` (1 to
     65,279).
@@ -123,7 +123,7 @@ def relay_vip(block: int, node_number: int, index: int) -> str:
 
 
 def relay_dns(block: int, node_number: int, index: int) -> str:
-    """Return the address of a node's DNS listener in the relay plane.
+    """Return the address of a node's DNS listener in the relay data plane.
 
     `index` (0 to 254) identifies the set of networks that the listener serves.
     """
@@ -150,7 +150,7 @@ class SavedManagers(Struct, frozen=True, kw_only=True):
 
 
 class KnownManagers:
-    """The manager addresses known to a node: configured, and last reported by the cluster."""
+    """A node's configured manager addresses, and the addresses last reported by the cluster."""
 
     def __init__(self, configured: tuple[str, ...], reported: tuple[str, ...] = ()) -> None:
         assert configured

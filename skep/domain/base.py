@@ -86,7 +86,7 @@ def wire_name(name: str) -> Callable[[T], T]:
 
 
 def get_wire_name(kind: type) -> str:
-    """Return the name that other programs use for a class. Subclasses do not inherit it."""
+    """Return the name of a class in the gRPC API. Subclasses do not inherit it."""
     return _WIRE_NAMES.get(kind, kind.__name__)
 
 

@@ -36,7 +36,10 @@ _DIGITS_LIMIT = 20
 
 
 class Claimant(NamedTuple):
-    """A service with its Traefik labels. `claims` lists only claims made after its creation."""
+    """A service and its Traefik labels.
+
+    `claims` lists only the route claims that were made after the service was created.
+    """
 
     id: ServiceId
     name: str
@@ -47,7 +50,7 @@ class Claimant(NamedTuple):
 
 
 class Conflict(NamedTuple):
-    """Requests that the `router` of service `loser` does not receive because `winner` owns them."""
+    """A routing conflict: `router` of service `loser` matches requests that `winner` owns."""
 
     requests: str
     winner: str
@@ -90,9 +93,10 @@ def hosts_of(spec: ServiceSpec) -> frozenset[str]:
 
 
 def count_routes(spec: ServiceSpec) -> int:
-    """Return the number of alternatives in a service's rules, or of its hosts if that is larger.
+    """Return the number of routes that a service uses.
 
-    A route has one alternative, or two with TLS.
+    This is the number of alternatives in its Traefik rules, or the number of its hosts if that is
+    larger. An HTTP route has one alternative, or two with TLS.
     """
     routing = routing_of(spec)
     return max(len(routing.hosts), sum(len(router.requests) for router in _routers(routing.labels)))
@@ -129,8 +133,9 @@ def find_conflicts(claimants: Iterable[Claimant]) -> list[Conflict]:
 
 
 def _owner(candidate: Claimant) -> str:
-    """Return the name of the stack, or "/NAME" for a standalone service (stack names contain no
-    "/").
+    """Return the stack name, or "/NAME" for a standalone service.
+
+    The two forms cannot collide, because stack names never contain "/".
     """
     return candidate.stack or f"/{candidate.name}"
 
@@ -138,9 +143,10 @@ def _owner(candidate: Claimant) -> str:
 def _rank_routers(
     key: str, routers: Collection[tuple[Claimant, _Router]]
 ) -> list[tuple[Claimant, _Router]]:
-    """Sort routers by precedence: the owner with the oldest claim, then the highest priority.
+    """Sort routers by precedence: first by the age of their owner's claim, then by priority.
 
-    Traefik's default priority is the length of the rule.
+    The oldest claim and the highest priority come first. Traefik's default priority is the length
+    of the rule.
     """
     by_age = sorted(routers, key=lambda entry: (_since_ns(key, entry[0]), entry[0].name))
     owners = dict.fromkeys(_owner(entry) for entry, _ in by_age)
@@ -161,10 +167,10 @@ def _since_ns(key: str, candidate: Claimant) -> int:
 
 
 def _excludes(left: tuple[Claimant, _Router], right: tuple[Claimant, _Router]) -> bool:
-    """Return whether two routers for the same requests conflict.
+    """Return whether two routers that match the same requests conflict.
 
-    A host name belongs to one stack for both HTTP and HTTPS, but one service may redirect to
-    another.
+    Routers of different services conflict if they share an entry point. On different entry points,
+    they conflict unless both services are in the same stack or one of the routers is a redirect.
     """
     (first, router), (second, later) = left, right
     if first.name == second.name:
@@ -206,7 +212,10 @@ def _routers(labels: Pairs) -> tuple[_Router, ...]:
 
 
 def drop_lost_requests(labels: Pairs, lost: Collection[tuple[str, str]]) -> Pairs:
-    """Return a service's labels without the `lost` requests, given as (router name, key)."""
+    """Return a service's labels with the requests in `lost` removed from its routers' rules.
+
+    `lost` contains (router name, request key) pairs.
+    """
     rules = {}
     for router in _routers(labels):
         remaining = [r for r in router.requests if (router.name, key_of(r)) not in lost]

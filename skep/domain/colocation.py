@@ -82,8 +82,9 @@ def colocated_with(
 
 
 def _locate(storage: Storage) -> str:
-    """Return an index key ending in "/". Storage overlaps only if one key is a prefix of the
-    other.
+    """Return the index key of a mount, which ends in "/".
+
+    Two mounts can overlap only if one key is a prefix of the other.
     """
     is_whole = storage.kind is StorageKind.BIND or not storage.mount.subpath
     return f"{storage.name}{'' if is_whole else normalize_path(storage.mount.subpath)}/"
@@ -102,7 +103,7 @@ class _StorageIndex:
         self._lengths = {len(path) for path in self._paths}
 
     def find_nested(self, path: str) -> list[tuple[int, Storage]]:
-        """Return the storage at, above and below a path, in the order of the stack."""
+        """Return the storage at, above and below a path, in the order of the stack's services."""
         above = [path[:n] for n in self._lengths if n < len(path) and path[n - 1] == "/"]
         # "0" is the character after "/".
         below = self._paths[

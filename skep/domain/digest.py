@@ -1,7 +1,7 @@
-"""The digest of a blob. File names are built only from this type.
+"""A validated blob digest. Blob file names are built only from this type.
 
-Messages and rows carry digests as text, so that an invalid one that is already stored cannot make
-its row unreadable.
+Messages and rows hold digests as plain strings, so that a row with an invalid stored digest can
+still be decoded.
 """
 
 from __future__ import annotations

@@ -22,7 +22,7 @@ IMAGE_BLOBS_LIMIT = 10_000
 """Maximum number of blobs and manifests in one image, across all platforms."""
 INDEX_DEPTH_LIMIT = 4
 """Maximum nesting depth of indexes."""
-# A manifest of the maximum size at 35 KB/s.
+# Long enough to download a manifest of the maximum size at 35 KB/s.
 RESPONSE_DEADLINE_S = 120.0
 """Deadline for an in-memory response, or for the headers of a streamed one, including redirects."""
 # About 50 kbit/s.
@@ -30,7 +30,9 @@ PACE_BYTES, PACE_PERIOD_S = 1 * MIB, 180.0
 """A download must transfer at least this many bytes per period."""
 
 OVER_LIMIT = "exceeds Skep's limit"
-"""Part of every `LimitExceeded` message, which identifies it after an engine has relayed it."""
+"""Text included in every `LimitExceeded` message, so that the error can be recognized after a
+container engine has relayed it.
+"""
 
 
 class LimitExceeded(Rejected):

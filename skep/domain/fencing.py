@@ -1,8 +1,9 @@
-"""Fencing by default: a single writer on shared storage is not replaced while it may still run.
+"""Default fencing for services that are the only writer to shared storage.
 
-An unreachable node may still be writing. Managers therefore give such a service
-`x-on-disconnect: stop-after` when it is deployed, unless its spec opts out. The value is stored in
-the spec, so that an upgrade of Skep changes no running service.
+A task on an unreachable node may still be writing, so it must not be replaced until it has stopped.
+Managers therefore set `x-on-disconnect: stop-after` on such a service when it is deployed, unless
+its spec opts out. The value is stored in the spec, so that upgrading Skep does not change running
+services.
 """
 
 from __future__ import annotations
@@ -44,8 +45,9 @@ def storage_to_fence(spec: ServiceSpec, nodes: Iterable[Node]) -> list[Storage]:
 
 
 def with_default_fencing(spec: ServiceSpec, nodes: Iterable[Node]) -> ServiceSpec:
-    """Return the spec to store for a deploy, fenced if it has `storage_to_fence` and does not opt
-    out.
+    """Return the spec with default fencing applied, as it is stored on deploy.
+
+    Fencing applies if the service has `storage_to_fence` and does not opt out.
     """
     spec = without_default_fencing(spec)
     return _fence(spec) if storage_to_fence(spec, nodes) else spec
@@ -61,7 +63,7 @@ def with_fencing_of(spec: ServiceSpec, current: ServiceSpec) -> ServiceSpec:
 
 
 def without_default_fencing(spec: ServiceSpec) -> ServiceSpec:
-    """Return the spec as its author wrote it."""
+    """Return the spec without default fencing, as the user wrote it."""
     if spec.fencing is not Fencing.DEFAULT:
         return spec
     task = spec.task
@@ -72,8 +74,9 @@ def without_default_fencing(spec: ServiceSpec) -> ServiceSpec:
 
 
 def _may_be_shared(nodes: Iterable[Node], path: str) -> bool:
-    """Return whether a path may be shared. Automount points count, as they may be network
-    mounts.
+    """Return whether a path may be on shared storage.
+
+    Automount points are included, because they may be network mounts.
     """
     return any(filesystem_of(node, path) is not Filesystem.LOCAL for node in nodes)
 

@@ -1,9 +1,8 @@
-"""Network file systems that a node has mounted.
+"""Detection of the network file systems that a node has mounted.
 
 A bind mount on such a file system has the same files on every node that mounts it, so its task can
-fail over. Nodes report their mounts in an attribute of their description. Paths are compared as
-written: a symbolic link into a network file system counts as local, which errs on the side of
-pinning.
+fail over. Nodes report their mounts in an attribute of their description. Symbolic links are not
+resolved: a link into a network file system counts as local, so the task stays pinned to its node.
 """
 
 from __future__ import annotations
@@ -61,8 +60,8 @@ def describe_mounts(mountinfo: str) -> str:
 def filesystem_of(node: Node, path: str) -> Filesystem:
     """Return the kind of file system that a normalized host path is on.
 
-    All paths count as local on a node that reports no mounts, such as one running an earlier
-    release.
+    All paths count as local on a node that reports no mounts, such as one running an older Skep
+    version.
     """
     kinds = {kind.value: kind for kind in Filesystem}
     longest, filesystem = "", Filesystem.LOCAL

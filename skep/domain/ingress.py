@@ -40,7 +40,8 @@ SERVICE_NAME = "ingress"
 NODE_LABEL = "skep.ingress"
 # The name and port of the router's node-local health check entry point.
 PING, PING_PORT = "ping", 7419
-# On that entry point, this path reports the digest of the service list that the router last loaded.
+# The path on that entry point that returns the digest of the router's most recently loaded service
+# list.
 APPLIED_PATH = "/applied/"
 
 
@@ -56,7 +57,7 @@ def is_router(spec: ServiceSpec) -> bool:
 
 
 def ports_of(spec: ServiceSpec) -> tuple[int, ...]:
-    """Return the router's HTTP and HTTPS ports, or () if an earlier release created it."""
+    """Return the router's HTTP and HTTPS ports, or () if an older Skep version created it."""
     values = [lookup(spec.labels, name) or "" for name in (HTTP_PORT, HTTPS_PORT)]
     return tuple(map(int, values)) if all(map(str.isdecimal, values)) else ()
 

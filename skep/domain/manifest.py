@@ -28,7 +28,10 @@ class _Manifest(msgspec.Struct, frozen=True):
 
 
 class References(msgspec.Struct, frozen=True):
-    """What a manifest refers to (`blobs`: configuration and layers), or an index (`manifests`)."""
+    """The references in a manifest or an index.
+
+    A manifest has `blobs` (its configuration and layers), and an index has `manifests`.
+    """
 
     blobs: tuple[Blob, ...]
     manifests: tuple[Blob, ...]

@@ -1,4 +1,4 @@
-"""Service releases: which changes start a new release, and the steps that run once before it.
+"""Determines which service changes require a rollout, and the steps that run once before it.
 
 A step is a `pre_start` hook that does not run per replica. It becomes a job in the stack, and the
 service depends on it. The job is named after the service and the step's number, such as
@@ -37,7 +37,7 @@ from skep.domain.spec.storage import FileReference
 # Longer than a leader election, which must not interrupt a migration.
 STOP_AFTER_DISCONNECT_NS = 30 * SECOND_NS
 RELEASE = "SKEP_RELEASE"
-"""The environment variable that makes a step's spec differ between releases."""
+"""An environment variable that changes a step's spec for each rollout."""
 _DIGITS = 12
 
 
@@ -86,11 +86,11 @@ def _sorted_files(uses: Iterable[FileReference]) -> tuple[FileReference, ...]:
     return tuple(sorted(uses, key=lambda use: (use.target, use.name, use.id)))
 
 
-# Release steps.
+# Pre-start steps.
 
 
 def step_jobs(spec: ServiceSpec) -> tuple[ServiceSpec, ...]:
-    """Return the jobs that run a service's release steps, in order."""
+    """Return the jobs that run a service's pre-start steps, in order."""
     steps = [step for step in spec.task.run.pre_start if not step.is_per_replica]
     spec = without_default_fencing(spec)
     release = _digest(spec) if steps else ""
@@ -98,7 +98,7 @@ def step_jobs(spec: ServiceSpec) -> tuple[ServiceSpec, ...]:
 
 
 def with_steps(stack: StackSpec) -> StackSpec:
-    """Return the stack with jobs added for its services' release steps.
+    """Return the stack with jobs added for its services' pre-start steps.
 
     A service's first step inherits the service's dependencies, each later step depends on the
     previous one, and the service depends on the last.
@@ -123,7 +123,7 @@ def with_steps(stack: StackSpec) -> StackSpec:
 
 
 def without_steps(stack: StackSpec) -> StackSpec:
-    """Return the stack as its author wrote it. This is the inverse of `with_steps`."""
+    """Return the stack without its pre-start step jobs. This is the inverse of `with_steps`."""
     names = {job.name for service in stack.services for job in step_jobs(service)}
     if not names:
         return stack
@@ -137,8 +137,9 @@ def without_steps(stack: StackSpec) -> StackSpec:
 
 
 def needs_steps(old: ServiceSpec, new: ServiceSpec) -> bool:
-    """Return whether a change is a new release that has steps to run. A restart is not a
-    release.
+    """Return whether a spec change requires the service's pre-start steps to run.
+
+    A restart alone does not.
     """
     return bool(step_jobs(new)) and release_identity(
         with_preserved_fields(old, new)
@@ -146,7 +147,7 @@ def needs_steps(old: ServiceSpec, new: ServiceSpec) -> bool:
 
 
 def with_release(stack: StackSpec, current: Iterable[ServiceSpec], new: ServiceSpec) -> StackSpec:
-    """Return the stack with a `new` release of one service and its steps.
+    """Return the stack with one service and its pre-start step jobs updated to the spec `new`.
 
     All other services stay as they are in `current`, even if they were changed or removed since the
     stack was deployed.
@@ -231,7 +232,7 @@ def _first_replica_run(spec: ServiceSpec) -> RunSpec:
 
 
 def _digest(spec: ServiceSpec) -> str:
-    """Return a short digest that identifies a release."""
+    """Return a short digest that changes whenever the spec requires a rollout."""
     task, ports, is_reachable = release_identity(spec)
     parts: Iterator[bytes] = map(encode, (task, *ports))
     return hashlib.sha256(b"".join(parts) + bytes([is_reachable])).hexdigest()[:_DIGITS]

@@ -1,12 +1,13 @@
-"""The rules that turn a stack and the status of its services into a `StackView`.
+"""Computes a `StackView` from a stack and the status of its services.
 
-Managers apply them, and every front end displays the result. A client applies them itself only if
-the manager is from Skep 0.2.0, which does not send views.
+Managers compute the view, and every front end displays it. A client computes it itself only if the
+manager runs Skep 0.2.0, which does not send views.
 
-The stored update decides the verdict while it is active and after it has failed. Once it has
-completed, whatever the updater tolerated is a warning, so that a command never reports a failure
-for a revision that the manager has recorded as complete. Such a stack is still pending, with its
-revision reported as complete, while a required service is down or has tasks that cannot be placed.
+While the stack's update is active, or if it has failed, the update determines the verdict. After
+the update has completed, problems that the updater tolerated are reported as warnings, so that a
+command never reports a failure for a revision that the manager has recorded as complete. However,
+the stack remains pending while a required service is down or has tasks that cannot be scheduled,
+even though its revision is reported as complete.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ _UPDATE_STATUSES = {
     UpdateState.ROLLBACK_STARTED: StackStatus.ROLLING_BACK,
     UpdateState.ROLLBACK_PAUSED: StackStatus.ROLLBACK_PAUSED,
 }
-# The first verdict that any required service has is the stack's.
+# The stack's verdict is the first entry in this list that applies to any required service.
 _PRECEDENCE = (
     StackVerdict.ROLLED_BACK,
     StackVerdict.PAUSED,
@@ -87,7 +88,7 @@ def group_by_stack(services: Iterable[ServiceView]) -> dict[str | None, list[Ser
 
 
 def is_settled(view: ServiceView) -> bool:
-    """Return whether a service leaves its stack nothing to wait for."""
+    """Return whether a service is being removed, or has converged without giving up on any task."""
     return view.phase is Phase.REMOVING or (view.is_converged and view.phase is not Phase.GAVE_UP)
 
 
@@ -103,7 +104,10 @@ def has_failed(update: StackUpdate) -> bool:
 
 
 def is_superseded(stack: Stack, revision: int) -> bool:
-    """Return whether a later deploy has replaced `revision`. Its own rollback does not count."""
+    """Return whether a later deploy has replaced `revision`.
+
+    A rollback of `revision` itself does not count as a later deploy.
+    """
     update = stack.update
     is_rolled_back = update is not None and update.state.is_rollback and update.revision == revision
     return stack.revision != revision and not is_rolled_back
@@ -158,7 +162,8 @@ def _classify_failure(update: StackUpdate, services: Sequence[ServiceView]) -> S
         if view.service.name == update.failed
     ):
         return StackVerdict.FAILED
-    # ROLLED_BACK promises a working stack, which a failed service on its new version rules out.
+    # ROLLED_BACK implies a working stack, so it does not apply if a failed service remains on its
+    # new version.
     is_restored = update.state.is_rollback and not (update.partial and update.partial.failed)
     return StackVerdict.ROLLED_BACK if is_restored else StackVerdict.PAUSED
 
@@ -184,17 +189,17 @@ def _find_warnings(stack: Stack, services: Sequence[ServiceView]) -> Iterable[St
 
 
 def _is_failing(view: ServiceView) -> bool:
-    """Return whether a service that has not succeeded has a problem, rather than work to finish."""
+    """Return whether a service that has not succeeded yet is failing rather than progressing."""
     if view.phase is Phase.STARTING:
         return bool(view.problems) or view.running < view.desired
     return view.phase not in (Phase.UPDATING, Phase.RUNNING, Phase.WAITING)
 
 
 def _find_tolerated_problem(view: ServiceView, *, is_complete: bool) -> StackWarningCode | None:
-    """Return the warning for a required service that the updater accepts in its current state."""
+    """Return a warning code if a required service has a problem that the updater tolerates."""
     service, update = view.service, view.service.update
     if service.spec.mode.is_job:
-        # The failure of a run that a deploy has started is stored in the stack's update.
+        # If a deploy started the run, its failure is recorded in the stack's update instead.
         is_tolerated = view.phase is Phase.GAVE_UP and (is_complete or view.is_converged)
         return StackWarningCode.JOB_FAILED if is_tolerated else None
     codes = {problem.cause.code for problem in view.problems} - {ProblemCode.PROCESSES_KILLED}

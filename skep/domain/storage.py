@@ -1,4 +1,4 @@
-"""The storage model: which data a task holds that outlives it, and where that data is.
+"""The storage model: which of a task's data is persistent, and where it is stored.
 
 Every decision to start, move, replace or remove a task uses these functions, so that all code paths
 agree on what counts as storage. docs/storage.md describes the resulting behavior.
@@ -57,8 +57,9 @@ class Storage(Struct, frozen=True):
     which is named when its first task is prepared."""
     mount: Mount
     is_behind_volume: bool = False
-    """Whether this is the host path that a volume binds with `driver_opts`. The volume is listed
-    as well."""
+    """Whether this is the host path that backs a volume through `driver_opts`. The volume itself is
+    listed separately.
+    """
 
     @property
     def is_writable(self) -> bool:
@@ -74,12 +75,12 @@ class Storage(Struct, frozen=True):
         return self.kind is not StorageKind.SHARED and not self.mount.is_movable
 
     def may_be(self, name: str) -> bool:
-        """Return whether this may be the volume or host path with this name in some slot."""
+        """Return whether this storage may resolve to the volume or host path `name` in any slot."""
         is_path = name.startswith("/")
         return is_path is (self.kind is StorageKind.BIND) and may_expand_to(self.name, name)
 
     def may_reach(self, name: str) -> bool:
-        """Return whether `may_be` holds, or `name` is a host path above or below this one."""
+        """Return whether this storage may resolve to `name`, or is a parent or child path of it."""
         is_bind = self.kind is StorageKind.BIND and name.startswith("/")
         return self.may_be(name) or (is_bind and are_nested(self.name, name))
 
@@ -126,7 +127,7 @@ def has_writable_storage(spec: ServiceSpec, tasks: Iterable[Task] = ()) -> bool:
 
     Args:
         spec: The service's spec.
-        tasks: Tasks of the service. They reveal retained volumes that only the image declares.
+        tasks: The service's tasks, used to detect retained volumes that only the image declares.
     """
     return bool(writable_storage_of(spec)) or any(task.volumes for task in tasks)
 
@@ -177,10 +178,10 @@ def writes_to_any(spec: ServiceSpec, names: Iterable[str]) -> bool:
 
 
 def forbids_overlap(spec: ServiceSpec, tasks: Iterable[Task] = ()) -> bool:
-    """Return whether a task must exit before the next task of its slot starts, for any replacement.
+    """Return whether a task must always exit before its replacement starts.
 
-    An explicit update order decides. Without one, writable storage forbids overlap. `tasks` are as
-    in `has_writable_storage`.
+    If the spec sets an update order, this is true for stop-first. Otherwise it is true if the
+    service has writable storage. For `tasks`, see `has_writable_storage`.
     """
     if spec.update.order is not None:
         return spec.update.order is UpdateOrder.STOP_FIRST
@@ -190,7 +191,8 @@ def forbids_overlap(spec: ServiceSpec, tasks: Iterable[Task] = ()) -> bool:
 def is_single_replica(spec: ServiceSpec) -> bool:
     """Return whether a service is replicated and has at most one replica.
 
-    A service that is scaled to zero counts, so that stopping it changes none of its guarantees.
+    This includes a service that is scaled to zero, so that stopping a service does not change its
+    guarantees.
     """
     return spec.mode is ServiceMode.REPLICATED and spec.replicas <= 1
 
@@ -253,8 +255,9 @@ def normalize_path(path: str) -> str:
 
 
 def are_nested(first: str, second: str) -> bool:
-    """Return whether two paths are equal or one is below the other. The root matches only
-    itself.
+    """Return whether two paths are equal or one contains the other.
+
+    The root directory matches only itself.
     """
     shorter, longer = sorted((normalize_path(first), normalize_path(second)), key=len)
     return f"{longer}/".startswith(f"{shorter}/")

@@ -89,7 +89,7 @@ def resolve_policy(
 def _health_check_obstacles(spec: ServiceSpec, tasks: Iterable[Task]) -> Iterator[Obstacle]:
     """Yield an obstacle if tasks have no health check.
 
-    Whether the image has one is inferred from the tasks of the previous release.
+    Whether the image has one is inferred from the tasks of the previous revision.
     """
     health = spec.task.run.health
     if health is not None and health.test:
@@ -143,8 +143,8 @@ def _exclusive_resource_obstacles(spec: ServiceSpec) -> Iterator[Obstacle]:
 def _written_file_obstacles(spec: ServiceSpec, tasks: Iterable[Task]) -> Iterator[Obstacle]:
     """Yield an obstacle for files that process tasks write to without a volume.
 
-    An exited task predicts what its successor will write to, until a task of a later release has
-    been healthy.
+    The files of an exited task also count, because its replacement is likely to write to them,
+    until a task of a later revision has become healthy.
     """
     if spec.task.engine != PROCESS:
         return
@@ -159,7 +159,10 @@ def _written_file_obstacles(spec: ServiceSpec, tasks: Iterable[Task]) -> Iterato
 def _unknown_write_obstacles(
     spec: ServiceSpec, running: Iterable[ServiceSpec]
 ) -> Iterator[Obstacle]:
-    """Yield an obstacle if written files are unknown. Workers detect them after a health check."""
+    """Yield an obstacle if it is unknown which files the running process tasks write to.
+
+    Workers detect these files after a health check, so they are unknown for tasks without one.
+    """
     checks = [old.task.run.health for old in running if old.task.engine == PROCESS]
     if spec.task.engine == PROCESS and not all(check and check.has_test for check in checks):
         yield Obstacle("running tasks without a health check, which may write to the same files")
@@ -168,7 +171,7 @@ def _unknown_write_obstacles(
 def _port_obstacles(running: Iterable[ServiceSpec], nodes: Iterable[Node]) -> Iterator[Obstacle]:
     """Yield an obstacle if the old task may hold the port that the new task needs.
 
-    In the relay plane, processes share the node's network, and most applications listen on all
+    In the relay data plane, processes share the node's network, and most applications listen on all
     addresses unless they are given one.
     """
     if all(

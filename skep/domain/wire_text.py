@@ -30,7 +30,7 @@ FIXED_TASK_MESSAGES = frozenset(
         FINISHED_MESSAGE,
     }
 )
-"""Status messages that quote nothing from the task, so managers show them to every user."""
+"""Status messages that contain no task data, so managers show them to every user."""
 
 EXIT_CODE = "exit code"
 """Precedes the exit code in the reason that an engine records for a task's exit."""
@@ -118,9 +118,9 @@ def is_node_not_connected(message: str) -> bool:
 
 
 def is_transport_error(message: str, address: str) -> bool:
-    """Return whether an error is about the connection to `address`, and not a handler's response.
+    """Return whether an error comes from the connection to `address` rather than from a handler.
 
-    Transport errors start with the address, including those that a manager forwards.
+    Transport errors start with the address, even if a manager forwards them.
     """
     return message.startswith((f"{address}:", f"{address} "))
 
@@ -143,7 +143,7 @@ def legacy_log_problem_reason(problem: str) -> str:
 
 
 def revision_annotation(revision: int, reason: str | None = None) -> str:
-    """Return the stored text of the annotation for a release or a rollback."""
+    """Return the stored text of the annotation for a rollout or a rollback."""
     return f"revision {revision}" if reason is None else f"revision {revision}: {reason}"
 
 

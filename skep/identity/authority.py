@@ -90,8 +90,10 @@ def issue_server(
 
 
 def issue_storage(ca: Authority, public: bytes, node_id: str) -> bytes:
-    """Issue a PEM certificate chain for a node's GlusterFS. Raise Rejected if the key is
-    invalid.
+    """Issue a PEM certificate chain for GlusterFS on a node.
+
+    Raises:
+        Rejected: The public key is invalid.
     """
     return certificates.sign_storage(_root(ca), public, node_id) + ca.cross_signed
 

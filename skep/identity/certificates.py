@@ -279,7 +279,8 @@ def find_join_certificates(
     return _pem(roots[0]), _pem(join_certificates[0])
 
 
-# Sized for all workers of a large cluster, which reconnect at once when the leader fails.
+# The cache is large enough for all workers of a large cluster, which reconnect at once when the
+# leader fails.
 @lru_cache(maxsize=16_384)
 def read_caller(certificate: bytes) -> Caller:
     """Return the caller that a PEM certificate identifies.

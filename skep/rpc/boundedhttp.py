@@ -148,7 +148,7 @@ class BoundedHttp:
 
         if self._session is None:
             self._session = aiohttp.ClientSession(
-                # With a shared limit, one slow server could hold all connections.
+                # With a shared limit, one slow server could use up all connections.
                 connector=aiohttp.TCPConnector(limit=0, socket_factory=self._open_socket),
                 timeout=aiohttp.ClientTimeout(
                     sock_connect=CONNECT_DEADLINE_S, sock_read=READ_TIMEOUT_S

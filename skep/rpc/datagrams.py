@@ -97,7 +97,8 @@ class _ConnectedSocket:
         self._socket = connected
         self._receive = receive
         self._loop = asyncio.get_running_loop()
-        # Pass the descriptor: given a socket, asyncio formats it for an error that it then ignores.
+        # Pass the file descriptor. Given a socket object, asyncio spends time formatting it for an
+        # error that it then ignores.
         self._loop.add_reader(connected.fileno(), self._read)
 
     def send(self, data: bytes) -> None:

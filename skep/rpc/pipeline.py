@@ -27,7 +27,7 @@ from skep.domain.messages.calls import (
 from skep.errors import CallError, Code, Rejected, StreamBroken
 from skep.runtime.env import Channel, Clock, Listener, Service, Spawn, Stream, Transport
 
-# How long to avoid a link that did not respond within half of a call's deadline.
+# How long to avoid a link after it fails to respond within half of a call's deadline.
 LINK_RETRY_S = 60.0
 
 Link = Callable[[], Channel | None]
@@ -74,8 +74,8 @@ class _PipelinedChannel:
         clock = self._clock
         deadline = clock.now() + deadline_s
         if self._call_stream is not None and self._call_stream.is_closed:
-            # Make the next call unary again: its error gives the cause, such as a revoked
-            # certificate.
+            # Make the next call a unary call, because its error reports the cause, such as a
+            # revoked certificate.
             closed_stream, self._call_stream, self._has_called = self._call_stream, None, False
             await closed_stream.close()
         if not self._has_called:

@@ -18,7 +18,7 @@ from skep.rpc.errors import as_call_failure
 from skep.runtime.env import Stream
 
 Convert = Callable[[Callable[[bytes], bytes], bytes], Awaitable[bytes]]
-"""Applies a conversion to a message, within the caller's limits."""
+"""A function that converts a message, subject to the caller's resource limits."""
 
 
 def prepare() -> None:
@@ -27,8 +27,10 @@ def prepare() -> None:
 
 
 def decode_request(method: str, data: bytes) -> bytes:
-    """Convert a protobuf request to MessagePack. Raise Rejected, naming the field, if it is
-    invalid.
+    """Convert a protobuf request to MessagePack.
+
+    Raises:
+        Rejected: The request is invalid. The error names the field.
     """
     return codec.encode(protobuf_convert.decode(METHODS[method].request, data))
 
@@ -54,9 +56,7 @@ class ProtobufStream:
         await self._stream.send(encode_response(self._method, frame))
 
     async def receive(self) -> bytes | None:
-        """Receive and convert a frame. Like `Stream.receive`, but raises Rejected if it is
-        invalid.
-        """
+        """Receive and convert a frame, like `Stream.receive`. Raise Rejected if it is invalid."""
         frame = await self._stream.receive()
         return None if frame is None else await self._convert(self._to_msgpack, frame)
 

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 USER = "skep"
-"""The username that goes with an endpoint's password."""
+"""The username to use with a registry endpoint's password."""
 INDEX_TYPES = (
     "application/vnd.oci.image.index.v1+json",
     "application/vnd.docker.distribution.manifest.list.v2+json",
@@ -255,7 +255,10 @@ _VERSION = "registry/2.0"
 
 
 class _ManifestHeader(msgspec.Struct, frozen=True):
-    """The fields that determine a manifest's type. Decoding the rest could use far more memory."""
+    """The fields that determine a manifest's media type.
+
+    Other fields are skipped, because decoding them could use far more memory.
+    """
 
     media_type: str | None = msgspec.field(name="mediaType", default=None)
     manifests: msgspec.Raw = msgspec.field(default_factory=msgspec.Raw)

@@ -303,7 +303,9 @@ def _serve_converted_call(
 
 
 async def _convert_request(meter: Meter, convert: Callable[[bytes], bytes], data: bytes) -> bytes:
-    """Convert a protobuf or JSON message to MessagePack, within the caller's limits."""
+    """Convert a protobuf or JSON message to MessagePack, subject to the caller's resource
+    limits.
+    """
     caller = current_caller.get()
     is_trusted = caller is None or caller.identity.role in (Role.ADMIN, Role.MANAGER)
     if not is_trusted and len(data) > CONVERSION_LIMIT_BYTES:

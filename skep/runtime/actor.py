@@ -235,9 +235,10 @@ class _KeyState:
 class KeyedQueue(Generic[K]):
     """A work queue that deduplicates by key.
 
-    `work(key)` runs for each hinted key, for up to `concurrency` keys at a time and never
-    concurrently for the same key. A key that is hinted while it is running runs again afterward.
-    Errors are passed to `on_error`, and the key is not retried until it is hinted again.
+    `hint(key)` enqueues a key, and `work(key)` processes it. Up to `concurrency` keys are processed
+    at a time, but never the same key twice concurrently. A key that is enqueued while it is being
+    processed is processed again afterward. Errors are passed to `on_error`, and the key is not
+    retried until it is enqueued again.
     """
 
     env: Env
@@ -285,7 +286,7 @@ class KeyedQueue(Generic[K]):
     async def _run_one(self, key: K) -> None:
         try:
             await self.env.turn()
-            # This run sees every change hinted so far.
+            # This run covers all hints received so far.
             self._keys[key].is_hinted = False
             await self.work(key)
         except Exception as error:

@@ -18,7 +18,8 @@ from skep.runtime import diskwork, quarantine
 P = ParamSpec("P")
 T = TypeVar("T")
 
-# Sync on the event loop only after this many consecutive syncs were faster than this.
+# Sync on the event loop only after QUICK_SYNCS consecutive syncs have each taken less than
+# QUICK_SYNC_S.
 QUICK_SYNCS, QUICK_SYNC_S = 8, 0.002
 
 
@@ -44,8 +45,8 @@ class _DiskThread(concurrent.futures.ThreadPoolExecutor):
 class _File:
     """A writable file on a `RealDisk`.
 
-    Syncs run in the disk thread, except for isolated writes to a fast disk, which take about as
-    long as waking the thread and then the event loop.
+    Syncs normally run in the disk thread. Isolated writes to a fast disk are synced inline, because
+    they take about as long as handing off to the thread and back.
     """
 
     def __init__(self, path: Path, executor: _DiskThread) -> None:

@@ -14,7 +14,7 @@ PADDING_BYTES = 64 * 1024
 
 
 def slices(parts: Iterable[bytes]) -> Iterator[bytes]:
-    """Join small parts into slices slightly larger than SLICE_BYTES."""
+    """Join small parts into slices of at least SLICE_BYTES. The last slice may be smaller."""
     pending: list[bytes] = []
     size = 0
     for part in parts:

@@ -23,8 +23,8 @@ Monotonic = NewType("Monotonic", float)
 """Seconds on this process's monotonic clock. Only meaningful locally; never store or send it."""
 
 WallNs = NewType("WallNs", int)
-"""Nanoseconds since the Unix epoch. The wall clock can jump, so use it only to store and
-display.
+"""Nanoseconds since the Unix epoch. The wall clock can jump, so use it only for timestamps that are
+stored or displayed.
 """
 
 Random = random.Random
@@ -155,20 +155,21 @@ class Authorize(Protocol):
 
 
 class Meter(Protocol):
-    """Accounts a server's work to `skep.domain.identity.current_caller`.
+    """Tracks the server time used by each caller (`skep.domain.identity.current_caller`).
 
     The default methods charge nothing and enforce no limits.
     """
 
     async def charge(self, work: Awaitable[T], size: int | None = None) -> T:
-        """Wait for the caller's turn, then run `work` and charge the time that it takes.
+        """Wait until the caller is admitted, then run `work` and charge the caller for its time.
 
         Args:
             work: The handler of a request or stream.
             size: The size of the request in bytes; None for a stream.
 
         Raises:
-            CallError: RESOURCE_EXHAUSTED if the caller has too many requests waiting, or as `wait`.
+            CallError: RESOURCE_EXHAUSTED if the caller has too many queued requests or the wait
+                takes too long.
         """
         return await work
 
@@ -184,13 +185,14 @@ class Meter(Protocol):
         return None
 
     def hold_response(self, size: int) -> Callable[[], None] | None:
-        """Count a response of `size` bytes that stays in memory until the caller reads it.
+        """Account for a response of `size` bytes that stays in memory until the caller reads it.
 
         Returns:
-            The function to call once it is sent or dropped; None if it is not counted.
+            A function to call once the response is sent or dropped, or None if it is not tracked.
 
         Raises:
-            CallError: UNKNOWN if the caller has too many unread responses. Drop this one.
+            CallError: UNKNOWN if the caller has too many unread responses. The response must then
+                be dropped.
         """
         return None
 
@@ -204,7 +206,7 @@ class Meter(Protocol):
         return function()
 
     async def run_isolated(self, function: Callable[..., T], *arguments: object) -> T:
-        """Wait for the caller's turn, then run a function with `Sandbox.run_isolated`."""
+        """Wait until the caller is admitted, then run a function with `Sandbox.run_isolated`."""
         return function(*arguments)
 
 
@@ -320,8 +322,9 @@ class File(Protocol):
         """
 
     def truncate(self, size: int) -> None:
-        """Truncate the file to `size` bytes, removing any padding. Durable after the next
-        `sync`.
+        """Truncate the file to `size` bytes, removing any padding.
+
+        The change is durable after the next `sync`.
         """
 
     def size(self) -> int:
@@ -487,7 +490,8 @@ class Env:
     def until_tick(self, period_s: float) -> float:
         """Return the number of seconds until `now` is the next multiple of `period_s`.
 
-        Periodic checks that sleep this long share one wakeup, which is most of their cost.
+        Periodic checks that sleep for this long wake up together. This saves CPU time, because the
+        wakeup is most of their cost.
         """
         # A timer can fire slightly early. Treat that as being on the tick, not just before it.
         return period_s - (self.now() + _EARLY_S) % period_s + _EARLY_S

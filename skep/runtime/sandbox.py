@@ -45,7 +45,10 @@ _REASONS = {
 
 
 class _Interrupted(BaseException):
-    """Not an Exception, so that the interrupted code cannot catch it by accident."""
+    """Interrupts a function that has exceeded its time limit.
+
+    It does not derive from Exception, so that the interrupted code cannot catch it by accident.
+    """
 
 
 class ProcessSandbox:
@@ -106,7 +109,10 @@ class ProcessSandbox:
 
 
 async def _run_child(job: bytes, cpu_limit_s: int) -> tuple[bytes, int]:
-    """Return the child's output and exit code. It is killed if the caller is canceled."""
+    """Run the child process and return its output and exit code.
+
+    The child is killed if the caller is canceled.
+    """
     child = await asyncio.create_subprocess_exec(
         *(sys.executable, "-P", "-m", __name__, str(cpu_limit_s)),
         stdin=asyncio.subprocess.PIPE,
@@ -134,7 +140,7 @@ def _serve_job(cpu_limit_s: int) -> int:
         os.setsid()
         Path("/proc/self/autogroup").write_text(str(NICENESS))
     with contextlib.suppress(OSError):
-        # Otherwise it inherits the manager's protection from the OOM killer.
+        # Otherwise the child would inherit the manager's protection from the OOM killer.
         Path("/proc/self/oom_score_adj").write_text("1000")
     function, arguments = pickle.load(sys.stdin.buffer)
     outcome: tuple[Any, Exception | None]

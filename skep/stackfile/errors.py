@@ -79,7 +79,9 @@ class ErrorCollector:
             self._errors.append(error)
 
     def first_since(self, count: int) -> StackFileError | None:
-        """Return the first error after the initial `count` that is not deploy-only, if any."""
+        """Return the first error recorded after the first `count` errors, ignoring deploy-only
+        errors.
+        """
         return next((error for error in self._errors[count:] if not error.is_deploy_only), None)
 
     def attempt(self, function: Callable[[], T], default: T) -> T:
@@ -95,7 +97,9 @@ class ErrorCollector:
         self._raise(self._sorted(self._errors, files))
 
     def check_displayable(self, files: Sequence[str]) -> tuple[str, ...]:
-        """Return the deploy-only errors in file order. Raise StackFileError if there are others."""
+        """Return the deploy-only errors in file order. Raise StackFileError if there are other
+        errors.
+        """
         self._raise(
             self._sorted((stored for stored in self._errors if not stored.is_deploy_only), files)
         )

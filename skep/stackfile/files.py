@@ -77,8 +77,9 @@ class Files:
 
     @property
     def _target_dir(self) -> str:
-        """The base directory of targets. It is stripped so that absolute and relative forms
-        match.
+        """The base directory of target paths.
+
+        It is stripped from targets, so that absolute and relative forms compare equal.
         """
         return _SECRETS if self.kind == "secret" else ""
 
@@ -257,7 +258,7 @@ def _file(
 
 
 def _template_driver(cursor: Cursor) -> bool:
-    """Read `template_driver` and return True. "golang" is the only supported driver."""
+    """Validate `template_driver` and return True. "golang" is the only supported driver."""
     return cursor.choice({TEMPLATE_DRIVER: True})
 
 

@@ -193,7 +193,7 @@ def _is_same_driver(base: Mapping, override: Mapping) -> bool:
 
 
 def _merge_ports(base: Sequence, override: Sequence) -> Sequence:
-    """Merge two port lists. An override replaces a base port that publishes the same thing."""
+    """Merge two port lists. An override replaces the base port that has the same merge key."""
     rows: list[Node] = []
     indexes: dict[Path, int] = {}
     for key, node in _ports(base.items):

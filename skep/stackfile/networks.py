@@ -112,7 +112,7 @@ class Networks:
         return tuple(sorted(specs, key=lambda spec: spec.name))
 
     def is_node_local(self, name: str) -> bool:
-        """Return whether `name` is an external network that stands for a node-local network.
+        """Return whether `name` is an external network that refers to a node-local network.
 
         In Swarm, such a network has the same effect as `network_mode`.
         """

@@ -1,4 +1,4 @@
-"""Parses `depends_on` and applies its effects to the services that others depend on.
+"""Parses `depends_on` and adjusts the services that other services depend on.
 
 As in Compose 5.5, undefined services and circular dependencies are rejected. An optional dependency
 on a service with no active profile is dropped.
@@ -61,7 +61,8 @@ def read_dependencies(
             if target in services:
                 dependencies.append(ParsedDependency(spec, cursor))
             elif not spec.is_required:
-                # Compose prints this for a service that its profiles leave out.
+                # Compose's output keeps such a dependency when the service is disabled by its
+                # profiles.
                 cursor.warn(
                     f"optional dependency '{target[:60]}' of service '{name}' is not defined, and "
                     "is ignored"
@@ -142,14 +143,14 @@ def _check_cycles(order: Iterable[ParsedDependency], prefix: str) -> None:
 
 
 def awaited_jobs(order: Iterable[Dependency]) -> frozenset[str]:
-    """Return the services that another service needs to run to completion."""
+    """Return the services that must run to completion before another service starts."""
     return frozenset(
         dependency.on for dependency in order if dependency.condition is Condition.COMPLETED
     )
 
 
 def job_values(fields: Fields, deploy: Fields, settings: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the implied settings of a service that others need to run to completion.
+    """Return the implied settings of a service that must complete before other services start.
 
     Such a service becomes a job, is not retried unless it has a restart policy, and never runs
     twice concurrently.

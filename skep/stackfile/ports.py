@@ -52,7 +52,9 @@ def _read(item: Cursor) -> list[Port]:
 
 
 def _header(cursor: Cursor) -> dict[str, Any]:
-    """Read `x-proxy-protocol`: the header sent to tasks, and whether clients send one."""
+    """Read `x-proxy-protocol`: the header version to send to tasks, and whether clients send
+    one.
+    """
     if cursor.is_scalar:
         send_option: Option = _HEADER_OPTIONS[0]
         return {send_option.field: cursor.value(send_option.type)}

@@ -78,7 +78,9 @@ def read_preview(files: Sequence[StackText], options: ReadOptions, name: str) ->
 
 
 def _without_ingress_labels(secret: SecretSpec) -> SecretSpec:
-    """Drop ingress labels, or the router would serve the secret as production's certificate."""
+    """Drop a secret's ingress labels, so that the router does not use it as a production
+    certificate.
+    """
     labels = tuple(label for label in secret.labels if not label[0].startswith(INGRESS_LABELS))
     return replace(secret, labels=labels)
 

@@ -39,7 +39,7 @@ _BOOLEANS = {"true": True, "yes": True, "on": True, "false": False, "no": False,
 
 @dataclass(frozen=True)
 class Cursor:
-    """A YAML node with its path, such as "services.web.ports[0]", and the engine that applies."""
+    """A YAML node with its path, such as "services.web.ports[0]", and the applicable engine."""
 
     node: nodes.Node
     path: str
@@ -381,8 +381,9 @@ class Fields:
         return self.by_key.get(key)
 
     def read(self, key: str, read: Callable[[Cursor], T], default: T) -> T:
-        """Read a field. Return `default` if it is absent, or if it is invalid, which is
-        recorded.
+        """Read a field, or return `default` if it is absent or invalid.
+
+        An invalid value is recorded as an error.
         """
         cursor = self.by_key.get(key)
         return default if cursor is None else cursor.attempt(read, default)

@@ -65,7 +65,8 @@ class ParsedService(NamedTuple):
 class StackContext(NamedTuple):
     """The stack-level objects that services can refer to.
 
-    `awaited_jobs` holds the full names of the services that others need to run to completion.
+    `awaited_jobs` holds the full names of the services that must complete before other services
+    start.
     """
 
     stack_name: str
@@ -322,7 +323,7 @@ def _engine(cursor: Cursor) -> str:
 def _with_routes(fields: Fields, settings: dict[str, Any]) -> Pairs:
     """Return a service's labels.
 
-    If none of them is a Traefik label, the container's Traefik labels are added, because that is
+    If the service has no Traefik labels, the container's Traefik labels are added, because that is
     where Compose files put them.
     """
     empty: Pairs = ()

@@ -257,7 +257,7 @@ def _read(top: Cursor, options: ReadOptions) -> ParsedStack:
 
 
 def _read_allowances(cursor: Cursor) -> tuple[str, ...]:
-    """Read `x-previews`, which lists the outside resources that the stack's previews can use."""
+    """Read `x-previews`, which lists the external resources that the stack's previews may use."""
 
     def read_item(item: Cursor) -> str:
         if problem := allowance_problem(item.text()):
@@ -386,7 +386,10 @@ def _check_port_conflicts(services: list[ParsedService]) -> None:
 
 
 def _inactive_profiles(mark: Mark, cursor: Cursor) -> tuple[str, ...]:
-    """Return a service's profiles if none of them is active, and warn at `mark`; otherwise ()."""
+    """Return the profiles of a disabled service, or () if the service is enabled.
+
+    A disabled service causes a warning at `mark`.
+    """
     if cursor.is_scalar or cursor.is_list:
         return ()
     profiles = next((child for key, child in cursor.entries() if key.text == "profiles"), None)

@@ -120,8 +120,9 @@ def stack_values(
 
 
 def escape_dollars(data: Any) -> Any:
-    """Escape the dollar signs in plain values. Keys are never interpolated, so they are left as
-    is.
+    """Escape the dollar signs in plain values.
+
+    Keys are left unchanged, because they are never interpolated.
     """
     if isinstance(data, dict):
         return {key: escape_dollars(value) for key, value in data.items()}
@@ -265,7 +266,7 @@ def _service(spec: ServiceSpec, short_name: str, names: Names) -> Values:
         definition["logging"] = _omit_empty(
             {"driver": run.container.log_driver, "options": options}
         )
-    # Other modes can only have replicas in a stack that is displayed but cannot be deployed.
+    # Other modes cannot set replicas, except in a stack that is only displayed and not deployed.
     is_scaled = spec.mode.is_counted or spec.replicas != 1
     numbers = {"mode": word(spec.mode)} | ({"replicas": spec.replicas} if is_scaled else {})
     definition["deploy"] = {**numbers, **definition.get("deploy", {})}

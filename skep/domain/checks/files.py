@@ -97,7 +97,10 @@ def registry_name(text: str) -> str:
 
 
 def check_registry(request: SetRegistryRequest) -> None:
-    """Validate registry credentials. Raise Rejected, which never includes the password."""
+    """Validate registry credentials. Raise Rejected if they are invalid.
+
+    The error message never includes the password.
+    """
     stacks, separator, address = registry_name(request.name).rpartition("@")
     is_address = len(address) <= _REGISTRY_LIMIT and _REGISTRY.fullmatch(address)
     if not is_address or (separator and not STACKS_PATTERN.fullmatch(stacks)):

@@ -7,7 +7,7 @@ from skep.domain.spec.imagename import parse_image
 from skep.domain.spec.service import PROCESS, RunSpec
 from skep.errors import Rejected, invalid_field
 
-# Per kind of hook. Hooks run sequentially and delay the task.
+# The limit applies to each kind of hook. Hooks run sequentially and delay the task.
 HOOKS_LIMIT = 20
 
 

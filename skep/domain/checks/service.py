@@ -381,7 +381,8 @@ def ports_overlap(port: Port, other: Port) -> bool:
 def ports_collide(port: Port, other: Port) -> bool:
     """Return whether two ports with the same number conflict when different services publish them.
 
-    Both may use `host` mode, because the scheduler then places their tasks on different nodes.
+    Two `host` mode ports do not conflict, because the scheduler places their tasks on different
+    nodes.
     """
     return ports_overlap(port, other) and PortMode.INGRESS in (port.mode, other.mode)
 

@@ -57,15 +57,17 @@ class AttachResponse(Struct, frozen=True, kw_only=True):
     cgroup: str = ""
     """Path of the cgroup to enter, if any."""
     resolv_conf: str = ""
-    """Content of the task's /etc/resolv.conf, if it can have its own."""
+    """Content of the task's /etc/resolv.conf, if the task supports a private copy."""
     hosts: str = ""
-    """Content of the task's /etc/hosts, if it can have its own."""
+    """Content of the task's /etc/hosts, if the task supports a private copy."""
     dns: str = ""
     """Address of the task's DNS server, such as "127.33.255.1:53"."""
     vips: Pairs = ()
     """The requested virtual IPs on this node."""
     address: str = ""
-    """The address on which the task listens, if it differs from its relay plane address."""
+    """The address on which the task listens, if it differs from its address in the relay data
+    plane.
+    """
 
 
 class DetachRequest(Struct, frozen=True, kw_only=True):
@@ -83,7 +85,7 @@ class BusyRequest(Struct, frozen=True, kw_only=True):
 
     task_id: TaskId
     address: str = ""
-    """The task's address in the relay plane."""
+    """The task's address in the relay data plane."""
 
 
 class BusyResponse(Struct, frozen=True, kw_only=True):
@@ -150,6 +152,6 @@ class AttachDone(Struct, frozen=True, kw_only=True):
 
     node_id: NodeId
     unknown: tuple[TaskId, ...] = ()
-    """Held tasks that netproxy does not know because it could not read its saved attachments. The
-    worker must attach them again and then resend the list.
+    """Listed tasks that are unknown to netproxy because it could not read its saved attachments.
+    The worker must attach them again and then resend the list.
     """

@@ -23,7 +23,10 @@ def format_unlock_key(secret: bytes) -> str:
 
 
 def parse_unlock_key(text: str) -> bytes:
-    """Return the bytes of an unlock key. Raise Rejected, which never includes the text."""
+    """Return the bytes of an unlock key. Raise Rejected if the key is malformed.
+
+    The error message never includes the key.
+    """
     text = text.strip()
     try:
         secret = base64.urlsafe_b64decode(text.removeprefix(_PREFIX) + "=")
@@ -68,6 +71,7 @@ class SetAutolockRequest(Struct, frozen=True, kw_only=True):
 
 
 class AutolockSet(Struct, frozen=True, kw_only=True):
-    """Acknowledges a `SetAutolockRequest`. It omits the key because responses are stored for
-    retries.
+    """Acknowledges a `SetAutolockRequest`.
+
+    It omits the key, because responses are stored for retries.
     """

@@ -89,13 +89,13 @@ class UpdateNodeRequest(Struct, frozen=True, kw_only=True):
     labels_set: Pairs = ()
     labels_removed: tuple[str, ...] = ()
     job_deadline_ns: int | None = None
-    """How long running job tasks may take to finish on a node that is or becomes drained. 0 stops
-    them. Defaults to one hour from the start of the drain.
+    """How long running job tasks may take to finish on a drained node. 0 stops them immediately.
+    Defaults to one hour from the start of the drain.
     """
 
 
 class AcceptDuplicateRequest(Struct, frozen=True, kw_only=True):
-    """Accepts a duplicate machine as the node `ref` and locks out the node's current machine.
+    """Makes a duplicate machine the node `ref`, and locks out the node's current machine.
 
     The node must be down.
     """
@@ -109,7 +109,7 @@ class AcceptDuplicateRequest(Struct, frozen=True, kw_only=True):
 
 
 class DismissDuplicateRequest(Struct, frozen=True, kw_only=True):
-    """Deletes the record of a duplicate of the node `ref`."""
+    """Deletes the record of one of the duplicate machines of the node `ref`."""
 
     request_id: str
     ref: str
@@ -123,8 +123,8 @@ class RemoveRequest(Struct, frozen=True, kw_only=True):
     request_id: str
     ref: str
     stack: str = ""
-    """For a service, its stack, as in `CreateServiceRequest`. The stack is removed along with its
-    last service.
+    """For a service, the name of its stack, as in `CreateServiceRequest`. The stack is removed
+    along with its last service.
     """
 
 
@@ -145,7 +145,7 @@ class RemoveNodeRequest(Struct, frozen=True, kw_only=True):
     request_id: str
     ref: str
     force: bool = msgspec.field(default=False, name="is_forced")
-    """Remove the node whatever its state."""
+    """Remove the node regardless of its state."""
 
 
 class RemoveResponse(Struct, frozen=True, kw_only=True):
@@ -184,8 +184,9 @@ class CreateServiceRequest(Struct, frozen=True, kw_only=True):
 
 
 class UpdateServiceRequest(Struct, frozen=True, kw_only=True):
-    """Replaces a service's spec. The name cannot change. For `stack`, see
-    `CreateServiceRequest`.
+    """Replaces a service's spec.
+
+    The name cannot change. For `stack`, see `CreateServiceRequest`.
     """
 
     request_id: str
@@ -243,8 +244,8 @@ class ServiceView(Struct, frozen=True, kw_only=True):
     run a task count.
     """
     is_converged: bool = False
-    """Whether no work remains: published ports are served on all nodes, as far as netproxies
-    report, and no update is in progress or paused.
+    """Whether the service has converged: netproxies report that its published ports are served on
+    all nodes, and no update is in progress or paused.
     """
     given_up: int = 0
     """Number of slots whose last task exited without completing and is not retried under the
@@ -253,7 +254,7 @@ class ServiceView(Struct, frozen=True, kw_only=True):
     completed: int = 0
     """Number of slots whose one-time task has completed."""
     problems: tuple[Problem, ...] = ()
-    """The reasons why the service is not as specified."""
+    """The reasons why the service does not match its spec."""
     phase: Phase = Phase.STARTING
     """A one-word summary of the status."""
 
@@ -261,8 +262,8 @@ class ServiceView(Struct, frozen=True, kw_only=True):
 class StackStatus(enum.Enum):
     """The current state of a stack.
 
-    CONVERGING means that a required service is not as specified while no update is in progress.
-    DEGRADED is CONVERGED with warnings.
+    CONVERGING means that a required service does not match its spec although no update is in
+    progress. DEGRADED means that the stack has converged with warnings.
     """
 
     EMPTY = "empty"
@@ -278,7 +279,7 @@ class StackStatus(enum.Enum):
 
 
 class StackVerdict(enum.Enum):
-    """The outcome of a stack's latest deploy. It determines how a wait for the stack ends."""
+    """The outcome of a stack's latest deploy, as reported to clients that wait for the stack."""
 
     PENDING = "pending"
     SUCCEEDED = "succeeded"
@@ -289,11 +290,12 @@ class StackVerdict(enum.Enum):
 
 
 class StackWarningCode(enum.Enum):
-    """A kind of problem that does not fail a stack.
+    """A kind of problem that does not cause a stack to fail.
 
-    OPTIONAL_FAILED is for a `required: false` dependency, and ORPHAN_FAILED for a service that is
-    no longer in the stack's spec. JOB_FAILED is for a run that no deploy waited for. With
-    TASKS_FAILED, other tasks of the service are running.
+    OPTIONAL_FAILED means that a `required: false` dependency has failed. ORPHAN_FAILED means that a
+    service that is no longer in the stack's spec has failed. JOB_FAILED means that a job run failed
+    while no deploy was waiting for it. TASKS_FAILED means that some tasks of a service have failed
+    while others are running.
     """
 
     OPTIONAL_FAILED = "optional_failed"
@@ -303,7 +305,7 @@ class StackWarningCode(enum.Enum):
 
 
 class StackWarning(Struct, frozen=True, kw_only=True):
-    """A problem of one service that does not fail its stack. The service's view has the details."""
+    """A service problem that does not cause the stack to fail. See `ServiceView` for details."""
 
     code: StackWarningCode
     service: str
@@ -317,7 +319,9 @@ class StackView(Struct, frozen=True, kw_only=True):
     verdict: StackVerdict
     warnings: tuple[StackWarning, ...] = ()
     causes: tuple[str, ...] = ()
-    """The required services that are not as specified and are not waiting for another service."""
+    """The required services that do not match their spec and are not waiting for another
+    service.
+    """
     waiting: tuple[str, ...] = ()
     """The services that are waiting for other services."""
     unmet: tuple[Dependency, ...] = ()
@@ -414,7 +418,7 @@ class DiagnoseNetworkResponse(Struct, frozen=True, kw_only=True):
     """The network diagnoses of all nodes."""
 
     version: int
-    """The version on the manager that was called."""
+    """The store version on the manager that handled the call."""
     diagnoses: tuple[Diagnosis, ...] = ()
     """Sorted by node name."""
     unresponsive: Pairs = msgspec.field(default=(), name="silent")
@@ -438,12 +442,12 @@ class DeployStackRequest(Struct, frozen=True, kw_only=True):
     is_rollback: bool = False
     """Deploy as a rollback, which does not wait for dependencies or run jobs."""
     lifetime_ns: int | None = None
-    """Makes a new stack a preview. It is removed, with its volumes, this long after the last deploy
-    that sets a lifetime.
+    """Makes a new stack a preview with this lifetime. The preview and its volumes are removed when
+    the lifetime expires, counted from the last deploy that set it.
     """
     preview: PreviewSpec | None = None
-    """If set, managers replace whatever the preview would share with other stacks. Otherwise they
-    reject a preview that shares anything.
+    """If set, managers replace any resources that the preview would share with other stacks.
+    Otherwise they reject a preview that shares resources.
     """
     reject_downgrade: bool = False
     """Reject a rollback that would start an earlier version of a service on data that a later
@@ -456,7 +460,7 @@ class ListStackRevisionsRequest(Struct, frozen=True, kw_only=True):
     stack: str
     allow_stale: bool = msgspec.field(default=False, name="is_stale")
     rollback_to: int = 0
-    """A revision for which to return `downgrades`; 0 for none."""
+    """The revision to check for `downgrades`, or 0 to skip the check."""
 
 
 class ListStackRevisionsResponse(Struct, frozen=True, kw_only=True):
@@ -465,7 +469,9 @@ class ListStackRevisionsResponse(Struct, frozen=True, kw_only=True):
     revisions: tuple[StackRevision, ...] = ()
     version: int = 0
     downgrades: tuple[str, ...] = ()
-    """The services that the requested rollback would start on data of a later version."""
+    """The services that a rollback to `rollback_to` would start on data written by a later
+    version.
+    """
 
 
 class ScaledDown(Struct, frozen=True, kw_only=True):
@@ -493,9 +499,9 @@ class DeployStackResponse(Struct, frozen=True, kw_only=True):
     jobs_kept: tuple[str, ...] = ()
     """Jobs that a rollback does not run again."""
     preview_notes: tuple[str, ...] = ()
-    """How a preview was changed from its spec in order to isolate it."""
+    """The changes that were made to a preview's spec in order to isolate it."""
     renamed: Pairs = ()
-    """Services that take over the storage of a removed one, as (new name, old name)."""
+    """Services that take over the storage of a removed service, as (new name, old name)."""
     disk_alerts: Pairs = ()
     """Nodes of the stack with full or nearly full disks, as (name, alert)."""
 

@@ -30,8 +30,8 @@ from skep.domain.spec.rules import Claim
 from skep.domain.spec.service import EndpointMode, ExposedPort, Port
 
 ENDPOINT_FORMAT = 2
-# A node label that lists ports, such as "80,443", which services take over as soon as they are
-# free.
+# A node label that lists ports, such as "80,443", that services may bind as soon as other processes
+# release them.
 SERVICE_PORTS = "skep.service-ports"
 
 
@@ -41,9 +41,9 @@ class Endpoint(Struct, frozen=True, kw_only=True):
     task_id: TaskId
     node_id: NodeId
     address: str
-    """The task's address in the relay plane."""
+    """The task's address in the relay data plane."""
     attachments: tuple[Attachment, ...] = ()
-    """The task's addresses in the kernel plane."""
+    """The task's addresses in the kernel data plane."""
     name: str = ""
     """The task's name, `service.slot`."""
     hostname: str = ""
@@ -248,8 +248,8 @@ class FollowRequest(Struct, frozen=True, kw_only=True):
     instance_id: str = ""
     """Changes every time the netproxy starts."""
     has_labels: bool = False
-    """Whether the netproxy holds ingress router labels, which are sent only to nodes that run a
-    router.
+    """Whether the netproxy already has the ingress router labels, which are sent only to nodes that
+    run a router.
     """
     address: str = ""
     """The IP address of the netproxy's machine."""

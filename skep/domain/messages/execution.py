@@ -36,8 +36,8 @@ class ExecSpec(Struct, frozen=True, kw_only=True):
     env: Pairs = ()
     size: TerminalSize | None = None
     is_confined: bool = False
-    """Whether a deployer chose the command. It is then rejected in a task with an admin-only
-    volume, even if an admin runs it.
+    """Whether the command was specified by a deployer. Such a command is rejected in a task with an
+    admin-only volume, even if an admin runs it.
     """
 
 
@@ -50,9 +50,7 @@ class ExecRequest(Struct, frozen=True, kw_only=True):
 
 
 class ExecInput(Struct, frozen=True, kw_only=True):
-    """Input for the process, end of input, a terminal resize, or the next request of an image
-    push.
-    """
+    """Input for the process, end of input, a terminal resize, or the next image push request."""
 
     data: bytes = b""
     is_end: bool = False
@@ -61,9 +59,7 @@ class ExecInput(Struct, frozen=True, kw_only=True):
 
 
 class ReleasePackage(Struct, frozen=True, kw_only=True):
-    """A Debian package of Skep. Its content follows as input and must match this size and
-    digest.
-    """
+    """A Skep Debian package. Its content follows as input and must match this size and digest."""
 
     release: str
     size_bytes: int

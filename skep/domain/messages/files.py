@@ -141,7 +141,7 @@ class CreateVolumeRequest(Struct, frozen=True, kw_only=True):
 
 
 class RenewVolumeRequest(Struct, frozen=True, kw_only=True):
-    """Allows the slots that have lost a volume to start again."""
+    """Allows service slots to start again after their volume was lost."""
 
     request_id: str
     ref: str

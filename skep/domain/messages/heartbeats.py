@@ -25,7 +25,8 @@ from skep.domain.base import NodeId, SessionId, Struct
 
 _HEAD = struct.Struct(">c25sQ")
 _MAC_BYTES = 16
-# Node IDs have 25 characters. Some nodes use their name as their ID, which can have up to 253.
+# Generated node IDs have 25 characters. Some nodes use their name as their ID, which can have up to
+# 253 characters.
 NODE_ID_LIMIT = 255
 
 

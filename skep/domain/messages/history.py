@@ -76,7 +76,7 @@ class PackedReport(Struct, frozen=True, kw_only=True):
     """A compressed `HistoryReport`, with times adjusted to a manager's clock."""
 
     source: str
-    """Identifies the process of that manager."""
+    """Identifies the manager process that received the report."""
     number: int
     """Sequence number among the reports of `source`, starting at 1."""
     node: str
@@ -93,8 +93,10 @@ class HistoryPosition(Struct, frozen=True, kw_only=True):
 
 
 class FollowHistoryRequest(Struct, frozen=True, kw_only=True):
-    """Requests from another manager the reports after `positions`, and all reports of unlisted
-    sources.
+    """Requests history reports from another manager.
+
+    The response has the reports after `positions`, and all reports from sources that are not
+    listed.
     """
 
     positions: tuple[HistoryPosition, ...] = ()
@@ -152,7 +154,7 @@ class Annotation(Struct, frozen=True, kw_only=True):
 
     at_s: int
     what: str
-    """The kind of event, such as a release, a crash or a drain."""
+    """The kind of event, such as a rollout, a crash or a drain."""
     text: str
     service: str = ""
     """Name of the affected service."""

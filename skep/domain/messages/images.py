@@ -99,7 +99,7 @@ class PushOutput(Struct, frozen=True, kw_only=True):
 
 
 class LocateImageRequest(Struct, frozen=True, kw_only=True):
-    """Requests the sources of an image that a node needs for a task or should replicate."""
+    """Requests the sources of an image that a node needs to run a task or to store a replica."""
 
     digest: str
 
@@ -151,7 +151,7 @@ class CheckReaderResponse(Struct, frozen=True, kw_only=True):
 
 
 class ImageReport(Struct, frozen=True, kw_only=True):
-    """A node's report on an image that it should replicate: complete, or failed with `problem`."""
+    """A node's replication result for an image: complete, or failed with `problem`."""
 
     digest: str = ""
     problem: str = ""
@@ -171,7 +171,7 @@ class ImageNeedsRequest(Struct, frozen=True, kw_only=True):
 
 
 class NeededImage(Struct, frozen=True, kw_only=True):
-    """One use of a requested `reference` by a service or a retained revision.
+    """A use of the requested `reference` by a service or a retained revision.
 
     The image can be fetched again only if it is in the cluster's image store (`is_stored`) or its
     registry still serves `source`.
@@ -189,7 +189,7 @@ class ImageNeeds(Struct, frozen=True, kw_only=True):
 
 
 class ReadBlobRequest(Struct, frozen=True, kw_only=True):
-    """The first message of a node that reads a blob from a peer, starting at `offset`.
+    """The first message of a request to read a blob from a peer, starting at `offset`.
 
     For `repository` and `login`, see `CheckReaderRequest`.
     """

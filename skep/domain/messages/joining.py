@@ -1,6 +1,4 @@
-"""Messages of `skep.v1.Identity` for joining a cluster and renewing certificates, and join
-tokens.
-"""
+"""Join tokens, and the `skep.v1.Identity` messages for joining and certificate renewal."""
 
 from __future__ import annotations
 
@@ -90,7 +88,7 @@ class JoinResponse(Struct, frozen=True, kw_only=True):
 
 
 class BecomeManagerRequest(Struct, frozen=True, kw_only=True):
-    """Sent by a node that is becoming a manager, with the manager's public key (PEM) and
+    """Requests a manager identity for a node, given the manager's public key (PEM) and
     addresses.
     """
 

@@ -66,4 +66,6 @@ class LogEvent(Struct, frozen=True, kw_only=True):
     position: str = ""
     """The position after these lines, for resuming an interrupted stream."""
     reason: str = ""
-    """The cause of a `problem` with one task, which other tasks may share: "node n1 is down"."""
+    """The cause of `problem` without task-specific details, such as "node n1 is down". Several
+    tasks may have the same reason.
+    """

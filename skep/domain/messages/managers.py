@@ -43,11 +43,11 @@ class ManagerMetrics(Struct, frozen=True, kw_only=True):
     sync_p99_ns: int
     sync_max_ns: int
     election: ManagerElection | None = None
-    """The last election in which it was a candidate since it started."""
+    """The manager's last election as a candidate since it started."""
     release: str = ""
-    """The running release, or "" for releases that do not report it."""
+    """The Skep version that the manager runs, or "" for versions that do not report it."""
     disk_problem: str = ""
-    """If set, the manager accepts no changes."""
+    """A description of the manager's disk problem. If set, the manager accepts no changes."""
 
 
 class ManagerView(Struct, frozen=True, kw_only=True):
@@ -102,9 +102,7 @@ class RemoveManagerRequest(Struct, frozen=True, kw_only=True):
 
 
 class TransferLeadershipRequest(Struct, frozen=True, kw_only=True):
-    """Transfers leadership to the manager `raft_id`, or by default to the most up-to-date
-    manager.
-    """
+    """Transfers leadership to the manager `raft_id`. Defaults to the most up-to-date manager."""
 
     raft_id: int | None = None
 
@@ -135,9 +133,7 @@ class CopyVerdict(Struct, frozen=True, kw_only=True):
 
 
 class ManagerReport(Struct, frozen=True, kw_only=True):
-    """A manager's periodic status report to the leader, including all netproxies connected to
-    it.
-    """
+    """A manager's periodic report to the leader on its status and its connected netproxies."""
 
     node_id: NodeId
     applied_version: int
@@ -164,7 +160,7 @@ class BackupHead(Struct, frozen=True, kw_only=True):
     wall_ns: int
     """Wall time of the backup."""
     release: str
-    """The release of the manager that wrote it."""
+    """The Skep version of the manager that wrote the backup."""
 
 
 class BackupPart(Struct, frozen=True, kw_only=True):

@@ -11,9 +11,7 @@ from skep.domain.spec.storage import ConfigSpec, SecretSpec
 
 
 class PlanStackRequest(Struct, frozen=True, kw_only=True):
-    """Requests the plan for a deploy, given the configs and secrets that would be created for
-    it.
-    """
+    """Requests the plan for a deploy, given the configs and secrets that it would create."""
 
     deploy: DeployStackRequest
     configs: tuple[ConfigSpec, ...] = ()
@@ -73,4 +71,4 @@ class PlanStackResponse(Struct, frozen=True, kw_only=True):
     is_isolated: bool = False
     """Confirms that the managers isolate the requested preview."""
     renamed: Pairs = ()
-    """Services that take over the storage of a removed one, as (new name, old name)."""
+    """Services that take over the storage of a removed service, as (new name, old name)."""

@@ -30,7 +30,8 @@ from skep.domain.spec.service import ServiceSpec
 # Format 1 was protobuf.
 SESSION_FORMAT = 2
 LOGS_FORMAT = 2
-# An agent that restarts more often without reaching a leader is recognized by its fingerprint.
+# If an agent restarts more often than this without reaching a leader, its machine is recognized by
+# its fingerprint instead.
 START_IDS_LIMIT = 32
 
 
@@ -48,7 +49,7 @@ class MachineClaim(Struct, frozen=True, kw_only=True):
 
     @property
     def machine(self) -> Machine:
-        """The machine as managers record it."""
+        """The `Machine` that managers store for this report."""
         return Machine(
             address=self.address,
             fingerprint=self.fingerprint,
@@ -117,9 +118,7 @@ class ImageResponse(Struct, frozen=True, kw_only=True):
 
 
 class VolumeDeleted(Struct, frozen=True, kw_only=True):
-    """Reports that a removed volume's files were deleted, or the `problem` that prevents it for
-    now.
-    """
+    """Reports that a removed volume's files were deleted, or the `problem` that prevented it."""
 
     id: VolumeId
     engine: str = ""
@@ -171,8 +170,9 @@ class Assignment(Struct, frozen=True, kw_only=True):
     is_preview: bool = False
     """Whether the stack is a preview, whose processes never run as root by default."""
     is_confined: bool = False
-    """Whether a deployer or a preview chose what the task runs. The task then gets only the node
-    access that the spec states, and none through an existing volume or through templates.
+    """Whether the task's spec comes from a deployer or a preview. Such a task gets only the node
+    access that its spec states explicitly. It cannot gain more through an existing volume or a
+    template.
     """
 
 
@@ -354,6 +354,7 @@ class LogMessage(Struct, frozen=True, kw_only=True):
 
 @wire_name("LogAnswer")
 class PublishLogsResponse(Struct, frozen=True, kw_only=True):
-    """Never sent. The leader closes the stream when it has all logs or the reader has
-    disconnected.
+    """An unused response type.
+
+    The leader closes the stream instead, once it has all logs or the reader has disconnected.
     """

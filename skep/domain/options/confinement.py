@@ -59,7 +59,8 @@ _BCRYPT, _PASSWORD_COST = re.compile(r"\$2[a-z]?\$([0-9]+)\$"), 12
 _SCHEMES = frozenset({"http", "https", "h2c"})
 # A task without a container sees the node's files, so its user must not own any of them.
 COMMON_USERS = frozenset({"nobody", "65534"})
-# Root runs commands after mounting a process's volumes. They read nothing in these directories.
+# After a process task's volumes are mounted, commands still run as root. Those commands read
+# nothing in these directories.
 _PROCESS_TARGETS = ("/srv/", "/mnt/", "/data/")
 
 
@@ -71,7 +72,7 @@ def find_unsafe_process_user(task: TaskSpec) -> str:
 
 
 def find_unsafe_process_target(target: str) -> str:
-    """Describe a process volume target that could hide files that root reads.
+    """Describe a process task's mount target that could hide files that root reads.
 
     Return "" if the target is in a directory that the system does not use.
     """
@@ -164,7 +165,7 @@ def find_unsafe_device_request(request: DeviceRequest) -> str:
 
 
 def find_unsafe_oom_score(score: int) -> str:
-    """Describe an OOM score that gets other tasks killed first, or return ""."""
+    """Describe an OOM score that would cause other tasks to be killed first, or return ""."""
     return "a negative OOM score adjustment" if score < 0 else ""
 
 

@@ -1,7 +1,7 @@
-"""Determines which service settings Swarm would return.
+"""Determines which service settings the Docker API returns, matching Swarm.
 
-These are the non-default settings, and defaults that the client set explicitly. Ansible would treat
-their absence as a change.
+Responses include non-default settings, and defaults that the client set explicitly. If an explicit
+default were missing, Ansible would report a change.
 """
 
 from __future__ import annotations

@@ -189,8 +189,9 @@ def defaults(kind: type[Struct]) -> Mapping[str, Any]:
 def iter_non_default(
     struct: Struct, options: Iterable[Option], plain: Struct | None = None
 ) -> Iterator[tuple[Option, Any]]:
-    """Yield each option, with its value, that differs from the default, or from `plain` if
-    given.
+    """Yield each option that has a non-default value, along with the value.
+
+    If `plain` is given, its values are used as the defaults.
     """
     field_defaults = defaults(type(struct))
     for option in options:
@@ -278,7 +279,7 @@ def iter_admin_only(
 
 
 def _has_only_open_fields(option_type: Type) -> bool:
-    """Return whether this is a list of structs whose fields deployers may all set to any value."""
+    """Return whether the type is a list of structs that has no admin-only fields or values."""
     return (
         option_type.kind is not None
         and {option.field for option in option_type.options}

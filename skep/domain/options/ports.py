@@ -106,7 +106,10 @@ def _port_problem(port: Port) -> str:
 
 
 def _write_port(port: Port) -> dict[str, Any]:
-    """Return the long syntax. `x-proxy-protocol` is just a version if headers are only sent."""
+    """Return a port in the long syntax.
+
+    `x-proxy-protocol` is shortened to a version if the port sends headers but does not accept them.
+    """
     fields = to_stack_file(port, PORTS.options)
     fields |= {"protocol": word(port.protocol), "mode": word(port.mode)}
     header = fields.get("x-proxy-protocol", {})

@@ -92,7 +92,7 @@ OPT_IN = frozenset[str]().union(
 )
 """Fields that need the allowance "option:KEY" for any value except the default."""
 
-# Their rules cover the values that are reserved for admins.
+# These fields have dedicated preview rules, which also cover their admin-only values.
 _WITH_OWN_ALLOWANCES = ("labels", "task.run.mounts", "task.run.user", "task.run.container.network_")
 _OPT_IN_OPTIONS = tuple(
     option

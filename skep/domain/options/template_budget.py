@@ -16,7 +16,10 @@ TOKEN_COST = 128
 
 
 class TemplateBudget:
-    """The number of characters that templates may still insert or compare. Plain text is free."""
+    """The remaining number of characters that templates may insert or compare.
+
+    Plain text outside of template expressions does not count.
+    """
 
     def __init__(self, limit: int) -> None:
         self._limit = limit

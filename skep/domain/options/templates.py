@@ -120,9 +120,10 @@ def expand(
 
 
 def expand_name(text: str, values: TemplateValues) -> str:
-    """Expand a hostname or a mount source, with a budget that managers can afford per task.
+    """Expand the templates in a hostname or a mount source.
 
-    Raises Rejected like `expand`.
+    This uses a small budget, because managers expand these values for every task. Raises the same
+    errors as `expand`.
     """
     return _Scope(values, "name", TemplateBudget(NAME_LIMIT)).render(_parse_name(text))
 
@@ -359,7 +360,10 @@ def referenced_vips(run: RunSpec, field: str = "spec.task.run") -> tuple[str, ..
 
 
 def check_templates(run: RunSpec, field: str = "spec.task.run", labels: Pairs = ()) -> None:
-    """Raise Rejected for templates that every node would reject. `labels` are the service's."""
+    """Raise Rejected if a spec has templates that every node would reject.
+
+    `labels` are the labels of the service.
+    """
     if b"{{" not in encode(run):
         return
     any_vips = pairs((name, _ANY_VIP) for name in _names_in(run))

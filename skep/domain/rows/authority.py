@@ -17,7 +17,7 @@ NODE_LIFE_S = 90 * 86_400
 
 
 class JoinKey(Struct, frozen=True, kw_only=True):
-    """The key behind a join token."""
+    """The key from which a join token is built."""
 
     id: str
     secret: bytes
@@ -36,7 +36,7 @@ class Authority(Object, frozen=True, kw_only=True):
     """The cluster's certificate authority. Its ID is the cluster ID."""
 
     certificate: bytes
-    """The root certificate that currently signs."""
+    """The root certificate that is currently used for signing."""
     key: bytes
     """The private key of that root."""
     roots: bytes
@@ -52,7 +52,7 @@ class Authority(Object, frozen=True, kw_only=True):
     node_life_s: int = NODE_LIFE_S
     """Lifetime of node certificates."""
     rotation_count: int = 0
-    """The `count` of the last `RotateRootRequest` that had one."""
+    """The most recent `RotateRootRequest.count`."""
     worker_join: JoinKey
     manager_join: JoinKey
 

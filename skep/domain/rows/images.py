@@ -39,7 +39,7 @@ class Blob(Struct, frozen=True, kw_only=True):
 
     @property
     def is_valid(self) -> bool:
-        """Whether the digest and size are well-formed. Release 0.2.0 stored them unchecked."""
+        """Whether the digest and size are well-formed. Skep 0.2.0 did not validate them."""
         return is_digest(self.digest) and 0 <= self.size_bytes <= BLOB_LIMIT_BYTES
 
 
@@ -89,18 +89,14 @@ def image_port(attributes: Pairs) -> int | None:
 
 
 def builtin_images(spec: ServiceSpec) -> Iterator[ImageName]:
-    """Yield the built-in registry's images that a service runs, mounts or uses in pre-start
-    steps.
-    """
+    """Yield the built-in registry images that a service runs, mounts or uses in pre-start steps."""
     for text, digest in named_images(spec):
         if (name := parse_builtin_image(text, digest)) is not None:
             yield name
 
 
 def image_users(specs: Iterable[ServiceSpec]) -> dict[str, tuple[str, ...]]:
-    """Return the names of the services that use each image of the built-in registry, by image
-    ID.
-    """
+    """Return the names of the services that use each built-in registry image, by image ID."""
     users: dict[str, tuple[str, ...]] = {}
     for spec in specs:
         for id_ in {image_id(name.repository, name.digest) for name in builtin_images(spec)}:

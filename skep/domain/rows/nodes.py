@@ -13,7 +13,7 @@ from skep.domain.rows.objects import Object
 from skep.domain.spec.service import PROCESS
 
 RELEASE_ATTRIBUTE = "skep"
-"""The release of Skep that the node's agent runs."""
+"""The Skep version that the node's agent runs."""
 
 ENCRYPTION_ATTRIBUTE = "network.encryption"
 """The node's encryption method, or `NO_ENCRYPTION` followed by a colon and the reason."""
@@ -89,7 +89,9 @@ class NodeDescription(Struct, frozen=True, kw_only=True):
     plane: str = ""
     """The data plane of the node's netproxy, or "" if it has none."""
     disk_problem: str = ""
-    """If set, the node can neither start nor stop tasks."""
+    """A description of the node's disk problem. If set, the node can neither start nor stop
+    tasks.
+    """
     disk_warning: str = ""
     """Describes other disks that are full or nearly full."""
     is_engine_disk_full: bool = False
@@ -99,7 +101,7 @@ class NodeDescription(Struct, frozen=True, kw_only=True):
     def ip_address(self) -> str:
         """The `address` for use by other machines, or "" if it is invalid.
 
-        Release 0.2.0 stored addresses without validating them.
+        Skep 0.2.0 stored addresses without validating them.
         """
         return self.address if is_plain_ip(self.address) else ""
 
@@ -146,8 +148,8 @@ class Machine(Struct, frozen=True, kw_only=True):
 
     address: str = ""
     fingerprint: str = ""
-    """A hash of the hardware ID and the state directory's inode. Agents of release 0.2.0 have
-    none.
+    """A hash of the hardware ID and the state directory's inode. Skep 0.2.0 agents do not report
+    it.
     """
     start_id: str = ""
     """Identifies the latest start of the agent."""
@@ -156,18 +158,21 @@ class Machine(Struct, frozen=True, kw_only=True):
 
 
 class Duplicate(Struct, frozen=True, kw_only=True):
-    """A machine with a copy of a node's state. Managers reject it until an admin decides."""
+    """A machine with a copy of a node's state.
+
+    Managers reject it until an admin resolves the conflict.
+    """
 
     id: str
     machine: Machine
     seen_at_ns: int = 0
     """When the duplicate was detected."""
     was_node: bool = False
-    """Whether the machine used to be the node, in which case it may have run tasks."""
+    """Whether the machine previously acted as the node, in which case it may have run tasks."""
 
     @property
     def label(self) -> str:
-        """Its address and short ID, for messages."""
+        """The duplicate's address and short ID, for use in messages."""
         return f"{self.machine.address} ({self.id[:12]})"
 
 
@@ -203,11 +208,13 @@ class Node(Object, frozen=True, kw_only=True):
     same name is scheduled on the node.
     """
     machine: Machine | None = None
-    """The machine that currently is the node."""
+    """The machine that currently acts as the node."""
     duplicates: tuple[Duplicate, ...] = ()
     """Other machines that have used the node's key."""
     previous_machine: Machine | None = None
-    """The machine that was the node before its address, fingerprint or lineage changed."""
+    """The machine that acted as the node before the node's address, fingerprint or agent start
+    history changed.
+    """
     machine_changed_at_ns: int = 0
     """When `machine` replaced `previous_machine`."""
     is_changing_machine: bool = False
@@ -215,7 +222,7 @@ class Node(Object, frozen=True, kw_only=True):
 
     @property
     def current_machine(self) -> Machine:
-        """The machine that currently is the node, even if its agent reports no fingerprint."""
+        """The machine that currently acts as the node, even if its agent reports no fingerprint."""
         boot_id = lookup(self.description.attributes, BOOT_ATTRIBUTE) or ""
         return self.machine or Machine(address=self.description.address, boot_id=boot_id)
 

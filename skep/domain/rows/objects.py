@@ -1,9 +1,9 @@
 """The core objects of the cluster database.
 
-Every object has an `id`, the `version` (commit index) of its last write, and the wall times of its
-creation and last change, as stamped by the leader that proposed the write. A row's `owner` is the
-deployer who last changed it and whose quota it counts against. It is "" if anyone else made the
-last change.
+Every object has an `id`, the `version` (commit index) of its last write, and creation and update
+times, which are set by the leader that proposed the write. A row's `owner` is the deployer who last
+changed it, and the row counts against that deployer's quota. It is "" if the last change was not
+made by a deployer.
 """
 
 from __future__ import annotations
@@ -70,7 +70,7 @@ class Cluster(Object, frozen=True, kw_only=True):
 
     name: str = "default"
     block: int = 0
-    """B in the loopback address plan: nodes are 127.B.0.k and tasks are 127.B.16-255.x."""
+    """The cluster's loopback address block B: nodes use 127.B.0.k and tasks use 127.B.16-255.x."""
     feature_level: int = 1
     task_history_limit: int = 5
     address_pools: tuple[str, ...] = ()
@@ -115,9 +115,11 @@ class Vip(Struct, frozen=True, kw_only=True):
 
     network_id: NetworkId
     index: int
-    """A cluster-wide index, which each node maps into its own address block in the relay plane."""
+    """A cluster-wide index, which each node maps into its own address block in the relay data
+    plane.
+    """
     address: str
-    """The address in the network's subnet, used in the kernel plane."""
+    """The address in the network's subnet, used in the kernel data plane."""
 
 
 class Attachment(Struct, frozen=True, kw_only=True):
@@ -158,7 +160,9 @@ class Service(Object, frozen=True, kw_only=True):
     """Route claims at the ingress router that were made after the service was created."""
     owner: str = ""
     started_revision: int = 0
-    """The latest revision with writable storage that a deleted task may have run; 0 if none."""
+    """The latest revision with writable storage that may have been run by a task that has since
+    been deleted, or 0 if there is none.
+    """
     successors: tuple[str, ...] = ()
     """Names of the services that take over its storage after a rename. They do not start before
     this service is removed and its tasks have exited."""
@@ -172,9 +176,7 @@ class Service(Object, frozen=True, kw_only=True):
 
     @property
     def requested_revision(self) -> int:
-        """The last revision that a user requested, ignoring any created by an automatic
-        rollback.
-        """
+        """The last revision that a user requested, ignoring automatic rollbacks."""
         update = self.update
         is_auto_rollback = (
             update is not None
@@ -199,9 +201,7 @@ class Service(Object, frozen=True, kw_only=True):
 
     @property
     def effective_ports(self) -> tuple[Port, ...]:
-        """The ports with their allocated published numbers, or the spec's ports before
-        allocation.
-        """
+        """The ports with their allocated published numbers, or the spec's ports until allocated."""
         return self.ports or self.spec.ports
 
 
@@ -219,7 +219,7 @@ class Revision(Object, frozen=True, kw_only=True):
     author: str = ""
     """The user who created the revision, such as "deployer anna"."""
     is_confined: bool = False
-    """Whether a deployer chose what its tasks run; see `Assignment.is_confined`."""
+    """Whether the task spec comes from a deployer; see `Assignment.is_confined`."""
 
 
 class TaskStatus(Struct, frozen=True, kw_only=True):
@@ -238,19 +238,21 @@ class TaskStatus(Struct, frozen=True, kw_only=True):
     session_id: SessionId | None = None
     """The session that delivered the status."""
     start_bound_ns: int = 0
-    """The additional time that the health check allows the task for starting."""
+    """The additional startup time that the task's health check allows."""
     has_image_check: bool = False
     """Whether the health check comes from the image, which only workers can inspect."""
     written_file: str = ""
     """A file on the node that the task writes to without a volume, if one was detected."""
     cause: Cause | None = None
-    """The cause of `error`, or of a `message` that explains a wait, if the user can act on it."""
+    """The structured cause of `error`, or of the delay that `message` describes, if the user can
+    act on it.
+    """
     container_id: bytes = b""
     """The engine's container ID, as raw bytes rather than hex."""
     memory_kills: int = 0
     """Number of the task's processes that were OOM-killed while the task kept running."""
     memory_killed_at_ns: int = msgspec.field(default=0, name="memory_killed_ns")
-    """Time of the last such kill, or 0 if it was long ago."""
+    """Time of the last OOM kill, or 0 if there has been none recently."""
     volumes: Pairs = ()
     """The anonymous volumes that its container mounts, including those that the image declares, as
     (target, volume name). Known once the task is prepared."""
@@ -272,7 +274,7 @@ class Task(Object, frozen=True, kw_only=True):
     status: TaskStatus = TaskStatus()
     node_id: NodeId | None = None
     address: str = ""
-    """The task's address in the relay plane, set by the allocator."""
+    """The task's address in the relay data plane, set by the allocator."""
     attempt: int = 0
     """Number of replacements after failures, within one slot and task revision."""
     start_at_ns: int | None = None
@@ -300,8 +302,8 @@ class Task(Object, frozen=True, kw_only=True):
     uid: int = 0
     """For a task without a container, the user ID of its stack (see `TaskUser`)."""
     steady_after_ns: int = 0
-    """If the task's predecessors were crash-looping, how long it must stay healthy to count as
-    stable. Reset to 0 once it has, and 0 for all other tasks.
+    """For a replacement of crash-looping tasks, how long it must stay healthy to count as stable.
+    It is reset to 0 once the task is stable, and is 0 for all other tasks.
     """
     retains_volumes: bool = False
     """Whether its anonymous volumes are retained. If so, the worker does not start the task before
@@ -326,7 +328,9 @@ class Task(Object, frozen=True, kw_only=True):
 
     @property
     def run_slot(self) -> tuple[int, int]:
-        """Unique slot key within the service; overlapping runs reuse slot numbers."""
+        """A key that identifies the slot within its service, even if overlapping job runs reuse
+        slot numbers.
+        """
         return self.run, self.slot
 
     @property
@@ -409,7 +413,7 @@ class Secret(Object, frozen=True, kw_only=True):
 
 @wire_name("VolumePlace")
 class VolumeLocation(Struct, frozen=True, kw_only=True):
-    """A node that holds a volume, with the slot it was created for and its engine, if known."""
+    """A node that holds a volume, with the volume's slot and engine, if known."""
 
     service_name: str
     slot: int
@@ -440,11 +444,13 @@ class AnonymousMount(Struct, frozen=True, kw_only=True):
 
     target: str
     services: tuple[str, ...]
-    """The name of its service; during a rename, all names involved, ending with the latest."""
+    """The name of the volume's service. During a rename, all names of the service, ending with the
+    latest.
+    """
     slot: int
-    """The slot that keeps it while the service has several replicas."""
+    """The slot that retains the volume while the service has several replicas."""
     former_services: tuple[str, ...] = ()
-    """The names that its service had before completed renames."""
+    """The service's names before any completed renames."""
 
 
 class Volume(Object, frozen=True, kw_only=True):
@@ -486,7 +492,9 @@ class Volume(Object, frozen=True, kw_only=True):
 
     @property
     def is_bind(self) -> bool:
-        """Whether the row records where a bind mount's data is; its name is then the host path."""
+        """Whether the row records the location of a bind mount. If so, its name is the host
+        path.
+        """
         return self.name.startswith("/")
 
     @property
@@ -563,7 +571,7 @@ def default_hostname(task_id: TaskId) -> str:
 
 
 def task_user_id(stack: str, service_name: str) -> str:
-    """Return the ID of a stack's `TaskUser`. A standalone service has its own."""
+    """Return the ID of the `TaskUser` for a stack or a standalone service."""
     return f"stack/{stack}" if stack else f"service/{service_name}"
 
 

@@ -22,19 +22,20 @@ PROGRAM_ATTRIBUTE = "storage.program"
 """The storage software on a node. Absent if it is not installed."""
 
 UNCONFINED_ATTRIBUTE = "storage.unconfined"
-"""Why other nodes could take this one over through GlusterFS, and what to do. Absent if it is
-confined, and on nodes of release 0.2.0."""
+"""Explains how other nodes could compromise this node through GlusterFS, and how to prevent it.
+Absent if GlusterFS is confined, and on Skep 0.2.0 nodes.
+"""
 
 
 class Brick(Struct, frozen=True, kw_only=True):
-    """A node that stores the files of shared volumes, and its address. The term is GlusterFS's."""
+    """A GlusterFS brick: a node that stores the files of shared volumes, and its address."""
 
     node_id: NodeId
     address: str
 
     @property
     def is_valid(self) -> bool:
-        """Whether other nodes may use the address. Release 0.2.0 stored addresses unchecked."""
+        """Whether other nodes may use the address. Skep 0.2.0 did not validate addresses."""
         return is_plain_ip(self.address)
 
 
@@ -62,11 +63,11 @@ class StoragePool(Object, frozen=True, kw_only=True):
     replace_after_ns: int = REPLACE_AFTER_NS
     """A brick is replaced once it has been lost for this long."""
     round: int = 0
-    """Incremented after each change and each loss. In each round, the nodes check again whether any
-    replica is behind, and earlier results are discarded.
+    """Incremented after each change to `bricks` and each lost brick. The nodes then check again
+    whether any replica is out of date, and earlier results are discarded.
     """
     new: tuple[NodeId, ...] = ()
-    """Nodes that may have no copy yet, until the change is applied."""
+    """Newly added nodes, which may not have a copy of the data until the change is applied."""
 
 
 class StorageReport(Struct, frozen=True, kw_only=True):
@@ -116,11 +117,11 @@ class StorageDirective(Struct, frozen=True, kw_only=True):
     round: int = 0
 
     def without_invalid_addresses(self) -> StorageDirective | None:
-        """Return a directive with only valid addresses; None if no brick has one.
+        """Return a copy with only valid addresses, or None if no brick has a valid address.
 
-        Reports refer to bricks by position, so an invalid brick stays, with the address of a valid
-        one. Such a directive has no coordinator: nodes mount and serve the volume, but do not
-        reconfigure it until the managers have replaced the brick.
+        Reports refer to bricks by position, so an invalid brick is kept and given the address of a
+        valid brick. Such a directive has no coordinator: nodes mount and serve the volume, but do
+        not reconfigure it until the managers have replaced the brick.
         """
         valid = [brick for brick in self.bricks if brick.is_valid]
         if self.bricks and not valid:

@@ -75,7 +75,7 @@ class Cause(Struct, frozen=True, kw_only=True):
 
 
 def port_cause(error: str) -> Cause:
-    """Return the cause of a netproxy's error about ports."""
+    """Return the `Cause` for a netproxy port error."""
     ports, is_held = parse_port_error(error)
     code = ProblemCode.PORT_HELD if is_held else ProblemCode.PORT
     return Cause(code=code, details=(("ports", ",".join(ports)),) if ports else ())
@@ -92,6 +92,6 @@ class Problem(Struct, frozen=True, kw_only=True):
     restarts: int = 0
     """For crash-looping tasks, the number of restarts."""
     nodes: tuple[str, ...] = ()
-    """Nodes that do not yet run a global service, or its latest release, although other nodes
-    do.
+    """For a global service, the nodes that do not yet run the service or its latest revision,
+    although other nodes do.
     """

@@ -22,15 +22,19 @@ class Stack(Object, frozen=True, kw_only=True):
     update: StackUpdate | None = None
     """The latest update of the stack as a whole."""
     complete_revision: int = 0
-    """The last revision that all services ran, or 0 if there is none."""
+    """The last revision that was rolled out to all services, or 0 if there is none."""
     is_removing: bool = False
-    """The stack is marked for removal because some of its services must stop before others."""
+    """The stack is marked for removal and is waiting for its services to stop in dependency
+    order.
+    """
     expires_at_ns: int | None = msgspec.field(default=None, name="expires_ns")
     """For a preview, the wall time at which it is removed along with its volumes."""
     preview: PreviewSpec | None = None
     """For a preview, the settings of its last deploy. Absent if it was deployed by Skep 0.2.0."""
     removed_by: str = ""
-    """The user on whose behalf its removal continues, such as "deployer anna"."""
+    """The user who requested the removal, such as "deployer anna". The remaining steps run on
+    behalf of this user.
+    """
 
     def find_preview_conflict(self, preview: PreviewSpec | None) -> str:
         """Return why `preview` may not be deployed over this stack, or "" if it may."""
@@ -53,14 +57,16 @@ class StackRevision(Object, frozen=True, kw_only=True):
     partial: PartialRollback | None = None
     """Set if an automatic rollback left services of this revision on their new version."""
     is_checked: bool = False
-    """Whether all of its specs were authorized when they were stored. Skep 0.2.0 did not check jobs
-    that a rollback did not create."""
+    """Whether all of its specs were authorized when they were stored. Skep 0.2.0 skipped this check
+    for jobs that a rollback stored without creating them.
+    """
     is_automatic: bool = False
     """Whether an automatic rollback created it, rather than a deploy. Skep 0.2.0 did not set
     this."""
     confined_services: tuple[str, ...] = ()
-    """The services whose specs a deployer chose; see `Revision.is_confined`. A rollback needs this
-    to recreate a service whose own revisions were removed with it."""
+    """The services whose specs come from a deployer; see `Revision.is_confined`. A rollback needs
+    this to recreate a removed service, because the service's own revisions no longer exist.
+    """
 
 
 def default_rollback_target(current: StackRevision) -> int:

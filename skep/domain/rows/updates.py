@@ -82,9 +82,9 @@ class UpdateStatus(Struct, frozen=True, kw_only=True):
 
     @property
     def is_unproven(self) -> bool:
-        """Whether the release has not yet passed its monitoring period.
+        """Whether the new revision has yet to pass its monitoring period.
 
-        This is false for a rollback to an earlier release, and if the monitoring period is 0.
+        This is false for a rollback to an earlier revision, and if the monitoring period is 0.
         """
         return self.state.is_on_trial and not self.is_proven and self.policy.monitor_ns > 0
 
@@ -100,7 +100,7 @@ class ServiceChange(Struct, frozen=True, kw_only=True):
     is_waiting: bool = True
     """The service has not been changed yet."""
     is_restarted: bool = False
-    """The service only gets new tasks, after a service that it depends on does."""
+    """The service is only restarted, because the tasks of one of its dependencies are replaced."""
     since_ns: int = 0
     """When the change to this service started."""
     message: str = ""
@@ -119,7 +119,7 @@ class PartialRollback(Struct, frozen=True, kw_only=True):
     failed: tuple[str, ...] = ()
     """The subset of `services` that has failed on that version."""
     rollback_to: int = 0
-    """The stack revision that a manual rollback needs in order to restore these services too."""
+    """The stack revision to roll back to manually in order to restore these services too."""
     message: str = ""
     """Explains why each service was not rolled back, and which services are down."""
 
@@ -152,8 +152,9 @@ class StackUpdate(Struct, frozen=True, kw_only=True):
     partial: PartialRollback | None = None
     """Set if the update has failed and some services stay on their new version."""
     removed_writers: tuple[ServiceSpec, ...] = ()
-    """The versions of `removed` services that last had write access to their storage, if these are
-    not the versions of the base revision. A rollback recreates the services with them."""
+    """The specs with which `removed` services last had write access to their storage, if they
+    differ from the base revision. A rollback recreates the services from these specs.
+    """
     author: str = ""
     """The user whose permissions apply to its remaining steps, such as "deployer anna"."""
     restorable: tuple[str, ...] = ()

@@ -52,7 +52,7 @@ class Quota(Struct, frozen=True, kw_only=True):
 
 
 class Usage(Struct, frozen=True, kw_only=True):
-    """A user's quota usage, counting the objects that the user changed last."""
+    """A user's quota usage. An object counts against the user who last changed it."""
 
     user: str
     tasks: int = 0
@@ -65,8 +65,8 @@ class User(Object, frozen=True, kw_only=True):
 
     role: UserRole
     stacks: tuple[str, ...] = ()
-    """Patterns such as "shop-*". A deployer can change only matching stacks, and a deployer or
-    viewer can read only their logs. Empty means unrestricted.
+    """Stack name patterns, such as "shop-*". A deployer can change only matching stacks, and a
+    deployer or viewer can read only the logs of matching stacks. Empty means unrestricted.
     """
     serials: tuple[str, ...] = ()
     """Serial numbers of the accepted certificates. If empty, any certificate with the user's name
@@ -203,9 +203,7 @@ class ListUsersResponse(Struct, frozen=True, kw_only=True):
 
 @wire_name("GetRightsRequest")
 class GetPermissionsRequest(Struct, frozen=True, kw_only=True):
-    """Requests the caller's permissions on a service or a stack. The stack does not have to
-    exist.
-    """
+    """Requests the caller's permissions on a service or a stack, which does not have to exist."""
 
     service: str = ""
     stack: str = ""
@@ -223,7 +221,7 @@ class Permissions(Struct, frozen=True, kw_only=True):
     revisions: tuple[int, ...] = ()
     """For a service, the revisions whose spec the caller may restore."""
     exec_revisions: tuple[int, ...] = msgspec.field(default=(), name="program_revisions")
-    """For a service, the task revisions in whose tasks the caller may run commands."""
+    """For a service, the task revisions in which the caller may run commands."""
 
 
 class ListAuditRequest(Struct, frozen=True, kw_only=True):
@@ -275,7 +273,7 @@ class UseLoginLinkRequest(Struct, frozen=True, kw_only=True):
 
 @wire_name("PageLogin")
 class WebLogin(Struct, frozen=True, kw_only=True):
-    """The creator of a login link: its identity, and its certificate's serial, key hash and
+    """The identity that created a login link, with its certificate's serial, key hash and
     expiry.
     """
 

@@ -10,7 +10,7 @@ from skep.domain.base import Pairs, Struct
 class Hook(Struct, frozen=True, kw_only=True):
     """A command that runs to completion at one point in a task's lifecycle.
 
-    A pre-start step runs in a separate container, by default once per release of its service.
+    A pre-start step runs in a separate container, by default once per rollout of its service.
     """
 
     command: tuple[str, ...] = ()
@@ -25,9 +25,9 @@ class Hook(Struct, frozen=True, kw_only=True):
     image: str = ""
     """Only for pre-start steps. Defaults to the service's image."""
     is_per_replica: bool = False
-    """Only for pre-start steps. Run the step before each new task instead of once per release."""
+    """Only for pre-start steps. Run the step before each new task instead of once per rollout."""
 
 
 def per_replica(steps: Iterable[Hook]) -> tuple[Hook, ...]:
-    """Return the steps that run before each new task rather than once per release."""
+    """Return the steps that run before each new task rather than once per rollout."""
     return tuple(step for step in steps if step.is_per_replica)

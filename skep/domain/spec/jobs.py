@@ -125,6 +125,6 @@ class JobStatus(Struct, frozen=True, kw_only=True):
 
     @property
     def last_complete(self) -> Run | None:
-        """The latest completed run. A failed release is rolled back to its spec."""
+        """The latest completed run. A failed rollout is rolled back to the spec of this run."""
         complete = (run for run in reversed(self.runs) if run.state is RunState.COMPLETE)
         return next(complete, None)

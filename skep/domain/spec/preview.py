@@ -1,4 +1,4 @@
-"""The identity of a preview, and the allowances that let it use something outside itself.
+"""Preview identity, and the allowances that grant a preview access to external resources.
 
 An allowance is a string of the form KIND:VALUE, such as "network:proxy". `KIND:*` covers every
 value of a kind, and "all" covers everything. docs/previews.md lists what each kind permits.
@@ -41,7 +41,10 @@ class PreviewSpec(Struct, frozen=True, kw_only=True):
 def identify_preview(
     stack: str, name: str, allow: Iterable[str] = (), *, is_stack_inferred: bool
 ) -> PreviewSpec | None:
-    """Return the preview `name` with the full stack name `stack`, or None if `name` is empty."""
+    """Return the `PreviewSpec` for the preview `name`, or None if `name` is empty.
+
+    `stack` is the full name of the preview's stack.
+    """
     if not name:
         return None
     return PreviewSpec(
@@ -77,7 +80,10 @@ def is_allowed(needed: str, allowances: Collection[str]) -> bool:
 
 
 def _normalize(allowance: str) -> str:
-    """Make "bind:/srv/pg/" equal to "bind:/srv/pg". A ".." may follow a symlink, so it stays."""
+    """Normalize an allowance, so that "bind:/srv/pg/" equals "bind:/srv/pg".
+
+    ".." components are preserved, because they may follow a symbolic link.
+    """
     if not allowance.startswith("bind:/") or ".." in allowance:
         return allowance
     suffix = READ_ONLY if allowance.endswith(READ_ONLY) else ""

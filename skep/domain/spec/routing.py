@@ -79,9 +79,10 @@ def _routing(name: str, labels: Pairs, routes: tuple[HttpRoute, ...], port: int)
 
 
 def is_on_ingress(spec: ServiceSpec) -> bool:
-    """Return whether a service's tasks attach to the ingress network, over which nodes reach them.
+    """Return whether a service's tasks attach to the ingress network.
 
-    Host-mode ports also need it, because it connects the node's namespace to those of its tasks.
+    Nodes reach tasks over this network. Host-mode ports also need it, because it connects the
+    node's network namespace to the namespaces of its tasks.
     """
     # Routes always have a port. Do not parse them here, because their number may not have been
     # validated yet.
@@ -166,7 +167,7 @@ class _RoutingBuilder:
         self._services[name] = {_PORT: str(route.port or self._port)}
 
     def result(self) -> Routing:
-        """Return the routing, without routers for Traefik's internal services such as its
+        """Return the routing, omitting routers for internal Traefik services such as the
         dashboard.
         """
         routers = {
@@ -236,7 +237,10 @@ def default_port(spec: ServiceSpec) -> int:
 
 
 def _rewritten(router: _Router) -> Iterator[tuple[str, str]]:
-    """Yield a router's fields for this cluster. Certificates come from files, not resolvers."""
+    """Yield a router's fields, adapted to this cluster.
+
+    Certificate resolvers are dropped, because certificates are loaded from files.
+    """
     yield "entrypoints", ",".join(router.entry_points())
     if router.has_tls:
         yield "tls", "true"

@@ -26,9 +26,7 @@ ENGINES = (PROCESS, DOCKER)
 
 
 class ServiceMode(enum.Enum):
-    """Whether a service has a fixed number of tasks or one per eligible node, and whether it is a
-    job.
-    """
+    """The scheduling mode of a service: replicated or global, and long-running or a job."""
 
     REPLICATED = "replicated"
     GLOBAL = "global"
@@ -100,7 +98,7 @@ class FailureAction(enum.Enum):
 
 
 class Fencing(enum.Enum):
-    """How a service relates to default fencing; see `skep.domain.fencing`."""
+    """The origin of a service's fencing setting; see `skep.domain.fencing`."""
 
     KEEP = "keep"
     """The user opted out with `x-on-disconnect: keep`."""
@@ -142,8 +140,8 @@ class Port(Struct, frozen=True, kw_only=True):
 class ExposedPort(Struct, frozen=True, kw_only=True):
     """An unpublished port on which a service's tasks listen for other services.
 
-    The relay plane serves a service's virtual IP only on published and exposed ports. The kernel
-    plane serves it on all ports.
+    The relay data plane serves a service's virtual IP only on published and exposed ports. The
+    kernel data plane serves it on all ports.
     """
 
     target: int
@@ -210,7 +208,7 @@ class HealthCheck(Struct, frozen=True, kw_only=True):
 
     @property
     def start_bound_ns(self) -> int:
-        """The additional time that a task may need to become healthy: start period plus one
+        """The extra time that a task may need to become healthy: the start period plus one
         check.
         """
         return 0 if self.test == ("NONE",) else self.start_period_ns + self.timeout_ns
@@ -333,7 +331,7 @@ class RunSpec(Struct, frozen=True, kw_only=True):
 
     @property
     def stop_ns(self) -> int:
-        """The maximum time from the last new connection until the task is killed."""
+        """The maximum time from the start of draining until the task is killed."""
         return self.drain_ns + self.stop_grace_ns * (2 if self.pre_stop else 1)
 
 
@@ -446,9 +444,10 @@ class StackSpec(Struct, frozen=True, kw_only=True):
     dependencies: tuple[Dependency, ...] = ()
     """Which services wait for which other services."""
     preview_allow: tuple[str, ...] = ()
-    """What previews of this stack may use outside themselves (see `skep.domain.spec.preview`). It
-    takes effect once deployed, and is ignored in a preview.
+    """The external resources that previews of this stack may use (see `skep.domain.spec.preview`).
+    The setting takes effect once the stack is deployed, and is ignored in a preview.
     """
     omitted: tuple[str, ...] = ()
-    """Services that belong to the stack but are left out of this deploy, such as by a profile. A
-    new service may share storage with them; that is not a rename."""
+    """Services that belong to the stack but are excluded from this deploy, for example by a
+    profile. A new service that shares storage with one of them is not treated as a rename.
+    """

@@ -1,5 +1,6 @@
-"""The label with which Docker clients assign objects to a stack. Docker's API has no stack
-objects.
+"""The label that Docker clients use to assign objects to a stack.
+
+Docker's API has no stack objects.
 """
 
 from __future__ import annotations

@@ -71,8 +71,8 @@ class FileReference(Struct, frozen=True, kw_only=True):
     name: str
     """Name of the config or secret."""
     id: str = ""
-    """Set by managers when the spec is written, so that a later object with the same name has no
-    effect.
+    """The ID of the config or secret. Managers set it when the spec is written, so that a later
+    object with the same name does not affect the service.
     """
     target: str = ""
     """The file's path, which defaults to `name`. A relative path is under /run/secrets for a

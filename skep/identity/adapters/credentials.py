@@ -94,7 +94,7 @@ class Credentials:
             self.refresh()
 
     def refresh(self) -> bool:
-        """Reload the files if they have changed, and return whether they had.
+        """Reload the files if they have changed, and return whether they were reloaded.
 
         Raises:
             Rejected: A file is missing or unreadable.
@@ -123,8 +123,8 @@ class Credentials:
     async def watch(self, env: Env, on_root_removed: Callable[[], None] = lambda: None) -> None:
         """Reload the files periodically until canceled.
 
-        `on_root_removed` is called when a root is no longer trusted. Connections to peers that only
-        that root had signed are still open at that point.
+        `on_root_removed` is called when a root is no longer trusted. At that point, connections
+        that were authenticated with the removed root are still open.
         """
         while True:
             await env.clock.sleep(env.until_tick(POLL_INTERVAL_S))

@@ -17,7 +17,8 @@ from skep.runtime.env import Env
 log = logging.getLogger(__name__)
 
 # A certificate is renewed at a random point between these fractions of its lifetime. This spreads
-# out nodes that joined together, and leaves a node that cannot reach a manager 20% of the lifetime.
+# out the renewals of nodes that joined together, and leaves 20% of the lifetime for retries if no
+# manager is reachable.
 MIN_RENEWAL_FRACTION, MAX_RENEWAL_FRACTION = 0.5, 0.8
 
 POLL_INTERVAL_S = 1.0
