@@ -132,8 +132,14 @@ _RUNS: Fields[Run | Gap] = (
         "",
         lambda entry: to_seconds(entry.planned_ns if isinstance(entry, Run) else entry.last_ns),
     ),
-    Field("started", "", lambda entry: to_seconds(getattr(entry, "started_ns", None))),
-    Field("ended", "", lambda entry: to_seconds(getattr(entry, "ended_ns", None))),
+    Field(
+        "started",
+        "",
+        lambda entry: to_seconds(entry.started_ns if isinstance(entry, Run) else None),
+    ),
+    Field(
+        "ended", "", lambda entry: to_seconds(entry.ended_ns if isinstance(entry, Run) else None)
+    ),
     Field("completed", "", lambda entry: getattr(entry, "completed", 0)),
     Field("wanted", "", lambda entry: getattr(entry, "wanted", 0)),
 )
