@@ -204,7 +204,8 @@ def _serve_metrics(options: Options, credentials: Credentials) -> None:
 def _relay_config(options: Options) -> RelayConfig:
     return RelayConfig(
         node_id=NodeId(options.node_id),
-        # In the kernel plane, the route to a task decides the source address of connections to it.
+        # In the kernel data plane, the route to a task determines the source address of connections
+        # to it.
         host="" if options.plane == "kernel" else parse_host(options.address),
         connection_limit=connection_limit(),
         workers=options.relay_workers or default_workers(),
@@ -223,7 +224,8 @@ async def _serve_router(
     try:
         await router.start()
     except OSError as error:
-        # Everything in the directory is regenerated, so it must not block other services' traffic.
+        # The directory's contents can be regenerated, so a problem with it must not block traffic
+        # to other services.
         quarantine.quarantine_path(Path(directory).parent, Path(directory), error)
         router = RouterServer(Path(directory), addressing, host)
         await router.start()

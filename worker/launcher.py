@@ -33,7 +33,8 @@ def main() -> None:
     # Let the kernel reap the forked helpers.
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)
     configure_logging()
-    # Children send their rejections here, since only this process can count them all.
+    # Child processes report rejected requests to this process, so that they can be counted in one
+    # place.
     log = create_rejection_log("skep.worker.launcher")
     rejections, reporting = socket.socketpair(type=socket.SOCK_DGRAM)
     gc.freeze()

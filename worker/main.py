@@ -84,8 +84,8 @@ from skep.worker.storage.adapters.gluster import MOUNTS, Gluster
 
 log = logging.getLogger("skep.worker")
 
-# No request blocks on an agent, and four checks per second accounted for an eighth of an idle
-# agent's work.
+# Stall detection is not urgent, because no request blocks on an agent. Checking four times per
+# second accounted for an eighth of an idle agent's CPU usage.
 STALLS_PERIOD_S = 1.0
 
 
@@ -370,8 +370,8 @@ def _create_confined(config: ConfigFile, directory: Path, launcher: str) -> Conf
 def shared_directory(config: ConfigFile) -> str:
     """Return the directory that holds shared volumes.
 
-    The built-in storage is mounted outside any directory that is ever deleted recursively, which
-    would delete the volumes' data too.
+    The built-in storage is never mounted under a directory that Skep deletes recursively, because
+    that would also delete the volumes' data.
     """
     return config.shared_dir or str(MOUNTS / config.node_id)
 
@@ -393,9 +393,7 @@ def _engine_settings(config: ConfigFile, launcher: str) -> EngineSettings:
 
 
 def _description(config: ConfigFile, notes: Pairs) -> NodeDescription:
-    """Return the node description, without the parts that the netproxy and the Docker engine
-    add.
-    """
+    """Return the base node description, without the netproxy and Docker engine attributes."""
     return NodeDescription(
         hostname=config.name,
         address=config.address,

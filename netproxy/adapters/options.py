@@ -56,7 +56,7 @@ class Options(msgspec.Struct, kw_only=True, rename="kebab", forbid_unknown_field
 
     @property
     def loopback(self) -> tuple[int, int]:
-        """Block B and node number k of the relay plane's loopback addressing.
+        """The block (B) and node number (k) used for loopback addresses in the relay data plane.
 
         This node's virtual IPs are in 127.(B+k).0.0/16.
         """
@@ -120,25 +120,29 @@ def _parser() -> argparse.ArgumentParser:
     add("--state-dir", help="state directory (must not be shared)")
     add("--metrics", help="address to serve Prometheus metrics on (IP:PORT)")
     add("--plane", choices=PLANES, help="data plane: relay (user space) or kernel (requires root)")
-    add("--vip", choices=("auto", "bpf", "nft"), help="kernel plane: implementation of virtual IPs")
+    add(
+        "--vip",
+        choices=("auto", "bpf", "nft"),
+        help="implementation of virtual IPs (kernel data plane only)",
+    )
     add(
         "--ports",
         choices=("auto", "bpf", "nft"),
-        help="kernel plane: implementation of published ports",
+        help="implementation of published ports (kernel data plane only)",
     )
     add(
         "--vxlan-port",
         type=int,
-        help="kernel plane: UDP port for VXLAN traffic between nodes (default 4789)",
+        help="UDP port for VXLAN traffic between nodes (kernel data plane only; default 4789)",
     )
     add(
         "--wireguard-port",
         type=int,
-        help="kernel plane: UDP port for encrypted networks (default 51820)",
+        help="UDP port for encrypted networks (kernel data plane only; default 51820)",
     )
     add(
         "--egress-subnet",
-        help="kernel plane: subnet that tasks use for connections leaving the cluster",
+        help="subnet for task connections that leave the cluster (kernel data plane only)",
     )
     add("--identity", help="directory containing the node's identity")
     add("--loop", choices=("uvloop", "asyncio"))
@@ -151,7 +155,7 @@ def _parser() -> argparse.ArgumentParser:
     add(
         "--vip-traffic",
         action="store_true",
-        help="kernel plane with BPF: measure bytes and round-trip times for virtual IPs",
+        help="measure bytes and round-trip times for virtual IPs (kernel data plane with BPF only)",
     )
     add("--clean", action="store_true", help="remove everything that netproxy created on this node")
     add("--dry-run", action="store_true", help="with --clean: only list what would be removed")

@@ -1,8 +1,8 @@
-"""Handlers for the worker's calls about network attributes, traffic and ingress router ports.
+"""Handlers for the worker's node attribute, traffic and ingress router port RPCs.
 
-The router binds its own ports, so the worker checks with the netproxy before starting it. Ports
-used by other processes are never taken over. The router's port reservations are stored separately
-from those of services, which treat the router like any other process.
+The ingress router binds its own ports, so the worker checks with the netproxy before starting it.
+Ports used by other processes are never taken over. Port reservations for the router are stored
+separately from service port reservations, which treat the router like any other process.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The data plane interface, implemented by the user-space relay and by the kernel plane."""
+"""The data plane interface, implemented by the relay and kernel data planes."""
 
 from __future__ import annotations
 
@@ -42,10 +42,10 @@ class Network(Protocol):
 
 
 def mark_all_ports(problems: Iterable[str], *prefixes: str) -> tuple[str, ...]:
-    """Mark errors that affect every published port on the node.
+    """Prefix error messages to indicate that they affect every published port on the node.
 
-    Only errors that start with one of `prefixes` are marked; without prefixes, all are. See
-    `skep.domain.messages.endpoints.NetproxyApplied`.
+    Only errors that start with one of `prefixes` are changed, or all errors if no prefixes are
+    given. See `skep.domain.messages.endpoints.NetproxyApplied`.
     """
     marker = f"{ALL_PORTS}: "
     return tuple(
@@ -129,7 +129,7 @@ class Dataplane(Protocol):
         """Return the tasks that actually have network resources, regardless of in-memory state."""
 
     async def is_busy(self, task_id: TaskId, address: str) -> bool:
-        """Return whether a local task is known to have a TCP connection with work in progress.
+        """Return whether a local task is known to have an in-flight request on a TCP connection.
 
         See `skep.domain.messages.attach.BusyRequest`.
         """
@@ -139,8 +139,8 @@ class Dataplane(Protocol):
     ) -> int:
         """Connect to an endpoint and return the connection time in nanoseconds.
 
-        Connects as the given task would, or as the node would for a published port if `task_id` is
-        None.
+        The connection originates from the given task. If `task_id` is None, it originates from the
+        node, like a published port connection.
 
         Raises:
             OSError: The connection failed.

@@ -20,8 +20,8 @@ class DeltaMap(dict[K, V]):
 
     def __init__(self, items: Mapping[K, V] | Iterable[tuple[K, V]] = ()) -> None:
         super().__init__(items)
-        # `touched` holds the keys that differ from the mapping marked `since`. Referencing that
-        # mapping directly would keep every earlier version in memory.
+        # `touched` holds the keys that changed since the version identified by `since`. Referencing
+        # that mapping directly would keep every earlier version in memory.
         self.mark = object()
         self.since: object = None
         self.touched: frozenset[K] = frozenset()

@@ -47,7 +47,8 @@ def check_encryption(networks: Iterable[NetworkEntry], reason: str) -> None:
 def has_external_access(networks: Iterable[NetworkEntry]) -> bool:
     """Return whether a task on these networks may connect outside the cluster.
 
-    It may unless all the networks are internal. `networks` must not include the ingress network.
+    External access is allowed if at least one network is not internal. `networks` must not include
+    the ingress network.
     """
     internal = [network.is_internal for network in networks]
     return not internal or not all(internal)

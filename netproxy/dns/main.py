@@ -147,7 +147,8 @@ def serve(options: argparse.Namespace, report_ready: Callable[[], None] | None =
     options.control.unlink(missing_ok=True)
     server.close()
     upstream.close()
-    # Close control connections last: clients take that as the end of the shutdown.
+    # Close control connections last, because clients treat that as the signal that shutdown is
+    # complete.
     commands.close()
     listener.close()
     signal.set_wakeup_fd(-1)

@@ -233,7 +233,7 @@ class EndpointWatcher(Actor[Message]):
         try:
             errors = await self._network.apply(snapshot)
         except Retryable as error:
-            # Any port might still route to stopped tasks.
+            # Any published port might still route to stopped tasks.
             errors, is_applied = mark_all_ports((str(error),)), False
         return endpoints.PlaneApplied(self.env.now(), snapshot.version, errors, is_applied)
 

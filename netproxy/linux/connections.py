@@ -128,16 +128,16 @@ def has_work(connection: Connection) -> bool | None:
         return False  # The client opened the connection but has not used it yet.
     if connection.sent_ms != connection.received_ms:
         return connection.received_ms < connection.sent_ms
-    # Either the request or the response came last. Only a response is followed by a pure ACK.
+    # The last data was either a request or a response. Only a response is followed by a pure ACK.
     return False if connection.acknowledged_ms < connection.sent_ms else None
 
 
 def unanswered_inode(line: str) -> int | None:
-    """Return the inode in a /proc/net/tcp line if the socket has not responded to a request.
+    """Return the inode from a /proc/net/tcp line if the socket has an unanswered request.
 
     A socket that acknowledges data before responding leaves ping-pong mode, in which ACKs are
     piggybacked on responses. A request that spans several packets may be acknowledged without
-    leaving that mode, and then counts as responded to.
+    leaving that mode, and is then not detected.
     """
     fields = line.split()
     # The header line and the lines of closed connections are shorter.
@@ -156,8 +156,8 @@ async def is_busy(namespace: str | None, address: str = "") -> bool:
     """Return whether any client connection to a task is busy.
 
     The task is identified by its network `namespace` file, or by its `address` in this process's
-    namespace. Returns False if the kernel query fails, because the end of the work could not be
-    detected either.
+    namespace. Returns False if the kernel query fails, because the caller could otherwise never
+    detect that the task is idle.
     """
     inspect = functools.partial(run_inside, namespace, functools.partial(_is_busy, address))
     try:

@@ -116,7 +116,7 @@ def select_targets(snapshot: ClusterSnapshot, own_id: NodeId, plane: Dataplane) 
     """Pick one task to probe on each of up to `NODES_LIMIT` nodes that serve a published port.
 
     The nodes are chosen in ID order, starting after this node, so that every node is probed by some
-    peer. The relay plane has no targets, because all its nodes are on this machine.
+    peer. The relay data plane has no targets, because all its nodes are on this machine.
     """
     if plane.name == "relay":
         return []

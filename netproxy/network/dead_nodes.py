@@ -20,7 +20,8 @@ log = logging.getLogger(__name__)
 
 # The kernel retransmits a SYN after one second.
 PROBE_TIMEOUT_S = 2.5
-# Maximum lost nodes to probe at once, and healthy nodes to probe to detect local isolation.
+# Maximum number of lost nodes to probe at once, and of healthy nodes to probe to detect that this
+# node is isolated.
 LOST_LIMIT, WITNESS_LIMIT = 20, 3
 
 

@@ -136,7 +136,7 @@ class NodeNetwork:
             self._networks_changed = asyncio.Event()
             self.dead_nodes.set_snapshot(snapshot)
             self._update(snapshot)
-            # In the relay plane, a new process has no state yet that tasks depend on.
+            # In the relay data plane, a new process has no existing state that tasks depend on.
             is_early = not self._dns.are_shared and self._env.now() < self._forgotten.waits_until
             if self._forgotten.is_recovering and is_early:
                 self._is_saved = False
@@ -338,10 +338,10 @@ class NodeNetwork:
             await self._networks_changed.wait()
 
     def _missing_network(self, request: AttachRequest) -> NetworkId | None:
-        """Return a network of the request that the managers have not sent yet, if any.
+        """Return a requested network that the managers have not sent yet, if any.
 
-        It is not enough that another local task used the network, because this node may no longer
-        have the network's services.
+        A network that is known only from another local task counts as missing, because this node
+        may no longer have the network's services.
         """
         if request.task_id in self.attached.by_task:
             return None

@@ -1,4 +1,4 @@
-"""Persisted task attachments, which tell a restarted netproxy what its predecessor created."""
+"""Persisted task attachments, from which a restarted netproxy learns what it created earlier."""
 
 from __future__ import annotations
 

@@ -1,16 +1,16 @@
 """Keeps the node description in sync with the netproxy, the Docker engine and storage.
 
-The netproxy starts at the same time as the agent, so the agent waits briefly for it to make the
-first registration complete. A node without a netproxy still registers, with an attribute that
-reports the problem. If the netproxy stops responding later, the description does not change.
+The netproxy starts at the same time as the agent, so the agent waits briefly for it in order to
+register with a complete description. A node without a netproxy still registers, with an attribute
+that reports the problem. If the netproxy stops responding later, the description does not change.
 
 A short Docker outage, such as an engine upgrade, does not change it either, because engine calls
 are retried. After a longer outage the engine is removed from the description until it responds
 again, so that managers schedule its tasks elsewhere.
 
-The agent persists each step of a task before taking it, which fails on a full disk. The description
-reports this, so that managers schedule tasks elsewhere and can show why the node's tasks neither
-start nor stop.
+The agent persists each task state change before acting on it, which fails on a full disk. The
+description reports this, so that managers schedule tasks elsewhere and can show why the node's
+tasks neither start nor stop.
 """
 
 from __future__ import annotations
@@ -49,25 +49,25 @@ MOUNT_TABLE = Path("/proc/self/mountinfo")
 RECORDS_NOTE = "records.unreadable"
 # Records are read at startup, but users can delete the quarantined files at any time.
 RECORDS_PERIOD_S = 5.0
-# A node that has lost its storage must stop receiving tasks that need it, which would only hang
-# there.
+# A node that has lost its shared storage must stop receiving tasks that need it, because they would
+# hang.
 STORAGE_PERIOD_S = 2.0
-# A file system blocks while it waits for its servers, indefinitely if they never return.
+# A network file system can block indefinitely on unresponsive file servers.
 STORAGE_DEADLINE_S = 5.0
-# A fraction of the timeout after which a node is considered lost, because its tasks wait for the
-# agent.
+# Much shorter than the node heartbeat timeout, because the node's tasks are unmanaged until the
+# agent registers.
 NETPROXY_TIMEOUT_S = 2.0
 RETRY_DELAY_S = 0.1
 # Each poll is one call on a Unix socket, and the changes are never urgent.
 NETWORK_PERIOD_S = 5.0
-# Shorter than the agent's own retries, so that a task that the agent gives up on is not scheduled
-# here again.
+# Shorter than the agent's retry period, so that the replacement for a failed task is not scheduled
+# on this node again.
 DOCKER_OUTAGE_S = 10.0
 DOCKER_PERIOD_S = 2.0
 
 
 class NodeDescriber:
-    """Builder of the node description from `base` and the attributes that components report.
+    """Builds the node description from `base` and the attributes reported by components.
 
     `netproxy` is the netproxy's address, or "" if there is none.
     """
@@ -167,10 +167,10 @@ class NodeDescriber:
 
 
 class StorageMonitor:
-    """Monitor of whether shared volumes are usable on this node.
+    """Monitors whether shared volumes are usable on this node.
 
-    `why_not_ready` returns the reason why they are unusable, or "". It may block indefinitely,
-    which also counts as not ready. `pool` is the cluster's built-in storage.
+    `why_not_ready` returns the reason they are unusable, or "". It may block indefinitely, which
+    also counts as not ready. `pool` is the cluster's built-in storage.
     """
 
     def __init__(self, env: Env, why_not_ready: Callable[[], str], pool: PoolReconciler) -> None:
@@ -210,7 +210,7 @@ class StorageMonitor:
 def mount_notes() -> Pairs:
     """Return the attribute that lists network file systems, or () if the node has none.
 
-    Reading the mount table does not block on their servers.
+    Reading the mount table does not block on unresponsive file servers.
     """
     mounts = describe_mounts(MOUNT_TABLE.read_text(errors="replace"))
     return ((MOUNTS_ATTRIBUTE, mounts),) if mounts else ()
@@ -298,7 +298,7 @@ async def watch_docker(
             and unreachable_since is None
             and env.now() < polled_at + DOCKER_OUTAGE_S
         ):
-            # Polling on every tick would account for a tenth of an idle agent's work.
+            # Polling on every tick would account for 10% of an idle agent's CPU usage.
             continue
         else:
             # A hung engine keeps its connections open, so it has to be polled.

@@ -1,8 +1,9 @@
 """Populates an empty volume from an image while other nodes may be writing to it.
 
-Like a restore, the copy runs confined to the volume. It goes into a per-node staging directory,
-which is renamed to READY once complete. Any node that finds READY moves its entries into place
-before starting a task. As a result, nothing is overwritten and no task sees a partial copy.
+As with a restore, the copy process can write only to the volume. Files are copied into a per-node
+staging directory, which is renamed to READY once complete. Any node that finds READY moves its
+entries into place before starting a task. As a result, nothing is overwritten and no task sees a
+partial copy.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Identifies a state directory on a machine by properties that copying it does not preserve."""
+"""Computes a fingerprint of a state directory that changes when the directory is copied."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def read_fingerprint(directory: Path) -> str:
 
 
 def read_claim(directory: Path, address: str) -> MachineClaim | None:
-    """Return the claim of the agent that uses `directory`, or None if it has no saved lineage."""
+    """Return the node identity claim of the agent in `directory`, or None if none is saved."""
     try:
         saved = decode_lineage((directory / PATH).read_bytes())
         fingerprint = read_fingerprint(directory)

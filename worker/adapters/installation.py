@@ -93,10 +93,10 @@ class Installation:
         """Do nothing, because there is no terminal."""
 
     async def receive(self) -> ExecOutput:
-        """Return an empty output to request the package, and on the next call the installation's
-        result.
+        """Return the next output chunk.
 
-        dpkg may restart this process before the result is returned.
+        The first call returns an empty chunk, which requests the package. The second returns the
+        installation result, unless dpkg restarts this process first.
         """
         if not self._is_ready:
             self._is_ready = True

@@ -1,6 +1,4 @@
-"""Renews the node's certificate, and runs a manager alongside the agent if the node's role requires
-one.
-"""
+"""Renews the node's certificate, and runs a local manager if the node has the manager role."""
 
 from __future__ import annotations
 

@@ -21,7 +21,7 @@ PERIOD_S = 10.0
 
 
 class OomMonitor:
-    """Monitor that reports OOM kills in running tasks to the agent."""
+    """Reports OOM kills in running tasks to the agent."""
 
     def __init__(self, env: Env, agent: Agent) -> None:
         self._env = env
@@ -41,7 +41,7 @@ class OomMonitor:
 
 
 class KillCounter:
-    """Reader of the kernel's OOM kill counters. All methods block."""
+    """Reads the kernel's OOM kill counters. All methods block."""
 
     def __init__(self) -> None:
         self._mounts = read_mounts(Path("/proc/self/mountinfo").read_text())

@@ -20,7 +20,7 @@ from skep.worker.engine.adapters.work import BackgroundWork
 
 
 class Meter:
-    """Sampler of the resource usage of a node and its tasks.
+    """Samples the resource usage of a node and its tasks.
 
     Args:
         tasks: Returns the node's tasks.

@@ -114,7 +114,7 @@ class NodeMetrics(Collector):
 
 
 class DiskMetrics(Collector):
-    """Metrics for each file system that holds Skep's data, and for removals under disk pressure."""
+    """Metrics for Skep's file systems and for garbage collection under disk pressure."""
 
     def __init__(self, reclaimer: Reclaimer) -> None:
         self._reclaimer = reclaimer
@@ -227,11 +227,12 @@ def read_host_stats(directory: Path) -> HostStats:
 
 
 class SessionUsageReader:
-    """Reader of resource usage by process session. A task's main process is a session leader.
+    """Reads resource usage by process session. A task's main process is a session leader.
 
     Most processes on a host may not belong to any task, and reading all of them for every sample
-    would double the agent's work. Unrelated processes are therefore rescanned only once a minute,
-    and whenever a new session is requested, because one of them may have started that session.
+    would double the agent's CPU usage. Unrelated processes are therefore rescanned only once a
+    minute, and whenever a new session is requested, because one of them may have started that
+    session.
     """
 
     def __init__(self) -> None:

@@ -24,14 +24,14 @@ from skep.worker.storage.adapters.gluster import Gluster, ReconcileResult
 
 log = logging.getLogger(__name__)
 
-# The normal period matches that of the node's storage check. It backs off to the maximum while
+# The normal period matches the node's storage check. It backs off to the maximum while
 # reconciliation fails.
 PERIOD_S, MAX_PERIOD_S = 2.0, 10.0
 REMOUNTED = "shared storage was remounted because its client exited"
 
 
 class PoolReconciler:
-    """Reconciler of the built-in storage. Runs when the directive changes, and every few seconds.
+    """Reconciles the built-in storage every few seconds and whenever the directive changes.
 
     `on_remounted` is called with the reason when tasks have lost their volumes. `certify` requests
     a GlusterFS certificate for a public key from the managers, and raises CallError on failure.

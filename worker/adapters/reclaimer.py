@@ -35,10 +35,11 @@ from skep.worker.engine.protocol import ImageLeftovers, TaskLeftovers
 log = logging.getLogger(__name__)
 
 MEASURE_PERIOD_S = 2.0
-# Tasks can be replaced faster than the regular period, so task state changes also trigger a
+# Tasks can be replaced more often than the disks are polled, so task state changes also trigger a
 # measurement.
 MIN_MEASURE_PERIOD_S = 0.25
-# Pressure may last for months, and finding removable images queries managers and registries.
+# Disk pressure may last for months, and finding removable images requires queries to managers and
+# registries.
 IMAGE_RETRY_S = 60.0
 
 Measure = Callable[[Sequence[str]], Awaitable[list[DiskUsage]]]
@@ -83,9 +84,10 @@ class Leftovers:
 
 @dataclass(frozen=True)
 class _Step:
-    """A cleanup step: at `pressure` or above, `remove` frees space on the disks of `holder`.
+    """A cleanup step that runs when disk pressure is at least `pressure`.
 
-    `remove` yields after each removal so that it can be stopped early.
+    `remove` frees space on the disks used by `holder`, and yields after each removal so that it can
+    be stopped early.
     """
 
     kind: str
@@ -134,8 +136,9 @@ class Reclaimer:
         self._measure_now.set()
 
     def note_out_of_space(self, paths: Sequence[str]) -> None:
-        """Clean the disks that contain `paths` once, even without pressure, because a write ran out
-        of space.
+        """Schedule one cleanup of the disks that contain `paths`, after a write ran out of space.
+
+        The cleanup runs even if the disks are not under pressure.
         """
         if self._disk_percent:
             self._out_of_space.update(paths)
@@ -248,8 +251,8 @@ class Reclaimer:
     async def _remove_tasks(self, engine_name: str, pressure: Pressure) -> AsyncGenerator[None]:
         """Remove finished tasks according to the pressure level.
 
-        Mild pressure removes large tasks, high pressure removes all but the last results, and
-        critical pressure removes all of them.
+        Mild pressure removes large tasks. High pressure removes all tasks except each slot's latest
+        failure or job run. Critical pressure removes all of them.
         """
         core, engine = self._leftovers.core(), self._leftovers.engines[engine_name]
         tasks = [] if core is None else finished_tasks(core.tasks, core.orphans)
@@ -276,9 +279,7 @@ class Reclaimer:
                 yield
 
     def _log_failure(self, kind: str, error: Exception) -> None:
-        """Log a failure unless it repeats the previous one, because attempts recur every two
-        seconds.
-        """
+        """Log a failure unless it is the same as the previous one, since cleanup runs every 2 s."""
         if self._last_errors.get(kind) != str(error):
             self._last_errors[kind] = str(error)
             log.warning("reclaim=%s failed why=%s", kind, error)

@@ -36,7 +36,7 @@ READINGS_LIMIT = REPORT_SAMPLES_LIMIT // MIN_BATCHES_PER_REPORT
 
 
 class Recorder:
-    """Periodic collector and reporter of usage samples.
+    """Periodically collects and reports usage samples.
 
     `read` returns the usage since its previous call, and may raise OSError or ValueError.
     """
@@ -50,7 +50,7 @@ class Recorder:
         self._batches: deque[SampleBatch] = deque(maxlen=MAX_BUFFERED_BATCHES)
 
     async def run(self) -> None:
-        """Collect samples at multiples of `STEP_S` and report them."""
+        """Collect and report samples every `STEP_S` seconds, aligned to the wall clock."""
         report: asyncio.Task[None] | None = None
         while True:
             offset_s = self._env.wall() % (STEP_S * SECOND_NS) / SECOND_NS

@@ -29,13 +29,14 @@ def _deletion_report(volume: RemovedVolume) -> VolumeDeleted:
 
 
 class VolumeRemovals:
-    """Worker that deletes the data of removed volumes.
+    """Deletes the data of removed volumes.
 
     `remove` deletes a volume's data, `core` returns the agent's view of the node's tasks, and
     `report` sends the result to the leader.
 
-    The leader lists a removed volume until it receives the report, and until then assigns no task
-    with a volume of the same name. A newer volume's data is therefore never deleted.
+    The leader keeps listing a removed volume until it receives the report, and does not assign
+    tasks that use the same volume name until then. The data of a newer volume with that name is
+    therefore never deleted.
     """
 
     def __init__(

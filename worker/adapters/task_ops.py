@@ -28,9 +28,7 @@ Usages = Mapping[str, Callable[[int], TaskUsage | None]]
 
 
 class TaskOperations:
-    """Handler of task operations. `tasks` returns the node's tasks; `docker` is its Docker
-    engine.
-    """
+    """Handles task operations. `tasks` returns the node's tasks; `docker` is its Docker engine."""
 
     def __init__(
         self,
@@ -80,7 +78,7 @@ class TaskOperations:
 
 
 async def _list_processes(pid: int, stdin: AsyncIterator[bytes]) -> Outputs:
-    """List the processes of a task without a container. Its main process is a session leader."""
+    """List the processes of a non-container task. Its main process is a session leader."""
     try:
         ps = await asyncio.create_subprocess_exec(
             *("ps", "-f", "-s", str(pid)), stdin=DEVNULL, stdout=PIPE, stderr=DEVNULL

@@ -140,7 +140,7 @@ $0"
 
 
 class VolumeOperations:
-    """Handler of volume operations.
+    """Handles volume operations.
 
     `docker` is the node's Docker engine, which manages its own volumes. Restoring arbitrary file
     types requires an unrestricted process, so commands are started through `launcher`.
@@ -181,8 +181,8 @@ class VolumeOperations:
             script = f"{chdir_script if source.type == 'none' else _MOUNT_SCRIPT}{CONFINE_SCRIPT}"
             args = ("unshare", "--mount", "--propagation", "private", "--", *args)
         elif source.type != "none":
-            # The device does not identify the volume's data, and could be any directory on the
-            # node.
+            # Without mounting, the device path does not refer to the volume's data and could be any
+            # directory on the node.
             raise Rejected(
                 f"volume {job.name} must be mounted (type {source.type[:80]!r}), which this node's "
                 "agent cannot do; use a node whose agent runs as root"
@@ -257,8 +257,7 @@ async def _run_once(work: Callable[[], Awaitable[None]], stdin: AsyncIterator[by
 
 
 class VolumeProcess:
-    """A process that operates on a volume's files. No output is dropped, however slow the reader
-    is.
+    """A process that operates on a volume's files. Output is never dropped for a slow reader.
 
     Implements `skep.worker.engine.protocol.Execution`.
     """

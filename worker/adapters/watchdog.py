@@ -1,9 +1,9 @@
 """Watchdogs that fence at-most-once tasks when the agent cannot stop them.
 
 Managers start a replacement once this node is guaranteed to have stopped the task. A dead or
-suspended agent stops nothing, so a small shell script runs alongside each such task. The script
+suspended agent cannot stop it, so a small shell script runs alongside each such task. The script
 outlives the agent, reads the time of the leader's last response
-(`skep.worker.session.leader_contact`), and acts slightly later than the agent would.
+(`skep.worker.session.leader_contact`), and stops the task slightly later than the agent would.
 """
 
 from __future__ import annotations

@@ -62,8 +62,9 @@ AGENT_INBOX_LIMIT = 4096
 
 @dataclass(frozen=True, slots=True)
 class FromIncarnation:
-    """An event addressed to one incarnation of the agent. Calls, saves and timers do not survive an
-    actor restart.
+    """An event addressed to one instance of the agent actor.
+
+    Engine calls, saves and timers do not survive an actor restart.
     """
 
     incarnation: AgentActor
@@ -120,8 +121,9 @@ class AgentRuntime:
 
 @dataclass
 class AgentView:
-    """The current core and counters, for metrics and tests. `on_step` is called after every
-    step.
+    """The agent's current state machine and counters, exposed for metrics and tests.
+
+    `on_step` is called after every step.
     """
 
     on_step: Callable[[AgentCore], None] = lambda _: None
@@ -133,7 +135,7 @@ class AgentView:
 
 @dataclass(frozen=True)
 class AgentParts:
-    """The components of an agent other than its core. `session` is the session actor's inbox."""
+    """The agent actor's dependencies. `session` is the session actor's inbox."""
 
     config: AgentConfig
     runtime: AgentRuntime
@@ -173,8 +175,8 @@ class AgentActor(Actor[AgentMessage]):
         config = self._parts.config
         self._store = StateStore.open(self.env.disk, config.cluster_id, config.node_id)
         if not self._parts.lineage.confirmed.is_set():
-            # The state may be a copy, which must not start the original's tasks. Running tasks are
-            # left alone and adopted once a leader assigns them.
+            # The state directory may have been copied from another node, and must not start that
+            # node's tasks. Running tasks are left alone and adopted once a leader assigns them.
             log.warning("state=unconfirmed why=last used on a different machine or address")
             self._store.state = AgentState(term=self._store.state.term)
         self._runtime.dependencies.clear()
@@ -191,9 +193,7 @@ class AgentActor(Actor[AgentMessage]):
         self._session.send(AgentStarted(self._core.highest_term, claim))
 
     async def stopped(self) -> None:
-        """Leave tasks running, and wait for any disk write in progress, which cannot be
-        canceled.
-        """
+        """Wait for any disk write in progress, which cannot be canceled. Tasks keep running."""
         self._is_stopped = True
         for timer in self._timers.values():
             timer.cancel()
@@ -214,12 +214,13 @@ class AgentActor(Actor[AgentMessage]):
                 self._parts.lineage.confirm()
                 self._step(message)
             case DuplicateRejected(was_node):
-                # An unconfirmed copy has started nothing. If it shares a host with the original,
-                # the tasks that its engines list are the original's.
+                # An agent with a possibly copied state directory has not started any tasks. If it
+                # shares a host with the original agent, any tasks in its engines belong to the
+                # original.
                 if was_node or self._parts.lineage.confirmed.is_set():
                     self._execute(self._core.drop_all(self._now()))
             case FromIncarnation(incarnation, event):
-                # The new incarnation repeats whatever the previous one had in progress.
+                # The restarted actor repeats any operations that were in progress.
                 if incarnation is self:
                     self._step(event)
             case _:

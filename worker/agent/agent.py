@@ -115,7 +115,9 @@ class Agent:
         self.supervisor.start()
 
     async def run_once_confirmed(self, work: Callable[[], Awaitable[None]]) -> None:
-        """Run `work`. If the agent's state may be a copy, wait until a leader admits the agent."""
+        """Run `work`, first waiting for a leader to admit the agent if its state may have been
+        copied.
+        """
         await self._lineage.confirmed.wait()
         await work()
 

@@ -34,7 +34,7 @@ from skep.worker.engine.protocol import Engine, Exit, Healthy, HookRun, NodeFact
 
 log = logging.getLogger(__name__)
 
-# Long enough to identify a hook.
+# Long enough to identify a hook in an error message.
 COMMAND_LIMIT = 60
 
 Report = Callable[[TaskEvent], Coroutine[Any, Any, None]]
@@ -137,7 +137,7 @@ class EngineCalls:
         return None
 
     async def _run_hooks(self, engine: Engine, call: Call, assignment: Assignment) -> None:
-        """Run a call's hooks in order, and raise Rejected for the first one that fails.
+        """Run the hooks for a lifecycle phase in order, and raise Rejected if one fails.
 
         The stop signal is sent on schedule regardless of the outcome.
         """
@@ -174,7 +174,9 @@ class EngineCalls:
             self._progress = self.env.spawn(f"task/{task_id}/report", self.report(event))
 
     def _handle_missing_engine(self, call: Call, assignment: Assignment) -> None:
-        """Reject a call to a missing engine, except stop and remove, which have nothing to do."""
+        """Handle a call to a missing engine: stop and remove succeed, and other calls are
+        rejected.
+        """
         if call not in (Call.STOP, Call.REMOVE):
             name, available = assignment.spec.task.engine, ", ".join(sorted(self.engines))
             raise Rejected(

@@ -1,7 +1,7 @@
-"""The file `machine` in the agent's directory, which distinguishes a node from its copies.
+"""The `machine` file in the agent's directory, which distinguishes a node from its clones.
 
-It lists the IDs of the agent's latest starts, and the address and fingerprint with which a leader
-last admitted it. See `skep.manager.dispatcher.core.machines` for how they are used.
+It lists the IDs of the agent's most recent starts, and the address and fingerprint with which a
+leader last admitted it. See `skep.manager.dispatcher.core.machines` for how they are used.
 """
 
 from __future__ import annotations
@@ -22,7 +22,9 @@ SAVE_DEADLINE_S = 2.0
 
 
 class SavedLineage(Struct, frozen=True, kw_only=True):
-    """The file's content. `fingerprint` is empty until a leader has admitted the agent."""
+    """The contents of the `machine` file. `fingerprint` is empty until a leader admits the
+    agent.
+    """
 
     start_ids: tuple[str, ...] = ()
     fingerprint: str = ""
@@ -33,7 +35,10 @@ decode_lineage = decoder(SavedLineage)
 
 
 class Lineage:
-    """The lineage of one agent process. Nothing is recorded if `fingerprint` is empty."""
+    """The agent's start history, used to detect cloned state directories.
+
+    Nothing is recorded if `fingerprint` is empty.
+    """
 
     def __init__(self, env: Env, fingerprint: str, address: str) -> None:
         self._env = env
@@ -49,9 +54,10 @@ class Lineage:
             self.confirmed.set()
 
     async def record_start(self) -> MachineClaim | None:
-        """Save a new start ID, once per process, and return the claim to register with.
+        """Save a new start ID, once per process, and return the identity claim for registration.
 
-        An ID that could not be saved is left out: the next start would look like a fork.
+        An ID that could not be saved is omitted from the claim, because the next start would
+        otherwise look like a clone.
         """
         if self._claim is None and self._fingerprint:
             start_ids = (*self._saved.start_ids, self._env.ids.new_id())[-START_IDS_LIMIT:]

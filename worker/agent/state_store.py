@@ -46,8 +46,9 @@ _decode_change = decoder(Change)
 
 
 class StateStore:
-    """The persisted state of one node. Call `open` once per incarnation, and run one `save` at a
-    time.
+    """The persisted state of one node.
+
+    Call `open` each time the actor starts. Calls to `save` must not overlap.
     """
 
     def __init__(self, disk: Disk, header: StateHeader) -> None:

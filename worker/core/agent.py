@@ -49,11 +49,12 @@ from skep.worker.engine.protocol import ExistingTask
 # frames. The leader's own window is 100 ms.
 SAVE_WINDOW_S = 0.025
 # Transient states are saved together with the next state, usually "running". Each batch costs a
-# commit on every manager, just when starting containers need the CPU.
+# commit on every manager, at a time when starting containers need the CPU.
 TRANSIENT_WINDOW_S = 0.2
-# A full disk rarely frees up space any sooner.
+# Retrying sooner is pointless, because a full disk rarely recovers that quickly.
 SAVE_RETRY_S = 1.0
-# Number of messages that a leader may send while its term is being saved, which takes milliseconds.
+# Maximum number of leader messages to buffer while its term is being saved, which takes
+# milliseconds.
 WAITING_LIMIT = 256
 # How often to check for an unresponsive leader. Managers allow a margin several times as long.
 CHECK_LEADER_S = 1.0
@@ -97,7 +98,7 @@ class AgentCore:
         """Recover the saved tasks.
 
         Any other tasks that the engines report keep running until a leader sends its first complete
-        set.
+        assignment set.
         """
         by_id = self._orphans = {task.task_id: task for task in existing}
         statuses = self._saved_state.statuses
@@ -290,9 +291,7 @@ class AgentCore:
         self._collect_effects(at, task_id, effects)
 
     def _remove_orphan(self, at: EventTime, orphan: ExistingTask) -> None:
-        """Stop and remove a task that no assignment set includes, as if it had just been
-        dropped.
-        """
+        """Stop and remove an orphaned task that is not in the assignment set."""
         assignment = assignment_of_orphan(orphan)
         machine = self._create_machine(assignment, assignment.task.status)
         machine.is_dropped = True
@@ -308,8 +307,9 @@ class AgentCore:
             self._effects.append(CheckLeader(due))
 
     def _leader_checked(self, at: EventTime, silent_s: float) -> None:
-        """Stop at-most-once tasks that the managers are about to replace, using the same
-        timeout.
+        """Stop at-most-once tasks if the leader has been unreachable for their fencing timeout.
+
+        The managers use the same timeout to decide when to replace them.
         """
         self._is_checking_leader = False
         for machine in self.tasks:
@@ -438,5 +438,5 @@ def _was_started(task: ExistingTask | None) -> bool:
 
 
 def _should_add(state: TaskState) -> bool:
-    """Return whether the agent should take on an unknown task in this state."""
+    """Return whether the agent should start managing an unknown task in this state."""
     return order(TaskState.ASSIGNED) <= order(state) and state not in TERMINAL

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from skep.domain.messages.session import AssignmentKind, AssignmentSet
 
-# Protects the agent's memory. Far more than one machine can run.
+# Bounds the agent's memory usage. Far more tasks than one machine can run.
 SET_LIMIT = 20_000
 # Limits the memory used by the contents of configs and secrets.
 FILES_LIMIT_BYTES = 1024**3
@@ -19,7 +19,7 @@ class SequenceError(Exception):
 
 
 class SetAssembler:
-    """Assembler of one session's assignment frames."""
+    """Reassembles assignment sets from the frames of one session."""
 
     def __init__(self) -> None:
         self._next = 1

@@ -58,7 +58,9 @@ class Calls:
         return True
 
     def finish(self) -> None:
-        """Discard the calls of a finished task, except stop and remove, which must succeed."""
+        """Discard the pending calls of a finished task, except stop and remove, which must
+        complete.
+        """
         self.due.clear()
         self.busy &= _MUST_SUCCEED
 

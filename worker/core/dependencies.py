@@ -1,8 +1,8 @@
 """Defers engine calls until configs, secrets and registry credentials are available.
 
 These dependencies are held only in memory, so a restarted agent has none. Calls that may need them
-are deferred until the leader's first complete set arrives. Otherwise the calls would fail, and
-tasks would be abandoned merely because the managers are unreachable.
+are deferred until the leader's first complete assignment set arrives. Otherwise the calls would
+fail, and tasks would be abandoned merely because the managers are unreachable.
 """
 
 from __future__ import annotations
@@ -16,8 +16,9 @@ from skep.worker.core.events import Call, ForgetTask, StartCall, TaskEffect, Upd
 
 
 class DeferredCalls:
-    """Calls that are waiting for dependencies. `is_complete` is set once a complete set has
-    arrived.
+    """Engine calls that are waiting for configs, secrets or registry credentials.
+
+    `is_complete` is set once a complete assignment set has arrived.
     """
 
     def __init__(self) -> None:

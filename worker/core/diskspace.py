@@ -1,6 +1,4 @@
-"""Disk pressure: rates file systems, derives the node's disk condition, and orders finished tasks
-for removal.
-"""
+"""Computes disk pressure and the node's disk condition, and orders finished tasks for removal."""
 
 from __future__ import annotations
 
@@ -15,11 +13,12 @@ from skep.worker.core.task import TaskMachine
 from skep.worker.engine.protocol import FULL_BYTES, ExistingTask
 
 DEFAULT_DISK_PERCENT = 85
-# On a small disk, 15% is less than a single task may write. Keep half of such a disk free, up to
-# this amount. This also keeps a manager on the same disk well above its own limit of 128 MiB.
+# On a small disk, a single task can easily fill the last 15%. Keep half of such a disk free, up to
+# this amount. This also leaves a manager on the same disk well above its minimum of 128 MiB of free
+# space.
 MIN_HEADROOM_BYTES = 1 << 30
 MIN_HEADROOM_INODES = 100_000
-# With this much free space on a large disk, logs are worth more than the space they use.
+# With this much free space on a large disk, keeping logs is preferred over freeing space.
 AMPLE_BYTES = 10 << 30
 CRITICAL_PERCENT = 95
 CRITICAL_BYTES = 2 << 30
@@ -30,8 +29,8 @@ FULL_INODES = 128
 # To prevent flapping, a full disk accepts tasks again only once its free space exceeds the limit by
 # this factor.
 RECOVERY_FACTOR = 1.25
-# Warnings start this far below `disk_percent`, and change in steps of this size, because the node
-# registers again for each change.
+# Warnings start this many points below `disk_percent` and change in steps of this size, because
+# each change makes the node register again.
 WARNING_STEP_PERCENT = 5
 WARNING_HYSTERESIS_PERCENT = 2
 
@@ -95,13 +94,13 @@ def pressure_of(usage: DiskUsage, disk_percent: int) -> Pressure:
 
 
 def large_task_bytes(usages: Iterable[DiskUsage]) -> int:
-    """Return the size at which a finished task on these file systems is removed first."""
+    """Return the size threshold at which finished tasks on these file systems count as large."""
     limits = (usage.size_bytes * LARGE_TASK_PERCENT // 100 for usage in usages)
     return max(min((LARGE_TASK_BYTES, *limits)), 1)
 
 
 def _shortage(usage: DiskUsage, factor: float) -> str:
-    """Describe how a file system is exhausted, or return "" if it is not."""
+    """Describe which resource a file system has run out of, or return "" if none."""
     if usage.size_bytes and usage.free_bytes < FULL_BYTES * factor:
         return "is full"
     if usage.used_inodes and usage.free_inodes < FULL_INODES * factor:
@@ -136,8 +135,8 @@ class DiskAlarms:
         """Process one measurement of each file system.
 
         Args:
-            agent: File systems without which no task can start or stop.
-            engine: File systems without which no container can start.
+            agent: File systems that are required to start or stop any task.
+            engine: File systems that are required to start containers.
             others: File systems that only cause warnings.
         """
         by_device: dict[int, DiskUsage] = {}

@@ -1,6 +1,6 @@
-"""Events that the agent's core handles, and effects that its actor executes in order.
+"""Input events and output effects of the agent's state machine.
 
-The result of an effect comes back as an event.
+The actor executes effects in order, and delivers each result as an event.
 """
 
 from __future__ import annotations
@@ -125,7 +125,7 @@ class ChangeSaved:
 
 @dataclass(frozen=True, slots=True)
 class SaveDue:
-    """It is time to save pending changes and then report them."""
+    """The timer for saving and reporting pending changes has fired."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -256,7 +256,7 @@ class CheckLeader:
 
 @dataclass(frozen=True, slots=True)
 class UpdateDependencies:
-    """Apply the configs, secrets and registry credentials of a set before any later call."""
+    """Update the configs, secrets and registry credentials before any later engine call runs."""
 
     change: AssignmentSet
 

@@ -39,7 +39,7 @@ class StopCause(enum.Enum):
 
 @dataclass(frozen=True, slots=True)
 class Stop:
-    """A stop in progress. `error` is reported if the task itself caused the stop."""
+    """A task shutdown in progress. `error` is reported if a task failure triggered it."""
 
     cause: StopCause
     error: str = ""

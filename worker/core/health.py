@@ -26,7 +26,8 @@ from skep.worker.engine.protocol import Started
 # Delay before the first check. Later checks run each time the task's age doubles.
 FIRST_CHECK_DELAY_S = 0.5
 MAX_CHECK_DELAY_S = 30.0
-# Failed checks are reported only from this age on, because most applications fail their first few.
+# Failed checks are reported only once a task is this old, because most applications fail their
+# first few checks.
 SLOW_START_S = 10.0
 # A task that takes longer to start needs a start period in its health check.
 MAX_START_S = 300.0
@@ -84,7 +85,9 @@ class HealthTracker:
         return min(max(age_s, FIRST_CHECK_DELAY_S), MAX_CHECK_DELAY_S, interval_s)
 
     def is_slow(self, now: float) -> bool:
-        """Return whether the task is so slow to become healthy that users should be told why."""
+        """Return whether the task has been starting for long enough that failed checks are
+        reported.
+        """
         return not self._is_started and now - self._started_at >= SLOW_START_S
 
     def record_result(self, output: str | None) -> Verdict:

@@ -1,4 +1,4 @@
-"""Selects the lifecycle hooks that each engine call runs, and their time limits."""
+"""Selects the hooks for each lifecycle phase, and their time limits."""
 
 from __future__ import annotations
 
@@ -13,8 +13,9 @@ PRE_STOP_TIMEOUT_MESSAGE = "pre_stop did not finish within the stop grace period
 
 
 def hooks_at(call: Call, assignment: Assignment) -> tuple[Hook, ...]:
-    """Return the per-task hooks that a call runs. Steps that run once per release are run by a
-    job.
+    """Return the per-task hooks for a lifecycle phase.
+
+    Steps that run once per rollout are excluded, because a job runs them.
     """
     run = assignment.spec.task.run
     if call is Call.PRE_START:
@@ -23,7 +24,7 @@ def hooks_at(call: Call, assignment: Assignment) -> tuple[Hook, ...]:
 
 
 def limit_s(call: Call, assignment: Assignment) -> float:
-    """Return the total time limit for a call's hooks, in seconds.
+    """Return the total time limit for the hooks of a lifecycle phase, in seconds.
 
     This is the stop grace period for `pre_stop`, and the deadline for becoming healthy otherwise.
     """

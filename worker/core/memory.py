@@ -7,12 +7,12 @@ from skep.domain.rows.objects import TaskStatus
 
 # Each report costs a commit on the managers, and a server may lose worker processes continually.
 PERIOD_NS = 60 * SECOND_NS
-# Older OOM kills no longer count as a problem of the service.
+# OOM kills older than this are no longer reported as a service problem.
 EXPIRY_NS = 3600 * SECOND_NS
 
 
 def with_kills(status: TaskStatus, count: int, now_ns: int) -> TaskStatus:
-    """Return the status of a task that has had `count` processes OOM-killed since it started."""
+    """Return a task's status, updated with its total `count` of OOM-killed processes."""
     since_ns = now_ns - status.memory_killed_at_ns
     if count > status.memory_kills and since_ns >= PERIOD_NS:
         return replace(status, memory_kills=count, memory_killed_at_ns=now_ns)

@@ -15,7 +15,8 @@ from skep.domain.rows.states import TaskState
 
 # At 300 bytes per status, this is far below the frame size limit.
 BATCH_LIMIT = 1000
-# A leader that commits slowly receives newer statuses instead of more batches.
+# Limits unacknowledged batches, so that a slow leader receives newer statuses instead of more
+# batches.
 IN_FLIGHT_LIMIT = 4
 # Transient states that nothing outside the worker waits for.
 TRANSIENT_STATES = frozenset({TaskState.ACCEPTED, TaskState.PREPARING, TaskState.STARTING})
@@ -53,8 +54,9 @@ class Reports:
         return any(state not in TRANSIENT_STATES for state in states)
 
     def add(self, task_id: TaskId, status: TaskStatus, *, is_saved: bool) -> None:
-        """Add a task with its initial status, which comes from disk if `is_saved` and from the
-        managers otherwise.
+        """Add a task with its initial status.
+
+        The status was loaded from disk if `is_saved` is set, and came from the managers otherwise.
         """
         self._entries[task_id] = _Entry(status)
         if is_saved:
@@ -134,8 +136,8 @@ class Reports:
         return batches
 
     def acknowledge(self, number: int) -> tuple[TaskId, ...]:
-        """Acknowledge all batches up to `number`, and return the tasks whose acknowledged status
-        advanced.
+        """Acknowledge all batches up to `number`, and return the tasks with a newly acknowledged
+        status.
         """
         tasks: dict[TaskId, None] = {}
         for batch_number in [pending for pending in self._in_flight if pending <= number]:

@@ -42,7 +42,7 @@ from skep.worker.core.events import (
 )
 
 INITIAL_BACKOFF_S = 0.1
-# An election takes about one second; a worker should not sleep through the next one.
+# An election takes about one second, so a longer delay would make the worker miss the new leader.
 MAX_BACKOFF_S = 2.0
 # A manager on the same network accepts within milliseconds. A hung manager must not delay the
 # search beyond the next leader's grace period.
@@ -130,7 +130,7 @@ class Invited:
 
 @dataclass(frozen=True, slots=True)
 class Queued:
-    """The leader expects this worker, but has to register other workers first."""
+    """The leader has queued this worker's registration behind other workers."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -149,8 +149,9 @@ class DescriptionChanged:
 
 @dataclass(frozen=True, slots=True)
 class VolumeReported:
-    """A report on the deletion of a removed volume's data. If there is no session, the leader
-    requests it again later.
+    """The result of deleting a removed volume's data.
+
+    If there is no session, the leader requests the result again later.
     """
 
     deleted: VolumeDeleted
@@ -260,8 +261,9 @@ SessionEffect = (
 
 
 class SessionCore:
-    """The session state machine of one worker. It adds the highest term and the known managers to
-    `request`.
+    """The session state machine of one worker.
+
+    The highest accepted term and the known managers are added to `request` when registering.
     """
 
     def __init__(self, request: RegisterRequest, managers: KnownManagers, rng: Random) -> None:
@@ -480,10 +482,11 @@ class SessionCore:
         return [RecordHeartbeatAck(number), *(self._standby() if is_first else ())]
 
     def _standby(self) -> list[SessionEffect]:
-        """Request standby connections if the cluster is large and datagrams work.
+        """Request standby connections if the cluster is large and datagram heartbeats work.
 
-        A standby connection is used only after an invitation. It may have died unnoticed, and until
-        that is detected, datagrams must show the leader that this node is alive.
+        A standby connection is used only after the new leader invites this worker to register. The
+        connection may have failed silently, and until that is detected, datagram heartbeats must
+        keep the node from being marked down.
         """
         if not (self._return_within_s and self._acked_datagram):
             return []

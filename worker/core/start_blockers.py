@@ -65,10 +65,10 @@ def _has_unrecorded_volumes(new: TaskMachine) -> bool:
 
 
 def _removed_writer(new: TaskMachine, machines: Iterable[TaskMachine]) -> str:
-    """Return the name of a removed task that still writes to the storage of `new`, or "".
+    """Return the name of a removed task that still writes to the same storage as `new`, or "".
 
-    Managers forget such a task while its node is unreachable, so they cannot wait for it when the
-    node returns.
+    Managers delete such a task while its node is unreachable, so they cannot wait for it to stop
+    when the node returns.
     """
     spec, task = new.assignment.spec, new.assignment.task
     if not has_writable_storage(spec, (task,)) or not forbids_overlap(spec, (task,)):

@@ -43,7 +43,10 @@ def retained_volumes(assignment: Assignment | None, volumes: Pairs) -> tuple[str
 
 
 def with_volumes_of(assignment: Assignment, latest: Assignment) -> Assignment:
-    """Return `assignment` with the retained volumes of `latest`. Retention is never revoked."""
+    """Return `assignment` with the retained volumes from `latest` added.
+
+    A volume that is already retained stays retained.
+    """
     if not latest.task.retains_volumes:
         return assignment
     task = replace(assignment.task, retains_volumes=True, volumes=latest.task.volumes)
@@ -62,8 +65,8 @@ def with_policy_of(assignment: Assignment, latest: Assignment) -> Assignment:
 def has_confined_hooks(assignment: Assignment) -> bool:
     """Return whether a task's volumes must be validated before its `pre_stop` hooks run.
 
-    A deployer can change these hooks without creating a new task. If the spec has admin-only
-    mounts, an admin has approved it.
+    A deployer can change these hooks without creating a new task. Specs with admin-only mounts are
+    exempt, because an admin has already approved them.
     """
     return assignment.is_confined and not any(
         map(find_unsafe_mount, assignment.spec.task.run.mounts)
@@ -82,7 +85,7 @@ def has_clients(assignment: Assignment, state: TaskState) -> bool:
 
 
 def assignment_of_orphan(orphan: ExistingTask) -> Assignment:
-    """Build an assignment that removes a task known only to its engine.
+    """Build a synthetic assignment for removing an orphaned task.
 
     Its state is STARTING, so that a restarted agent also assumes that the task may have started.
     """

@@ -90,8 +90,8 @@ class TaskMachine:
         self.is_dropped = False
         """Whether the leader no longer assigns the task."""
         self.is_released = False
-        """Whether the leader, and not just this agent, has stopped the task, so no more volumes
-        will be retained.
+        """Whether the leader has requested shutdown, after which the set of retained volumes is
+        final.
         """
         self.is_forgotten = False
         """Whether the engine has removed the task, so that the agent can forget it too."""
@@ -126,9 +126,7 @@ class TaskMachine:
         return desired_order(self.desired) >= desired_order(DesiredState.SHUTDOWN)
 
     def start(self, at: EventTime, existing: ExistingTask | None) -> list[TaskEffect]:
-        """Start managing a new task, or one that the engine still has from before an agent
-        restart.
-        """
+        """Start managing a new task, or an existing task after an agent restart."""
         self._trace(at, f"added existing={existing.state.value if existing else None}")
         self._is_existing = existing is not None
         if existing is not None and existing.volumes:
@@ -177,10 +175,9 @@ class TaskMachine:
         return self._flush(at)
 
     def assign(self, at: EventTime, assignment: Assignment) -> list[TaskEffect]:
-        """Apply the latest desired state, retained volumes and stop policy, even to a stop in
-        progress.
+        """Update the task's desired state, retained volumes and stop policy.
 
-        The rest of an assignment is immutable.
+        The changes also apply to a shutdown in progress. The rest of an assignment is immutable.
         """
         self.assignment = stopping.with_volumes_of(self.assignment, assignment)
         self.is_released = not assignment.task.is_wanted
@@ -209,8 +206,8 @@ class TaskMachine:
         return self.set_desired(at, DesiredState.REMOVE)
 
     def drain(self, at: EventTime) -> list[TaskEffect]:
-        """Record that no netproxy sends the task new connections, and allow a moment for requests
-        in transit.
+        """Record that all netproxies have stopped routing to the task, and wait briefly for
+        in-flight requests.
         """
         if not self._is_drained and Call.DRAIN in self._calls.due:
             self._schedule(at, Call.DRAIN, stopping.DRAIN_WINDOW_S)
@@ -294,7 +291,9 @@ class TaskMachine:
             self._call(Call.STOP)
 
     def _run_hooks(self, call: Call) -> bool:
-        """Start a call's hooks. Return False if there are none or they have already run."""
+        """Start the hooks for a lifecycle phase. Return False if there are none or they already
+        ran.
+        """
         if call in self._hooks_done or not hooks_at(call, self.assignment):
             return False
         self._hooks_done.add(call)
@@ -306,7 +305,7 @@ class TaskMachine:
         self._stop = Stop(StopCause.WANTED)
         self._calls.due.pop(Call.PROBE, None)
         is_early = order(self.status.state) < order(TaskState.PREPARING)
-        # An agent that crashed may have prepared more than it saved.
+        # After an agent crash, the task may be further along than its saved status shows.
         if is_early and not (self._calls.busy or self._is_existing):
             self._finish(at, NEVER_STARTED)
         elif not self.is_dropped and stopping.has_clients(self.assignment, self.status.state):
@@ -373,8 +372,8 @@ class TaskMachine:
         if call is Call.WAIT:
             self._handle_exit(at, None, lost=error)
         else:
-            # The call may have partly succeeded, and the task's addresses are reused once it
-            # finishes.
+            # The call may have partly succeeded, and the task's addresses are reused as soon as the
+            # task is finished.
             self._stop = Stop(_STOP_CAUSE_BY_CALL.get(call, StopCause.BROKEN), error)
             self._stop_process(at)
 
@@ -437,7 +436,8 @@ class TaskMachine:
         if verdict is Verdict.HEALTHY:
             self._become_running(at, wire_text.HEALTHY_MESSAGE)
         elif self._health.is_slow(at.now) and self.status.message == TaskState.STARTING.value:
-            # Show users why the task is not healthy, possibly long before the failures count.
+            # Report why the task is not healthy, which may be long before the failures count toward
+            # the retry limit.
             message = f"health check failing: {summarize_output(output or '')}"
             self._set_status(replace(self.status, message=message))
         self._schedule(at, Call.PROBE, self._health.delay_s(at.now))
@@ -488,7 +488,7 @@ class TaskMachine:
         self._calls.finish()
 
     def _adopt(self, at: EventTime, existing: ExistingTask, started: Started) -> None:
-        """Adopt a task whose process is running or exited while the agent was down."""
+        """Adopt a task that is still running or that exited while the agent was down."""
         self._advance_to(at, TaskState.STARTING, "adopted")
         if existing.exit is None:
             self._started(at, started)

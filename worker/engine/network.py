@@ -40,7 +40,7 @@ KERNEL = "kernel"
 _METHOD = "skep.v1.Attach/"
 # Attaching normally takes milliseconds. A slower netproxy is unhealthy, and the call is retried.
 CALL_DEADLINE_S = 5.0
-# Maximum delay to a task's exit. Anything still attached is detached later.
+# Maximum time that detaching may delay a task's exit. Anything still attached is detached later.
 DETACH_DEADLINE_S = 2.0
 HOLD_RETRY_S = 5.0
 # Keep this short: a running task cannot resolve names until it is reattached.

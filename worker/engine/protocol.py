@@ -60,7 +60,7 @@ class Started(Struct, frozen=True, kw_only=True):
     pid: int
     started_at_ns: int = msgspec.field(name="started_ns")
     health: HealthCheck | None = None
-    """If set, overrides the spec's health check with one that accounts for the image's."""
+    """If set, the effective health check, which merges the spec's and the image's checks."""
     container_id: bytes = b""
     """Container ID as raw bytes, or empty for a task without a container."""
 
@@ -80,7 +80,7 @@ class Exit(Struct, frozen=True, kw_only=True):
 
 
 class Healthy(Struct, frozen=True, kw_only=True):
-    """A passing health check that also found the task writing to a file outside its volumes."""
+    """The result of a passing health check for a task that writes to a file outside its volumes."""
 
     written_file: str
 
@@ -172,7 +172,7 @@ class Offer(NamedTuple):
     server: str
     """Address of the agent's registry endpoint, such as "127.0.0.1:40123"."""
     login: RegistryCredentials
-    """Credentials that are valid only for this purpose."""
+    """Credentials that are valid only for this endpoint."""
     repository: str = ""
     """The image's repository on that server, if it differs from its usual name."""
 
@@ -214,9 +214,9 @@ class NodeOffers(Protocol):
         """Select the images that this node may delete.
 
         Args:
-            images: For each image, under any key, its digests and its full names with tags.
+            images: The digests and fully qualified tags of each image, under arbitrary keys.
             include_needed: Also select images that a service or a retained revision needs, if they
-                can be fetched again right now.
+                can currently be pulled again.
 
         Returns:
             The keys of the selected images.
@@ -355,8 +355,9 @@ class Engine(Protocol):
         """
 
     async def probe(self, task_id: TaskId, health: HealthCheck) -> str | Healthy | None:
-        """Run the health check once. Return None or `Healthy` if it passes in time, else its
-        output.
+        """Run the health check once.
+
+        Return None or `Healthy` if it passes in time, and its output otherwise.
         """
 
     async def run_hook(self, task_id: TaskId, run: HookRun) -> str:

@@ -71,7 +71,7 @@ NO_HANDLERS = OperationHandlers()
 
 
 class ExecRunner:
-    """Runner of exec requests and of the operations in `handlers`."""
+    """Runs exec requests and the operations in `handlers`."""
 
     def __init__(
         self,

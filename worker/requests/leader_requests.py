@@ -19,7 +19,7 @@ Respond = Callable[[ImageResponse], None]
 
 
 class LeaderRequests:
-    """Dispatcher of leader requests. `on_directive` is called with each directive for the node."""
+    """Dispatches leader requests. `on_directive` is called with each directive for the node."""
 
     def __init__(
         self,

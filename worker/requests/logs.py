@@ -29,7 +29,7 @@ METHOD = "skep.v1.Workers/PublishLogs"
 
 
 class LogPublisher:
-    """Publisher of task logs."""
+    """Streams task logs to the leader."""
 
     def __init__(
         self, env: Env, cluster_id: ClusterId, node_id: NodeId, engines: Mapping[str, Engine]

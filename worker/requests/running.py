@@ -15,7 +15,7 @@ from skep.worker.engine.protocol import Engine, LogsReclaimed
 log = logging.getLogger(__name__)
 T = TypeVar("T")
 
-# A leader opens fewer requests of one kind per node; more indicates a bug.
+# A leader never has this many concurrent requests of one kind per node, unless there is a bug.
 REQUESTS_LIMIT = 256
 CONNECT_DEADLINE_S = 5.0
 

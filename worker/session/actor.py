@@ -96,7 +96,7 @@ class NodeRemoved(Fatal):
 
 @dataclass(frozen=True, slots=True)
 class SessionParts:
-    """The components of a session other than its core.
+    """The session actor's dependencies.
 
     `agent` puts a message in the agent's inbox, blocking while it is full. `on_removed` is called
     when the managers permanently reject the node.
@@ -151,7 +151,8 @@ class SessionActor(Actor[SessionMessage]):
             await self._step(message)
             return
         try:
-            # Ignore readers of earlier incarnations, which report on an old connection.
+            # Ignore readers from before the actor restarted, because they belong to an old
+            # connection.
             if message.reader is self:
                 await self._step(message.event)
         finally:
@@ -257,7 +258,8 @@ class SessionActor(Actor[SessionMessage]):
             if REMOVED in error.details:
                 self._parts.on_removed(NodeRemoved(reason))
             if DUPLICATE in error.details:
-                # A duplicate's heartbeats would keep a dead node from being marked down.
+                # Heartbeats from a duplicate node would keep the original from being marked down if
+                # it fails.
                 self._heartbeats.close()
                 await self._parts.agent(DuplicateRejected(error.details[DUPLICATE] == FORMER_NODE))
         except (StreamBroken, Rejected, OSError) as error:

@@ -1,7 +1,8 @@
 """Sends the worker's heartbeats as datagrams; see `skep.domain.messages.heartbeats`.
 
-Between sessions, heartbeats go to all managers. The next leader thus knows that this worker is
-alive, however many workers it has to register first, and responds when it is ready for this one.
+Between sessions, heartbeats go to all managers. The next leader therefore knows that this worker is
+alive even while it is busy registering other workers, and responds when it is ready to register
+this one.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ log = logging.getLogger(__name__)
 
 
 class DatagramHeartbeats:
-    """Sender of datagram heartbeats.
+    """Sends heartbeats as datagrams.
 
     `on_ack` is called with the number of each acknowledged heartbeat, `on_invited` with the address
     of a leader that is ready for this worker, and `on_queued` while that leader is still busy.

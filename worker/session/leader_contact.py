@@ -28,7 +28,7 @@ FILE_LIMIT_BYTES = 2 * 1024
 
 
 class LeaderContact:
-    """Tracker of the time of the last contact with a leader."""
+    """Tracks the time of the last contact with a leader."""
 
     def __init__(self, env: Env) -> None:
         self._env = env

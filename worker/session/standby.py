@@ -1,7 +1,7 @@
-"""Standby connections to followers, which spare the next leader the cost of accepting them.
+"""Standby connections to followers, which speed up registration after a leader election.
 
 Connection setup (TLS and parsing the worker's certificate) is more than a quarter of a
-registration's cost to the leader. In a large cluster, workers do this before the leader fails. They
+registration's cost to the leader. In a large cluster, workers therefore connect in advance. They
 periodically request a session from each follower, which rejects it, and keep the connection open.
 """
 
@@ -67,9 +67,7 @@ class StandbyConnections:
             await self._ready.pop(stale).close()
 
     async def _refresh(self, address: str) -> None:
-        """Probe a channel and keep it only if it works, because gRPC redials a broken channel every
-        second.
-        """
+        """Probe a channel and close it if it is broken, since gRPC would redial it every second."""
         channel, is_ready = self.take(address), False
         try:
             await self._env.clock.within(DEADLINE_S, self._probe(channel))

@@ -236,7 +236,7 @@ class DnsClient:
         return connection
 
     async def _find(self) -> DnsConnection | None:
-        """Connect to a running DNS process that uses the same protocol format, if there is one."""
+        """Connect to a running DNS process with the same protocol version, if there is one."""
         try:
             connection = await DnsConnection.open(self._env, self._path)
         except OSError:

@@ -90,7 +90,7 @@ class DnsConnection:
         raise Fatal(f"unexpected response to {type(request).__name__}: {response!r}")
 
     async def hello(self) -> Welcome:
-        """Perform the handshake, and return the process's protocol format and PID."""
+        """Perform the handshake, and return the process's protocol version and PID."""
         return await self.call(Hello(protocol.FORMAT), Welcome)
 
     async def stop_process(self, deadline_s: float) -> None:
@@ -117,9 +117,9 @@ class DnsConnection:
 
 
 def kill_unreachable(module: str, path: Path) -> None:
-    """Kill the process that was listening at `path` before its socket was deleted.
+    """Kill the DNS process whose control socket at `path` has been deleted.
 
-    That process still locks the state directory, which prevents a new one from starting.
+    The process still locks the state directory, which prevents a new one from starting.
     """
     args = {module.encode(), os.fsencode(path)}
     for name in filter(str.isdecimal, os.listdir(PROC)):

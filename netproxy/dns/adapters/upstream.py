@@ -129,7 +129,7 @@ class Upstream:
             self.drop(key)
 
     def _perform(self, effects: list[Effect]) -> None:
-        # A socket that fails immediately produces more effects.
+        # A socket that fails immediately adds more effects to process.
         while effects:
             effect = effects.pop(0)
             match effect:

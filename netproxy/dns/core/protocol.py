@@ -1,6 +1,6 @@
 """Control messages between the netproxy and the DNS process; see `skep.netproxy.ipc`.
 
-Each request gets one response. Hello, Welcome and End are identical in every protocol format, so
+Each request gets one response. Hello, Welcome and End are identical in every protocol version, so
 processes from different releases can always exchange them. After connecting, the netproxy sends its
 full state (`is_whole`), and the DNS process applies only the differences.
 """
@@ -73,7 +73,10 @@ class End(Struct, frozen=True, tag=True):
 
 
 class Welcome(Struct, frozen=True, tag=True):
-    """The process's protocol format and PID. A process with a different format is sent `End`."""
+    """The handshake response, with the DNS process's protocol version and PID.
+
+    If the version does not match, the netproxy sends `End`.
+    """
 
     format: int
     pid: int

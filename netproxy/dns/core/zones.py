@@ -1,8 +1,8 @@
 """DNS records of this node's networks, and their visibility to each scope.
 
-A *zone* holds the records of one network. A *scope* identifies a client: a task in the kernel
-plane, or a listening address in the relay plane. A scope searches its networks' zones in order.
-Zones are updated record by record, so the cost of a change does not depend on their size.
+A *zone* holds the records of one network. A *scope* identifies a client: a task in the kernel data
+plane, or a listening address in the relay data plane. A scope searches its networks' zones in
+order. Zones are updated record by record, so the cost of a change does not depend on their size.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from skep.netproxy.dns.core.wire import a_record
 
 # Maximum number of round-robin positions per scope. When it is reached, they are all reset.
 ROTATION_LIMIT = 4096
-# Exceeds the number of tasks and services in a cluster. Each entry uses about 100 bytes.
+# Larger than the number of tasks and services in a cluster. Each entry uses about 100 bytes.
 ADDRESS_CACHE_SIZE = 100_000
 
 

@@ -293,7 +293,7 @@ class EndpointTable:
         self._applying = None
         self._is_behind = not event.is_applied
         if event.is_applied:
-            # Later versions that changed nothing count as applied too.
+            # Later versions with no changes are also considered applied.
             self.applied_version = event.version if self._is_dirty else self.held.version
         self.errors = event.errors
         effects = self._acknowledge()

@@ -15,7 +15,7 @@ from skep.runtime.env import Random
 
 # Managers send a frame at least this often.
 KEEPALIVE_S = 2.0
-# Three periods, as for heartbeats, so that a brief pause does not trigger a failover.
+# Three keepalive periods, as with heartbeats, so that a brief pause does not trigger a failover.
 SILENCE_LIMIT_S = 3 * KEEPALIVE_S
 FIRST_BACKOFF_S = 0.1
 LONGEST_BACKOFF_S = 5.0
@@ -42,7 +42,10 @@ class StreamFailed:
 
 @dataclass(frozen=True, slots=True)
 class DeadlineReached:
-    """The deadline from the latest `SetDeadline` has passed. The first one starts the selector."""
+    """The deadline from the latest `SetDeadline` has passed.
+
+    The first such event starts the selector.
+    """
 
     now: float
 

@@ -24,10 +24,10 @@ M = TypeVar("M")
 
 
 class ControlClient(Generic[M]):
-    """Sends requests and matches them to responses, which arrive in the same order.
+    """A client that sends requests and matches them to responses, which arrive in order.
 
-    `on_message` sees every message first, and returns True for unsolicited reports that are not
-    responses. `lost` is set when either side closes the connection.
+    `on_message` is called first for every message, and returns True for unsolicited reports. `lost`
+    is set when either side closes the connection.
     """
 
     def __init__(

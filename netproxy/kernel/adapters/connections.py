@@ -3,10 +3,10 @@
 Implements `skep.netproxy.core.dataplane.Connections`.
 
 In a task's namespace, connections are matched by peer address or by the ingress node that the
-client connected through. The node's namespace holds the connections of host processes, such as the
-relay, and those forwarded by published ports. Forwarded connections have no local socket, so their
-conntrack entries are deleted and `challenge` prompts each client to send a packet. That packet
-reaches a different task, which responds with a reset.
+client connected through. The node's namespace contains host process connections, such as the
+relay's, and forwarded published port connections. Forwarded connections have no local socket, so
+their conntrack entries are deleted and `challenge` prompts each client to send a packet. That
+packet reaches a different task, which responds with a reset.
 """
 
 from __future__ import annotations
@@ -87,9 +87,9 @@ class TaskConnections:
     async def is_reachable(self, node: LostNode, deadline_s: float) -> bool:
         """Return whether the lost node's host still responds on the network.
 
-        Any closed port refuses connections unless a firewall drops them. The probes therefore
-        target netproxy's metrics port and addresses inside the overlay networks, which firewalls
-        allow.
+        A closed port would normally refuse the connection, but a firewall may drop the packets
+        instead. The probes therefore target destinations that firewalls allow: the netproxy's
+        metrics port and overlay network addresses.
         """
         plan, _ = self._state()
         targets = [(node.node.address, NETPROXY_METRICS_PORT)]

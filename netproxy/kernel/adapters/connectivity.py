@@ -75,6 +75,6 @@ class Connectivity:
 
 
 def mark_ingress_problems(plan: KernelPlan, problems: tuple[str, ...]) -> tuple[str, ...]:
-    """Mark the network errors that affect all published ports."""
+    """Prefix ingress network errors to indicate that they affect all published ports."""
     prefixes = (f"network {plan.ingress.network_id}: ",) if plan.ingress is not None else ()
     return mark_all_ports(problems, "networks: ", *prefixes)

@@ -4,7 +4,7 @@ Kernel state persists after this process exits or crashes. The next process comp
 desired state and changes only what differs.
 
 A task's namespace is attached first, and the routes for published ports are added shortly
-afterward. Adding them takes two kernel waits of 16 ms each, and they are not needed until the task
+afterward. Adding them blocks in the kernel twice for 16 ms, and they are not needed until the task
 is healthy.
 """
 
@@ -96,7 +96,7 @@ class KernelPlane:
         self._planner = Planner(node_id, has_ipv6=os.path.exists(IPV6), key=encryption.public_key)
         self._plan = KernelPlan()
         self._tasks: dict[TaskId, AttachedTask] = {}
-        # The networks whose subnets have all been routed in the attached tasks.
+        # Networks for which the attached tasks already have a route to every subnet.
         self._widened: tuple[NetworkEntry, ...] | None = None
         # All tasks on this node. Right after startup, some may not be attached yet.
         self._expected: frozenset[TaskId] = frozenset()
@@ -109,7 +109,7 @@ class KernelPlane:
         self._opened: _Parts | None = None
         self._scan_task: asyncio.Task[None] | None = None
         self.mode_descriptions: tuple[str, ...] = ()  # the modes of virtual IPs and published ports
-        # Nothing in the kernel may be treated as stale before the first `apply`.
+        # No kernel state may be considered stale before the first `apply`.
         self._is_applied = False
         self.connections = TaskConnections(env, lambda: (self._plan, self._links()))
 
@@ -287,7 +287,8 @@ class KernelPlane:
     async def _scan_periodically(self, ingress: Ingress) -> None:
         """Scan untracked connections periodically.
 
-        If scans fail, the BPF permit expires and nftables load balances all connections.
+        Each scan renews a lease (the permit) for BPF load balancing. If scans fail, the lease
+        expires and nftables load balances all connections.
         """
         logged = ""
         while True:

@@ -1,1 +1,1 @@
-"""Computes a node's desired kernel state from the data that managers send."""
+"""Computes a node's desired kernel state from the cluster state sent by the managers."""

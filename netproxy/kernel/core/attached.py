@@ -1,4 +1,4 @@
-"""The tasks attached on a node, and the information that published ports need about them."""
+"""The tasks attached on a node, with the details needed to configure published ports."""
 
 from __future__ import annotations
 

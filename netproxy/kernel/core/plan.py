@@ -63,7 +63,7 @@ class KernelPlan:
 
 @dataclass(frozen=True, slots=True)
 class _Claimed:
-    """The relay's listeners, and the subset of their ports that the kernel serves."""
+    """The relay's listeners, and the subset of their ports that is handled in the kernel."""
 
     ports: tuple[IngressPort, ...]
     listeners: tuple[Listener, ...]
@@ -99,8 +99,8 @@ class Planner:
         self._nodes: Mapping[NodeId, NodeEntry] = {}
         self._networks: Mapping[NetworkId, NetworkEntry] = {}
         self._service_plans: dict[ServiceId, ServicePlan] = {}
-        # Services that can conflict with others. There are few, since most are reached only by
-        # name.
+        # Services that can conflict with other services. There are few, since most services are
+        # reached only by name.
         self._claiming: dict[ServiceId, ServicePlan] = {}
         # Cached parts of the plan; None if they must be recomputed.
         self._vips: DeltaMap[VipKey, tuple[str, ...]] | None = None
@@ -312,7 +312,7 @@ def _by_id(item: tuple[ServiceId, ServicePlan]) -> ServiceId:
 
 
 def _sources(ingress: NetworkEntry | None, nodes: Iterable[NodeEntry]) -> Iterator[SourceRoute]:
-    """Yield the nodes that clients can connect through, numbered by ingress address offset."""
+    """Yield a return route for each ingress node, numbered by its ingress address offset."""
     if ingress is not None:
         for node in nodes:
             if node.ingress_address:

@@ -1,4 +1,4 @@
-"""Plans one service's share of a node's kernel and relay state.
+"""Plans the kernel and relay state for a single service on a node.
 
 A virtual IP forwards to the addresses of healthy tasks on its network. A published port forwards to
 their addresses on the ingress network. Ports that use the PROXY protocol are left to the relay,
@@ -22,7 +22,7 @@ from skep.netproxy.relay.core.protocol import Candidate, Listener
 
 @dataclass(frozen=True, slots=True)
 class ServicePlan:
-    """One service's share of the plan, reused until the service changes.
+    """The part of the plan for one service, cached until the service changes.
 
     `peers` is keyed by network ID and address.
     """
@@ -35,7 +35,9 @@ class ServicePlan:
 
     @property
     def claims(self) -> tuple[object, ...]:
-        """The parts that affect other services or are reported to users; () if there are none."""
+        """The plan fields that affect other services or are reported to users, or () if all are
+        empty.
+        """
         has_any = self.listeners or self.problems
         return (self.name, self.listeners, self.problems) if has_any else ()
 

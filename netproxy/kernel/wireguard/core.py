@@ -1,8 +1,8 @@
 """A node's WireGuard configuration: keys, peers and the changes between two states.
 
 One device serves all encrypted networks. A node's tunnel address is the same as its ingress
-address, which managers guarantee to be unique. It has no meaning as a tunnel address outside the
-tunnel namespace. Public keys are computed here because wireguard-go does not report them.
+address, which managers guarantee to be unique, and is used only inside the tunnel namespace. Public
+keys are computed here because wireguard-go does not report them.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
 """Tracks this node's attached tasks, their networks and their DNS server addresses.
 
-In the kernel plane, each task queries 127.0.0.11 in its own namespace. In the relay plane, all
-tasks share the node's namespace, so each combination of networks and stack (a zone set) gets a
-numbered DNS address. The number is stable while any task uses it, because the address is written to
-resolv.conf.
+In the kernel data plane, each task queries 127.0.0.11 in its own namespace. In the relay data
+plane, all tasks share the node's namespace, so each combination of networks and stack (a zone set)
+gets a numbered DNS address. The number is stable while any task uses it, because the address is
+written to resolv.conf.
 """
 
 from __future__ import annotations
@@ -20,14 +20,14 @@ from skep.netproxy.dns.core.protocol import Listen
 from skep.netproxy.dns.core.zones import Scope
 from skep.netproxy.network.core.names import lookup_order, network_of
 
-# Number of DNS addresses in a node's block in the relay plane.
+# Number of DNS addresses per node in the relay data plane.
 SET_LIMIT = 255
 # Workers poll their netproxy every five seconds.
 FORGOTTEN_S = 15.0
 
 
 class Attached(Struct, frozen=True, kw_only=True):
-    """An attached task and the number of its zone set.
+    """An attached task and the index of its DNS zone set.
 
     `networks` records the networks as of attach time, because a newly started netproxy may not have
     received them yet.
@@ -44,7 +44,7 @@ class Attached(Struct, frozen=True, kw_only=True):
 
 
 class Attachments:
-    """All tasks attached on a node, using at most `limit` zone sets."""
+    """All tasks attached on a node. They can use at most `limit` distinct sets of DNS zones."""
 
     def __init__(self, attached: Iterable[Attached] = (), limit: int = SET_LIMIT) -> None:
         self.by_task: dict[TaskId, Attached] = {task.request.task_id: task for task in attached}
@@ -71,8 +71,8 @@ class Attachments:
         return attached
 
     def backfill_stacks(self, services: Mapping[ServiceId, ServiceEndpoints]) -> None:
-        """Fill in the stack of tasks that an older release attached, renumbering their zone
-        sets.
+        """Set the stack of tasks attached by an older Skep version, and reassign their DNS
+        zones.
         """
         for attached in tuple(self.by_task.values()):
             service = services.get(attached.request.service_id)
@@ -106,11 +106,11 @@ class Attachments:
         return merged
 
     def sets(self) -> dict[int, tuple[NetworkId, ...]]:
-        """Return the zone sets in use, by number."""
+        """Return the DNS zone sets in use, keyed by index."""
         return {task.set_number: zones_of(task.request) for task in self.by_task.values()}
 
     def stacks(self) -> frozenset[tuple[NetworkId, str]]:
-        """Return a (network, stack) pair for each network of each stack that has tasks here."""
+        """Return the (network, stack) pairs used by tasks on this node."""
         return frozenset().union(*(stacks_of(task.request) for task in self.by_task.values()))
 
     def check_invariants(self) -> None:
@@ -141,8 +141,8 @@ def stacks_of(request: AttachRequest) -> frozenset[tuple[NetworkId, str]]:
 class ForgottenTasks:
     """Tracks running tasks that are unknown because the attachments file was unreadable.
 
-    Their resources must not be removed until the worker has attached them again. Updates are held
-    back until then, or until `waits_until`.
+    Their resources must not be removed until the worker has reattached them. Updates are deferred
+    until then, or until `waits_until`.
     """
 
     is_recovering: bool
@@ -150,9 +150,9 @@ class ForgottenTasks:
     _sent: frozenset[TaskId] = frozenset()
 
     def to_attach(self, unknown: Collection[TaskId]) -> tuple[TaskId, ...]:
-        """Return the `unknown` running tasks that the worker must attach again.
+        """Return the `unknown` running tasks that the worker must reattach.
 
-        Tasks that remain unknown after an earlier request do not need a network.
+        A task that is still unknown after an earlier request is assumed not to need a network.
         """
         if self.is_recovering and not self._sent.issuperset(unknown):
             self._sent = frozenset(unknown)

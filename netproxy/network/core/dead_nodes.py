@@ -50,7 +50,8 @@ class DeadNodeTracker:
         return self._nodes.keys()
 
     def update(self, now: float, node_ids: Collection[NodeId] | None) -> list[NodeId]:
-        """Replace the set of lost nodes, and return the recovered nodes that had been reset.
+        """Replace the set of lost nodes, and return recovered nodes that had their connections
+        reset.
 
         `node_ids` is None if no manager is reachable, which suspends probing.
         """
@@ -80,7 +81,7 @@ class DeadNodeTracker:
         """Record a probe result and return the action to take.
 
         `is_isolated` means that the healthy nodes probed at the same time did not respond either,
-        so the result says nothing about the lost node.
+        so the result is inconclusive.
         """
         node = self._nodes.get(node_id)
         if node is None or not self._is_known:

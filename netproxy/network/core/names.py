@@ -30,7 +30,7 @@ from skep.netproxy.core.deltamap import DeltaMap, changed
 from skep.netproxy.core.snapshot import ClusterSnapshot
 from skep.netproxy.dns.core.zones import NetworkZone, Record, key_of, merge
 
-# Exceeds the number of tasks in a cluster. Each entry uses about 300 bytes.
+# Larger than the number of tasks in a cluster. Each entry uses about 300 bytes.
 _TASK_CACHE_SIZE = 1 << 17
 
 
@@ -64,7 +64,9 @@ _NO_NAMES = _ServiceNames({}, {}, (), {})
 
 
 class ZoneBuilder:
-    """Builds zones incrementally, so the cost of a change barely depends on the service count."""
+    """Builds zones incrementally, so the cost of a change is nearly independent of the service
+    count.
+    """
 
     def __init__(self, addressing: Addressing) -> None:
         self._addressing = addressing
@@ -128,7 +130,8 @@ class _Network:
                 touched.update(self._replace(service_id, service))
         changes = {key: self._record(key) for key in touched}
         if self._stack and not self._names:
-            # The stack's last tasks are stopping. Their `db` must not resolve to another stack.
+            # The stack's last tasks are stopping. A name such as `db` must not start resolving to
+            # another stack's service.
             changes.update((key, Record(name=key, addresses=())) for key in self._records)
         records = self._records.with_changes(changes)
         subnets = self._addressing.subnets(entry)
@@ -140,7 +143,7 @@ class _Network:
     def _is_relevant(self, service_id: ServiceId, service: ServiceEndpoints | None) -> bool:
         """Return whether a service has or had records in this zone.
 
-        A service never leaves its stack, even though managers of older releases omit the stack.
+        A service's stack never changes, even if an older manager omits it from an update.
         """
         is_own = service is not None and service.stack == self._stack
         return not self._stack or is_own or service_id in self._names
@@ -269,7 +272,7 @@ def host_keys(endpoint: Endpoint) -> Set[str]:
 
 @functools.lru_cache(_TASK_CACHE_SIZE)
 def _task_record(name: str, address: str) -> tuple[str, Record]:
-    """Return the key and record for a task name, in the form that `merge` produces.
+    """Return the key and record for a task name, in the same format as `merge`.
 
     Cached because a change to one task rebuilds the records of all tasks in its service.
     """

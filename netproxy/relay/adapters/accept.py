@@ -1,4 +1,4 @@
-"""Holds accepted clients briefly before connecting them to a task.
+"""Briefly queues accepted clients before connecting them to a task.
 
 Most clients send data immediately. Having the first bytes makes connecting cheaper: they are
 carried by the last packet of the TCP handshake, and a successful send confirms the connection.
@@ -18,7 +18,7 @@ from skep.netproxy.ipc.adapters.loop import ENDED, WATCH_READING, Loop
 from skep.netproxy.relay.adapters import sockets
 from skep.netproxy.relay.core.protocol import Key
 
-# Any new socket accepts this much at once. Clients that send more usually send much more.
+# A new socket can always send this much at once. Clients that exceed it usually send much more.
 FIRST_BYTES = 4096
 
 

@@ -73,12 +73,16 @@ class PendingConnection:
             self._dial()
 
     def resume(self, entry: Entry, dial: Dial, step: int, first: bytes) -> None:
-        """Resume a dial at `step`. `first` is sent to the task once it is connected."""
+        """Resume a connection attempt at `step`. `first` is sent to the task once it is
+        connected.
+        """
         self.entry, self.dial, self._rest = entry, dial, first
         self._advance(step)
 
     def wait_for(self, entry: Entry, dial: Dial, task: socket.SocketType, first: bytes) -> None:
-        """Wait for a dial's first attempt. `first` is sent to the task once it is connected."""
+        """Wait for the first connection attempt. `first` is sent to the task once it is
+        connected.
+        """
         self.entry, self.dial, self.task, self._rest = entry, dial, task, first
         self._wait_for_task(task)
 
@@ -87,7 +91,7 @@ class PendingConnection:
         return self._proxy_header is None
 
     def withdraw(self) -> None:
-        """Try the next candidate because the current one was removed."""
+        """Try the next task because the current one was removed from the endpoints."""
         self._drop_task()
         self._advance(self.dial.withdrawn(self._context.loop.now()))
 

@@ -163,7 +163,9 @@ class End:
         return True
 
     def _on_empty(self) -> None:
-        """Handle an empty read. Any earlier hangup event belonged to a reused descriptor."""
+        """Handle a read that found no data. Any earlier hangup event was for a reused
+        descriptor.
+        """
         if self.is_hung_up:
             self.is_hung_up = False
             sockets.push(self.other.socket)

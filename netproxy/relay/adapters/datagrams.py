@@ -18,7 +18,7 @@ from skep.netproxy.relay.core.protocol import Key
 from skep.netproxy.relay.core.tables import Tables
 
 BUFFER_BYTES = 65_536  # larger than any datagram
-# Sweeping more often would expire idle flows one at a time.
+# Sweeping more often would expire idle flows one at a time instead of in batches.
 SWEEP_PERIOD_S = 1.0
 
 

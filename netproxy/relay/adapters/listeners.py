@@ -71,7 +71,7 @@ class ListenerSockets:
         return self._sockets[address][number]
 
     def close(self, address: Key) -> None:
-        """Close the sockets of an address. Workers close their copies."""
+        """Close the sockets for an address. Workers close their own duplicates."""
         for sock in self._sockets.pop(address):
             sock.close()
 

@@ -55,7 +55,7 @@ class RelayPlane:
         self._listeners = ListenerTable(config.node_id, config.host, self.addressing.vip)
 
     def dns_address(self, set_number: int) -> tuple[str, int]:
-        """Return the DNS server address for a zone set number."""
+        """Return the DNS server address for the zone set with the given index."""
         return relay_dns(self._block, self._node_number, set_number), self._dns_port
 
     async def apply(self, snapshot: ClusterSnapshot) -> tuple[str, ...]:
@@ -71,7 +71,7 @@ class RelayPlane:
         return AttachResult()
 
     async def detach(self, task_ids: Iterable[TaskId]) -> None:
-        """Do nothing, because tasks have no network resources in this plane."""
+        """Do nothing, because tasks have no network resources in this data plane."""
 
     async def attached(self) -> frozenset[TaskId]:
         return frozenset()
@@ -87,7 +87,7 @@ class RelayPlane:
         return await time_connection(address, port, deadline_s)
 
     async def differences(self) -> tuple[str, ...]:
-        """Report missing relay workers, the only drift that this plane can have."""
+        """Report missing relay workers, the only possible drift in this data plane."""
         missing = self._relay.worker_count - len(self._relay.worker_pids)
         return (f"{ALL_PORTS}: {missing} relay workers are not running",) if missing else ()
 

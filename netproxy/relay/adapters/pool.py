@@ -58,7 +58,7 @@ class RelayConfig:
 
     node_id: NodeId
     host: str
-    """Address for published ports and source of connections to tasks; "" in the kernel plane."""
+    """Address for published ports and for connecting to tasks, or "" in the kernel data plane."""
     connection_limit: int
     """Maximum connections per worker. Each uses two file descriptors."""
     workers: int = 1

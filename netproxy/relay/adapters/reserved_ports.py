@@ -1,4 +1,4 @@
-"""Reserves other processes' ports while they are not running; see `core.reserved_ports`."""
+"""Reserves the ports of other processes while they are down; see `core.reserved_ports`."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from skep.runtime.env import Env
 log = logging.getLogger(__name__)
 
 FILE, FORMAT = "held-ports", 1
-# By this time the previous netproxy's sockets are closed, even if it was killed.
+# After this delay, the previous netproxy's sockets are closed, even if it was killed.
 REPLACED_S = 10.0
 
 
@@ -58,7 +58,10 @@ class PortReserver:
         self._reserved.retain(used, granted)
 
     def check(self, key: Key) -> str:
-        """Scan an address that Skep is about to listen on, then return `conflict` for it."""
+        """Check whether another process uses an address, and return the result of `conflict`.
+
+        Call this before listening on the address.
+        """
         self._reserved.add(key, self._foreign_hosts(key))
         return self.conflict(key)
 

@@ -115,7 +115,7 @@ class Worker:
             connection.reset()
 
     def _withdraw(self, pending: PendingConnection) -> None:
-        # An earlier withdrawal may have already closed it.
+        # Handling an earlier task removal may have already closed this connection.
         if pending not in self.waiting or not pending.is_dialing():
             return
         candidate = pending.dial.candidate
@@ -199,8 +199,8 @@ class Worker:
     def _connect(
         self, accepted: AcceptedClient, entry: Entry, counts: Counts, first: bytes
     ) -> None:
-        # The common case does not need to wait, so skip PendingConnection, which would account for
-        # a tenth of the time per connection.
+        # The common case does not need to wait, so skip PendingConnection, which would add about
+        # 10% to the time per connection.
         client, task = accepted.client, None
         dial = Dial(entry.balancer)
         step, candidate = dial.start(accepted.accepted_at), dial.candidate

@@ -34,7 +34,7 @@ class _Ejection:
 
 
 class Balancer:
-    """Balances the connections of one listener over its candidates, which may change."""
+    """Balances the connections of one listener over a changing set of candidate tasks."""
 
     __slots__ = ("_active", "_balance", "_candidates", "_ejected", "_next")
 
@@ -47,7 +47,7 @@ class Balancer:
 
     @property
     def candidates(self) -> tuple[Candidate, ...]:
-        """The current candidates."""
+        """The tasks that can currently receive connections."""
         return self._candidates
 
     def update(self, balance: Balance, candidates: tuple[Candidate, ...]) -> None:

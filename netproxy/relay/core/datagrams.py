@@ -117,7 +117,9 @@ class Flows(Generic[K]):
         return flow.entry.balancer.record_failure(now, flow.candidate.task_id)
 
     def retire(self, is_current: Callable[[Flow[K]], bool]) -> None:
-        """Retire the flows to removed tasks."""
+        """Stop routing new datagrams through flows to removed tasks. Responses are still
+        relayed.
+        """
         for key, flow in tuple(self._by_key.items()):
             if not is_current(flow):
                 flow.is_retired = True

@@ -31,7 +31,7 @@ _STATES = ("idle", "connecting", "over")
 
 
 class Dial:
-    """Chooses candidates for one client."""
+    """The state of one client's attempts to connect to a task."""
 
     __slots__ = (
         "_balancer",
@@ -57,13 +57,13 @@ class Dial:
         self.kind = ""
 
     def start(self, now: float) -> int:
-        """Pick the first candidate. Returns CONNECT or GIVE_UP."""
+        """Pick the first task to try. Returns CONNECT or GIVE_UP."""
         assert self._state == _IDLE, self._describe()
         self._gives_up_at = now + TOTAL_S
         return self._try_next(now)
 
     def connected(self) -> int:
-        """Record that the candidate is connected. Returns FLOW."""
+        """Record that the connection to the task is established. Returns FLOW."""
         candidate = self.candidate
         assert self._state == _CONNECTING, self._describe()
         assert candidate is not None
@@ -78,13 +78,13 @@ class Dial:
         return self._try_next(now)
 
     def timed_out(self, now: float) -> int:
-        """Record that the candidate did not respond in time. Returns CONNECT or GIVE_UP."""
+        """Record that the task did not respond in time. Returns CONNECT or GIVE_UP."""
         assert self.candidate is not None, self._describe()
         self._slow.append(self.candidate.task_id)
         return self.refused(now, f"timed out after {self.within_s:.1f} s")
 
     def withdrawn(self, now: float) -> int:
-        """Record that the candidate was removed during the attempt. Returns CONNECT or GIVE_UP."""
+        """Record that the task was removed during the attempt. Returns CONNECT or GIVE_UP."""
         self._end_attempt("withdrawn")
         return self._try_next(now)
 

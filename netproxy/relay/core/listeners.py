@@ -1,7 +1,8 @@
 """Computes a node's relay listeners and the tasks behind each one.
 
-In the relay plane, all nodes are on one machine, so every task is reached directly. A host-mode
-port is open only on nodes that run a task of the service, and routes only to those local tasks.
+In the relay data plane, all nodes are on one machine, so every task is reached directly. A
+host-mode port is open only on nodes that run a task of the service, and routes only to those local
+tasks.
 
 Virtual IPs are loopback addresses of the node. Each one listens on the service's published and
 exposed ports and on the ports that the ingress router uses, and routes to all of the service's
@@ -80,8 +81,8 @@ class ListenerTable:
     def _assign(self, keys: Iterable[Key]) -> None:
         """Assign each address to one service.
 
-        Conflicts are brief, such as between a host port change and the exit of the old tasks. The
-        current holder keeps the address so that its clients never reach a different service.
+        Conflicts are brief, for example after a host port changes and before the old tasks exit.
+        The current owner keeps the address so that its clients never reach a different service.
         """
         has_new = False
         for key in keys:

@@ -1,6 +1,6 @@
-"""State machine for one relayed connection: who may send, what is buffered, and when to close.
+"""State machine for flow control, buffering and shutdown of one relayed connection.
 
-Only state changes pass through here; data that a socket accepts immediately does not. At most one
+It handles only state changes, and never sees data that a socket accepts immediately. At most one
 chunk per direction is buffered, because reading then pauses. There is no idle timeout. Each
 direction alternates between flowing and blocked (a chunk is buffered) until its EOF has been
 propagated.

@@ -82,7 +82,7 @@ class Start(Struct, frozen=True, kw_only=True, tag=True):
 
 
 class Opened(Struct, frozen=True, kw_only=True, tag=True):
-    """Passes sockets bound to `addresses`. They are active from the next `Apply` until removed."""
+    """Passes sockets bound to `addresses`. They become active with the next `Apply`."""
 
     addresses: tuple[Key, ...]
 

@@ -1,6 +1,6 @@
-"""Tracks the ports that other processes on this node use or used before exiting.
+"""Tracks the ports that other processes on this node use or have used.
 
-A process may be absent only briefly, while it restarts, is upgraded, or starts after the netproxy
+A process may be down only briefly, while it restarts, is upgraded, or starts after the netproxy
 during boot. The netproxy does not take its port in the meantime. Otherwise, a service that
 publishes port 22 would lock users out of any machine where the SSH server is being upgraded.
 """
@@ -44,10 +44,9 @@ class ReservedPorts:
         return tuple(self._ports)
 
     def update(self, snapshot: ClusterSnapshot, node_id: NodeId) -> None:
-        """Drop reservations for ports that no service uses or that the operator granted to
-        services.
+        """Drop reservations for ports that no service uses or that are granted to services.
 
-        A later service can then take such a port if it is free.
+        A service can later bind such a port if it is free.
         """
         node = snapshot.nodes.get(node_id)
         used = (port for service in snapshot.services.values() for port in _port_numbers(service))
@@ -97,7 +96,7 @@ def _conflicts(reserved: HeldPort, key: Key) -> bool:
 def _port_numbers(service: ServiceEndpoints) -> Iterator[int]:
     """Yield the ports that the netproxy may listen on for a service.
 
-    These are its published ports and, in the relay plane, the ports of its virtual IPs.
+    These are its published ports and, in the relay data plane, the ports of its virtual IPs.
     """
     yield from service.routed
     for port in service.ports:

@@ -42,8 +42,8 @@ log = logging.getLogger(__name__)
 
 # Timeouts for an idle connection, and for a long poll with no changes.
 IDLE_S, HOLD_S = 60.0, 30.0
-# How long to wait for the router to apply a change, which normally takes milliseconds. A hung
-# router does not forward requests anyway.
+# How long to wait for the router to apply a change, which normally takes milliseconds. Giving up is
+# safe, because a hung router forwards no requests.
 APPLY_TIMEOUT_S, FIRST_POLL_S, POLL_BACKOFF_FACTOR = 3.0, 0.002, 1.5
 OK = 200
 # How long to wait for a new router to load its certificates and start listening.
@@ -340,8 +340,8 @@ def _insecure_tls_context() -> ssl.SSLContext:
     return context
 
 
-# The default certificate, for hostnames that have none. Traefik would otherwise generate one on
-# every start, and respond with 404 until it is done.
+# The default certificate, for hostnames without a certificate. Traefik would otherwise generate one
+# on every start, and respond with 404 until it is done.
 
 SELF_SIGNED_LIFETIME = datetime.timedelta(days=3650)
 SELF_SIGNED_NAME = "no certificate for this name"

@@ -2,8 +2,9 @@
 
 Traefik has a single timeout for both. Uploads may take hours, but with no timeout, connections that
 never complete a request would accumulate. Go's HTTP server, which Traefik is built on, has a
-separate header timeout, and the plugin moves Traefik's value there on the server that handles the
-request. One request per entry point is enough, and the netproxy sends it when a router starts.
+separate header timeout. When the plugin handles a request, it converts that server's read timeout
+into a header timeout. One request per entry point is enough, and the netproxy sends it when a
+router starts.
 """
 
 from __future__ import annotations

@@ -61,7 +61,7 @@ class Listing(NamedTuple):
 
     @property
     def applied_path(self) -> str:
-        """The path that the router serves once it has applied this listing."""
+        """A URL path that the router starts serving once it has applied this configuration."""
         return f"{APPLIED_PATH}{self.number}-{self.digest}"
 
 
@@ -170,7 +170,7 @@ def _ports(labels: Mapping[str, str], port: int) -> dict[str, str]:
 
 
 def _retries(labels: Mapping[str, str]) -> dict[str, str]:
-    """Return labels that make a service's routers retry another task if a connection is refused."""
+    """Return labels that make Traefik retry a service's refused connections on another task."""
     retry_labels = {}
     for label in labels:
         router, _, field = label.rpartition(".")
@@ -181,7 +181,7 @@ def _retries(labels: Mapping[str, str]) -> dict[str, str]:
 
 
 def _router(name: str, rule: str) -> dict[str, str]:
-    """Return the labels for a router that Traefik serves itself, on the ping entry point."""
+    """Return the labels for an internal Traefik router on the ping entry point."""
     router = f"{_ROUTERS}{name}"
     return {
         f"{router}.rule": rule,

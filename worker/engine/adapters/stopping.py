@@ -30,10 +30,9 @@ class StopActions:
 
 
 class TaskStop:
-    """An in-progress stop of one task.
+    """An in-progress shutdown of one task.
 
-    The policy can be changed while the stop is running. The engine sets `ended` when the task
-    exits.
+    The stop policy can be changed during the shutdown. The engine sets `ended` when the task exits.
     """
 
     def __init__(self, policy: StopPolicy, actions: StopActions, ended: asyncio.Event) -> None:

@@ -45,7 +45,7 @@ class BackgroundWork:
         return await asyncio.shield(self.spawn(name, work))
 
     async def start_execution(self, name: str, work: Coroutine[Any, Any, E]) -> E:
-        """Start an execution, and close it if the caller is canceled while it starts."""
+        """Start an exec session, and close it if the caller is canceled during startup."""
         starting = self.spawn(name, work)
         try:
             return await asyncio.shield(starting)

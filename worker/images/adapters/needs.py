@@ -25,7 +25,7 @@ REGISTRY_REQUESTS = 8
 
 @dataclass
 class NeedChecker:
-    """Checker of which local images are still needed.
+    """Checks which local images are still needed.
 
     `digest_of` queries a registry and returns "" if it does not serve the image. `logins` returns
     the registry credentials available on this node.

@@ -90,8 +90,9 @@ class NodeImages(ReadOnly):
         self.needs = NeedChecker(env, managers, self.pull_cache.digest)
         self.has_image: Callable[[ImageName], Awaitable[object]] = _has_no_image
         self.data_paths: tuple[str, ...] = (settings.directory,)
-        # The blobs that the engine may fetch, keyed by repository and digest, each with an image
-        # that contains it. An engine may find more digests in a manifest than Skep does.
+        # The blobs that the engine may fetch, keyed by repository and digest, each mapped to an
+        # image that contains it. An engine may request digests from a manifest that Skep does not
+        # parse.
         self._offered: dict[tuple[str, str], tuple[str, Blob]] = {}
         # Maps each desired image to whether the managers know that this node has it. None until the
         # first directive.
@@ -276,7 +277,7 @@ class NodeImages(ReadOnly):
     async def remove_images(self, *, include_needed: bool) -> AsyncGenerator[None]:
         """Remove unused images; see `skep.worker.engine.protocol.ImageLeftovers`.
 
-        Replicas assigned to this node are retained until the managers release them.
+        Image replicas assigned to this node are retained until the managers unassign them.
         """
         if self._desired is None:
             return
@@ -298,9 +299,10 @@ class NodeImages(ReadOnly):
         return await self.needs.expendable(images, include_needed=include_needed)
 
     async def _in_engine(self, digests: set[str]) -> set[str]:
-        """Return the needed images that the node's engine also has.
+        """Return the subset of `digests` that are still needed and are present in the node's
+        engine.
 
-        The engine retains these for as long as their registry does not serve them.
+        The engine retains these images for as long as their registry does not serve them.
         """
         needs = await self.needs.needs({digest: (digest,) for digest in digests})
         return {

@@ -43,10 +43,11 @@ CONNECT_DEADLINE_S = 3.0
 REQUEST_DEADLINE_S = 5.0
 # The peer may have to wait for a registry.
 READ_TIMEOUT_S = 30.0
-# As many readers as a node's disk and network serve well; the rest wait. Readers that wait for a
-# registry count only toward their image, so that a slow registry does not delay other images.
+# Limits concurrent readers to what a node's disk and network can handle; additional readers wait.
+# Readers that are waiting for a registry count only toward a per-image limit, so that a slow
+# registry does not delay other images.
 READERS_LIMIT = 16
-# Number of slots that one peer can hold, separately for requests and for blobs.
+# Maximum number of concurrent requests per peer, and separately, of concurrent blob reads.
 PEER_READERS_LIMIT = 4
 # A reader that consumes nothing for this long is disconnected, and can resume from its offset.
 SEND_DEADLINE_S = 30.0
@@ -93,7 +94,9 @@ class Peers:
         return await self._links.listen(address, Service(streams={READ: self._serve}))
 
     def get_share(self, reader: str, pool: str) -> asyncio.Semaphore:
-        """Return a peer's share of a pool of slots, which it must acquire before taking a slot."""
+        """Return the per-peer concurrency limit, which a peer must acquire before a slot in
+        `pool`.
+        """
         return self._shares.setdefault((reader, pool), asyncio.Semaphore(PEER_READERS_LIMIT))
 
     async def _serve(self, stream: Stream) -> None:
@@ -144,7 +147,7 @@ class Peers:
                     yield data
 
     def find_scope(self, request: ReadBlobRequest) -> ScopedBlobs | None:
-        """Return the scope that an authorized request reads from. Blocks.
+        """Return the access scope for an authorized blob request. Blocks.
 
         Returns None if the request is for a registry image that does not list the blob.
         """

@@ -56,7 +56,7 @@ log = logging.getLogger(__name__)
 
 # Sources are refreshed because nodes join and leave.
 SOURCES_AGE_S = 30.0
-# The tasks of one deploy start on all nodes within this time.
+# All nodes start the tasks of a deployment within this time.
 KNOWN_WITHIN_S, POLL_PERIOD_S = 3.0, 0.1
 KNOWN_LIMIT = 1000
 
@@ -66,9 +66,7 @@ Info = Callable[[], Awaitable[Mapping[str, Any]]]
 
 @dataclass(eq=False)
 class _Image:
-    """An image as seen with one set of credentials: its name and digest, and its known manifests
-    and blobs.
-    """
+    """A registry image and its known manifests and blobs, for one set of credentials."""
 
     name: ImageName
     login: RegistryCredentials | None
@@ -232,8 +230,8 @@ class PullCache(ReadOnly):
     async def _wait_for_image(self, request: ReadBlobRequest) -> _Image:
         """Wait until a local task needs the requested image from the same registry, and return it.
 
-        The task must use the request's credentials or none, because other credentials could have
-        more access than the requester.
+        The task must pull anonymously or with the same credentials as the request, because other
+        credentials could grant more access than the requester has.
         """
         deadline = self._env.now() + KNOWN_WITHIN_S
         key = registry_of(request.repository), request.image
@@ -352,8 +350,10 @@ class PullCache(ReadOnly):
                 yield data
 
     async def _request_grant(self, image: _Image, digest: str) -> None:
-        """Avoid downloading a blob again if it was pulled from the same registry with other
+        """Request access to a stored blob that was pulled from the same registry with other
         credentials.
+
+        This avoids downloading it again.
         """
         name = image.name
         if self.info is None or not await self._work.in_thread(

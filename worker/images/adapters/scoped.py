@@ -1,8 +1,8 @@
-"""Access to the blobs of one scope. All methods block and must be called in a thread.
+"""Access to the blobs of one access scope. All methods block and must be called in a thread.
 
 A digest is not a secret: anyone can put it in a manifest. A blob is therefore readable only in a
-scope that has supplied its content. In any other scope, it behaves exactly as if it were not
-stored.
+scope that has uploaded or downloaded its content. In any other scope, it behaves exactly as if it
+were not stored.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from skep.domain.download_limits import DOCUMENT_LIMIT_BYTES, check_size
 from skep.domain.rows.images import Blob
 from skep.errors import Rejected, Retryable
 
-# Reserve free space, without which managers and engines on the same disk stop working.
+# Reserve free space, because managers and engines on the same disk stop working if it fills up.
 RESERVE_BYTES = 1 << 30
 RESERVE_PART = 20
 _PART_NAME = re.compile(r"[0-9A-Za-z][0-9A-Za-z_.-]{0,127}")
@@ -39,7 +39,7 @@ class BlobFiles:
 
     def __init__(self, root: Path) -> None:
         self.root, self.blobs, self.parts = root, root / "blobs", root / "parts"
-        # A blob must not be deleted between being found and being marked as used.
+        # Prevents a blob from being deleted after it is found but before it is marked as used.
         self.usage_lock = threading.Lock()
         # Two pushes may upload the same blob concurrently.
         self._numbers = itertools.count()
@@ -60,9 +60,7 @@ class BlobFiles:
 
 @dataclass(frozen=True)
 class Scope:
-    """The blobs that a `ScopedBlobs` can read, and the scopes that gain access to the blobs it
-    stores.
-    """
+    """An access scope: which blobs are readable, and who gains access to newly stored blobs."""
 
     key: str
     """Isolates partial blobs, so that one scope cannot complete another scope's download."""
@@ -176,7 +174,7 @@ class ScopedBlobs:
 
 
 def mark(directory: Path, digest: str) -> None:
-    """Create the marker of a blob in a scope's directory."""
+    """Create the marker file that grants a scope access to a blob."""
     directory.mkdir(exist_ok=True)
     (directory / Digest(digest).file_name).touch()
 

@@ -78,7 +78,8 @@ class BlobStore:
             granted.mkdir(exist_ok=True)
             for image in _digests(login):
                 for blob in self.pulled(image):
-                    # A manifest must not reserve a blob that another scope supplies later.
+                    # Grant access only to blobs that exist. Otherwise, a manifest could claim a
+                    # blob that another scope stores later.
                     if (self._files.blobs / _hash(blob.digest)).exists():
                         mark(granted, blob.digest)
             _sync(granted)
@@ -104,8 +105,8 @@ class BlobStore:
     def for_image(self, digest: str) -> ScopedBlobs:
         """Return the blobs of an image in the built-in registry.
 
-        Its stack supplied all of them when it pushed the image, and the managers decide who can use
-        it.
+        All of them were uploaded by the stack that pushed the image. The managers decide who can
+        use the image.
         """
         return ScopedBlobs(self._files, Scope("", listed=self._listed((digest,))))
 
@@ -139,7 +140,7 @@ class BlobStore:
             mark(self._granted / hash_name(login), digest)
 
     def add_pulled(self, digest: str, blobs: Iterable[Blob]) -> None:
-        """Add to the recorded blobs of a registry image."""
+        """Record additional blobs as belonging to a registry image."""
         previous = self.pulled(digest)
         merged = tuple({blob.digest: blob for blob in (*previous, *blobs)}.values())
         if merged != previous:

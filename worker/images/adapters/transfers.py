@@ -68,10 +68,10 @@ class Transfer:
 
 
 class Transfers:
-    """Blob downloader that runs at most one transfer per blob and scope.
+    """Downloads blobs, with at most one transfer per blob and access scope.
 
-    Scopes never share a transfer, because a reader would receive data that its own source does not
-    have.
+    Scopes never share a transfer, because a reader could then receive data that its own source does
+    not have.
     """
 
     def __init__(self, env: Env, work: BackgroundWork) -> None:

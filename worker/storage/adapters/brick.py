@@ -19,20 +19,20 @@ from skep.worker.storage.core import gluster
 _INDEX = ".glusterfs/indices/xattrop"
 # Checking more entries would be slow and give the same result.
 CHECKED_LIMIT = 2000
-# Marks a replica in the record whose node has changed and that has not been accused yet.
+# Flags a replica that has moved to another node and has not been marked for healing yet.
 _CHANGED = "-"
 
 
 def find_behind(brick: Path, replicas: Sequence[int]) -> tuple[int, ...]:
-    """Return the indexes in `replicas` that are missing changes that this replica has.
+    """Return the indexes of the `replicas` that are missing changes from the local replica.
 
     Blocks, and raises OSError if the brick cannot be read.
     """
     handles = brick / "files/.glusterfs"
     behind: set[int] = set()
     seen: set[str] = set()
-    # Healing a directory accuses its entries before it clears the directory, so a single listing
-    # can miss both.
+    # Healing a directory marks its entries as pending before it clears the directory's own mark, so
+    # a single listing can miss both.
     while not behind and len(seen) < CHECKED_LIMIT:
         listed = os.listdir(brick / "files" / _INDEX)
         names = [name for name in listed if not name.startswith("xattrop") and name not in seen]
@@ -52,11 +52,12 @@ def find_behind(brick: Path, replicas: Sequence[int]) -> tuple[int, ...]:
 def accuse_new_replicas(
     brick: Path, record: Path, node_ids: Sequence[str], own_index: int, *, is_applied: bool
 ) -> list[int]:
-    """Mark new replicas as missing everything in this brick's root, and return their indexes.
+    """Mark new replicas as needing a heal of the root directory, and return their indexes.
 
-    GlusterFS would do this through a mount, which it cannot create when confined. Nothing is marked
-    until the change has been applied, because a heal of the former replica would clear the mark. A
-    replica that is itself new marks nothing. Blocks, and raises OSError on failure.
+    GlusterFS normally does this through a mount, which it cannot create in its sandbox. Nothing is
+    marked until the change has been applied, because a heal of the former replica would clear the
+    mark. Nothing is marked if the local replica is itself new. Blocks, and raises OSError on
+    failure.
 
     Args:
         brick: Directory of this node's brick.
@@ -110,8 +111,8 @@ def accuse_changed(brick: Path, since_s: float) -> int:
 
 
 def _accuse(index: str, path: str) -> None:
-    """Record in the first replica, as GlusterFS does, that all other replicas are missing this
-    path.
+    """Mark a path on the first replica as needing a heal on all other replicas, as GlusterFS
+    does.
     """
     is_directory = stat.S_ISDIR(os.lstat(path).st_mode)
     _add_accusations(

@@ -126,7 +126,7 @@ class Gluster:
 
     @property
     def needs_own_keys(self) -> bool:
-        """Whether confined processes run on this node now or will in the future."""
+        """Whether GlusterFS needs a dedicated key, because it runs or will run in a sandbox."""
         return bool(self.program) and (self._confines or self._confined.is_running(CLIENT))
 
     def load(self) -> StorageDirective | None:
@@ -225,7 +225,8 @@ class Gluster:
     def _accuse_new_replicas(self, desired: StorageDirective, own_index: int) -> None:
         """Mark new replicas for healing. Raises Retryable on failure.
 
-        Every surviving node does this before it reports, because any of them could fail next.
+        Every remaining storage node does this before reporting its status, because any of them
+        could fail next.
         """
         node_ids = [brick.node_id for brick in desired.bricks]
         is_applied = desired.serial in (desired.applied, self._applied)
@@ -328,8 +329,9 @@ class Gluster:
             _terminate(PID_FILE)
 
     def _retire(self) -> None:
-        """Retire this node's replica after it has been replaced. Its data is kept until the next
-        retirement.
+        """Decommission this node's replica after it has been replaced.
+
+        Its data is moved aside and kept until another replica on this node is decommissioned.
         """
         log.info("storage=retiring")
         self._stop_replica()
@@ -384,10 +386,12 @@ class Gluster:
     def _check_replaceable(self, brick: str, connected: Sequence[str]) -> None:
         """Raise Retryable if a brick may have files that other replicas still need.
 
-        The managers decided to replace it based on reports that are several seconds old.
+        The check is repeated here because the managers chose to replace the brick based on reports
+        that are several seconds old.
         """
         if not gluster.is_at(brick, connected):
-            # Writes then require both other replicas, and the heal query would be slow.
+            # While the brick is disconnected, writes require both other replicas, and the heal
+            # query would be slow.
             return
         summary = self._gluster("--xml", "volume", "heal", gluster.VOLUME, "info", "summary")
         if reason := gluster.why_not_replace(summary, brick):
@@ -424,11 +428,10 @@ class Gluster:
         raise Retryable("GlusterFS configuration did not converge")
 
     def _finish_growing(self, growing: Path) -> None:
-        """Mark for healing the writes that reached only the first replica, which GlusterFS does not
-        track.
+        """Mark files that were written only to the first replica as needing a heal.
 
-        Clients make such writes until they learn of the new replicas. Raises Retryable while more
-        can occur.
+        Clients write only to the first replica until they learn of the new replicas, and GlusterFS
+        does not track these writes. Raises Retryable until all clients have switched.
         """
         status = self._gluster("--xml", "volume", "status", gluster.VOLUME, "clients")
         if not gluster.have_same_clients(status):
@@ -440,8 +443,8 @@ class Gluster:
     def _heal(self, behind: Sequence[str]) -> None:
         """Trigger a heal of the replicas at the addresses in `behind`.
 
-        GlusterFS heals on its own only every ten minutes and when a replica returns, which it
-        sometimes misses.
+        GlusterFS heals automatically only every ten minutes and when a replica reconnects, and it
+        sometimes misses the reconnect.
         """
         now = time.monotonic()
         if not behind:
@@ -458,7 +461,7 @@ class Gluster:
                 self._gluster("volume", "heal", gluster.VOLUME)
 
     def _build_report(self, desired: StorageDirective, own_index: int) -> StorageReport:
-        """Return a report of which other replicas are missing changes that this replica has."""
+        """Return a report of the replicas that are missing changes from the local replica."""
         if desired.applied != desired.serial:
             return StorageReport(applied=self._applied)
         other_indexes = [index for index in range(len(desired.bricks)) if index != own_index]
@@ -486,7 +489,8 @@ class Gluster:
                 directory.rmdir()
 
     def leave(self) -> None:
-        """Stop GlusterFS and retire the node's replica, before the agent's directory is deleted.
+        """Stop GlusterFS and decommission the node's replica before the agent's directory is
+        deleted.
 
         Raises Retryable on failure.
         """

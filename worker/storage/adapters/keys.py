@@ -3,8 +3,8 @@
 GlusterFS reads these files for each new connection and keeps existing connections open, so rotating
 a certificate or root does not interrupt any mount.
 
-Other nodes can read anything that a confined GlusterFS can, so it gets a dedicated key that Skep
-does not accept for anything else. An unconfined GlusterFS uses the node's key.
+Other nodes can read any file that GlusterFS can access, so a sandboxed GlusterFS gets a dedicated
+key that Skep does not accept for anything else. Without the sandbox, GlusterFS uses the node's key.
 """
 
 from __future__ import annotations
@@ -72,8 +72,8 @@ class GlusterKeys:
             self._retry_at = time.monotonic() + RETRY_S
             write_keys(self._identity, self._directory)
             return
-        # Write the roots first, but make them differ from the node's until the last step, so that
-        # an interruption is detected.
+        # Write the roots first, with an extra newline that the last step removes, so that an
+        # interrupted update is detected.
         roots = self._directory / "glusterfs.ca"
         replace_file(roots, issued.roots + b"\n")
         replace_file(self._directory / "glusterfs.key", self._key.read_bytes())
@@ -118,11 +118,11 @@ def remove_keys(identity: Path, directory: Path) -> bool:
 
 
 def _certificate_chain(identity: Path) -> bytes:
-    """Return the certificate that is valid as long as the root, so that GlusterFS needs no
-    renewals.
+    """Return the node's long-lived certificate chain for GlusterFS.
 
-    During a root rotation, it is followed by the extra certificates in cert.pem, which nodes that
-    trust only the old root need.
+    The certificate expires together with the root, so GlusterFS needs no renewals. During a root
+    rotation, the chain includes the intermediates from cert.pem, for nodes that trust only the old
+    root.
     """
     _, _, intermediates = (identity / "cert.pem").read_bytes().partition(_END)
     return (identity / "renewal.pem").read_bytes() + intermediates

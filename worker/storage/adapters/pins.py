@@ -41,8 +41,9 @@ class Pins:
         self._lock = threading.Lock()
 
     def pin(self, name: str, directory: str, task_id: str) -> str:
-        """Return a path that refers to the current target of `directory` until the task is
-        released.
+        """Bind-mount `directory` for a task, and return a stable path to the mount.
+
+        The path stays valid until `release` is called for the task.
         """
         volume = self._directory / name
         current = volume / "current"

@@ -50,7 +50,7 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 
 class Sandbox(NamedTuple):
-    """What a sandboxed command can see and do."""
+    """The file system view and privileges of a sandboxed command."""
 
     writable: Mapping[str, str]
     """Maps writable directories in the sandbox to host directories."""
@@ -59,7 +59,7 @@ class Sandbox(NamedTuple):
     files: Mapping[str, str]
     """Maps paths to the contents of read-only files, which may shadow host binaries."""
     uid: int = 0
-    """User to run as. User 0 gets the capabilities of a file server; other users get none."""
+    """User to run as. Root gets the capabilities that a file server needs; other users get none."""
     sees_processes: bool = False
     """Whether /proc lists the host's processes. If so, nothing else may use `uid`."""
 

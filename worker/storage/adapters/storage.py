@@ -95,8 +95,9 @@ class Storage:
         self._pins = Pins(places.own)
 
     def driver(self, name: str, *, has_options: bool = False) -> StorageDriver | None:
-        """Return a driver by name, or None if it is not a Skep driver. It may then be a container
-        engine's driver.
+        """Return a driver by name, or None if it is not a Skep driver.
+
+        An unknown name may refer to a container engine's driver.
         """
         name = name or LOCAL
         if name == LOCAL and has_options:

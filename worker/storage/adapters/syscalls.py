@@ -1,7 +1,9 @@
-"""The system calls that a confined program may make, enforced with libseccomp.
+"""The seccomp allowlist for sandboxed processes, enforced with libseccomp.
 
 GlusterFS needs CAP_SYS_ADMIN for `trusted.*` attributes. That capability would also allow mounts,
-namespaces, BPF, file system ioctls and forged device events, so only what is listed is allowed."""
+namespaces, BPF, file system ioctls and forged device events, so only the listed system calls are
+allowed.
+"""
 
 from __future__ import annotations
 

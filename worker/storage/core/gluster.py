@@ -132,8 +132,9 @@ def next_command(
         return "volume", "create", VOLUME, *replica_args, *bricks, "force"
     if not volume.is_started:
         return "volume", "start", VOLUME
-    # This option is enabled in volumes created with three replicas. It never finishes healing a
-    # directory that only the second of two sources accuses, which happens after a replacement.
+    # This option is enabled in volumes created with three replicas. With it, a directory never
+    # finishes healing if only the second of two sources marks it as pending, which happens after a
+    # replica is replaced.
     if volume.options.get("cluster.granular-entry-heal") in ("on", "enable"):
         return "volume", "heal", VOLUME, "granular-entry-heal", "disable"
     if len(volume.bricks) < len(bricks):
@@ -182,17 +183,15 @@ def have_same_clients(status: str) -> bool:
 
 
 def accuse(counts: bytes, *, is_directory: bool) -> bytes:
-    """Increment an `ACCUSATION` value to mark a whole file, or all entries of a directory, as
-    missing.
-    """
+    """Increment an AFR changelog value to mark a whole file or directory as needing a heal."""
     return _add_counts(counts, _DIRECTORY_COUNTS if is_directory else _FILE_COUNTS)
 
 
 def accuse_of_all_names(counts: bytes) -> bytes:
-    """Increment a directory's `ACCUSATION` value to mark that any of its entries may be missing.
+    """Increment a directory's AFR changelog value to mark all of its entries as needing a heal.
 
-    Unlike metadata, entries cannot end up in split brain, because replicas that accuse each other
-    are merged.
+    Unlike metadata, entries cannot end up in split brain, because GlusterFS merges directories with
+    conflicting changelogs.
     """
     return _add_counts(counts, _ALL_NAMES)
 
@@ -203,7 +202,7 @@ def _add_counts(counts: bytes, increments: tuple[int, int, int]) -> bytes:
 
 
 def is_behind(counts: bytes) -> bool:
-    """Return whether an `ACCUSATION` value indicates that a replica is missing changes."""
+    """Return whether an AFR changelog value indicates that a replica is missing changes."""
     return any(counts)
 
 

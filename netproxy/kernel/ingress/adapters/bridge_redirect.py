@@ -62,7 +62,7 @@ def maps(netlink: Netlink, stack: contextlib.ExitStack) -> Mapping[str, bpf.Map]
 
 
 def _ports(netlink: Netlink) -> tuple[LinkRecord, ...]:
-    """Return the ports of the bridge that the node's ingress link is attached to."""
+    """Return the ports of the ingress network's bridge."""
     links = messages.links(netlink)
     bridge = next((link.master for link in links if link.name.startswith(INGRESS)), 0)
     return tuple(link for link in links if bridge and link.master == bridge)

@@ -41,7 +41,7 @@ class DesiredIngress:
     ports: tuple[IngressPort, ...] = ()
     egress: Egress = field(default_factory=Egress)
     nodes: tuple[SourceRoute, ...] = ()
-    """The nodes that connections can enter through."""
+    """The ingress nodes, through which clients can connect."""
     tasks: Mapping[str, IngressLink] = field(default_factory=dict)
     """The ingress link of each local task that serves published ports, by namespace path."""
 
@@ -129,7 +129,9 @@ class Ingress:
 
     @property
     def tracking_reason(self) -> str:
-        """The third-party rule that forces nftables to load balance all connections, or ""."""
+        """The third-party firewall rule that prevents BPF load balancing, or "" if there is
+        none.
+        """
         return self._untracked.tracking_reason
 
     def apply(self, desired: DesiredIngress) -> tuple[str, ...]:
@@ -163,7 +165,7 @@ class Ingress:
         return (*problems, *self._conflicts)
 
     def _is_applied(self, desired: DesiredIngress) -> bool:
-        """Return whether this state was the last one applied, and to the same namespaces."""
+        """Return whether this state has already been applied to the same namespaces."""
         try:
             return desired == self._applied and all(map(self._tasks.get, desired.tasks))
         except OSError:
@@ -251,7 +253,8 @@ class Ingress:
         """Update the node's rules and conntrack entries. Must be called in the node's namespace."""
         is_new = self._current is None or not ports.keys() <= self._current.published()
         if is_new:
-            # Commands that publish a port report whether it is reachable.
+            # Check for firewall conflicts now, so that a command that publishes a port can report
+            # whether it is reachable.
             self._conflicts = self._read_conflicts()
         if self._current is None:
             sysctl("ipv4/ip_forward", 1)
@@ -360,14 +363,14 @@ class Ingress:
         routes.remove_routing(change)
 
     def _uses_bpf_return_path(self, interface: str) -> bool:
-        """Return whether the task has the return path programs, or is new and should get them."""
+        """Return whether a task uses the BPF return path, or is a new task that should use it."""
         if not self._return_path.is_open:
             return False
         has_rules = self._nft.has(return_routes.table_of(self._node))
         return self._return_path.is_attached(interface) or (self._use_fastpath and not has_rules)
 
     def _read_task(self, interface: str) -> frozenset[SourceRoute] | None:
-        """Return the nodes that the task can route replies to."""
+        """Return the ingress nodes for which the task has a return route."""
         nodes = self._return_path.nodes(interface)
         return self._read_rules(interface) if nodes is None else nodes
 

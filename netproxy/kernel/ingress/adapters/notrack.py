@@ -1,8 +1,9 @@
 """Manages connections that BPF load balances without conntrack; see `core.notrack`.
 
-This module writes the ports and the permit to the BPF maps, and hands long-lived connections over
-to conntrack. All calls block and operate on the calling thread's network namespace. Times come from
-the kernel's monotonic clock, which the programs also read.
+This module writes the ports and the permit (a lease that enables BPF load balancing) to the BPF
+maps, and hands long-lived connections over to conntrack. All calls block and operate on the calling
+thread's network namespace. Times come from the kernel's monotonic clock, which the programs also
+read.
 """
 
 from __future__ import annotations
@@ -54,9 +55,9 @@ class NotrackManager:
                 self._write_ports(maps.by_name["skep_ports"], maps.ids, self._desired)
 
     def scan(self) -> None:
-        """Hand long-lived connections over to conntrack, and renew or revoke the permit.
+        """Hand long-lived connections over to conntrack, and renew or revoke the BPF lease.
 
-        Must be called every `SCAN_PERIOD_S`.
+        The lease (the permit) enables BPF load balancing. Must be called every `SCAN_PERIOD_S`.
         """
         with contextlib.ExitStack() as stack:
             maps = fastpath.maps_at(self._interface, stack)
@@ -80,9 +81,9 @@ class NotrackManager:
             maps.by_name["skep_permit"].update([notrack.permit_entry(until_ns)])
 
     def stop(self) -> None:
-        """Revoke the permit and hand all connections over, so that the programs can be detached.
+        """Disable BPF load balancing and hand all connections over to conntrack.
 
-        Waits up to `STOP_NS` for handshakes in progress.
+        The programs can be detached afterward. Waits up to `STOP_NS` for handshakes in progress.
         """
         self._desired = None
         with contextlib.ExitStack() as stack:
@@ -120,10 +121,10 @@ def _hand_over_all(flows: bpf.Map) -> None:
 
 
 def _hand_over(flows: bpf.Map, is_due: Callable[[Connection], bool]) -> int:
-    """Hand due connections over to conntrack, and delete abandoned connections.
+    """Hand connections that match `is_due` over to conntrack, and delete abandoned ones.
 
-    Returns the number of connections that were due. Any that do not fit in the conntrack table stay
-    untracked.
+    Returns the number of matching connections. Connections that do not fit in the conntrack table
+    stay untracked.
     """
     now_ns = time.monotonic_ns()
     connections = _connections(flows)

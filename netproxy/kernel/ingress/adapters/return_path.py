@@ -28,7 +28,7 @@ _DIRECTIONS = {classifier.Direction.IN: Direction.IN, classifier.Direction.OUT: 
 
 
 class ReturnPathPrograms:
-    """The return path programs of a node's tasks, and their shared maps. All methods block.
+    """The BPF return path programs of a node's tasks, and their shared maps. All methods block.
 
     A task keeps the mode it started with: either these programs or the `return_routes` rules.
     """
@@ -40,9 +40,9 @@ class ReturnPathPrograms:
         self._searched: set[str] = set()
 
     def open(self, tasks: Mapping[str, IngressLink], *, create: bool) -> None:
-        """Adopt the maps that a previous process left in one of the tasks, and load the programs.
+        """Load the programs, reusing the maps that a previous process attached to one of the tasks.
 
-        If there are none to adopt and `create` is set, new maps are created. Raises OSError.
+        If no maps are found and `create` is set, new maps are created. Raises OSError.
         """
         if self._maps is not None:
             return

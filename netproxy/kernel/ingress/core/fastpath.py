@@ -53,7 +53,7 @@ R0, R1, R2, R3, R4, R5, R6, R7, R8, R9, FP = Register
 # Capacity for concurrently active flows, with one entry per direction (8 MiB in total). The kernel
 # evicts the least recently used flows, which then take the slow path.
 FLOW_COUNT = 64 * 1024
-# One in this many packets of an uncached connection creates a flow entry.
+# Sampling rate: a flow entry is created for one in this many packets of an uncached connection.
 SAMPLE_RATE = 16
 
 MAPS: Mapping[str, MapSpec] = {
@@ -125,8 +125,8 @@ def read_traffic(memory: ReadableBuffer, published: int) -> Traffic:
 def _emit_program(point: AttachPoint) -> Assembler:
     a = Assembler()
     if point is AttachPoint.TASK_IN:
-        # Reference every map, so that the next process can find them all through this program, of
-        # which each node has one.
+        # Reference every map, so that the next process can find them all through this program. Each
+        # node has exactly one instance of it.
         for map_name in notrack.MAPS:
             a.load_map(R0, map_name)
     packets.begin(a)
@@ -278,10 +278,10 @@ def _leave(a: Assembler, point: AttachPoint) -> None:
 
 
 def _require_reverse_flow(a: Assembler) -> None:
-    """Allow inbound packets on the fast path only if the connection's replies use it.
+    """Emit a check that the reverse flow is also on the fast path before forwarding a packet.
 
-    Other connections may be encrypted, for example with IPsec, and their inbound packets must go
-    through decryption.
+    A connection with replies on the slow path may be encrypted, for example with IPsec, and its
+    inbound packets must go through decryption.
     """
     a.load(R1, R7, packets.DESTINATION, 4)
     a.store(FP, _BACK, R1, 4)

@@ -36,8 +36,9 @@ TRACKED_AFTER_NS = 250_000_000
 STOP_NS = 1_000_000_000
 # Matches the kernel's handshake timeout (nf_conntrack_tcp_timeout_syn_recv).
 HANDSHAKE_NS = 60_000_000_000
-# Handing a connection over costs more than tracking it from the start. If one scan exceeds this
-# limit, all connections go through the rules for the length of the pause.
+# Handing a connection over to conntrack costs more than tracking it from the start. If one scan
+# exceeds this limit, BPF load balancing is paused and all connections go through the nftables
+# rules.
 HANDOVERS_LIMIT, PAUSE_NS = 200, 30_000_000_000
 # Ports with more tasks than this are load balanced by the rules. Must be a power of two.
 TASKS_LIMIT = 256

@@ -1,4 +1,4 @@
-"""Fast path program fragments that select tasks and follow TCP state; see `notrack`.
+"""Fast path program fragments that select tasks and track TCP state; see `notrack`.
 
 Registers are used as in `packets`. The fragments use stack offsets -88 to -200. Side 0 is the
 client and side 1 is the task.
@@ -32,7 +32,8 @@ _FIRST_BYTES = 1 << 16
 # A client's reset is accepted if it is at most this many bytes ahead of the task's last
 # acknowledgment.
 _WINDOW_BYTES = 1 << 20
-# After sending fragments, a client goes through the rules for this long, in units of 2^30 ns.
+# After a client sends IP fragments, its connections go through the nftables rules for this long, in
+# units of 2^30 ns.
 _BARRED_FOR = 600
 
 
@@ -115,7 +116,7 @@ def _follow_client(a: Assembler) -> None:
     a.jump_if(R1, "==", R2, "matched")
     a.jump("tracked")
 
-    # If the task has responded, let it handle the SYN. If it has not, it may be gone.
+    # If the task has already responded, forward the SYN to it. Otherwise, the task may have exited.
     a.label("another SYN")
     a.jump_if(R3, "==", Stage.ASKED, "restart")
     a.jump_if(R3, "==", Stage.ANSWERED, "SYN-ACK lost")
@@ -204,9 +205,9 @@ def _follow_end(a: Assembler, side: int) -> None:
 
 
 def _select_task(a: Assembler) -> None:
-    """Create a connection on the stack and in the map for a busy client's SYN.
+    """Select a task for a SYN from a high-volume client, and create the connection entry.
 
-    Jumps to "tracked" for any other packet.
+    The entry is stored on the stack and in the map. Jumps to "tracked" for any other packet.
     """
     a.load(R1, R7, packets.TCP_FLAGS, 1)
     a.compute(R1, "&=", SYN | ACK | FIN | RST)
@@ -247,7 +248,9 @@ def _select_task(a: Assembler) -> None:
 
 
 def _store_connection(a: Assembler, address: Register, port: Register) -> None:
-    """Build a connection to the given task on the stack. r9 must point to the client."""
+    """Build a connection entry for the given task on the stack. r9 must point to the client
+    entry.
+    """
     forward, back = _VALUE + TO_TASK, _VALUE + TO_CLIENT
     _clear(a, notrack.CONNECTION_BYTES)
     a.store(FP, forward + packets.TO_ADDRESS, address, 4)
@@ -281,9 +284,9 @@ def _store_mac(a: Assembler, at: int, address: Register) -> None:
 
 
 def count_attempt(a: Assembler, key_at: int) -> None:
-    """Count an outgoing SYN against its client if the rules accepted it as a new connection.
+    """Increment a client's connection count if the nftables rules accepted its SYN.
 
-    The packet's untranslated key must be on the stack at `key_at`. The emitted code ends the
+    The packet's untranslated key must be on the stack at `key_at`. The emitted code exits the
     program.
     """
     a.load(R1, R6, packets.PRIORITY, 4)
@@ -359,7 +362,7 @@ def _store_client(a: Assembler, address: Field, node: Field, port: Field) -> Non
 
 
 def _find_client(a: Assembler, not_found: str) -> None:
-    """Set r9 to the client if its lease is still valid, and store the time on the stack."""
+    """Set r9 to the client entry if its lease is still valid, and store the time on the stack."""
     a.call(Helper.GET_COARSE_TIME)
     a.store(FP, _NOW, R0, 8)
     a.lookup("skep_clients", _CLIENT)
@@ -371,7 +374,7 @@ def _find_client(a: Assembler, not_found: str) -> None:
 
 
 def _lease(a: Assembler, span_ns: Register) -> None:
-    """Write the client on the stack to the map, with a lease of `span_ns`."""
+    """Copy the client entry from the stack to the map, with a lease of `span_ns`."""
     a.load(R2, FP, _NOW, 8)
     a.compute(R2, "+=", span_ns)
     a.store(FP, _VALUE + notrack.UNTIL, R2, 8)

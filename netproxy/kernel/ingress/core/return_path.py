@@ -166,8 +166,8 @@ def _translate_inbound(a: Assembler) -> None:
     _store_reply_key(a, _KEY)
     a.load(R1, FP, _FOUND_MARK, 4)
     a.jump_if(R1, "!=", R9, "part")
-    # If both came through the same node, let TCP handle it, unless the existing connection's port
-    # was remapped here.
+    # If both connections came through the same node, let TCP handle the collision, unless this
+    # program remapped the existing connection's port.
     a.lookup("skep_parted", _BACK)
     a.jump_if(R0, "==", 0, "fresh")
 

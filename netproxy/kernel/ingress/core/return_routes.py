@@ -44,7 +44,7 @@ BASE_RULE_COUNT, MARKING_RULE_COUNT = 3, 3
 
 @dataclass(frozen=True, slots=True)
 class SourceRoute:
-    """A node that connections can enter through."""
+    """The return route to an ingress node, through which clients can connect."""
 
     number: int
     """The node's number, starting at 1. It is unique in the cluster and never changes."""
@@ -211,7 +211,7 @@ class Routing:
 def routing_of(
     link: IngressLink, routes: Iterable[SourceRoute], udp_ports: Iterable[int]
 ) -> Routing:
-    """Return the routing for a task that receives connections through the given nodes.
+    """Return the routing rules and routes for a task that is reachable through the given nodes.
 
     `udp_ports` are the target ports of the task's published UDP ports.
     """
@@ -229,7 +229,7 @@ NO_ROUTING = Routing(frozenset(), {})
 
 
 def changes(current: Routing, desired: Routing) -> tuple[Routing, Routing]:
-    """Return the routing to add first and the routing to remove afterward."""
+    """Return the rules and routes to add first, and the ones to remove afterward."""
     added = dict(desired.gateways.items() - current.gateways.items())
     removed = {
         table: current.gateways[table]

@@ -297,7 +297,7 @@ def change(
 
 
 def _has_grown(before: Target | None, after: Target | None) -> bool:
-    """Return whether a port had backends and has lost none of them."""
+    """Return whether a port's backend list was non-empty and has only gained backends."""
     if before is None or after is None:
         return False
     return before.port == after.port and set(before.backends) <= set(after.backends)

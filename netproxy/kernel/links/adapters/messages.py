@@ -37,7 +37,7 @@ NESTED = 0x8000
 UP = 1  # IFF_UP
 STATIC, REACHABLE, PERMANENT = 0x40, 0x02, 0x80  # on a bridge, NUD_NOARP means static
 OF_DEVICE, OF_BRIDGE = 0x02, 0x04  # NTF_SELF, NTF_MASTER
-# A link group that only this process uses, for interfaces that it is about to delete.
+# A link group reserved for interfaces that this process is about to delete.
 _DELETE_GROUP = 0x534B
 # In a link response, the index follows the 16-byte header, the family, padding and the type (see
 # rtnetlink(7)).
@@ -233,7 +233,7 @@ def drop_link(index: int) -> Message:
 def drop_links(indexes: Sequence[int]) -> list[Message]:
     """Build the requests that delete several interfaces in a namespace owned by Skep.
 
-    The interfaces are deleted as a group, so the kernel's long wait happens only once.
+    The interfaces are deleted as a group, so the kernel's slow synchronization happens only once.
     """
     if not indexes:
         return []

@@ -1,8 +1,8 @@
 """A node's internal namespaces: the sandbox, which contains the bridges, and the tunnel.
 
-They are separate because a bridge delivers broadcasts to its own namespace. If the socket for
-encrypted networks were there, it would receive packets from every task on the node and from any
-host that can send to an unencrypted network. The tunnel namespace has no bridge.
+They are separate because a bridge delivers broadcasts to its own namespace. If the VXLAN socket for
+encrypted networks were in the sandbox, it would receive packets from every task on the node and
+from any host that can send to an unencrypted network. The tunnel namespace has no bridge.
 """
 
 from __future__ import annotations

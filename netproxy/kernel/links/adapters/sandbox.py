@@ -220,7 +220,7 @@ class Sandbox:
                 raise AssertionError(step)
 
     def _make_vxlan(self, name: str, vxlan: Vxlan, network_id: str) -> None:
-        # The device sends its packets from the namespace in which it is requested.
+        # The device sends packets from the namespace in which the create request is made.
         netlink = self.ensure_tunnel() if vxlan.is_encrypted else self.host
         with netns.open_namespace(self.config.sandbox) as fd:
             netlink.execute(messages.make_vxlan(name, vxlan, fd))
@@ -271,8 +271,8 @@ class Sandbox:
         try:
             self.netlink.execute(create_requests)
         except FileExistsError:
-            # These are the sandbox ends for a namespace whose file was removed, but that a process
-            # or socket keeps alive.
+            # These links belong to a namespace that is kept alive by a process or socket after its
+            # file was removed.
             self.remove([veth.name for veth in veths])
             self.netlink.execute(create_requests)
         port_requests = []
@@ -299,10 +299,10 @@ class Sandbox:
             self.netlink.execute([up, *port])
 
     def settle(self, names: Iterable[str]) -> None:
-        """Make bridge ports forward immediately after their peers have come up. Raises OSError.
+        """Put bridge ports into the forwarding state as soon as their peers are up.
 
         The kernel can otherwise take up to a second, dropping packets in the meantime. Since Linux
-        6.9, looking up an interface by name triggers the update.
+        6.9, looking up an interface by name triggers the update. Raises OSError.
         """
         for name in names:
             messages.index_named(self.netlink, name)
@@ -320,10 +320,10 @@ class Sandbox:
 
 
 def finish_peers(netlink: Netlink, veths: Sequence[Veth], links: Mapping[str, LinkRecord]) -> bool:
-    """Tag, address and bring up the veth peers in the namespace of `netlink`, where needed.
+    """Set the alias and address of the veth peers and bring them up, where needed.
 
-    `links` are the interfaces that already existed. Returns whether any requests were sent. Raises
-    OSError.
+    Operates in the namespace of `netlink`. `links` are the interfaces that already existed. Returns
+    whether any requests were sent. Raises OSError.
     """
     addresses = messages.addresses(netlink) if links else set()
     requests: list[Message] = []

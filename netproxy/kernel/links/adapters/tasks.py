@@ -124,7 +124,7 @@ class Tasks:
         A process that is still running in a namespace keeps it alive, but without links.
         """
         self._sandbox.ensure_read()
-        # Delete in one batch: the kernel's wait is the same for one task as for many.
+        # Delete in one batch, because the kernel takes as long for one task as for many.
         self._sandbox.remove([name for task_id in task_ids for name in self._interfaces(task_id)])
         for task_id in task_ids:
             for name in self._interfaces(task_id):
@@ -133,7 +133,7 @@ class Tasks:
             netns.remove(self._config.task(task_id))
 
     def _interfaces(self, task_id: str) -> list[str]:
-        """Return the names of the sandbox ends of a task's links."""
+        """Return the names of a task's veth interfaces in the sandbox."""
         ports = self._sandbox.ports.values()
         names = [port.interface for port in ports if port.task_id == task_id]
         if task_id in self._sandbox.egress:

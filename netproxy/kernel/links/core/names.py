@@ -17,7 +17,7 @@ from skep.errors import Rejected
 
 NAME_LIMIT = 15  # IFNAMSIZ minus the terminating NUL
 OWNER = "skep"
-# IDs that are safe in tags and paths, because they contain neither kind of separator.
+# Matches IDs that are safe to use in tags and paths, because they contain no tag or path separator.
 _PLAIN = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,63}")
 
 # Name prefixes in a sandbox. The WireGuard device's name is derived from the node ID, because

@@ -91,7 +91,7 @@ def _overlays(
 ) -> dict[str, Overlay]:
     peers: dict[int, dict[str, str]] = defaultdict(dict)
     for key in records.vteps.keys() | records.entries | records.neighbors:
-        # A complete peer has an entry of each kind.
+        # A peer is complete if it has a bridge FDB entry, a VXLAN FDB entry and a neighbor entry.
         is_complete = key in records.entries and key in records.neighbors
         peers[key[0]][key[1]] = records.vteps.get(key, "") if is_complete else ""
     overlays = {}

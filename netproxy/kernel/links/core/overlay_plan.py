@@ -18,7 +18,7 @@ VXLAN_OVERHEAD = 50
 # Per-packet overhead of WireGuard over IPv4, in bytes: IP 20, UDP 8, header and tag 32.
 WIREGUARD_OVERHEAD = 60
 # Packets are padded to a multiple of 16 bytes, and wireguard-go pads even beyond the MTU. All nodes
-# reserve the same amount.
+# reserve space for this, regardless of their driver.
 WIREGUARD_PADDING = 15
 
 
@@ -62,8 +62,8 @@ def desired_overlays(
     """Return the desired overlays of a node, and any error messages.
 
     Invalid peers are skipped. An invalid network is left unchanged, so that a manager bug does not
-    disconnect its tasks. An encrypted network is never downgraded, which a manager without
-    encryption support would otherwise cause.
+    disconnect its tasks. An encrypted network is never downgraded, even if a manager without
+    encryption support reports it as unencrypted.
     """
     desired: dict[str, Overlay] = {}
     problems: list[str] = []

@@ -172,8 +172,9 @@ Step = (
 def diff(desired: Mapping[str, Overlay], observed: Mapping[str, Overlay]) -> list[Step]:
     """Return the ordered steps that turn `observed` into `desired`.
 
-    Conflicting VXLAN devices are deleted first, because VNIs must be unique. Each network is then
-    completed, peers before ports. Obsolete resources are removed last, peers before networks.
+    Conflicting VXLAN devices are deleted first, because VNIs must be unique. Next, the missing
+    parts of each network are created, with peers before ports. Obsolete resources are removed last,
+    with peers before networks.
     """
     ops: list[Step] = [
         DropVxlan(network_id) for network_id in _conflicting_vxlans(desired, observed)
@@ -273,7 +274,7 @@ def apply_steps(observed: Mapping[str, Overlay], ops: Iterable[Step]) -> dict[st
 
 
 def reason(op: Step) -> str:
-    """Describe the difference that makes a step necessary."""
+    """Return a description of the drift that a step corrects."""
     subject = f"network {op.network_id}"
     match op:
         case DropVxlan():

@@ -35,7 +35,8 @@ from skep.netproxy.linux.netlink import (
 )
 from skep.netproxy.linux.resets import ConnectionTuple
 
-# Reports on the reader's namespace. Most new namespaces have no connections yet.
+# The number of conntrack entries in the reading thread's namespace. Most new namespaces have none
+# yet.
 _COUNT = Path("/proc/sys/net/netfilter/nf_conntrack_count")
 # How long to wait for replies to packets that were sent before the backend was removed.
 REPLY_GRACE_S = 0.1
@@ -156,7 +157,8 @@ def adopt(client: ConnectionTuple, backend: tuple[str, int], closed_sides: int) 
     source, peer = (client.host, client.port), (client.peer_host, client.peer_port)
     state, name = _STATES[closed_sides]
     timeout_s = int(_COUNT.with_name(f"nf_conntrack_tcp_timeout_{name}").read_text())
-    # Without the closing flag, the next connection from that port would get the same backend.
+    # Without the closing flag, the next connection from the same source port would get the same
+    # backend.
     flags = _IS_LIBERAL | (_IS_CLOSING if closed_sides else 0)
     sides = b"".join(attribute(side, bytes([flags, flags])) for side in _FLAGS_OF_SIDES)
     address, port = socket.inet_aton(backend[0]), _packed(backend[1])
@@ -212,7 +214,7 @@ def _ends(part: bytes) -> ConnectionTuple:
 
 
 def _key(parts: Mapping[int, bytes]) -> bytes:
-    """Return a flow's key, including its ID so that a later flow with the same tuple differs."""
+    """Return a flow's key, which includes its ID to distinguish flows with the same tuple."""
     return _nested(_ORIGINAL, parts[_ORIGINAL]) + attribute(_ID, parts[_ID])
 
 

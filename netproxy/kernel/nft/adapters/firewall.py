@@ -32,7 +32,8 @@ class Firewall:
         self._cached: tuple[bytes, str] | None = None
 
     def tracking_reason(self) -> str:
-        """Return why the firewall must see every forwarded connection, or "" if it does not.
+        """Return why the firewall must inspect every forwarded connection, or "" if there is no
+        need.
 
         Blocks. Raises OSError.
         """

@@ -1,4 +1,4 @@
-"""Detects third-party rules that must see every forwarded connection.
+"""Detects third-party firewall rules that must inspect every forwarded connection.
 
 Most rules treat all connections from one client to one port the same way. Others limit their number
 or rate, log or mark them, queue them to user space, or match on the source port. A rule is
@@ -41,7 +41,7 @@ def foreign_tables(listing: str) -> list[str]:
 
 
 def find_nonuniform_rule(listing: str) -> str:
-    """Describe the first rule in a table that must see every connection, or return "".
+    """Describe the first rule in a table that must inspect every connection, or return "".
 
     Raises the same errors as `read_listing`.
     """

@@ -31,7 +31,7 @@ from typing import Any, Generic, TypeVar
 from skep.netproxy.kernel.nft.core import writer
 from skep.netproxy.kernel.nft.core.reader import UnexpectedRuleset
 
-# Far more backends than any service has had. A block consists of two halves of this size.
+# Far larger than any realistic number of backends. A block consists of two halves of this size.
 BACKEND_LIMIT = 4096
 BLOCK = 2 * BACKEND_LIMIT
 # Ranges of at least this length are updated in place.
@@ -246,7 +246,7 @@ def _is_same(left: Target, right: Target) -> bool:
 
 
 def _update_in_place(current: tuple[str, ...], backends: tuple[str, ...]) -> list[str]:
-    """Order the new backends so that as many as possible keep their number."""
+    """Order the new backends so that as many as possible keep their current map key."""
     desired, existing = set(backends), set(current)
     count = len(backends)
     spare = iter(

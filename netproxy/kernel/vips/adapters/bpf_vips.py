@@ -35,8 +35,8 @@ from skep.netproxy.kernel.vips.core.scopes import (
 )
 from skep.netproxy.kernel.vips.core.slots import SlotAllocator
 
-# Cgroups with resource limits are siblings of this one, because in cgroup v2 a group that contains
-# processes cannot have such children. The name cannot collide with a task ID.
+# Cgroups with resource limits are siblings of this one, because a v2 cgroup that contains processes
+# cannot have children with limits. The name cannot collide with a task ID.
 TASKS_CGROUP = "net.tasks"
 ALL_ATTACH_TYPES = (*ATTACH_TYPES.values(), traffic.ATTACH_TYPE)
 

@@ -23,7 +23,9 @@ class VipMode(Protocol):
     cgroup: str
     """The cgroup that tasks must join, or ""."""
     fallback_reason: str | None
-    """Why this mode is used instead of BPF. None for BPF or an explicitly requested mode."""
+    """The reason for falling back from BPF, or None if this is BPF mode or was explicitly
+    requested.
+    """
 
     def apply(
         self, backends: Backends, scopes: Mapping[str, TaskScope], *, is_all: bool
@@ -99,9 +101,10 @@ class ModeSwitch:
         self._rules: NftVips | None = None
 
     def apply(self, backends: Backends, scopes: Mapping[str, TaskScope]) -> tuple[str, ...]:
-        """Clean up the other mode, and return any error messages. The next call retries failures.
+        """Remove the state left by the other mode, and return any error messages.
 
-        Call this only after the current mode has been applied to all of the namespaces.
+        The next call retries failures. Call this only after the current mode has been applied to
+        all of the namespaces.
         """
         if not self._is_bpf:
             return () if self._is_removed else self._remove_programs()

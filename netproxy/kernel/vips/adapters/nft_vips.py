@@ -208,8 +208,9 @@ class NftVips:
         """Update the VIP table and conntrack entries. Must be called in the task's namespace."""
         unsettled = self._unsettled.setdefault(namespace, set())
         if cached is None:
-            # One backend can be reached through several addresses. With per-address timestamp
-            # offsets, its state from an earlier connection could make it ignore a new one.
+            # One backend can be reached through several addresses. If TCP timestamp offsets
+            # differed per address, state left over from an earlier connection could make the
+            # backend ignore a new one.
             sysctl("ipv4/tcp_timestamps", 2)
             cached = _CachedTable(self._read())
             unsettled.update(desired)

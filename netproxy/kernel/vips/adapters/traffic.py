@@ -28,7 +28,7 @@ def open_traffic(cgroup_path: Path) -> Iterator[bpf.Map]:
     with cgroup.opened(cgroup_path) as cgroup_fd:
         origins_id = _origins_id(cgroup_fd)
         for program in cgroup.programs_on(cgroup_fd, (traffic.ATTACH_TYPE,)):
-            # A program that reads the maps of detached VIP programs no longer counts anything.
+            # A program that still references the maps of detached VIP programs would count nothing.
             is_alive = origins_id in program.info.map_ids
             if is_alive and program.info.name == traffic.name() and table is None:
                 table = _keep_counters(cgroup.maps_of(program))

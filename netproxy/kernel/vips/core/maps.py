@@ -62,8 +62,8 @@ class MapContents:
 class Writes:
     """Map updates, which must be applied in order.
 
-    Members are removed before their service is updated, so a flow that sees the new generation
-    never finds them. New members are added before they are needed.
+    Member entries are removed before their service is updated, so a flow that sees the new
+    generation never finds a removed backend. New member entries are added before they are needed.
     """
 
     slots: tuple[tuple[int, bytes], ...] = ()

@@ -165,8 +165,10 @@ def with_removals(
 
 
 def check_vips(changes: Mapping[str, tuple[str, ...] | None], current: VipTable = EMPTY) -> None:
-    """Raise Rejected if an address is invalid, or a VIP has too many backends or a VIP as
-    backend.
+    """Validate VIP changes.
+
+    Raises:
+        Rejected: An address is invalid, a VIP has too many backends, or a backend is itself a VIP.
     """
     for vip, backends in changes.items():
         check_address(vip, "virtual IP")

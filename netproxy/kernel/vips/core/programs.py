@@ -31,8 +31,8 @@ from skep.netproxy.kernel.bpf.core import (
 
 R0, R1, R2, R3, R4, R5, R6, R7, R8, R9, FP = Register
 
-# Each subnet counts separately. Few tasks are on more than a handful. The program scans the whole
-# list for an address that matches none of them.
+# Each subnet counts separately, and most tasks use only a few. The program scans the whole list for
+# any address that is outside all of them.
 NETWORKS_PER_SCOPE = 64
 # Enough for 13,000 services of ten tasks, in 2 MiB of memory.
 SLOT_COUNT = 128 * 1024
@@ -177,10 +177,10 @@ def _address(a: Assembler, kind: Kind) -> int:
 
 
 def _find_service(a: Assembler, address_at: int) -> None:
-    """Set r8 to the service entry and store its count and base on the stack, or exit if not found.
+    """Emit code that looks up the service for an address, and exits if there is none.
 
-    This runs on every connect call in a task, whatever the address, so all work is deferred until
-    it is needed.
+    It sets r8 to the service entry and stores its count and base on the stack. This runs on every
+    connect call in a task, regardless of the address, so all work is deferred until it is needed.
     """
     a.compute(R9, "=", _ATTEMPTS)
     a.label("again")
@@ -225,7 +225,8 @@ def _pick(a: Assembler) -> None:
     """Set r7 to the next backend in round-robin order.
 
     Datagram sockets use a separate counter. Some resolvers connect a UDP socket before the TCP
-    socket to learn the source address, and would otherwise always skip one of two backends.
+    socket to learn the source address. With a shared counter and two backends, their TCP
+    connections would always reach the same one.
     """
     a.label("pick")
     a.lookup("skep_counters", _NETWORK)
@@ -292,7 +293,10 @@ def _remember_flow(a: Assembler) -> None:
 
 
 def _remember_origin(a: Assembler) -> None:
-    """Make replies from the backend in r7 appear to come from the VIP. Its key is on the stack."""
+    """Record the VIP so that replies from the backend in r7 appear to come from it.
+
+    The VIP's key must be on the stack.
+    """
     a.update("skep_origins", _SOCKET, _NETWORK)
 
 

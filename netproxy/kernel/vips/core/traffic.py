@@ -48,8 +48,8 @@ _KEY, _PORT, _ADDRESS, _COOKIE, _ZEROS = -8, -12, -16, -24, -64
 def read(value: bytes) -> TrafficStats:
     """Decode the traffic counters of a service.
 
-    Bytes are counted when a connection closes. They include the bytes that the client received and
-    the acknowledged bytes that it sent, where its SYN and FIN count as one byte each.
+    Bytes are counted when a connection closes. They include bytes received by the client, and bytes
+    sent by the client and acknowledged. The SYN and FIN count as one byte each.
     """
     established, round_trip_us, _, received, sent = _TRAFFIC.unpack(value)
     return TrafficStats(established, round_trip_us * MICRO, sent, received)

@@ -104,7 +104,7 @@ async def prepare_encryption(env: Env) -> Encryption:
         return Encryption(unavailable_reason=reason)
     private_key = quarantine.load(env.disk, KEY_FILE, _read_key)
     if private_key is None:
-        # Use the kernel's random source directly. A generator forked from it is not
+        # Use the kernel's random source directly, because derived generators are not
         # cryptographically secure.
         private_key = env.rng.randbytes(core.KEY_BYTES)
         await env.disk.replace(KEY_FILE, core.encode_key(private_key).encode())

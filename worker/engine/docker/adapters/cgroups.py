@@ -74,7 +74,7 @@ def prune(parent: str) -> bool:
 
 
 class _Paths(NamedTuple):
-    """Paths of a container's usage counters."""
+    """The paths of a container's usage counters."""
 
     files: Mapping[str, str]
     """Paths of the cgroup files, by file name."""

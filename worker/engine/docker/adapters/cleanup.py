@@ -81,7 +81,7 @@ class Cleaner:
         self.on_disk_full: Callable[[tuple[str, ...]], None] = lambda _: None
         # Images that are not in the record are never removed.
         self._record = quarantine.load(env.disk, RECORD_FILE, read_record) or ImageRecord()
-        # Held while removing an image and while a task acquires one.
+        # Held while an image is being removed or acquired by a task.
         self._lock = asyncio.Lock()
         self._removed: set[str] = set()
         self._acquired_at: dict[str, float] = {}
@@ -188,7 +188,7 @@ class Cleaner:
     def _listing_time(self) -> float:
         """Return a cutoff time for a container listing that starts now.
 
-        Every task that acquired an image before the cutoff has its container in the listing.
+        The listing includes the container of every task that acquired an image before the cutoff.
         """
         return min(self._owner.preparing_since(), default=self._env.now())
 

@@ -174,10 +174,10 @@ class DockerEngine:
         return existing is not None and bool(find_node_access(existing))
 
     async def check_task_volumes(self, task_id: TaskId) -> None:
-        """Verify that a task has no volume restricted to admins. Other engines' tasks are ignored.
+        """Verify that a task uses no admin-only volume. Tasks of other engines are ignored.
 
         Raises:
-            Rejected: The task has such a volume.
+            Rejected: The task uses an admin-only volume.
             Retryable: The volumes cannot be inspected.
         """
         if (task := self._tasks.find(task_id)) is not None:
@@ -481,7 +481,7 @@ class DockerEngine:
             await self._env.clock.sleep(PRUNE_PERIOD_S)
 
     async def _kill_untracked(self, record: ContainerRecord) -> None:
-        """Kill the processes of a container that the engine believes was never started."""
+        """Kill the processes of a running container that the engine reports as never started."""
         if record.container_id:
             count = await self._work.in_thread(cgroups.kill, record.container_id)
             if count:

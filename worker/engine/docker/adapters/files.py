@@ -68,7 +68,7 @@ class ContainerFiles:
         self._paths = paths
 
     def read_records(self) -> list[ContainerRecord]:
-        """Return all readable records and quarantine the rest.
+        """Return all readable container records and quarantine the rest.
 
         A quarantined record can be recovered from its container's label.
         """

@@ -145,7 +145,7 @@ class MergedLog:
     async def more(self) -> None:
         if self._pending or self._version != self._hooks.version:
             return
-        # New hook output ends the wait by making its timeout expire.
+        # New hook output interrupts the wait by expiring its timeout.
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(None) as timeout:
 

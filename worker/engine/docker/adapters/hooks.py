@@ -49,7 +49,7 @@ STEP_LINES = 1000
 
 
 class HookRunner:
-    """Runner for the hooks of container tasks."""
+    """Runs the hooks of container tasks."""
 
     def __init__(
         self, env: Env, api: DockerApi, files: ContainerFiles, work: BackgroundWork
@@ -144,9 +144,7 @@ class HookRunner:
         return hook_record
 
     async def _is_unstarted(self, hook: HookRecord) -> bool:
-        """Return whether a hook was created but not started, because the agent exited in
-        between.
-        """
+        """Return whether a hook's exec was created but never started because the agent exited."""
         state = await self._api.get(ApiPath("exec", hook.exec_id, "json"))
         return not state.get("Running") and state.get("ExitCode") is None
 

@@ -182,7 +182,7 @@ class Images:
     async def _find(self, name: ImageName) -> ImageInfo | None:
         info = await self._inspect(name)
         if info is None and name.digest:
-            # Try the name it would have if it was pulled from this node's agent.
+            # Try the local name used for images pulled through this node's agent.
             return await self._inspect(_local_name(name))
         return info
 
@@ -324,7 +324,7 @@ class Images:
         return await self.offers.is_public(name, login)
 
     async def _pull_builtin(self, name: ImageName, report: Report) -> None:
-        """Pull an image of the built-in registry through this node's agent."""
+        """Pull an image from the built-in registry through this node's agent."""
         if self.offers is None:
             raise Rejected(
                 f'image "{name.familiar}": this node cannot pull from the built-in registry'

@@ -28,8 +28,8 @@ from skep.worker.engine.protocol import LogChunk, LogQuery
 # Same as in the process engine: a page must not block the event loop for over a millisecond.
 PAGE_BYTES = 32 * 1024
 PAGE_LINES = 200
-# Polling interval for an unresponsive engine, and for a container that has not exited but has no
-# open log stream, such as one that has not started yet.
+# Polling interval while the engine is unresponsive, or while a container has no open log stream,
+# for example before it starts.
 RETRY_S = 0.5
 # Errors returned for log drivers that do not store logs on the node.
 _UNREADABLE = 501
@@ -154,7 +154,7 @@ class ContainerLog:
 
     @property
     def is_at_end(self) -> bool:
-        """Whether all lines have been returned, and no more will come."""
+        """Whether all lines have been returned and the log is complete."""
         return self._phase is _Phase.END and not self._lines.ready
 
     @property

@@ -1,7 +1,7 @@
 """Populates empty volumes with the image's files at their mount targets.
 
-The engine is not safe against concurrent writers, so it may only populate a volume that nothing
-else can write to: a new anonymous volume. All other volumes are mounted with `NoCopy`. For these,
+The engine's own copy is unsafe with concurrent writers, so it is used only for new anonymous
+volumes, which nothing else can write to. All other volumes are mounted with `NoCopy`. For these,
 the engine populates a private volume, and a `Filler` copies its contents.
 """
 
@@ -87,7 +87,7 @@ class Populator:
             yield {**body, "HostConfig": {**body["HostConfig"], "Mounts": mounts}}
 
     async def _populate(self, task_name: str, body: Body, mount: Body) -> bool:
-        """Populate a volume if necessary and possible. Return False to leave it to the engine."""
+        """Populate a volume if needed. Return False if the engine must populate it instead."""
         if _options(mount).get("NoCopy"):
             return True
         volume = await self._ensure_volume(mount)
@@ -136,8 +136,8 @@ class Populator:
     async def _copy_privately(self, task_name: str, body: Body, target: str) -> AsyncIterator[str]:
         """Yield the directory of a temporary volume that holds the image's files at `target`.
 
-        The helper container never runs. It is named like a preflight container, so it is removed
-        with the task at the latest.
+        The helper container never runs. It is named like a preflight container, so if it is left
+        behind, it is removed along with the task.
         """
         name = task_name + PREFLIGHT_SUFFIX
         host = {
@@ -165,7 +165,10 @@ def _options(mount: Body) -> Body:
 
 
 def _may_have_writers(mount: Body) -> bool:
-    """Return whether a mount is a volume other than a new, anonymous, local volume."""
+    """Return whether a mount is a volume that something else may be writing to.
+
+    This includes all volumes except new, anonymous, local volumes.
+    """
     driver = _options(mount).get("DriverConfig", {})
     is_plain = _is_plain({"Driver": driver.get("Name") or LOCAL, "Options": driver.get("Options")})
     return mount["Type"] == "volume" and (bool(mount.get("Source")) or not is_plain)
@@ -176,7 +179,9 @@ def _is_plain(volume: Body) -> bool:
 
 
 def _locate(volume: Body) -> MountSource | None:
-    """Return how to mount an engine volume, or None if only the engine can mount it. Blocks."""
+    """Return the mount source of an engine volume, or None if only the engine can mount it.
+    Blocks.
+    """
     if volume["Driver"] != LOCAL:
         return None
     if not _is_plain(volume):

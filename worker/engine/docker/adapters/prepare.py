@@ -199,7 +199,8 @@ class Preparer:
                 await self.api.post(ApiPath("volumes", "create"), volume)
             container_id = await self._create(record.name, body, record, capabilities)
             record = replace(record, container_id=container_id)
-            # Check again: only now does the container prevent its volumes from being replaced.
+            # Check again, because the volumes could have been replaced before the container
+            # referenced them.
             await ensure_volumes(self.api, checked)
             if anonymous_targets(run.mounts, creation.image.volumes):
                 details = await self.api.inspect(container_id)
@@ -302,8 +303,8 @@ def _can_check_start(creation: ContainerInputs, mounts: tuple[Mount, ...]) -> bo
     # The volume's backing storage may be mounted elsewhere and may not be safe to share.
     if any(mount.driver_options for mount in mounts):
         return False
-    # The check creates mount points, and the engine is not safe against concurrent writers. Links
-    # in an untrusted image can lead any mount into a volume.
+    # The check creates mount points, which the engine cannot do safely with concurrent writers.
+    # Symlinks in an untrusted image can redirect any mount into a volume.
     if creation.assignment.is_confined:
         return not any(mount.kind is MountKind.VOLUME and mount.source for mount in mounts)
     targets = (*(file.target for file in creation.files), *creation.image.volumes)

@@ -1,7 +1,7 @@
 """Container operations other than exec (top and cp), which are delegated to the engine.
 
 The engine confines copied files to the container, regardless of symbolic links in the container or
-the archive. It is not safe against a task that changes paths during the call, so managers allow
+the archive. However, a task can bypass this by changing paths during the call, so managers allow
 only admins to copy.
 """
 

@@ -217,7 +217,9 @@ class TaskTracker:
                 self._work.spawn(f"docker-end-{task.record.task_id}", self.record_exit(task, ""))
 
     async def _kill_restarted(self, task: TrackedTask) -> None:
-        """Kill a container that was restarted after its task exited and was replaced."""
+        """Kill a container that was restarted externally after its task had exited and been
+        replaced.
+        """
         container_id = task.record.container_id
         with contextlib.suppress(Retryable, Rejected, ApiError):
             details = await self.inspect(container_id)
@@ -334,7 +336,8 @@ class TaskTracker:
     async def _stops_containers_on_shutdown(self) -> bool:
         """Return whether the engine stops its containers when it shuts down.
 
-        If so, a container that exited with code 0 while the engine was down may not have completed.
+        If so, a container that exited with code 0 while the engine was down may have been
+        interrupted.
         """
         with contextlib.suppress(Retryable, ApiError):
             if not (await self._api.get_capabilities()).outlives_engine:

@@ -19,7 +19,7 @@ from skep.errors import Rejected
 RECORD_FORMAT = 1
 # A newer container may belong to a task that is still being prepared.
 ORPHAN_AGE_S = 600.0
-# Nodes hold a few hundred images. More entries mean that something else keeps removing images,
+# Nodes have a few hundred images. More entries mean that another process keeps removing images,
 # which Skep then pulls again.
 RECORD_LIMIT = 10_000
 DIGEST_TAG = re.compile("sha256-[0-9a-f]{64}")
@@ -45,7 +45,7 @@ class PulledImage(Struct, frozen=True, kw_only=True):
     """Wall time at which it was last seen in use."""
     size_bytes: int = 0
     logins: tuple[str, ...] = ()
-    """Names of the credentials it was pulled with, with "" for anonymous access. Empty if
+    """Names of the credentials used to pull the image, with "" for anonymous access. Empty if
     unknown.
     """
 
@@ -204,9 +204,9 @@ def find_orphans(
 
 
 def _pulled_names(image: PulledImage, local: LocalImage) -> tuple[str, ...] | None:
-    """Return the image's names that came from Skep's pulls.
+    """Return the image names that were added by Skep's pulls.
 
-    Return () if the image has no names, and None if all of its names were added by someone else.
+    Return () if the image has no names, and None if all of its names were added outside of Skep.
     """
     pulled = [name for text in image.names if (name := _try_parse(text)) is not None]
     tags = {(name.name, name.tag) for name in pulled if not name.digest}

@@ -51,7 +51,7 @@ _BLOCK_LIMITS = {
 
 @dataclass(frozen=True)
 class Owner:
-    """The node that owns a container. Other nodes never modify it."""
+    """The node that owns a container. Other nodes never modify the container."""
 
     node_id: str
     cluster_id: str
@@ -173,7 +173,7 @@ def _labels(inputs: ContainerInputs, record: ContainerRecord) -> dict[str, str]:
 
 
 def _host_config(inputs: ContainerInputs) -> dict[str, Any]:
-    """Return the HostConfig settings that depend on more than one option."""
+    """Return the HostConfig settings that depend on more than one spec option."""
     run, container, task = inputs.run, inputs.run.container, inputs.assignment.spec.task
     return {
         "RestartPolicy": {"Name": "no"},

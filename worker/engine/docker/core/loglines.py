@@ -25,7 +25,7 @@ RESUME_BUFFER_LIMIT = 10_000
 
 @dataclass(frozen=True, slots=True)
 class LogPosition:
-    """The position after message number `count` with this timestamp, or before all if 0."""
+    """A position in a container's log, after the first `count` messages with this timestamp."""
 
     time_ns: int = 0
     count: int = 0
@@ -82,7 +82,7 @@ class LineAssembler:
         self._buffered.clear()
 
     def set_start(self, start: LogPosition) -> None:
-        """Set the position before the first message, which may share a timestamp with earlier
+        """Set the starting position, for a first message that shares a timestamp with earlier
         ones.
         """
         for ready in self.ready:

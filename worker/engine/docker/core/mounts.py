@@ -138,7 +138,7 @@ def find_node_access(existing: Mount, declared: Mount | None = None) -> str:
 
 
 def is_storage_volume(existing: Mount) -> bool:
-    """Return whether an engine volume was named by `to_engine_volume`."""
+    """Return whether an engine volume was created by `to_engine_volume`, based on its name."""
     options = dict(existing.driver_options)
     source = MountSource(*(options.get(name, "") for name in ("device", "type", "o")))
     return existing.driver == LOCAL and existing.source.endswith(f".{_digest(source)}")

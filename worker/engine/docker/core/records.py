@@ -76,8 +76,8 @@ class ContainerRecord(Struct, frozen=True, kw_only=True):
     def may_hold_data(self) -> bool:
         """Whether the anonymous volumes must be preserved when the container is removed.
 
-        Managers may decide to retain them at any time after the start, so the agent must delete
-        them explicitly.
+        Managers may decide to retain them at any time after the container starts, so the agent
+        deletes them in a separate step.
         """
         return bool(self.volumes) and (self.retains_volumes or self.started is not None)
 

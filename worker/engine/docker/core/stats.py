@@ -76,7 +76,7 @@ def _parse_cgroups(cgroup: str) -> tuple[dict[str, str], str]:
 
 
 def find_oom_kill_file(cgroup: str, mounts: CgroupMounts, task_id: str) -> str:
-    """Return the file with a task's OOM kill count, or "" if the task has no dedicated cgroup.
+    """Return the path of a task's OOM kill counter, or "" if the task has no dedicated cgroup.
 
     `cgroup` is the content of /proc/<pid>/cgroup for the task's main process.
     """
@@ -112,7 +112,8 @@ def find_usage_files(cgroup: str, mounts: CgroupMounts) -> dict[str, str]:
     for controller, name in V1_FILES:
         path = v1.get(controller, "")
         if controller in mounts.v1 and _CONTAINER.search(path):
-            # In hybrid mode, a controller that is mounted as v1 only does accounting there.
+            # In hybrid mode, a controller that is mounted as v1 reports usage only in the v1
+            # hierarchy.
             paths[name] = f"{_cgroup_directory(mounts.v1[controller], path)}/{name}"
     return paths
 

@@ -41,7 +41,7 @@ ANNOUNCE_DEADLINE_S = 20.0
 ANNOUNCE_PERIOD_S = 0.02
 # After this long, scan all processes for the task, which takes milliseconds.
 SEARCH_AFTER_S = 1.0
-# Placeholder for a process about which only the exit status is known.
+# Placeholder for a process when only its exit status is known.
 _EXITED_PROCESS = MainProcess(boot_id="", pid=0, shim_pid=0, start_ticks=0)
 
 InThread = Callable[..., Awaitable[Any]]
@@ -52,7 +52,7 @@ Started = tuple[MainProcess, int]
 def read_task(
     root: Path, task_id: TaskId, cgroups: Cgroups | None, tools: Tools
 ) -> tuple[TaskRecord, str] | None:
-    """Return a task's record and the reason it cannot keep running, or "" if it can.
+    """Return a task's record, and the reason the task must be replaced ("" if there is none).
 
     Return None if the task has no readable record and was never started.
     """
@@ -130,7 +130,7 @@ def _find_running(directory: Path) -> Started | None:
 
 
 def _recover_main(directory: Path) -> Started | None:
-    """Return what is known about a task that has no shim and no readable `main` file."""
+    """Recover the main process details of a task that has no shim and no readable `main` file."""
     if not files.was_started(directory):
         return None
     if (started := _find_running(directory)) is not None:

@@ -102,7 +102,9 @@ class Cgroups:
                     _remove_directory(directory)
 
     def clean(self, is_known: Callable[[TaskId], bool]) -> None:
-        """Remove the cgroups of unknown tasks. A task is always known before it gets cgroups."""
+        """Remove the cgroups of unknown tasks. Tasks are always registered before their cgroups
+        exist.
+        """
         for name in {
             folder.name
             for base in self._base_directories()
@@ -214,7 +216,8 @@ def _is_delegated(directory: Path) -> bool:
 
 
 def _make_directory(directory: Path) -> None:
-    # Another node on this host may concurrently remove the shared parent along with its last task.
+    # Another node on this host may concurrently remove the shared parent cgroup when its last task
+    # exits.
     for _ in range(MAKE_ATTEMPTS - 1):
         try:
             directory.mkdir(parents=True, exist_ok=True)

@@ -213,8 +213,9 @@ class ProcessEngine:
         return await self._hooks.run(task, run)
 
     async def check_confined_program(self, task_id: TaskId) -> None:
-        """Raise Rejected if deployers may not run commands in a task. Ignore other engines'
-        tasks.
+        """Raise Rejected if deployers are not allowed to run commands in a task.
+
+        Tasks of other engines are ignored.
         """
         if task_id.isalnum() and (task := await self._find(task_id)) is not None:
             self._preparer.check_confined_program(task.record)

@@ -23,7 +23,7 @@ from skep.worker.engine.process.core.launch import Tools, exec_command
 
 READ_BYTES = 32768
 # Child processes may keep the pipes open forever. After the command exits, stop reading once there
-# has been no output for this many consecutive pauses.
+# has been no output for this many consecutive polling intervals.
 PAUSE_S, PAUSES = 0.25, 2
 SIGNAL_BASE = 128
 END_OF_INPUT = b"\x04"
@@ -147,8 +147,8 @@ class ProcessExecution:
     async def _finish(self, reading: Collection[asyncio.Task[None]]) -> None:
         """Wait until all output has been consumed, or until the output has been idle for a while.
 
-        A slow consumer does not count as idle. One pause is not enough, because this process itself
-        may have been stalled.
+        A slow consumer does not count as idle. Several idle intervals are required, because this
+        process itself may have been stalled.
         """
         pauses = 0
         while pauses < PAUSES:

@@ -44,7 +44,7 @@ KILLED = "killed before it finished"
 
 @dataclass(frozen=True)
 class HookRunner:
-    """Runner for the hooks of process tasks. `boot_id` identifies the current boot."""
+    """Runs the hooks of process tasks. `boot_id` identifies the current boot."""
 
     env: Env
     work: BackgroundWork
@@ -80,7 +80,8 @@ class HookRunner:
             running = await self.work.in_thread(self._start, task, hook)
             if running is not None:
                 running.reap_later(asyncio.get_running_loop())
-            # A stop finds hooks by their records, so hold the lock until the record exists.
+            # Stopping a task finds its hooks by their records, so hold the lock until the record
+            # exists.
             path = task.directory / f"{PREFIX}{hook.name}"
             await self._wait_while(_is_unrecorded, path, RECORD_S)
 

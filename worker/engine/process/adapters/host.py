@@ -25,15 +25,17 @@ from skep.worker.engine.process.adapters.programs import Program, start
 from skep.worker.engine.process.core.launch import DEFAULT_PATH, PROC, Tools
 from skep.worker.engine.process.core.records import HOSTS_FILE, RESOLV_FILE, UserIds
 
-# Directories that provide a task's executables, and whatever runs before it drops privileges.
+# System directories, which provide a task's executables and the commands that run before it drops
+# privileges.
 _SYSTEM_DIRS = (
     *("/bin", "/boot", "/dev", "/etc", "/lib", "/lib32", "/lib64", "/libx32", "/proc", "/run"),
     *("/sbin", "/sys", "/usr"),
     # Skep's state directories. A mount point here would prevent the node from becoming a manager.
     *("/var/lib/skep-agent", "/var/lib/skep-manager", "/var/lib/skep-netproxy"),
 )
-# Directories in which root may create mount points for any task. Elsewhere, a name can affect the
-# node: for example, systemd boots into update mode if /system-update exists.
+# Directories in which root may create mount points for any task. Elsewhere, merely creating a
+# directory can affect the node: for example, systemd boots into update mode if /system-update
+# exists.
 _MOUNT_POINT_DIRS = ("/mnt", "/srv")
 
 USER_FIELD = "spec.task.run.user"
@@ -245,9 +247,9 @@ def check_confined_target(
 ) -> None:
     """Raise Rejected unless a deployer may mount a volume at `target`.
 
-    Root mounts the volume by path for each process of the task, and then runs setpriv(1). Root must
-    therefore not read anything under the path, and only this node's root user may be able to change
-    what the path resolves to.
+    For each process of the task, the volume is mounted by path as root before setpriv(1) drops
+    privileges. The path must therefore not contain anything that root reads, and only this node's
+    root user may be able to change what it resolves to.
     """
 
     def reject(reason: str) -> Rejected:

@@ -1,6 +1,7 @@
-"""Frees the disk space used by process logs, which are all that a finished process leaves.
+"""Frees the disk space used by the logs of process tasks.
 
-A reclaimed task keeps its record and exit status, so that it is never started again.
+Logs are the only data that a finished process task leaves behind. A reclaimed task keeps its record
+and exit status, so that it is never started again.
 """
 
 from __future__ import annotations

@@ -66,7 +66,8 @@ class StreamFiles:
             data = os.pread(fd, 2 * timeline.TIMELINE_LIMIT_BYTES, 0)
         loaded = timeline.decode(data)
         is_intact = loaded is not None and len(data) % timeline.RECORD_BYTES == 0
-        # A size of 0 causes a torn file to be rewritten before the next entry is added.
+        # A size of 0 causes a partially written file to be rewritten before the next entry is
+        # added.
         self._times_bytes = len(data) if is_intact else 0
         if loaded is None:
             older_bytes = sum(size for _, size in self.list_rotated())
@@ -170,7 +171,9 @@ class StreamFiles:
             self._times_bytes += os.write(fd, timeline.encode(entries))
 
     def _rewrite(self, entries: list[Entry]) -> None:
-        """Compact the timeline file by thinning marks and dropping those for deleted data."""
+        """Compact the timeline file by downsampling its entries and dropping entries for deleted
+        data.
+        """
         loaded = self.load()
         for entry in entries:
             loaded.add(entry)

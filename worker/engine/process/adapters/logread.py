@@ -36,8 +36,9 @@ CHUNK_BYTES = 32 * 1024
 # Converting and sending a page must not block the loop for more than a millisecond.
 PAGE_BYTES = 32 * 1024
 PAGE_LINES = 200
-# When counting lines backward, a longer line counts as several. A task can extend its file to any
-# size without writing data, and all tasks share the log thread.
+# When counting lines backward, a line longer than this counts as several lines. This bounds the
+# work, because a task can extend its file to any size without writing data, and all tasks share the
+# log thread.
 LINE_BYTES = 1024 * 1024
 # Number of lines to count backward before yielding the log thread to other work.
 STEP_LINES = 2000
@@ -47,7 +48,7 @@ STREAMS = (LogStream.STDOUT, LogStream.STDERR)
 
 @dataclass(frozen=True, slots=True)
 class Segment:
-    """Stream bytes `begin` to `end`, stored in a file starting at `file_offset`."""
+    """The byte range `begin` to `end` of a log stream, stored in a file at `file_offset`."""
 
     path: Path
     file_offset: int

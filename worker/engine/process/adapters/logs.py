@@ -96,10 +96,10 @@ def is_over_limit(status: os.stat_result, policy: LogPolicy) -> bool:
 
 
 def rotate(live: Path, policy: LogPolicy) -> RotationResult | None:
-    """Rotate a live file, and delete rotated files beyond `max_files`.
+    """Rotate the active log file, and delete rotated files beyond `max_files`.
 
-    Less than one block stays in the live file. If `max_files` is 1, the newer half stays instead.
-    Return None if nothing was rotated.
+    Less than one block of data remains in the active file. If `max_files` is 1, the newer half
+    remains instead. Return None if nothing was rotated.
     """
     try:
         return _rotate(live, policy)

@@ -24,12 +24,15 @@ from skep.worker.engine.protocol import Healthy
 DEADLINE_S = 5.0
 FILES_LIMIT = 1000
 PATH_LIMIT = 200
-# When idle, these have no open files, but their working directory is their data directory.
+# These databases have no open files when idle, but their working directory is their data directory.
 DATABASES = ("postgres", "redis-server", "valkey-server")
 
 
 async def scan_once(task: TrackedTask, work: BackgroundWork, clock: Clock) -> Healthy | None:
-    """Look for a file that a healthy task writes to. Later calls for the task return None."""
+    """Scan a healthy task for a file that it writes to outside its volumes.
+
+    Each task is scanned only once, and later calls return None.
+    """
     if task.is_scanned or task.main is None:
         return None
     task.is_scanned = True
@@ -83,9 +86,9 @@ def _list_task_pids(main: MainProcess) -> set[int]:
 def _get_written_path(
     pid: int, fd: str | None, user: UserIds | None, is_shared: Callable[[str], bool]
 ) -> str:
-    """Return the path of an open file or working directory if the process writes there, else "".
+    """Return the path of an open file or working directory if the process writes to it, or "".
 
-    The task controls that path, so it is examined with the permissions of the task's `user`. Raises
+    The task controls the path, so it is examined with the permissions of the task's `user`. Raises
     OSError (also for a deleted file), ValueError or IndexError.
     """
     path = os.readlink(f"/proc/{pid}/cwd" if fd is None else f"/proc/{pid}/fd/{fd}")

@@ -47,13 +47,16 @@ class TaskDefaults(NamedTuple):
 
 
 def _is_unprivileged(user: UserIds | None) -> bool:
-    """Return whether a task runs as neither root nor the agent's user, which are admin-only."""
+    """Return whether a task runs as a user other than root and the agent's user.
+
+    Only admins may run tasks as either of those two users.
+    """
     return user is not None and user.uid != 0
 
 
 @dataclass(frozen=True)
 class Preparer:
-    """Writes the task directories from which shims run tasks."""
+    """Writes the task directories that shims use to run tasks."""
 
     cgroups: Cgroups | None
     node_name: str
@@ -135,8 +138,8 @@ class Preparer:
         """Raise Rejected if a deployer's command in this task could pass descriptors to a
         container.
 
-        Filtering only that command is not enough, because it can control the task's other
-        processes.
+        Applying the seccomp filter to only that command is not enough, because the command can
+        control the task's other processes.
         """
         is_exposed = self.defaults.has_containers and not record.denies_unix_sockets
         if is_exposed and _is_unprivileged(record.user):
@@ -161,10 +164,10 @@ class Preparer:
         return TaskMount(target=target, device=source.device, type=source.type, options=options)
 
     def _chown_volume(self, volume: str, path: str, user: UserIds, stack: str) -> None:
-        """Change a volume's owner to its stack's user if it belongs to a former user.
+        """Change a volume's owner to the stack's user if it is owned by a previous stack user.
 
-        A former user is either one that all stacks shared, or an earlier UID of this stack that may
-        have been lost when the database was restored.
+        That is either the user that all stacks used to share, or an earlier UID of this stack that
+        may have been lost when the database was restored.
         """
         shared_user = host.resolve_user(self.defaults.user)
         former_uids = {NOBODY_UID} if shared_user is None else {NOBODY_UID, shared_user.uid}

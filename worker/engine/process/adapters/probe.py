@@ -77,8 +77,9 @@ async def wait_for_result(probe: Probe, clock: Clock, timeout_s: float) -> str |
 
 
 def _read(loop: asyncio.AbstractEventLoop, fd: int, output: bytearray) -> None:
-    """Read one chunk and keep the tail. A single read keeps endless output from blocking the
-    loop.
+    """Read one chunk of output and retain the tail.
+
+    Reading only once per call keeps continuous output from blocking the event loop.
     """
     try:
         chunk = os.read(fd, READ_BYTES)

@@ -50,7 +50,7 @@ def read_stat(pid: int) -> Stat | None:
 
 
 def all_stats() -> list[Stat]:
-    """Return the stat of every process in this PID namespace."""
+    """Return the parsed /proc/PID/stat of every process in this PID namespace."""
     pids = (int(name) for name in os.listdir("/proc") if name.isdecimal())
     return [stat for stat in map(read_stat, pids) if stat is not None]
 

@@ -70,7 +70,7 @@ class RunningProcess(NamedTuple):
         with self.launcher:
             self.launcher.settimeout(None)
             response = self.launcher.recv(_EXIT.size)
-        # There is no response if the launcher process that was waiting for it was killed.
+        # There is no response if the launcher's helper process was killed.
         return _EXIT.unpack(response)[0] if response else -signal.SIGKILL
 
     def reap_later(self, loop: asyncio.AbstractEventLoop) -> None:

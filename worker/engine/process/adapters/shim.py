@@ -47,8 +47,9 @@ class LaunchedShim:
 
 
 def take_lock(directory: Path, name: str = LOCK_FILE) -> int | None:
-    """Acquire a task's lock and return its descriptor, or None if a shim or its starter holds
-    it.
+    """Acquire a task's lock and return its descriptor, or None if the lock is already held.
+
+    The lock is held by the task's shim, or by the process that is starting the shim.
     """
     fd = os.open(directory / name, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
@@ -120,7 +121,10 @@ def _spawn(
 
 
 async def wait_for_start(launched: LaunchedShim, clock: Clock, deadline_s: float) -> None:
-    """Wait until a shim reports the start or exits. The task's files show which happened."""
+    """Wait until a shim reports that the task has started, or until the shim exits.
+
+    Check the task's files to tell the two cases apart.
+    """
     loop = asyncio.get_running_loop()
     readable = asyncio.Event()
     loop.add_reader(launched.output, readable.set)

@@ -69,9 +69,9 @@ def _with_line(path: Path, line: str) -> str:
 
 
 def chown_volume(directory: str, user: UserIds, is_former: Callable[[int], bool]) -> None:
-    """Change the owner of a volume's files to a stack's user, if a former user owns the volume.
+    """Change the owner of a volume's files to a stack's user, if a previous user owns the volume.
 
-    Files of other users are not changed. The directory itself is changed last, so that an
+    Files owned by other users are not changed. The directory itself is changed last, so that an
     interrupted run is repeated. Tasks may concurrently replace files with symbolic links, so each
     file is opened without following links before it is examined. Raises OSError on failure.
     """

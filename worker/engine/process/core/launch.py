@@ -147,8 +147,9 @@ def fstab(record: TaskRecord, directory: str, tools: Tools) -> str:
 def has_pid_namespace(record: TaskRecord, tools: Tools) -> bool:
     """Return whether a task runs in a separate PID namespace.
 
-    Tasks of stack users get one, because command lines are world-readable and may contain secrets.
-    Tasks that admins run as another user do not, because they may need to monitor the node.
+    Tasks that run as a stack's user get one, because command lines are world-readable and may
+    contain secrets. Tasks that admins run as another user do not, because they may need to monitor
+    the node.
     """
     return tools.supports_pid_namespaces and record.user is not None and record.user.name != ""
 
@@ -180,8 +181,9 @@ def _mount_commands(mount: TaskMount, tools: Tools) -> list[str]:
     source = ("--no-canonicalize", "--", ".") if shared_subpath else ("--", mount.device)
     commands: list[tuple[str, ...]] = [("-t", mount.type, "-o", options, *source, mount.target)]
     if mount.options not in ("bind", "bind,ro"):
-        # Options from a spec can change how the rest of the string is read, so the flags are set
-        # again without them. The mount's other flags are taken from the kernel's table.
+        # User-supplied options can change how the rest of the option string is parsed, so remount
+        # with only the required flags. The mount's other flags are taken from the kernel's mount
+        # table.
         flags = "remount,bind,nosuid,nodev" + (",ro" if mount.options.endswith(",ro") else "")
         commands.append(("--options-source", "mtab", "-o", flags, "--", mount.target))
     steps = [" ".join(map(quote, (tools.mount, "-i", *args))) for args in commands]

@@ -55,7 +55,10 @@ EXIT_NOT_FOUND = 127
 
 
 class UserIds(Struct, frozen=True, kw_only=True):
-    """The user that a task runs as. `name` is set only for stack users, as seen by the task."""
+    """The user that a task runs as.
+
+    `name` is the user name that the task sees, and is set only for per-stack users.
+    """
 
     uid: int
     gid: int
@@ -119,7 +122,8 @@ class Stat(Struct, frozen=True, kw_only=True):
 class MainProcess(Struct, frozen=True, kw_only=True):
     """A task's main process, identified by PID, start time and boot ID.
 
-    Its shim is the process with PID `shim_pid`, provided that process started no later.
+    `shim_pid` identifies its shim, unless that process started after the main process, which
+    indicates PID reuse.
     """
 
     boot_id: str

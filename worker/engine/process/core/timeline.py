@@ -80,7 +80,7 @@ def _record(kind: int, first: int, second: int) -> bytes:
 
 @dataclass
 class Timeline:
-    """The timeline of one stream. Marks are ordered by both time and offset."""
+    """The timestamp index of one log stream. Entries are ordered by both time and offset."""
 
     walls: array[int] = field(default_factory=lambda: array("q"))
     ends: array[int] = field(default_factory=lambda: array("q"))
@@ -89,16 +89,16 @@ class Timeline:
 
     @property
     def end(self) -> int:
-        """The length of the stream at the last mark."""
+        """The length of the stream at the last recorded timestamp."""
         return max(self.base, self.ends[-1] if self.ends else 0)
 
     @property
     def last_ns(self) -> int:
-        """The wall time of the last mark, or 0 if there is none."""
+        """The last recorded wall time, or 0 if there is none."""
         return self.walls[-1] if self.walls else 0
 
     def add(self, entry: Entry) -> None:
-        """Append an entry, unless it contradicts earlier entries."""
+        """Append an entry, unless it is inconsistent with earlier entries."""
         match entry:
             case Mark(wall_ns, end):
                 if wall_ns >= self.last_ns and end > (self.ends[-1] if self.ends else 0):
@@ -109,8 +109,8 @@ class Timeline:
                     self.base, self.moved = base, moved
 
     def time_of(self, end: int, fallback_ns: int) -> int:
-        """Return the wall time of a line ending at `end`. Use `fallback_ns` if it is past all
-        marks.
+        """Return the wall time of the line ending at `end`, or `fallback_ns` if none is recorded
+        yet.
         """
         index = bisect_left(self.ends, end)
         return self.walls[index] if index < len(self.ends) else max(fallback_ns, self.last_ns)
@@ -126,12 +126,12 @@ class Timeline:
         return [Base(self.base, self.moved), *marks]
 
     def forget_before(self, offset: int) -> None:
-        """Remove the marks before `offset`, always keeping the most recent mark."""
+        """Remove the timestamps before `offset`, always keeping the most recent one."""
         index = min(bisect_left(self.ends, offset), max(0, len(self.ends) - 1))
         del self.walls[:index], self.ends[:index]
 
     def thin(self) -> None:
-        """Remove every other mark in the older half."""
+        """Downsample the timeline by removing every other timestamp in its older half."""
         half = len(self.walls) // 2
         # Keep the later mark of each pair, which covers the bytes of both.
         self.walls[:half] = self.walls[1:half:2]
@@ -157,7 +157,7 @@ def decode(data: bytes) -> Timeline | None:
 
 @dataclass
 class Tracker:
-    """Converts observations of a growing live file into timeline entries.
+    """Converts size and modification time changes of the active log file into timeline entries.
 
     `end`, `last_ns`, `base` and `moved` mirror the fields of `Timeline`.
     """
