@@ -321,7 +321,7 @@ def test_device_is_encrypted_if_its_underlay_is_the_tunnel_namespace(
 
 
 @pytest.mark.parametrize(
-    "overrides", [{"entries": {(4, "10.0.1.5")}}, {"vteps": {}}, {"neighbours": set()}]
+    "overrides", [{"entries": {(4, "10.0.1.5")}}, {"vteps": {}}, {"neighbors": set()}]
 )
 def test_peer_with_a_missing_entry_is_incomplete(overrides: dict[str, Any]) -> None:
     assert assemble("n1", replace(records(), **overrides)).overlays["a"].peers == {"10.0.1.9": ""}

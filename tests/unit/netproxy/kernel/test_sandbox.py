@@ -24,7 +24,7 @@ class Socket:
     def __init__(self) -> None:
         self.is_open = True
 
-    def ask(self, _: list[Message], **__: object) -> None:
+    def execute(self, _: list[Message], **__: object) -> None:
         assert self.is_open
 
     def close(self) -> None:
