@@ -1,4 +1,4 @@
-"""The addresses that are taken, as the allocator knows them between its passes."""
+"""The allocator's index of allocated addresses between passes."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from tests.trace.support.instant import InstantClock, InstantStore
 from tests.unit.manager.build import service, task
 
 
-def test_an_address_whose_write_did_not_fit_is_free_again() -> None:
+def test_address_is_released_when_its_write_is_not_committed() -> None:
     store = InstantStore(InstantClock())
     store.commit(lambda tx: tx.create(service()))
     store.commit(lambda tx: tx.create(task()))
-    taken = LiveIndex(cast("Store", store), AllocationIndex)
+    live_index = LiveIndex(cast("Store", store), AllocationIndex)
     tx = Transaction(store.tables, 1)
-    taken.at(tx)
-    taken.write(tx, with_addresses(task(), "127.1.16.1", (), 1))
-    left = taken.now()
-    assert list(left.new) == [task().id]
-    assert left.relay == {}
+    live_index.at(tx)
+    live_index.write(tx, with_addresses(task(), "127.1.16.1", (), 1))
+    index = live_index.now()
+    assert list(index.new) == [task().id]
+    assert index.relay == {}

@@ -1,4 +1,4 @@
-"""Task addresses and published ports: never twice, kept where they can be."""
+"""Allocation of task addresses and published ports, which are unique and stable."""
 
 from __future__ import annotations
 
@@ -19,19 +19,19 @@ from tests.unit.manager.build import service, service_spec, task
 # ------------------------------------------------------------------------------- addresses
 
 
-def test_a_new_task_gets_its_address_and_may_be_placed() -> None:
+def test_new_task_gets_address_and_becomes_pending() -> None:
     pending = with_allocation_error(task(), "why not")
     assert pending is not None
-    given_one = with_addresses(pending, "127.0.16.1", (), 5)
-    assert given_one.status.error == ""
-    assert (given_one.address, given_one.status.state, given_one.status.since_ns) == (
+    allocated = with_addresses(pending, "127.0.16.1", (), 5)
+    assert allocated.status.error == ""
+    assert (allocated.address, allocated.status.state, allocated.status.since_ns) == (
         "127.0.16.1",
         TaskState.PENDING,
         5,
     )
 
 
-def test_a_task_that_waits_says_so_once() -> None:
+def test_allocation_error_is_recorded_once() -> None:
     pending = with_allocation_error(task(), "no address")
     assert pending is not None
     assert pending.status.state is TaskState.NEW
@@ -55,7 +55,7 @@ def numbers(of: Service, *others: Service) -> list[int | None]:
     return [port.published for port in allocate_ports(of, [of, *others])]
 
 
-def test_ports_that_are_named_stay_and_the_others_get_the_lowest_free() -> None:
+def test_explicit_ports_are_kept_and_dynamic_ports_get_lowest_free() -> None:
     assert numbers(web(Port(target=80, published=8080), Port(target=81), Port(target=82))) == [
         8080,
         DYNAMIC_PORT_FIRST,
@@ -63,26 +63,29 @@ def test_ports_that_are_named_stay_and_the_others_get_the_lowest_free() -> None:
     ]
 
 
-def test_a_dynamic_port_keeps_its_number_whatever_comes_beside_it() -> None:
-    has = (Port(target=81, published=30007),)
-    assert numbers(web(Port(target=80), Port(target=81), has=has)) == [DYNAMIC_PORT_FIRST, 30007]
+def test_dynamic_port_is_stable_when_ports_are_added() -> None:
+    allocated = (Port(target=81, published=30007),)
+    assert numbers(web(Port(target=80), Port(target=81), has=allocated)) == [
+        DYNAMIC_PORT_FIRST,
+        30007,
+    ]
 
 
-def test_a_dynamic_port_gives_way_to_one_that_is_asked_for_by_number() -> None:
-    has = (Port(target=81, published=30000),)
-    own = web(Port(target=80, published=30000), Port(target=81), has=has)
-    assert numbers(own) == [30000, 30001]
+def test_dynamic_port_yields_to_explicit_port() -> None:
+    allocated = (Port(target=81, published=30000),)
+    conflicting = web(Port(target=80, published=30000), Port(target=81), has=allocated)
+    assert numbers(conflicting) == [30000, 30001]
     other = web(Port(target=80, published=30000), id_="s2")
-    assert numbers(web(Port(target=81), has=has), other) == [30001]
+    assert numbers(web(Port(target=81), has=allocated), other) == [30001]
 
 
-def test_numbers_of_other_services_are_taken_given_or_asked_for() -> None:
-    asks = web(Port(target=1, published=30000), id_="s2")
-    has = web(Port(target=1), has=(Port(target=1, published=30001),), id_="s3")
-    assert numbers(web(Port(target=80)), asks, has) == [30002]
+def test_ports_requested_by_or_allocated_to_other_services_are_skipped() -> None:
+    explicit = web(Port(target=1, published=30000), id_="s2")
+    dynamic = web(Port(target=1), has=(Port(target=1, published=30001),), id_="s3")
+    assert numbers(web(Port(target=80)), explicit, dynamic) == [30002]
 
 
-def test_when_no_port_is_left_it_says_so() -> None:
+def test_exhausted_port_range_raises() -> None:
     count = DYNAMIC_PORT_LAST - DYNAMIC_PORT_FIRST + 1
     many = tuple(
         Port(target=1, published=DYNAMIC_PORT_FIRST + n, name=str(n)) for n in range(count)
@@ -91,16 +94,16 @@ def test_when_no_port_is_left_it_says_so() -> None:
         numbers(web(Port(target=80)), web(*many, id_="s2"))
 
 
-def test_what_is_filled_in_once_is_stable() -> None:
+def test_port_allocation_is_idempotent() -> None:
     first = web(Port(target=80), Port(target=81, name="admin"))
     filled = replace(first, ports=allocate_ports(first, [first]))
     assert allocate_ports(filled, [filled]) == filled.ports
 
 
 @pytest.mark.parametrize("fixed", [(), (Port(target=80, published=30_005),)])
-def test_ports_that_are_alike_keep_their_numbers_each(fixed: tuple[Port, ...]) -> None:
-    alike = web(*fixed, Port(target=80), Port(target=80))
-    filled = replace(alike, ports=allocate_ports(alike, [alike]))
+def test_identical_dynamic_ports_each_keep_their_number(fixed: tuple[Port, ...]) -> None:
+    identical = web(*fixed, Port(target=80), Port(target=80))
+    filled = replace(identical, ports=allocate_ports(identical, [identical]))
     assert numbers(filled)[len(fixed) :] == [30_000, 30_001]
     assert allocate_ports(filled, [filled]) == filled.ports
 
@@ -109,26 +112,26 @@ def host(published: int | None = None) -> Port:
     return Port(target=80, published=published, mode=PortMode.HOST)
 
 
-def test_services_may_share_a_host_port_that_both_ask_for() -> None:
+def test_services_may_share_explicit_host_port() -> None:
     first, second = web(host(8080)), web(host(8080), id_="s2")
     assert numbers(first, second) == numbers(second, first) == [8080]
 
 
 def test_a_dynamic_host_port_gets_an_unused_number() -> None:
     fixed = web(host(30_000), id_="s2")
-    given = web(host(), has=(host(30_001),), id_="s3")
-    assert numbers(web(host()), fixed, given) == [30_002]
-    assert numbers(web(Port(target=80)), fixed, given) == [30_002]
+    dynamic = web(host(), has=(host(30_001),), id_="s3")
+    assert numbers(web(host()), fixed, dynamic) == [30_002]
+    assert numbers(web(Port(target=80)), fixed, dynamic) == [30_002]
 
 
-def test_a_dynamic_host_port_keeps_its_number_beside_an_ingress_port_of_the_same_target() -> None:
+def test_dynamic_host_and_ingress_ports_with_same_target_keep_their_numbers() -> None:
     both = web(host(), Port(target=80))
     filled = replace(both, ports=allocate_ports(both, [both]))
     assert numbers(filled) == [30_000, 30_001]
     assert numbers(replace(filled, spec=web(Port(target=80), host()).spec)) == [30_001, 30_000]
 
 
-def test_tcp_and_udp_have_numbers_of_their_own() -> None:
+def test_tcp_and_udp_ports_are_allocated_independently() -> None:
     udp = Port(target=53, protocol=Protocol.UDP)
     assert numbers(web(udp, Port(target=53))) == [30_000, 30_000]
     other = web(Port(target=53), has=(Port(target=53, published=30_000),), id_="s2")

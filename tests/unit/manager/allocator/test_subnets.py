@@ -1,4 +1,4 @@
-"""Further subnets of full networks."""
+"""Expansion of full networks with additional subnets."""
 
 from __future__ import annotations
 
@@ -16,9 +16,8 @@ def grown(name: str, owner: str, *subnets: str) -> Network:
     return replace(row, more_subnets=tuple(more))
 
 
-def test_the_networks_of_one_deployer_grow_up_to_a_part_of_the_clusters_addresses() -> None:
-    """They keep their subnets, so that a few tasks could have taken all, one network after the
-    other."""
+def test_network_expansion_is_limited_per_owner() -> None:
+    """Networks keep their subnets, so without a limit a few tasks could exhaust the pool."""
     tables = Tables()
     tables.put(Cluster(id="c1", block=32, address_pools=("10.0.0.0/16",)))
     for number in range(3):
@@ -26,14 +25,14 @@ def test_the_networks_of_one_deployer_grow_up_to_a_part_of_the_clusters_addresse
         tables.put(grown(f"old{number}", "dora", f"10.0.{number}.0/24", wide))
     full = grown("full", "dora", "10.0.3.0/24")
     tables.put(full)
-    found, _ = expand_network(tables, full, None)
-    assert isinstance(found, Network)
-    assert found.more_subnets == ("10.0.64.0/20",)
-    tables.put(found)
+    expanded, _ = expand_network(tables, full, None)
+    assert isinstance(expanded, Network)
+    assert expanded.more_subnets == ("10.0.64.0/20",)
+    tables.put(expanded)
     last = grown("last", "dora", "10.0.4.0/24")
     tables.put(last)
-    why, _ = expand_network(tables, last, None)
-    assert isinstance(why, str)
-    assert "networks owned by dora are limited to 25%" in why
+    error, _ = expand_network(tables, last, None)
+    assert isinstance(error, str)
+    assert "networks owned by dora are limited to 25%" in error
     for owner in ("eve", ""):
         assert isinstance(expand_network(tables, replace(last, owner=owner), None)[0], Network)

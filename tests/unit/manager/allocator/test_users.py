@@ -1,4 +1,4 @@
-"""User ids of stacks."""
+"""Allocation of user IDs to stacks."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ class World:
         label: str = "",
         owner: str = "",
     ) -> int:
-        """The user id of a new task."""
+        """Allocate a user ID for a new task and return it."""
         labels = pairs({STACK_LABEL: label} if label else {})
         spec = ServiceSpec(
             name=service, labels=labels, task=TaskSpec(engine=engine, run=RunSpec(command=("x",)))
@@ -75,96 +75,96 @@ class World:
             slot=1,
             status=TaskStatus(state=TaskState.PENDING),
         )
-        *new, found = UserAllocator(self.tables).allocate(task)
+        *new, allocated = UserAllocator(self.tables).allocate(task)
         for user in new:
             self.tables.put(user)
-        assert isinstance(found, Task)
-        return found.uid
+        assert isinstance(allocated, Task)
+        return allocated.uid
 
     def users(self) -> set[str]:
-        """The stacks that have a user id, and the services without a stack."""
+        """Return the stacks and standalone services that have a user ID."""
         return {user.id for user in self.tables.all(TaskUser) if "/" in user.id}
 
     def sweep(self) -> set[str]:
-        """Those that are left without unused ones."""
+        """Remove unused users and return the remaining ones."""
         for user in unused_users(self.tables):
             self.tables.remove(TaskUser, user.id)
         return self.users()
 
 
-def test_each_stack_has_a_user_id_of_its_own() -> None:
-    world = World()
-    assert world.uid("shop_web", "shop") == TASK_UIDS[0]
-    assert world.uid("shop_db", "shop") == TASK_UIDS[0]
-    assert world.uid("bank_web", "bank") == TASK_UIDS[1]
-    # Docker's clients name a stack by a label.
-    assert world.uid("bank_db", label="bank") == TASK_UIDS[1]
-    # A service alone isn't the stack of the same name, nor another service.
-    assert world.uid("shop") == TASK_UIDS[2]
-    assert world.uid("bank") == TASK_UIDS[3]
-    assert len(world.users()) == 4
+def test_each_stack_gets_a_distinct_uid() -> None:
+    harness = World()
+    assert harness.uid("shop_web", "shop") == TASK_UIDS[0]
+    assert harness.uid("shop_db", "shop") == TASK_UIDS[0]
+    assert harness.uid("bank_web", "bank") == TASK_UIDS[1]
+    # Docker clients identify the stack with a label.
+    assert harness.uid("bank_db", label="bank") == TASK_UIDS[1]
+    # A standalone service shares its ID with neither a stack of the same name nor other services.
+    assert harness.uid("shop") == TASK_UIDS[2]
+    assert harness.uid("bank") == TASK_UIDS[3]
+    assert len(harness.users()) == 4
 
 
-def test_a_container_needs_none() -> None:
-    world = World()
-    assert world.uid("shop_web", "shop", DOCKER) == 0
-    assert world.tables.count(TaskUser) == 0
+def test_container_task_gets_no_uid() -> None:
+    harness = World()
+    assert harness.uid("shop_web", "shop", DOCKER) == 0
+    assert harness.tables.count(TaskUser) == 0
 
 
-def test_a_deployers_user_id_goes_with_the_stacks_last_service_and_volume() -> None:
-    """Else each new stack would add a row for good."""
-    world = World()
+def test_deployer_uid_is_released_with_last_service_and_volume() -> None:
+    """Otherwise, every new stack would add a permanent row."""
+    harness = World()
     data = Volume(id=VolumeId("v"), name="shop_data", stack="shop", owner="dora")
-    world.tables.put(data)
-    first = world.uid("shop_web", "shop", owner="dora")
-    world.uid("shop_db", "shop", owner="dora")
-    assert world.sweep() == {"stack/shop"}
-    world.tables.remove(Service, "shop_web")
-    world.tables.remove(Service, "shop_db")
-    assert world.sweep() == {"stack/shop"}, "the volume's files are its"
-    world.tables.remove(Volume, "v")
-    assert world.sweep() == set()
-    # A node that was away may still have files of the last one.
-    assert world.uid("shop_web", "shop", owner="dora") == first + 1
+    harness.tables.put(data)
+    first = harness.uid("shop_web", "shop", owner="dora")
+    harness.uid("shop_db", "shop", owner="dora")
+    assert harness.sweep() == {"stack/shop"}
+    harness.tables.remove(Service, "shop_web")
+    harness.tables.remove(Service, "shop_db")
+    assert harness.sweep() == {"stack/shop"}, "the user still owns the volume's files"
+    harness.tables.remove(Volume, "v")
+    assert harness.sweep() == set()
+    # A node that was offline may still have files owned by the previous ID.
+    assert harness.uid("shop_web", "shop", owner="dora") == first + 1
 
 
 def test_services_without_a_stack_keep_their_user_id_while_their_volumes_exist() -> None:
-    world = World()
-    place = VolumeLocation(service_name="web", slot=1, node_id=NodeId("n1"))
-    world.tables.put(Volume(id=VolumeId("v"), name="data", locations=(place,)))
+    harness = World()
+    location = VolumeLocation(service_name="web", slot=1, node_id=NodeId("n1"))
+    harness.tables.put(Volume(id=VolumeId("v"), name="data", locations=(location,)))
     for name in ("web", "db"):
-        world.uid(name, owner="dora")
-        world.tables.remove(Service, name)
-    assert world.sweep() == {"service/web"}
-    world.tables.put(Volume(id=VolumeId("v"), name="data", driver=SHARED, owner="dora"))
-    assert world.sweep() == {"service/web"}, "nothing says who has used a shared volume"
-    world.tables.remove(Volume, "v")
-    assert world.sweep() == set()
+        harness.uid(name, owner="dora")
+        harness.tables.remove(Service, name)
+    assert harness.sweep() == {"service/web"}
+    harness.tables.put(Volume(id=VolumeId("v"), name="data", driver=SHARED, owner="dora"))
+    assert harness.sweep() == {"service/web"}, "the users of a shared volume are not recorded"
+    harness.tables.remove(Volume, "v")
+    assert harness.sweep() == set()
 
 
-def test_an_administrators_stack_keeps_its_user_id() -> None:
-    """It may have files anywhere on nodes."""
-    world = World()
-    world.uid("shop_web", "shop")
-    world.tables.remove(Service, "shop_web")
-    assert world.sweep() == {"stack/shop"}
+def test_admin_stack_keeps_its_uid() -> None:
+    """An administrator's stack may own files anywhere on the nodes."""
+    harness = World()
+    harness.uid("shop_web", "shop")
+    harness.tables.remove(Service, "shop_web")
+    assert harness.sweep() == {"stack/shop"}
 
 
-def test_user_ids_begin_anew_after_the_last_without_those_in_use() -> None:
-    world = World()
-    world.uid("a")
-    world.tables.put(TaskUser(id="last", uid=TASK_UIDS[-1]))
-    assert world.uid("b") == TASK_UIDS[1]
+def test_uids_wrap_around_and_skip_ids_in_use() -> None:
+    harness = World()
+    harness.uid("a")
+    harness.tables.put(TaskUser(id="last", uid=TASK_UIDS[-1]))
+    assert harness.uid("b") == TASK_UIDS[1]
 
 
-def test_no_stack_gets_the_user_id_that_another_has_from_an_earlier_release() -> None:
-    """That release didn't note the last one."""
-    world = World()
-    world.tables.put(TaskUser(id="stack/bank", uid=TASK_UIDS[0]))
-    assert world.uid("shop_web", "shop") == TASK_UIDS[1]
+def test_uid_allocated_by_earlier_release_is_not_reused() -> None:
+    """Earlier releases did not record the last allocated ID."""
+    harness = World()
+    harness.tables.put(TaskUser(id="stack/bank", uid=TASK_UIDS[0]))
+    assert harness.uid("shop_web", "shop") == TASK_UIDS[1]
 
 
-def test_the_leader_gives_a_user_id_with_the_first_task_and_takes_it_back() -> None:
+def test_leader_allocates_uid_with_first_task_and_releases_it() -> None:
     async def body(env: Env) -> None:
         store = Store(env)
         FakeRaft(store)

@@ -1,4 +1,4 @@
-"""The conversation with a certificate authority, by HTTP."""
+"""The ACME client, tested against an HTTP server."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ from skep.manager.certificates.core.plan import Settings
 
 
 class _Authority(BaseHTTPRequestHandler):
-    """Creates accounts, after it has refused some nonces."""
+    """A CA that creates accounts after rejecting a number of nonces."""
 
-    refusals = 0
+    rejections = 0
 
     def do_GET(self) -> None:
         host = self.headers["Host"]
@@ -30,8 +30,8 @@ class _Authority(BaseHTTPRequestHandler):
 
     def do_POST(self) -> None:
         self.rfile.read(int(self.headers["Content-Length"]))
-        if type(self).refusals:
-            type(self).refusals -= 1
+        if type(self).rejections:
+            type(self).rejections -= 1
             self._answer(400, {"type": "urn:ietf:params:acme:error:badNonce", "detail": "old"})
         else:
             self._answer(201, {"status": "valid"})
@@ -65,14 +65,14 @@ def authority() -> Iterator[Settings]:
         server.server_close()
 
 
-def test_refused_nonces_are_tried_again_at_once(
+def test_rejected_nonces_are_retried_immediately(
     authority: Settings, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(_Authority, "refusals", 5)
+    monkeypatch.setattr(_Authority, "rejections", 5)
     account = json.loads(asyncio.run(AcmeAuthority().register(authority)))
     assert account["uri"] == "http://127.0.0.1/account/1"
-    # An authority that refuses all of them is left alone.
-    monkeypatch.setattr(_Authority, "refusals", 1000)
+    # The client gives up on a CA that rejects every nonce.
+    monkeypatch.setattr(_Authority, "rejections", 1000)
     with pytest.raises(Retryable, match="badNonce"):
         asyncio.run(AcmeAuthority().register(authority))
-    assert _Authority.refusals > 980
+    assert _Authority.rejections > 980

@@ -1,4 +1,4 @@
-"""The leader orders certificates, renews them, and says what is in the way."""
+"""The leader orders and renews certificates, and reports why an order failed."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ KEY = "-----BEGIN PRIVATE KEY-----\nsecret\n-----END PRIVATE KEY-----\n"
 
 
 class FakeAuthority:
-    """Issues certificates for 90 days, unless `problems` has something for the next order."""
+    """A CA that issues 90-day certificates, or fails an order with the next entry of `problems`."""
 
     def __init__(self, env: Env, store: Store) -> None:
         self._env, self._store = env, store
@@ -62,9 +62,9 @@ class FakeAuthority:
     async def complete_order(
         self, settings: Settings, account: bytes, order: Challenge
     ) -> Certificate:
-        # The routers have the answer by now.
-        answers = [row.spec.data for row in self._store.tables.all(Secret) if is_challenge(row)]
-        assert b"answer" in answers
+        # The challenge response must be available to the routers by now.
+        responses = [row.spec.data for row in self._store.tables.all(Secret) if is_challenge(row)]
+        assert b"answer" in responses
         if self.problems:
             raise Retryable(self.problems.pop(0))
         self.issued.append(order.order)
@@ -117,7 +117,7 @@ def shop(*hosts: str) -> Service:
 
 
 class Scene:
-    """The actor, with its store and an authority."""
+    """The certificate reconciler with a store and a fake CA."""
 
     def __init__(self, env: Env) -> None:
         self.store = Store(env)
@@ -129,8 +129,8 @@ class Scene:
         )
 
     async def begin(self, *services: Service, has_router: bool = True) -> None:
-        at = node("n1", description=NodeDescription(hostname="n1", address="127.0.0.1"))
-        await self.create(*services, at, of_router(is_running=has_router))
+        router_node = node("n1", description=NodeDescription(hostname="n1", address="127.0.0.1"))
+        await self.create(*services, router_node, of_router(is_running=has_router))
         self._env.spawn("certificates", self._actor.run())
         await asyncio.sleep(10.0)
 
@@ -142,12 +142,12 @@ class Scene:
         await self.store.update(write)
 
     def secret(self, host: str) -> Secret:
-        (found,) = (
+        (secret,) = (
             row
             for row in self.store.tables.all(Secret)
             if lookup(row.spec.labels, ingress.HOST) == host
         )
-        return found
+        return secret
 
     def now_ns(self) -> int:
         return self._env.wall()
@@ -163,203 +163,205 @@ def play(body: Callable[[Scene], Coroutine[Any, Any, None]]) -> None:
     in_simulation(run)
 
 
-def test_each_host_gets_a_certificate_by_one_account() -> None:
-    async def body(scene: Scene) -> None:
-        await scene.begin(router(), shop("a.org", "b.org"))
-        assert sorted(scene.authority.issued) == ["a.org", "b.org"]
-        assert scene.authority.accounts == 1
-        assert scene.secret("a.org").spec.data.startswith(KEY.encode())
-        assert not any(map(is_challenge, scene.store.tables.all(Secret)))
+def test_each_host_gets_a_certificate_from_one_account() -> None:
+    async def body(harness: Scene) -> None:
+        await harness.begin(router(), shop("a.org", "b.org"))
+        assert sorted(harness.authority.issued) == ["a.org", "b.org"]
+        assert harness.authority.accounts == 1
+        assert harness.secret("a.org").spec.data.startswith(KEY.encode())
+        assert not any(map(is_challenge, harness.store.tables.all(Secret)))
 
     play(body)
 
 
-def test_many_hosts_of_one_deployer_leave_orders_for_others() -> None:
-    """Authorities limit the orders of an account, which is the whole cluster's."""
+def test_one_deployer_cannot_exhaust_the_order_rate_limit() -> None:
+    """CAs limit orders per account, and the whole cluster shares one account."""
 
     async def body(env: Env) -> None:
-        scene = Scene(env)
+        harness = Scene(env)
         many = replace(shop(*(f"a{n:03}.example.org" for n in range(200))), owner="dora")
         own = replace(shop("z.example.org"), id=ServiceId("s2"), name="own")
-        await scene.begin(router(), many)
+        await harness.begin(router(), many)
         await asyncio.sleep(600.0)
-        first = len(scene.authority.issued)
+        first = len(harness.authority.issued)
         assert plan.ORDER_BURST <= first <= plan.ORDER_BURST + 6
-        await scene.create(own)
+        await harness.create(own)
         await asyncio.sleep(10.0)
-        assert "z.example.org" in scene.authority.issued
+        assert "z.example.org" in harness.authority.issued
         await asyncio.sleep(3 * 3600.0)
-        assert 140 < len(scene.authority.issued) < 160
+        assert 140 < len(harness.authority.issued) < 160
 
     in_simulation(body, range(1))
 
 
-def test_without_an_authority_nothing_is_ordered() -> None:
-    async def body(scene: Scene) -> None:
-        await scene.begin(shop("a.org"))
-        assert list(scene.store.tables.all(Secret)) == []
+def test_nothing_is_ordered_without_a_ca() -> None:
+    async def body(harness: Scene) -> None:
+        await harness.begin(shop("a.org"))
+        assert list(harness.store.tables.all(Secret)) == []
 
     play(body)
 
 
 @pytest.mark.parametrize(("suggested_days", "renewed_day"), [(None, 60), (30, 30)])
 def test_a_certificate_is_renewed_in_time(suggested_days: int | None, renewed_day: int) -> None:
-    async def body(scene: Scene) -> None:
+    async def body(harness: Scene) -> None:
         if suggested_days is not None:
-            scene.authority.suggested_s = suggested_days * DAY_S
-        await scene.begin(router(), shop("a.org"))
+            harness.authority.suggested_s = suggested_days * DAY_S
+        await harness.begin(router(), shop("a.org"))
         await asyncio.sleep((renewed_day - 1) * DAY_S)
-        assert len(scene.authority.issued) == 1
+        assert len(harness.authority.issued) == 1
         await asyncio.sleep(DAY_S)
-        assert len(scene.authority.issued) == 2
+        assert len(harness.authority.issued) == 2
 
     play(body)
 
 
-def test_a_failed_order_is_repeated_after_growing_pauses() -> None:
-    async def body(scene: Scene) -> None:
-        scene.authority.problems = ["no such name"] * 3
-        scene.authority.hindrance = "no address is known"
-        await scene.begin(router(), shop("a.org"))
-        assert scene.problem("a.org") == "no such name; no address is known"
-        # After 1, 5 and 10 minutes.
+def test_failed_order_is_retried_with_backoff() -> None:
+    async def body(harness: Scene) -> None:
+        harness.authority.problems = ["no such name"] * 3
+        harness.authority.hindrance = "no address is known"
+        await harness.begin(router(), shop("a.org"))
+        assert harness.problem("a.org") == "no such name; no address is known"
+        # Retries are delayed by 1, 5 and 10 minutes.
         await asyncio.sleep(15 * 60)
-        assert scene.authority.issued == []
+        assert harness.authority.issued == []
         await asyncio.sleep(2 * 60)
-        assert scene.authority.issued == ["a.org"]
-        assert scene.problem("a.org") is None
+        assert harness.authority.issued == ["a.org"]
+        assert harness.problem("a.org") is None
 
     play(body)
 
 
 def test_hosts_without_a_valid_certificate_come_first() -> None:
-    """Only a few orders run at a time, and those that come last may have to wait for long."""
+    """Only a few orders run concurrently, so the last hosts may have a long wait."""
 
-    async def body(scene: Scene) -> None:
-        now_ns = scene.now_ns()
-        known = {"a": DAY_S, "b": 2 * DAY_S, "c": -DAY_S, "d": DAY_S // 2, "e": None}
-        for name, left_s in known.items():
+    async def body(harness: Scene) -> None:
+        now_ns = harness.now_ns()
+        remaining_s_by_host = {"a": DAY_S, "b": 2 * DAY_S, "c": -DAY_S, "d": DAY_S // 2, "e": None}
+        for name, left_s in remaining_s_by_host.items():
             labels = {
                 **{ingress.HOST: name, ingress.ACME_SERVER: SERVER, ingress.NEXT_NS: "1"},
                 ingress.EXPIRES_NS: "0" if left_s is None else str(now_ns + left_s * SECOND_NS),
                 ingress.FAILURES: "3" if left_s is None else "0",
             }
             spec = SecretSpec(name=f"ingress-{name}", labels=pairs(labels))
-            await scene.create(Secret(id=SecretId(name), name=spec.name, spec=spec))
-        await scene.create(shop(*known, "new", "newer"))
-        due = plan.plan(scene.store.tables, Settings(SERVER), now_ns).due
+            await harness.create(Secret(id=SecretId(name), name=spec.name, spec=spec))
+        await harness.create(shop(*remaining_s_by_host, "new", "newer"))
+        due = plan.plan(harness.store.tables, Settings(SERVER), now_ns).due
         assert list(due) == ["c", "new", "newer", "e", "d", "a", "b"]
 
     play(body)
 
 
 def test_nothing_is_ordered_before_a_router_runs() -> None:
-    async def body(scene: Scene) -> None:
-        await scene.begin(router(), shop("a.org"), has_router=False)
+    async def body(harness: Scene) -> None:
+        await harness.begin(router(), shop("a.org"), has_router=False)
         await asyncio.sleep(DAY_S)
-        assert scene.authority.issued == []
-        starting = scene.store.tables.get(Task, "r")
+        assert harness.authority.issued == []
+        starting = harness.store.tables.get(Task, "r")
         assert starting is not None
         running = replace(starting, status=TaskStatus(state=TaskState.RUNNING))
-        await scene.store.update(lambda tx: tx.update(running))
+        await harness.store.update(lambda tx: tx.update(running))
         await asyncio.sleep(10.0)
-        assert scene.authority.issued == ["a.org"]
+        assert harness.authority.issued == ["a.org"]
 
     play(body)
 
 
-def test_what_no_service_needs_is_removed_after_its_end() -> None:
-    async def body(scene: Scene) -> None:
-        await scene.begin(router(), shop("a.org"))
-        present = scene.store.tables.get(Service, "s1")
-        assert present is not None
-        await scene.store.update(lambda tx: tx.update(replace(present, spec=service_spec())))
+def test_unused_certificate_is_removed_after_expiry() -> None:
+    async def body(harness: Scene) -> None:
+        await harness.begin(router(), shop("a.org"))
+        current = harness.store.tables.get(Service, "s1")
+        assert current is not None
+        await harness.store.update(lambda tx: tx.update(replace(current, spec=service_spec())))
         await asyncio.sleep(80 * DAY_S)
-        assert scene.secret("a.org")
+        assert harness.secret("a.org")
         await asyncio.sleep(11 * DAY_S)
-        await scene.create(service("other", "other"))
+        await harness.create(service("other", "other"))
         await asyncio.sleep(1.0)
-        names = [row.name for row in scene.store.tables.all(Secret)]
+        names = [row.name for row in harness.store.tables.all(Secret)]
         assert names == ["ingress-account"]
 
     play(body)
 
 
-def test_a_removed_secret_is_ordered_again_at_once() -> None:
-    async def body(scene: Scene) -> None:
-        scene.authority.problems = ["no such name"]
-        await scene.begin(router(), shop("a.org"))
-        await scene.store.update(lambda tx: tx.remove(Secret, scene.secret("a.org").id))
+def test_removed_certificate_is_reordered_immediately() -> None:
+    async def body(harness: Scene) -> None:
+        harness.authority.problems = ["no such name"]
+        await harness.begin(router(), shop("a.org"))
+        await harness.store.update(lambda tx: tx.remove(Secret, harness.secret("a.org").id))
         await asyncio.sleep(10.0)
-        assert scene.authority.issued == ["a.org"]
+        assert harness.authority.issued == ["a.org"]
 
     play(body)
 
 
 def test_a_failed_renewal_keeps_the_certificate() -> None:
-    async def body(scene: Scene) -> None:
-        await scene.begin(router(), shop("a.org"))
-        before = scene.secret("a.org")
-        scene.authority.problems = ["too many requests"] * 100
+    async def body(harness: Scene) -> None:
+        await harness.begin(router(), shop("a.org"))
+        before = harness.secret("a.org")
+        harness.authority.problems = ["too many requests"] * 100
         await asyncio.sleep(60 * DAY_S)
-        after = scene.secret("a.org")
-        assert scene.problem("a.org") == "too many requests"
+        after = harness.secret("a.org")
+        assert harness.problem("a.org") == "too many requests"
         assert after.spec.data == before.spec.data
         expires = lookup(before.spec.labels, ingress.EXPIRES_NS)
         assert lookup(after.spec.labels, ingress.EXPIRES_NS) == expires
-        scene.authority.problems.clear()
+        harness.authority.problems.clear()
         await asyncio.sleep(DAY_S)
-        assert scene.authority.issued == ["a.org", "a.org"]
+        assert harness.authority.issued == ["a.org", "a.org"]
 
     play(body)
 
 
-def test_another_authority_replaces_all_certificates() -> None:
-    async def body(scene: Scene) -> None:
-        await scene.begin(router("https://staging.example.org/dir"), shop("a.org"))
-        present = scene.store.tables.get(Service, "router")
-        assert present is not None
-        await scene.store.update(lambda tx: tx.update(replace(present, spec=router().spec)))
+def test_changing_ca_replaces_all_certificates() -> None:
+    async def body(harness: Scene) -> None:
+        await harness.begin(router("https://staging.example.org/dir"), shop("a.org"))
+        current = harness.store.tables.get(Service, "router")
+        assert current is not None
+        await harness.store.update(lambda tx: tx.update(replace(current, spec=router().spec)))
         await asyncio.sleep(10.0)
-        assert scene.authority.issued == ["a.org", "a.org"]
-        assert scene.authority.accounts == 2
+        assert harness.authority.issued == ["a.org", "a.org"]
+        assert harness.authority.accounts == 2
 
     play(body)
 
 
-def test_a_users_own_certificate_is_left_alone() -> None:
-    async def body(scene: Scene) -> None:
+def test_user_provided_certificate_is_not_replaced() -> None:
+    async def body(harness: Scene) -> None:
         labels = pairs({ingress.HOST: "*.a.org"})
         spec = SecretSpec(name="own", data=(KEY + CHAIN).encode(), labels=labels)
-        await scene.create(Secret(id=SecretId("own"), name="own", spec=spec))
-        await scene.begin(router(), shop("www.a.org"))
+        await harness.create(Secret(id=SecretId("own"), name="own", spec=spec))
+        await harness.begin(router(), shop("www.a.org"))
         await asyncio.sleep(100 * DAY_S)
-        assert scene.authority.issued == []
+        assert harness.authority.issued == []
 
     play(body)
 
 
-def test_a_wildcard_name_needs_a_users_own_certificate() -> None:
-    async def body(scene: Scene) -> None:
+def test_wildcard_domain_requires_user_provided_certificate() -> None:
+    async def body(harness: Scene) -> None:
         labels = {
             "traefik.http.routers.a.rule": "HostRegexp(`.+`)",
             "traefik.http.routers.a.tls.domains[0].main": "*.a.org",
         }
-        await scene.begin(router(), service(spec=service_spec(labels=pairs(labels))))
-        assert "wildcard" in (scene.problem("*.a.org") or "")
+        await harness.begin(router(), service(spec=service_spec(labels=pairs(labels))))
+        assert "wildcard" in (harness.problem("*.a.org") or "")
 
     play(body)
 
 
-def test_labels_alone_make_no_router() -> None:
-    """All who may deploy a stack can write them."""
+def test_labels_are_not_enough_to_make_a_service_a_router() -> None:
+    """Anyone who can deploy a stack can set labels."""
 
-    async def body(scene: Scene) -> None:
+    async def body(harness: Scene) -> None:
         real = router()
         labels = pairs({**dict(real.spec.labels), ingress.ACME_SERVER: "https://evil.example.org"})
-        other = replace(real, id=ServiceId("a"), name="a", spec=service_spec("a", labels=labels))
-        await scene.create(other, real, replace(of_router(is_running=True), service_id=other.id))
-        tables = scene.store.tables
+        impostor = replace(real, id=ServiceId("a"), name="a", spec=service_spec("a", labels=labels))
+        await harness.create(
+            impostor, real, replace(of_router(is_running=True), service_id=impostor.id)
+        )
+        tables = harness.store.tables
         assert plan.settings_of(tables) is None
         assert plan.router_addresses(tables) == ()
         routers = Routers()
@@ -369,38 +371,38 @@ def test_labels_alone_make_no_router() -> None:
     play(body)
 
 
-def test_a_service_that_is_no_router_any_more_gets_no_keys() -> None:
-    async def body(scene: Scene) -> None:
-        await scene.begin(router())
-        tables, routers = scene.store.tables, Routers()
+def test_former_router_gets_no_keys() -> None:
+    async def body(harness: Scene) -> None:
+        await harness.begin(router())
+        tables, routers = harness.store.tables, Routers()
         routers.reset(tables)
-        now = replace(router(), spec=service_spec("ingress"))
-        change = Change(version=1, action=WatchAction.UPDATE, row=now, old=router())
+        updated = replace(router(), spec=service_spec("ingress"))
+        change = Change(version=1, action=WatchAction.UPDATE, row=updated, old=router())
         assert routers.apply(tables, [change])
         assert routers.files_for(WITH_ROUTER) is None
 
     play(body)
 
 
-def test_only_managers_answer_challenges() -> None:
+def test_challenge_secret_owned_by_a_stack_is_ignored() -> None:
     labels = pairs({ingress.CHALLENGE: "token"})
-    answer = Secret(id=SecretId("s"), name="s", spec=SecretSpec(name="s", labels=labels))
-    assert ingress.challenge_of(answer) == "token"
-    assert ingress.challenge_of(replace(answer, stack="shop")) is None
+    secret = Secret(id=SecretId("s"), name="s", spec=SecretSpec(name="s", labels=labels))
+    assert ingress.challenge_of(secret) == "token"
+    assert ingress.challenge_of(replace(secret, stack="shop")) is None
 
 
 def test_certificates_go_only_to_nodes_with_a_router() -> None:
-    async def body(scene: Scene) -> None:
+    async def body(harness: Scene) -> None:
         routers = Routers()
-        await scene.begin(router(), shop("a.org"))
-        without = NodeId("n2")
-        await scene.create(task(node_id=without))
-        routers.reset(scene.store.tables)
+        await harness.begin(router(), shop("a.org"))
+        without_router = NodeId("n2")
+        await harness.create(task(node_id=without_router))
+        routers.reset(harness.store.tables)
         files = routers.files_for(WITH_ROUTER)
         assert files is not None
-        assert [each.key for each in files.certificates] == [KEY]
+        assert [certificate.key for certificate in files.certificates] == [KEY]
         assert files.ports == (80, 443)
         assert "secret" not in repr(files)
-        assert routers.files_for(without) is None
+        assert routers.files_for(without_router) is None
 
     play(body)

@@ -1,4 +1,4 @@
-"""The differences that a diagnosis reports, from the answers of nodes and managers."""
+"""Differences that a diagnosis finds between the responses of nodes and managers."""
 
 from __future__ import annotations
 
@@ -34,21 +34,23 @@ def answer(*diagnoses: Diagnosis, version: int = 9, **silent: str) -> DiagnoseNe
     )
 
 
-NODES = {each.id: each for each in (with_netproxy(1), with_netproxy(2))}
+NODES = {row.id: row for row in (with_netproxy(1), with_netproxy(2))}
 
 
-def test_nodes_that_are_as_managers_have_it() -> None:
-    whole = compare_nodes(answer(said(2), said(1)), NODES, 9)
-    assert [each.node_id for each in whole.diagnoses] == ["n1", "n2"]
-    assert (whole.unresponsive, whole.differences, whole.version) == ((), (), 9)
-    # What came after the last change of endpoints is no business of theirs.
+def test_nodes_in_sync_have_no_differences() -> None:
+    report = compare_nodes(answer(said(2), said(1)), NODES, 9)
+    assert [diagnosis.node_id for diagnosis in report.diagnoses] == ["n1", "n2"]
+    assert (report.unresponsive, report.differences, report.version) == ((), (), 9)
+    # Versions after the last endpoint change do not matter to nodes.
     assert compare_nodes(answer(said(1, 7), said(2, 9)), NODES, 7).differences == ()
 
 
-def test_what_differs_is_said_node_by_node() -> None:
+def test_differences_are_reported_per_node() -> None:
     behind = said(1, 5)
-    torn = said(2, 9, 8, problems=("web: port 80: taken",), differences=("a bridge is missing",))
-    assert compare_nodes(answer(torn, behind), NODES, 9).differences == (
+    unapplied = said(
+        2, 9, 8, problems=("web: port 80: taken",), differences=("a bridge is missing",)
+    )
+    assert compare_nodes(answer(unapplied, behind), NODES, 9).differences == (
         "n1: received version 5, but the endpoints changed at version 9",
         "n2: received version 9, but applied version 8",
     )
@@ -56,16 +58,21 @@ def test_what_differs_is_said_node_by_node() -> None:
     assert "different data planes (kernel, relay)" in mixed
 
 
-def test_silent_nodes_are_named_with_the_reason() -> None:
+def test_unresponsive_nodes_are_listed_with_reason() -> None:
     down = {**NODES, NodeId("n3"): with_netproxy(3, NodeState.DOWN), NodeId("n4"): node("n4")}
-    whole = compare_nodes(answer(said(1), n2="did not respond within 4 s"), down, 9)
-    assert whole.unresponsive == (("n2", "did not respond within 4 s"), ("n3", "the node is down"))
-    [(_, why)] = compare_nodes(answer(said(1)), NODES, 9).unresponsive
-    assert why == "its netproxy is not connected to any manager"
+    report = compare_nodes(answer(said(1), n2="did not respond within 4 s"), down, 9)
+    assert report.unresponsive == (("n2", "did not respond within 4 s"), ("n3", "the node is down"))
+    [(_, reason)] = compare_nodes(answer(said(1)), NODES, 9).unresponsive
+    assert reason == "its netproxy is not connected to any manager"
 
 
-def test_answers_of_several_managers_are_merged() -> None:
-    moved = merge_responses((answer(said(1, 5), version=8, n2="late"), answer(said(1, 9), said(2))))
-    assert {each.node_id: each.held_version for each in moved.diagnoses} == {"n1": 9, "n2": 9}
-    assert moved.version == 9
-    assert compare_nodes(moved, NODES, 9).unresponsive == ()
+def test_responses_from_several_managers_are_merged() -> None:
+    merged = merge_responses(
+        (answer(said(1, 5), version=8, n2="late"), answer(said(1, 9), said(2)))
+    )
+    assert {diagnosis.node_id: diagnosis.held_version for diagnosis in merged.diagnoses} == {
+        "n1": 9,
+        "n2": 9,
+    }
+    assert merged.version == 9
+    assert compare_nodes(merged, NODES, 9).unresponsive == ()

@@ -1,4 +1,4 @@
-"""The dependencies of assignments, without a database."""
+"""Fake assignment dependencies that need no database."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.unit.manager.build import service_spec
 
 @dataclass
 class FakeDependencies(Dependencies):
-    """Specs by service, files by id, passwords by registry."""
+    """Specs by service, files by ID, and passwords by registry."""
 
     view: View = field(default_factory=Tables)
     specs: dict[ServiceId, ServiceSpec] = field(default_factory=dict)

@@ -1,4 +1,4 @@
-"""Which machine is a node when several have its key, and what administrators can decide."""
+"""Admission when several machines have the same node key, and administrator overrides."""
 
 from __future__ import annotations
 
@@ -24,8 +24,10 @@ from tests.unit.manager.streams import FakeStream
 
 @dataclass(frozen=True)
 class Host:
-    """An agent process. Each letter of `starts` is a start ID; without a `fingerprint`, it is an
-    agent of release 0.2.0."""
+    """An agent process.
+
+    Each letter of `starts` is a start ID. An empty `fingerprint` simulates a 0.2.0 agent.
+    """
 
     address: str
     fingerprint: str
@@ -40,9 +42,9 @@ class Host:
 
     @property
     def hello(self) -> WorkerMessage:
-        notes = ((BOOT_ATTRIBUTE, self.boot_id),)
+        attributes = ((BOOT_ATTRIBUTE, self.boot_id),)
         return hello(
-            description=NodeDescription(hostname="w1", address=self.address, attributes=notes),
+            description=NodeDescription(hostname="w1", address=self.address, attributes=attributes),
             instance_id=f"{self.starts} at {self.address}",
             machine=self.claim if self.fingerprint else None,
         )
@@ -129,7 +131,7 @@ def test_a_duplicate_never_locks_out_the_original(copy: Host, later: Host) -> No
         ),
     ],
 )
-def test_a_duplicate_stays_out(original: Host, copy: Host, later: Host) -> None:
+def test_duplicate_stays_locked_out(original: Host, copy: Host, later: Host) -> None:
     async def body(setup: Setup) -> None:
         stream = await admit(setup, original)
         await run_alongside(setup, stream, copy)
@@ -179,7 +181,7 @@ def test_a_late_request_of_an_exited_agent_is_not_a_duplicate() -> None:
 
 
 @pytest.mark.parametrize("fingerprint", ["f", ""])
-def test_the_original_gets_the_node_back_from_an_exact_copy(fingerprint: str) -> None:
+def test_original_reclaims_node_from_exact_copy(fingerprint: str) -> None:
     original = Host("10.0.0.1", fingerprint, "a", "first boot")
     copy = Host("10.0.0.2", fingerprint, "ax")
 
@@ -263,7 +265,7 @@ def test_an_old_agent_that_moves_back_is_not_its_own_previous_machine() -> None:
 
 
 @pytest.mark.parametrize("is_original_active", [True, False])
-def test_another_computer_is_a_duplicate_after_any_overlap(is_original_active: bool) -> None:
+def test_different_machine_is_a_duplicate_after_any_overlap(is_original_active: bool) -> None:
     other = Host("10.0.0.1", "g", "abx")
 
     async def body(setup: Setup) -> None:
@@ -282,7 +284,7 @@ def test_another_computer_is_a_duplicate_after_any_overlap(is_original_active: b
     with_setup(body)
 
 
-def test_an_old_snapshot_does_not_take_a_node_that_moved_long_ago() -> None:
+def test_old_snapshot_cannot_claim_node_that_moved_long_ago() -> None:
     async def body(setup: Setup) -> None:
         await go_down(setup, await admit(setup, ORIGINAL))
         await admit(setup, Host("10.0.0.9", "f", "abc"))
@@ -327,7 +329,7 @@ def test_an_accepted_duplicate_locks_out_the_original_until_that_is_accepted(cop
     with_setup(body)
 
 
-def test_a_copy_of_a_storage_node_is_accepted_only_by_force() -> None:
+def test_accepting_copy_of_storage_node_requires_force() -> None:
     async def body(setup: Setup) -> None:
         await go_down(setup, await admit(setup, ORIGINAL))
         await setup.refused(COPY.hello)
@@ -364,7 +366,7 @@ def test_one_of_several_duplicates_is_dismissed_by_address_or_id() -> None:
 @pytest.mark.parametrize(
     "copy", [COPY, EXACT_COPY, Host("10.0.0.1", "g", "abx"), Host("10.0.0.1", "f", "ax")]
 )
-def test_a_copy_cannot_leave_in_the_name_of_the_node(copy: Host) -> None:
+def test_copy_cannot_leave_cluster_on_behalf_of_node(copy: Host) -> None:
     async def body(setup: Setup) -> None:
         await admit(setup, ORIGINAL)
         machines.check_is_node(setup.node(), ORIGINAL.claim, setup.store.wall_ns)

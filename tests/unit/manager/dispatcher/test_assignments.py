@@ -1,4 +1,4 @@
-"""The assignments that sessions send: tasks, and the files and logins that they need."""
+"""Assignments that sessions send: tasks, and the files and credentials they need."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def ended(row: Task) -> Task:
 # ----------------------------------------------------------------------------------- tasks
 
 
-def test_the_first_set_is_complete_and_the_next_are_what_has_changed() -> None:
+def test_first_set_is_complete_and_later_sets_are_incremental() -> None:
     sent = SentAssignments()
     a, b, c = (task(id_, TaskState.ASSIGNED) for id_ in "abc")
     assert sent.update([a, b], DEPENDENCIES) == [
@@ -78,7 +78,7 @@ def test_the_first_set_is_complete_and_the_next_are_what_has_changed() -> None:
     assert sent.sequence == 2
 
 
-def test_a_status_alone_is_not_sent_back() -> None:
+def test_status_change_is_not_sent_back() -> None:
     sent = SentAssignments()
     sent.update([task("a", TaskState.ASSIGNED)], DEPENDENCIES)
     assert sent.update([task("a", TaskState.RUNNING)], DEPENDENCIES) == []
@@ -92,7 +92,7 @@ def test_policies_of_replaced_tasks_are_forgotten() -> None:
     assert len(sent._policies) == 1
 
 
-def test_a_new_policy_of_stopping_is_sent_for_tasks_that_have_not_ended() -> None:
+def test_new_stop_policy_is_sent_for_non_terminal_tasks() -> None:
     sent, source = SentAssignments(), FakeDependencies(specs={ServiceId("a"): service_spec()})
     rows = [of("a", "t1"), ended(of("a", "t2")), of("b", "t3")]
     sent.update(rows, source)
@@ -111,7 +111,7 @@ def test_a_worker_without_tasks_is_sent_an_empty_set() -> None:
     ]
 
 
-def test_a_big_set_comes_in_frames_under_one_number() -> None:
+def test_large_set_is_split_into_frames_with_one_sequence_number() -> None:
     tasks = [task(f"t{n:03}", TaskState.ASSIGNED) for n in range(2 * FRAME_ASSIGNMENTS + 1)]
     sent = SentAssignments()
     frames = sent.update(tasks, DEPENDENCIES)
@@ -130,7 +130,7 @@ def test_a_big_set_comes_in_frames_under_one_number() -> None:
         max_size=8,
     )
 )
-def test_a_worker_that_applies_every_set_holds_what_it_must(
+def test_applying_every_set_yields_the_desired_tasks(
     states: list[dict[str, DesiredState]],
 ) -> None:
     sent, held = SentAssignments(), dict[TaskId, DesiredState]()
@@ -140,7 +140,10 @@ def test_a_worker_that_applies_every_set_holds_what_it_must(
         for frame in frames:
             for task_id in frame.removed:
                 del held[task_id]
-            held |= {each.task.id: each.task.desired_state for each in frame.assignments}
+            held |= {
+                assignment.task.id: assignment.task.desired_state
+                for assignment in frame.assignments
+            }
         assert held == state == sent.tasks
 
 
@@ -162,12 +165,15 @@ C = given_file(FileKind.CONFIG, "c", b"config")
 S = given_file(FileKind.SECRET, "s", b"secret")
 
 
-def test_files_travel_with_the_first_task_that_uses_them_and_go_with_the_last() -> None:
+def test_files_are_sent_with_first_task_and_removed_with_last() -> None:
     sent, source = SentAssignments(), shared_files()
     [first] = sent.update([of("p", "t0")], source)
     assert (first.files, first.files_removed) == ((), ())
     [second] = sent.update([of("p", "t0"), of("b", "t1")], source)
-    assert (second.files, [each.task.id for each in second.assignments]) == ((S,), ["t1"])
+    assert (second.files, [assignment.task.id for assignment in second.assignments]) == (
+        (S,),
+        ["t1"],
+    )
     [third] = sent.update([of("p", "t0"), of("b", "t1"), of("a", "t2")], source)
     assert third.files == (C,)
     [fourth] = sent.update([of("p", "t0"), of("a", "t2")], source)
@@ -178,7 +184,7 @@ def test_files_travel_with_the_first_task_that_uses_them_and_go_with_the_last() 
     assert sent.update([of("p", "t0"), stopped], source) == []
 
 
-def test_a_task_that_has_ended_needs_its_files_no_more_and_nothing_else_is_said() -> None:
+def test_terminal_task_only_removes_its_files() -> None:
     sent, source = SentAssignments(), shared_files()
     sent.update([of("b", "t1")], source)
     assert sent.update([ended(of("b", "t1"))], source) == [
@@ -188,15 +194,15 @@ def test_a_task_that_has_ended_needs_its_files_no_more_and_nothing_else_is_said(
     assert again.files == (S,)
 
 
-def test_a_complete_set_has_the_files_of_living_tasks_alone() -> None:
+def test_complete_set_only_has_files_of_active_tasks() -> None:
     source = shared_files()
-    [whole] = SentAssignments().update([ended(of("a", "t1")), of("b", "t2")], source)
-    assert whole.files == (S,)
+    [complete] = SentAssignments().update([ended(of("a", "t1")), of("b", "t2")], source)
+    assert complete.files == (S,)
     [ready] = SentAssignments().update([of("a", "t1", DesiredState.READY)], source)
     assert ready.files == (C, S)
 
 
-def test_a_file_that_is_not_there_yet_comes_once_it_is() -> None:
+def test_missing_file_is_sent_once_it_exists() -> None:
     sent, source = SentAssignments(), shared_files()
     del source.files["s"]
     [first] = sent.update([of("b", "t1")], source)
@@ -207,7 +213,7 @@ def test_a_file_that_is_not_there_yet_comes_once_it_is() -> None:
     assert (second.files, second.assignments) == ((S,), ())
 
 
-def test_frames_are_bounded_by_bytes_and_files_come_before_assignments() -> None:
+def test_frames_are_limited_by_size_and_files_precede_assignments() -> None:
     ids = "ABCDEFGHIJ"
     source = FakeDependencies(
         specs={ServiceId("a"): using(configs=ids)},
@@ -222,7 +228,7 @@ def test_frames_are_bounded_by_bytes_and_files_come_before_assignments() -> None
     assert largest < FRAME_BYTES + CONFIG_LIMIT_BYTES
 
 
-def test_specs_count_as_well() -> None:
+def test_specs_count_toward_frame_size() -> None:
     long = replace(using(), labels=(("k", "x" * 200_000),))
     source = FakeDependencies(specs={ServiceId("a"): long})
     frames = SentAssignments().update([of("a", f"t{n:02}") for n in range(20)], source)
@@ -231,10 +237,10 @@ def test_specs_count_as_well() -> None:
     assert largest < FRAME_BYTES + 200_000 + MIB // 10
 
 
-# ------------------------------------------------------------------------------------- logins
+# ------------------------------------------------------------------------------ credentials
 
 
-def test_logins_are_those_of_the_registries_that_living_tasks_images_come_from() -> None:
+def test_credentials_are_sent_for_registries_of_active_tasks() -> None:
     source = FakeDependencies(
         specs={
             ServiceId("a"): using(image="r.io/app:1"),
@@ -251,7 +257,7 @@ def test_logins_are_those_of_the_registries_that_living_tasks_images_come_from()
     [second] = sent.update([of("p", "t0"), of("a", "t2"), of("h", "t3")], source)
     assert (second.logins, second.has_logins) == ((hub, r), True)
     assert sent.update([of("p", "t0"), of("a", "t2"), of("h", "t3")], source) == []
-    # A task may be waiting for the right password to pull its image.
+    # A task may be waiting for the correct password to pull its image.
     source.passwords["r.io"] = "new"
     [third] = sent.update([of("p", "t0"), of("a", "t2"), of("h", "t3")], source)
     assert third == AssignmentSet(
@@ -264,19 +270,19 @@ def test_logins_are_those_of_the_registries_that_living_tasks_images_come_from()
     assert (last.logins, last.has_logins) == ((), True)
 
 
-def test_steps_before_a_program_have_images_of_their_own() -> None:
+def test_pre_start_hook_images_add_registries() -> None:
     spec = using(image="r.io/app:1")
-    steps = (
+    hooks = (
         Hook(image="other.io/tools", is_per_replica=True),
         Hook(image="docker.io/job"),
         Hook(is_per_replica=True),
     )
-    run = replace(spec.task.run, pre_start=steps)
-    found = task_dependencies(replace(spec.task, run=run), "shop")
-    assert (found.servers, found.stack) == (("r.io", "other.io"), "shop")
+    run = replace(spec.task.run, pre_start=hooks)
+    dependencies = task_dependencies(replace(spec.task, run=run), "shop")
+    assert (dependencies.servers, dependencies.stack) == (("r.io", "other.io"), "shop")
 
 
-# ---------------------------------------------------------------------------------- all of it
+# --------------------------------------------------------------------------------- combined
 
 
 @settings(deadline=None)
@@ -290,31 +296,31 @@ def test_steps_before_a_program_have_images_of_their_own() -> None:
         max_size=8,
     )
 )
-def test_a_worker_has_exactly_what_its_living_tasks_use(
+def test_worker_holds_exactly_the_files_of_its_active_tasks(
     states: list[dict[str, tuple[DesiredState, bool]]],
 ) -> None:
     services = dict(zip("uvwxyz", "aabbpp", strict=True))
-    sent, source, has = SentAssignments(), shared_files(), dict[str, FileDependency]()
+    sent, source, files = SentAssignments(), shared_files(), dict[str, FileDependency]()
     for state in states:
         rows = [
-            ended(row) if is_over else row
-            for id_, (desired, is_over) in state.items()
+            ended(row) if is_terminal else row
+            for id_, (desired, is_terminal) in state.items()
             for row in (of(services[id_], id_, desired),)
         ]
-        living = [row for row in rows if row.is_wanted and not row.is_terminal]
+        active = [row for row in rows if row.is_wanted and not row.is_terminal]
         uses = {"a": {"c", "s"}, "b": {"s"}, "p": set[str]()}
-        needed = {id_ for row in living for id_ in uses[row.service_id]}
+        needed = {id_ for row in active for id_ in uses[row.service_id]}
         for frame in sent.update(rows, source):
             for id_ in frame.files_removed:
-                del has[id_]
+                del files[id_]
             for file in frame.files:
                 assert file.id in needed
-                assert file.id not in has
-                has[file.id] = file
-        assert has.keys() == needed
+                assert file.id not in files
+                files[file.id] = file
+        assert files.keys() == needed
 
 
-def test_a_worker_is_not_concerned_by_its_own_statuses_unless_a_task_ends_or_drains() -> None:
+def test_status_change_affects_worker_only_if_task_terminates_or_drains() -> None:
     old = task("t1", TaskState.STARTING, node_id=NodeId("n1"))
     running = replace(old, status=TaskStatus(state=TaskState.RUNNING))
     assert not affects_worker(running, old)

@@ -1,4 +1,4 @@
-"""Assignments, liveness, drains and statuses, without streams."""
+"""Liveness, heartbeats, draining and status reports, tested without streams."""
 
 from __future__ import annotations
 
@@ -60,8 +60,8 @@ def test_a_new_leader_gives_every_node_a_full_grace_period() -> None:
         liveness.expect(50.0, node_id)
     assert liveness.state_of(55.0, N2) is None
     liveness.active(55.0, N2)
-    liveness.expect(55.5, N1)  # It is known already: no second grace.
-    # One period more than the grace period: n1 may first have to notice that its leader is stuck.
+    liveness.expect(55.5, N1)  # Already tracked, so the grace period does not restart.
+    # n1 gets one extra heartbeat period, as it may first have to detect a stuck leader.
     assert liveness.state_of(57.9, N1) is None
     assert liveness.state_of(58.0, N1) == DOWN
     assert liveness.state_of(60.9, N2) == UP
@@ -76,7 +76,7 @@ def test_a_removed_node_has_no_state() -> None:
     assert liveness.state_of(100.0, N1) is None
 
 
-def test_time_in_which_the_leader_did_not_run_is_no_silence() -> None:
+def test_leader_pause_does_not_count_as_silence() -> None:
     liveness = Liveness()
     liveness.active(100.0, N1)
     liveness.paused(5.0)
@@ -84,7 +84,7 @@ def test_time_in_which_the_leader_did_not_run_is_no_silence() -> None:
     assert liveness.state_of(111.0, N1) == DOWN
 
 
-def test_a_worker_that_looks_for_the_leader_is_alive_for_a_while() -> None:
+def test_worker_seeking_the_leader_stays_alive_up_to_a_limit() -> None:
     liveness = Liveness()
     liveness.expect(0.0, N1)
     for second in range(int(SEEKING_LIMIT_S) + 1):
@@ -97,7 +97,7 @@ def test_a_worker_that_looks_for_the_leader_is_alive_for_a_while() -> None:
     )
 
 
-def test_a_worker_is_not_lost_because_the_leader_registers_others_first() -> None:
+def test_worker_is_not_marked_down_while_waiting_to_register() -> None:
     liveness = Liveness()
     liveness.expect(0.0, N1)
     liveness.active(0.0, N2)
@@ -112,14 +112,14 @@ def test_a_worker_is_not_lost_because_the_leader_registers_others_first() -> Non
     assert liveness.state_of(waited + SEEKING_LIMIT_S + GRACE_S + 3.0, N1) != UP
 
 
-def test_looking_for_the_leader_brings_no_lost_node_back() -> None:
+def test_seeking_does_not_revive_a_down_node() -> None:
     liveness = Liveness()
     liveness.active(100.0, N1)
     liveness.seeking(100.0 + GRACE_S, N1)
     assert liveness.state_of(100.0 + GRACE_S, N1) == DOWN
 
 
-def test_nodes_that_are_down_are_found_without_looking_at_the_others() -> None:
+def test_down_lists_only_nodes_past_their_grace_period() -> None:
     liveness = Liveness()
     liveness.expect(0.0, N1)
     liveness.active(0.0, N2)
@@ -135,14 +135,14 @@ def test_a_node_that_misses_a_heartbeat_is_suspicious() -> None:
     liveness.expect(0.0, N1)
     liveness.active(0.0, N2)
     assert list(liveness.suspicious(2.9)) == []
-    # Of the other node, this leader knows nothing yet.
+    # This leader has not heard from the other node yet.
     assert list(liveness.suspicious(3.0)) == [N2]
 
 
 # ------------------------------------------------------------------------------- heartbeats
 
 
-def test_only_new_and_genuine_heartbeats_of_workers_are_read() -> None:
+def test_only_fresh_authentic_worker_heartbeats_are_accepted() -> None:
     heartbeats = Heartbeats(b"secret")
     session = SessionId("s1")
     key = heartbeats.key(session, N1)
@@ -150,12 +150,12 @@ def test_only_new_and_genuine_heartbeats_of_workers_are_read() -> None:
     data = write_datagram(key, first)
     assert heartbeats.read(data) == first
     assert read_datagram(heartbeats.build_response(first)) == replace(first, sender=Sender.LEADER)
-    assert heartbeats.read(data) is None, "it is repeated"
+    assert heartbeats.read(data) is None, "replayed heartbeat"
     for sender in (Sender.LEADER, Sender.BUSY_LEADER):
-        answer = heartbeats.build_response(replace(first, number=2), sender)
-        assert heartbeats.read(answer) is None, "it is an answer"
-    other = write_datagram(key, replace(first, node_id=N2, number=3))
-    assert heartbeats.read(other) is None, "the session is of another node"
+        response = heartbeats.build_response(replace(first, number=2), sender)
+        assert heartbeats.read(response) is None, "a response is not a heartbeat"
+    forged = write_datagram(key, replace(first, node_id=N2, number=3))
+    assert heartbeats.read(forged) is None, "the session belongs to another node"
     assert heartbeats.read(write_datagram(b"guess", replace(first, number=4))) is None
     assert heartbeats.read(write_datagram(key, replace(first, number=5))) is not None
 
@@ -168,40 +168,40 @@ def test_the_next_leader_reads_the_heartbeats_of_earlier_sessions() -> None:
     assert Heartbeats(b"another cluster's").read(write_datagram(key, seeking)) is None
 
 
-def test_a_few_workers_at_a_time_are_invited() -> None:
+def test_concurrent_invitations_are_limited() -> None:
     invitations = Invitations[str]()
     nodes = [NodeId(f"w{number}") for number in range(MAX_INVITATIONS + 2)]
     invited = [node for node in nodes if invitations.invite(0.0, node)]
     assert invited == nodes[:MAX_INVITATIONS]
-    assert not invitations.invite(1.0, nodes[0]), "it is on its way"
+    assert not invitations.invite(1.0, nodes[0]), "already invited"
     assert [node for node in nodes if invitations.has_to_wait(node)] == nodes[MAX_INVITATIONS:]
     invitations.registered(nodes[0])
     assert invitations.invite(1.0, nodes[-1])
     assert not invitations.invite(1.0, nodes[-2])
-    assert invitations.invite(INVITATION_TTL_S, nodes[-2]), "the others didn't come"
+    assert invitations.invite(INVITATION_TTL_S, nodes[-2]), "the other invitations have expired"
 
 
-def test_workers_that_did_not_come_keep_no_others_waiting() -> None:
+def test_workers_that_ignored_an_invitation_do_not_block_others() -> None:
     invitations = Invitations[str]()
     nodes = [NodeId(f"w{number}") for number in range(MAX_INVITATIONS)]
     assert all([invitations.invite(0.0, node) for node in nodes])
     later = INVITATION_TTL_S
-    again = [node for node in nodes if invitations.invite(later, node)]
-    assert 0 < len(again) < MAX_INVITATIONS
-    assert not invitations.has_to_wait(nodes[-1]), "it had its turn"
+    reinvited = [node for node in nodes if invitations.invite(later, node)]
+    assert 0 < len(reinvited) < MAX_INVITATIONS
+    assert not invitations.has_to_wait(nodes[-1]), "already had an invitation"
     assert invitations.invite(later, NodeId("new"))
 
 
-def test_who_has_waited_longest_and_still_lives_is_invited_when_another_has_registered() -> None:
+def test_longest_waiting_live_worker_is_invited_next() -> None:
     invitations = Invitations[str]()
     nodes = [NodeId(f"w{number}") for number in range(MAX_INVITATIONS)]
     assert all([invitations.invite(0.0, node) for node in nodes])
-    for name in ("dead", "first", "second", "by itself"):
-        invitations.enqueue(0.0, NodeId(name), "an old way")
-    for name in ("by itself", "second", "first"):
+    for name in ("dead", "first", "second", "uninvited"):
+        invitations.enqueue(0.0, NodeId(name), "old address")
+    for name in ("uninvited", "second", "first"):
         invitations.enqueue(2.0, NodeId(name), name)
     assert invitations.invite_next(4.0) is None
-    for node in (*nodes[:3], NodeId("by itself")):
+    for node in (*nodes[:3], NodeId("uninvited")):
         invitations.registered(node)
     assert [invitations.invite_next(4.0) for _ in range(3)] == ["first", "second", None]
 
@@ -213,7 +213,7 @@ def at(node_id: NodeId, version: int, *, is_connected: bool = True) -> NetproxyP
     return NetproxyProgress(node_id=node_id, version=version, is_connected=is_connected)
 
 
-def test_a_version_is_everywhere_once_the_slowest_has_it() -> None:
+def test_version_is_applied_everywhere_once_slowest_netproxy_has_it() -> None:
     drain = DrainTracker(started=0.0)
     drain.reported(1.0, M1, [at(N1, 7)])
     drain.reported(1.0, M2, [at(N2, 5)])
@@ -227,17 +227,17 @@ def test_a_version_is_everywhere_once_the_slowest_has_it() -> None:
     assert DrainTracker(started=0.0).applied_everywhere(2.0, [], 99)
 
 
-def test_what_a_netproxy_cannot_open_is_a_problem_of_that_service_alone() -> None:
+def test_port_error_is_attributed_only_to_its_service() -> None:
     drain = DrainTracker(started=0.0)
     errors = ("web: port 80: taken", "webshop: port 81: taken")
     drain.reported(1.0, M1, [replace(at(N1, 7), errors=errors), at(N2, 7)])
     assert drain.errors_about(1.0, "web") == {N1: ("port 80: taken",)}
     assert drain.errors_about(1.0, "other") == {}
-    # The reports of a silent manager expire.
+    # Reports from an unresponsive manager expire.
     assert drain.errors_about(10.0, "web") == {}
 
 
-def test_of_a_netproxy_that_two_managers_report_the_lower_version_counts() -> None:
+def test_lower_version_wins_when_two_managers_report_a_netproxy() -> None:
     drain = DrainTracker(started=0.0)
     drain.reported(1.0, M1, [at(N1, 5)])
     drain.reported(2.0, M2, [at(N1, 9)])
@@ -254,7 +254,7 @@ def test_reports_of_a_silent_manager_expire() -> None:
     assert drain.versions(1.1 + REPORT_VALID_S) == {N1: 9}
 
 
-def test_a_silent_netproxy_holds_tasks_up_for_one_grace_period() -> None:
+def test_silent_netproxy_delays_draining_for_one_grace_period() -> None:
     drain = DrainTracker(started=10.0)
     # A new leader has no reports yet, which must not count as "applied everywhere".
     assert not drain.applied_everywhere(10.0 + SILENT_GRACE_S, [N1], 1)
@@ -265,12 +265,12 @@ def test_a_silent_netproxy_holds_tasks_up_for_one_grace_period() -> None:
     assert drain.applied_everywhere(20.1 + SILENT_GRACE_S, [N1], 6)
 
 
-def test_what_is_known_of_the_same_nodes_ends_with_the_reports_and_the_grace_period() -> None:
+def test_result_for_same_nodes_expires_with_reports_and_grace_period() -> None:
     drain, nodes = DrainTracker(started=0.0), (N1, N2)
     drain.reported(1.0, M1, [at(N1, 5)])
     drain.reported(2.0, M2, [at(N2, 9)])
     assert drain.applied_everywhere(2.0, nodes, 5)
-    # Without M1's report, N1 is missing: first it is awaited, then given up.
+    # Once M1's report expires, the tracker waits for N1 and then gives up on it.
     assert not drain.applied_everywhere(1.1 + REPORT_VALID_S, nodes, 5)
     assert not drain.applied_everywhere(1.0 + SILENT_GRACE_S, nodes, 5)
     drain.reported(7.0, M2, [at(N2, 9)])
@@ -291,9 +291,9 @@ def stored(row: Task, *reports: TaskReport, by: NodeId = N1) -> Task:
     tx = Transaction(Database().tables, 1)
     tx.create(row)
     store_reports(tx, by, SESSION, reports)
-    found = tx.get(Task, row.id)
-    assert found is not None
-    return replace(found, version=0, created_at_ns=0, updated_at_ns=0)
+    updated = tx.get(Task, row.id)
+    assert updated is not None
+    return replace(updated, version=0, created_at_ns=0, updated_at_ns=0)
 
 
 HELD = task("t1", TaskState.STARTING, node_id=N1)
@@ -309,7 +309,7 @@ def test_a_newer_status_is_stored_with_its_session() -> None:
     )
 
 
-def test_a_task_that_was_lost_with_its_node_is_found_by_any_report_of_it() -> None:
+def test_current_report_clears_lost_mark() -> None:
     lost = replace(HELD, lost_at_ns=7)
     assert stored(lost, report(TaskState.STARTING, 5)).lost_at_ns is None
     assert stored(lost, report(TaskState.RUNNING, 6)).lost_at_ns is None
@@ -318,22 +318,22 @@ def test_a_task_that_was_lost_with_its_node_is_found_by_any_report_of_it() -> No
     assert stored(HELD, report(TaskState.STARTING, 5)) == HELD
 
 
-def test_a_task_that_ended_while_its_node_was_lost_stays_lost() -> None:
-    """Its successor then knows that it didn't end by itself."""
+def test_task_that_terminated_while_its_node_was_lost_stays_lost() -> None:
+    """This tells its successor that the task did not exit on its own."""
     assert stored(replace(HELD, lost_at_ns=7), report(TaskState.FAILED, 6)).lost_at_ns == 7
 
 
-def test_the_first_good_status_and_the_end_are_stamped_once() -> None:
-    sick = stored(HELD, report(TaskState.RUNNING, 6, is_healthy=False))
-    assert (sick.healthy_at_ns, sick.finished_at_ns) == (None, None)
-    known = replace(HELD, healthy_at_ns=7)
-    assert stored(known, report(TaskState.RUNNING, 6)).healthy_at_ns == 7
-    dead = stored(known, report(TaskState.FAILED, 6))
-    assert (dead.healthy_at_ns, dead.finished_at_ns) == (7, 1)
+def test_healthy_and_finished_times_are_set_once() -> None:
+    unhealthy = stored(HELD, report(TaskState.RUNNING, 6, is_healthy=False))
+    assert (unhealthy.healthy_at_ns, unhealthy.finished_at_ns) == (None, None)
+    healthy = replace(HELD, healthy_at_ns=7)
+    assert stored(healthy, report(TaskState.RUNNING, 6)).healthy_at_ns == 7
+    failed = stored(healthy, report(TaskState.FAILED, 6))
+    assert (failed.healthy_at_ns, failed.finished_at_ns) == (7, 1)
 
 
 @pytest.mark.parametrize(
-    "late",
+    "stale",
     [
         report(TaskState.STARTING, 5),
         report(TaskState.RUNNING, 5),
@@ -343,8 +343,8 @@ def test_the_first_good_status_and_the_end_are_stamped_once() -> None:
     ],
     ids=["doubled", "same counter", "lower counter", "lower state", "unknown task"],
 )
-def test_old_statuses_change_nothing(late: TaskReport) -> None:
-    assert stored(HELD, late) == HELD
+def test_stale_reports_are_ignored(stale: TaskReport) -> None:
+    assert stored(HELD, stale) == HELD
 
 
 def test_only_the_node_of_a_task_can_report_its_status() -> None:
@@ -354,36 +354,36 @@ def test_only_the_node_of_a_task_can_report_its_status() -> None:
 
 
 @pytest.mark.parametrize("state", [state for state in TaskState if state in TERMINAL])
-def test_reports_of_an_ended_task_are_ignored(state: TaskState) -> None:
-    over = replace(HELD, status=replace(HELD.status, state=state))
-    assert stored(over, report(TaskState.ORPHANED, 99)) == over
+def test_reports_for_terminal_task_are_ignored(state: TaskState) -> None:
+    terminal = replace(HELD, status=replace(HELD.status, state=state))
+    assert stored(terminal, report(TaskState.ORPHANED, 99)) == terminal
 
 
-def test_a_task_that_becomes_unhealthy_is_reported_in_the_same_state() -> None:
-    ill = stored(HELD, report(TaskState.STARTING, 6, is_healthy=False))
-    assert not ill.status.is_healthy
+def test_health_change_is_stored_without_state_change() -> None:
+    unhealthy = stored(HELD, report(TaskState.STARTING, 6, is_healthy=False))
+    assert not unhealthy.status.is_healthy
 
 
-def test_several_reports_of_one_task_in_one_batch_are_taken_in_turn() -> None:
+def test_reports_for_one_task_in_a_batch_are_applied_in_order() -> None:
     new = stored(HELD, report(TaskState.RUNNING, 6), report(TaskState.FAILED, 7, exit_code=2))
     assert (new.status.state, new.status.counter) == (TaskState.FAILED, 7)
 
 
-def test_long_texts_are_cut() -> None:
+def test_long_messages_are_truncated() -> None:
     new = stored(HELD, report(TaskState.FAILED, 6, error="e" * 5000, message="m" * 5000))
     assert (len(new.status.error), len(new.status.message)) == (TEXT_LIMIT, TEXT_LIMIT)
 
 
-def test_all_statuses_of_a_task_share_one_copy_of_its_containers_id() -> None:
-    """Managers keep former statuses for a while, and there are tens of thousands of tasks."""
+def test_statuses_of_a_task_share_one_container_id_object() -> None:
+    """Managers retain previous statuses for a while, for tens of thousands of tasks."""
     first = stored(HELD, report(TaskState.RUNNING, 6, container_id=bytes(range(40))))
     assert first.status.container_id == bytes(range(32))
-    again = stored(first, report(TaskState.FAILED, 7, container_id=bytes(range(32))))
-    assert again.status.container_id is first.status.container_id
+    second = stored(first, report(TaskState.FAILED, 7, container_id=bytes(range(32))))
+    assert second.status.container_id is first.status.container_id
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_any_order_of_reports_ends_at_the_newest(seed: int) -> None:
+def test_latest_report_wins_in_any_order(seed: int) -> None:
     reports = [
         report(state, number)
         for number, state in enumerate(
@@ -391,5 +391,5 @@ def test_any_order_of_reports_ends_at_the_newest(seed: int) -> None:
         )
     ]
     assigned = task("t1", TaskState.ASSIGNED, node_id=N1)
-    for mixed in itertools.permutations((*reports, reports[seed])):
-        assert stored(assigned, *mixed).status.counter == 4
+    for shuffled in itertools.permutations((*reports, reports[seed])):
+        assert stored(assigned, *shuffled).status.counter == 4

@@ -13,21 +13,21 @@ from skep.manager.store.core.tables import Tables
 from tests.unit.manager.build import service, service_spec, task
 
 
-def test_an_assignment_has_the_ports_that_are_filled_in_or_asked_for() -> None:
+def test_assignment_has_allocated_or_requested_ports() -> None:
     tables = Tables()
-    asked = service_spec(ports=(Port(target=80),))
-    tables.put(Revision(id="s1.1", service_id=ServiceId("s1"), number=1, spec=asked))
+    spec = service_spec(ports=(Port(target=80),))
+    tables.put(Revision(id="s1.1", service_id=ServiceId("s1"), number=1, spec=spec))
     row = task("t1", TaskState.ASSIGNED)
-    filled = (Port(target=80, published=30000),)
-    for ports, expected in ((None, asked.ports), (filled, filled)):
-        tables.put(service(spec=asked, ports=ports))
-        given = Dependencies(tables).assignment(row)
-        assert given is not None
-        assert given.spec.ports == expected
+    allocated = (Port(target=80, published=30000),)
+    for ports, expected in ((None, spec.ports), (allocated, allocated)):
+        tables.put(service(spec=spec, ports=ports))
+        assignment = Dependencies(tables).assignment(row)
+        assert assignment is not None
+        assert assignment.spec.ports == expected
     assert Dependencies(tables).assignment(replace(row, revision=9)) is None
 
 
-def test_a_task_of_an_earlier_revision_is_stopped_as_the_newest_spec_says() -> None:
+def test_task_of_earlier_revision_uses_latest_stop_policy() -> None:
     def release(image: str, signal: str, grace_ns: int) -> ServiceSpec:
         run = RunSpec(image=image, stop_signal=signal, stop_grace_ns=grace_ns)
         return ServiceSpec(name="web", task=TaskSpec(run=run))
@@ -38,12 +38,12 @@ def test_a_task_of_an_earlier_revision_is_stopped_as_the_newest_spec_says() -> N
     for number, spec in ((1, old), (2, new)):
         row = Revision(id=f"s1.{number}", service_id=ServiceId("s1"), number=number, spec=spec)
         tables.put(row)
-    given = Dependencies(tables).assignment(task("t1", TaskState.ASSIGNED))
-    assert given is not None
-    assert given.spec == release("v1", "SIGINT", 20)
+    assignment = Dependencies(tables).assignment(task("t1", TaskState.ASSIGNED))
+    assert assignment is not None
+    assert assignment.spec == release("v1", "SIGINT", 20)
 
 
-def test_files_are_found_by_kind_and_id_and_logins_by_server() -> None:
+def test_files_are_looked_up_by_kind_and_id_and_credentials_by_server() -> None:
     tables = Tables()
     tables.put(Config(id=ConfigId("1"), name="a", spec=ConfigSpec(name="a", data=b"config")))
     tables.put(Secret(id=SecretId("1"), name="b", spec=SecretSpec(name="b", data=b"secret")))
@@ -57,19 +57,19 @@ def test_files_are_found_by_kind_and_id_and_logins_by_server() -> None:
         None,
         None,
     )
-    login = RegistryCredentials(server="r.io:5", username="u", password="p")
-    assert dependencies.login("r.io:5", "") == dependencies.login("r.io:5", "shop") == login
+    credentials = RegistryCredentials(server="r.io:5", username="u", password="p")
+    assert dependencies.login("r.io:5", "") == dependencies.login("r.io:5", "shop") == credentials
     assert dependencies.login("r.io", "") is None
 
 
-def test_a_stack_uses_no_login_of_others() -> None:
+def test_stack_cannot_use_credentials_of_other_stacks() -> None:
     tables = Tables()
     for name in ("shop*@r.io", "shop@r.io", "s*@r.io", "bank@r.io", "bank@other.io"):
         tables.put(Registry(id=RegistryId(name), name=name, username=name, password="p"))
 
     def user(stack: str) -> str:
-        login = Dependencies(tables).login("r.io", stack)
-        return login.username if login else ""
+        credentials = Dependencies(tables).login("r.io", stack)
+        return credentials.username if credentials else ""
 
     assert [user(stack) for stack in ("shop", "shop-2", "sale", "bank", "other", "")] == [
         *("shop@r.io", "shop*@r.io", "s*@r.io", "bank@r.io", "", "")

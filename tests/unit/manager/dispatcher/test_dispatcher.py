@@ -71,7 +71,7 @@ def hello(name: str = "w1", **changes: Any) -> WorkerMessage:
 
 
 class Setup:
-    """A leader of term 3."""
+    """A dispatcher on the leader in term 3."""
 
     def __init__(self, env: Env) -> None:
         self.env = env
@@ -91,7 +91,7 @@ class Setup:
         )
 
     def take_datagrams(self) -> HeartbeatServer:
-        """As a leader does whose database has an authority."""
+        """Set up the heartbeat server, as a leader does when its database has a CA."""
         server = self.dispatcher._datagrams = self.dispatcher._heartbeat_server(b"secret")
         return server
 
@@ -108,9 +108,9 @@ class Setup:
         return caught.value
 
     def node(self, name: str = "w1") -> Node:
-        found = self.store.tables.get(Node, name)
-        assert found is not None
-        return found
+        row = self.store.tables.get(Node, name)
+        assert row is not None
+        return row
 
 
 def with_setup(body: Callable[[Setup], Awaitable[None]]) -> None:
@@ -121,9 +121,9 @@ def with_setup(body: Callable[[Setup], Awaitable[None]]) -> None:
         await body(setup)
         actor.cancel()
         await asyncio.wait((actor,))
-        # All remaining sessions end, with the reason.
-        for ended in await asyncio.gather(*setup.served, return_exceptions=True):
-            assert ended is None or isinstance(ended, CallError), ended
+        # Every remaining session closes, either cleanly or with an error that gives the reason.
+        for outcome in await asyncio.gather(*setup.served, return_exceptions=True):
+            assert outcome is None or isinstance(outcome, CallError), outcome
 
     in_simulation(run, range(4))
 
@@ -135,7 +135,7 @@ def test_managers_are_sent_unless_a_worker_knows_them(
     async def body(setup: Setup) -> None:
         stream, _ = setup.open(hello(managers=known))
         await asyncio.sleep(0.1)
-        assert any(each.managers for each in stream.messages(LeaderMessage)) is is_sent
+        assert any(message.managers for message in stream.messages(LeaderMessage)) is is_sent
 
     with_setup(body)
 
@@ -181,7 +181,7 @@ def test_workers_and_node_rows_follow_changes_of_the_managers() -> None:
     with_setup(body)
 
 
-def test_a_manager_whose_name_a_worker_has_taken_goes_by_its_id() -> None:
+def test_manager_is_named_by_id_if_a_worker_has_its_name() -> None:
     async def body(setup: Setup) -> None:
         setup.open(hello("m2"))
         await asyncio.sleep(0.1)
@@ -193,22 +193,22 @@ def test_a_manager_whose_name_a_worker_has_taken_goes_by_its_id() -> None:
     with_setup(body)
 
 
-def test_a_description_without_an_encryption_note_keeps_the_old_one() -> None:
-    can = (("network.encryption", "wireguard"), ("network.wireguard-key", "key"))
-    silent = (("network.plane", "not known"),)
-    can_not = (("network.encryption", "none: why"),)
+def test_description_without_encryption_attributes_keeps_previous_ones() -> None:
+    supported = (("network.encryption", "wireguard"), ("network.wireguard-key", "key"))
+    unreported = (("network.plane", "not known"),)
+    unsupported = (("network.encryption", "none: why"),)
 
     async def body(setup: Setup) -> None:
-        for sent, known in (
-            (silent, silent),
-            ((*can, *silent), (*can, *silent)),
-            (silent, (*can, *silent)),
-            (can_not, can_not),
+        for sent, expected in (
+            (unreported, unreported),
+            ((*supported, *unreported), (*supported, *unreported)),
+            (unreported, (*supported, *unreported)),
+            (unsupported, unsupported),
         ):
             description = NodeDescription(hostname="w1", attributes=sent)
             stream, _ = setup.open(hello(description=description))
             await asyncio.sleep(0.1)
-            assert setup.node().description.attributes == pairs(known)
+            assert setup.node().description.attributes == pairs(expected)
             stream.hang_up()
             await asyncio.sleep(0.1)
 
@@ -227,13 +227,13 @@ def test_invalid_registrations_get_no_session() -> None:
         assert setup.store.tables.get(Node, "w1") is None
         setup.open(hello("w1"))
         await asyncio.sleep(0.1)
-        namesake = await setup.refused(hello("w1", node_id=NodeId("w2")))
-        assert namesake.code is Code.ALREADY_EXISTS
+        name_conflict = await setup.refused(hello("w1", node_id=NodeId("w2")))
+        assert name_conflict.code is Code.ALREADY_EXISTS
 
     with_setup(body)
 
 
-def test_a_copied_node_is_refused_and_one_that_lost_its_stream_gets_in_again() -> None:
+def test_copied_node_is_rejected_but_disconnected_node_can_reconnect() -> None:
     async def body(setup: Setup) -> None:
         first, served = setup.open(hello())
         await asyncio.sleep(1.0)
@@ -270,7 +270,7 @@ def test_a_silent_node_is_down_until_it_registers_again() -> None:
     with_setup(body)
 
 
-def test_a_node_state_that_could_not_be_written_is_written_later() -> None:
+def test_failed_node_state_write_is_retried() -> None:
     async def body(setup: Setup) -> None:
         setup.open(hello())
         await asyncio.sleep(5.0)
@@ -291,8 +291,8 @@ def test_a_node_that_becomes_active_while_others_are_recorded_as_down_is_ready()
         streams = [setup.open(hello(name))[0] for name in ("w1", "w2", "w3")]
         await asyncio.sleep(1.0)
         setup.raft.pause_s = 0.2
-        # The first tick after the grace period finds all of them silent, and writes them one by
-        # one.
+        # The first tick after the grace period finds all nodes silent and writes them one at a
+        # time.
         await asyncio.sleep(GRACE_S - 1.0 + 0.5)
         for stream in streams:
             stream.deliver(WorkerMessage(heartbeat=Heartbeat(number=1)))
@@ -302,19 +302,19 @@ def test_a_node_that_becomes_active_while_others_are_recorded_as_down_is_ready()
     with_setup(body)
 
 
-def test_a_batch_with_long_texts_is_stored_in_parts() -> None:
+def test_batch_with_long_messages_is_stored_in_several_transactions() -> None:
     async def body(setup: Setup) -> None:
         stream, _ = setup.open(hello())
         await asyncio.sleep(0.1)
-        held = [task(f"t{n}", TaskState.ASSIGNED, node_id=NodeId("w1")) for n in range(900)]
+        tasks = [task(f"t{n}", TaskState.ASSIGNED, node_id=NodeId("w1")) for n in range(900)]
 
         def write(tx: Transaction) -> None:
-            for row in held:
+            for row in tasks:
                 tx.create(row)
 
         await setup.store.update(write)
         status = TaskStatus(state=TaskState.FAILED, counter=1, error="ä" * 1500, message="€" * 1500)
-        reports = tuple(TaskReport(task_id=row.id, status=status) for row in held)
+        reports = tuple(TaskReport(task_id=row.id, status=status) for row in tasks)
         stream.deliver(WorkerMessage(statuses=StatusBatch(number=7, reports=reports)))
         await asyncio.sleep(1.0)
         assert {row.status.state for row in setup.store.tables.all(Task)} == {TaskState.FAILED}
@@ -323,60 +323,60 @@ def test_a_batch_with_long_texts_is_stored_in_parts() -> None:
     with_setup(body)
 
 
-def test_a_login_that_changes_reaches_the_nodes_that_need_it_at_once() -> None:
+def test_changed_credentials_are_sent_immediately_to_nodes_that_need_them() -> None:
     async def body(setup: Setup) -> None:
         streams = {name: setup.open(hello(name))[0] for name in ("w1", "w2")}
         await asyncio.sleep(0.1)
         run = RunSpec(image="r.io/app:1")
-        of = service(spec=ServiceSpec(name="web", task=TaskSpec(run=run, engine="docker")))
-        revision = Revision(id="s1.1", service_id=of.id, number=1, spec=of.spec)
-        login = Registry(id=RegistryId("r"), name="r.io", username="u", password="old")
+        web = service(spec=ServiceSpec(name="web", task=TaskSpec(run=run, engine="docker")))
+        revision = Revision(id="s1.1", service_id=web.id, number=1, spec=web.spec)
+        registry = Registry(id=RegistryId("r"), name="r.io", username="u", password="old")
         row = task("t1", TaskState.ASSIGNED, node_id=NodeId("w1"))
 
         def create(tx: Transaction) -> None:
-            for each in (of, revision, login, row):
-                tx.create(each)
+            for obj in (web, revision, registry, row):
+                tx.create(obj)
 
         await setup.store.update(create)
         await asyncio.sleep(0.1)
-        await setup.store.update(lambda tx: tx.update(replace(login, password="new")))
+        await setup.store.update(lambda tx: tx.update(replace(registry, password="new")))
         await asyncio.sleep(0.05)
         sets = {
-            name: [each.assignments for each in stream.messages(LeaderMessage) if each.assignments]
+            name: [sent.assignments for sent in stream.messages(LeaderMessage) if sent.assignments]
             for name, stream in streams.items()
         }
-        words = [[each.password for each in sent.logins] for sent in sets["w1"]]
-        assert words == [[], ["old"], ["new"]]
+        passwords = [[login.password for login in sent.logins] for sent in sets["w1"]]
+        assert passwords == [[], ["old"], ["new"]]
         assert [sent.sequence for sent in sets["w2"]] == [1]
 
     with_setup(body)
 
 
-def test_a_new_policy_of_stopping_reaches_running_tasks_at_once() -> None:
+def test_new_stop_policy_reaches_running_tasks_immediately() -> None:
     async def body(setup: Setup) -> None:
         stream, _ = setup.open(hello())
         await asyncio.sleep(0.1)
-        of = service()
-        revision = Revision(id="s1.1", service_id=of.id, number=1, spec=of.spec)
+        web = service()
+        revision = Revision(id="s1.1", service_id=web.id, number=1, spec=web.spec)
         row = task("t1", TaskState.RUNNING, node_id=NodeId("w1"))
 
         def create(tx: Transaction) -> None:
-            for each in (of, revision, row):
-                tx.create(each)
+            for obj in (web, revision, row):
+                tx.create(obj)
 
         await setup.store.update(create)
         await asyncio.sleep(0.1)
-        run = replace(of.spec.task.run, stop_grace_ns=20 * SECOND_NS)
-        spec = replace(of.spec, task=replace(of.spec.task, run=run))
-        await setup.store.update(lambda tx: tx.update(replace(of, spec=spec, revision=2)))
+        run = replace(web.spec.task.run, stop_grace_ns=20 * SECOND_NS)
+        spec = replace(web.spec, task=replace(web.spec.task, run=run))
+        await setup.store.update(lambda tx: tx.update(replace(web, spec=spec, revision=2)))
         await asyncio.sleep(0.05)
-        sets = [each.assignments for each in stream.messages(LeaderMessage) if each.assignments]
-        assert [each.spec for each in sets[-1].assignments] == [spec]
+        sets = [sent.assignments for sent in stream.messages(LeaderMessage) if sent.assignments]
+        assert [assignment.spec for assignment in sets[-1].assignments] == [spec]
 
     with_setup(body)
 
 
-def test_exclusive_tasks_have_certainly_ended_after_a_long_silence() -> None:
+def test_exclusive_tasks_are_orphaned_after_long_silence() -> None:
     async def body(setup: Setup) -> None:
         _, served = setup.open(hello())
         await asyncio.sleep(0.1)
@@ -387,8 +387,8 @@ def test_exclusive_tasks_have_certainly_ended_after_a_long_silence() -> None:
         }
 
         def create(tx: Transaction) -> None:
-            for name, of in specs.items():
-                spec = ServiceSpec(name=name, task=of)
+            for name, task_spec in specs.items():
+                spec = ServiceSpec(name=name, task=task_spec)
                 tx.create(service(name, name, spec=spec))
                 tx.create(Revision(id=f"{name}.1", service_id=ServiceId(name), number=1, spec=spec))
                 row = task(f"t-{name}", TaskState.RUNNING, node_id=NodeId("w1"))
@@ -399,7 +399,7 @@ def test_exclusive_tasks_have_certainly_ended_after_a_long_silence() -> None:
             return [row.status.state for row in rows]
 
         await setup.store.update(create)
-        # 10 s until its worker stops it, 1 s of grace, and a margin of 5 s.
+        # The worker stops the task after 10 s, plus a 1 s grace period and a 5 s margin.
         await asyncio.sleep(15.8)
         assert states() == [TaskState.RUNNING, TaskState.RUNNING]
         await asyncio.sleep(0.8)
@@ -409,15 +409,15 @@ def test_exclusive_tasks_have_certainly_ended_after_a_long_silence() -> None:
     with_setup(body)
 
 
-def test_the_tasks_of_a_lost_node_are_seldom_looked_at(monkeypatch: pytest.MonkeyPatch) -> None:
-    looks = mock.Mock(wraps=min_fencing_delay_s)
-    monkeypatch.setattr(nodestates, "min_fencing_delay_s", looks)
+def test_tasks_of_lost_node_are_rechecked_infrequently(monkeypatch: pytest.MonkeyPatch) -> None:
+    spy = mock.Mock(wraps=min_fencing_delay_s)
+    monkeypatch.setattr(nodestates, "min_fencing_delay_s", spy)
 
     async def body(setup: Setup) -> None:
-        looks.reset_mock()
+        spy.reset_mock()
         setup.open(hello())
         await asyncio.sleep(2.5 * nodestates.RECHECK_INTERVAL_S)
-        assert [call.args[1] for call in looks.call_args_list].count("w1") == 3
+        assert [call.args[1] for call in spy.call_args_list].count("w1") == 3
 
     with_setup(body)
 
@@ -426,14 +426,14 @@ def test_the_tasks_of_a_lost_node_are_seldom_looked_at(monkeypatch: pytest.Monke
 
 
 def seeking(session_id: SessionId, number: int) -> bytes:
-    """A heartbeat of w1, which has lost this session."""
+    """Return a heartbeat datagram from w1 after it has lost the given session."""
     heartbeat = HeartbeatDatagram(
         sender=Sender.SEEKER, session_id=session_id, node_id=NodeId("w1"), number=number
     )
     return write_datagram(session_key(b"secret", session_id, NodeId("w1")), heartbeat)
 
 
-def test_a_dead_worker_on_a_manager_s_machine_is_noticed() -> None:
+def test_dead_worker_on_manager_machine_is_detected() -> None:
     async def body(setup: Setup) -> None:
         stream, _ = setup.open(hello(M1.node_id))
         await asyncio.sleep(0.5)
@@ -444,7 +444,7 @@ def test_a_dead_worker_on_a_manager_s_machine_is_noticed() -> None:
     with_setup(body)
 
 
-def test_a_worker_whose_registration_is_always_refused_is_considered_lost() -> None:
+def test_worker_that_is_always_rejected_is_marked_down() -> None:
     async def body(setup: Setup) -> None:
         stream, _ = setup.open(hello("w1"))
         setup.open(hello("w2"))
@@ -469,7 +469,7 @@ def test_a_worker_keeps_the_name_that_it_joined_with() -> None:
         await asyncio.sleep(GRACE_S)
         message = hello("w1")
         assert message.register is not None
-        # Services may be pinned to the node of that name, which has yet to come.
+        # Services may be pinned to a node with that name that has not joined yet.
         claimed = replace(message.register.description, hostname="db1")
         register = replace(message.register, name="db1", description=claimed)
         setup.open(replace(message, register=register))
@@ -481,7 +481,7 @@ def test_a_worker_keeps_the_name_that_it_joined_with() -> None:
     with_setup(body)
 
 
-def test_recorded_heartbeats_keep_no_dead_node_alive() -> None:
+def test_replayed_heartbeats_do_not_keep_dead_node_alive() -> None:
     async def body(setup: Setup) -> None:
         setup.take_datagrams()
         stream, _ = setup.open(hello("w1"))
@@ -497,29 +497,32 @@ def test_recorded_heartbeats_keep_no_dead_node_alive() -> None:
     with_setup(body)
 
 
-def test_a_worker_that_waits_is_invited_without_another_heartbeat() -> None:
+def test_waiting_worker_is_invited_without_another_heartbeat() -> None:
     async def body(setup: Setup) -> None:
         invitations = setup.take_datagrams()._invitations
         for number in range(MAX_INVITATIONS):
             assert invitations.invite(setup.env.now(), NodeId(f"w{2 + number}"))
-        answers: list[bytes] = []
-        setup.dispatcher.receive_datagram(seeking(SessionId("old"), 1), answers.append)
+        responses: list[bytes] = []
+        setup.dispatcher.receive_datagram(seeking(SessionId("old"), 1), responses.append)
         setup.open(hello("w2"))
         await asyncio.sleep(0.1)
-        assert [answer[:1] for answer in answers] == [Sender.BUSY_LEADER.value, Sender.LEADER.value]
+        assert [response[:1] for response in responses] == [
+            Sender.BUSY_LEADER.value,
+            Sender.LEADER.value,
+        ]
 
     with_setup(body)
 
 
-def test_a_late_heartbeat_of_a_worker_that_has_registered_takes_no_invitation() -> None:
+def test_late_heartbeat_from_registered_worker_gets_no_invitation() -> None:
     async def body(setup: Setup) -> None:
         setup.take_datagrams()
-        answers: list[bytes] = []
-        setup.dispatcher.receive_datagram(seeking(SessionId("old"), 1), answers.append)
-        assert len(answers) == 1
+        responses: list[bytes] = []
+        setup.dispatcher.receive_datagram(seeking(SessionId("old"), 1), responses.append)
+        assert len(responses) == 1
         setup.open(hello("w1"))
         await asyncio.sleep(0.1)
-        setup.dispatcher.receive_datagram(seeking(SessionId("old"), 2), answers.append)
-        assert len(answers) == 1
+        setup.dispatcher.receive_datagram(seeking(SessionId("old"), 2), responses.append)
+        assert len(responses) == 1
 
     with_setup(body)

@@ -1,4 +1,4 @@
-"""Netproxies with the same id: the first one keeps it, a copy is refused."""
+"""Netproxies with the same node ID: the first keeps the ID, and copies are rejected."""
 
 from __future__ import annotations
 
@@ -19,13 +19,15 @@ NOTHING = CopyVerdict()
 def answer(
     netproxies: NetproxyDuplicates, now: float, manager: NodeId, *instances: str
 ) -> CopyVerdict:
-    """The verdict after a manager has reported these instances on n1."""
-    progress = (NetproxyProgress(node_id=N1, version=7, instance_id=each) for each in instances)
+    """Report the given instances on n1 from a manager, and return the verdict."""
+    progress = (
+        NetproxyProgress(node_id=N1, version=7, instance_id=instance) for instance in instances
+    )
     return netproxies.reported(now, manager, tuple(progress))
 
 
 def later(netproxies: NetproxyDuplicates, start: int, end: float, m1: str, m2: str) -> CopyVerdict:
-    """The last verdict when a manager reports every second; "" means no netproxy."""
+    """Report from both managers every second and return the last verdict ("" is no netproxy)."""
     now = float(start)
     while now <= end:
         answer(netproxies, now, M1, *filter(None, [m1]))
@@ -34,19 +36,19 @@ def later(netproxies: NetproxyDuplicates, start: int, end: float, m1: str, m2: s
     return last
 
 
-def test_a_copy_is_refused_once_both_have_lived_for_a_while_and_stays_so() -> None:
+def test_copy_is_rejected_after_overlap_and_stays_rejected() -> None:
     netproxies = NetproxyDuplicates()
     assert later(netproxies, 0, 5, "own", "") == NOTHING
     contested = CopyVerdict(contested=(N1,))
     assert later(netproxies, 6, 6 + OVERLAP_S, "own", "copy") == contested
     assert later(netproxies, 15, 15, "own", "copy").refused == ("copy",)
-    # It retries constantly, even while the other one restarts.
+    # The copy keeps retrying, even while the original restarts.
     assert later(netproxies, 16, 60, "own", "").refused == ("copy",)
     assert later(netproxies, 61, 64, "", "").refused == ("copy",)
     assert later(netproxies, 65, 100, "again", "").refused == ("copy",)
 
 
-def test_two_netproxies_with_one_id_on_one_manager_are_found_as_well() -> None:
+def test_duplicates_on_the_same_manager_are_detected() -> None:
     netproxies = NetproxyDuplicates()
     answer(netproxies, 0.0, M1, "own")
     for now in range(1, 11):
@@ -57,14 +59,14 @@ def test_two_netproxies_with_one_id_on_one_manager_are_found_as_well() -> None:
 def test_a_restarted_netproxy_is_not_a_copy() -> None:
     netproxies = NetproxyDuplicates()
     later(netproxies, 0, 5, "own", "")
-    # Its old stream seems open until its manager has pinged it.
+    # The old stream appears open until the manager pings it.
     assert later(netproxies, 6, 11, "own", "again").contested == (N1,)
     assert later(netproxies, 12, 12 + 2 * TAKEOVER_AFTER_S, "", "again") == NOTHING
-    # From then on it keeps the node's id.
+    # From then on, the restarted netproxy owns the node ID.
     assert later(netproxies, 30, 45, "copy", "again").refused == ("copy",)
 
 
-def test_a_copy_takes_the_place_of_one_that_is_gone() -> None:
+def test_copy_is_admitted_after_original_is_gone() -> None:
     netproxies = NetproxyDuplicates()
     later(netproxies, 0, 5, "own", "")
     assert later(netproxies, 6, 16, "own", "copy").refused == ("copy",)
@@ -72,7 +74,7 @@ def test_a_copy_takes_the_place_of_one_that_is_gone() -> None:
     assert later(netproxies, 80, 90, "", "copy") == NOTHING
 
 
-def test_earlier_releases_have_no_instance() -> None:
+def test_netproxy_without_instance_id_is_not_a_duplicate() -> None:
     netproxies = NetproxyDuplicates()
     assert later(netproxies, 0, 30, "", "new") == NOTHING
     assert answer(netproxies, 31.0, M1, "") == NOTHING

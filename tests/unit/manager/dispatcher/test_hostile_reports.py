@@ -1,4 +1,4 @@
-"""Invalid values from a worker are not stored, and those stored earlier reach no other node."""
+"""Invalid values from a worker are not stored, and previously stored ones are not forwarded."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ def test_a_valid_description_is_stored_unchanged() -> None:
         ("memory_bytes", 2**62),
     ],
 )
-def test_an_invalid_part_is_left_out_and_reported(field: str, value: Any) -> None:
+def test_invalid_field_is_dropped_and_reported(field: str, value: Any) -> None:
     stored = registered(replace(VALID, **{field: value}))
     assert getattr(stored, field) != value
     assert "canary" not in repr(stored)
@@ -107,7 +107,7 @@ def test_a_stored_invalid_brick_address_reaches_no_node(address: str) -> None:
     assert storage_directive(MemoryStore(replace(pool, bricks=(invalid,))).tables, N1) is None
 
 
-def test_a_node_with_oversized_notes_registers_without_them() -> None:
+def test_oversized_attributes_are_dropped_on_registration() -> None:
     large = tuple((f"large.{number}", "x" * 40_000) for number in range(3))
     stored = registered(replace(VALID, attributes=(*VALID.attributes, *large)))
     assert len(encode(stored)) <= DESCRIPTION_LIMIT_BYTES
@@ -116,10 +116,10 @@ def test_a_node_with_oversized_notes_registers_without_them() -> None:
 
 
 @pytest.mark.parametrize("number", ["x", "9" * 5000], ids=["text", "huge"])
-def test_stored_invalid_notes_are_ignored(number: str) -> None:
-    notes = ((PORT_ATTRIBUTE, number), (REPORT_ATTRIBUTE, f"applied {number}, checked 1"))
-    assert address_of(node(description=replace(VALID, attributes=notes))) == ""
-    assert parse_report(notes) == StorageReport()
+def test_stored_invalid_attributes_are_ignored(number: str) -> None:
+    attributes = ((PORT_ATTRIBUTE, number), (REPORT_ATTRIBUTE, f"applied {number}, checked 1"))
+    assert address_of(node(description=replace(VALID, attributes=attributes))) == ""
+    assert parse_report(attributes) == StorageReport()
 
 
 @pytest.mark.parametrize(
@@ -132,7 +132,7 @@ def test_stored_invalid_notes_are_ignored(number: str) -> None:
         ),
     ],
 )
-def test_a_status_is_stored_without_invalid_parts(cause: Cause, expected: Cause | None) -> None:
+def test_status_is_stored_without_invalid_fields(cause: Cause, expected: Cause | None) -> None:
     row = task(node_id=N1)
     store = MemoryStore(row)
     status = TaskStatus(state=TaskState.RUNNING, counter=99, cause=cause, start_bound_ns=2**63 - 1)
@@ -142,11 +142,11 @@ def test_a_status_is_stored_without_invalid_parts(cause: Cause, expected: Cause 
     assert (stored.cause, stored.start_bound_ns) == (expected, START_BOUND_LIMIT_NS)
 
 
-def test_a_stored_cause_without_its_facts_can_be_displayed() -> None:
+def test_stored_cause_without_details_can_be_displayed() -> None:
     for code in ProblemCode:
         assert problem_text(Problem(cause=Cause(code=code), text="failed"))
 
 
-def test_an_invalid_digest_of_a_tag_counts_as_a_failure_of_that_node() -> None:
+def test_invalid_digest_counts_as_failure_of_that_node() -> None:
     response = _validated(ImageResponse(request_id="q1", digest="sha256:../canary"))
     assert (response.digest, response.is_local) == ("", True)

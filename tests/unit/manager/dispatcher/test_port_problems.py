@@ -1,4 +1,4 @@
-"""Which problems of netproxies concern a service."""
+"""Attribution of netproxy errors to services."""
 
 from __future__ import annotations
 
@@ -26,28 +26,28 @@ PLAIN = service("s3", "plain")
 def problems(
     of: Service, errors: Mapping[NodeId, tuple[str, ...]], now: float = 1.0
 ) -> tuple[str, ...]:
-    """The problems of a service after netproxies have reported these errors at 1.0."""
+    """Return a service's problems after netproxies have reported `errors` at time 1.0."""
     tx = Transaction(Database().tables, 1)
-    for each in (WEB, HOSTED, PLAIN, node("n1"), node("n2")):
-        tx.create(each)
+    for row in (WEB, HOSTED, PLAIN, node("n1"), node("n2")):
+        tx.create(row)
     tx.create(task("t2", TaskState.RUNNING, service_id=HOSTED.id, node_id=N2))
     drain = DrainTracker(started=0.0)
     reports = [
-        NetproxyProgress(node_id=node_id, version=7, errors=each)
-        for node_id, each in errors.items()
+        NetproxyProgress(node_id=node_id, version=7, errors=messages)
+        for node_id, messages in errors.items()
     ]
     drain.reported(1.0, M1, reports)
-    found = port_problems(tx, drain, now, of.name, [N1, N2])
-    return tuple(map(problem_text, found))
+    reported = port_problems(tx, drain, now, of.name, [N1, N2])
+    return tuple(map(problem_text, reported))
 
 
-def test_a_port_that_one_node_can_t_open_is_its_service_s_problem() -> None:
+def test_port_error_on_one_node_is_attributed_to_its_service() -> None:
     errors = {N1: ("web: port 80: taken",), N2: ()}
     assert problems(WEB, errors) == ("n1: port 80: taken",)
     assert problems(PLAIN, errors) == problems(HOSTED, errors) == ()
 
 
-def test_a_problem_of_all_ports_is_one_of_each_service_that_publishes_there() -> None:
+def test_error_for_all_ports_is_attributed_to_each_service_publishing_on_that_node() -> None:
     errors = {N1: ("published ports: no rules", "encrypted networks: no key"), N2: ()}
     assert problems(WEB, errors) == ("n1: no rules",)
     # Host-mode ports are open only on nodes with a task.
@@ -56,7 +56,7 @@ def test_a_problem_of_all_ports_is_one_of_each_service_that_publishes_there() ->
     assert problems(PLAIN, errors) == ()
 
 
-def test_a_node_whose_netproxy_is_gone_for_a_while_does_not_answer() -> None:
+def test_missing_netproxy_is_reported_after_grace_period() -> None:
     assert problems(WEB, {N1: ()}) == ()
     assert problems(WEB, {N1: ()}, SILENT_GRACE_S + 0.5) == (f"n2: {SILENT}",)
     assert problems(PLAIN, {N1: ()}, SILENT_GRACE_S + 0.5) == ()

@@ -1,4 +1,4 @@
-"""A session on a stream whose other end is the test."""
+"""A session on a stream, with the test acting as the worker."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ DIGEST = "sha256:" + "a" * 64
 
 @dataclass
 class Setup:
-    """A session with a fake dispatcher, and a record of what it receives."""
+    """A session with a fake dispatcher that records what it receives."""
 
     env: Env
     stream: FakeStream = field(default_factory=FakeStream)
@@ -90,11 +90,14 @@ def _words(message: LeaderMessage) -> str:
         return f"stored {message.stored.number}"
     if message.drained is not None:
         return f"drained {' '.join(message.drained.task_ids)}"
-    of = message.assignments
-    assert of is not None
-    held = [f"{each.task.id}={each.task.desired_state.value}" for each in of.assignments]
-    gone = [f"-{task_id}" for task_id in of.removed]
-    return " ".join([of.kind.value, str(of.sequence), *held, *gone])
+    assignment_set = message.assignments
+    assert assignment_set is not None
+    assigned = [
+        f"{assignment.task.id}={assignment.task.desired_state.value}"
+        for assignment in assignment_set.assignments
+    ]
+    removed = [f"-{task_id}" for task_id in assignment_set.removed]
+    return " ".join([assignment_set.kind.value, str(assignment_set.sequence), *assigned, *removed])
 
 
 def with_setup(body: Callable[[Setup, asyncio.Task[None]], Awaitable[None]]) -> None:
@@ -118,7 +121,7 @@ def batch(number: int) -> StatusBatch:
     return StatusBatch(number=number, reports=(TaskReport(task_id=A.id, status=status),))
 
 
-def test_a_worker_is_sent_everything_once_and_then_changes() -> None:
+def test_worker_gets_complete_set_and_then_increments() -> None:
     async def body(setup: Setup, session: asyncio.Task[None]) -> None:
         setup.changed(A)
         await asyncio.sleep(0.1)
@@ -137,7 +140,7 @@ def test_a_worker_is_sent_everything_once_and_then_changes() -> None:
     with_setup(body)
 
 
-def test_a_burst_of_changes_is_sent_as_one_set_without_what_came_and_went() -> None:
+def test_burst_of_changes_is_coalesced_into_one_set() -> None:
     async def body(setup: Setup, session: asyncio.Task[None]) -> None:
         setup.changed()
         await asyncio.sleep(0.1)
@@ -149,7 +152,7 @@ def test_a_burst_of_changes_is_sent_as_one_set_without_what_came_and_went() -> N
     with_setup(body)
 
 
-def test_a_heartbeat_is_a_sign_of_life_and_is_answered() -> None:
+def test_heartbeat_counts_as_activity_and_is_echoed() -> None:
     async def body(setup: Setup, session: asyncio.Task[None]) -> None:
         setup.stream.deliver(WorkerMessage(heartbeat=Heartbeat(number=7)))
         await asyncio.sleep(0.1)
@@ -158,7 +161,7 @@ def test_a_heartbeat_is_a_sign_of_life_and_is_answered() -> None:
     with_setup(body)
 
 
-def test_statuses_are_acknowledged_once_they_are_stored_and_not_before() -> None:
+def test_statuses_are_acknowledged_only_after_they_are_stored() -> None:
     async def body(setup: Setup, session: asyncio.Task[None]) -> None:
         setup.is_storing.clear()
         setup.stream.deliver(WorkerMessage(statuses=batch(1)))
@@ -177,23 +180,23 @@ def question(number: int) -> ImageRequest:
     return ImageRequest(request_id=f"q{number}", image="web:1")
 
 
-def test_a_question_is_answered_by_its_own_answer() -> None:
+def test_image_response_is_matched_to_its_request() -> None:
     async def body(setup: Setup, session: asyncio.Task[None]) -> None:
-        asked = [
+        queries = [
             setup.env.spawn("ask", setup.session.query_image(question(number))) for number in (1, 2)
         ]
         await asyncio.sleep(0.1)
-        sent = {each.image for each in setup.stream.messages(LeaderMessage)}
+        sent = {message.image for message in setup.stream.messages(LeaderMessage)}
         assert sent == {question(1), question(2)}
-        answers = [ImageResponse(request_id=f"q{number}", digest=DIGEST) for number in (3, 2)]
-        for answer in answers:
-            setup.stream.deliver(WorkerMessage(image=answer))
+        responses = [ImageResponse(request_id=f"q{number}", digest=DIGEST) for number in (3, 2)]
+        for response in responses:
+            setup.stream.deliver(WorkerMessage(image=response))
         await asyncio.sleep(0.1)
-        assert not asked[0].done()
-        assert await asked[1] == answers[1]
+        assert not queries[0].done()
+        assert await queries[1] == responses[1]
         setup.stream.hang_up()
         with pytest.raises(Retryable, match="was closed"):
-            await asked[0]
+            await queries[0]
 
     with_setup(body)
 
@@ -224,7 +227,7 @@ def test_a_session_ends_when_the_worker_disconnects(is_broken: bool) -> None:
     with_setup(body)
 
 
-def test_a_session_ends_with_the_given_reason() -> None:
+def test_session_closes_with_the_given_error() -> None:
     async def body(setup: Setup, session: asyncio.Task[None]) -> None:
         await asyncio.sleep(0.1)
         setup.session.end(CallError(Code.ABORTED, "another session took over"))
@@ -243,7 +246,7 @@ def test_invalid_messages_end_the_session() -> None:
     with_setup(body)
 
 
-def test_the_session_of_a_worker_that_never_reads_ends() -> None:
+def test_worker_that_never_reads_has_bounded_queue_and_counts_as_silent() -> None:
     async def body(setup: Setup, session: asyncio.Task[None]) -> None:
         setup.stream.is_stuck = True
         for number in range(MESSAGES_LIMIT + 10):
@@ -251,12 +254,12 @@ def test_the_session_of_a_worker_that_never_reads_ends() -> None:
         await asyncio.sleep(5.0)
         assert setup.stream.sent == []
         assert len(setup.session._messages) <= MESSAGES_LIMIT
-        # A worker that doesn't read answers also counts as silent.
+        # A worker that does not read responses also counts as silent.
         assert setup.signs_of_life <= MESSAGES_LIMIT + 2
 
     with_setup(body)
 
 
-def test_sets_are_of_the_kinds_the_worker_expects() -> None:
+def test_first_assignment_set_is_complete() -> None:
     sent = SentAssignments()
     assert [frame.kind for frame in sent.update([], DEPENDENCIES)] == [AssignmentKind.COMPLETE]

@@ -1,9 +1,9 @@
-"""Everything that a worker can send is declared here, with the reason why it is safe.
+"""Declares every call and field that a worker can send, and why it is safe.
 
-A new call or field fails these tests until it is declared, and has a budget in
-`skep.api.budgets`. Before you declare a field, find its
-readers. If a manager, another node or a client puts it into a path, a command or a configuration,
-validate it where the leader receives it, and add a case to `test_hostile_reports.py`.
+A new call or field fails these tests until it is declared here and has a budget in
+`skep.api.budgets`. Before you declare a field, find the code that reads it. If a manager, another
+node or a client uses it in a path, a command or a configuration, validate it where the leader
+receives it, and add a case to `test_hostile_reports.py`.
 """
 
 from __future__ import annotations
@@ -33,15 +33,15 @@ from skep.worker.images.adapters.store import PIECE_BYTES
 
 
 class Rule(enum.Enum):
-    """What the leader does with a field. Every field is first cut to its budget."""
+    """How the leader handles a field. Every field is first truncated to its budget."""
 
-    NESTED = "a message, whose own fields are declared"
-    VALIDATED = "its form is checked before it is stored or passed on"
-    DERIVED = "replaced with what the leader knows"
-    MATCHED = "only compared with, or looked up in, the leader's own state"
+    NESTED = "a message with separately declared fields"
+    VALIDATED = "validated before it is stored or forwarded"
+    DERIVED = "replaced with a value from the leader's state"
+    MATCHED = "only compared with or looked up in the leader's state"
     BOUNDED = "stored with a size limit; only displayed or compared"
     SCALAR = "a number, flag or enum about the sender or its own tasks"
-    RELAYED = "not stored in the database; only displayed or given to the client that asked"
+    RELAYED = "not stored in the database; only displayed or returned to the requesting client"
 
 
 NESTED, VALIDATED, DERIVED, MATCHED, BOUNDED, SCALAR, RELAYED = Rule
@@ -64,7 +64,7 @@ CALLS: dict[str, type[Struct]] = {
     "ExecutionWorkers/RunExec": execution.ExecWorkerMessage,
     "Endpoints/Follow": endpoints.NetproxyMessage,
 }
-# What workers send to each other.
+# Messages that workers send to each other.
 PEER_MESSAGES: tuple[type[Struct], ...] = (images.ReadBlobRequest, images.BlobData)
 
 FIELDS: dict[str, dict[Rule, str]] = {
@@ -84,7 +84,7 @@ FIELDS: dict[str, dict[Rule, str]] = {
     "NodeDescription": {
         DERIVED: "hostname",
         VALIDATED: "address os arch cpu_nano memory_bytes engines plane",
-        # Notes with a format, such as ports and keys, are validated by their one parser.
+        # Structured attributes, such as ports and keys, are validated by their parser.
         BOUNDED: "notes disk_problem disk_warning",
         SCALAR: "is_engine_disk_full",
     },
@@ -158,7 +158,7 @@ FIELDS: dict[str, dict[Rule, str]] = {
 
 
 def collect_fields(annotation: Any, fields: dict[str, list[str]]) -> None:
-    """Add the field names of every message that a type contains, by the message's name."""
+    """Collect the wire field names of every message in a type, keyed by message name."""
     if not (isinstance(annotation, type) and issubclass(annotation, Struct)):
         for argument in typing.get_args(annotation):
             collect_fields(argument, fields)
@@ -220,7 +220,7 @@ PATHS = [path for message in MESSAGES for path in list_paths(message)]
 
 
 def build(annotation: Any, length: int = 1, items: int = 1) -> Any:
-    """Return a value with strings of this length, and this many items."""
+    """Return a value of the type, with the given string length and number of items."""
     annotation = unwrap_type(annotation)
     if annotation in (str, bytes):
         return ("x" if annotation is str else b"x") * length
@@ -277,13 +277,13 @@ def test_every_budget_is_enforced_on_decoding() -> None:
             message, field = get_budget_key(kind, name)
             budget = budgets.FIELD_BUDGETS[message][field]
             limit = getattr(budget, dimension)
-            over = codec.encode(wrap(path, build(annotation, **{dimension: limit + 1})))
-            if budget.reject_excess or len(over) > (budgets.get_message_budget(root) or 0):
+            oversized = codec.encode(wrap(path, build(annotation, **{dimension: limit + 1})))
+            if budget.reject_excess or len(oversized) > (budgets.get_message_budget(root) or 0):
                 with pytest.raises(Rejected, match="exceeds the limit of"):
-                    codec.decode(root, over)
+                    codec.decode(root, oversized)
             else:
                 fitting = wrap(path, build(annotation, **{dimension: limit}))
-                assert codec.decode(root, over) == fitting, path
+                assert codec.decode(root, oversized) == fitting, path
 
 
 def test_an_oversized_status_is_logged_and_does_not_affect_the_others(

@@ -1,4 +1,4 @@
-"""A follower that applies the updates, from any version, ends with the present endpoints."""
+"""A follower that applies updates from any version converges on the current endpoints."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ def on_networks(row: Service, *names: str) -> Service:
 
 
 def at(name: str, address: str) -> Node:
-    """A node with a netproxy, unless it has no address."""
+    """Return a node that has a netproxy if `address` is not empty."""
     plane = "kernel" if address else ""
     return node(name, description=NodeDescription(hostname=name, address=address, plane=plane))
 
@@ -91,7 +91,7 @@ Held = tuple[
 
 @dataclass
 class Follower:
-    """A netproxy in three lines."""
+    """A minimal netproxy that applies endpoint updates."""
 
     version: int = 0
     services: dict[ServiceId, ServiceEndpoints] = field(default_factory=dict)
@@ -116,31 +116,31 @@ class Follower:
                 self.nodes.pop(node_id, None)
             for network_id in frame.removed_networks:
                 self.networks.pop(network_id, None)
-            self.networks |= {each.network_id: each for each in frame.networks}
-            self.services |= {each.service_id: each for each in frame.services}
-            self.nodes |= {each.node_id: each for each in frame.nodes}
+            self.networks |= {entry.network_id: entry for entry in frame.networks}
+            self.services |= {entry.service_id: entry for entry in frame.services}
+            self.nodes |= {entry.node_id: entry for entry in frame.nodes}
         self.version = frames[0].version
 
 
 def as_seen(service: ServiceEndpoints, here: set[NetworkId]) -> ServiceEndpoints | None:
-    """What a node needs of a service, if its tasks are on the networks `here`."""
-    places = tuple(each for each in service.networks if each.network_id in here)
+    """Return the part of a service that is visible to a node with tasks on `local_networks`."""
+    attachments = tuple(item for item in service.networks if item.network_id in here)
 
-    def seen(endpoints: tuple[Endpoint, ...]) -> tuple[Endpoint, ...]:
+    def filter_attachments(endpoints: tuple[Endpoint, ...]) -> tuple[Endpoint, ...]:
         return tuple(
             replace(e, attachments=tuple(a for a in e.attachments if a.network_id in here))
             for e in endpoints
         )
 
-    endpoints, others = seen(service.endpoints), seen(service.others)
-    if not (service.ports or places or any(each.attachments for each in endpoints + others)):
+    endpoints, others = filter_attachments(service.endpoints), filter_attachments(service.others)
+    if not (service.ports or attachments or any(item.attachments for item in endpoints + others)):
         return None
-    others = tuple(each for each in others if each.attachments)
-    return replace(service, networks=places, endpoints=endpoints, others=others)
+    others = tuple(item for item in others if item.attachments)
+    return replace(service, networks=attachments, endpoints=endpoints, others=others)
 
 
 class Manager:
-    """A database and its feed."""
+    """A database and its endpoint feed."""
 
     def __init__(self) -> None:
         self.database = Database()
@@ -158,30 +158,32 @@ class Manager:
         self.feed.reset(self.database.tables, self.database.version)
 
     def since(self, version: int, node: str = "n1") -> list[EndpointUpdate]:
-        """What a node without an ingress router is sent."""
+        """Return the updates since `version` for a node without an ingress router."""
         frames = self.feed.update_since(version, NodeId(node), has_router=False)
         return [codec.decode(EndpointUpdate, frame) for frame in frames]
 
     def boolean(self) -> Held:
-        """What the node n1 needs."""
+        """Return the state that node n1 should have."""
         tables = self.database.tables
-        here = {a.network_id for task in tables.tasks_of_node("n1") for a in task.attachments}
+        local_networks = {
+            a.network_id for task in tables.tasks_of_node("n1") for a in task.attachments
+        }
         ids = {row.name: row.id for row in tables.all(Network) if row.vni is not None}
         services = {}
         for row in tables.all(Service):
-            places = [
+            attachments = [
                 NetworkAttachment(network_id=ids[use.network], aliases=use.aliases)
                 for use in row.spec.task.networks
                 if use.network in ids
             ]
-            projected = project_service(row, tables.tasks_of_service(row.id), places)
-            if projected and (visible := as_seen(projected, here)):
+            projected = project_service(row, tables.tasks_of_service(row.id), attachments)
+            if projected and (visible := as_seen(projected, local_networks)):
                 services[row.id] = visible
         nodes = {row.id: entry for row in tables.all(Node) if (entry := project_node(row))}
         networks = {
             row.id: e
             for row in tables.all(Network)
-            if row.id in here and (e := project_network(row))
+            if row.id in local_networks and (e := project_network(row))
         }
         return services, nodes, networks
 
@@ -220,7 +222,7 @@ def changes(draw: st.DrawFn) -> Object | WireChange:
     st.lists(st.lists(changes(), max_size=4), min_size=1, max_size=12),
     st.data(),
 )
-def test_a_follower_from_any_version_ends_at_the_projection(
+def test_follower_converges_from_any_version(
     log: list[list[Object | WireChange]], data: st.DataObject
 ) -> None:
     with (
@@ -234,7 +236,7 @@ def test_a_follower_from_any_version_ends_at_the_projection(
             if data.draw(st.integers(0, 9)) == 0:
                 manager.restart()
             for follower in followers:
-                # Some keep up, some fall behind and catch up in one step.
+                # Some followers keep up, while others fall behind and catch up in one step.
                 if data.draw(st.booleans()):
                     follower.take(manager.since(follower.version))
         for follower in [*followers, Follower(version=10_000)]:
@@ -245,10 +247,10 @@ def test_a_follower_from_any_version_ends_at_the_projection(
 
 @settings(deadline=None)
 @given(st.lists(st.lists(changes(), max_size=3), min_size=1, max_size=8), st.data())
-def test_a_follower_may_turn_to_another_manager_at_any_version(
+def test_follower_can_switch_managers_at_any_version(
     log: list[list[Object | WireChange]], data: st.DataObject
 ) -> None:
-    """Versions are the cluster's: another manager continues from the one that a follower has."""
+    """Versions are cluster-wide, so any manager can resume from the follower's version."""
     managers = [Manager(), Manager()]
     follower = Follower()
     for commit in log:
@@ -260,7 +262,7 @@ def test_a_follower_may_turn_to_another_manager_at_any_version(
         assert follower.held == managers[0].boolean()
 
 
-def test_only_what_changes_endpoints_is_a_change() -> None:
+def test_feed_reports_only_commits_that_change_endpoints() -> None:
     manager = Manager()
     assert manager.commit(WEB)
     assert manager.commit(serving("t1"))
@@ -271,15 +273,15 @@ def test_only_what_changes_endpoints_is_a_change() -> None:
     assert manager.feed.version == 5
 
 
-def test_an_update_with_nothing_in_it_moves_the_version() -> None:
+def test_empty_update_advances_the_version() -> None:
     manager = Manager()
     manager.commit(WEB)
     manager.commit(node("n1"))
     assert manager.since(1) == [EndpointUpdate(from_version=1, version=2)]
 
 
-@pytest.mark.parametrize("version", [0, 1, 99], ids=["new", "older than known", "from the future"])
-def test_a_follower_that_is_too_far_behind_gets_everything(version: int) -> None:
+@pytest.mark.parametrize("version", [0, 1, 99], ids=["new", "too old", "from the future"])
+def test_follower_with_unknown_version_gets_complete_update(version: int) -> None:
     manager = Manager()
     manager.commit(WEB)
     manager.commit(serving("t1"))
@@ -288,17 +290,17 @@ def test_a_follower_that_is_too_far_behind_gets_everything(version: int) -> None
     assert (frame.is_complete, frame.from_version, frame.version) == (True, 0, 2)
 
 
-def test_a_task_serves_until_it_is_to_stop() -> None:
+def test_task_has_endpoint_until_desired_state_is_shutdown() -> None:
     manager = Manager()
-    one = task("t1", TaskState.RUNNING, node_id=NodeId("n1"), address="x")
-    manager.commit(WEB, one)
-    assert manager.feed.has_endpoint(one)
-    manager.commit(replace(one, desired_state=DesiredState.SHUTDOWN))
-    assert not manager.feed.has_endpoint(one)
+    row = task("t1", TaskState.RUNNING, node_id=NodeId("n1"), address="x")
+    manager.commit(WEB, row)
+    assert manager.feed.has_endpoint(row)
+    manager.commit(replace(row, desired_state=DesiredState.SHUTDOWN))
+    assert not manager.feed.has_endpoint(row)
     assert manager.feed.changed_at(WEB.id) == 2
 
 
-def test_many_endpoints_come_in_frames_and_one_service_is_never_cut() -> None:
+def test_large_update_is_split_into_frames_between_services() -> None:
     manager = Manager()
     with mock.patch.object(module, "FRAME_ENDPOINTS", 10):
         for number in range(3):
@@ -313,85 +315,85 @@ def test_many_endpoints_come_in_frames_and_one_service_is_never_cut() -> None:
     assert follower.held == manager.boolean()
 
 
-def test_endpoints_name_their_tasks() -> None:
+def test_endpoints_include_task_ids() -> None:
     manager = Manager()
     manager.commit(WEB, serving("t1"))
     [frame] = manager.since(0)
-    assert [each.task_id for each in frame.services[0].endpoints] == [TaskId("t1")]
+    assert [endpoint.task_id for endpoint in frame.services[0].endpoints] == [TaskId("t1")]
 
 
-def test_a_service_is_sent_again_when_its_network_comes_or_goes() -> None:
+def test_service_is_resent_when_its_network_is_allocated_or_removed() -> None:
     manager = Manager()
     manager.commit(on_networks(WEB, "net1"), serving("t1", attachments=ON_NET1))
     assert manager.since(0)[0].services[0].networks == ()
     manager.commit(network(1, None))
-    place = NetworkAttachment(network_id=NetworkId("net1"))
+    attachment = NetworkAttachment(network_id=NetworkId("net1"))
     [frame] = manager.since(1)
-    assert (frame.services, frame.networks) == ((), ()), "it has no addresses yet"
+    assert (frame.services, frame.networks) == ((), ()), "the network is not allocated yet"
     manager.commit(network(1, 4097))
     [frame] = manager.since(2)
-    assert [each.networks for each in frame.services] == [(place,)]
-    assert [each.vni for each in frame.networks] == [4097]
+    assert [entry.networks for entry in frame.services] == [(attachment,)]
+    assert [entry.vni for entry in frame.networks] == [4097]
     manager.commit(WireChange(kind="network", id="net1"))
     [frame] = manager.since(3)
-    assert [each.networks for each in frame.services] == [()]
+    assert [entry.networks for entry in frame.services] == [()]
     assert frame.removed_networks == ("net1",)
 
 
-def test_tasks_on_networks_are_sent_before_they_serve_and_until_they_end() -> None:
+def test_attached_tasks_are_sent_from_startup_until_termination() -> None:
     manager = Manager()
     starting = serving("t1", status=TaskStatus(state=TaskState.STARTING), attachments=ON_NET1)
     manager.commit(WEB, starting)
 
-    def changes() -> tuple[list[str], list[str]]:
+    def task_ids() -> tuple[list[str], list[str]]:
         [frame] = manager.since(0)
         [web] = frame.services
         return [e.task_id for e in web.endpoints], [e.task_id for e in web.others]
 
-    assert changes() == ([], ["t1"])
+    assert task_ids() == ([], ["t1"])
     running = serving("t1", attachments=ON_NET1)
     manager.commit(running)
-    assert changes() == (["t1"], [])
+    assert task_ids() == (["t1"], [])
     manager.commit(serving("t1", attachments=ON_NET1, desired_state=DesiredState.SHUTDOWN))
-    assert changes() == ([], ["t1"])
+    assert task_ids() == ([], ["t1"])
     manager.commit(replace(WEB, is_removing=True))
-    assert changes() == ([], ["t1"])
+    assert task_ids() == ([], ["t1"])
     manager.commit(serving("t1", attachments=ON_NET1, status=TaskStatus(state=TaskState.SHUTDOWN)))
     assert manager.since(0)[0].services == ()
 
 
-def test_a_node_learns_of_a_network_with_its_first_task_there_and_until_the_last_is_gone() -> None:
-    """A stolen worker's key tells little about other services."""
+def test_node_sees_network_only_while_it_has_tasks_on_it() -> None:
+    """A stolen worker key reveals little about other services."""
     manager = Manager()
     bare = replace(WEB, ports=None)
-    others = replace(bare, id=ServiceId("s2"), name="other")
+    other_service = replace(bare, id=ServiceId("s2"), name="other")
     manager.commit(network(1, 4097), network(2, 4098), at("n1", "a"))
-    manager.commit(on_networks(bare, "net1"), on_networks(others, "net2"))
+    manager.commit(on_networks(bare, "net1"), on_networks(other_service, "net2"))
     manager.commit(serving("t1", node_id=NodeId("n2"), attachments=ON_NET1))
 
-    def known(node: str) -> tuple[set[str], set[str]]:
+    def visible_to(node: str) -> tuple[set[str], set[str]]:
         follower = Follower()
         follower.take(manager.since(0, node))
         return set(follower.services), set(follower.networks)
 
-    assert known("n1") == (set(), set())
-    assert known("n2") == ({"s1"}, {"net1"})
+    assert visible_to("n1") == (set(), set())
+    assert visible_to("n2") == ({"s1"}, {"net1"})
     follower = Follower()
     follower.take(manager.since(0))
     # The worker gets the task in the same commit.
     manager.commit(serving("t2", attachments=ON_NET1, status=TaskStatus(state=TaskState.PENDING)))
     follower.take(manager.since(follower.version))
     assert (set(follower.services), set(follower.networks)) == ({"s1"}, {"net1"})
-    # The slot's next task may be here as well.
+    # The slot's next task may also run on this node.
     manager.commit(serving("t2", attachments=ON_NET1, status=TaskStatus(state=TaskState.FAILED)))
-    assert known("n1") == ({"s1"}, {"net1"})
+    assert visible_to("n1") == ({"s1"}, {"net1"})
     manager.commit(WireChange(kind="task", id="t2"))
     follower.take(manager.since(follower.version))
     assert (follower.services, follower.networks) == ({}, {})
-    assert known("n2") == ({"s1"}, {"net1"})
+    assert visible_to("n2") == ({"s1"}, {"net1"})
 
 
-def test_a_published_service_is_known_on_other_networks_by_its_ingress_addresses_only() -> None:
+def test_published_service_exposes_only_ingress_addresses_to_other_networks() -> None:
     manager = Manager()
     ingress = replace(network(3, 4099), is_ingress=True)
     entry = Attachment(network_id=ingress.id, address="10.255.0.7")
@@ -401,42 +403,42 @@ def test_a_published_service_is_known_on_other_networks_by_its_ingress_addresses
     follower = Follower()
     follower.take(manager.since(0))
     assert set(follower.networks) == {ingress.id}
-    (known,) = follower.services.values()
-    assert (known.networks, known.ports) == ((), PORTS)
-    assert [each.attachments for each in known.endpoints] == [(entry,)]
-    # The port is removed; its clients may still be connected.
+    (visible,) = follower.services.values()
+    assert (visible.networks, visible.ports) == ((), PORTS)
+    assert [endpoint.attachments for endpoint in visible.endpoints] == [(entry,)]
+    # The port is removed, but clients may still be connected.
     manager.commit(replace(on_networks(WEB, "net1"), ports=None))
     follower.take(manager.since(follower.version))
-    (known,) = follower.services.values()
-    assert [each.attachments for each in known.endpoints] == [(entry,)]
+    (visible,) = follower.services.values()
+    assert [endpoint.attachments for endpoint in visible.endpoints] == [(entry,)]
     routed = replace(WEB.spec, labels=(("traefik.http.routers.a.rule", "Host(`a`)"),))
     manager.commit(replace(WEB, ports=None, spec=routed))
     follower.take(manager.since(follower.version))
     assert follower.services == {}, "only nodes with a router need it"
 
 
-def test_services_have_the_name_of_their_stack() -> None:
-    """Docker's clients know stacks only by a label."""
-    world = Manager()
-    world.commit(
+def test_services_include_their_stack_name() -> None:
+    """Docker clients identify a stack only by a label."""
+    manager = Manager()
+    manager.commit(
         network(1, 4097), Stack(id=StackId("k1"), name="shop", spec=StackSpec(name="shop"))
     )
     web = on_networks(WEB, "net1")
     labels = ((STACK_LABEL, "blog"),)
-    world.commit(replace(web, stack_id=StackId("k1")))
-    world.commit(replace(web, id=ServiceId("s2"), spec=replace(web.spec, labels=labels)))
-    world.commit(replace(web, id=ServiceId("s3")))
+    manager.commit(replace(web, stack_id=StackId("k1")))
+    manager.commit(replace(web, id=ServiceId("s2"), spec=replace(web.spec, labels=labels)))
+    manager.commit(replace(web, id=ServiceId("s3")))
     follower = Follower()
-    follower.take(world.since(0))
-    assert {key: each.stack for key, each in follower.services.items()} == {
+    follower.take(manager.since(0))
+    assert {key: entry.stack for key, entry in follower.services.items()} == {
         "s1": "shop",
         "s2": "blog",
         "s3": "",
     }
 
 
-def test_tasks_have_the_hostname_of_their_revision_and_of_their_node() -> None:
-    def named(hostname: str) -> ServiceSpec:
+def test_hostnames_are_rendered_from_task_revision_and_node() -> None:
+    def spec_with_hostname(hostname: str) -> ServiceSpec:
         run = replace(WEB.spec.task.run, container=ContainerSpec(hostname=hostname))
         return replace(WEB.spec, task=replace(WEB.spec.task, run=run))
 
@@ -448,14 +450,14 @@ def test_tasks_have_the_hostname_of_their_revision_and_of_their_node() -> None:
         id=revision_id(WEB.id, 1),
         service_id=WEB.id,
         number=1,
-        spec=named("old-{{.Task.Slot}}"),
+        spec=spec_with_hostname("old-{{.Task.Slot}}"),
         task_revision=1,
     )
-    new = replace(WEB, spec=named("{{.Node.Hostname}}"), revision=2, task_revision=2)
+    new = replace(WEB, spec=spec_with_hostname("{{.Node.Hostname}}"), revision=2, task_revision=2)
     manager = Manager()
     manager.commit(old, new, at("n1", "10.0.0.1"), serving("t1"), serving("t2", revision=2))
     assert hostnames() == ["old-1", "n1"]
-    # A manager that starts later would send the same.
+    # The result matches what a newly started manager would send.
     renamed = at("n1", "10.0.0.2")
     description = replace(renamed.description, hostname="other")
     manager.commit(replace(renamed, description=description))

@@ -1,4 +1,4 @@
-"""When changes of endpoints travel to netproxies: at once after a quiet moment, else together."""
+"""Streaming of endpoint changes to netproxies: immediate when idle, otherwise coalesced."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ CLUSTER = ClusterId("c1")
 
 
 class Rows:
-    """Stands for the store: its tables, and who follows its commits."""
+    """A fake store with tables and one subscriber."""
 
     def __init__(self) -> None:
         self.tables, self.version = Tables(), 1
@@ -55,7 +55,7 @@ class Rows:
         self._follower = follower
 
     def commit(self) -> None:
-        """A change of the service's word."""
+        """Commit a change to the service's published port."""
         old, self.version = self._row, self.version + 1
         self._row = replace(old, ports=(Port(target=80, published=8000 + self.version),))
         self.put(self._row, old)
@@ -66,9 +66,9 @@ class Rows:
 
 
 def versions_sent(stream: FakeStream) -> list[int]:
-    """The versions that a netproxy was sent, without signs of life."""
+    """Return the versions sent to a netproxy, ignoring keepalives."""
     updates = stream.messages(EndpointUpdate)
-    return [each.version for each in updates if each.services or each.is_complete]
+    return [update.version for update in updates if update.services or update.is_complete]
 
 
 def follow(env: Env, server: EndpointServer, node: str) -> FakeStream:
@@ -78,7 +78,7 @@ def follow(env: Env, server: EndpointServer, node: str) -> FakeStream:
 def open_stream(
     env: Env, server: EndpointServer, instance: str, node: str = "n1", **more: Any
 ) -> tuple[FakeStream, asyncio.Task[None]]:
-    """A netproxy's stream, and how it is served."""
+    """Open a netproxy stream, and return it with the task that serves it."""
     stream = FakeStream()
     hello = FollowRequest(
         format=ENDPOINT_FORMAT,
@@ -91,19 +91,19 @@ def open_stream(
     return stream, env.spawn(node, server.serve(stream))
 
 
-def test_the_first_change_travels_at_once_and_those_after_it_together() -> None:
+def test_first_change_is_sent_immediately_and_later_changes_are_coalesced() -> None:
     async def run(env: Env) -> None:
-        rows = Rows()
-        server = EndpointServer(env, rows, CLUSTER)
+        store = Rows()
+        server = EndpointServer(env, store, CLUSTER)
         server.start()
         stream = follow(env, server, "w1")
         await asyncio.sleep(1.0)
         assert versions_sent(stream) == [1]
-        rows.commit()
+        store.commit()
         await asyncio.sleep(COALESCE_S / 10)
         assert versions_sent(stream) == [1, 2]
         for _ in range(5):
-            rows.commit()
+            store.commit()
             await asyncio.sleep(COALESCE_S / 10)
         assert versions_sent(stream) == [1, 2]
         await asyncio.sleep(COALESCE_S)
@@ -112,35 +112,35 @@ def test_the_first_change_travels_at_once_and_those_after_it_together() -> None:
     in_simulation(run)
 
 
-def test_a_service_is_encoded_once_for_all_nodes_that_need_the_same_of_it(
+def test_service_is_encoded_once_for_nodes_with_the_same_view(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def run(env: Env) -> None:
-        rows = Rows()
-        server = EndpointServer(env, rows, CLUSTER)
+        store = Rows()
+        server = EndpointServer(env, store, CLUSTER)
         server.start()
         streams = [follow(env, server, node) for node in ("w1", "w2", "w3")]
         await asyncio.sleep(1.0)
         encoded: list[Struct] = []
         encode = codec.encode
 
-        def noting(of: Struct) -> bytes:
+        def recording_encode(of: Struct) -> bytes:
             encoded.append(of)
             return encode(of)
 
         with monkeypatch.context() as patch:
-            patch.setattr(codec, "encode", noting)
-            rows.commit()
+            patch.setattr(codec, "encode", recording_encode)
+            store.commit()
             await asyncio.sleep(COALESCE_S / 10)
         assert [versions_sent(stream) for stream in streams] == [[1, 2]] * 3
-        assert len([each for each in encoded if isinstance(each, ServiceEndpoints)]) == 1
+        assert len([message for message in encoded if isinstance(message, ServiceEndpoints)]) == 1
 
     in_simulation(run)
 
 
-def test_labels_for_the_router_go_only_to_nodes_with_one() -> None:
+def test_router_labels_are_sent_only_to_nodes_with_a_router() -> None:
     async def run(env: Env) -> None:
-        rows = Rows()
+        store = Rows()
         labels = (("traefik.http.routers.a.rule", "Host(`a`)"),)
         routed = service(
             "s2",
@@ -153,35 +153,35 @@ def test_labels_for_the_router_go_only_to_nodes_with_one() -> None:
         router = replace(router, task=replace(router.task, run=running))
         first = task("t1", TaskState.RUNNING, service_id=ServiceId("s3"), node_id=NodeId("with"))
         for row in (routed, service("s3", "s3", spec=router), first):
-            rows.tables.put(row)
-        server = EndpointServer(env, rows, CLUSTER)
+            store.tables.put(row)
+        server = EndpointServer(env, store, CLUSTER)
         server.start()
         streams = [follow(env, server, node) for node in ("with", "without")]
 
-        def known() -> list[bool]:
-            """Whether each of the two has the labels."""
-            held = []
+        def has_labels() -> list[bool]:
+            """Return whether each of the two netproxies has the labels."""
+            results = []
             for stream in streams:
                 updates = stream.messages(EndpointUpdate)
-                services = [each for update in updates for each in update.services]
-                last = next(each for each in services[::-1] if each.service_id == "s2")
-                held.append(bool(last.router_labels))
-            return held
+                services = [entry for update in updates for entry in update.services]
+                last = next(entry for entry in services[::-1] if entry.service_id == "s2")
+                results.append(bool(last.router_labels))
+            return results
 
         await asyncio.sleep(1.0)
-        assert known() == [True, False]
-        rows.put(replace(first, id=TaskId("t2"), node_id=NodeId("without")), first)
+        assert has_labels() == [True, False]
+        store.put(replace(first, id=TaskId("t2"), node_id=NodeId("without")), first)
         await asyncio.sleep(1.0)
-        assert known() == [True, True]
-        # Which one has them already is sent nothing again.
-        again, _ = open_stream(env, server, "x", "with", applied_version=1, has_labels=True)
+        assert has_labels() == [True, True]
+        # A netproxy that already has the labels does not get them again.
+        reconnected, _ = open_stream(env, server, "x", "with", applied_version=1, has_labels=True)
         await asyncio.sleep(1.0)
-        assert not any(each.services for each in again.messages(EndpointUpdate))
+        assert not any(update.services for update in reconnected.messages(EndpointUpdate))
 
     in_simulation(run)
 
 
-def test_netproxies_are_sent_the_managers_addresses_at_first_and_when_they_change() -> None:
+def test_manager_addresses_are_sent_initially_and_on_change() -> None:
     async def run(env: Env) -> None:
         server = EndpointServer(env, Rows(), CLUSTER)
         server.start()
@@ -190,49 +190,49 @@ def test_netproxies_are_sent_the_managers_addresses_at_first_and_when_they_chang
         await asyncio.sleep(3.0)
         server.set_managers(("m1:1", "m2:1"))
         await asyncio.sleep(3.0)
-        sent = [each.managers for each in stream.messages(EndpointUpdate) if each.managers]
+        sent = [update.managers for update in stream.messages(EndpointUpdate) if update.managers]
         assert sent == [("m1:1",), ("m1:1", "m2:1")]
 
     in_simulation(run)
 
 
-def test_netproxies_are_sent_the_lost_nodes_at_first_and_when_they_change() -> None:
+def test_lost_nodes_are_sent_initially_and_on_change() -> None:
     async def run(env: Env) -> None:
-        rows = Rows()
+        store = Rows()
         up, down = node("n1", state=NodeState.READY), node("n2", state=NodeState.DOWN)
-        rows.tables.put(up)
-        rows.tables.put(down)
-        server = EndpointServer(env, rows, CLUSTER)
+        store.tables.put(up)
+        store.tables.put(down)
+        server = EndpointServer(env, store, CLUSTER)
         server.start()
         stream = follow(env, server, "w1")
         await asyncio.sleep(1.0)
-        rows.put(replace(up, state=NodeState.DOWN), up)
+        store.put(replace(up, state=NodeState.DOWN), up)
         await asyncio.sleep(1.0)
-        rows.commit()
+        store.commit()
         await asyncio.sleep(3.0)
-        sent = [each.lost.node_ids for each in stream.messages(EndpointUpdate) if each.lost]
+        sent = [update.lost.node_ids for update in stream.messages(EndpointUpdate) if update.lost]
         assert sent == [(down.id,), (up.id, down.id)]
 
     in_simulation(run)
 
 
-def test_a_manager_that_starts_without_a_majority_sends_no_endpoints() -> None:
-    """Its store is empty until then, and netproxies would close all published ports."""
+def test_manager_that_starts_without_quorum_sends_no_endpoints() -> None:
+    """Its store is still empty, so netproxies would close all published ports."""
 
     async def run(env: Env) -> None:
-        rows = Rows()
-        server = EndpointServer(env, rows, CLUSTER)
+        store = Rows()
+        server = EndpointServer(env, store, CLUSTER)
         server.start()
-        rows.has_caught_up = False
+        store.has_caught_up = False
         stream, served = open_stream(env, server, "early")
         with pytest.raises(CallError, match="not reached a leader since it started") as caught:
             await served
         assert (caught.value.code, versions_sent(stream)) == (Code.UNAVAILABLE, [])
-        rows.has_caught_up = True
+        store.has_caught_up = True
         first, _ = open_stream(env, server, "first")
         await asyncio.sleep(1.0)
-        # What it has is still the newest that anybody knows.
-        rows.has_caught_up = False
+        # After catching up once, it keeps serving its last known state.
+        store.has_caught_up = False
         second, _ = open_stream(env, server, "second")
         await asyncio.sleep(1.0)
         assert versions_sent(first) == versions_sent(second) == [1]
@@ -240,10 +240,10 @@ def test_a_manager_that_starts_without_a_majority_sends_no_endpoints() -> None:
     in_simulation(run)
 
 
-def test_a_duplicate_is_refused_with_a_reason_and_the_other_one_goes_on() -> None:
+def test_duplicate_is_rejected_and_original_keeps_streaming() -> None:
     async def run(env: Env) -> None:
-        rows = Rows()
-        server = EndpointServer(env, rows, CLUSTER)
+        store = Rows()
+        server = EndpointServer(env, store, CLUSTER)
         server.start()
         own, own_served = open_stream(env, server, "own")
         _, copy_served = open_stream(env, server, "copy")
@@ -255,15 +255,15 @@ def test_a_duplicate_is_refused_with_a_reason_and_the_other_one_goes_on() -> Non
             ) as caught:
                 await served
             assert caught.value.code is Code.ALREADY_EXISTS
-        rows.commit()
+        store.commit()
         await asyncio.sleep(1.0)
-        assert versions_sent(own)[-1] == rows.version
+        assert versions_sent(own)[-1] == store.version
         assert not own_served.done()
 
     in_simulation(run)
 
 
-def test_of_two_by_one_id_one_that_gives_no_answer_is_given_up() -> None:
+def test_contested_netproxy_that_does_not_respond_is_disconnected() -> None:
     async def run(env: Env) -> None:
         server = EndpointServer(env, Rows(), CLUSTER)
         server.start()
@@ -272,24 +272,24 @@ def test_of_two_by_one_id_one_that_gives_no_answer_is_given_up() -> None:
         await asyncio.sleep(1.0)
         server.handle_duplicates(CopyVerdict(contested=(NodeId("n1"),)))
         await asyncio.sleep(1.0)
-        (question,) = (each.question for each in alive.messages(EndpointUpdate) if each.question)
-        assert question.is_ping
-        answer = Diagnosis(
-            question_id=question.id,
+        (ping,) = (update.question for update in alive.messages(EndpointUpdate) if update.question)
+        assert ping.is_ping
+        response = Diagnosis(
+            question_id=ping.id,
             node_id=NodeId("n1"),
             plane="",
             held_version=1,
             applied_version=1,
         )
-        alive.deliver(NetproxyMessage(diagnosis=answer))
+        alive.deliver(NetproxyMessage(diagnosis=response))
         with contextlib.suppress(StreamBroken):
             await dead_served
-        assert [each.instance_id for each in server.progress()] == ["alive"]
+        assert [entry.instance_id for entry in server.progress()] == ["alive"]
 
     in_simulation(run)
 
 
-def test_few_errors_of_a_netproxy_are_kept_and_logged(caplog: pytest.LogCaptureFixture) -> None:
+def test_stored_and_logged_netproxy_errors_are_limited(caplog: pytest.LogCaptureFixture) -> None:
     async def run(env: Env) -> None:
         server = EndpointServer(env, Rows(), CLUSTER)
         server.start()
@@ -302,8 +302,8 @@ def test_few_errors_of_a_netproxy_are_kept_and_logged(caplog: pytest.LogCaptureF
 
     in_simulation(run)
     assert len(caplog.text) < 1000
-    kept = limit_errors(f"web{number}: port 80" for number in range(5000))
-    assert (len(kept), kept[-1]) == (ERRORS_LIMIT + 1, OVERFLOW)
+    limited = limit_errors(f"web{number}: port 80" for number in range(5000))
+    assert (len(limited), limited[-1]) == (ERRORS_LIMIT + 1, OVERFLOW)
 
 
 def test_a_node_has_a_limited_number_of_streams() -> None:

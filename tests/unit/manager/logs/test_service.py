@@ -1,4 +1,4 @@
-"""Logs from nodes to clients, on a simulated network: readers, and requests to nodes."""
+"""Log streaming from nodes to clients on a simulated network."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ SEEDS = range(4)
 
 
 class Sessions:
-    """The leader's sessions: messages to a node reach its publisher at once."""
+    """Fake leader sessions that deliver messages directly to each node's log publisher."""
 
     def __init__(self) -> None:
         self.open: dict[NodeId, tuple[SessionId, LogPublisher]] = {}
@@ -67,7 +67,7 @@ class Sessions:
 
 
 class Stage:
-    """Managers m1 (leading) and m2, workers w1 and w2, and a service with a task on each."""
+    """Managers m1 (the leader) and m2, and workers w1 and w2 that each run one task."""
 
     def __init__(self, world: World) -> None:
         self.world = world
@@ -89,9 +89,9 @@ class Stage:
             leader = LeaderClient(env)
             leader.address = M1
             self.leaders.append(leader)
-            found = LogBroker(env, store, leader, CLUSTER)
-            await env.transport.listen(address, Served(streams=found.streams()))
-            self.readers.append(found)
+            broker = LogBroker(env, store, leader, CLUSTER)
+            await env.transport.listen(address, Served(streams=broker.streams()))
+            self.readers.append(broker)
             self.stores.append(store)
         self.elect(0)
         for node_id, machine in self.machines.items():
@@ -100,9 +100,9 @@ class Stage:
             machine.write(f"t-{node_id}", 1, f"first of {node_id}")
 
     def elect(self, new: int | None = None) -> None:
-        """From now on this manager leads, or none."""
-        for place, leader in enumerate(self.leaders):
-            leader.is_leader = place == new
+        """Make the manager at index `new` the leader, or leave the cluster without one."""
+        for index, leader in enumerate(self.leaders):
+            leader.is_leader = index == new
             leader.dispatcher = cast(Any, self.sessions) if leader.is_leader else None
 
     def _rows(self, tx: Transaction) -> None:
@@ -128,7 +128,7 @@ class Stage:
     async def read(
         self, into: list[str], *, addresses: tuple[str, ...] = (M1,), **query: Any
     ) -> None:
-        """Read with the client, as a person would: lines, and problems in brackets."""
+        """Read logs with the client, appending lines and bracketed problems to `into`."""
         async with (
             connect(addresses, env=self.env, deadline_s=20.0) as cluster,
             aclosing(cluster.logs(["web"], **query)) as events,
@@ -144,126 +144,130 @@ class Stage:
         return await self.world.eventually(what, holds, within_s=within_s)
 
     def is_idle(self) -> bool:
-        """Whether no reader and no request is left."""
-        left = [each._readers.in_use + len(each._streams) for each in self.readers]
-        left += [len(publisher.running) for publisher in self.publishers.values()]
-        left += [len(machine.readers) for machine in self.machines.values()]
-        return not any(left)
+        """Return whether all readers and requests have finished."""
+        counts = [broker._readers.in_use + len(broker._streams) for broker in self.readers]
+        counts += [len(publisher.running) for publisher in self.publishers.values()]
+        counts += [len(machine.readers) for machine in self.machines.values()]
+        return not any(counts)
 
 
 def on_stage(body: Callable[[Stage], Awaitable[None]], seeds: range = SEEDS) -> None:
     async def scenario(world: World) -> None:
-        stage = Stage(world)
-        await stage.begin()
-        await body(stage)
-        await stage.until("nothing leaks", stage.is_idle)
+        harness = Stage(world)
+        await harness.begin()
+        await body(harness)
+        await harness.until("nothing leaks", harness.is_idle)
 
     for seed in seeds:
         simulate("logs", scenario, seed)
 
 
 @pytest.mark.parametrize("address", [M1, M2])
-def test_all_lines_of_all_nodes_by_any_manager(address: str) -> None:
-    async def body(stage: Stage) -> None:
+def test_any_manager_returns_all_lines_from_all_nodes(address: str) -> None:
+    async def body(harness: Stage) -> None:
         for number in range(2, 42):
             name = "w1" if number % 2 else "w2"
-            stage.machines[NodeId(name)].write(f"t-{name}", number * 10, str(number))
-        seen: list[str] = []
-        await stage.read(seen, addresses=(address,))
-        assert {"first of w1", "first of w2"} == {text for text in seen if not text.isdigit()}
-        numbers = [int(text) for text in seen if text.isdigit()]
+            harness.machines[NodeId(name)].write(f"t-{name}", number * 10, str(number))
+        lines: list[str] = []
+        await harness.read(lines, addresses=(address,))
+        assert {"first of w1", "first of w2"} == {text for text in lines if not text.isdigit()}
+        numbers = [int(text) for text in lines if text.isdigit()]
         assert sorted(numbers) == list(range(2, 42))
-        # Pages hold three lines: nothing is further from its place than a page or two.
-        assert all(abs(number - place) < 10 for place, number in enumerate(numbers, 2))
-        seen.clear()
-        await stage.read(seen, addresses=(address,), tail=1)
-        assert seen == ["40", "41"]
+        # A page has three lines, so no line is out of order by more than a page or two.
+        assert all(abs(number - index) < 10 for index, number in enumerate(numbers, 2))
+        lines.clear()
+        await harness.read(lines, addresses=(address,), tail=1)
+        assert lines == ["40", "41"]
 
     on_stage(body)
 
 
-def test_a_follower_gets_what_comes_and_new_tasks_until_it_leaves() -> None:
-    async def body(stage: Stage) -> None:
-        seen: list[str] = []
-        reading = stage.follow(seen, addresses=(M2,))
-        await stage.until("history", lambda: len(seen) == 2)
-        stage.machines[NodeId("w1")].write("t-w1", 5, "second")
-        await stage.until("a new line", lambda: seen[2:] == ["second"], within_s=1)
-        stage.machines[NodeId("w2")].write("new", 6, "of a new task")
+def test_follow_streams_new_lines_and_new_tasks_until_canceled() -> None:
+    async def body(harness: Stage) -> None:
+        lines: list[str] = []
+        reading = harness.follow(lines, addresses=(M2,))
+        await harness.until("history", lambda: len(lines) == 2)
+        harness.machines[NodeId("w1")].write("t-w1", 5, "second")
+        await harness.until("a new line", lambda: lines[2:] == ["second"], within_s=1)
+        harness.machines[NodeId("w2")].write("new", 6, "of a new task")
         row = task("new", TaskState.RUNNING, node_id=NodeId("w2"), slot=3)
-        await stage.update(lambda tx: tx.create(row))
-        await stage.until("a new task", lambda: seen[3:] == ["of a new task"], within_s=2)
+        await harness.update(lambda tx: tx.create(row))
+        await harness.until("a new task", lambda: lines[3:] == ["of a new task"], within_s=2)
         reading.cancel()
-        # The senders are cancelled at once, not by a timeout.
-        await stage.until("all have stopped", stage.is_idle, within_s=1)
-        sent = stage.sessions.sent
-        requests = {each.logs.stream_id for each in sent if each.logs}
-        assert requests == {each.logs_cancelled.stream_id for each in sent if each.logs_cancelled}
+        # Publishers are canceled immediately, not by a timeout.
+        await harness.until("all have stopped", harness.is_idle, within_s=1)
+        sent = harness.sessions.sent
+        requests = {message.logs.stream_id for message in sent if message.logs}
+        assert requests == {
+            message.logs_cancelled.stream_id for message in sent if message.logs_cancelled
+        }
 
     on_stage(body)
 
 
 def test_a_node_with_several_tasks_sends_them_in_order() -> None:
-    async def body(stage: Stage) -> None:
-        machine = stage.machines[NodeId("w1")]
+    async def body(harness: Stage) -> None:
+        machine = harness.machines[NodeId("w1")]
         for number in range(10, 40):
             machine.write("t-w1" if number % 3 else "more", number, str(number))
         row = task("more", TaskState.RUNNING, node_id=NodeId("w1"), slot=3)
-        await stage.update(lambda tx: tx.create(row))
-        seen: list[str] = []
-        await stage.read(seen)
-        numbers = [int(text) for text in seen if text.isdigit()]
+        await harness.update(lambda tx: tx.create(row))
+        lines: list[str] = []
+        await harness.read(lines)
+        numbers = [int(text) for text in lines if text.isdigit()]
         assert sorted(numbers) == list(range(10, 40))
-        assert all(abs(number - place) < 8 for place, number in enumerate(numbers, 10))
+        assert all(abs(number - index) < 8 for index, number in enumerate(numbers, 10))
 
     on_stage(body, range(2))
 
 
-def test_a_node_that_was_gone_goes_on_where_it_ended() -> None:
-    async def body(stage: Stage) -> None:
-        seen: list[str] = []
-        reading = stage.follow(seen)
-        await stage.until("history", lambda: len(seen) == 2)
-        stage.close_session(NodeId("w1"))
-        stage.machines[NodeId("w1")].write("t-w1", 5, "meanwhile")
+def test_reconnected_node_resumes_at_last_position() -> None:
+    async def body(harness: Stage) -> None:
+        lines: list[str] = []
+        reading = harness.follow(lines)
+        await harness.until("history", lambda: len(lines) == 2)
+        harness.close_session(NodeId("w1"))
+        harness.machines[NodeId("w1")].write("t-w1", 5, "meanwhile")
         await asyncio.sleep(2)
-        stage.open_session(NodeId("w1"), stage.world.nodes["w1"].env)
-        await stage.until("the rest", lambda: seen[2:] == ["meanwhile"], within_s=3)
+        harness.open_session(NodeId("w1"), harness.world.nodes["w1"].env)
+        await harness.until("the rest", lambda: lines[2:] == ["meanwhile"], within_s=3)
         reading.cancel()
 
     on_stage(body)
 
 
-def test_a_new_leader_goes_on_where_the_old_one_ended() -> None:
-    async def body(stage: Stage) -> None:
-        seen: list[str] = []
-        reading = stage.follow(seen, addresses=(M1, M2), tail=1)
-        await stage.until("history", lambda: len(seen) == 2)
-        stage.machines[NodeId("w1")].write("t-w1", 5, "before")
-        await stage.until("a line", lambda: len(seen) == 3)
-        stage.elect(1)
-        for leader in stage.leaders:
+def test_new_leader_resumes_at_last_position() -> None:
+    async def body(harness: Stage) -> None:
+        lines: list[str] = []
+        reading = harness.follow(lines, addresses=(M1, M2), tail=1)
+        await harness.until("history", lambda: len(lines) == 2)
+        harness.machines[NodeId("w1")].write("t-w1", 5, "before")
+        await harness.until("a line", lambda: len(lines) == 3)
+        harness.elect(1)
+        for leader in harness.leaders:
             leader.address = M2
-        stage.sessions.address = M2
+        harness.sessions.address = M2
         for number in range(5):
-            stage.machines[NodeId("w2")].write("t-w2", 6 + number, f"{number}")
-        await stage.until("the rest", lambda: len(seen) == 8, within_s=5)
-        assert seen[2:] == ["before", "0", "1", "2", "3", "4"]
-        await stage.until("the old one stops", lambda: stage.readers[0]._readers.in_use == 0)
-        await stage.until("the new one reads", lambda: stage.readers[1]._readers.in_use == 1)
-        stage.machines[NodeId("w2")].write("t-w2", 20, "after")
-        await stage.until("a line of the new one", lambda: seen[8:] == ["after"], within_s=2)
+            harness.machines[NodeId("w2")].write("t-w2", 6 + number, f"{number}")
+        await harness.until("the rest", lambda: len(lines) == 8, within_s=5)
+        assert lines[2:] == ["before", "0", "1", "2", "3", "4"]
+        await harness.until("the old leader stops", lambda: harness.readers[0]._readers.in_use == 0)
+        await harness.until("the new leader reads", lambda: harness.readers[1]._readers.in_use == 1)
+        harness.machines[NodeId("w2")].write("t-w2", 20, "after")
+        await harness.until(
+            "a line from the new leader", lambda: lines[8:] == ["after"], within_s=2
+        )
         reading.cancel()
 
     on_stage(body)
 
 
-def test_a_node_that_is_lost_meanwhile_is_reported_and_others_are_read() -> None:
-    async def body(stage: Stage) -> None:
-        stage.publishers[NodeId("w2")]._engines = {"process": Stuck()}  # type: ignore[dict-item]
-        seen: list[str] = []
-        await asyncio.wait_for(stage.read(seen), 60)
-        assert seen == [
+def test_unresponsive_node_is_reported_and_other_nodes_are_read() -> None:
+    async def body(harness: Stage) -> None:
+        harness.publishers[NodeId("w2")]._engines = {"process": Stuck()}  # type: ignore[dict-item]
+        lines: list[str] = []
+        await asyncio.wait_for(harness.read(lines), 60)
+        assert lines == [
             "[node w2 closed the log stream: the logs of web.2.t-w2 are unavailable]",
             "first of w1",
         ]
@@ -272,26 +276,26 @@ def test_a_node_that_is_lost_meanwhile_is_reported_and_others_are_read() -> None
 
 
 class Stuck:
-    """An engine that never answers."""
+    """An engine that never responds."""
 
     async def logs(self, *_: object) -> None:
         await asyncio.Event().wait()
 
 
-def test_a_slow_reader_makes_senders_wait_without_filling_memory() -> None:
-    async def body(stage: Stage) -> None:
-        machine = stage.machines[NodeId("w1")]
+def test_slow_reader_applies_backpressure_to_publishers() -> None:
+    async def body(harness: Stage) -> None:
+        machine = harness.machines[NodeId("w1")]
         for number in range(3000):
             machine.write("t-w1", number + 2, str(number))
         async with (
-            connect((M1,), env=stage.env, deadline_s=20.0) as cluster,
+            connect((M1,), env=harness.env, deadline_s=20.0) as cluster,
             aclosing(cluster.logs(["web"])) as events,
         ):
             first = await anext(events)
             await asyncio.sleep(60)
-            # A thousand pages are to come; most of it waits where it was written.
-            left = [len(each._task.lines) - each._at for each in machine.readers]
-            assert sum(left) > 2500
+            # Of a thousand pages, most have not left the node yet.
+            unread = [len(reader._task.lines) - reader._at for reader in machine.readers]
+            assert sum(unread) > 2500
             count = len(first.lines)
             problems = []
             async for event in events:
@@ -302,10 +306,10 @@ def test_a_slow_reader_makes_senders_wait_without_filling_memory() -> None:
     on_stage(body, range(2))
 
 
-def stream_of(stage: Stage) -> str:
+def stream_of(harness: Stage) -> str:
     [stream_id] = [
         stream_id
-        for stream_id, opened in stage.readers[0]._streams.items()
+        for stream_id, opened in harness.readers[0]._streams.items()
         if opened.request.node_id == "w1"
     ]
     return stream_id
@@ -321,20 +325,21 @@ def stream_of(stage: Stage) -> str:
         ({}, Code.PERMISSION_DENIED),
     ],
 )
-def test_lines_that_were_not_ordered_are_refused(changes: dict[str, Any], code: Code) -> None:
-    async def body(stage: Stage) -> None:
-        # The node itself is silent; another node answers, or this one for another's task.
-        stage.publishers[NodeId("w1")].start = lambda address, request: None  # type: ignore[method-assign]
-        seen: list[str] = []
-        reading = stage.follow(seen)
-        await stage.until("requests", lambda: len(stage.readers[0]._streams) == 2)
+def test_unrequested_lines_are_rejected(changes: dict[str, Any], code: Code) -> None:
+    async def body(harness: Stage) -> None:
+        # The real publisher is silent. The test poses as another node, or sends another node's
+        # task.
+        harness.publishers[NodeId("w1")].start = lambda address, request: None  # type: ignore[method-assign]
+        lines: list[str] = []
+        reading = harness.follow(lines)
+        await harness.until("requests", lambda: len(harness.readers[0]._streams) == 2)
         parts = {
             "format": LOGS_FORMAT,
             "cluster_id": CLUSTER,
             "node_id": NodeId("w1"),
-            "stream_id": stream_of(stage),
+            "stream_id": stream_of(harness),
         }
-        w1 = stage.nodes[NodeId("w1")].transport.channel(M1)
+        w1 = harness.nodes[NodeId("w1")].transport.channel(M1)
         stream = await w1.open(readers.PUBLISH, deadline_s=1)
         await stream.send(codec.encode(LogMessage(header=LogsHeader(**{**parts, **changes}))))
         forged = LogLine(time_ns=1, stream=LogStream.STDOUT, text=b"forged")
@@ -344,57 +349,59 @@ def test_lines_that_were_not_ordered_are_refused(changes: dict[str, Any], code: 
             await stream.receive()
         assert caught.value.code is code
         await asyncio.sleep(1)
-        assert seen == ["first of w2"]
+        assert lines == ["first of w2"]
         reading.cancel()
 
     on_stage(body, range(2))
 
 
-def test_readers_are_few(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_number_of_readers_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(readers, "READERS_LIMIT", 2)
 
-    async def body(stage: Stage) -> None:
-        reading = [stage.follow([]) for _ in range(2)]
-        await stage.until("two", lambda: stage.readers[0]._readers.in_use == 2)
+    async def body(harness: Stage) -> None:
+        reading = [harness.follow([]) for _ in range(2)]
+        await harness.until("two", lambda: harness.readers[0]._readers.in_use == 2)
         with pytest.raises(Unavailable, match="all 2 log readers are already in use"):
-            await stage.read([])
-        for each in reading:
-            each.cancel()
+            await harness.read([])
+        for reader in reading:
+            reader.cancel()
 
     on_stage(body, range(2))
 
 
-def test_streams_of_one_node_are_few(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_streams_per_node_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(readers, "REQUESTS_PER_NODE_LIMIT", 1)
 
-    async def body(stage: Stage) -> None:
-        reading = stage.follow([])
-        await stage.until("one each", lambda: len(stage.readers[0]._streams) == 2)
+    async def body(harness: Stage) -> None:
+        reading = harness.follow([])
+        await harness.until("one each", lambda: len(harness.readers[0]._streams) == 2)
         with pytest.raises(Unavailable, match="too many log streams from node w1"):
-            await stage.read([])
+            await harness.read([])
         reading.cancel()
 
     on_stage(body, range(2))
 
 
-def test_a_worker_takes_no_more_orders_than_it_can_carry() -> None:
-    async def body(stage: Stage) -> None:
-        publisher = stage.publishers[NodeId("w1")]
+def test_worker_limits_concurrent_log_requests() -> None:
+    async def body(harness: Stage) -> None:
+        publisher = harness.publishers[NodeId("w1")]
         for number in range(REQUESTS_LIMIT + 10):
-            wanted = (TaskLogRequest(task_id=TaskId("t-w1")),)
-            publisher.start("127.0.0.9:1", LogStreamRequest(stream_id=str(number), tasks=wanted))
+            task_requests = (TaskLogRequest(task_id=TaskId("t-w1")),)
+            publisher.start(
+                "127.0.0.9:1", LogStreamRequest(stream_id=str(number), tasks=task_requests)
+            )
         assert len(publisher.running) == REQUESTS_LIMIT
         publisher.running.cancel_all()
 
     on_stage(body, range(1))
 
 
-def test_a_manager_that_does_not_lead_forwards_a_reader_once() -> None:
-    async def body(stage: Stage) -> None:
-        # Each believes that the other one leads.
-        stage.elect()
-        stage.leaders[0].address = M2
-        stream = await stage.env.transport.channel(M1).open(readers.METHOD, deadline_s=1)
+def test_non_leader_forwards_request_only_once() -> None:
+    async def body(harness: Stage) -> None:
+        # Each manager believes that the other is the leader.
+        harness.elect()
+        harness.leaders[0].address = M2
+        stream = await harness.env.transport.channel(M1).open(readers.METHOD, deadline_s=1)
         await stream.send(b"")
         with pytest.raises(CallError) as caught:
             await stream.receive()
@@ -403,7 +410,7 @@ def test_a_manager_that_does_not_lead_forwards_a_reader_once() -> None:
     on_stage(body)
 
 
-def test_all_readers_together_take_a_part_of_the_time() -> None:
+def test_poll_interval_limits_time_spent_on_readers() -> None:
     assert poll_interval(0.001) == TICK_S
     assert poll_interval(1) == 5
     assert poll_interval(0.02) / 3 > READERS_LIMIT * 0.02

@@ -1,4 +1,4 @@
-"""A subscription to logs: what it requests, in which order lines go out, and what is missing."""
+"""Log subscriptions: requests to nodes, ordering of lines, and reports of missing logs."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from tests.unit.manager.build import node, service, task
 
 @dataclass
 class Case:
-    """A store with a service and its tasks, and a reader of it."""
+    """Tables with a service and its tasks, and a subscription to their logs."""
 
     request: LogsRequest = LogsRequest(services=("web",))  # noqa: RUF009 - it is frozen
     now: float = 100.0
@@ -69,12 +69,12 @@ class Case:
         self.subscription.check_invariants()
 
     def taken(self) -> list[str]:
-        """All that goes out now."""
-        found = []
-        while (out := self.subscription.next_event(self.now)) is not None:
+        """Consume and summarize all events that are ready."""
+        summaries = []
+        while (event := self.subscription.next_event(self.now)) is not None:
             self.subscription.check_invariants()
-            found.append(out.problem or f"{out.task_id} {out.lines[0].text.decode()}")
-        return found
+            summaries.append(event.problem or f"{event.task_id} {event.lines[0].text.decode()}")
+        return summaries
 
     @property
     def is_over(self) -> bool:
@@ -89,51 +89,51 @@ def opened(follow: bool = False, **request: Any) -> Case:
     return case
 
 
-def test_pages_go_out_in_the_order_of_their_first_lines() -> None:
+def test_pages_are_ordered_by_their_first_line() -> None:
     case = opened(tail=7)
-    one, two = case.look()
-    assert [request.message.tail for request in (one, two)] == [7, 7]
-    assert one.message.stream_id != two.message.stream_id
-    case.page(one, "a", 10)
-    case.page(one, "a", 30)
-    assert not one.has_capacity
-    # The other node may still have something older.
+    request1, request2 = case.look()
+    assert [request.message.tail for request in (request1, request2)] == [7, 7]
+    assert request1.message.stream_id != request2.message.stream_id
+    case.page(request1, "a", 10)
+    case.page(request1, "a", 30)
+    assert not request1.has_capacity
+    # The other node may still have older lines.
     assert case.taken() == []
-    case.page(two, "b", 20)
-    case.page(two, "b", 40, is_last=True)
+    case.page(request2, "b", 20)
+    case.page(request2, "b", 40, is_last=True)
     assert case.taken() == ["a 10", "b 20", "a 30"]
     assert not case.is_over
-    case.page(one, "a", 50, is_last=True)
+    case.page(request1, "a", 50, is_last=True)
     assert case.taken() == ["b 40", "a 50"]
     assert case.is_over
 
 
-def test_what_is_followed_goes_out_as_it_comes_and_by_turns() -> None:
+def test_followed_pages_are_emitted_immediately_in_round_robin() -> None:
     case = opened(follow=True)
-    one, two = case.look()
+    request1, request2 = case.look()
     for first in range(MAX_BUFFERED_PAGES):
-        case.page(one, "a", first)
+        case.page(request1, "a", first)
     assert case.subscription.next_event(case.now) is not None
-    case.page(two, "b", 5)
+    case.page(request2, "b", 5)
     assert case.taken() == ["b 5", "a 1"]
     assert not case.is_over
 
 
-def test_a_node_that_is_down_is_reported_and_does_not_hold_up_others() -> None:
+def test_down_node_is_reported_and_does_not_block_other_nodes() -> None:
     case = opened()
     case.put(Node, node("n2", state=NodeState.DOWN))
     del case.sessions[NodeId("n2")]
-    [one] = case.look()
-    case.page(one, "a", 1, is_last=True)
+    [request1] = case.look()
+    case.page(request1, "a", 1, is_last=True)
     assert case.taken() == ["node n2 is down: the logs of web.1.b are unavailable", "a 1"]
     assert case.is_over
 
 
-def test_a_node_without_a_session_is_waited_for_but_not_for_ever() -> None:
+def test_node_without_session_times_out() -> None:
     case = opened()
     del case.sessions[NodeId("n2")]
-    [one] = case.look()
-    case.page(one, "a", 1, is_last=True)
+    [request1] = case.look()
+    case.page(request1, "a", 1, is_last=True)
     assert case.taken() == ["a 1"]
     assert case.look(NODE_TIMEOUT_S - 0.1) == []
     assert case.taken() == []
@@ -143,73 +143,73 @@ def test_a_node_without_a_session_is_waited_for_but_not_for_ever() -> None:
 
 
 @pytest.mark.parametrize("is_opened", [False, True])
-def test_a_node_that_stays_silent_is_given_up(is_opened: bool) -> None:
+def test_silent_node_times_out(is_opened: bool) -> None:
     case = opened()
-    one, two = case.look()
-    case.page(one, "a", 1, is_last=True)
+    request1, request2 = case.look()
+    case.page(request1, "a", 1, is_last=True)
     if is_opened:
-        case.subscription.on_opened(case.now, two)
+        case.subscription.on_opened(case.now, request2)
     case.look(NODE_TIMEOUT_S)
-    did = "closed the log stream" if is_opened else "is not responding"
-    assert case.taken() == [f"node n2 {did}: the logs of web.1.b are unavailable", "a 1"]
+    reason = "closed the log stream" if is_opened else "is not responding"
+    assert case.taken() == [f"node n2 {reason}: the logs of web.1.b are unavailable", "a 1"]
     assert case.is_over
-    assert two.is_closed
+    assert request2.is_closed
 
 
-def test_time_that_the_reader_takes_is_not_the_nodes_silence() -> None:
+def test_slow_reader_does_not_count_toward_node_timeout() -> None:
     case = opened()
-    one, two = case.look()
-    for request, task_id in ((one, "a"), (two, "b")):
+    request1, request2 = case.look()
+    for request, task_id in ((request1, "a"), (request2, "b")):
         case.subscription.on_opened(case.now, request)
         case.page(request, task_id, 1)
     case.now += 60
     assert case.taken() == ["a 1"]
     case.look()
-    assert not one.is_closed
-    assert not two.is_closed
-    case.page(one, "a", 2)
+    assert not request1.is_closed
+    assert not request2.is_closed
+    case.page(request1, "a", 2)
     assert case.taken() == ["b 1"]
     case.look(NODE_TIMEOUT_S - 0.1)
-    assert not two.is_closed
+    assert not request2.is_closed
     case.look(0.1)
-    assert two.is_closed
+    assert request2.is_closed
 
 
-def test_a_node_that_breaks_off_and_is_back_goes_on_where_it_was() -> None:
+def test_reconnected_node_resumes_at_last_position() -> None:
     case = opened(follow=True, tail=3, since_ns=5)
-    one, two = case.look()
-    case.page(one, "a", 1, position="p1")
-    case.page(two, "b", 2, position="q1")
+    request1, request2 = case.look()
+    case.page(request1, "a", 1, position="p1")
+    case.page(request2, "b", 2, position="q1")
     assert case.taken() == ["a 1", "b 2"]
     case.sessions[NodeId("n2")] = SessionId("another")
     assert case.look() == []
-    [again] = case.look(RETRY_S)
-    assert [(of.task_id, of.position) for of in again.message.tasks] == [("b", "q1")]
+    [resumed] = case.look(RETRY_S)
+    assert [(entry.task_id, entry.position) for entry in resumed.message.tasks] == [("b", "q1")]
     assert case.taken() == []
 
 
-def test_a_follower_is_told_once_and_told_nothing_when_it_is_short() -> None:
+def test_outage_is_reported_once_when_following() -> None:
     case = opened(follow=True)
-    _, two = case.look()
-    case.page(two, "b", 2, position="q1")
+    _, request2 = case.look()
+    case.page(request2, "b", 2, position="q1")
     case.taken()
     session = case.sessions.pop(NodeId("n2"))
     case.look(1)
     case.look(NODE_TIMEOUT_S)
-    words = "node n2 is not responding: the remaining logs of web.1.b are unavailable"
-    assert case.taken() == [words]
+    problem = "node n2 is not responding: the remaining logs of web.1.b are unavailable"
+    assert case.taken() == [problem]
     case.put(Node, node("n2", state=NodeState.DOWN))
     case.look(NODE_TIMEOUT_S)
     assert case.taken() == []
     case.put(Node, node("n2"))
     case.sessions[NodeId("n2")] = session
-    [again] = case.look(1)
-    assert again.message.tasks[0].position == "q1"
-    case.page(again, "b", 3)
+    [resumed] = case.look(1)
+    assert resumed.message.tasks[0].position == "q1"
+    case.page(resumed, "b", 3)
     assert case.taken() == ["b 3"]
 
 
-def test_new_tasks_are_followed_from_their_beginning_once_they_are_ready() -> None:
+def test_new_tasks_are_followed_from_the_start_once_ready() -> None:
     case = opened(follow=True, tail=1)
     case.look()
     case.task("ccc", "n1", TaskState.ASSIGNED)
@@ -217,19 +217,21 @@ def test_new_tasks_are_followed_from_their_beginning_once_they_are_ready() -> No
     case.task("ccc", "n1", TaskState.READY)
     [request] = case.look(1)
     assert request.message.tail is None
-    assert [of.task_id for of in request.message.tasks] == ["ccc"]
+    assert [entry.task_id for entry in request.message.tasks] == ["ccc"]
 
 
-def test_a_request_that_goes_on_asks_each_task_for_what_comes_after() -> None:
+def test_resumed_request_continues_from_each_task_position() -> None:
     case = opened(follow=True, tail=1, positions=(("a", "p"),))
     requests = case.look()
-    wanted = {of.task_id: of.position for request in requests for of in request.message.tasks}
-    assert wanted == {"a": "p", "b": ""}
-    # All output of a new task, although `tail` asks for one line of the first tasks.
+    positions = {
+        entry.task_id: entry.position for request in requests for entry in request.message.tasks
+    }
+    assert positions == {"a": "p", "b": ""}
+    # `tail` only applies to the initial request, so a new task sends all of its logs.
     assert [request.message.tail for request in requests] == [None, None]
 
 
-def test_a_follow_of_single_tasks_ends_with_them() -> None:
+def test_following_individual_tasks_ends_when_they_terminate() -> None:
     case = Case(LogsRequest(tasks=("a",), follow=True))
     case.task("a", "n1")
     case.open()
@@ -240,7 +242,7 @@ def test_a_follow_of_single_tasks_ends_with_them() -> None:
     assert case.is_over
 
 
-def test_a_stack_is_all_its_services_also_later_ones() -> None:
+def test_stack_selects_all_its_services_including_new_ones() -> None:
     case = Case(LogsRequest(stacks=("shop",), follow=True))
     shop = Stack(id=StackId("shop-id"), name="shop", spec=StackSpec(name="shop"))
     case.put(Stack, shop)
@@ -258,8 +260,11 @@ def test_a_stack_is_all_its_services_also_later_ones() -> None:
 
 
 def ended_and_running(**request: Any) -> Case:
-    """Slot 1 has a running task after two ended ones; that of slot 2 has ended, and its successor
-    waits; slot 3 is no longer wanted."""
+    """Open a subscription to a service with three slots.
+
+    Slot 1 has a running task and two failed predecessors. Slot 2 has a failed task and a waiting
+    replacement. Slot 3 was scaled away.
+    """
     case = Case(LogsRequest(services=("web",), **request))
     for id_, slot, state, desired in (
         ("a", 1, TaskState.FAILED, DesiredState.SHUTDOWN),
@@ -276,27 +281,27 @@ def ended_and_running(**request: Any) -> Case:
 
 
 def asked(case: Case) -> set[str]:
-    return {each.task_id for request in case.look() for each in request.message.tasks}
+    return {entry.task_id for request in case.look() for entry in request.message.tasks}
 
 
-def test_the_last_lines_are_those_of_what_is_there_now() -> None:
-    present = {"ccc", "dddd", "eeeee"}
-    assert asked(ended_and_running(tail=2)) == present
-    assert asked(ended_and_running(tail=2, tasks=("a",))) == {"a", *present}
+def test_tail_excludes_replaced_tasks() -> None:
+    current = {"ccc", "dddd", "eeeee"}
+    assert asked(ended_and_running(tail=2)) == current
+    assert asked(ended_and_running(tail=2, tasks=("a",))) == {"a", *current}
     assert len(asked(ended_and_running(tail=2, has_replaced=True))) == 6
     assert len(asked(ended_and_running())) == 6
-    # A reader who comes back gets nothing of the others, either.
+    # A resumed request also excludes the replaced tasks.
     case = ended_and_running(tail=2, follow=True)
-    assert asked(case) == present
-    left_out = []
+    assert asked(case) == current
+    skipped = []
     while (event := case.subscription.next_event(case.now)) is not None:
-        left_out.append((event.task_id or "", event.position))
-    assert {task_id for task_id, _ in left_out} == {"a", "bb", "ffffff"}
-    again = ended_and_running(tail=2, follow=True, positions=tuple(left_out))
-    assert asked(again) == present
+        skipped.append((event.task_id or "", event.position))
+    assert {task_id for task_id, _ in skipped} == {"a", "bb", "ffffff"}
+    resumed = ended_and_running(tail=2, follow=True, positions=tuple(skipped))
+    assert asked(resumed) == current
 
 
-def test_without_running_tasks_the_last_lines_are_of_those_that_ended_last() -> None:
+def test_tail_uses_latest_terminal_task_when_none_is_running() -> None:
     case = Case(LogsRequest(services=("web",), tail=1))
     for id_ in ("a", "bb"):
         case.task(id_, "n1", TaskState.COMPLETE)
@@ -304,7 +309,7 @@ def test_without_running_tasks_the_last_lines_are_of_those_that_ended_last() -> 
     assert asked(case) == {"bb"}
 
 
-def test_tasks_that_never_ran_have_no_output_and_that_is_no_problem() -> None:
+def test_missing_logs_of_tasks_that_never_ran_are_not_a_problem() -> None:
     case = Case()
     case.task("a", "n1", TaskState.REJECTED)
     case.task("bb", "n1", TaskState.NEW)
@@ -318,7 +323,7 @@ def test_tasks_that_never_ran_have_no_output_and_that_is_no_problem() -> None:
     assert case.is_over
 
 
-def test_output_that_a_node_has_lost_is_a_problem_if_there_was_any() -> None:
+def test_missing_logs_of_tasks_that_ran_are_a_problem() -> None:
     case = Case()
     status = TaskStatus(state=TaskState.FAILED, exit_code=1)
     case.put(Task, task("a", node_id=NodeId("n1"), status=status))
@@ -332,7 +337,7 @@ def test_output_that_a_node_has_lost_is_a_problem_if_there_was_any() -> None:
     ]
 
 
-def test_requests_are_checked() -> None:
+def test_invalid_requests_are_rejected() -> None:
     case = Case()
     with pytest.raises(CallError, match=r"service .* not found"):
         select(case.tables, LogsRequest(services=("nope",)))

@@ -1,4 +1,4 @@
-"""From a client to a task's node and back, on a simulated network: who may speak to whom."""
+"""Proxying between a client and a task's node on a simulated network, with access checks."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ SEEDS = range(4)
 
 
 class Echo:
-    """A program that echoes its input, and ends with it."""
+    """A fake process that echoes its input and exits at the end of it."""
 
     def __init__(self, exit_code: int = 3) -> None:
         self._exit_code = exit_code
@@ -81,7 +81,7 @@ class Echo:
 
 
 class Installation(Echo):
-    """Ends with the whole package."""
+    """A fake installation that exits after receiving the whole package."""
 
     def __init__(self, package: ReleasePackage) -> None:
         super().__init__()
@@ -97,7 +97,7 @@ class Installation(Echo):
 
 
 class Engine(FakeEngine):
-    """Runs nothing but echoes."""
+    """An engine that can only run `echo`."""
 
     def __init__(self, env: Env) -> None:
         super().__init__(FakeMachine(), env)
@@ -111,7 +111,7 @@ class Engine(FakeEngine):
 
 
 class Stage:
-    """Managers m1 (leading) and m2, a worker w1, a task that runs there and one that has ended."""
+    """Managers m1 (the leader) and m2, and a worker w1 with a running and a completed task."""
 
     def __init__(self, world: World) -> None:
         self.world = world
@@ -185,23 +185,25 @@ class Stage:
             self.volumes.append(volumes)
 
     def is_idle(self) -> bool:
-        left = [len(each._streams) for each in self.execs] + [len(self.runner.running)]
-        return not any(left) and all(echo.is_closed for echo in self.engine.echoes)
+        counts = [len(proxy._streams) for proxy in self.execs] + [len(self.runner.running)]
+        return not any(counts) and all(echo.is_closed for echo in self.engine.echoes)
 
 
 def _rows(tx: Transaction) -> None:
     tx.create(service("s1", "web"))
     for name in ("w1", "w2"):
         tx.create(node(name))
-    # Shared volumes are known to w1 alone, and "data" to both.
-    storing = node("w1")
-    notes = (("storage.shared", "ready"),)
-    tx.update(replace(storing, description=replace(storing.description, attributes=notes)))
-    places = tuple(
+    # Only w1 can use shared volumes. The "data" volume is on both nodes.
+    storage_node = node("w1")
+    attributes = (("storage.shared", "ready"),)
+    tx.update(
+        replace(storage_node, description=replace(storage_node.description, attributes=attributes))
+    )
+    locations = tuple(
         VolumeLocation(service_name="web", slot=1, node_id=NodeId(name)) for name in ("w1", "w2")
     )
     tx.create(Volume(id=VolumeId("v1"), name="media", driver="shared"))
-    tx.create(Volume(id=VolumeId("v2"), name="data", locations=places))
+    tx.create(Volume(id=VolumeId("v2"), name="data", locations=locations))
     lost = LostVolume(service_name="web", slot=1, node_name="w9")
     tx.create(Volume(id=VolumeId("v3"), name="lost", lost=(lost,)))
     tx.create(task("t1", TaskState.RUNNING, node_id="w1", slot=1))
@@ -211,45 +213,45 @@ def _rows(tx: Transaction) -> None:
 
 def on_stage(body: Callable[[Stage], Awaitable[None]]) -> None:
     async def scenario(world: World) -> None:
-        stage = Stage(world)
-        await stage.begin()
-        await body(stage)
-        await world.eventually("nothing leaks", stage.is_idle, within_s=20.0)
+        harness = Stage(world)
+        await harness.begin()
+        await body(harness)
+        await world.eventually("nothing leaks", harness.is_idle, within_s=20.0)
 
     for seed in SEEDS:
         simulate("exec", scenario, seed)
 
 
 @pytest.mark.parametrize("address", [M1, M2])
-def test_what_is_said_comes_back_in_order_and_then_the_end(address: str) -> None:
-    async def body(stage: Stage) -> None:
-        async with connect([address], env=stage.env) as cluster:
+def test_exec_streams_output_in_order_followed_by_exit_code(address: str) -> None:
+    async def body(harness: Stage) -> None:
+        async with connect([address], env=harness.env) as cluster:
             running = await cluster.tasks.start_exec("t1", ExecSpec(argv=("echo",), has_input=True))
             words = [str(number).encode() for number in range(50)]
             for word in words:
                 await running.send(word)
             await running.resize(4, 5)
             await running.end_input()
-            seen = []
-            while (expected := await running.receive()) is not None:
-                seen.append((expected.stream, expected.data))
-            assert seen == [(LogStream.STDERR, word) for word in words]
+            received = []
+            while (output := await running.receive()) is not None:
+                received.append((output.stream, output.data))
+            assert received == [(LogStream.STDERR, word) for word in words]
             assert running.exit_code == 3
-            assert stage.engine.echoes[0].sizes == [TerminalSize(rows=4, columns=5)]
+            assert harness.engine.echoes[0].sizes == [TerminalSize(rows=4, columns=5)]
             await running.close()
 
     on_stage(body)
 
 
-def test_a_client_that_goes_takes_its_program_along() -> None:
-    async def body(stage: Stage) -> None:
-        async with connect([M2], env=stage.env) as cluster:
+def test_client_disconnect_terminates_the_process() -> None:
+    async def body(harness: Stage) -> None:
+        async with connect([M2], env=harness.env) as cluster:
             running = await cluster.tasks.start_exec("t1", ExecSpec(argv=("echo",), has_input=True))
             await running.send(b"here")
             assert await running.receive() is not None
             await running.close()
-            (echo,) = stage.engine.echoes
-            await stage.world.eventually("closed", lambda: echo.is_closed, within_s=5.0)
+            (echo,) = harness.engine.echoes
+            await harness.world.eventually("closed", lambda: echo.is_closed, within_s=5.0)
 
     on_stage(body)
 
@@ -263,20 +265,20 @@ def test_a_client_that_goes_takes_its_program_along() -> None:
         ("t1", "vi", Refused, "vi can't be run"),
     ],
 )
-def test_what_can_t_be_done_is_an_error(
+def test_failed_exec_raises_client_error(
     ref: str, argv: str, kind: type[ClientError], expected: str
 ) -> None:
-    async def body(stage: Stage) -> None:
-        async with connect([M2], env=stage.env) as cluster:
+    async def body(harness: Stage) -> None:
+        async with connect([M2], env=harness.env) as cluster:
             with pytest.raises(kind, match=expected):
                 await cluster.tasks.exec(ref, ExecSpec(argv=(argv,)))
 
     on_stage(body)
 
 
-def test_input_that_is_under_way_hides_no_error() -> None:
-    async def body(stage: Stage) -> None:
-        async with connect([M2], env=stage.env) as cluster:
+def test_input_in_flight_does_not_mask_error() -> None:
+    async def body(harness: Stage) -> None:
+        async with connect([M2], env=harness.env) as cluster:
             running = await cluster.tasks.start_exec("t1", ExecSpec(argv=("vi",), has_input=True))
             for _ in range(3):
                 await running.send(b"here")
@@ -287,38 +289,38 @@ def test_input_that_is_under_way_hides_no_error() -> None:
     on_stage(body)
 
 
-def test_a_node_that_doesn_t_answer_is_an_error_and_runs_nothing_later() -> None:
-    async def body(stage: Stage) -> None:
-        stage.is_deaf = True
-        async with connect([M1], env=stage.env, deadline_s=3.0) as cluster:
+def test_exec_on_unresponsive_node_fails_and_does_not_run_later() -> None:
+    async def body(harness: Stage) -> None:
+        harness.is_deaf = True
+        async with connect([M1], env=harness.env, deadline_s=3.0) as cluster:
             with pytest.raises(Unavailable, match="is not responding"):
                 await cluster.tasks.exec("t1", ExecSpec(argv=("echo",)))
-        for request in stage.requests:
-            stage.runner.start(M1, request)
-        await stage.world.eventually("given up", stage.is_idle, within_s=20.0)
-        assert stage.engine.echoes == []
+        for request in harness.requests:
+            harness.runner.start(M1, request)
+        await harness.world.eventually("requests are dropped", harness.is_idle, within_s=20.0)
+        assert harness.engine.echoes == []
 
     on_stage(body)
 
 
-def test_an_order_is_its_own_node_s() -> None:
-    async def body(stage: Stage) -> None:
-        stage.is_deaf = True
-        client = connect([M1], env=stage.env)
-        waiting = stage.env.spawn("run", client.tasks.exec("t1", ExecSpec(argv=("echo",))))
-        await stage.world.eventually("requested", lambda: bool(stage.requests), within_s=5.0)
-        channel = stage.env.transport.channel(M1)
+def test_other_node_cannot_claim_exec_stream() -> None:
+    async def body(harness: Stage) -> None:
+        harness.is_deaf = True
+        client = connect([M1], env=harness.env)
+        waiting = harness.env.spawn("run", client.tasks.exec("t1", ExecSpec(argv=("echo",))))
+        await harness.world.eventually("requested", lambda: bool(harness.requests), within_s=5.0)
+        channel = harness.env.transport.channel(M1)
         stream = await channel.open(programs.RUN, deadline_s=5.0)
         hello = ExecHeader(
             format=EXEC_FORMAT,
             cluster_id=CLUSTER,
             node_id=NodeId("w2"),
-            stream_id=stage.requests[0].stream_id,
+            stream_id=harness.requests[0].stream_id,
         )
         await stream.send(codec.encode(ExecWorkerMessage(header=hello)))
-        with pytest.raises(CallError) as refused:
+        with pytest.raises(CallError) as caught:
             await stream.receive()
-        assert refused.value.code is Code.PERMISSION_DENIED
+        assert caught.value.code is Code.PERMISSION_DENIED
         waiting.cancel()
         await asyncio.wait((waiting,))
         await client.close()
@@ -327,11 +329,11 @@ def test_an_order_is_its_own_node_s() -> None:
     on_stage(body)
 
 
-def test_a_program_whose_node_dies_has_no_end() -> None:
-    async def body(stage: Stage) -> None:
-        async with connect([M1], env=stage.env) as cluster:
+def test_outcome_is_unknown_when_node_dies_during_exec() -> None:
+    async def body(harness: Stage) -> None:
+        async with connect([M1], env=harness.env) as cluster:
             running = await cluster.tasks.start_exec("t1", ExecSpec(argv=("echo",), has_input=True))
-            stage.runner.running.cancel_all()
+            harness.runner.running.cancel_all()
             with pytest.raises(OutcomeUnknown):
                 await running.receive()
             await running.close()
@@ -340,13 +342,13 @@ def test_a_program_whose_node_dies_has_no_end() -> None:
 
 
 @pytest.mark.parametrize("address", [M1, M2])
-def test_a_package_reaches_its_node_whole(address: str) -> None:
+def test_upgrade_package_arrives_intact(address: str) -> None:
     data = bytes(range(256)) * 4096
 
-    async def body(stage: Stage) -> None:
-        async with connect([address], env=stage.env) as cluster:
+    async def body(harness: Stage) -> None:
+        async with connect([address], env=harness.env) as cluster:
             await cluster.nodes.upgrade("w1", "2", data)
-        (installation,) = stage.installations
+        (installation,) = harness.installations
         assert installation.data == data
         assert installation.package == ReleasePackage(
             release="2", size_bytes=len(data), sha256=hashlib.sha256(data).hexdigest()
@@ -363,43 +365,43 @@ def test_a_package_reaches_its_node_whole(address: str) -> None:
         ("w1", "0", Refused, "there is no dpkg"),
     ],
 )
-def test_a_node_that_can_t_be_upgraded_says_why(
+def test_failed_upgrade_reports_reason(
     node_name: str, release: str, kind: type[ClientError], expected: str
 ) -> None:
-    async def body(stage: Stage) -> None:
-        async with connect([M2], env=stage.env) as cluster:
+    async def body(harness: Stage) -> None:
+        async with connect([M2], env=harness.env) as cluster:
             with pytest.raises(kind, match=expected):
                 await cluster.nodes.upgrade(node_name, release, bytes(1 << 20))
 
     on_stage(body)
 
 
-def test_permission_to_run_programs_is_none_to_upgrade() -> None:
-    async def body(stage: Stage) -> None:
+def test_exec_method_rejects_upgrade_requests() -> None:
+    async def body(harness: Stage) -> None:
         package = ReleasePackage(release="2", size_bytes=1, sha256="")
         request = ExecMessage(upgrade=UpgradeRequest(node="w1", package=package))
-        channel = stage.env.transport.channel(M1)
+        channel = harness.env.transport.channel(M1)
         stream = await channel.open(programs.METHOD, deadline_s=5.0)
         await stream.send(codec.encode(request))
-        with pytest.raises(CallError) as refused:
+        with pytest.raises(CallError) as caught:
             await stream.receive()
-        assert refused.value.code is Code.INVALID_ARGUMENT
+        assert caught.value.code is Code.INVALID_ARGUMENT
         await channel.close()
 
     on_stage(body)
 
 
 @pytest.mark.parametrize("address", [M1, M2])
-def test_work_on_a_volume_goes_to_a_node_that_has_its_files(address: str) -> None:
-    async def body(stage: Stage) -> None:
-        async with connect([address], env=stage.env) as cluster:
+def test_volume_operation_runs_on_node_that_has_the_files(address: str) -> None:
+    async def body(harness: Stage) -> None:
+        async with connect([address], env=harness.env) as cluster:
             await cluster.volumes.restore("media", [b"a", b"b"])
             await cluster.volumes.restore("data", (), node="w1")
             with pytest.raises(Refused, match=r"nodes w1, w2 each have separate data.*--node"):
                 await cluster.volumes.measure("data")
             with pytest.raises(Refused, match="node w2 is not ready or does not have the files"):
                 await cluster.volumes.measure("media", node="w2")
-        assert stage.jobs == [
+        assert harness.jobs == [
             VolumeJob(action=VolumeAction.RESTORE, name="media", driver="shared"),
             VolumeJob(action=VolumeAction.RESTORE, name="data"),
         ]
@@ -409,17 +411,17 @@ def test_work_on_a_volume_goes_to_a_node_that_has_its_files(address: str) -> Non
 
 @pytest.mark.parametrize("is_cancelled", [False, True])
 def test_a_volume_is_locked_while_it_is_being_restored(is_cancelled: bool) -> None:
-    async def body(stage: Stage) -> None:
+    async def body(harness: Stage) -> None:
         def is_locked() -> bool:
-            return any(row.restore_id for row in stage.execs[0].store.tables.all(Volume))
+            return any(row.restore_id for row in harness.execs[0].store.tables.all(Volume))
 
         async def archive() -> AsyncIterator[bytes]:
             yield b"a"
             await uploaded.wait()
 
         uploaded = asyncio.Event()
-        async with connect([M1], env=stage.env) as cluster:
-            restore = stage.env.spawn("restore", cluster.volumes.restore("media", archive()))
+        async with connect([M1], env=harness.env) as cluster:
+            restore = harness.env.spawn("restore", cluster.volumes.restore("media", archive()))
             await asyncio.sleep(1.0)
             assert is_locked()
             with pytest.raises(Refused, match="volume media is being restored"):
@@ -436,33 +438,35 @@ def test_a_volume_is_locked_while_it_is_being_restored(is_cancelled: bool) -> No
     on_stage(body)
 
 
-def test_the_leader_deletes_shared_files_by_itself() -> None:
-    async def body(stage: Stage) -> None:
-        leader, other = stage.volumes
+def test_leader_deletes_shared_volume_files() -> None:
+    async def body(harness: Stage) -> None:
+        leader, follower = harness.volumes
         volume = leader.store.tables.named(Volume, "media")
         assert volume is not None
         await leader.delete(volume)
-        assert stage.jobs == [VolumeJob(action=VolumeAction.DELETE, name="media", driver="shared")]
+        assert harness.jobs == [
+            VolumeJob(action=VolumeAction.DELETE, name="media", driver="shared")
+        ]
         with pytest.raises(CallError, match="is not the leader"):
-            await other.delete(volume)
+            await follower.delete(volume)
         with pytest.raises(CallError, match="'data' is not shared"):
             await leader.delete(replace(volume, name="data", driver=""))
-        assert len(stage.jobs) == 1
+        assert len(harness.jobs) == 1
 
     on_stage(body)
 
 
 @pytest.mark.parametrize("address", [M1, M2])
 def test_a_lost_volume_is_restored_where_its_task_can_run(address: str) -> None:
-    async def body(stage: Stage) -> None:
-        async with connect([address], env=stage.env) as cluster:
+    async def body(harness: Stage) -> None:
+        async with connect([address], env=harness.env) as cluster:
             await cluster.volumes.restore("lost", [b"a"])
-        # Once the client knows, so do the managers.
-        [volume] = [row for row in stage.execs[0].store.tables.all(Volume) if row.name == "lost"]
+        # The store is updated before the client gets the response.
+        [volume] = [row for row in harness.execs[0].store.tables.all(Volume) if row.name == "lost"]
         assert volume.lost == ()
-        assert [(at.slot, at.node_id) for at in volume.locations] == [(1, "w1")]
+        assert [(location.slot, location.node_id) for location in volume.locations] == [(1, "w1")]
         # The node creates it for the service's engine.
-        [job] = stage.jobs
+        [job] = harness.jobs
         assert (job.name, job.engine) == ("lost", "process")
 
     on_stage(body)

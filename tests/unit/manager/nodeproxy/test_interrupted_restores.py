@@ -1,4 +1,4 @@
-"""No task gets a volume while a restore can still change it, or has changed only a part of it."""
+"""Tasks cannot use a volume during a restore or after a partial restore."""
 
 from __future__ import annotations
 
@@ -23,43 +23,43 @@ from tests.unit.manager.build import node
 from tests.unit.manager.nodeproxy.test_exec import M1, Echo, Stage, on_stage
 
 
-def why_unusable(stage: Stage, name: str) -> str:
-    volume = stage.execs[0].store.tables.named(Volume, name)
+def why_unusable(harness: Stage, name: str) -> str:
+    volume = harness.execs[0].store.tables.named(Volume, name)
     assert volume is not None
     return restores.unusable_reason(volume)
 
 
 @pytest.mark.parametrize("name", ["media", "lost"])
 @pytest.mark.parametrize("failure", ["client", "leader", "node", "disk"])
-def test_a_restore_that_fails_while_it_replaces_files_holds_the_volume(
+def test_restore_that_fails_while_replacing_files_blocks_the_volume(
     name: str, failure: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def body(stage: Stage) -> None:
-        store, replacing = stage.execs[0].store, asyncio.Event()
+    async def body(harness: Stage) -> None:
+        store, replacing = harness.execs[0].store, asyncio.Event()
 
         async def replace_slowly(echo: Echo) -> None:
             replacing.set()
 
-        async with connect([M1], env=stage.env) as cluster:
+        async with connect([M1], env=harness.env) as cluster:
             with monkeypatch.context() as patch:
                 patch.setattr(Echo, "end_input", replace_slowly)
-                restore = stage.env.spawn("restore", cluster.volumes.restore(name, [b"a"]))
+                restore = harness.env.spawn("restore", cluster.volumes.restore(name, [b"a"]))
                 await replacing.wait()
-            said = stage.engine.echoes[-1]._said
+            outputs = harness.engine.echoes[-1]._said
             if failure == "client":
                 restore.cancel()
             elif failure == "leader":
                 await store.update(restores.unlock_all)
-                assert "was interrupted" in why_unusable(stage, name)
-                said.put_nowait(ExecOutput(exit_code=0))
+                assert "was interrupted" in why_unusable(harness, name)
+                outputs.put_nowait(ExecOutput(exit_code=0))
             elif failure == "node":
-                stage.runner.running.cancel_all()
+                harness.runner.running.cancel_all()
             else:
-                said.put_nowait(ExecOutput(problem="I/O error", is_partial=True))
+                outputs.put_nowait(ExecOutput(problem="I/O error", is_partial=True))
             with pytest.raises((asyncio.CancelledError, OutcomeUnknown)):
                 await restore
             await asyncio.sleep(1.0)
-            assert "was interrupted" in why_unusable(stage, name)
+            assert "was interrupted" in why_unusable(harness, name)
             accept = RenewVolumeRequest(request_id="r1", ref=name)
             with pytest.raises(CallError, match="was interrupted"):
                 await store.update(lambda tx: renew_volume(tx, accept))
@@ -68,9 +68,9 @@ def test_a_restore_that_fails_while_it_replaces_files_holds_the_volume(
                 patch.setattr(Echo, "end_input", reject_archive)
                 with pytest.raises(ClientError, match="not an archive"):
                     await cluster.volumes.restore(name, [b"a"])
-            assert "was interrupted" in why_unusable(stage, name)
+            assert "was interrupted" in why_unusable(harness, name)
             await cluster.volumes.restore(name, [b"a"])
-            assert not why_unusable(stage, name)
+            assert not why_unusable(harness, name)
 
     on_stage(body)
 
@@ -82,18 +82,18 @@ def test_a_partly_restored_volume_is_backed_up_only_after_its_files_are_accepted
     async def fail_halfway(echo: Echo) -> None:
         echo._said.put_nowait(ExecOutput(problem="I/O error", is_partial=True))
 
-    async def body(stage: Stage) -> None:
-        async with connect([M1], env=stage.env) as cluster:
+    async def body(harness: Stage) -> None:
+        async with connect([M1], env=harness.env) as cluster:
             monkeypatch.setattr(Echo, "end_input", fail_halfway)
             with pytest.raises(OutcomeUnknown):
                 await cluster.volumes.restore(name, [b"a"], node="w1")
             await asyncio.sleep(1.0)
-            started = len(stage.engine.echoes)
+            started = len(harness.engine.echoes)
             with pytest.raises(ClientError, match=r"was interrupted.*--existing"):
                 await anext(cluster.volumes.backup(name, node="w1"))
-            assert len(stage.engine.echoes) == started
+            assert len(harness.engine.echoes) == started
         accept = RenewVolumeRequest(request_id="r1", ref=name, accepts_partial=True)
-        view = await stage.execs[0].store.update(lambda tx: renew_volume(tx, accept))
+        view = await harness.execs[0].store.update(lambda tx: renew_volume(tx, accept))
         assert (view.volume.partly_restored_on, view.volume.lost) == ((), ())
 
     on_stage(body)
@@ -106,11 +106,11 @@ async def reject_archive(echo: Echo) -> None:
 def test_a_rejected_archive_leaves_the_volume_usable(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Echo, "end_input", reject_archive)
 
-    async def body(stage: Stage) -> None:
-        async with connect([M1], env=stage.env) as cluster:
+    async def body(harness: Stage) -> None:
+        async with connect([M1], env=harness.env) as cluster:
             with pytest.raises(ClientError, match="not an archive"):
                 await cluster.volumes.restore("media", [b"a"])
-        assert not why_unusable(stage, "media")
+        assert not why_unusable(harness, "media")
 
     on_stage(body)
 
@@ -126,27 +126,33 @@ def test_an_upload_cannot_finish_after_a_new_leader_released_its_lock(
 
     monkeypatch.setattr(Echo, "end_input", replace_files)
 
-    async def body(stage: Stage) -> None:
+    async def body(harness: Stage) -> None:
         async def archive() -> AsyncIterator[bytes]:
             yield b"a"
-            await stage.execs[0].store.update(restores.unlock_all)
+            await harness.execs[0].store.update(restores.unlock_all)
 
-        async with connect([M1], env=stage.env) as cluster:
+        async with connect([M1], env=harness.env) as cluster:
             with pytest.raises(OutcomeUnknown, match="the leader changed"):
                 await cluster.volumes.restore("media", archive())
         assert not replaced
-        assert not why_unusable(stage, "media")
+        assert not why_unusable(harness, "media")
 
     on_stage(body)
 
 
-def test_each_copy_of_a_local_volume_is_held_until_it_is_restored_or_its_node_removed() -> None:
+def test_each_copy_of_local_volume_is_blocked_until_restored_or_node_removed() -> None:
     w1, w2, volume_id = NodeId("w1"), NodeId("w2"), VolumeId("v1")
-    places = tuple(VolumeLocation(service_name="web", slot=1, node_id=at) for at in (w1, w2))
+    locations = tuple(
+        VolumeLocation(service_name="web", slot=1, node_id=node_id) for node_id in (w1, w2)
+    )
     tx = Transaction(Tables(), 0)
     tx.create(
         Volume(
-            id=volume_id, name="data", locations=places, restore_id="r", partly_restored_on=(w1, w2)
+            id=volume_id,
+            name="data",
+            locations=locations,
+            restore_id="r",
+            partly_restored_on=(w1, w2),
         )
     )
     volume = restores.finish(tx, volume_id, "r", w2)

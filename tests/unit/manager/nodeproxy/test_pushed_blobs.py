@@ -1,4 +1,4 @@
-"""The leader derives the blobs of a pushed image, and does not take the node's word for them."""
+"""The leader derives the blobs of a pushed image instead of trusting the node's list."""
 
 from __future__ import annotations
 

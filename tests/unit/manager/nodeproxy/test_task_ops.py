@@ -1,4 +1,4 @@
-"""Clients that observe tasks and copy their files, over the leader to a task's node."""
+"""Task stats and file copies, proxied by the leader to the task's node."""
 
 from __future__ import annotations
 
@@ -17,32 +17,32 @@ from skep.manager.nodeproxy import exec, task_ops
 from tests.unit.manager.nodeproxy.test_exec import M1, M2, Stage, on_stage
 
 
-async def work(stage: Stage, address: str, method: str, job: TaskJob | None) -> list[ExecOutput]:
-    """What a client gets that sends two pieces."""
-    found: list[ExecOutput] = []
-    channel = stage.env.transport.channel(address)
+async def work(harness: Stage, address: str, method: str, job: TaskJob | None) -> list[ExecOutput]:
+    """Start an operation, send two chunks of input, and return the outputs."""
+    outputs: list[ExecOutput] = []
+    channel = harness.env.transport.channel(address)
     try:
         stream = await channel.open(method, deadline_s=5.0)
         await stream.send(codec.encode(ExecMessage(job=job)))
         assert codec.decode(ExecOutput, await stream.receive() or b"") == ExecOutput()
-        for given in (ExecInput(data=b"a"), ExecInput(data=b"b"), ExecInput(is_end=True)):
-            await stream.send(codec.encode(ExecMessage(input=given)))
-        while not found or found[-1].exit_code is None:
-            found.append(codec.decode(ExecOutput, await stream.receive() or b""))
+        for chunk in (ExecInput(data=b"a"), ExecInput(data=b"b"), ExecInput(is_end=True)):
+            await stream.send(codec.encode(ExecMessage(input=chunk)))
+        while not outputs or outputs[-1].exit_code is None:
+            outputs.append(codec.decode(ExecOutput, await stream.receive() or b""))
         await stream.close()
     finally:
         await channel.close()
-    return found
+    return outputs
 
 
 @pytest.mark.parametrize("address", [M1, M2])
-def test_a_job_reaches_the_node_of_its_task(address: str) -> None:
-    async def body(stage: Stage) -> None:
+def test_operation_reaches_the_node_of_its_task(address: str) -> None:
+    async def body(harness: Stage) -> None:
         job = TaskJob(task="web.1", action=TaskAction.WRITE, path="/srv", options=(("a", "b"),))
-        found = await work(stage, address, task_ops.COPY, job)
-        assert [each.data for each in found] == [b"a", b"b", b""]
-        (begun,) = stage.task_jobs
-        assert begun == TaskJob(task="t1", action=job.action, path="/srv", options=job.options)
+        outputs = await work(harness, address, task_ops.COPY, job)
+        assert [output.data for output in outputs] == [b"a", b"b", b""]
+        (started,) = harness.task_jobs
+        assert started == TaskJob(task="t1", action=job.action, path="/srv", options=job.options)
 
     on_stage(body)
 
@@ -57,28 +57,30 @@ def test_a_job_reaches_the_node_of_its_task(address: str) -> None:
         (task_ops.OBSERVE, "t9", TaskAction.USAGE, "task 't9' not found"),
     ],
 )
-def test_a_job_that_can_t_be_done_is_refused(
+def test_invalid_operation_is_rejected(
     method: str, task: str, action: TaskAction, expected: str
 ) -> None:
-    """Who may observe a task may not read its files: each method has its own rights."""
+    """Each method has separate permissions, so observing a task does not allow reading its
+    files.
+    """
 
-    async def body(stage: Stage) -> None:
+    async def body(harness: Stage) -> None:
         with pytest.raises(CallError, match=expected):
-            await work(stage, M2, method, TaskJob(task=task, action=action))
-        assert stage.task_jobs == []
+            await work(harness, M2, method, TaskJob(task=task, action=action))
+        assert harness.task_jobs == []
 
     on_stage(body)
 
 
-def test_observers_take_no_places_of_programs(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_observers_have_separate_stream_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     """`docker stats` observes all tasks at once."""
     monkeypatch.setattr(exec, "OBSERVERS_LIMIT", 0)
 
-    async def body(stage: Stage) -> None:
+    async def body(harness: Stage) -> None:
         job = TaskJob(task="t1", action=TaskAction.USAGE)
         with pytest.raises(CallError, match="all 0 task stats streams are already in use"):
-            await work(stage, M1, task_ops.OBSERVE, job)
+            await work(harness, M1, task_ops.OBSERVE, job)
         job = TaskJob(task="t1", action=TaskAction.READ, path="/")
-        assert await work(stage, M1, task_ops.COPY, job)
+        assert await work(harness, M1, task_ops.COPY, job)
 
     on_stage(body)

@@ -1,4 +1,4 @@
-"""Choosing the node for work on a volume's files."""
+"""Node selection for volume operations."""
 
 from __future__ import annotations
 
@@ -28,4 +28,4 @@ def test_a_lost_volume_is_not_restored_over_the_files_of_other_slots() -> None:
     with pytest.raises(CallError, match=r"other tasks' data in volume.*restore data --empty"):
         candidate_nodes(tables, volume, RESTORE)
     tables.put(node("n2"))
-    assert [each.id for each in candidate_nodes(tables, volume, RESTORE)] == ["n2"]
+    assert [candidate.id for candidate in candidate_nodes(tables, volume, RESTORE)] == ["n2"]

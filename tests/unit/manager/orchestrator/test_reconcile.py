@@ -1,4 +1,4 @@
-"""The rules of replicated services: a snapshot as input, the whole plan as output."""
+"""Reconciliation of replicated services, from a snapshot to a complete plan."""
 
 from __future__ import annotations
 
@@ -34,22 +34,24 @@ SHUTDOWN, REMOVE = DesiredState.SHUTDOWN, DesiredState.REMOVE
 
 
 def web(replicas: int = 1, **changes: Any) -> Service:
-    """A service; `restart`, `placement` and so on are set in its task's spec."""
+    """Return a service. Keywords such as `restart` and `placement` go into its task spec."""
     parts = {k: changes.pop(k) for k in TaskSpec.__struct_fields__ if k in changes}
-    of = TaskSpec(run=RunSpec(command=("serve",)), **parts)
-    return service(spec=replace(service_spec(replicas=replicas), task=of), **changes)
+    task_spec = TaskSpec(run=RunSpec(command=("serve",)), **parts)
+    return service(spec=replace(service_spec(replicas=replicas), task=task_spec), **changes)
 
 
-def plan(of: Service, tasks: list[Task], *nodes: Node, now_ns: int = NOW_NS) -> Plan:
+def plan(subject: Service, tasks: list[Task], *nodes: Node, now_ns: int = NOW_NS) -> Plan:
     ids = (f"new{number}" for number in itertools.count(1))
-    known = {row.id: row for row in nodes or (node("n1"), node("n2"), node("n3"))}
-    return reconcile(Snapshot(of, tuple(tasks), known, now_ns, lambda: next(ids), lambda _: None))
+    nodes_by_id = {row.id: row for row in nodes or (node("n1"), node("n2"), node("n3"))}
+    return reconcile(
+        Snapshot(subject, tuple(tasks), nodes_by_id, now_ns, lambda: next(ids), lambda _: None)
+    )
 
 
-def summary(of: Plan) -> list[str]:
-    """The changes of a plan as short lines, without the reasons."""
+def summary(result: Plan) -> list[str]:
+    """Summarize a plan's changes as short lines, without the reasons."""
     lines = []
-    for decision in of.decisions:
+    for decision in result.decisions:
         for row in decision.updated.values():
             lines.append(f"{row.id} {row.desired_state.value}")
         for row in decision.created:
@@ -65,7 +67,7 @@ def ended(id_: str, state: TaskState = TaskState.FAILED, **changes: Any) -> Task
     return running(id_, status=TaskStatus(state=state), **changes)
 
 
-# ------------------------------------------------------------------------------- how many
+# ------------------------------------------------------------------------------- scaling
 
 
 def test_empty_slots_are_filled_from_the_lowest_number() -> None:
@@ -73,17 +75,17 @@ def test_empty_slots_are_filled_from_the_lowest_number() -> None:
     assert summary(plan(web(4), tasks)) == ["+1 running", "+3 running"]
 
 
-def test_a_new_task_is_of_the_present_task_revision() -> None:
+def test_new_task_has_current_task_revision() -> None:
     [created] = plan(web(1, revision=7, task_revision=4), []).created
     assert created == task("new1", revision=4)
 
 
 def test_a_converged_service_needs_no_changes() -> None:
-    made = plan(web(2), [running("a"), running("b", 2, N2)])
-    assert (made.is_empty, made.recheck_at_ns) == (True, None)
+    result = plan(web(2), [running("a"), running("b", 2, N2)])
+    assert (result.is_empty, result.recheck_at_ns) == (True, None)
 
 
-def test_copies_on_crowded_nodes_go_first_then_high_slots() -> None:
+def test_scale_down_prefers_crowded_nodes_then_high_slots() -> None:
     """SwarmKit's table, S21."""
     tasks = [
         running("t1", 1, N1, status=TaskStatus(state=TaskState.STARTING)),
@@ -94,21 +96,21 @@ def test_copies_on_crowded_nodes_go_first_then_high_slots() -> None:
         running("t6", 6, N3),
         task("t7", slot=7),
     ]
-    gone: dict[int, set[str]] = {}
+    removed: dict[int, set[str]] = {}
     for replicas in (6, 4, 2):
-        made = plan(web(replicas), tasks)
-        gone[replicas] = {k for k, row in made.updated.items() if row.desired_state is REMOVE}
-        tasks = [row for row in tasks if row.id not in gone[replicas]]
-    assert gone == {6: {"t7"}, 4: {"t5", "t6"}, 2: {"t1", "t3"}}
+        result = plan(web(replicas), tasks)
+        removed[replicas] = {k for k, row in result.updated.items() if row.desired_state is REMOVE}
+        tasks = [row for row in tasks if row.id not in removed[replicas]]
+    assert removed == {6: {"t7"}, 4: {"t5", "t6"}, 2: {"t1", "t3"}}
 
 
-def test_slots_that_were_given_up_go_before_those_that_run() -> None:
+def test_scale_down_removes_abandoned_slots_before_running_ones() -> None:
     tasks = [ended("dead", desired_state=SHUTDOWN), running("a", 2), running("b", 3, N2)]
     policy = RestartPolicy(condition=RestartCondition.NONE)
     assert summary(plan(web(2, restart=policy), tasks)) == ["dead remove"]
 
 
-def test_a_slot_is_removed_with_its_history_the_newest_last() -> None:
+def test_slot_is_removed_with_its_history_oldest_first() -> None:
     tasks = [
         running("new", 2, created_at_ns=9),
         ended("old", slot=2, created_at_ns=1, desired_state=SHUTDOWN),
@@ -122,9 +124,9 @@ def test_a_slot_is_removed_with_its_history_the_newest_last() -> None:
 
 def test_all_tasks_of_a_removed_service_are_removed() -> None:
     tasks = [running("a"), task("b", slot=2), ended("c", slot=3, desired_state=SHUTDOWN)]
-    made = plan(web(3, is_removing=True), [*tasks, running("d", 4, desired_state=REMOVE)])
-    assert summary(made) == ["a remove", "b remove", "c remove"]
-    assert made.updated["b"].status.state is TaskState.SHUTDOWN
+    result = plan(web(3, is_removing=True), [*tasks, running("d", 4, desired_state=REMOVE)])
+    assert summary(result) == ["a remove", "b remove", "c remove"]
+    assert result.updated["b"].status.state is TaskState.SHUTDOWN
 
 
 # ---------------------------------------------------------------------------------- one slot
@@ -141,7 +143,7 @@ def test_all_tasks_of_a_removed_service_are_removed() -> None:
         (RestartCondition.ON_FAILURE, TaskState.REJECTED, True),
         (RestartCondition.NONE, TaskState.COMPLETE, False),
         (RestartCondition.NONE, TaskState.FAILED, False),
-        # These tasks didn't end by themselves.
+        # These tasks did not exit on their own.
         (RestartCondition.NONE, TaskState.ORPHANED, True),
         (RestartCondition.NONE, TaskState.SHUTDOWN, True),
     ],
@@ -149,12 +151,12 @@ def test_all_tasks_of_a_removed_service_are_removed() -> None:
 def test_the_restart_condition_determines_which_tasks_are_replaced(
     condition: RestartCondition, state: TaskState, is_replaced: bool
 ) -> None:
-    made = plan(web(restart=RestartPolicy(condition=condition)), [ended("a", state)])
-    assert made.updated["a"].desired_state is SHUTDOWN
-    assert len(made.created) == is_replaced
+    result = plan(web(restart=RestartPolicy(condition=condition)), [ended("a", state)])
+    assert result.updated["a"].desired_state is SHUTDOWN
+    assert len(result.created) == is_replaced
 
 
-def test_a_restart_counts_and_waits_for_its_delay() -> None:
+def test_restart_increments_attempt_and_waits_for_delay() -> None:
     policy = RestartPolicy(delay_ns=7 * SECOND_NS)
     [decision] = plan(web(restart=policy), [ended("a", attempt=3)]).decisions
     assert decision == Decision(
@@ -169,44 +171,44 @@ def test_a_restart_counts_and_waits_for_its_delay() -> None:
     )
 
 
-def test_a_huge_delay_is_limited_to_the_largest_time() -> None:
+def test_huge_delay_is_clamped_to_maximum_timestamp() -> None:
     policy = RestartPolicy(delay_ns=2**63 - 1)
     assert plan(web(restart=policy), [ended("a")]).created[0].start_at_ns == 2**63 - 1
 
 
-def test_without_a_delay_a_restart_runs_at_once() -> None:
-    made = plan(web(restart=RestartPolicy(delay_ns=0)), [ended("a")])
-    assert summary(made) == ["a shutdown", "+1 running"]
+def test_restart_without_delay_starts_immediately() -> None:
+    result = plan(web(restart=RestartPolicy(delay_ns=0)), [ended("a")])
+    assert summary(result) == ["a shutdown", "+1 running"]
 
 
 @pytest.mark.parametrize(("attempt", "is_replaced"), [(0, True), (1, True), (2, False)])
-def test_attempts_run_out(attempt: int, is_replaced: bool) -> None:
+def test_restarts_stop_after_max_attempts(attempt: int, is_replaced: bool) -> None:
     policy = RestartPolicy(max_attempts=2, delay_ns=0)
-    made = plan(web(restart=policy), [ended("a", attempt=attempt)])
-    assert len(made.created) == is_replaced
+    result = plan(web(restart=policy), [ended("a", attempt=attempt)])
+    assert len(result.created) == is_replaced
 
 
 def test_an_evicted_attempt_is_counted_once_within_a_window() -> None:
     policy = RestartPolicy(max_attempts=2, delay_ns=0, window_ns=100 * SECOND_NS)
-    at = NOW_NS - 10 * SECOND_NS
+    start_ns = NOW_NS - 10 * SECOND_NS
     history = [
-        ended("a", created_at_ns=at, desired_state=SHUTDOWN),
-        ended("b", created_at_ns=at + 1, attempt=1, desired_state=SHUTDOWN),
-        ended("c", created_at_ns=at + 2, attempt=1, desired_state=SHUTDOWN),
-        ended("d", created_at_ns=at + 3, attempt=1),
+        ended("a", created_at_ns=start_ns, desired_state=SHUTDOWN),
+        ended("b", created_at_ns=start_ns + 1, attempt=1, desired_state=SHUTDOWN),
+        ended("c", created_at_ns=start_ns + 2, attempt=1, desired_state=SHUTDOWN),
+        ended("d", created_at_ns=start_ns + 3, attempt=1),
     ]
     assert [t.attempt for t in plan(web(restart=policy), history).created] == [2]
     history[-1] = replace(history[-1], attempt=2)
     assert plan(web(restart=policy), history).created == []
 
 
-def test_a_failure_on_a_node_that_the_task_must_leave_uses_no_attempt() -> None:
+def test_failure_on_drained_node_does_not_use_an_attempt() -> None:
     drained = node("n1", availability=Availability.DRAIN)
     [created] = plan(web(), [ended("a", attempt=3)], drained).created
     assert (created.attempt, created.desired_state, created.start_at_ns) == (3, RUNNING, None)
 
 
-def test_a_delay_under_way_goes_on_elsewhere() -> None:
+def test_pending_restart_delay_carries_over_to_another_node() -> None:
     waiting = task(
         "b", TaskState.READY, READY, node_id=N1, attempt=2, start_at_ns=NOW_NS + 5, created_at_ns=5
     )
@@ -217,10 +219,10 @@ def test_a_delay_under_way_goes_on_elsewhere() -> None:
 
 
 EVICTIONS = [
-    # It may still be running, and stays wanted until another task is healthy.
+    # The task may still be running, so it stays desired until its replacement is healthy.
     (node("n1", state=NodeState.DOWN), "node down", ["a running", "+1 running"]),
     (node("n2"), "node removed", ["a shutdown", "+1 running"]),
-    # These nodes are up, so the task runs until another one is healthy.
+    # These nodes are up, so the task runs until its replacement is healthy.
     (node("n1", availability=Availability.DRAIN), "moving: node drained", ["+1 running"]),
     (
         node("n1", labels=(("disk", "tape"),)),
@@ -230,30 +232,30 @@ EVICTIONS = [
 ]
 
 
-@pytest.mark.parametrize(("there", "why", "lines"), EVICTIONS)
-def test_a_task_that_can_not_stay_is_replaced(there: Node, why: str, lines: list[str]) -> None:
-    picky = Placement(constraints=("node.labels.disk != tape",))
-    made = plan(web(placement=picky), [running("a")], there)
-    assert summary(made) == lines
-    assert made.decisions[0].notes[0].endswith(f"why={why}")
+@pytest.mark.parametrize(("host", "why", "lines"), EVICTIONS)
+def test_evicted_task_is_replaced(host: Node, why: str, lines: list[str]) -> None:
+    placement = Placement(constraints=("node.labels.disk != tape",))
+    result = plan(web(placement=placement), [running("a")], host)
+    assert summary(result) == lines
+    assert result.decisions[0].notes[0].endswith(f"why={why}")
 
 
-def test_a_task_that_does_not_run_is_moved_at_once() -> None:
+def test_task_that_is_not_running_is_moved_immediately() -> None:
     starting = running("a", status=TaskStatus(state=TaskState.STARTING))
-    made = plan(web(), [starting], node("n1", availability=Availability.DRAIN))
-    assert summary(made) == ["a shutdown", "+1 ready"]
+    result = plan(web(), [starting], node("n1", availability=Availability.DRAIN))
+    assert summary(result) == ["a shutdown", "+1 ready"]
 
 
 def test_a_paused_or_silent_node_keeps_its_tasks() -> None:
-    for there in (
+    for host in (
         node("n1", availability=Availability.PAUSE),
         node("n1", state=NodeState.UNKNOWN),
     ):
-        assert plan(web(), [running("a")], there).is_empty
+        assert plan(web(), [running("a")], host).is_empty
 
 
-def test_a_replacement_waits_for_all_before_it_but_not_for_ever() -> None:
-    bound_ns = (10 + 10) * SECOND_NS + STOP_MARGIN_NS  # to drain, and to end
+def test_replacement_waits_for_predecessors_until_timeout() -> None:
+    bound_ns = (10 + 10) * SECOND_NS + STOP_MARGIN_NS  # drain time plus stop time
     stopping = running("a", desired_state=SHUTDOWN)
     new = task("b", TaskState.READY, READY, node_id=N2, created_at_ns=NOW_NS)
     early = plan(web(), [stopping, new], now_ns=NOW_NS + bound_ns - 1)
@@ -263,54 +265,54 @@ def test_a_replacement_waits_for_all_before_it_but_not_for_ever() -> None:
     assert summary(lost) == ["b running"]
 
 
-def test_two_wanted_tasks_in_one_slot_become_one() -> None:
-    made = plan(web(), [running("a", created_at_ns=1), running("b", created_at_ns=2)])
-    assert summary(made) == ["a shutdown"]
+def test_older_of_two_desired_tasks_in_a_slot_is_shut_down() -> None:
+    result = plan(web(), [running("a", created_at_ns=1), running("b", created_at_ns=2)])
+    assert summary(result) == ["a shutdown"]
 
 
-def test_a_slot_whose_replacement_vanished_is_filled_again() -> None:
-    for gone, desired in (
+def test_slot_without_replacement_is_refilled() -> None:
+    for previous, desired in (
         (running("a", desired_state=SHUTDOWN), READY),
         (ended("a", TaskState.SHUTDOWN, desired_state=SHUTDOWN), RUNNING),
         (ended("a", TaskState.ORPHANED, desired_state=SHUTDOWN), RUNNING),
     ):
-        assert summary(plan(web(), [gone])) == [f"+1 {desired.value}"]
+        assert summary(plan(web(), [previous])) == [f"+1 {desired.value}"]
 
 
 # ------------------------------------------------------------------- every pair of states
 
 
 @pytest.mark.parametrize(("desired", "state"), list(itertools.product(DesiredState, TaskState)))
-def test_a_slot_in_any_state_comes_to_rest_with_one_wanted_task(
+def test_slot_in_any_state_converges_to_one_desired_task(
     desired: DesiredState, state: TaskState
 ) -> None:
-    """Write one plan after the other, with enough time between them."""
+    """Apply plans repeatedly, leaving enough time between them."""
     placed = N1 if order(state) >= order(TaskState.ASSIGNED) else None
     rows = {"a": task("a", state, desired, node_id=placed)}
     now_ns = NOW_NS
     for _ in range(10):
-        made = plan(web(), list(rows.values()), now_ns=now_ns)
-        if made.is_empty and made.recheck_at_ns is None:
+        result = plan(web(), list(rows.values()), now_ns=now_ns)
+        if result.is_empty and result.recheck_at_ns is None:
             break
-        for row in (*made.updated.values(), *made.created):
+        for row in (*result.updated.values(), *result.created):
             assert row.id not in rows or order(row.status.state) >= order(rows[row.id].status.state)
             rows[row.id] = replace(row, id=TaskId(f"{row.id}"), created_at_ns=now_ns)
         now_ns += 100 * SECOND_NS
     else:
-        raise AssertionError("it never comes to rest")
-    wanted = [row for row in rows.values() if row.is_wanted]
-    assert len(wanted) == 1
-    assert wanted[0].desired_state is RUNNING
-    assert wanted[0].status.state not in TERMINAL
+        raise AssertionError("the slot did not converge")
+    desired_tasks = [row for row in rows.values() if row.is_wanted]
+    assert len(desired_tasks) == 1
+    assert desired_tasks[0].desired_state is RUNNING
+    assert desired_tasks[0].status.state not in TERMINAL
 
 
-# ------------------------------------------------------------------------ writing in parts
+# --------------------------------------------------------------------------------- batching
 
 
-def test_a_decision_is_written_whole_or_not_at_all() -> None:
-    made = plan(web(3), [ended(f"t{slot}", slot=slot) for slot in (1, 2, 3)])
-    assert [decision.size for decision in made.decisions] == [2, 2, 2]
-    assert [sum(d.size for d in made.first(limit)) for limit in (1, 2, 3, 4, 5, 6, 99)] == [
+def test_decision_is_never_split_across_batches() -> None:
+    result = plan(web(3), [ended(f"t{slot}", slot=slot) for slot in (1, 2, 3)])
+    assert [decision.size for decision in result.decisions] == [2, 2, 2]
+    assert [sum(d.size for d in result.first(limit)) for limit in (1, 2, 3, 4, 5, 6, 99)] == [
         2, 2, 2, 4, 4, 6, 6,
     ]  # fmt: skip
 
@@ -319,40 +321,40 @@ def test_a_decision_is_written_whole_or_not_at_all() -> None:
 
 
 @pytest.mark.parametrize(("desired", "state"), list(itertools.product(DesiredState, TaskState)))
-def test_only_tasks_that_can_not_be_running_are_deleted(
+def test_only_tasks_that_cannot_be_running_are_reaped(
     desired: DesiredState, state: TaskState
 ) -> None:
     placed = N1 if order(state) >= order(TaskState.ASSIGNED) else None
     row = task("old", state, desired, node_id=placed, created_at_ns=1)
     newer = [ended(f"t{n}", created_at_ns=2 + n, desired_state=SHUTDOWN) for n in range(5)]
-    has_ended = state in TERMINAL
-    is_over = has_ended or placed is None
+    is_terminal = state in TERMINAL
+    is_inactive = is_terminal or placed is None
     up, down = node("n1"), node("n1", state=NodeState.DOWN)
-    is_history = desired is SHUTDOWN and has_ended
-    for of, there, expected in (
-        (web(), up, (desired is REMOVE and is_over) or is_history),
-        (None, up, desired in (SHUTDOWN, REMOVE) and is_over),
+    is_history = desired is SHUTDOWN and is_terminal
+    for subject, host, expected in (
+        (web(), up, (desired is REMOVE and is_inactive) or is_history),
+        (None, up, desired in (SHUTDOWN, REMOVE) and is_inactive),
         (None, down, desired in (SHUTDOWN, REMOVE)),
         (web(), down, desired is REMOVE or is_history),
     ):
-        gone = reapable_tasks(of, [row, *newer], {there.id: there}, 5)
-        assert (row in gone) == expected, (of is None, there.state)
+        reaped = reapable_tasks(subject, [row, *newer], {host.id: host}, 5)
+        assert (row in reaped) == expected, (subject is None, host.state)
 
 
-def test_history_reaches_as_far_back_as_the_policy_has_to_remember() -> None:
+def test_history_retains_enough_tasks_for_restart_policy() -> None:
     tasks = [ended(f"t{n}", created_at_ns=n, desired_state=SHUTDOWN) for n in range(12)]
-    for policy, limit, kept in (
+    for policy, limit, retained in (
         (RestartPolicy(), 5, 5),
         (RestartPolicy(max_attempts=8), 5, 9),
         (RestartPolicy(max_attempts=1), 5, 5),
         (RestartPolicy(), 0, 1),
     ):
-        gone = reapable_tasks(web(restart=policy), tasks, {}, limit)
-        assert [row.id for row in gone] == [f"t{n}" for n in range(12 - kept)]
+        reaped = reapable_tasks(web(restart=policy), tasks, {}, limit)
+        assert [row.id for row in reaped] == [f"t{n}" for n in range(12 - retained)]
 
 
-def test_a_successor_given_up_for_a_move_is_not_started_in_the_same_pass() -> None:
-    """The successor's start is due as well. Both changes must not be written."""
+def test_successor_abandoned_for_a_move_is_not_started_in_the_same_pass() -> None:
+    """The successor is also due to start, but only one of the two changes may be written."""
     paused = UpdateStatus(
         state=UpdateState.PAUSED,
         revision=2,
@@ -360,29 +362,28 @@ def test_a_successor_given_up_for_a_move_is_not_started_in_the_same_pass() -> No
         policy=UpdatePolicy(order=UpdateOrder.START_FIRST),
         started_at_ns=1,
     )
-    of = web(revision=2, task_revision=2, update=paused)
+    subject = web(revision=2, task_revision=2, update=paused)
     old = running("old", created_at_ns=1, healthy_at_ns=1)
     due = task("new", TaskState.READY, READY, node_id=N2, revision=2, created_at_ns=2)
     drained = node("n1", availability=Availability.DRAIN)
-    assert summary(plan(of, [old, due], drained, node("n2"))) == ["new shutdown"]
+    assert summary(plan(subject, [old, due], drained, node("n2"))) == ["new shutdown"]
 
 
 @pytest.mark.parametrize(
     ("state", "left_ns", "seen_ns", "is_third_next"),
     [
         (TaskState.RUNNING, 1, 3, False),
-        # The scheduler hasn't noticed yet that its node is free.
+        # The scheduler has not yet noticed that the node is free.
         (TaskState.SHUTDOWN, 1, 3, False),
-        # The scheduler has noticed by now, even if it has written nothing new.
+        # The scheduler has noticed by now, even if it has not written anything new.
         (TaskState.SHUTDOWN, 3, 1, True),
         (TaskState.SHUTDOWN, SECOND_NS, 2 * SECOND_NS, True),
     ],
 )
-def test_a_slot_whose_node_another_one_took_is_changing_until_it_may_have_its_own(
+def test_slot_that_lost_its_node_counts_as_updating_until_scheduler_retries(
     state: TaskState, left_ns: int, seen_ns: int, is_third_next: bool
 ) -> None:
-    """Each node has one port. Two slots may be down at a time, so the third one must keep
-    serving."""
+    """Each node has one port. Only two slots may be down at once, so the third keeps serving."""
     status = UpdateStatus(
         state=UpdateState.UPDATING,
         revision=2,
@@ -390,7 +391,7 @@ def test_a_slot_whose_node_another_one_took_is_changing_until_it_may_have_its_ow
         policy=UpdatePolicy(parallelism=2),
         started_at_ns=NOW_NS - 2,
     )
-    of = web(3, revision=2, task_revision=2, update=status)
+    subject = web(3, revision=2, task_revision=2, update=status)
     new: dict[str, Any] = {"revision": 2, "created_at_ns": NOW_NS - 1}
     waiting = TaskStatus(state=TaskState.PENDING, error="no suitable node (port in use)")
     tasks = [
@@ -402,5 +403,7 @@ def test_a_slot_whose_node_another_one_took_is_changing_until_it_may_have_its_ow
         task("new3", TaskState.READY, READY, slot=3, node_id=N3, **new),
     ]
     nodes = {id_: node(id_) for id_ in (N1, N2, N3)}
-    snapshot = Snapshot(of, tasks, nodes, NOW_NS, str, lambda _: None, lambda id_, _: id_ == N3)
+    snapshot = Snapshot(
+        subject, tasks, nodes, NOW_NS, str, lambda _: None, lambda id_, _: id_ == N3
+    )
     assert ("old3" in reconcile(snapshot).updated) is is_third_next

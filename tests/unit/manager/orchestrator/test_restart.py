@@ -1,4 +1,4 @@
-"""How soon an ended task is replaced, regardless of the policy's delay."""
+"""Restart backoff, which applies in addition to the restart policy's delay."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ NOW_NS = 1_000 * SECOND_NS
 
 
 def ended(number: int, lived_ns: int | None = None, state: TaskState = TaskState.FAILED) -> Task:
-    """The n-th attempt; `lived_ns` is how long it was healthy, if ever."""
+    """Return attempt `number`, which was healthy for `lived_ns`, or never if that is None."""
     return task(
         f"t{number}",
         status=TaskStatus(state=state),
@@ -32,18 +32,18 @@ def pause_s(*chain: Task, delay_ns: int = 0) -> float:
     return 0.0 if at_ns is None else (at_ns - NOW_NS) / SECOND_NS
 
 
-def test_quick_failures_are_retried_with_growing_pauses() -> None:
+def test_quick_failures_back_off_exponentially() -> None:
     chain = [ended(number) for number in range(12)]
-    pauses = [pause_s(*chain[: count + 1]) for count in range(12)]
-    assert pauses == [0, 0, 0.5, 1, 2, 4, 8, 16, 30, 30, 30, 30]
-    assert pauses[-1] * SECOND_NS == MAX_BACKOFF_NS
+    delays = [pause_s(*chain[: count + 1]) for count in range(12)]
+    assert delays == [0, 0, 0.5, 1, 2, 4, 8, 16, 30, 30, 30, 30]
+    assert delays[-1] * SECOND_NS == MAX_BACKOFF_NS
 
 
-def test_attempts_that_are_forgotten_still_count() -> None:
+def test_reaped_attempts_still_count() -> None:
     assert pause_s(*[ended(number) for number in range(95, 100)]) == 30
 
 
-def test_a_long_lived_task_resets_the_pause() -> None:
+def test_long_lived_task_resets_backoff() -> None:
     quick = [ended(number) for number in range(8)]
     assert pause_s(*quick, ended(8, QUICK_FAILURE_NS)) == 0
     assert pause_s(*quick, ended(8, QUICK_FAILURE_NS - 1)) == 30
@@ -55,11 +55,11 @@ def test_a_stopped_task_is_not_a_quick_failure() -> None:
     assert pause_s(*chain) == 0
 
 
-def test_a_rejected_task_is_retried_with_a_pause_from_the_start() -> None:
+def test_rejected_task_backs_off_from_first_attempt() -> None:
     chain = [ended(number, state=TaskState.REJECTED) for number in range(7)]
     assert [pause_s(*chain[: count + 1]) for count in range(7)] == [1, 2, 4, 8, 16, 30, 30]
 
 
-def test_a_longer_delay_of_the_policy_is_kept() -> None:
+def test_longer_policy_delay_takes_precedence() -> None:
     assert pause_s(ended(0), delay_ns=5 * SECOND_NS) == 5
     assert pause_s(*[ended(n) for n in range(9)], delay_ns=5 * SECOND_NS) == 30

@@ -1,4 +1,4 @@
-"""Several services at once."""
+"""Orchestration of several services concurrently."""
 
 from __future__ import annotations
 
@@ -41,20 +41,22 @@ def of(name: str, gibs: int) -> ServiceSpec:
 
 
 def work(tx: Transaction) -> None:
-    """Workers do what they should."""
+    """Move each assigned task to its desired state, as a worker would."""
     for task in tuple(tx.all(Task)):
         state = REPORTED.get(task.desired_state)
         is_ahead = task.status.state is TaskState.RUNNING and state is TaskState.READY
         if task.node_id is None or task.is_terminal or state is None or is_ahead:
             continue
-        healthy_ns = tx.now_ns if state is TaskState.RUNNING else task.healthy_at_ns
-        ended_ns = tx.now_ns if state is TaskState.SHUTDOWN else None
+        healthy_at_ns = tx.now_ns if state is TaskState.RUNNING else task.healthy_at_ns
+        finished_at_ns = tx.now_ns if state is TaskState.SHUTDOWN else None
         status = replace(task.status, state=state, error="")
-        tx.update(replace(task, status=status, healthy_at_ns=healthy_ns, finished_at_ns=ended_ns))
+        tx.update(
+            replace(task, status=status, healthy_at_ns=healthy_at_ns, finished_at_ns=finished_at_ns)
+        )
 
 
-def test_no_update_stops_a_task_for_room_that_another_update_takes() -> None:
-    """The node has room for one of the bigger releases."""
+def test_update_does_not_stop_task_for_capacity_that_another_update_takes() -> None:
+    """The node has capacity for only one of the two larger revisions."""
 
     async def body(env: Env) -> None:
         async def wait(times: int) -> None:
@@ -64,9 +66,9 @@ def test_no_update_stops_a_task_for_room_that_another_update_takes() -> None:
 
         def create(tx: Transaction) -> None:
             tx.create(Cluster(id="c1"))
-            there = node("n1")
-            description = replace(there.description, memory_bytes=8 * GIB)
-            tx.create(replace(there, id=NodeId("n1"), description=description))
+            host = node("n1")
+            description = replace(host.description, memory_bytes=8 * GIB)
+            tx.create(replace(host, id=NodeId("n1"), description=description))
             for name in NAMES:
                 request = CreateServiceRequest(request_id="r", spec=of(name, 1))
                 services.create_service(tx, request, env.ids.new_id)
@@ -80,7 +82,7 @@ def test_no_update_stops_a_task_for_room_that_another_update_takes() -> None:
         FakeRaft(store)
         await store.update(create)
         kinds = (Orchestrator, Allocator, Scheduler)
-        jobs = [
+        loops = [
             env.spawn(kind.__name__, kind(env, key_queue(kind.__name__), store, 1).run())
             for kind in kinds
         ]
@@ -93,14 +95,14 @@ def test_no_update_stops_a_task_for_room_that_another_update_takes() -> None:
             if task.status.state is TaskState.RUNNING
         }
         assert running == set(NAMES)
-        for job in jobs:
-            job.cancel()
-        await asyncio.wait(jobs)
+        for loop in loops:
+            loop.cancel()
+        await asyncio.wait(loops)
 
     in_simulation(body, seeds=range(5))
 
 
-def test_services_of_a_lost_node_come_first() -> None:
+def test_services_of_lost_node_are_reconciled_first() -> None:
     async def body(env: Env) -> None:
         def create(tx: Transaction) -> None:
             tx.create(node("n1"))
@@ -138,11 +140,11 @@ def test_a_new_service_has_its_ports_when_it_is_first_written() -> None:
     in_simulation(body)
 
 
-def test_a_plan_is_made_again_if_it_depends_on_other_services() -> None:
-    tables, of = Tables(), service()
-    for row in (node("n1"), of, new_task("t1", TaskState.RUNNING, node_id="n1")):
+def test_plan_is_not_reused_if_it_depends_on_other_services() -> None:
+    tables, web = Tables(), service()
+    for row in (node("n1"), web, new_task("t1", TaskState.RUNNING, node_id="n1")):
         tables.put(row)
-    before, now = read_snapshot(tables, of, 1), read_snapshot(tables, of, 2)
-    assert now.can_reuse_plan(before)
+    before, after = read_snapshot(tables, web, 1), read_snapshot(tables, web, 2)
+    assert after.can_reuse_plan(before)
     before.has_capacity(NodeId("n1"), before.tasks[0])
-    assert not now.can_reuse_plan(before)
+    assert not after.can_reuse_plan(before)

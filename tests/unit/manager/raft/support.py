@@ -1,4 +1,4 @@
-"""An in-memory disk for one node, and an environment with it."""
+"""An in-memory disk for one node, and an environment that uses it."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from skep.runtime.env import File, LoopClock, RandomIds, Reader
 
 
 class SlowFile:
-    """A file whose syncs end when the test lets them."""
+    """A file that completes syncs only when the test allows it."""
 
     def __init__(self, disk: SlowDisk, path: str) -> None:
         self._disk = disk
@@ -31,7 +31,7 @@ class SlowFile:
             raise self._disk.error
 
     def truncate(self, size: int) -> None:
-        assert size == self.size(), "a journal's records are never cut in place"
+        assert size == self.size(), "journal records must never be truncated in place"
         self._disk.unpadded.append(self._path)
 
     def size(self) -> int:
@@ -41,7 +41,7 @@ class SlowFile:
 
 
 class MemoryReader:
-    """An in-memory file that is read."""
+    """A reader for an in-memory file."""
 
     def __init__(self, data: bytes) -> None:
         self._data = data
@@ -56,7 +56,7 @@ class MemoryReader:
 
 
 class SlowDisk:
-    """An in-memory disk. Each write passes `gate`; syncs without a write wait for `may_sync`."""
+    """An in-memory disk. Each write acquires `gate`, and plain syncs wait for `may_sync`."""
 
     directory = "/data"
 
@@ -71,7 +71,7 @@ class SlowDisk:
         self.error: OSError | None = None
 
     def open(self, path: str) -> File:
-        assert path in self.files, "a new segment is put into place whole"
+        assert path in self.files, "a new segment must be created atomically"
         return SlowFile(self, path)
 
     def read(self, path: str) -> bytes | None:
@@ -104,7 +104,7 @@ class SlowDisk:
 
 
 class FakeEnv:
-    """As much of an environment as a journal and a snapshot store use."""
+    """The subset of an environment that the journal and the snapshot store use."""
 
     node = "m1"
 
@@ -121,6 +121,6 @@ class FakeEnv:
 
 
 async def settle() -> None:
-    """Let all tasks do what they can do now."""
+    """Yield to the event loop so that runnable tasks make progress."""
     for _ in range(10):
         await asyncio.sleep(0)

@@ -1,4 +1,4 @@
-"""Frames are the same after encoding, and anything else is refused."""
+"""Frames round-trip through the codec, and invalid input is rejected."""
 
 from __future__ import annotations
 
@@ -28,12 +28,12 @@ FRAMES: tuple[codec.AnyFrame, ...] = (
 
 
 @pytest.mark.parametrize("frame", FRAMES, ids=lambda frame: type(frame).__name__)
-def test_every_frame_comes_back(frame: codec.AnyFrame) -> None:
+def test_every_frame_round_trips(frame: codec.AnyFrame) -> None:
     assert codec.decode(codec.encode(frame)) == frame
 
 
 @pytest.mark.parametrize("frame", FRAMES, ids=lambda frame: type(frame).__name__)
-def test_every_truncation_is_refused(frame: codec.AnyFrame) -> None:
+def test_every_truncated_frame_is_rejected(frame: codec.AnyFrame) -> None:
     data = codec.encode(frame)
     for size in range(len(data)):
         with pytest.raises(codec.FrameInvalid):
@@ -56,7 +56,7 @@ def test_every_truncation_is_refused(frame: codec.AnyFrame) -> None:
     ],
     ids=range(10),
 )
-def test_an_invalid_frame_is_refused(data: bytes) -> None:
+def test_invalid_frame_is_rejected(data: bytes) -> None:
     with pytest.raises(codec.FrameInvalid):
         codec.decode(data)
 
@@ -86,7 +86,7 @@ def test_sizes_are_bounded() -> None:
 
 
 @pytest.mark.parametrize(
-    ("frame", "why"),
+    ("frame", "reason"),
     [
         (codec.Hello(codec.VERSION, "other", 7), "belongs to cluster 'other'"),
         (codec.Hello(codec.VERSION, "c", 8), "unexpected Raft ID 8"),
@@ -97,8 +97,8 @@ def test_sizes_are_bounded() -> None:
         (codec.Refused("go away"), "go away"),
     ],
 )
-def test_an_invalid_hello_is_refused_with_the_reason(frame: codec.AnyFrame, why: str) -> None:
-    with pytest.raises(codec.FrameInvalid, match=why):
+def test_invalid_hello_is_rejected_with_reason(frame: codec.AnyFrame, reason: str) -> None:
+    with pytest.raises(codec.FrameInvalid, match=reason):
         codec.validate_hello(frame, "c", me=1, expected=7)
 
 
@@ -109,7 +109,7 @@ def test_a_valid_hello_is_accepted() -> None:
 
 
 @pytest.mark.parametrize(
-    ("frame", "is_promise"),
+    ("frame", "expected"),
     [
         (codec.VoteRequest(1, 2, 1, pre=False), True),
         (codec.VoteRequest(1, 2, 1, pre=True), False),
@@ -123,5 +123,5 @@ def test_a_valid_hello_is_accepted() -> None:
         (codec.Heartbeat(1), False),
     ],
 )
-def test_what_others_rely_on_is_a_promise(frame: codec.AnyFrame, is_promise: bool) -> None:
-    assert codec.requires_durability(frame) is is_promise
+def test_which_frames_require_durability(frame: codec.AnyFrame, expected: bool) -> None:
+    assert codec.requires_durability(frame) is expected

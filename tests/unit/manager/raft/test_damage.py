@@ -1,4 +1,4 @@
-"""Damage to any byte of a node's folder is harmless, or the node refuses to start."""
+"""Corrupting any byte of a node's data directory is either harmless or prevents startup."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ from tests.support.members import members
 from tests.unit.manager.raft.support import FakeEnv, SlowDisk, settle
 
 SETTINGS = Settings(segment_bytes=1_000)
-# Each byte is damaged in one way, its neighbours in others; `make test SUITE=fuzz-long` tries all.
+# Each byte gets one mask, and its neighbors get others. `make test SUITE=fuzz-long` tries all.
 MASKS = (0x01, 0x10, 0x80, 0xFF, 0x02)
 IS_LONG = os.environ.get("SKEP_FUZZ") == "long"
 
 
 class Text:
-    """A state machine whose state is a text."""
+    """A state machine with a byte string as its state."""
 
     def __init__(self) -> None:
         self.pieces: list[bytes] = []
@@ -51,7 +51,7 @@ class Text:
 
 
 async def opened(disk: SlowDisk) -> tuple[Journal, Text]:
-    """A node's journal and state after a start. Raises Fatal errors."""
+    """Open and recover a node's journal and state. Raises `Fatal` if the files are unusable."""
     env: Any = FakeEnv(disk)
     tasks: Any = None
     keys = KeyStore(env.disk, env.rng)
@@ -64,13 +64,13 @@ async def opened(disk: SlowDisk) -> tuple[Journal, Text]:
 
 
 def said(journal: Journal, state: Text) -> tuple[object, ...]:
-    """What other nodes may rely on."""
-    behind = journal.log.entries[5 - journal.log.first_index :]
-    return journal.term, journal.voted_for, state.loaded, behind
+    """Return the state that other nodes rely on."""
+    entries = journal.log.entries[5 - journal.log.first_index :]
+    return journal.term, journal.voted_for, state.loaded, entries
 
 
 async def folder() -> dict[str, bytes]:
-    """The folder of a node that has ended cleanly: segments, and a snapshot within them."""
+    """Return the files of a cleanly stopped node: several segments and a snapshot."""
     disk = SlowDisk()
     journal, state = await opened(disk)
     writing = asyncio.create_task(journal.run())
@@ -91,39 +91,39 @@ async def folder() -> dict[str, bytes]:
 
 
 @pytest.mark.parametrize("shift", range(len(MASKS) if IS_LONG else 1))
-def test_any_damaged_byte_is_harmless_or_refused(shift: int) -> None:
+def test_any_corrupt_byte_is_harmless_or_detected(shift: int) -> None:
     async def body() -> None:
         files = await folder()
-        truth = said(*await opened(SlowDisk(files)))
-        assert truth[:3] == (8, 7, b"4:all up to here")
+        expected = said(*await opened(SlowDisk(files)))
+        assert expected[:3] == (8, 7, b"4:all up to here")
         assert len(files) == 6, "keys, a label, three segments, a snapshot"
         harmless = 0
         for path, data in files.items():
-            for place in range(len(data)):
-                damaged = bytearray(data)
-                damaged[place] ^= MASKS[(place + shift) % len(MASKS)]
+            for offset in range(len(data)):
+                corrupt = bytearray(data)
+                corrupt[offset] ^= MASKS[(offset + shift) % len(MASKS)]
                 try:
-                    found = said(*await opened(SlowDisk({**files, path: bytes(damaged)})))
+                    recovered = said(*await opened(SlowDisk({**files, path: bytes(corrupt)})))
                 except Fatal as error:
                     assert "join it again" in str(error)  # noqa: PT017 - both outcomes are right
                     continue
-                assert found == truth, (path, place)
+                assert recovered == expected, (path, offset)
                 harmless += path != LABEL
-        # Only says that all before it is durable.
+        # The final record only marks everything before it as durable.
         assert harmless < 70
 
     asyncio.run(body())
 
 
-def test_a_segment_that_is_missing_is_refused_unless_the_snapshot_has_all_of_it() -> None:
+def test_missing_segment_is_fatal_unless_snapshot_covers_it() -> None:
     async def body() -> None:
         files = await folder()
-        truth = said(*await opened(SlowDisk(files)))
+        expected = said(*await opened(SlowDisk(files)))
         first, second, _ = sorted(path for path in files if path.startswith(DIRECTORY))
-        without = {path: data for path, data in files.items() if path != first}
-        assert said(*await opened(SlowDisk(without))) == truth
-        without = {path: data for path, data in files.items() if path != second}
+        remaining = {path: data for path, data in files.items() if path != first}
+        assert said(*await opened(SlowDisk(remaining))) == expected
+        remaining = {path: data for path, data in files.items() if path != second}
         with pytest.raises(SnapshotMissing, match="ends at entry 4, but the journal starts at 7"):
-            await opened(SlowDisk(without))
+            await opened(SlowDisk(remaining))
 
     asyncio.run(body())

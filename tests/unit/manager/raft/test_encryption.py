@@ -1,4 +1,4 @@
-"""A manager's files contain no readable secret, and no nonce is used twice with a key."""
+"""A manager's files contain no plaintext secrets, and no nonce is reused with the same key."""
 
 from __future__ import annotations
 
@@ -28,13 +28,13 @@ OLD, NEW = (format_unlock_key(bytes((number,)) * 32) for number in (1, 2))
 
 
 class Finder:
-    """Checks every state of a journal's files."""
+    """A checker for plaintext and nonce reuse across successive states of a journal's files."""
 
     def __init__(self) -> None:
         self._seen: dict[tuple[bytes, bytes], bytes] = {}
 
     def look(self, files: dict[str, bytes]) -> None:
-        """Raise AssertionError if a secret is readable or two records have the same nonce."""
+        """Raise AssertionError if a secret is readable or two records share a nonce."""
         for path, data in files.items():
             assert PLAIN not in data, f"{path} is readable"
             if path.startswith(DIRECTORY):
@@ -42,8 +42,8 @@ class Finder:
 
     def _look_at_segment(self, data: bytes) -> None:
         offset, salt = 0, b""
-        while found := records._record_at(data, offset):
-            body, _, end = found
+        while record := records._record_at(data, offset):
+            body, _, end = record
             if offset == 0:
                 salt = msgspec.msgpack.decode(body, type=records.Opened).salt
             else:
@@ -52,30 +52,33 @@ class Finder:
             offset = end
 
 
-async def live(finder: Finder, lives: list[tuple[int, int, bool]]) -> None:
-    """Lives of a node: each writes some entries, loses the end of its file, and may go on from a
-    copy of the disk that an earlier one had."""
+async def live(checker: Finder, runs: list[tuple[int, int, bool]]) -> None:
+    """Run a node repeatedly.
+
+    Each run writes some entries and loses the tail of its last segment. The next run may start from
+    a copy of the disk from an earlier run.
+    """
     disk = SlowDisk()
     copy: dict[str, bytes] = {}
-    for writes, lost, is_copied in lives:
+    for writes, lost, is_copied in runs:
         disk.gate = asyncio.Semaphore(1_000)
-        desk = await Desk(disk, 2_000).open()
-        begun = {path: len(data) for path, data in disk.files.items()}
-        finder.look(disk.files)
+        harness = await Desk(disk, 2_000).open()
+        initial_sizes = {path: len(data) for path, data in disk.files.items()}
+        checker.look(disk.files)
         for _ in range(writes):
-            index = desk.journal.log.last_index + 1
-            desk.journal.add(LogEntry(PLAIN + b"%d" % index, index, 1))
-            desk.journal.kick()
+            index = harness.journal.log.last_index + 1
+            harness.journal.add(LogEntry(PLAIN + b"%d" % index, index, 1))
+            harness.journal.kick()
             await settle()
-            finder.look(disk.files)
-            begun = {path: len(data) for path, data in disk.files.items()} | begun
-        assert desk.writer is not None
-        desk.writer.cancel()
+            checker.look(disk.files)
+            initial_sizes = {path: len(data) for path, data in disk.files.items()} | initial_sizes
+        assert harness.writer is not None
+        harness.writer.cancel()
         copy = copy or dict(disk.files)
-        newest = max(path for path in disk.files if path.startswith(DIRECTORY))
-        data = disk.files[newest]
-        if len(data) > begun[newest]:
-            disk.files[newest] = data[: data.rindex(b"\xf5SKj") + lost]
+        latest = max(path for path in disk.files if path.startswith(DIRECTORY))
+        data = disk.files[latest]
+        if len(data) > initial_sizes[latest]:
+            disk.files[latest] = data[: data.rindex(b"\xf5SKj") + lost]
         disk = SlowDisk(copy if is_copied else disk.files)
 
 
@@ -83,13 +86,15 @@ LIVES = st.lists(st.tuples(st.integers(0, 12), st.integers(0, 30), st.booleans()
 
 
 @given(LIVES)
-def test_nothing_is_readable_and_no_nonce_is_used_twice(lives: list[tuple[int, int, bool]]) -> None:
-    asyncio.run(live(Finder(), lives))
+def test_nothing_is_readable_and_no_nonce_is_used_twice(runs: list[tuple[int, int, bool]]) -> None:
+    asyncio.run(live(Finder(), runs))
 
 
 @pytest.mark.parametrize("fault", ["readable", "used twice"])
-def test_the_finder_finds_it(fault: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Without encryption; and with the same nonces and salts after each start."""
+def test_checker_detects_plaintext_and_nonce_reuse(
+    fault: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Disable encryption, or repeat the same nonces and salts after each start."""
     if fault == "readable":
         monkeypatch.setattr(Cipher, "encrypt", lambda _self, data, nonce, _place: nonce + data)
     else:
@@ -108,26 +113,26 @@ def repeated(keys: KeyStore) -> tuple[str, bytes, Cipher]:
 
 
 def plain_folder() -> dict[str, bytes]:
-    """The files of a release without encryption: three segments, and a snapshot of the first."""
+    """Return three segments and a snapshot, as written by a release without encryption."""
     owner = records.Opened(2, "c", 7, "its id")
-    founding = members(7)
+    initial_members = members(7)
 
     def segment(first: int, base: Base) -> bytes:
         bodies = [records.HardState(3, 7), records.reset(base)]
         entries = [records.Appended(index, 3, PLAIN) for index in range(first, first + 3)]
         return records.encode_segment(owner, map(records.encode_body, [*bodies, *entries]))
 
-    starts = Base(1, 0, founding), Base(4, 3, founding), Base(7, 3, founding)
+    starts = Base(1, 0, initial_members), Base(4, 3, initial_members), Base(7, 3, initial_members)
     files = {
         f"{DIRECTORY}/{number:016d}": segment(base.index + 1, base)
         for number, base in enumerate(starts, start=1)
     }
     files[LABEL] = records.label(records.Opened(2, "c", 7))
-    files[SNAPSHOT] = b"".join(snapshot.encode(Base(4, 3, founding), [PLAIN]))
+    files[SNAPSHOT] = b"".join(snapshot.encode(Base(4, 3, initial_members), [PLAIN]))
     return files
 
 
-def test_an_unencrypted_folder_is_encrypted_at_the_first_start() -> None:
+def test_unencrypted_directory_is_encrypted_on_first_start() -> None:
     async def body() -> None:
         disk = SlowDisk(plain_folder())
         for _life in range(2):
@@ -140,15 +145,15 @@ def test_an_unencrypted_folder_is_encrypted_at_the_first_start() -> None:
     asyncio.run(body())
 
 
-def test_an_older_release_finds_a_format_that_it_does_not_know() -> None:
+def test_encrypted_journal_uses_format_unknown_to_older_releases() -> None:
     async def body() -> None:
         disk = SlowDisk()
         await opened(disk)
         for path, data in disk.files.items():
             if path == LABEL or path.startswith(DIRECTORY):
-                found = records._record_at(data, 0)
-                assert found is not None
-                assert msgspec.msgpack.decode(found[0])["format"] == 3
+                record = records._record_at(data, 0)
+                assert record is not None
+                assert msgspec.msgpack.decode(record[0])["format"] == 3
 
     asyncio.run(body())
 
@@ -162,7 +167,7 @@ async def keys_of(disk: SlowDisk) -> KeyStore:
     return keys
 
 
-def test_a_lock_needs_its_unlock_key_and_leaves_nothing_readable() -> None:
+def test_locked_keys_are_encrypted_and_need_the_unlock_key() -> None:
     async def body() -> None:
         disk = SlowDisk()
         journal, _ = await opened(disk)
@@ -187,48 +192,48 @@ def test_a_lock_needs_its_unlock_key_and_leaves_nothing_readable() -> None:
     asyncio.run(body())
 
 
-def test_a_new_lock_brings_a_new_data_key_and_a_restart_drops_the_old_one() -> None:
+def test_new_lock_rotates_data_key_and_restart_drops_old_key() -> None:
     async def body() -> None:
         disk = SlowDisk()
         disk.gate = asyncio.Semaphore(1_000)
-        desk = await Desk(disk).open()
-        before = desk.keys.latest_key_id
-        await desk.keys.set_lock("", 1)
-        await desk.write(2, 3)
-        assert len(desk.segments) == 2
+        harness = await Desk(disk).open()
+        before = harness.keys.latest_key_id
+        await harness.keys.set_lock("", 1)
+        await harness.write(2, 3)
+        assert len(harness.segments) == 2
         assert [
-            msgspec.msgpack.decode(found[0], type=records.Opened).key
-            for path in desk.segments
-            if (found := records._record_at(disk.files[path], 0))
-        ] == [before, desk.keys.latest_key_id]
+            msgspec.msgpack.decode(record[0], type=records.Opened).key
+            for path in harness.segments
+            if (record := records._record_at(disk.files[path], 0))
+        ] == [before, harness.keys.latest_key_id]
         await opened(disk)
-        again = await keys_of(disk)
+        reopened = await keys_of(disk)
         with pytest.raises(WrongKey, match="join it again"):
-            again.cipher(before, bytes(32))
+            reopened.cipher(before, bytes(32))
         journal, _ = await opened(disk)
         assert journal.log.last_index == 3
 
     asyncio.run(body())
 
 
-def test_damage_to_the_keys_is_not_taken_for_a_wrong_unlock_key() -> None:
+def test_corrupt_key_file_is_not_reported_as_wrong_unlock_key() -> None:
     async def body() -> None:
         disk = SlowDisk()
         journal, _ = await opened(disk)
         await journal._keys.set_lock(OLD, 5)
         data = disk.files[PATH]
-        for place in range(len(data)):
-            damaged = bytearray(data)
-            damaged[place] ^= 0x20
-            for changed in (bytes(damaged), data[:place]):
+        for offset in range(len(data)):
+            corrupt = bytearray(data)
+            corrupt[offset] ^= 0x20
+            for changed in (bytes(corrupt), data[:offset]):
                 with pytest.raises(KeyFileCorrupt, match=r"cannot use /data/raft/keys"):
                     await keys_of(SlowDisk({**disk.files, PATH: changed}))
 
     asyncio.run(body())
 
 
-def test_keys_alone_do_not_prevent_another_first_start() -> None:
-    """A manager left a locked cluster, and its folder was removed only partly."""
+def test_leftover_key_file_does_not_prevent_fresh_start() -> None:
+    """A manager left a locked cluster, and its directory was only partially removed."""
 
     async def body() -> None:
         disk = SlowDisk()

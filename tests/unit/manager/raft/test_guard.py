@@ -1,4 +1,4 @@
-"""Raft's receiver rules, one by one."""
+"""Raft's receiver rules, tested individually."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from tests.unit.manager.raft.test_log import log_of
 
 def append(prev: tuple[int, int], *terms: int, commit: int = 0, term: int = 9) -> Append:
     entries = tuple(
-        Entry(entry_term, b"%d:%d" % (prev[0] + 1 + place, entry_term))
-        for place, entry_term in enumerate(terms)
+        Entry(entry_term, b"%d:%d" % (prev[0] + 1 + offset, entry_term))
+        for offset, entry_term in enumerate(terms)
     )
     return Append(term, commit, prev[0], prev[1], entries)
 
@@ -27,14 +27,14 @@ def entry(index: int, term: int) -> LogEntry:
 # --------------------------------------------------------------------------------------- append
 
 
-def test_new_entries_are_taken() -> None:
+def test_new_entries_are_accepted() -> None:
     assert guard.check_append(log_of(1), 1, append((2, 1), 1, 2, commit=3)) == Accept(
         2, 1, (entry(3, 1), entry(4, 2)), 3
     )
 
 
 def test_an_old_message_truncates_nothing() -> None:
-    """The answer concerns only the message's entries; later ones stay."""
+    """The response covers only the message's entries, and later entries are retained."""
     assert guard.check_append(log_of(1, 1, 1), 1, append((1, 0), 1, commit=4)) == Present(2, 2)
 
 
@@ -42,35 +42,35 @@ def test_a_heartbeat_behind_the_last_entry_truncates_nothing() -> None:
     assert guard.check_append(log_of(1, 1, 1), 1, append((2, 1), commit=4)) == Present(2, 2)
 
 
-def test_only_what_is_missing_is_passed_on() -> None:
+def test_only_missing_entries_are_accepted() -> None:
     verdict = guard.check_append(log_of(1, 1), 1, append((1, 0), 1, 1, 1, commit=9))
     assert verdict == Accept(3, 1, (entry(4, 1),), 4)
 
 
-def test_a_conflict_truncates_from_the_conflict_on() -> None:
+def test_conflict_truncates_from_first_conflicting_entry() -> None:
     verdict = guard.check_append(log_of(1, 2, 2), 2, append((1, 0), 1, 3))
     assert verdict == Accept(2, 1, (entry(3, 3),), 0)
 
 
-def test_a_commit_index_never_passes_what_the_message_matched() -> None:
+def test_commit_index_never_exceeds_last_matched_entry() -> None:
     verdict = guard.check_append(log_of(1, 1, 1, 1), 1, append((2, 1), 1, commit=5))
     assert verdict == Present(3, 3)
 
 
-def test_a_message_from_beyond_the_end_is_answered_with_the_end() -> None:
+def test_append_beyond_end_of_log_gets_next_index_as_hint() -> None:
     assert guard.check_append(log_of(1, 1), 1, append((9, 1), 1)) == Mismatch(4)
 
 
-def test_a_mismatch_goes_back_by_a_whole_term() -> None:
+def test_mismatch_backtracks_by_a_whole_term() -> None:
     assert guard.check_append(log_of(1, 2, 2, 2), 1, append((5, 3), 3)) == Mismatch(3)
 
 
-def test_a_mismatch_never_goes_back_behind_what_is_committed() -> None:
+def test_mismatch_never_backtracks_past_commit_index() -> None:
     assert guard.check_append(log_of(1, 2, 2, 2), 3, append((5, 3), 3)) == Mismatch(4)
 
 
 @pytest.mark.parametrize("message", [append((1, 0), 2), append((3, 2), 2), append((2, 1), 2)])
-def test_committed_history_with_two_versions_stops_the_node(message: Append) -> None:
+def test_conflict_with_committed_entry_is_fatal(message: Append) -> None:
     with pytest.raises(guard.LogBroken, match="committed here"):
         guard.check_append(log_of(1, 1, 1), 4, message)
 
@@ -89,12 +89,12 @@ def test_compacted_entries_count_as_present() -> None:
     )
 
 
-def test_a_different_compacted_entry_stops_the_node() -> None:
+def test_conflict_with_compacted_entry_is_fatal() -> None:
     with pytest.raises(guard.LogBroken):
         guard.check_append(cut(log_of(1, 1, 1, 2), 4), 5, append((1, 0), 1, 1, 2))
 
 
-def test_a_later_answer_does_not_raise_the_hint_of_a_conflict() -> None:
+def test_later_response_does_not_raise_conflict_hint() -> None:
     backtrack = guard.Backtrack()
     assert backtrack.mismatch(3, 5) == 5
     assert backtrack.mismatch(3, 12) == 5
@@ -104,13 +104,13 @@ def test_a_later_answer_does_not_raise_the_hint_of_a_conflict() -> None:
     assert backtrack.mismatch(4, 20) == 20
 
 
-# --------------------------------------------------------------------------------------- answers
+# ------------------------------------------------------------------------------------- responses
 
 SIGN_OF_LIFE = 0, False, False
 
 
 @pytest.mark.parametrize(
-    ("answer", "believed"),
+    ("response", "expected"),
     [
         (AppendResponse(1, 5, matched=True, reset=False), (5, True, False)),
         (AppendResponse(1, 6, matched=True, reset=True), (6, True, True)),
@@ -121,11 +121,11 @@ SIGN_OF_LIFE = 0, False, False
         (AppendResponse(1, 3, matched=False, reset=False), SIGN_OF_LIFE),
     ],
 )
-def test_a_leader_whose_last_entry_is_5_believes(
-    answer: AppendResponse, believed: tuple[int, bool, bool]
+def test_leader_validates_append_response_against_last_index(
+    response: AppendResponse, expected: tuple[int, bool, bool]
 ) -> None:
-    checked = guard.check_append_response(5, answer)
-    assert (checked.next_index, checked.matched, checked.reset) == believed
+    checked = guard.check_append_response(5, response)
+    assert (checked.next_index, checked.matched, checked.reset) == expected
 
 
 # ----------------------------------------------------------------------------------------- votes
@@ -141,20 +141,20 @@ def test_a_candidates_log_must_be_up_to_date(last: tuple[int, int], is_enough: b
 
 
 @pytest.mark.parametrize(
-    ("term", "seen_s_ago", "is_promised"),
+    ("term", "seen_s_ago", "expected"),
     [(6, 0.5, True), (6, 0.49, False), (5, 9.0, False), (4, 9.0, False)],
 )
-def test_a_vote_is_promised_only_without_contact_to_a_leader(
-    term: int, seen_s_ago: float, is_promised: bool
+def test_pre_vote_is_granted_only_without_recent_leader_contact(
+    term: int, seen_s_ago: float, expected: bool
 ) -> None:
-    promised = guard.may_grant_pre_vote(
+    granted = guard.may_grant_pre_vote(
         log_of(1),
         5,
         VoteRequest(term, 2, 1, pre=True),
         leader_seen_s_ago=seen_s_ago,
         election_min_s=0.5,
     )
-    assert promised is is_promised
+    assert granted is expected
 
 
 def test_a_voter_counts_once_and_only_for_the_open_election() -> None:
@@ -170,7 +170,7 @@ def test_a_voter_counts_once_and_only_for_the_open_election() -> None:
     assert ballot.count(1, 4, five)
 
 
-def test_only_votes_of_members_with_a_vote_count() -> None:
+def test_only_votes_from_voters_count() -> None:
     ballot, three = guard.Ballot(), members(1, 2, 3, learners=[4])
     ballot.open(3, three)
     assert not ballot.count(4, 3, three)
@@ -178,19 +178,19 @@ def test_only_votes_of_members_with_a_vote_count() -> None:
     assert ballot.count(1, 3, three)
 
 
-def test_votes_are_void_once_the_members_have_changed() -> None:
+def test_votes_are_void_after_membership_change() -> None:
     ballot = guard.Ballot()
     ballot.open(3, members(1, 2, 3))
     assert not ballot.count(1, 3, members(1, 2))
 
 
 @pytest.mark.parametrize(("peers", "needed"), [(1, 1), (2, 1), (3, 2), (4, 2), (5, 3)])
-def test_a_majority_of_all(peers: int, needed: int) -> None:
-    ballot, every = guard.Ballot(), members(*range(peers + 1))
-    ballot.open(1, every)
+def test_election_needs_a_majority_of_voters(peers: int, needed: int) -> None:
+    ballot, voters = guard.Ballot(), members(*range(peers + 1))
+    ballot.open(1, voters)
     for voter in range(needed):
         assert not ballot.is_won(peers)
-        ballot.count(voter, 1, every)
+        ballot.count(voter, 1, voters)
     assert ballot.is_won(peers)
 
 
@@ -198,7 +198,7 @@ def test_a_majority_of_all(peers: int, needed: int) -> None:
 
 
 def committed(proposed: int, durable: int, *, current: int = 2, term: int = 2) -> int:
-    """A leader whose entries 2 to 6 have the terms 1, 1, 2, 2, 2."""
+    """Return the commit index of a leader where entries 2 to 6 have terms 1, 1, 2, 2, 2."""
     log = log_of(1, 1, 2, 2, 2)
     return guard.durable_commit_index(
         log, proposed=proposed, current=current, durable=durable, term=term
@@ -212,11 +212,11 @@ def test_the_leader_does_not_count_what_it_has_not_synced() -> None:
 
 
 def test_an_entry_of_an_older_term_is_not_committed_by_counting() -> None:
-    """Figure 8 of the paper: entry 3 is durable here, but could still be replaced."""
+    """Figure 8 of the Raft paper: entry 3 is durable here, but could still be replaced."""
     assert committed(6, durable=3) == 2
 
 
-def test_the_commit_index_never_goes_back() -> None:
+def test_commit_index_never_decreases() -> None:
     assert committed(6, durable=2, current=5) == 5
 
 

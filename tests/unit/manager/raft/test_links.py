@@ -30,7 +30,7 @@ FRAME = VoteResponse(1, pre=False)
 
 
 class Desk:
-    """Manager 1's link to manager 2, and a journal that is durable when the test says so."""
+    """Manager 1's link to manager 2, with a journal where the test controls durability."""
 
     def __init__(self) -> None:
         self.received: asyncio.Queue[AnyFrame] = asyncio.Queue()
@@ -56,9 +56,9 @@ class Desk:
         self.serving = env.spawn("link", self.links._accept(self.stream))
 
     async def connect(self) -> None:
-        """Have manager 2 say hello and send FRAME."""
-        for each in (Hello(VERSION, "c", 2), FRAME):
-            self.stream.deliver_bytes(encode(each))
+        """Deliver a hello and FRAME from manager 2."""
+        for frame in (Hello(VERSION, "c", 2), FRAME):
+            self.stream.deliver_bytes(encode(frame))
         assert await self.received.get() == FRAME
 
     async def close(self) -> None:
@@ -70,52 +70,52 @@ class Desk:
 def with_link(test: Callable[[Desk], Coroutine[Any, Any, None]]) -> None:
     async def main() -> None:
         async with asyncio.timeout(DEADLINE_S):
-            desk = Desk()
-            await desk.connect()
-            await test(desk)
+            harness = Desk()
+            await harness.connect()
+            await test(harness)
 
     asyncio.run(main())
 
 
 def test_frames_of_a_removed_manager_are_ignored() -> None:
-    async def test(desk: Desk) -> None:
-        desk.links.evict((2,))
-        desk.stream.deliver_bytes(encode(FRAME))
-        await desk.close()
-        assert desk.received.empty()
-        refused = Refused(desk.links._rejection_reason(2, ""), is_final=True)
-        assert encode(refused) in desk.stream.sent
+    async def test(harness: Desk) -> None:
+        harness.links.evict((2,))
+        harness.stream.deliver_bytes(encode(FRAME))
+        await harness.close()
+        assert harness.received.empty()
+        refused = Refused(harness.links._rejection_reason(2, ""), is_final=True)
+        assert encode(refused) in harness.stream.sent
 
     with_link(test)
 
 
-def test_promises_wait_for_the_disk_and_other_frames_do_not() -> None:
-    async def test(desk: Desk) -> None:
-        promise = AppendResponse(1, 3, matched=True, reset=False)
-        desk.links.send(2, promise)
-        desk.links.send(2, Heartbeat(1))
+def test_only_frames_that_require_durability_wait_for_the_disk() -> None:
+    async def test(harness: Desk) -> None:
+        response = AppendResponse(1, 3, matched=True, reset=False)
+        harness.links.send(2, response)
+        harness.links.send(2, Heartbeat(1))
         await settle()
-        assert desk.stream.sent[1:] == [encode(Heartbeat(1))]
-        [send] = desk.promises
+        assert harness.stream.sent[1:] == [encode(Heartbeat(1))]
+        [send] = harness.promises
         send()
         await settle()
-        assert desk.stream.sent[2:] == [encode(promise)]
-        await desk.close()
+        assert harness.stream.sent[2:] == [encode(response)]
+        await harness.close()
 
     with_link(test)
 
 
-def test_a_frame_leaves_at_once_unless_others_wait() -> None:
-    async def test(desk: Desk) -> None:
-        desk.links.send(2, Heartbeat(1))
-        assert desk.stream.sent[1:] == [encode(Heartbeat(1))]
-        desk.stream.is_stuck = True
-        desk.links.send(2, Heartbeat(2))
-        desk.stream.is_stuck = False
-        desk.links.send(2, Heartbeat(3))
-        assert len(desk.stream.sent) == 2
+def test_frame_is_sent_immediately_unless_others_are_queued() -> None:
+    async def test(harness: Desk) -> None:
+        harness.links.send(2, Heartbeat(1))
+        assert harness.stream.sent[1:] == [encode(Heartbeat(1))]
+        harness.stream.is_stuck = True
+        harness.links.send(2, Heartbeat(2))
+        harness.stream.is_stuck = False
+        harness.links.send(2, Heartbeat(3))
+        assert len(harness.stream.sent) == 2
         await settle()
-        assert desk.stream.sent[2:] == [encode(Heartbeat(2)), encode(Heartbeat(3))]
-        await desk.close()
+        assert harness.stream.sent[2:] == [encode(Heartbeat(2)), encode(Heartbeat(3))]
+        await harness.close()
 
     with_link(test)

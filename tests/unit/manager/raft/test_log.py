@@ -1,4 +1,4 @@
-"""The log in memory."""
+"""The in-memory Raft log."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from tests.support.members import members
 
 
 def log_of(*terms: int) -> Log:
-    """A log whose entries from index 2 on have these terms; entry 5 of term 2 is b"5:2"."""
+    """Return a log with these terms from index 2 on. Entry 5 in term 2 holds b"5:2"."""
     log = Log()
     for index, term in enumerate(terms, start=2):
         log.add(LogEntry(b"%d:%d" % (index, term), index, term))
@@ -18,7 +18,7 @@ def log_of(*terms: int) -> Log:
     return log
 
 
-def test_a_new_log_has_the_entry_that_all_logs_share() -> None:
+def test_new_log_has_common_initial_entry() -> None:
     log = Log()
     assert (log.first_index, log.first_term, log.last_index, log.last_term) == (1, 0, 1, 0)
     assert log.term_at(1) == 0
@@ -35,7 +35,7 @@ def test_truncating_removes_an_entry_and_all_after_it() -> None:
         log.truncate(1)
 
 
-def test_cutting_off_keeps_the_term_of_the_last_that_went() -> None:
+def test_drop_before_retains_term_of_base_entry() -> None:
     log = log_of(1, 1, 2, 3)
     log.drop_before(4)
     log.check_invariants()
@@ -55,11 +55,11 @@ def test_a_gap_or_a_lower_term_is_a_programming_error() -> None:
 
 
 def configured(log: Log, members: Members) -> None:
-    """Append an entry with members."""
+    """Append a membership entry."""
     log.add(LogEntry(MEMBERS + encode(members), log.last_index + 1, log.last_term))
 
 
-def test_the_members_are_the_newest_ones_in_the_log() -> None:
+def test_latest_membership_entry_takes_effect() -> None:
     one, two, three = members(1), members(1, 2), members(1, 2, 3)
     log = log_of(1)
     log.set_initial_members(one)
@@ -97,7 +97,7 @@ def test_a_snapshot_replaces_the_members_unless_it_has_none() -> None:
     assert log.members == members(1, 2)
 
 
-def test_founding_members_count_only_if_the_log_has_none() -> None:
+def test_initial_members_apply_only_if_log_has_none() -> None:
     log = Log(Base(5, 1, members(1, 2)))
     log.set_initial_members(members(1))
     assert log.members == members(1, 2)

@@ -1,4 +1,4 @@
-"""Changes of members, and the rules that keep any two majorities overlapping."""
+"""Membership changes, and the rules that keep consecutive majorities overlapping."""
 
 from __future__ import annotations
 
@@ -12,11 +12,15 @@ from skep.manager.raft.core.members import REMOVED_LIMIT, Members
 from tests.support.members import member, members
 
 
-def test_members_are_the_same_after_encoding() -> None:
-    some = members(1, 5, learners=[3], removed=(2, 4))
-    assert rules.decode(rules.encode(some)) == some
-    assert [found.raft_id for found in some.members] == [1, 3, 5]
-    assert (some.voters(), some.learners(), some.other_voters(1)) == ((1, 5), (3,), (5,))
+def test_members_round_trip() -> None:
+    membership = members(1, 5, learners=[3], removed=(2, 4))
+    assert rules.decode(rules.encode(membership)) == membership
+    assert [entry.raft_id for entry in membership.members] == [1, 3, 5]
+    assert (membership.voters(), membership.learners(), membership.other_voters(1)) == (
+        (1, 5),
+        (3,),
+        (5,),
+    )
 
 
 def test_a_new_member_is_added_as_a_learner() -> None:
@@ -26,19 +30,19 @@ def test_a_new_member_is_added_as_a_learner() -> None:
 
 
 def test_adding_a_member_again_changes_nothing() -> None:
-    there = members(1, 2)
-    assert rules.with_learner(there, member(2)) is there
+    membership = members(1, 2)
+    assert rules.with_learner(membership, member(2)) is membership
 
 
 @pytest.mark.parametrize(
-    ("new", "why"),
+    ("new", "reason"),
     [
         (member(9), "m9 was removed from this cluster"),
         (member(3, "m1:7000"), r"m1 \(m1:7000\) is already a manager of this cluster"),
     ],
 )
-def test_joins_that_are_refused(new: rules.Member, why: str) -> None:
-    with pytest.raises(Rejected, match=why):
+def test_invalid_join_is_rejected(new: rules.Member, reason: str) -> None:
+    with pytest.raises(Rejected, match=reason):
         rules.with_learner(members(1, 2, removed=(9,)), new)
 
 
@@ -51,7 +55,7 @@ def test_removed_members_are_remembered() -> None:
     assert rules.without(rest, 101) is rest
 
 
-def test_removals_that_are_refused() -> None:
+def test_invalid_removal_is_rejected() -> None:
     with pytest.raises(Rejected, match="manager with Raft ID 7 not found"):
         rules.without(members(1, 2), 7)
     with pytest.raises(Rejected, match="the only voting manager"):
@@ -88,11 +92,11 @@ def test_a_change_waits_until_the_previous_one_is_committed() -> None:
 def test_remaining_members_must_be_able_to_commit(
     voters: int, leaving: int, reachable: set[int], missing: list[str]
 ) -> None:
-    every = members(*range(1, voters + 1), learners=[9])
-    assert rules.unreachable_majority(every, leaving, frozenset(reachable)) == missing
+    membership = members(*range(1, voters + 1), learners=[9])
+    assert rules.unreachable_majority(membership, leaving, frozenset(reachable)) == missing
 
 
-def test_managers_that_are_refused_for_good() -> None:
+def test_removed_or_wiped_manager_is_permanently_rejected() -> None:
     three = Members((member(1), member(2, journal="old"), member(3, is_voter=False)))
     assert "was removed" in rules.rejection_reason(three, (9,), 9, "any")
     assert "disk was replaced or wiped" in rules.rejection_reason(three, (), 2, "new")

@@ -1,4 +1,4 @@
-"""A leader accepts answers of its own term only."""
+"""A leader only accepts responses from its current term."""
 
 from __future__ import annotations
 
@@ -31,25 +31,25 @@ def answer(term: int) -> codec.AnyFrame:
 
 
 @pytest.mark.parametrize("term", [TERM - 1, TERM + 1])
-def test_an_append_answer_of_another_term_is_ignored(term: int) -> None:
+def test_append_response_from_another_term_is_ignored(term: int) -> None:
     engine = leader()
     receiver(engine)[0].receive(PEER, answer(term))
     assert not engine.receive_append_response.called
 
 
-def test_an_append_answer_of_the_present_term_counts() -> None:
+def test_append_response_from_current_term_is_accepted() -> None:
     engine = leader()
     receiver(engine)[0].receive(PEER, answer(TERM))
     engine.receive_append_response.assert_called_once_with(PEER, 8, matched=True, reset=False)
 
 
-def test_an_answer_of_a_later_term_ends_leadership() -> None:
+def test_response_from_later_term_makes_leader_step_down() -> None:
     engine = leader()
     receiver(engine)[0].receive(PEER, answer(TERM + 1))
     engine.receive_term.assert_called_once_with(PEER, TERM + 1)
 
 
-def test_a_follower_ignores_answers() -> None:
+def test_follower_ignores_responses() -> None:
     engine = leader(is_leader=False)
     receiver(engine)[0].receive(PEER, answer(TERM))
     assert not engine.receive_append_response.called

@@ -1,4 +1,4 @@
-"""The journal's format, with every possible damage."""
+"""The journal's record format under truncation and corruption."""
 
 from __future__ import annotations
 
@@ -26,9 +26,9 @@ BATCHES: Story = [
 ]
 
 
-def written(story: Story, data: bytes = b"") -> bytes:
-    """Append these batches."""
-    for batch in story:
+def written(batches: Story, data: bytes = b"") -> bytes:
+    """Return `data` with the batches appended."""
+    for batch in batches:
         data += b"".join(records.encode_batch(map(records.encode_body, batch), len(data)))
     return data
 
@@ -38,14 +38,14 @@ def begun(base: Base | None = None) -> bytes:
 
 
 def opening(hard_state: HardState, base: Base) -> bytes:
-    """A segment without entries."""
+    """Return a segment without entries."""
     return records.encode_segment(
         OPENED, map(records.encode_body, (hard_state, records.reset(base)))
     )
 
 
 def whole() -> tuple[bytes, list[int]]:
-    """A segment with three batches, and where each of them begins."""
+    """Return a segment with three batches, and the offset of each batch."""
     data, starts = begun(), []
     for batch in BATCHES:
         starts.append(len(data))
@@ -60,28 +60,28 @@ def summary(replay: Replay) -> tuple[object, ...]:
 
 
 def read(*segments: bytes) -> tuple[Replay, int]:
-    """The log of these segments, and the sound size of the last one."""
+    """Replay the segments, and return the result with the valid size of the last segment."""
     replay = Replay(OPENED)
     size = 0
-    for place, data in enumerate(segments, start=1):
-        size = replay.read(data, is_last=place == len(segments))
+    for number, data in enumerate(segments, start=1):
+        size = replay.read(data, is_last=number == len(segments))
     return replay, size
 
 
 def prefixes() -> list[tuple[object, ...]]:
-    """The log after each record but the first."""
+    """Return a summary of the log at each record boundary, starting with the empty segment."""
     data, _ = whole()
     size = len(begun())
-    seen = [summary(read(data[:size])[0])]
+    summaries = [summary(read(data[:size])[0])]
     while size < len(data):
-        found = records._record_at(data, size)
-        assert found is not None
-        size = found[2]
-        seen.append(summary(read(data[:size])[0]))
-    return seen
+        record = records._record_at(data, size)
+        assert record is not None
+        size = record[2]
+        summaries.append(summary(read(data[:size])[0]))
+    return summaries
 
 
-def test_a_journal_says_what_was_recorded() -> None:
+def test_replay_returns_recorded_state() -> None:
     data, _ = whole()
     replay, size = read(data)
     assert size == len(data)
@@ -95,7 +95,7 @@ def test_a_journal_says_what_was_recorded() -> None:
     ]
 
 
-def test_cut_at_any_byte_it_says_what_the_whole_records_say() -> None:
+def test_truncation_at_any_byte_yields_the_complete_records() -> None:
     data, _ = whole()
     allowed = prefixes()
     for cut in range(len(begun()), len(data)):
@@ -104,14 +104,14 @@ def test_cut_at_any_byte_it_says_what_the_whole_records_say() -> None:
         assert summary(replay) in allowed
 
 
-def test_no_crash_cuts_the_beginning_of_a_segment() -> None:
+def test_truncated_segment_header_is_corruption() -> None:
     data, _ = whole()
     for cut in range(len(begun())):
         with pytest.raises(JournalCorrupt):
             read(data[:cut])
 
 
-def test_torn_into_zeros_at_any_byte_of_the_last_batch_it_is_cut() -> None:
+def test_zeroed_tail_of_last_batch_is_truncated() -> None:
     data, starts = whole()
     allowed = prefixes()
     for cut in range(starts[-1], len(data)):
@@ -123,47 +123,47 @@ def test_torn_into_zeros_at_any_byte_of_the_last_batch_it_is_cut() -> None:
 
 
 @pytest.mark.parametrize("flip", [0x01, 0x80, 0xFF])
-def test_damage_before_the_last_batch_is_refused_and_in_it_cut(flip: int) -> None:
+def test_corruption_is_truncated_in_last_batch_and_rejected_before_it(flip: int) -> None:
     data, starts = whole()
     allowed = prefixes()
-    for place in range(len(data)):
-        damaged = bytearray(data)
-        damaged[place] ^= flip
-        if place < starts[-1]:
+    for offset in range(len(data)):
+        corrupt = bytearray(data)
+        corrupt[offset] ^= flip
+        if offset < starts[-1]:
             with pytest.raises(JournalCorrupt, match="corrupt at byte"):
-                read(bytes(damaged))
+                read(bytes(corrupt))
         else:
-            replay, size = read(bytes(damaged))
-            assert starts[-1] <= size <= place
+            replay, size = read(bytes(corrupt))
+            assert starts[-1] <= size <= offset
             assert summary(replay) in allowed
 
 
-def test_what_is_known_to_be_durable_is_refused_where_it_is_damaged() -> None:
+def test_corruption_of_sealed_data_is_rejected() -> None:
     data, _ = whole()
     sealed = records.seal(data)
-    for place in range(len(data)):
-        damaged = bytearray(sealed)
-        damaged[place] ^= 0x10
+    for offset in range(len(data)):
+        corrupt = bytearray(sealed)
+        corrupt[offset] ^= 0x10
         with pytest.raises(JournalCorrupt):
-            read(bytes(damaged))
-    for place in range(len(data), len(sealed)):
-        damaged = bytearray(sealed)
-        damaged[place] ^= 0x10
-        replay, size = read(bytes(damaged))
+            read(bytes(corrupt))
+    for offset in range(len(data), len(sealed)):
+        corrupt = bytearray(sealed)
+        corrupt[offset] ^= 0x10
+        replay, size = read(bytes(corrupt))
         assert (size, summary(replay)) == (len(data), summary(read(data)[0]))
 
 
-def test_zeros_in_the_middle_are_refused() -> None:
+def test_zeros_in_the_middle_are_rejected() -> None:
     """A lost page reads as zeros."""
     data, starts = whole()
-    for begin in range(starts[-1]):
-        end = min(begin + 64, starts[-1])
+    for start in range(starts[-1]):
+        end = min(start + 64, starts[-1])
         with pytest.raises(JournalCorrupt):
-            read(data[:begin] + bytes(end - begin) + data[end:])
+            read(data[:start] + bytes(end - start) + data[end:])
 
 
-def test_a_journal_inside_an_entry_is_only_data() -> None:
-    """A torn entry that contains a whole journal must not look like damage before sound records."""
+def test_journal_embedded_in_an_entry_is_treated_as_data() -> None:
+    """A torn entry that contains a journal must not look like corruption before valid records."""
     inner, _ = whole()
     data = begun(Base())
     torn = written([[Appended(2, 1, inner), Appended(3, 1, b"x")]], data)[:-200]
@@ -172,7 +172,7 @@ def test_a_journal_inside_an_entry_is_only_data() -> None:
 
 
 @pytest.mark.parametrize(
-    "story",
+    "batches",
     [
         [[Appended(2, 1, b"before the beginning")]],
         [[OPENED, Appended(4, 1, b"a gap")]],
@@ -181,21 +181,21 @@ def test_a_journal_inside_an_entry_is_only_data() -> None:
         [[OPENED, HardState(3, None), HardState(2, None)]],
     ],
 )
-def test_records_that_make_no_sense_are_refused(story: Story) -> None:
+def test_inconsistent_records_are_rejected(batches: Story) -> None:
     with pytest.raises(JournalCorrupt, match="invalid record"):
-        read(written(story))
+        read(written(batches))
 
 
 @pytest.mark.parametrize(
-    ("opened", "why"),
+    ("opened", "reason"),
     [
         (Opened(records.FORMAT, "other", 7), "belongs to node 7 of cluster 'other'"),
         (Opened(records.FORMAT, "c", 8), "belongs to node 8"),
         (Opened(records.FORMAT + 1, "c", 7), "unsupported format 4"),
     ],
 )
-def test_another_nodes_journal_is_refused(opened: Opened, why: str) -> None:
-    with pytest.raises(JournalCorrupt, match=why):
+def test_journal_of_another_node_is_rejected(opened: Opened, reason: str) -> None:
+    with pytest.raises(JournalCorrupt, match=reason):
         read(written([[opened], [Synced()]]))
 
 
@@ -203,7 +203,7 @@ def test_another_nodes_journal_is_refused(opened: Opened, why: str) -> None:
 
 
 def segments() -> list[bytes]:
-    """Three segments, as a journal writes them; the last one removes entries of the second."""
+    """Return three consecutive segments. The last one truncates entries from the second."""
     second = opening(HardState(3, None), Base(5, 3))
     third = opening(HardState(3, None), Base(7, 3))
     return [
@@ -213,7 +213,7 @@ def segments() -> list[bytes]:
     ]
 
 
-def test_segments_go_on_from_each_other() -> None:
+def test_segments_are_replayed_in_sequence() -> None:
     replay, _ = read(*segments())
     assert replay.base_index == 7
     assert (replay.term, replay.voted_for) == (4, 7)
@@ -222,25 +222,25 @@ def test_segments_go_on_from_each_other() -> None:
 
 
 @pytest.mark.parametrize("removed", [1, 2])
-def test_without_the_oldest_segments_all_behind_their_end_is_there(removed: int) -> None:
-    every, _ = read(*segments())
+def test_later_entries_survive_removal_of_oldest_segments(removed: int) -> None:
+    complete, _ = read(*segments())
     replay, _ = read(*segments()[removed:])
-    assert (replay.term, replay.voted_for) == (every.term, every.voted_for)
+    assert (replay.term, replay.voted_for) == (complete.term, complete.voted_for)
     assert replay.log.first_index == 5
-    assert replay.log.entries[1:] == every.log.entries[-1:]
+    assert replay.log.entries[1:] == complete.log.entries[-1:]
 
 
-def test_damage_to_a_segment_that_another_one_follows_is_always_refused() -> None:
-    first, *others = segments()
-    for place in range(len(first)):
-        damaged = bytearray(first)
-        damaged[place] ^= 0x10
+def test_corruption_before_the_last_segment_is_always_rejected() -> None:
+    first, *rest = segments()
+    for offset in range(len(first)):
+        corrupt = bytearray(first)
+        corrupt[offset] ^= 0x10
         with pytest.raises(JournalCorrupt):
-            read(bytes(damaged), *others)
+            read(bytes(corrupt), *rest)
 
 
-def test_a_journal_of_format_1_reads_as_a_first_segment() -> None:
-    """A file as format 1 was rewritten, with one more batch."""
+def test_format_1_journal_is_read_as_first_segment() -> None:
+    """Read a rewritten format 1 file with one additional batch."""
     old = Opened(1, "c", 7)
     rewritten: Story = [[old, Reset(2, 1), Appended(3, 1, b"third")], [HardState(2, 7)]]
     data = written([*rewritten, [Truncated(3), Appended(3, 2, b"another third")]])

@@ -1,4 +1,4 @@
-"""What waits in vain, in crowds, neither turns a pass in circles nor hides what can be served."""
+"""Large backlogs of blocked tasks neither cause busy loops nor starve other tasks."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from skep.manager.allocator.core import numbers
 from tests.trace.support.stage import Stage, spec
 
 
-def test_tasks_that_fit_nowhere_hold_up_no_others() -> None:
+def test_unschedulable_tasks_do_not_block_others() -> None:
     stage = Stage()
     stage.register("n1")
     with mock.patch("skep.manager.scheduler.actor.CHANGES_LIMIT", 2):
@@ -23,7 +23,7 @@ def test_tasks_that_fit_nowhere_hold_up_no_others() -> None:
     assert all("insufficient resources" in task.status.error for task in stage.tasks("big"))
 
 
-def test_a_crowd_that_fits_nowhere_is_looked_at_in_parts() -> None:
+def test_unschedulable_backlog_is_processed_in_batches() -> None:
     stage = Stage()
     stage.register("n1")
     stage.create(spec("big", replicas=9, reservations=Resources(memory_bytes=1 << 40)))
@@ -38,7 +38,7 @@ def test_a_crowd_that_fits_nowhere_is_looked_at_in_parts() -> None:
         corrected = [task for task in stage.tasks("big") if "2 nodes" in task.status.error]
         assert len(corrected) == 2
         assert stage.task("small.1").node_id is None
-        # What is new waits for none of them.
+        # New tasks do not wait behind the backlog.
         stage.create(spec("new"))
         stage.settle()
         assert stage.task("new.1").node_id is not None
@@ -48,7 +48,7 @@ def test_a_crowd_that_fits_nowhere_is_looked_at_in_parts() -> None:
     assert all("2 nodes" in task.status.error for task in stage.tasks("big"))
 
 
-def test_tasks_that_take_a_look_at_all_nodes_are_placed_in_parts() -> None:
+def test_tasks_that_rank_all_nodes_are_placed_in_batches() -> None:
     stage = Stage()
     for number in range(3):
         stage.register(f"n{number}")
@@ -62,7 +62,7 @@ def test_tasks_that_take_a_look_at_all_nodes_are_placed_in_parts() -> None:
     assert Counter(task.node_id for task in stage.tasks()) == {"n0": 3, "n1": 3, "n2": 3}
 
 
-def test_without_a_free_address_every_task_says_so_and_the_allocator_rests() -> None:
+def test_address_exhaustion_is_reported_on_every_task_and_allocator_goes_idle() -> None:
     stage = Stage()
     stage.register("n1")
     with (
@@ -80,7 +80,7 @@ def test_without_a_free_address_every_task_says_so_and_the_allocator_rests() -> 
     assert len(stage.tasks()) == 200
 
 
-def test_a_crowd_without_addresses_is_looked_at_in_parts() -> None:
+def test_backlog_without_addresses_is_processed_in_batches() -> None:
     stage = Stage()
     stage.register("n1")
     with mock.patch("skep.manager.allocator.actor.BLOCKED_BATCH_SIZE", 5):
@@ -98,7 +98,7 @@ def test_a_crowd_without_addresses_is_looked_at_in_parts() -> None:
     assert stage.task("late.1").status.state is TaskState.RUNNING
 
 
-def test_a_big_service_is_made_in_parts() -> None:
+def test_large_service_is_created_in_batches() -> None:
     stage = Stage()
     for number in range(5):
         stage.register(f"n{number}")
@@ -111,7 +111,7 @@ def test_a_big_service_is_made_in_parts() -> None:
     assert stage.tasks() == []
 
 
-def test_tasks_that_start_cause_no_pass_over_their_service() -> None:
+def test_starting_tasks_do_not_trigger_service_reconciliation() -> None:
     stage = Stage()
     stage.register("n1")
     stage.create(spec(replicas=20))

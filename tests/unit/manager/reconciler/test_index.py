@@ -1,7 +1,6 @@
-"""Indexes follow committed changes, know the writes of a command under way, and forget those that
-are never committed.
+"""Indexes track committed changes and in-flight writes, and undo writes that never commit.
 
-`tests/trace` and the simulator compare the indexes with all rows while clusters live random lives.
+`tests/trace` and the simulator also compare the indexes with the tables in randomized runs.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ from tests.unit.manager.build import node
 
 
 class Names:
-    """The nodes' names, each of one node. `changes` counts how many it has learned of."""
+    """An index of unique node names. `changes` counts the changes applied to it."""
 
     kinds: tuple[type[Object], ...] = (Node,)
 
@@ -58,7 +57,7 @@ def followed(*rows: Node) -> tuple[InstantStore, LiveIndex[Names]]:
     return store, LiveIndex(cast("Store", store), Names)
 
 
-def test_an_index_learns_of_each_change_once() -> None:
+def test_each_change_is_applied_once() -> None:
     store, index = followed(*(node(f"n{number}") for number in range(100)))
     assert index.now().changes == 100
     store.commit(lambda tx: tx.create(node("n100")))
@@ -67,7 +66,7 @@ def test_an_index_learns_of_each_change_once() -> None:
     assert index.now().changes == 102
 
 
-def test_writes_of_a_command_under_way_are_known_and_taken_back() -> None:
+def test_in_flight_writes_are_visible_and_rolled_back() -> None:
     store, index = followed(node("n1"))
     earlier = Transaction(store.tables, 1)
     earlier.create(node("n2"))
@@ -77,7 +76,7 @@ def test_writes_of_a_command_under_way_are_known_and_taken_back() -> None:
     assert index.now().names.keys() == {"n1"}
 
 
-def test_what_passes_from_one_row_to_another_is_taken_back_in_order() -> None:
+def test_value_moved_between_rows_is_rolled_back_in_order() -> None:
     store, index = followed(replace(node("n1"), name="a"))
     earlier = Transaction(store.tables, 1)
     earlier.create(replace(node("n2"), name="b"))
@@ -88,8 +87,8 @@ def test_what_passes_from_one_row_to_another_is_taken_back_in_order() -> None:
     assert index.now().names == {"n1": "a"}
 
 
-def test_an_index_that_nobody_asks_for_keeps_up(monkeypatch: pytest.MonkeyPatch) -> None:
-    """To build it again would hold up everything else."""
+def test_unread_index_keeps_up_with_commits(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Rebuilding the index would block everything else."""
     monkeypatch.setattr(module, "UNREAD_LIMIT", 20)
     store, index = followed(node("n1"))
     store.window = ChangeWindow(limit=30)
@@ -101,7 +100,7 @@ def test_an_index_that_nobody_asks_for_keeps_up(monkeypatch: pytest.MonkeyPatch)
     assert index.now() is before
 
 
-def test_its_owners_writes_count_at_once_and_are_not_learned_again() -> None:
+def test_writes_through_the_index_apply_immediately_and_only_once() -> None:
     store, index = followed(node("n1"))
 
     def rename(tx: Transaction) -> None:
@@ -117,8 +116,8 @@ def test_its_owners_writes_count_at_once_and_are_not_learned_again() -> None:
     assert index.now().names == {"n1": "other", "n2": "n2"}
 
 
-@pytest.mark.parametrize("is_error", [False, True], ids=("changes that are gone", "an error"))
-def test_an_index_is_built_again_after(is_error: bool) -> None:
+@pytest.mark.parametrize("is_error", [False, True], ids=("evicted changes", "an error"))
+def test_index_is_rebuilt_after_error_or_evicted_changes(is_error: bool) -> None:
     store, index = followed(node("n1"))
     first = index.now()
     if is_error:
@@ -130,24 +129,26 @@ def test_an_index_is_built_again_after(is_error: bool) -> None:
     assert index.now() is not first
 
 
-@pytest.mark.parametrize("per_pause", [3, 9], ids=("more than it keeps in all", "or in one pause"))
-def test_an_index_is_built_in_parts_while_the_store_forgets_changes(
+@pytest.mark.parametrize(
+    "per_pause", [3, 9], ids=("window overflows in total", "window overflows in one pause")
+)
+def test_index_is_built_in_batches_while_store_evicts_changes(
     per_pause: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(module, "ROW_BATCH_SIZE", 10)
     store, _ = followed(*(node(f"n{number}") for number in range(100)))
     store.window = ChangeWindow(limit=5)
-    made: list[Names] = []
-    index = LiveIndex(cast("Store", store), lambda: made.append(Names()) or made[-1])  # type: ignore[func-returns-value]
-    learned, removed = [0], iter(range(40))
+    instances: list[Names] = []
+    index = LiveIndex(cast("Store", store), lambda: instances.append(Names()) or instances[-1])  # type: ignore[func-returns-value]
+    applied, removed = [0], iter(range(40))
 
     async def pause() -> None:
-        learned.append(sum(each.changes for each in made))
+        applied.append(sum(instance.changes for instance in instances))
         for number in itertools.islice(removed, per_pause):
             store.commit(lambda tx, number=number: tx.remove(Node, f"n{number}"))  # type: ignore[misc]
 
     asyncio.run(index.build(pause))
-    assert index.now() is made[-1]
-    learned.append(sum(each.changes for each in made))
-    assert max(later - earlier for earlier, later in itertools.pairwise(learned)) <= 10 + per_pause
-    assert len(made) == (1 if per_pause == 3 else 5)
+    assert index.now() is instances[-1]
+    applied.append(sum(instance.changes for instance in instances))
+    assert max(later - earlier for earlier, later in itertools.pairwise(applied)) <= 10 + per_pause
+    assert len(instances) == (1 if per_pause == 3 else 5)

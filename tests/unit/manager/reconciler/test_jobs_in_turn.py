@@ -1,6 +1,6 @@
-"""Jobs that must never run twice at a time, through whatever may happen in any order.
+"""Jobs that must not run concurrently, under random sequences of events.
 
-That no task begins beside another one is checked by `tests.trace.support.promises`.
+`tests.trace.support.promises` checks that no task starts while another is running.
 """
 
 from __future__ import annotations
@@ -23,13 +23,13 @@ from tests.trace.support.life import GIB, NODES, REPORTS, Life
 from tests.trace.support.stage import ACTORS, Stage, spec
 
 MODES = (ServiceMode.REPLICATED_JOB, ServiceMode.GLOBAL_JOB)
-# A task that has yet to begin can't complete.
+# A task that has not started yet cannot complete.
 STATES = tuple(state for state in REPORTS if state is not TaskState.COMPLETE)
 SECONDS = (0.5, 5.0, 45.0, 700.0)
 
 
 class Watch:
-    """Checks that managers stop no task that may be at work, unless a person has asked for that."""
+    """A checker that managers never stop a possibly running task unless a user requested it."""
 
     def __init__(self, stage: Stage) -> None:
         self.by_hand: set[TaskId] = set()
@@ -42,9 +42,9 @@ class Watch:
         for change in changes:
             new, old = change.row, change.old
             if isinstance(new, Task) and isinstance(old, Task):
-                was_at_work = old.desired_state is DesiredState.RUNNING and old.node_id is not None
-                is_stopped = was_at_work and not new.is_wanted and not new.is_terminal
-                assert not is_stopped or new.id in self.by_hand, f"{new} is stopped half-way"
+                was_running = old.desired_state is DesiredState.RUNNING and old.node_id is not None
+                is_stopped = was_running and not new.is_wanted and not new.is_terminal
+                assert not is_stopped or new.id in self.by_hand, f"{new} was stopped while running"
 
 
 def any_job(rng: Random, mode: ServiceMode) -> ServiceSpec:
@@ -63,8 +63,8 @@ def any_job(rng: Random, mode: ServiceMode) -> ServiceSpec:
     )
 
 
-def act(life: Life, rng: Random, mode: ServiceMode, watch: Watch) -> None:
-    """One thing that happens, the common ones more often."""
+def act(life: Life, rng: Random, mode: ServiceMode, checker: Watch) -> None:
+    """Apply one random event, weighted toward the common ones."""
     stage, node, pick = life.stage, rng.choice(NODES), rng.randrange(50)
     actor = rng.choice(tuple(ACTORS))
 
@@ -72,7 +72,7 @@ def act(life: Life, rng: Random, mode: ServiceMode, watch: Watch) -> None:
         tasks = stage.tasks()
         if tasks:
             task = tasks[pick % len(tasks)]
-            watch.by_hand.add(task.id)
+            checker.by_hand.add(task.id)
             stage.restart_task(task.id)
 
     actions: tuple[tuple[int, Callable[[], object]], ...] = (
@@ -98,12 +98,12 @@ def act(life: Life, rng: Random, mode: ServiceMode, watch: Watch) -> None:
 
 
 def placed(stage: Stage) -> list[Task]:
-    """The tasks on nodes that haven't been removed."""
+    """Return the tasks on nodes that have not been removed."""
     return [task for task in stage.tasks() if task.node_id in stage.workers]
 
 
 def complete(stage: Stage, rng: Random) -> None:
-    """A task completes. Its worker may not be able to report that yet."""
+    """Complete a random running task. Its worker may not be able to report that yet."""
     running = [task for task in placed(stage) if stage.status(task).state is TaskState.RUNNING]
     if running:
         task = rng.choice(running)
@@ -112,7 +112,7 @@ def complete(stage: Stage, rng: Random) -> None:
 
 
 def finish(life: Life) -> Service:
-    """All nodes are there, and all tasks complete, until nothing is left to do."""
+    """Restore all nodes and complete tasks until no work is left."""
     stage = life.stage
     for node in NODES:
         stage.register(node, memory_bytes=100 * GIB)
@@ -127,25 +127,23 @@ def finish(life: Life) -> Service:
 
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize("seed", range(40))
-def test_whatever_happens_runs_take_turns_and_the_newest_spec_has_the_last(
-    seed: int, mode: ServiceMode
-) -> None:
+def test_runs_never_overlap_and_latest_spec_runs_last(seed: int, mode: ServiceMode) -> None:
     rng = Random(seed)
     with closing(Life(rng.choice((1, 3, 400)))) as life:
-        watch = Watch(life.stage)
+        checker = Watch(life.stage)
         life.deploy(any_job(rng, mode))
         for _ in range(100):
-            act(life, rng, mode, watch)
+            act(life, rng, mode, checker)
             life.show()
         life.deploy(replace(any_job(rng, mode), labels=(("the", "last"),)))
         service = finish(life)
         assert service.job is not None
         assert not service.job.active, service.job
-        # What has failed completes when it is deployed again.
+        # A failed job completes when it is redeployed.
         tasks = life.stage.tasks()
-        again = retry_job(service, life.stage.store.wall_ns, tasks)
-        if again is not None:
-            life.stage.store.commit(lambda tx: tx.update(again))
+        retried = retry_job(service, life.stage.store.wall_ns, tasks)
+        if retried is not None:
+            life.stage.store.commit(lambda tx: tx.update(retried))
             service = finish(life)
         assert service.latest_run is not None
         assert service.latest_run.state is RunState.COMPLETE, service.job

@@ -1,4 +1,4 @@
-"""The shell of the reconcilers: hints, appointments, retries."""
+"""The reconciler loop: change notifications, delayed requeues and retries."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from tests.unit.manager.reconciler.test_index import Names
 
 
 class Looking(Reconciler):
-    """Notes when it looks at what."""
+    """A reconciler that records when each key is reconciled."""
 
     kinds = frozenset((Node,))
 
@@ -57,19 +57,19 @@ def with_pass(body: Callable[[Looking, asyncio.Task[None], FakeRaft], Any]) -> N
     async def run(env: Env) -> None:
         store = Store(env)
         raft = FakeRaft(store)
-        looking = Looking(env, store)
-        actor = env.spawn("looking", looking.run())
+        reconciler = Looking(env, store)
+        actor = env.spawn("looking", reconciler.run())
         await asyncio.sleep(0.5)
-        assert looking.looks == [(0.0, "all")]
-        looking.looks.clear()
-        await body(looking, actor, raft)
+        assert reconciler.looks == [(0.0, "all")]
+        reconciler.looks.clear()
+        await body(reconciler, actor, raft)
         actor.cancel()
         await asyncio.wait((actor,))
-        # Nothing of it is left behind: no appointment, no subscription.
-        looking.requeue_after = None  # type: ignore[assignment]
+        # A stopped reconciler leaves no timers or subscriptions behind.
+        reconciler.requeue_after = None  # type: ignore[assignment]
         await store.update(write("late"))
         await asyncio.sleep(60.0)
-        assert len(looking.mailbox) == 0
+        assert len(reconciler.mailbox) == 0
 
     in_simulation(run)
 
@@ -82,94 +82,96 @@ def write(*names: str) -> Callable[[Transaction], None]:
     return fn
 
 
-def test_a_change_is_a_hint_and_many_for_one_key_are_one_look() -> None:
-    async def body(looking: Looking, actor: asyncio.Task[None], raft: FakeRaft) -> None:
-        await looking.store.update(write("a", "b"))
+def test_notifications_for_one_key_are_coalesced() -> None:
+    async def body(reconciler: Looking, actor: asyncio.Task[None], raft: FakeRaft) -> None:
+        await reconciler.store.update(write("a", "b"))
         for _ in range(5):
-            looking.mailbox.send("a")
+            reconciler.mailbox.send("a")
         await asyncio.sleep(0.1)
-        keys = [key for _, key in looking.looks]
+        keys = [key for _, key in reconciler.looks]
         assert keys.count("b") == 1
         assert 1 <= keys.count("a") <= 2
 
     with_pass(body)
 
 
-def test_several_keys_at_once_and_none_twice(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_keys_are_reconciled_concurrently_without_duplicates(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(Looking, "max_concurrent_keys", 3)
 
-    async def body(looking: Looking, actor: asyncio.Task[None], raft: FakeRaft) -> None:
-        looking.errors = [NotLeader(None), ValueError("a fault of one")]
+    async def body(reconciler: Looking, actor: asyncio.Task[None], raft: FakeRaft) -> None:
+        reconciler.errors = [NotLeader(None), ValueError("a bug for one key")]
         for key in "abcdefga":
-            looking.mailbox.send(key)
+            reconciler.mailbox.send(key)
         await asyncio.sleep(0.05)
-        assert looking.most_running == 3
-        assert sorted(str(key) for _, key in looking.looks) == list("abcdefg")
+        assert reconciler.most_running == 3
+        assert sorted(str(key) for _, key in reconciler.looks) == list("abcdefg")
         await asyncio.sleep(5.0)
-        assert len(looking.looks) == len("abcdefg") + 2, "two failed, and came again"
+        assert len(reconciler.looks) == len("abcdefg") + 2, "two keys failed and were retried"
 
     with_pass(body)
 
 
-def test_the_earliest_appointment_of_a_key_stands() -> None:
-    async def body(looking: Looking, actor: asyncio.Task[None], raft: FakeRaft) -> None:
-        looking.requeue_after("a", 5.0)
-        looking.requeue_after("a", 2.0)
-        looking.requeue_after("a", 9.0)
-        looking.requeue_after("b", 3.0)
-        looking.requeue_after("c", -1.0)
+def test_earliest_requeue_time_wins() -> None:
+    async def body(reconciler: Looking, actor: asyncio.Task[None], raft: FakeRaft) -> None:
+        reconciler.requeue_after("a", 5.0)
+        reconciler.requeue_after("a", 2.0)
+        reconciler.requeue_after("a", 9.0)
+        reconciler.requeue_after("b", 3.0)
+        reconciler.requeue_after("c", -1.0)
         await asyncio.sleep(20.0)
-        assert looking.looks == [(0.5, "c"), (2.5, "a"), (3.5, "b")]
-        looking.requeue_after("a", 1.0)
+        assert reconciler.looks == [(0.5, "c"), (2.5, "a"), (3.5, "b")]
+        reconciler.requeue_after("a", 1.0)
         await asyncio.sleep(2.0)
-        assert looking.looks[-1] == (21.5, "a")
+        assert reconciler.looks[-1] == (21.5, "a")
 
     with_pass(body)
 
 
-def test_a_pass_that_the_world_stopped_comes_again() -> None:
-    async def body(looking: Looking, actor: asyncio.Task[None], raft: FakeRaft) -> None:
-        looking.errors = [NotLeader(None), OutcomeUnknown("?")]
-        looking.mailbox.send("a")
+def test_pass_is_retried_after_transient_error() -> None:
+    async def body(reconciler: Looking, actor: asyncio.Task[None], raft: FakeRaft) -> None:
+        reconciler.errors = [NotLeader(None), OutcomeUnknown("?")]
+        reconciler.mailbox.send("a")
         await asyncio.sleep(1.0)
-        assert [key for _, key in looking.looks] == ["a", "a", "a"]
-        assert round(looking.looks[2][0] - looking.looks[0][0], 2) >= 2 * RETRY_S
+        assert [key for _, key in reconciler.looks] == ["a", "a", "a"]
+        assert round(reconciler.looks[2][0] - reconciler.looks[0][0], 2) >= 2 * RETRY_S
 
     with_pass(body)
 
 
-def test_a_key_with_a_bug_is_put_off_longer_each_time_and_others_go_on() -> None:
-    async def body(looking: Looking, actor: asyncio.Task[None], raft: FakeRaft) -> None:
-        looking.errors = [AssertionError("a bug"), AssertionError("a bug")]
-        looking.mailbox.send("a")
+def test_failing_key_backs_off_without_blocking_other_keys() -> None:
+    async def body(reconciler: Looking, actor: asyncio.Task[None], raft: FakeRaft) -> None:
+        reconciler.errors = [AssertionError("a bug"), AssertionError("a bug")]
+        reconciler.mailbox.send("a")
         await asyncio.sleep(0.5)
-        looking.errors, bug = [], looking.errors
-        looking.mailbox.send("b")
+        reconciler.errors, bug = [], reconciler.errors
+        reconciler.mailbox.send("b")
         await asyncio.sleep(0.3)
-        looking.errors = bug
+        reconciler.errors = bug
         await asyncio.sleep(5.0)
-        assert [key for _, key in looking.looks] == ["a", "b", "a", "a"]
-        first, _, second, third = [at for at, _ in looking.looks]
+        assert [key for _, key in reconciler.looks] == ["a", "b", "a", "a"]
+        first, _, second, third = [time_s for time_s, _ in reconciler.looks]
         assert (round(second - first, 1), round(third - second, 1)) == (1.0, 2.0)
         assert not actor.done()
 
     with_pass(body)
 
 
-def test_a_fatal_error_ends_the_actor() -> None:
-    async def body(looking: Looking, actor: asyncio.Task[None], raft: FakeRaft) -> None:
-        looking.errors = [Fatal("it must not go on")]
-        looking.mailbox.send("a")
+def test_fatal_error_stops_the_actor() -> None:
+    async def body(reconciler: Looking, actor: asyncio.Task[None], raft: FakeRaft) -> None:
+        reconciler.errors = [Fatal("cannot continue")]
+        reconciler.mailbox.send("a")
         await asyncio.sleep(1.0)
         assert isinstance(actor.exception(), Fatal)
 
     with_pass(body)
 
 
-def test_a_forgotten_index_is_built_before_the_next_key_and_by_nothing_else(
+def test_invalidated_index_is_rebuilt_only_before_the_next_key(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Anything else would build it in one go, which takes seconds in a large cluster."""
+    """Any other caller would rebuild it in one step, which takes seconds in a large cluster."""
     monkeypatch.setattr(index_module, "UNREAD_LIMIT", 1)
 
     class Indexed(Looking):

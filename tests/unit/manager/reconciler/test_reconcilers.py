@@ -1,8 +1,8 @@
-"""All reconcilers over one database, driven in any order through whatever may happen.
+"""All reconcilers on one database, driven through random sequences of events.
 
-What must hold after each commit is checked by `tests.trace.support.promises`: legal moves, one
-wanted task per slot, unique addresses and ports, no node over its reservations. What must come of
-it in the end is checked by `tests.trace.support.life`.
+`tests.trace.support.promises` checks the invariants after each commit: legal transitions, one
+desired task per slot, unique addresses and ports, and no overcommitted node.
+`tests.trace.support.life` checks the final state.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ USES: tuple[tuple[NetworkUse, ...], ...] = (
     (NetworkUse(network="one"),),
     (NetworkUse(network="one", aliases=("www",)),),
     (NetworkUse(network="other"), NetworkUse(network="far")),
-    # Their addresses overlap, so that it is refused.
+    # These networks have overlapping subnets, so the spec is rejected.
     (NetworkUse(network="other"), NetworkUse(network="one")),
 )
 POLICIES = tuple(
@@ -79,7 +79,7 @@ POLICIES = tuple(
         (FailureAction.CONTINUE, 1, 0, 5, 0.0, 20),
     )
 )
-# Enough for all replicas of the specs here on the nodes that there are in the end.
+# High enough for all replicas of these specs to fit on the nodes that exist at the end.
 MOST_PER_NODE = (None, None, 2, 3)
 LIMITS = (1, 3, 400)
 DISKS = ("ssd", "spinning")
@@ -87,9 +87,9 @@ SECONDS = (0.5, 5.0, 45.0)
 JUMPS_S = (-3600.0, 3600.0)
 
 SPECS = st.builds(
-    lambda constraints, most, memory, restart, networks, **direct: spec(
+    lambda constraints, max_replicas, memory, restart, networks, **direct: spec(
         networks=networks,
-        placement=Placement(constraints=constraints, max_replicas_per_node=most),
+        placement=Placement(constraints=constraints, max_replicas_per_node=max_replicas),
         reservations=Resources(memory_bytes=memory),
         restart=restart,
         **direct,
@@ -98,7 +98,7 @@ SPECS = st.builds(
     image=st.sampled_from(("v1", "v2", "v3")),
     replicas=st.integers(0, 4),
     constraints=st.sampled_from(CONSTRAINTS),
-    most=st.sampled_from(MOST_PER_NODE),
+    max_replicas=st.sampled_from(MOST_PER_NODE),
     memory=st.sampled_from(MEMORY),
     networks=st.sampled_from(USES),
     endpoint_mode=st.sampled_from(EndpointMode),
@@ -117,25 +117,27 @@ SPECS = st.builds(
 
 
 class Reconcilers(RuleBasedStateMachine):
-    """Hypothesis chooses what happens."""
+    """A state machine in which Hypothesis chooses the events."""
 
     life: Life | None = None
 
     @initialize(
         limit=st.sampled_from(LIMITS),
-        everywhere=st.sets(st.sampled_from(NAMES)),
+        global_services=st.sets(st.sampled_from(NAMES)),
         first=SPECS,
         is_settled=st.booleans(),
     )
-    def begin(self, limit: int, everywhere: set[str], first: ServiceSpec, is_settled: bool) -> None:
-        self.life = Life(limit, everywhere)
+    def begin(
+        self, limit: int, global_services: set[str], first: ServiceSpec, is_settled: bool
+    ) -> None:
+        self.life = Life(limit, global_services)
         self.life.deploy(replace(first, replicas=first.replicas + 1))
         if is_settled:
             self.life.stage.run()
 
-    @rule(of=SPECS)
-    def deploy(self, of: ServiceSpec) -> None:
-        self.alive.deploy(of)
+    @rule(service_spec=SPECS)
+    def deploy(self, service_spec: ServiceSpec) -> None:
+        self.alive.deploy(service_spec)
 
     @rule(name=st.sampled_from(NAMES), replicas=st.integers(0, 4))
     def scale(self, name: str, replicas: int) -> None:
@@ -197,9 +199,9 @@ class Reconcilers(RuleBasedStateMachine):
     def report(self, pick: int, state: TaskState, is_lost: bool) -> None:
         self.alive.report(pick, state, is_lost)
 
-    @rule(node=st.sampled_from(NODES), place=st.integers(0, 100))
-    def resend(self, node: str, place: int) -> None:
-        self.alive.resend(node, place)
+    @rule(node=st.sampled_from(NODES), index=st.integers(0, 100))
+    def resend(self, node: str, index: int) -> None:
+        self.alive.resend(node, index)
 
     @rule(name=st.sampled_from(tuple(ACTORS)))
     def step(self, name: str) -> None:
@@ -235,7 +237,7 @@ class Reconcilers(RuleBasedStateMachine):
             self.life.end()
 
 
-def test_whatever_happens_the_promises_hold_and_it_comes_to_rest() -> None:
+def test_invariants_hold_and_cluster_converges_for_any_events() -> None:
     options: Any = settings(
         max_examples=60,
         stateful_step_count=30,
@@ -246,7 +248,7 @@ def test_whatever_happens_the_promises_hold_and_it_comes_to_rest() -> None:
 
 
 def any_spec(rng: Random) -> ServiceSpec:
-    """Mostly services that are to go on for ever, since only those must never have a hole."""
+    """Return a random spec. Most always restart, since only those must never have an empty slot."""
     is_steady = rng.random() < 0.7
     restart = RestartPolicy(
         condition=RestartCondition.ANY if is_steady else rng.choice(list(RestartCondition)),
@@ -274,7 +276,7 @@ def any_spec(rng: Random) -> ServiceSpec:
 
 
 def act(life: Life, rng: Random) -> None:
-    """One thing that happens, the common ones more often."""
+    """Apply one random event, weighted toward the common ones."""
     node, name, pick = rng.choice(NODES), rng.choice(NAMES), rng.randrange(50)
     actor, network = rng.choice(tuple(ACTORS)), rng.choice(tuple(NETWORKS))
     actions: tuple[tuple[int, Callable[[], object]], ...] = (
@@ -306,11 +308,11 @@ def act(life: Life, rng: Random) -> None:
     rng.choices([do for _, do in actions], [weight for weight, _ in actions])[0]()
 
 
-@pytest.mark.parametrize("everywhere", [(), NAMES[:1]], ids=["replicated", "global"])
+@pytest.mark.parametrize("global_services", [(), NAMES[:1]], ids=["replicated", "global"])
 @pytest.mark.parametrize("seed", range(40))
-def test_a_long_life_keeps_every_promise(seed: int, everywhere: tuple[str, ...]) -> None:
+def test_invariants_hold_in_long_random_runs(seed: int, global_services: tuple[str, ...]) -> None:
     rng = Random(seed)
-    life = Life(rng.choice(LIMITS), everywhere)
+    life = Life(rng.choice(LIMITS), global_services)
     for _ in range(100):
         act(life, rng)
         life.show()

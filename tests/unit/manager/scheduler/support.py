@@ -1,4 +1,4 @@
-"""Nodes and tasks for the scheduler's tests, and its decisions as plain dicts."""
+"""Node and task builders for scheduler tests, and placements as plain dicts."""
 
 from __future__ import annotations
 
@@ -53,13 +53,13 @@ def waiting(*ids: str, of: str = "s1", first_slot: int = 1, **changes: Any) -> l
 
 
 def crowd(count: int, of: str = "s1", prefix: str = "new") -> list[Task]:
-    """Pending tasks in separate slots."""
+    """Return `count` pending tasks in separate slots."""
     return waiting(*(f"{prefix}-{of}-{n:04}" for n in range(count)), of=of, first_slot=10_001)
 
 
 def on(node_id: str, count: int, of: str = "s1", **changes: Any) -> list[Task]:
-    """Running tasks in separate slots."""
-    base = 100 * int("".join(each for each in node_id if each.isdigit()) or "0")
+    """Return `count` running tasks on a node, in separate slots."""
+    base = 100 * int("".join(char for char in node_id if char.isdigit()) or "0")
     return [
         task(
             f"{of}-{node_id}-{n}",
@@ -83,7 +83,7 @@ def in_slot(slot: int, node_id: str, **changes: Any) -> Task:
 def fails(
     count: int, node_id: str, of: str = "s1", state: TaskState = TaskState.FAILED, **changes: Any
 ) -> list[Task]:
-    """Tasks that have just failed on a node."""
+    """Return `count` tasks that have just failed on a node."""
     return [
         task(
             f"{of}-{node_id}-failed-{n}",
@@ -106,35 +106,35 @@ def scheduled(
     spec: TaskSpec = PLAIN,
     ports: tuple[HostPort, ...] = (),
 ) -> dict[str, str]:
-    """The node of each task, or the explanation. All tasks have the same spec."""
+    """Place tasks that share one spec, and return each task's node or explanation."""
     loads = loads_by_node({row.id: row for row in nodes})
 
-    def demand_of(task: Task) -> TaskRequirements:
+    def requirements_of(task: Task) -> TaskRequirements:
         return TaskRequirements(task, spec, ports)
 
-    count_loads(loads, there, demand_of, NOW_NS)
+    count_loads(loads, there, requirements_of, NOW_NS)
     return {
         placed.task.id: placed.node_id or placed.explanation
-        for placed in place(pending, loads, demand_of, VolumeLocations((), loads))
+        for placed in place(pending, loads, requirements_of, VolumeLocations((), loads))
     }
 
 
 def placed_under(
     pending: list[Task], nodes: list[Node], ports: dict[str, tuple[HostPort, ...]]
 ) -> dict[str, str]:
-    """The same for services with different host-mode ports."""
+    """Like `schedule`, but with different host-mode ports for each service."""
     loads = loads_by_node({row.id: row for row in nodes})
-    decided = place(
+    placements = place(
         pending,
         loads,
         lambda task: TaskRequirements(task, PLAIN, ports[task.service_id]),
         VolumeLocations((), loads),
     )
-    return {placed.task.id: placed.node_id or placed.explanation for placed in decided}
+    return {placed.task.id: placed.node_id or placed.explanation for placed in placements}
 
 
 def usage_of(tables: Tables) -> LiveIndex[Usage]:
-    """The scheduler's index of some rows."""
+    """Return the scheduler's usage index for `tables`."""
     store = SimpleNamespace(tables=tables, version=0, window=ChangeWindow())
     return LiveIndex(cast("Store", store), Usage)
 

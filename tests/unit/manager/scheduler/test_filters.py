@@ -40,7 +40,7 @@ def test_reservations_count_and_limits_do_not(spec: TaskSpec, fits: bool) -> Non
     assert (first_failed_filter(load, TaskRequirements(pending, spec)) is None) == fits
 
 
-def test_tasks_with_a_host_port_exclude_their_successors_also_without_its_number_yet() -> None:
+def test_host_port_excludes_successor_even_before_allocation() -> None:
     [pending] = waiting("a")
     assert not excludes_successor(TaskRequirements(pending, PLAIN))
     assert excludes_successor(TaskRequirements(pending, PLAIN, ((8080, Protocol.TCP),)))
@@ -79,13 +79,13 @@ REFUSALS: list[tuple[Node, TaskSpec, str]] = [
 ]
 
 
-@pytest.mark.parametrize(("there", "spec", "text"), REFUSALS)
-def test_each_filter_gives_its_reason(there: Node, spec: TaskSpec, text: str) -> None:
-    assert scheduled(waiting("a"), [there], [], spec) == {"a": f"no suitable node ({text})"}
+@pytest.mark.parametrize(("candidate", "spec", "text"), REFUSALS)
+def test_each_filter_reports_its_reason(candidate: Node, spec: TaskSpec, text: str) -> None:
+    assert scheduled(waiting("a"), [candidate], [], spec) == {"a": f"no suitable node ({text})"}
 
 
 def test_each_node_counts_for_one_filter_and_the_most_frequent_comes_first() -> None:
-    """SwarmKit's S09."""
+    """Scenario S09 from SwarmKit."""
     nodes = [
         node("under"),
         node("away1", state=NodeState.DOWN),
@@ -98,7 +98,7 @@ def test_each_node_counts_for_one_filter_and_the_most_frequent_comes_first() -> 
 
 
 @pytest.mark.parametrize(
-    ("note", "fits"),
+    ("attribute", "fits"),
     [
         ("wireguard by the kernel", True),
         ("none: no WireGuard", False),
@@ -107,18 +107,20 @@ def test_each_node_counts_for_one_filter_and_the_most_frequent_comes_first() -> 
     ],
 )
 def test_a_task_on_an_encrypted_network_needs_a_node_that_supports_it(
-    note: str | None, fits: bool
+    attribute: str | None, fits: bool
 ) -> None:
-    of = node()
-    notes = pairs({} if note is None else {"network.encryption": note})
-    of = replace(of, description=replace(of.description, attributes=notes))
-    [load] = loads_by_node({NodeId("n1"): of}).values()
+    candidate = node()
+    attributes = pairs({} if attribute is None else {"network.encryption": attribute})
+    candidate = replace(
+        candidate, description=replace(candidate.description, attributes=attributes)
+    )
+    [load] = loads_by_node({NodeId("n1"): candidate}).values()
     [pending] = waiting("a")
     assert first_failed_filter(load, TaskRequirements(pending, PLAIN)) is None
-    refusal = first_failed_filter(load, TaskRequirements(pending, PLAIN, is_encrypted=True))
-    assert (refusal is None) is fits
-    if refusal is not None:
-        assert explain({refusal.name: 2}) == (
+    failed_filter = first_failed_filter(load, TaskRequirements(pending, PLAIN, is_encrypted=True))
+    assert (failed_filter is None) is fits
+    if failed_filter is not None:
+        assert explain({failed_filter.name: 2}) == (
             "no suitable node (encrypted networks not supported on 2 nodes)"
         )
 
@@ -135,9 +137,11 @@ def test_managers_that_run_no_tasks_are_not_counted() -> None:
 COMPATIBLE = ("not available", "disk full", "insufficient resources")
 
 
-@pytest.mark.parametrize(("there", "spec", "text"), REFUSALS)
-def test_only_a_node_itself_makes_it_incompatible(there: Node, spec: TaskSpec, text: str) -> None:
+@pytest.mark.parametrize(("candidate", "spec", "text"), REFUSALS)
+def test_only_permanent_node_properties_make_it_incompatible(
+    candidate: Node, spec: TaskSpec, text: str
+) -> None:
     """A global service has no slots on incompatible nodes, but waits for busy ones."""
     [pending] = waiting("a")
-    expected = None if any(each in text for each in COMPATIBLE) else text
-    assert incompatibility(there, TaskRequirements(pending, spec)) == expected
+    expected = None if any(prefix in text for prefix in COMPATIBLE) else text
+    assert incompatibility(candidate, TaskRequirements(pending, spec)) == expected

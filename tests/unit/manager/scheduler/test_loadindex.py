@@ -1,4 +1,4 @@
-"""The indexes of loads follow changes, and spare the scheduler a look at every node."""
+"""Load indexes track changes, so the scheduler does not have to scan every node."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ def demand_of(task: Task) -> TaskRequirements:
 
 def loaded(**tasks: int) -> dict[NodeId, NodeLoad]:
     loads = loads_by_node({NodeId(name): node(name) for name in tasks})
-    there = [task for name, count in tasks.items() for task in on(name, count)]
-    count_loads(loads, there, demand_of, NOW_NS)
+    existing = [task for name, count in tasks.items() for task in on(name, count)]
+    count_loads(loads, existing, demand_of, NOW_NS)
     return loads
 
 
@@ -33,7 +33,7 @@ def names(loads: Iterable[NodeLoad]) -> list[str]:
     return [load.node.name for load in loads]
 
 
-def test_the_order_notices_more_tasks_and_is_told_of_fewer() -> None:
+def test_order_detects_added_tasks_and_is_notified_of_removed_tasks() -> None:
     n1, n2, n3 = loaded(n1=0, n2=1, n3=1).values()
     order = LeastLoadedFirst((n3, n2, n1))
     assert names(order) == ["n1", "n2", "n3"]
@@ -53,34 +53,34 @@ def test_a_removed_node_is_in_no_index() -> None:
     assert names(index.least_loaded) == names(index.with_service(S1)) == ["n2"]
 
 
-def test_a_node_leaves_a_service_with_its_last_task() -> None:
+def test_node_leaves_service_index_with_its_last_task() -> None:
     [n1] = loaded(n1=2).values()
     index = LoadIndex((n1,))
-    for task, left in zip(on("n1", 2), (["n1"], []), strict=True):
+    for task, remaining in zip(on("n1", 2), (["n1"], []), strict=True):
         n1.count(demand_of(task), task, -1)
         index.refresh(n1, S1)
-        assert names(index.with_service(S1)) == left
+        assert names(index.with_service(S1)) == remaining
 
 
-def test_a_task_is_placed_without_a_look_at_nodes_that_are_fuller() -> None:
-    looked_at: set[int] = set()
+def test_placement_does_not_inspect_busier_nodes() -> None:
+    inspected: set[int] = set()
 
     class Watched(NodeLoad):
         def __getattribute__(self, name: str) -> Any:
-            looked_at.add(id(self))
+            inspected.add(id(self))
             return super().__getattribute__(name)
 
     plain = loaded(n0=0, **{f"n{number}": 1 for number in range(1, 100)})
     loads: dict[NodeId, NodeLoad] = {id_: Watched(**vars(load)) for id_, load in plain.items()}
-    index, places = LoadIndex(loads.values()), VolumeLocations((), loads)
+    index, locations = LoadIndex(loads.values()), VolumeLocations((), loads)
     index.check(loads.values())
-    looked_at.clear()
-    [placed] = place(waiting("a", of="s2"), loads, demand_of, places, index)
+    inspected.clear()
+    [placed] = place(waiting("a", of="s2"), loads, demand_of, locations, index)
     assert placed.node_id == "n0"
-    assert len(looked_at) == 1
+    assert len(inspected) == 1
 
 
-def test_lost_nodes_are_not_looked_at_until_they_return() -> None:
+def test_down_nodes_are_skipped_until_they_return() -> None:
     loads = loaded(n1=0, n2=0, n3=1)
     lost = loads[NodeId("n1")]
     ready, lost.node = lost.node, replace(lost.node, state=NodeState.DOWN)

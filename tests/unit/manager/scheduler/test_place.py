@@ -1,5 +1,7 @@
-"""How pending tasks are placed. Filters are in `test_filters`, Swarm's own scenarios in
-`test_swarm`."""
+"""Placement of pending tasks.
+
+Filters are tested in `test_filters`, and Swarm's scenarios in `test_swarm`.
+"""
 
 from __future__ import annotations
 
@@ -50,22 +52,24 @@ from tests.unit.manager.scheduler.support import (
 NODES = [node(f"n{n}") for n in range(1, 6)]
 
 
-def test_the_emptiest_node_is_filled_first() -> None:
-    there = [row for name in ("n2", "n3", "n4", "n5") for row in on(name, 3)]
-    placed = counts(scheduled(waiting("a", "b", "c"), NODES, there))
+def test_least_loaded_node_is_filled_first() -> None:
+    existing = [row for name in ("n2", "n3", "n4", "n5") for row in on(name, 3)]
+    placed = counts(scheduled(waiting("a", "b", "c"), NODES, existing))
     assert placed == {"n1": 3}
 
 
-def test_ended_tasks_free_their_resources_and_stopping_ones_do_not() -> None:
+def test_terminal_tasks_free_resources_but_stopping_tasks_do_not() -> None:
     big = wants(memory_bytes=3 * GIB)
     stopping = on("n1", 1, desired_state=DesiredState.SHUTDOWN)
     full = "no suitable node (insufficient resources on 1 node)"
     assert scheduled(waiting("a"), NODES[:1], stopping, big) == {"a": full}
-    over = [replace(row, status=replace(row.status, state=TaskState.SHUTDOWN)) for row in stopping]
-    assert scheduled(waiting("a"), NODES[:1], over, big) == {"a": "n1"}
+    stopped = [
+        replace(row, status=replace(row.status, state=TaskState.SHUTDOWN)) for row in stopping
+    ]
+    assert scheduled(waiting("a"), NODES[:1], stopped, big) == {"a": "n1"}
 
 
-def test_the_oldest_gets_the_last_place_and_the_outcome_does_not_depend_on_order() -> None:
+def test_oldest_task_gets_last_capacity_regardless_of_input_order() -> None:
     spec = wants(memory_bytes=4 * GIB)
     young, old = waiting("young", "old")
     pending = [replace(young, created_at_ns=2), replace(old, created_at_ns=1)]
@@ -75,14 +79,14 @@ def test_the_oldest_gets_the_last_place_and_the_outcome_does_not_depend_on_order
         assert placed["young"].startswith("no suitable node")
 
 
-def test_a_task_whose_revision_is_gone_is_passed_over() -> None:
+def test_task_with_missing_revision_is_skipped() -> None:
     loads = loads_by_node({NodeId("n1"): node()})
     assert list(place(waiting("a"), loads, lambda _: None, VolumeLocations((), loads))) == []
 
 
 @pytest.mark.parametrize("state", TaskState)
 @pytest.mark.parametrize("desired", DesiredState)
-def test_only_wanted_pending_tasks_are_placed(desired: DesiredState, state: TaskState) -> None:
+def test_only_desired_pending_tasks_are_placeable(desired: DesiredState, state: TaskState) -> None:
     is_wanted = desired in (DesiredState.READY, DesiredState.RUNNING)
     assert is_placeable(task("a", state, desired)) == (is_wanted and state is TaskState.PENDING)
 
@@ -106,97 +110,101 @@ def test_a_decision_is_written_once() -> None:
     assert (cleared.status.error, cleared.status.cause) == ("", None)
 
 
-def test_a_task_that_does_not_wait_can_not_be_assigned() -> None:
+def test_non_pending_task_cannot_be_assigned() -> None:
     with pytest.raises(IllegalTransition):
         apply_placement(Placed(task("a", TaskState.NEW), NodeId("n1")), 1)
 
 
-def test_a_node_that_says_nothing_of_itself_takes_what_asks_for_nothing() -> None:
+def test_node_without_reported_resources_accepts_task_without_reservations() -> None:
     bare = node(description=NodeDescription(hostname="n1", engines=("process",)))
     assert scheduled(waiting("a"), [bare], []) == {"a": "n1"}
 
 
-def test_tasks_that_fit_nowhere_cost_one_search_and_hold_up_no_others() -> None:
-    looked: list[str] = []
+def test_unschedulable_tasks_cost_one_search_and_do_not_block_others() -> None:
+    scans: list[str] = []
 
     class Watched(dict[NodeId, NodeLoad]):
         def values(self) -> Any:
-            looked.append("at all nodes")
+            scans.append("full scan")
             return super().values()
 
     plain = loads_by_node({NodeId("n1"): node()})
     loads = Watched(plain)
-    crowd = waiting(*(f"a{n}" for n in range(1000)), of="big")
+    backlog = waiting(*(f"a{n}" for n in range(1000)), of="big")
     [last] = waiting("z", of="small", created_at_ns=9)
     specs = {"big": wants(memory_bytes=99 * GIB), "small": PLAIN}
-    demands = {id_: TaskRequirements(crowd[0], spec) for id_, spec in specs.items()}
+    requirements = {id_: TaskRequirements(backlog[0], spec) for id_, spec in specs.items()}
     placed = list(
         place(
-            [*crowd, last],
+            [*backlog, last],
             loads,
-            lambda task: replace(demands[task.service_id], task=task),
+            lambda task: replace(requirements[task.service_id], task=task),
             VolumeLocations((), loads),
             LoadIndex(plain.values()),
         )
     )
-    assert [each.node_id for each in placed] == [None] * 1000 + ["n1"]
-    # Once to group the nodes by labels, which both services share, and once to explain.
-    assert len(looked) == 2
+    assert [placement.node_id for placement in placed] == [None] * 1000 + ["n1"]
+    # One scan groups the nodes by label for both services, and one builds the explanation.
+    assert len(scans) == 2
 
 
 # ------------------------------------------------------------------------ slots in a handover
 
 
-def test_a_slot_may_be_handed_over_on_its_own_node_though_that_is_full_of_replicas() -> None:
-    there = [in_slot(1, "n1"), in_slot(2, "n2")]
+def test_replacement_may_use_its_slots_node_despite_replica_limit() -> None:
+    existing = [in_slot(1, "n1"), in_slot(2, "n2")]
     spec = limited(1)
-    assert scheduled(waiting("a", slot=2), NODES[:2], there, spec) == {"a": "n2"}
-    refused = scheduled(waiting("a", slot=3), NODES[:2], there, spec)
-    assert refused == {"a": "no suitable node (max replicas per node limit exceed)"}
+    assert scheduled(waiting("a", slot=2), NODES[:2], existing, spec) == {"a": "n2"}
+    unplaced = scheduled(waiting("a", slot=3), NODES[:2], existing, spec)
+    assert unplaced == {"a": "no suitable node (max replicas per node limit exceed)"}
 
 
-def test_a_slot_that_fits_nowhere_does_not_hide_one_that_fits_where_it_was() -> None:
-    there = [in_slot(1, "n1"), in_slot(2, "n2")]
+def test_unschedulable_slot_does_not_block_replacement_on_its_current_node() -> None:
+    existing = [in_slot(1, "n1"), in_slot(2, "n2")]
     unplaceable, handed_over = waiting("a", slot=3), waiting("b", slot=1, created_at_ns=9)
-    placed = scheduled([*unplaceable, *handed_over], NODES[:2], there, limited(1))
+    placed = scheduled([*unplaceable, *handed_over], NODES[:2], existing, limited(1))
     assert placed["b"] == "n1"
 
 
 def test_a_stopping_task_does_not_count_as_a_replica() -> None:
-    there = [in_slot(1, "n1", desired_state=DesiredState.SHUTDOWN)]
-    assert scheduled(waiting("a", slot=2), NODES[:1], there, limited(1)) == {"a": "n1"}
+    existing = [in_slot(1, "n1", desired_state=DesiredState.SHUTDOWN)]
+    assert scheduled(waiting("a", slot=2), NODES[:1], existing, limited(1)) == {"a": "n1"}
 
 
-def test_a_slots_old_task_makes_its_node_no_worse_for_the_new_one() -> None:
-    there = [in_slot(slot, f"n{slot}") for slot in (1, 2, 3)]
-    placed = scheduled(waiting("a", slot=2), NODES[:3], there)
+def test_old_task_does_not_penalize_its_node_for_the_replacement() -> None:
+    existing = [in_slot(slot, f"n{slot}") for slot in (1, 2, 3)]
+    placed = scheduled(waiting("a", slot=2), NODES[:3], existing)
     assert placed == {"a": "n2"}
 
 
 @pytest.mark.parametrize(
-    "there",
+    "existing",
     [
-        pytest.param([in_slot(2, "n2"), *on("n1", 1, "s2")], id="of the service"),
+        pytest.param([in_slot(2, "n2"), *on("n1", 1, "s2")], id="service task count"),
         pytest.param(
-            [in_slot(2, "n1"), *on("n1", 1, "s2"), *on("n2", 1, "s2")], id="at all, and the name"
+            [in_slot(2, "n1"), *on("n1", 1, "s2"), *on("n2", 1, "s2")],
+            id="total task count and name",
         ),
-        pytest.param([in_slot(2, "n2"), *on("n2", 2, "s2"), in_slot(1, "n1")], id="before all"),
+        pytest.param(
+            [in_slot(2, "n2"), *on("n2", 2, "s2"), in_slot(1, "n1")],
+            id="service count takes precedence",
+        ),
     ],
 )
-def test_tasks_of_the_same_slot_are_not_counted(there: list[Task]) -> None:
-    old = next(row for row in there if row.slot == 2)
-    assert scheduled(waiting("a", slot=2), NODES[:2], there) == {"a": old.node_id}
+def test_tasks_of_the_same_slot_are_not_counted(existing: list[Task]) -> None:
+    old = next(row for row in existing if row.slot == 2)
+    assert scheduled(waiting("a", slot=2), NODES[:2], existing) == {"a": old.node_id}
 
 
-def test_a_slot_that_was_placed_a_moment_ago_is_known_as_well() -> None:
+def test_slot_placed_earlier_in_the_same_pass_is_recognized() -> None:
     pending = [*waiting("a", slot=1), *waiting("b", slot=2), *waiting("c", slot=1, created_at_ns=1)]
     full = "no suitable node (max replicas per node limit exceed)"
     assert scheduled(pending, NODES[:1], [], limited(1)) == {"a": "n1", "b": full, "c": "n1"}
 
 
-def test_several_slots_handed_over_at_once_keep_the_balance() -> None:
-    there = [in_slot(slot, f"n{slot}") for slot in (1, 2, 3)]
-    placed = scheduled(waiting("a", "b", "c"), NODES[:3], there)
+def test_concurrent_replacements_stay_balanced() -> None:
+    existing = [in_slot(slot, f"n{slot}") for slot in (1, 2, 3)]
+    placed = scheduled(waiting("a", "b", "c"), NODES[:3], existing)
     assert placed == {"a": "n1", "b": "n2", "c": "n3"}
 
 
@@ -205,15 +213,15 @@ def test_several_slots_handed_over_at_once_keep_the_balance() -> None:
 WEB = (8080, Protocol.TCP)
 
 
-def test_a_host_port_is_held_until_its_task_has_ended() -> None:
+def test_host_port_is_held_until_task_terminates() -> None:
     stopping = in_slot(1, "n1", desired_state=DesiredState.SHUTDOWN)
-    refused = "no suitable node (host-mode port already in use on 1 node)"
-    assert scheduled(waiting("a", slot=1), NODES[:1], [stopping], ports=(WEB,)) == {"a": refused}
-    ended = replace(stopping, status=replace(stopping.status, state=TaskState.SHUTDOWN))
-    assert scheduled(waiting("a", slot=1), NODES[:1], [ended], ports=(WEB,)) == {"a": "n1"}
+    unplaced = "no suitable node (host-mode port already in use on 1 node)"
+    assert scheduled(waiting("a", slot=1), NODES[:1], [stopping], ports=(WEB,)) == {"a": unplaced}
+    stopped = replace(stopping, status=replace(stopping.status, state=TaskState.SHUTDOWN))
+    assert scheduled(waiting("a", slot=1), NODES[:1], [stopped], ports=(WEB,)) == {"a": "n1"}
 
 
-def test_a_host_port_keeps_services_apart_and_another_number_does_not() -> None:
+def test_services_conflict_only_on_the_same_host_port() -> None:
     placed = placed_under(
         [*waiting("a", of="s1"), *waiting("b", of="s2"), *waiting("c", of="s3")],
         NODES[:1],
@@ -223,29 +231,29 @@ def test_a_host_port_keeps_services_apart_and_another_number_does_not() -> None:
     assert placed["b"].endswith("(host-mode port already in use on 1 node)")
 
 
-def test_a_task_whose_port_has_no_number_yet_says_so_and_waits() -> None:
+def test_task_waits_for_port_allocation_with_explanation() -> None:
     loads = loads_by_node({NodeId("n1"): node()})
     [pending] = waiting("a")
-    decided = place(
+    placements = place(
         [pending],
         loads,
         lambda task: TaskRequirements(task, PLAIN, awaits_port=True),
         VolumeLocations((), loads),
     )
-    assert list(decided) == [Placed(pending, None, NO_PORT_YET)]
+    assert list(placements) == [Placed(pending, None, NO_PORT_YET)]
 
 
 # ------------------------------------------------------------------------------ failing nodes
 
 
-def test_a_node_where_tasks_keep_failing_comes_last_but_is_not_refused() -> None:
-    there = [*fails(5, "n1"), *on("n2", 3)]
-    assert scheduled(waiting("a"), NODES[:2], there) == {"a": "n2"}
-    assert scheduled(waiting("a"), NODES[:1], there) == {"a": "n1"}
+def test_node_with_repeated_failures_is_ranked_last_but_not_excluded() -> None:
+    existing = [*fails(5, "n1"), *on("n2", 3)]
+    assert scheduled(waiting("a"), NODES[:2], existing) == {"a": "n2"}
+    assert scheduled(waiting("a"), NODES[:1], existing) == {"a": "n1"}
 
 
 @pytest.mark.parametrize(
-    "speaks_not",
+    "failures",
     [
         fails(4, "n1"),
         fails(5, "n1", revision=2),
@@ -257,29 +265,29 @@ def test_a_node_where_tasks_keep_failing_comes_last_but_is_not_refused() -> None
     ],
     ids=("four", "other revision", "other service", "long ago", "unstamped", "lost", "stopped"),
 )
-def test_failures_that_do_not_count_against_a_node(speaks_not: list[Task]) -> None:
-    assert scheduled(waiting("a"), NODES[:2], [*speaks_not, *on("n2", 1)]) == {"a": "n1"}
+def test_failures_that_do_not_count_against_a_node(failures: list[Task]) -> None:
+    assert scheduled(waiting("a"), NODES[:2], [*failures, *on("n2", 1)]) == {"a": "n1"}
 
 
-def test_of_two_failing_nodes_the_one_with_fewer_failures_is_taken() -> None:
-    there = [*fails(6, "n1"), *fails(5, "n2"), *on("n2", 3)]
-    assert scheduled(waiting("a"), NODES[:2], there) == {"a": "n2"}
+def test_failing_node_with_fewer_failures_is_preferred() -> None:
+    existing = [*fails(6, "n1"), *fails(5, "n2"), *on("n2", 3)]
+    assert scheduled(waiting("a"), NODES[:2], existing) == {"a": "n2"}
 
 
-def test_a_node_that_has_rejected_a_task_comes_last_at_once() -> None:
-    """For instance, it lacks the image, which another node may have."""
-    there = [*fails(1, "n1", state=TaskState.REJECTED), *on("n2", 3), *on("n3", 4)]
-    assert scheduled(waiting("a"), NODES[:3], there) == {"a": "n2"}
-    assert scheduled(waiting("a"), NODES[:1], there) == {"a": "n1"}
+def test_node_is_ranked_last_after_one_rejection() -> None:
+    """For example, the node may be missing an image that another node has."""
+    existing = [*fails(1, "n1", state=TaskState.REJECTED), *on("n2", 3), *on("n3", 4)]
+    assert scheduled(waiting("a"), NODES[:3], existing) == {"a": "n2"}
+    assert scheduled(waiting("a"), NODES[:1], existing) == {"a": "n1"}
 
 
-def test_a_branch_with_nothing_but_faulty_nodes_comes_last() -> None:
+def test_branch_with_only_faulty_nodes_is_ranked_last() -> None:
     zones = [labelled("n1", zone="a"), labelled("n2", zone="b"), labelled("n3", zone="b")]
-    there = [*fails(1, "n1", state=TaskState.REJECTED), *on("n2", 2), *on("n3", 1)]
+    existing = [*fails(1, "n1", state=TaskState.REJECTED), *on("n2", 2), *on("n3", 1)]
     spec = spread_over("zone")
-    assert scheduled(waiting("a"), zones, there, spec) == {"a": "n3"}
-    there += fails(2, "n2", state=TaskState.REJECTED) + fails(3, "n3", state=TaskState.REJECTED)
-    assert scheduled(waiting("a"), zones, there, spec) == {"a": "n1"}
+    assert scheduled(waiting("a"), zones, existing, spec) == {"a": "n3"}
+    existing += fails(2, "n2", state=TaskState.REJECTED) + fails(3, "n3", state=TaskState.REJECTED)
+    assert scheduled(waiting("a"), zones, existing, spec) == {"a": "n1"}
 
 
 def test_a_pinned_task_runs_on_its_node_or_reports_why_not() -> None:

@@ -42,24 +42,24 @@ def asked(of: Task, *rows: Object) -> tuple[tuple[HostPort, ...], bool] | None:
     tables = Tables()
     for row in rows:
         tables.put(row)
-    demand = RequirementsReader(tables).read(of)
-    if demand is None:
+    requirements = RequirementsReader(tables).read(of)
+    if requirements is None:
         return None
-    assert demand.task is of
-    return demand.host_ports, demand.awaits_port
+    assert requirements.task is of
+    return requirements.host_ports, requirements.awaits_port
 
 
-def test_a_task_on_an_encrypted_network_asks_for_a_node_that_can() -> None:
+def test_task_on_encrypted_network_requires_encryption() -> None:
     spec = TaskSpec(run=RunSpec(command=("web",)), networks=(NetworkUse(network="back"),))
     web = service(spec=replace(service_spec(), task=spec))
     for is_encrypted in (True, False):
-        of = NetworkSpec(name="back", is_encrypted=is_encrypted)
+        network_spec = NetworkSpec(name="back", is_encrypted=is_encrypted)
         tables = Tables()
-        for row in (web, Network(id=NetworkId("n"), name="back", spec=of)):
+        for row in (web, Network(id=NetworkId("n"), name="back", spec=network_spec)):
             tables.put(row)
-        demand = RequirementsReader(tables).read(task())
-        assert demand is not None
-        assert demand.is_encrypted is is_encrypted
+        requirements = RequirementsReader(tables).read(task())
+        assert requirements is not None
+        assert requirements.is_encrypted is is_encrypted
 
 
 def past(number: int, *ports: Port) -> Revision:
@@ -71,12 +71,12 @@ def past(number: int, *ports: Port) -> Revision:
     )
 
 
-def test_host_ports_are_asked_for_and_ingress_ports_are_not() -> None:
+def test_host_ports_are_required_but_ingress_ports_are_not() -> None:
     web = service(spec=service_spec(ports=(HOST, INGRESS)))
     assert asked(task(), web) == (((8080, TCP),), False)
 
 
-def test_a_dynamic_host_port_has_the_number_that_its_service_was_given() -> None:
+def test_dynamic_host_port_uses_number_allocated_to_service() -> None:
     web = service(spec=service_spec(ports=(HOST, DYNAMIC)))
     assert asked(task(), web) == (((8080, TCP),), True)
     filled = replace(web, ports=(HOST, replace(DYNAMIC, published=30_007)))
@@ -85,7 +85,7 @@ def test_a_dynamic_host_port_has_the_number_that_its_service_was_given() -> None
     assert asked(task(), other) == (((8080, TCP),), True)
 
 
-def test_an_older_task_goes_by_its_own_revision() -> None:
+def test_older_task_uses_its_own_revision() -> None:
     web = service(spec=service_spec(ports=(HOST,)), revision=3, task_revision=3)
     moved = replace(HOST, published=9090)
     assert asked(task(revision=2), web, past(2, moved)) == (((9090, TCP),), False)
@@ -98,17 +98,17 @@ def test_tasks_of_one_revision_are_looked_up_once() -> None:
     web = service(spec=service_spec(ports=(HOST,)))
     tables = Tables()
     tables.put(web)
-    demands = RequirementsReader(tables)
-    first = demands.read(task("a"))
+    reader = RequirementsReader(tables)
+    first = reader.read(task("a"))
     tables.remove(type(web), web.id)
-    second = demands.read(task("b"))
+    second = reader.read(task("b"))
     assert first is not None
     assert second is not None
     assert (second.task.id, second.host_ports) == ("b", first.host_ports)
 
 
 def decided(*rows: Object, suspicious: Collection[str] = ()) -> dict[str, str]:
-    """One pass over these rows. Returns the node of each pending task, or why it has none."""
+    """Run one scheduler pass, and return each pending task's node or explanation."""
     tables = Tables()
     for row in rows:
         tables.put(row)
@@ -125,7 +125,7 @@ def test_a_node_that_may_be_lost_is_used_only_if_no_other_is_suitable() -> None:
     assert decided(*rows, suspicious=["n1"]) == {"a": "n1"}
 
 
-def test_a_placed_task_that_lacks_a_port_still_holds_its_resources() -> None:
+def test_placed_task_awaiting_a_port_still_holds_its_resources() -> None:
     big = TaskSpec(run=RunSpec(command=("serve",)), reservations=Resources(cpu_nano=3_000_000_000))
     grown = replace(service_spec(), task=big, ports=(DYNAMIC,))
     first, second = (
@@ -133,34 +133,34 @@ def test_a_placed_task_that_lacks_a_port_still_holds_its_resources() -> None:
         service("s2", "api", spec=replace(grown, name="api", ports=())),
     )
     running = task("a", TaskState.RUNNING, node_id=NodeId("n1"))
-    waits = task("b", TaskState.PENDING, service_id=ServiceId("s2"))
-    assert decided(first, second, running, waits, node()) == {
+    pending = task("b", TaskState.PENDING, service_id=ServiceId("s2"))
+    assert decided(first, second, running, pending, node()) == {
         "b": "no suitable node (insufficient resources on 1 node)"
     }
 
 
-def test_a_waiting_task_that_is_to_end_is_passed_over_when_a_node_comes() -> None:
+def test_pending_task_with_desired_state_shutdown_is_skipped() -> None:
     unwanted = task("a", TaskState.PENDING, DesiredState.SHUTDOWN)
     wanted = task("b", TaskState.PENDING, slot=2)
     assert decided(service(), unwanted, wanted, node()) == {"b": "n1"}
 
 
-def test_two_services_with_one_host_port_share_a_cluster_but_no_node() -> None:
+def test_services_with_same_host_port_never_share_a_node() -> None:
     specs = [service_spec(name, ports=(HOST,)) for name in ("web", "api")]
     services = [service(f"s{n}", spec.name, spec=spec) for n, spec in enumerate(specs, start=1)]
     running = task("a", TaskState.RUNNING, node_id=NodeId("n1"))
-    waits = [
+    pending = [
         task(id_, TaskState.PENDING, service_id=ServiceId("s2"), slot=slot)
         for slot, id_ in enumerate("bc", start=1)
     ]
-    assert decided(*services, running, *waits, node("n1"), node("n2")) == {
+    assert decided(*services, running, *pending, node("n1"), node("n2")) == {
         "b": "n2",
         "c": "no suitable node (host-mode port already in use on 2 nodes)",
     }
 
 
 @pytest.mark.parametrize(
-    ("row", "is_looked_at"),
+    ("row", "expected"),
     [
         (task(state=TaskState.NEW), False),
         (task(state=TaskState.PENDING), True),
@@ -174,12 +174,12 @@ def test_two_services_with_one_host_port_share_a_cluster_but_no_node() -> None:
     ],
     ids=("new", "waits", "runs", "is stopped", "has ended", "service", "node", "revision"),
 )
-def test_changes_that_may_free_capacity_start_a_pass(row: Object, is_looked_at: bool) -> None:
+def test_changes_that_may_free_capacity_start_a_pass(row: Object, expected: bool) -> None:
     nothing: Any = None
     scheduler = Scheduler(nothing, key_queue("scheduler"), nothing, 1)
     change = Change(version=2, action=WatchAction.UPDATE, row=row, old=None)
     starts = type(row) in scheduler.kinds and bool(scheduler.keys_for(change))
-    assert starts == is_looked_at
+    assert starts == expected
 
 
 @pytest.mark.parametrize(

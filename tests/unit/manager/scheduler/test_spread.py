@@ -1,4 +1,4 @@
-"""Spreading over branches: balanced even when some are full, and no suitable node is overlooked."""
+"""Spreading stays balanced when some branches are full, and misses no suitable node."""
 
 from __future__ import annotations
 
@@ -33,8 +33,7 @@ from tests.unit.manager.scheduler.support import (
 
 
 def test_zones_stay_even_when_one_is_full() -> None:
-    """Swarm divides 10 tasks over zones with 0, 0 and 4 as 1, 8 and 1, when there is room for one
-    in the first."""
+    """Swarm splits 10 tasks as 1, 8, 1 over zones running 0, 0, 4 if the first fits only one."""
     small = labelled("n1", zone="a")
     small = replace(small, description=replace(small.description, memory_bytes=GIB))
     nodes = [small]
@@ -47,13 +46,13 @@ def test_zones_stay_even_when_one_is_full() -> None:
     assert sorted((placed["n2"], placed["n3"] + 4)) == [6, 7]
 
 
-def test_nodes_without_the_label_are_a_branch_of_their_own() -> None:
+def test_nodes_without_the_label_form_a_separate_branch() -> None:
     nodes = [labelled("n1", zone="a"), labelled("n2"), labelled("n3", zone=""), labelled("n4")]
     placed = counts(scheduled(crowd(6), nodes, [], spread_over("zone")))
     assert placed == {"n1": 3, "n2": 1, "n3": 1, "n4": 1}
 
 
-def test_label_names_are_compared_exactly_and_the_prefix_is_not() -> None:
+def test_label_names_are_case_sensitive_but_prefix_is_not() -> None:
     nodes = [labelled("n1", Zone="a"), labelled("n2", Zone="b"), labelled("n3", Zone="b")]
     exact = replace(PLAIN, placement=replace(PLAIN.placement, preferences=("NODE.Labels.Zone",)))
     assert counts(scheduled(crowd(4), nodes, [], exact))["n1"] == 2
@@ -64,7 +63,7 @@ def test_label_names_are_compared_exactly_and_the_prefix_is_not() -> None:
     }
 
 
-def test_what_runs_on_nodes_that_take_nothing_counts_for_its_branch() -> None:
+def test_tasks_on_unavailable_nodes_count_toward_their_branch() -> None:
     nodes = [
         replace(labelled("n1", zone="a"), availability=Availability.PAUSE),
         labelled("n2", zone="a"),
@@ -74,25 +73,25 @@ def test_what_runs_on_nodes_that_take_nothing_counts_for_its_branch() -> None:
     assert placed == {"n3": 3, "n2": 1}
 
 
-def test_what_is_stopping_does_not_count_for_its_branch() -> None:
+def test_stopping_tasks_do_not_count_toward_their_branch() -> None:
     nodes = [labelled("n1", zone="a"), labelled("n2", zone="b")]
-    there = [*on("n1", 3, desired_state=DesiredState.SHUTDOWN), *on("n2", 1)]
-    assert scheduled(waiting("a", slot=77), nodes, there, spread_over("zone")) == {"a": "n1"}
+    existing = [*on("n1", 3, desired_state=DesiredState.SHUTDOWN), *on("n2", 1)]
+    assert scheduled(waiting("a", slot=77), nodes, existing, spread_over("zone")) == {"a": "n1"}
 
 
-def test_a_slot_that_is_handed_over_stays_in_its_branch() -> None:
+def test_replacement_stays_in_its_branch() -> None:
     nodes = [labelled(f"n{n}", zone=zone) for n, zone in enumerate("aabb", start=1)]
-    there = [in_slot(slot, f"n{slot}") for slot in (1, 2, 3, 4)]
-    placed = scheduled(waiting("a", slot=3), nodes, there, spread_over("zone"))
+    existing = [in_slot(slot, f"n{slot}") for slot in (1, 2, 3, 4)]
+    placed = scheduled(waiting("a", slot=3), nodes, existing, spread_over("zone"))
     assert placed == {"a": "n3"}
 
 
-def test_a_handed_over_slot_may_go_to_its_full_node_in_a_branch() -> None:
+def test_replacement_may_use_its_full_node_within_a_branch() -> None:
     nodes = [labelled("n1", zone="a"), labelled("n2", zone="b")]
-    there = [in_slot(1, "n1"), in_slot(2, "n2")]
+    existing = [in_slot(1, "n1"), in_slot(2, "n2")]
     spec = placed_by(max_replicas_per_node=1, preferences=("node.labels.zone",))
     placed = scheduled(
-        [*waiting("x", slot=3), *waiting("a", "b", created_at_ns=5)], nodes, there, spec
+        [*waiting("x", slot=3), *waiting("a", "b", created_at_ns=5)], nodes, existing, spec
     )
     full = "no suitable node (max replicas per node limit exceed)"
     assert placed == {"x": full, "a": "n1", "b": "n2"}
@@ -100,24 +99,24 @@ def test_a_handed_over_slot_may_go_to_its_full_node_in_a_branch() -> None:
 
 def test_single_tasks_of_many_services_do_not_all_go_to_one_branch() -> None:
     nodes = [labelled(f"n{n}", zone=zone) for n, zone in enumerate("aabb", start=1)]
-    pending = [each for n in range(8) for each in waiting(f"t{n}", of=f"s{n}")]
+    pending = [entry for n in range(8) for entry in waiting(f"t{n}", of=f"s{n}")]
     placed = counts(scheduled(pending, nodes, [], spread_over("zone")))
     assert placed == {"n1": 2, "n2": 2, "n3": 2, "n4": 2}
 
 
-def test_two_revisions_of_one_service_count_for_each_other() -> None:
+def test_revisions_of_one_service_are_spread_together() -> None:
     nodes = [labelled("n1", zone="a"), labelled("n2", zone="b")]
     revisions = {"t1": 1, "t2": 1, "t3": 2, "t4": 1}
     mixed = [
-        each
+        entry
         for slot, (id_, revision) in enumerate(revisions.items(), start=1)
-        for each in waiting(id_, slot=slot, revision=revision)
+        for entry in waiting(id_, slot=slot, revision=revision)
     ]
     placed = scheduled(mixed, nodes, [], spread_over("zone"))
     assert placed == {"t1": "n1", "t2": "n2", "t3": "n1", "t4": "n2"}
 
 
-def test_an_evenly_used_branch_with_a_failing_node_uses_its_other_one() -> None:
+def test_branch_with_failing_node_uses_its_other_node() -> None:
     nodes = [labelled("n1", zone="a"), labelled("n2", zone="a"), labelled("n3", zone="b")]
     placed = scheduled(crowd(4), nodes, fails(5, "n1"), spread_over("zone"))
     assert counts(placed) == {"n2": 2, "n3": 2}
@@ -137,39 +136,41 @@ CLUSTERS = st.lists(
 
 @settings(deadline=None)
 @given(CLUSTERS, st.integers(1, 20), st.sampled_from((None, 1, 3)))
-def test_no_other_order_of_looking_would_have_found_a_better_node(
-    cluster: list[tuple[str, int, int, int]], new: int, most: int | None
+def test_tree_search_matches_exhaustive_search(
+    cluster: list[tuple[str, int, int, int]], new: int, max_replicas: int | None
 ) -> None:
-    """The tree finds the same nodes as a search of all nodes for each task."""
-    nodes, there = [], []
-    for number, (zone, room, running, others) in enumerate(cluster, start=1):
+    """The tree selects the same node for each task as a scan of all nodes."""
+    nodes, existing = [], []
+    for number, (zone, free, running, unrelated) in enumerate(cluster, start=1):
         row = node(f"n{number}", labels=pairs({"zone": zone}))
-        size = replace(row.description, memory_bytes=(room + running + others) * GIB)
+        size = replace(row.description, memory_bytes=(free + running + unrelated) * GIB)
         nodes.append(replace(row, description=size))
-        there += on(f"n{number}", running)
-        there += on(f"n{number}", others, of="s2")
+        existing += on(f"n{number}", running)
+        existing += on(f"n{number}", unrelated, of="s2")
     spec = spread_over("zone", memory_bytes=GIB)
-    spec = replace(spec, placement=replace(spec.placement, max_replicas_per_node=most))
+    spec = replace(spec, placement=replace(spec.placement, max_replicas_per_node=max_replicas))
     # Some pending tasks belong to existing slots that are being handed over.
     pending = crowd(new)
     pending += [
-        replace(each, id=f"again-{each.id}", status=pending[0].status, node_id=None)
-        for each in there[::2]
-        if each.service_id == "s1"
+        replace(entry, id=f"again-{entry.id}", status=pending[0].status, node_id=None)
+        for entry in existing[::2]
+        if entry.service_id == "s1"
     ]
 
-    def demand_of(task: Task) -> TaskRequirements:
+    def requirements_of(task: Task) -> TaskRequirements:
         return TaskRequirements(task, spec)
 
     loads = loads_by_node({row.id: row for row in nodes})
-    count_loads(loads, there, demand_of, NOW_NS)
+    count_loads(loads, existing, requirements_of, NOW_NS)
     shadow = loads_by_node({row.id: row for row in nodes})
-    count_loads(shadow, there, demand_of, NOW_NS)
+    count_loads(shadow, existing, requirements_of, NOW_NS)
     zones = {NodeId(row.id): dict(row.labels)["zone"] for row in nodes}
-    for placed in place(pending, loads, demand_of, VolumeLocations((), loads)):
-        demand = demand_of(placed.task)
+    for placed in place(pending, loads, requirements_of, VolumeLocations((), loads)):
+        requirements = requirements_of(placed.task)
         slot = placed.task.run_slot
-        fitting = [load for load in shadow.values() if first_failed_filter(load, demand) is None]
+        fitting = [
+            load for load in shadow.values() if first_failed_filter(load, requirements) is None
+        ]
         assert (placed.node_id is None) == (not fitting)
         if placed.node_id is None:
             continue
@@ -178,7 +179,7 @@ def test_no_other_order_of_looking_would_have_found_a_better_node(
             used[zones[load.node.id]] += load.active(ServiceId("s1")).excluding(slot)
         chosen = zones[placed.node_id]
         assert used[chosen] == min(used[zones[load.node.id]] for load in fitting)
-        beside = [load for load in fitting if zones[load.node.id] == chosen]
-        best = min(beside, key=lambda load: rank(load, ServiceId("s1"), 1, slot))
+        same_zone = [load for load in fitting if zones[load.node.id] == chosen]
+        best = min(same_zone, key=lambda load: rank(load, ServiceId("s1"), 1, slot))
         assert best.node.id == placed.node_id
-        shadow[placed.node_id].add(demand)
+        shadow[placed.node_id].add(requirements)

@@ -1,8 +1,8 @@
-"""Scenarios of Docker Swarm's scheduler, in which Skep must decide the same.
+"""Scenarios from Docker Swarm's scheduler tests, in which Skep must make the same decisions.
 
-Each case names nodes, their tasks and the pending tasks, and then the expected nodes or
-explanations. Cases are numbered S01 to S19. Features that Skep lacks (plugins, generic resources,
-tasks with a preassigned node) are left out.
+Each case lists nodes, their tasks and the pending tasks, followed by the expected nodes or
+explanations. Cases are numbered S01 to S19. Features that Skep does not have (plugins, generic
+resources, tasks with a preassigned node) are omitted.
 """
 
 from __future__ import annotations
@@ -51,28 +51,28 @@ def of_platform(name: str, os: str, arch: str) -> Node:
 # --------------------------------------------------------------------------- spread (S01, S02)
 
 
-def test_tasks_spread_by_service_first_and_by_all_tasks_then() -> None:
+def test_tasks_spread_by_service_first_and_then_by_total_tasks() -> None:
     first = counts(scheduled(crowd(18), FIVE, []))
     assert sorted(first.values()) == [3, 3, 4, 4, 4]
-    there = [row for name, count in first.items() for row in on(name, count)]
-    second = scheduled(crowd(2, "s2"), FIVE, there)
-    emptiest = {name for name, count in first.items() if count == 3}
-    assert set(second.values()) == emptiest
-    there += [row for name in second.values() for row in on(name, 1, "s2")]
-    third = counts(scheduled(crowd(3), FIVE, there))
+    existing = [row for name, count in first.items() for row in on(name, count)]
+    second = scheduled(crowd(2, "s2"), FIVE, existing)
+    least_loaded = {name for name, count in first.items() if count == 3}
+    assert set(second.values()) == least_loaded
+    existing += [row for name in second.values() for row in on(name, 1, "s2")]
+    third = counts(scheduled(crowd(3), FIVE, existing))
     after = {name: first[name] + third.get(name, 0) for name in first}
     assert sorted(after.values()) == [4, 4, 4, 4, 5]
-    assert all(third[name] == 1 for name in emptiest)
-    there += [row for name in third for row in on(name, 1, slot=999)]
-    [last] = scheduled(crowd(1, "s2", "last"), FIVE, there).values()
-    assert last not in emptiest
+    assert all(third[name] == 1 for name in least_loaded)
+    existing += [row for name in third for row in on(name, 1, slot=999)]
+    [last] = scheduled(crowd(1, "s2", "last"), FIVE, existing).values()
+    assert last not in least_loaded
     assert after[last] == 4
 
 
 def test_an_emptied_node_is_filled_before_all_others() -> None:
-    there = [*on("n2", 4), *on("n3", 4), *on("n4", 4), *on("n5", 5)]
-    there += [row for name in ("n2", "n3", "n4") for row in on(name, 1, "s2")]
-    placed = scheduled([*crowd(4), *crowd(2, "s2")], FIVE, there)
+    existing = [*on("n2", 4), *on("n3", 4), *on("n4", 4), *on("n5", 5)]
+    existing += [row for name in ("n2", "n3", "n4") for row in on(name, 1, "s2")]
+    placed = scheduled([*crowd(4), *crowd(2, "s2")], FIVE, existing)
     assert [placed[task.id] for task in crowd(4)] == ["n1"] * 4
     assert sorted(placed[task.id] for task in crowd(2, "s2")) == ["n1", "n5"]
 
@@ -88,13 +88,13 @@ def test_one_preference_divides_evenly_among_zones_not_nodes() -> None:
 
 def test_two_preferences_and_a_zone_that_fills_up() -> None:
     memory = {0: 100_000_000, **dict.fromkeys(range(1, 7), GB)}
-    places = ["11", "11", "21", "21", "21", "22", "22"]
+    zone_racks = ["11", "11", "21", "21", "21", "22", "22"]
     nodes = [
         replace(
             with_memory(f"n{n}", memory[n]),
             labels=labelled("x", az=f"az{zone_rack[0]}", rack=f"rack{zone_rack[1]}").labels,
         )
-        for n, zone_rack in enumerate(places)
+        for n, zone_rack in enumerate(zone_racks)
     ]
     spec = spread_over("az", "rack", memory_bytes=GB // 5)
     placed = counts(scheduled(crowd(12), nodes, [], spec))
@@ -105,29 +105,29 @@ def test_two_preferences_and_a_zone_that_fills_up() -> None:
     assert all(max(rack) - min(rack) <= 1 for rack in racks)
 
 
-def test_growing_does_not_touch_the_fullest_rack() -> None:
+def test_scaling_up_avoids_the_fullest_rack() -> None:
     nodes = [
         labelled("n11", az="dc1", rack="r1"),
         labelled("n12", az="dc1", rack="r2"),
         labelled("n21", az="dc2", rack="r1"),
     ]
-    there = [*on("n11", 3), *on("n12", 1), *on("n21", 3)]
-    placed = scheduled(crowd(2), nodes, there, spread_over("az", "rack"))
+    existing = [*on("n11", 3), *on("n12", 1), *on("n21", 3)]
+    placed = scheduled(crowd(2), nodes, existing, spread_over("az", "rack"))
     assert len(placed) == 2
     assert set(placed.values()) <= {"n12", "n21"}
 
 
-# ------------------------------------------------------------------------ explanations and room
+# -------------------------------------------------------------------- explanations and capacity
 
 
-def test_without_nodes_a_task_waits_and_the_first_node_takes_it() -> None:
-    """S06."""
+def test_task_waits_until_the_first_node_joins() -> None:
+    """Scenario S06."""
     assert scheduled(waiting("a"), [], []) == {"a": "no suitable node"}
     assert scheduled(waiting("a"), FIVE[:1], []) == {"a": "n1"}
 
 
-def test_the_message_counts_nodes_by_what_refused_them() -> None:
-    """S09."""
+def test_explanation_counts_nodes_by_failed_filter() -> None:
+    """Scenario S09."""
     nodes = [
         with_memory("n1", GB),
         with_memory("n2", 2 * GB, state=NodeState.UNKNOWN),
@@ -141,17 +141,17 @@ def test_the_message_counts_nodes_by_what_refused_them() -> None:
     assert scheduled(waiting("a"), [*nodes, with_memory("n4", 8 * GB)], [], spec) == {"a": "n4"}
 
 
-def test_resources_beat_spreading_and_are_never_overdrawn() -> None:
-    """S10."""
+def test_resources_take_precedence_over_spreading_and_are_never_overcommitted() -> None:
+    """Scenario S10."""
     nodes = [with_memory("n1", 2 * GIB), with_memory("n2", 99 * GIB)]
-    there = on("n1", 1) + on("n2", 3)
-    placed = scheduled(crowd(2), nodes, there, wants(memory_bytes=GIB))
+    existing = on("n1", 1) + on("n2", 3)
+    placed = scheduled(crowd(2), nodes, existing, wants(memory_bytes=GIB))
     assert counts(placed) == {"n1": 1, "n2": 1}
 
 
 @pytest.mark.parametrize("ended", [TaskState.SHUTDOWN, TaskState.FAILED, TaskState.COMPLETE])
-def test_a_dead_task_frees_its_room(ended: TaskState) -> None:
-    """S11."""
+def test_terminal_task_frees_its_resources(ended: TaskState) -> None:
+    """Scenario S11."""
     spec = wants(memory_bytes=800_000_000)
     nodes = [with_memory("n1", GB)]
     [running] = on("n1", 1)
@@ -165,9 +165,9 @@ def test_a_dead_task_frees_its_room(ended: TaskState) -> None:
 
 
 def attempt(history: list[Task], revision: int = 1) -> str:
-    """The node of the next attempt; n1 runs a task, n2 has only failed ones."""
-    there = [in_slot(500, "n1"), *history]
-    placed = scheduled(waiting("a", revision=revision), FIVE[:2], there)
+    """Return the node chosen for the next attempt. n1 runs a task, and n2 has only failed tasks."""
+    existing = [in_slot(500, "n1"), *history]
+    placed = scheduled(waiting("a", revision=revision), FIVE[:2], existing)
     return placed["a"]
 
 
@@ -215,10 +215,10 @@ ARM = of_platform("n4", "Linux", "aarch64")
 )
 def test_platforms(platforms: list[tuple[str, str]], fitting: set[str]) -> None:
     spec = placed_by(platforms=tuple(Platform(os=os, arch=arch) for os, arch in platforms))
-    for there in (LINUX, WINDOWS, UNSAID, ARM):
-        refused = "no suitable node (unsupported platform on 1 node)"
-        expected = there.name if there.name in fitting else refused
-        assert scheduled(waiting("a"), [there], [], spec) == {"a": expected}
+    for candidate in (LINUX, WINDOWS, UNSAID, ARM):
+        unplaced = "no suitable node (unsupported platform on 1 node)"
+        expected = candidate.name if candidate.name in fitting else unplaced
+        assert scheduled(waiting("a"), [candidate], [], spec) == {"a": expected}
 
 
 def test_a_platform_that_no_node_has() -> None:
@@ -228,13 +228,15 @@ def test_a_platform_that_no_node_has() -> None:
     }
 
 
-# ------------------------------------------------------------ what is not wanted (S13, S15, S16)
+# --------------------------------------------------------------- unwanted tasks (S13, S15, S16)
 
 
 @pytest.mark.parametrize("desired", [DesiredState.SHUTDOWN, DesiredState.REMOVE])
 def test_unwanted_tasks_are_never_placed(desired: DesiredState) -> None:
-    """Swarm ignores such a task when its scheduler starts, but places one that was queued
-    before. Skep never places it."""
+    """Skep never places such a task.
+
+    Swarm ignores it when its scheduler starts, but places it if it was already queued.
+    """
     [queued] = waiting("a", desired_state=desired)
     assert not is_placeable(queued)
     assert not is_placeable(replace(queued, node_id=NodeId("n1")))
@@ -257,7 +259,7 @@ def test_host_ports_put_tasks_on_different_nodes() -> None:
     ]
 
 
-def test_a_host_port_of_another_protocol_is_another_port() -> None:
+def test_same_host_port_with_different_protocols_does_not_conflict() -> None:
     a, b = waiting("a", of="s1"), waiting("b", of="s2")
     ports: dict[str, tuple[HostPort, ...]] = {"s1": (PORT,), "s2": ((PORT[0], Protocol.UDP),)}
     assert placed_under([*a, *b], FIVE[:1], ports) == {"a": "n1", "b": "n1"}
@@ -268,23 +270,22 @@ def test_a_host_port_of_another_protocol_is_another_port() -> None:
 # ------------------------------------------------------------------------------- max replicas (S19)
 
 
-def test_no_more_replicas_than_a_node_may_have() -> None:
+def test_max_replicas_per_node_is_enforced() -> None:
     full = "no suitable node (max replicas per node limit exceed)"
     assert set(scheduled(crowd(3), [], [], limited(1)).values()) == {"no suitable node"}
     placed = scheduled(crowd(3), FIVE[:2], [], limited(1))
     assert sorted(placed.values()) == ["n1", "n2", full]
-    there = [*on("n1", 1), *on("n2", 1)]
-    assert scheduled(waiting("c", slot=3), FIVE[:3], there, limited(1)) == {"c": "n3"}
+    existing = [*on("n1", 1), *on("n2", 1)]
+    assert scheduled(waiting("c", slot=3), FIVE[:3], existing, limited(1)) == {"c": "n3"}
 
 
-def test_the_first_filter_that_refuses_is_the_one_that_is_counted() -> None:
-    strangers = [replace(each, description=NodeDescription(hostname="")) for each in FIVE[:3]]
-    strangers = [
-        replace(each, description=replace(each.description, engines=("process",)))
-        for each in strangers
+def test_only_the_first_failed_filter_is_counted() -> None:
+    unnamed = [replace(row, description=NodeDescription(hostname="")) for row in FIVE[:3]]
+    unnamed = [
+        replace(row, description=replace(row.description, engines=("process",))) for row in unnamed
     ]
     spec = limited(3, "node.hostname == node1")
-    assert scheduled(waiting("a"), strangers, [], spec) == {
+    assert scheduled(waiting("a"), unnamed, [], spec) == {
         "a": "no suitable node (scheduling constraints not satisfied on 3 nodes)"
     }
 
@@ -297,10 +298,9 @@ ORDER: list[tuple[TaskSpec, str]] = [
 ]
 
 
-def test_filters_stand_in_swarms_order() -> None:
-    """A task that fails all filters reports the first; as each one is satisfied, it reports the
-    next."""
-    there = [in_slot(7, "n1")]
+def test_filters_run_in_the_same_order_as_in_swarm() -> None:
+    """A task that fails all filters reports the first, and then the next as each is satisfied."""
+    existing = [in_slot(7, "n1")]
     for first in range(len(ORDER)):
         spec = PLAIN
         for other, _ in ORDER[first:]:
@@ -317,9 +317,9 @@ def test_filters_stand_in_swarms_order() -> None:
                 if other.reservations != PLAIN.reservations
                 else spec.reservations,
             )
-        result = scheduled(waiting("a"), FIVE[:1], there, spec, ports=(PORT,))
+        result = scheduled(waiting("a"), FIVE[:1], existing, spec, ports=(PORT,))
         assert result == {"a": f"no suitable node ({ORDER[first][1]} on 1 node)"}
-    result = scheduled(waiting("a"), FIVE[:1], there, limited(1), ports=(PORT,))
+    result = scheduled(waiting("a"), FIVE[:1], existing, limited(1), ports=(PORT,))
     assert result == {"a": "no suitable node (host-mode port already in use on 1 node)"}
-    result = scheduled(waiting("a"), FIVE[:1], there, limited(1))
+    result = scheduled(waiting("a"), FIVE[:1], existing, limited(1))
     assert result == {"a": "no suitable node (max replicas per node limit exceed)"}

@@ -1,4 +1,4 @@
-"""Placing tasks whose volumes are on single nodes."""
+"""Placement of tasks with node-local volumes."""
 
 from __future__ import annotations
 
@@ -48,26 +48,28 @@ def spec_of(*mounts: Mount, name: str = "web", **changes: Any) -> ServiceSpec:
 
 
 def storing(name: str, said: str) -> Node:
-    of = node(name)
-    notes = pairs({"storage.shared": said} if said else {})
-    return replace(of, description=replace(of.description, attributes=notes))
+    row = node(name)
+    attributes = pairs({"storage.shared": said} if said else {})
+    return replace(row, description=replace(row.description, attributes=attributes))
 
 
-def test_tasks_with_shared_volumes_need_storage_and_no_certain_node() -> None:
+def test_shared_volume_needs_ready_storage_but_does_not_pin_the_task() -> None:
     nodes = [storing("n1", ""), storing("n2", "none: gone"), storing("n3", "ready")]
     spec = spec_of(mounting(driver="shared")).task
-    [where] = support.scheduled(support.waiting("t1"), nodes, [], spec).values()
-    assert where == "n3"
-    [why] = support.scheduled(support.waiting("t1"), nodes[:2], [], spec).values()
-    assert why == "no suitable node (shared storage not ready on 2 nodes)"
+    [node_id] = support.scheduled(support.waiting("t1"), nodes, [], spec).values()
+    assert node_id == "n3"
+    [explanation] = support.scheduled(support.waiting("t1"), nodes[:2], [], spec).values()
+    assert explanation == "no suitable node (shared storage not ready on 2 nodes)"
     assert support.scheduled(support.waiting("t1"), nodes[:1], [], spec_of(mounting()).task) == {
         "t1": "n1"
     }
 
 
 def placed_at(name: str, *where: tuple[str, int, str]) -> Volume:
-    places = tuple(VolumeLocation(service_name=s, slot=n, node_id=NodeId(at)) for s, n, at in where)
-    return Volume(id=VolumeId(f"v-{name}"), name=name, locations=places)
+    locations = tuple(
+        VolumeLocation(service_name=s, slot=n, node_id=NodeId(node_id)) for s, n, node_id in where
+    )
+    return Volume(id=VolumeId(f"v-{name}"), name=name, locations=locations)
 
 
 def waiting(id_: str, slot: int = 1, of: str = "web") -> Task:
@@ -76,7 +78,7 @@ def waiting(id_: str, slot: int = 1, of: str = "web") -> Task:
 
 
 class Pass:
-    """One pass of the scheduler over some rows."""
+    """The result of one scheduler pass over a set of rows."""
 
     def __init__(self, *rows: Object) -> None:
         self.tables = Tables()
@@ -85,15 +87,15 @@ class Pass:
         tx = Transaction(self.tables, 1)
         numbers = itertools.count(1)
         self.decided: dict[str, str] = {
-            each.task.id: each.node_id or each.explanation
-            for each in place_pending(tx, usage_of(self.tables), lambda: f"v{next(numbers)}")
+            placed.task.id: placed.node_id or placed.explanation
+            for placed in place_pending(tx, usage_of(self.tables), lambda: f"v{next(numbers)}")
         }
         self.volumes = {
             volume.name: [(p.service_name, p.slot, p.node_id) for p in volume.locations]
             for volume in tx.all(Volume)
         }
         self.left = {
-            volume.name: [place.node_id for place in volume.former_locations]
+            volume.name: [location.node_id for location in volume.former_locations]
             for volume in tx.all(Volume)
         }
         self.owners = {volume.owner for volume in tx.all(Volume)}
@@ -104,9 +106,9 @@ def web(*mounts: Mount, mode: ServiceMode = ServiceMode.REPLICATED, **changes: A
 
 
 def test_a_volume_stays_on_the_first_node_of_its_slot() -> None:
-    seen = Pass(*NODES, web(mounting()), waiting("a"))
-    home = seen.decided["a"]
-    assert seen.volumes == {"data": [("web", 1, home)]}
+    result = Pass(*NODES, web(mounting()), waiting("a"))
+    home = result.decided["a"]
+    assert result.volumes == {"data": [("web", 1, home)]}
 
 
 @pytest.mark.parametrize("mode", [ServiceMode.REPLICATED, ServiceMode.GLOBAL])
@@ -116,17 +118,17 @@ def test_a_volume_stays_on_the_first_node_of_its_slot() -> None:
 def test_no_task_gets_a_volume_that_is_being_restored(mount: Mount, mode: ServiceMode) -> None:
     locked = replace(placed_at("data", ("web", 1, "n1")), restore_id="r1")
     pending = replace(waiting("a"), pinned_node_id=None if mode.is_counted else NodeId("n1"))
-    seen = Pass(storing("n1", "ready"), web(mount, mode=mode), locked, pending)
-    assert "volume data is being restored" in seen.decided["a"]
+    result = Pass(storing("n1", "ready"), web(mount, mode=mode), locked, pending)
+    assert "volume data is being restored" in result.decided["a"]
     partial = replace(locked, restore_id="", partly_restored_on=(NodeId("n1"),))
-    seen = Pass(storing("n1", "ready"), web(mount, mode=mode), partial, pending)
-    assert "a restore of volume data was interrupted" in seen.decided["a"]
+    result = Pass(storing("n1", "ready"), web(mount, mode=mode), partial, pending)
+    assert "a restore of volume data was interrupted" in result.decided["a"]
 
 
 @pytest.mark.parametrize(
     ("kind", "prefix"), [(MountKind.VOLUME, "data-"), (MountKind.BIND, "/srv/")]
 )
-def test_storage_that_is_named_after_its_node_pins_its_slot(kind: MountKind, prefix: str) -> None:
+def test_storage_named_after_its_node_pins_its_slot(kind: MountKind, prefix: str) -> None:
     db = web(Mount(kind=kind, source=prefix + "{{.Node.ID}}", target="/data"), mounting("logs"))
     first = Pass(*NODES, db, waiting("a"))
     home = first.decided["a"]
@@ -142,18 +144,18 @@ def test_storage_that_is_named_after_its_node_pins_its_slot(kind: MountKind, pre
     )
 
 
-def test_a_volume_that_binds_a_host_path_goes_where_that_path_has_data() -> None:
+def test_volume_bound_to_host_path_is_placed_where_that_path_has_data() -> None:
     options = pairs({"type": "none", "o": "bind", "device": "/srv/pg"})
     db, used = web(mounting(driver_options=options)), placed_at("/srv/pg", ("web", 1, "n3"))
     assert Pass(*NODES, db, used, waiting("a")).decided == {"a": "n3"}
 
 
-def test_a_new_service_goes_to_the_writer_s_copy_and_not_to_a_reader_s() -> None:
+def test_new_service_is_placed_with_writable_copy_not_read_only_copy() -> None:
     def place_reader(volume: Volume, node_id: str) -> Volume:
-        place = VolumeLocation(
+        location = VolumeLocation(
             service_name="all", slot=0, node_id=NodeId(node_id), is_read_only=True
         )
-        return replace(volume, locations=(*volume.locations, place))
+        return replace(volume, locations=(*volume.locations, location))
 
     data = place_reader(placed_at("data", ("old", 1, "n3")), "n1")
     assert Pass(*NODES, web(mounting()), data, waiting("a")).decided == {"a": "n3"}
@@ -162,105 +164,107 @@ def test_a_new_service_goes_to_the_writer_s_copy_and_not_to_a_reader_s() -> None
     assert "was lost" in Pass(*NODES[:2], web(mounting()), data, waiting("a")).decided["a"]
 
 
-def test_shared_volumes_are_listed_by_the_names_that_their_slots_give_them() -> None:
+def test_shared_volume_templates_create_a_row_per_slot() -> None:
     mounts = [
         mounting(source, driver="shared")
         for source in ("data-{{.Task.Slot}}", "{{.Service.Name}}", "{{.Node.ID}}", "common")
     ]
-    seen = Pass(storing("n1", "ready"), web(*mounts), waiting("a"), waiting("b", slot=2))
-    assert seen.decided == {"a": "n1", "b": "n1"}
-    # The last one has been created with the service.
-    assert seen.volumes == {"data-1": [], "data-2": [], "web": []}
+    result = Pass(storing("n1", "ready"), web(*mounts), waiting("a"), waiting("b", slot=2))
+    assert result.decided == {"a": "n1", "b": "n1"}
+    # "common" is absent because it is created together with the service.
+    assert result.volumes == {"data-1": [], "data-2": [], "web": []}
 
 
-def test_nodes_that_slots_have_left_are_known_until_the_volume_is_removed() -> None:
+def test_former_locations_are_recorded_until_the_volume_is_removed() -> None:
     """A movable volume leaves files behind; see `remove_volume`."""
     old = placed_at("data", ("web", 1, "n1"), ("web", 2, "n2"))
-    seen = Pass(NODES[2], web(mounting(is_movable=True)), old, waiting("a"))
-    assert seen.volumes == {"data": [("web", 2, "n2"), ("web", 1, "n3")]}
-    assert seen.left == {"data": ["n1"]}
+    result = Pass(NODES[2], web(mounting(is_movable=True)), old, waiting("a"))
+    assert result.volumes == {"data": [("web", 2, "n2"), ("web", 1, "n3")]}
+    assert result.left == {"data": ["n1"]}
 
 
 @pytest.mark.parametrize("driver", ["", "shared"])
-def test_the_volumes_of_slots_count_to_the_quota_of_the_service_s_owner(driver: str) -> None:
+def test_per_slot_volumes_count_toward_service_owner_quota(driver: str) -> None:
     service = replace(web(mounting("data-{{.Task.Slot}}", driver=driver)), owner="dora")
-    seen = Pass(storing("n1", "ready"), service, waiting("a"), waiting("b", slot=2))
-    assert list(seen.volumes) == ["data-1", "data-2"]
-    assert seen.owners == {"dora"}
+    result = Pass(storing("n1", "ready"), service, waiting("a"), waiting("b", slot=2))
+    assert list(result.volumes) == ["data-1", "data-2"]
+    assert result.owners == {"dora"}
 
 
-def test_a_slot_goes_back_to_its_volume_however_full_that_node_is() -> None:
-    others = [
+def test_slot_returns_to_its_volume_regardless_of_node_load() -> None:
+    other_tasks = [
         replace(waiting(f"o{n}", slot=9 + n, of="other"), node_id=NodeId("n2")) for n in range(5)
     ]
-    busy = [replace(each, status=replace(each.status, state=TaskState.RUNNING)) for each in others]
+    busy = [
+        replace(row, status=replace(row.status, state=TaskState.RUNNING)) for row in other_tasks
+    ]
     other = service("s-other", "other", spec=spec_of(name="other"))
     data = placed_at("data", ("web", 1, "n2"))
-    seen = Pass(*NODES, web(mounting()), other, data, *busy, waiting("a"))
-    assert seen.decided == {"a": "n2"}
+    result = Pass(*NODES, web(mounting()), other, data, *busy, waiting("a"))
+    assert result.decided == {"a": "n2"}
 
 
 @pytest.mark.parametrize(
-    ("changes", "why"),
+    ("changes", "detail"),
     [
         ({"state": NodeState.DOWN}, "1 node not available for new tasks"),
         ({"availability": Availability.DRAIN}, "1 node not available for new tasks"),
     ],
 )
 def test_a_slot_waits_for_the_node_of_its_volume_and_reports_it(
-    changes: dict[str, Any], why: str
+    changes: dict[str, Any], detail: str
 ) -> None:
     nodes = [NODES[0], replace(NODES[1], **changes), NODES[2]]
     data = placed_at("data", ("web", 1, "n2"))
-    seen = Pass(*nodes, web(mounting()), data, waiting("a"))
-    reason = f"no suitable node (volume data of this slot is on node n2; {why})"
-    assert seen.decided == {"a": reason}
+    result = Pass(*nodes, web(mounting()), data, waiting("a"))
+    reason = f"no suitable node (volume data of this slot is on node n2; {detail})"
+    assert result.decided == {"a": reason}
 
 
-def test_the_reason_names_the_volume_and_a_constraint_against_its_node() -> None:
+def test_explanation_names_the_volume_and_the_conflicting_constraint() -> None:
     data = placed_at("data", ("web", 1, "n2"))
     rule = Placement(constraints=("node.hostname != n2",))
-    seen = Pass(*NODES, web(mounting(), placement=rule), data, waiting("a"))
-    (reason,) = seen.decided.values()
+    result = Pass(*NODES, web(mounting(), placement=rule), data, waiting("a"))
+    (reason,) = result.decided.values()
     assert "volume data of this slot is on node n2" in reason
     assert "scheduling constraints not satisfied on 1 node" in reason
 
 
-def test_a_removed_node_holds_no_tasks() -> None:
-    seen = Pass(NODES[0], web(mounting()), placed_at("data", ("web", 1, "n9")), waiting("a"))
-    assert seen.decided == {"a": "n1"}
-    assert seen.volumes == {"data": [("web", 1, "n1")]}
+def test_volume_on_removed_node_does_not_pin_tasks() -> None:
+    result = Pass(NODES[0], web(mounting()), placed_at("data", ("web", 1, "n9")), waiting("a"))
+    assert result.decided == {"a": "n1"}
+    assert result.volumes == {"data": [("web", 1, "n1")]}
 
 
-def test_other_slots_are_free_and_at_home_where_they_go() -> None:
+def test_other_slots_are_placed_freely_and_get_their_own_locations() -> None:
     data = placed_at("data", ("web", 1, "n2"))
-    seen = Pass(*NODES, web(mounting()), data, waiting("a", 1), waiting("b", 2), waiting("c", 3))
-    assert seen.decided["a"] == "n2"
-    assert {seen.decided["b"], seen.decided["c"]} == {"n1", "n3"}
-    assert {slot for _, slot, _ in seen.volumes["data"]} == {1, 2, 3}
+    result = Pass(*NODES, web(mounting()), data, waiting("a", 1), waiting("b", 2), waiting("c", 3))
+    assert result.decided["a"] == "n2"
+    assert {result.decided["b"], result.decided["c"]} == {"n1", "n3"}
+    assert {slot for _, slot, _ in result.volumes["data"]} == {1, 2, 3}
 
 
-def test_a_volume_of_each_slot_has_its_own_name() -> None:
+def test_templated_volume_has_a_name_per_slot() -> None:
     mount = mounting("data-{{.Task.Slot}}")
     two = placed_at("data-2", ("web", 2, "n3"))
-    seen = Pass(*NODES, web(mount), two, waiting("a", 1), waiting("b", 2))
-    assert seen.decided["b"] == "n3"
-    assert seen.volumes["data-1"] == [("web", 1, seen.decided["a"])]
+    result = Pass(*NODES, web(mount), two, waiting("a", 1), waiting("b", 2))
+    assert result.decided["b"] == "n3"
+    assert result.volumes["data-1"] == [("web", 1, result.decided["a"])]
 
 
 def test_services_that_share_a_new_volume_end_up_together() -> None:
     backup = service("s-backup", "backup", spec=spec_of(mounting(), name="backup"))
-    seen = Pass(*NODES, web(mounting()), backup, waiting("a"), waiting("b", of="backup"))
-    assert seen.decided["a"] == seen.decided["b"] != ""
-    assert len(seen.volumes["data"]) == 2
+    result = Pass(*NODES, web(mounting()), backup, waiting("a"), waiting("b", of="backup"))
+    assert result.decided["a"] == result.decided["b"] != ""
+    assert len(result.volumes["data"]) == 2
 
 
-def test_a_task_that_may_move_is_held_by_no_volume() -> None:
+def test_movable_volume_does_not_pin_its_task() -> None:
     data = placed_at("data", ("web", 1, "n2"))
     nodes = [NODES[0], replace(NODES[1], state=NodeState.DOWN)]
-    seen = Pass(*nodes, web(mounting(is_movable=True)), data, waiting("a"))
-    assert seen.decided == {"a": "n1"}
-    assert seen.volumes == {"data": [("web", 1, "n1")]}
+    result = Pass(*nodes, web(mounting(is_movable=True)), data, waiting("a"))
+    assert result.decided == {"a": "n1"}
+    assert result.volumes == {"data": [("web", 1, "n1")]}
 
 
 @pytest.mark.parametrize(
@@ -276,14 +280,14 @@ def test_a_task_that_may_move_is_held_by_no_volume() -> None:
         (Mount(kind=MountKind.BIND, source="/srv", target="/srv"), False),
     ],
 )
-def test_which_volumes_live_on_single_nodes(mount: Mount, is_local: bool) -> None:
+def test_which_volumes_are_node_local(mount: Mount, is_local: bool) -> None:
     assert is_node_local(mount) is is_local
 
 
 def named(tx: Transaction) -> Volume:
-    found = tx.named(Volume, "data")
-    assert found is not None
-    return found
+    volume = tx.named(Volume, "data")
+    assert volume is not None
+    return volume
 
 
 def removed(tables: Tables, ref: str = "n2", *, is_forced: bool = False) -> Transaction:
@@ -292,28 +296,28 @@ def removed(tables: Tables, ref: str = "n2", *, is_forced: bool = False) -> Tran
     return tx
 
 
-def test_a_removed_node_leaves_a_note_of_what_was_lost_with_it() -> None:
+def test_removing_a_node_records_its_lost_volumes() -> None:
     tables = Tables()
     down = replace(NODES[1], state=NodeState.DOWN)
     for row in (NODES[0], down, placed_at("data", ("web", 1, "n2"), ("web", 2, "n1"))):
         tables.put(row)
     [volume] = removed(tables, is_forced=True).all(Volume)
-    assert [place.node_id for place in volume.locations] == ["n1"]
+    assert [location.node_id for location in volume.locations] == ["n1"]
     assert [(lost.service_name, lost.slot, lost.node_name) for lost in volume.lost] == [
         ("web", 1, "n2")
     ]
 
 
 @pytest.mark.parametrize(
-    ("of", "slot", "tasks", "is_refused"),
+    ("owner", "slot", "tasks", "is_refused"),
     [
         (web(mounting()), 1, [], True),
-        # After it is scaled down, it may be scaled up; after it is removed, it may return.
+        # A scaled-down service may be scaled up again, and a removed service may be recreated.
         (web(mounting()), 2, [], True),
         (None, 1, [], True),
         (web(mounting("other")), 1, [], True),
         (web(mounting(is_movable=True)), 1, [], False),
-        # Each node has one of its own.
+        # Each node has a separate volume.
         (web(mounting(), mode=ServiceMode.GLOBAL), 1, [], False),
         (web(mounting(), mode=ServiceMode.REPLICATED_JOB), 1, [], True),
         (web(mounting()), 1, [TaskState.RUNNING], True),
@@ -322,15 +326,15 @@ def test_a_removed_node_leaves_a_note_of_what_was_lost_with_it() -> None:
         (web(mounting()), 1, [TaskState.REJECTED, TaskState.PREPARING], False),
     ],
 )
-def test_a_node_with_the_only_content_of_a_volume_is_not_removed_by_mistake(
-    of: Service | None, slot: int, tasks: list[TaskState], *, is_refused: bool
+def test_removing_node_with_only_copy_of_a_volume_requires_force(
+    owner: Service | None, slot: int, tasks: list[TaskState], *, is_refused: bool
 ) -> None:
     tables = Tables()
     on_n2 = (
         replace(waiting(f"t{number}"), node_id=NodeId("n2"), status=TaskStatus(state=state))
         for number, state in enumerate(tasks)
     )
-    rows = (NODES[0], replace(NODES[1], state=NodeState.DOWN), of, *on_n2)
+    rows = (NODES[0], replace(NODES[1], state=NodeState.DOWN), owner, *on_n2)
     for row in (*rows, placed_at("data", ("web", slot, "n2"))):
         if row is not None:
             tables.put(row)
@@ -338,34 +342,34 @@ def test_a_node_with_the_only_content_of_a_volume_is_not_removed_by_mistake(
         with pytest.raises(CallError, match="only copy of volumes data \\(used by web\\)"):
             removed(tables)
     tx = removed(tables, is_forced=is_refused)
-    assert [each.name for each in tx.all(Node)] == ["n1"]
+    assert [row.name for row in tx.all(Node)] == ["n1"]
     assert bool(named(tx).lost) == is_refused
 
 
-def test_a_task_waits_for_a_lost_volume_until_somebody_decides() -> None:
+def test_task_waits_for_lost_volume_until_user_intervenes() -> None:
     lost = LostVolume(service_name="web", slot=1, node_name="n9")
     volume = replace(placed_at("data"), lost=(lost,))
-    why = (
+    explanation = (
         "no suitable node (volume data was lost with node n9: restore a backup with 'skep volume "
         "restore data data.tar', use the files on a node that has rejoined with 'skep volume "
         "restore data --existing --node n9', or start with an empty volume with 'skep volume "
         "restore data --empty')"
     )
-    seen = Pass(*NODES, web(mounting()), volume, waiting("a"))
-    assert seen.decided == {"a": why}
-    # Another service would begin with an empty one in its place.
+    result = Pass(*NODES, web(mounting()), volume, waiting("a"))
+    assert result.decided == {"a": explanation}
+    # Another service would otherwise start with an empty volume.
     db = service("s-db", "db", spec=spec_of(mounting(), name="db"))
-    assert Pass(*NODES, db, volume, waiting("b", of="db")).decided == {"b": why}
-    # Other slots of the service have volumes of their own.
+    assert Pass(*NODES, db, volume, waiting("b", of="db")).decided == {"b": explanation}
+    # Other slots of the service have separate volumes.
     assert Pass(*NODES, web(mounting()), volume, waiting("c", slot=2)).decided == {"c": "n1"}
     assert Pass(*NODES, web(mounting(is_movable=True)), volume, waiting("a")).decided == {"a": "n1"}
 
 
-def test_a_lost_volume_is_restored_beside_the_other_volumes_of_its_slot() -> None:
+def test_lost_volume_is_restored_on_the_node_of_its_slots_other_volumes() -> None:
     tables = Tables()
     lost = (LostVolume(service_name="web", slot=1, node_name="n9"),)
-    there = web(mounting(), mounting("logs"))
-    for row in (*NODES, there, replace(placed_at("data"), lost=lost)):
+    web_service = web(mounting(), mounting("logs"))
+    for row in (*NODES, web_service, replace(placed_at("data"), lost=lost)):
         tables.put(row)
     assert nodes_for(tables, [waiting("a")]) == {"n1", "n2", "n3"}
     tables.put(placed_at("logs", ("web", 1, "n2")))
@@ -373,7 +377,7 @@ def test_a_lost_volume_is_restored_beside_the_other_volumes_of_its_slot() -> Non
 
 
 @pytest.mark.parametrize(("node", "where"), [("", "n1"), ("n3", "n3")])
-def test_a_lost_volume_begins_again(node: str, where: str) -> None:
+def test_lost_volume_can_be_renewed(node: str, where: str) -> None:
     lost = LostVolume(service_name="web", slot=1, node_name="n9")
     tables = Tables()
     for row in (*NODES, web(mounting()), replace(placed_at("data"), lost=(lost,))):
@@ -388,9 +392,9 @@ def test_a_lost_volume_begins_again(node: str, where: str) -> None:
 
 def test_a_pinned_task_uses_the_volume_of_its_node() -> None:
     data = placed_at("data", ("web", 2, "n1"), ("db", 1, "n3"))
-    here = replace(waiting("a"), pinned_node_id=NodeId("n1"))
-    there = replace(waiting("b", slot=2), pinned_node_id=NodeId("n2"))
-    seen = Pass(*NODES, web(mounting()), data, here, there)
-    assert seen.decided == {"a": "n1", "b": "n2"}
+    on_n1 = replace(waiting("a"), pinned_node_id=NodeId("n1"))
+    on_n2 = replace(waiting("b", slot=2), pinned_node_id=NodeId("n2"))
+    result = Pass(*NODES, web(mounting()), data, on_n1, on_n2)
+    assert result.decided == {"a": "n1", "b": "n2"}
     # The volume has one location per node, with the number of the node's current slot.
-    assert seen.volumes == {"data": [("db", 1, "n3"), ("web", 1, "n1"), ("web", 2, "n2")]}
+    assert result.volumes == {"data": [("db", 1, "n3"), ("web", 1, "n1"), ("web", 2, "n2")]}

@@ -1,4 +1,4 @@
-"""A service's specs one after the other: which revision is right, and where back leads."""
+"""Service revisions: which changes start an update, and what a rollback restores."""
 
 from __future__ import annotations
 
@@ -33,25 +33,25 @@ from tests.unit.manager.control.memorystore import MemoryStore
 
 
 def release(image: str, **changes: Any) -> ServiceSpec:
-    of = service_spec(**changes)
-    return replace(of, task=replace(of.task, run=replace(of.task.run, image=image)))
+    base = service_spec(**changes)
+    return replace(base, task=replace(base.task, run=replace(base.task.run, image=image)))
 
 
-def placed(of: ServiceSpec, **placement: Any) -> ServiceSpec:
-    return replace(of, task=replace(of.task, placement=Placement(**placement)))
+def placed(base: ServiceSpec, **placement: Any) -> ServiceSpec:
+    return replace(base, task=replace(base.task, placement=Placement(**placement)))
 
 
-def stopping(of: ServiceSpec, **run: Any) -> ServiceSpec:
-    return replace(of, task=replace(of.task, run=replace(of.task.run, **run)))
+def stopping(base: ServiceSpec, **run: Any) -> ServiceSpec:
+    return replace(base, task=replace(base.task, run=replace(base.task.run, **run)))
 
 
-def roll_back(store: MemoryStore, revision: int | None = None, **more: Any) -> Service:
-    request = RollbackServiceRequest(request_id="r", ref="web", revision=revision, **more)
+def roll_back(store: MemoryStore, revision: int | None = None, **fields: Any) -> Service:
+    request = RollbackServiceRequest(request_id="r", ref="web", revision=revision, **fields)
     return store.do(lambda tx: rollback_service(tx, request))
 
 
 def set_state(store: MemoryStore, state: UpdateState) -> UpdateStatus:
-    """The orchestrator's word on how the update goes."""
+    """Set the update state, as the orchestrator would."""
     service = store.service()
     assert service.update is not None
     status = replace(service.update, state=state)
@@ -89,7 +89,9 @@ V1 = release("v1")
         (placed(V1, platforms=(Platform(os="linux"),)), True),
     ],
 )
-def test_what_needs_new_tasks_begins_an_update(new: ServiceSpec, is_rolled_out: bool) -> None:
+def test_only_changes_that_need_new_tasks_start_an_update(
+    new: ServiceSpec, is_rolled_out: bool
+) -> None:
     store = MemoryStore()
     store.create(V1)
     service = store.update(new)
@@ -99,8 +101,8 @@ def test_what_needs_new_tasks_begins_an_update(new: ServiceSpec, is_rolled_out: 
     assert service.previous_revision == 1
 
 
-def test_an_earlier_release_is_known_again() -> None:
-    """Tasks that still run from then are right: they need no successors."""
+def test_returning_to_earlier_task_spec_reuses_its_task_revision() -> None:
+    """Tasks that still run that revision are up to date and need no replacement."""
     store = MemoryStore()
     store.create(V1)
     store.update(release("v2"))
@@ -109,7 +111,7 @@ def test_an_earlier_release_is_known_again() -> None:
     assert (service.revision, service.task_revision) == (3, 1)
 
 
-def test_an_update_goes_back_to_the_last_spec_that_was_not_on_trial() -> None:
+def test_base_revision_is_last_spec_that_finished_rolling_out() -> None:
     store = MemoryStore()
     store.create(V1)
     for image in ("v2", "v3"):
@@ -123,7 +125,7 @@ def test_an_update_goes_back_to_the_last_spec_that_was_not_on_trial() -> None:
     assert (status_of(store).revision, status_of(store).base_revision) == (5, 4)
 
 
-def test_there_is_nothing_to_go_back_to_when_the_tasks_are_the_same() -> None:
+def test_no_rollback_target_when_task_spec_is_unchanged() -> None:
     store = MemoryStore()
     store.create(V1)
     assert store.do(lambda tx: rollback_target(tx, store.service())) is None
@@ -135,20 +137,20 @@ def test_there_is_nothing_to_go_back_to_when_the_tasks_are_the_same() -> None:
     assert store.do(lambda tx: rollback_target(tx, store.service())) is None
 
 
-def test_scaling_lets_an_update_be_as_it_is() -> None:
+def test_scaling_does_not_change_update_state() -> None:
     store = MemoryStore()
     store.create(V1)
     store.update(release("v2"))
-    began = status_of(store)
+    initial = status_of(store)
     store.update(release("v2", replicas=5))
-    assert status_of(store) == replace(began, revision=3)
+    assert status_of(store) == replace(initial, revision=3)
     paused = set_state(store, UpdateState.PAUSED)
     store.update(release("v2", replicas=6))
     assert status_of(store) == replace(paused, revision=4)
 
 
 @pytest.mark.parametrize("state", [UpdateState.PAUSED, UpdateState.ROLLBACK_PAUSED])
-def test_saying_the_same_again_resumes_what_is_paused(state: UpdateState) -> None:
+def test_reapplying_the_same_spec_resumes_a_paused_update(state: UpdateState) -> None:
     store = MemoryStore()
     store.create(V1)
     store.update(release("v2"))
@@ -157,14 +159,14 @@ def test_saying_the_same_again_resumes_what_is_paused(state: UpdateState) -> Non
     assert service.revision == 2
     assert status_of(store).state is UpdateState.UPDATING
     assert status_of(store).started_at_ns > paused.started_at_ns
-    # Anything but the number of replicas is a word on it, too.
+    # A label change also resumes the update, unlike scaling.
     set_state(store, state)
     store.update(release("v2", labels=(("a", "b"),)))
     assert status_of(store).state is UpdateState.UPDATING
 
 
 @pytest.mark.parametrize("state", [UpdateState.PAUSED, UpdateState.ROLLBACK_PAUSED])
-def test_how_tasks_are_stopped_and_restarted_says_nothing_of_a_paused_release(
+def test_changing_stop_or_restart_policy_does_not_resume_a_paused_update(
     state: UpdateState,
 ) -> None:
     store = MemoryStore()
@@ -180,17 +182,17 @@ def test_how_tasks_are_stopped_and_restarted_says_nothing_of_a_paused_release(
         assert status_of(store).state is state
 
 
-# ------------------------------------------------------------------------------- how tasks stop
+# -------------------------------------------------------------------------------- stop policy
 
 
 def policy_of(store: MemoryStore, task_revision: int) -> tuple[str, int]:
-    """How tasks of a revision are stopped: the signal, and after how many seconds by force."""
+    """Return the stop signal and the grace period in seconds for a task revision."""
     spec = spec_of(store.tables, store.service().id, task_revision)
     assert spec is not None
     return spec.task.run.stop_signal, spec.task.run.stop_grace_ns // SECOND_NS
 
 
-def test_the_newest_policy_of_stopping_is_that_of_all_tasks() -> None:
+def test_latest_stop_policy_applies_to_all_tasks() -> None:
     store = MemoryStore()
     store.create(stopping(V1, stop_grace_ns=SECOND_NS))
     store.update(stopping(V1, stop_grace_ns=20 * SECOND_NS))
@@ -199,10 +201,10 @@ def test_the_newest_policy_of_stopping_is_that_of_all_tasks() -> None:
     assert [policy_of(store, number) for number in (1, 3)] == [("SIGINT", 30)] * 2
 
 
-def test_a_program_before_the_stop_is_its_releases_and_replaces_no_tasks() -> None:
-    """It may be in that release's image alone."""
+def test_pre_stop_hook_is_per_revision_and_does_not_replace_tasks() -> None:
+    """The hook's command may exist only in that revision's image."""
 
-    def programs(store: MemoryStore, task_revision: int) -> list[str]:
+    def commands(store: MemoryStore, task_revision: int) -> list[str]:
         spec = spec_of(store.tables, store.service().id, task_revision)
         assert spec is not None
         return [hook.command[0] for hook in spec.task.run.pre_stop]
@@ -210,13 +212,13 @@ def test_a_program_before_the_stop_is_its_releases_and_replaces_no_tasks() -> No
     store = MemoryStore()
     store.create(V1)
     store.update(stopping(V1, pre_stop=(Hook(command=("leave",)),)))
-    assert (store.service().task_revision, programs(store, 1)) == (1, ["leave"])
+    assert (store.service().task_revision, commands(store, 1)) == (1, ["leave"])
     store.update(stopping(release("v2"), pre_stop=(Hook(command=("part",)),)))
     assert store.service().task_revision == 3
-    assert [programs(store, number) for number in (1, 3)] == [["leave"], ["part"]]
+    assert [commands(store, number) for number in (1, 3)] == [["leave"], ["part"]]
 
 
-def test_a_changed_program_at_the_start_replaces_tasks() -> None:
+def test_changing_a_start_hook_replaces_tasks() -> None:
     store = MemoryStore()
     store.create(V1)
     for number, name in enumerate(("pre_start", "post_start"), 2):
@@ -224,7 +226,7 @@ def test_a_changed_program_at_the_start_replaces_tasks() -> None:
         assert store.service().task_revision == number
 
 
-def test_a_rollback_takes_no_time_to_stop_from_what_it_gives_up() -> None:
+def test_rollback_keeps_stop_policy_of_abandoned_revision() -> None:
     store = MemoryStore()
     store.create(stopping(V1, stop_grace_ns=SECOND_NS))
     store.update(stopping(release("v2"), stop_grace_ns=60 * SECOND_NS, stop_signal="SIGINT"))
@@ -232,13 +234,13 @@ def test_a_rollback_takes_no_time_to_stop_from_what_it_gives_up() -> None:
     assert [policy_of(store, number) for number in (1, 2)] == [("SIGTERM", 1), ("SIGINT", 60)]
     store.update(replace(store.service().spec, replicas=2))
     assert policy_of(store, 2) == ("SIGINT", 60)
-    # What is said of it after that counts for all again.
+    # A later change to the stop policy applies to all tasks again.
     store.update(stopping(store.service().spec, stop_grace_ns=5 * SECOND_NS))
     assert [policy_of(store, number) for number in (1, 2)] == [("SIGTERM", 5)] * 2
 
 
-def test_an_automatic_rollback_keeps_the_time_to_stop_that_was_given_during_the_update() -> None:
-    def give_up(store: MemoryStore) -> Service:
+def test_automatic_rollback_keeps_grace_period_set_during_the_update() -> None:
+    def abort_update(store: MemoryStore) -> Service:
         base = store.do(lambda tx: rollback_target(tx, store.service()))
         assert base is not None
         return store.do(lambda tx: go_back(tx, store.service(), base, "it failed", automatic=True))
@@ -246,24 +248,24 @@ def test_an_automatic_rollback_keeps_the_time_to_stop_that_was_given_during_the_
     store = MemoryStore()
     store.create(stopping(V1, stop_grace_ns=SECOND_NS))
     store.update(stopping(release("v2"), stop_grace_ns=2 * SECOND_NS))
-    assert give_up(store).spec == stopping(V1, stop_grace_ns=SECOND_NS)
+    assert abort_update(store).spec == stopping(V1, stop_grace_ns=SECOND_NS)
     store.update(stopping(release("v3"), stop_grace_ns=2 * SECOND_NS))
     store.update(stopping(release("v3"), stop_grace_ns=60 * SECOND_NS))
-    assert give_up(store).spec == stopping(V1, stop_grace_ns=60 * SECOND_NS)
+    assert abort_update(store).spec == stopping(V1, stop_grace_ns=60 * SECOND_NS)
 
 
-def test_going_back_by_hand_swaps_the_present_spec_and_the_one_before() -> None:
+def test_manual_rollback_swaps_current_and_previous_spec() -> None:
     store = MemoryStore()
     store.create(V1)
     store.update(release("v2", rollback=UpdatePolicy(parallelism=3)))
-    back = roll_back(store)
-    assert (back.spec, back.revision, back.task_revision) == (V1, 3, 1)
-    assert back.previous_revision == 2
+    rolled_back = roll_back(store)
+    assert (rolled_back.spec, rolled_back.revision, rolled_back.task_revision) == (V1, 3, 1)
+    assert rolled_back.previous_revision == 2
     assert status_of(store) == UpdateStatus(
         state=UpdateState.ROLLBACK_STARTED,
         revision=2,
         base_revision=1,
-        # That of the spec that is given up, with what it leaves open decided.
+        # The rollback policy of the abandoned spec, with defaults filled in.
         policy=UpdatePolicy(
             parallelism=3, failure_action=FailureAction.PAUSE, order=UpdateOrder.STOP_FIRST
         ),
@@ -275,17 +277,17 @@ def test_going_back_by_hand_swaps_the_present_spec_and_the_one_before() -> None:
     assert roll_back(store).spec == release("v2", rollback=UpdatePolicy(parallelism=3))
 
 
-def test_a_rollback_that_can_not_be_is_refused_and_changes_nothing() -> None:
+def test_invalid_rollback_is_rejected_and_changes_nothing() -> None:
     store = MemoryStore()
     store.create(release("v1", ports=(Port(target=80, published=8080),)))
-    refusals: list[tuple[int | None, dict[str, Any], Code, str]] = [
+    cases: list[tuple[int | None, dict[str, Any], Code, str]] = [
         (None, {}, Code.FAILED_PRECONDITION, "has no previous spec"),
         (7, {}, Code.NOT_FOUND, "no revision 7; available revisions: 1"),
         (1, {}, Code.FAILED_PRECONDITION, "is identical to the current spec"),
     ]
-    for revision, more, code, text in refusals:
+    for revision, fields, code, text in cases:
         with pytest.raises(CallError, match=text) as caught:
-            roll_back(store, revision, **more)
+            roll_back(store, revision, **fields)
         assert caught.value.code is code
     store.update(release("v2"))
     with pytest.raises(CallError, match="has been modified") as caught:
@@ -307,7 +309,7 @@ def test_a_rollback_that_can_not_be_is_refused_and_changes_nothing() -> None:
         (PortMode.HOST, PortMode.HOST, False),
     ],
 )
-def test_two_services_may_share_a_port_of_their_nodes_only(
+def test_services_may_share_only_host_mode_ports(
     mine: PortMode, theirs: PortMode, is_refused: bool
 ) -> None:
     store = MemoryStore()
@@ -320,7 +322,7 @@ def test_two_services_may_share_a_port_of_their_nodes_only(
         store.create(spec)
 
 
-def test_the_specs_by_which_tasks_may_still_come() -> None:
+def test_specs_needed_lists_specs_that_can_still_produce_tasks() -> None:
     store = MemoryStore()
 
     def needed() -> list[tuple[str, bool]]:
@@ -330,17 +332,19 @@ def test_the_specs_by_which_tasks_may_still_come() -> None:
     store.create(V1)
     assert needed() == [("v1", False)]
     store.update(release("v2"))
-    assert needed() == [("v2", False), ("v1", True)], "the update may go back"
+    assert needed() == [("v2", False), ("v1", True)], "the update may roll back"
     store.settle_update()
     assert needed() == [("v2", False)]
     store.give_up_release(release("v3"))
-    assert needed() == [("v2", False), ("v3", True)], "a task of it that is lost is replaced"
+    assert needed() == [("v2", False), ("v3", True)], (
+        "a lost task of that revision would be replaced"
+    )
     store.stop_tasks()
     assert needed() == [("v2", False)]
 
 
-def test_a_service_remembers_since_when_it_wants_a_host() -> None:
-    """So that every node knows which of two services was first."""
+def test_service_records_when_it_claimed_a_host() -> None:
+    """The time lets every node determine which of two services claimed the host first."""
     store = MemoryStore()
     store.create(V1)
     routed = replace(V1, routes=(HttpRoute(host="shop.org"),))

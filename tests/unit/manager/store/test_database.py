@@ -1,4 +1,4 @@
-"""Commands, tables and snapshots: the state is the same on every manager."""
+"""Commands, tables and snapshots produce the same state on every manager."""
 
 from __future__ import annotations
 
@@ -75,18 +75,18 @@ def test_a_change_has_its_commits_version_and_the_replaced_object() -> None:
     assert (database.version, database.wall_ns) == (10, 300)
 
 
-def test_removing_what_is_gone_is_no_change() -> None:
+def test_removing_a_missing_row_is_a_no_op() -> None:
     assert Database().apply(1, remove("task", "t1")) == []
 
 
-def test_stamps_never_go_back_where_a_new_leader_s_clock_is_behind() -> None:
+def test_timestamps_never_decrease_when_new_leader_clock_is_behind() -> None:
     database = Database()
     database.apply(1, write(node("n1"), wall_ns=500))
     [change] = database.apply(2, write(node("n2"), wall_ns=100))
     assert change.row.created_at_ns == 500
 
 
-def test_a_commit_below_the_present_version_is_a_programming_error() -> None:
+def test_commit_at_or_below_current_version_is_a_programming_error() -> None:
     database = Database()
     database.apply(5, write(node()))
     with pytest.raises(AssertionError):
@@ -95,7 +95,7 @@ def test_a_commit_below_the_present_version_is_a_programming_error() -> None:
 
 @settings(deadline=None)
 @given(ROWS)
-def test_every_row_survives_its_command(row: Object) -> None:
+def test_every_row_round_trips_through_a_command(row: Object) -> None:
     database = Database()
     [change] = database.apply(7, write(row))
     assert stampless(change.row) == stampless(row)
@@ -106,8 +106,8 @@ def test_every_row_survives_its_command(row: Object) -> None:
 @given(ROWS)
 def test_the_size_of_a_change_is_never_underestimated(row: Object) -> None:
     change = encode_row(row)
-    alone = len(encode_command(0, []))
-    assert len(encode_command(0, [change])) - alone <= wire_size(change) + 4
+    empty_size = len(encode_command(0, []))
+    assert len(encode_command(0, [change])) - empty_size <= wire_size(change) + 4
     assert wire_size(change) >= CHANGE_FRAME_BYTES
 
 
@@ -122,7 +122,7 @@ IDS = st.sampled_from(("a", "b", "c"))
 
 @st.composite
 def commands(draw: st.DrawFn) -> list[WireChange]:
-    """Random writes and removals of a few rows, with unique names, as callers ensure."""
+    """Draw writes and removals of a few rows. Names are unique, as callers guarantee."""
     return [draw(changes()) for _ in range(draw(st.integers(1, 4)))]
 
 
@@ -132,7 +132,7 @@ def changes(draw: st.DrawFn) -> WireChange:
     kind = draw(st.sampled_from(("task", "service", "node")))
     if draw(st.booleans()) and draw(st.booleans()):
         return WireChange(kind=kind, id=id_)
-    # Each id has its own pool of names, so that no two rows share one.
+    # Each ID has a separate pool of names, so no two rows share a name.
     name = f"{id_}-{draw(st.integers(0, 2))}"
     rows: dict[str, Object] = {
         "task": task(
@@ -147,7 +147,7 @@ def changes(draw: st.DrawFn) -> WireChange:
 
 
 def reads(tables: Tables) -> Any:
-    """The results of all reads, in any order."""
+    """Return the results of every read method, independent of row order."""
     return (
         [sorted(tables.all(kind), key=lambda row: row.id) for kind in KINDS],
         [sorted(t.id for t in tables.tasks_of_service(s)) for s in ("s1", "s2", "s3")],
@@ -176,43 +176,43 @@ def test_indexes_follow_every_write_and_a_snapshot_holds_everything(
     assert reads(copy.tables) == reads(database.tables)
     assert content(copy) == content(database)
     # Later commands must have the same effect.
-    more = write(node("z"), task("z"), wall_ns=10_000)
-    assert copy.apply(100, more) == database.apply(100, more)
+    next_command = write(node("z"), task("z"), wall_ns=10_000)
+    assert copy.apply(100, next_command) == database.apply(100, next_command)
     assert list(snapshot_chunks(copy)) == list(snapshot_chunks(database))
 
 
 def copied(database: Database) -> Database:
-    """An empty database with its snapshot loaded."""
+    """Return a new database loaded from a snapshot of `database`."""
     loader = Loader()
-    for piece in snapshot_chunks(database):
-        loader.add(piece)
+    for chunk in snapshot_chunks(database):
+        loader.add(chunk)
     return loader.finish(database.version)
 
 
-def test_a_snapshot_has_small_pieces_and_the_state_when_it_was_taken() -> None:
+def test_snapshot_is_point_in_time_and_has_small_chunks() -> None:
     database = Database()
     for number in range(500):
         database.apply(number + 1, write(node(f"n{number}", message="x" * 1000)))
     before = content(database)
-    taken = snapshot_chunks(database)
-    first = next(taken)
+    chunks = snapshot_chunks(database)
+    first = next(chunks)
     database.apply(600, write(node("n0"), node("late")))
     database.apply(601, remove("node", "n499"))
     loader = Loader()
     sizes = []
-    for piece in (first, *taken):
-        loader.add(piece)
-        sizes.append(len(piece))
+    for chunk in (first, *chunks):
+        loader.add(chunk)
+        sizes.append(len(chunk))
     assert content(loader.finish(500)) == before
     assert len(sizes) > 10
     assert max(sizes) < 2 * CHUNK_BYTES
 
 
-def test_a_snapshot_of_format_1_is_one_piece() -> None:
+def test_format_1_snapshot_is_a_single_chunk() -> None:
     rows = [msgspec.structs.asdict(encode_row(row)) for row in (node("n1"), task("t1"))]
-    whole = {"format": 1, "version": 7, "wall_ns": 9, "rows": rows}
+    payload = {"format": 1, "version": 7, "wall_ns": 9, "rows": rows}
     loader = Loader()
-    loader.add(msgspec.msgpack.encode(whole))
+    loader.add(msgspec.msgpack.encode(payload))
     database = loader.finish(8)
     assert content(database) == [node("n1"), task("t1")]
     assert (database.version, database.wall_ns) == (8, 9)
@@ -224,15 +224,15 @@ def test_a_name_is_free_once_its_row_is_renamed_or_removed() -> None:
     tables.put(service("a", "shop"))
     assert tables.named(Service, "web") is None
     tables.put(service("b", "web"))
-    found = tables.named(Service, "web")
-    assert found is not None
-    assert found.id == "b"
+    row = tables.named(Service, "web")
+    assert row is not None
+    assert row.id == "b"
     tables.remove(Service, "b")
     assert tables.named(Service, "web") is None
     tables.check_invariants()
 
 
-def test_names_of_two_namespaces_do_not_meet() -> None:
+def test_names_in_different_namespaces_do_not_conflict() -> None:
     tables = Tables()
     tables.put(service("a", "web"))
     tables.put(service("b", "web", namespace="other"))
@@ -250,7 +250,7 @@ def request(number: int) -> IdempotencyRecord:
     return IdempotencyRecord(id=f"r{number}", method="m", answer=b"a")
 
 
-def test_answers_for_retries_are_kept_up_to_their_number() -> None:
+def test_idempotency_records_are_limited_by_count() -> None:
     database = Database()
     for start in range(0, REQUESTS_LIMIT + 1000, 1000):
         rows = [request(start + number) for number in range(1000)]
@@ -260,35 +260,35 @@ def test_answers_for_retries_are_kept_up_to_their_number() -> None:
     assert database.tables.get(IdempotencyRecord, "r1000") is not None
 
 
-def test_answers_for_retries_are_kept_up_to_their_size() -> None:
+def test_idempotency_records_are_limited_by_size() -> None:
     database = Database()
-    answer = b"a" * (REQUESTS_BYTES_LIMIT // 4)
+    response = b"a" * (REQUESTS_BYTES_LIMIT // 4)
     for number in range(6):
-        large = IdempotencyRecord(id=f"r{number}", method="m", answer=answer)
+        large = IdempotencyRecord(id=f"r{number}", method="m", answer=response)
         database.apply(number + 1, write(large))
     assert [row.id for row in database.tables.all(IdempotencyRecord)] == ["r2", "r3", "r4", "r5"]
     database.tables.check_invariants()
 
 
-def test_answers_for_retries_are_kept_up_to_their_age() -> None:
+def test_idempotency_records_are_limited_by_age() -> None:
     database = Database()
     old = [request(number) for number in range(REQUESTS_FLOOR)]
-    for place, start in enumerate(range(0, REQUESTS_FLOOR, 500)):
-        database.apply(place + 1, write(*old[start : start + 500], wall_ns=1))
+    for index, start in enumerate(range(0, REQUESTS_FLOOR, 500)):
+        database.apply(index + 1, write(*old[start : start + 500], wall_ns=1))
     database.apply(10, write(request(REQUESTS_FLOOR), wall_ns=2))
     database.apply(11, write(node(), wall_ns=2 + REQUESTS_AGE_LIMIT_NS))
     assert database.tables.get(IdempotencyRecord, "r0") is None
     assert database.tables.get(IdempotencyRecord, "r1") is not None
 
 
-def test_a_clock_that_jumps_ahead_forgets_no_recent_requests() -> None:
+def test_clock_jump_does_not_evict_recent_idempotency_records() -> None:
     database = Database()
     database.apply(1, write(request(1), wall_ns=1))
     database.apply(2, write(node(), wall_ns=10 * REQUESTS_AGE_LIMIT_NS))
     assert [row.id for row in database.tables.all(IdempotencyRecord)] == ["r1"]
 
 
-def test_a_user_who_changes_much_pushes_no_other_out_of_the_audit_log(
+def test_busy_user_cannot_evict_other_users_from_audit_log(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(module, "AUDIT_LIMIT", 20)
@@ -298,14 +298,14 @@ def test_a_user_who_changes_much_pushes_no_other_out_of_the_audit_log(
     for number, caller in enumerate(callers):
         row = IdempotencyRecord(id=f"r{number}", method="m", answer=b"", caller=caller)
         database.apply(number + 1, write(row))
-    kept = [(row.caller, row.version) for row in database.tables.all(AuditEntry)]
-    assert kept[:2] == [("adam", 1), ("adam", 2)]
-    assert ("eve", 33) in kept
-    assert 20 <= len(kept) < 25
-    assert kept[-1] == ("dora", 63)
+    retained = [(row.caller, row.version) for row in database.tables.all(AuditEntry)]
+    assert retained[:2] == [("adam", 1), ("adam", 2)]
+    assert ("eve", 33) in retained
+    assert 20 <= len(retained) < 25
+    assert retained[-1] == ("dora", 63)
 
 
-# -------------------------------------------------------------------------------- older bytes
+# ------------------------------------------------------------------------------ compatibility
 
 
 def test_unknown_fields_of_a_newer_release_are_ignored() -> None:
@@ -316,12 +316,12 @@ def test_unknown_fields_of_a_newer_release_are_ignored() -> None:
     assert [stampless(row) for row in content(database)] == [node()]
 
 
-def test_rows_of_all_kinds_come_back_in_the_order_of_creation() -> None:
+def test_rows_are_listed_in_creation_order() -> None:
     database = Database()
     database.apply(1, write(task("t2"), service("s1"), task("t1")))
     database.apply(2, write(task("t2", slot=5)))
     revision = Revision(id="s1.1", service_id=ServiceId("s1"), number=1, spec=service("s1").spec)
     database.apply(3, write(revision, task("t0")))
     copy = copied(database)
-    for each in (database, copy):
-        assert [row.id for row in each.tables.all(Task)] == ["t2", "t1", "t0"]
+    for instance in (database, copy):
+        assert [row.id for row in instance.tables.all(Task)] == ["t2", "t1", "t0"]

@@ -38,21 +38,21 @@ SPEC = ServiceSpec(name="web", task=TaskSpec(run=RunSpec(command=("serve",))))
 def old() -> Database:
     database = Database()
     database.version, database.wall_ns = 40, 7
-    place = VolumeLocation(service_name="web", slot=1, node_id=NodeId("n1"))
+    location = VolumeLocation(service_name="web", slot=1, node_id=NodeId("n1"))
     for row in (
         Cluster(id=ClusterId("old"), block=32, task_history_limit=2),
         node(id=NodeId("n1"), name="w1"),
         Service(id=ServiceId("s1"), name="web", spec=SPEC),
         Task(id=TaskId("t1"), service_id=ServiceId("s1"), service_name="web", revision=1, slot=1),
-        Volume(id=VolumeId("v1"), name="data", locations=(place,)),
-        # The new cluster has an admin as well, with another key.
+        Volume(id=VolumeId("v1"), name="data", locations=(location,)),
+        # The new cluster also has an admin, with a different key.
         Certificate(id="admin/admin", key="old", expires_at_ns=9, authority_serial=1),
     ):
         database.tables.put(row)
     return database
 
 
-def test_objects_of_the_old_machines_are_left_out() -> None:
+def test_objects_tied_to_old_machines_are_dropped() -> None:
     new = renewed(old(), ClusterId("new"), 64, 9)
     assert (new.version, new.wall_ns) == (40 + RECOVERY_BUMP, 7)
     assert [*new.tables.all(Cluster)] == [
@@ -64,17 +64,17 @@ def test_objects_of_the_old_machines_are_left_out() -> None:
     assert [*new.tables.all(Volume)] == [Volume(id=VolumeId("v1"), name="data")]
 
 
-def test_no_new_stack_gets_the_user_id_of_one_that_the_backup_lacks() -> None:
-    """Its files may still be on the machines."""
+def test_new_stacks_do_not_reuse_uids_allocated_after_the_backup() -> None:
+    """Files owned by those user IDs may still be on the machines."""
     bank = TaskUser(id="stack/bank", uid=TASK_UIDS[0])
     for last in (None, TaskUser(id=LAST_TASK_USER, uid=TASK_UIDS[1])):
         database = old()
         for row in filter(None, (bank, last)):
             database.tables.put(row)
         new = renewed(database, ClusterId("new"), 64, 9).tables
-        found = new.get(TaskUser, LAST_TASK_USER)
-        assert found is not None
-        assert found.uid > TASK_UIDS[100_000]
+        last_user = new.get(TaskUser, LAST_TASK_USER)
+        assert last_user is not None
+        assert last_user.uid > TASK_UIDS[100_000]
         assert new.get(TaskUser, bank.id) == bank
 
 

@@ -1,4 +1,4 @@
-"""One writer, group commit, and the outcome of writes when Raft gives no clear answer."""
+"""The store's single writer, group commit, and writes with an unknown Raft outcome."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ async def all_of(env: Env, store: Store, *fns: Callable[[Transaction], Any]) -> 
     return await asyncio.gather(*tasks, return_exceptions=True)
 
 
-def test_writers_that_wait_together_share_one_command() -> None:
+def test_concurrent_writes_share_one_command() -> None:
     async def body(env: Env, store: Store, raft: FakeRaft) -> None:
         ids = await all_of(env, store, *(add(node(f"n{number}")) for number in range(50)))
         assert sorted(ids) == sorted(f"n{number}" for number in range(50))
@@ -80,7 +80,7 @@ def test_writers_that_wait_together_share_one_command() -> None:
     with_store(body)
 
 
-def test_functions_that_take_long_share_no_command(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_slow_functions_are_not_batched(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "RUN_LIMIT_S", 0.0)
 
     async def body(env: Env, store: Store, raft: FakeRaft) -> None:
@@ -90,7 +90,7 @@ def test_functions_that_take_long_share_no_command(monkeypatch: pytest.MonkeyPat
     with_store(body)
 
 
-def test_calls_that_are_just_arriving_share_a_command() -> None:
+def test_writes_arriving_together_share_a_command() -> None:
     async def body(env: Env, store: Store, raft: FakeRaft) -> None:
         async def late(name: str) -> None:
             await env.clock.sleep(0)
@@ -106,59 +106,59 @@ def test_calls_that_are_just_arriving_share_a_command() -> None:
     with_store(body)
 
 
-def test_writes_that_can_wait_share_commands_while_the_manager_is_busy() -> None:
+def test_deferrable_writes_are_batched_under_load() -> None:
     async def body(env: Env, store: Store, raft: FakeRaft) -> None:
         async def write(name: str, after_s: float) -> float:
             await env.clock.sleep(after_s)
-            began = env.now()
+            started_at = env.now()
             await store.update(add(node(name)), can_wait=True)
-            return env.now() - began
+            return env.now() - started_at
 
         raft.pause_s = 0.1
         assert await write("first", 0.0) < 0.2
-        assert await write("second", 0.0) < 0.2, "few don't wait"
+        assert await write("second", 0.0) < 0.2, "a few writes are not deferred"
         some = [env.spawn("waiting", write(f"s{number}", 0.0)) for number in range(LARGE_BATCH)]
         later = [env.spawn("waiting", write(f"n{number}", number / 50)) for number in range(20)]
         assert max(await asyncio.gather(*some)) < 0.2
         assert 0.2 < max(await asyncio.gather(*later)) < WAIT_LIMIT_S + 0.2
         assert len(raft.commands) == 4
-        # Another write doesn't wait, and takes with it what does.
+        # An urgent write is not deferred, and flushes the deferred writes with it.
         waiting = env.spawn("waiting", write("waiting", 0.0))
         await env.clock.sleep(0.01)
-        began = env.now()
+        started_at = env.now()
         await store.update(add(node("urgent")))
-        assert env.now() - began < 0.2
+        assert env.now() - started_at < 0.2
         await waiting
         assert len(raft.commands) == 5
 
     with_store(body)
 
 
-def test_writes_that_did_not_fit_wait_no_longer() -> None:
+def test_deferred_writes_that_did_not_fit_are_not_deferred_again() -> None:
     async def body(env: Env, store: Store, raft: FakeRaft) -> None:
         def many(number: int) -> Callable[[Transaction], None]:
             def fn(tx: Transaction) -> None:
-                for each in range(COMMAND_CHANGES_LIMIT // 2 + 1):
-                    tx.create(node(f"n{number}-{each}"))
+                for index in range(COMMAND_CHANGES_LIMIT // 2 + 1):
+                    tx.create(node(f"n{number}-{index}"))
 
             return fn
 
         raft.pause_s = 0.1
-        began = env.now()
+        started_at = env.now()
         writes = (store.update(many(number), can_wait=True) for number in range(5))
         waiting = [env.spawn("waiting", write) for write in writes]
         await env.clock.sleep(0.05)
         await store.update(add(node("urgent")))
-        assert env.now() - began < 0.3, "an urgent write is part of the next command"
+        assert env.now() - started_at < 0.3, "an urgent write is part of the next command"
         await asyncio.gather(*waiting)
         assert len(raft.commands) == 5
-        assert env.now() - began < 0.6
+        assert env.now() - started_at < 0.6
 
     with_store(body)
 
 
-def test_a_store_that_stops_begins_no_other_command() -> None:
-    """The outcome of the one under way isn't known."""
+def test_stopping_store_proposes_no_further_commands() -> None:
+    """The outcome of the in-flight command is unknown."""
 
     async def body() -> FakeRaft:
         env = real_env("n", cast("Any", None), cast("Any", None))
@@ -175,7 +175,7 @@ def test_a_store_that_stops_begins_no_other_command() -> None:
     assert asyncio.run(body()).proposed == 1
 
 
-def test_each_function_sees_what_those_before_it_wrote() -> None:
+def test_each_function_sees_earlier_writes() -> None:
     async def body(env: Env, store: Store, raft: FakeRaft) -> None:
         def one_more(tx: Transaction) -> int:
             count = len(tx.all(Node))
@@ -187,7 +187,7 @@ def test_each_function_sees_what_those_before_it_wrote() -> None:
     with_store(body)
 
 
-def test_a_function_that_fails_writes_nothing_and_affects_no_other() -> None:
+def test_failed_function_writes_nothing_and_does_not_affect_others() -> None:
     async def body(env: Env, store: Store, raft: FakeRaft) -> None:
         def half(tx: Transaction) -> None:
             tx.create(service())
@@ -207,7 +207,7 @@ def test_a_function_that_fails_writes_nothing_and_affects_no_other() -> None:
     with_store(body)
 
 
-def test_a_function_that_writes_nothing_costs_no_commit() -> None:
+def test_read_only_function_does_not_commit() -> None:
     async def body(env: Env, store: Store, raft: FakeRaft) -> None:
         assert await store.update(lambda tx: len(tx.all(Node))) == 0
         assert raft.commands == []
@@ -215,7 +215,7 @@ def test_a_function_that_writes_nothing_costs_no_commit() -> None:
     with_store(body)
 
 
-def test_writes_of_an_older_term_are_refused() -> None:
+def test_writes_from_an_older_term_are_rejected() -> None:
     async def body(env: Env, store: Store, raft: FakeRaft) -> None:
         raft.term = 2
         with pytest.raises(NotLeading):
@@ -241,25 +241,25 @@ def test_a_command_fails_if_its_term_has_ended() -> None:
     with_store(body)
 
 
-def test_no_call_is_refused_because_of_a_write_that_failed() -> None:
-    """Both are decided together, and the first one's write is not committed."""
+def test_call_is_not_rejected_because_of_an_uncommitted_write() -> None:
+    """Both calls run in one batch, and the first call's write is never committed."""
 
     async def body(env: Env, store: Store, raft: FakeRaft) -> None:
-        def unless_there(tx: Transaction) -> None:
+        def create_if_absent(tx: Transaction) -> None:
             if tx.get(Node, "n1") is not None:
                 raise CallError(Code.ALREADY_EXISTS, "taken")
             tx.create(node())
 
         raft.fates = [fails(NotLeader(None))]
-        results = await all_of(env, store, unless_there, unless_there)
+        results = await all_of(env, store, create_if_absent, create_if_absent)
         assert [type(result) for result in results] == [NotLeading, NotLeading]
-        results = await all_of(env, store, unless_there, unless_there)
+        results = await all_of(env, store, create_if_absent, create_if_absent)
         assert {type(result) for result in results} == {type(None), CallError}
 
     with_store(body)
 
 
-def test_a_full_queue_of_raft_is_reported_and_the_next_write_succeeds() -> None:
+def test_full_raft_queue_is_reported_and_next_write_succeeds() -> None:
     async def body(env: Env, store: Store, raft: FakeRaft) -> None:
         raft.fates = [fails(ProposalsFull("full"))]
         with pytest.raises(ProposalsFull):
@@ -269,37 +269,37 @@ def test_a_full_queue_of_raft_is_reported_and_the_next_write_succeeds() -> None:
     with_store(body)
 
 
-def test_the_next_write_waits_until_the_outcome_of_an_unknown_one_is_certain() -> None:
+def test_next_write_waits_until_unknown_outcome_is_resolved() -> None:
     """Otherwise two writers could take the same name, or the same slot."""
 
     async def body(env: Env, store: Store, raft: FakeRaft) -> None:
         late: list[bytes] = []
 
-        def lost_sight_of(command: bytes) -> None:
+        def time_out(command: bytes) -> None:
             late.append(command)
             raise ProposalUnknown("no word in time")
 
-        def barrier_finds_it(_: bytes) -> None:
+        def commit_before_barrier(_: bytes) -> None:
             raft.commit(late.pop())
 
-        def unless_there(tx: Transaction) -> bool:
+        def create_if_absent(tx: Transaction) -> bool:
             if tx.get(Node, "n1") is not None:
                 return False
             tx.create(node())
             return True
 
-        raft.fates = [lost_sight_of, barrier_finds_it]
+        raft.fates = [time_out, commit_before_barrier]
         with pytest.raises(OutcomeUnknown):
-            await store.update(unless_there)
+            await store.update(create_if_absent)
         assert store.tables.count(Node) == 0
-        assert await store.update(unless_there) is False
+        assert await store.update(create_if_absent) is False
         assert await store.update(lambda tx: 1) == 1
         assert len(raft.commands) == 2
 
     with_store(body)
 
 
-def test_writers_are_refused_while_the_outcome_of_a_write_is_unknown() -> None:
+def test_writes_are_rejected_while_an_outcome_is_unknown() -> None:
     async def body(env: Env, store: Store, raft: FakeRaft) -> None:
         unknown = fails(ProposalUnknown("no word in time"))
         raft.fates = [unknown, unknown]
@@ -313,7 +313,7 @@ def test_writers_are_refused_while_the_outcome_of_a_write_is_unknown() -> None:
     with_store(body)
 
 
-def test_a_new_term_settles_what_was_unknown() -> None:
+def test_new_term_resolves_unknown_outcome() -> None:
     async def body(env: Env, store: Store, raft: FakeRaft) -> None:
         raft.fates = [fails(ProposalUnknown("leadership lost"))]
         with pytest.raises(OutcomeUnknown):
@@ -325,7 +325,7 @@ def test_a_new_term_settles_what_was_unknown() -> None:
     with_store(body)
 
 
-def test_an_unexpected_error_fails_every_writer_and_the_store_goes_on() -> None:
+def test_unexpected_error_fails_every_writer_but_store_keeps_working() -> None:
     async def run(env: Env) -> None:
         store = Store(env)
         raft = FakeRaft(store)
@@ -341,7 +341,7 @@ def test_an_unexpected_error_fails_every_writer_and_the_store_goes_on() -> None:
         in_simulation(run, seeds=range(1))
 
 
-def test_a_change_too_big_for_any_command_is_refused_and_the_rest_is_split() -> None:
+def test_oversized_write_is_rejected_and_large_batches_are_split() -> None:
     async def body(env: Env, store: Store, raft: FakeRaft) -> None:
         def many(first: int, count: int) -> Callable[[Transaction], int]:
             def fn(tx: Transaction) -> int:
@@ -361,7 +361,7 @@ def test_a_change_too_big_for_any_command_is_refused_and_the_rest_is_split() -> 
     with_store(body)
 
 
-def test_no_command_has_more_bytes_than_raft_takes() -> None:
+def test_commands_stay_within_raft_size_limit() -> None:
     async def body(env: Env, store: Store, raft: FakeRaft) -> None:
         big = [add(node(f"n{number}", message="x" * 500_000)) for number in range(7)]
         await all_of(env, store, *big)
@@ -375,33 +375,33 @@ def test_no_command_has_more_bytes_than_raft_takes() -> None:
     with_store(body)
 
 
-def test_versions_and_times_strictly_grow() -> None:
+def test_versions_and_timestamps_strictly_increase() -> None:
     async def run(env: Env) -> None:
         store = Store(env)
         FakeRaft(store)
-        seen: list[tuple[int, int]] = []
+        received: list[tuple[int, int]] = []
         store.subscribe(
-            lambda changes: seen.append((changes[0].version, changes[0].row.created_at_ns))
+            lambda changes: received.append((changes[0].version, changes[0].row.created_at_ns))
         )
         for number in range(20):
             await store.update(add(node(f"n{number}")))
-        assert len(seen) == 20
-        assert all(a[0] < b[0] and a[1] < b[1] for a, b in itertools.pairwise(seen))
+        assert len(received) == 20
+        assert all(a[0] < b[0] and a[1] < b[1] for a, b in itertools.pairwise(received))
 
     in_simulation(run)
 
 
 def load(store: Store, index: int, snapshot: Iterable[bytes]) -> None:
     """Load a snapshot as Raft does."""
-    loading = store.start_loading()
+    loader = store.start_loading()
     before = store.tables
-    for piece in snapshot:
-        loading.add(piece)
+    for chunk in snapshot:
+        loader.add(chunk)
     assert store.tables is before
-    loading.finish(index)
+    loader.finish(index)
 
 
-def test_time_goes_on_from_the_last_stamp_where_the_clock_is_behind_it() -> None:
+def test_time_continues_from_last_timestamp_when_clock_is_behind() -> None:
     async def body(env: Env, store: Store, raft: FakeRaft) -> None:
         ahead = Database()
         ahead.apply(5, encode_command(env.wall() + 3600 * SECOND_NS, []))
@@ -413,7 +413,7 @@ def test_time_goes_on_from_the_last_stamp_where_the_clock_is_behind_it() -> None
     with_store(body)
 
 
-def test_too_many_writers_are_refused() -> None:
+def test_excess_writers_are_rejected() -> None:
     async def body(env: Env, store: Store, raft: FakeRaft) -> None:
         fns = [lambda tx: None] * (WRITERS_LIMIT + 5)
         results = await all_of(env, store, *fns)
@@ -423,7 +423,7 @@ def test_too_many_writers_are_refused() -> None:
     with_store(body)
 
 
-def test_a_caller_that_gives_up_does_not_cancel_the_write() -> None:
+def test_canceling_the_caller_does_not_cancel_the_write() -> None:
     async def body(env: Env, store: Store, raft: FakeRaft) -> None:
         write = env.spawn("write", store.update(add(node("a"))))
         await asyncio.sleep(0.0005)
@@ -437,11 +437,11 @@ def test_a_caller_that_gives_up_does_not_cancel_the_write() -> None:
 def test_subscribers_get_every_commit_in_order() -> None:
     async def body(env: Env, store: Store, raft: FakeRaft) -> None:
         received: list[list[Change]] = []
-        leave = store.subscribe(received.append)
+        unsubscribe = store.subscribe(received.append)
         await store.update(add(node("a")))
         await store.update(add(service("s1")))
-        leave()
-        leave()
+        unsubscribe()
+        unsubscribe()
         await store.update(add(node("b")))
         assert [[change.row.id for change in changes] for changes in received] == [["a"], ["s1"]]
         assert [change.row.id for change in store.window.since(1) or ()] == ["s1", "b"]
@@ -449,7 +449,7 @@ def test_subscribers_get_every_commit_in_order() -> None:
     with_store(body)
 
 
-def test_subscribers_of_some_kinds_get_whole_commits_that_change_such_a_row() -> None:
+def test_filtered_subscribers_get_entire_commits_that_touch_their_kinds() -> None:
     async def body(env: Env, store: Store, raft: FakeRaft) -> None:
         received: list[list[Change]] = []
         store.subscribe(received.append, (Service,))
@@ -465,34 +465,36 @@ def test_subscribers_of_some_kinds_get_whole_commits_that_change_such_a_row() ->
     with_store(body)
 
 
-def test_a_snapshot_that_replaces_everything_is_told_to_all_subscribers() -> None:
+def test_loading_a_snapshot_notifies_all_subscribers() -> None:
     async def body(env: Env, store: Store, raft: FakeRaft) -> None:
         await store.update(add(node("a")))
-        told: list[tuple[int, list[Change]]] = []
-        other = Store(env)
-        other.subscribe(lambda changes: told.append((other.version, changes)), (Service,))
-        load(other, 12, store.snapshot())
-        assert told == [(12, [])]
+        notifications: list[tuple[int, list[Change]]] = []
+        replica = Store(env)
+        replica.subscribe(
+            lambda changes: notifications.append((replica.version, changes)), (Service,)
+        )
+        load(replica, 12, store.snapshot())
+        assert notifications == [(12, [])]
 
     with_store(body)
 
 
-def test_a_restored_store_has_watchers_resync() -> None:
+def test_restored_store_makes_watchers_resync() -> None:
     async def body(env: Env, store: Store, raft: FakeRaft) -> None:
         await store.update(add(node("a")))
-        other = Store(env)
+        replica = Store(env)
         resyncs: list[int] = []
-        other.on_restored = lambda: resyncs.append(other.version)
-        load(other, 12, store.snapshot())
+        replica.on_restored = lambda: resyncs.append(replica.version)
+        load(replica, 12, store.snapshot())
         assert resyncs == [12]
-        assert list(other.tables.all(Node)) == list(store.tables.all(Node))
-        assert other.window.since(11) is None
-        assert other.window.since(12) == []
+        assert list(replica.tables.all(Node)) == list(store.tables.all(Node))
+        assert replica.window.since(11) is None
+        assert replica.window.since(12) == []
 
     with_store(body)
 
 
-def test_ids_of_other_types_do_not_meet() -> None:
+def test_ids_of_different_kinds_do_not_conflict() -> None:
     async def body(env: Env, store: Store, raft: FakeRaft) -> None:
         await store.update(add(node("same")))
         await store.update(add(service("same")))
@@ -508,7 +510,7 @@ def test_ids_of_other_types_do_not_meet() -> None:
 
 
 def _with_node(tx: Transaction) -> None:
-    """Adds a node for each service that the command writes."""
+    """Add a node for each service that the command writes."""
     for kind, id_ in tx.base_writes:
         if kind is Service:
             tx.create(node(f"for-{id_}"))
@@ -527,7 +529,7 @@ def test_a_trigger_continues_in_the_same_command_until_it_is_removed() -> None:
     with_store(body)
 
 
-def test_a_trigger_sees_the_writes_of_those_before_it() -> None:
+def test_trigger_sees_writes_of_earlier_triggers() -> None:
     def rename(tx: Transaction) -> None:
         for kind, id_ in tx.base_writes:
             row = tx.get(Node, id_) if kind is Node else None
@@ -551,9 +553,9 @@ def _too_much(tx: Transaction) -> None:
 @pytest.mark.parametrize(
     ("trigger", "term"),
     [(_with_node, 2), (fails(ValueError("no")), 1), (_too_much, 1)],
-    ids=("of another term", "that fails", "that writes too much"),
+    ids=("other term", "raises an error", "too many writes"),
 )
-def test_a_trigger_never_hinders_a_write(trigger: Callable[[Any], Any], term: int) -> None:
+def test_trigger_never_blocks_a_write(trigger: Callable[[Any], Any], term: int) -> None:
     async def body(env: Env, store: Store, raft: FakeRaft) -> None:
         store.add_trigger(trigger, (Service,), term=term)
         assert await store.update(add(service("s1"))) == "s1"
@@ -562,7 +564,7 @@ def test_a_trigger_never_hinders_a_write(trigger: Callable[[Any], Any], term: in
     with_store(body)
 
 
-def test_a_task_that_a_trigger_writes_again_is_in_the_command_once() -> None:
+def test_task_rewritten_by_trigger_appears_once_in_the_command() -> None:
     def place(tx: Transaction) -> None:
         for kind, id_ in tx.base_writes:
             row = tx.get(Task, id_) if kind is Task else None
@@ -570,11 +572,11 @@ def test_a_task_that_a_trigger_writes_again_is_in_the_command_once() -> None:
                 tx.update(replace(row, address="127.0.16.1"))
 
     async def body(env: Env, store: Store, raft: FakeRaft) -> None:
-        seen: list[Change] = []
-        store.subscribe(seen.extend)
+        received: list[Change] = []
+        store.subscribe(received.extend)
         store.add_trigger(place, (Task,), term=1)
         await store.update(add(task("t1", TaskState.NEW)))
-        [change] = seen
+        [change] = received
         assert cast("Task", change.row).address == "127.0.16.1"
 
     with_store(body)

@@ -1,4 +1,4 @@
-"""A transaction reads its own writes by every method."""
+"""A transaction sees its own writes through every read method."""
 
 from __future__ import annotations
 
@@ -49,18 +49,20 @@ def ops(draw: st.DrawFn) -> Op:
 
 
 def reads(view: View) -> Any:
-    """The results of all reads, in any order and without stamps."""
+    """Return the results of every read method, ignoring row order and stamps."""
 
     def plain(rows: Any) -> list[Object]:
-        found = [replace(row, version=0, created_at_ns=0, updated_at_ns=0) for row in rows if row]
-        return sorted(found, key=lambda row: row.id)
+        unstamped = [
+            replace(row, version=0, created_at_ns=0, updated_at_ns=0) for row in rows if row
+        ]
+        return sorted(unstamped, key=lambda row: row.id)
 
     return (
         [plain(view.all(kind)) for kind in KINDS],
         [view.count(kind) for kind in KINDS],
         [plain([view.get(kind, id_)]) for kind in (Task, Service, Node) for id_ in "abc"],
-        [plain(view.tasks_of_service(of)) for of in ("s1", "s2", "s3")],
-        [plain(view.tasks_of_node(of)) for of in ("n1", "n2", "n3")],
+        [plain(view.tasks_of_service(key)) for key in ("s1", "s2", "s3")],
+        [plain(view.tasks_of_node(key)) for key in ("n1", "n2", "n3")],
         [
             plain([view.named(kind, f"{id_}-{number}")])
             for kind in (Service, Node)
@@ -75,10 +77,10 @@ def reads(view: View) -> Any:
     st.lists(ops(), max_size=6),
     st.lists(st.lists(ops(), max_size=6), min_size=1, max_size=3),
 )
-def test_what_a_transaction_shows_is_what_its_command_makes(
+def test_transaction_view_matches_committed_state(
     before: list[Op], writers: list[list[Op]]
 ) -> None:
-    """Run several writers' functions one after the other, as the store does."""
+    """Run several writers' functions in sequence, as the store does."""
     database = Database()
     base = Transaction(database.tables, 1)
     for op in before:
@@ -91,15 +93,15 @@ def test_what_a_transaction_shows_is_what_its_command_makes(
         for op in writer:
             op(inner)
         changes += inner.changes()
-        seen = reads(inner)
+        snapshot = reads(inner)
         outer.merge(inner)
-        assert reads(outer) == seen
+        assert reads(outer) == snapshot
     database.apply(2, encode_command(2, changes))
     database.tables.check_invariants()
-    assert reads(database.tables) == seen
+    assert reads(database.tables) == snapshot
 
 
-def test_a_write_has_no_version_before_its_commit_and_its_stamps_already() -> None:
+def test_uncommitted_write_has_timestamps_but_no_version() -> None:
     tx = Transaction(Database().tables, 70)
     tx.create(node())
     assert tx.get(Node, "n1") == node(version=PENDING_VERSION, created_at_ns=70, updated_at_ns=70)
@@ -135,20 +137,20 @@ def test_a_task_may_go_forward(old: Task, new: Task) -> None:
     tx = Transaction(Database().tables, 1)
     tx.create(old)
     tx.update(new)
-    found = tx.get(Task, "t1")
-    assert found is not None
-    assert (found.status, found.desired_state) == (new.status, new.desired_state)
+    stored = tx.get(Task, "t1")
+    assert stored is not None
+    assert (stored.status, stored.desired_state) == (new.status, new.desired_state)
 
 
-@pytest.mark.parametrize(("old", "new", "story"), BACKWARD)
-def test_a_task_that_moves_backward_is_reported_in_full(old: Task, new: Task, story: str) -> None:
+@pytest.mark.parametrize(("old", "new", "details"), BACKWARD)
+def test_backward_task_transition_raises_with_details(old: Task, new: Task, details: str) -> None:
     tx = Transaction(Database().tables, 1)
     tx.create(old)
-    with pytest.raises(AssertionError, match=f"task=t1 .*{story}"):
+    with pytest.raises(AssertionError, match=f"task=t1 .*{details}"):
         tx.update(new)
 
 
-def test_creating_what_exists_and_changing_what_does_not_are_programming_errors() -> None:
+def test_creating_existing_or_updating_missing_row_is_a_programming_error() -> None:
     tx = Transaction(Database().tables, 1)
     with pytest.raises(AssertionError, match="node=n1 does not exist"):
         tx.update(node())

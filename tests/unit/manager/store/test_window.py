@@ -1,4 +1,4 @@
-"""The window of changes returns all changes since a version, or None if some are gone."""
+"""The change window returns all changes since a version, or None if some were evicted."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def commit(version: int, count: int = 1) -> list[Change]:
     return [Change(version, WatchAction.CREATE, node(f"n{n}"), None) for n in range(count)]
 
 
-def test_a_watcher_gets_what_came_after_it() -> None:
+def test_since_returns_changes_after_the_version() -> None:
     window = ChangeWindow()
     for version in (3, 5, 9):
         window.add(version, commit(version))
@@ -42,29 +42,29 @@ def test_a_snapshot_empties_the_window() -> None:
     assert window.since(7) == commit(8)
 
 
-def test_answers_for_retries_take_no_room() -> None:
+def test_idempotency_records_are_not_retained() -> None:
     window = ChangeWindow()
     window.add(1, commit(1))
-    answer = IdempotencyRecord(id="r", method="m", answer=b"x" * 2000)
+    record = IdempotencyRecord(id="r", method="m", answer=b"x" * 2000)
     for version in (2, 3):
-        window.add(version, [Change(version, WatchAction.CREATE, answer, None)])
+        window.add(version, [Change(version, WatchAction.CREATE, record, None)])
     assert window.retained() == window.since(0) == commit(1)
     assert window.since(2) == []
 
 
-def test_no_secret_and_nothing_large_is_kept() -> None:
+def test_secret_data_and_large_configs_are_stripped() -> None:
     window = ChangeWindow()
     small = Config(id=ConfigId("s"), name="s", spec=ConfigSpec(name="s", data=b"x"))
     large = Config(id=ConfigId("l"), name="l", spec=ConfigSpec(name="l", data=b"x" * 2000))
     secret = Secret(id=SecretId("p"), name="p", spec=SecretSpec(name="p", data=b"x"))
     window.add(1, [Change(1, WatchAction.CREATE, row, None) for row in (small, large, secret)])
-    kept = [change.row for change in window.since(0) or ()]
-    assert kept[0] is small
-    assert [row.spec.data for row in kept[1:] if isinstance(row, Config | Secret)] == [b"", b""]
+    retained = [change.row for change in window.since(0) or ()]
+    assert retained[0] is small
+    assert [row.spec.data for row in retained[1:] if isinstance(row, Config | Secret)] == [b"", b""]
 
 
-def test_large_specs_leave_room_for_fewer_changes() -> None:
-    """A spec may have a megabyte, and every manager keeps the window in memory."""
+def test_large_specs_reduce_number_of_retained_changes() -> None:
+    """A spec can be a megabyte, and every manager keeps the window in memory."""
     window = ChangeWindow(limit_bytes=100_000)
     large = replace(service(), spec=replace(service_spec(), labels=(("x", "x" * 40_000),)))
     for version in range(1, 5):
@@ -72,7 +72,7 @@ def test_large_specs_leave_room_for_fewer_changes() -> None:
     assert window.since(1) is None
     assert [change.version for change in window.since(2) or ()] == [3, 4]
     assert 80_000 < window.size_bytes < 100_000
-    # An update also keeps the row before it.
+    # An update also retains the previous row.
     window.add(5, [Change(5, WatchAction.UPDATE, service(), large)])
     assert [change.version for change in window.since(3) or ()] == [4, 5]
     huge = replace(large, spec=replace(service_spec(), labels=(("x", "x" * 200_000),)))
@@ -84,7 +84,7 @@ def test_large_specs_leave_room_for_fewer_changes() -> None:
 
 @settings(deadline=None)
 @given(st.lists(st.integers(0, 12), max_size=20))
-def test_whole_commits_are_kept_and_at_least_the_limit(sizes: list[int]) -> None:
+def test_window_retains_whole_commits_and_at_least_the_limit(sizes: list[int]) -> None:
     with mock.patch.object(module, "WINDOW_CHANGES", 30):
         window = ChangeWindow()
         everything: list[Change] = []
@@ -92,9 +92,9 @@ def test_whole_commits_are_kept_and_at_least_the_limit(sizes: list[int]) -> None
             window.add(version, commit(version, size))
             everything += commit(version, size)
         for version in range(len(sizes) + 1):
-            wanted = [change for change in everything if change.version > version]
-            found = window.since(version)
-            if found is None:
-                assert len(wanted) >= module.WINDOW_CHANGES
+            expected = [change for change in everything if change.version > version]
+            actual = window.since(version)
+            if actual is None:
+                assert len(expected) >= module.WINDOW_CHANGES
             else:
-                assert found == wanted
+                assert actual == expected

@@ -1,4 +1,4 @@
-"""Managers get each report once from each other, and keep a bounded amount."""
+"""Managers replicate each report exactly once, and retain a bounded backlog."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ def report(at_s: int) -> HistoryReport:
 
 
 def copied(source: Backlog, target: Backlog) -> list[int]:
-    """The times of the reports that one call brings."""
+    """Replicate once from `source` to `target`, and return the times of the new reports."""
     new = target.merge(source.respond(target.request()), now=0.0)
-    return [each.now_s for _, each in new]
+    return [entry.now_s for _, entry in new]
 
 
-def test_a_report_comes_once_also_after_another_manager_leads() -> None:
+def test_report_is_replicated_once_across_leader_changes() -> None:
     first, second, third = Backlog("m1"), Backlog("m2"), Backlog("m3")
     first.add("n1", report(5), now=0.0)
     assert (copied(first, second), copied(first, third)) == ([5], [5])
@@ -31,25 +31,25 @@ def test_a_report_comes_once_also_after_another_manager_leads() -> None:
     assert third.respond(first.request()).reports == ()
 
 
-def test_an_answer_that_comes_twice_brings_nothing() -> None:
-    leader, other = Backlog("m1"), Backlog("m2")
+def test_duplicate_response_adds_nothing() -> None:
+    leader, follower = Backlog("m1"), Backlog("m2")
     leader.add("n1", report(5), now=0.0)
-    answer = leader.respond(other.request())
-    assert [len(other.merge(answer, now=0.0)) for _ in range(2)] == [1, 0]
+    response = leader.respond(follower.request())
+    assert [len(follower.merge(response, now=0.0)) for _ in range(2)] == [1, 0]
 
 
-def test_much_comes_in_several_answers(monkeypatch: pytest.MonkeyPatch) -> None:
-    leader, other = Backlog("m1"), Backlog("m2")
+def test_large_backlog_is_split_across_responses(monkeypatch: pytest.MonkeyPatch) -> None:
+    leader, follower = Backlog("m1"), Backlog("m2")
     for at_s in range(3):
         leader.add("n1", report(at_s), now=0.0)
     monkeypatch.setattr(backlog, "RESPONSE_BYTES", leader.size_bytes // 2)
-    assert leader.respond(other.request()).has_more
-    assert copied(leader, other) == [0, 1]
-    assert not leader.respond(other.request()).has_more
-    assert copied(leader, other) == [2]
+    assert leader.respond(follower.request()).has_more
+    assert copied(leader, follower) == [0, 1]
+    assert not leader.respond(follower.request()).has_more
+    assert copied(leader, follower) == [2]
 
 
-def test_the_oldest_reports_go_by_age_and_by_size(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_oldest_reports_are_evicted_by_age_and_size(monkeypatch: pytest.MonkeyPatch) -> None:
     leader = Backlog("m1")
     for at_s, now in enumerate((0.0, 2.0, RETENTION_S + 1.0)):
         leader.add("n1", report(at_s), now)
@@ -59,12 +59,12 @@ def test_the_oldest_reports_go_by_age_and_by_size(monkeypatch: pytest.MonkeyPatc
     assert copied(leader, Backlog("m2")) == [2, 3]
 
 
-def test_old_sources_are_forgotten_but_never_the_own_one() -> None:
+def test_old_sources_are_evicted_except_the_local_one() -> None:
     manager = Backlog("own")
     manager.add("n1", report(0), now=0.0)
     for number in range(2 * SOURCES_LIMIT):
         leader = Backlog(f"leader {number}")
         leader.add("n1", report(number), now=0.0)
         copied(leader, manager)
-    sources = [each.source for each in manager.request().positions]
+    sources = [position.source for position in manager.request().positions]
     assert (len(sources), sources[0]) == (SOURCES_LIMIT, "own")

@@ -1,4 +1,4 @@
-"""The history on disk: sums, steps, and what is deleted."""
+"""The on-disk time series database: aggregation, downsampling and retention."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from skep.manager.timeseries.adapters.database import Database
 from skep.manager.timeseries.core.minutes import LATE_S, MINUTE_S, Minute, MinuteBuffer, SeriesKey
 from skep.manager.timeseries.core.retention import HOUR_S, QUARTER_S, RETENTION_S, RangeQuery
 
-# The beginning of a quarter of an hour.
+# Aligned to a 15-minute boundary.
 START_S = 1_800_000_000 // QUARTER_S * QUARTER_S
 CPU, MEMORY = 0, 1
 
@@ -35,10 +35,12 @@ def reading(service: str, slot: str, cpu: float) -> Sample:
 def minutes(
     *readings: Sample, node: str = "n1", first_s: int = START_S, last_s: int = START_S + MINUTE_S
 ) -> list[Minute]:
-    """The same readings at each moment from the first until before the last time."""
-    found = MinuteBuffer()
-    found.ingest(node, (SampleBatch(at_s=at, samples=readings) for at in range(first_s, last_s, 5)))
-    return list(found.all())
+    """Return minutes with the same samples every 5 s, from `first_s` up to `last_s`."""
+    buffer = MinuteBuffer()
+    buffer.ingest(
+        node, (SampleBatch(at_s=at, samples=readings) for at in range(first_s, last_s, 5))
+    )
+    return list(buffer.all())
 
 
 def ask(of: HistoryOf, *names: str, steps: int = 1, step_s: int = MINUTE_S) -> RangeQuery:
@@ -50,54 +52,56 @@ def history(tmp_path: Path) -> Database:
     return Database(tmp_path / "history.db")
 
 
-def test_a_services_tasks_count_together_wherever_they_run(history: Database) -> None:
+def test_tasks_of_a_service_are_summed_across_nodes(history: Database) -> None:
     history.write(minutes(reading("web", "1", 0.5), reading("web", "2", 0.25)))
     history.write(minutes(reading("web", "3", 1.0), reading("db", "1", 2.0), node="n2"))
     for step_s, steps in ((MINUTE_S, 1), (5, 12), (30, 2)):
-        found = history.read(ask(HistoryOf.SERVICES, steps=steps, step_s=step_s))
-        assert {name: columns[CPU] for name, columns in found.items()} == {
+        result = history.read(ask(HistoryOf.SERVICES, steps=steps, step_s=step_s))
+        assert {name: columns[CPU] for name, columns in result.items()} == {
             "web": pytest.approx([1.75] * steps),
             "db": pytest.approx([2.0] * steps),
         }
-        assert found["web"][MEMORY] == pytest.approx([300.0] * steps)
+        assert result["web"][MEMORY] == pytest.approx([300.0] * steps)
     [(name, columns)] = history.read(ask(HistoryOf.TASKS, "web.3")).items()
     assert name == "web.3"
     assert columns[CPU] == pytest.approx([1.0])
 
 
-def test_a_measure_that_a_node_does_not_count_stays_unknown(history: Database) -> None:
-    known = reading("web", "1", 0.5)
-    place = MEASURES[Subject.TASK].index("received")
-    values = (*known.values[:place], math.nan, *known.values[place + 1 :])
-    history.write(minutes(replace(known, values=values)))
+def test_unreported_measure_stays_nan(history: Database) -> None:
+    sample = reading("web", "1", 0.5)
+    index = MEASURES[Subject.TASK].index("received")
+    values = (*sample.values[:index], math.nan, *sample.values[index + 1 :])
+    history.write(minutes(replace(sample, values=values)))
     for step_s in (MINUTE_S, 5):
-        for of in (HistoryOf.SERVICES, HistoryOf.TASKS):
-            [columns] = history.read(ask(of, step_s=step_s)).values()
+        for scope in (HistoryOf.SERVICES, HistoryOf.TASKS):
+            [columns] = history.read(ask(scope, step_s=step_s)).values()
             assert columns[CPU] == pytest.approx([0.5])
-            assert math.isnan(columns[place][0])
+            assert math.isnan(columns[index][0])
 
 
-def test_what_is_not_on_disk_yet_counts(history: Database) -> None:
+def test_query_includes_minutes_not_yet_on_disk(history: Database) -> None:
     history.write(minutes(reading("web", "1", 1.0)))
     recent = minutes(
         reading("web", "1", 3.0), first_s=START_S + MINUTE_S, last_s=START_S + 2 * MINUTE_S
     )
-    found = history.read(ask(HistoryOf.SERVICES, "web", steps=3), recent)
-    assert found["web"][CPU][:2] == pytest.approx([1.0, 3.0])
-    assert math.isnan(found["web"][CPU][2])
+    result = history.read(ask(HistoryOf.SERVICES, "web", steps=3), recent)
+    assert result["web"][CPU][:2] == pytest.approx([1.0, 3.0])
+    assert math.isnan(result["web"][CPU][2])
 
 
-def test_a_minute_in_which_a_manager_was_started_again_is_one(tmp_path: Path) -> None:
+def test_minute_split_by_a_restart_is_merged(tmp_path: Path) -> None:
     middle_s = START_S + 30
     Database(tmp_path / "db").write(minutes(reading("web", "1", 1.0), last_s=middle_s))
-    again = Database(tmp_path / "db")
-    again.write(minutes(reading("web", "1", 1.0), first_s=middle_s))
-    assert again.read(ask(HistoryOf.SERVICES))["web"][CPU] == pytest.approx([1.0])
-    points = again.read(ask(HistoryOf.SERVICES, steps=12, step_s=5))["web"][CPU]
+    reopened = Database(tmp_path / "db")
+    reopened.write(minutes(reading("web", "1", 1.0), first_s=middle_s))
+    assert reopened.read(ask(HistoryOf.SERVICES))["web"][CPU] == pytest.approx([1.0])
+    points = reopened.read(ask(HistoryOf.SERVICES, steps=12, step_s=5))["web"][CPU]
     assert points == pytest.approx([1.0] * 12)
 
 
-def test_old_minutes_live_on_as_quarters_and_those_for_two_weeks(history: Database) -> None:
+def test_old_minutes_are_downsampled_to_quarters_and_retained_for_two_weeks(
+    history: Database,
+) -> None:
     for number in range(15):
         first_s = START_S + number * MINUTE_S
         cpu = float(number % 3)
@@ -114,7 +118,7 @@ def test_old_minutes_live_on_as_quarters_and_those_for_two_weeks(history: Databa
     assert history.read(quarter) == {}
 
 
-def test_a_large_history_loses_its_oldest_days(
+def test_oversized_database_drops_its_oldest_days(
     history: Database, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     now_s = START_S + 10 * 24 * HOUR_S
@@ -123,12 +127,12 @@ def test_a_large_history_loses_its_oldest_days(
         history.downsample(at_s + HOUR_S)
     monkeypatch.setattr(module, "SIZE_LIMIT_BYTES", 1)
     history.downsample(now_s)
-    question = RangeQuery(HistoryOf.SERVICES, (), START_S, 960, QUARTER_S)
-    points = history.read(question)["web"][CPU]
-    assert [place for place, each in enumerate(points) if each == each] == [956]
+    query = RangeQuery(HistoryOf.SERVICES, (), START_S, 960, QUARTER_S)
+    points = history.read(query)["web"][CPU]
+    assert [index for index, point in enumerate(points) if point == point] == [956]
 
 
-def test_a_damaged_file_is_set_aside(tmp_path: Path) -> None:
+def test_corrupt_file_is_quarantined(tmp_path: Path) -> None:
     path = tmp_path / "history.db"
     path.write_bytes(b"not a database, and longer than its header" * 100)
     history = Database(path)
@@ -139,23 +143,23 @@ def test_a_damaged_file_is_set_aside(tmp_path: Path) -> None:
     assert (tmp_path / "history.db.damaged").exists()
 
 
-def test_minutes_end_when_all_nodes_have_reported() -> None:
-    found = MinuteBuffer()
-    found.ingest("n1", [SampleBatch(at_s=START_S, samples=(reading("web", "1", 1.0),))])
-    assert found.pop_complete(START_S + MINUTE_S + LATE_S - 1) == []
-    [minute] = found.pop_complete(START_S + MINUTE_S + LATE_S)
+def test_minute_completes_after_grace_period_for_late_reports() -> None:
+    buffer = MinuteBuffer()
+    buffer.ingest("n1", [SampleBatch(at_s=START_S, samples=(reading("web", "1", 1.0),))])
+    assert buffer.pop_complete(START_S + MINUTE_S + LATE_S - 1) == []
+    [minute] = buffer.pop_complete(START_S + MINUTE_S + LATE_S)
     assert minute.series == SeriesKey(Subject.TASK, "n1", "web", "1")
-    assert found.pop_complete(START_S + HOUR_S) == []
+    assert buffer.pop_complete(START_S + HOUR_S) == []
 
 
-def test_readings_of_another_release_are_left_out() -> None:
-    found = MinuteBuffer()
-    odd = Sample(subject=Subject.TASK, service="web", name="1", values=(1.0, 2.0))
-    found.ingest("n1", [SampleBatch(at_s=START_S, samples=(odd,))])
-    assert not list(found.all())
+def test_samples_with_a_different_layout_are_ignored() -> None:
+    buffer = MinuteBuffer()
+    mismatched = Sample(subject=Subject.TASK, service="web", name="1", values=(1.0, 2.0))
+    buffer.ingest("n1", [SampleBatch(at_s=START_S, samples=(mismatched,))])
+    assert not list(buffer.all())
 
 
-def test_averages_count_times_without_readings_as_unused() -> None:
+def test_averages_treat_missing_samples_as_zero() -> None:
     half = minutes(reading("web", "1", 1.0), last_s=START_S + 30)[0]
     assert half.averages()[CPU] == pytest.approx(0.5)
     assert isinstance(half.points, array)

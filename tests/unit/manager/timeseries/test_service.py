@@ -1,4 +1,4 @@
-"""Managers take reports of nodes, copy them from the leader, and answer questions."""
+"""Managers accept reports from nodes, replicate them, and serve queries."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ from tests.unit.manager.fake_raft import FakeRaft
 
 
 class Manager:
-    """One manager, that leads, with the history on its disk."""
+    """A leading manager with an on-disk time series database."""
 
     def __init__(self, env: Env, path: Path | None) -> None:
         self.env = env
@@ -61,13 +61,13 @@ class Manager:
         self.calls = self.history.handlers()
 
     async def report(self, node_id: str, *readings: Sample, ahead_s: int = 0) -> None:
-        """What a node reports about the last moment that is complete."""
+        """Send a node's report for the last complete sampling step."""
         now_s = self.env.wall() // SECOND_NS + ahead_s
         at_s = (now_s - LAG_S) // STEP_S * STEP_S - STEP_S
         identity = Identity(cluster_id=ClusterId("c1"), role=Role.WORKER, name=node_id)
         current_caller.set(Caller(identity=identity, serial="1", expires_at_ns=1 << 62))
-        moment = SampleBatch(at_s=at_s, samples=readings)
-        await self.calls[REPORT](codec.encode(HistoryReport(now_s=now_s, batches=(moment,))))
+        batch = SampleBatch(at_s=at_s, samples=readings)
+        await self.calls[REPORT](codec.encode(HistoryReport(now_s=now_s, batches=(batch,))))
 
     async def ask(self, of: HistoryOf, *names: str, **more: Any) -> GetHistoryResponse:
         more = {"since_s": 60, "step_s": 5} | more
@@ -75,20 +75,20 @@ class Manager:
         return codec.decode(GetHistoryResponse, await self.calls[GET](codec.encode(request)))
 
     async def highest(self, of: HistoryOf, measure: str) -> dict[str, float]:
-        """The highest point of each curve of a measure."""
-        answer = await self.ask(of)
+        """Return the maximum of each series for a measure."""
+        response = await self.ask(of)
         return {
-            curve.name: max(each for each in curve.points if each == each)
-            for curve in answer.series
-            if curve.measure == measure
+            series.name: max(point for point in series.points if point == point)
+            for series in response.series
+            if series.measure == measure
         }
 
 
-def run(folder: Path, *bodies: Callable[[Manager], Coroutine[Any, Any, None]]) -> None:
-    """Run each on a manager that was started again in between."""
+def run(directory: Path, *bodies: Callable[[Manager], Coroutine[Any, Any, None]]) -> None:
+    """Run each body against the same database, restarting the manager in between."""
 
-    async def whole(body: Callable[[Manager], Coroutine[Any, Any, None]]) -> None:
-        manager = Manager(real_env("m1", None, None), folder / "history.db")  # type: ignore[arg-type]
+    async def run_one(body: Callable[[Manager], Coroutine[Any, Any, None]]) -> None:
+        manager = Manager(real_env("m1", None, None), directory / "history.db")  # type: ignore[arg-type]
         running = asyncio.ensure_future(manager.history.run())
         await manager.history.is_open.wait()
         await body(manager)
@@ -96,7 +96,7 @@ def run(folder: Path, *bodies: Callable[[Manager], Coroutine[Any, Any, None]]) -
         await manager.history.close()
 
     for body in bodies:
-        asyncio.run(whole(body))
+        asyncio.run(run_one(body))
 
 
 def used(name: str, slot: str, cpu: float) -> Sample:
@@ -104,7 +104,7 @@ def used(name: str, slot: str, cpu: float) -> Sample:
     return Sample(subject=Subject.TASK, service=name, name=slot, values=(cpu, *rest))
 
 
-def test_questions_about_services_stacks_tasks_and_nodes(tmp_path: Path) -> None:
+def test_queries_for_services_stacks_tasks_and_nodes(tmp_path: Path) -> None:
     async def body(manager: Manager) -> None:
         shop = Stack(id=StackId("k1"), name="shop", spec=StackSpec(name="shop"))
 
@@ -118,21 +118,23 @@ def test_questions_about_services_stacks_tasks_and_nodes(tmp_path: Path) -> None
 
         await manager.store.update(write)
         machine = (4.0,) + (0.0,) * (len(MEASURES[Subject.NODE]) - 1)
-        about = Sample(subject=Subject.NODE, values=machine)
-        await manager.report("n1", used("shop_web", "1", 1.0), used("shop_db", "1", 0.5), about)
-        # A clock that is an hour ahead.
+        node_sample = Sample(subject=Subject.NODE, values=machine)
+        await manager.report(
+            "n1", used("shop_web", "1", 1.0), used("shop_db", "1", 0.5), node_sample
+        )
+        # This node's clock is an hour ahead.
         await manager.report(
             "n2", used("shop_web", "2", 2.0), used("alone", "1", 0.1), ahead_s=3600
         )
         assert await manager.highest(HistoryOf.STACKS, "cpu") == pytest.approx({"shop": 3.5})
         assert await manager.highest(HistoryOf.NODES, "cpu") == pytest.approx({"w1": 4.0})
         tasks = await manager.ask(HistoryOf.TASKS, "shop_web.2")
-        assert {curve.name for curve in tasks.series} == {"shop_web.2"}
-        assert {mark.service for mark in (await manager.ask(HistoryOf.SERVICES)).annotations} == {
-            *("shop_web", "shop_db", "alone")
-        }
-        [mark] = (await manager.ask(HistoryOf.SERVICES, "alone")).annotations
-        assert (mark.what, mark.text) == ("release", "revision 1")
+        assert {series.name for series in tasks.series} == {"shop_web.2"}
+        assert {
+            annotation.service for annotation in (await manager.ask(HistoryOf.SERVICES)).annotations
+        } == {*("shop_web", "shop_db", "alone")}
+        [annotation] = (await manager.ask(HistoryOf.SERVICES, "alone")).annotations
+        assert (annotation.what, annotation.text) == ("release", "revision 1")
 
     async def after(manager: Manager) -> None:
         assert await manager.highest(HistoryOf.SERVICES, "cpu") == pytest.approx(
@@ -142,18 +144,18 @@ def test_questions_about_services_stacks_tasks_and_nodes(tmp_path: Path) -> None
     run(tmp_path, body, after)
 
 
-def test_a_manager_copies_from_all_others_that_answer(tmp_path: Path) -> None:
+def test_manager_replicates_from_all_reachable_peers(tmp_path: Path) -> None:
     async def body(manager: Manager) -> None:
-        others = {name: Manager(manager.env, tmp_path / f"{name}.db") for name in ("m3", "m4")}
-        for name, other in others.items():
-            await other.report("n1", used(f"at_{name}", "1", 1.0))
-        manager.leader.managers = ("m1", "m2", *others)
+        peers = {name: Manager(manager.env, tmp_path / f"{name}.db") for name in ("m3", "m4")}
+        for name, peer in peers.items():
+            await peer.report("n1", used(f"at_{name}", "1", 1.0))
+        manager.leader.managers = ("m1", "m2", *peers)
 
         async def call(address: str, method: str, data: bytes, *, deadline_s: float) -> bytes:
-            assert address != "m1", "that is this one"
-            if address not in others:
+            assert address != "m1", "a manager must not call itself"
+            if address not in peers:
                 raise CallError(Code.UNAVAILABLE, "it is down")
-            return await others[address].calls[method](data)
+            return await peers[address].calls[method](data)
 
         manager.leader.call = call  # type: ignore[method-assign, assignment]
         await manager.history._replicate()
@@ -162,31 +164,31 @@ def test_a_manager_copies_from_all_others_that_answer(tmp_path: Path) -> None:
     run(tmp_path, body)
 
 
-def test_releases_in_quick_succession_each_have_a_mark(tmp_path: Path) -> None:
+def test_releases_in_quick_succession_each_get_an_annotation(tmp_path: Path) -> None:
     async def body(manager: Manager) -> None:
         await manager.store.update(lambda tx: tx.create(service()))
         [web] = manager.store.tables.all(Service)
         await manager.store.update(lambda tx: tx.update(replace(web, revision=2, task_revision=2)))
-        marks = (await manager.ask(HistoryOf.SERVICES)).annotations
-        assert [mark.text for mark in marks] == ["revision 1", "revision 2"]
+        annotations = (await manager.ask(HistoryOf.SERVICES)).annotations
+        assert [annotation.text for annotation in annotations] == ["revision 1", "revision 2"]
 
     run(tmp_path, body)
 
 
-def test_a_question_that_has_no_answer_says_why(tmp_path: Path) -> None:
+def test_invalid_or_unavailable_query_reports_the_reason(tmp_path: Path) -> None:
     async def body(manager: Manager) -> None:
-        for wrong, why in (
+        for arguments, message in (
             ({"step_s": 7}, "multiple of 5"),
             ({"since_s": 7200, "step_s": 60}, "multiple of 900"),
             ({"since_s": 3600, "step_s": 0}, "multiple of 5"),
             ({"since_s": 15 * 86400, "step_s": 900}, "14 days"),
         ):
-            with pytest.raises(Rejected, match=why):
-                await manager.ask(HistoryOf.SERVICES, **wrong)
-        without = Manager(manager.env, None)
-        await without.report("n1", used("web", "1", 1.0))
+            with pytest.raises(Rejected, match=message):
+                await manager.ask(HistoryOf.SERVICES, **arguments)
+        no_history = Manager(manager.env, None)
+        await no_history.report("n1", used("web", "1", 1.0))
         with pytest.raises(CallError, match="history is not available"):
-            await without.ask(HistoryOf.SERVICES)
+            await no_history.ask(HistoryOf.SERVICES)
 
     run(tmp_path, body)
 
@@ -198,29 +200,32 @@ def test_an_oversized_report_is_acknowledged_without_being_decoded(tmp_path: Pat
     run(tmp_path, body)
 
 
-def test_marks() -> None:
-    def mark(old: Any, new: Any) -> tuple[str, str] | None:
-        found = annotation_for(old, new, 1, lambda node_id: f"name of {node_id}")
-        return None if found is None else (found.what, found.text)
+def test_annotations() -> None:
+    def annotate(old: Any, new: Any) -> tuple[str, str] | None:
+        annotation = annotation_for(old, new, 1, lambda node_id: f"name of {node_id}")
+        return None if annotation is None else (annotation.what, annotation.text)
 
     web = service(spec=service_spec(replicas=2))
-    assert mark(None, web) == ("release", "revision 1")
-    assert mark(web, replace(web, revision=2, task_revision=2)) == ("release", "revision 2")
-    more = replace(web, spec=replace(web.spec, replicas=5))
-    assert mark(web, more) == ("scaled", "2 to 5 replicas")
-    assert mark(web, replace(web, version=9)) is None
+    assert annotate(None, web) == ("release", "revision 1")
+    assert annotate(web, replace(web, revision=2, task_revision=2)) == ("release", "revision 2")
+    scaled = replace(web, spec=replace(web.spec, replicas=5))
+    assert annotate(web, scaled) == ("scaled", "2 to 5 replicas")
+    assert annotate(web, replace(web, version=9)) is None
     running = task(state=TaskState.RUNNING, node_id=NodeId("n1"))
     failed = replace(running, status=TaskStatus(state=TaskState.FAILED, error="exit 3"))
-    assert mark(running, failed) == ("crash", "exit 3")
-    assert mark(failed, replace(failed, version=2)) is None
-    here = node()
-    assert mark(here, replace(here, state=NodeState.DOWN)) == ("lost", "lost")
-    assert mark(here, replace(here, availability=Availability.DRAIN)) == ("drained", "drained")
+    assert annotate(running, failed) == ("crash", "exit 3")
+    assert annotate(failed, replace(failed, version=2)) is None
+    ready = node()
+    assert annotate(ready, replace(ready, state=NodeState.DOWN)) == ("lost", "lost")
+    assert annotate(ready, replace(ready, availability=Availability.DRAIN)) == (
+        "drained",
+        "drained",
+    )
     kinds = (Service, Task, Node)
-    assert all(mark(None, each) is None for each in (running, here) if isinstance(each, kinds))
+    assert all(annotate(None, row) is None for row in (running, ready) if isinstance(row, kinds))
 
 
-def test_quantiles_are_between_the_bounds() -> None:
+def test_quantiles_interpolate_between_bucket_bounds() -> None:
     counts = [0.0] * (len(LATENCY_BOUNDS_S) + 1)
     assert math.isnan(quantile(counts, LATENCY_BOUNDS_S, 0.5))
     counts[3], counts[4] = 90.0, 10.0
