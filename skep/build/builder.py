@@ -95,9 +95,10 @@ async def build_all(
 
 
 def hide_git(builds: Sequence[ImageBuild], directory: Path) -> list[ImageBuild]:
-    """Replace each build context that must hide its `.git` with a copy in `directory`.
+    """Replace build contexts with copies in `directory` that exclude `.git`.
 
-    A `.dockerignore` file is not enough, because a pull request can change it.
+    This applies only to builds with `hides_git` set. A `.dockerignore` file is not enough, because
+    a pull request can change it.
 
     Raises:
         OperationError: A context cannot be copied.
@@ -132,7 +133,8 @@ def _copy_without_git(context: str, copy: Path) -> str:
     try:
         shutil.copytree(context, copy, symlinks=True, ignore=find_git)
         for name in BUILDER_FILES:
-            # A relative link was validated in the project, and may resolve elsewhere in the copy.
+            # Copy the link's target. The link was validated in its original location, and a
+            # relative link could point somewhere else in the copy.
             if (copy / name).is_symlink():
                 (copy / name).unlink()
                 shutil.copyfile(Path(context, name), copy / name)

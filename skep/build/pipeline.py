@@ -110,8 +110,11 @@ async def build_and_push(
 
 @contextlib.asynccontextmanager
 async def _in_background(work: Coroutine[Any, Any, T]) -> AsyncIterator[asyncio.Task[T]]:
-    """Run `work` concurrently with the block, and wait for it even if the block fails. An event
-    loop can hang if it shuts down while a task is starting a subprocess."""
+    """Run `work` in the background for the duration of the `async with` block.
+
+    The task is awaited even if the block raises, because an event loop can hang if it shuts down
+    while a task is starting a subprocess.
+    """
     task = asyncio.create_task(work)
     try:
         yield task
@@ -196,7 +199,10 @@ def _node_archs(nodes: Iterable[Node]) -> Set[str]:
 def select_platform(
     build: ImageBuild, engine: Engine, archs: Set[str], reporter: Reporter
 ) -> ImageBuild:
-    """Target the nodes' platform if the file specifies none and the engine's differs.
+    """Set the build's platform to match the nodes, if necessary.
+
+    This applies if the stack file specifies no platform and the engine's architecture differs from
+    that of the nodes.
 
     Raises:
         OperationError: The nodes have more than one architecture.
@@ -243,7 +249,7 @@ def _format_platforms(archs: Set[str]) -> str:
 
 
 async def _tag_and_prune(engine: Engine, build: ImageBuild, image: str) -> None:
-    """Give a built image a timestamp tag, and remove the oldest such tags.
+    """Tag a built image with a timestamp, and remove the oldest timestamp tags.
 
     An image that has other names or is used by a container is not deleted.
     """

@@ -23,7 +23,7 @@ else:
 
 
 class ClusterOptions(Options):
-    """Selects the cluster. If no field is set, the environment and the current context decide."""
+    """Options that select the cluster. They default to the environment and the current context."""
 
     cluster: str | None = None
     context: str | None = None
@@ -72,14 +72,14 @@ class StaleOptions(Options):
 
 
 class WaitOptions(Options):
-    """Controls waiting for the result. Without a timeout, the update policies set the limit."""
+    """Options for waiting on the result. The default timeout depends on the update policies."""
 
     detach: bool
     timeout: float | None
 
 
 class TimedWaitOptions(WaitOptions):
-    """Controls waiting in commands that always have a timeout."""
+    """Options for waiting on the result, for commands with a fixed default timeout."""
 
     timeout: float
 

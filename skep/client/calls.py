@@ -44,7 +44,8 @@ SERVICE = "skep.v1.Control"
 ATTEMPT_LIMIT_S = 4.0
 FIRST_DELAY_S = 0.05
 DELAY_LIMIT_S = 1.0
-# Long enough that short commands never refresh, and shorter than replacing all managers takes.
+# Long enough that short commands never refresh, but shorter than the time needed to replace all
+# managers.
 REFRESH_PERIOD_S = 60.0
 REFRESH_DEADLINE_S = 1.0
 
@@ -162,7 +163,7 @@ class Caller:
 
 
 class ResourceClient:
-    """Base class for the group of calls for one resource type."""
+    """Base class for the per-resource clients, such as `Services` and `Nodes`."""
 
     def __init__(self, caller: Caller) -> None:
         self._caller = caller
@@ -260,7 +261,7 @@ def _encode_request(request: Struct) -> bytes:
 def explain_unavailability(
     managers: Sequence[str], failures: Mapping[str, CallError]
 ) -> tuple[str, str]:
-    """Return a manager that responded and why it could not serve the call.
+    """Return the address of a manager that responded, and why it could not serve the call.
 
     `failures` maps each address to its last error. An error from a manager is preferred over a
     connection error, even if it is older. Both strings are empty if no manager responded.

@@ -47,7 +47,7 @@ POLL_INTERVAL_S = 0.2
 # Maximum number of remaining tasks to list in a drain error.
 NAMED_LIMIT = 5
 
-# A task's last log lines accompany an error message, and must not delay it for long.
+# Log lines only supplement an error message, so reading them must not delay it for long.
 LAST_LINES_DEADLINE_S = 10.0
 
 Progress = Callable[[tuple[ServiceView, ...]], Awaitable[None] | None]

@@ -16,7 +16,9 @@ from skep.stackfile import ParsedStack
 
 
 def find_shadowed_routes(services: Iterable[Service]) -> dict[str, dict[str, str]]:
-    """Map each service to its shadowed routes, and each route to the service that serves it."""
+    """Return the shadowed routes of each service, with the service that takes precedence for
+    each.
+    """
     shadowed: dict[str, dict[str, str]] = {}
     for conflict in find_conflicts(map(to_claimant, services)):
         shadowed.setdefault(conflict.loser, {})[format_requests(conflict.requests)] = (

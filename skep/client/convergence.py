@@ -117,7 +117,7 @@ def _has_problem(view: ServiceView, *codes: ProblemCode) -> bool:
 
 
 def has_crashed(view: ServiceView) -> bool:
-    """Return whether a slot is unhealthy because its last task failed."""
+    """Return whether a slot is unhealthy because its latest task failed."""
     excluded = (ProblemCode.NO_NODE, ProblemCode.PROCESSES_KILLED)
     return view.service.job is None and any(
         problem.slots and problem.cause.code not in excluded for problem in view.problems
@@ -125,7 +125,7 @@ def has_crashed(view: ServiceView) -> bool:
 
 
 class ServiceWaiter:
-    """The state of one wait for convergence: the last observed services and their timers."""
+    """Tracks the progress of `wait_converged`: the last observed services and their timers."""
 
     def __init__(self, refs: Refs | None, stable_s: float) -> None:
         self.views: tuple[ServiceView, ...] = ()

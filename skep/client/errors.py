@@ -139,8 +139,9 @@ _TYPES: dict[Code, type[ClientError]] = {
 
 
 def to_call(error: ClientError) -> CallError:
-    """Convert a client error to a CallError, for a manager that makes calls on a caller's
-    behalf.
+    """Convert a client error to a CallError.
+
+    Managers use this when they make API calls on behalf of a user.
     """
     code = next(
         (code for code, error_type in _TYPES.items() if error_type is type(error)), Code.UNKNOWN

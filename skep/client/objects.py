@@ -70,8 +70,9 @@ TASK_PAGE_SIZE = 1000
 
 
 def scale_edit(replicas: int) -> Callable[[ServiceSpec], ServiceSpec]:
-    """Return an edit that sets the replica count, or raises InvalidArgument for a global
-    service.
+    """Return a spec edit that sets the replica count.
+
+    The edit raises InvalidArgument for a global service.
     """
 
     def edit(spec: ServiceSpec) -> ServiceSpec:

@@ -1,4 +1,4 @@
-"""Lists the objects that a watch reports on."""
+"""Lists all objects of the kinds that can be watched."""
 
 from __future__ import annotations
 
@@ -20,6 +20,6 @@ async def read_all(cluster: Cluster) -> tuple[int, list[AnyRow]]:
         rows += [view.network for view in await cluster.networks.list()]
     with contextlib.suppress(Unsupported):
         rows += [view.config for view in await cluster.configs.list()]
-        # Watch events carry secrets without their services.
+        # Omit each secret's list of services, as watch events do.
         rows += [replace(view, services=()) for view in await cluster.secrets.list()]
     return nodes.version, rows

@@ -158,7 +158,7 @@ class Stacks(ResourceClient):
             InvalidArgument: A spec is invalid.
             AlreadyExists: A name or a published port is already in use.
             Refused: The stack or one of its services is being removed, a network, volume or image
-                is unusable, or a preview needs an allowance that it does not have.
+                is unusable, or a preview uses an unapproved external resource.
             PermissionDenied: The caller is not allowed to make this change, or it would exceed the
                 caller's quota.
             Unsupported: The managers are too old to isolate the preview.
@@ -192,10 +192,10 @@ class Stacks(ResourceClient):
         configs: Sequence[ConfigSpec],
         secrets: Sequence[SecretSpec],
     ) -> None:
-        """Dry-run a preview before creating its configs and secrets.
+        """Dry-run a preview deploy before creating its configs and secrets.
 
-        A rejected preview must not leave them behind, and Skep 0.2.0 managers would deploy it
-        without isolation.
+        This keeps a rejected preview from leaving configs and secrets behind. It also detects Skep
+        0.2.0 managers, which would deploy the preview without isolation.
         """
         deploy = replace(deploy, resolve_image=ResolveImage.NEVER)
         request = PlanStackRequest(deploy=deploy, configs=tuple(configs), secrets=tuple(secrets))
@@ -233,7 +233,7 @@ class Stacks(ResourceClient):
                 volumes, ports and hostnames. A preview's files can read only the first file's
                 directory, and see `env` instead of the process environment.
             lifetime_s: How long a preview is retained after its last deploy.
-            allow: Outside resources that the preview may use, such as "network:proxy"; see
+            allow: External resources that the preview may use, such as "network:proxy"; see
                 docs/previews.md. The production stack's allowances apply only if `name` is set.
             build: If false, use the last pushed images, like `skep deploy --no-build`.
 
@@ -246,7 +246,7 @@ class Stacks(ResourceClient):
             BuildFailed: An image could not be built.
             AlreadyExists: A name or a published port is already in use.
             Refused: The stack or one of its services is being removed, a network, volume or image
-                is unusable, or a preview needs an allowance that it does not have.
+                is unusable, or a preview uses an unapproved external resource.
             PermissionDenied: The caller is not allowed to make this change, or it would exceed the
                 caller's quota.
             Unsupported: The managers are too old to isolate the preview.
@@ -303,7 +303,9 @@ class Stacks(ResourceClient):
     async def _prepare_images(
         self, stack: ParsedStack, preview: PreviewSpec | None, *, build: bool
     ) -> ParsedStack:
-        """Return the stack with the digests of its images, building and pushing them if `build`."""
+        """Return the stack with its image digests. If `build` is set, build and push the images
+        first.
+        """
         from skep.build import pipeline
         from skep.build.reporting import Reporter
 
@@ -321,7 +323,9 @@ class Stacks(ResourceClient):
             raise error_type("; ".join((str(error), *error.others))) from None
 
     async def _check_preview_name(self, name: str, preview: PreviewSpec) -> None:
-        """Reject a preview that has another stack's name, before it pushes images under it."""
+        """Check that the preview's name is not used by another stack, before any image is
+        pushed.
+        """
         try:
             existing = await self.get(name)
         except NotFound:
@@ -554,7 +558,8 @@ class Stacks(ResourceClient):
                 for view in response.stacks
             )
             return replace(response, stacks=tuple(views))
-        # Either there are no stacks, or the manager is from Skep 0.2.0 and sends no views.
+        # Either there are no stacks, or the manager runs Skep 0.2.0, which does not report stack
+        # status.
         if ref is None:
             listing = ListStacksRequest(allow_stale=allow_stale)
             stacks = (await call("ListStacks", listing, ListStacksResponse)).stacks
@@ -594,7 +599,7 @@ class Stacks(ResourceClient):
         progress: Progress | None = None,
         revision: int | None = None,
     ) -> StackView:
-        """Wait for the manager's verdict on a stack's latest deploy.
+        """Wait until a stack's latest deploy succeeds or fails.
 
         Args:
             ref: Name, ID, or unique ID prefix of the stack.
@@ -613,7 +618,7 @@ class Stacks(ResourceClient):
             UpdatePaused: The update or its rollback failed and is paused.
             GivenUp: A first deploy or a job failed, or failed tasks are no longer restarted.
             Superseded: The stack was removed, or `revision` was replaced before it completed.
-            NotConverged: There was no verdict within `timeout_s`.
+            NotConverged: The deploy did not finish within `timeout_s`.
             NotFound: The stack does not exist.
 
         Example:

@@ -94,7 +94,8 @@ class Cursor:
     def advance(self, event: WatchEvent) -> bool:
         """Advance past an event. Return False if it was already delivered."""
         if event.action is None and not event.is_resync and event.version < self._version:
-            # A new stream first reports its start, which precedes the partially delivered commit.
+            # A new stream first reports its start version, which precedes the partially delivered
+            # commit.
             return False
         if event.action is None:
             # A resync, or a bookmark: everything up to this version has been sent.

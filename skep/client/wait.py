@@ -1,4 +1,4 @@
-"""Waits for a stack's verdict, and turns a failure into the matching error."""
+"""Waits for a stack rollout to finish, and converts a failure to the matching error."""
 
 from __future__ import annotations
 
@@ -36,7 +36,10 @@ _ERRORS: dict[StackVerdict, type[WaitError]] = {
 
 
 class StackWaiter:
-    """The state of one wait for a stack. It only decides how long a verdict must persist.
+    """Tracks the progress of `Stacks.wait`.
+
+    The manager decides whether the rollout succeeded. This class only checks that the result has
+    been stable for long enough.
 
     Args:
         stable_s: How long the stack must stay successful.
@@ -81,8 +84,8 @@ class StackWaiter:
     def _required_stable_s(self, view: StackView) -> float:
         """Return how long the stack must stay successful.
 
-        A crashing task runs briefly after each restart, so it must outlast its service's monitor
-        period.
+        A crashing task runs briefly after each restart, so a service that has crashed must stay up
+        for its entire monitor period.
         """
         monitors_s = [
             service.service.spec.update.monitor_ns / SECOND_NS
@@ -98,7 +101,7 @@ class StackWaiter:
         return Superseded(f"{name}: stack was removed during the wait", services)
 
     def timeout_error(self, timeout_s: float) -> WaitError:
-        """Return the error for a wait that took too long."""
+        """Return the error to raise when the wait times out."""
         assert self.view is not None
         if self.view.verdict in _ERRORS:
             return _service_failure(self.view)
@@ -106,7 +109,10 @@ class StackWaiter:
 
 
 def timeout_error(view: StackView, timeout_s: float) -> NotConverged:
-    """Return the error for a stack without a final verdict. It includes the revision's state."""
+    """Return the timeout error for a stack that has neither succeeded nor failed yet.
+
+    The message includes the state of the rollout.
+    """
     stack, update, causes = view.stack, view.stack.update, view.select(view.causes)
     waiting = (f"{name} {reason}" for name, reason in waiting_reasons(view).items())
     pending = ", ".join((*map(counts_text, causes), *waiting)) or "its tasks are being monitored"
@@ -124,7 +130,9 @@ def timeout_error(view: StackView, timeout_s: float) -> NotConverged:
 
 
 def _service_failure(view: StackView) -> WaitError:
-    """Return the error for a verdict that comes from services, not from the stack's update."""
+    """Return the error for a failure of individual services, as opposed to a failed stack
+    update.
+    """
     tolerated = {warning.service for warning in view.warnings}
     failed, messages = [], []
     for service in view.services:
@@ -140,10 +148,11 @@ def _service_failure(view: StackView) -> WaitError:
 
 
 def default_timeout_s(stack: Stack, services_s: float) -> float:
-    """Return the default timeout for a stack update, given that of its slowest service.
+    """Return the default timeout for a stack update.
 
-    Services with dependencies are updated in sequence. The timeout exceeds the health deadlines, so
-    that the manager reaches its verdict first.
+    `services_s` is the timeout of the slowest service. Services with dependencies are updated in
+    sequence. The result exceeds the health deadlines, so that the manager reports a failure before
+    the client times out.
     """
     has_jobs = any(spec.mode.is_job for spec in stack.spec.services)
     stages = len({dependency.service for dependency in stack.spec.dependencies}) + 1

@@ -138,7 +138,7 @@ def create(config: Config, name: str, managers: tuple[str, ...], identity: str =
 def import_context(
     config: Config, name: str, managers: tuple[str, ...], identity: str, *, is_known: bool
 ) -> Config:
-    """Add a context for a user's identity, and make it current if no context is.
+    """Add a context for an imported identity, and make it current if none is set.
 
     If `is_known` is true, the identity was imported before, and its context is updated instead.
 
@@ -160,9 +160,9 @@ def import_context(
 
 
 def use_local_cluster(config: Config, cluster: str) -> Config:
-    """Make a local cluster that has just started the current one.
+    """Make a newly started local cluster the current context.
 
-    A named cluster gets a context, unless its name is already used for another cluster.
+    A context is created for a named cluster, unless its name is already used for another cluster.
     """
     if cluster == LOCAL:
         return msgspec.structs.replace(config, current=None)

@@ -50,12 +50,14 @@ class Layout:
 
     @property
     def has_database(self) -> bool:
-        """Whether a manager has run here. A restored database alone does not count."""
+        """Whether a manager has run on this machine. A restored but unused database does not
+        count.
+        """
         return (self.manager_state / "raft/journal").exists()
 
     @property
     def has_tasks(self) -> bool:
-        """Whether an agent has run here."""
+        """Whether an agent has run on this machine."""
         return (self.agent_state / "agent").exists()
 
     def config_file(self, unit: str) -> Path:
@@ -188,7 +190,9 @@ def read(path: Path) -> dict[str, Any] | None:
 
 
 def managers(paths: Layout) -> tuple[str, ...]:
-    """Return the manager addresses last received from the cluster, then the configured ones."""
+    """Return the known manager addresses: first those reported by the cluster, then those
+    configured.
+    """
     configured = (read(paths.config_file(AGENT)) or {}).get("managers", ())
     received: tuple[str, ...] = ()
     # The file does not exist until the node's first session.

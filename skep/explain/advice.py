@@ -1,4 +1,4 @@
-"""Advice text that keeps track of the commands it suggests, so that nothing has to parse it."""
+"""Advice text with structured commands, so that front ends do not have to parse it."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ class Advice:
 
     @property
     def actions(self) -> tuple[Action, ...]:
-        """The actions of the commands that have one."""
+        """The web UI actions for the suggested commands."""
         commands = (part for part in self.parts if isinstance(part, Command))
         return tuple(part.action for part in commands if part.action is not None)
 

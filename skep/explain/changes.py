@@ -48,7 +48,9 @@ class Change(msgspec.Struct, frozen=True, kw_only=True):
     what: str
     """Description of the change."""
     service: str | None = None
-    """Name of the service that the object is or belongs to. `node` and `stack` are analogous."""
+    """Name of the affected service, or of the service that owns the object. `node` and `stack` are
+    analogous.
+    """
     node: str | None = None
     stack: str | None = None
     is_bad: bool = False

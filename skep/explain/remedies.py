@@ -64,7 +64,7 @@ _REMEDIES = {
         "--limit-pids N", "raise the process limit", "raises the process limit"
     ),
 }
-# With these problems, the process did start and may have written logs.
+# Problems that occur after the process has started, so it may have written logs.
 _STARTED_CODES = (
     ProblemCode.OTHER,
     ProblemCode.NO_HEALTH_PROGRAM,
@@ -91,7 +91,7 @@ def may_have_logs(cause: Cause | None) -> bool:
 
 
 def fix_or_logs_advice(service: str, cause: Cause | None) -> Advice:
-    """Suggest a fix for the cause, or else checking the logs. Empty if neither applies."""
+    """Suggest a fix for the cause, or checking the logs. May return empty advice."""
     fix = find_remedy([cause])
     if fix is not None:
         return f"{fix.advice}: " + command(f"skep service update {service} {fix.flags}")
@@ -115,9 +115,9 @@ def causes(view: ServiceView) -> list[Cause]:
 
 
 def port_conflict_advice(node: Node, cause: Cause) -> Advice:
-    """Return the start of the advice for a port that a host process holds or used to hold.
+    """Return the first part of the advice for a port conflict with a host process.
 
-    netproxy never takes over such a port automatically.
+    netproxy never takes over such a port automatically, even after the process has released it.
     """
     if cause.code is not ProblemCode.PORT_HELD:
         return as_advice("if another process is using the port, stop it, or ")
@@ -134,7 +134,10 @@ def _ports(cause: Cause) -> list[int]:
 
 
 def republish_advice(service: Service, cause: Cause) -> Advice | str:
-    """Suggest an alternative for a conflicting published port, or return "" if no port is fixed."""
+    """Suggest another port for a published port conflict.
+
+    Returns "" if the service does not publish a fixed port.
+    """
     published_ports = {
         port.published: port for port in service.spec.ports if port.published is not None
     }

@@ -37,7 +37,7 @@ FINDINGS_LIMIT = 12
 
 @dataclass(frozen=True)
 class Observation:
-    """A `Finding` before its advice is rendered for a particular cluster."""
+    """A `Finding` with advice that has not been rendered as text yet."""
 
     about: str
     what: str

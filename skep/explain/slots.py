@@ -101,7 +101,9 @@ def _diagnose_crash_loop(
 
 
 def _is_serving(task: Task, service: Service, nodes: Mapping[NodeId, Node]) -> bool:
-    """Return whether a task is healthy, up to date, and on a node where it can stay."""
+    """Return whether a task is healthy and up to date, and does not need to move to another
+    node.
+    """
     node = nodes.get(task.node_id) if task.node_id else None
     return (
         task.is_wanted
@@ -280,7 +282,7 @@ def _diagnose_starting(
 def _diagnose_terminated(
     history: Sequence[Task], service: Service, now_ns: int, *, is_latest: bool
 ) -> SlotProblem:
-    """Diagnose a slot with no live task, which either gets a new task or is not restarted."""
+    """Diagnose a slot with only terminated tasks, including whether it will be restarted."""
     task = history[-1]
     # A rollback replaces a task that predates the update.
     is_rolling_back = (
@@ -314,7 +316,7 @@ def _diagnose_terminated(
 def _with_failure_count(
     message: str, history: Sequence[Task], service: Service, now_ns: int
 ) -> SlotProblem:
-    """Append how often the slot has failed with the current spec, and suggest a fix."""
+    """Append the slot's failure count under the current spec to `message`, and suggest a fix."""
     revision = history[-1].revision
     failed = [t for t in history if t.status.state in FAILURES and t.revision == revision]
     if not failed:
@@ -401,7 +403,7 @@ def _filter_advice(service: Service, nodes: Mapping[NodeId, Node]) -> dict[str, 
 
 
 def _constraint_advice(constraints: Sequence[str], nodes: Iterable[Node]) -> Advice:
-    """Suggest fixes for constraints, naming any that no node with an engine satisfies."""
+    """Suggest how to fix placement constraints, naming any that no eligible node satisfies."""
     usable = [node for node in nodes if node.description.engines]
     parsed = [(text, parse_constraint(text)) for text in constraints]
     unsatisfiable = [

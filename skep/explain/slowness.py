@@ -1,6 +1,6 @@
 """Diagnoses a slow service from its metrics.
 
-An update is reported as the cause if a metric rose with it and stayed high.
+An update is reported as the cause if a metric rose after the update and stayed high.
 """
 
 from __future__ import annotations

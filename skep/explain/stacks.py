@@ -1,4 +1,4 @@
-"""Text for a `StackView`. The decisions are made in `skep.domain.stackstatus`."""
+"""Formats a `StackView` as text. The status itself is computed in `skep.domain.stackstatus`."""
 
 from __future__ import annotations
 
@@ -88,7 +88,7 @@ def warning_lines(view: StackView) -> list[str]:
 
 
 def waiting_reasons(view: StackView) -> dict[str, str]:
-    """Return what each waiting service waits for, by the name of the service."""
+    """Return the reason why each waiting service is blocked, keyed by service name."""
     needs: dict[str, list[str]] = {}
     for dependency in view.unmet:
         need = f"{dependency.on} {_CONDITIONS[dependency.condition]}"
@@ -121,7 +121,7 @@ def _cause_text(view: StackView) -> str:
 
 
 def failure(update: StackUpdate) -> str:
-    """Return why an update has failed, including the name of the service that caused it."""
+    """Return the reason why an update failed, including the name of the failed service."""
     return _with_name(update.failed, update.reason) if update.failed else update.reason
 
 
@@ -139,7 +139,7 @@ def downgrade_warning(names: Sequence[str]) -> str:
 
 
 def partial_note(revision: StackRevision) -> str:
-    """Name the services that an automatic rollback left on their new version; "" if none."""
+    """List the services that an automatic rollback skipped, or return "" if there are none."""
     if revision.partial is None:
         return ""
     return f"not rolled back to protect data: {', '.join(revision.partial.services)}"

@@ -1,4 +1,4 @@
-"""Describes the effects of a deploy on the data of its services, one line per fact."""
+"""Notes and warnings about how a deploy affects service data."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def placement_notes(
     volumes: Sequence[Volume],
     nodes: Sequence[Node],
 ) -> list[str]:
-    """Describe fencing, pinning, and tasks that name the same storage but get separate copies.
+    """Return notes on fencing, node pinning, and volumes that have a separate copy on each node.
 
     Args:
         changed: The services that are being created or updated, as managers store them.
@@ -100,7 +100,7 @@ def unmounted_volume_notes(
 def drain_notes(
     node: Node, specs: Iterable[ServiceSpec], tasks: Iterable[Task], volumes: Sequence[Volume]
 ) -> list[str]:
-    """Warn about slots that are down while a node is drained because it has their only data."""
+    """Warn about slots that stay down during a drain because their data is only on that node."""
     slots = {(task.service_name, task.slot) for task in tasks if task.is_wanted}
     pinned = {
         f"{spec.name}.{place.slot}": volume.name
@@ -143,9 +143,9 @@ def _pinning_conflicts(
 def loss_notes(node_name: str, volumes: Iterable[Volume]) -> list[str]:
     """Warn about volumes that were lost with a removed node, and explain how to recover."""
     return [
-        f"warning: {volume.name} was lost with {node_name}; tasks that mount it wait for 'skep "
-        f"volume restore {volume.name}' with {'' if volume.is_bind else 'FILE, '}--existing or "
-        "--empty"
+        f"warning: {volume.name} was lost with {node_name}; tasks that mount it remain pending "
+        f"until you run 'skep volume restore {volume.name}' with "
+        f"{'' if volume.is_bind else 'FILE, '}--existing or --empty"
         for volume in volumes
         if any(place.node_name == node_name for place in volume.lost)
     ]
@@ -210,7 +210,10 @@ def _locality(
             remedy = (
                 "use a network file system, or a shared volume"
                 if storage.kind is StorageKind.BIND
-                else "use 'driver: shared', or put {{.Task.Slot}} in its name if that is intended"
+                else (
+                    "use 'driver: shared', or put {{.Task.Slot}} in its name if you want one "
+                    "volume per replica"
+                )
             )
             yield (
                 f"warning: tasks of {names} will not see the same files in {storage.name}: each "

@@ -47,7 +47,7 @@ def rows(objects: Iterable[T], fields: Fields[T]) -> list[dict[str, Any]]:
 def listing(
     objects: Sequence[T], fields: Fields[T], notes: Sequence[str] = (), *, key: str = "id"
 ) -> Listing:
-    """Return a listing with everything that any output format needs for the objects."""
+    """Render the objects as a `Listing`, which supports every output format."""
     columns = [field for field in fields if field.title]
     return Listing(
         columns=[(field.title, field.is_hidden) for field in columns],

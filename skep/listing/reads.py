@@ -84,7 +84,9 @@ async def _tasks_of_services(cluster: Cluster, request: ShowRequest) -> Listing:
 
 
 async def _tasks_anywhere(cluster: Cluster, request: ShowRequest) -> Listing:
-    """List all tasks of the given services and stacks, or else the tasks that should run."""
+    """List all tasks of the given services and stacks. By default, list all tasks that should
+    run.
+    """
     allow_stale = request.allow_stale
     if not request.refs:
         all_tasks = await cluster.tasks.list(all=request.all, allow_stale=allow_stale)

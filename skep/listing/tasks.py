@@ -158,7 +158,7 @@ class _TaskContext:
 
 
 def _columns(tasks: Sequence[Task], context: _TaskContext, *, no_trunc: bool) -> Fields[Task]:
-    """Return the table columns, each next to its equivalent for other formats."""
+    """Return the fields for the table columns, along with their JSON and YAML equivalents."""
 
     def error(task: Task) -> str:
         text = printable(context.error(task) or _diagnostic_message(task))
@@ -190,7 +190,7 @@ def _columns(tasks: Sequence[Task], context: _TaskContext, *, no_trunc: bool) ->
 
 
 def _details(context: _TaskContext) -> Fields[Task]:
-    """Return the fields that tables do not show."""
+    """Return the fields that appear only in non-table formats."""
     return (
         Field("error", "", context.error),
         Field("service", "", lambda task: task.service_name),

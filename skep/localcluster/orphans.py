@@ -8,7 +8,7 @@ from pathlib import Path
 from skep.discovery.local import procs
 from skep.localcluster import namespaces
 
-# A process that an agent starts just before it exits is found in the next round.
+# If an agent starts a process just before exiting, the next pass finds it.
 ROUNDS = 3
 
 

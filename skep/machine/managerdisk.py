@@ -21,8 +21,9 @@ from skep.runtime.disk import RealDisk
 def manager_disk(directory: Path) -> Iterator[RealDisk]:
     """Open a stopped manager's disk as the user that owns the directory.
 
-    Root switches to that user for the duration, and other users are rejected. Otherwise the manager
-    could not read the files that are written, and they may be the last copy of a database.
+    When run as root, this temporarily switches to that user. Any other user is rejected. Otherwise,
+    the manager could not read the files that are written, which may be the only copy of the
+    database.
 
     Raises:
         Rejected, OSError: The disk cannot be opened, for example because the manager is running or

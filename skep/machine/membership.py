@@ -341,7 +341,7 @@ def leave(paths: Layout, *, force: bool) -> None:
 
 
 def _read_claim(machine: Layout) -> MachineClaim | None:
-    """Identify this machine, so that a copy of a node cannot remove the original."""
+    """Return this machine's identity, which keeps a cloned node from removing the original."""
     agent = layout.read(machine.config_file(AGENT))
     return None if agent is None else read_claim(Path(agent["data_dir"]), agent["address"])
 

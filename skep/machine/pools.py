@@ -19,7 +19,7 @@ from skep.domain.rows.objects import DEFAULT_ADDRESS_POOLS
 # Private ranges. Docker's bridge networks start at 172.17.0.0.
 _FALLBACK_POOLS = ("172.20.0.0/14", "192.168.0.0/16")
 _ROUTES = Path("/proc/net/route")
-# The second file lists the upstream servers behind 127.0.0.53 in the first.
+# The second file lists the upstream servers if the first one only has the stub at 127.0.0.53.
 _RESOLVERS = (Path("/etc/resolv.conf"), Path("/run/systemd/resolve/resolv.conf"))
 # The name prefix of Skep's devices, which an earlier cluster may have left behind.
 _DEVICE_PREFIX = "skep"
@@ -84,9 +84,10 @@ def name_servers(text: str) -> Iterator[IPv4Network]:
 
 
 def free_pools(used: Iterable[IPv4Network], subnet_prefix: int) -> tuple[str, ...]:
-    """Return pools that fit subnets of this size and overlap no network in use.
+    """Return address pools that fit subnets of this size and do not overlap any network in use.
 
-    An empty result selects the default pools, either because they are free or because no pool is.
+    An empty result selects the default pools. This happens if they are free, or if no free pool
+    exists.
     """
     taken = list(used)
     for pools in (DEFAULT_ADDRESS_POOLS, *((pool,) for pool in _FALLBACK_POOLS)):

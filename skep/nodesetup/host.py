@@ -77,7 +77,7 @@ def create_manager_directories(paths: Layout) -> None:
 
 @contextlib.contextmanager
 def manager_files(paths: Layout) -> Iterator[Path]:
-    """Yield the manager's directory for root to write to, then return it to the manager's user."""
+    """Yield the manager's directory for root to write to, then restore its ownership."""
     directory = paths.manager_state
     if paths.is_real:
         shutil.chown(directory, "root", "root")

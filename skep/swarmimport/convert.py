@@ -103,7 +103,8 @@ def convert(swarm: Swarm) -> Conversion:
 
 
 def _labels(swarm: Swarm, services: Mapping[str, list[ImportedService]]) -> dict[str, Pairs]:
-    """Return each node's labels, plus one that lets Skep services take over the Swarm's ports.
+    """Return each node's labels, adding a label that lets Skep services take over the Swarm's
+    ports.
 
     Without that label, netproxy treats Docker like any other host process and leaves its ports
     alone.
@@ -158,7 +159,7 @@ def references(services: Iterable[ServiceSpec]) -> Iterator[Reference]:
 def _services(swarm: Swarm, unsupported: list[str]) -> dict[str, list[ImportedService]]:
     """Convert the services and group them by stack name."""
     stacks: dict[str, list[ImportedService]] = {}
-    # Services without a stack go last, so that they get the names that remain.
+    # Process standalone services last, so that existing stacks keep their names.
     for row in sorted(swarm.services, key=lambda row: (not _stack_of(row), row["Spec"]["Name"])):
         source = row["Spec"]["Name"]
         stack = _stack_of(row) or _unique_name(_derive_stack_name(source), stacks)
@@ -213,9 +214,10 @@ def _specs(
 
 
 def _network_rows(swarm: Swarm) -> Iterator[Row]:
-    """Yield the services' networks as they were originally requested.
+    """Yield the Swarm's networks with the subnets that the user originally requested.
 
-    The API lists each network's allocated subnets. Only tasks show whether they were requested.
+    The network list shows allocated subnets, including automatic ones. The requested subnets appear
+    only in the network attachments of tasks.
     """
     requested = {
         attachment["Network"]["ID"]: attachment["Network"]["Spec"]

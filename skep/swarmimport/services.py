@@ -24,7 +24,7 @@ from skep.stackfile.logs import LOCAL_DRIVERS
 from skep.stackfile.networks import DEFAULT
 from skep.swarmimport.inventory import Row, Swarm, networks_of
 
-# Added by `docker stack deploy`. Skep does not need them, because its stacks are objects.
+# Labels added by `docker stack deploy`. Skep stores stacks as objects and does not need them.
 _LABELS = (STACK_LABEL, "com.docker.stack.image")
 
 
@@ -209,7 +209,7 @@ def _volumes(mounts: Iterable[Mount]) -> Iterator[str]:
 
 T = TypeVar("T")
 
-# Each round drops one value, and no object has this many.
+# Each attempt drops one invalid value. No object has this many values.
 _ROUNDS_LIMIT = 1000
 # Fields that determine the kind of their parent object.
 _KINDS = ("Type", "Protocol", "PublishMode")

@@ -75,7 +75,7 @@ async def past(cluster: Cluster, given: Given) -> list[Step]:
         if row.updated_at_ns > last_ns + STEP_NS:
             add_step()
             last_ns = row.updated_at_ns
-            # Yield to the manager's other work.
+            # Yield to the event loop, so that the manager is not blocked.
             await cluster.clock.sleep(0)
         state.take(event)
         if isinstance(row, Service):

@@ -188,7 +188,7 @@ class Follower:
             self._changed.set()
 
     def _begin(self) -> None:
-        """Release the viewers that are waiting for the initial snapshot."""
+        """Wake up the viewers that are waiting for the initial snapshot."""
         if not self._is_ready:
             self._is_ready = True
             for viewer in self._viewers:
@@ -201,7 +201,8 @@ class Follower:
         self.picture.read(version, rows)
         self._has_objects.set()
         if not self._is_ready:
-            # Viewers are about to get a snapshot, so discard the same data as changes.
+            # Discard pending changes, because the snapshot that viewers are about to get includes
+            # them.
             self.picture.changes(self._env.clock.wall())
             self._begin()
         self._say("changes", "")

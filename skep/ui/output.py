@@ -60,7 +60,7 @@ async def follow(cluster: Cluster, given: Given) -> AsyncGenerator[Lines, None]:
         tail=TAIL if since_s is None else TAIL_LIMIT,
         since_ns=None if since_s is None else cluster.clock.wall() - since_s * SECOND_NS,
         follow=True,
-        # Skip replaced tasks for a stack, which can have many.
+        # Skip replaced tasks when showing a stack, because there can be many.
         include_replaced=not given.get("stack"),
     )
     async with aclosing(events):

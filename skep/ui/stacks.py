@@ -328,7 +328,7 @@ async def rollback(cluster: Cluster, given: Given) -> Plan:
         ),
         command=f"skep stack rollback {stack.name} --to {revision}",
         is_dangerous=_removes_services(plan) or bool(downgrades),
-        # The user confirms the effects above, including the warning.
+        # The user has confirmed the effects above, including the warning.
         act=lambda: cluster.stacks.rollback(stack.id, revision, force=bool(downgrades)),
     )
 

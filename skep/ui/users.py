@@ -65,7 +65,7 @@ class Door(Protocol):
         """
 
     def account_for(self, user: User) -> Account:
-        """Return the account that limits and charges the user's requests."""
+        """Return the account that meters the user's requests and enforces their limits."""
 
     async def attend(self, user: User, work: Awaitable[None]) -> None:
         """Run long-lived work, such as a stream, until it finishes or the user loses access."""
@@ -89,7 +89,7 @@ LEAST_ROLES: Mapping[str, UserRole] = {
 """The minimum role for each action that does not target a service. See `skep.ui.changes`."""
 
 OF_SERVICES = ("scale", "resume", "pause", "start", "restart", "restart-service", "remove")
-"""Actions open to every user who can modify the service, because they submit no new spec."""
+"""Actions that do not submit a new spec. Any user who can modify the service may perform them."""
 
 
 def allowed_with(service: Service, rights: Permissions) -> tuple[str, ...]:

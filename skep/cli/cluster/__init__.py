@@ -1,1 +1,1 @@
-"""Cluster connections for commands, and waits for their results."""
+"""Helpers for connecting to a cluster and waiting for operations to finish."""

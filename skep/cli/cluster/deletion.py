@@ -102,7 +102,7 @@ def _is_deletion_pending(node: Node, volume: Volume) -> bool:
 
 
 def _problems(nodes: Sequence[Node], volume: Volume) -> str:
-    """Describe what blocks the deletion on each node, as "NODE: PROBLEM; NODE"."""
+    """Describe what is blocking the deletion on each node, as "NODE: PROBLEM; NODE"."""
     problems = []
     for node in nodes:
         problem = next(

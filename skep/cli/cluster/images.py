@@ -17,7 +17,7 @@ from skep.stackfile import ParsedStack
 class _TerminalReporter(Reporter):
     def __init__(self, *, quiet: bool) -> None:
         self.builder_output = None if quiet else sys.stderr
-        # A log file needs only the result of a push.
+        # When the output is not a terminal, report only the result of a push.
         self._progress = Progress(quiet=not sys.stderr.isatty())
 
     def info(self, message: str) -> None:
@@ -35,8 +35,11 @@ class _TerminalReporter(Reporter):
 
 @contextlib.contextmanager
 def reporting(*, quiet: bool = False) -> Iterator[Reporter]:
-    """Provide a reporter that prints to stderr, and convert a failed push to a `Failure` with the
-    exit code and advice of its cause. With `quiet`, builder output is shown only on failure."""
+    """Yield a reporter that prints build progress to stderr.
+
+    A failed push is converted to a `Failure` with the exit code and advice of the underlying error.
+    With `quiet`, builder output is shown only if the build fails.
+    """
     try:
         yield _TerminalReporter(quiet=quiet)
     except pipeline.PushError as error:
@@ -48,8 +51,10 @@ def reporting(*, quiet: bool = False) -> Iterator[Reporter]:
 async def prepare_images(
     cluster: Cluster, stack: ParsedStack, *, no_build: bool = False, quiet: bool = False
 ) -> ParsedStack:
-    """Build and push the stack's images, and return the stack with their digests. With
-    `no_build`, use the images that were pushed last."""
+    """Build and push the stack's images, and return the stack with the image digests.
+
+    With `no_build`, the most recently pushed images are used instead.
+    """
     with reporting(quiet=quiet) as reporter:
         if no_build:
             return await pipeline.resolve_built_images(cluster.images, stack, reporter)

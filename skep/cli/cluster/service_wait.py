@@ -123,8 +123,8 @@ async def compute_limits(
 ) -> WaitLimits:
     """Return the timeouts for updating services to `specs`.
 
-    Without an explicit `timeout_s`, allow as long as the slowest update can take under `policy`, or
-    under its own policy if that is None.
+    If `timeout_s` is not set, the timeout is the expected duration of the slowest update. It is
+    computed from `policy`, or from each service's update policy if `policy` is None.
     """
     if timeout_s is not None:
         return WaitLimits(timeout_s)
@@ -137,9 +137,9 @@ async def compute_limits(
 async def explain_failure(
     cluster: Cluster, error: client.WaitError, *, restart: bool = True, rollback: bool = True
 ) -> Failure:
-    """Convert a wait error to a failure with recent logs of failing tasks and next steps.
+    """Convert a wait error to a `Failure` that includes recent task logs and next steps.
 
-    `restart` and `rollback` allow suggesting these commands for a single service.
+    `restart` and `rollback` control whether those commands may be suggested for a single service.
     """
     failure = as_failure(error)
     assert failure is not None
@@ -169,7 +169,7 @@ async def _evidence(cluster: Cluster, view: ServiceView, reported: str) -> list[
 async def warn_of_interruptions(
     cluster: Cluster, specs: Iterable[ServiceSpec], created: Collection[str] = ()
 ) -> None:
-    """Print a one-line note about services that are interrupted by updates by default.
+    """Print a note about services that have downtime with the default update order.
 
     Only services that are in `created` or have an active update are considered.
     """

@@ -1,4 +1,4 @@
-"""Waits for the manager's verdict on a stack, and displays the progress and the result."""
+"""Waits for a stack rollout to succeed or fail, and displays the progress and the result."""
 
 from __future__ import annotations
 
@@ -33,12 +33,18 @@ async def wait(  # noqa: PLR0913 - three are options
     quiet: bool = False,
     deploy: DeployStackResponse | None = None,
 ) -> None:
-    """Wait for the verdict on `deploy`, or on the stack's latest deploy. Raises Failure."""
+    """Wait until a stack's rollout succeeds or fails, and print the result.
+
+    This waits for `deploy` if it is given, and otherwise for the stack's latest deploy.
+
+    Raises:
+        Failure: The rollout failed or timed out.
+    """
     reporter = _Reporter(cluster, limits, stable_s, quiet=quiet)
     timeout_s = limits.total_s
     is_updating = stack.update is not None and stack.update.state.is_active
     if limits.leftover_s is not None and (is_updating or deploy is None):
-        # Without --timeout, outlast the manager's deadlines.
+        # Without --timeout, wait longer than the manager's health deadlines.
         timeout_s = default_timeout_s(stack, timeout_s)
     try:
         view = await cluster.stacks.wait(
@@ -78,7 +84,7 @@ async def wait(  # noqa: PLR0913 - three are options
 
 
 class _Reporter:
-    """Displays a stack's progress, and ends a wait that nothing on the manager would end."""
+    """Displays a stack's progress, and detects stacks that are stalled with no active update."""
 
     def __init__(
         self, cluster: Cluster, limits: WaitLimits, stable_s: float, *, quiet: bool
@@ -92,7 +98,9 @@ class _Reporter:
         self._started = self._unstuck_at = cluster.clock.now()
 
     async def report(self, view: StackView) -> None:
-        """Display one view. Raises NotConverged if the stack has been stuck for too long."""
+        """Display the stack's current progress. Raises NotConverged if it has stalled for too
+        long.
+        """
         self.stack, update, now = view.stack, view.stack.update, self._cluster.clock.now()
         active = update if update is not None and update.state.is_active else None
         if not self._quiet:
@@ -102,7 +110,7 @@ class _Reporter:
             lines = await progress_lines(self._cluster, moving, 0.0 if active else self._stable_s)
             lines += [printable(f"{name}: {reason}") for name, reason in waiting.items()]
             self.progress.lines(lines)
-        # An active update has deadlines on the manager, which alone decides its outcome.
+        # The manager enforces the deadlines of an active update, so never treat one as stalled.
         if active or not view.causes or not all(map(is_stalled, view.select(view.causes))):
             self._unstuck_at = now
         elif self._stuck_limit_s is not None and now - self._unstuck_at >= self._stuck_limit_s:
@@ -112,7 +120,7 @@ class _Reporter:
 async def _explain(
     cluster: Cluster, error: client.WaitError, stack: Stack, deploy: DeployStackResponse | None
 ) -> Failure:
-    """Return the failure with its evidence and with next steps for the whole stack."""
+    """Convert a wait error to a `Failure` that includes task logs and next steps for the stack."""
     update = stack.update
     partial = None if update is None else update.partial
     is_rollback = update is not None and update.state.is_rollback
@@ -159,7 +167,10 @@ async def _completed_job_notes(cluster: Cluster, stack: Stack) -> tuple[str, ...
 
 
 async def completed_job_suffixes(cluster: Cluster, response: DeployStackResponse) -> dict[str, str]:
-    """Return, for each completed job that a deploy left unchanged, text to append to its name."""
+    """Return a suffix, such as "(completed ...)", for each completed job.
+
+    Only jobs that the deploy left unchanged are included.
+    """
     suffixes = {}
     for spec in response.stack.spec.services:
         if spec.mode.is_job and spec.name in response.unchanged:

@@ -1,4 +1,4 @@
-"""Prints what a change means for the data of services; `skep.explain.storage` has the text."""
+"""Prints notes on how a change affects service data. The text is in `skep.explain.storage`."""
 
 from __future__ import annotations
 
@@ -17,8 +17,11 @@ from skep.explain import storage
 async def print_placement(
     cluster: Cluster, changed: Sequence[ServiceSpec], stack: Sequence[ServiceSpec] | None = None
 ) -> None:
-    """Print fencing and placement of the `changed` services. Without the `stack` that they are
-    deployed with, they are compared with all services of the cluster."""
+    """Print notes on the fencing and placement of the `changed` services.
+
+    Shared storage is checked against the services in `stack`, or against all services in the
+    cluster if `stack` is None.
+    """
     if not any(map(_may_have_notes, changed)):
         return
     if stack is None:
@@ -44,7 +47,7 @@ async def print_unmounted(cluster: Cluster, stack: StackSpec) -> None:
 
 
 async def print_drain(cluster: Cluster, nodes: Sequence[Node]) -> None:
-    """Print the slots that cannot leave these drained nodes."""
+    """Warn about tasks that cannot move off these drained nodes because of local volumes."""
     volumes = await _volumes(cluster)
     if any(
         place.node_id == node.id for node in nodes for row in volumes for place in row.locations
@@ -56,12 +59,13 @@ async def print_drain(cluster: Cluster, nodes: Sequence[Node]) -> None:
 
 
 async def print_losses(cluster: Cluster, node_name: str) -> None:
-    """Print the volumes that were lost with a node that has just been removed."""
+    """Warn about volumes that were lost when a node was removed."""
     _print(storage.loss_notes(node_name, await _volumes(cluster)))
 
 
 def _may_have_notes(spec: ServiceSpec) -> bool:
-    # An image's volumes are not in the spec, and can only conflict with constraints.
+    # Volumes declared by the image do not appear in the spec. They need a note only if they
+    # conflict with placement constraints.
     is_constrained = spec.task.engine == DOCKER and bool(spec.task.placement.constraints)
     return is_constrained or bool(storage_of(spec)) or storage.may_overlap_on_failover(spec)
 

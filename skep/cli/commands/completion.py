@@ -19,8 +19,8 @@ from skep.errors import ErrorKind, OperationError
 # How long to wait for a manager when cached names are available, and when they are not.
 CACHED_TIMEOUT_S = 0.7
 UNCACHED_TIMEOUT_S = 5.0
-# For this long, cached names are used if the fast path fails, because a word is often completed in
-# several steps.
+# How long cached names are reused when the fast path fails. Users often press Tab several times to
+# complete one word.
 FRESH_S = 5.0
 NAMES_LIMIT = 1000
 FILE = "names.json"
@@ -62,7 +62,7 @@ def complete(options: CompleteOptions) -> None:
 
 
 def names(kind: str, options: NameQueryOptions) -> list[str]:
-    """Return the names of a kind, omitting names with shell metacharacters."""
+    """Return the names of all objects of a kind, except names with shell metacharacters."""
     return [name for name in _KINDS[kind](options)[:NAMES_LIMIT] if _PLAIN.fullmatch(name)]
 
 
@@ -90,7 +90,9 @@ def _processes(options: NameQueryOptions) -> list[str]:
 
 def _objects(kind: str) -> Callable[[NameQueryOptions], list[str]]:
     def list_names(options: NameQueryOptions) -> list[str]:
-        """Return the names from the cluster, or cached names if no manager responds in time."""
+        """Return object names from the cluster, or from the cache if no manager responds in
+        time.
+        """
         parent = options.of or ""
         entry = f"{kind} {parent} {connection_cache.cache_key(options)}"
         cached_at_s, cached = connection_cache.read(FILE).get(entry, (0.0, None))

@@ -101,7 +101,7 @@ class Cursor:
 async def follow(
     cluster: Cluster, cursor: Cursor, kinds: tuple[str, ...], options: EventsOptions
 ) -> AsyncGenerator[WatchEvent, None]:
-    """Yield the changes after `cursor` and advance it, until the limit set by the options."""
+    """Yield the changes after `cursor`, advancing it, until the options' stop condition is met."""
     until: int | None = options.until
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(options.span_s):

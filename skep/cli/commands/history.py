@@ -37,7 +37,7 @@ def fields(
 ) -> Fields[Revision]:
     """Return the table fields for a service's revisions, which are ordered latest first."""
     running = Counter(t.revision for t in tasks if t.status.state is TaskState.RUNNING)
-    # Revisions with the same task spec share their tasks, which are counted under the latest.
+    # Revisions with the same task spec share tasks. Count them under the latest such revision.
     latest = {
         revision.task_revision or revision.number: revision.number
         for revision in reversed(revisions)

@@ -99,8 +99,8 @@ def _exit_code(entry: Run | Gap) -> int | None:
     return 0 if isinstance(entry, Run) else None
 
 
-# Rows are runs and skipped schedule times. For skipped times, `run` is null and the range is
-# `planned` to `planned_until`.
+# Each row is a run or a range of missed schedule times. For missed times, `run` is null and the
+# range is `planned` to `planned_until`.
 _RUNS: Fields[Run | Gap] = (
     Field(
         "run",
@@ -180,7 +180,7 @@ def run(options: JobRunOptions) -> None:
 
 
 async def _report_blocking_runs(cluster: Cluster, started: RunJobResponse) -> None:
-    """Print the earlier runs that this run is waiting for, if any."""
+    """Print the earlier runs that must finish before this run can start, if any."""
     job = (await cluster.services.get(started.service_id)).service.job or JobStatus()
     if job.waiting is not None and job.waiting.number == started.run:
         for earlier in job.active[: job.active.index(job.waiting)]:

@@ -168,7 +168,8 @@ async def _has_missing_logs(
 ) -> bool:
     """Return whether missing logs should fail the command.
 
-    They do for explicitly named tasks and tasks that should be running, but not for old tasks.
+    Missing logs are an error for tasks that were named explicitly or should be running, but not for
+    old tasks.
     """
     if not missing:
         return False

@@ -146,7 +146,9 @@ def _load_backup(options: InitOptions) -> Database | None:
 
 
 def _check_not_member(machine: Layout, command: str) -> None:
-    """Raise Failure if the machine is already a node, unless `command` was interrupted."""
+    """Raise Failure if the machine is already a node, unless an interrupted `command` is
+    resuming.
+    """
     manager, agent = (
         layout.read(machine.config_file(MANAGER)),
         layout.read(machine.config_file(AGENT)),
@@ -166,7 +168,7 @@ def _check_not_member(machine: Layout, command: str) -> None:
 
 
 def _check_no_former_node(machine: Layout) -> None:
-    """Raise Failure if data from a former node remains, because a new node would reuse it."""
+    """Raise Failure if the machine has leftover node data, which a new node would reuse."""
     if machine.has_database or machine.has_tasks:
         raise Failure(
             f"{machine.agent_state.parent} contains node data, but the node's configuration in "

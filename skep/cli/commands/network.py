@@ -216,7 +216,9 @@ async def _diagnosis_input(
 
 
 async def _task_networks(cluster: Cluster, task: Task) -> tuple[NetworkUse, ...]:
-    """Return the networks in the task's revision, or in the current spec if that was pruned."""
+    """Return the networks of the task's revision, or of the current spec if that revision is
+    gone.
+    """
     for revision in await cluster.services.history(task.service_id):
         if revision.number == task.revision:
             return revision.spec.task.networks

@@ -36,7 +36,10 @@ async def ls(cluster: Cluster, options: NodeListOptions) -> None:
 
 
 async def _report_running_jobs(cluster: Cluster, nodes: Sequence[Node]) -> None:
-    """Print the drained nodes that still run jobs, their deadline, and how to stop the jobs."""
+    """Print a note for each drained node that is still running jobs.
+
+    The note includes the job deadline and the command that stops the jobs.
+    """
     from skep.explain import drains
 
     for node in nodes:
@@ -134,7 +137,7 @@ async def _wait_until_drained(
     names = [node.name for node in nodes]
     timeout_s = job_timeout_s = requested_timeout_s or DRAIN_TIMEOUT_S
     if requested_timeout_s is None:
-        # Use the managers' clock, which has reached at least the time of the update.
+        # Use the time of the update as a lower bound for the managers' clock.
         remaining_ns = max((node.jobs_end_ns or 0) - node.updated_at_ns for node in nodes)
         job_timeout_s += max(remaining_ns, 0) / SECOND_NS
     progress = output.Progress()
@@ -202,7 +205,7 @@ def _set_role(options: NodeRoleOptions, role: NodeRole) -> None:
 
 @session.on_cluster
 async def accept_duplicate(cluster: Cluster, options: NodeAcceptDuplicateOptions) -> None:
-    """Accept a duplicate as the node, replacing the current machine."""
+    """Replace a node's current machine with a duplicate of that node."""
     node = await cluster.nodes.accept_duplicate(options.ref, options.duplicate, force=options.force)
     print(node.name)
     output.note(
@@ -214,7 +217,7 @@ async def accept_duplicate(cluster: Cluster, options: NodeAcceptDuplicateOptions
 
 @session.on_cluster
 async def dismiss_duplicate(cluster: Cluster, options: NodeDismissDuplicateOptions) -> None:
-    """Delete the record of a duplicate."""
+    """Delete the record of a duplicate node."""
     print((await cluster.nodes.dismiss_duplicate(options.ref, options.duplicate)).name)
 
 

@@ -53,14 +53,14 @@ def read_variables(options: StackChangeOptions) -> dict[str, str]:
 
 
 def identify(stack: str, options: StackChangeOptions) -> PreviewSpec | None:
-    """Return the preview that the options deploy as `stack`; None for a regular deploy."""
+    """Return the `PreviewSpec` for the given options, or None for a regular deploy."""
     return identify_preview(
         stack, options.preview, options.allow, is_stack_inferred=not options.name
     )
 
 
 async def check_name(cluster: Cluster, stack: str, options: StackChangeOptions) -> None:
-    """Fail early if the preview's name belongs to another stack, before any image is pushed."""
+    """Check that the preview's name is not used by another stack, before any image is pushed."""
     try:
         existing = await cluster.stacks.get(stack)
     except NotFound:

@@ -136,8 +136,8 @@ def _force_new_cluster(
                 if not others:
                     raise Rejected(f"{config.name} is already the only manager; start it normally")
                 _print_state(config.name, others, survivor.last_entry, store)
-                # If they form a majority they keep running, which would split the cluster in two.
-                # Nodes would then follow this manager, because its term is higher.
+                # If the other managers form a majority, they keep running and the cluster splits in
+                # two. Nodes would then follow this manager, because its term is higher.
                 if running := await running_managers(members, config.cluster_id, config.raft_id):
                     raise Rejected(_still_running_message(running, "skep node demote NAME"))
                 _confirm(options, f"Recover from {config.name}, remove {others}{question_suffix}?")
@@ -195,7 +195,7 @@ async def running_managers(
 
 
 def _is_running(address: str, cluster_id: str) -> bool:
-    """Return whether a manager of this cluster, rather than another process, is at `address`."""
+    """Return whether the process listening at `address` is a manager of this cluster."""
     try:
         leaf, *_ = fetch_certificate_chain(*parse_address(address))
         identity = read_caller(ssl.DER_cert_to_PEM_cert(leaf).encode()).identity

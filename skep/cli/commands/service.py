@@ -301,9 +301,9 @@ def update(options: ServiceUpdateOptions) -> None:
 async def _deploy_through_stack(
     cluster: Cluster, before: Service, spec: ServiceSpec, options: ServiceUpdateOptions
 ) -> bool:
-    """Deploy a change through the service's stack if it has pre-start steps, such as a migration.
+    """Deploy a service update through its stack if it has pre-start steps, such as a migration.
 
-    Returns whether the change was deployed this way.
+    Returns whether the update was deployed this way.
     """
     from skep.domain.releases import needs_steps
 
@@ -319,9 +319,9 @@ async def _deploy_through_stack(
 
 
 def _warn_of_steps(before: Service, after: Service) -> None:
-    """Warn if an update skips its pre-start steps.
+    """Warn if an update skipped the service's pre-start steps.
 
-    This happens when the tag is unchanged and only the registry knew of the new image.
+    This happens if the image tag is unchanged but the registry resolves it to a new digest.
     """
     from skep.domain.releases import needs_steps
 

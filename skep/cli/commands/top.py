@@ -247,7 +247,9 @@ class _DashboardModel:
         refreshing.result()
 
     async def refresh(self) -> None:
-        """Read the state that the watch does not deliver: service progress and the leader."""
+        """Poll the state that watch events do not include: service progress and the current
+        leader.
+        """
         try:
             await self._read(allow_stale=False)
             self._warning = ""

@@ -173,7 +173,8 @@ async def _serve(
     sock: socket.socket,
     links: _Links,
 ) -> None:
-    # Import late: the module records the process that loaded it, and commands may run in a fork.
+    # Import lazily, because the module records the ID of the importing process and commands may run
+    # in a forked child.
     from skep.client.adapters.grpc import client_env
     from skep.ui.follower import Follower
 

@@ -102,7 +102,8 @@ def _up(home: Home, options: LocalStartOptions, hooks: StartHooks) -> None:
     if warning := core.even_warning(len(cluster.managers())):
         output.note(warning)
     if options.watch:
-        # Watch without the lock, so that other commands can change the cluster.
+        # Release the lock before showing the dashboard, so that other commands can change the
+        # cluster.
         _watch(home, cluster)
 
 

@@ -289,7 +289,9 @@ def audit(options: AuditOptions) -> None:
 
 
 def _print(entries: Iterable[AuditEntry], options: AuditOptions) -> None:
-    """Print one line per entry, without column alignment, because later entries may be wider."""
+    """Print one line per audit entry. Columns are not aligned, because later entries may be
+    wider.
+    """
     for entry in entries:
         if options.format == "table":
             cells = (field.text(field.value(entry)) for field in _ENTRY_FIELDS if field.title)

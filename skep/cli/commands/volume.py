@@ -72,7 +72,9 @@ async def ls(cluster: Cluster, options: VolumeListOptions) -> None:
     matching = filters.volumes(views, options.filter, names)
 
     def places(view: VolumeView) -> list[dict[str, Any]]:
-        """Return the volume's nodes, each with its slot, such as "db.1" or "agent.w1"."""
+        """Return the nodes that store the volume, each with its slot, such as "db.1" or
+        "agent.w1".
+        """
         entries = []
         for location in view.volume.locations:
             node, service = names.get(location.node_id, location.node_id), location.service_name
@@ -83,7 +85,8 @@ async def ls(cluster: Cluster, options: VolumeListOptions) -> None:
             name = f"{service}.{lost.slot}"
             entry = {"node": node, "service": service, "slot": lost.slot, "name": name}
             entries.append({**entry, "is_lost": True})
-        # A renamed service keeps its entry for rollbacks, but its successor owns the data.
+        # The old name of a renamed service keeps its entry for rollbacks, but the new name owns the
+        # data.
         active_nodes = {location["node"] for location in entries if location["service"] in existing}
         return [
             location
@@ -152,7 +155,8 @@ async def rm(cluster: Cluster, options: VolumeRemoveOptions) -> None:
     """Remove volumes and their data."""
     for ref in options.refs:
         view = await cluster.volumes.get(ref)
-        # Managers reject a named volume that a service uses, even one that is scaled to zero.
+        # Managers refuse to remove a named volume that a service uses, even if the service is
+        # scaled to zero.
         if not options.force and (not view.services or view.volume.anonymous is not None):
             for description in await deletion.describe_volume_data(cluster, [view]):
                 deletion.confirm(f"Delete all data in volume {description}?")
@@ -267,10 +271,10 @@ async def _backup_hooks(cluster: Cluster, view: VolumeView) -> AsyncIterator[Non
 
 
 async def _choose_task(cluster: Cluster, name: str) -> tuple[Task, Revision] | None:
-    """Return a service's latest running task, and the latest revision that describes that task.
+    """Return the latest running task of a service, and the latest revision that matches it.
 
-    Commands must not come from the service's current spec: a deployer may have written it, while an
-    outdated task still has what only an admin could give it.
+    Backup commands are taken from that revision rather than from the current spec. Otherwise, a
+    deployer could run commands in an outdated task that still has privileges granted by an admin.
     """
     service = (await cluster.services.get(name)).service
     revisions = await cluster.services.history(service.id)

@@ -1,1 +1,1 @@
-"""Contexts, which select a command's cluster and the user's credentials for it."""
+"""Contexts, which select the cluster and the credentials that a command uses."""

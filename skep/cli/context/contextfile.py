@@ -33,7 +33,8 @@ def update_managers(
 ) -> None:
     """Update the manager addresses in the context.
 
-    A context with addresses that the managers do not report, such as a tunnel's, is left unchanged.
+    The context is left unchanged if it has custom addresses that the managers do not report, such
+    as the address of a tunnel.
     """
     reported = {view.control_address for view in before}
     if (
@@ -52,7 +53,7 @@ def target(options: ClusterOptions) -> contexts.Target:
 
 
 def cluster_flags(options: ClusterOptions) -> str:
-    """Return the flags that point a suggested command at the same cluster."""
+    """Return the flags to add to a suggested command so that it targets the same cluster."""
     if options.managers_address:
         return f" --managers-address {options.managers_address}"
     if options.context:

@@ -14,7 +14,7 @@ from skep.domain.identity import Identity, Role
 from skep.errors import Rejected
 from skep.identity.adapters.credentials import IdentityMetadata, read_identity_metadata
 
-# Some clusters are used only once a month.
+# Warn early, because some clusters are used only once a month.
 WARNING_NS = 30 * 86_400 * SECOND_NS
 
 
@@ -34,9 +34,10 @@ def is_expired(credentials: IdentityMetadata | UserFile) -> bool:
 
 
 def check(credentials: IdentityMetadata | UserFile, directory: str = "") -> None:
-    """Raise Failure if a certificate has expired, because managers reject it without a reason.
+    """Raise Failure if a certificate has expired.
 
-    `directory` is the identity directory, if the certificate is in use.
+    Managers reject an expired certificate without saying why. `directory` is the identity
+    directory, if the certificate is in use.
     """
     if is_expired(credentials):
         subject = f"{credentials.identity.role.value} {credentials.identity.name}"

@@ -17,7 +17,7 @@ from skep.identity.adapters.credentials import read_identity_metadata, write_ide
 
 FORMAT = 1
 SUFFIX = ".skep"
-# Ten times the usual size.
+# Ten times the size of a typical credentials file.
 _LIMIT_BYTES = 1 << 18
 
 

@@ -141,7 +141,7 @@ def read_for_display(sources: Sources, engine: str, *, strict: bool) -> ParsedSt
             if not results[-1][0].deploy_errors:
                 break
     if not results:
-        # Report the errors of the engine that has the fewest.
+        # Report the errors for whichever engine produces fewer of them.
         raise _failure(min(errors, key=_error_rank))
     # On a tie, prefer containers, which preserve more of the files' settings.
     stack, warnings = min(reversed(results), key=lambda candidate: len(candidate[0].deploy_errors))
@@ -183,7 +183,9 @@ def _failure(error: Rejected, warnings: Sequence[str] = ()) -> Failure:
 
 
 def check_name(stack: ParsedStack, paths: Sequence[str]) -> None:
-    """Raise Failure if the stack has no name and the first file's name is not a valid one."""
+    """Raise Failure if the stack has no name and no valid name can be derived from its first
+    file.
+    """
     if (
         stack.is_named
         or is_named_after_directory(paths[0])

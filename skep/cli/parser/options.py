@@ -30,7 +30,7 @@ PRETTY = "print the information in a human-friendly format"
 ALIASES = {"ls": ("list",), "rm": ("remove",)}
 # Longer numbers are assumed to be typos.
 COUNT_DIGITS = 9
-# Commands with output that a manager can render. See `skep.cli.cluster.fastpath`.
+# Commands that support server-side rendering. See `skep.cli.cluster.fastpath`.
 _FAST_PATH_COMMANDS = (
     *("service.ls", "service.ps", "service.ps_anywhere", "service.inspect"),
     *("node.ls", "node.ps", "node.inspect"),

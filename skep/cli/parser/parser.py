@@ -22,7 +22,7 @@ _SWITCHES = {"true": True, "1": True, "false": False, "0": False}
 
 
 class Parser(argparse.ArgumentParser):
-    """Argument parser that reports errors in one line, and misspelled options first."""
+    """Argument parser with one-line errors that reports misspelled options before other errors."""
 
     options_type: type[Options] = Options
     """The class that holds the command's parsed flags and arguments."""
@@ -60,7 +60,7 @@ class Parser(argparse.ArgumentParser):
             self.delay(lambda parser: parser.add_argument(*names, **settings))
 
     def set_defaults(self, **values: Any) -> None:
-        """Set default values that none of the command's options set."""
+        """Set defaults for values that do not come from the command's options."""
         if self._is_complete:
             super().set_defaults(**values)
         else:
@@ -113,8 +113,8 @@ class Parser(argparse.ArgumentParser):
     ) -> tuple[argparse.Namespace, list[str]]:
         """Parse arguments as argparse does, but report unknown options first.
 
-        A misspelled option is reported instead of the required option that it was meant to be, and
-        by the subcommand that received it.
+        If a required option is misspelled, the error names the misspelled option rather than the
+        missing one. The subcommand that received the option reports the error.
         """
         self.complete()
         if self.get_default("run") is None:
@@ -172,7 +172,7 @@ class Parser(argparse.ArgumentParser):
         return index
 
     def _check_order(self, own: Sequence[str], rest: Sequence[str]) -> None:
-        """Reject a required option that was placed in the command to run."""
+        """Reject a required option that was mistakenly placed after the command to run."""
         present = [word.partition("=")[0] for word in own]
         for action in self._actions:
             names = action.option_strings

@@ -53,7 +53,7 @@ _NON_SPEC_OPTIONS = frozenset(
         "no_resolve_image",
     ]
 )
-# Subfields that the error message already identifies.
+# Subfields that are omitted from errors, because the message already identifies them.
 _IMPLIED_SUBFIELDS = ("name", "network", "published")
 _HEALTH = "task.run.health."
 _SCHEDULE = "schedule."
@@ -180,7 +180,7 @@ def _apply_list_changes(spec: ServiceSpec, changes: Iterable[lists.Change]) -> S
 
 
 def _with_modes_as_networks(spec: ServiceSpec) -> ServiceSpec:
-    """Return the spec with its network mode listed as a network, as the flags express it."""
+    """Return the spec with its network mode represented as a network, as in --network."""
     mode = spec.task.run.container.network_mode
     return _with_networks(spec, "", (NetworkUse(network=mode),)) if mode else spec
 

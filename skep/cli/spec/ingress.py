@@ -46,7 +46,7 @@ class Router(NamedTuple):
 
 
 def is_on_one_machine(nodes: Iterable[Node]) -> bool:
-    """Return whether the nodes share one machine, in the relay data plane.
+    """Return whether the nodes use the relay data plane and share one machine.
 
     Each router must then listen only on its node's address, because virtual IPs are loopback
     addresses that use the services' own ports.

@@ -95,7 +95,11 @@ def _items(option: Option, flag: str, texts: Sequence[str]) -> tuple[Any, ...]:
 
 
 def _removed(option: Option, flag: str, texts: Sequence[str]) -> tuple[Any, ...]:
-    """Parse the items to remove: ports, preferences and constraints in full, others by key."""
+    """Parse the items to remove.
+
+    Ports, placement preferences and constraints are parsed in full. Other items are identified by
+    key.
+    """
     if option.field in ("ports", "exposed", "task.placement.preferences"):
         return _items(option, flag, texts)
     return tuple(
@@ -112,7 +116,8 @@ def _matches(option: Option, item: Any, removed: Any) -> bool:
             return removed.target in (item.published, item.target)
         return (item.published, item.target) == (removed.published, removed.target)
     if option.field == "task.run.container.extra_hosts":
-        # A hostname alone removes all of its addresses; with an address, only that entry.
+        # A hostname alone removes all of its entries. A hostname with an address removes only that
+        # entry.
         return removed in (item, item.partition(":")[0])
     return bool(_key(option, item) == removed)
 

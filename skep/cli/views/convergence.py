@@ -106,7 +106,7 @@ def converged_summary(views: Sequence[ServiceView]) -> str:
 
 
 def runs_nowhere(view: ServiceView) -> bool:
-    """Return whether a global service has converged only because no node is eligible."""
+    """Return whether a global service has no tasks because no node is eligible."""
     return view.is_converged and not view.desired and is_unschedulable(view)
 
 
@@ -209,7 +209,7 @@ def next_steps(
 
 
 def _suggest_fix(service: Service, causes: Sequence[Cause]) -> Step | None:
-    """Return the spec change that would let the service run, if its problems indicate one."""
+    """Suggest a spec change that would let the service run, based on its problems."""
     change, task = f"skep service update {service.name}", service.spec.task
     if (remedy := remedies.find_remedy(causes)) is not None:
         return f"{change} {remedy.flags}", remedy.effect

@@ -27,7 +27,7 @@ class HostRow(NamedTuple):
     expires_s: float | None
     """Expiration time of the certificate, or None if there is no certificate."""
     problem: str
-    """Why there is no valid certificate, and which services lost a conflict over the host."""
+    """Why the host has no valid certificate, and which services have conflicting routes for it."""
     is_own: bool = False
     """Whether the user provided the certificate, in which case no details are known."""
 
@@ -85,7 +85,7 @@ def hosts(services: Iterable[Service], secrets: Iterable[SecretView], now_s: flo
 
 
 def _route_conflicts(services: Iterable[Service]) -> dict[str, list[str]]:
-    """Describe, for each host, the routes that a service claims but another service receives."""
+    """Describe the route conflicts between services, by host."""
     conflicts: dict[str, list[str]] = {}
     for name, lost_routes in sorted(find_shadowed_routes(services).items()):
         for requests, winner in sorted(lost_routes.items()):

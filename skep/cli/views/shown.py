@@ -32,7 +32,7 @@ def request(command: str, options: Options) -> dict[str, Any]:
 
 
 def _refs(options: Options) -> tuple[str, ...]:
-    """Return the objects that the command names, in either its `refs` or its `name` argument."""
+    """Return the command's object references, from either its `refs` or its `name` argument."""
     values = vars(options)
     return tuple(values.get("refs") or ([values["name"]] if "name" in values else []))
 
@@ -58,7 +58,10 @@ async def show(cluster: Cluster, command: str, options: Options) -> None:
 
 
 def write(result: Any, options: Options) -> None:
-    """Print a list, or full objects given as pairs of Docker-style and native fields."""
+    """Print a listing, or the objects of an inspect command.
+
+    Each inspected object is a pair of its fields in Docker's format and in Skep's.
+    """
     if isinstance(options, ListOptions):
         table.write(result, options)
         return

@@ -1,6 +1,7 @@
-"""Confines what a preview's stack files can read on this machine to their project directory.
+"""Restricts the stack files of a preview to reading files in their project directory.
 
-Those files may come from a pull request, while this process has the permissions of a CI job.
+Those files may come from an untrusted pull request, while this process has the permissions of a CI
+job.
 """
 
 from __future__ import annotations
@@ -31,7 +32,8 @@ _BUILD_KEYS = frozenset(
         *("provenance", "sbom", "shm_size", "extra_hosts", "isolation", "ulimits"),
     )
 )
-# Builders split their options at "," and "=", so a name containing either could add a source.
+# Builders split their options at "," and "=", so a name containing either could inject another
+# source.
 _NAME = re.compile(r"[\w./:@-]+")
 _IMAGE_CONTEXT = re.compile(r"(?!.*\.\.)(docker-image://|service:)\w[\w./:@-]*")
 _REGISTRY_CACHE = re.compile(r"(type=registry,ref=)?[\w./:@-]+")
@@ -70,7 +72,7 @@ class Project:
             raise Rejected(f"{path}: {getattr(error, 'strerror', None) or error}") from None
 
     def check_links(self, path: str) -> None:
-        """Raise Rejected if a path that the caller chose is in the project, but links out of it."""
+        """Raise Rejected if a user-specified path in the project is a symlink to outside of it."""
         if Path(os.path.abspath(path)).is_relative_to(self._directory):
             self.check(path)
 

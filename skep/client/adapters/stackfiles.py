@@ -19,7 +19,7 @@ from skep.stackfile import ParsedStack, ReadOptions, StackFileError, StackText
 STDIN = "-"
 # In Compose's order of preference.
 NAMES = ("compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml")
-# These variables are the caller's options for Skep, so a preview gets them without --env.
+# These variables configure Skep itself, so previews inherit them without --env.
 _SETTINGS = (stackfile.NAME_VARIABLE, stackfile.PROFILES_VARIABLE)
 
 
@@ -86,7 +86,9 @@ def load(sources: Sources, warn: Callable[[str], None]) -> tuple[list[StackText]
 
 
 def _check_links(project: Project, directory: str, sources: Sources) -> None:
-    """Validate the caller's paths, because a pull request can replace any of them with a link."""
+    """Check user-specified paths for symlinks, because a pull request can replace any file with
+    one.
+    """
     implicit = () if sources.env_files else (os.path.join(directory, ".env"),)
     for path in (*sources.paths, *sources.env_files, *implicit):
         if path != STDIN:

@@ -37,7 +37,7 @@ CloseHook = Callable[[], Awaitable[None]]
 class _Phase(enum.Enum):
     OPEN = "open"
     CLOSED = "closed"
-    # The interpreter is shutting down, so daemon threads receive no more results.
+    # During interpreter shutdown, daemon threads no longer receive results.
     EXITING = "exiting"
 
 

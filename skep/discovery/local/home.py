@@ -143,7 +143,7 @@ class Home:
         try:
             yield
         finally:
-            # Only the holder removes the file, before it releases the lock.
+            # Only the lock holder removes the file, and it does so before releasing the lock.
             path.unlink(missing_ok=True)
             os.close(fd)
 

@@ -20,7 +20,7 @@ from skep.runtime.pidfd import open_process
 PROC = Path("/proc")
 # exec usually takes microseconds, but can take longer on an overloaded machine.
 EXEC_DEADLINE_S = 1.0
-# After this long, tell the user what the command is waiting for.
+# Commands that run longer than this are reported to the user as slow.
 SLOW_S = 2.0
 
 

@@ -113,7 +113,10 @@ def _describe_skew(ahead_s: int) -> str:
 
 
 def needs_install(facts: Facts, package: PackageFile | None) -> bool:
-    """Return whether the package should be installed. Existing nodes use `skep upgrade`."""
+    """Return whether the package should be installed.
+
+    Machines that are already nodes are upgraded with `skep upgrade` instead.
+    """
     return package is not None and package.release != facts.release and not facts.is_node
 
 

@@ -291,8 +291,8 @@ class Host:
                 f"it; {hint} without a password",
                 ErrorKind.REFUSED,
             )
-        # Test with no further input, which sudo would read as another attempt. With -k, sudo always
-        # consumes the password, so it never reaches the command.
+        # Test the password with no further input, because sudo would read that as another attempt.
+        # With -k, sudo always consumes the password, so it never reaches the command.
         self._sudo = (*sudo, "-k", "-S", "-p", "", "--")
         self._password = f"{password}\n".encode()
         code, _, stderr = await self._run((*self._sudo, *noop), self._password, SUDO_DEADLINE_S)

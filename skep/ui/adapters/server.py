@@ -151,7 +151,8 @@ class Server:
         return request.match_info.handler in (self._login, self._file, self._library, self._page)
 
     async def _serve(self, request: web.Request, handler: Handler) -> web.StreamResponse:
-        """Authorize a request, check its size, and handle it on the user's account.
+        """Authorize a request, check its size, and handle it, charging the work to the user's
+        account.
 
         Raises:
             CallError: The user lacks permission or has exceeded a quota.
