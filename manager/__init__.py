@@ -1,1 +1,1 @@
-"""The manager: the store, Raft, and the controllers that decide what runs where."""
+"""The manager: the store, Raft, and the controllers that schedule and orchestrate tasks."""

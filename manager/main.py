@@ -186,8 +186,8 @@ async def _run(config: ConfigFile, disk: RealDisk) -> int:
         asyncio.get_running_loop().add_signal_handler(number, stop)
     keys, is_serving_metrics = KeyStore(disk, random.SystemRandom()), False
     if keys.is_locked:
-        # The identity's private key is locked too, so metrics can only be served on loopback for
-        # now.
+        # The identity's private key is also locked, so until the manager is unlocked, metrics can
+        # be served only on loopback.
         is_serving_metrics = telemetry.serve(config.metrics, None)
         if not await _wait_for_unlock(config, keys, exit_code):
             return await exit_code

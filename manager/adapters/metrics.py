@@ -134,7 +134,8 @@ def service_task_metrics(services: Iterable[Service], tasks: Iterable[Task]) -> 
         # During a handover, a slot has two tasks but counts once.
         if is_running(task):
             running.add(slot)
-    # A completed task would have been replaced if it had to run again.
+    # Completed tasks count as running, because a task that needed to run again would have been
+    # replaced.
     running |= {slot for slot, task in latest.items() if task.status.state is TaskState.COMPLETE}
     # Tasks on drained nodes are shut down, whereas tasks that are no longer restarted have failed.
     slots = Counter(
@@ -161,8 +162,9 @@ def service_task_metrics(services: Iterable[Service], tasks: Iterable[Task]) -> 
 
 
 def _last_runs(services: Iterable[Service]) -> GaugeMetricFamily:
-    """Return a gauge of each job's last finish time by outcome, to detect stalled or failing
-    jobs.
+    """Return a gauge of each job's last finish time, labeled by outcome.
+
+    It can be used to detect stalled or failing jobs.
     """
     gauge = GaugeMetricFamily(
         "skep_job_last_run_timestamp_seconds",

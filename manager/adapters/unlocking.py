@@ -1,4 +1,4 @@
-"""The Unix socket in the data directory on which a locked manager receives its unlock key.
+"""Unix socket in the data directory, used to send the unlock key to a locked manager.
 
 The client sends the key as one line. The response is one line: "unlocked" or an error message.
 """
@@ -58,7 +58,7 @@ def _try_unlock(keys: KeyStore, line: str) -> str:
 
 
 def unlock(data_dir: Path, unlock_key: str) -> None:
-    """Send the unlock key to the manager that uses a data directory.
+    """Send the unlock key to a local manager, identified by its data directory.
 
     Raises:
         Rejected: The key is incorrect, or the manager exited before responding.
@@ -76,7 +76,7 @@ def unlock(data_dir: Path, unlock_key: str) -> None:
 
 
 def is_waiting(data_dir: Path) -> bool:
-    """Return whether the manager that uses a data directory is waiting for its unlock key."""
+    """Return whether a local manager is waiting for its unlock key."""
     try:
         with short_path(data_dir / SOCKET) as path, socket.socket(socket.AF_UNIX) as channel:
             channel.connect(path)

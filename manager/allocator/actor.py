@@ -75,7 +75,7 @@ class Allocator(Reconciler):
         return (*(service.id for service in services), *_ADDRESSES, *_USERS)
 
     def keys_for(self, change: Change) -> tuple[Hashable, ...]:
-        """Return the keys to reconcile when a row may need or may have released an allocation."""
+        """Return the keys to reconcile for a change that may require or release an allocation."""
         # This runs for every change to the store, and `match` would be several times slower.
         row = change.row
         is_removed = change.action is WatchAction.REMOVE

@@ -1,1 +1,1 @@
-"""Authorizes API calls, and the writes that the leader makes later on behalf of their callers."""
+"""Authorization of API calls, and of deferred writes that the leader makes on a caller's behalf."""

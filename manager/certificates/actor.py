@@ -79,9 +79,7 @@ class CertificateAuthority(Protocol):
         """Wait until the routers serve the challenge response, or until the timeout expires."""
 
     async def diagnose_host(self, host: str, order: Challenge) -> str:
-        """Return why this node cannot fetch the challenge response from the host, or "" if it
-        can.
-        """
+        """Fetch the challenge response from the host. Return an error message, or "" on success."""
 
 
 class CertificateReconciler(Reconciler):
@@ -104,7 +102,7 @@ class CertificateReconciler(Reconciler):
         self._account_lock = asyncio.Lock()
 
     def keys_for(self, change: Change) -> tuple[Hashable, ...]:
-        """Return the key for any change to a service, a secret or a router task.
+        """Return the key if a service, a secret or a router task has changed.
 
         Services define the hosts, removing a secret triggers a retry, and orders need a running
         router.
@@ -113,7 +111,7 @@ class CertificateReconciler(Reconciler):
         return (_KEY,) if type(row) is not Task or row.service_name == ingress.SERVICE_NAME else ()
 
     def all_keys(self) -> tuple[Hashable, ...]:
-        """Return the single key."""
+        """Return the reconciler's only key."""
         return (_KEY,)
 
     async def started(self) -> None:

@@ -107,7 +107,7 @@ class AuditLog:
             self._is_writing = False
 
     def _mark_written(self, entry: AuditEntry) -> None:
-        """Dequeue a written entry, keeping any calls that arrived during the write."""
+        """Remove a written entry from the queue, keeping any calls recorded during the write."""
         key = _key(entry)
         remaining = self._pending.pop(key).count - entry.count
         if remaining:

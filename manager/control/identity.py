@@ -184,7 +184,10 @@ class IdentityService:
         )
 
     async def _check_still_promoted(self, node_id: NodeId, raft_id: int) -> None:
-        """Remove a new member and raise CallError if its node has since been demoted or removed."""
+        """Roll back a promotion if the node was demoted or removed in the meantime.
+
+        Removes the new Raft member and raises CallError in that case.
+        """
         node = self.store.tables.get(Node, node_id)
         is_revoked = joining.is_revoked(self.store.tables, Role.MANAGER, node_id)
         if node is None or node.desired_role is not NodeRole.MANAGER or is_revoked:

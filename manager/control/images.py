@@ -64,7 +64,7 @@ class ImageResolver:
         """
         if not any(map(image_of, specs_of(request))):
             return {spec.name: Pin() for spec in specs_of(request)}
-        # A leader that is new may not have seen yet what the services were.
+        # A new leader may not have applied the latest service changes yet.
         await catch_up(self._store)
         if (
             self._store.tables.get(IdempotencyRecord, getattr(request, "request_id", ""))
@@ -101,7 +101,7 @@ class ImageResolver:
         return pin
 
     async def _query_nodes(self, image: str, stack: str, failed: dict[NodeId, Pin]) -> Pin:
-        """Return the result from a node that can reach the registry, or else the first failure."""
+        """Query nodes until one reaches the registry. If none does, return the first failure."""
         async with self._slots:
             while all_nodes := self._nodes():
                 nodes = [node for node in all_nodes if node.id not in failed]
@@ -131,11 +131,11 @@ class ImageResolver:
         )
 
     def _nodes(self) -> list[Node]:
-        """Return the nodes that can query a registry. After an election they must first reconnect.
+        """Return the nodes that can query a registry, allowing time to reconnect after an election.
 
-        Manager nodes are used exclusively if any qualify. The request contains credentials, which
-        other nodes receive only for their own tasks, and the response determines what all nodes
-        run.
+        If any manager nodes qualify, only managers are returned. The request contains credentials,
+        which other nodes receive only for their own tasks, and the response determines which image
+        all nodes run.
         """
         candidates = [
             node

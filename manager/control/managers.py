@@ -1,7 +1,7 @@
 """Handles calls that list managers, report their status, and change Raft membership.
 
-The leader has the best view of the managers, but users need the list most when there is no leader.
-In that case, the manager that receives the call reports its own view.
+The leader has the most accurate view of the managers, but the list is most useful when there is no
+leader. In that case, the manager that receives the call reports its own view.
 """
 
 from __future__ import annotations

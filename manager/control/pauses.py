@@ -16,17 +16,19 @@ MAX_BUSY_S = 0.02
 
 
 def with_pauses(env: Env, items: Iterable[T]) -> AsyncIterator[T]:
-    """Yield items, pausing whenever producing and consuming them has taken `MAX_BUSY_S`.
+    """Iterate over `items`, yielding to the event loop after every `MAX_BUSY_S` of work.
 
-    The store can change during a pause, so `items` must not iterate over one of its tables.
+    The time includes both producing and consuming items. The store can change during a pause, so
+    `items` must not iterate over one of its tables.
     """
     return _PausingIterator(env, items)
 
 
 class _PausingIterator(AsyncIterator[T]):
-    """The iterator behind `with_pauses`.
+    """The iterator returned by `with_pauses`.
 
-    It is not a generator, because the event loop would start a task to close an abandoned one.
+    It is not an async generator, because the event loop would start a task to close an abandoned
+    generator.
     """
 
     def __init__(self, env: Env, items: Iterable[T]) -> None:

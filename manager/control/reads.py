@@ -193,10 +193,10 @@ class Reads:
         return replace(response, stacks=tuple(views))
 
     async def _shared_list(self, stack: str | None) -> control.ListServicesResponse:
-        """List services, sharing the work between concurrent callers.
+        """List services, sharing the result between concurrent callers.
 
-        Callers that arrive while a list is being built share the next one, which starts after their
-        calls.
+        Callers that arrive while a list is being built wait for the next list, so the result is
+        never older than their call.
         """
         if stack not in self._next_lists:
             task = self._env.spawn("reads/services", self._next_list(stack))

@@ -101,7 +101,7 @@ an ID or unlock key generator.
 
 
 class _MustWait(Exception):
-    """The transaction did not run, because its user went over their time budget while it was
+    """The transaction was not run, because the user exceeded their time budget while it was
     queued.
     """
 
@@ -241,7 +241,10 @@ class Control:
     def _run_as(
         self, tx: Transaction, caller: Caller | None, request: Struct, change: _Change[T]
     ) -> T:
-        """Run a change within its caller's time limit, unless it adds no spec."""
+        """Run a change on behalf of a caller.
+
+        For limited users, changes that add a spec are subject to the caller's time limit.
+        """
         tx.caller = caller
         user = permissions.limited_user(tx, caller)
         if user is None:
@@ -295,7 +298,7 @@ class Control:
     def _size_of(self, ref: str) -> int:
         """Return the encoded size of the service spec that a request refers to, or 0.
 
-        A tiny request, such as pausing a job, can rewrite the whole spec.
+        Even a small request, such as pausing a job, can rewrite the whole spec.
         """
         try:
             return len(encode(find(self._store.tables, Service, ref).spec))

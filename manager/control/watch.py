@@ -59,7 +59,7 @@ class _Watcher:
     wake: asyncio.Event
     user: str
     rank: int
-    """How many watchers the same user already had when this one started."""
+    """Number of watchers that the same user had open when this watcher started."""
 
 
 class Watches:
@@ -179,8 +179,8 @@ def pause_s(late_s: float) -> float:
 def _batches(changes: Iterable[Change], size: int) -> Iterator[tuple[Change, ...]]:
     """Group changes into batches of at most `size`.
 
-    Changes from one commit can always share a batch, because whatever fits in a command fits in a
-    message. Changes from different commits share a batch only if they are small.
+    Changes from one commit can always share a batch, because a message can hold a whole Raft
+    command. Changes from different commits share a batch only if they are small.
     """
     batch: list[Change] = []
     has_large = False

@@ -174,7 +174,7 @@ class Dispatcher(Actor[Tick]):
     # --------------------------------------------------------------------- manager reports
 
     async def manager_reported(self, report: ManagerReport) -> CopyVerdict:
-        """Process another manager's status report and return the verdict on duplicate
+        """Process another manager's status report, and return how to handle duplicate
         netproxies.
         """
         verdict = self.netproxies_reported(report.node_id, report.netproxies)
@@ -195,7 +195,7 @@ class Dispatcher(Actor[Tick]):
         return self._netproxies.reported(self.env.now(), manager_id, netproxies)
 
     def _drain(self) -> None:
-        """Wake the sessions that have draining tasks, so that they report any that have drained."""
+        """Wake the sessions that have draining tasks, so that they can report completed drains."""
         for session in self._sessions.values():
             if session.is_draining:
                 session.changed()

@@ -21,7 +21,7 @@ log = logging.getLogger(__name__)
 
 
 class Admission:
-    """Admission control for agents during one term.
+    """Admission control for agents during one leader term.
 
     The rules are in `skep.manager.dispatcher.core.machines`.
     """
@@ -54,20 +54,22 @@ class Admission:
             return None
         verdict = machines.classify(node, claim, self._store.wall_ns)
         rival = (node.id, request.instance_id)
-        # Without a lineage, a return to the previous address is a return of the previous machine
-        # only if both machines are running.
+        # Without a lineage, a registration from the previous address is attributed to the previous
+        # machine only if both machines are running.
         if verdict is Verdict.PREVIOUS and not (node.current_machine.start_id or is_live):
             verdict = Verdict.CHANGED
         if verdict is Verdict.PREVIOUS:
             self.rivals.rejected(now, *rival)
-            # A single request may be a late one from an agent that has since exited.
+            # A single request may be a delayed message from an agent that has since exited.
             if self.rivals.has_persisted(now, *rival):
                 self.rivals.forget(*rival)
                 await self._return_to_previous(node, claim)
             raise _must_wait(f"node {node.name} has moved to another machine or address")
-        # A record that cannot be distinguished from the node would lock out the node.
+        # Recording a duplicate that is indistinguishable from the node would lock out the node
+        # itself.
         is_rival = self.rivals.has_run_alongside(*rival) and claim.machine != node.current_machine
-        # A dead agent's messages cannot outlive both a reboot and a change of disk or hardware.
+        # Delayed messages from a dead agent cannot still be in flight after both a reboot and a
+        # disk or hardware change.
         if machines.is_other_computer(claim, node.current_machine) and not node.is_changing_machine:
             is_rival = self.rivals.has_overlapped(*rival)
         if verdict is Verdict.DUPLICATE or is_rival:
@@ -85,7 +87,9 @@ class Admission:
         return node
 
     def admit(self, tx: Transaction, request: RegisterRequest, checked: Node | None) -> None:
-        """Write the registration. Raises CallError if the machines changed since `check`."""
+        """Store the registration. Raises CallError if the node's machine records changed since
+        `check`.
+        """
         claim = machines.claim_of(request)
         if checked is None:
             register(tx, request)
@@ -95,7 +99,9 @@ class Admission:
         register(tx, request)
 
     async def _record_duplicate(self, node: Node, claim: MachineClaim) -> CallError:
-        """Record a duplicate unless its record is up to date, and return the error for it."""
+        """Create or refresh the record of a duplicate machine, and return the error to send to
+        it.
+        """
         changed = machines.with_duplicate(node, claim, self._store.wall_ns, self._env.ids.new_id)
 
         def write(tx: Transaction) -> None:
@@ -121,7 +127,7 @@ class Admission:
 
 
 def _require_unchanged(tx: Transaction, checked: Node) -> Node:
-    """Return the node's row. Raises CallError if a concurrent write has changed its machines."""
+    """Return the node's row. Raises CallError if its machine records were modified concurrently."""
     node = tx.get(Node, checked.id)
     if node is None or (node.machine, node.duplicates) != (checked.machine, checked.duplicates):
         raise _must_wait(f"node {checked.name} was modified concurrently")

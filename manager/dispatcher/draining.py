@@ -17,7 +17,7 @@ from skep.manager.store.store import Store
 
 @dataclass(frozen=True, slots=True)
 class DrainedTasks:
-    """A node's tasks that no longer receive new connections, and whether any are still draining."""
+    """A node's fully drained tasks, and whether any of its tasks are still draining."""
 
     ready: tuple[TaskId, ...] = ()
     is_waiting: bool = False

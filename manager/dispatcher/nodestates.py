@@ -1,4 +1,4 @@
-"""Records whether nodes are up, and which tasks on lost nodes must have stopped."""
+"""Stores node liveness states, and marks the tasks on lost nodes once they are fenced."""
 
 from __future__ import annotations
 
@@ -67,7 +67,10 @@ class NodeStates:
         self.liveness.forget(node_id)
 
     def manager_active(self, node_id: NodeId) -> None:
-        """Record that a manager is alive. If its node runs tasks, only worker heartbeats count."""
+        """Record that a manager is alive.
+
+        If the node also runs tasks, only worker heartbeats count toward its liveness.
+        """
         node = self._store.tables.get(Node, node_id)
         if node is None or not node.runs_tasks:
             self.liveness.active(self._env.now(), node_id)
@@ -115,7 +118,7 @@ class NodeStates:
             )
 
     async def _record_fenced_tasks(self, node_id: NodeId) -> None:
-        """Mark the tasks on a lost node that its worker must have stopped by now."""
+        """Mark the tasks on a lost node that are guaranteed to have stopped by now."""
         view, node = self._store.tables, self._store.tables.get(Node, node_id)
         silent_s = self.liveness.silent_s(self._env.now(), node_id)
         if node is None or node.state is not NodeState.DOWN:

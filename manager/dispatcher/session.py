@@ -57,7 +57,7 @@ class SessionHooks:
     pending_assignments: Callable[[SentAssignments, bool], list[AssignmentSet]]
     """Returns the assignments to send. See `SentAssignments.update`."""
     drained: Callable[[set[TaskId]], DrainedTasks]
-    """Returns the drained tasks, excluding the given ones."""
+    """Returns the drained tasks, excluding the tasks passed as an argument."""
     semaphore: asyncio.Semaphore = field(
         default_factory=lambda: asyncio.Semaphore(SESSIONS_PER_ITERATION)
     )
@@ -66,9 +66,9 @@ class SessionHooks:
 
 @dataclass
 class Session:
-    """The stream of a registered worker, until it fails or a new session replaces it.
+    """A registered worker's stream, which lasts until it fails or a new session replaces it.
 
-    `is_draining` is true while some tasks that should stop still receive new connections.
+    `is_draining` is true while any task that should stop is still receiving new connections.
     """
 
     env: Env
@@ -192,9 +192,9 @@ class Session:
 
 
 def _validated(response: ImageResponse) -> ImageResponse:
-    """Convert an invalid digest into a node-local failure, so that another node is queried.
+    """Treat an invalid digest as a failure of this node, so that another node is queried.
 
-    The digest becomes part of a spec that all nodes use.
+    The digest must be validated because it becomes part of a spec that all nodes use.
     """
     if response.digest and not is_digest(response.digest):
         error = "a node responded with an invalid digest"

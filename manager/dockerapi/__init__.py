@@ -1,1 +1,1 @@
-"""The Swarm part of the Docker Engine API, served by a manager."""
+"""The Swarm subset of the Docker Engine API, served by a manager."""

@@ -75,10 +75,11 @@ class WriteHandlers:
         }
 
     async def _wait_for_removal(self, kind: type[Service] | type[Network], name: str) -> None:
-        """Wait for the tasks of a removed service or network with this name to stop.
+        """Wait until the tasks of a removed service or network with this name have stopped.
 
-        Swarm removes both immediately, and scripts recreate them right away. If the wait times out,
-        the subsequent create call is rejected with the reason.
+        Swarm removes services and networks immediately, so scripts expect to be able to recreate
+        them right away. If the wait times out, the subsequent create call is rejected with the
+        reason.
         """
 
         def is_gone() -> bool:

@@ -53,7 +53,7 @@ class Context:
 
     @property
     def facts(self) -> Facts:
-        """Values for responses that are not in the store."""
+        """Response values that are not stored in the database."""
         return Facts(
             node_id=self.config.node_id,
             leader_id=self.leader.node_id,
@@ -91,7 +91,7 @@ class Context:
         await self.channel.meter.wait()
 
     def check_owner(self, method: str, target: Config | Secret) -> None:
-        """Authorize a request that is handled without calling the Skep API's `method`.
+        """Authorize a request that is served directly, without calling the Skep API's `method`.
 
         Raises:
             CallError: The target is not in one of the caller's stacks. The denial is logged.
@@ -214,7 +214,7 @@ FIRST_DEADLINE_S = 1.0
 
 
 class Reachability:
-    """Tracks which managers are unreachable, refreshing while clients list nodes."""
+    """Tracks unreachable managers. The result is refreshed when clients list nodes."""
 
     def __init__(self, env: Env, channel: LocalChannel) -> None:
         self._env = env

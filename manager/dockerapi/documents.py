@@ -29,7 +29,7 @@ _Pieces = tuple[bytes | msgspec.Raw, ...]
 
 
 class _CacheEntry(NamedTuple):
-    """An encoded object, with the row it came from and the generation it was last validated at.
+    """An encoded object, its source row, and the generation at which it was last validated.
 
     The encoding is split into `pieces` so that thousands of tasks can share one encoded spec.
     """

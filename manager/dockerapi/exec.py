@@ -1,4 +1,4 @@
-"""The endpoints for `docker exec` and container inspection, with tasks as containers."""
+"""The endpoints for `docker exec` and container inspection. Tasks are presented as containers."""
 
 from __future__ import annotations
 

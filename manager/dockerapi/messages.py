@@ -41,7 +41,9 @@ class Request:
 
     @property
     def api(self) -> int:
-        """The minor number of the client's API version, or the latest if the path has none."""
+        """The client's minor API version. Defaults to the latest if the path has no version
+        prefix.
+        """
         match = VERSION.match(self.path)
         return int(match[1]) if match else LATEST_API
 

@@ -1,4 +1,4 @@
-"""The Swarm part of the Docker Engine API, served by one manager.
+"""The Swarm subset of the Docker Engine API, served by one manager.
 
 The API is documented at https://docs.docker.com/reference/api/engine/. Reads are served from the
 local store, and writes are translated to Skep API calls.

@@ -122,7 +122,9 @@ class VolumeHandlers:
         return json_response({"NetworksDeleted": await self._prune("RemoveNetwork", unused)})
 
     async def _prune(self, method: str, rows: Iterable[Any]) -> list[str]:
-        """Remove the rows that can be removed, and return their names."""
+        """Remove the given rows, skipping any that cannot be removed, and return the removed
+        names.
+        """
         names = []
         for row in rows:
             try:

@@ -114,7 +114,7 @@ class CommittedRows(Protocol):
 
 
 class EndpointServer:
-    """The server of the endpoint stream.
+    """Serves the endpoint stream to netproxies.
 
     Attributes:
         on_progress: Called when a netproxy's applied version or errors change, or when it
@@ -221,10 +221,10 @@ class EndpointServer:
         return [future.result() if future.done() else None for future in futures.values()]
 
     def handle_duplicates(self, verdict: CopyVerdict) -> None:
-        """Apply the leader's verdict on netproxies that share a node ID.
+        """Apply the leader's decision about netproxies that share a node ID.
 
-        Rejected netproxies are disconnected. Contested netproxies are pinged, because their
-        connection may be dead.
+        Rejected netproxies are disconnected. Netproxies that are still in conflict are pinged,
+        because their connection may be dead.
         """
         self._rejected = frozenset(verdict.refused)
         for subscriber in self._subscribers.values():
@@ -287,7 +287,7 @@ class EndpointServer:
         subscriber = _Subscriber(header.node_id, header.instance_id, stream, applied, applied)
         subscriber.address = address
         has_router = self._routers.files_for(header.node_id) is not None
-        # If no service has labels, a node with a router is not missing any.
+        # If no service has labels, there are no labels to send to a node that runs a router.
         subscriber.has_labels = header.has_labels or (has_router and not self.feed.has_labels)
         old = self._subscribers.get(subscriber.key)
         if old is not None:

@@ -1,5 +1,4 @@
-"""Authorization of every call by its caller's certificate, and termination of streams that lose
-access.
+"""Authorizes every call by its client certificate, and terminates streams that lose access.
 
 The TLS handshake is not sufficient: an open connection keeps accepting calls after its certificate
 expires, its node is removed, or its root CA is no longer trusted.
@@ -34,8 +33,8 @@ CALLER_CACHE_LIMIT = 10_000
 # Delay before a user is told that there are too many streams. Clients retry immediately, which
 # costs a manager more than serving most streams.
 REJECTION_DELAY_S = 5.0
-# Exempt from the duplicate check: the dispatcher has better evidence than the address, which the
-# node may take over.
+# Exempt from the duplicate check: the dispatcher uses stronger evidence than the address, and the
+# node may have taken over a duplicate's address.
 SESSION = "skep.v1.Workers/Session"
 
 DenialCallback = Callable[[Caller, str, bytes, str], None]
@@ -116,7 +115,9 @@ class Authorizer:
             self._reject_duplicate(caller, method)
 
     def _reject_duplicate(self, caller: Caller, method: str) -> None:
-        """Raise CallError if a worker calls from the address of a duplicate of its node."""
+        """Raise CallError if a worker calls from an address recorded for a duplicate of its
+        node.
+        """
         node = self._store.tables.get(Node, caller.identity.name)
         if node is None or not node.duplicates or method == SESSION:
             return
@@ -215,7 +216,9 @@ class Authorizer:
         return caller.expires_at_ns
 
     def _stream_denial_reason(self, caller: Caller) -> str:
-        """Return why the caller or the forwarding manager has lost access, or "" if neither has."""
+        """Return why the caller or the forwarding manager has lost access, or "" if both have
+        access.
+        """
         forwarder = caller.forwarder
         reason = "" if forwarder is None else self._denial_reason(forwarder)
         return reason or self._denial_reason(caller)
@@ -245,10 +248,10 @@ class Authorizer:
     def peer_denial_reason(self, caller: Caller, raft_id: int, *, is_member: bool) -> str:
         """Return why a manager's certificate is rejected for Raft, or "" if it is accepted.
 
-        An unknown peer can only be a new leader, from which this manager will learn the rest. A
-        member is accepted even if its certificate has expired or is revoked in the local database,
-        which may be stale and cannot be updated without a quorum. Raft IDs are derived from keys,
-        so an old key does not match the current ID.
+        An unknown peer is accepted only because it may be a new leader, which will replicate the
+        missing state. A member is accepted even if its certificate has expired or is revoked in the
+        local database, which may be stale and cannot be updated without a quorum. Raft IDs are
+        derived from keys, so an old key does not match the current ID.
         """
         identity, tables = caller.identity, self._store.tables
         if is_member and raft_id_of(caller.key) == raft_id:

@@ -15,7 +15,7 @@ VALUES_LIMIT = 150_000
 
 
 class Budget(NamedTuple):
-    """The limits of one request, or of each message on a stream."""
+    """Size limits for one request, or for each message on a stream."""
 
     size_bytes: int
     values: int | None = VALUES_LIMIT
@@ -23,16 +23,16 @@ class Budget(NamedTuple):
 
 
 SMALL = Budget(128 * 1024)
-"""Names, filters and options."""
+"""Budget for requests that contain only names, filters and options."""
 
 LARGE = Budget(2 * 1024**2)
-"""A spec, a config, or a file chunk. This is more than one Raft command can store."""
+"""Budget for a spec, a config, or a file chunk. It is larger than the Raft command size limit."""
 
 BATCH = Budget(8 * 1024**2)
-"""Several large requests in one, up to the largest message that the transport accepts."""
+"""Budget for a batch of large requests, up to the transport's maximum message size."""
 
 REPORT = Budget(BATCH.size_bytes, values=None)
-"""Node reports. `skep.api.budgets` limits each of their fields."""
+"""Budget for node reports. `skep.api.budgets` limits each of their fields."""
 
 # MessagePack formats by first byte. _FIXED_SIZES has the size of each fixed-size format longer than
 # one byte. _PREFIXED has the length field size and header size of strings, binary data, and

@@ -71,7 +71,7 @@ class RateLimiter:
     """Limits the rate at which each user writes to the database."""
 
     def __init__(self) -> None:
-        # The time at which each user's previous writes are paid off.
+        # The time at which each user's previous writes stop counting against the rate limit.
         self._until: dict[str, float] = {}
 
     def reserve(self, caller: Caller | None, now: float, size: int) -> float:

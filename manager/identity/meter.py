@@ -3,10 +3,10 @@
 Every entry point (gRPC, the Docker API, and the web UI) runs its handlers through `charge`, which
 times each step of the coroutine. Handlers therefore need no accounting code.
 
-A user in debt waits before a request starts and wherever a handler calls `Meter.wait`. The meter
-never pauses a handler elsewhere, because the handler might hold a lock that other users need.
-Workers are charged in the same way for unary calls, but not for streams, because a session must
-never be delayed.
+A user who is over budget ("in debt") is throttled before a request starts and wherever a handler
+calls `Meter.wait`. The meter never pauses a handler elsewhere, because the handler might hold a
+lock that other users need. Workers are charged in the same way for unary calls, but not for
+streams, because a session must never be delayed.
 """
 
 from __future__ import annotations
@@ -68,11 +68,13 @@ class UserMeter(Meter):
         self._is_timing = False
 
     def meter_call(self, handler: CallHandler) -> CallHandler:
-        """Return a handler that charges its callers."""
+        """Wrap a handler so that its run time is charged to the caller."""
         return lambda request: self.charge(handler(request), len(request))
 
     def meter_stream(self, method: str, handler: StreamHandler) -> StreamHandler:
-        """Return a handler that charges its callers and checks each message against the budget."""
+        """Wrap a stream handler to charge its run time to the caller and enforce message size
+        limits.
+        """
 
         async def serve(stream: Stream) -> None:
             if limited_name(current_caller.get()):
@@ -98,12 +100,15 @@ class UserMeter(Meter):
             return await self._time_steps(user, steps)
 
     async def _wait_for_debt(self, account: str) -> None:
-        """Wait for the account's own debt only, so that users cannot delay workers."""
+        """Wait until an account is back within its budget.
+
+        Pauses caused by other accounts are ignored, so that users cannot delay workers.
+        """
         while (delay_s := self._debt_ends_at.get(account, -math.inf) - self._env.now()) > 0:
             await self._env.clock.sleep(delay_s)
 
     async def wait(self) -> None:
-        """Wait until the current caller is out of debt. Implements `Meter.wait`."""
+        """Wait until the current caller is back within budget. Implements `Meter.wait`."""
         user = limited_name(current_caller.get())
         if self._delay_s(user) > 0:
             try:
@@ -112,7 +117,9 @@ class UserMeter(Meter):
                 raise _exhausted(f"{user} is using more than 20% of this manager's time") from None
 
     async def wait_indefinitely(self) -> None:
-        """Wait without a timeout until the current caller is out of debt. Used for streams."""
+        """Wait without a timeout until the current caller is back within budget. Used for
+        streams.
+        """
         user = limited_name(current_caller.get())
         if self._delay_s(user) > 0:
             # Only the first waiter has a timer, regardless of how many requests are queued.
@@ -153,7 +160,8 @@ class UserMeter(Meter):
             return await self._env.sandbox.run_isolated(function, *arguments)
 
     def must_wait(self, caller: Caller | None) -> bool:
-        """Return whether a caller has accrued so much debt since `wait` that it must wait again.
+        """Return whether a caller must be throttled again because of time used since its last
+        `wait`.
 
         Requests that are queued elsewhere, such as transactions, check this when they are dequeued.
         """
@@ -162,7 +170,9 @@ class UserMeter(Meter):
         return is_paused or self._delay_s(user) > TIME_FACTOR * LONG_STEP_S
 
     def time(self, caller: Caller | None) -> contextlib.AbstractContextManager[None]:
-        """Charge a caller for a block that runs in another task, such as a transaction."""
+        """Charge a caller for the time spent in a block that runs in another task, such as a
+        transaction.
+        """
         user = limited_name(caller)
         return self._time(user) if user else contextlib.nullcontext()
 
@@ -225,7 +235,7 @@ def _exhausted(problem: str) -> CallError:
 
 
 class _MeteredStream:
-    """A limited user's stream, which behaves like a slow client while the user is in debt."""
+    """A limited user's stream, which is throttled while the user is over budget."""
 
     def __init__(self, stream: Stream, method: str, meter: UserMeter) -> None:
         self.peer, self.certificate = stream.peer, stream.certificate

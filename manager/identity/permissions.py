@@ -114,7 +114,7 @@ BUDGETS: Mapping[str, Budget] = {
 
 
 def check_request(method: str, request: bytes) -> None:
-    """Raise CallError if the request of a permitted call exceeds that call's budget."""
+    """Raise CallError if a request exceeds the size budget of its method."""
     method = method.removeprefix(FORWARDED)
     check_msgpack(f"the {method.rpartition('/')[2]} request", BUDGETS[method], request)
 

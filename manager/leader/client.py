@@ -28,7 +28,7 @@ Relay = Callable[[Stream, Stream, bytes], Awaitable[None]]
 
 
 def no_leader_error() -> CallError:
-    """Return the error for a manager that is not the leader and does not know the leader."""
+    """Return the error that a follower reports when it knows of no leader."""
     return CallError(Code.UNAVAILABLE, "the cluster currently has no leader; try again")
 
 
@@ -94,7 +94,7 @@ class LeaderClient:
     def call_handlers(
         self, method: str, handle: CallHandler, *, deadline_s: float = FORWARD_DEADLINE_S
     ) -> dict[str, CallHandler]:
-        """Return the handlers for a method that only the leader serves.
+        """Return the handlers for a leader-only method.
 
         One handler is for clients. The other is for forwarded calls, which are never forwarded
         again.
@@ -118,8 +118,8 @@ class LeaderClient:
         serve: Callable[[Stream, bytes, Dispatcher], Awaitable[None]],
         relay: Relay | None = None,
     ) -> dict[str, StreamHandler]:
-        """Return the handlers for a stream that only the leader serves. `serve` gets the client's
-        first frame.
+        """Return the handlers for a leader-only stream. `serve` receives the client's first
+        frame.
         """
 
         async def handle_forwarded(stream: Stream) -> None:

@@ -29,8 +29,8 @@ CALL_DEADLINE_S = 1.0
 
 
 class StatusReporter(Actor[Hashable]):
-    """An actor that reports to the leader or, on the leader, receives the other managers'
-    reports.
+    """Actor that sends status reports to the leader, or receives them if this manager is the
+    leader.
     """
 
     def __init__(

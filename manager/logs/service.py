@@ -69,7 +69,7 @@ class _Reader:
 
 @dataclass(eq=False)
 class _PendingStream:
-    """A request for which a node may open a stream."""
+    """A log request that is waiting for the node to open a stream."""
 
     reader: _Reader
     request: NodeRequest

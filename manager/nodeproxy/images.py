@@ -60,7 +60,7 @@ POLL_INTERVAL_S = 0.1
 async def first_connected(
     env: Env, nodes: Sequence[Node], is_connected: Callable[[NodeId], bool]
 ) -> Node:
-    """Return the first of the nodes that has a session.
+    """Return the first node in `nodes` that is connected.
 
     The preferred node gets `RECONNECT_S` to reconnect, because any other node would need all layers
     uploaded again.
@@ -176,7 +176,11 @@ class _RecordingStream:
         await self.stream.send(frame)
 
     def _stored_image(self, push: PushOutput) -> Image | None:
-        """Return the image that a response confirms, if any. Raises CallError if it is invalid."""
+        """Return the image that a node's response confirms as stored, if any.
+
+        Raises:
+            CallError: The response is invalid.
+        """
         image = self._pushed.pop(push.number, None)
         try:
             check_output(push)

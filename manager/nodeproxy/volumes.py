@@ -259,7 +259,7 @@ class RestoreStream:
 
 
 class NullStream:
-    """A placeholder client stream for operations that the manager starts. It never closes."""
+    """A no-op client stream for manager-initiated operations. It never closes."""
 
     peer = ""
     certificate = b""
@@ -276,7 +276,7 @@ class NullStream:
 
 
 def is_lost_volume_restore(view: View, volume: Volume, request: VolumeRequest) -> bool:
-    """Return whether a request restores files for slots that lost the volume with its node."""
+    """Return whether a request restores a volume that was lost along with its node."""
     if request.action is not VolumeAction.RESTORE or not volume.lost:
         return False
     # Other slots may still have their own data in the volume.
@@ -302,7 +302,9 @@ def _nodes_with_data(view: View, volume: Volume) -> set[NodeId]:
 
 
 def _tasks_for_lost_slots(view: View, volume: Volume) -> Iterator[Task]:
-    """Yield a placeholder task for each slot that lost the volume, running or not."""
+    """Yield a placeholder task for each slot that lost the volume, even if the slot is not
+    running.
+    """
     for lost in volume.lost:
         if (service := view.named(Service, lost.service_name)) is not None:
             yield Task(
@@ -315,7 +317,7 @@ def _tasks_for_lost_slots(view: View, volume: Volume) -> Iterator[Task]:
 
 
 def engine_of(view: View, volume: Volume, node: Node) -> str:
-    """Return the engine of the tasks that lost a volume."""
+    """Return the engine to use when restoring a lost volume, based on the services that used it."""
     if is_lost_entirely(volume):
         # Shared volumes are created by Skep's own storage drivers.
         return PROCESS

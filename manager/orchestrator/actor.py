@@ -70,8 +70,8 @@ class ServiceReconciler(Reconciler):
         return tuple(ids)
 
     def keys_for(self, change: Change) -> tuple[Hashable, ...]:
-        """Return the service that a row belongs to, or the services with tasks on a changed
-        node.
+        """Return the ID of the changed row's service or, for a node, of all services with tasks on
+        it.
         """
         # This runs for every change to the store, and `match` would be several times slower.
         row = change.row
@@ -159,7 +159,7 @@ class Orchestrator(ServiceReconciler):
             self.requeue_after(key, (plan.recheck_at_ns - self.store.wall_ns) / 1e9)
 
     async def _apply_plan(self, key: Hashable, service_id: ServiceId) -> Plan:
-        """Write the latest plan. If that settles the service, the write triggers no further
+        """Write the latest plan. If the service is then settled, the write does not trigger another
         pass.
         """
         self._settled.add(service_id)

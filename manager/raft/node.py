@@ -113,8 +113,8 @@ class RaftNode:
         self._journal.close()
 
     def _halt(self, error: BaseException) -> None:
-        """Stop immediately, because nothing more may be acknowledged to other nodes after an
-        error.
+        """Halt the node immediately. After an error, it must not acknowledge anything to its
+        peers.
         """
         if not self._is_terminated and not self._is_stopping:
             logger.error("raft halt node=%s why=%s", self._env.node, error)
@@ -166,8 +166,9 @@ class RaftNode:
 
     @property
     def has_caught_up(self) -> bool:
-        """Whether this node has applied an entry of the current leader's term, and thus all earlier
-        ones.
+        """Whether this node has applied an entry from the current leader's term.
+
+        This implies that it has applied all earlier entries.
         """
         engine = self._running.engine
         term = self._journal.log.term_at(engine.applied_index)

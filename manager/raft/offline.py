@@ -43,7 +43,7 @@ async def bootstrap(disk: Disk, rng: Random, index: int, state: Iterable[bytes])
 
 
 class OfflineNode:
-    """The disk of the stopped manager from which a cluster is recovered.
+    """Offline access to a stopped manager's disk, for cluster recovery.
 
     All entries in its log are applied to `state`.
     """
@@ -72,8 +72,9 @@ class OfflineNode:
 
     @property
     def last_entry(self) -> tuple[int, int]:
-        """The term and index of the last entry. The survivor with the highest value has lost the
-        least.
+        """The term and index of the last entry.
+
+        The surviving manager with the highest value has the most complete log.
         """
         return self._journal.log.last_term, self._journal.log.last_index
 

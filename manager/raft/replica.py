@@ -48,7 +48,10 @@ class StateFailed(Fatal):
 
 
 class Replica:
-    """A Raft node from recovery until shutdown. `halt` is called with any error; all are fatal."""
+    """A running Raft node, from recovery until shutdown.
+
+    All errors are fatal and are passed to `halt`.
+    """
 
     def __init__(  # noqa: PLR0913 - assembles the node's components
         self,
@@ -112,16 +115,16 @@ class Replica:
         self._woken.set()
 
     def send_now(self) -> None:
-        """Send new commands to the followers and start writing them. Leader only.
+        """Send new commands to the followers and start writing them to disk. Leader only.
 
-        New commands need no other part of a step, which would be a sixth of the work for a single
-        write.
+        This skips the rest of a step, which new commands do not need and which would account for a
+        sixth of the cost of a single write.
         """
         self._run_now(self._replicate)
         self._journal.kick()
 
     def on_synced(self) -> None:
-        """Commit entries if the batch that the journal just wrote allows it."""
+        """Advance the commit index, if possible, after the journal has synced a batch."""
         if self.engine.can_commit:
             self._run_now(self._step)
 

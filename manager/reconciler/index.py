@@ -37,9 +37,9 @@ class Index(Protocol):
         """Apply a write, or a removal if `new` is None. `view` already reflects all changes."""
 
     def settle(self, view: View, at_once: int | None = None) -> bool:
-        """Do the work that requires the complete state, and return whether it is finished.
+        """Finish any deferred work that needs the complete state. Return whether it is done.
 
-        If `at_once` is set, do at most that many steps.
+        If `at_once` is set, perform at most that many steps.
         """
 
     def check(self, view: View) -> None:
@@ -64,8 +64,8 @@ Step = tuple[Object | None, Object | None]
 class LiveIndex(Generic[I]):
     """An index that is kept in sync with the store.
 
-    Only its owner may use it, and must not await while doing so. With `starts_empty`, the index is
-    a cache that only needs to see changes.
+    Only the reconciler that owns the index may use it, and it must not await while doing so. With
+    `starts_empty`, the index acts as a cache: it starts empty and only receives changes.
     """
 
     # Tests and the simulator verify each index against all rows at this interval.
@@ -120,9 +120,9 @@ class LiveIndex(Generic[I]):
         self._index, self._version, self._unread = index, version, 0
 
     def on_commit(self, change_count: int) -> None:
-        """Count committed changes, and apply them before the store discards them.
+        """Count committed changes, and apply them to the index before the store discards them.
 
-        Otherwise, the index would have to be rebuilt, which would block everything else.
+        Otherwise, the index would have to be rebuilt, which would block the event loop.
         """
         self._unread += change_count
         if self._unread >= UNREAD_LIMIT:
@@ -141,7 +141,7 @@ class LiveIndex(Generic[I]):
         return self._at(tx, tx.base_writes)
 
     def record_write(self, row: Object) -> None:
-        """Record that the owner's transaction writes a row that the index has already applied."""
+        """Record a write in the owner's transaction that has already been applied to the index."""
         # Keep rows ordered by last write, which determines the rollback order.
         self._uncommitted.pop((type(row), row.id), None)
         self._uncommitted[(type(row), row.id)] = row
@@ -211,8 +211,9 @@ class LiveIndex(Generic[I]):
                 if (kind, change.row.id) in self._uncommitted and last[
                     _write_of(change)
                 ] is not change:
-                    # The index has already applied a later write of the same command. Going back
-                    # would reclaim what that write released, which another row may have taken.
+                    # The index has already applied a later write from the same command. Applying
+                    # the earlier write now would reclaim resources that were released, and that
+                    # another row may have taken.
                     continue
                 if self._uncommitted:
                     old = self._uncommitted.pop((kind, change.row.id), old)
@@ -222,7 +223,7 @@ class LiveIndex(Generic[I]):
 
 
 def _write_of(change: Change) -> tuple[type[Object], str, int]:
-    """Return a key that is equal for all changes that one command makes to one row."""
+    """Return a key that groups all changes made to one row by one command."""
     return type(change.row), change.row.id, change.version
 
 

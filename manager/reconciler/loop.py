@@ -46,8 +46,8 @@ def key_queue(name: str) -> Mailbox[Hashable]:
 
 
 def log_first(logger: logging.Logger, lines: Iterable[str], count: int) -> None:
-    """Log the first few of `count` decisions. Logging thousands would cost more than making
-    them.
+    """Log only the first few of `count` decisions, since logging thousands would be too
+    expensive.
     """
     for line in itertools.islice(lines, LOGGED_LIMIT):
         logger.info("%s", line)
@@ -93,7 +93,7 @@ class Reconciler(Actor[Hashable]):
     def trigger(self, tx: Transaction) -> None:
         """Add follow-up writes to a pending command; see `Store.add_trigger`.
 
-        If that is not possible, a later pass makes the same writes.
+        If the writes cannot be added, a later pass makes them instead.
         """
 
     async def started(self) -> None:
@@ -176,7 +176,9 @@ class Reconciler(Actor[Hashable]):
         self.mailbox.send(key)
 
     async def _build_indexes(self) -> None:
-        """Build any unbuilt indexes in batches. Any other access would build them all at once."""
+        """Build any unbuilt indexes in batches, so that their first use does not block the event
+        loop.
+        """
         for index in self.indexes:
             await index.build(lambda: self.env.clock.sleep(0.0))
 

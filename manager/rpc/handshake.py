@@ -1,4 +1,4 @@
-"""The handshake with which a node identifies itself and its cluster when it opens a stream."""
+"""The stream handshake, in which a node identifies itself and its cluster."""
 
 from __future__ import annotations
 

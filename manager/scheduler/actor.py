@@ -78,12 +78,13 @@ class Scheduler(Reconciler):
         self.indexes = (self._usage,)
 
     def all_keys(self) -> tuple[Hashable, ...]:
-        """Return the single key, which covers all pending tasks."""
+        """Return the scheduler's only key, which covers all pending tasks."""
         return _EVERYTHING
 
     def keys_for(self, change: Change) -> tuple[Hashable, ...]:
-        """Return the key, unless the change is to a task that is not pending and frees no
-        capacity.
+        """Return the scheduler's key if a change may affect scheduling.
+
+        A task change is relevant only if the task is pending or frees capacity.
         """
         row = change.row
         if type(row) is Task:
@@ -183,10 +184,10 @@ def place_pending(
 
 
 def _weigh_volumes(placement: Placement, written: Container[str]) -> int:
-    """Return the number of rows that a placement's volumes count as.
+    """Return the weight of a placement's volume writes, measured in rows.
 
-    A row that lists thousands of slots takes as much space as many tasks, unless it is already in
-    the command.
+    A volume row that lists thousands of slots takes as much space as many tasks. Its size is not
+    counted again if the row is already in the command.
     """
     added = (places for name, places in placement.volumes.items() if name not in written)
     return len(placement.volumes) + sum(map(encoded_size, added)) // _ROW_BYTES
@@ -195,9 +196,9 @@ def _weigh_volumes(placement: Placement, written: Container[str]) -> int:
 def _known_unschedulable(
     pending: list[Task], usage: Usage, reader: RequirementsReader
 ) -> dict[TaskId, Placement]:
-    """Return the tasks that are unschedulable because equivalent tasks were.
+    """Return placements for the tasks that are known to be unschedulable from equivalent tasks.
 
-    Thousands of services may be waiting for the same node.
+    This avoids repeated work when thousands of services are waiting for the same node.
     """
     placements: dict[TaskId, Placement] = {}
     problems: dict[tuple[ServiceId, int], Problem | None] = {}
@@ -257,7 +258,7 @@ def _with_storage(tx: Transaction, task: Task, requirements: TaskRequirements | 
 
 
 def _create_slot_volumes(tx: Transaction, task: Task) -> None:
-    """Create the shared volumes that are named after the slot, now that their names are known."""
+    """Create the per-slot shared volumes of a task, now that their names are known."""
     spec, service = spec_of(tx, task.service_id, task.revision), tx.get(Service, task.service_id)
     stack = stack_name(tx, service)
     for name, mount in (

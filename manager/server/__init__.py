@@ -1,1 +1,1 @@
-"""The assembly of a manager from its components."""
+"""Wires a manager's components together."""

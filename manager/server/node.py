@@ -1,4 +1,4 @@
-"""The assembly of a manager from its components, shared by production and the simulator."""
+"""Wires a manager's components together. Used both in production and in the simulator."""
 
 from __future__ import annotations
 
@@ -190,8 +190,9 @@ class ManagerNode:
         await service.streams[CALLS](stream)
 
     def _receive_datagrams(self) -> None:
-        """Listen for worker heartbeats over UDP. If the port is in use, workers use their session
-        streams.
+        """Listen for worker heartbeats over UDP.
+
+        If the port is in use, workers fall back to their session streams.
         """
         address = self._listen_address(self._me.control_address)
         if self._env.datagrams is not None:
@@ -207,7 +208,7 @@ class ManagerNode:
         return format_address((host, parse_address(address)[1])) if host else address
 
     def _service(self) -> Service:
-        """Return the service with all calls and streams that this manager serves."""
+        """Return the RPC service with all of this manager's unary and stream handlers."""
         env, store, leader, config = self._env, self.store, self.leader, self.config
         note, authorize = self._audit.record, self._authorizer.authorize
         meter, guard = UserMeter(env), self._authorizer.guard

@@ -57,7 +57,7 @@ class _ReadBudget:
 
 
 class TableHandler:
-    """The handler of `Show`. Its internal calls are authorized as the original caller."""
+    """Serves the `Show` call. Its internal calls are authorized as the original caller."""
 
     def __init__(self, env: Env, store: Store, served: Callable[[], Served], address: str) -> None:
         """Initialize the handler. `served` returns the service that this manager serves at

@@ -28,7 +28,7 @@ from skep.manager.store.core.transaction import Transaction
 
 
 def volumes_of_service(view: View, service: Service, volumes: Iterable[Volume]) -> list[Volume]:
-    """Return the subset of `volumes` that a service retains as anonymous volumes.
+    """Return the anonymous volumes in `volumes` that are retained for a service.
 
     A volume that was recorded for a slot that no longer exists is assigned to the lowest slot.
     """
@@ -46,7 +46,7 @@ def volumes_of_service(view: View, service: Service, volumes: Iterable[Volume]) 
 def volumes_of_slot(
     service: Service, spec: ServiceSpec, slot: int, volumes: Iterable[Volume]
 ) -> dict[str, Volume]:
-    """Return the retained volumes that a task with this spec gets in a slot, by target.
+    """Return the retained anonymous volumes for a slot's task, keyed by mount target.
 
     `volumes` must come from `volumes_of_service`. A single replica gets them regardless of its slot
     number.

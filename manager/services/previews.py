@@ -10,7 +10,7 @@ from skep.manager.store.core.tables import View
 
 
 def find_allowances(view: View, preview: PreviewSpec | None) -> tuple[str, ...]:
-    """Return the allowances of the preview's last deploy and of the deployed production stack.
+    """Return the allowances granted by the preview's last deploy and by the production stack.
 
     `preview` is None for a preview deployed by Skep 0.2.0, which has no allowances.
     """
@@ -18,7 +18,7 @@ def find_allowances(view: View, preview: PreviewSpec | None) -> tuple[str, ...]:
 
 
 def find_offers(view: View, preview: PreviewSpec) -> tuple[str, ...]:
-    """Return the allowances that the deployed production stack gives this preview."""
+    """Return the allowances that the deployed production stack grants to this preview."""
     if preview.is_stack_inferred:
         return ()
     production = view.named(Stack, preview.stack)
@@ -29,7 +29,7 @@ def find_offers(view: View, preview: PreviewSpec) -> tuple[str, ...]:
 
 
 def is_offered(view: View, service: Service, owner: str, needed: str) -> bool:
-    """Return whether `service` is in a preview of stack `owner` that is granted `needed`."""
+    """Return whether `service` belongs to a preview of `owner` that has the allowance `needed`."""
     stack = None if service.stack_id is None else view.get(Stack, service.stack_id)
     if stack is None or stack.preview is None or stack.preview.stack != owner:
         return False
@@ -39,7 +39,8 @@ def is_offered(view: View, service: Service, owner: str, needed: str) -> bool:
 def pause_new_schedule(view: View, old: Service | None, service: Service) -> Service:
     """Return `service`, paused if it belongs to a preview and has just been given a schedule.
 
-    Otherwise a second copy of a nightly job could send the same email or overwrite the same backup.
+    Otherwise, the preview's copy of a nightly job could send duplicate emails or overwrite a
+    backup.
     """
     had_schedule = old is not None and old.spec.schedule is not None
     if service.job is None or service.spec.schedule is None or had_schedule:

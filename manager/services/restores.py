@@ -51,7 +51,7 @@ def start_replacing(tx: Transaction, volume_id: VolumeId, restore_id: str, node_
 
 
 def finish(tx: Transaction, volume_id: VolumeId, restore_id: str, node_id: NodeId) -> Volume:
-    """Release a restored volume, and return its row. Raises CallError if the lock was lost."""
+    """Unlock a restored volume, and return its row. Raises CallError if the lock was lost."""
     return release(tx, _get_locked(tx, volume_id, restore_id), node_id)
 
 
@@ -64,7 +64,9 @@ def release(tx: Transaction, volume: Volume, node_id: NodeId) -> Volume:
 
 
 def without_node(volume: Volume, node_id: NodeId) -> tuple[NodeId, ...]:
-    """Return `partly_restored_on` without a node, if that node has a separate copy of the files."""
+    """Return `partly_restored_on` with a node removed, if the volume has a separate copy per
+    node.
+    """
     is_per_node = _is_per_node(volume)
     return tuple(
         other_id for other_id in volume.partly_restored_on if other_id != node_id or not is_per_node

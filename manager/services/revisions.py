@@ -69,8 +69,8 @@ def change(
 def _with_spec(tx: Transaction, service: Service, spec: ServiceSpec) -> Service:
     """Return the service with its next revision.
 
-    Its ports are unchanged until the allocator has assigned the new ones, so dynamic port numbers
-    are preserved and no client is rejected in the meantime.
+    Its ports are unchanged until the allocator has assigned the new ports. This preserves dynamic
+    port numbers and avoids rejecting clients in the meantime.
     """
     number = service.revision + 1
     return replace(
@@ -202,7 +202,9 @@ def roll_back(  # noqa: PLR0913 - independent options
 
 
 def _with_changes(initial: Revision | None, service: Service, spec: ServiceSpec) -> ServiceSpec:
-    """Return `spec` with any replica or stop policy changes made since revision `initial`."""
+    """Return `spec` updated with any replica or stop policy changes made since revision
+    `initial`.
+    """
     if initial is None:
         return spec
     if initial.spec.replicas != service.spec.replicas:
@@ -303,10 +305,10 @@ def missing_network(view: View, spec: ServiceSpec) -> tuple[int, str] | None:
 
 
 def specs_needed(view: View, service: Service) -> Iterator[tuple[ServiceSpec, bool]]:
-    """Yield the specs from which a service may create tasks without user action.
+    """Yield the specs that a service may still create tasks from without user action.
 
-    Each is paired with whether it is an earlier spec. Earlier specs are the target of an automatic
-    rollback and the specs of tasks that have not been updated yet.
+    Each is paired with a flag that is true for earlier specs. Earlier specs are the target of an
+    automatic rollback and the specs of tasks that have not been updated yet.
     """
     yield service.spec, False
     numbers = {task.revision for task in view.tasks_of_service(service.id) if task.is_wanted}
@@ -328,9 +330,9 @@ def files_of(spec: ServiceSpec) -> Iterator[tuple[type[Config] | type[Secret], F
 
 
 def missing_file(view: View, spec: ServiceSpec) -> str:
-    """Return a message naming the first removed config or secret of an earlier spec, or "".
+    """Return an error message if an earlier spec uses a removed config or secret, or "" otherwise.
 
-    A different object with the same name does not count.
+    A different object with the same name does not count as a replacement.
     """
     for kind, use in files_of(spec):
         if view.get(kind, use.id) is None:
@@ -358,7 +360,7 @@ def same_tasks(old: ServiceSpec, new: ServiceSpec) -> bool:
 def _with_stop_policy_of(spec: ServiceSpec, source: ServiceSpec) -> ServiceSpec:
     """Return `spec` with the stop policy of `source`, except for pre-stop hooks.
 
-    The hooks belong to a release, and their commands may exist only in its image.
+    Hooks are tied to a revision, because their commands may exist only in that revision's image.
     """
     policy = replace(stop_policy(source.task.run), pre_stop=spec.task.run.pre_stop)
     run = with_stop_policy(spec.task.run, policy)
@@ -413,7 +415,10 @@ def _is_operational(old: ServiceSpec, new: ServiceSpec) -> bool:
 def _new_update_status(
     tx: Transaction, service: Service, before: Service | None = None
 ) -> UpdateStatus:
-    """Build the status of a new update. Its rollback target is the last spec not on trial."""
+    """Build the status of a new update.
+
+    If an earlier update has not succeeded, its rollback target is carried over.
+    """
     before = before or service
     status = before.update
     on_trial = status is not None and status.state.is_on_trial
@@ -431,7 +436,7 @@ def _new_update_status(
 def _with_resolved_policy(
     tx: Transaction, service: Service, status: UpdateStatus, spec: ServiceSpec
 ) -> UpdateStatus:
-    """Return the status of a change to `spec`, with unset policy fields resolved.
+    """Return the update status with defaults filled in for the unset policy fields of `spec`.
 
     The resolved policy applies until the change finishes.
     """
@@ -471,7 +476,7 @@ def _add_revision(tx: Transaction, service: Service, note: str) -> None:
 
 
 def is_confined(tx: Transaction, service: Service | None, spec: ServiceSpec) -> bool:
-    """Return whether a deployer chose what the tasks run if `service` gets this spec.
+    """Return whether the task configuration in `spec` was authored by a deployer.
 
     `service` is None for a new service. Scaling, restarting and rolling back never change the
     result. An admin takes over a deployer's service only by changing its mounts, since other
@@ -495,7 +500,9 @@ def is_confined(tx: Transaction, service: Service | None, spec: ServiceSpec) -> 
 
 
 def is_confined_in(revision: StackRevision, spec: ServiceSpec) -> bool:
-    """Return whether a stack revision has a deployer's service with this spec's name and mounts."""
+    """Return whether a stack revision has a deployer-authored service with this name and these
+    mounts.
+    """
     return spec.name in revision.confined_services and any(
         old.name == spec.name and old.task.run.mounts == spec.task.run.mounts
         for old in revision.spec.services

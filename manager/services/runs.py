@@ -83,9 +83,9 @@ def mark_runs_replaced(
 
 
 def is_making_progress(run: Run, tasks: Iterable[Task], now_ns: int) -> bool:
-    """Return whether a run with these tasks is making progress.
+    """Return whether a run is making progress.
 
-    It is not if all its remaining tasks are waiting for a node or for their next attempt.
+    A run is stalled if all its remaining tasks are waiting for a node or for their next attempt.
     """
     live = _live(tasks, now_ns)
     return not live or any(
@@ -188,7 +188,7 @@ def with_new_spec(
     *,
     start_run: bool = True,
 ) -> Service:
-    """Return the service with the run that its new spec starts, if it is a job.
+    """Return the service with a new run started for its new spec, if it is a job.
 
     As in Swarm, each new spec runs a job again, but work in progress continues if the tasks are
     unchanged. A scheduled job waits for its next scheduled time, unless the update is forced.

@@ -79,7 +79,7 @@ def previous_writers(view: View, service: Service) -> list[Task]:
 
 
 def _target_specs(view: View, service: Service) -> dict[str, ServiceSpec]:
-    """Return the specs that services in the same stack get once their dependencies are met."""
+    """Return the specs that the stack's services will have once their dependencies are met."""
     stack = None if service.stack_id is None else view.get(Stack, service.stack_id)
     if stack is None or stack.update is None or stack.update.state.is_rollback:
         return {}

@@ -25,7 +25,7 @@ log = logging.getLogger(__name__)
 
 # Tasks usually exit within seconds.
 RECHECK_S = 5.0
-# A user has to change the other stack first.
+# Removal is blocked until a user changes the other stack.
 IN_USE_RECHECK_S = 60.0
 
 DeleteFiles = Callable[[Volume], Awaitable[None]]
@@ -58,7 +58,7 @@ class PreviewReaper(Reconciler):
         return (*stacks, *(row.id for row in tables.all(Volume) if row.is_expired))
 
     def keys_for(self, change: Change) -> tuple[Hashable, ...]:
-        """Return the ID of the changed preview or expired volume, or of a volume's preview."""
+        """Return the IDs of the previews and expired volumes that a change affects."""
         row = change.row
         if type(row) is Volume:
             if row.is_expired:

@@ -32,7 +32,9 @@ class StorageReconciler(Reconciler):
         return (POOL_ID,)
 
     async def reconcile(self, key: Hashable) -> None:
-        """Take the pool's next step, and requeue for when a lost node can be replaced."""
+        """Advance the storage pool by one step, and requeue when a lost node is due for
+        replacement.
+        """
         before = self.store.tables.get(StoragePool, POOL_ID)
         if before is None:
             return

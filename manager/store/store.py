@@ -91,7 +91,7 @@ class OutcomeUnknown(CallError):
 
 @dataclass(slots=True)
 class _Write(Generic[T]):
-    """A queued transaction function, and the outcome that its caller receives after the commit."""
+    """A queued transaction function, and the result to return to its caller after the commit."""
 
     fn: Callable[[Transaction], T]
     term: int | None
@@ -297,7 +297,7 @@ class Store:
             self._write_when_due()
 
     async def _gather(self) -> None:
-        """If there are several writers, wait briefly for calls that are just arriving."""
+        """Wait briefly to batch incoming writes, if there are several concurrent writers."""
         if not self._is_shared:
             return
         until, quiet = self._env.now() + GATHER_S, 0
@@ -380,8 +380,9 @@ class Store:
     def _run_triggers(
         self, outer: Transaction, changes: list[WireChange], term: int
     ) -> list[WireChange]:
-        """Return `changes` extended with the writes of all triggers, or unchanged if those do not
-        fit.
+        """Return `changes` plus the writes of all triggers.
+
+        If the triggered writes do not fit into the command, return `changes` unchanged.
         """
         triggered = Transaction(outer, outer.now_ns)
         for trigger, (trigger_term, kinds) in tuple(self._triggers.items()):
@@ -400,10 +401,10 @@ class Store:
         return changes if is_too_big(len(extended), size) else extended
 
     async def _commit(self, batch: list[_Write[Any]], command: bytes | None, term: int) -> None:
-        """Commit a batch and respond to its callers, including those whose functions raised.
+        """Commit a batch and deliver each caller's result or exception.
 
-        An error is not final until then either, because it may have been caused by a write in the
-        same batch, or by state that another leader has since changed.
+        Exceptions are also delayed until the commit, because they may have been caused by a write
+        in the same batch, or by state that another leader has since changed.
         """
         assert self._raft is not None
         try:

@@ -190,7 +190,11 @@ class TimeSeriesService:
                 log.debug("history of=%s fetch failed why=%s", address, error)
 
     async def _fetch_reports(self, address: str) -> bool:
-        """Fetch a manager's next reports and return whether it has more. Raises CallError."""
+        """Fetch the next reports from a manager, and return whether it has more.
+
+        Raises:
+            CallError: The call failed.
+        """
         request = codec.encode(self._backlog.request())
         data = await self._leader.call(address, FOLLOW, request, deadline_s=CALL_DEADLINE_S)
         response = codec.decode(FollowHistoryResponse, data)

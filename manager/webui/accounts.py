@@ -1,4 +1,4 @@
-"""Runs the web UI's work for a user within that user's limits."""
+"""Applies each user's permissions and resource limits to their web UI requests."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from skep.ui.accounts import Account
 
 T = TypeVar("T")
 
-# Work that needs more is restarted in a child process. This applies to admins as well, because they
-# view other users' specs.
+# Work that takes longer is restarted in a child process. This applies to admins as well, because
+# they view other users' specs.
 INLINE_LIMIT_S = 0.1
 
 

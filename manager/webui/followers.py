@@ -1,4 +1,6 @@
-"""Gives each open browser tab a follower that has read only what the tab's user may read."""
+"""Provides each browser tab with a cluster watcher (`Follower`) limited to its user's
+permissions.
+"""
 
 from __future__ import annotations
 
@@ -18,12 +20,12 @@ from skep.ui.users import User
 
 
 class Followers:
-    """The followers that feed cluster state to open browser tabs.
+    """The cluster watchers that stream state to open browser tabs.
 
-    Unrestricted users share one follower, which reads with the manager's identity. Every
-    stack-scoped user gets a separate follower that calls the API as, and is charged to, that user.
-    Users with the same stacks do not share one, so a follower never outlives the certificate it
-    uses.
+    Unrestricted users share one `Follower`, which reads with the manager's identity. Each
+    stack-scoped user gets a separate `Follower`, which calls the API as that user and is charged to
+    them. Users with the same stacks do not share one, so a `Follower` never outlives the
+    certificate it uses.
     """
 
     def __init__(self, context: WebUiContext, manager: Caller) -> None:
@@ -34,7 +36,10 @@ class Followers:
 
     @contextmanager
     def use(self, user: User) -> Iterator[Follower]:
-        """Provide the follower for one tab. A scoped user's follower stops with their last tab."""
+        """Provide the `Follower` for one browser tab.
+
+        A stack-scoped user's `Follower` stops when the user's last tab closes.
+        """
         assert user.caller is not None
         # A user's stack patterns never change, and tabs are disconnected when their user is
         # removed.
@@ -54,7 +59,7 @@ class Followers:
                 self._limited.pop(caller).cancel()
 
     async def close(self) -> None:
-        """Stop all followers."""
+        """Stop all cluster watchers."""
         for follower in (self._shared, *self._limited.values()):
             await follower.close()
 

@@ -85,11 +85,11 @@ class ManagerAuthenticator:
         return ManagerAccount(self._context, user.caller)
 
     async def attend(self, user: User, work: Awaitable[None]) -> None:
-        """Run `work` for as long as the user has access.
+        """Run `work`, and cancel it if the user loses access.
 
         Raises:
-            CallError: The user lost access, or the signing secret changed. Anyone who had stolen
-                the old root key could have forged this session.
+            CallError: The user lost access, or the signing secret changed. In the latter case, the
+                session could have been forged with a stolen copy of the old root key.
         """
         assert user.caller is not None
         task, secret = asyncio.current_task(), self._secret()

@@ -159,7 +159,7 @@ class AllocationIndex:
 
 
 def _has_same_allocation(old: Task, new: Task) -> bool:
-    """Return whether a task holds and needs the same allocations as before."""
+    """Return whether a task's current and required allocations are unchanged."""
     if old.address != new.address or old.attachments != new.attachments:
         return False
     if is_new(new) and bool(old.status.error) != bool(new.status.error):

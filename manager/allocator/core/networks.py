@@ -44,7 +44,10 @@ INGRESS_PREFIX = 16
 
 @dataclass
 class Cursors:
-    """Position at which each range resumes in the next pass. This is the allocator's only state."""
+    """Round-robin position in each range, saved between passes.
+
+    This is the allocator's only state.
+    """
 
     task: int | None = None
     vni: int | None = None
@@ -165,7 +168,8 @@ class HostAllocator:
     def take_for_node(self, network_id: NetworkId, node_id: str) -> str:
         """Allocate the lowest free address to a node.
 
-        Nodes derive routing table numbers from this address, and few such numbers are available.
+        Nodes derive routing table numbers from this address, and the range of table numbers is
+        small.
         """
         return self._pool(network_id).take_lowest(node_id)
 

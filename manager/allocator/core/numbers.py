@@ -50,7 +50,7 @@ def span_of(subnet: str) -> Span:
 
 
 class Pool(Generic[K]):
-    """Pool of keys that correspond to the numbers in `span`, each with at most one owner.
+    """Pool of allocatable keys, one for each number in `span`. Each key has at most one owner.
 
     Keys are allocated round-robin starting at `cursor`, or above the highest allocated key if there
     is no cursor. `owners` holds the existing allocations, and the pool adds new allocations to it.
@@ -200,8 +200,8 @@ class SubnetPool:
     def hold(self, subnet: str, *, explicit: bool) -> None:
         """Mark a subnet as in use.
 
-        An `explicit` subnet was requested rather than allocated. It may be held more than once and
-        does not advance the cursor.
+        An `explicit` subnet was specified by a user rather than allocated. It may be marked more
+        than once and does not advance the cursor.
         """
         span = span_of(subnet)
         self._held.append(span)
@@ -239,7 +239,7 @@ class SubnetPool:
         return None
 
     def _overlap_end(self, first: int, last: int) -> int | None:
-        """Return the last address of the ranges that overlap this one, or None if none do."""
+        """Return the last address of any overlapping ranges, or None if there is no overlap."""
         ends = (end for begin, end in self._held if begin <= last and first <= end)
         return max(ends, default=None)
 

@@ -17,7 +17,7 @@ from skep.manager.store.core.tables import View
 # An additional subnet is 16 times the size of the largest existing one. This keeps the number of
 # subnets low, since each adds a route to every task on the network.
 GROWTH_BITS = 4
-# Growth is capped at the size of the relay plane's range, which all tasks in a cluster share.
+# Growth is capped at the size of the relay data plane's range, which all tasks in a cluster share.
 MIN_GROWTH_PREFIX = 16
 # Cap for clusters with small pools: a network takes at most 1/16 of a pool at a time.
 SHARE_BITS = 4
@@ -34,7 +34,7 @@ def pools_of(cluster: Cluster) -> tuple[str, ...]:
 
 
 def min_share_prefix(cluster: Cluster) -> int:
-    """Return the prefix length of the largest share of a pool that one network may take."""
+    """Return the prefix length of the largest subnet that one network may take from a pool."""
     return min(int(pool.partition("/")[2]) for pool in pools_of(cluster)) + SHARE_BITS
 
 

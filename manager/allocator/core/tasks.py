@@ -76,7 +76,7 @@ class TaskAllocator:
         return tuple(networks), self._missing_vip(service, networks)
 
     def _missing_vip(self, service: Service, networks: list[Network]) -> str:
-        """Return why the service is missing a virtual IP, or "" if it has them all.
+        """Return the reason why a service is missing a virtual IP, or "" if none is missing.
 
         A task cannot be discovered without its service's virtual IP.
         """
@@ -128,7 +128,7 @@ def with_addresses(
 
 
 def with_allocation_error(task: Task, reason: str) -> Task | None:
-    """Return the task with its error set to `reason`, or None if it is already set."""
+    """Return the task with its error set to `reason`, or None if the error is unchanged."""
     if task.status.error == reason:
         return None
     return replace(task, status=replace(task.status, error=reason))

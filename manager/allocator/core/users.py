@@ -37,7 +37,10 @@ class UserAllocator:
         self._cache: dict[tuple[ServiceId, int], int] = {}
 
     def allocate(self, task: Task) -> Iterator[Object]:
-        """Yield any new user rows, then the task, with its stack's user ID set if it is pending."""
+        """Assign the stack's user ID to a pending task.
+
+        Yields any newly created user rows, followed by the task.
+        """
         if task.status.state is TaskState.PENDING:
             key = (task.service_id, task.revision)
             if key not in self._cache:
@@ -73,7 +76,7 @@ def _next_uid(view: View) -> int:
 
 
 def unused_users(view: View) -> list[TaskUser]:
-    """Return the users of deployers' stacks that no longer have services or volumes."""
+    """Return the unused stack users: those of deployer stacks with no services or volumes left."""
     candidates = {user.id: user for user in view.all(TaskUser) if user.owner}
     if not candidates:
         return []

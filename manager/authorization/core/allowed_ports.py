@@ -42,7 +42,7 @@ def check_ports(view: View, user: User, before: Object | None, after: Service) -
     if not restricted:
         return
     held = {(p.published, p.protocol, p.host_ip) for p in _list_held_ports(view, before, after)}
-    # Holding a port on one address does not grant it on other addresses.
+    # Permission to publish a port on one address does not extend to other addresses.
     denied = [
         (index, number, port.protocol)
         for index, number, port in restricted
@@ -75,10 +75,10 @@ def _explain_denial(user: User, service: str, denied: list[tuple[int, int, Proto
 
 
 def _list_held_ports(view: View, before: Object | None, after: Service) -> Iterator[Port]:
-    """Yield the ports that a service may keep.
+    """Yield the ports that a service may continue to publish.
 
     These are its current ports, the ports of its earlier revisions, and the ports that it takes
-    over within its stack.
+    over from other services in its stack.
     """
     if isinstance(before, Service):
         yield from before.spec.ports

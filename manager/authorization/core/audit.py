@@ -1,4 +1,4 @@
-"""Audit log entries: who called which method, when, and from where.
+"""Audit log entries, which record the caller, method, time and source of a call.
 
 Entries contain names, never secrets.
 """
@@ -21,7 +21,7 @@ from skep.manager.store.core.transaction import Transaction
 # Repeated denials must not evict other users' entries from the log.
 DENIALS_LIMIT = 1_000
 TEXT_LIMIT = 300
-# A denied request is decoded only to log its subject, which must not take long.
+# A denied request is decoded only to log its subject, so decoding must be cheap.
 DENIED_LIMIT_BYTES = 32 * 1024
 
 

@@ -1,4 +1,4 @@
-"""Finds the stack that a row belongs to, and rejects rows outside a user's stacks."""
+"""Resolves which stack owns a row, and denies access to rows outside a user's stacks."""
 
 from __future__ import annotations
 
@@ -94,7 +94,7 @@ class Owners:
         return next(matches, "")
 
     def list_foreign_volumes(self, user: User) -> Sequence[Volume]:
-        """Return the volumes outside a user's stacks, as of the first call."""
+        """Return the volumes outside a user's stacks. The result is cached on the first call."""
         if user.stacks not in self._foreign_volumes:
             volumes = self._view.all(Volume)
             self._foreign_volumes[user.stacks] = [
@@ -138,13 +138,13 @@ def named_volumes(service: Service, stack: str | None) -> Iterator[tuple[str, Mo
 
 
 def engine_volumes(service: Service, stack: str | None) -> Iterator[tuple[str, Mount]]:
-    """Yield the `named_volumes` that a container engine looks up by name."""
+    """Yield the subset of `named_volumes` that the container engine resolves by name."""
     if service.spec.task.engine != PROCESS:
         yield from (use for use in named_volumes(service, stack) if use[1].driver != SHARED)
 
 
 def admin_volumes(service: Service, stack: str | None) -> Iterator[tuple[str, str]]:
-    """Yield (name, description) for each engine volume with an admin-only driver or option."""
+    """Yield (name, description) for each engine volume that uses an admin-only driver or option."""
     for name, mount in engine_volumes(service, stack):
         if description := find_unsafe_mount(mount):
             yield name, description
@@ -158,9 +158,9 @@ def check_row(user: User, row: Object, owners: Owners) -> None:
 
 
 def check_name(user: User, row: Service | Network | Config | Secret, owners: Owners) -> None:
-    """Reject a name that has another stack's prefix.
+    """Reject a name that starts with another stack's prefix.
 
-    That stack's next deployment would find this object, and either use it or fail.
+    Otherwise, the other stack's next deploy would find this object, and either use it or fail.
     """
     own_stack = owners.stack_of(row)
     if stack := owners.find_foreign_stack(row.name, own_stack, user):

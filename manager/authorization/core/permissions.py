@@ -1,4 +1,4 @@
-"""Checks a user's permissions in the transaction that makes the change.
+"""Checks a user's permissions inside the transaction that makes the change.
 
 Deployers can modify the objects in their stacks, and can use the configs, secrets, networks and
 volumes of those stacks. Configs and networks that belong to no stack are available to everyone.
@@ -112,7 +112,7 @@ def check_service(
 
 
 def stack_deployer(stack: str) -> User:
-    """Return a deployer limited to `stack`, to stand in for the unknown author of a spec."""
+    """Return a placeholder deployer restricted to `stack`, for specs with an unknown author."""
     return User(id=UNKNOWN_USER, role=UserRole.DEPLOYER, stacks=(stack,))
 
 
@@ -246,14 +246,17 @@ def _denial_reason(check: Callable[[], None]) -> str:
 
 
 def _check_certificate(user: User, secret: Secret) -> None:
-    """Reject an ingress router certificate, because it could cover other users' hosts."""
+    """Reject an ingress router certificate from a limited user.
+
+    The certificate could cover other users' hostnames.
+    """
     labels = (name for name, _ in secret.spec.labels if name.startswith(INGRESS_LABELS))
     if not user.covers("") and (label := next(labels, "")):
         raise denied(f"{describe_limits(user)}; secret {secret.name!r} has the label {label!r}")
 
 
 def _check_options(user: User, volume: Volume, defined_with: str = "") -> None:
-    """Reject a volume backed by a host directory, because its files can be read and replaced.
+    """Reject a volume that is backed by a host directory, since it would expose the host's files.
 
     `defined_with` describes any admin-only options that a service sets for the volume but that are
     missing from its row.

@@ -39,7 +39,7 @@ R = TypeVar("R", bound=Object)
 
 HIDDEN = "details are visible only to users of this stack"
 _MAY_HOLD_TEXT = (str, tuple, Struct)
-# Status messages that quote nothing.
+# Status messages that never include task output.
 _PLAIN_MESSAGES = FIXED_TASK_MESSAGES | {"", *(state.value for state in TaskState)}
 
 
@@ -60,7 +60,7 @@ class Redactor:
             self.scope = () if self._user is None else self._user.stacks or None
 
     def apply(self, message: M) -> M:
-        """Return a row or response as the caller may see it. It may be the original object."""
+        """Return a row or response redacted for the caller. This may be the original object."""
         return self.hide_digests(self.hide_errors(message))
 
     def hide_errors(self, message: M) -> M:
@@ -155,7 +155,7 @@ class Redactor:
 
 
 class RedactedView:
-    """A `View` with redacted rows, for code that derives or searches by values from specs."""
+    """A `View` that returns redacted rows, for code that searches or derives values from specs."""
 
     def __init__(self, view: View, redactor: Redactor) -> None:
         self._view = view

@@ -1,9 +1,9 @@
-"""Limits the size of the specs of limited users and previews.
+"""Size limits for the specs of limited users and previews.
 
-Reconcilers, agents and netproxies work through a spec's lists for each task or node, long after the
-request that stored the spec. `LIST_LIMITS` and `SERVICE_LIMITS` bound one spec, and `TOTAL_LIMITS`
-all services of a user. The limits apply to new input only: a service may keep what it has, and
-return to what one of its stored revisions had.
+Reconcilers, agents and netproxies iterate over a spec's lists for each task or node, long after the
+spec was stored. `LIST_LIMITS` and `SERVICE_LIMITS` apply to a single spec, and `TOTAL_LIMITS`
+applies to all of a user's services. The limits apply only to new input: a service may keep its
+current spec, or roll back to any stored revision.
 """
 
 from __future__ import annotations
@@ -75,7 +75,7 @@ _LABEL_BYTES_PER_ROUTE = 1024
 
 
 class Limit(NamedTuple):
-    """A limit on one measure of a service spec."""
+    """An upper limit on one size metric of a service spec."""
 
     field: str
     """Path of the field to report in the error."""
@@ -99,7 +99,7 @@ class Total(NamedTuple):
 
 
 def _count_items(path: str, spec: ServiceSpec | StackSpec) -> int:
-    """Return the length of the list at `path`, or the longest if it is nested in another list."""
+    """Return the length of the list at `path`. For nested lists, return the maximum length."""
     parent, _, name = path.rpartition(".")
     holder = value_at(spec, parent)
     holders = holder if isinstance(holder, tuple) else (holder,)
@@ -229,7 +229,7 @@ def _check_service(
 def _list_earlier_specs(
     view: View, before: Object | None, name: str, stack: Stack | None
 ) -> Iterator[ServiceSpec]:
-    """Yield the specs that a service had before the change that is being checked."""
+    """Yield a service's specs from before the change being checked."""
     if isinstance(before, Service):
         yield before.spec
         yield from (
@@ -297,7 +297,9 @@ def _weigh(total: Total, node_count: int, spec: ServiceSpec) -> int:
 def _is_within_earlier_usage(
     view: View, total: Total, before: Service | None, after: Service
 ) -> bool:
-    """Return whether an earlier spec of the service used at least as much per replica."""
+    """Return whether the per-replica usage is no higher than in one of the service's earlier
+    specs.
+    """
     amount = total.measure(replace(after.spec, replicas=1))
     earlier = _list_earlier_specs(view, before, after.name, None)
     return any(amount <= total.measure(replace(spec, replicas=1)) for spec in earlier)

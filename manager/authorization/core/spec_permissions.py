@@ -129,7 +129,7 @@ def _find_unsafe_targets(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
 def _find_former_targets(
     view: View, before: Object | None, spec: ServiceSpec
 ) -> set[tuple[str, str]]:
-    """Return the admin-only volume targets that are allowed because the spec is a rollback.
+    """Return the admin-only volume targets that are permitted as part of a rollback.
 
     This applies if the spec restores a revision stored by an admin or by Skep 0.2.0. Nodes accept
     such revisions.
@@ -143,7 +143,7 @@ def _find_former_targets(
 
 
 def _is_offered(view: View, service: Service, owner: str, kind: str, name: str) -> bool:
-    """Return whether stack `owner` offers an object to the preview that `service` belongs to."""
+    """Return whether stack `owner` shares an object with the preview that contains `service`."""
     mounts = service.spec.task.run.mounts
     is_written = any(can_write(mount) and may_expand_to(mount.source, name) for mount in mounts)
     suffix = READ_ONLY if kind == "volume" and not is_written else ""
@@ -211,7 +211,7 @@ def _check_reused_volumes(
 
 
 def _check_volume_names(view: View, user: User, service: Service, owners: Owners) -> None:
-    """Reject volumes that have neither the stack's prefix nor a row that records their owner.
+    """Reject volumes of unknown ownership, which have neither the stack's prefix nor a row.
 
     Nodes keep the data of removed stacks, and may have volumes that the cluster does not manage.
     """

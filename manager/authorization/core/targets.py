@@ -1,4 +1,5 @@
-"""The target of every mutation and plan, and the permission check that precedes the call.
+"""Identifies the target objects of each mutation or plan, and authorizes access before the call
+runs.
 
 `permissions.check_writes` sees only what a call writes. Whether a call writes, and how it fails,
 can leak information: for example, storing a password that is already stored writes nothing. A
@@ -86,7 +87,7 @@ def _new_file(kind: Callable[..., Config | Secret]) -> FindTargets:
 
 
 def _stacks(*names: str) -> Iterator[Stack]:
-    """Yield placeholders for the stacks that a request names in optional fields."""
+    """Yield a placeholder for each stack named in a request's optional fields."""
     for name in filter(None, names):
         yield Stack(id=StackId(""), name=name, spec=StackSpec(name=name))
 
@@ -100,7 +101,9 @@ def _deployed_stack(view: View, request: DeployStackRequest) -> Iterator[Object]
 
 
 def _is_offered(view: View, request: DeployStackRequest, image: Image) -> bool:
-    """Return whether the request deploys a preview of a stack that offers this image."""
+    """Return whether the request deploys a preview of a stack that shares this image with
+    previews.
+    """
     stack = view.named(Stack, request.spec.name)
     preview = request.preview or (None if stack is None else stack.preview)
     return (
@@ -171,7 +174,10 @@ def _removed_credentials(view: View, request: RemoveRequest) -> Iterator[Object]
 
 
 def _removed_image(view: View, request: RemoveRequest) -> Iterator[Object]:
-    """Yield the image by name first, so that prefixes cannot reveal a digest digit by digit."""
+    """Yield the image to remove, checking it by name first.
+
+    Otherwise, a caller could discover a digest digit by digit by trying prefixes.
+    """
     name = request.ref.partition("@")[0]
     yield from [image for image in view.all(Image) if image.name == name][:1]
     yield find(view, Image, request.ref)

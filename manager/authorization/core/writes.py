@@ -22,11 +22,12 @@ from skep.manager.store.core.transaction import Transaction
 
 
 def check_writes(tx: Transaction, user: User | None, usage: quotas.Count | None) -> None:
-    """Reject a transaction that exceeds its author's permissions or quota, or a cluster policy.
+    """Reject a transaction that exceeds its author's permissions or quota, or violates cluster
+    policy.
 
     Args:
         tx: The transaction, after all of its writes.
-        user: Its author, if that is a limited user.
+        user: The transaction's author, if the author is a limited user.
         usage: That user's resource usage before the transaction.
 
     Raises:
@@ -69,9 +70,9 @@ def _check_as(step: Transaction, before: View, user: User | None) -> None:
 
 
 def _check_rollback(step: Transaction, before: View, stack: Stack, caller: Caller) -> None:
-    """Authorize the specs in a rollback that have never run.
+    """Authorize any specs in a rollback that have never been deployed.
 
-    Such a spec may come from a revision that was never checked. It must be allowed both for the
+    Such a spec may come from a revision that was never authorized. It must be allowed both for the
     author and for a deployer of the stack.
     """
     assert stack.update is not None, stack.id

@@ -111,7 +111,7 @@ def _client(settings: Settings, account: bytes | None) -> Iterator[ClientV2]:
 
 
 def _with_nonce_retries(network: type[ClientNetwork]) -> type[ClientNetwork]:
-    """Return a subclass of the library's connection that retries on badNonce errors.
+    """Return a subclass of the acme library's connection class that retries on badNonce errors.
 
     The library retries only once, but a CA may reject several nonces in a row.
     """

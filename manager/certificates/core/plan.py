@@ -213,7 +213,7 @@ def _next_ns(secret: Secret, settings: Settings, now_ns: int) -> int | None:
 
 
 def is_from_ca(secret: Secret, settings: Settings) -> bool:
-    """Return whether a host's secret comes from the configured CA."""
+    """Return whether a host's secret was issued by the configured CA."""
     return lookup(secret.spec.labels, ingress.ACME_SERVER) == settings.server
 
 

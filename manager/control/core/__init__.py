@@ -1,1 +1,1 @@
-"""Transactions for mutations, and responses for reads."""
+"""Transaction functions for control API mutations, and response builders for reads."""

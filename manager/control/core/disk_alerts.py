@@ -1,4 +1,4 @@
-"""Warns in a deploy's response about nodes that are running out of disk space."""
+"""Adds low disk space warnings to deploy responses."""
 
 from __future__ import annotations
 

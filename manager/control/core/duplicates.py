@@ -1,4 +1,4 @@
-"""Accepts or dismisses duplicates, which are other machines that use a node's identity."""
+"""Accepts or dismisses duplicate nodes: machines that present an existing node's identity."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from skep.manager.store.core.transaction import Transaction
 def accept_duplicate(
     tx: Transaction, request: AcceptDuplicateRequest, new_id: Callable[[], str]
 ) -> Node:
-    """Accept a duplicate as the node, and lock out the node's previous machine.
+    """Make a duplicate machine the node's current machine, and lock out the previous one.
 
     Raises:
         CallError: The node or the duplicate does not exist, the node is not down, an exclusive task

@@ -64,10 +64,10 @@ def is_own_retry(tx: Transaction, request: Any) -> bool:
 
 
 def _belongs_to_other_user(tx: Transaction, record: IdempotencyRecord) -> bool:
-    """Return whether a limited user is presenting someone else's request ID.
+    """Return whether a limited user is reusing another user's request ID.
 
-    Requests that changed nothing do not record their caller, but only the owners of their targets
-    get this far.
+    Requests that changed nothing do not record their caller. That is safe, because ownership of the
+    request's targets has already been checked.
     """
     if tx.caller is None or not tx.caller.identity.role.is_limited:
         return False

@@ -57,7 +57,7 @@ def update_node(tx: Transaction, request: UpdateNodeRequest) -> Node:
 def jobs_end_ns(
     node: Node, availability: Availability, deadline_ns: int | None, now_ns: int
 ) -> int | None:
-    """Return the time until which job tasks may run on a drained node, or None if not drained."""
+    """Return the deadline for job tasks on a drained node, or None if the node is not drained."""
     if deadline_ns is not None and deadline_ns < 0:
         raise invalid_field("job_deadline_ns", "must not be negative")
     if availability is not Availability.DRAIN:
@@ -136,7 +136,8 @@ def check_jobs(view: View, node: Node, *, force: bool) -> None:
 
 def delete_node(tx: Transaction, node: Node, reason: str) -> None:
     """Delete a node's row, mark its volumes as lost, and orphan its tasks."""
-    # Do this first: it uses the task states, which change below, to tell which volumes were used.
+    # Do this first: it determines which volumes were used from the task states, which are changed
+    # below.
     lose_volumes(tx, node)
     for task in tx.tasks_of_node(node.id):
         if not task.is_terminal:

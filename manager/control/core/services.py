@@ -92,9 +92,10 @@ def update_service(tx: Transaction, request: UpdateServiceRequest, new_id: NewId
 
 
 def _with_fencing(tx: Transaction, spec: ServiceSpec, current: ServiceSpec) -> ServiceSpec:
-    """Re-evaluate default fencing only for a release or a changed opt-out.
+    """Return the spec with its default fencing settings.
 
-    Scaling must not replace tasks, and a restart is not a deploy.
+    The defaults are re-evaluated only if the update replaces tasks or changes the fencing opt-out.
+    Scaling and forced restarts keep the current settings.
     """
     old, new = without_default_fencing(current), without_default_fencing(spec)
     is_release = revisions.needs_new_tasks(with_preserved_fields(old, new), new)
@@ -149,7 +150,7 @@ def restart_task(tx: Transaction, request: RestartTaskRequest, new_id: NewId) ->
         # The task is already being replaced.
         return slot_tasks[-1]
     if not is_running(task) or is_job or len(slot_tasks) > 1:
-        # In the last case, the slot's previous task has not been stopped yet.
+        # If the slot has several desired tasks, its previous task has not been stopped yet.
         remove_task(tx, RemoveRequest(request_id=request.request_id, ref=task.id))
         return task
     new = Task(

@@ -117,7 +117,7 @@ def deploy_stack(
 def _find_unchecked_specs(
     tx: Transaction, old: Stack | None, request: DeployStackRequest
 ) -> list[StackSpec]:
-    """Return the stored specs that a rollback restores and that may never have been authorized."""
+    """Return the stored specs restored by a rollback that may never have been authorized."""
     if old is None or not request.is_rollback:
         return []
     target = _without_digests(request.spec)
@@ -126,15 +126,16 @@ def _find_unchecked_specs(
 
 
 def _without_digests(stack: StackSpec) -> StackSpec:
-    """Clear image digests, which the manager replaces and which cannot identify a revision."""
+    """Clear image digests. The manager overwrites them, so they cannot identify a revision."""
     services = (with_value(spec, "task.run.image_digest", "") for spec in stack.services)
     return replace(stack, services=tuple(services))
 
 
 def _check_unchecked_jobs(tx: Transaction, stack: StackSpec) -> None:
-    """Reject a job spec that has never run and needs more than a deployer's permissions.
+    """Reject a job spec that has never run and requires admin permissions.
 
-    An admin who rolls back to such a spec is not its author.
+    An admin who rolls back to such a spec did not write it, so the admin's permissions do not
+    apply.
 
     Raises:
         CallError: A deployer of the stack may not use the spec.
@@ -254,7 +255,7 @@ def _complete_spec(tx: Transaction, request: DeployStackRequest) -> StackSpec:
 
 
 def _step_job_names(stack: Stack | None) -> frozenset[str]:
-    """Return the names of the step jobs, which are removed with the service that defines them."""
+    """Return the names of a stack's step jobs. Each is removed along with its parent service."""
     services = () if stack is None else stack.spec.services
     return frozenset(job.name for service in services for job in step_jobs(service))
 

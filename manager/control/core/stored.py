@@ -1,7 +1,7 @@
-"""Recognizes requests that operate only on specs that are already stored.
+"""Identifies requests that operate only on existing specs.
 
-They are exempt from the time limit: it must always be possible to scale, restart, roll back and
-remove a running service, even if an admin or an earlier release stored its spec.
+These requests are exempt from the time limit: it must always be possible to scale, restart, roll
+back and remove a running service, even if an admin or an earlier Skep version stored its spec.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Lists tasks, with pagination: a full list would block a large cluster's leader for a second."""
+"""Paginated task listing.
+
+Listing all tasks at once would block the leader of a large cluster for about a second.
+"""
 
 from __future__ import annotations
 

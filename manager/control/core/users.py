@@ -113,7 +113,7 @@ def renew_user(tx: Transaction, request: RenewUserRequest) -> UserCertificate:
     if caller.key not in ("", key):
         raise Rejected("public_key: does not match the client certificate", field="public_key")
     issued = _issue(tx, user, request.public_key)
-    # Someone who has obtained the root key can sign certificates, but does not have the user's key.
+    # An attacker with the root key can sign certificates, but does not have the user's private key.
     record_certificate(tx, issued, key)
     tx.update(_with_certificate(user, issued, caller.serial))
     return _certificate(tx, user, issued)

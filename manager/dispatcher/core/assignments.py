@@ -64,9 +64,9 @@ def task_dependencies(spec: TaskSpec, stack: str) -> TaskDependencies:
 
 
 def affects_worker(task: Task, old: Object | None) -> bool:
-    """Return whether a change to a task may require an update to its worker.
+    """Return whether a task change may need to be sent to the task's worker.
 
-    Most status changes do not, because the worker reported them.
+    Most status changes do not, because the worker itself reported them.
     """
     return (
         not isinstance(old, Task)
@@ -170,7 +170,7 @@ class SentAssignments:
     def _with_new_policies(
         self, current: Mapping[TaskId, Task], source: Dependencies
     ) -> Iterator[Task]:
-        """Yield the tasks that are unchanged except for their service's stop policy."""
+        """Yield the tasks for which only the service's stop policy has changed."""
         task_by_spec = {_spec_key(task): task for task in current.values() if not task.is_terminal}
         previous = self._policies
         self._policies = {key: source.stop_policy(task) for key, task in task_by_spec.items()}

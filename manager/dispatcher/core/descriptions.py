@@ -1,7 +1,8 @@
-"""Validates a worker's description of itself before it is stored.
+"""Validates the node description that a worker reports, before it is stored.
 
-Other nodes put parts of it into firewall rules, commands and connections. An invalid part is left
-out and named in a note instead of being rejected, so that the node's tasks keep running.
+Other nodes use parts of the description in firewall rules, commands and connections. Invalid fields
+are dropped and listed in a node attribute. The description is not rejected, so that the node's
+tasks keep running.
 """
 
 from __future__ import annotations
@@ -14,13 +15,13 @@ from skep.domain.rows.images import PORT_ATTRIBUTE, image_port
 from skep.domain.rows.nodes import NodeDescription
 
 IGNORED_NOTE = "description.ignored"
-"""Note that lists the parts of a node's description that the leader dropped. Absent if all were
+"""Node attribute that lists the description fields dropped by the leader. Absent if all fields were
 valid.
 """
 
 # Ten times the largest description seen in practice. Every manager stores all descriptions.
 DESCRIPTION_LIMIT_BYTES = 64 * 1024
-# Encoding overhead per note, and space reserved for `IGNORED_NOTE`.
+# Encoding overhead per attribute, and space reserved for `IGNORED_NOTE`.
 _NOTE_OVERHEAD_BYTES, _RESERVE_BYTES = 11, 1024
 
 _WORD = re.compile(r"(?:[A-Za-z0-9][A-Za-z0-9_.-]{0,63})?")
@@ -56,7 +57,7 @@ def sanitize_description(reported: NodeDescription) -> NodeDescription:
 
 
 def _select_notes(notes: dict[str, str], free_bytes: int) -> dict[str, str]:
-    """Return the notes that fit in `free_bytes`, preferring shorter notes."""
+    """Return the attributes that fit in `free_bytes`, preferring shorter attributes."""
     sizes = {name: len(f"{name}{text}".encode()) for name, text in notes.items()}
     fitting = {}
     for name in sorted(notes, key=sizes.__getitem__):

@@ -67,7 +67,7 @@ class _Applied:
 
 @dataclass(slots=True)
 class DrainTracker:
-    """The version that each netproxy has applied, according to each manager's latest report.
+    """Tracks the endpoint version applied by each netproxy, based on the managers' latest reports.
 
     If two managers report the same netproxy because it has just reconnected, the lower version is
     used.
@@ -81,7 +81,7 @@ class DrainTracker:
     def reported(
         self, now: float, manager_id: NodeId, netproxies: Iterable[NetproxyProgress]
     ) -> None:
-        """Replace a manager's report about the netproxies connected to it."""
+        """Replace a manager's previous report on its connected netproxies."""
         netproxies = tuple(netproxies)
         versions: dict[NodeId, int] = {}
         for netproxy in netproxies:
@@ -105,9 +105,7 @@ class DrainTracker:
         return version <= self._applied_by(now, nodes).version
 
     def _applied_by(self, now: float, nodes: Sequence[NodeId]) -> _Applied:
-        """Return the summary of the reports, in constant time while nodes and reports are
-        unchanged.
-        """
+        """Return a summary of the reports. It is cached until the nodes or the reports change."""
         applied = self._applied
         if (
             applied is None
@@ -138,7 +136,7 @@ class DrainTracker:
         return versions
 
     def silent_nodes(self, now: float, nodes: Sequence[NodeId]) -> frozenset[NodeId]:
-        """Return the nodes for which no manager has reported a netproxy within the grace period."""
+        """Return the nodes with no netproxy reported by any manager within the grace period."""
         return self._applied_by(now, nodes).silent
 
     def errors_about(self, now: float, subject: str) -> dict[NodeId, tuple[str, ...]]:

@@ -29,7 +29,9 @@ RIVALS_LIMIT = 32
 
 @dataclass(slots=True)
 class WorkerDuplicates:
-    """The agent processes that were denied a session in this term, by node and instance ID."""
+    """Tracks the agent processes that were denied a session in this term, by node and instance
+    ID.
+    """
 
     _rejected_at: dict[NodeId, dict[str, float]] = field(default_factory=dict)
     _active_at: dict[NodeId, float] = field(default_factory=dict)
@@ -48,16 +50,16 @@ class WorkerDuplicates:
                 del attempts[next(iter(attempts))]
 
     def admitted(self, node_id: NodeId, instance_id: str) -> None:
-        """Record which process has the node's session."""
+        """Record the agent process that owns the node's session."""
         self._admitted[node_id] = instance_id
         self.forget(node_id, instance_id)
 
     def forget(self, node_id: NodeId, instance_id: str) -> None:
-        """Forget that a process was rejected."""
+        """Clear the rejection record of an agent process."""
         self._rejected_at.get(node_id, {}).pop(instance_id, None)
 
     def has_persisted(self, now: float, node_id: NodeId, instance_id: str) -> bool:
-        """Return whether a process was first rejected too long ago for this to be a delayed
+        """Return whether a rejected process has kept retrying for long enough to rule out a delayed
         request.
         """
         return now - self._rejected_at.get(node_id, {}).get(instance_id, now) > OVERLAP_S
@@ -70,17 +72,18 @@ class WorkerDuplicates:
         return self._active_at.get(node_id, -math.inf) > rejected_at
 
     def has_run_alongside(self, node_id: NodeId, instance_id: str) -> bool:
-        """Return whether the node's session was active well after this process was first rejected.
+        """Return whether the node's session remained active well after this process was first
+        rejected.
 
-        The delay matters because a dead agent's messages may arrive after its successor's first
-        message.
+        The margin is needed because messages from a dead agent may arrive after the first message
+        from its successor.
         """
         return self.has_persisted(self._active_at.get(node_id, -math.inf), node_id, instance_id)
 
 
 @dataclass(slots=True)
 class _Owner:
-    """The instance that holds a node ID, and when it was last reported."""
+    """The netproxy instance that owns a node ID, and when it was last reported."""
 
     instance_id: str
     at: float
@@ -88,7 +91,7 @@ class _Owner:
 
 @dataclass(slots=True)
 class NetproxyDuplicates:
-    """The netproxies that managers have reported in this term."""
+    """Detects duplicates among the netproxies that managers have reported in this term."""
 
     _reports: dict[NodeId, tuple[float, tuple[NetproxyProgress, ...]]] = field(default_factory=dict)
     _owners: dict[NodeId, _Owner] = field(default_factory=dict)
@@ -100,7 +103,7 @@ class NetproxyDuplicates:
     def reported(
         self, now: float, manager_id: NodeId, netproxies: tuple[NetproxyProgress, ...]
     ) -> CopyVerdict:
-        """Replace a manager's report about the netproxies connected to it.
+        """Replace a manager's previous report on its connected netproxies.
 
         Returns:
             The instances that managers should reject, and the nodes with multiple netproxies, which

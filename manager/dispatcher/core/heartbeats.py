@@ -45,7 +45,9 @@ def heartbeat_secret(view: View) -> bytes | None:
 
 @dataclass(slots=True)
 class _Session:
-    """A session's node, key and last heartbeat number, and whether its worker was told to wait."""
+    """Heartbeat state of a session: its node, key, last sequence number, and whether the worker was
+    told to wait.
+    """
 
     node_id: NodeId
     key: bytes
@@ -96,7 +98,7 @@ class Heartbeats:
         return heartbeat
 
     def session_active(self, node_id: NodeId, session_id: SessionId) -> None:
-        """Record that this is now a node's only session."""
+        """Mark a session as the node's only active session."""
         self._latest[node_id] = session_id
         closed_id = self._ended.pop(node_id, session_id)
         if closed_id != session_id:
@@ -116,7 +118,7 @@ class Heartbeats:
 
 
 class Invitations(Generic[T]):
-    """Queue that invites workers without a session to register, a few at a time.
+    """Admission queue that lets disconnected workers register a few at a time.
 
     `T` is the handle used to contact a worker.
     """

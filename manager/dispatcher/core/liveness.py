@@ -48,7 +48,9 @@ class ObservedState:
 
 @dataclass(slots=True)
 class _Activity:
-    """When a node was last active, and when it last had a session or was expected to."""
+    """The time of a node's last activity, and the time at which it last had (or was expected to
+    have) a session.
+    """
 
     at: float
     session_at: float
@@ -87,8 +89,9 @@ class Liveness:
         self._nodes[node_id] = _Activity(at, at, is_seen=True)
 
     def seeking(self, now: float, node_id: NodeId, *, has_to_wait: bool = False) -> None:
-        """Record that a worker is alive but has no session yet. This does not revive a lost
-        node.
+        """Record that a worker is alive but has no session yet.
+
+        A node that is already considered lost stays lost.
         """
         activity, at = self._nodes.get(node_id), now - self._paused_s
         if (
@@ -115,7 +118,7 @@ class Liveness:
         return (id_ for id_, _ in self._silent(now, GRACE_S) if self.silent_s(now, id_) >= GRACE_S)
 
     def suspicious(self, now: float) -> Iterator[NodeId]:
-        """Return the nodes that have been silent for longer than a live node would be."""
+        """Return the nodes that have been silent for longer than expected of a healthy node."""
         return (id_ for id_, activity in self._silent(now, SUSPICIOUS_S) if activity.is_seen)
 
     def _silent(self, now: float, min_s: float) -> Iterator[tuple[NodeId, _Activity]]:
@@ -169,7 +172,9 @@ def fencing_delay_s(task: TaskSpec) -> float | None:
 
 
 def fenced_tasks(view: View, node_id: NodeId, silent_s: float) -> list[Task]:
-    """Return the tasks that are guaranteed to have stopped after their node's silence."""
+    """Return the tasks that are guaranteed to have stopped after `silent_s` seconds without
+    contact.
+    """
     return [
         task
         for task in view.tasks_of_node(node_id)

@@ -41,19 +41,25 @@ RETURN_WITHIN_NS = 3600 * SECOND_NS
 
 
 class Verdict(enum.Enum):
-    """The relation of a machine to a node."""
+    """How a registering machine relates to a node's records."""
 
     SAME = "same"
-    """The machine on record."""
+    """The node's recorded machine."""
     CHANGED = "changed"
-    """Presumably the machine on record, with a different address, fingerprint or lineage."""
+    """Presumably the node's recorded machine, but with a different address, fingerprint or
+    lineage.
+    """
     PREVIOUS = "previous"
-    """The machine that was on record before the last change."""
+    """The node's recorded machine before the last change."""
     DUPLICATE = "duplicate"
 
 
 def claim_of(request: RegisterRequest) -> MachineClaim:
-    """Return the claim of a registering agent. Raises Rejected if it is too large."""
+    """Return the machine identity that a registering agent claims.
+
+    Raises:
+        Rejected: The claim is too large.
+    """
     description = request.description
     claim = replace(
         request.machine or MachineClaim(),
@@ -66,12 +72,12 @@ def claim_of(request: RegisterRequest) -> MachineClaim:
             f"invalid machine claim: must have at most {START_IDS_LIMIT} start IDs and "
             f"{TEXT_LIMIT} characters per field"
         )
-    # Without a lineage, at least the process can be recognized.
+    # Without a lineage, use the instance ID so that at least the process can be recognized.
     return claim if claim.fingerprint else replace(claim, start_ids=(request.instance_id,))
 
 
 def classify(node: Node, claim: MachineClaim, now_ns: int) -> Verdict:
-    """Compare a machine with the node's records."""
+    """Classify a registering machine by comparing it with the node's records."""
     current = node.current_machine
     if find_duplicate(node, claim) is not None:
         return Verdict.DUPLICATE
@@ -87,8 +93,9 @@ def classify(node: Node, claim: MachineClaim, now_ns: int) -> Verdict:
 
 
 def is_other_computer(claim: MachineClaim, machine: Machine) -> bool:
-    """Return whether both the fingerprint and the boot ID are known and differ from the
-    machine's.
+    """Return whether a claim comes from a different physical or virtual machine.
+
+    This requires both the fingerprint and the boot ID to be known and to differ.
     """
     has_other_boot = bool(claim.boot_id and machine.boot_id) and claim.boot_id != machine.boot_id
     return has_other_boot and _has_other_fingerprint(claim, machine)
@@ -137,12 +144,15 @@ def _is_previous(node: Node, claim: MachineClaim, now_ns: int) -> bool:
 
 
 def find_duplicate(node: Node, claim: MachineClaim) -> Duplicate | None:
-    """Return the recorded duplicate that a machine is, or was copied from, if any."""
+    """Return the duplicate record that matches a machine or the machine it was copied from, if
+    any.
+    """
     current, machine = node.current_machine, claim.machine
     for duplicate in node.duplicates:
         if duplicate.machine == machine != current:
             return duplicate
-    # The latest known start decides: an accepted copy descends from the machine that it replaced.
+    # Use the most recent known start ID, because an accepted copy shares its earlier lineage with
+    # the machine that it replaced.
     by_start_id = {duplicate.machine.start_id: duplicate for duplicate in node.duplicates}
     for start_id in filter(None, reversed(claim.start_ids)):
         if start_id == current.start_id:
@@ -201,7 +211,8 @@ def record_machine(tx: Transaction, node_id: NodeId, claim: MachineClaim) -> Non
     if _is_previous(node, claim, tx.now_ns):
         changed = replace(changed, previous_machine=None)
     # If the kernel is the same, there is no other machine that could return. After several changes,
-    # the oldest machine is the original, and a copy must not erase it by changing again.
+    # keep the oldest machine, which is the original: a copy must not be able to erase that record
+    # by changing again.
     is_replaced = _has_changed(claim, current) and not _is_same_kernel(claim, current)
     if is_replaced and _has_had_agent(node) and not _can_previous_return(changed, tx.now_ns):
         changed = replace(changed, previous_machine=current, machine_changed_at_ns=tx.now_ns)
@@ -218,7 +229,7 @@ def record_machine(tx: Transaction, node_id: NodeId, claim: MachineClaim) -> Non
 
 
 def with_duplicate(node: Node, claim: MachineClaim, now_ns: int, new_id: Callable[[], str]) -> Node:
-    """Return the node with a machine recorded as its duplicate, or with that record updated."""
+    """Return the node with a duplicate record added or updated for this machine."""
     existing = find_duplicate(node, claim)
     if existing is not None and not _has_other_fingerprint(claim, existing.machine):
         updated = replace(existing, machine=claim.machine)
@@ -231,7 +242,7 @@ def with_duplicate(node: Node, claim: MachineClaim, now_ns: int, new_id: Callabl
 
 
 def with_machine(node: Node, machine: Machine, now_ns: int, duplicate_id: str) -> Node:
-    """Return the node handed over to `machine`. Its current machine becomes a duplicate."""
+    """Return the node reassigned to `machine`. Its current machine is recorded as a duplicate."""
     former = Duplicate(
         id=duplicate_id, machine=node.current_machine, seen_at_ns=now_ns, was_node=True
     )
@@ -246,7 +257,7 @@ def with_machine(node: Node, machine: Machine, now_ns: int, duplicate_id: str) -
 
 
 def check_is_node(node: Node, claim: MachineClaim | None, now_ns: int) -> None:
-    """Raise CallError if a machine that acts for a node outside a session is not that node."""
+    """Raise CallError if a call made outside a session does not come from the node's machine."""
     if claim is None:
         return
     if classify(node, claim, now_ns) is not Verdict.SAME:

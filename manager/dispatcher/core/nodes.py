@@ -174,7 +174,9 @@ def _nodes_of(image: Any) -> set[NodeId]:
 
 
 def changes_members(changes: Sequence[Change]) -> bool:
-    """Return whether a node joined, left or changed address, which storage nodes need to know."""
+    """Return whether a node joined, left or changed its address. Storage nodes must then be
+    notified.
+    """
     return any(
         isinstance(change.row, Node)
         and (
@@ -232,10 +234,10 @@ def register(tx: Transaction, request: RegisterRequest) -> None:
 
 
 def _merge_description(old: NodeDescription, new: NodeDescription) -> NodeDescription:
-    """Return the node's new description, retaining the old netproxy notes if necessary.
+    """Return the node's new description, retaining the old netproxy attributes if necessary.
 
-    A missing encryption note means that the netproxy did not respond. The configuration that it
-    applied earlier is still in effect, so the old notes remain valid.
+    A missing encryption attribute means that the netproxy did not respond. The configuration that
+    it applied earlier is still in effect, so the old attributes remain valid.
     """
     if lookup(new.attributes, ENCRYPTION_ATTRIBUTE) is not None:
         return new
@@ -261,7 +263,7 @@ def nodes_sharing_engine(view: View, node_id: NodeId, engine: str) -> list[Node]
 
 
 def record_volume_deletion(tx: Transaction, node_id: NodeId, deleted: VolumeDeleted) -> None:
-    """Record that a node deleted a removed volume's files, or why it failed to.
+    """Record the result of deleting a removed volume's files on a node.
 
     Other nodes that share the engine must not repeat the deletion, because a new volume with the
     same name may exist by then.

@@ -69,7 +69,7 @@ def store_reports(
 
 
 def _valid_cause(cause: Cause | None) -> Cause | None:
-    """Return a worker-reported cause without unknown or malformed details."""
+    """Return a worker-reported cause with unknown or malformed details removed."""
     if cause is None or cause.code in _MANAGER_CODES:
         return None
     facts = (
@@ -92,7 +92,7 @@ def _valid_volumes(volumes: Pairs) -> Pairs:
 
 
 def as_orphaned(task: Task, reason: str, now_ns: int) -> Task:
-    """Return the task in the orphaned state, for when no worker will report its termination."""
+    """Return the task in the orphaned state. Used when no worker will report its termination."""
     check_transition(task.id, task.status.state, TaskState.ORPHANED, Writer.DISPATCHER)
     status = replace(task.status, state=TaskState.ORPHANED, since_ns=now_ns, error=reason)
     return replace(task, status=status)
@@ -119,7 +119,7 @@ def _with_timestamps(task: Task, now_ns: int) -> Task:
 
 
 def _is_confirmed_after_loss(task: Task, report: TaskReport) -> bool:
-    """Return whether a repeated status is the first report since the task's node was lost."""
+    """Return whether a repeated status confirms a task's state after its node was lost."""
     is_same = report.status.counter == task.status.counter > 0
     return task.lost_at_ns is not None and not task.is_terminal and is_same
 

@@ -202,7 +202,7 @@ def _to_http_response(response: Response) -> web.Response:
 
 
 def _request_logger() -> logging.Logger:
-    """Return a logger that drops aiohttp's malformed-request records, which may hold secrets."""
+    """Return a logger that drops aiohttp's malformed-request records, which may contain secrets."""
     from aiohttp.http import HttpProcessingError
 
     def should_log(record: logging.LogRecord) -> bool:

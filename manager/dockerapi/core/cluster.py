@@ -122,7 +122,9 @@ def _architecture(view: View) -> str:
 
 
 def info_object(view: View, facts: Facts) -> dict[str, Any]:
-    """Return the response body for `/info`, with CPUs, memory and containers of all workers."""
+    """Return the response body for `/info`, with CPU, memory and container totals for all
+    workers.
+    """
     nodes = tuple(view.all(Node))
     local_node = view.get(Node, facts.node_id)
     workers = [node.description for node in nodes if node.runs_tasks]

@@ -1,4 +1,4 @@
-"""Values for responses that are not in the store."""
+"""Response values that are not stored in the database."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from skep.domain.options.docker import LATEST_API
 
 @dataclass(frozen=True, kw_only=True)
 class Facts:
-    """Values for responses that are not in the store."""
+    """Runtime information about the manager, for responses that need more than the store."""
 
     node_id: str
     """Node ID of the manager that serves the request."""

@@ -22,7 +22,7 @@ _BOTH = frozenset(LogStream)
 
 @dataclass(frozen=True, kw_only=True)
 class LogFormat:
-    """The log lines that a client requested, and how to format them."""
+    """Filtering and formatting options of a log request."""
 
     streams: frozenset[LogStream] = _BOTH
     """Streams to include."""
@@ -50,7 +50,7 @@ def log_chunk(view: View, event: LogEvent, log_format: LogFormat) -> bytes:
     """Return the framed lines of a log event, or b"" if there are none.
 
     When details are requested, lines of deleted tasks are dropped, because clients look up each
-    task and exit if one is missing. A problem is reported as a line on stderr. Its timestamp is the
+    task and exit if one is missing. Errors are reported as lines on stderr, timestamped with the
     task's last update, which records when the node was lost.
     """
     task = None if event.task_id is None else view.get(Task, event.task_id)

@@ -1,4 +1,6 @@
-"""Nodes in Docker's format. Each machine is one node, whether manager, worker or both."""
+"""Nodes in Docker's format. Each machine appears as one node, even if it is both a manager and a
+worker.
+"""
 
 from __future__ import annotations
 
@@ -126,7 +128,9 @@ def tls_info(view: View) -> dict[str, str] | None:
 
 
 def _state(node: Node, facts: Facts) -> NodeState:
-    """Return a node's state. Manager-only nodes send no heartbeats, so use reachability."""
+    """Return a node's state. Manager-only nodes send no heartbeats, so their reachability is
+    used.
+    """
     if node.runs_tasks:
         return node.state
     return NodeState.DOWN if node.id in facts.unreachable else NodeState.READY

@@ -50,7 +50,7 @@ _TERMINAL_LIMIT = 65_535
 
 
 def normalize_spec(view: View, spec: ServiceSpec, service: Service | None = None) -> ServiceSpec:
-    """Remove the labels and defaults that were only added for or by Docker clients.
+    """Remove the labels and defaults that exist only for compatibility with Docker clients.
 
     `service` is the service being updated, if any.
     """
@@ -61,7 +61,7 @@ def normalize_spec(view: View, spec: ServiceSpec, service: Service | None = None
 
 
 def spec_for_new_service(view: View, spec: ServiceSpec) -> ServiceSpec:
-    """Choose a new service's engine: containers, unless the cluster only runs processes."""
+    """Select the engine for a new service: containers, unless the cluster runs only processes."""
     workers = [node.description for node in view.all(Node) if node.runs_tasks]
     # An engine that is temporarily unresponsive is listed only in the node's attributes.
     if not workers or any(
@@ -75,7 +75,7 @@ def spec_for_new_service(view: View, spec: ServiceSpec) -> ServiceSpec:
 
 
 def _strip_container_defaults(spec: ServiceSpec) -> ServiceSpec:
-    """Remove the container settings that the Docker CLI always sends from a process spec.
+    """Strip the Docker CLI's default container settings from a process spec.
 
     These are `init: false` and the stack label.
     """

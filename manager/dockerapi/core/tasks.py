@@ -1,4 +1,4 @@
-"""Tasks and their containers in Docker's format, as far as managers know about them."""
+"""Tasks and their containers in Docker's format, based on the information available to managers."""
 
 from __future__ import annotations
 

@@ -1,1 +1,1 @@
-"""The endpoint projection of the store, updated on every commit."""
+"""A projection of the store's service endpoints, updated on every commit."""

@@ -47,8 +47,9 @@ V = TypeVar("V")
 
 
 class _Entries(Generic[K, V]):
-    """Entries by ID, ordered by the version of their last change so that recent changes need no
-    full scan.
+    """Entries keyed by ID and ordered by last-modified version.
+
+    The ordering allows recent changes to be listed without a full scan.
     """
 
     def __init__(self, entries: Iterable[tuple[K, V | None]] = ()) -> None:

@@ -18,10 +18,11 @@ from skep.domain.rows.objects import Attachment, Task
 
 
 class NodeNetworks:
-    """The networks used by each node's tasks, and the version at which each was added or removed.
+    """Tracks the networks used by each node's tasks, and the version at which each was added or
+    removed.
 
-    Finished tasks count for as long as their row exists, so restarting a service's tasks changes
-    nothing.
+    Terminated tasks are counted until their row is deleted, so restarting a service's tasks does
+    not change the set.
 
     Attributes:
         tombstone_count: Number of networks that were removed from a node but are still tracked for
@@ -152,8 +153,9 @@ class EncodedEndpoints:
         self._encoded: dict[tuple[frozenset[NetworkId], bool], msgspec.Raw | None] = {}
 
     def for_node(self, networks: Set[NetworkId], *, has_router: bool) -> msgspec.Raw | None:
-        """Return the subset for a node on the given networks, or None if it does not need the
-        service.
+        """Return the endpoints visible to a node on the given networks.
+
+        Return None if the node does not need the service.
         """
         key = self.networks.intersection(networks), has_router
         if key not in self._encoded:
@@ -165,8 +167,8 @@ class EncodedEndpoints:
         self, shared: frozenset[NetworkId], has_router: bool
     ) -> ServiceEndpoints | None:
         service, is_routed = self._service, bool(self._service.router_labels)
-        # Without a port or a route, tasks on the ingress network are terminating. Clients of a
-        # removed port may still be connected to them.
+        # If the service has no port or route, its tasks on the ingress network are terminating.
+        # Clients of a removed port may still be connected to them.
         is_public = bool(service.ports) or (self._is_on_ingress and not is_routed)
         if not (shared or is_public or (is_routed and has_router)):
             return None
@@ -201,7 +203,7 @@ def _networks_of(service: ServiceEndpoints) -> Iterator[NetworkId]:
 def _restrict_to_networks(
     networks: Set[NetworkId], endpoints: Iterable[Endpoint]
 ) -> Iterator[Endpoint]:
-    """Yield the endpoints with only their addresses on the given networks."""
+    """Yield the endpoints, keeping only their addresses on the given networks."""
     for endpoint in endpoints:
         attachments = tuple(
             attachment for attachment in endpoint.attachments if attachment.network_id in networks

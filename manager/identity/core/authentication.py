@@ -61,8 +61,9 @@ _INVALID_TOKEN = "this join token is no longer valid; use the current token"
 
 
 def _has_current_token(caller: Caller, key: JoinKey | None) -> bool:
-    """Return whether the caller has the current join token's key. The token's name alone is
-    public.
+    """Return whether the caller has the current join token's key.
+
+    The token's name is public, so it is not sufficient proof.
     """
     if key is None or caller.identity.name != key.id:
         return False
@@ -70,8 +71,7 @@ def _has_current_token(caller: Caller, key: JoinKey | None) -> bool:
 
 
 def _is_bootstrap_node(view: View, caller: Caller, members: Members, *, is_local: bool) -> bool:
-    """Return whether the caller is one of the initial nodes, with certificates that predate the
-    database.
+    """Return whether the caller is a bootstrap node, with a certificate that predates the database.
 
     A worker's key is recorded when it first registers.
     """

@@ -85,8 +85,9 @@ def validate_new_node(view: View, node_id: NodeId, name: str) -> None:
 
 
 def check_machine(view: View, address: str) -> None:
-    """Raise CallError if a remote node tries to join a single-machine cluster, whose data plane
-    cannot reach it.
+    """Raise CallError if a remote node tries to join a single-machine cluster.
+
+    The data plane of such a cluster cannot reach other machines.
     """
     nodes = (node.description for node in view.all(Node) if node.description.engines)
     if not address.startswith("127.") and any(
@@ -210,8 +211,8 @@ def revoke(tx: Transaction, node_id: NodeId, roles: tuple[Role, ...], reason: st
         expires_ns, key = tx.now_ns + MAX_LIFETIME_NS, ""
         if certificate is not None:
             # Database time stays ahead if a leader's clock was ever ahead. A certificate that has
-            # expired in database time may thus still be accepted, but not for longer than a new
-            # certificate would be.
+            # expired in database time may therefore still be accepted, but for no longer than the
+            # lifetime of a new certificate.
             max_expires_ns = tx.now_ns + authority.node_life_s * SECOND_NS
             expires_ns, key = max(certificate.expires_at_ns, max_expires_ns), certificate.key
             tx.remove(Certificate, id_)

@@ -32,7 +32,7 @@ def is_trusted(authority: Authority, serial: int) -> bool:
 
 
 def is_rotating(authority: Authority) -> bool:
-    """Return whether a rotation is in progress, so that two roots are trusted."""
+    """Return whether a CA rotation is in progress, during which two roots are trusted."""
     return bool(authority.cross_signed)
 
 

@@ -114,7 +114,10 @@ def unused_images(images: Iterable[Image], used: Container[str], now_ns: int) ->
 
 
 def _is_durable(node: Node, now_ns: int) -> bool:
-    """Return whether a node's replica still counts. A node that just went down may return."""
+    """Return whether a node's replica counts toward the replica total.
+
+    A node that went down recently still counts, because it may come back.
+    """
     if node.availability is Availability.DRAIN:
         return False
     return node.state is not NodeState.DOWN or now_ns - node.updated_at_ns < REPLACE_AFTER_NS

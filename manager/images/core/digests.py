@@ -37,7 +37,7 @@ A = TypeVar("A", bound=Struct)
 
 @dataclass(frozen=True)
 class Pin:
-    """An image's digest, and the error if the registry did not return one.
+    """The result of resolving an image: its digest, and the error if the lookup failed.
 
     Both are set if a previous digest is reused. Both are empty if no registry was queried.
     """

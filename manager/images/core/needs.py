@@ -1,4 +1,4 @@
-"""Determines which of a node's images the cluster still needs, before the node deletes any."""
+"""Determines which of a node's images are still needed, so that the node can prune the rest."""
 
 from __future__ import annotations
 

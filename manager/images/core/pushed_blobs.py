@@ -1,6 +1,6 @@
 """Derives the blob list of a pushed image from the client's manifests.
 
-Other nodes fetch and serve what this list names, so the receiving node must not choose it.
+Other nodes fetch and serve the blobs in this list, so the receiving node must not control it.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ class PushedManifests:
         self._count = 0
 
     def add(self, data: bytes) -> Blob:
-        """Remember a manifest or an index, and return its own blob.
+        """Record a manifest or an index, and return its blob descriptor.
 
         Raises:
             Rejected: The push has more than `REFERENCES_LIMIT` references.
@@ -42,10 +42,10 @@ class PushedManifests:
         return manifest
 
     def derive_blobs(self, manifest: Blob, reported: tuple[Blob, ...]) -> tuple[Blob, ...]:
-        """Return all blobs of an image, the manifest first.
+        """Return all blobs of an image, starting with the manifest.
 
-        The node's list, `reported`, contributes only if an index refers to a manifest that was
-        sent in an earlier push.
+        `reported` is the node's blob list. It is used only if an index refers to a manifest that
+        was sent in an earlier push.
 
         Raises:
             Rejected: The node's list contradicts the manifests.

@@ -97,7 +97,7 @@ def push_candidates(view: View, request: PushRequest) -> list[Node]:
 
 
 def reusable_digests(view: View, user: User | None, node_id: NodeId) -> tuple[str, ...]:
-    """Return the digests of a node's images from which a user's push may reuse layers."""
+    """Return the digests of the images on a node that a user's push may reuse layers from."""
     images = [
         image
         for image in view.all(Image)
@@ -240,7 +240,7 @@ def why_needed_for_images(view: View, node: Node) -> str:
 
 
 def _why_at_risk(view: View, image: Image) -> str | None:
-    """Describe the endangered node that has the only copy, or return None if the image is safe."""
+    """Explain why an image's last copy is at risk, or return None if the image is safe."""
     complete = [copy.node_id for copy in image.copies if copy.is_complete]
     nodes = [node for node in (view.get(Node, node_id) for node_id in complete) if node is not None]
     if any(can_store_images(node) for node in nodes):

@@ -1,4 +1,4 @@
-"""The index of the images that services need, earlier revisions included.
+"""An index of the images used by services, including their earlier revisions.
 
 See `skep.manager.reconciler.index`.
 """
@@ -28,7 +28,7 @@ def images_of(row: Object | None) -> Iterator[str]:
 
 
 class UsedImages:
-    """The number of revisions that refer to each image."""
+    """Reference counts of images, by the number of revisions that use each."""
 
     kinds: tuple[type[Object], ...] = (Revision, StackRevision)
 

@@ -16,7 +16,7 @@ from skep.errors import Rejected
 from skep.manager.resources.core.find import find
 from skep.manager.store.core.tables import View
 
-# A command line could otherwise pass thousands.
+# Without a limit, a single command could request thousands.
 REFS_LIMIT = 100
 # The worker must count lines backward before it can send the first one.
 TAIL_LIMIT = 1_000_000
@@ -83,9 +83,9 @@ def selected_tasks(view: View, selection: Selection) -> list[Task]:
 
 
 def replaced_task_ids(tasks: Iterable[Task]) -> frozenset[TaskId]:
-    """Return the IDs of terminated tasks that are no longer part of their service's current state.
+    """Return the IDs of terminated tasks that have been superseded.
 
-    The last task that started in a slot is still current if the slot is still desired, because its
+    The last task that started in a slot is not superseded if the slot is still desired, because its
     replacement may be pending, or if the service has no live tasks.
     """
     last_started: dict[tuple[ServiceId, str], Task] = {}
@@ -109,7 +109,7 @@ def replaced_task_ids(tasks: Iterable[Task]) -> frozenset[TaskId]:
 
 
 def is_finished(view: View, selection: Selection) -> bool:
-    """Return whether everything selected has been removed or has terminated."""
+    """Return whether all selected objects have been removed or have terminated."""
     tasks = (view.get(Task, task_id) for task_id in selection.tasks)
     return not selection.rows(view) and all(task is None or task.is_terminal for task in tasks)
 

@@ -42,7 +42,9 @@ SKIPPED = "-"
 
 @dataclass(eq=False)
 class NodeRequest:
-    """A request to one node for the logs of some tasks. Once closed, it accepts no more pages."""
+    """A request to one node for the logs of a set of tasks. Once closed, it accepts no more
+    pages.
+    """
 
     message: LogStreamRequest
     node_id: NodeId
@@ -164,7 +166,7 @@ class LogSubscription:
     def _skip_replaced(self, now: float, view: View, tasks: Iterable[Task]) -> None:
         """Skip replaced tasks if only the latest lines were requested.
 
-        A client that resumes marks the skipped tasks in its positions.
+        When a client resumes, its positions indicate which tasks were skipped.
         """
         request, skipped = self._request, frozenset[TaskId]()
         if request.tail is not None and not request.has_replaced and not request.positions:
@@ -282,7 +284,9 @@ class LogSubscription:
         self._release(now, request)
 
     def _release(self, now: float, request: NodeRequest) -> None:
-        """Retire a drained request, so that its unfinished tasks can be requested again."""
+        """Remove a drained request, so that logs for its unfinished tasks can be requested
+        again.
+        """
         if not request.is_drained:
             return
         self._requests.pop(request.message.stream_id, None)

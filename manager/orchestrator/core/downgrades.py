@@ -4,8 +4,9 @@ A new version may migrate its files as soon as it starts, and the previous versi
 unable to read them. Every automatic rollback, of a service or of a stack, therefore gets its target
 from `protected_revision`.
 
-Workers report late, and lost nodes never do. So a task counts as started from the moment it is
-assigned to a node with desired state RUNNING, unless its worker has reported that it never started.
+Status reports may be delayed, and a lost node never reports. A task therefore counts as started as
+soon as it is assigned to a node with desired state RUNNING, unless its worker has reported that it
+never started.
 """
 
 from __future__ import annotations
@@ -25,9 +26,7 @@ from skep.manager.store.core.transaction import Transaction
 
 
 def may_have_started(task: Task) -> bool:
-    """Return whether a task's process has run, is running, or can start with no further
-    decision.
-    """
+    """Return whether a task has run, is running, or could start without further manager action."""
     if task.node_id is None or task.desired_state is DesiredState.READY or task.is_canceled:
         return False
     status = task.status
@@ -49,7 +48,7 @@ def allows_downgrade(spec: ServiceSpec) -> bool:
 
 
 def protected_revision(view: View, service: Service, target: Revision | None) -> Revision | None:
-    """Find the revision that an automatic rollback must not go past.
+    """Return the oldest revision that an automatic rollback can safely restore.
 
     Args:
         view: The cluster state.
@@ -58,8 +57,8 @@ def protected_revision(view: View, service: Service, target: Revision | None) ->
 
     Returns:
         The latest revision of the version that last started with writable storage, or None if
-        restoring `target` downgrades no data. It is older than the current version if that has not
-        started but one in between has.
+            restoring `target` downgrades no data. This may be an intermediate version, if the
+            current version has not started yet.
     """
     started = last_started(view, service)
     if started is None or target is None:
@@ -69,9 +68,9 @@ def protected_revision(view: View, service: Service, target: Revision | None) ->
 
 
 def protected_task_revision(view: View, service: Service) -> int | None:
-    """Return the task revision that new slots must use instead of the pre-update revision.
+    """Return the task revision for new slots if the pre-update revision would downgrade data.
 
-    Return None if the pre-update revision would not downgrade any data.
+    Return None if the pre-update revision is safe to use.
     """
     if service.update is None or allows_downgrade(service.spec):
         return None
@@ -81,7 +80,10 @@ def protected_task_revision(view: View, service: Service) -> int | None:
 
 
 def last_started(view: View, service: Service) -> Revision | None:
-    """Return the latest revision of the version that last started with writable storage, if any."""
+    """Return the latest revision of the last service version that started with writable storage.
+
+    Return None if there is no such version.
+    """
     revisions = _latest_first(view, service)
     tasks = tuple(view.tasks_of_service(service.id))
     number = max(service.started_revision, _latest_started_revision(revisions, tasks, tasks))
@@ -92,7 +94,7 @@ def last_started(view: View, service: Service) -> Revision | None:
 
 
 def record_starts(tx: Transaction, service: Service, deleted: Sequence[Task]) -> Service:
-    """Record on the service the latest revision that was started by tasks about to be deleted."""
+    """Save the latest started revision in the service's row before its tasks are deleted."""
     if not deleted or service.is_removing:
         return service
     tasks = tuple(tx.tasks_of_service(service.id))
@@ -105,7 +107,7 @@ def record_starts(tx: Transaction, service: Service, deleted: Sequence[Task]) ->
 
 
 def cancel_unstarted(tx: Transaction, service: Service) -> None:
-    """Stop the tasks of a service's current version that have not started, if it has storage.
+    """Stop the unstarted tasks of the current version, if the service has storage.
 
     Call this in the transaction that abandons the version. Otherwise the scheduler could place a
     pending task before the orchestrator's next pass stops it.

@@ -26,10 +26,11 @@ def build_successor(
 ) -> Task:
     """Build the next task for a slot.
 
-    The task waits until `start_at_ns` and until its blockers, including `stopped`, have terminated.
-    If the current task is waiting for its turn in an update, the new task does too. It has the
-    revision of the desired task that it replaces. Otherwise it has the target revision, unless that
-    revision is still on trial.
+    The new task waits until `start_at_ns` and until its blockers, including `stopped`, have
+    terminated. If an update is holding back the current task, it holds back the new task too.
+
+    The new task keeps the revision of the desired task that it replaces. If no task is desired, it
+    gets the target revision, unless that revision has not been rolled out successfully yet.
     """
     revision = slot.current.revision if slot.current.is_wanted else slot.target
     status = snapshot.service.update
@@ -75,7 +76,7 @@ def replace_lost(snapshot: Snapshot, slot: Slot, reason: str, plan: Plan) -> Non
 
 
 def replace_immediately(snapshot: Snapshot, slot: Slot, reason: str, plan: Plan) -> None:
-    """Stop and replace a task that must leave its node.
+    """Stop and replace a task that must be evicted from its node.
 
     This does not count as a restart attempt, and any pending restart delay still applies. If the
     node is lost, the successor does not wait for the old task to stop, since the node cannot report
@@ -108,8 +109,8 @@ def move_slot(snapshot: Snapshot, slot: Slot, reason: str, plan: Plan, moving: i
         replace_immediately(snapshot, slot, reason, plan)
         return 0
     if _move_successors(snapshot, slot, old):
-        # The restart policy gave up on the successor. Keep the old task for as long as the move
-        # might have taken; then try again, unless the node is drained.
+        # The successor has exhausted its restart policy. Keep the old task until the move deadline,
+        # then try again unless the node is drained.
         deadline_ns = move_deadline_ns(snapshot, slot, old)
         if snapshot.now_ns < deadline_ns:
             plan.recheck(deadline_ns)
@@ -127,7 +128,8 @@ def move_slot(snapshot: Snapshot, slot: Slot, reason: str, plan: Plan, moving: i
 
 
 def is_moving(snapshot: Snapshot, slot: Slot) -> bool:
-    """Return whether a predecessor is running only until its successor elsewhere is healthy.
+    """Return whether a slot is moving: its old task runs until a successor on another node is
+    healthy.
 
     A slot does not count as moving if its successor cannot be scheduled.
     """
@@ -142,7 +144,7 @@ def is_moving(snapshot: Snapshot, slot: Slot) -> bool:
 
 
 def cancel_move(snapshot: Snapshot, slot: Slot, plan: Plan) -> bool:
-    """Cancel the move of a task that can stay on its node after all, and return whether it did.
+    """Cancel a move if the task no longer needs to be evicted. Return whether it was canceled.
 
     The successor is removed unless it is already healthy, because it might wait forever for
     resources that the old task holds.
@@ -167,7 +169,7 @@ def _successors(slot: Slot, old: Task) -> list[Task]:
 
 
 def _move_successors(snapshot: Snapshot, slot: Slot, old: Task) -> list[Task]:
-    """Return the successors that were created for the current move rather than an earlier one."""
+    """Return the successor tasks of the current move, excluding those of earlier moves."""
     since_ns = snapshot.node_changed_at_ns(old)
     if not snapshot.is_draining(old):
         # The service's placement may have been corrected in the meantime.

@@ -151,7 +151,7 @@ class _RunReconciler:
 
     @property
     def _is_last_attempt(self) -> bool:
-        """Whether failed tasks are not retried.
+        """Whether retries are disabled for this run's failed tasks.
 
         This is the case if another run is waiting for this one, or a rollback has restored a
         different spec.
@@ -244,7 +244,7 @@ class _RunReconciler:
         return Phase.BUSY
 
     def _may_start(self, task: Task) -> bool:
-        """Return whether a task is prepared enough to start.
+        """Return whether a task may be started.
 
         A task of an exclusive run must be ready first, so that managers know whether it may be
         running.
@@ -312,7 +312,7 @@ class _RunReconciler:
         return self.snapshot.unfit_reason(node, self.run.revision, is_placed=is_placed)
 
     def _wait_for_node(self, task: Task, plan: Plan) -> Phase:
-        """Wait up to `NODE_RETURN_LIMIT_NS` for the node that a task is pinned to."""
+        """Wait up to `NODE_RETURN_LIMIT_NS` for a pinned task's node to recover."""
         if task.lost_at_ns is None:
             plan.decide().mark_lost(
                 task, self.snapshot.now_ns, self.snapshot.loss_reason(task) or ""
@@ -366,7 +366,7 @@ class _RunReconciler:
 
 
 def _has_stopped_task(tasks: Sequence[Task]) -> bool:
-    """Return whether a slot has a task that has terminated or is being stopped."""
+    """Return whether any task in a slot has terminated or is being stopped."""
     retained = (task for task in tasks if task.desired_state is not DesiredState.REMOVE)
     return any(task.is_terminal or not task.is_wanted for task in retained)
 

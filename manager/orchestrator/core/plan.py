@@ -70,14 +70,14 @@ class Decision:
 
 @dataclass
 class Plan:
-    """The decisions about one service.
+    """The set of decisions made for one service in one pass.
 
     Decisions that do not fit into one transaction are made again in the next pass.
     """
 
     decisions: list[Decision] = field(default_factory=list)
     is_settled: bool = False
-    """Whether, once all decisions are written, normal task progress needs no further pass."""
+    """Whether normal task progress can be ignored once all decisions are written."""
     recheck_at_ns: int | None = None
     """Store time at which to run another pass even if nothing changes."""
     update: UpdateStatus | None = None

@@ -20,8 +20,9 @@ from skep.manager.orchestrator.core.slots import Slot, is_done, is_given_up, is_
 from skep.manager.orchestrator.core.snapshot import Snapshot
 
 STOP_FIRST = UpdateOrder.STOP_FIRST
-# Special `start_at_ns` for a task that replaces its predecessor once it is ready, regardless of the
-# update order. Used when no node has capacity for both, or when a user restarts the predecessor.
+# Sentinel `start_at_ns` for a task that replaces its predecessor once it is ready, regardless of
+# the update order. Used when no node has capacity for both, or when a user restarts the
+# predecessor.
 REPLACE_IN_PLACE_NS = 0
 # The scheduler reassigns freed capacity well within this time.
 SCHEDULING_NS = SECOND_NS
@@ -56,7 +57,7 @@ class SlotUpdate:
     is_monitored: bool = False
     """Whether the slot is healthy but still within the monitor period."""
     recheck_at_ns: int | None = None
-    """Time at which this state changes even if nothing else happens."""
+    """Time at which this state must be re-evaluated, even if no event occurs."""
     reason: str = ""
     cause: Cause | None = None
 
@@ -64,7 +65,7 @@ class SlotUpdate:
 def effective_order(snapshot: Snapshot, policy: UpdatePolicy) -> UpdateOrder:
     """Return the policy's update order, or stop-first if tasks cannot overlap or share a node.
 
-    A policy without an order was written by an earlier version, in which that meant stop-first.
+    Policies written by earlier Skep versions have no order, which means stop-first.
     """
     if snapshot.has_single_writers or snapshot.excludes_successor(snapshot.service.task_revision):
         return STOP_FIRST
@@ -72,7 +73,7 @@ def effective_order(snapshot: Snapshot, policy: UpdatePolicy) -> UpdateOrder:
 
 
 def slot_update(snapshot: Snapshot, slot: Slot, status: UpdateStatus) -> SlotUpdate:
-    """Return the progress in one slot of the update that `status` describes."""
+    """Return a slot's progress in the update described by `status`."""
     target, current = snapshot.service.task_revision, slot.current
     if current.revision != target:
         live = (task for task in slot.predecessors if task.is_wanted and not task.is_terminal)
@@ -121,7 +122,7 @@ def slot_update(snapshot: Snapshot, slot: Slot, status: UpdateStatus) -> SlotUpd
         reason = f"{_label(current)} did not become healthy within {limit_s:g} s ({detail})"
         return SlotUpdate(slot, Phase.FAILED, reason=reason, cause=current.status.cause)
     if current.pinned_node_id is not None and not _may_be_placed(current):
-        # The release has failed only if it does not fit on any other node either.
+        # The new revision has failed only if it does not fit on any other node either.
         return SlotUpdate(slot, Phase.UNPLACED, recheck_at_ns=deadline_ns)
     # A new slot is busy unless the scheduler has found no node for it.
     is_busy = slot.was_ever_placed or not current.status.error
@@ -131,7 +132,11 @@ def slot_update(snapshot: Snapshot, slot: Slot, status: UpdateStatus) -> SlotUpd
 
 
 def _hand_over_update(snapshot: Snapshot, slot: Slot, status: UpdateStatus) -> SlotUpdate | None:
-    """Return the state of a slot that is prepared or crowded, or None for any other slot."""
+    """Return the update state of a slot that is waiting for its old task to be stopped.
+
+    This covers slots in which the new task is prepared, or fits only after the old task stops.
+    Return None for any other slot.
+    """
     if _may_take_over(snapshot, slot):
         return SlotUpdate(slot, Phase.PREPARED)
     if not is_crowded(snapshot, slot):
@@ -144,9 +149,9 @@ def _hand_over_update(snapshot: Snapshot, slot: Slot, status: UpdateStatus) -> S
 
 
 def _unplaced_update(snapshot: Snapshot, slot: Slot) -> SlotUpdate:
-    """Return the state of a slot with an unschedulable current task.
+    """Return the update state of a slot when its current task is unschedulable.
 
-    Another slot may have taken its node while vacating a different one. The slot counts as busy
+    Another slot may have taken its node while freeing a different node. The slot counts as busy
     until the scheduler has reassigned the freed capacity.
     """
     if slot.current.pinned_node_id is not None:
@@ -158,9 +163,7 @@ def _unplaced_update(snapshot: Snapshot, slot: Slot) -> SlotUpdate:
 
 
 def _capacity_reassigned_at_ns(snapshot: Snapshot, slot: Slot) -> int:
-    """Return the time by which the scheduler will have reassigned the capacity of stopping
-    tasks.
-    """
+    """Return the time by which capacity freed by stopping tasks will have been reassigned."""
     finished_at_ns = snapshot.last_finished_at_ns
     reassigned_at_ns = (
         finished_at_ns + SCHEDULING_NS if finished_at_ns > slot.current.updated_at_ns else 0
@@ -186,7 +189,10 @@ def is_held_back(snapshot: Snapshot, slot: Slot) -> bool:
 
 
 def is_crowded(snapshot: Snapshot, slot: Slot) -> bool:
-    """Return whether the current task fits only in place of its predecessor, and may replace it."""
+    """Return whether the current task can be scheduled only by stopping its predecessor first.
+
+    The update policy must allow stop-first for this to be true.
+    """
     status, current = snapshot.service.update, slot.current
     return (
         len(slot.tasks) > 1
@@ -201,7 +207,10 @@ def is_crowded(snapshot: Snapshot, slot: Slot) -> bool:
 
 
 def _may_take_over(snapshot: Snapshot, slot: Slot) -> bool:
-    """Return whether the current task is held back, and is ready or has no serving predecessor."""
+    """Return whether a held-back task may replace its predecessor now.
+
+    That is the case if the task is ready, or if no predecessor is serving.
+    """
     current = slot.current
     is_ready = (
         current.status.state is TaskState.READY
@@ -212,7 +221,7 @@ def _may_take_over(snapshot: Snapshot, slot: Slot) -> bool:
 
 
 def _is_first_start(slot: Slot) -> bool:
-    """Return whether the current task is the first of its revision in the slot to reach startup.
+    """Return whether the current task is the slot's first start attempt for this revision.
 
     That is the case if all earlier attempts were rejected during preparation.
     """
@@ -224,9 +233,9 @@ def _is_first_start(slot: Slot) -> bool:
 
 
 def is_kept_until_proven(snapshot: Snapshot, slot: Slot, old: Task) -> bool:
-    """Return whether a predecessor keeps running until the release is proven.
+    """Return whether a predecessor must keep running until the new revision has proven healthy.
 
-    This applies only to tasks without a health check, since passing one is sufficient proof.
+    This applies only to tasks without a health check. Otherwise, passing the check is sufficient.
     """
     status = snapshot.service.update
     return (
@@ -240,7 +249,7 @@ def is_kept_until_proven(snapshot: Snapshot, slot: Slot, old: Task) -> bool:
 
 
 def can_place(snapshot: Snapshot, slot: Slot, revision: int) -> bool:
-    """Return whether a task of this revision is placed in the slot, or would fit on its last
+    """Return whether a task of this revision is scheduled in the slot, or would fit on its last
     node.
     """
     if slot.current.node_id is not None and slot.current.revision == revision:
@@ -253,10 +262,10 @@ def can_place(snapshot: Snapshot, slot: Slot, revision: int) -> bool:
 
 
 def _is_unplaceable(snapshot: Snapshot, slot: Slot) -> bool:
-    """Return whether the current task is unschedulable for reasons unrelated to the release.
+    """Return whether the current task is unschedulable for reasons unrelated to its revision.
 
-    That is the case if the last scheduled release would not fit either, or if the slot is pinned to
-    a node that is lost, or that is full while other nodes are not.
+    That is the case if the previously scheduled revision would not fit either, or if the slot is
+    pinned to a node that is lost, or that is full while other nodes are not.
     """
     current, revision = slot.current, slot.current.revision
     if current.pinned_node_id is not None and snapshot.loss_reason(current) is not None:
@@ -285,7 +294,7 @@ def is_placed_elsewhere(snapshot: Snapshot, waiting: Task) -> bool:
 
 
 def last_rejected_task(slot: Slot) -> Task | None:
-    """Return the latest task that a pinned slot's node failed to prepare.
+    """Return the latest task in a pinned slot that the node failed to prepare.
 
     Return None if the slot is not pinned, or if the node has started another task of the same
     revision.
@@ -303,7 +312,7 @@ def last_rejected_task(slot: Slot) -> Task | None:
 def _is_from_earlier_update(slot: Slot, status: UpdateStatus) -> bool:
     """Return whether the current task failed or terminated before this update started.
 
-    An earlier update may have used the same revision, and each update retries the release.
+    An earlier update may have used the same revision, and each update gets a fresh attempt.
     """
     current = slot.current
     if not is_given_up(current) or current.created_at_ns >= status.started_at_ns:
@@ -313,14 +322,14 @@ def _is_from_earlier_update(slot: Slot, status: UpdateStatus) -> bool:
 
 
 def _is_untouched(slot: Slot, status: UpdateStatus) -> bool:
-    """Return whether a rollback can skip a slot because it never left the restored release."""
+    """Return whether a rollback can skip a slot because it still runs the restored revision."""
     if status.state is not UpdateState.ROLLBACK_STARTED:
         return False
     if slot.current.created_at_ns < status.started_at_ns:
         return True
     # The current task may continue a chain of replacements that started before the rollback. The
     # chain does not count if it had already terminated by then, or if it ran alongside a task of
-    # another release.
+    # another revision.
     alive = {task.id: task for task in slot.tasks if _was_alive(task, status.started_at_ns)}
     follows_one = any(task.id in alive for task in slot.chain)
     return follows_one and all(task.revision == slot.current.revision for task in alive.values())
@@ -392,7 +401,7 @@ def _exited_early(snapshot: Snapshot, task: Task, status: UpdateStatus) -> bool:
 
 
 def _deadline_ns(snapshot: Snapshot, slot: Slot, status: UpdateStatus) -> int:
-    """Return the time at which a slot that is not healthy counts as failed.
+    """Return the deadline for a slot to become healthy before it counts as failed.
 
     The timeout starts when this update first changed the slot, but not before the old task has
     stopped.

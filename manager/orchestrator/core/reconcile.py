@@ -72,7 +72,7 @@ from skep.manager.orchestrator.core.slots import (
 from skep.manager.orchestrator.core.snapshot import Snapshot
 from skep.manager.store.core.command import COMMAND_CHANGES_LIMIT
 
-# No more fit into one transaction. The next pass creates the rest.
+# At most this many fit into one transaction. The next pass creates the rest.
 CREATED_LIMIT = COMMAND_CHANGES_LIMIT
 
 
@@ -200,10 +200,10 @@ def _reconcile_slot(snapshot: Snapshot, slot: Slot, plan: Plan, moving: int) -> 
 
 
 def _stop_predecessors(snapshot: Snapshot, slot: Slot, plan: Plan) -> bool:
-    """Stop predecessors once the current task is healthy, or if they cannot continue anyway.
+    """Stop predecessors once the current task is healthy, or if they cannot keep running.
 
-    Return whether a task was marked to stop. If so, the next pass continues, and starts nothing
-    until that task has stopped.
+    Return whether any task was marked to stop. If so, later passes start nothing in the slot until
+    that task has stopped.
     """
     current, is_changed = slot.current, False
     for old in slot.predecessors:
@@ -256,9 +256,9 @@ def _early_stop_reason(snapshot: Snapshot, slot: Slot, old: Task, plan: Plan) ->
 
 
 def _is_late_update(snapshot: Snapshot, slot: Slot) -> bool:
-    """Return whether the current task belongs to an update that initially could not place it.
+    """Return whether the current task is a delayed update of a slot that was unschedulable.
 
-    In that case, updating the slot also moves it.
+    In that case, updating the slot also moves it to another node.
     """
     status, current = snapshot.service.update, slot.current
     return (

@@ -60,7 +60,8 @@ def _recent_restarts(chain: Sequence[Task], window_ns: int, now_ns: int) -> int:
     unlimited attempts.
     """
     old = chain[-1]
-    # A task that is no longer desired was last updated when restarts were abandoned.
+    # For a task that is no longer desired, the last update is when the orchestrator stopped
+    # restarting it.
     until_ns = now_ns if old.is_wanted else old.updated_at_ns
     ages_ns: dict[int, int] = {}
     waited_ns = 0
@@ -106,7 +107,7 @@ def _failed_quickly(task: Task) -> bool:
 
 
 def steady_after_ns(snapshot: Snapshot, chain: Sequence[Task]) -> int:
-    """Return how long a slot's next task must stay healthy to count as steady.
+    """Return how long a slot's next task must stay healthy to end a restart loop.
 
     In a restart loop, this is twice the longest uptime of the previous tasks. Otherwise it is 0.
     The successor of a task that was moved or stopped inherits that task's value.

@@ -6,16 +6,16 @@ restarting or moving individual tasks. Each call:
 
 1. Determines the progress of each slot (`progress`).
 2. Records failed slots, and pauses or rolls back if there are too many.
-3. Records whether the release is proven.
+3. Records whether the new revision has proven healthy.
 4. Updates as many additional slots as the policy allows.
 5. Returns the final status once every slot is updated.
 
-All of this is derived from the tasks. The service's update status stores only what the tasks cannot
-show, such as which slots failed.
+All of this is derived from the tasks. The service's update status stores only what cannot be
+derived, such as which slots failed.
 
 While an update is in progress or paused, slots that it has not reached keep their revision even if
-their task is replaced for another reason. An unproven release therefore never spreads faster than
-the policy allows.
+their task is replaced for another reason. An unproven revision is therefore never rolled out faster
+than the policy allows.
 """
 
 from __future__ import annotations
@@ -121,7 +121,7 @@ def _with_failures(status: UpdateStatus, updates: list[SlotUpdate]) -> UpdateSta
 def _with_proof(
     snapshot: Snapshot, status: UpdateStatus, updates: list[SlotUpdate]
 ) -> UpdateStatus:
-    """Return the status, marked as proven if the release's first slots have succeeded.
+    """Return the update status, marked as proven if the first updated slots have succeeded.
 
     A slot succeeds by passing its health check or, if it has none, by running for the monitor
     period.
@@ -142,10 +142,11 @@ def _has_failed(status: UpdateStatus, updates: list[SlotUpdate], count: int) -> 
 
 
 def _excused_slots(updates: list[SlotUpdate]) -> set[int]:
-    """Return the slots of a global service that failed because of their node, not the release.
+    """Return the slots of a global service that failed because of a node problem, not a bad
+    revision.
 
-    These are slots on nodes that cannot prepare the release while other nodes can. A single
-    rejection is excused until a second node shows whether the release is at fault.
+    These are slots on nodes that cannot prepare the new revision while other nodes can. A single
+    rejection is tolerated until the result on a second node shows whether the revision is at fault.
     """
     rejected = {
         update.slot.number for update in updates if last_rejected_task(update.slot) is not None
@@ -186,7 +187,7 @@ def _is_complete(snapshot: Snapshot, updates: list[SlotUpdate], count: int) -> b
         return False
     if any(update.phase is Phase.DONE for update in updates):
         return True
-    # No slot runs the new release yet, so unplaced slots must still be tried.
+    # No slot runs the new revision yet, so unscheduled slots must still be tried.
     unplaced = [update.slot for update in updates if update.phase is Phase.UNPLACED]
     return not any(slot.was_ever_placed for slot in unplaced)
 
@@ -220,7 +221,7 @@ def _update_next_slots(
 ) -> set[int]:
     """Update as many slots as the policy allows, and return the changed slot numbers.
 
-    `created` is the number of new slots in this pass. They prove the release before any serving
+    `created` is the number of new slots in this pass. They serve as canaries before any serving
     task is replaced.
     """
     changed: set[int] = set()
@@ -241,7 +242,7 @@ def _update_next_slots(
     changed |= handed_over
     budget = _free_parallelism(status, updates, len(handed_over) + on_trial)
     if status.state is UpdateState.ROLLBACK_STARTED:
-        # Slots that the failed release took down are restored regardless of parallelism.
+        # Slots that the failed update took down are restored regardless of parallelism.
         down = sum(1 for slot in remaining if not slot.is_serving)
         budget = None if budget is None else max(budget, down)
     preparing = sum(1 for slot_state in updates if slot_state.phase in HELD_BACK) - len(handed_over)
@@ -315,7 +316,7 @@ def _hand_over(
 
 
 def _replace_crowded(snapshot: Snapshot, slot: Slot, plan: Plan) -> None:
-    """Replace a task that does not fit alongside its predecessor with an in-place replacement."""
+    """Schedule an in-place replacement for a task that does not fit alongside its predecessor."""
     old, decision = slot.current, plan.decide()
     new = snapshot.new_task(slot.number, old.revision, old.pinned_node_id)
     new = replace(new, desired_state=DesiredState.READY, start_at_ns=REPLACE_IN_PLACE_NS)
@@ -329,8 +330,8 @@ def _free_parallelism(
 ) -> int | None:
     """Return how many more slots may change now, or None if there is no limit.
 
-    `handled` slots have already been changed in this pass. Until the release is proven, slots that
-    run it count as busy even if they are healthy.
+    `handled` slots have already been changed in this pass. Until the new revision has proven
+    healthy, slots that run it count as busy even if they are healthy.
     """
     if status.policy.parallelism == 0:
         return None

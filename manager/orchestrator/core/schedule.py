@@ -1,9 +1,9 @@
 """Starts the runs of scheduled jobs.
 
 For each scheduled time, the leader's clock determines whether a run starts or the time is recorded
-as a gap. Either outcome is written together with the next scheduled time, so a new leader neither
-misses nor repeats a run. If the clock was ahead and is corrected, scheduled times that were
-recorded as gaps get their runs. A scheduled time never gets two runs.
+as skipped (a "gap"). Either outcome is written together with the next scheduled time, so a new
+leader neither misses nor repeats a run. If the clock was ahead and is corrected, scheduled times
+that were recorded as gaps are run after all. A scheduled time is never run twice.
 """
 
 from __future__ import annotations
@@ -91,15 +91,15 @@ def _adjust_for_clock(schedule: Schedule, job: JobStatus, clock_ns: int) -> JobS
 
 
 def _has_full_history_since(job: JobStatus, gap: Gap) -> bool:
-    """Return whether all runs since a gap are still recorded, so that none can be repeated."""
+    """Return whether the run history is complete since a gap, so that no run can be repeated."""
     since = [run for run in job.runs if run.number > gap.after_run]
     return not since or len(since) == since[-1].number - gap.after_run
 
 
 def _stuck_runs(service: Service, tasks: TasksByRun, now_ns: int) -> dict[int, Run]:
-    """Return the active runs that must not block the next run, already marked as failed.
+    """Return the stuck runs that must not block the next run, marked as failed.
 
-    If the user has set a maximum number of attempts, a run is allowed to use them.
+    If the user has set a maximum number of attempts, a run may use all of them first.
     """
     stuck: dict[int, Run] = {}
     for run in (service.job or JobStatus()).active:
@@ -183,7 +183,9 @@ def _first_within_deadline(schedule: Schedule, due_ns: int, clock_ns: int) -> in
 
 
 def _last_before(schedule: Schedule, earlier_ns: int, end_ns: int) -> int:
-    """Return the last scheduled time before `end_ns`, given an earlier scheduled time."""
+    """Return the last scheduled time before `end_ns`. `earlier_ns` is a known earlier scheduled
+    time.
+    """
     while end_ns - earlier_ns > MINUTE_NS:
         middle_ns = (earlier_ns + end_ns) // 2
         next_at_ns = next_run_ns(schedule.cron, schedule.zone, middle_ns)
@@ -204,7 +206,10 @@ def _next_time_after(schedule: Schedule, job: JobStatus, after_ns: int) -> int |
 
 
 def _with_gap(job: JobStatus, times: tuple[int, int], reason: GapReason, message: str) -> JobStatus:
-    """Return the job with a new gap, or with its last gap extended if the reason is the same."""
+    """Return the job with skipped scheduled times recorded as a gap.
+
+    The last gap is extended if it has the same reason.
+    """
     first_ns, last_ns = times
     number = job.runs[-1].number if job.runs else 0
     last = job.gaps[-1] if job.gaps else None

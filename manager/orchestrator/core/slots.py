@@ -44,8 +44,8 @@ class Slot(Struct, frozen=True, dict=True, gc=True):
 
     @functools.cached_property
     def _current(self) -> Task:
-        # If no task is desired, prefer the target revision, because newer tasks belong to a release
-        # that was rolled back.
+        # If no task is desired, prefer the target revision, because newer tasks belong to a
+        # revision that was rolled back.
         target_tasks = [task for task in self.tasks if task.revision == self.target]
         fallback = (target_tasks or self.tasks)[-1]
         desired = next((task for task in reversed(self.tasks) if task.is_wanted), fallback)
@@ -140,7 +140,9 @@ def is_running(task: Task) -> bool:
 
 
 def is_up_to_date(snapshot: Snapshot, task: Task) -> bool:
-    """Return whether a task runs the current revision on an eligible node, and is steady."""
+    """Return whether a task runs the current revision on an eligible node and is not in a restart
+    loop.
+    """
     is_current = task.revision == snapshot.service.task_revision
     is_steady = is_running(task) and not task.steady_after_ns
     return is_current and is_steady and snapshot.may_stay(task)

@@ -59,11 +59,11 @@ class Snapshot:
     previous_writers: Callable[[], Sequence[Task]] = tuple
     """Returns the tasks of other services that must exit before this service uses its storage."""
     protected_task_revision: Callable[[], int | None] = lambda: None
-    """Returns the task revision that has had access to the service's data since the update started,
-    if the pre-update revision must not be started on that data.
+    """Returns the task revision that new tasks must use if starting the pre-update revision would
+    downgrade the service's data.
     """
     is_pinned: Callable[[Task], bool] = lambda _: False
-    """Returns whether a task's data exists only on its node."""
+    """Returns whether a task has data that exists only on its node."""
 
     def can_reuse_plan(self, earlier: Snapshot) -> bool:
         """Return whether a plan that was computed from an earlier snapshot is still valid."""
@@ -92,7 +92,7 @@ class Snapshot:
 
     @property
     def has_health_test(self) -> bool:
-        """Whether tasks have a health check, so that healthy means more than running."""
+        """Whether the service's tasks have a health check."""
         health = self.spec.task.run.health
         return health is not None and health.has_test
 
@@ -101,12 +101,14 @@ class Snapshot:
         return self.spec_of(task.revision) or self.spec
 
     def stop_bound_ns(self, task: Task) -> int:
-        """Return how long to wait for a task to stop before its slot continues without it."""
+        """Return how long to wait for a task to stop before its slot proceeds anyway."""
         spec = self.spec_for(task).task
         return spec.run.stop_ns + (spec.stop_after_disconnect_ns or 0) + STOP_MARGIN_NS
 
     def is_exclusive(self, task: Task) -> bool:
-        """Return whether a task must be known to have stopped before another starts in its slot."""
+        """Return whether a task must be confirmed stopped before another task starts in its
+        slot.
+        """
         return self.spec_for(task).task.is_exclusive
 
     def forbids_overlap(self, task: Task) -> bool:
@@ -154,7 +156,7 @@ class Snapshot:
 
     @functools.cached_property
     def _removed_writers(self) -> Sequence[Task]:
-        """Tasks of removed slots with data that a different slot may take over."""
+        """Tasks in removed slots that have data which another slot may take over."""
         is_single = is_single_replica(self.spec)
         removed = (task for task in self.tasks if task.desired_state is DesiredState.REMOVE)
         return [task for task in removed if is_single or task.volumes]
@@ -179,9 +181,9 @@ class Snapshot:
         return max((task.updated_at_ns for task in self.tasks if task.is_terminal), default=0)
 
     def is_alive(self, task: Task) -> bool:
-        """Return whether a task may still be running and managers will learn when it stops.
+        """Return whether a task may still be running and its termination can be detected.
 
-        A lost node cannot report that, but fencing establishes it for exclusive tasks.
+        A lost node cannot report termination, but for exclusive tasks, fencing guarantees it.
         """
         node = self.nodes.get(task.node_id) if task.node_id is not None else None
         is_up = node is not None and node.state is not NodeState.DOWN
@@ -270,10 +272,10 @@ class Snapshot:
         return results[key]
 
     def node_changed_at_ns(self, task: Task) -> int:
-        """Return when a task's node last changed.
+        """Return the time at which a task's node was last updated.
 
-        If the task must be evicted, that was known by this time, unless the reason is too many
-        replicas on the node.
+        This is an upper bound on when the task became due for eviction, unless it is evicted
+        because the node has too many replicas.
         """
         node = self.nodes.get(task.node_id) if task.node_id is not None else None
         return 0 if node is None else node.updated_at_ns
@@ -293,7 +295,7 @@ class Snapshot:
 
     @functools.cached_property
     def _crowded(self) -> frozenset[tuple[NodeId, int]]:
-        """The slots that exceed their node's replica limit, counting the highest numbers as
+        """The slots that exceed their node's replica limit. The highest-numbered slots are the
         excess.
         """
         task_by_revision = {task.revision: task for task in self.tasks}
@@ -330,7 +332,7 @@ class Snapshot:
 def read_snapshot(
     view: View, service: Service, now_ns: int, new_id: Callable[[], str] = str
 ) -> Snapshot:
-    """Read a service and everything that decisions about it depend on.
+    """Read a service and all the state needed to reconcile it.
 
     `new_id` generates the IDs of new tasks.
     """

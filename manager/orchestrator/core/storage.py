@@ -1,9 +1,9 @@
-"""Records storage that placed tasks use but that is not in the store yet.
+"""Records storage that scheduled tasks use but that is not in the store yet.
 
-The scheduler records what it knows when it places a task. This module adds what is learned later:
-anonymous volumes that a worker reports, bind mounts of tasks from before an upgrade, and bind
-mounts that turn out to be on a network file system. The orchestrator calls it before each pass, so
-that no task is replaced while its data is unaccounted for.
+The scheduler records the storage that is known when it places a task. This module records storage
+that is discovered later: anonymous volumes that a worker reports, bind mounts of tasks from before
+an upgrade, and bind mounts that turn out to be on a network file system. The orchestrator calls it
+before each pass, so that no task is replaced while its data is unaccounted for.
 """
 
 from __future__ import annotations

@@ -207,7 +207,10 @@ class Engine:
 
     @property
     def can_commit(self) -> bool:
-        """Whether this node is the leader and the next entry is durable on it and on a majority."""
+        """Whether this node is the leader and can commit the next entry.
+
+        The entry must be durable both on this node and on a majority.
+        """
         index = self.commit_index + 1
         if not self.is_leader or self._journal.durable_index < index:
             return False
@@ -217,7 +220,7 @@ class Engine:
 
     @property
     def next_deadline(self) -> float:
-        """The time at which `tick` must be called next if nothing else happens."""
+        """The time at which `tick` must next be called, unless an event occurs first."""
         if self.is_leader:
             return float(self._raft._SyncObj__newAppendEntriesTime)
         return float(self._raft._SyncObj__raftElectionDeadline)
@@ -276,8 +279,9 @@ class Engine:
         self._raft._SyncObj__raftElectionDeadline = float("-inf")
 
     def transfer(self, to: int | None) -> bool:
-        """Transfer leadership to `to` or to the best successor. Return False if the target is
-        behind.
+        """Transfer leadership to `to`, or to the best successor if unspecified.
+
+        Return False if the target's log is not up to date.
         """
         results: list[int] = []
         node = self._best_successor() if to is None else self._node(to)
@@ -312,7 +316,7 @@ class Engine:
     def receive_append(
         self, peer: int, term: int, commit: int, prev: tuple[int, int], entries: Sequence[LogEntry]
     ) -> None:
-        """Append entries that follow `prev` (index, term) and have passed the guard."""
+        """Append validated entries after `prev`, given as (index, term)."""
         self._receive(
             peer,
             type="append_entries",

@@ -74,7 +74,7 @@ class JournalStub:
 
 
 class MemberNodes:
-    """The other members, as the node sets that the engine expects.
+    """Presents the other Raft members as the node sets that the engine expects.
 
     The sets are derived from the log on every access, so the engine never misses a membership
     change or its rollback.
@@ -121,7 +121,10 @@ class SerializerStub:
         return self._busy, None
 
     def getTransmissionData(self, _node: object) -> None:
-        """Return no data. The engine then sends a heartbeat, which reveals who needs a snapshot."""
+        """Return no data, so that the engine sends a heartbeat instead.
+
+        That heartbeat identifies the peers that need a snapshot.
+        """
         return
 
     def cancelTransmisstion(self, _node: object) -> None: ...

@@ -27,7 +27,7 @@ TRANSFER_RETRY_S = 0.3
 
 
 class Steps(Protocol):
-    """The part of `Replica` that the leader uses to schedule work."""
+    """The subset of `Replica` that the leader uses to schedule work."""
 
     def wake(self) -> None:
         """Schedule the next step."""
@@ -74,12 +74,13 @@ class Leader:
 
     @property
     def may_change_members(self) -> bool:
-        """Whether the leader may append a membership change on its own initiative."""
+        """Whether the leader may make an automatic membership change."""
         return self.is_ready and not self._is_transferring and not self._is_closed
 
     def check_term(self) -> None:
-        """Fail all callers if leadership was lost. Must be called before the node can lead
-        again.
+        """Fail all pending requests if leadership was lost.
+
+        This must be called before the node can become leader again.
         """
         engine = self._engine
         if self._term is not None and (not engine.is_leader or engine.term != self._term):
@@ -134,7 +135,7 @@ class Leader:
             raise NotLeader(None, "this manager is transferring leadership")
 
     async def propose(self, command: bytes, term: int, deadline_s: float) -> object:
-        """Commit a command in exactly `term`; see `RaftNode.propose`."""
+        """Commit a command, but only in the given `term`; see `RaftNode.propose`."""
         size, settings = len(command), self._settings
         if size > settings.command_limit_bytes:
             limit = settings.command_limit_bytes
@@ -193,9 +194,7 @@ class Leader:
             self._is_transferring = False
 
     async def try_transfer(self, to: int | None, deadline_s: float) -> bool:
-        """Transfer leadership once all commands are applied, and return whether it succeeded in
-        time.
-        """
+        """Transfer leadership once all commands are applied. Return False on timeout."""
         engine, retry_at = self._engine, float(self._env.now())
         deadline = retry_at + deadline_s
         while engine.is_leader and self._env.now() < deadline and not self._is_terminated:

@@ -35,7 +35,7 @@ logger = logging.getLogger(__name__)
 
 
 class PeerCheck(Protocol):
-    """A check of whether a manager's certificate is allowed to participate in Raft."""
+    """Callback that checks whether a peer's certificate may participate in Raft."""
 
     def __call__(self, caller: Caller, raft_id: int, *, is_member: bool) -> str:
         """Return why the peer is rejected, or "" if it is accepted.

@@ -66,7 +66,7 @@ class Membership:
         await self._change(without_member, deadline_s)
 
     def advance(self) -> None:
-        """Make any automatic membership changes as the leader. This is cheap if there are none."""
+        """Apply any pending automatic membership changes. Leader only; cheap if there are none."""
         current = self._journal.log.members
         if current is self._complete or not self._may_change():
             return
@@ -133,7 +133,9 @@ class Membership:
         return members.may_change(self._journal.log.members_index, self._engine.commit_index)
 
     async def _change(self, transform: Callable[[Members], Members], deadline_s: float) -> None:
-        """Wait until no other change is pending, then commit `transform` of the current members."""
+        """Wait for any pending change, then apply `transform` to the current members and commit the
+        result.
+        """
         deadline, term = self._env.now() + deadline_s, self._engine.term
         self._leader.check(term)
         while not self._may_change():

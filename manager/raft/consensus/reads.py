@@ -57,8 +57,9 @@ class Reads:
         return read
 
     def pump(self) -> None:
-        """Start the next round, or resend an unconfirmed one. All committed entries must be
-        applied.
+        """Start the next probe round, or resend an unconfirmed round.
+
+        All committed entries must already be applied.
         """
         if self._round is None and self._waiting:
             self._last_round += 1

@@ -49,7 +49,7 @@ class Receiver:
                 """These frames are handled by `Links`."""
 
     def needs_step(self, frame: codec.AnyFrame) -> bool:
-        """Return whether a frame leaves non-urgent work for the next step."""
+        """Return whether a frame creates non-urgent work for the replica's next step."""
         return (
             not isinstance(frame, codec.AppendResponse)
             or not self.engine.is_leader

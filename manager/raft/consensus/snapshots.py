@@ -28,7 +28,7 @@ logger = logging.getLogger(__name__)
 
 
 class Snapshots:
-    """The snapshot manager of a running node."""
+    """Creates, sends and installs the snapshots of a running node."""
 
     def __init__(
         self, context: Context, engine: Engine, journal: Journal, store: SnapshotStore, links: Links
@@ -97,8 +97,8 @@ class Snapshots:
         return True
 
     def _compaction_index(self, index: int) -> int:
-        """Return the index at which to compact the log, retaining a limited number of covered
-        entries.
+        """Return the log compaction index, which retains some of the entries covered by the
+        snapshot.
         """
         log, retained_bytes = self._journal.log, 0
         lowest = max(log.first_index, index - self._settings.retained_entries)

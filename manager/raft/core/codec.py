@@ -45,9 +45,9 @@ class Hello(Frame, frozen=True, tag="hello"):
 
 
 class Refused(Frame, frozen=True, tag="refused"):
-    """The response to a rejected hello, which the peer logs.
+    """The response to a rejected hello. The peer logs the reason.
 
-    If `is_final` is set, the peer will always be rejected while it has its current disk.
+    If `is_final` is set, the rejection is permanent for the peer's current disk.
     """
 
     why: str
@@ -208,7 +208,7 @@ def decode(data: bytes) -> AnyFrame:
 
 
 def requires_durability(frame: AnyFrame) -> bool:
-    """Return whether the recipient of a frame relies on the sender's state being on disk."""
+    """Return whether the sender's state must be durable before this frame is sent."""
     match frame:
         case VoteRequest(pre=pre) | VoteResponse(pre=pre):
             return not pre

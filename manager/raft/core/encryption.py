@@ -59,7 +59,7 @@ class Cipher:
         )
 
     def encrypt(self, data: bytes, nonce: bytes, position: bytes) -> bytes:
-        """Encrypt data for one position in the file. Decryption requires the same `position`."""
+        """Encrypt data for a given file position. Decryption requires the same `position`."""
         sealed: bytes = self._aead.encrypt(nonce, data, position)
         return nonce + sealed
 

@@ -16,7 +16,9 @@ from skep.manager.raft.core.members import NO_MEMBERS, Members
 
 
 class LogBroken(Fatal):
-    """Committed entries would be lost or differ between nodes. This node must stop."""
+    """A Raft invariant was violated: committed entries would be lost or diverge. The node must
+    stop.
+    """
 
 
 # -------------------------------------------------------------------------------- AppendEntries
@@ -24,9 +26,9 @@ class LogBroken(Fatal):
 
 @dataclass(frozen=True, slots=True)
 class Accept:
-    """The engine may append these entries after (prev_index, prev_term).
+    """The entries may be appended after (prev_index, prev_term).
 
-    Any entries that it truncates as a result are conflicting and uncommitted.
+    Any entries that the engine truncates as a result are conflicting and uncommitted.
     """
 
     prev_index: int
@@ -101,7 +103,7 @@ def known_prefix(log: Log, entries: list[LogEntry]) -> int:
 
 
 def _start_of_term(log: Log, commit: int, index: int) -> int:
-    """Return where to resume after a conflict at `index`, backing up a whole term per message."""
+    """Return the index to resume from after a conflict at `index`, skipping back a whole term."""
     term = log.term_at(index)
     while index > commit + 1 and log.term_at(index - 1) == term:
         index -= 1
@@ -117,10 +119,11 @@ def _divergence_message(log: Log, index: int, term: int) -> str:
 
 @dataclass(slots=True)
 class Backtrack:
-    """Prevents a later "log too short" response from raising the hint of an earlier conflict.
+    """Keeps the `next_index` hint from increasing until the follower's log matches the leader's.
 
-    With several appends in flight, both responses reach the leader together and the last one wins,
-    so the leader would alternate between the two forever.
+    With several appends in flight, a conflict response and a later "log too short" response reach
+    the leader together, and the last one wins. The leader would then alternate between the two
+    hints forever.
     """
 
     _term: int = 0
@@ -172,8 +175,9 @@ def may_grant_pre_vote(
     leader_seen_s_ago: float,
     election_min_s: float,
 ) -> bool:
-    """Return whether to grant a pre-vote (thesis, section 9.6). It is denied while a leader is in
-    contact.
+    """Return whether to grant a pre-vote (thesis, section 9.6).
+
+    A pre-vote is denied if this node has recently heard from a leader.
     """
     return (
         request.term > current
@@ -219,7 +223,7 @@ class Ballot:
 
 
 def durable_commit_index(log: Log, *, proposed: int, current: int, durable: int, term: int) -> int:
-    """Return the commit index of a leader that counts its own entries only once they are durable.
+    """Return the leader's commit index, counting its own entries only once they are durable.
 
     The engine counts entries as soon as they are appended, so its proposal is capped at the last
     durable entry. If that entry is from an older term, the commit index does not advance, because

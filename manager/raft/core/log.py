@@ -25,7 +25,7 @@ class LogEntry(NamedTuple):
 
 
 class Base(msgspec.Struct, frozen=True):
-    """The entry that a log continues from, and the members as of that entry."""
+    """The starting entry of a log, and the membership as of that entry."""
 
     index: int = 1
     term: int = 0

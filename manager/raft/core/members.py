@@ -133,8 +133,9 @@ def without(members: Members, raft_id: int) -> Members:
 
 
 def with_sole_voter(members: Members, raft_id: int) -> Members:
-    """Return a membership with only this manager. Use only for recovery, never on a running
-    cluster.
+    """Return a membership with only this manager.
+
+    Use this only for offline recovery, never on a running cluster.
     """
     remaining = tuple(member for member in members.members if member.raft_id == raft_id)
     lost = (member.raft_id for member in members.members if member.raft_id != raft_id)
@@ -154,9 +155,7 @@ def may_change(changed_at: int, commit: int) -> bool:
 
 
 def is_one_step(before: Members, after: Members) -> bool:
-    """Return whether two memberships differ by at most one voter, and so may be adjacent in the
-    log.
-    """
+    """Return whether two memberships differ by at most one voter, as consecutive ones must."""
     return len(set(before.voters()) ^ set(after.voters())) <= 1
 
 
@@ -173,10 +172,11 @@ def unreachable_majority(members: Members, leaving: int, reachable: frozenset[in
 
 
 def rejection_reason(members: Members, removed: tuple[int, ...], raft_id: int, journal: str) -> str:
-    """Return why a connecting manager is permanently rejected with its current disk, or "".
+    """Return why a connecting manager is permanently rejected, or "" if it is not.
 
-    `removed` lists the managers whose removal is committed. `members` may be stale or uncommitted,
-    which is harmless because the journal ID of a Raft ID never changes.
+    The rejection applies for as long as the manager keeps its current disk. `removed` lists the
+    managers with a committed removal. `members` may be stale or uncommitted, which is harmless
+    because the journal ID of a Raft ID never changes.
     """
     if raft_id in removed:
         return (

@@ -17,7 +17,7 @@ REJOIN = (
     "Remove this manager from the cluster and join it again or, if it is the only remaining "
     "manager, restore a backup."
 )
-"""The remedy for a manager whose disk is missing data."""
+"""Recovery instructions for a manager that has lost data on disk."""
 
 RECOVERY_BUMP = 1_000_000
 """The number of terms and entries that a cluster skips when it restarts from an old state.
@@ -62,7 +62,9 @@ class DiskFailed(Fatal):
 
 
 class RemovedFromCluster(Fatal):
-    """The cluster permanently rejects this manager with its current disk."""
+    """This manager was permanently rejected by the cluster, and cannot rejoin with its current
+    disk.
+    """
 
 
 def is_full(error: OSError) -> bool:
@@ -89,8 +91,9 @@ def disk_errors_are_fatal(directory: str, operation: str) -> Iterator[None]:
 
 @dataclass(frozen=True, slots=True)
 class Leadership:
-    """The current term and leader. `is_leader` is set once this node has applied its first entry of
-    `term`.
+    """The current term and leader.
+
+    `is_leader` is set once this node has applied its first entry of `term`.
     """
 
     term: int
@@ -118,7 +121,7 @@ class Progress:
 
 
 class SnapshotLoader(Protocol):
-    """An incremental loader of state from the chunks of a snapshot."""
+    """Loads state incrementally from the chunks of a snapshot."""
 
     def add(self, chunk: bytes) -> None:
         """Load the next chunk."""

@@ -100,7 +100,7 @@ class Truncated(Record, frozen=True, tag="truncated"):
 
 
 class Reset(Record, frozen=True, tag="reset"):
-    """A marker that the log continues after this entry, and that later entries are removed.
+    """Marks the entry that the log continues from. All later entries are removed.
 
     If the entry itself is not in the log, a snapshot replaces all entries.
     """
@@ -150,7 +150,7 @@ def _parts(
 
 
 def reset(base: Base) -> Reset:
-    """Return the record for a log that continues from `base`."""
+    """Return a `Reset` record that restarts the log from `base`."""
     return Reset(base.index, base.term, base.members)
 
 
@@ -160,7 +160,9 @@ def encode_segment(opened: Opened, bodies: Iterable[bytes], cipher: Cipher | Non
 
 
 def label(opened: Opened) -> bytes:
-    """Return a journal that contains only its format, for releases that support only format 1."""
+    """Return a stub journal that contains only the format number, for Skep versions limited to
+    format 1.
+    """
     return b"".join(encode_batch((encode_body(opened),), 0))
 
 

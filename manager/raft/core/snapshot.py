@@ -174,7 +174,7 @@ class ReceivedSnapshot:
             raise corrupt(f"it ends at entry {base.index}, but {self.index} was announced")
 
     def _legacy_parts(self) -> Iterator[bytes]:
-        """Convert the bare state and checksum that older releases send into a snapshot file."""
+        """Convert the raw state and checksum sent by older Skep versions into a snapshot file."""
         state = b"".join(self.data)
         if zlib.crc32(state) != self.checksum:
             raise corrupt("state checksum mismatch")

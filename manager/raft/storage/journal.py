@@ -241,7 +241,7 @@ class Journal:
     # --------------------------------------------------------------------------------- writing
 
     def expect_more(self) -> None:
-        """Note that the event loop has other work, so the next batches do not count as lone
+        """Signal that the event loop is busy, so that the next batches are not treated as isolated
         writes.
         """
         self._lone_batches = 0
@@ -360,7 +360,11 @@ class Journal:
         self._is_sealed = True
 
     async def _remove_covered(self) -> None:
-        """Delete the segments that precede the last one whose base is covered by a snapshot."""
+        """Delete the segments that a snapshot has made obsolete.
+
+        These are the segments before the last segment that starts at an entry covered by the
+        snapshot.
+        """
         base_indexes = [segment.base_index for segment in self._segments]
         covered = [
             position for position, index in enumerate(base_indexes) if index <= self._covered_index

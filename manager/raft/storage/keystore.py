@@ -37,7 +37,7 @@ class KeyFileCorrupt(Fatal):
 
 
 class DataKey(msgspec.Struct, frozen=True):
-    """The secret from which file keys are derived, and the ID by which files refer to it."""
+    """A secret from which file keys are derived, and its ID."""
 
     id: str
     secret: bytes
@@ -85,8 +85,9 @@ class KeyStore:
 
     @property
     def is_locked(self) -> bool:
-        """Whether `unlock` must be called. The first access reads the key file, and can raise like
-        `open`.
+        """Whether `unlock` must be called.
+
+        The first access reads the key file, and can raise the same errors as `open`.
         """
         if self._file is None:
             self._file = self._read()

@@ -69,8 +69,9 @@ class SnapshotStore:
         self.index = base.index
 
     async def _load(self) -> tuple[Base, SnapshotLoader] | None:
-        """Read the snapshot, and return its base and an unfinished loader, or None if there is
-        none.
+        """Read the snapshot, and return its base and an unfinished loader.
+
+        Return None if there is no snapshot.
         """
         reader = await self._open()
         if reader is None:

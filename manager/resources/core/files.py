@@ -310,7 +310,7 @@ def _create_file(
 def _reuse_identical(
     tx: Transaction, kind: type[F], request: CreateConfigRequest | CreateSecretRequest
 ) -> F | None:
-    """Return the latest file in the family with the same content, if any.
+    """Return the latest version of a config or secret that has the same content, if any.
 
     Its labels are updated to match the request, since labels do not affect the services that use
     it.

@@ -1,8 +1,8 @@
-"""Tracks storage that is lost with a node or cluster, and the operator's decision about it.
+"""Tracks volume data that was lost with a node or cluster, until an operator resolves the loss.
 
-A task never silently starts with an empty volume where there used to be data. Its slot is recorded
-in `Volume.lost`, and the scheduler holds it back until an operator restores the files or accepts a
-node's current contents.
+A task never silently starts with an empty volume in place of lost data. Its slot is recorded in
+`Volume.lost`, and is not scheduled until an operator restores the files or accepts a node's current
+contents.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ def find_volume_blocker(view: View, node: Node) -> str:
 
 
 def lose_volumes(tx: Transaction, node: Node) -> None:
-    """Record which slots lose their data with a node that is being removed."""
+    """Record the slots that lose their data when a node is removed."""
     lost: dict[str, list[LostVolume]] = {}
     for volume, place in _only_copies_on(tx, node):
         lost.setdefault(volume.id, []).append(_as_lost(place, node.name))
@@ -101,7 +101,8 @@ def restore_database(old: Database, cluster_id: ClusterId, block: int, now_ns: i
         restored = replace(
             volume, locations=(), former_locations=(), lost=lost, version=new.version
         )
-        # The operator decides about the files anyway, and the old nodes cannot finish a restore.
+        # An operator must restore or accept the files anyway, and the old nodes cannot finish a
+        # restore.
         new.tables.put(replace(restored, partly_restored_on=()))
     return new
 
@@ -109,8 +110,8 @@ def restore_database(old: Database, cluster_id: ClusterId, block: int, now_ns: i
 def resolve_loss(tx: Transaction, volume: Volume, node: Node | None) -> Volume:
     """Unblock slots that have lost a volume, and return the updated row.
 
-    If `node` is given, the slots of one lost node continue with the files on `node`. That is the
-    lost node with the same name if there is one, and otherwise the first. Slots that had separate
+    If `node` is given, the slots from one lost node are assigned to the files on `node`. The lost
+    node with the same name is preferred; otherwise the first one is used. Slots that had separate
     copies never get the same files. Without a node, all slots can be scheduled anywhere.
     """
     if node is None or volume.lost == _LOST_ENTIRELY:
@@ -130,14 +131,14 @@ def resolve_loss(tx: Transaction, volume: Volume, node: Node | None) -> Volume:
 
 
 def is_lost_entirely(volume: Volume) -> bool:
-    """Return whether a shared volume awaits a decision after a cluster restore."""
+    """Return whether a shared volume is marked as lost after a cluster restore."""
     return volume.lost == _LOST_ENTIRELY
 
 
 def _lose_external_volumes(tx: Transaction, service: Service, ids: Iterator[str]) -> None:
-    """Hold back a fenced service that uses an NFS or plugin volume.
+    """Mark an exclusive service's NFS and plugin volumes as lost, so that its tasks do not start.
 
-    The new cluster cannot know when the old task has stopped.
+    The new cluster cannot tell whether the old cluster's task has stopped.
     """
     for storage in writable_storage_of(service.spec) if service.spec.task.is_exclusive else ():
         if storage.kind is not StorageKind.SHARED or "{{" in storage.name:
@@ -184,7 +185,7 @@ def _needs_data(view: View, volume: Volume, place: VolumeLocation) -> bool:
     """Return whether a slot needs its data, now or after a later scale-up or deploy.
 
     Global services have a volume on each node, and movable volumes may start empty. A host path
-    that backs a volume is covered by the decision about that volume.
+    that backs a volume is handled together with that volume.
     """
     service = view.named(Service, place.service_name)
     if service is None:

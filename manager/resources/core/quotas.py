@@ -95,7 +95,7 @@ class UsageIndex:
         return self._totals.get(user, _ZERO)
 
     def usages(self, view: View) -> Iterator[Usage]:
-        """Yield the usage of every deployer who owns at least one object."""
+        """Yield the resource usage of every deployer who owns at least one object."""
         for user, count in sorted(self._totals.items()):
             yield Usage(user=user, **_to_quota_fields(view, count))
 
@@ -174,7 +174,9 @@ def _max_concurrent_runs(service: Service) -> int:
 
 
 def _replicas_after_rollback(view: View, service: Service) -> int:
-    """Return the replicas that an automatic rollback would restore without a quota check."""
+    """Return the replica count that an automatic rollback would restore, bypassing the quota
+    check.
+    """
     update = service.update
     if update is None or not update.state.is_on_trial:
         return 0
@@ -189,9 +191,9 @@ def _size(pairs: Pairs) -> int:
 
 
 def check_request(view: View, user: User | None, request: object) -> None:
-    """Reject a growing stack that by itself exceeds the user's quota, before any work is done.
+    """Reject a deploy early if it adds services and the stack alone exceeds the user's quota.
 
-    `check_quota` does the exact count.
+    `check_quota` performs the exact check later.
 
     Raises:
         CallError: The stack has more services than the object quota allows.
@@ -298,7 +300,7 @@ def _check_subnets(tx: Transaction, user: User) -> None:
 
 
 def set_owner(tx: Transaction, owner: str) -> None:
-    """Set the owner of each changed row, which determines whose quota it is charged to."""
+    """Set the owner of each changed row. The row is charged to the owner's quota."""
     for _, changed in tuple(tx.rows()):
         row: Any = changed
         if type(row) in OWNED and row.owner != owner:

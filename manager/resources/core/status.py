@@ -151,7 +151,7 @@ def _count_desired(snapshot: Snapshot) -> tuple[int, Mapping[int, Slot]]:
 
 
 def _is_unavailable(snapshot: Snapshot, slot: Slot) -> bool:
-    """Return whether the node of a global slot cannot run it.
+    """Return whether a global service's slot cannot run on its node.
 
     This is the case if the node is lost, does not accept the task that the slot needs, or has no
     capacity for it while other nodes do.
@@ -170,7 +170,7 @@ def _is_unavailable(snapshot: Snapshot, slot: Slot) -> bool:
 def _unavailable_slot_problems(
     snapshot: Snapshot, unavailable: Iterable[Slot]
 ) -> tuple[Problem, ...]:
-    """Explain why some nodes do not yet run a global service, or its latest release."""
+    """Explain why some nodes are not running a global service, or not its latest revision."""
     return _group_errors_by_node(
         (
             snapshot.nodes.get(slot.current.pinned_node_id or NodeId("")),
@@ -199,7 +199,7 @@ def _group_errors_by_node(tasks: Iterable[tuple[Node | None, Task]]) -> tuple[Pr
 
 
 def _is_reachable(snapshot: Snapshot, task: Task) -> bool:
-    """Return whether a task is not terminal, and is unassigned or on a node that is not down."""
+    """Return whether a task is non-terminal and is not assigned to a node that is down."""
     node = None if task.node_id is None else snapshot.nodes.get(task.node_id)
     is_up = node is not None and node.state is not NodeState.DOWN
     return not task.is_terminal and (is_up or task.node_id is None)
@@ -230,7 +230,7 @@ def _networks_without_vip(view: View, service: Service) -> tuple[Problem, ...]:
 
 
 def _no_eligible_node_problems(view: View, snapshot: Snapshot, count: int) -> tuple[Problem, ...]:
-    """Explain why a global service has no task on any node and will not get one."""
+    """Explain why no node is eligible to run a global service."""
     service = snapshot.service
     has_tasks = count > 0 or any(task.is_wanted for task in snapshot.tasks)
     if service.spec.mode is not ServiceMode.GLOBAL or service.is_removing or has_tasks:
@@ -393,7 +393,9 @@ def _job_view(view: View, service: Service, tasks: tuple[Task, ...]) -> ServiceV
 
 
 def _waiting_for_capacity(run: Run | None, tasks: tuple[Task, ...]) -> list[Task]:
-    """Return a run's tasks that wait for capacity on their node, if all the rest have completed."""
+    """Return a run's tasks that are waiting for node capacity, if all its other tasks have
+    completed.
+    """
     if run is None or not run.is_active:
         return []
     live = [task for task in tasks if task.run == run.number and task.is_wanted]

@@ -1,4 +1,4 @@
-"""Finds the services that may use a volume, at a bounded cost regardless of their specs.
+"""Finds the services that may use a volume, with a bound on the cost of the search.
 
 A deployer can store tens of thousands of templated volume names within their quota, and matching
 one against a name can take a third of a millisecond. A name is therefore fully matched against at
@@ -22,7 +22,7 @@ COMPARISONS_LIMIT = 64
 
 
 class VolumeMatcher:
-    """Compares one volume name or host path with the mounts of any number of specs."""
+    """Matches one volume name or host path against the mounts of multiple specs."""
 
     def __init__(self, name: str) -> None:
         self._name = name
@@ -34,7 +34,7 @@ class VolumeMatcher:
         return any(map(self.matches, sources))
 
     def matches(self, source: str) -> bool:
-        """Return whether a mount source is the name, or a template that may expand to it."""
+        """Return whether a mount source equals the name, or is a template that may expand to it."""
         if "{{" not in source:
             return source == self._name
         start, end = _find_literal_ends(source)
@@ -46,7 +46,7 @@ class VolumeMatcher:
 
 
 class VolumeUsers:
-    """An index of the mounts of all services in `view`, as of construction."""
+    """A point-in-time index of the mounts of all services in `view`."""
 
     def __init__(self, view: View) -> None:
         self._services = list(view.all(Service))

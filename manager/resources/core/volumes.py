@@ -304,7 +304,7 @@ def _accept_partial(tx: Transaction, volume: Volume, node: Node | None) -> Volum
             "--node",
             "node",
         )
-    # A restore on a node that has its own copy was not meant for the lost slots.
+    # A restore on a node that has its own copy does not apply to the lost slots.
     if volume.lost and all(place.node_id != node_id for place in volume.locations):
         return resolve_loss(tx, volume, tx.get(Node, node_id))
     return volume

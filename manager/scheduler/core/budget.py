@@ -29,7 +29,7 @@ _EFFORT_PER_STEP = 4
 
 @dataclass
 class _Account:
-    """The steps that a pass has spent."""
+    """The number of steps spent in a pass."""
 
     revision_steps: int = 0
     task_steps: int = 0
@@ -99,14 +99,16 @@ class PassBudget:
 
 
 def _count_steps(requirements: TaskRequirements) -> int:
-    """Return the steps needed to check one node for a task."""
+    """Return the cost, in steps, of checking one node for a task."""
     placement = requirements.spec.placement
     lists = placement.constraints, placement.preferences, placement.platforms
     return sum(map(len, (*lists, requirements.host_ports, requirements.spec.run.mounts)))
 
 
 def _count_group_steps(requirements: TaskRequirements | None) -> int:
-    """Return the steps needed to find the services that share storage with a task's service."""
+    """Return the cost, in steps, of finding the services that share storage with a task's
+    service.
+    """
     services = (
         () if requirements is None or requirements.group is None else requirements.group.services
     )

@@ -46,20 +46,22 @@ class VolumeUse(Struct, frozen=True):
     """Whether other services also use it, so that all replicas must run where their data is."""
     is_read_only: bool = False
     name_on: Callable[[Node], str] | None = None
-    """For a source that depends on the node, returns its name on a given node. `name` is then the
-    name that the slot has used, or else the template.
+    """For a node-dependent source, returns the expanded name for a given node. In that case, `name`
+    is the name that the slot has previously used, or else the template.
     """
 
 
 class StorageGroup(Struct, frozen=True):
-    """Services of a stack that run on one node, and the names of their local storage."""
+    """A group of services in a stack that must run on the same node, and their local storage
+    names.
+    """
 
     services: tuple[ServiceSpec, ...]
     volumes: tuple[str, ...]
 
 
 class TaskRequirements(Struct, frozen=True):
-    """A task and what it requires of a node."""
+    """A task and its scheduling requirements."""
 
     task: Task
     spec: TaskSpec
@@ -236,7 +238,7 @@ def _has_resources(load: NodeLoad, requirements: TaskRequirements) -> bool:
 
 
 def _has_removed_volume(load: NodeLoad, requirements: TaskRequirements) -> bool:
-    """Return whether the node still has files of a removed volume with a name that the task uses.
+    """Return whether the task uses the name of a removed volume that the node has yet to delete.
 
     The task would either see the old files, or lose its data when they are deleted.
     """
@@ -387,7 +389,9 @@ def first_failed_filter(
 
 
 def incompatibility(node: Node, requirements: TaskRequirements) -> str | None:
-    """Return why a node could not run a task even if it were empty, or None if it could."""
+    """Return why a node is incompatible with a task regardless of its load, or None if it is
+    compatible.
+    """
     load = NodeLoad(node, 0, 0)
     failures = (
         node_filter
@@ -411,7 +415,7 @@ def explain(rejections: Mapping[str, int], pins: tuple[str, ...] = ()) -> str:
 
 
 def loads_by_node(nodes: Mapping[NodeId, Node]) -> dict[NodeId, NodeLoad]:
-    """Return an empty load for each node that runs tasks."""
+    """Return an empty `NodeLoad` for each node that runs tasks."""
     return {
         node.id: NodeLoad(node, node.description.cpu_nano, node.description.memory_bytes)
         for node in nodes.values()

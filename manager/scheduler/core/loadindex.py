@@ -12,7 +12,7 @@ _Entry = tuple[int, str, NodeId, NodeLoad]
 
 
 class LeastLoadedFirst:
-    """The nodes that accept tasks, in rank order for a service that has no tasks on them.
+    """Schedulable nodes, ordered by their rank for a service that has no tasks on them.
 
     An increase in a node's task count is detected automatically; other changes require `update`.
     Lost and drained nodes are excluded, because they are the least loaded and there may be
@@ -23,7 +23,7 @@ class LeastLoadedFirst:
         self.visited = 0
         self._sorted: list[_Entry] = []
         self._entries: dict[NodeId, _Entry] = {}
-        # These are sorted in lazily, on the next iteration.
+        # These are merged into the sorted order lazily, on the next iteration.
         self._changed = {load.node.id: load for load in loads}
 
     def update(self, load: NodeLoad) -> None:

@@ -81,7 +81,7 @@ def count_loads(
 
 
 def failure_weight(task: Task) -> int:
-    """Return how much a terminated task counts against its node, or 0 if it did not fail."""
+    """Return the penalty weight of a terminated task for its node, or 0 if it did not fail."""
     if task.finished_at_ns is None:
         return 0
     if task.status.state is TaskState.REJECTED:
@@ -160,7 +160,7 @@ def place(
 def _best_pinned(
     requirements: TaskRequirements, nodes: frozenset[NodeId], loads: dict[NodeId, NodeLoad]
 ) -> NodeLoad | None:
-    """Return the best of the nodes that a task is restricted to, ignoring spread preferences."""
+    """Return the best node among a task's allowed nodes, ignoring spread preferences."""
     task = requirements.task
     fitting = [
         loads[id_] for id_ in sorted(nodes) if first_failed_filter(loads[id_], requirements) is None

@@ -1,4 +1,4 @@
-"""Reads the node requirements of tasks from their services and networks."""
+"""Derives the scheduling requirements of tasks from their services and networks."""
 
 from __future__ import annotations
 
@@ -139,7 +139,9 @@ def has_capacity(
 
 
 class CapacityChecker:
-    """Evaluator of `has_capacity` for many tasks in an unchanging view, counting each node once."""
+    """Evaluates `has_capacity` for many tasks against a fixed view, computing each node's load
+    once.
+    """
 
     def __init__(
         self, view: View, reader: RequirementsReader, instead_of: ServiceId | None = None

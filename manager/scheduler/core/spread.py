@@ -90,10 +90,10 @@ class NodeGroup:
 
 
 class Branch:
-    """A node group with the tasks of one service and revision, valid for one pass.
+    """Per-pass scheduling state of one service revision within a node group.
 
-    Nodes only fill up during a pass. `used` are the group's nodes on which the service has desired
-    tasks. A branch with `is_child` set is compared with its siblings.
+    Node load only increases during a pass. `used` lists the group's nodes on which the service has
+    desired tasks. A branch with `is_child` set is compared with its siblings.
     """
 
     def __init__(

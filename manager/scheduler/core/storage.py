@@ -32,7 +32,7 @@ from skep.manager.store.core.transaction import Transaction
 
 @dataclass(frozen=True)
 class ServiceStorage:
-    """The storage of one task revision of a service, during one pass."""
+    """The storage used by one task revision of a service, valid for one scheduler pass."""
 
     service: Service
     spec: ServiceSpec
@@ -80,9 +80,9 @@ class ServiceStorage:
         return normalize_path(name) if name and storage.kind is StorageKind.BIND else name
 
     def _find_used_name(self, storage: Storage, task: Task) -> str:
-        """Return the name under which a slot has stored its data, for a node-dependent source.
+        """Return the expanded name that a slot has used for a node-dependent mount source.
 
-        Until the slot's first task is placed, this is the template.
+        Until the slot's first task is placed, this is the unexpanded template.
         """
         if (node := self.view.get(Node, task.node_id or "")) is not None:
             return self._name(storage, task, node)
@@ -113,7 +113,7 @@ class ServiceStorage:
 
 
 class StorageReader:
-    """Reader for `ServiceStorage` in one view of the store."""
+    """Reads `ServiceStorage` from one view of the store."""
 
     def __init__(self, view: View) -> None:
         self._view = view
@@ -224,9 +224,9 @@ def write_locations(
 
 
 def _vacated(volume: Volume, places: tuple[VolumeLocation, ...]) -> tuple[VolumeLocation, ...]:
-    """Return one location for each node and engine that slots have left but that still has files.
+    """Return the vacated locations that still have files, one for each node and engine.
 
-    Skep never deletes the files of a bind mount, so these are not tracked.
+    Skep never deletes the files of a bind mount, so bind mounts are not tracked.
     """
     if volume.is_bind:
         return ()

@@ -194,8 +194,9 @@ class VolumeLocations:
         return nodes, f"{kind} {use.name} of {users} is on {self._names_of(nodes)}"
 
     def _lost_place(self, use: VolumeUse, requirements: TaskRequirements) -> LostVolume | None:
-        """Return the lost data of a task's slot, or of the services that it would share data
-        with.
+        """Return the lost volume record that blocks a task, if any.
+
+        It belongs either to the task's slot or to a service that the task would share data with.
         """
         lost, task = self._lost.get(use.name, ()), requirements.task
         if not lost or use.kind is StorageKind.SHARED:
@@ -215,9 +216,10 @@ class VolumeLocations:
         return [place for place in places if place.node_id in self._loads]
 
     def _own_places(self, use: VolumeUse, requirements: TaskRequirements) -> list[VolumeLocation]:
-        """Return the locations of the data of the task's slot.
+        """Return the locations where the task's slot has stored its data.
 
-        For a new host path, this may be where the slot used a parent directory or a subdirectory.
+        For a new host path, this includes locations where the slot used a parent directory or a
+        subdirectory.
         """
         names, task = [use.name], requirements.task
         if use.kind is StorageKind.BIND:
@@ -247,7 +249,9 @@ class VolumeLocations:
     def _places_to_follow(
         self, use: VolumeUse, requirements: TaskRequirements
     ) -> list[VolumeLocation]:
-        """Return the locations that a slot must follow when it first uses the storage."""
+        """Return the existing locations that constrain a slot's placement when it first uses the
+        storage.
+        """
         places, name = self._live_places(use.name), requirements.task.service_name
         other_places = [place for place in places if place.service_name != name]
         has_own = len(other_places) < len(places)
@@ -267,9 +271,10 @@ class VolumeLocations:
     def _group_pin(
         self, group: StorageGroup, requirements: TaskRequirements, pins: Sequence[Pin]
     ) -> Pin | None:
-        """Restrict a task to the nodes that have its group's data, or else can run the whole group.
+        """Restrict a task to the nodes that have its storage group's data.
 
-        Return None if the task cannot run on any of them. The deploy has already reported that.
+        If the group has no data yet, use the nodes that can run the whole group. Return None if the
+        task cannot run on any of them. The deploy has already reported that problem.
         """
         names = {spec.name for spec in group.services}
         nodes = {

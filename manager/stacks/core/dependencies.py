@@ -1,6 +1,6 @@
 """Orders the changes to a stack's services according to `StackSpec.dependencies`.
 
-A release's dependencies are checked once, before its first task is created. Tasks that are
+Dependencies are checked once per service revision, before its first task is created. Tasks that are
 replaced, rescheduled or added later do not wait. An unmet dependency never stops anything: until it
 is met, the service keeps running unchanged.
 """
@@ -78,7 +78,7 @@ class DependencyChecker:
         """
         is_same = old is not None and not needs_new_tasks(old, self.specs[change.name])
         if is_same and not change.is_restarted:
-            # Scaling or relabeling a release whose dependencies were already met.
+            # The change only scales or relabels a revision, and its dependencies were already met.
             return ""
         for dependency in self._dependencies_of(change.name):
             if reason := self._unmet_reason(dependency):
@@ -98,13 +98,14 @@ class DependencyChecker:
         return may_fail and bool(self._failure_reason(change, status))
 
     def retained_failure(self, change: ServiceChange) -> str:
-        """Return why a service that a rollback left on its new version has failed, or ""."""
+        """Return the failure reason of a service that was excluded from a rollback, or ""."""
         view = self.service(change.name)
         return self._failure_reason(change, view) if change.is_retained and view else ""
 
     def _stable_at(self, change: ServiceChange, status: ServiceView) -> int:
-        """Return when a new service has run long enough to count as healthy, or 0 if it is not
-        new.
+        """Return the time at which a new service has been up long enough to count as healthy.
+
+        Return 0 for jobs and existing services.
         """
         if change.before is not None or status.service.spec.mode.is_job:
             return 0
@@ -116,7 +117,7 @@ class DependencyChecker:
         return self._stable_at_ns[name]
 
     def failure(self) -> tuple[str, str] | None:
-        """Return the service that fails the update and the reason, or None if it may still succeed.
+        """Return the failed service and the reason, or None if the update may still succeed.
 
         Optional dependencies are ignored.
         """
@@ -150,8 +151,8 @@ class DependencyChecker:
     def _is_looping(self, change: ServiceChange, status: ServiceView) -> bool:
         """Return whether a new service has been in a restart loop long enough to count as failed.
 
-        A service that has a health check, or that other services are waiting for, gets until its
-        deadline.
+        A service that has a health check, or that other services are waiting for, is not considered
+        failed until its deadline.
         """
         is_awaited = any(
             dependency.is_required and self._is_waiting(dependency.service)

@@ -59,7 +59,9 @@ def adopt_stack(tx: Transaction, name: str, new_id: NewId) -> Stack | None:
 
 
 def with_completion(view: View, stack: Stack) -> Stack:
-    """Return the stack, with a Docker-deployed revision marked complete if all services run it."""
+    """Return the stack with its latest Docker-deployed revision marked complete, if the rollout
+    succeeded.
+    """
     if stack.update is not None or stack.complete_revision == stack.revision:
         return stack
     views = [service_view(view, service) for service in _services(view, stack)]
@@ -68,7 +70,7 @@ def with_completion(view: View, stack: Stack) -> Stack:
 
 
 def write_spec(tx: Transaction, name: str, spec: ServiceSpec, new_id: NewId) -> StackId:
-    """Record in a stack the spec that one of its services is about to get.
+    """Update a stack's spec before one of its services is created or updated.
 
     Raises:
         Rejected: The stack name is invalid.
@@ -87,7 +89,7 @@ def write_spec(tx: Transaction, name: str, spec: ServiceSpec, new_id: NewId) -> 
 
 
 def forget_service(tx: Transaction, name: str, service: Service, new_id: NewId) -> None:
-    """Record in a stack that one of its services is about to be removed.
+    """Update a stack's spec before one of its services is removed.
 
     The stack is deleted with its last service. Docker clients remove its networks, configs and
     secrets themselves.

@@ -1,7 +1,7 @@
 """Determines which services a stack rollback would downgrade while keeping their newer data.
 
 An automatic rollback leaves these services on their new version (`plan_rollback`), and the stack's
-next revision describes the resulting mix. A manual rollback needs the user's confirmation
+next revision records the resulting mix of versions. A manual rollback needs the user's confirmation
 (`downgraded_services`).
 """
 
@@ -55,7 +55,7 @@ class RollbackPlan:
 def plan_rollback(
     view: View, stack: Stack, update: StackUpdate, base: StackRevision
 ) -> RollbackPlan:
-    """Decide what the rollback of a failed update to the stack revision `base` restores."""
+    """Plan the rollback of a failed update to the stack revision `base`."""
     retained: dict[str, Revision] = {}
     steps = {job.name for spec in stack.spec.services for job in step_jobs(spec)}
     for change in update.services:
@@ -69,7 +69,8 @@ def plan_rollback(
         for name in update.removed
         if name in previous and _is_superseded(view, previous[name], previous, retained)
     ]
-    # The pre-start jobs of a service are derived from its spec, so they share its fate.
+    # The pre-start jobs of a service are derived from its spec, so they are rolled back or retained
+    # with it.
     for name in (*reasons, *superseded):
         job_names = [job.name for job in step_jobs(retained[name].spec)] if name in retained else []
         retained |= {job: row for job in job_names if (row := _current_revision(view, job))}
@@ -99,7 +100,7 @@ def started_writers(view: View, stack: Stack, names: Iterable[str]) -> tuple[Ser
 def with_failure(
     view: View, summary: PartialRollback, name: str, reason: str = ""
 ) -> PartialRollback:
-    """Add a retained service that has failed to the summary, and report whether it is down."""
+    """Add the failure of a retained service to the rollback summary, including its availability."""
     service = view.named(Service, name)
     if service is None or name not in summary.services or name in summary.failed:
         return summary
@@ -134,7 +135,9 @@ def with_rollback_notes(view: View, old: Stack | None, planned: PlannedService) 
 
 
 def downgraded_services(view: View, stack: Stack | None, spec: StackSpec) -> tuple[str, ...]:
-    """Return the services that a manual rollback to `spec` starts on another version's data."""
+    """Return the services that a manual rollback to `spec` would start on another version's
+    data.
+    """
     if stack is None:
         return ()
     history = [row.spec for row in revisions_of(view, stack)]
@@ -142,14 +145,14 @@ def downgraded_services(view: View, stack: Stack | None, spec: StackSpec) -> tup
     return tuple(
         target.name
         for target in spec.services
-        # A rollback does not run jobs, but their schedules do.
+        # A rollback does not run jobs, but scheduled jobs will still run later.
         if (not target.mode.is_job or target.schedule is not None)
         and _is_downgrade(view, target, later)
     )
 
 
 def reject_downgrades(view: View, stack: Stack | None, spec: StackSpec) -> None:
-    """Raise CallError if a manual rollback to `spec` has `downgraded_services`."""
+    """Raise CallError if a manual rollback to `spec` would downgrade any service's data."""
     if names := downgraded_services(view, stack, spec):
         message = f"{downgrade_warning(names)}; use force to roll back anyway"
         raise CallError(Code.FAILED_PRECONDITION, message, {"downgrades": ",".join(names)})
@@ -180,7 +183,7 @@ def _is_downgrade(view: View, target: ServiceSpec, later: StorageHistory) -> boo
 def _retained_revision(
     view: View, stack: Stack, change: ServiceChange, base: StackRevision
 ) -> Revision | None:
-    """Return the revision that a service keeps running, or None if it is rolled back."""
+    """Return the revision that a service stays on, or None if the service is rolled back."""
     service = view.named(Service, change.name)
     if service is None or service.is_removing:
         return None
@@ -208,7 +211,7 @@ def _retain_conflicting(
     retained: dict[str, Revision],
     reasons: dict[str, str],
 ) -> None:
-    """Also retain services whose published port or storage now belongs to a retained service."""
+    """Also retain the services that lost a published port or storage to a retained service."""
     unchecked = list(retained)
     while unchecked:
         owner = retained[unchecked.pop()].spec
@@ -238,7 +241,9 @@ def _is_superseded(
 
 
 def _taken_over(old: ServiceSpec, owner: ServiceSpec, previous: Mapping[str, ServiceSpec]) -> str:
-    """Return which resource of the `old` spec `owner` has newly claimed, or ""."""
+    """Return the kind of resource that `owner` has taken over from the `old` spec, or "" if
+    none.
+    """
     if any(ports_collide(ours, theirs) for ours in old.ports for theirs in owner.ports):
         return "published port"
     was_shared = owner.name in previous and write_same_storage(old, previous[owner.name])
@@ -246,7 +251,9 @@ def _taken_over(old: ServiceSpec, owner: ServiceSpec, previous: Mapping[str, Ser
 
 
 def _is_handed_over(view: View, first: ServiceSpec, second: ServiceSpec) -> bool:
-    """Return whether two services write to the same storage or inherited anonymous volume."""
+    """Return whether two services write to the same storage or share an inherited anonymous
+    volume.
+    """
     names = {first.name, second.name}
     mounts = (volume.anonymous for volume in view.all(Volume) if volume.anonymous is not None)
     return write_same_storage(first, second) or any(

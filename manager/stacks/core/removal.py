@@ -40,7 +40,7 @@ def _remove_all(tx: Transaction, stack: Stack) -> None:
 
 
 def _hold_back(tx: Transaction, stack: Stack) -> None:
-    """Undo the removal of services that are still depended on, and of the stack's resources."""
+    """Defer the removal of services that still have dependents, and of the stack's resources."""
     names = _find_needed(tx, stack)
     needed = [
         service
@@ -58,7 +58,9 @@ def _hold_back(tx: Transaction, stack: Stack) -> None:
 
 
 def continue_removal(tx: Transaction, stack: Stack) -> None:
-    """Remove the services that are no longer needed, and the stack itself with the last one."""
+    """Remove the services that are no longer needed. Remove the stack along with its last
+    service.
+    """
     remaining = [
         service
         for service in tx.all(Service)

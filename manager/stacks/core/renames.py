@@ -41,7 +41,7 @@ _NAMES_LIMIT = 16
 
 @dataclass(frozen=True)
 class Rename:
-    """A service that a deploy drops, paired with the new service that writes to its storage."""
+    """A service removed by a deploy, paired with the new service that takes over its storage."""
 
     old: Service
     new: ServiceSpec
@@ -106,8 +106,8 @@ def _undo_rename(
 ) -> tuple[str, ...]:
     """Handle a deploy that drops a service's successors before they have taken over.
 
-    They must not start alongside it. Pruned successors are removed immediately, and the names of
-    the rest, which keep waiting, are returned.
+    The successors must not start alongside the original service. Pruned successors are removed
+    immediately. The others keep waiting, and their names are returned.
     """
     old = tx.named(Service, name)
     declared = {spec.name for spec in stack.services}
@@ -171,9 +171,10 @@ def hand_over(tx: Transaction, update: StackUpdate) -> None:
 
 
 def settle_owners(tx: Transaction, stack: Stack) -> None:
-    """End the joint ownership of inherited anonymous volumes after an update or rollback.
+    """Make the surviving service the sole owner of inherited anonymous volumes.
 
-    A service that later reuses the other name must not get these volumes.
+    Called after an update or rollback. A service that later reuses the other name must not get
+    these volumes.
     """
     for volume in tx.all(Volume):
         mount = volume.anonymous
@@ -240,7 +241,7 @@ def _can_take_over(view: View, task: Task, old: Service) -> bool:
 
 
 def _may_succeed(view: View, new: ServiceSpec, old: Service) -> bool:
-    """Return whether a service could be a successor, rather than an existing peer, of `old`."""
+    """Return whether a service could be the successor of `old`, as opposed to an existing peer."""
     if new.mode.is_job is not old.spec.mode.is_job:
         return False
     is_new = view.named(Service, new.name) is None or new.name in old.successors
@@ -248,7 +249,7 @@ def _may_succeed(view: View, new: ServiceSpec, old: Service) -> bool:
 
 
 def _may_write(service: Service) -> bool:
-    """Return whether a service can get tasks without a deploy, even if it is scaled to zero."""
+    """Return whether a service could start tasks without another deploy, even if scaled to zero."""
     job = service.job
     return job is None or service.spec.schedule is not None or bool(job.active)
 
@@ -264,11 +265,12 @@ def _anonymous_volumes(view: View, service: Service) -> tuple[Volume, ...]:
 def _match_heirs(view: View, stack: StackSpec, dropped: Sequence[Service]) -> dict[str, str]:
     """Return the name of the service that inherits each dropped service's anonymous volumes.
 
-    The most similar pairs are matched first. A tie raises CallError, because a guess could start a
-    database on another database's data, and no match would start it empty.
+    The most similar pairs are matched first. A tie raises CallError: a wrong guess could start a
+    database on another database's data, and skipping the match would start it with an empty volume.
     """
     similarity: dict[tuple[str, str], tuple[bool, ...]] = {}
-    # Both services of an unfinished rename have the same volumes, so they are not rivals.
+    # Both services of an unfinished rename have the same volumes, so they do not compete for a
+    # successor.
     owned: dict[str, set[str]] = {}
     for old in dropped:
         volumes = () if old.name in stack.omitted else _anonymous_volumes(view, old)
@@ -313,7 +315,7 @@ def _may_inherit(view: View, new: ServiceSpec, old: Service, volumes: Sequence[V
 
 
 def _compare(new: ServiceSpec, old: Service, volumes: Sequence[Volume]) -> tuple[bool, ...]:
-    """Return what a new service has in common with an old one, the strongest evidence first."""
+    """Return a sort key for the similarity of two services, with the strongest criteria first."""
     run, old_run = new.task.run, old.spec.task.run
     return (
         new.name in old.successors,
@@ -345,7 +347,7 @@ def _has_same_repository(spec: ServiceSpec, other: ServiceSpec) -> bool:
 
 
 def _inherit_volumes(tx: Transaction, rename: Rename, *, is_merge: bool) -> None:
-    """Give each slot of the new service the location that the old service's slot has.
+    """Copy the volume locations of the old service's slots to the new service's slots.
 
     With `is_merge`, the new service has already inherited from another service in this deploy, and
     keeps those locations for the slots that the old service does not have.

@@ -20,7 +20,7 @@ NewId = Callable[[], str]
 
 
 class StackTransaction(Transaction):
-    """A transaction in which `named` finds only one stack's services.
+    """A transaction wrapper that restricts service lookups by name to one stack.
 
     An update refers to its services by name. While a service does not exist, because it is waiting
     or was pruned, another stack may create a service with the same name. The two must not be
@@ -33,7 +33,9 @@ class StackTransaction(Transaction):
         self._stack_id = stack_id
 
     def named(self, kind: type[R], name: str, namespace: str = NAMESPACE) -> R | None:
-        """Return the row with this name, or None if it is missing or another stack's service."""
+        """Return the row with this name, or None if it is missing or is a service of another
+        stack.
+        """
         row = super().named(kind, name, namespace)
         return None if isinstance(row, Service) and row.stack_id != self._stack_id else row
 
@@ -72,7 +74,7 @@ def apply_change(
 
 
 def hand_over_ports(tx: Transaction, spec: ServiceSpec, removed: Iterable[str]) -> None:
-    """Immediately remove the pruned services whose published ports `spec` takes over.
+    """Immediately remove pruned services if `spec` takes over their published ports.
 
     This happens, for example, when a service is renamed. Other pruned services are removed at the
     end of the update. If `spec` also takes over their storage, they are removed once it is prepared
@@ -104,5 +106,5 @@ def find_conflict(view: Transaction, spec: ServiceSpec) -> str:
 
 
 def _services_releasing_ports(view: View, spec: ServiceSpec) -> list[str]:
-    """Return the names of the services whose ports a spec may take over."""
+    """Return the names of the services that are releasing their ports for a spec to take over."""
     return [old.name for old in view.all(Service) if old.is_removing or spec.name in old.successors]

@@ -1,7 +1,7 @@
 """Handles a failed stack update by pausing it or rolling back all of its services together.
 
-Jobs are never rolled back, because the effects of a migration cannot be undone. Neither are
-services that have started a new version on their data (see `partial_rollback`).
+Jobs are never rolled back, because the effects of a migration cannot be undone. Services that have
+already run a new version against their data are not rolled back either (see `partial_rollback`).
 """
 
 from __future__ import annotations
@@ -164,7 +164,7 @@ def _roll_back_service(
 def continue_rollback(
     tx: Transaction, stack: Stack, update: StackUpdate, new_id: NewId
 ) -> int | None:
-    """Advance a rollback. Return the time of the next check, unless an event comes first."""
+    """Advance a rollback, and return the time at which to check it again."""
     checker = DependencyChecker(tx, stack, update, tx.now_ns)
     changes: list[ServiceChange] = []
     for change in update.services:

@@ -30,7 +30,7 @@ from skep.manager.stacks.core.stack_rollback import continue_rollback, fail_upda
 from skep.manager.store.core.tables import View
 from skep.manager.store.core.transaction import Transaction
 
-# Maximum number of services released per step, because a step blocks the leader. The step's own
+# Maximum number of services updated per step, because a step blocks the leader. The step's own
 # write triggers the next step.
 RELEASES_LIMIT = 25
 
@@ -89,7 +89,8 @@ def start_update(
 def _find_restorable(
     view: View, stack: Stack, removed: Iterable[str], writers: Iterable[ServiceSpec]
 ) -> tuple[str, ...]:
-    """Return the removed services that a rollback may restore because their spec has run.
+    """Return the removed services that a rollback may restore, which requires that their spec has
+    run.
 
     This must be decided now, because a service's revisions are deleted with it.
     """
@@ -130,7 +131,8 @@ def _restarts(
 
 
 def restart_dependents(tx: Transaction, old: Service) -> None:
-    """Schedule restarts of the services that are configured to restart with an updated service.
+    """Schedule restarts for the dependents of an updated service, if they are configured to
+    restart.
 
     This covers updates made outside a stack deploy. `old` is the service before its update.
     """
@@ -206,7 +208,7 @@ def hold_back(tx: Transaction, stack: Stack) -> Stack:
 
 
 def advance(tx: Transaction, stack_id: str, new_id: NewId) -> int | None:
-    """Advance a stack's update. Return the time of the next check, unless an event comes first."""
+    """Advance a stack's update, and return the time at which to check it again."""
     stack = tx.get(Stack, stack_id)
     if stack is None or stack.is_removing or stack.update is None:
         return None
@@ -250,7 +252,7 @@ def _continue_update(
 
 
 def complete(tx: Transaction, stack: Stack) -> None:
-    """Complete an update whose services are all healthy, and remove the pruned resources."""
+    """Complete an update once all services are healthy, and remove the pruned resources."""
     update = stack.update
     assert update is not None, stack
     for name in update.removed:

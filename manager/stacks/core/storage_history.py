@@ -1,4 +1,4 @@
-"""Finds out whether other versions in a stack's history have written to a service's storage."""
+"""Determines whether other versions in a stack's history have written to a service's storage."""
 
 from __future__ import annotations
 

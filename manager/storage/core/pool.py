@@ -28,9 +28,9 @@ Nodes = Mapping[NodeId, Node]
 
 
 def initialize_pool(pool: StoragePool, nodes: Nodes) -> StoragePool:
-    """Return the pool with its first storage nodes: three, or one if fewer are available.
+    """Return the pool with its initial storage nodes: three, or one if fewer are available.
 
-    Two copies without an arbiter could each continue on their own and cause a split brain.
+    Two copies without an arbiter could diverge during a network partition (split brain).
     """
     available = candidates(pool, nodes)
     bricks = available[:COPIES] if len(available) >= COPIES else available[:1]
@@ -107,7 +107,9 @@ def _next_round(pool: StoragePool, **changes: object) -> StoragePool:
 
 
 def _grow(pool: StoragePool, nodes: Nodes) -> StoragePool:
-    """Add a second copy and an arbiter together, so that there are never two copies alone."""
+    """Add a second copy and an arbiter together, so that two copies never exist without an
+    arbiter.
+    """
     added = candidates(pool, nodes)[: COPIES - 1]
     if len(added) < COPIES - 1:
         return pool

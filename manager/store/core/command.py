@@ -1,4 +1,4 @@
-"""Commands, which are the entries of the Raft log, and how they change the tables.
+"""Commands, which are the entries of the Raft log, and the logic that applies them to the tables.
 
 A command is a list of whole objects to write and IDs to remove, with the wall time at which the
 leader proposed it. Applying a command is deterministic and cannot fail, because it was validated
@@ -27,8 +27,9 @@ COMMAND_CHANGES_LIMIT = 1100
 # Raft's own limit is 1.5 MiB; the rest is for the command's other fields.
 COMMAND_BYTES_LIMIT = 1535 * 1024
 
-# COMMAND_CHANGES_LIMIT tasks fit into a command if their status text is at most this long, in any
-# script, and they are attached to fewer than this many networks.
+# COMMAND_CHANGES_LIMIT tasks fit into a command if their status text has at most this many
+# characters (including multibyte characters) and they are attached to fewer than this many
+# networks.
 TYPICAL_TEXT_LENGTH = 256
 TYPICAL_NETWORKS = 8
 
@@ -123,7 +124,7 @@ def is_too_big(changes: int, size_bytes: int) -> bool:
 
 
 def task_weight(task: Task) -> int:
-    """Return the space that a task takes in a command, in units of a typical task."""
+    """Return a task's size in a command, as a multiple of a typical task's size."""
     length = len(task.status.error) + len(task.status.message)
     return 1 + length // TYPICAL_TEXT_LENGTH + len(task.attachments) // TYPICAL_NETWORKS
 

@@ -34,7 +34,8 @@ _UIDS_SKIPPED = 1 << 20
 
 
 def renewed(old: Database, cluster_id: ClusterId, block: int, now_ns: int) -> Database:
-    """Return the new cluster's database, at a version that the old cluster never reached.
+    """Return the new cluster's database, with a version higher than any that the old cluster
+    reached.
 
     `now_ns` is the current wall time.
     """
@@ -53,10 +54,10 @@ def renewed(old: Database, cluster_id: ClusterId, block: int, now_ns: int) -> Da
 
 
 def _last_user(view: View) -> TaskUser:
-    """Return the last UID to treat as assigned.
+    """Return the highest UID to treat as already assigned.
 
-    Stacks created after the backup may have left files on machines, and no other stack must become
-    their owner.
+    Stacks created after the backup may have left files on the nodes, and their UIDs must not be
+    reused by other stacks.
     """
     last = view.get(TaskUser, LAST_TASK_USER)
     users = view.all(TaskUser) if last is None else (last,)

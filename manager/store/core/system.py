@@ -1,7 +1,7 @@
-"""Restrictions on what the leader's components may write without a caller.
+"""Restrictions on system writes, which the leader's components make without a caller.
 
-They write tasks, allocations, and status. A spec determines what runs and with which privileges, so
-writing one requires a caller; see `skep.manager.services.authors`.
+These components write tasks, allocations, and status. A spec determines what runs and with which
+privileges, so writing one requires a caller; see `skep.manager.services.authors`.
 """
 
 from __future__ import annotations

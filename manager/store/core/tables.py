@@ -213,7 +213,7 @@ class Tables:
 
 
 def _is_indexed_alike(old: Object, new: Object) -> bool:
-    """Return whether `new` is a task that overwrites `old` in every index that lists `old`."""
+    """Return whether a task update can be applied without removing `old` from any index."""
     if type(old) is not Task or type(new) is not Task:
         return False
     return old.service_id == new.service_id and old.node_id in (None, new.node_id)

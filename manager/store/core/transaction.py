@@ -131,7 +131,7 @@ class Transaction:
         ]
 
     def rows(self) -> Iterator[tuple[Object | None, Object | None]]:
-        """Yield each written object as a pair of its states before and after this transaction."""
+        """Yield a (before, after) pair for each object that this transaction wrote."""
         for (kind, id_), row in self._written.items():
             yield self._base.get(kind, id_), row
 

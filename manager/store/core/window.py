@@ -1,4 +1,4 @@
-"""A window of recent changes, from which a watch resumes after an interruption."""
+"""A sliding window of recent changes, used to resume interrupted watches."""
 
 from __future__ import annotations
 
@@ -60,8 +60,9 @@ class ChangeWindow:
             self.size_bytes -= size
 
     def _can_evict_oldest(self) -> bool:
-        """Return whether the oldest commit can be evicted. The latest stays for up-to-date
-        watchers.
+        """Return whether the oldest commit can be evicted.
+
+        The latest commit is always retained, for watchers that are up to date.
         """
         is_full = self.size_bytes > self._limit_bytes and len(self._commits) > 1
         return is_full or self._count - len(self._commits[0][1]) >= self._limit
@@ -95,7 +96,7 @@ class ChangeWindow:
 
 
 def _size(change: Change) -> int:
-    """Estimate the size of the rows that a change references, and that it may be keeping alive."""
+    """Estimate the size of the rows that a change references and may keep in memory."""
     if type(change.row) in _FIXED_SIZE_KINDS:
         return _FIXED_SIZE_BYTES
     rows = [change.row]

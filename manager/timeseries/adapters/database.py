@@ -75,7 +75,7 @@ _NAME_EXPRESSIONS = {
 
 
 class _Row(NamedTuple):
-    """A minute ready to be written, keyed by series ID and time.
+    """One minute of samples, ready to be written and keyed by series ID and time.
 
     If part of the minute was already written, `previous_averages` holds the averages stored then.
     """
@@ -159,7 +159,7 @@ class Database:
     # --------------------------------------------------------------------------------- writing
 
     def write(self, minutes: Iterable[Minute], marks: Iterable[Annotation] = ()) -> None:
-        """Write minutes and annotations."""
+        """Write per-minute samples and annotations."""
         with self._transaction():
             rows = [self._row(minute) for minute in minutes]
             self._db.executemany(
@@ -369,7 +369,7 @@ class _TableBuilder:
         }
 
     def add_points(self, name: str, at_s: int, points: Sequence[float]) -> None:
-        """Add all points of a minute."""
+        """Add all data points from one minute."""
         weight = STEP_S / self._step_s
         for number in range(POINTS):
             values = points[number * self.width : (number + 1) * self.width]

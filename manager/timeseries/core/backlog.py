@@ -28,7 +28,8 @@ MAX_BYTES = 16 * 1024 * 1024
 RESPONSE_BYTES = 128 * 1024
 # Repetitive reports compress so well that their compressed size understates that cost.
 COMPRESSION_LIMIT = 4
-# Every leader start creates a source. This is far more than can still have retained reports.
+# Each new leader creates a source. This limit is far above the number of sources that can have
+# retained reports.
 SOURCES_LIMIT = 100
 
 _decode = decoder(HistoryReport)

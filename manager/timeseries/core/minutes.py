@@ -1,7 +1,7 @@
-"""Buffers samples until their minute is complete, and packs them.
+"""Buffers samples and packs them into one-minute blocks.
 
-One minute of a series is a flat array of points: all measures for each of the twelve sample times,
-with NaN where there was no sample.
+Each block is a flat array of points for one series: all measures for each of the twelve sample
+times, with NaN where there was no sample.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ class SeriesKey(NamedTuple):
 
 
 class Minute(NamedTuple):
-    """The points of a series in the minute that starts at `at_s`."""
+    """One minute of data points for a series, starting at `at_s`."""
 
     series: SeriesKey
     at_s: int
@@ -65,7 +65,7 @@ class Minute(NamedTuple):
 
 
 class MinuteBuffer:
-    """Minutes that have not been written to disk yet."""
+    """A buffer of per-minute samples that have not been written to disk yet."""
 
     def __init__(self) -> None:
         self._points: dict[tuple[int, SeriesKey], array[float]] = {}
@@ -103,7 +103,7 @@ class MinuteBuffer:
         return True
 
     def pop_complete(self, now_s: int) -> list[Minute]:
-        """Remove and return the minutes that are complete."""
+        """Remove and return the completed one-minute blocks."""
         if self._period != now_s // SERIES_PERIOD_S:
             self._period = now_s // SERIES_PERIOD_S
             self._series.clear()
@@ -112,17 +112,19 @@ class MinuteBuffer:
         return [Minute(key[1], key[0], self._points.pop(key)) for key in complete]
 
     def all(self) -> Iterator[Minute]:
-        """Return all buffered minutes, including incomplete ones."""
+        """Return all buffered one-minute blocks, including incomplete blocks."""
         return (Minute(series, at_s, points) for (at_s, series), points in self._points.items())
 
 
 def empty_points(width: int) -> array[float]:
-    """Return the points of a minute without samples."""
+    """Return the points array for a minute that has no samples."""
     return array("f", [math.nan]) * (POINTS * width)
 
 
 def merge_points(old: Sequence[float], new: array[float]) -> array[float]:
-    """Merge two parts of a minute. `old` was written before the manager restarted."""
+    """Merge two sets of points for the same minute. `old` was written before the manager
+    restarted.
+    """
     if len(old) != len(new):
         return new
     return array("f", [was if now != now else now for was, now in zip(old, new, strict=True)])

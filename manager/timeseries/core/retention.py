@@ -59,7 +59,7 @@ class TimeSeriesStorage(Protocol):
         """Open the storage, creating it if necessary."""
 
     async def write(self, minutes: Sequence[Minute], marks: Sequence[Annotation]) -> None:
-        """Write minutes and annotations."""
+        """Write per-minute samples and annotations."""
 
     async def downsample(self, now_s: int) -> None:
         """Write the last hour's 15-minute averages and delete expired data."""

@@ -12,7 +12,7 @@ from skep.ui.adapters.server import Server
 
 
 class ServedPage:
-    """The web UI's HTTP server, and the followers that feed it cluster state."""
+    """The web UI's HTTP server, and the `Follower` instances that watch the cluster for it."""
 
     def __init__(self, context: WebUiContext) -> None:
         authenticator = ManagerAuthenticator(context)
@@ -24,6 +24,6 @@ class ServedPage:
         await self._server.start(sock, None, tls)
 
     async def close(self) -> None:
-        """Close all open connections and stop the followers."""
+        """Close all open connections and stop the cluster watchers."""
         await self._server.close()
         await self._followers.close()

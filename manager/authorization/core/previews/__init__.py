@@ -1,1 +1,1 @@
-"""Admission checks that keep a preview from affecting anything outside itself."""
+"""Admission checks that isolate previews from the rest of the cluster."""

@@ -1,7 +1,7 @@
-"""Rejects writes that would let a preview affect anything outside itself.
+"""Rejects writes that would break a preview's isolation.
 
 The check inspects the rows that a transaction wrote, so it covers every API call. A deploy writes
-all of its specs before it holds any back, so deferred writes have been checked too.
+all of its specs before deferring any of them, so deferred writes are checked too.
 """
 
 from __future__ import annotations
@@ -38,22 +38,22 @@ SHOWN_LIMIT = 12
 
 
 class Access(NamedTuple):
-    """A way in which a preview reaches outside itself, and the allowance that permits it."""
+    """A preview's access to an external resource, and the allowance required for it."""
 
     allowance: str
     description: str
 
 
 def check_writes(tx: Transaction, user: User | None = None) -> None:
-    """Reject a transaction that gives a preview outside access without an allowance.
+    """Reject a transaction that grants a preview unapproved access to external resources.
 
-    A preview deploy is checked in full. Any other write may keep the access that the object already
-    has, so a running preview can still be scaled, restarted and rolled back. `user` is the
-    transaction's author, if that is a limited user.
+    A preview deploy is checked in full. Other writes may preserve an object's existing access, so a
+    running preview can still be scaled, restarted and rolled back. `user` is the transaction's
+    author, if the author is a limited user.
 
     Raises:
-        CallError: An allowance is missing (the message lists which), or the author may not grant
-            it.
+        CallError: A required allowance is missing (the message names it), or the author is not
+            permitted to grant it.
     """
     boundaries: dict[str, Boundary] = {}
     denied: dict[str, list[Access]] = {}
@@ -137,7 +137,9 @@ def _find_access(boundary: Boundary, row: Object | None) -> Iterator[Access]:
 
 
 def _find_service_access(boundary: Boundary, spec: ServiceSpec) -> Iterator[Access]:
-    """Yield every way in which a service reaches outside its preview, allowed or not."""
+    """Yield every access that a service makes to external resources, whether or not it is
+    allowed.
+    """
     for find in (_find_in_networks, _find_in_storage, _find_in_routing, _find_in_options):
         for allowance, description in find(boundary, spec):
             yield Access(allowance, f"service {spec.name!r} {description}")
@@ -176,7 +178,7 @@ def _find_in_storage(boundary: Boundary, spec: ServiceSpec) -> Iterator[tuple[st
 
 
 def describe_source(mount: Mount, allowance: str) -> str:
-    """Describe the source of a mount that needs `allowance`, for a message."""
+    """Describe a mount source that requires `allowance`, for use in messages."""
     if mount.kind is MountKind.BIND:
         return f"the host path {mount.source}"
     if allowance.startswith("volume:"):

@@ -1,4 +1,4 @@
-"""Decides what belongs to a preview, and which allowance it needs for everything else."""
+"""Determines which resources a preview owns, and which allowances it needs for other resources."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ _UNIQUE_TEMPLATES = ("{{.Service.Name}}", "{{.Stack.Name}}", "{{.Task.Name}}", "
 
 
 class Boundary:
-    """The boundary of the preview stack `name` in the cluster state `view`.
+    """The isolation boundary of the preview stack `name`, evaluated against `view`.
 
     `preview` is None for a preview that was deployed by Skep 0.2.0.
     """
@@ -46,7 +46,7 @@ class Boundary:
 
     @property
     def runs_processes_by_default(self) -> bool:
-        """Whether the cluster was set up without containers, and lets deployers run processes."""
+        """Whether the process engine is the cluster's default and is available to deployers."""
         return all(
             cluster.default_engine == PROCESS and cluster.processes is ProcessUse.DEPLOYERS
             for cluster in self.view.all(Cluster)
@@ -74,7 +74,9 @@ class Boundary:
         return is_prefixed and host not in self._hosts_of_others
 
     def owns_volume(self, service: ServiceSpec, source: str) -> bool:
-        """Return whether every volume that `source` can expand to is exclusive to the preview."""
+        """Return whether the preview exclusively owns every volume name that `source` can expand
+        to.
+        """
         source = source.replace("{{.Stack.Name}}", self.name)
         source = source.replace("{{.Service.Name}}", service.name)
         if not source.startswith(self.prefix):
@@ -99,7 +101,7 @@ class Boundary:
             return ""
         if mount.source and not self.owns_volume(service, mount.source):
             allowance = f"volume:{mount.source}{suffix}"
-            # Permission to use a volume is not permission to choose where its data is.
+            # Permission to use a volume does not include permission to choose its storage location.
             chooses_storage = _has_external_storage(mount) and not self._is_defined_by_others(mount)
             if not (chooses_storage and self.allows(allowance)):
                 return allowance
@@ -174,7 +176,7 @@ def _is_time_zone_file(source: str) -> bool:
 
 
 def _has_external_storage(mount: Mount) -> bool:
-    """Return whether a volume's driver or options, rather than its name, locate its data."""
+    """Return whether a volume's data location depends on its driver or options, not on its name."""
     if mount.driver not in ("", LOCAL, SHARED):
         return True
     options = dict(mount.driver_options)

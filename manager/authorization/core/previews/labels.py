@@ -1,8 +1,8 @@
-"""Keeps a preview's labels from changing how production is routed.
+"""Prevents a preview's labels from affecting production routing.
 
-The built-in ingress router scopes the names in Traefik labels by itself. A Traefik that runs as a
-user's service reads the same labels through Docker's API, and would merge a preview's routers and
-load balancers with those of the same name in production.
+The built-in ingress router automatically scopes the names in Traefik labels. A user-deployed
+Traefik service reads the same labels through the Docker API, and would merge a preview's routers
+and load balancers with those of the same name in production.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ def reaches_outside(stack: str, key: str, value: str) -> bool:
 
 
 def _owns_backend(stack: str, reference: str) -> bool:
-    """Return whether a reference to a Traefik service keeps requests inside the preview."""
+    """Return whether a Traefik service reference routes requests only to the preview."""
     name, _, provider = reference.partition("@")
     is_own = name.startswith(f"{stack}_") and provider in _LABEL_PROVIDERS
     return is_own or reference in ("", "noop@internal")
@@ -74,7 +74,9 @@ def find_definitions(keys: Iterable[str]) -> Definitions:
 
 
 def prefix_names(labels: Pairs, prefix: str, definitions: Definitions) -> Pairs:
-    """Add `prefix` to the names of the Traefik objects in `definitions`, and to references."""
+    """Add `prefix` to the names of the Traefik objects in `definitions`, and update references to
+    them.
+    """
 
     def rename(kind: str, reference: str) -> str:
         name, _, provider = reference.partition("@")

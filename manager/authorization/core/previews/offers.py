@@ -1,6 +1,7 @@
-"""Decides who may grant an allowance to a preview.
+"""Determines who may grant an allowance to a preview.
 
-A stack can offer only its own resources, and only an admin can grant what a stack has not offered.
+A stack can share only its own resources with its previews. Access to anything else must be granted
+by an admin.
 """
 
 from __future__ import annotations
@@ -22,9 +23,9 @@ from skep.manager.store.core.tables import View
 
 
 def find_denying_owner(boundary: Boundary, needed: str, *, is_admin: bool) -> str:
-    """Return a stack that owns the resource in allowance `needed` but has not offered it, or "".
+    """Return the name of a stack that owns the `needed` resource and has not shared it, or "".
 
-    An allowance granted by an admin overrides the owner.
+    An allowance granted by an admin does not require the owner's consent.
     """
     preview = boundary.preview
     if preview is None or (is_admin and is_allowed(needed, preview.allow)):
@@ -57,12 +58,12 @@ def _find_owners(view: View, needed: str) -> set[str]:
 
 
 def check_offers(user: User, before: Object | None, after: Stack) -> None:
-    """Reject a new offer of a resource that the limited user may not use.
+    """Prevent a limited user from sharing a resource with previews unless that user may use it.
 
-    The offer would take effect as soon as an admin deploys a preview.
+    Otherwise, the allowance would take effect as soon as an admin deployed a preview.
 
     Raises:
-        CallError: Only an admin may make the offer.
+        CallError: Only an admin may share the resource.
     """
     existing = before.spec.preview_allow if isinstance(before, Stack) else ()
     for offer in after.spec.preview_allow:

@@ -1,8 +1,8 @@
-"""Previews: temporary copies of a stack that cannot affect anything outside themselves.
+"""Previews: temporary, isolated copies of a stack.
 
-`isolate` rewrites a deploy so that the preview gets private replacements for what it would share.
-`skep.manager.authorization.core.previews` is the safeguard: it checks every API transaction, and
-rejects anything that still reaches outside a preview without an allowance. `lifecycle` handles
+`isolate` rewrites a deploy so that the preview gets private replacements for shared resources.
+`skep.manager.authorization.core.previews` enforces the isolation: it checks every API transaction,
+and rejects any remaining access to external resources that has no allowance. `lifecycle` handles
 expiry.
 """
 

@@ -1,7 +1,8 @@
-"""Gives a preview private replacements for what its stack file shares with production.
+"""Replaces the resources that a preview would share with production by private resources.
 
-This is a convenience, not the safeguard: `admission` rejects whatever is left. It runs on the
-manager because it depends on the allowances of the deployed production stack.
+This is a convenience rather than a security boundary: `admission` rejects any remaining external
+access. It runs on the manager because it depends on the allowances of the deployed production
+stack.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ _FILE_NAME = re.compile(r"[^/]\.[A-Za-z][A-Za-z0-9]{1,5}/*$")
 
 
 def isolate(view: View, request: DeployStackRequest) -> tuple[DeployStackRequest, tuple[str, ...]]:
-    """Return the request with an isolated spec, and a note for the user about each change.
+    """Return the request with an isolated spec, and a user-facing message for each change.
 
     A request that does not name a preview is returned unchanged.
 
@@ -66,7 +67,7 @@ def isolate(view: View, request: DeployStackRequest) -> tuple[DeployStackRequest
 
 
 class _Isolator:
-    """Rewrites the services of one stack, and collects the networks and notes for them."""
+    """Rewrites the services of one stack, and collects the resulting networks and messages."""
 
     def __init__(self, boundary: Boundary, stack: StackSpec) -> None:
         self.networks = {network.name: network for network in stack.networks}
@@ -85,7 +86,9 @@ class _Isolator:
         }
 
     def isolate_service(self, spec: ServiceSpec) -> ServiceSpec:
-        """Return a service spec with outside resources replaced by private ones where possible."""
+        """Return a service spec with external resources replaced by private resources where
+        possible.
+        """
         mounts = tuple(self._isolate_mount(spec, mount) for mount in spec.task.run.mounts)
         spec = with_value(spec, "task.run.mounts", mounts)
         spec = self._isolate_labels(self._isolate_hostname(self._isolate_networks(spec)))

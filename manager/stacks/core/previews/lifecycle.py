@@ -29,7 +29,7 @@ def check_request(request: DeployStackRequest) -> None:
 
 
 def check(view: View, old: Stack | None, request: DeployStackRequest) -> None:
-    """Reject a preview that would take over another stack, or the data that one left behind.
+    """Reject a preview that would take over another stack or a removed stack's data.
 
     Raises:
         CallError: The preview's name is taken.
@@ -75,9 +75,9 @@ def extend_lifetime(tx: Transaction, stack: Stack, request: DeployStackRequest) 
 
 
 def mark_volumes(tx: Transaction, stack: Stack) -> None:
-    """Mark the volumes of a preview that is being removed. Do nothing for other stacks.
+    """Mark a preview's volumes when the preview is removed. Do nothing for other stacks.
 
-    A later preview with the same name may then reuse them.
+    A later preview with the same name may then reuse the marked volumes.
     """
     for volume in () if stack.expires_at_ns is None else _volumes(tx, stack.name):
         tx.update(replace(volume, is_from_preview=True))
