@@ -1,1 +1,1 @@
-"""Mirrors skep/api."""
+"""Tests for skep/api."""

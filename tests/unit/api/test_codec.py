@@ -1,4 +1,4 @@
-"""There and back for every type; and what the codec refuses, naming the field."""
+"""Tests for msgpack round trips of every type, and for errors that name the invalid field."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from skep.domain.spec.service import Port, RunSpec, ServiceSpec, TaskSpec
 from skep.errors import Rejected
 from tests.support.domain import all_structs, any_of, least
 
-# Fewer than elsewhere: most kinds are drawn as parts of others as well.
+# Use fewer examples than elsewhere: most types are also generated as fields of other types.
 deep = settings(
     max_examples=settings().max_examples // 10, suppress_health_check=[HealthCheck.too_slow]
 )
@@ -30,7 +30,7 @@ SPEC = ServiceSpec(name="web", task=TaskSpec(run=RunSpec(command=("web",))))
 @pytest.mark.parametrize("kind", all_structs(), ids=lambda kind: kind.__name__)
 @deep
 @given(data=st.data())
-def test_every_object_survives_the_disk_and_the_wire(
+def test_every_type_round_trips_through_storage_and_wire(
     kind: type[Struct], data: st.DataObject
 ) -> None:
     value = data.draw(any_of(kind))
@@ -39,9 +39,9 @@ def test_every_object_survives_the_disk_and_the_wire(
 
 
 def sent(**spec: Any) -> bytes:
-    """A request as any client could write it, with these fields of a spec."""
-    whole = {"name": "web", "task": {"run": {}}} | spec
-    present = {name: value for name, value in whole.items() if value is not None}
+    """Encode a raw request with the given spec fields, as a third-party client could."""
+    fields = {"name": "web", "task": {"run": {}}} | spec
+    present = {name: value for name, value in fields.items() if value is not None}
     return msgspec.msgpack.encode({"request_id": "r", "spec": present})
 
 
@@ -71,7 +71,7 @@ def sent(**spec: Any) -> bytes:
         ),
     ],
 )
-def test_wrong_messages_are_refused_by_the_path_of_the_field(data: bytes, says: str) -> None:
+def test_invalid_message_is_rejected_with_field_path(data: bytes, says: str) -> None:
     with pytest.raises(Rejected) as caught:
         codec.decode(CreateServiceRequest, data)
     assert str(caught.value) == says
@@ -89,23 +89,23 @@ def test_wrong_messages_are_refused_by_the_path_of_the_field(data: bytes, says: 
     ],
     ids=["empty", "malformed", "deep", "deep in an unknown field", "an endless list"],
 )
-def test_what_is_no_message_is_refused(data: bytes) -> None:
+def test_malformed_data_is_rejected(data: bytes) -> None:
     with pytest.raises(Rejected, match="invalid GetRequest: "):
         codec.decode(GetRequest, data)
 
 
-def test_a_key_that_is_there_twice_has_one_value_for_all_readers() -> None:
+def test_last_value_of_duplicate_key_wins() -> None:
     data = sent(labels=[["b", "1"], ["a", "2"], ["b", "3"]])
     labels = codec.decode(CreateServiceRequest, data).spec.labels
     assert labels == (("a", "2"), ("b", "3"))
 
 
 @pytest.mark.parametrize("kind", all_structs(), ids=lambda kind: kind.__name__)
-def test_pairs_are_in_order_in_every_type(kind: type[Struct]) -> None:
+def test_pairs_are_sorted_in_every_type(kind: type[Struct]) -> None:
     names = [field.name for field in msgspec.structs.fields(kind) if field.type == Pairs]
-    given = {name: (("b", "1"), ("a", "2"), ("b", "3")) for name in names}
-    found = base.replace(least(kind), **given)
-    assert {getattr(found, name) for name in names} <= {(("a", "2"), ("b", "3"))}
+    unsorted = {name: (("b", "1"), ("a", "2"), ("b", "3")) for name in names}
+    value = base.replace(least(kind), **unsorted)
+    assert {getattr(value, name) for name in names} <= {(("a", "2"), ("b", "3"))}
 
 
 @deep
@@ -113,9 +113,7 @@ def test_pairs_are_in_order_in_every_type(kind: type[Struct]) -> None:
 @pytest.mark.parametrize(
     "kind", [CreateServiceRequest, AssignmentSet, Task, GetRequest], ids=lambda kind: kind.__name__
 )
-def test_garbage_is_refused_or_read_but_never_anything_else(
-    kind: type[Struct], data: bytes
-) -> None:
+def test_random_bytes_are_decoded_or_rejected(kind: type[Struct], data: bytes) -> None:
     try:
         value = codec.decode(kind, data)
     except Rejected:
@@ -125,11 +123,11 @@ def test_garbage_is_refused_or_read_but_never_anything_else(
 
 @deep
 @given(data=st.data())
-def test_a_damaged_message_is_refused_or_read_but_never_anything_else(data: st.DataObject) -> None:
-    whole = bytearray(codec.encode(data.draw(any_of(AssignmentSet))))
-    whole[data.draw(st.integers(0, len(whole) - 1))] ^= data.draw(st.integers(1, 255))
+def test_corrupt_message_is_decoded_or_rejected(data: st.DataObject) -> None:
+    encoded = bytearray(codec.encode(data.draw(any_of(AssignmentSet))))
+    encoded[data.draw(st.integers(0, len(encoded) - 1))] ^= data.draw(st.integers(1, 255))
     try:
-        codec.decode(AssignmentSet, bytes(whole[: data.draw(st.integers(0, len(whole)))]))
+        codec.decode(AssignmentSet, bytes(encoded[: data.draw(st.integers(0, len(encoded)))]))
     except Rejected:
         return
 
@@ -142,7 +140,7 @@ def test_a_damaged_message_is_refused_or_read_but_never_anything_else(data: st.D
         (base.replace(SPEC, ports=(Port(target=1), Port(target=-1 << 64))), "spec.ports[1].target"),
     ],
 )
-def test_what_no_message_can_carry_is_refused_by_its_path(spec: ServiceSpec, field: str) -> None:
+def test_unencodable_value_is_rejected_with_field_path(spec: ServiceSpec, field: str) -> None:
     with pytest.raises(Rejected) as caught:
         codec.encode(CreateServiceRequest(request_id="r", spec=spec))
     assert caught.value.field == field

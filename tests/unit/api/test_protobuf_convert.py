@@ -1,4 +1,4 @@
-"""Protobuf and back, for every type; and what is refused, naming the field."""
+"""Tests for protobuf round trips of every type, and for errors that name the invalid field."""
 
 from __future__ import annotations
 
@@ -30,22 +30,22 @@ from skep.domain.spec.service import Port, RunSpec, ServiceSpec, TaskSpec
 from skep.errors import Rejected
 from tests.support.domain import all_structs, any_of, least
 
-# Rows that never leave the database, and what travels as text.
+# Rows that never leave the database, and types that are sent as text.
 UNSENT = {IdempotencyRecord, JoinToken, UnlockKey, Secret, Registry, StorageReport, TaskUser}
 SENT = [kind for kind in all_structs() if kind not in UNSENT]
 
-# Fewer than elsewhere: most kinds are drawn as parts of others as well.
+# Use fewer examples than elsewhere: most types are also generated as fields of other types.
 deep = settings(
     max_examples=settings().max_examples // 10, suppress_health_check=[HealthCheck.too_slow]
 )
 
 
 def _as_sent(of: Any) -> Any:
-    """What protobuf can't tell apart: a repeated field is never absent, only empty."""
+    """Replace absent repeated fields with empty ones, because protobuf cannot distinguish them."""
     if isinstance(of, Service) and of.ports is None:
         of = base.replace(of, ports=())
     if isinstance(of, tuple):
-        return tuple(_as_sent(each) for each in of)
+        return tuple(_as_sent(item) for item in of)
     if not isinstance(of, Struct):
         return of
     return base.replace(of, **{name: _as_sent(getattr(of, name)) for name in of.__struct_fields__})
@@ -54,17 +54,17 @@ def _as_sent(of: Any) -> Any:
 @pytest.mark.parametrize("kind", SENT, ids=lambda kind: kind.__name__)
 @deep
 @given(data=st.data())
-def test_every_object_survives_protobuf(kind: type[Struct], data: st.DataObject) -> None:
+def test_every_type_round_trips_through_protobuf(kind: type[Struct], data: st.DataObject) -> None:
     value = data.draw(any_of(kind))
     assert protobuf_convert.decode(kind, protobuf_convert.encode(value)) == _as_sent(value)
 
 
-def test_every_object_has_its_message() -> None:
+def test_every_api_type_has_a_message() -> None:
     assert {kind for kind in descriptors.api_types() if issubclass(kind, Struct)} == set(SENT)
 
 
 @pytest.mark.parametrize("kind", SENT, ids=lambda kind: kind.__name__)
-def test_what_is_absent_has_the_domain_s_default(kind: type[Struct]) -> None:
+def test_absent_fields_get_domain_defaults(kind: type[Struct]) -> None:
     message = protobuf_convert.to_wire(least(kind))
     for field in msgspec.structs.fields(kind):
         if not field.required:
@@ -83,19 +83,21 @@ SPEC = ServiceSpec(name="web", task=TaskSpec(run=RunSpec(command=("web",))))
         (("spec", "task", "run"), "spec.task.run"),
     ],
 )
-def test_an_absent_part_is_refused_by_its_path(path: tuple[str, ...], field: str) -> None:
+def test_missing_required_field_is_rejected_with_field_path(
+    path: tuple[str, ...], field: str
+) -> None:
     message: Any = protobuf_convert.to_wire(CreateServiceRequest(request_id="r", spec=SPEC))
-    holder = message
+    parent = message
     for name in path[:-1]:
-        holder = getattr(holder, name)
-    holder.ClearField(path[-1])
+        parent = getattr(parent, name)
+    parent.ClearField(path[-1])
     with pytest.raises(Rejected) as caught:
         protobuf_convert.decode(CreateServiceRequest, message.SerializeToString())
     assert caught.value.field == field
     assert str(caught.value) == f"{field}: required field is missing"
 
 
-def test_an_unknown_or_missing_enum_is_refused_by_its_path() -> None:
+def test_unknown_or_missing_enum_is_rejected_with_field_path() -> None:
     message: Any = protobuf_convert.to_wire(CreateServiceRequest(request_id="r", spec=SPEC))
     message.spec.ports.add().target = 80
     message.spec.ports.add().protocol = 99
@@ -103,7 +105,7 @@ def test_an_unknown_or_missing_enum_is_refused_by_its_path() -> None:
         protobuf_convert.decode(CreateServiceRequest, message.SerializeToString())
     assert caught.value.field == "spec.ports[1].protocol"
     assert str(caught.value) == "spec.ports[1].protocol: unknown Protocol value 99"
-    # A node without a role is none; a port without a protocol has the usual one.
+    # A node's role is required, whereas a port's protocol has a default.
     node: Any = descriptors.message_type(Node)()
     node.id, node.description.hostname = "n1", "n1"
     with pytest.raises(Rejected, match="role: required field is missing"):
@@ -115,9 +117,7 @@ def test_an_unknown_or_missing_enum_is_refused_by_its_path() -> None:
 @pytest.mark.parametrize(
     "kind", [CreateServiceRequest, AssignmentSet, Task, GetRequest], ids=lambda kind: kind.__name__
 )
-def test_garbage_is_refused_or_read_but_never_anything_else(
-    kind: type[Struct], data: bytes
-) -> None:
+def test_random_bytes_are_decoded_or_rejected(kind: type[Struct], data: bytes) -> None:
     try:
         value = protobuf_convert.decode(kind, data)
     except Rejected:
@@ -126,21 +126,21 @@ def test_garbage_is_refused_or_read_but_never_anything_else(
 
 
 @pytest.mark.parametrize("text", ["\ud800", "a\udcff"])
-def test_text_that_protobuf_cannot_carry_is_refused_by_its_path(text: str) -> None:
+def test_unencodable_text_is_rejected_with_field_path(text: str) -> None:
     spec = base.replace(SPEC, task=TaskSpec(run=RunSpec(working_dir=text)))
     with pytest.raises(Rejected) as caught:
         protobuf_convert.encode(CreateServiceRequest(request_id="r", spec=spec))
     assert caught.value.field == "spec.task.run.working_dir"
 
 
-def test_what_protobuf_cannot_carry_is_found_inside_lists() -> None:
+def test_unencodable_value_in_list_is_rejected_with_field_path() -> None:
     spec = base.replace(SPEC, ports=(Port(target=1), Port(target=2**64)))
     with pytest.raises(Rejected, match=r"spec\.ports\[1\]\.target: Value out of range") as caught:
         protobuf_convert.encode(CreateServiceRequest(request_id="r", spec=spec))
     assert caught.value.field == "spec.ports[1].target"
 
 
-def test_a_number_that_protobuf_cannot_carry_is_refused_by_its_path() -> None:
+def test_out_of_range_number_is_rejected_with_field_path() -> None:
     spec = base.replace(SPEC, replicas=2**63)
     with pytest.raises(Rejected) as caught:
         protobuf_convert.encode(CreateServiceRequest(request_id="r", spec=spec))

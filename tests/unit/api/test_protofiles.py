@@ -1,4 +1,4 @@
-"""The description of the API for clients in other languages, which must never break them."""
+"""Tests for the .proto files, which must stay compatible with clients in other languages."""
 
 from __future__ import annotations
 
@@ -35,24 +35,30 @@ service Rows {
 """
 
 
-def test_the_files_describe_the_present_types() -> None:
-    found = {path.name: path.read_text() for path in protofiles.PROTO_DIR.iterdir()}
-    assert found == protofiles.render_files(), "run `make api`"
+def test_proto_files_are_up_to_date() -> None:
+    files = {path.name: path.read_text() for path in protofiles.PROTO_DIR.iterdir()}
+    assert files == protofiles.render_files(), "run `make api`"
 
 
 @pytest.mark.process
-def test_protoc_reads_in_the_files_what_servers_know(tmp_path: Path) -> None:
-    root, to = protofiles.PROTO_DIR.parents[1], tmp_path / "set"
-    protoc = (sys.executable, "-m", "grpc_tools.protoc", f"-I{root}", f"--descriptor_set_out={to}")
+def test_protoc_output_matches_server_descriptors(tmp_path: Path) -> None:
+    root, output_path = protofiles.PROTO_DIR.parents[1], tmp_path / "set"
+    protoc = (
+        sys.executable,
+        "-m",
+        "grpc_tools.protoc",
+        f"-I{root}",
+        f"--descriptor_set_out={output_path}",
+    )
     subprocess.run((*protoc, *protofiles.PROTO_DIR.iterdir()), check=True, timeout=60.0)
-    known = descriptors.pool().FindFileByName("skep/v1/skep.proto").serialized_pb
-    assert _described(FileDescriptorSet.FromString(to.read_bytes()).file) == _described(
-        [FileDescriptorProto.FromString(known)]
+    server_descriptor = descriptors.pool().FindFileByName("skep/v1/skep.proto").serialized_pb
+    assert _described(FileDescriptorSet.FromString(output_path.read_bytes()).file) == _described(
+        [FileDescriptorProto.FromString(server_descriptor)]
     )
 
 
 def _described(files: Iterable[FileDescriptorProto]) -> dict[str, Any]:
-    found: dict[str, Any] = {}
+    definitions: dict[str, Any] = {}
     for file in files:
         for message in file.message_type:
             for field in message.field:
@@ -61,8 +67,8 @@ def _described(files: Iterable[FileDescriptorProto]) -> dict[str, Any]:
                 for field in entry.field:
                     field.ClearField("json_name")
         for kind in (file.message_type, file.enum_type, file.service):
-            found.update({each.name: each for each in kind})
-    return found
+            definitions.update({definition.name: definition for definition in kind})
+    return definitions
 
 
 @pytest.mark.parametrize(
@@ -79,12 +85,12 @@ def _described(files: Iterable[FileDescriptorProto]) -> dict[str, Any]:
         "new field",
         "new value",
         "renamed type",
-        "other default",
+        "changed default",
         "removed field",
-        "type without a use",
+        "unused type",
     ],
 )
-def test_changes_that_no_client_notices(old: str, new: str) -> None:
+def test_compatible_changes_are_allowed(old: str, new: str) -> None:
     assert protofiles.find_breaking_changes(BEFORE, BEFORE.replace(old, new)) == []
 
 
@@ -111,23 +117,23 @@ def test_changes_that_no_client_notices(old: str, new: str) -> None:
         ("COLOUR_RED", "COLOUR_BLUE", "Colour: number 1 would change from COLOUR_RED"),
     ],
 )
-def test_changes_that_break_clients_are_found(old: str, new: str, says: str) -> None:
-    (found,) = protofiles.find_breaking_changes(BEFORE, BEFORE.replace(old, new))
-    assert found.startswith(says)
+def test_breaking_changes_are_detected(old: str, new: str, says: str) -> None:
+    (change,) = protofiles.find_breaking_changes(BEFORE, BEFORE.replace(old, new))
+    assert change.startswith(says)
 
 
-def test_a_renamed_type_keeps_its_numbers() -> None:
+def test_renamed_type_keeps_field_numbers() -> None:
     renamed = BEFORE.replace("message Row", "message Line").replace("stream Row", "stream Line")
     assert protofiles.find_breaking_changes(BEFORE, renamed) == []
-    (found,) = protofiles.find_breaking_changes(BEFORE, renamed.replace("string id", "string key"))
-    assert found == "Row: number 1 would change from string id to string key"
+    (change,) = protofiles.find_breaking_changes(BEFORE, renamed.replace("string id", "string key"))
+    assert change == "Row: number 1 would change from string id to string key"
 
 
-def test_numbers_of_removed_fields_belong_to_present_types() -> None:
+def test_removed_field_numbers_refer_to_existing_types() -> None:
     assert set(descriptors.REMOVED) <= {get_wire_name(kind) for kind in descriptors.api_types()}
 
 
-def test_nothing_is_written_that_breaks_clients(
+def test_generator_does_not_write_breaking_changes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(protofiles, "PROTO_DIR", tmp_path)
@@ -141,7 +147,7 @@ def test_nothing_is_written_that_breaks_clients(
     assert file.read_text() == older
 
 
-def test_comments_and_files_are_of_what_there_is() -> None:
+def test_comments_and_file_list_refer_to_existing_names() -> None:
     assert {name.partition("/")[0] for name in protofiles.COMMENTS} <= set(SERVICES)
     assert {f"skep.v1.{name}" for name in protofiles.COMMENTS if "/" in name} <= set(METHODS)
     modules = {kind.__module__ for kind in descriptors.api_types()}

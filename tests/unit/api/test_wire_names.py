@@ -1,4 +1,4 @@
-"""A class or field that is renamed in Python keeps its name for other programs."""
+"""Tests that a class or field that is renamed in Python keeps its wire name."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ MESSAGE = Message(text="abc", count=2)
 
 @pytest.fixture
 def described(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """Replace the API's types with those of this module."""
+    """Replace the API's types with the types in this module."""
     monkeypatch.setattr(descriptors, "api_types", lambda: (Message, Color))
     monkeypatch.setattr(descriptors, "SERVICES", {})
     monkeypatch.setattr(descriptors, "pool", descriptors.pool.__wrapped__)

@@ -37,16 +37,16 @@ def parts(data: bytes, passphrase: str = "") -> tuple[BackupPart, ...]:
 
 
 @pytest.mark.parametrize("passphrase", ["", "a word"])
-def test_what_is_written_can_be_read(passphrase: str) -> None:
+def test_backup_round_trips(passphrase: str) -> None:
     assert parts(written(passphrase), passphrase) == PARTS
 
 
-def test_a_sealed_backup_shows_nothing_but_its_head() -> None:
+def test_encrypted_backup_hides_rows() -> None:
     assert b"rows" in written()
     assert b"rows" not in written("a word")
 
 
-def test_a_wrong_passphrase_is_told_from_damage() -> None:
+def test_wrong_passphrase_is_distinguished_from_corruption() -> None:
     data = written("a word")
     with pytest.raises(WrongPassphrase):
         parts(data, "another")
@@ -55,7 +55,7 @@ def test_a_wrong_passphrase_is_told_from_damage() -> None:
 
 
 @pytest.mark.parametrize("passphrase", ["", "a word"])
-def test_wherever_it_was_cut_off_a_file_is_refused(passphrase: str) -> None:
+def test_truncated_file_is_rejected(passphrase: str) -> None:
     data = written(passphrase)
     for size in range(len(data)):
         with pytest.raises(BackupCorrupt):
@@ -63,26 +63,26 @@ def test_wherever_it_was_cut_off_a_file_is_refused(passphrase: str) -> None:
 
 
 @given(st.data())
-def test_a_flipped_bit_is_noticed_wherever_it_is(data: st.DataObject) -> None:
-    whole = bytearray(written())
-    place = data.draw(st.integers(0, len(whole) - 1))
-    whole[place] ^= 1 << data.draw(st.integers(0, 7))
+def test_any_flipped_bit_is_detected(data: st.DataObject) -> None:
+    backup = bytearray(written())
+    offset = data.draw(st.integers(0, len(backup) - 1))
+    backup[offset] ^= 1 << data.draw(st.integers(0, 7))
     with pytest.raises(BackupCorrupt):
-        parts(bytes(whole))
+        parts(bytes(backup))
 
 
-def test_nothing_may_follow_the_end() -> None:
+def test_trailing_data_is_rejected() -> None:
     with pytest.raises(BackupCorrupt, match="after the last block"):
         parts(written() + b"x")
 
 
-def test_a_sealed_block_can_t_be_put_behind_another_head() -> None:
-    # Whoever can write the file can make its digests anew; a seal holds all the same.
-    other = BackupWriter(passphrase="a word", salt=b"salt")
-    head = other.add(BackupPart(head=replace(HEAD, version=8)))
-    del other
-    sound = written("a word")
-    forged = _with_new_digests(head, sound)
+def test_encrypted_blocks_are_bound_to_their_header() -> None:
+    # Anyone who can write the file can recompute its digests, but decryption still fails.
+    writer = BackupWriter(passphrase="a word", salt=b"salt")
+    head = writer.add(BackupPart(head=replace(HEAD, version=8)))
+    del writer
+    original = written("a word")
+    forged = _with_new_digests(head, original)
     with pytest.raises(WrongPassphrase):
         parts(forged, "a word")
 
@@ -99,12 +99,12 @@ def _with_new_digests(head: bytes, of: bytes) -> bytes:
     return result
 
 
-def test_another_file_is_no_backup() -> None:
+def test_unrelated_file_is_rejected() -> None:
     with pytest.raises(BackupCorrupt, match="not a backup"):
         parts(b"services:\n  web:\n    image: web\n")
 
 
-def test_a_newer_format_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_newer_format_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(backupfile, "FORMAT", 2)
     newer = written()
     monkeypatch.setattr(backupfile, "FORMAT", 1)

@@ -1,4 +1,4 @@
-"""What becomes of one call when managers fail."""
+"""Tests for retries and errors of a single call when managers fail."""
 
 from __future__ import annotations
 
@@ -32,14 +32,14 @@ SPEC = ServiceSpec(name="web", task=TaskSpec(run=RunSpec(command=("serve",))), r
 
 
 def run(cluster: InProcessCluster, script: Callable[[Cluster], Awaitable[None]]) -> None:
-    async def go() -> None:
+    async def main() -> None:
         async with connect(ADDRESSES, env=cluster.env, deadline_s=20.0) as sdk:
             await script(sdk)
 
-    asyncio.run(go())
+    asyncio.run(main())
 
 
-def test_a_service_from_birth_to_death(cluster: InProcessCluster) -> None:
+def test_service_lifecycle(cluster: InProcessCluster) -> None:
     async def script(sdk: Cluster) -> None:
         service = await sdk.services.create(SPEC)
         assert (await sdk.services.get("web")).running == 2
@@ -55,7 +55,7 @@ def test_a_service_from_birth_to_death(cluster: InProcessCluster) -> None:
     run(cluster, script)
 
 
-def test_a_service_with_a_task_on_each_node_cant_be_scaled(cluster: InProcessCluster) -> None:
+def test_global_service_cannot_be_scaled(cluster: InProcessCluster) -> None:
     async def script(sdk: Cluster) -> None:
         await sdk.services.create(replace(SPEC, replicas=1, mode=ServiceMode.GLOBAL))
         for replicas in (1, 3):
@@ -66,7 +66,7 @@ def test_a_service_with_a_task_on_each_node_cant_be_scaled(cluster: InProcessClu
     run(cluster, script)
 
 
-def test_dead_managers_are_passed_over_without_delay_and_the_live_one_is_kept(
+def test_client_skips_dead_managers_without_delay_and_reuses_live_one(
     cluster: InProcessCluster,
 ) -> None:
     started_at = cluster.now()
@@ -81,7 +81,7 @@ def test_dead_managers_are_passed_over_without_delay_and_the_live_one_is_kept(
     assert cluster.now() - started_at == pytest.approx(0, abs=0.02)
 
 
-def test_no_manager_at_all_is_unavailable_after_the_deadline(cluster: InProcessCluster) -> None:
+def test_unreachable_managers_raise_unavailable_after_deadline(cluster: InProcessCluster) -> None:
     started_at = cluster.now()
     cluster.transport.down = set(ADDRESSES)
 
@@ -94,14 +94,14 @@ def test_no_manager_at_all_is_unavailable_after_the_deadline(cluster: InProcessC
     assert len(cluster.transport.calls) < 100
 
 
-def test_a_missing_identity_is_reported_at_once(cluster: InProcessCluster) -> None:
+def test_missing_client_certificate_fails_immediately(cluster: InProcessCluster) -> None:
     started_at = cluster.now()
     cluster.transport.needs_identity = set(ADDRESSES)
 
     async def script(sdk: Cluster) -> None:
         with pytest.raises(PermissionDenied, match="requires a client certificate"):
             await sdk.services.create(SPEC)
-        # It could still be one that has just been started.
+        # The unreachable manager may still be starting, so the client keeps trying.
         cluster.transport.needs_identity, cluster.transport.down = {M1, M2}, {M3}
         with pytest.raises(Unavailable):
             await sdk.services.create(SPEC)
@@ -131,7 +131,7 @@ NO_LEADER = "the cluster currently has no leader; try again"
         ),
     ],
 )
-def test_what_a_manager_says_counts_more_than_a_refused_connection(
+def test_manager_response_takes_precedence_over_connection_error(
     cluster: InProcessCluster, down: set[str], words: str, says: str
 ) -> None:
     cluster.transport.down = down
@@ -145,19 +145,19 @@ def test_what_a_manager_says_counts_more_than_a_refused_connection(
     run(cluster, script)
 
 
-def test_one_address_of_many_says_nothing_of_a_majority(cluster: InProcessCluster) -> None:
+def test_error_for_single_address_does_not_mention_majority(cluster: InProcessCluster) -> None:
     cluster.transport.leaderless = {M1: NO_LEADER}
 
-    async def go() -> None:
+    async def main() -> None:
         async with connect([M1], env=cluster.env, deadline_s=1.0) as sdk:
             with pytest.raises(Unavailable) as caught:
                 await sdk.nodes.list()
         assert str(caught.value) == f"{M1} is reachable, but the cluster currently has no leader"
 
-    asyncio.run(go())
+    asyncio.run(main())
 
 
-def test_a_lost_answer_is_asked_for_again_under_the_same_request_id(
+def test_lost_response_is_retried_with_same_request_id(
     cluster: InProcessCluster,
 ) -> None:
     cluster.transport.losing = {M1}
@@ -166,13 +166,13 @@ def test_a_lost_answer_is_asked_for_again_under_the_same_request_id(
         assert (await sdk.services.create(SPEC)).name == "web"
 
     run(cluster, script)
-    (first, _, one), (second, _, other) = cluster.transport.calls
+    (first, _, first_request), (second, _, second_request) = cluster.transport.calls
     assert (first, second) == (M1, M2)
-    assert one == other
+    assert first_request == second_request
     assert len(cluster.all(Service)) == 1
 
 
-def test_two_mutations_have_two_request_ids(cluster: InProcessCluster) -> None:
+def test_each_mutation_has_unique_request_id(cluster: InProcessCluster) -> None:
 
     async def script(sdk: Cluster) -> None:
         await sdk.services.create(SPEC)
@@ -183,7 +183,7 @@ def test_two_mutations_have_two_request_ids(cluster: InProcessCluster) -> None:
     assert first.request_id != second.request_id
 
 
-def test_an_outcome_that_stays_unknown_is_told_apart(cluster: InProcessCluster) -> None:
+def test_unconfirmed_write_raises_outcome_unknown(cluster: InProcessCluster) -> None:
     cluster.transport.losing = {M1}
     cluster.transport.down = {M2, M3}
 
@@ -194,7 +194,7 @@ def test_an_outcome_that_stays_unknown_is_told_apart(cluster: InProcessCluster) 
     run(cluster, script)
 
 
-def test_a_hung_manager_does_not_eat_the_whole_deadline(cluster: InProcessCluster) -> None:
+def test_hung_manager_does_not_consume_entire_deadline(cluster: InProcessCluster) -> None:
     started_at = cluster.now()
     cluster.transport.hung = {M1}
 
@@ -216,7 +216,7 @@ def test_a_hung_manager_does_not_eat_the_whole_deadline(cluster: InProcessCluste
         (Code.RESOURCE_EXHAUSTED, Unavailable),
     ],
 )
-def test_every_code_has_its_type(
+def test_status_code_maps_to_exception_type(
     cluster: InProcessCluster, code: Code, kind: type[Exception]
 ) -> None:
 
@@ -230,7 +230,7 @@ def test_every_code_has_its_type(
     run(cluster, script)
 
 
-def test_the_field_at_fault_is_named(cluster: InProcessCluster) -> None:
+def test_invalid_argument_names_the_field(cluster: InProcessCluster) -> None:
     async def script(sdk: Cluster) -> None:
         with pytest.raises(InvalidArgument) as caught:
             await sdk.services.create(ServiceSpec(name="x", task=TaskSpec(run=RunSpec())))
@@ -241,16 +241,16 @@ def test_the_field_at_fault_is_named(cluster: InProcessCluster) -> None:
     run(cluster, script)
 
 
-def test_a_change_starts_again_when_somebody_was_faster(cluster: InProcessCluster) -> None:
+def test_change_retries_on_conflict(cluster: InProcessCluster) -> None:
 
     async def script(sdk: Cluster) -> None:
         service = await sdk.services.create(SPEC)
-        rivals = [7, 8]
+        concurrent_replicas = [7, 8]
 
         def edit(spec: ServiceSpec) -> ServiceSpec:
-            if rivals:
+            if concurrent_replicas:
                 row = cluster.service(service.name)
-                cluster.put(row, spec=replace(row.spec, replicas=rivals.pop()))
+                cluster.put(row, spec=replace(row.spec, replicas=concurrent_replicas.pop()))
             return replace(spec, replicas=spec.replicas + 1)
 
         assert (await sdk.services.change("web", edit)).spec.replicas == 8
@@ -258,7 +258,7 @@ def test_a_change_starts_again_when_somebody_was_faster(cluster: InProcessCluste
     run(cluster, script)
 
 
-def test_a_change_that_changes_nothing_writes_nothing(cluster: InProcessCluster) -> None:
+def test_noop_change_does_not_write(cluster: InProcessCluster) -> None:
 
     async def script(sdk: Cluster) -> None:
         await sdk.services.create(SPEC)
@@ -268,7 +268,7 @@ def test_a_change_that_changes_nothing_writes_nothing(cluster: InProcessCluster)
     assert [method for _, method, _ in cluster.transport.calls][-1].endswith("GetService")
 
 
-def test_nodes_are_updated(cluster: InProcessCluster) -> None:
+def test_update_node(cluster: InProcessCluster) -> None:
     async def script(sdk: Cluster) -> None:
         node = await sdk.nodes.update(
             "w1", availability=Availability.DRAIN, labels_set={"disk": "ssd"}
@@ -282,18 +282,18 @@ def test_nodes_are_updated(cluster: InProcessCluster) -> None:
     run(cluster, script)
 
 
-def test_an_address_is_needed(cluster: InProcessCluster) -> None:
+def test_connect_requires_an_address(cluster: InProcessCluster) -> None:
     with pytest.raises(ValueError, match="at least one"):
         connect([], env=cluster.env)
 
 
-def test_a_change_of_nothing_resumes_an_update_that_is_paused(cluster: InProcessCluster) -> None:
+def test_noop_change_resumes_paused_update(cluster: InProcessCluster) -> None:
     cluster.agents.script(None, Hold())
 
     async def script(sdk: Cluster) -> None:
         await sdk.services.create(SPEC)
-        other = replace(SPEC, task=TaskSpec(run=RunSpec(command=("other",))))
-        await sdk.services.update("web", other)
+        new_spec = replace(SPEC, task=TaskSpec(run=RunSpec(command=("other",))))
+        await sdk.services.update("web", new_spec)
         for state in (UpdateState.PAUSED, UpdateState.ROLLBACK_PAUSED):
             row = cluster.service("web")
             assert row.update is not None

@@ -1,4 +1,4 @@
-"""What becomes of a spec that was asked for, as those learn who wait for it."""
+"""Tests for the outcome that a client reports when it waits for a service to converge."""
 
 from __future__ import annotations
 
@@ -58,15 +58,15 @@ class World:
         self.later: dict[int, Callable[[], object]] = {}
 
     def run(self, script: Callable[[Cluster], Awaitable[None]], spec: ServiceSpec = SPEC) -> None:
-        async def go() -> None:
+        async def main() -> None:
             async with connect(ADDRESSES, env=self.cluster.env, deadline_s=20.0) as sdk:
                 await sdk.services.create(spec)
                 await script(sdk)
 
-        asyncio.run(go())
+        asyncio.run(main())
 
     def progress(self, views: tuple[ServiceView, ...]) -> None:
-        """Record the views, and run the action that is planned for this poll."""
+        """Record the views, and run the action that is scheduled for this poll."""
         self.sights += views
         if (action := self.later.pop(len(self.sights), None)) is not None:
             action()
@@ -122,7 +122,7 @@ def with_restart(spec: ServiceSpec, **policy: Any) -> ServiceSpec:
     return replace(spec, task=replace(spec.task, restart=RestartPolicy(**policy)))
 
 
-def test_an_update_is_waited_for_to_its_end_though_all_tasks_run(world: World) -> None:
+def test_wait_lasts_until_update_completes_even_if_all_tasks_run(world: World) -> None:
     async def script(sdk: Cluster) -> None:
         await world.wait(sdk, await sdk.services.update("web", V2))
 
@@ -133,41 +133,42 @@ def test_an_update_is_waited_for_to_its_end_though_all_tasks_run(world: World) -
     assert (set(earlier), last) == ({UpdateState.UPDATING}, UpdateState.COMPLETED)
 
 
-def test_a_rollback_is_told_when_it_is_over_and_never_taken_for_success(world: World) -> None:
+def test_automatic_rollback_raises_when_it_completes(world: World) -> None:
     world.agents.script("web", Hold(), revision=2)
     world.later = {2: lambda: world.agents.script("web", Exit(1), revision=2)}
 
     async def script(sdk: Cluster) -> None:
         service = await sdk.services.update("web", V2_WITH_ROLLBACK)
         message = await world.ends(sdk, service, RolledBack)
-        why = world.wait_for(UpdateState.ROLLBACK_COMPLETED).message
-        assert "web.1" in why
-        assert message == f"web: {why}; rolled back from revision 2 to revision 1"
+        reason = world.wait_for(UpdateState.ROLLBACK_COMPLETED).message
+        assert "web.1" in reason
+        assert message == f"web: {reason}; rolled back from revision 2 to revision 1"
 
     world.run(script)
     states = [view.service.update and view.service.update.state for view in world.sights]
     assert states[-2:] == [UpdateState.ROLLBACK_STARTED, UpdateState.ROLLBACK_COMPLETED]
 
 
-def test_a_rollback_that_is_paused_or_takes_too_long_is_told_as_that(world: World) -> None:
+def test_paused_or_slow_rollback_is_reported(world: World) -> None:
     async def script(sdk: Cluster) -> None:
         world.agents.script("web", Exit(1), revision=2)
         world.agents.script("web", Hold(), revision=1)
         service = await sdk.services.update("web", V2_WITH_ROLLBACK)
-        why = world.wait_for(UpdateState.ROLLBACK_STARTED).message
+        reason = world.wait_for(UpdateState.ROLLBACK_STARTED).message
         assert await world.ends(sdk, service, RolledBack, 3.0) == (
-            f"web: {why}; rolling back from revision 2 to revision 1; still in progress after 3 s"
+            f"web: {reason}; rolling back from revision 2 to revision 1; still in progress after "
+            "3 s"
         )
         world.agents.script("web", Exit(1), revision=1, slot=1)
-        why = world.wait_for(UpdateState.ROLLBACK_PAUSED).message
+        reason = world.wait_for(UpdateState.ROLLBACK_PAUSED).message
         assert await world.ends(sdk, service, RolledBack) == (
-            f"web: {why}; the rollback from revision 2 to revision 1 is paused"
+            f"web: {reason}; the rollback from revision 2 to revision 1 is paused"
         )
 
     world.run(script)
 
 
-def test_a_rollback_that_was_asked_for_is_success_once_it_is_completed(world: World) -> None:
+def test_requested_rollback_succeeds_when_it_completes(world: World) -> None:
     async def script(sdk: Cluster) -> None:
         await sdk.services.update("web", V2)
         world.wait_for(UpdateState.COMPLETED)
@@ -175,25 +176,25 @@ def test_a_rollback_that_was_asked_for_is_success_once_it_is_completed(world: Wo
         assert service.revision == 3
         await world.wait(sdk, service)
         world.agents.script("web", Exit(1), revision=2)
-        again = await sdk.services.rollback("web", revision=2)
-        why = world.wait_for(UpdateState.ROLLBACK_PAUSED).message
-        assert await world.ends(sdk, again, UpdatePaused) == (
-            f"web: {why}; 1 of 2 tasks running across both revisions"
+        second_rollback = await sdk.services.rollback("web", revision=2)
+        reason = world.wait_for(UpdateState.ROLLBACK_PAUSED).message
+        assert await world.ends(sdk, second_rollback, UpdatePaused) == (
+            f"web: {reason}; 1 of 2 tasks running across both revisions"
         )
 
     world.run(script)
 
 
-def test_a_pause_is_told_unless_it_is_the_one_that_the_write_ended(world: World) -> None:
+def test_pause_is_reported_unless_the_write_resumed_it(world: World) -> None:
     world.agents.script("web", Exit(1), revision=2)
 
     async def script(sdk: Cluster) -> None:
         service = await sdk.services.update("web", V2)
-        why = world.wait_for(UpdateState.PAUSED).message
+        reason = world.wait_for(UpdateState.PAUSED).message
         assert await world.ends(sdk, service, UpdatePaused) == (
-            f"web: {why}; 1 of 2 tasks running across both revisions"
+            f"web: {reason}; 1 of 2 tasks running across both revisions"
         )
-        # The managers have a moment to see the write before an old pause is believed.
+        # An old pause is reported only after the managers have had time to process the write.
         world.agents.reset()
         world.sights = []
         resume = UpdateServiceRequest(request_id="resume", ref="web", spec=V2)
@@ -203,7 +204,7 @@ def test_a_pause_is_told_unless_it_is_the_one_that_the_write_ended(world: World)
     world.run(script)
 
 
-def test_a_newer_spec_of_somebody_else_is_not_waited_for(world: World) -> None:
+def test_wait_fails_when_revision_is_superseded(world: World) -> None:
 
     async def script(sdk: Cluster) -> None:
         service = await sdk.services.update("web", V2)
@@ -220,7 +221,7 @@ def test_a_newer_spec_of_somebody_else_is_not_waited_for(world: World) -> None:
     world.run(script)
 
 
-def test_an_older_rollback_is_no_news_to_who_scales(world: World) -> None:
+def test_scaling_ignores_earlier_rollback(world: World) -> None:
 
     async def script(sdk: Cluster) -> None:
         world.agents.script("web", Exit(1), revision=2)
@@ -232,15 +233,15 @@ def test_an_older_rollback_is_no_news_to_who_scales(world: World) -> None:
     world.run(script)
 
 
-def test_a_slot_that_was_given_up_is_for_the_update_to_judge_while_there_is_one(
+def test_abandoned_slot_does_not_fail_wait_during_update(
     world: World,
 ) -> None:
     world.later = {30: world.cluster.thaw}
     policy = UpdatePolicy(parallelism=0, failure_action=FailureAction.ROLLBACK)
-    once = with_restart(replace(V2, update=policy), condition=RestartCondition.NONE)
+    spec = with_restart(replace(V2, update=policy), condition=RestartCondition.NONE)
 
     async def script(sdk: Cluster) -> None:
-        service = await sdk.services.update("web", once)
+        service = await sdk.services.update("web", spec)
         # Both tasks fail during the monitor period, and the orchestrator is slow to react.
         world.cluster.freeze()
         world.crash()
@@ -265,17 +266,17 @@ def test_a_slot_that_was_given_up_is_for_the_update_to_judge_while_there_is_one(
         (RestartCondition.ANY, (TaskState.COMPLETE, TaskState.COMPLETE), GivenUp),
     ],
 )
-def test_tasks_that_ran_to_their_end_are_as_the_spec_says(
+def test_outcome_of_exited_tasks_depends_on_restart_policy(
     world: World,
     condition: RestartCondition,
     states: tuple[TaskState | None, ...],
     kind: type[ClientError] | None,
 ) -> None:
-    once = with_restart(V2, condition=condition, delay_ns=0, max_attempts=1)
+    spec = with_restart(V2, condition=condition, delay_ns=0, max_attempts=1)
 
     async def script(sdk: Cluster) -> None:
         cluster = world.cluster
-        service = await sdk.services.update("web", once)
+        service = await sdk.services.update("web", spec)
         world.wait_for(UpdateState.COMPLETED)
         for slot, state in enumerate(states, 1):
             if state is TaskState.RUNNING:
@@ -283,7 +284,7 @@ def test_tasks_that_ran_to_their_end_are_as_the_spec_says(
             if state is None:
                 world.agents.script("web", Hold(), slot=slot)
             if condition is not RestartCondition.NONE:
-                # An earlier attempt of a slot that failed is not its end.
+                # An earlier failed attempt does not determine the slot's outcome.
                 cluster.report(cluster.task(f"web.{slot}"), TaskState.FAILED)
                 cluster.advance(2.0)
             if state is TaskState.SHUTDOWN:
@@ -300,26 +301,26 @@ def test_tasks_that_ran_to_their_end_are_as_the_spec_says(
     world.run(script)
 
 
-def test_what_has_to_stay_so_is_watched_from_the_last_time_that_it_was_not(world: World) -> None:
+def test_stability_period_restarts_after_disruption(world: World) -> None:
     async def script(sdk: Cluster) -> None:
         cluster = world.cluster
         cluster.freeze()
-        kept = cluster.tasks("web")
+        tasks = cluster.tasks("web")
         world.later = {
-            11: lambda: list(map(cluster.delete, kept)),
-            21: lambda: list(map(cluster.put, kept)),
+            11: lambda: list(map(cluster.delete, tasks)),
+            21: lambda: list(map(cluster.put, tasks)),
         }
         started_at = cluster.now()
         await sdk.wait_converged(["web"], timeout_s=60, stable_s=3.0, progress=world.progress)
         assert cluster.now() - started_at == pytest.approx(7.4, abs=0.3)
 
     world.run(script)
-    # Two seconds whole, two without tasks, and three whole.
+    # Two seconds converged, two without tasks, and three converged.
     assert [view.running for view in world.sights[10:23]] == [2] + 10 * [0] + 2 * [2]
 
 
-def test_what_has_crashed_during_the_wait_must_run_for_the_monitor_period(world: World) -> None:
-    """A program that crashes after two seconds runs whenever it is started again."""
+def test_task_that_crashed_during_wait_must_run_for_monitor_period(world: World) -> None:
+    """A process that crashes after two seconds appears to be running after every restart."""
 
     async def script(sdk: Cluster) -> None:
         world.later = {10: world.agents.reset, 20: world.crash, 30: world.agents.reset}
@@ -327,11 +328,11 @@ def test_what_has_crashed_during_the_wait_must_run_for_the_monitor_period(world:
         await sdk.wait_converged(["web"], timeout_s=60, progress=world.progress)
 
     world.run(script, with_restart(SPEC, delay_ns=0))
-    # The monitor period of 5 s, by looks every 0.2 s.
+    # The monitor period is 5 s, and the client polls every 0.2 s.
     assert len(world.sights) == pytest.approx(30 + 25, abs=2)
 
 
-def test_what_runs_only_now_and_then_has_not_converged(world: World) -> None:
+def test_flapping_service_does_not_converge(world: World) -> None:
     async def script(sdk: Cluster) -> None:
         world.later = {
             1: world.crash,
@@ -350,10 +351,10 @@ def test_what_runs_only_now_and_then_has_not_converged(world: World) -> None:
 @pytest.mark.parametrize(
     "why", ["no suitable node (1 node not available for new tasks)", "exit code 7"]
 )
-def test_what_an_update_leaves_is_not_waited_for_as_long_as_an_update_may_take(
+def test_stall_after_update_fails_before_update_timeout(
     world: World, monkeypatch: pytest.MonkeyPatch, why: str
 ) -> None:
-    """The time begins when the update is over."""
+    """The stall timeout starts when the update completes."""
     monkeypatch.setattr(waits, "POLL_INTERVAL_S", 2.0)
     cluster = world.cluster
 
@@ -368,11 +369,11 @@ def test_what_an_update_leaves_is_not_waited_for_as_long_as_an_update_may_take(
     async def script(sdk: Cluster) -> None:
         cluster.freeze()
         service = await sdk.services.update("web", V2)
-        leftovers = StallDetector(60.0, sdk.clock)
+        detector = StallDetector(60.0, sdk.clock)
 
         def progress(views: tuple[ServiceView, ...]) -> None:
             world.progress(views)
-            leftovers.check(views)
+            detector.check(views)
 
         with pytest.raises(NotConverged, match=f"after 80 s: web .*{re.escape(why)}"):
             await sdk.wait_converged(
@@ -382,21 +383,21 @@ def test_what_an_update_leaves_is_not_waited_for_as_long_as_an_update_may_take(
     world.run(script)
 
 
-def test_a_port_of_another_program_is_not_waited_for_as_long_as_an_update_may_take(
+def test_port_conflict_fails_before_update_timeout(
     world: World,
 ) -> None:
     report_problem(world.cluster, f"w1: port 80: {PORT_KEPT}")
     world.agents.script("web", Hold())
 
     async def script(sdk: Cluster) -> None:
-        leftovers = StallDetector(60.0, sdk.clock)
+        detector = StallDetector(60.0, sdk.clock)
         with pytest.raises(NotConverged, match=f"after 60 s: web .*{PORT_KEPT}"):
-            await sdk.wait_converged(["web"], timeout_s=4000, progress=leftovers.check)
+            await sdk.wait_converged(["web"], timeout_s=4000, progress=detector.check)
 
     world.run(script)
 
 
-def test_a_time_to_watch_that_is_longer_than_the_wait_is_told(world: World) -> None:
+def test_stability_period_longer_than_timeout_is_reported(world: World) -> None:
     async def script(sdk: Cluster) -> None:
         with pytest.raises(NotConverged, match="not stable for 3 s within the 2 s timeout"):
             await sdk.wait_converged(["web"], timeout_s=2, stable_s=3)
@@ -404,12 +405,12 @@ def test_a_time_to_watch_that_is_longer_than_the_wait_is_told(world: World) -> N
     world.run(script)
 
 
-def test_of_several_ends_the_gravest_counts_and_all_are_told(world: World) -> None:
+def test_multiple_failures_raise_most_severe_error_and_list_all(world: World) -> None:
     world.agents.script("web", Exit(1), revision=2)
 
     async def script(sdk: Cluster) -> None:
         first = await sdk.services.update("web", V2)
-        why = world.wait_for(UpdateState.PAUSED).message
+        reason = world.wait_for(UpdateState.PAUSED).message
         api = with_restart(replace(SPEC, name="api"), condition=RestartCondition.NONE)
         await sdk.services.create(api)
         for task in world.cluster.tasks("api"):
@@ -417,21 +418,21 @@ def test_of_several_ends_the_gravest_counts_and_all_are_told(world: World) -> No
         with pytest.raises(UpdatePaused) as caught:
             await sdk.wait_converged({"api": None, "web": first.revision}, timeout_s=60)
         assert str(caught.value) == (
-            f"api: exited, and its restart policy does not restart it, web: {why}; 1 of 2 tasks "
+            f"api: exited, and its restart policy does not restart it, web: {reason}; 1 of 2 tasks "
             "running across both revisions"
         )
 
     world.run(script)
 
 
-# --------------------------------------------------------------------------- how long
+# --------------------------------------------------------------------------- timeouts
 
 
 @pytest.mark.parametrize(
     ("replicas", "policy", "expected_s"),
     [
-        # Three slots one after the other with 10 s to drain and 10 s to stop; one that never gets
-        # healthy; the monitor of the first slot, and of the last one.
+        # Three sequential slots with 10 s to drain and 10 s to stop, one task that never becomes
+        # healthy, and the monitor periods of the first and last slots.
         (3, UpdatePolicy(), 3 * 50 + 300 + 2 * 5),
         (10, UpdatePolicy(parallelism=4, delay_ns=20 * S, monitor_ns=0), 3 * 70 + 300),
         (10, UpdatePolicy(parallelism=0), 50 + 300 + 5),
@@ -440,16 +441,16 @@ def test_of_several_ends_the_gravest_counts_and_all_are_told(world: World) -> No
         (1, UpdatePolicy(failure_action=FailureAction.ROLLBACK), 2 * (50 + 300 + 5)),
     ],
 )
-def test_an_update_gets_the_time_that_its_policy_may_take(
+def test_default_timeout_follows_update_policy(
     replicas: int, policy: UpdatePolicy, expected_s: float
 ) -> None:
     assert default_timeout_s(replace(SPEC, replicas=replicas, update=policy)) == expected_s
 
 
-def test_a_start_period_is_added_and_another_policy_counts_alone() -> None:
+def test_default_timeout_adds_start_period_and_honors_policy_override() -> None:
     health = HealthCheck(test=("CMD", "x"), start_period_ns=100 * S)
     spec = replace(SPEC, task=replace(SPEC.task, run=replace(SPEC.task.run, health=health)))
-    # And the 30 s that a test may take. With a health check, a failed update is rolled back.
+    # Includes the 30 s health check timeout. With a health check, a failed update is rolled back.
     assert default_timeout_s(spec) == 2 * (2 * 50 + 430 + 2 * 5)
     assert default_timeout_s(spec, UpdatePolicy(monitor_ns=0)) == 2 * 50 + 430
 
@@ -457,13 +458,13 @@ def test_a_start_period_is_added_and_another_policy_counts_alone() -> None:
 # ---------------------------------------------------------------------------- drained nodes
 
 
-def test_draining_is_waited_for_until_nothing_is_left(world: World) -> None:
+def test_wait_drained_returns_when_no_tasks_remain(world: World) -> None:
     world.agents.holds_shutdown = True
     seen: list[list[str]] = []
 
     def progress(tasks: tuple[object, ...]) -> None:
-        left = world.cluster.tables.tasks_of_node("w1-id")
-        seen.append([task.status.state.value for task in left])
+        remaining = world.cluster.tables.tasks_of_node("w1-id")
+        seen.append([task.status.state.value for task in remaining])
         if len(seen) == 3:
             world.agents.reset()
 
@@ -477,34 +478,34 @@ def test_draining_is_waited_for_until_nothing_is_left(world: World) -> None:
     assert seen == [["running"]] * 3 + [["shutdown"]]
 
 
-def test_draining_that_takes_too_long_names_what_is_left_and_why(world: World) -> None:
+def test_drain_timeout_reports_remaining_tasks_and_reasons(world: World) -> None:
     cluster = world.cluster
 
-    async def says(sdk: Cluster) -> str:
+    async def timeout_message(sdk: Cluster) -> str:
         with pytest.raises(NotConverged) as caught:
             await sdk.wait_drained(["w1"], timeout_s=2)
         return str(caught.value)
 
     async def script(sdk: Cluster) -> None:
-        begin = "not drained after 2 s: w1: web.1"
-        assert await says(sdk) == f"{begin} has no replacement yet"
+        prefix = "not drained after 2 s: w1: web.1"
+        assert await timeout_message(sdk) == f"{prefix} has no replacement yet"
         for node in ("w2", "w3"):
             await sdk.nodes.update(node, availability=Availability.PAUSE)
         await sdk.nodes.update("w1", availability=Availability.DRAIN)
-        why = "pending: waiting for a node"
-        assert await says(sdk) == f"{begin} is waiting for its replacement ({why})"
+        reason = "pending: waiting for a node"
+        assert await timeout_message(sdk) == f"{prefix} is waiting for its replacement ({reason})"
         world.agents.script("web", Hold())
         await sdk.nodes.update("w3", availability=Availability.ACTIVE)
-        assert await says(sdk) == f"{begin} is waiting for its replacement (starting)"
+        assert await timeout_message(sdk) == f"{prefix} is waiting for its replacement (starting)"
         world.agents.reset()
         world.agents.holds_shutdown = True
         cluster.settle()
-        assert await says(sdk) == f"{begin} is stopping"
+        assert await timeout_message(sdk) == f"{prefix} is stopping"
 
     world.run(script, replace(SPEC, update=UpdatePolicy(order=UpdateOrder.START_FIRST)))
 
 
-def test_slots_that_failed_and_run_again_are_believed_after_the_monitor() -> None:
+def test_recovered_slots_must_run_for_monitor_period() -> None:
     status = UpdateStatus(
         state=UpdateState.COMPLETED,
         revision=2,
@@ -526,16 +527,16 @@ def test_slots_that_failed_and_run_again_are_believed_after_the_monitor() -> Non
         assert outcome_of(replace(view, service=changed), 2) == Outcome(None)
 
 
-def test_a_wait_goes_on_while_what_failed_has_not_run_for_long_enough(
+def test_wait_continues_until_hold_period_elapses(
     world: World,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(convergence, "outcome_of", lambda view, asked: Outcome(None, hold_s=3.0))
 
     async def script(sdk: Cluster) -> None:
-        begun = world.cluster.now()
+        started_at = world.cluster.now()
         service = await sdk.services.update("web", SPEC)
         await world.wait(sdk, service)
-        assert 3.0 <= world.cluster.now() - begun < 4.0
+        assert 3.0 <= world.cluster.now() - started_at < 4.0
 
     world.run(script)

@@ -1,6 +1,6 @@
-"""What docs/client.md shows runs as it stands, as one session, against an in-process manager.
+"""Run the examples in docs/client.md unmodified, in one session, against an in-process manager.
 
-SKEP_DOCS_MANAGERS=HOST:PORT,... runs it against a real cluster instead.
+Set SKEP_DOCS_MANAGERS=HOST:PORT,... to run them against a real cluster instead.
 """
 
 from __future__ import annotations
@@ -34,21 +34,21 @@ MANAGERS = os.environ.get("SKEP_DOCS_MANAGERS", "")
 
 
 def blocks(language: str) -> list[tuple[int, str]]:
-    """The page's blocks of one language, each with the number of its first line."""
+    """Return the first line number and the text of each code block in a language."""
     text = PAGE.read_text()
-    found = re.finditer(rf"^```{language}\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)
-    return [(text.count("\n", 0, one.start(1)) + 1, one.group(1)) for one in found]
+    matches = re.finditer(rf"^```{language}\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)
+    return [(text.count("\n", 0, match.start(1)) + 1, match.group(1)) for match in matches]
 
 
 @pytest.mark.parametrize(("line", "code"), blocks("python"))
-def test_a_block_can_be_pasted_at_a_prompt(line: int, code: str) -> None:
-    """There a blank line ends what is indented, and nothing else does."""
+def test_code_block_can_be_pasted_into_repl(line: int, code: str) -> None:
+    """In the REPL, only a blank line ends an indented block."""
     for chunk in re.split(r"\n\s*\n", code.strip()):
         tree = compile(
             chunk, f"{PAGE.name}:{line}", "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT | ast.PyCF_ONLY_AST
         )
         assert isinstance(tree, ast.Module)
-        assert not any(hasattr(each, "body") for each in tree.body[:-1]), chunk
+        assert not any(hasattr(statement, "body") for statement in tree.body[:-1]), chunk
 
 
 @pytest.fixture
@@ -63,38 +63,38 @@ def managers(cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch) -> None
 
 
 def session(namespace: dict[str, Any], after: Callable[[int], None]) -> None:
-    """Run all Python blocks as `python -m asyncio` does; `after` is told of each one's place."""
+    """Run all Python blocks like `python -m asyncio`, calling `after` with each block's index."""
 
-    async def go() -> None:
-        for place, (line, text) in enumerate(blocks("python")):
+    async def main() -> None:
+        for index, (line, text) in enumerate(blocks("python")):
             if MANAGERS:
                 text = text.replace(ADDRESSES, repr(MANAGERS.split(",")))
             source = "\n" * (line - 1) + text
             flags = ast.PyCF_ALLOW_TOP_LEVEL_AWAIT
-            done = eval(compile(source, str(PAGE), "exec", flags), namespace)
-            if inspect.iscoroutine(done):
-                await done
-            after(place)
+            result = eval(compile(source, str(PAGE), "exec", flags), namespace)
+            if inspect.iscoroutine(result):
+                await result
+            after(index)
 
-    asyncio.run(go())
+    asyncio.run(main())
 
 
 @pytest.mark.usefixtures("managers")
-def test_the_session(capsys: pytest.CaptureFixture[str]) -> None:
-    said: list[str] = []
-    session({}, lambda place: said.append(capsys.readouterr().out))
-    whole = "".join(said)
-    assert re.search(r"^guide\.1 running 127\.\S+ \d+$", whole, re.MULTILINE)
-    assert "has been modified" in whole
-    assert re.search("^guide: .*; rolled back from revision 4 to revision 3", whole, re.MULTILINE)
-    assert "3 two" in whole
-    assert re.search(r"^\d+ guide\.4 is running$", whole, re.MULTILINE)
-    assert "this is one" in whole
-    assert "spec.task.run" in whole
-    assert said[-2].endswith("guide 3\n")
+def test_documented_session_runs(capsys: pytest.CaptureFixture[str]) -> None:
+    outputs: list[str] = []
+    session({}, lambda place: outputs.append(capsys.readouterr().out))
+    output = "".join(outputs)
+    assert re.search(r"^guide\.1 running 127\.\S+ \d+$", output, re.MULTILINE)
+    assert "has been modified" in output
+    assert re.search("^guide: .*; rolled back from revision 4 to revision 3", output, re.MULTILINE)
+    assert "3 two" in output
+    assert re.search(r"^\d+ guide\.4 is running$", output, re.MULTILINE)
+    assert "this is one" in output
+    assert "spec.task.run" in output
+    assert outputs[-2].endswith("guide 3\n")
 
 
-def test_the_page_names_all_errors() -> None:
+def test_page_mentions_all_errors() -> None:
     text = PAGE.read_text()
     kinds = [name for name in client.__all__ if name[0].isupper()]
     assert [name for name in kinds if f"`{name}`" not in text and f"client.{name}" not in text] == [
@@ -115,7 +115,7 @@ def commands() -> list[list[str]]:
     return [shlex.split(line) for line in lines]
 
 
-def test_the_calls_by_grpcurl_are_calls_of_the_api() -> None:
+def test_grpcurl_examples_are_valid_api_calls() -> None:
     calls = [words for words in commands() if words[0] == "grpcurl"]
     assert len(calls) == 4
     for words in calls:
@@ -126,7 +126,7 @@ def test_the_calls_by_grpcurl_are_calls_of_the_api() -> None:
         json_format.Parse(json.dumps(json.loads(words[3])), request)
 
 
-def test_the_command_that_generates_code_does(tmp_path: Path) -> None:
+def test_code_generation_command_works(tmp_path: Path) -> None:
     (words,) = [words for words in commands() if words[0] == "python"]
     *protoc, pattern = [sys.executable, *words[1:]]
     protoc = [word.replace("_out=.", f"_out={tmp_path}") for word in protoc]
@@ -135,7 +135,7 @@ def test_the_command_that_generates_code_does(tmp_path: Path) -> None:
     assert (tmp_path / "skep/v1/control_pb2_grpc.py").exists()
 
 
-def test_every_block_is_of_a_language_that_is_tested() -> None:
+def test_all_code_blocks_use_a_tested_language() -> None:
     fences = re.findall(r"^```(.*)$", PAGE.read_text(), re.MULTILINE)
     assert set(fences[::2]) == {"python", "sh"}
     assert set(fences[1::2]) == {""}

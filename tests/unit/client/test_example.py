@@ -1,4 +1,4 @@
-"""The SDK's examples run as they stand."""
+"""Tests that the client examples run unmodified."""
 
 from __future__ import annotations
 
@@ -29,14 +29,14 @@ def load(name: str) -> Any:
     return example
 
 
-def test_the_example(cluster: InProcessCluster, capsys: pytest.CaptureFixture[str]) -> None:
+def test_sdk_example(cluster: InProcessCluster, capsys: pytest.CaptureFixture[str]) -> None:
     example = load("sdk")
 
-    async def go() -> None:
+    async def main() -> None:
         async with connect(ADDRESSES, env=cluster.env) as sdk:
             await example.deploy_scale_remove(sdk)
 
-    asyncio.run(go())
+    asyncio.run(main())
     out = capsys.readouterr().out
     assert "scaled to 3/3" in out
     assert "sdk-example.3 on w3 at 127.32.16.3" in out
@@ -44,7 +44,7 @@ def test_the_example(cluster: InProcessCluster, capsys: pytest.CaptureFixture[st
     assert cluster.all(Service) == []
 
 
-def test_the_example_of_a_deploy(
+def test_deploy_example(
     cluster: InProcessCluster,
     capsys: pytest.CaptureFixture[str],
     tmp_path: Path,
@@ -67,7 +67,9 @@ def test_the_example_of_a_deploy(
     assert out.endswith("shop: rolled back to 1 as revision 3\n")
 
 
-def test_a_file_s_errors_have_their_place(cluster: InProcessCluster, tmp_path: Path) -> None:
+def test_deploy_file_errors_include_source_location(
+    cluster: InProcessCluster, tmp_path: Path
+) -> None:
     file = tmp_path / "shop.yaml"
     with sync.connect(ADDRESSES, env=cluster.env) as sdk:
         with pytest.raises(InvalidArgument, match="No such file"):
@@ -81,9 +83,7 @@ def test_a_file_s_errors_have_their_place(cluster: InProcessCluster, tmp_path: P
             sdk.stacks.deploy_file(file, name="two")
 
 
-def test_the_blocking_example(
-    cluster: InProcessCluster, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_release_example(cluster: InProcessCluster, capsys: pytest.CaptureFixture[str]) -> None:
     example = load("release")
     with sync.connect(ADDRESSES, env=cluster.env) as sdk:
         sdk.services.create(SPEC)
@@ -96,7 +96,7 @@ def test_the_blocking_example(
     )
 
 
-def test_the_blocking_example_prints_problems(
+def test_release_example_prints_problems(
     cluster: InProcessCluster, capsys: pytest.CaptureFixture[str]
 ) -> None:
     cluster.agents.script("web", Exit(1, error="exit 1"), slot=1)
@@ -106,7 +106,7 @@ def test_the_blocking_example_prints_problems(
     assert capsys.readouterr().out == "  1/2 idle exit 1\n"
 
 
-def test_the_blocking_example_when_the_release_is_bad(
+def test_release_example_reports_rollback(
     cluster: InProcessCluster, capsys: pytest.CaptureFixture[str]
 ) -> None:
     example = load("release")

@@ -1,4 +1,4 @@
-"""Pushing images: requests and answers on one stream."""
+"""Tests for image pushes, which multiplex requests and responses on one stream."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ DEADLINE_S = 30.0
 
 
 class Node:
-    """The other end. It answers each question when the test says so."""
+    """The receiving node, which sends only the responses that the test queues."""
 
     peer, certificate = "m1", b""
 
@@ -29,10 +29,10 @@ class Node:
         self.answers: asyncio.Queue[PushOutput | None] = asyncio.Queue()
 
     async def send(self, frame: bytes) -> None:
-        given = codec.decode(ExecMessage, frame).input
-        assert given is not None
-        assert given.push is not None
-        self.requests.append(given.push)
+        exec_input = codec.decode(ExecMessage, frame).input
+        assert exec_input is not None
+        assert exec_input.push is not None
+        self.requests.append(exec_input.push)
 
     async def receive(self) -> bytes | None:
         output = await self.answers.get()
@@ -44,7 +44,7 @@ class Node:
 
 
 def run(test: Callable[[ImagePush, Node], Awaitable[None]]) -> None:
-    async def whole() -> None:
+    async def main() -> None:
         node = Node()
         push = ImagePush(Execution(node))
         receiving = asyncio.create_task(push.receive())
@@ -52,26 +52,29 @@ def run(test: Callable[[ImagePush, Node], Awaitable[None]]) -> None:
             await test(push, node)
         receiving.cancel()
 
-    asyncio.run(whole())
+    asyncio.run(main())
 
 
-def test_questions_may_overtake_each_other() -> None:
+def test_responses_may_arrive_out_of_order() -> None:
     async def test(push: ImagePush, node: Node) -> None:
-        asked = [asyncio.create_task(push.find([digest])) for digest in ("a", "b", "c")]
+        lookups = [asyncio.create_task(push.find([digest])) for digest in ("a", "b", "c")]
         await asyncio.sleep(0)
         numbers = {request.find[0]: request.number for request in node.requests}
         for size, digest in enumerate(("b", "a", "c")):
             blob = Blob(digest=digest, size_bytes=size)
             node.answers.put_nowait(PushOutput(number=numbers[digest], blobs=(blob,)))
-        assert [await each for each in asked] == [{"a": 1}, {"b": 0}, {"c": 2}]
+        assert [await lookup for lookup in lookups] == [{"a": 1}, {"b": 0}, {"c": 2}]
 
     run(test)
 
 
-def test_a_blob_is_sent_in_parts_and_a_refusal_of_one_ends_the_push() -> None:
+def test_blob_is_sent_in_parts_and_rejected_part_aborts_push() -> None:
     async def test(push: ImagePush, node: Node) -> None:
         await push.write("u", b"x" * (PART_BYTES + 1))
-        assert [len(each.part.data) for each in node.requests if each.part] == [PART_BYTES, 1]
+        assert [len(request.part.data) for request in node.requests if request.part] == [
+            PART_BYTES,
+            1,
+        ]
         finishing = asyncio.create_task(push.finish("u", "sha256:0"))
         await asyncio.sleep(0)
         node.answers.put_nowait(PushOutput(problem="node w1 has no space left", is_full=True))
@@ -83,7 +86,7 @@ def test_a_blob_is_sent_in_parts_and_a_refusal_of_one_ends_the_push() -> None:
     run(test)
 
 
-def test_other_requests_go_on_after_one_was_refused() -> None:
+def test_rejected_request_does_not_affect_later_requests() -> None:
     async def test(push: ImagePush, node: Node) -> None:
         node.answers.put_nowait(PushOutput(number=1, problem="a blob should be another"))
         with pytest.raises(Refused, match="should be another"):
@@ -94,7 +97,7 @@ def test_other_requests_go_on_after_one_was_refused() -> None:
     run(test)
 
 
-def test_a_lost_connection_ends_all_requests() -> None:
+def test_lost_connection_fails_all_requests() -> None:
     async def test(push: ImagePush, node: Node) -> None:
         node.answers.put_nowait(None)
         with pytest.raises(OutcomeUnknown, match="interrupted: reset"):

@@ -1,4 +1,4 @@
-"""Reading logs: each line once, whatever happens to streams and managers."""
+"""Tests that each log line is delivered once, even when streams or managers fail."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ from tests.support.inprocess.transport import ClientStream
 def run(cluster: InProcessCluster, script: Callable[[Cluster], Awaitable[None]]) -> None:
     cluster.transport.stub("Logs")
 
-    async def go() -> None:
+    async def main() -> None:
         async with connect(ADDRESSES, env=cluster.env, deadline_s=20.0) as sdk:
             await asyncio.wait_for(script(sdk), 60)
 
-    asyncio.run(go())
+    asyncio.run(main())
 
 
 def event(text: str, position: str = "", task_id: str = "t1") -> LogEvent:
@@ -33,8 +33,8 @@ def event(text: str, position: str = "", task_id: str = "t1") -> LogEvent:
 
 
 def say(stream: ClientStream, *events: LogEvent | Exception | None) -> None:
-    for each in events:
-        stream.inject(each)
+    for item in events:
+        stream.inject(item)
 
 
 def asked(stream: ClientStream) -> LogsRequest:
@@ -42,19 +42,19 @@ def asked(stream: ClientStream) -> LogsRequest:
 
 
 async def collect(sdk: Cluster, into: list[str], *, is_follow: bool) -> None:
-    async for each in sdk.logs(["web"], tail=5, follow=is_follow):
-        into += [line.text.decode() for line in each.lines]
+    async for log_event in sdk.logs(["web"], tail=5, follow=is_follow):
+        into += [line.text.decode() for line in log_event.lines]
 
 
-def test_a_broken_stream_is_taken_up_where_it_ended(cluster: InProcessCluster) -> None:
+def test_broken_stream_resumes_at_last_position(cluster: InProcessCluster) -> None:
 
     async def script(sdk: Cluster) -> None:
         seen: list[str] = []
         reading = asyncio.ensure_future(collect(sdk, seen, is_follow=True))
         first = await cluster.transport.stream(0)
         assert asked(first) == LogsRequest(services=("web",), tail=5, follow=True)
-        gone = CallError(Code.UNAVAILABLE, "leadership has changed")
-        say(first, event("", "0", "t2"), event("a", "1"), event("b", "2"), gone)
+        unavailable = CallError(Code.UNAVAILABLE, "leadership has changed")
+        say(first, event("", "0", "t2"), event("a", "1"), event("b", "2"), unavailable)
         second = await cluster.transport.stream(1)
         assert asked(second).positions == (("t1", "2"), ("t2", "0"))
         say(second, event("c", "3"), StreamBroken("cut"))
@@ -67,7 +67,7 @@ def test_a_broken_stream_is_taken_up_where_it_ended(cluster: InProcessCluster) -
     run(cluster, script)
 
 
-def test_what_must_not_be_tried_again_is_raised_and_the_rest_not_for_ever(
+def test_permanent_errors_raise_and_retries_are_bounded(
     cluster: InProcessCluster,
 ) -> None:
 
@@ -96,7 +96,7 @@ def test_what_must_not_be_tried_again_is_raised_and_the_rest_not_for_ever(
     run(cluster, script)
 
 
-def test_a_follower_whose_stream_lived_long_is_given_all_the_time_again(
+def test_long_lived_stream_resets_retry_deadline(
     cluster: InProcessCluster,
 ) -> None:
 
@@ -114,7 +114,7 @@ def test_a_follower_whose_stream_lived_long_is_given_all_the_time_again(
     run(cluster, script)
 
 
-def test_the_last_lines_of_a_task_or_why_there_are_none(cluster: InProcessCluster) -> None:
+def test_tail_task_logs_returns_last_lines_or_problem(cluster: InProcessCluster) -> None:
 
     async def script(sdk: Cluster) -> None:
         reading = asyncio.ensure_future(tail_task_logs(sdk, TaskId("t1"), 2))

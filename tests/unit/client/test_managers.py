@@ -1,4 +1,4 @@
-"""Managers by the client, and how it follows them."""
+"""Tests for the client's manager API and for tracking changes to the set of managers."""
 
 from __future__ import annotations
 
@@ -16,24 +16,24 @@ from tests.unit.client.test_calls import run
 M4 = "127.32.0.4:4000"
 
 
-def test_managers_come_lead_and_go(cluster: InProcessCluster) -> None:
+def test_add_transfer_leadership_and_remove(cluster: InProcessCluster) -> None:
     cluster.start(managers=3)
 
     async def script(sdk: Cluster) -> None:
-        new = await sdk.managers.add("m4", control_address=M4, raft_address="127.32.0.4:4001")
-        assert (new.name, new.role, bool(new.raft_id)) == ("m4", ManagerRole.LEARNER, True)
+        added = await sdk.managers.add("m4", control_address=M4, raft_address="127.32.0.4:4001")
+        assert (added.name, added.role, bool(added.raft_id)) == ("m4", ManagerRole.LEARNER, True)
         assert (await sdk.managers.transfer_leadership()).name in ("m2", "m3")
         assert (await sdk.managers.transfer_leadership("m1")).name == "m1"
         assert (await sdk.managers.transfer_leadership("m3-id")).name == "m3"
         assert (await sdk.managers.remove("m1")).name == "m1"
-        assert [each.name for each in await sdk.managers.list()] == ["m2", "m3", "m4"]
+        assert [manager.name for manager in await sdk.managers.list()] == ["m2", "m3", "m4"]
         with pytest.raises(client.NotFound, match="available managers: m2, m3, m4"):
             await sdk.managers.remove("m1")
 
     run(cluster, script)
 
 
-def test_an_ambiguous_beginning_is_refused(cluster: InProcessCluster) -> None:
+def test_ambiguous_prefix_is_rejected(cluster: InProcessCluster) -> None:
     cluster.start(managers=3)
 
     async def script(sdk: Cluster) -> None:
@@ -43,7 +43,7 @@ def test_an_ambiguous_beginning_is_refused(cluster: InProcessCluster) -> None:
     run(cluster, script)
 
 
-def test_a_long_living_client_follows_managers_that_were_all_replaced(
+def test_long_lived_client_survives_replacement_of_all_managers(
     cluster: InProcessCluster,
 ) -> None:
 
@@ -62,7 +62,7 @@ def test_a_long_living_client_follows_managers_that_were_all_replaced(
     run(cluster, script)
 
 
-def test_a_short_command_asks_nothing_that_it_was_not_told_to(cluster: InProcessCluster) -> None:
+def test_short_lived_client_makes_no_extra_calls(cluster: InProcessCluster) -> None:
 
     async def script(sdk: Cluster) -> None:
         for _ in range(5):

@@ -1,5 +1,4 @@
-"""The shortest ways to begin: a cluster without an address, a service without a spec, and changes
-in words."""
+"""Tests for the client's shortcuts: default address, `services.run` and readable events."""
 
 from __future__ import annotations
 
@@ -14,7 +13,7 @@ from skep.domain.spec.service import DOCKER, PROCESS
 from tests.support.inprocess import ADDRESSES, InProcessCluster
 
 
-def test_without_an_address_it_is_the_cluster_of_the_command(
+def test_connect_without_address_uses_cli_context(
     cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setenv("SKEP_CONFIG", str(tmp_path / "config.json"))
@@ -26,21 +25,21 @@ def test_without_an_address_it_is_the_cluster_of_the_command(
     assert sdk.manager_address in ADDRESSES
 
 
-def test_a_service_of_a_few_words(cluster: InProcessCluster) -> None:
+def test_run_creates_service_from_keyword_arguments(cluster: InProcessCluster) -> None:
     async def script() -> None:
         sdk = client.connect(ADDRESSES, env=cluster.env)
         ports, variables = {8080: 80}, {"LEVEL": "info"}
-        made = await sdk.services.run("web", image="nginx", replicas=3, ports=ports)
-        assert (made.spec.replicas, made.spec.task.engine) == (3, DOCKER)
-        assert [(port.published, port.target) for port in made.spec.ports] == [(8080, 80)]
-        made = await sdk.services.run("tick", command=["./tick"], env=variables)
-        assert (made.spec.task.engine, made.spec.task.run.command) == (PROCESS, ("./tick",))
-        assert dict(made.spec.task.run.env) == variables
+        service = await sdk.services.run("web", image="nginx", replicas=3, ports=ports)
+        assert (service.spec.replicas, service.spec.task.engine) == (3, DOCKER)
+        assert [(port.published, port.target) for port in service.spec.ports] == [(8080, 80)]
+        service = await sdk.services.run("tick", command=["./tick"], env=variables)
+        assert (service.spec.task.engine, service.spec.task.run.command) == (PROCESS, ("./tick",))
+        assert dict(service.spec.task.run.env) == variables
 
     asyncio.run(script())
 
 
-def test_a_crash_is_told_once(cluster: InProcessCluster) -> None:
+def test_task_crash_produces_one_event(cluster: InProcessCluster) -> None:
     async def script() -> None:
         sdk = client.connect(ADDRESSES, env=cluster.env)
         await sdk.services.run("tick", command=["./tick"])

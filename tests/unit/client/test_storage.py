@@ -1,4 +1,4 @@
-"""Configs, secrets, logins and volumes by the SDK."""
+"""Tests for the client's configs, secrets, registry credentials and volumes."""
 
 from __future__ import annotations
 
@@ -11,7 +11,6 @@ from skep.domain.spec.storage import ConfigSpec, FileReference, SecretSpec
 from tests.support.inprocess import ADDRESSES, M1, InProcessCluster
 from tests.unit.client.test_calls import run
 
-# One whose tasks may have files and volumes.
 CONF = ConfigSpec(name="conf", data=b"some")
 KEY = SecretSpec(name="key", data=b"hidden")
 
@@ -23,7 +22,7 @@ def using(
     return ServiceSpec(name="web", task=TaskSpec(run=run, engine=DOCKER))
 
 
-def test_a_config_and_a_secret_from_birth_to_death(cluster: InProcessCluster) -> None:
+def test_config_and_secret_lifecycle(cluster: InProcessCluster) -> None:
     async def script(sdk: Cluster) -> None:
         config = (await sdk.configs.create(CONF)).config
         secret = await sdk.secrets.create(KEY)
@@ -32,8 +31,8 @@ def test_a_config_and_a_secret_from_birth_to_death(cluster: InProcessCluster) ->
         with pytest.raises(InvalidArgument, match="is empty"):
             await sdk.secrets.create(SecretSpec(name="no"))
         assert (await sdk.configs.get("conf")).config.spec == CONF
-        assert [each.config.spec.data for each in await sdk.configs.list()] == [b""]
-        assert [each.id for each in await sdk.secrets.list()] == [secret.id]
+        assert [item.config.spec.data for item in await sdk.configs.list()] == [b""]
+        assert [item.id for item in await sdk.secrets.list()] == [secret.id]
         service = await sdk.services.create(
             using((FileReference(name="conf"),), (FileReference(name="key"),))
         )
@@ -53,17 +52,17 @@ def test_a_config_and_a_secret_from_birth_to_death(cluster: InProcessCluster) ->
     run(cluster, script)
 
 
-def test_a_lost_answer_makes_nothing_twice(cluster: InProcessCluster) -> None:
+def test_lost_response_does_not_create_duplicate(cluster: InProcessCluster) -> None:
     cluster.transport.losing = {M1}
 
     async def script(sdk: Cluster) -> None:
         config = (await sdk.configs.create(CONF)).config
-        assert [each.config.id for each in await sdk.configs.list()] == [config.id]
+        assert [view.config.id for view in await sdk.configs.list()] == [config.id]
 
     run(cluster, script)
 
 
-def test_a_deploy_writes_the_stacks_files_first(cluster: InProcessCluster) -> None:
+def test_deploy_writes_configs_and_secrets_first(cluster: InProcessCluster) -> None:
     async def script(sdk: Cluster) -> None:
         uses = (FileReference(name="conf"), FileReference(name="conf", target="/etc/again"))
         spec = StackSpec(
@@ -71,10 +70,10 @@ def test_a_deploy_writes_the_stacks_files_first(cluster: InProcessCluster) -> No
         )
         names = []
         for data in (b"1", b"2", b"2", b"1"):
-            answer = await sdk.stacks.deploy(
+            response = await sdk.stacks.deploy(
                 spec, configs=(ConfigSpec(name="conf", data=data),), secrets=(KEY,)
             )
-            [service] = answer.stack.spec.services
+            [service] = response.stack.spec.services
             names.append([(use.name, use.target) for use in service.task.run.configs])
             assert [use.name for use in service.task.run.secrets] == ["key"]
         assert names[0] == names[3] == [("conf", ""), ("conf", "/etc/again")]
@@ -85,17 +84,17 @@ def test_a_deploy_writes_the_stacks_files_first(cluster: InProcessCluster) -> No
     run(cluster, script)
 
 
-def test_logins_and_volumes_without_an_event_loop(cluster: InProcessCluster) -> None:
+def test_registries_and_volumes_with_blocking_client(cluster: InProcessCluster) -> None:
     with sync.connect(ADDRESSES, env=cluster.env) as sdk:
         assert sdk.registries.login("Index.docker.io", "me", "pw").name == "docker.io"
         [row] = cluster.all(Registry)
         assert row.password == "pw"
-        assert [each.username for each in sdk.registries.list()] == ["me"]
+        assert [item.username for item in sdk.registries.list()] == ["me"]
         assert sdk.registries.logout("docker.io").name == "docker.io"
         with pytest.raises(NotFound):
             sdk.registries.logout("docker.io")
         cluster.put(Volume(id="v1", name="data"))  # type: ignore[arg-type]
-        assert [each.volume.name for each in sdk.volumes.list()] == ["data"]
+        assert [item.volume.name for item in sdk.volumes.list()] == ["data"]
         assert sdk.volumes.get("v1").services == ()
         assert sdk.volumes.remove("data").id == "v1"
         assert sdk.configs.create(CONF).config.name == "conf"

@@ -1,4 +1,4 @@
-"""The blocking client: the same as the other one, from threads, under Ctrl-C, and at the end."""
+"""Tests for the blocking client: parity with the async client, threads, Ctrl-C and shutdown."""
 
 from __future__ import annotations
 
@@ -69,19 +69,19 @@ PAIRS = [
 
 @contextmanager
 def connected(cluster: InProcessCluster) -> Iterator[sync.Cluster]:
-    with sync.connect(ADDRESSES, env=cluster.env) as it:
-        yield it
+    with sync.connect(ADDRESSES, env=cluster.env) as sdk:
+        yield sdk
 
 
 def in_thread(work: Callable[[], object]) -> Callable[[], list[object]]:
-    """Start `work` in a thread; call the result to join it: what it returned or raised."""
-    ended: list[object] = []
+    """Start `work` in a thread, and return a function that joins it and returns its outcome."""
+    results: list[object] = []
 
     def run() -> None:
         try:
-            ended.append(work())
+            results.append(work())
         except BaseException as error:
-            ended.append(error)
+            results.append(error)
 
     thread = threading.Thread(target=run, daemon=True)
     thread.start()
@@ -89,13 +89,13 @@ def in_thread(work: Callable[[], object]) -> Callable[[], list[object]]:
     def join() -> list[object]:
         thread.join(LIMIT_S)
         assert not thread.is_alive()
-        return ended
+        return results
 
     return join
 
 
 class Gauge:
-    """A coroutine that waits for good, and what becomes of it."""
+    """A coroutine that blocks forever and records when it starts and is canceled."""
 
     def __init__(self) -> None:
         self.began = threading.Event()
@@ -111,20 +111,20 @@ class Gauge:
 
 @pytest.fixture
 def loop() -> Iterator[LoopThread]:
-    async def goodbye() -> None:
+    async def on_close() -> None:
         pass
 
-    it = LoopThread(goodbye)
-    yield it
-    it.close()
+    loop_thread = LoopThread(on_close)
+    yield loop_thread
+    loop_thread.close()
 
 
-# ------------------------------------------------------------------------- the same calls
+# ----------------------------------------------------------------------------- API parity
 
 
-# What is of use to coroutines alone. An engine that pushes images calls a server in this process.
+# Only useful to coroutines. During a push, the engine calls a server in this process.
 ONLY_THERE = {"clock", "push"}
-# Written by hand: their results, or what they close, have a blocking form of their own.
+# Handwritten, because their results or the objects that they close have blocking variants.
 OWN = {"start_exec", "close"}
 
 
@@ -135,45 +135,54 @@ def public(kind: type) -> dict[str, Callable[..., object]]:
 
 
 def differences(there: type, here: type) -> list[str]:
-    """The calls that the blocking class lacks, has too much or has otherwise."""
-    theirs, ours = public(there), public(here)
-    found = [f"{here.__name__}: only one client has {n}" for n in theirs.keys() ^ ours.keys()]
-    for name in theirs.keys() & ours.keys():
-        one, other = theirs[name], ours[name]
+    """Return the methods that are missing, extra or different in the blocking class."""
+    async_methods, blocking_methods = public(there), public(here)
+    problems = [
+        f"{here.__name__}: only one client has {n}"
+        for n in async_methods.keys() ^ blocking_methods.keys()
+    ]
+    for name in async_methods.keys() & blocking_methods.keys():
+        async_method, blocking_method = async_methods[name], blocking_methods[name]
         where = f"{here.__name__}.{name}"
-        if inspect.iscoroutinefunction(other):
-            found.append(f"{where} doesn't block")
-        if getattr(other, "__wrapped__", None) is not one and name not in OWN:
-            found.append(f"{where} calls something else")
-        if inspect.signature(one).parameters != inspect.signature(other).parameters:
-            found.append(f"{where}: parameters")
-        if inspect.getdoc(one) != inspect.getdoc(other):
-            found.append(f"{where}: docstring")
-    return found
+        if inspect.iscoroutinefunction(blocking_method):
+            problems.append(f"{where} doesn't block")
+        if getattr(blocking_method, "__wrapped__", None) is not async_method and name not in OWN:
+            problems.append(f"{where} calls something else")
+        if (
+            inspect.signature(async_method).parameters
+            != inspect.signature(blocking_method).parameters
+        ):
+            problems.append(f"{where}: parameters")
+        if inspect.getdoc(async_method) != inspect.getdoc(blocking_method):
+            problems.append(f"{where}: docstring")
+    return problems
 
 
 @pytest.mark.parametrize(("there", "here"), PAIRS)
-def test_both_clients_have_the_same_calls(there: type, here: type) -> None:
+def test_both_clients_have_the_same_methods(there: type, here: type) -> None:
     assert differences(there, here) == []
     assert inspect.getdoc(there) == inspect.getdoc(here)
 
 
-def test_both_clients_know_which_manager_they_call(cluster: InProcessCluster) -> None:
-    with connected(cluster) as ours:
-        assert ours.manager_address == ADDRESSES[0]
+def test_blocking_client_exposes_manager_address(cluster: InProcessCluster) -> None:
+    with connected(cluster) as sdk:
+        assert sdk.manager_address == ADDRESSES[0]
 
 
-def test_both_clients_have_the_same_parts(cluster: InProcessCluster) -> None:
+def test_both_clients_have_the_same_resources(cluster: InProcessCluster) -> None:
     inner = async_client.connect(ADDRESSES, env=cluster.env)
-    with connected(cluster) as ours:
-        theirs = {name: type(part) for name, part in vars(inner).items() if name[0] != "_"}
-        blocking = {name: type(part) for name, part in vars(ours).items() if name[0] != "_"}
-        assert {name: dict(PAIRS)[kind] for name, kind in theirs.items()} == blocking
-    one, other = inspect.signature(async_client.connect), inspect.signature(sync.connect)
-    assert one.parameters == other.parameters
+    with connected(cluster) as sdk:
+        async_parts = {name: type(part) for name, part in vars(inner).items() if name[0] != "_"}
+        blocking = {name: type(part) for name, part in vars(sdk).items() if name[0] != "_"}
+        assert {name: dict(PAIRS)[kind] for name, kind in async_parts.items()} == blocking
+    async_signature, blocking_signature = (
+        inspect.signature(async_client.connect),
+        inspect.signature(sync.connect),
+    )
+    assert async_signature.parameters == blocking_signature.parameters
 
 
-def test_a_difference_between_the_clients_is_seen() -> None:
+def test_differences_between_clients_are_detected() -> None:
     class There:
         async def unchanged(self, ref: str) -> int:
             return 1
@@ -199,89 +208,89 @@ def test_a_difference_between_the_clients_is_seen() -> None:
     ]
 
 
-def test_calls_go_through(cluster: InProcessCluster) -> None:
-    with connected(cluster) as it:
-        assert it.info().version == cluster.version
-        service = it.services.create(SPEC)
-        assert it.services.get("web").service.id == service.id
-        assert it.services.scale("web", 3).spec.replicas == 3
-        assert [task.slot for task in it.tasks.list(service="web")] == [1, 2, 3]
-        assert it.tasks.list(node="w1") == (it.tasks.list(service="web")[0],)
-        node = it.nodes.update("w1", labels_set={"zone": "a"})
-        assert it.nodes.get("w1").labels == node.labels == (("zone", "a"),)
+def test_blocking_calls_reach_the_manager(cluster: InProcessCluster) -> None:
+    with connected(cluster) as sdk:
+        assert sdk.info().version == cluster.version
+        service = sdk.services.create(SPEC)
+        assert sdk.services.get("web").service.id == service.id
+        assert sdk.services.scale("web", 3).spec.replicas == 3
+        assert [task.slot for task in sdk.tasks.list(service="web")] == [1, 2, 3]
+        assert sdk.tasks.list(node="w1") == (sdk.tasks.list(service="web")[0],)
+        node = sdk.nodes.update("w1", labels_set={"zone": "a"})
+        assert sdk.nodes.get("w1").labels == node.labels == (("zone", "a"),)
         with pytest.raises(NotFound):
-            it.services.get("nope")
+            sdk.services.get("nope")
         with pytest.raises(Conflict):
-            it.services.update("web", SPEC, version=1)
-        it.services.remove("web")
-        it.wait_removed(["web"], timeout_s=5)
-        assert it.services.list() == ()
+            sdk.services.update("web", SPEC, version=1)
+        sdk.services.remove("web")
+        sdk.wait_removed(["web"], timeout_s=5)
+        assert sdk.services.list() == ()
 
 
 # ------------------------------------------------------------------------------ callbacks
 
 
-def test_callbacks_run_in_the_callers_thread_and_may_call(cluster: InProcessCluster) -> None:
+def test_callbacks_run_in_calling_thread_and_can_use_client(cluster: InProcessCluster) -> None:
     cluster.agents.script(None, Hold())
     threads: set[int] = set()
     seen: list[tuple[int, int]] = []
 
-    with connected(cluster) as it:
+    with connected(cluster) as sdk:
 
         def progress(views: tuple[ServiceView, ...]) -> None:
             threads.add(threading.get_ident())
             seen.extend((view.running, view.desired) for view in views)
-            it.info()
+            sdk.info()
             cluster.agents.reset()
 
         def edit(spec: ServiceSpec) -> ServiceSpec:
             threads.add(threading.get_ident())
-            return replace(spec, replicas=it.services.get("web").desired + 2)
+            return replace(spec, replicas=sdk.services.get("web").desired + 2)
 
-        it.services.create(SPEC)
-        assert it.services.change("web", edit).spec.replicas == 4
-        it.wait_converged(["web"], timeout_s=1e9, progress=progress)
+        sdk.services.create(SPEC)
+        assert sdk.services.change("web", edit).spec.replicas == 4
+        sdk.wait_converged(["web"], timeout_s=1e9, progress=progress)
     assert seen[0] == (0, 4)
     assert seen[-1] == (4, 4)
     assert threads == {threading.get_ident()}
 
 
-def test_what_a_callback_raises_ends_the_wait(cluster: InProcessCluster) -> None:
+def test_callback_exception_aborts_wait(cluster: InProcessCluster) -> None:
     cluster.agents.script(None, Hold())
-    with connected(cluster) as it:
-        it.services.create(SPEC)
+    with connected(cluster) as sdk:
+        sdk.services.create(SPEC)
 
         def progress(views: tuple[ServiceView, ...]) -> None:
             raise ZeroDivisionError
 
         with pytest.raises(ZeroDivisionError):
-            it.wait_converged(["web"], timeout_s=1e9, progress=progress)
+            sdk.wait_converged(["web"], timeout_s=1e9, progress=progress)
         with pytest.raises(NotConverged):
-            it.wait_converged(["web"], timeout_s=5)
+            sdk.wait_converged(["web"], timeout_s=5)
 
 
-def test_a_change_starts_again_when_somebody_was_faster(cluster: InProcessCluster) -> None:
-    with connected(cluster) as it:
-        it.services.create(SPEC)
+def test_change_retries_on_conflict(cluster: InProcessCluster) -> None:
+    with connected(cluster) as sdk:
+        sdk.services.create(SPEC)
         rounds = []
 
         def edit(spec: ServiceSpec) -> ServiceSpec:
             rounds.append(spec.replicas)
             if len(rounds) < 3:
-                it.services.update("web", replace(spec, replicas=10 + len(rounds)))
+                sdk.services.update("web", replace(spec, replicas=10 + len(rounds)))
             return replace(spec, replicas=spec.replicas + 1)
 
-        assert it.services.change("web", edit).spec.replicas == 13
+        assert sdk.services.change("web", edit).spec.replicas == 13
         assert rounds == [2, 11, 12]
-        before = it.services.get("web").service
-        assert it.services.change("web", lambda spec: spec) == before
+        before = sdk.services.get("web").service
+        assert sdk.services.change("web", lambda spec: spec) == before
 
-        def lose(spec: ServiceSpec) -> ServiceSpec:
-            it.services.update("web", replace(spec, replicas=spec.replicas + 1))
+        def always_conflict(spec: ServiceSpec) -> ServiceSpec:
+            sdk.services.update("web", replace(spec, replicas=spec.replicas + 1))
             return replace(spec, replicas=1)
 
         with pytest.raises(Conflict):
-            it.services.change("web", lose)
+            sdk.services.change("web", always_conflict)
 
 
 # ------------------------------------------------------------------------------ iterators
@@ -293,42 +302,42 @@ def change(version: int) -> WatchEvent:
 
 
 def opened(it: sync.Cluster, cluster: InProcessCluster, number: int) -> ClientStream:
-    """The n-th stream, once it has been asked for."""
+    """Wait until stream `number` has sent its request, and return it."""
     streams = cluster.transport.streams
     while len(streams) <= number or not streams[number].sent:
         it.info()
     return streams[number]
 
 
-def test_leaving_the_loop_closes_the_stream(cluster: InProcessCluster) -> None:
+def test_breaking_out_of_loop_closes_stream(cluster: InProcessCluster) -> None:
     cluster.transport.stub("Watch")
-    with connected(cluster) as it:
+    with connected(cluster) as sdk:
 
         def read() -> list[int]:
             versions = []
-            for event in it.watch(from_version=10, kinds=["service"]):
+            for event in sdk.watch(from_version=10, kinds=["service"]):
                 versions.append(event.version)
                 if len(versions) == 2:
                     break
             return versions
 
         join = in_thread(read)
-        stream = opened(it, cluster, 0)
+        stream = opened(sdk, cluster, 0)
         for version in (11, 12, 13):
             stream.inject(change(version))
         assert join() == [[11, 12]]
         while not stream.is_closed:
-            it.info()
+            sdk.info()
 
 
-def test_a_slow_reader_slows_its_source(loop: LoopThread) -> None:
-    made: list[int] = []
+def test_slow_reader_applies_backpressure(loop: LoopThread) -> None:
+    produced: list[int] = []
     closed = threading.Event()
 
     async def source() -> AsyncIterator[int]:
         try:
             for number in range(10 * PREFETCH_LIMIT):
-                made.append(number)
+                produced.append(number)
                 yield number
         finally:
             closed.set()
@@ -338,10 +347,10 @@ def test_a_slow_reader_slows_its_source(loop: LoopThread) -> None:
             await asyncio.sleep(0)
 
     reader = loop.iterate(source())
-    assert made == []
+    assert produced == []
     assert next(reader) == 0
     loop.run(turn())
-    assert len(made) <= PREFETCH_LIMIT + 2
+    assert len(produced) <= PREFETCH_LIMIT + 2
     assert list(reader) == list(range(1, 10 * PREFETCH_LIMIT))
     assert closed.is_set()
 
@@ -354,63 +363,65 @@ def test_a_slow_reader_slows_its_source(loop: LoopThread) -> None:
     assert list(reader) == []
 
 
-def test_what_ends_a_source_is_raised_after_all_it_yielded(loop: LoopThread) -> None:
+def test_source_error_is_raised_after_all_items(loop: LoopThread) -> None:
     async def source() -> AsyncIterator[int]:
         yield 1
         yield 2
         raise NotFound("gone")
 
-    got = []
+    received = []
     with pytest.raises(NotFound, match="gone"):  # noqa: PT012
         for number in loop.iterate(source()):
-            got.append(number)
-    assert got == [1, 2]
+            received.append(number)
+    assert received == [1, 2]
 
 
 # -------------------------------------------------------------------- threads and signals
 
 
 def test_many_threads_share_one_connection(cluster: InProcessCluster) -> None:
-    with connected(cluster) as it:
-        it.services.create(SPEC)
+    with connected(cluster) as sdk:
+        sdk.services.create(SPEC)
 
         def grow() -> None:
             for _ in range(5):
-                it.services.change("web", lambda spec: replace(spec, replicas=spec.replicas + 1))
+                sdk.services.change("web", lambda spec: replace(spec, replicas=spec.replicas + 1))
 
         joins = [in_thread(grow) for _ in range(4)]
-        ended = [join() for join in joins]
-        grown = it.services.get("web").service.spec.replicas - SPEC.replicas
-    lost = [each for each in ended if each != [None]]
-    # Each thread that lost every round of a race says so; nothing hangs, nothing is lost.
-    assert all(isinstance(each[0], Conflict) for each in lost)
-    assert grown >= 5 * (4 - len(lost))
+        results = [join() for join in joins]
+        added = sdk.services.get("web").service.spec.replicas - SPEC.replicas
+    failures = [result for result in results if result != [None]]
+    # A thread that loses every retry raises Conflict. No thread hangs and no update is lost.
+    assert all(isinstance(result[0], Conflict) for result in failures)
+    assert added >= 5 * (4 - len(failures))
 
 
-def test_a_running_loop_in_the_callers_thread_is_no_obstacle(cluster: InProcessCluster) -> None:
-    with connected(cluster) as it:
+def test_works_inside_a_running_event_loop(cluster: InProcessCluster) -> None:
+    with connected(cluster) as sdk:
 
-        async def within() -> int:
-            return it.info().version
+        async def get_version() -> int:
+            return sdk.info().version
 
-        assert asyncio.run(within()) == it.info().version
+        assert asyncio.run(get_version()) == sdk.info().version
 
 
 @pytest.mark.parametrize("is_overlooked", [False, True])
 @pytest.mark.parametrize("way", ["run", "iterate", "calling"])
-def test_ctrl_c_interrupts_a_wait_and_cancels_it(
+def test_ctrl_c_interrupts_and_cancels_wait(
     loop: LoopThread, way: str, is_overlooked: bool
 ) -> None:
-    """`is_overlooked`: another thread receives the signal, so that it interrupts no system call of
-    the main thread, like a signal that arrives right before such a call."""
-    gauge = Gauge()
+    """With `signal_other_thread`, the signal does not interrupt a system call in the main thread.
+
+    The same happens when a signal arrives just before such a call.
+    """
+    probe = Gauge()
 
     async def source() -> AsyncIterator[int]:
-        await gauge.hang()
+        await probe.hang()
         yield 1
 
     def interrupt() -> None:
-        gauge.began.wait(LIMIT_S)
+        probe.began.wait(LIMIT_S)
         if is_overlooked:
             signal.pthread_kill(threading.get_ident(), signal.SIGINT)
         else:
@@ -419,109 +430,109 @@ def test_ctrl_c_interrupts_a_wait_and_cancels_it(
     join = in_thread(interrupt)
     with pytest.raises(KeyboardInterrupt):  # noqa: PT012
         if way == "run":
-            loop.run(gauge.hang())
+            loop.run(probe.hang())
         elif way == "iterate":
             next(loop.iterate(source()))
         else:
-            loop.run_with_callback(lambda ask: gauge.hang(), print)
+            loop.run_with_callback(lambda ask: probe.hang(), print)
     join()
-    assert gauge.cancelled.wait(LIMIT_S)
+    assert probe.cancelled.wait(LIMIT_S)
 
 
-# -------------------------------------------------------------------------------- the end
+# ------------------------------------------------------------------------------- shutdown
 
 
-def test_closing_ends_what_other_threads_wait_for(loop: LoopThread) -> None:
-    gauge, other = Gauge(), Gauge()
+def test_close_cancels_calls_from_other_threads(loop: LoopThread) -> None:
+    probe, source_probe = Gauge(), Gauge()
 
     async def source() -> AsyncIterator[int]:
-        await other.hang()
+        await source_probe.hang()
         yield 1
 
     joins = [
-        in_thread(lambda: loop.run(gauge.hang())),
+        in_thread(lambda: loop.run(probe.hang())),
         in_thread(lambda: next(loop.iterate(source()))),
     ]
-    assert gauge.began.wait(LIMIT_S)
-    assert other.began.wait(LIMIT_S)
+    assert probe.began.wait(LIMIT_S)
+    assert source_probe.began.wait(LIMIT_S)
     loop.close()
-    assert gauge.cancelled.is_set()
-    assert other.cancelled.is_set()
+    assert probe.cancelled.is_set()
+    assert source_probe.cancelled.is_set()
     for join in joins:
         (error,) = join()
         assert isinstance(error, RuntimeError)
         assert str(error) == "this connection is closed"
     loop.close()
     with pytest.raises(RuntimeError, match="this connection is closed"):
-        loop.run(gauge.hang())
+        loop.run(probe.hang())
 
 
-def test_an_iterator_may_be_dropped_where_the_lock_is_held(loop: LoopThread) -> None:
-    # As the collector does, which runs at any line of any thread.
-    gauge = Gauge()
+def test_iterator_can_be_closed_while_lock_is_held(loop: LoopThread) -> None:
+    # The garbage collector can do this, because it runs at any point in any thread.
+    probe = Gauge()
 
     async def source() -> AsyncIterator[int]:
         yield 1
-        await gauge.hang()
+        await probe.hang()
 
     reader = loop.iterate(source())
     assert next(reader) == 1
-    assert gauge.began.wait(LIMIT_S)
+    assert probe.began.wait(LIMIT_S)
 
     def drop() -> None:
         with loop._shared.lock:
             reader.close()
 
     in_thread(drop)()
-    assert gauge.cancelled.wait(LIMIT_S)
+    assert probe.cancelled.wait(LIMIT_S)
 
 
 def threads() -> list[threading.Thread]:
     return [thread for thread in threading.enumerate() if thread.name == "skep-client"]
 
 
-def test_close_says_goodbye_last_and_ends_the_thread() -> None:
-    gauge = Gauge()
-    said: list[bool] = []
+def test_close_runs_callback_last_and_stops_thread() -> None:
+    probe = Gauge()
+    canceled_on_close: list[bool] = []
 
-    async def goodbye() -> None:
-        said.append(gauge.cancelled.is_set())
+    async def on_close() -> None:
+        canceled_on_close.append(probe.cancelled.is_set())
 
-    loop = LoopThread(goodbye)
-    join = in_thread(lambda: loop.run(gauge.hang()))
-    assert gauge.began.wait(LIMIT_S)
+    loop = LoopThread(on_close)
+    join = in_thread(lambda: loop.run(probe.hang()))
+    assert probe.began.wait(LIMIT_S)
     loop.close()
     join()
-    assert said == [True]
+    assert canceled_on_close == [True]
     assert threads() == []
 
 
-def test_a_forgotten_connection_ends_its_thread(cluster: InProcessCluster) -> None:
-    it = sync.connect(ADDRESSES, env=cluster.env)
-    it.info()
+def test_garbage_collected_connection_stops_its_thread(cluster: InProcessCluster) -> None:
+    sdk = sync.connect(ADDRESSES, env=cluster.env)
+    sdk.info()
     (thread,) = threads()
-    del it
+    del sdk
     thread.join(LIMIT_S)
     assert not thread.is_alive()
 
 
-def test_no_address_is_told_before_anything_is_started() -> None:
+def test_missing_address_raises_before_thread_starts() -> None:
     with pytest.raises(ValueError, match="at least one manager"):
         sync.connect([])
     assert threads() == []
 
 
-def test_only_grpcs_empty_wakeups_are_kept_quiet() -> None:
+def test_only_spurious_grpc_wakeups_are_suppressed() -> None:
     output: list[dict[str, object]] = []
 
     class Loop:
         def default_exception_handler(self, context: dict[str, object]) -> None:
             output.append(context)
 
-    fault = {"message": "fault", "exception": ValueError()}
-    for context in ({"exception": BlockingIOError()}, fault):
+    real_error = {"message": "fault", "exception": ValueError()}
+    for context in ({"exception": BlockingIOError()}, real_error):
         thread._handle_loop_error(typing.cast(asyncio.AbstractEventLoop, Loop()), context)
-    assert output == [fault]
+    assert output == [real_error]
 
 
 START = """
@@ -537,8 +548,8 @@ cluster = sync.connect(ADDRESSES, env=manager.env)
 
 
 def run_script(text: str) -> tuple[int, str, str]:
-    done = subprocess.run(
-        # Python 3.12 and later warn of forks of processes with threads.
+    result = subprocess.run(
+        # Python 3.12 and later warn when a multithreaded process forks.
         [sys.executable, "-W", "ignore::DeprecationWarning", "-c", START + text],
         capture_output=True,
         text=True,
@@ -546,11 +557,11 @@ def run_script(text: str) -> tuple[int, str, str]:
         stdin=subprocess.DEVNULL,
         check=False,
     )
-    return done.returncode, done.stdout, done.stderr
+    return result.returncode, result.stdout, result.stderr
 
 
 @pytest.mark.process
-def test_a_program_ends_though_it_never_closed_and_threads_wait() -> None:
+def test_process_exits_with_open_connection_and_waiting_threads() -> None:
     text = """
 manager.transport.stub("Watch")
 def follow():
@@ -571,7 +582,7 @@ print("end", flush=True)
 
 
 @pytest.mark.process
-def test_a_fork_is_told_and_leaves_the_parents_connection_alone() -> None:
+def test_forked_child_gets_error_and_parent_connection_survives() -> None:
     text = """
 cluster.info()
 if (child := os.fork()) == 0:
@@ -601,7 +612,7 @@ manager.close()
 
 
 @pytest.mark.process
-def test_a_fork_of_a_connected_process_is_told_rather_than_left_waiting() -> None:
+def test_connect_after_fork_raises_instead_of_hanging() -> None:
     text = """
 sync.connect(["127.0.0.1:9"]).close()
 if (child := os.fork()) == 0:

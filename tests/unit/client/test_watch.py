@@ -1,4 +1,4 @@
-"""Watching: each change once, whatever happens to streams and managers."""
+"""Tests that a watch delivers each change once, even when streams or managers fail."""
 
 from __future__ import annotations
 
@@ -38,11 +38,11 @@ NO_RESTART = replace(
 
 
 def run(cluster: InProcessCluster, script: Callable[[Cluster], Awaitable[None]]) -> None:
-    async def go() -> None:
+    async def main() -> None:
         async with connect(ADDRESSES, env=cluster.env, deadline_s=20.0) as sdk:
             await asyncio.wait_for(script(sdk), 60)
 
-    asyncio.run(go())
+    asyncio.run(main())
 
 
 def change(version: int, name: str) -> WatchEvent:
@@ -67,29 +67,31 @@ async def collect(
             return
 
 
-def test_a_watch_from_now_begins_at_one_version(cluster: InProcessCluster) -> None:
+def test_watch_without_version_starts_at_current_version(cluster: InProcessCluster) -> None:
 
     async def script(sdk: Cluster) -> None:
-        got: list[WatchEvent] = []
-        watching = asyncio.create_task(collect(sdk, got, 2, from_version=None))
+        received: list[WatchEvent] = []
+        watching = asyncio.create_task(collect(sdk, received, 2, from_version=None))
         stream = await cluster.transport.stream(0)
         assert asked(stream) == WatchRequest(
             from_version=cluster.version, kinds=("service",), is_batched=True
         )
         await sdk.services.create(replace(SPEC, name="a"))
         await watching
-        assert names(got) == ["a"]
+        assert names(received) == ["a"]
 
     run(cluster, script)
 
 
-def test_a_break_within_a_commit_loses_and_repeats_nothing(cluster: InProcessCluster) -> None:
+def test_disconnect_within_commit_neither_loses_nor_repeats_events(
+    cluster: InProcessCluster,
+) -> None:
 
     cluster.transport.stub("Watch")
 
     async def script(sdk: Cluster) -> None:
-        got: list[WatchEvent] = []
-        watching = asyncio.create_task(collect(sdk, got, 5))
+        received: list[WatchEvent] = []
+        watching = asyncio.create_task(collect(sdk, received, 5))
         stream = await cluster.transport.stream(0)
         for event in (change(11, "a"), change(12, "b"), change(12, "c")):
             stream.inject(event)
@@ -99,18 +101,18 @@ def test_a_break_within_a_commit_loses_and_repeats_nothing(cluster: InProcessClu
         for event in (change(12, "b"), change(12, "c"), change(12, "d"), change(13, "e")):
             stream.inject(event)
         await watching
-        assert names(got) == ["a", "b", "c", "d", "e"]
+        assert names(received) == ["a", "b", "c", "d", "e"]
 
     run(cluster, script)
 
 
-def test_events_that_came_together_are_given_one_by_one(cluster: InProcessCluster) -> None:
+def test_batched_events_are_yielded_individually(cluster: InProcessCluster) -> None:
 
     cluster.transport.stub("Watch")
 
     async def script(sdk: Cluster) -> None:
-        got: list[WatchEvent] = []
-        watching = asyncio.create_task(collect(sdk, got, 4))
+        received: list[WatchEvent] = []
+        watching = asyncio.create_task(collect(sdk, received, 4))
         stream = await cluster.transport.stream(0)
         events = [change(12, name) for name in "abcd"]
         stream.inject(replace(events[0], more=tuple(events[1:3])))
@@ -118,20 +120,20 @@ def test_events_that_came_together_are_given_one_by_one(cluster: InProcessCluste
         stream = await cluster.transport.stream(1)
         stream.inject(replace(events[0], more=tuple(events[1:])))
         await watching
-        assert names(got) == list("abcd")
-        assert not any(event.more for event in got)
+        assert names(received) == list("abcd")
+        assert not any(event.more for event in received)
 
     run(cluster, script)
 
 
-def test_a_stream_that_says_where_it_begins_repeats_nothing(cluster: InProcessCluster) -> None:
-    """As managers do: the first word is the version that was asked for."""
+def test_initial_version_event_does_not_cause_duplicates(cluster: InProcessCluster) -> None:
+    """A manager's first event contains only the requested version."""
 
     cluster.transport.stub("Watch")
 
     async def script(sdk: Cluster) -> None:
-        got: list[WatchEvent] = []
-        watching = asyncio.create_task(collect(sdk, got, 4))
+        received: list[WatchEvent] = []
+        watching = asyncio.create_task(collect(sdk, received, 4))
         stream = await cluster.transport.stream(0)
         for event in (WatchEvent(version=10), change(11, "a"), change(12, "b")):
             stream.inject(event)
@@ -141,18 +143,18 @@ def test_a_stream_that_says_where_it_begins_repeats_nothing(cluster: InProcessCl
         for event in (WatchEvent(version=11), change(12, "b"), change(12, "c")):
             stream.inject(event)
         await watching
-        assert names(got) == ["a", "b", "c"]
+        assert names(received) == ["a", "b", "c"]
 
     run(cluster, script)
 
 
-def test_after_the_word_that_all_was_sent_it_resumes_there(cluster: InProcessCluster) -> None:
+def test_watch_resumes_from_last_bookmark(cluster: InProcessCluster) -> None:
 
     cluster.transport.stub("Watch")
 
     async def script(sdk: Cluster) -> None:
-        got: list[WatchEvent] = []
-        watching = asyncio.create_task(collect(sdk, got, 3))
+        received: list[WatchEvent] = []
+        watching = asyncio.create_task(collect(sdk, received, 3))
         stream = await cluster.transport.stream(0)
         stream.inject(change(11, "a"))
         stream.inject(WatchEvent(version=15))
@@ -161,18 +163,18 @@ def test_after_the_word_that_all_was_sent_it_resumes_there(cluster: InProcessClu
         assert asked(stream).from_version == 15
         stream.inject(change(16, "b"))
         await watching
-        assert names(got) == ["a", "b"]
+        assert names(received) == ["a", "b"]
 
     run(cluster, script)
 
 
-def test_a_resync_is_told_and_followed(cluster: InProcessCluster) -> None:
+def test_resync_is_reported_and_watch_continues(cluster: InProcessCluster) -> None:
 
     cluster.transport.stub("Watch")
 
     async def script(sdk: Cluster) -> None:
-        got: list[WatchEvent] = []
-        watching = asyncio.create_task(collect(sdk, got, 2))
+        received: list[WatchEvent] = []
+        watching = asyncio.create_task(collect(sdk, received, 2))
         stream = await cluster.transport.stream(0)
         stream.inject(WatchEvent(version=90, is_resync=True))
         stream.inject(None)
@@ -180,18 +182,18 @@ def test_a_resync_is_told_and_followed(cluster: InProcessCluster) -> None:
         assert asked(stream).from_version == 90
         stream.inject(change(91, "a"))
         await watching
-        assert [event.is_resync for event in got] == [True, False]
+        assert [event.is_resync for event in received] == [True, False]
 
     run(cluster, script)
 
 
-def test_a_watch_goes_on_at_another_manager(cluster: InProcessCluster) -> None:
+def test_watch_fails_over_to_another_manager(cluster: InProcessCluster) -> None:
 
     cluster.transport.stub("Watch")
 
     async def script(sdk: Cluster) -> None:
-        got: list[WatchEvent] = []
-        watching = asyncio.create_task(collect(sdk, got, 1))
+        received: list[WatchEvent] = []
+        watching = asyncio.create_task(collect(sdk, received, 1))
         stream = await cluster.transport.stream(0)
         cluster.transport.down = {M1}
         stream.cut()
@@ -201,7 +203,7 @@ def test_a_watch_goes_on_at_another_manager(cluster: InProcessCluster) -> None:
     run(cluster, script)
 
 
-def test_waiting_for_convergence_tells_its_progress(cluster: InProcessCluster) -> None:
+def test_wait_converged_reports_progress(cluster: InProcessCluster) -> None:
     cluster.agents.script(None, Hold())
     seen: list[tuple[int, int]] = []
 
@@ -220,7 +222,7 @@ def test_waiting_for_convergence_tells_its_progress(cluster: InProcessCluster) -
     assert seen == [(0, 2), (0, 2), (0, 2), (2, 2)]
 
 
-def test_waiting_ends_with_the_story(cluster: InProcessCluster) -> None:
+def test_wait_timeout_includes_the_cause(cluster: InProcessCluster) -> None:
     started_at = cluster.now()
     error = "no suitable node (3 nodes not available for new tasks)"
 
@@ -243,22 +245,22 @@ def test_waiting_ends_with_the_story(cluster: InProcessCluster) -> None:
     assert cluster.now() - started_at == pytest.approx(10, abs=1)
 
 
-def test_waiting_ends_when_the_restart_policy_gives_up(cluster: InProcessCluster) -> None:
+def test_wait_fails_when_restart_policy_gives_up(cluster: InProcessCluster) -> None:
     started_at = cluster.now()
     cluster.agents.script(None, Hold())
     cluster.agents.script("web", Exit(1, error="exit 1"), slot=1)
 
     async def script(sdk: Cluster) -> None:
         await sdk.services.create(NO_RESTART)
-        # One of two slots is still tried.
+        # One of the two slots is still starting.
         with pytest.raises(NotConverged):
             await sdk.wait_converged(["web"], timeout_s=5)
         cluster.agents.script("web", Exit(2, error="exit 2"), slot=2)
         with pytest.raises(GivenUp) as caught:
             await sdk.wait_converged(["web"], timeout_s=60)
-        says = "web: failed and will not be restarted: web.1: exit 1; web.2: exit 2"
-        assert str(caught.value) == says
-        # Tasks that fail without an error leave nothing to quote.
+        expected = "web: failed and will not be restarted: web.1: exit 1; web.2: exit 2"
+        assert str(caught.value) == expected
+        # If tasks fail without an error message, a generic one is used.
         await sdk.services.create(replace(NO_RESTART, name="api"))
         for task in cluster.tasks("api"):
             cluster.report(task, TaskState.FAILED)
@@ -271,7 +273,7 @@ def test_waiting_ends_when_the_restart_policy_gives_up(cluster: InProcessCluster
     assert cluster.now() - started_at < 10
 
 
-def test_the_end_of_what_an_update_replaces_is_not_the_end_of_waiting(
+def test_failure_of_previous_revision_does_not_end_wait(
     cluster: InProcessCluster,
 ) -> None:
     cluster.agents.script("web", Exit(1), revision=1)
@@ -297,7 +299,7 @@ def test_the_end_of_what_an_update_replaces_is_not_the_end_of_waiting(
     run(cluster, script)
 
 
-def test_waiting_bears_a_manager_that_is_away_for_a_while(cluster: InProcessCluster) -> None:
+def test_wait_tolerates_manager_outage(cluster: InProcessCluster) -> None:
     cluster.agents.script(None, Hold())
 
     def progress(views: tuple[ServiceView, ...]) -> None:
@@ -311,14 +313,14 @@ def test_waiting_bears_a_manager_that_is_away_for_a_while(cluster: InProcessClus
     run(cluster, script)
 
 
-def test_a_cancelled_watch_ends_though_its_stream_says_it_broke(cluster: InProcessCluster) -> None:
+def test_canceled_watch_stops_even_if_stream_reports_broken(cluster: InProcessCluster) -> None:
 
     cluster.transport.stub("Watch")
 
     async def script(sdk: Cluster) -> None:
         watching = asyncio.create_task(collect(sdk, [], 1))
         stream = await cluster.transport.stream(0)
-        # As a transport may that can't tell the reader's cancelling from its own closing.
+        # Simulate a transport that cannot distinguish a canceled reader from a closed stream.
         stream.hides_cancel = True
         watching.cancel()
         with pytest.raises(asyncio.CancelledError):

@@ -1,1 +1,1 @@
-"""Mirrors skep/domain."""
+"""Tests for skep/domain."""

@@ -1,4 +1,4 @@
-"""What every domain object shares."""
+"""Tests for behavior that all domain objects share."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from skep.domain.base import Struct, decoder, encode, lookup, pairs, replace
 from skep.domain.spec.service import Port, Resources
 
 
-def test_pairs_are_sorted_and_a_later_value_wins() -> None:
+def test_pairs_are_sorted_and_last_value_wins() -> None:
     assert pairs([("b", "1"), ("a", "2"), ("b", "3")]) == (("a", "2"), ("b", "3"))
     assert pairs({"b": "1", "a": "2"}) == (("a", "2"), ("b", "1"))
     assert (lookup((("a", "2"),), "a"), lookup((("a", "2"),), "b")) == ("2", None)
@@ -23,12 +23,12 @@ def test_objects_are_immutable_and_hash_by_value() -> None:
     assert len({Port(target=80), Port(target=80), Port(target=81)}) == 2
 
 
-def test_zero_on_disk_is_a_value_and_absence_another() -> None:
+def test_encoding_distinguishes_zero_from_unset() -> None:
     for value in (Resources(), Resources(cpu_nano=0), Resources(cpu_nano=5)):
         assert decoder(Resources)(encode(value)) == value
 
 
-def test_a_reader_skips_fields_it_does_not_know_and_takes_defaults_for_missing_ones() -> None:
+def test_decoder_skips_unknown_fields_and_defaults_missing_fields() -> None:
     class Newer(Struct, frozen=True, kw_only=True):
         target: int
         color: str = ""
@@ -43,6 +43,6 @@ def test_a_reader_skips_fields_it_does_not_know_and_takes_defaults_for_missing_o
 @pytest.mark.parametrize(
     "data", [b"", b"\xc1", b"\x80", msgspec.msgpack.encode({"target": "eighty"})]
 )
-def test_what_is_not_an_object_is_refused(data: bytes) -> None:
+def test_malformed_data_is_rejected(data: bytes) -> None:
     with pytest.raises(msgspec.DecodeError):
         decoder(Port)(data)

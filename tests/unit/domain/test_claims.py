@@ -1,4 +1,4 @@
-"""Which service gets requests that several want, and what the router reads then."""
+"""Tests for route conflicts between services, and for the labels that the router receives."""
 
 from __future__ import annotations
 
@@ -22,10 +22,10 @@ SHOP = HttpRoute(host="shop.org")
 
 
 def spec(name: str, *routes: HttpRoute, **labels: str) -> ServiceSpec:
-    """A service with routes, and with a router `web` with these fields."""
-    named = {f"{R}.web.{field}": value for field, value in labels.items()}
+    """Return a service spec with routes, and with a router named `web` that has these fields."""
+    router_labels = {f"{R}.web.{field}": value for field, value in labels.items()}
     task = TaskSpec(run=RunSpec(args=("x",)))
-    return ServiceSpec(name=name, task=task, routes=routes, labels=pairs(named))
+    return ServiceSpec(name=name, task=task, routes=routes, labels=pairs(router_labels))
 
 
 def service(of: ServiceSpec, created_ns: int) -> Service:
@@ -33,11 +33,13 @@ def service(of: ServiceSpec, created_ns: int) -> Service:
 
 
 def won(*specs: ServiceSpec) -> set[tuple[str, str, str]]:
-    """The conflicts of services that were created in this order: requests, winner and loser."""
-    rows = [to_claimant(service(each, place)) for place, each in enumerate(specs)]
-    found = find_conflicts(rows)
-    assert {*found} == {*find_conflicts(rows[::-1])}, "it depends on the order"
-    return {(format_requests(each.requests), each.winner, each.loser) for each in found}
+    """Return (requests, winner, loser) for each conflict among services created in this order."""
+    claimants = [to_claimant(service(item, index)) for index, item in enumerate(specs)]
+    conflicts = find_conflicts(claimants)
+    assert {*conflicts} == {*find_conflicts(claimants[::-1])}, (
+        "the result depends on the input order"
+    )
+    return {(format_requests(item.requests), item.winner, item.loser) for item in conflicts}
 
 
 @pytest.mark.parametrize(
@@ -54,7 +56,7 @@ def won(*specs: ServiceSpec) -> set[tuple[str, str, str]]:
     ],
     ids=lambda each: dict(each.labels).get(f"{R}.web.rule", "route"),
 )
-def test_the_first_service_keeps_a_host_however_the_second_asks_for_it(second: ServiceSpec) -> None:
+def test_first_service_keeps_host_regardless_of_rule_syntax(second: ServiceSpec) -> None:
     assert won(spec("z", SHOP), second) == {("shop.org", "z", "a")}
 
 
@@ -67,76 +69,77 @@ def test_the_first_service_keeps_a_host_however_the_second_asks_for_it(second: S
         spec("a", rule="Host(`shop.org`) && Header(`X-Beta`, `yes`)"),
         spec("a", rule="HostRegexp(`.+`)"),
         spec("a", rule="Host(`shop.org`) &&"),
-        # It only redirects HTTP, and SHOP isn't there.
+        # Only redirects HTTP, and for a different host than SHOP.
         spec("a", rule="Host(`mail.org`)", middlewares="to-https-redirect"),
     ],
     ids=lambda each: dict(each.labels).get(f"{R}.web.rule", each.routes and each.routes[0].host),
 )
-def test_other_requests_are_no_conflict(second: ServiceSpec) -> None:
+def test_different_requests_do_not_conflict(second: ServiceSpec) -> None:
     assert won(spec("z", SHOP), second) == set()
 
 
-def test_one_service_may_redirect_to_another() -> None:
+def test_redirect_router_does_not_conflict_with_https_router() -> None:
     redirects = spec("r", rule="Host(`shop.org`)", entrypoints="web", middlewares="https-redirect")
     secured = spec("a", rule="Host(`shop.org`)", entrypoints="websecure", tls="true")
     assert won(redirects, secured) == won(secured, redirects) == set()
 
 
-def test_a_priority_decides_within_a_stack_and_not_against_others() -> None:
+def test_priority_applies_only_within_a_stack() -> None:
     fallback = spec("f", rule="Host(`shop.org`)", priority="1")
     assert won(fallback, spec("a", SHOP)) == {("shop.org", "f", "a")}
     assert won(spec("a", SHOP), spec("b", rule="Host(`shop.org`)", priority="99")) == {
         ("shop.org", "a", "b")
     }
     label = ((STACK_LABEL, "shop"),)
-    one, other = (
-        replace(each, labels=(*each.labels, *label)) for each in (fallback, spec("a", SHOP))
+    first, second = (
+        replace(service_spec, labels=(*service_spec.labels, *label))
+        for service_spec in (fallback, spec("a", SHOP))
     )
-    assert won(one, other) == {("shop.org", "a", "f")}
+    assert won(first, second) == {("shop.org", "a", "f")}
 
 
-def test_a_host_is_claimed_from_when_a_service_asks_for_it() -> None:
-    old, young = service(spec("old"), 1), service(spec("young", SHOP), 2)
+def test_claim_dates_from_when_service_first_requests_host() -> None:
+    old, new = service(spec("old"), 1), service(spec("young", SHOP), 2)
 
-    def changed(before: Service, of: ServiceSpec, now_ns: int) -> Service:
+    def update(before: Service, of: ServiceSpec, now_ns: int) -> Service:
         return replace(before, spec=of, claims=claims_after(before, of, now_ns))
 
     def winner(*rows: Service) -> str:
-        (found,) = find_conflicts(map(to_claimant, rows))
-        return found.winner
+        (conflict,) = find_conflicts(map(to_claimant, rows))
+        return conflict.winner
 
-    old = changed(old, spec("old", SHOP), 3)
+    old = update(old, spec("old", SHOP), 3)
     assert old.claims == (Claim(requests="Host(`shop.org`)", since_ns=3),)
-    assert winner(old, young) == "young"
-    # Other changes take nothing away, from either.
-    old = changed(old, replace(spec("old", SHOP), replicas=2), 4)
-    young = changed(young, spec("young", SHOP, HttpRoute(host="new.org")), 5)
-    assert winner(old, young) == "young"
-    # Whoever gives it up and takes it again is the last one.
-    young = changed(changed(young, spec("young"), 6), spec("young", SHOP), 7)
-    assert winner(old, young) == "old"
-    assert find_conflicts([to_claimant(replace(old, is_removing=True)), to_claimant(young)]) == []
+    assert winner(old, new) == "young"
+    # Unrelated changes do not affect either service's claim.
+    old = update(old, replace(spec("old", SHOP), replicas=2), 4)
+    new = update(new, spec("young", SHOP, HttpRoute(host="new.org")), 5)
+    assert winner(old, new) == "young"
+    # A service that releases a host and claims it again loses its precedence.
+    new = update(update(new, spec("young"), 6), spec("young", SHOP), 7)
+    assert winner(old, new) == "old"
+    assert find_conflicts([to_claimant(replace(old, is_removing=True)), to_claimant(new)]) == []
 
 
 def of_traefik(*specs: ServiceSpec) -> dict[str, dict[str, str]]:
-    """What the router reads of services that were created in this order."""
-    rows = [
+    """Return the labels that the router receives for services created in this order."""
+    claimants = [
         Claimant(ServiceId(f"id{n}"), s.name, labeled_stack(s.labels), routing_of(s).labels, n)
         for n, s in enumerate(specs)
     ]
-    return {name: dict(labels) for name, labels in resolve_claims(rows).items()}
+    return {name: dict(labels) for name, labels in resolve_claims(claimants).items()}
 
 
-def test_the_router_only_gets_what_a_service_keeps() -> None:
+def test_router_receives_only_rules_that_won() -> None:
     both = spec("both", rule="(Host(`shop.org`) || Host(`b.org`)) && PathPrefix(`/a/`)")
-    found = of_traefik(spec("z", HttpRoute(host="shop.org", path="/a")), both, spec("a", SHOP))
-    assert found["both"][f"{R}.web-id1.rule"] == "Host(`b.org`) && PathPrefix(`/a/`)"
-    assert found["a"][f"{R}.a-0-id2.rule"] == "Host(`shop.org`)"
-    found = of_traefik(spec("z", SHOP), spec("a", SHOP))
-    assert not any(label.startswith(R) for label in found["a"])
+    labels = of_traefik(spec("z", HttpRoute(host="shop.org", path="/a")), both, spec("a", SHOP))
+    assert labels["both"][f"{R}.web-id1.rule"] == "Host(`b.org`) && PathPrefix(`/a/`)"
+    assert labels["a"][f"{R}.a-0-id2.rule"] == "Host(`shop.org`)"
+    labels = of_traefik(spec("z", SHOP), spec("a", SHOP))
+    assert not any(label.startswith(R) for label in labels["a"])
 
 
-def test_things_with_one_name_in_two_services_stay_apart() -> None:
+def test_router_object_names_are_scoped_per_service() -> None:
     def stack(name: str, host: str) -> ServiceSpec:
         labels = {
             f"{R}.web.rule": f"Host(`{host}`)",
@@ -160,10 +163,10 @@ def test_things_with_one_name_in_two_services_stay_apart() -> None:
     }
 
 
-def test_others_things_are_used_only_within_a_stack_and_from_those_without_one() -> None:
-    def one(name: str, stack: str, **labels: str) -> ServiceSpec:
-        named = {STACK_LABEL: stack} if stack else {}
-        return replace(spec(name), labels=pairs(named | labels))
+def test_references_resolve_only_to_same_stack_or_stackless_services() -> None:
+    def stack_service(name: str, stack: str, **labels: str) -> ServiceSpec:
+        stack_label = {STACK_LABEL: stack} if stack else {}
+        return replace(spec(name), labels=pairs(stack_label | labels))
 
     def middleware(name: str) -> dict[str, str]:
         return {f"{M}.{name}.headers.stsseconds": "1"}
@@ -174,15 +177,15 @@ def test_others_things_are_used_only_within_a_stack_and_from_those_without_one()
         f"{R}.web.middlewares": "mine,theirs,common,https-redirect",
         f"{R}.web.service": "admin",
     }
-    found = of_traefik(
-        one("a", "bank", **middleware("mine"), **middleware("theirs")),
-        one("b", "", **middleware("common"), **port),
-        one("c", "shop", **middleware("mine")),
-        one("d", "shop", **uses),
+    resolved = of_traefik(
+        stack_service("a", "bank", **middleware("mine"), **middleware("theirs")),
+        stack_service("b", "", **middleware("common"), **port),
+        stack_service("c", "shop", **middleware("mine")),
+        stack_service("d", "shop", **uses),
     )["d"]
-    assert found[f"{R}.web-id3.middlewares"] == "mine-id2,theirs,common-id1,https-redirect"
-    # A router of another stack may ask for a password before it leads there.
-    assert found[f"{R}.web-id3.service"] == "admin"
+    assert resolved[f"{R}.web-id3.middlewares"] == "mine-id2,theirs,common-id1,https-redirect"
+    # Another stack's service is not resolved, because its router may require a password.
+    assert resolved[f"{R}.web-id3.service"] == "admin"
 
 
 Holds = Callable[[Collection[str]], bool]
@@ -194,9 +197,9 @@ def _condition(text: str) -> tuple[str, Holds]:
 
 
 def _joined(parts: tuple[tuple[str, Holds], str, tuple[str, Holds]]) -> tuple[str, Holds]:
-    (one, first), sign, (other, second) = parts
-    every = all if sign == "&&" else any
-    return f"({one} {sign} {other})", lambda true: every((first(true), second(true)))
+    (left, first), operator, (right, second) = parts
+    combine = all if operator == "&&" else any
+    return f"({left} {operator} {right})", lambda true: combine((first(true), second(true)))
 
 
 def _opposite(of: tuple[str, Holds]) -> tuple[str, Holds]:
@@ -213,20 +216,20 @@ RULES = st.recursive(
 
 
 @given(RULES)
-def test_a_rule_means_the_same_as_its_alternatives(made: tuple[str, Holds]) -> None:
+def test_rule_is_equivalent_to_its_alternatives(made: tuple[str, Holds]) -> None:
     rule, holds = made
-    found = alternatives(rule)
+    expanded = alternatives(rule)
     for count in range(len(CONDITIONS) + 1):
         for true in itertools.combinations(CONDITIONS, count):
-            known = {*true, *(f"!{each}" for each in CONDITIONS if each not in true)}
-            assert any(known.issuperset(each.values()) for each in found) == holds(true)
-    if found:
-        assert {*map(key_of, alternatives(rule_of(found)))} == {*map(key_of, found)}
+            satisfied = {*true, *(f"!{item}" for item in CONDITIONS if item not in true)}
+            assert any(satisfied.issuperset(item.values()) for item in expanded) == holds(true)
+    if expanded:
+        assert {*map(key_of, alternatives(rule_of(expanded)))} == {*map(key_of, expanded)}
 
 
-def test_a_rule_that_can_not_be_read_is_compared_as_a_whole() -> None:
+def test_unparsable_rule_is_compared_verbatim() -> None:
     for rule in ("Host(`a`", "(" * 1000, "Host(`a`) || ", "Host(`a`) & Path(`b`)", ""):
-        (whole,) = alternatives(rule)
-        assert key_of(whole) == rule.strip()
+        (alternative,) = alternatives(rule)
+        assert key_of(alternative) == rule.strip()
     many = " && ".join("(Host(`a`) || Host(`b`) || Method(`GET`))" for _ in range(9))
     assert len(alternatives(many)) == 1

@@ -1,4 +1,4 @@
-"""Endpoints are a pure projection of the store."""
+"""Tests that endpoints are a pure projection of the store."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def task(number: int, state: TaskState = TaskState.RUNNING) -> Task:
     )
 
 
-def test_a_service_is_its_ports_and_its_healthy_tasks_by_id() -> None:
+def test_projection_has_ports_and_healthy_tasks_sorted_by_id() -> None:
     assert project_service(WEB, [task(2), task(1), task(3, TaskState.STARTING)], ()) == (
         ServiceEndpoints(
             service_id=WEB.id,
@@ -62,7 +62,7 @@ def test_a_service_is_its_ports_and_its_healthy_tasks_by_id() -> None:
     )
 
 
-def test_a_service_without_healthy_tasks_is_there_but_empty() -> None:
+def test_service_without_healthy_tasks_has_no_endpoints() -> None:
     projected = project_service(WEB, [], ())
     assert projected is not None
     assert projected.endpoints == ()
@@ -73,29 +73,31 @@ def test_a_service_without_healthy_tasks_is_there_but_empty() -> None:
     [replace(WEB, ports=None), replace(WEB, ports=()), replace(WEB, is_removing=True)],
     ids=["ports not allocated", "no ports", "being removed"],
 )
-def test_a_service_that_is_not_to_be_reached_is_absent(service: Service) -> None:
+def test_unreachable_service_is_omitted(service: Service) -> None:
     assert project_service(service, [task(1)], ()) is None
 
 
 @pytest.mark.parametrize(("desired", "state"), list(itertools.product(DesiredState, TaskState)))
-def test_only_what_runs_and_is_to_run_serves(desired: DesiredState, state: TaskState) -> None:
-    one = replace(task(1, state), desired_state=desired)
-    wanted = (desired, state) == (DesiredState.RUNNING, TaskState.RUNNING)
-    assert is_serving(one) is wanted
+def test_task_serves_only_if_running_and_desired_running(
+    desired: DesiredState, state: TaskState
+) -> None:
+    candidate = replace(task(1, state), desired_state=desired)
+    expected = (desired, state) == (DesiredState.RUNNING, TaskState.RUNNING)
+    assert is_serving(candidate) is expected
 
 
-def test_a_task_that_is_sick_or_nowhere_does_not_serve() -> None:
-    one = task(1)
-    assert is_serving(one)
-    assert not is_serving(replace(one, status=replace(one.status, is_healthy=False)))
-    assert not is_serving(replace(one, node_id=None))
+def test_unhealthy_or_unassigned_task_does_not_serve() -> None:
+    healthy = task(1)
+    assert is_serving(healthy)
+    assert not is_serving(replace(healthy, status=replace(healthy.status, is_healthy=False)))
+    assert not is_serving(replace(healthy, node_id=None))
 
 
-def test_a_node_is_where_its_netproxy_takes_connections() -> None:
+def test_node_is_projected_only_if_it_has_a_data_plane() -> None:
     assert project_node(NODE) == NodeEntry(node_id=NODE.id, name="n1")
-    notes = pairs({"network.encryption": "wireguard", "network.wireguard-key": "abc="})
-    noting = replace(NODE, description=replace(NODE.description, attributes=notes))
-    projected = project_node(noting)
+    attributes = pairs({"network.encryption": "wireguard", "network.wireguard-key": "abc="})
+    encrypted = replace(NODE, description=replace(NODE.description, attributes=attributes))
+    projected = project_node(encrypted)
     assert projected is not None
     assert projected.wireguard_key == "abc="
     description = replace(NODE.description, plane="")

@@ -19,13 +19,13 @@ LABELS = (("x", "a" * 100_000),)
 LABEL = "{{.Service.Labels.x}}"
 
 
-def test_all_templates_of_a_spec_share_one_budget_at_deploy() -> None:
+def test_templates_in_a_spec_share_one_budget() -> None:
     check_service(replace(spec("web", args=(LABEL,) * 10), labels=LABELS))
     with pytest.raises(Rejected, match=r"args\[10\]: the templates of a task expand to more than"):
         check_service(replace(spec("web", args=(LABEL,) * 11), labels=LABELS))
 
 
-def test_templates_without_output_count_too() -> None:
+def test_templates_without_output_count_toward_budget() -> None:
     with pytest.raises(Rejected, match="expand to more than"):
         check_service(spec("web", args=("{{eq " + "1 " * 9_000 + "}}",)))
     with pytest.raises(Rejected, match="expand to more than"):
@@ -37,7 +37,7 @@ def test_managers_do_not_expand_a_huge_hostname() -> None:
     assert task_hostname(service, task("t1"), node(), "shop") == ""
 
 
-def test_a_rule_that_multiplies_is_compared_as_a_whole() -> None:
+def test_exponential_rule_is_compared_verbatim() -> None:
     doubling = " && ".join(f"(Host(`a{n}`) || Path(`/{n}`))" for n in range(9))
     assert len(alternatives(doubling)) == 1
     hosts = " || ".join(f"Host(`h{n}`)" for n in range(20))

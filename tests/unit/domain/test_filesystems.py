@@ -1,4 +1,4 @@
-"""Network file systems in a node's mount table."""
+"""Tests for detecting network file systems in a node's mount table."""
 
 from __future__ import annotations
 
@@ -37,11 +37,13 @@ TABLE = mountinfo(
         ("/var/lib/docker/volumes/media/_data", Filesystem.LOCAL),
     ],
 )
-def test_the_innermost_mount_decides(path: str, expected: Filesystem) -> None:
-    notes = ((MOUNTS_ATTRIBUTE, describe_mounts(TABLE)),)
-    reporting = replace(node("n1"), description=replace(node("n1").description, attributes=notes))
+def test_innermost_mount_determines_filesystem(path: str, expected: Filesystem) -> None:
+    attributes = ((MOUNTS_ATTRIBUTE, describe_mounts(TABLE)),)
+    reporting = replace(
+        node("n1"), description=replace(node("n1").description, attributes=attributes)
+    )
     assert filesystem_of(reporting, path) is expected
 
 
-def test_a_table_that_is_too_long_is_not_reported_in_part() -> None:
+def test_oversized_table_is_omitted_instead_of_truncated() -> None:
     assert describe_mounts(mountinfo(*((f"/mnt/{n}", "nfs") for n in range(2000)))) == ""

@@ -1,4 +1,4 @@
-"""Hostnames of containers, as their service sets them."""
+"""Tests for container hostnames that a service sets."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def calling(hostname: str) -> ServiceSpec:
         ('{{vip "web"}}', ""),
     ],
 )
-def test_templates_are_replaced_as_on_the_node(hostname: str, expected: str) -> None:
+def test_templates_expand_as_on_the_node(hostname: str, expected: str) -> None:
     placed = task(slot=3, node_id=NodeId("n1"))
     assert task_hostname(calling(hostname), placed, node(), "shop") == expected
 
@@ -39,5 +39,5 @@ def test_hostname_without_templates_needs_no_node() -> None:
     assert task_hostname(calling("{{.Task.Slot}}"), task(), None, "") == ""
 
 
-def test_default_is_as_long_as_dockers() -> None:
+def test_default_hostname_has_same_length_as_in_docker() -> None:
     assert default_hostname(task("0123456789abcdefghijklmno").id) == "0123456789ab"

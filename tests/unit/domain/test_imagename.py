@@ -1,4 +1,4 @@
-"""Names of images, by Docker's rules."""
+"""Tests for parsing image references according to Docker's rules."""
 
 from __future__ import annotations
 
@@ -34,12 +34,12 @@ DIGEST = "sha256:" + "0123456789abcdef" * 4
         ("127.0.0.1/a__b/c--d.e", "127.0.0.1", "a__b/c--d.e", "latest", ""),
         (f"nginx@{DIGEST}", "docker.io", "library/nginx", "", DIGEST),
         (f"reg.io:1/a:t@{DIGEST}", "reg.io:1", "a", "t", DIGEST),
-        # Without a slash it is no server, whatever is in it.
+        # A name without a slash never contains a registry address.
         ("localhost", "docker.io", "library/localhost", "latest", ""),
         ("localhost:5000", "docker.io", "library/localhost", "5000", ""),
     ],
 )
-def test_a_name_has_a_server_a_repository_and_a_tag_or_digest(
+def test_parse_image_splits_server_repository_tag_and_digest(
     text: str, server: str, repository: str, tag: str, digest: str
 ) -> None:
     name = parse_image(text)
@@ -58,7 +58,7 @@ def test_a_name_has_a_server_a_repository_and_a_tag_or_digest(
         (f"a:1@{DIGEST}", f"a:1@{DIGEST}", f"docker.io/library/a:1@{DIGEST}"),
     ],
 )
-def test_a_name_is_written_in_full_and_as_people_do(text: str, familiar: str, whole: str) -> None:
+def test_familiar_and_fully_qualified_forms(text: str, familiar: str, whole: str) -> None:
     assert parse_image(text).familiar == familiar
     assert parse_image(text).text == whole
 
@@ -82,13 +82,13 @@ def test_a_name_is_written_in_full_and_as_people_do(text: str, familiar: str, wh
         ("r.io/" + "a" * 251, "must be at most 255"),
     ],
 )
-def test_what_is_no_name_is_refused(text: str, why: str) -> None:
+def test_invalid_reference_is_rejected(text: str, why: str) -> None:
     with pytest.raises(Rejected, match=why):
         parse_image(text)
     assert registry_of(text) == ""
 
 
-def test_a_known_digest_is_shown_as_docker_shows_it() -> None:
+def test_with_digest_matches_docker_format() -> None:
     assert with_digest("nginx", DIGEST) == f"nginx:latest@{DIGEST}"
     assert with_digest("docker.io/team/app:2", DIGEST) == f"team/app:2@{DIGEST}"
     assert with_digest("a release, not an image", "") == "a release, not an image"
@@ -102,5 +102,5 @@ def test_a_known_digest_is_shown_as_docker_shows_it() -> None:
         (f"reg:5000/web@{DIGEST}", f"reg:5000/web@{DIGEST}"),
     ],
 )
-def test_lists_leave_a_digest_out_where_there_is_a_tag(text: str, shown: str) -> None:
+def test_without_digest_strips_digest_only_if_tagged(text: str, shown: str) -> None:
     assert without_digest(text) == shown

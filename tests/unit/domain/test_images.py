@@ -1,4 +1,4 @@
-"""Which services use the cluster's own images."""
+"""Tests for finding the services that use images in the built-in registry."""
 
 from __future__ import annotations
 
@@ -9,19 +9,19 @@ from skep.domain.spec.service import RunSpec, ServiceSpec, TaskSpec
 WEB, TOOLS = (f"skep.internal/shop/{name}:1@sha256:{name[0] * 64}" for name in ("bead", "face"))
 
 
-def test_services_use_images_that_they_run_or_need_before() -> None:
+def test_image_users_include_task_and_pre_start_images() -> None:
     def service(name: str, run: RunSpec) -> ServiceSpec:
         return ServiceSpec(name=name, task=TaskSpec(run=run))
 
     step = Hook(command=("migrate",), image=TOOLS)
-    found = image_users(
+    users = image_users(
         [
             service("web", RunSpec(image=WEB, pre_start=(step,))),
             service("worker", RunSpec(image=WEB)),
             service("proxy", RunSpec(image="nginx")),
         ]
     )
-    assert found == {
+    assert users == {
         f"shop/bead@sha256:{'b' * 64}": ("web", "worker"),
         f"shop/face@sha256:{'f' * 64}": ("web",),
     }

@@ -1,4 +1,4 @@
-"""What rows say of themselves."""
+"""Tests for computed properties of rows."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ GIVEN = Port(target=80, published=30000)
 @pytest.mark.parametrize(
     ("given", "shown"),
     [(None, ASKED), ((), ASKED), ((GIVEN,), GIVEN)],
-    ids=["new service", "first port of an old one", "allocated"],
+    ids=["new service", "first port of an existing service", "allocated"],
 )
-def test_a_service_shows_the_ports_of_its_spec_until_it_has_others(
+def test_effective_ports_fall_back_to_spec_until_allocated(
     given: tuple[Port, ...] | None, shown: Port
 ) -> None:
     spec = ServiceSpec(name="web", task=TaskSpec(run=RunSpec()), ports=(ASKED,))

@@ -1,4 +1,4 @@
-"""What the ingress router does for a service, by its labels and routes."""
+"""Tests for deriving a service's ingress routing from its labels and routes."""
 
 from __future__ import annotations
 
@@ -28,25 +28,25 @@ def service(labels: dict[str, str] | None = None, **more: object) -> ServiceSpec
 
 
 def labelled(**fields: str) -> Routing:
-    """The routing of a service with one router, `a`, for port 8080."""
+    """Return the routing of a service with one router, `a`, that targets port 8080."""
     labels = {f"{R}.a.{name.replace('__', '.')}": value for name, value in fields.items()}
     return routing_of(service({**labels, f"{S}.a.loadbalancer.server.port": "8080"}))
 
 
-def test_a_service_without_labels_and_routes_has_none() -> None:
+def test_service_without_labels_or_routes_has_no_routing() -> None:
     assert routing_of(service({"tier": "front"})) is NO_ROUTING
     assert not is_on_ingress(service())
 
 
-def test_entry_points_and_resolvers_get_the_names_of_this_cluster() -> None:
-    found = labelled(rule="Host(`a.org`)", entryPoints="https", tls__certResolver="le")
-    assert dict(found.labels) == {
+def test_entry_points_and_resolvers_are_normalized() -> None:
+    routing = labelled(rule="Host(`a.org`)", entryPoints="https", tls__certResolver="le")
+    assert dict(routing.labels) == {
         f"{R}.a.rule": "Host(`a.org`)",
         f"{R}.a.entrypoints": "websecure",
         f"{R}.a.tls": "true",
         f"{S}.a.loadbalancer.server.port": "8080",
     }
-    assert (found.ports, found.hosts, found.secured) == ((8080,), ("a.org",), ("a.org",))
+    assert (routing.ports, routing.hosts, routing.secured) == ((8080,), ("a.org",), ("a.org",))
 
 
 @pytest.mark.parametrize(
@@ -61,10 +61,10 @@ def test_entry_points_and_resolvers_get_the_names_of_this_cluster() -> None:
     ],
 )
 def test_entry_points(names: str, tls: str, expected: str) -> None:
-    given = {"rule": "Host(`a.org`)", "entrypoints": names, "tls": tls}
-    found = labelled(**{name: value for name, value in given.items() if value})
-    assert dict(found.labels)[f"{R}.a.entrypoints"] == expected
-    assert found.secured == (("a.org",) if "websecure" in expected else ())
+    fields = {"rule": "Host(`a.org`)", "entrypoints": names, "tls": tls}
+    routing = labelled(**{name: value for name, value in fields.items() if value})
+    assert dict(routing.labels)[f"{R}.a.entrypoints"] == expected
+    assert routing.secured == (("a.org",) if "websecure" in expected else ())
 
 
 @pytest.mark.parametrize(
@@ -77,13 +77,13 @@ def test_entry_points(names: str, tls: str, expected: str) -> None:
         ("Host(`a.org`) && Headers(`X`, `1`)", ("a.org",), True),
     ],
 )
-def test_rules_of_traefik_2_are_marked(rule: str, hosts: tuple[str, ...], is_old: bool) -> None:
-    found = labelled(rule=rule)
-    assert found.hosts == hosts
-    assert dict(found.labels).get(f"{R}.a.rulesyntax") == ("v2" if is_old else None)
+def test_traefik_v2_rules_are_marked(rule: str, hosts: tuple[str, ...], is_old: bool) -> None:
+    routing = labelled(rule=rule)
+    assert routing.hosts == hosts
+    assert dict(routing.labels).get(f"{R}.a.rulesyntax") == ("v2" if is_old else None)
 
 
-def test_listed_domains_replace_those_of_the_rule() -> None:
+def test_tls_domains_override_rule_hosts() -> None:
     listed = {
         "tls__domains[0]__main": "a.org",
         "tls__domains[0]__sans": "www.a.org,b.org",
@@ -92,39 +92,39 @@ def test_listed_domains_replace_those_of_the_rule() -> None:
     assert labelled(**listed).secured == ("a.org", "b.org", "www.a.org")
 
 
-def test_references_to_the_docker_provider_are_to_this_one() -> None:
-    found = labelled(rule="Host(`a.org`)", middlewares="auth@docker,to@file")
-    assert dict(found.labels)[f"{R}.a.middlewares"] == "auth@swarm,to@file"
+def test_docker_provider_references_become_swarm_references() -> None:
+    routing = labelled(rule="Host(`a.org`)", middlewares="auth@docker,to@file")
+    assert dict(routing.labels)[f"{R}.a.middlewares"] == "auth@swarm,to@file"
 
 
-def test_a_service_that_is_not_enabled_has_no_routing() -> None:
+def test_disabled_service_has_no_routing() -> None:
     labels = {"traefik.enable": "false", f"{R}.a.rule": "Host(`a.org`)"}
     assert routing_of(service(labels)) == NO_ROUTING
 
 
-def test_health_checks_are_left_to_skep() -> None:
+def test_traefik_health_check_labels_are_dropped() -> None:
     sticky = f"{S}.a.loadbalancer.sticky.cookie"
     labels = {
         f"{R}.a.rule": "Host(`a.org`)",
         sticky: "true",
         f"{S}.a.loadbalancer.healthcheck.path": "/up",
     }
-    found = routing_of(service(labels, exposed=(ExposedPort(target=8080),)))
-    assert found.ports == (8080,)
-    assert f"{S}.a.loadbalancer.server.port" in dict(found.labels)
-    assert not any("health" in key for key, _ in found.labels)
-    assert dict(found.labels)[sticky] == "true"
+    routing = routing_of(service(labels, exposed=(ExposedPort(target=8080),)))
+    assert routing.ports == (8080,)
+    assert f"{S}.a.loadbalancer.server.port" in dict(routing.labels)
+    assert not any("health" in key for key, _ in routing.labels)
+    assert dict(routing.labels)[sticky] == "true"
 
 
-def test_the_dashboard_of_another_traefik_is_left_out_but_its_middlewares_stay() -> None:
+def test_traefik_dashboard_router_is_dropped_but_middlewares_are_kept() -> None:
     redirect = "traefik.http.middlewares.to-https.redirectscheme.scheme"
     labels = {f"{R}.a.service": "api@internal", f"{R}.a.rule": "Host(`a.org`)", redirect: "https"}
-    found = routing_of(service(labels))
-    assert found.labels == ((redirect, "https"),)
-    assert (found.ports, found.hosts) == ((), ())
+    routing = routing_of(service(labels))
+    assert routing.labels == ((redirect, "https"),)
+    assert (routing.ports, routing.hosts) == ((), ())
 
 
-def test_a_route_redirects_to_https_if_it_has_certificates() -> None:
+def test_tls_route_redirects_to_https() -> None:
     route = HttpRoute(host="a.org", path="/api", tls=RouteTls.AUTO)
     spec = service(routes=(route,), ports=(Port(target=3000),))
     rule = "Host(`a.org`) && PathPrefix(`/api`)"
@@ -148,11 +148,11 @@ def test_a_route_redirects_to_https_if_it_has_certificates() -> None:
     )
 
 
-def test_routes_put_a_service_on_the_ingress_network() -> None:
+def test_routes_attach_service_to_ingress_network() -> None:
     assert is_on_ingress(service(routes=(HttpRoute(host="a.org"),)))
 
 
-def test_a_service_in_its_nodes_network_has_no_routing() -> None:
+def test_host_network_service_has_no_routing() -> None:
     spec = service({f"{R}.a.rule": "Host(`a.org`)"})
     run = RunSpec(args=("web",), container=ContainerSpec(network_mode="host"))
     assert routing_of(ServiceSpec(name="a", task=TaskSpec(run=run), labels=spec.labels)) == (
@@ -160,7 +160,7 @@ def test_a_service_in_its_nodes_network_has_no_routing() -> None:
     )
 
 
-# Files that people use, with the ports and hosts that their labels lead to.
+# Real-world stack files, with the ports and hosts that their labels route to.
 STACKS = shared("stacks")
 REAL = {
     "swarm/dockerswarm.rocks__docs__portainer.yml": {"portainer": ((9000,), ("x.org",))},
@@ -174,11 +174,11 @@ REAL = {
 }
 
 
-@pytest.mark.skipif(not STACKS.is_dir(), reason=f"there are no real stack files in {STACKS}")
+@pytest.mark.skipif(not STACKS.is_dir(), reason=f"no real-world stack files in {STACKS}")
 @pytest.mark.parametrize("name", REAL)
 def test_labels_of_real_stack_files(name: str) -> None:
     names = ("DOMAIN", "USERNAME", "EMAIL", "ADMIN_USER", "ADMIN_PASSWORD", "HASHED_PASSWORD")
-    reading = ReadOptions(
+    options = ReadOptions(
         dict.fromkeys(names, "x.org"),
         name="s",
         directory="/srv",
@@ -187,9 +187,13 @@ def test_labels_of_real_stack_files(name: str) -> None:
         for_deploy=False,
     )
     text = decode((STACKS / name).read_bytes(), file=name)
-    found = {
-        each.name.removeprefix("s_"): routing_of(each)
-        for each in read([StackText(name, text)], reading).spec.services
+    routings = {
+        spec.name.removeprefix("s_"): routing_of(spec)
+        for spec in read([StackText(name, text)], options).spec.services
     }
-    routed = {service: (of.ports, of.secured) for service, of in found.items() if of.ports}
+    routed = {
+        service: (routing.ports, routing.secured)
+        for service, routing in routings.items()
+        if routing.ports
+    }
     assert routed == REAL[name]

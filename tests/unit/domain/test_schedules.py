@@ -1,5 +1,6 @@
-"""When schedules are due: 119 answers that were checked against Debian's cron, and its rules at
-every change of clocks."""
+"""Tests for cron schedules: 119 cases verified against Debian's cron, and its rules for DST
+changes.
+"""
 
 from __future__ import annotations
 
@@ -33,18 +34,21 @@ def check_both(cron: str, zone: str) -> None:
     check_zone(zone)
 
 
-@pytest.mark.skipif(not LINES, reason=f"there are no answers in {CASES}")
-def test_all_answers_are_there() -> None:
+@pytest.mark.skipif(not LINES, reason=f"no reference cases in {CASES}")
+def test_all_reference_cases_are_loaded() -> None:
     assert (len(DUE), len(REFUSED)) == (84, 35)
 
 
 @pytest.mark.parametrize("case", DUE, ids=name_of)
-def test_due(case: dict[str, Any]) -> None:
+def test_next_runs_match_reference(case: dict[str, Any]) -> None:
     check_both(case["cron"], case["zone"])
     for time in (case["after"], *case["runs"]):
         written = datetime.fromisoformat(time)
         if written.astimezone(ZoneInfo(case["zone"])).utcoffset() != written.utcoffset():
-            pytest.skip(f"{case['zone']} has other clocks at {time} since the answer was written")
+            pytest.skip(
+                f"the UTC offset of {case['zone']} at {time} has changed since the case was "
+                "recorded"
+            )
     after = datetime.fromisoformat(case["after"])
     at_ns = int(after.timestamp()) * 1_000_000_000 + after.microsecond * 1000
     for expected in case["runs"]:
@@ -57,10 +61,10 @@ def test_due(case: dict[str, Any]) -> None:
 
 
 @pytest.mark.parametrize("case", REFUSED, ids=name_of)
-def test_refused(case: dict[str, Any]) -> None:
-    with pytest.raises(Rejected) as refusal:
+def test_invalid_reference_case_is_rejected(case: dict[str, Any]) -> None:
+    with pytest.raises(Rejected) as caught:
         check_both(case["cron"], case["zone"])
-    print(f"{case['cron']!r} {case['zone']}: {refusal.value}  | {case['refuse']}")
+    print(f"{case['cron']!r} {case['zone']}: {caught.value}  | {case['refuse']}")
 
 
 @pytest.mark.parametrize(
@@ -84,19 +88,19 @@ def test_refused(case: dict[str, Any]) -> None:
         ),
     ],
 )
-def test_refused_with_what_to_write(cron: str, sentence: str) -> None:
-    with pytest.raises(Rejected) as refusal:
+def test_error_suggests_valid_syntax(cron: str, sentence: str) -> None:
+    with pytest.raises(Rejected) as caught:
         check_schedule(cron)
-    assert str(refusal.value) == sentence
+    assert str(caught.value) == sentence
 
 
 @pytest.mark.parametrize("zone", ["Europe", "right/UTC", "posix/UTC", "zone.tab", "+01:00", "/etc"])
-def test_no_zone(zone: str) -> None:
+def test_invalid_time_zone_is_rejected(zone: str) -> None:
     with pytest.raises(Rejected):
         check_zone(zone)
 
 
-# When clocks change: by an hour, by half of one, at a quarter to three, at midnight, by two hours.
+# DST transitions: by an hour, by half an hour, at 2:45, at midnight, and by two hours.
 CHANGES = [
     ("Europe/Berlin", "2026-03-29T01:00Z"),
     ("Europe/Berlin", "2026-10-25T01:00Z"),
@@ -114,31 +118,33 @@ HOURS = st.sampled_from(["*", "*/2", "0", "1", "2", "3", "1-4", "23,2"])
 
 
 def by_the_rules(cron: str, zone: str, after: datetime) -> datetime:
-    """The next run, found by looking at each minute: slow and plain."""
-    place = ZoneInfo(zone)
+    """Find the next run by checking every minute. Slow, but simple."""
+    zone_info = ZoneInfo(zone)
 
-    def is_named(wall: datetime) -> bool:
+    def matches(wall: datetime) -> bool:
         return next(CronSim(cron, wall - timedelta(seconds=1))) == wall
 
-    is_by_clock = any(field.startswith("*") for field in cron.split()[:2])
+    has_wildcard = any(field.startswith("*") for field in cron.split()[:2])
     at = after.replace(second=0)
     while True:
         at += timedelta(minutes=1)
-        wall = at.astimezone(place).replace(tzinfo=None, fold=0)
-        before = (at - timedelta(minutes=1)).astimezone(place).replace(tzinfo=None, fold=0)
-        if is_by_clock:
-            if is_named(wall):
+        wall = at.astimezone(zone_info).replace(tzinfo=None, fold=0)
+        before = (at - timedelta(minutes=1)).astimezone(zone_info).replace(tzinfo=None, fold=0)
+        if has_wildcard:
+            if matches(wall):
                 return at
         elif wall > before:
-            is_first = not at.astimezone(place).fold
+            is_first = not at.astimezone(zone_info).fold
             skipped = (wall - before) // timedelta(minutes=1)
-            shown = [before + timedelta(minutes=number + 1) for number in range(skipped)]
-            if is_first and any(is_named(time) for time in shown):
+            elapsed = [before + timedelta(minutes=number + 1) for number in range(skipped)]
+            if is_first and any(matches(time) for time in elapsed):
                 return at
 
 
 @given(st.sampled_from(CHANGES), MINUTES, HOURS, st.integers(-240, 240))
-def test_clock_changes(change: tuple[str, str], minute: str, hour: str, start: int) -> None:
+def test_dst_transitions_match_reference(
+    change: tuple[str, str], minute: str, hour: str, start: int
+) -> None:
     zone, change_at = change
     cron = f"{minute} {hour} * * *"
     after = datetime.fromisoformat(change_at) + timedelta(minutes=start)
@@ -149,7 +155,7 @@ WORDS = st.text("0123456789*/,-#LWHh?@ sunmojajfri", max_size=24)
 
 
 @given(WORDS | st.builds(" ".join, st.lists(st.text("0123*/,-#L", min_size=1), min_size=5)))
-def test_any_text_is_refused_or_runs(text: str) -> None:
+def test_arbitrary_text_is_rejected_or_has_a_next_run(text: str) -> None:
     try:
         check_schedule(text)
     except Rejected:

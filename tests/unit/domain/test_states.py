@@ -1,4 +1,4 @@
-"""The life of a task: one table, and nothing beside it."""
+"""Tests for the task state machine, which is defined by a single transition table."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from skep.domain.rows.states import (
     order,
 )
 
-# The table as a person would draw it: from, to, and who moves it there.
+# The transition table in readable form: old state, new state, and the component that writes it.
 LEGAL = """
 new        pending    allocator
 new        shutdown   orchestrator
@@ -51,34 +51,34 @@ running    orphaned   dispatcher
 """
 
 
-def test_the_table_is_what_the_drawing_says() -> None:
-    drawn = {tuple(line.split()) for line in LEGAL.strip().splitlines()}
+def test_transition_table_matches_expected() -> None:
+    expected = {tuple(line.split()) for line in LEGAL.strip().splitlines()}
     table = {
         (old.value, new.value, writer.value)
         for (old, new), writers in LEGAL_TRANSITIONS.items()
         for writer in writers
     }
-    assert table == drawn
+    assert table == expected
 
 
 @pytest.mark.parametrize("writer", Writer)
-def test_every_move_is_legal_or_refused_with_its_story(writer: Writer) -> None:
+def test_illegal_transitions_raise_with_details(writer: Writer) -> None:
     for old, new in itertools.product(TaskState, TaskState):
         if f"{old.value:10} {new.value:10} {writer.value}\n" in LEGAL:
             check_transition("t1", old, new, writer)
         else:
             with pytest.raises(IllegalTransition) as caught:
                 check_transition("t1", old, new, writer)
-            story = f"task=t1 from={old.value} to={new.value} writer={writer.value}"
-            assert str(caught.value) == story
+            message = f"task=t1 from={old.value} to={new.value} writer={writer.value}"
+            assert str(caught.value) == message
 
 
-def test_legal_moves_only_go_forward_and_nothing_leaves_a_terminal_state() -> None:
+def test_transitions_only_advance_and_terminal_states_are_final() -> None:
     assert all(order(old) < order(new) for old, new in LEGAL_TRANSITIONS)
     assert not any(old in TERMINAL for old, _ in LEGAL_TRANSITIONS)
 
 
-def test_every_task_can_end_and_every_state_can_be_reached() -> None:
+def test_every_state_is_reachable_and_can_terminate() -> None:
     reached = {TaskState.NEW}
     for _ in TaskState:
         reached |= {new for old, new in LEGAL_TRANSITIONS if old in reached}
@@ -87,7 +87,7 @@ def test_every_task_can_end_and_every_state_can_be_reached() -> None:
         assert (state, TaskState.SHUTDOWN) in LEGAL_TRANSITIONS
 
 
-def test_what_is_wanted_of_a_task_is_ordered_from_starting_to_gone() -> None:
+def test_desired_states_are_ordered_from_ready_to_remove() -> None:
     assert sorted(DesiredState, key=desired_order) == [
         DesiredState.READY,
         DesiredState.RUNNING,

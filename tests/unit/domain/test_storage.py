@@ -1,4 +1,4 @@
-"""The storage model: which mounts hold data, and which tasks must not overlap."""
+"""Tests for the storage model: which mounts hold data, and which tasks must not overlap."""
 
 from __future__ import annotations
 
@@ -91,7 +91,7 @@ def test_tasks_reveal_volumes_that_only_the_image_declares() -> None:
     assert has_writable_storage(service(), [replace(task, volumes=(("/data", "db_data"),))])
 
 
-def test_an_explicit_order_decides_about_overlap() -> None:
+def test_explicit_update_order_overrides_overlap_default() -> None:
     start_first = UpdatePolicy(order=UpdateOrder.START_FIRST)
     assert forbids_overlap(service(volume("data")))
     assert not forbids_overlap(service(volume("data"), update=start_first))
@@ -113,20 +113,32 @@ def test_an_explicit_order_decides_about_overlap() -> None:
     ],
 )
 def test_overlap_of_two_mounts(first: Mount, second: Mount, overlaps: bool) -> None:
-    one, other = storage_of(service(first, second))
-    assert one.overlaps(other) is other.overlaps(one) is overlaps
+    first_storage, second_storage = storage_of(service(first, second))
+    assert (
+        first_storage.overlaps(second_storage) is second_storage.overlaps(first_storage) is overlaps
+    )
 
 
-def test_volumes_with_other_names_can_be_the_same_storage() -> None:
-    def mounting(name: str, **options: str) -> ServiceSpec:
+def test_differently_named_volumes_can_share_storage() -> None:
+    def service_with_volume(name: str, **options: str) -> ServiceSpec:
         return service(volume(name, driver_options=pairs(options)))
 
-    bound = mounting("a", type="none", o="bind", device="/srv/pg")
-    assert write_same_storage(bound, mounting("b", type="none", o="rw,bind", device="/srv/pg/"))
+    bound = service_with_volume("a", type="none", o="bind", device="/srv/pg")
+    assert write_same_storage(
+        bound, service_with_volume("b", type="none", o="rw,bind", device="/srv/pg/")
+    )
     assert write_same_storage(bound, service(bind("/srv")))
-    assert not write_same_storage(bound, mounting("b", type="none", o="bind", device="/srv/db"))
-    nfs = mounting("a", type="nfs", o="addr=nas,rw", device=":/pg")
-    assert write_same_storage(nfs, mounting("b", type="nfs", o="addr=nas", device=":/pg"))
-    assert not write_same_storage(nfs, mounting("b", type="nfs", o="addr=other", device=":/pg"))
+    assert not write_same_storage(
+        bound, service_with_volume("b", type="none", o="bind", device="/srv/db")
+    )
+    nfs = service_with_volume("a", type="nfs", o="addr=nas,rw", device=":/pg")
+    assert write_same_storage(
+        nfs, service_with_volume("b", type="nfs", o="addr=nas", device=":/pg")
+    )
+    assert not write_same_storage(
+        nfs, service_with_volume("b", type="nfs", o="addr=other", device=":/pg")
+    )
     memory = {"type": "tmpfs", "device": "tmpfs"}
-    assert not write_same_storage(mounting("a", **memory), mounting("b", **memory))
+    assert not write_same_storage(
+        service_with_volume("a", **memory), service_with_volume("b", **memory)
+    )

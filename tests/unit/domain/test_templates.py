@@ -1,4 +1,4 @@
-"""`{{vip "web"}}`: which names a spec asks for, and what stands for them."""
+"""Tests for template expansion, including `{{vip "web"}}` references."""
 
 from __future__ import annotations
 
@@ -28,26 +28,26 @@ VALUES = TemplateValues(
 )
 
 
-def test_the_names_that_a_spec_asks_for_are_found_each_once() -> None:
+def test_referenced_vips_are_deduplicated() -> None:
     assert referenced_vips(RUN) == ("web", "db", "api", "cache")
     assert referenced_vips(RunSpec(args=("{{.Task.ID}}", "vip"))) == ()
 
 
-def test_addresses_stand_for_names() -> None:
-    found = expand_run(RUN, VALUES)
-    assert found.command == ("serve", "10.0.1.2:80")
-    assert found.args == ("10.0.1.3", "10.0.1.2", '{{vip "no"}}')
-    assert found.env == (("API", "http://10.0.1.4/1"),)
-    assert found.health is not None
-    assert found.health.test == ("CMD-SHELL", "probe10.0.1.580")
+def test_vip_references_expand_to_addresses() -> None:
+    expanded = expand_run(RUN, VALUES)
+    assert expanded.command == ("serve", "10.0.1.2:80")
+    assert expanded.args == ("10.0.1.3", "10.0.1.2", '{{vip "no"}}')
+    assert expanded.env == (("API", "http://10.0.1.4/1"),)
+    assert expanded.health is not None
+    assert expanded.health.test == ("CMD-SHELL", "probe10.0.1.580")
 
 
-def test_a_name_without_an_address_is_refused_where_it_stands() -> None:
+def test_unknown_vip_is_rejected_with_field_path() -> None:
     with pytest.raises(Rejected, match=r"^spec\.task\.run\.args\[0\]: no virtual IP .*'db'"):
         expand_run(RUN, TemplateValues(vips=VALUES.vips[3:]))
 
 
-def test_any_name_may_be_in_a_spec_but_not_any_form() -> None:
+def test_validation_checks_vip_syntax_but_not_names() -> None:
     check_templates(RUN)
     for text in ("{{vip}}", '{{vip ""}}', "{{vip web}}", '{{vip "a" "b"}}', '{{vip "a"'):
         with pytest.raises(Rejected) as caught:
@@ -88,24 +88,24 @@ def test_branches(text: str, expected: str) -> None:
         "{{if .Task.ID}}" * 17 + "{{end}}" * 17,
     ],
 )
-def test_what_templates_can_not_say_is_refused(text: str) -> None:
+def test_unsupported_template_syntax_is_rejected(text: str) -> None:
     with pytest.raises(Rejected, match=r"^f: "):
         expand(text, VALUES, "f")
 
 
 @given(st.text(alphabet='{}"`-() .aTSlotifelsend', max_size=60) | st.text())
-def test_any_text(text: str) -> None:
+def test_arbitrary_text_is_expanded_or_rejected(text: str) -> None:
     caught = None
-    found = ""
+    expanded = ""
     try:
-        found = expand(text, VALUES, "f")
+        expanded = expand(text, VALUES, "f")
     except Rejected as error:
         caught = str(error)
     assert caught is None or caught.startswith("f: ")
-    assert caught or "{{" in text or found == text
+    assert caught or "{{" in text or expanded == text
 
 
-def test_what_a_volume_is_made_with_has_templates() -> None:
+def test_templates_expand_in_volume_options() -> None:
     slot = "{{.Task.Slot}}"
     mount = Mount(
         kind=MountKind.VOLUME,
@@ -114,6 +114,9 @@ def test_what_a_volume_is_made_with_has_templates() -> None:
         labels=(("slot", slot),),
         driver_options=(("device", f":/export/{slot}"),),
     )
-    (found,) = expand_run(RunSpec(mounts=(mount,)), VALUES).mounts
-    assert (found.source, found.target) == ("data-1", "/data/1")
-    assert (found.labels, found.driver_options) == ((("slot", "1"),), (("device", ":/export/1"),))
+    (expanded,) = expand_run(RunSpec(mounts=(mount,)), VALUES).mounts
+    assert (expanded.source, expanded.target) == ("data-1", "/data/1")
+    assert (expanded.labels, expanded.driver_options) == (
+        (("slot", "1"),),
+        (("device", ":/export/1"),),
+    )

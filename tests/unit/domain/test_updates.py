@@ -1,4 +1,4 @@
-"""Which services can't be updated start-first, and why."""
+"""Tests for detecting why a service cannot be updated start-first."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ HEALTH = HealthCheck(test=("CMD", "probe"))
 
 
 def web(**changes: Any) -> ServiceSpec:
-    """A service with a health check; fields of all its structs can be given."""
+    """Return a service spec with a health check, overriding fields of any nested struct."""
     ports = changes.pop("ports", ())
     task = {key: changes.pop(key) for key in TaskSpec.__struct_fields__ if key in changes}
     run = RunSpec(**{"image": "web", "health": HEALTH, **changes})
@@ -82,10 +82,10 @@ def contained(**changes: Any) -> ServiceSpec:
         (web(health=HealthCheck(test=("NONE",))), "its health check disabled"),
     ],
 )
-def test_what_only_one_task_can_have_is_given_up_first(spec: ServiceSpec, what: str) -> None:
-    found = find_obstacle(spec, (), ())
-    assert found is not None
-    assert what in found.what
+def test_exclusive_resources_prevent_start_first(spec: ServiceSpec, what: str) -> None:
+    obstacle = find_obstacle(spec, (), ())
+    assert obstacle is not None
+    assert what in obstacle.what
 
 
 @pytest.mark.parametrize(
@@ -101,42 +101,42 @@ def test_what_only_one_task_can_have_is_given_up_first(spec: ServiceSpec, what: 
         contained(hostname="web-{{.Task.ID}}"),
     ],
 )
-def test_other_services_can_run_twice_for_a_moment(spec: ServiceSpec) -> None:
+def test_services_without_exclusive_resources_allow_start_first(spec: ServiceSpec) -> None:
     assert find_obstacle(spec, (), ()) is None
 
 
-def test_the_health_check_of_an_image_is_known_from_its_tasks() -> None:
+def test_image_health_check_is_detected_from_tasks() -> None:
     spec = web(health=None)
     assert find_obstacle(spec, [running(has_image_check=True)], ()) is None
-    found, unknown = (
+    without_check, unknown = (
         find_obstacle(spec, [running(has_image_check=False)], ()),
         find_obstacle(spec, (), ()),
     )
-    assert (found and found.remedy) == "add 'healthcheck'"
+    assert (without_check and without_check.remedy) == "add 'healthcheck'"
     assert (unknown and unknown.remedy) == "add 'healthcheck' unless its image has one"
 
 
-def test_processes_that_write_to_files_of_their_node() -> None:
+def test_process_that_writes_host_files_prevents_start_first() -> None:
     spec = web(engine=PROCESS)
     old = running(written_file="/var/lib/db/main")
-    found = find_obstacle(spec, [old, running(2)], ())
-    assert found is not None
-    assert found.what == "host files that it writes to, such as /var/lib/db/main"
-    # The successor of an ended task has yet to open them.
-    ended = running(written_file="/var/lib/db/main", state=TaskState.FAILED)
-    assert find_obstacle(spec, [ended], ()) is not None
-    assert find_obstacle(spec, [ended, running(2)], ()) is None
+    obstacle = find_obstacle(spec, [old, running(2)], ())
+    assert obstacle is not None
+    assert obstacle.what == "host files that it writes to, such as /var/lib/db/main"
+    # The replacement of a failed task has not opened the files yet.
+    failed = running(written_file="/var/lib/db/main", state=TaskState.FAILED)
+    assert find_obstacle(spec, [failed], ()) is not None
+    assert find_obstacle(spec, [failed, running(2)], ()) is None
     assert find_obstacle(web(), [old], ()) is None
-    # Nobody has looked at tasks without a health check.
+    # Tasks without a health check have not been inspected.
     assert find_obstacle(spec, (), (), [web(engine=PROCESS, health=None)]) is not None
 
 
-def test_processes_share_the_ports_of_a_node_in_the_relay_plane() -> None:
-    everywhere = web(engine=PROCESS, args=("serve", "80"))
-    own = web(engine=PROCESS, args=("serve", "{{.Task.Address}}:80"))
-    assert find_obstacle(everywhere, (), [node("kernel")]) is None
-    assert find_obstacle(everywhere, (), [node("relay")]) is not None
-    assert find_obstacle(own, (), [node("relay")]) is None
-    # It is the old task that has the port.
-    assert find_obstacle(own, (), [node("relay")], [own, everywhere]) is not None
-    assert find_obstacle(everywhere, (), [node("relay")], [own]) is None
+def test_processes_share_node_ports_in_relay_plane() -> None:
+    wildcard = web(engine=PROCESS, args=("serve", "80"))
+    task_address = web(engine=PROCESS, args=("serve", "{{.Task.Address}}:80"))
+    assert find_obstacle(wildcard, (), [node("kernel")]) is None
+    assert find_obstacle(wildcard, (), [node("relay")]) is not None
+    assert find_obstacle(task_address, (), [node("relay")]) is None
+    # Only the old spec matters, because the old task holds the port.
+    assert find_obstacle(task_address, (), [node("relay")], [task_address, wildcard]) is not None
+    assert find_obstacle(wildcard, (), [node("relay")], [task_address]) is None

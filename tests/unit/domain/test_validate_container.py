@@ -1,4 +1,4 @@
-"""What a spec with containers is refused for, always with one field by its path."""
+"""Tests for validation of container specs. Every error names the path of one field."""
 
 from __future__ import annotations
 
@@ -33,8 +33,8 @@ def run(**changes: Any) -> ServiceSpec:
 
 
 def container(limits: Resources | None = None, **settings: Any) -> ServiceSpec:
-    of = run(container=ContainerSpec(**settings))
-    return replace(of, task=replace(of.task, limits=limits or Resources()))
+    spec = run(container=ContainerSpec(**settings))
+    return replace(spec, task=replace(spec.task, limits=limits or Resources()))
 
 
 def mount(kind: MountKind = MountKind.VOLUME, **changes: Any) -> ServiceSpec:
@@ -255,15 +255,13 @@ REFUSED: list[tuple[ServiceSpec, str, str]] = [
 
 
 @pytest.mark.parametrize("spec", ACCEPTED)
-def test_what_can_work_is_taken(spec: ServiceSpec) -> None:
+def test_valid_spec_is_accepted(spec: ServiceSpec) -> None:
     check_service(spec)
     check_service(replace(spec, endpoint_mode=EndpointMode.DNSRR))
 
 
 @pytest.mark.parametrize(("spec", "field", "text"), REFUSED)
-def test_what_cannot_work_is_refused_with_its_field(
-    spec: ServiceSpec, field: str, text: str
-) -> None:
+def test_invalid_spec_is_rejected_with_field_path(spec: ServiceSpec, field: str, text: str) -> None:
     with pytest.raises(Rejected) as caught:
         check_service(spec)
     assert caught.value.field.startswith(field), caught.value
@@ -280,5 +278,5 @@ def test_what_cannot_work_is_refused_with_its_field(
         ("etc/x", False, "/etc/x"),
     ],
 )
-def test_where_files_are_seen(target: str, is_secret: bool, found: str) -> None:
+def test_file_target_resolves_default_paths(target: str, is_secret: bool, found: str) -> None:
     assert file_target(FileReference(name="n", target=target), is_secret=is_secret) == found

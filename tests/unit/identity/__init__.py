@@ -1,1 +1,1 @@
-"""Mirrors skep/identity."""
+"""Tests for skep/identity."""

@@ -1,4 +1,4 @@
-"""Identity folders on disk: who can read them, at any moment."""
+"""Tests for identity directories, which must never be readable by other users."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.support.identities import Identities
 
 
 @pytest.mark.parametrize("replace", [replace_file, diskwork.replace])
-def test_a_file_is_private_whatever_was_put_in_its_way(
+def test_file_stays_private_despite_preexisting_temp_file(
     replace: Callable[[Path, bytes], None], tmp_path: Path
 ) -> None:
     victim, path = tmp_path / "victim", tmp_path / "own" / "key.pem"
@@ -29,19 +29,19 @@ def test_a_file_is_private_whatever_was_put_in_its_way(
     (path.parent / ".key.pem.new").symlink_to(victim)
     replace(path, b"key")
     assert victim.read_text() == "another's"
-    # A readable file of somebody who keeps it open would stay readable.
-    left = path.parent / ".key.pem.new"
-    left.write_text("")
-    left.chmod(0o644)
-    with left.open() as reader:
+    # If the file were reused, anyone who holds it open could read the key.
+    leftover = path.parent / ".key.pem.new"
+    leftover.write_text("")
+    leftover.chmod(0o644)
+    with leftover.open() as reader:
         replace(path, b"newer")
         assert reader.read() == ""
     assert path.read_bytes() == b"newer"
     assert os.stat(path).st_mode & 0o777 == 0o600
-    assert not left.exists()
+    assert not leftover.exists()
 
 
-def test_an_identity_without_a_valid_name_replaces_nothing(tmp_path: Path) -> None:
+def test_identity_with_invalid_uri_overwrites_nothing(tmp_path: Path) -> None:
     uri = "spiffe://c1/worker/w1"
     issued = IssuedIdentity(uri=uri, starts_at_ns=1, expires_at_ns=2, certificate=b"c", roots=b"r")
     write_identity(tmp_path, issued, b"key")
@@ -51,16 +51,16 @@ def test_an_identity_without_a_valid_name_replaces_nothing(tmp_path: Path) -> No
     assert {path.name: path.read_bytes() for path in tmp_path.iterdir()} == before
 
 
-def test_a_process_learns_that_a_root_is_no_longer_trusted(tmp_path: Path) -> None:
+def test_watch_detects_removed_root(tmp_path: Path) -> None:
     credentials = Identities(tmp_path).credentials(Role.WORKER, "w1")
     old = credentials.tls_material.roots
-    # By the time of each look at the folder.
-    coming, seen = [old + b"newer", b"newer", b"newer"], list[bytes]()
+    # The trusted roots at each poll of the directory.
+    upcoming, seen = [old + b"newer", b"newer", b"newer"], list[bytes]()
 
     async def sleep(_: float) -> None:
-        if not coming:
+        if not upcoming:
             raise asyncio.CancelledError
-        (credentials.directory / "ca.pem").write_bytes(coming.pop(0))
+        (credentials.directory / "ca.pem").write_bytes(upcoming.pop(0))
 
     env: Any = SimpleNamespace(until_tick=float, clock=SimpleNamespace(sleep=sleep))
     with pytest.raises(asyncio.CancelledError):

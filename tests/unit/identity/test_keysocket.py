@@ -1,4 +1,4 @@
-"""An encrypted private key, as other programs of the manager's machine get it."""
+"""Tests for sharing a manager's encrypted private key with other local processes."""
 
 from __future__ import annotations
 
@@ -24,32 +24,32 @@ from tests.support.identities import Identities
 SECRET = bytes(range(32))
 
 
-def test_a_running_manager_decrypts_its_key_for_other_programs(tmp_path: Path) -> None:
-    folder = Identities(tmp_path).make(Role.MANAGER, "m1")
-    plain = Credentials(folder).tls_material
-    protect_private_key(folder / "key.pem", SECRET, encrypt=True)
+def test_running_manager_serves_decrypted_key(tmp_path: Path) -> None:
+    directory = Identities(tmp_path).make(Role.MANAGER, "m1")
+    plain = Credentials(directory).tls_material
+    protect_private_key(directory / "key.pem", SECRET, encrypt=True)
     with pytest.raises(Locked, match="to unlock it, run: skep unlock"):
-        Credentials(folder)
+        Credentials(directory)
 
     async def body() -> None:
-        manager = Credentials(folder, partial(decrypt_private_key, secret=SECRET))
+        manager = Credentials(directory, partial(decrypt_private_key, secret=SECRET))
         serving = LoopSpawn().spawn(
             "key", serve_key(manager.directory, lambda: manager.tls_material.key)
         )
         await asyncio.sleep(0)
-        assert (folder / KEY_SOCKET).stat().st_mode & 0o777 == 0o600
-        assert (await asyncio.to_thread(Credentials, folder)).tls_material == plain
+        assert (directory / KEY_SOCKET).stat().st_mode & 0o777 == 0o600
+        assert (await asyncio.to_thread(Credentials, directory)).tls_material == plain
         serving.cancel()
         await asyncio.wait((serving,))
 
     uvloop.run(body())
-    assert not (folder / KEY_SOCKET).exists()
-    assert plain.key not in b"".join(path.read_bytes() for path in folder.iterdir())
+    assert not (directory / KEY_SOCKET).exists()
+    assert plain.key not in b"".join(path.read_bytes() for path in directory.iterdir())
     with pytest.raises(Locked):
-        Credentials(folder)
+        Credentials(directory)
 
 
-def test_a_manager_runs_without_the_socket(
+def test_failure_to_listen_is_logged_and_not_fatal(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     manager = Identities(tmp_path).credentials(Role.MANAGER, "m1")

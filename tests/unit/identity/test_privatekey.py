@@ -1,4 +1,4 @@
-"""A manager's private key on disk."""
+"""Tests for encrypting a manager's private key on disk."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from skep.identity.adapters.privatekey import (
 SECRET = bytes(range(32))
 
 
-def test_it_is_encrypted_and_readable_again_and_stays_the_same_key(tmp_path: Path) -> None:
+def test_encryption_round_trips_and_is_idempotent(tmp_path: Path) -> None:
     path = tmp_path / "key.pem"
     curve = ("-algorithm", "EC", "-pkeyopt", "ec_paramgen_curve:P-256")
     subprocess.run(["openssl", "genpkey", *curve, "-out", str(path)], check=True)

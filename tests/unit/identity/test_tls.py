@@ -1,4 +1,4 @@
-"""TLS of sockets that gRPC doesn't serve, with renewed certificates and exchanged roots."""
+"""Tests for TLS on non-gRPC sockets, including certificate renewal and root rotation."""
 
 from __future__ import annotations
 
@@ -23,24 +23,24 @@ LIMIT_S = 20.0
 
 
 class Served:
-    """A listener that answers with the client's identity."""
+    """A listener that responds with the client's identity."""
 
     def __init__(self, port: int) -> None:
         self.port = port
 
     async def ask(self, contexts: TlsContexts, host: str | None) -> tuple[str, Caller]:
-        """What it says, and who it is to us."""
+        """Return the server's response and the server's identity."""
         context = contexts.client()
         context.check_hostname = host is not None
         reader, writer = await asyncio.open_connection(
             "127.0.0.1", self.port, ssl=context, server_hostname=host or ""
         )
         try:
-            shown = writer.get_extra_info("ssl_object").getpeercert(True)
+            peer_certificate = writer.get_extra_info("ssl_object").getpeercert(True)
             output = (await reader.read()).decode()
             if not output:
                 raise ConnectionResetError("refused")
-            return output, identify_peer(shown)
+            return output, identify_peer(peer_certificate)
         finally:
             writer.close()
 
@@ -61,113 +61,118 @@ def pair(made: Identities) -> tuple[Credentials, Credentials]:
     return made.credentials(Role.MANAGER, "m1"), made.credentials(Role.WORKER, "w1")
 
 
-def test_both_sides_know_each_other(tmp_path: Path) -> None:
-    made = Identities(tmp_path)
-    manager, worker = pair(made)
+def test_peers_authenticate_each_other(tmp_path: Path) -> None:
+    identities = Identities(tmp_path)
+    manager, worker = pair(identities)
 
     async def test() -> None:
-        async with asyncio.timeout(LIMIT_S), served(TlsContexts(manager)) as there:
-            output, peer = await there.ask(TlsContexts(worker), manager_host(made.cluster_id))
+        async with asyncio.timeout(LIMIT_S), served(TlsContexts(manager)) as server:
+            output, peer = await server.ask(
+                TlsContexts(worker), manager_host(identities.cluster_id)
+            )
             assert output == "spiffe://c1/worker/w1"
             assert peer.identity == manager.identity
-            # The same number as in what gRPC shows.
-            shown = certificates.read_caller((manager.directory / "cert.pem").read_bytes())
-            assert (peer.serial, peer.expires_at_ns) == (shown.serial, shown.expires_at_ns)
-        async with asyncio.timeout(LIMIT_S), served(TlsContexts(worker)) as there:
+            # The serial number matches the one that gRPC reports.
+            expected = certificates.read_caller((manager.directory / "cert.pem").read_bytes())
+            assert (peer.serial, peer.expires_at_ns) == (expected.serial, expected.expires_at_ns)
+        async with asyncio.timeout(LIMIT_S), served(TlsContexts(worker)) as server:
             with pytest.raises(ssl.SSLCertVerificationError):
-                await there.ask(TlsContexts(manager), manager_host(made.cluster_id))
+                await server.ask(TlsContexts(manager), manager_host(identities.cluster_id))
 
     asyncio.run(test())
 
 
-def test_a_stranger_is_not_let_in(tmp_path: Path) -> None:
-    made, others = Identities(tmp_path / "a"), Identities(tmp_path / "b")
-    manager, _ = pair(made)
-    stranger = others.credentials(Role.MANAGER, "m1")
-    (stranger.directory / "ca.pem").write_bytes(made.authority.roots)
+def test_certificate_from_another_ca_is_rejected(tmp_path: Path) -> None:
+    identities, other_identities = Identities(tmp_path / "a"), Identities(tmp_path / "b")
+    manager, _ = pair(identities)
+    stranger = other_identities.credentials(Role.MANAGER, "m1")
+    (stranger.directory / "ca.pem").write_bytes(identities.authority.roots)
     assert stranger.refresh()
 
     async def test() -> None:
-        async with asyncio.timeout(LIMIT_S), served(TlsContexts(manager)) as there:
+        async with asyncio.timeout(LIMIT_S), served(TlsContexts(manager)) as server:
             with pytest.raises(OSError):
-                await there.ask(TlsContexts(stranger), None)
+                await server.ask(TlsContexts(stranger), None)
 
     asyncio.run(test())
 
 
-def test_a_listener_goes_on_with_renewed_certificates_and_other_roots(tmp_path: Path) -> None:
-    made, newer = Identities(tmp_path / "a"), Identities(tmp_path / "b")
-    manager, worker = pair(made)
-    late = newer.credentials(Role.WORKER, "w2")
-    host = manager_host(made.cluster_id)
+def test_listener_picks_up_renewed_certificate_and_new_roots(tmp_path: Path) -> None:
+    identities, rotated = Identities(tmp_path / "a"), Identities(tmp_path / "b")
+    manager, worker = pair(identities)
+    new_worker = rotated.credentials(Role.WORKER, "w2")
+    host = manager_host(identities.cluster_id)
 
     async def test() -> None:
         contexts = TlsContexts(manager)
-        async with asyncio.timeout(LIMIT_S), served(contexts) as there:
-            _, before = await there.ask(TlsContexts(worker), host)
-            folder = newer.make(Role.MANAGER, "m1")
+        async with asyncio.timeout(LIMIT_S), served(contexts) as server:
+            _, before = await server.ask(TlsContexts(worker), host)
+            directory = rotated.make(Role.MANAGER, "m1")
             for name in ("key.pem", "cert.pem", "ca.pem"):
-                (manager.directory / name).write_bytes((folder / name).read_bytes())
+                (manager.directory / name).write_bytes((directory / name).read_bytes())
             assert manager.refresh()
-            _, after = await there.ask(TlsContexts(late), host)
+            _, after = await server.ask(TlsContexts(new_worker), host)
             assert after.serial != before.serial
-            # The root that is gone is trusted no more, on either side.
+            # Neither side trusts the removed root any longer.
             with pytest.raises(OSError):
-                await there.ask(TlsContexts(worker), host)
+                await server.ask(TlsContexts(worker), host)
 
     asyncio.run(test())
 
 
-def test_a_cross_signed_root_is_known_to_who_knows_the_older_one(tmp_path: Path) -> None:
-    made, newer = Identities(tmp_path / "a"), Identities(tmp_path / "b")
-    older = KeyPair(made.authority.certificate, made.authority.key)
-    bridge = certificates.cross_sign(older, newer.authority.certificate)
-    both = made.authority.roots + newer.authority.roots
-    newer.authority = replace(newer.authority, roots=both, cross_signed=bridge)
-    manager, worker = newer.credentials(Role.MANAGER, "m1"), made.credentials(Role.WORKER, "w1")
+def test_cross_signed_root_is_trusted_via_old_root(tmp_path: Path) -> None:
+    identities, rotated = Identities(tmp_path / "a"), Identities(tmp_path / "b")
+    old_root = KeyPair(identities.authority.certificate, identities.authority.key)
+    bridge = certificates.cross_sign(old_root, rotated.authority.certificate)
+    both = identities.authority.roots + rotated.authority.roots
+    rotated.authority = replace(rotated.authority, roots=both, cross_signed=bridge)
+    manager, worker = (
+        rotated.credentials(Role.MANAGER, "m1"),
+        identities.credentials(Role.WORKER, "w1"),
+    )
 
     async def test() -> None:
-        async with asyncio.timeout(LIMIT_S), served(TlsContexts(manager)) as there:
-            output, _ = await there.ask(TlsContexts(worker), manager_host(made.cluster_id))
+        async with asyncio.timeout(LIMIT_S), served(TlsContexts(manager)) as server:
+            output, _ = await server.ask(TlsContexts(worker), manager_host(identities.cluster_id))
             assert output == "spiffe://c1/worker/w1"
 
     asyncio.run(test())
 
 
-def test_a_folder_is_private_and_says_what_is_wrong_with_it(tmp_path: Path) -> None:
-    made = Identities(tmp_path)
-    folder = made.make(Role.WORKER, "w1")
-    assert folder.stat().st_mode & 0o777 == 0o700
-    assert {path.stat().st_mode & 0o777 for path in folder.iterdir()} == {0o600}
+def test_identity_directory_is_private_and_errors_are_reported(tmp_path: Path) -> None:
+    identities = Identities(tmp_path)
+    directory = identities.make(Role.WORKER, "w1")
+    assert directory.stat().st_mode & 0o777 == 0o700
+    assert {path.stat().st_mode & 0o777 for path in directory.iterdir()} == {0o600}
     with pytest.raises(Rejected, match="has no identity yet"):
         Credentials(tmp_path / "nowhere")
-    (folder / "identity.json").write_text("{}")
+    (directory / "identity.json").write_text("{}")
     with pytest.raises(Rejected, match=r"identity\.json: "):
-        Credentials(folder)
+        Credentials(directory)
 
 
-def test_a_renewal_keeps_the_key(tmp_path: Path) -> None:
-    made = Identities(tmp_path)
-    of = made.credentials(Role.WORKER, "w1")
-    version, key = of.version, of.tls_material.key
-    issued = made.issue(Role.WORKER, "w1", certificates.public_key(key))
-    write_identity(of.directory, issued)
-    assert of.refresh()
-    assert (of.version, of.tls_material.key) == (version + 1, key)
-    assert not of.refresh()
-    of.set_extra_chain(made.authority.served_chain)
-    assert of.tls_material.chain.endswith(made.authority.served_chain)
-    assert of.for_renewal().tls_material.chain == issued.renewal
+def test_renewal_keeps_private_key(tmp_path: Path) -> None:
+    identities = Identities(tmp_path)
+    credentials = identities.credentials(Role.WORKER, "w1")
+    version, key = credentials.version, credentials.tls_material.key
+    issued = identities.issue(Role.WORKER, "w1", certificates.public_key(key))
+    write_identity(credentials.directory, issued)
+    assert credentials.refresh()
+    assert (credentials.version, credentials.tls_material.key) == (version + 1, key)
+    assert not credentials.refresh()
+    credentials.set_extra_chain(identities.authority.served_chain)
+    assert credentials.tls_material.chain.endswith(identities.authority.served_chain)
+    assert credentials.for_renewal().tls_material.chain == issued.renewal
 
 
 @pytest.mark.parametrize("name", ["key.pem", "cert.pem", "ca.pem", "identity.json"])
 @pytest.mark.parametrize("damage", ["missing", "empty", "garbage", "folder"])
-def test_a_node_without_its_identity_says_what_to_do(
+def test_corrupt_identity_error_explains_how_to_rejoin(
     tmp_path: Path, name: str, damage: str
 ) -> None:
-    folder = Identities(tmp_path).make(Role.WORKER, "w1")
-    assert open_identity(folder).identity.name == "w1"
-    path = folder / name
+    directory = Identities(tmp_path).make(Role.WORKER, "w1")
+    assert open_identity(directory).identity.name == "w1"
+    path = directory / name
     path.unlink()
     match damage:
         case "empty":
@@ -179,4 +184,4 @@ def test_a_node_without_its_identity_says_what_to_do(
     with pytest.raises(
         Rejected, match=r"cannot load the node identity .*skep leave --force, then skep join"
     ):
-        open_identity(folder)
+        open_identity(directory)

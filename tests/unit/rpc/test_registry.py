@@ -1,4 +1,4 @@
-"""A registry as engines see it, over real sockets."""
+"""Tests for the registry endpoint that engines use, over real sockets."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def digest_of(data: bytes) -> str:
 
 
 class Images:
-    """Keeps everything in memory. With `is_full`, it takes nothing."""
+    """An in-memory image store. It rejects all writes while `is_full` is set."""
 
     def __init__(self) -> None:
         self.blobs = {digest_of(LAYER): LAYER}
@@ -61,7 +61,7 @@ class Images:
 
 
 def serve(test: Callable[[int], Any], images: Images | None = None) -> Any:
-    """The result of a test, which gets the port and runs in a thread."""
+    """Serve a registry, run `test` with its port in a thread, and return the result."""
 
     async def run() -> Any:
         endpoint = RegistryEndpoint(RandomIds(Random(1)), images or Images(), PASSWORD)
@@ -78,47 +78,47 @@ def serve(test: Callable[[int], Any], images: Images | None = None) -> Any:
 
 
 class Engine:
-    """Requests on one connection, as engines make them."""
+    """An HTTP client that sends requests on one connection, like a container engine."""
 
     opened: ClassVar[list[http.client.HTTPConnection]] = []
 
     def __init__(self, port: int, password: str = PASSWORD) -> None:
         self.connection = http.client.HTTPConnection("127.0.0.1", port, timeout=10.0)
         self.opened.append(self.connection)
-        login = base64.b64encode(f"{USER}:{password}".encode()).decode()
-        self.headers = {"Authorization": f"Basic {login}"}
+        credentials = base64.b64encode(f"{USER}:{password}".encode()).decode()
+        self.headers = {"Authorization": f"Basic {credentials}"}
 
     def __call__(
         self, method: str, path: str, body: Any = None, **headers: str
     ) -> tuple[int, bytes, Any]:
         self.connection.request(method, path, body, {**self.headers, **headers})
-        answer = self.connection.getresponse()
-        return answer.status, answer.read(), answer.headers
+        response = self.connection.getresponse()
+        return response.status, response.read(), response.headers
 
 
-def test_engines_go_on_without_tls_only_if_the_answer_to_it_is_http() -> None:
+def test_tls_handshake_gets_http_response_so_engines_fall_back() -> None:
     def probe(port: int) -> bytes:
         with socket.create_connection(("127.0.0.1", port), timeout=10.0) as connection:
-            # The beginning of a client's hello, which has no line end.
+            # The start of a TLS ClientHello, which contains no newline.
             connection.sendall(bytes.fromhex("16030100f8010000f40303") + bytes(range(32)))
             return connection.recv(100)
 
     assert serve(probe).startswith(b"HTTP/1.")
 
 
-def test_nothing_is_answered_without_the_password() -> None:
-    def ask(port: int) -> list[tuple[int, Any]]:
-        wrong, none = Engine(port, "guessed"), Engine(port)
-        none.headers = {}
+def test_requests_require_the_password() -> None:
+    def client(port: int) -> list[tuple[int, Any]]:
+        wrong, anonymous = Engine(port, "guessed"), Engine(port)
+        anonymous.headers = {}
         paths = ("/v2/", f"/v2/shop/web/blobs/{digest_of(LAYER)}")
-        found = [engine("GET", path) for engine in (wrong, none) for path in paths]
-        return [(status, headers["WWW-Authenticate"]) for status, _, headers in found]
+        responses = [engine("GET", path) for engine in (wrong, anonymous) for path in paths]
+        return [(status, headers["WWW-Authenticate"]) for status, _, headers in responses]
 
-    assert serve(ask) == [(401, 'Basic realm="skep"')] * 4
+    assert serve(client) == [(401, 'Basic realm="skep"')] * 4
 
 
-def test_blobs_are_found_and_read_from_any_offset() -> None:
-    def ask(port: int) -> None:
+def test_blobs_support_head_and_range_requests() -> None:
+    def client(port: int) -> None:
         engine, path = Engine(port), f"/v2/shop/web/blobs/{digest_of(LAYER)}"
         status, body, headers = engine("HEAD", path)
         assert (status, body, headers["Content-Length"]) == (200, b"", str(len(LAYER)))
@@ -131,23 +131,25 @@ def test_blobs_are_found_and_read_from_any_offset() -> None:
         status, body, _ = engine("GET", "/v2/shop/web/manifests/1")
         assert (status, json.loads(body)["errors"][0]["code"]) == (404, "MANIFEST_UNKNOWN")
 
-    serve(ask)
+    serve(client)
 
 
-@pytest.mark.parametrize("is_whole", [False, True], ids=["in parts", "at once"])
-def test_an_image_is_pushed(*, is_whole: bool) -> None:
+@pytest.mark.parametrize("is_whole", [False, True], ids=["chunked", "monolithic"])
+def test_push_image(*, is_whole: bool) -> None:
     images, data = Images(), b"new" * 200_000
 
-    def ask(port: int) -> None:
+    def client(port: int) -> None:
         engine, digest = Engine(port), digest_of(data)
         status, _, headers = engine("POST", "/v2/shop/web/blobs/uploads/")
         assert status == 202
-        place = headers["Location"]
+        location = headers["Location"]
         if not is_whole:
-            # Of unknown length: in chunks.
-            status, _, headers = engine("PATCH", place, iter((data[:100], data[100:])))
+            # A body of unknown length uses chunked encoding.
+            status, _, headers = engine("PATCH", location, iter((data[:100], data[100:])))
             assert (status, headers["Range"]) == (202, f"0-{len(data) - 1}")
-        status, _, headers = engine("PUT", f"{place}?digest={digest}", data if is_whole else None)
+        status, _, headers = engine(
+            "PUT", f"{location}?digest={digest}", data if is_whole else None
+        )
         assert (status, headers["Docker-Content-Digest"]) == (201, digest)
         manifest = json.dumps({"mediaType": "application/x", "layers": []}).encode()
         status, _, headers = engine("PUT", "/v2/shop/web/manifests/1", manifest)
@@ -155,25 +157,25 @@ def test_an_image_is_pushed(*, is_whole: bool) -> None:
         status, body, headers = engine("GET", "/v2/shop/web/manifests/1")
         assert (status, body, headers["Content-Type"]) == (200, manifest, "application/x")
 
-    serve(ask, images)
+    serve(client, images)
     assert images.blobs[digest_of(data)] == data
 
 
-def test_a_full_disk_is_named() -> None:
+def test_full_disk_is_reported() -> None:
     images = Images()
     images.is_full = True
 
-    def ask(port: int) -> tuple[int, str]:
+    def client(port: int) -> tuple[int, str]:
         engine = Engine(port)
-        place = engine("POST", "/v2/shop/web/blobs/uploads/")[2]["Location"]
-        status, body, _ = engine("PATCH", place, b"x" * 100)
+        location = engine("POST", "/v2/shop/web/blobs/uploads/")[2]["Location"]
+        status, body, _ = engine("PATCH", location, b"x" * 100)
         return status, json.loads(body)["errors"][0]["message"]
 
-    assert serve(ask, images) == (413, "node w1 has no space left for images")
+    assert serve(client, images) == (413, "node w1 has no space left for images")
 
 
-def test_a_blob_that_ends_early_breaks_the_connection() -> None:
-    """The engine then asks for the rest, instead of waiting for it."""
+def test_truncated_blob_closes_the_connection() -> None:
+    """The engine then requests the rest, instead of waiting for it."""
     images = Images()
 
     async def read(name: str, digest: str, offset: int) -> AsyncIterator[bytes]:
@@ -182,27 +184,27 @@ def test_a_blob_that_ends_early_breaks_the_connection() -> None:
 
     images.read = read  # type: ignore[method-assign]
 
-    def ask(port: int) -> int:
+    def client(port: int) -> int:
         with pytest.raises(http.client.IncompleteRead) as error:
             Engine(port)("GET", f"/v2/shop/web/blobs/{digest_of(LAYER)}")
         return len(error.value.partial)
 
-    assert serve(ask, images) == 1000
+    assert serve(client, images) == 1000
 
 
-def test_an_index_is_known_by_its_content() -> None:
+def test_media_type_is_detected_from_content() -> None:
     assert media_type(b'{"manifests": []}') == "application/vnd.oci.image.index.v1+json"
     assert media_type(b'{"layers": []}') == "application/vnd.oci.image.manifest.v1+json"
     assert media_type(b"[]") == "application/vnd.oci.image.manifest.v1+json"
 
 
-def test_an_engine_that_breaks_off_is_no_error_of_the_endpoint(
+def test_aborted_upload_is_not_logged_as_error(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    def break_off(port: int) -> None:
+    def abort_upload(port: int) -> None:
         engine = Engine(port)
-        place = engine("POST", "/v2/shop/web/blobs/uploads/")[2]["Location"]
-        engine.connection.putrequest("PATCH", place)
+        location = engine("POST", "/v2/shop/web/blobs/uploads/")[2]["Location"]
+        engine.connection.putrequest("PATCH", location)
         for name, value in {**engine.headers, "Content-Length": "1000000"}.items():
             engine.connection.putheader(name, value)
         engine.connection.endheaders(b"only the beginning")
@@ -210,7 +212,7 @@ def test_an_engine_that_breaks_off_is_no_error_of_the_endpoint(
         engine.connection.close()
         assert Engine(port)("GET", "/v2/")[0] == 200
 
-    serve(break_off)
+    serve(abort_upload)
     assert [row.message for row in caplog.records if row.levelname == "ERROR"] == []
 
 
@@ -220,12 +222,12 @@ def test_an_engine_that_breaks_off_is_no_error_of_the_endpoint(
 def test_malformed_requests_are_rejected_and_cannot_fill_the_log(
     header: bytes, status: bytes, caplog: pytest.LogCaptureFixture
 ) -> None:
-    def ask(port: int) -> None:
+    def client(port: int) -> None:
         for _ in range(2 * LINES_LIMIT):
             with socket.create_connection(("127.0.0.1", port), timeout=10.0) as connection:
                 connection.sendall(b"GET /v2/%0a HTTP/1.1\r\nHost: a\r\n" + header + b"\r\n\r\n")
                 assert status in connection.recv(100)
 
     caplog.set_level(logging.INFO)
-    serve(ask)
+    serve(client)
     assert len(caplog.text.splitlines()) == LINES_LIMIT

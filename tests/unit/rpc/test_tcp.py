@@ -1,4 +1,4 @@
-"""Streams over real sockets."""
+"""Tests for streams over real sockets."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ def run(
     test: Coroutine[Any, Any, None],
     loop_factory: Callable[[], asyncio.AbstractEventLoop] | None = None,
 ) -> None:
-    async def bounded() -> None:
+    async def with_timeout() -> None:
         async with asyncio.timeout(DEADLINE_S):
             await test
 
     with asyncio.Runner(loop_factory=loop_factory) as runner:
-        runner.run(bounded())
+        runner.run(with_timeout())
 
 
 async def echo(stream: Stream) -> None:
@@ -46,7 +46,7 @@ SERVICE = Service(streams={"echo": echo, "refuse": refuse})
 
 @pytest.mark.parametrize("kind", ["tcp", "unix", "ipv6"])
 @pytest.mark.parametrize("loop_factory", [None, uvloop.new_event_loop], ids=["asyncio", "uvloop"])
-def test_frames_come_back_in_order(
+def test_frames_are_echoed_in_order(
     kind: str, loop_factory: Callable[[], asyncio.AbstractEventLoop] | None, tmp_path: Path
 ) -> None:
     addresses = {"tcp": "127.0.0.1:0", "unix": f"unix:{tmp_path}/s", "ipv6": "[::1]:0"}
@@ -65,14 +65,14 @@ def test_frames_come_back_in_order(
     run(test(), loop_factory)
 
 
-def test_a_slow_reader_holds_the_sender_up(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_slow_reader_applies_backpressure(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tcp, "RECEIVE_LIMIT_BYTES", 200_000)
     monkeypatch.setattr(tcp, "SEND_LIMIT_BYTES", 100_000)
     sent = 0
-    go = asyncio.Event()
+    start_reading = asyncio.Event()
 
     async def slow(stream: Stream) -> None:
-        await go.wait()
+        await start_reading.wait()
         for _ in range(1_000):
             assert await stream.receive() == bytes(50_000)
 
@@ -94,7 +94,7 @@ def test_a_slow_reader_holds_the_sender_up(monkeypatch: pytest.MonkeyPatch) -> N
             before = sent
             await asyncio.sleep(0.1)
         assert sent < 1_000
-        go.set()
+        start_reading.set()
         await sending
         assert await stream.receive() is None
         await listener.close()
@@ -102,18 +102,18 @@ def test_a_slow_reader_holds_the_sender_up(monkeypatch: pytest.MonkeyPatch) -> N
     run(test())
 
 
-def test_a_closed_stream_differs_from_a_broken_one() -> None:
-    ends: asyncio.Queue[str] = asyncio.Queue()
+def test_closed_stream_differs_from_broken_stream() -> None:
+    outcomes: asyncio.Queue[str] = asyncio.Queue()
 
-    async def note(stream: Stream) -> None:
+    async def record_outcome(stream: Stream) -> None:
         try:
-            ends.put_nowait("closed" if await stream.receive() is None else "frame")
+            outcomes.put_nowait("closed" if await stream.receive() is None else "frame")
         except StreamBroken:
-            ends.put_nowait("broken")
+            outcomes.put_nowait("broken")
 
     async def test() -> None:
         transport = TcpTransport(LIMIT)
-        listener = await transport.listen("127.0.0.1:0", Service(streams={"note": note}))
+        listener = await transport.listen("127.0.0.1:0", Service(streams={"note": record_outcome}))
         channel = transport.channel(listener.address)
         stream = await channel.open("note", deadline_s=1.0)
         await stream.close()
@@ -121,7 +121,7 @@ def test_a_closed_stream_differs_from_a_broken_one() -> None:
         _, writer = await asyncio.open_connection(host, int(port))
         writer.write(struct.pack(">IB", 4, 1) + b"note")
         writer.close()
-        assert sorted([await ends.get(), await ends.get()]) == ["broken", "closed"]
+        assert sorted([await outcomes.get(), await outcomes.get()]) == ["broken", "closed"]
         with pytest.raises(StreamBroken):
             await stream.send(b"x")
         await listener.close()
@@ -129,7 +129,7 @@ def test_a_closed_stream_differs_from_a_broken_one() -> None:
     run(test())
 
 
-def test_the_handlers_error_reaches_the_caller() -> None:
+def test_handler_error_reaches_the_caller() -> None:
     async def test() -> None:
         transport = TcpTransport(LIMIT)
         listener = await transport.listen("127.0.0.1:0", SERVICE)
@@ -146,7 +146,7 @@ def test_the_handlers_error_reaches_the_caller() -> None:
     run(test())
 
 
-def test_a_closed_address_is_unavailable() -> None:
+def test_closed_listener_is_unavailable() -> None:
     async def test() -> None:
         transport = TcpTransport(LIMIT)
         listener = await transport.listen("127.0.0.1:0", SERVICE)
@@ -161,7 +161,7 @@ def test_a_closed_address_is_unavailable() -> None:
 @pytest.mark.parametrize(
     "garbage", [b"GET / HTTP/1.1\r\n\r\n", b"\xff" * 100, struct.pack(">IB", 3, 0) + b"abc"]
 )
-def test_garbage_ends_the_connection_and_nothing_else(garbage: bytes) -> None:
+def test_garbage_closes_only_that_connection(garbage: bytes) -> None:
     async def test() -> None:
         transport = TcpTransport(LIMIT)
         listener = await transport.listen("127.0.0.1:0", SERVICE)
@@ -179,6 +179,6 @@ def test_garbage_ends_the_connection_and_nothing_else(garbage: bytes) -> None:
     run(test())
 
 
-def test_an_invalid_address_is_refused() -> None:
+def test_invalid_address_is_rejected() -> None:
     with pytest.raises(Rejected, match="host:port"):
         run(TcpTransport(LIMIT).listen("nowhere", SERVICE))  # type: ignore[arg-type]

@@ -1,4 +1,4 @@
-"""Stack files as text, and what comes of them."""
+"""Helpers for building stack files from text and loading them."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from hypothesis import settings
 from skep.domain.spec.service import ServiceSpec, StackSpec
 from skep.stackfile import ParsedStack, ReadOptions, StackFileError, StackText, read
 
-# Fewer than elsewhere: each of them is a whole file that is written or read several times.
+# Use fewer examples than elsewhere: each is a complete file that is written or read several times.
 whole_files = settings(max_examples=settings().max_examples // 3)
 
 
 class Beside(dict[str, bytes]):
-    """Files beside the stack file, by their paths."""
+    """Contents of the files that a stack file refers to, by path."""
 
     def __missing__(self, path: str) -> bytes:
         raise FileNotFoundError(errno.ENOENT, "No such file or directory", path)
@@ -41,7 +41,7 @@ BESIDE = Beside(
 
 @dataclass(frozen=True)
 class Loaded:
-    """A stack, and what was odd about its files."""
+    """A loaded stack and the warnings about its files."""
 
     spec: StackSpec
     warnings: tuple[str, ...]
@@ -49,13 +49,13 @@ class Loaded:
 
     @property
     def only(self) -> ServiceSpec:
-        """Its one service."""
+        """The stack's only service."""
         (service,) = self.spec.services
         return service
 
 
 def texts(*files: str) -> list[StackText]:
-    """The files, called a.yml, b.yml and so on."""
+    """Return the texts as stack files named a.yml, b.yml and so on."""
     return [
         StackText(f"{'abcdefgh'[number]}.yml", textwrap.dedent(text))
         for number, text in enumerate(files)
@@ -63,17 +63,17 @@ def texts(*files: str) -> list[StackText]:
 
 
 def load(*files: str, **environ: str) -> Loaded:
-    """The stack that the files describe together."""
+    """Merge the files and return the resulting stack."""
     warnings: list[str] = []
-    reading = ReadOptions(
+    options = ReadOptions(
         environ, name="shop", directory="/srv", warn=warnings.append, open=BESIDE.__getitem__
     )
-    found = read(texts(*files), reading)
-    return Loaded(found.spec, tuple(warnings), found)
+    parsed = read(texts(*files), options)
+    return Loaded(parsed.spec, tuple(warnings), parsed)
 
 
 def refused(*files: str, **environ: str) -> list[str]:
-    """All that is wrong with the files."""
+    """Load files that are expected to be invalid, and return all error messages."""
     with pytest.raises(StackFileError) as caught:
         load(*files, **environ)
     lines = [str(caught.value), *caught.value.additional_errors]
@@ -82,7 +82,7 @@ def refused(*files: str, **environ: str) -> list[str]:
 
 
 def container(*lines: str, top: str = "") -> str:
-    """A file with one service in a container; its lines begin in line 5, column 5."""
+    """Return a file with one container service. `lines` start at line 5, column 5."""
     return (
         "x-engine: docker\n"
         + service(*lines, command="image: nginx:1")
@@ -91,5 +91,5 @@ def container(*lines: str, top: str = "") -> str:
 
 
 def service(*lines: str, name: str = "a", command: str = "command: x") -> str:
-    """A file with one service; its lines begin in line 4, column 5."""
+    """Return a file with one service. `lines` start at line 4, column 5."""
     return "\n".join(["services:", f"  {name}:", *(f"    {line}" for line in (command, *lines))])

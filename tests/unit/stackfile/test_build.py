@@ -1,4 +1,4 @@
-"""`build:` in stack files."""
+"""Tests for `build:` in stack files."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ ENVIRON = {"RELEASE": "7", "TOKEN": "honey"}
 
 
 def load(*files: str, name: str = "shop", engine: str = "process") -> ParsedStack:
-    reading = ReadOptions(
+    options = ReadOptions(
         ENVIRON,
         name=name,
         directory="/srv",
@@ -28,7 +28,7 @@ def load(*files: str, name: str = "shop", engine: str = "process") -> ParsedStac
         default_engine=engine,
         can_build=True,
     )
-    return read(texts(*files), reading)
+    return read(texts(*files), options)
 
 
 def build_of(*files: str) -> ImageBuild:
@@ -43,9 +43,9 @@ def refusal(text: str, name: str = "shop") -> str:
     return str(caught.value)
 
 
-def test_a_folder_is_enough() -> None:
-    found = load("services: {web: {build: ./app}}")
-    (service,), (build,) = found.spec.services, found.builds
+def test_build_accepts_a_directory() -> None:
+    stack = load("services: {web: {build: ./app}}")
+    (service,), (build,) = stack.spec.services, stack.builds
     assert service.task.engine == "docker"
     assert service.task.run.image == "skep.internal/shop/web:latest"
     assert build.options == {"context": "/srv/app"}
@@ -53,18 +53,18 @@ def test_a_folder_is_enough() -> None:
     assert build.location == "a.yml:1:25"
 
 
-def test_the_name_in_the_file_gives_the_tag_and_nodes_look_for_it_nowhere_else() -> None:
-    found = load(
+def test_image_key_sets_tag_and_nodes_pull_only_from_builtin_registry() -> None:
+    stack = load(
         "services: {web: {image: 'ghcr.io/acme/web:$RELEASE', build: ., pull_policy: always}}"
     )
-    run = found.spec.services[0].task.run
+    run = stack.spec.services[0].task.run
     assert run.image == "skep.internal/shop/web:7"
     assert run.container.pull_policy.value == "missing"
-    assert found.builds[0].image == "ghcr.io/acme/web:7"
+    assert stack.builds[0].image == "ghcr.io/acme/web:7"
     assert load("services: {web: {build: ., pull_policy: build}}").builds
 
 
-def test_all_of_compose_is_passed_on_with_absolute_paths() -> None:
+def test_all_build_options_are_passed_on_with_absolute_paths() -> None:
     build = build_of(
         """\
         services:
@@ -99,7 +99,7 @@ def test_all_of_compose_is_passed_on_with_absolute_paths() -> None:
     assert values["secrets"] == {"token": {"environment": "TOKEN"}}
 
 
-def test_a_later_file_adds_to_it() -> None:
+def test_later_file_merges_build_options() -> None:
     build = build_of(
         "services: {web: {build: app}}",
         "services: {web: {build: {args: {A: 1}}}}",
@@ -108,23 +108,23 @@ def test_a_later_file_adds_to_it() -> None:
     assert build.options == {"context": "/srv/app", "args": {"A": "2", "B": "3"}}
 
 
-def test_a_folder_of_a_server_stays_as_it_is() -> None:
+def test_remote_context_is_unchanged() -> None:
     for context in ("https://example.com/a.git#main", "git@example.com:a/b.git"):
         assert build_of(f"services: {{web: {{build: '{context}'}}}}").options["context"] == context
 
 
-def test_what_is_shown_can_be_deployed_again() -> None:
-    found = load(
+def test_rendered_stack_keeps_build_section() -> None:
+    stack = load(
         "services: {web: {build: {context: ., secrets: [t]}, command: a}}\n"
         "secrets: {t: {environment: TOKEN}}"
     )
-    values = with_builds(stack_values(found.spec, found.origins), found.builds)
+    values = with_builds(stack_values(stack.spec, stack.origins), stack.builds)
     assert values["services"]["web"]["build"] == {"context": "/srv", "secrets": ["t"]}
     assert "image" not in values["services"]["web"]
     assert values["secrets"] == {"t": {"environment": "TOKEN"}}
 
 
-def test_names_of_images_have_small_letters() -> None:
+def test_image_names_are_lowercase() -> None:
     assert load("services: {Web_-1: {build: .}}").builds[0].repository == "shop/web-1"
     text = "services: {web: {build: .}}"
     assert "cannot build images for stack 'Shop'" in refusal(text, name="Shop")
@@ -143,12 +143,12 @@ def test_names_of_images_have_small_letters() -> None:
         ("build: ., image: A", "'A' is not a valid image name"),
     ],
 )
-def test_a_mistake_is_reported_at_its_place(lines: str, expected: str) -> None:
-    found = refusal(f"services: {{web: {{{lines}}}}}")
-    assert expected in found
-    assert found.startswith("a.yml:1:")
+def test_error_includes_source_location(lines: str, expected: str) -> None:
+    error = refusal(f"services: {{web: {{{lines}}}}}")
+    assert expected in error
+    assert error.startswith("a.yml:1:")
 
 
-def test_elsewhere_an_image_is_needed() -> None:
+def test_image_is_required_when_building_is_unavailable() -> None:
     with pytest.raises(StackFileError, match="images are built locally by 'skep deploy'"):
         read(texts("services: {web: {build: .}}"), ReadOptions({}, name="shop", directory="/srv"))

@@ -1,4 +1,4 @@
-"""What only containers have, read into the spec, or refused at its place."""
+"""Tests for parsing and validating container-only settings."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def run_of(*lines: str, **environ: str) -> RunSpec:
     return load(container(*lines), **environ).only.task.run
 
 
-# What stands in a file, and the settings it makes.
+# A line in a stack file, and the container settings that it produces.
 SETTINGS: list[tuple[str, dict[str, Any]]] = [
     ("hostname: web-{{.Task.Slot}}", {"hostname": "web-{{.Task.Slot}}"}),
     ("domainname: example.com", {"domainname": "example.com"}),
@@ -115,7 +115,7 @@ SETTINGS: list[tuple[str, dict[str, Any]]] = [
         "deploy: {resources: {reservations: {devices: [{capabilities: [x], device_ids: ['0']}]}}}",
         {"device_requests": (DeviceRequest(capabilities=("x",), device_ids=("0",)),)},
     ),
-    (  # Two that are the same are two.
+    (  # Identical requests are not deduplicated.
         "gpus: [{count: 1}, {count: 1}]",
         {"device_requests": 2 * (DeviceRequest(count=1, capabilities=("gpu",)),)},
     ),
@@ -165,31 +165,31 @@ SETTINGS: list[tuple[str, dict[str, Any]]] = [
 
 
 @pytest.mark.parametrize(("line", "expected"), SETTINGS)
-def test_a_setting(line: str, expected: dict[str, Any]) -> None:
-    found = load(container(line))
-    assert found.only.task.run.container == ContainerSpec(**expected)
-    assert found.only.task.engine == "docker"
-    assert found.warnings == ()
+def test_container_setting_is_parsed(line: str, expected: dict[str, Any]) -> None:
+    stack = load(container(line))
+    assert stack.only.task.run.container == ContainerSpec(**expected)
+    assert stack.only.task.engine == "docker"
+    assert stack.warnings == ()
 
 
 @pytest.mark.parametrize(
     "section", [each for each in vars(keys).values() if isinstance(each, keys.Section)]
 )
-def test_no_key_is_both_read_and_refused(section: keys.Section) -> None:
-    refused = section.unsupported.keys() | section.ignored.keys()
-    assert refused.isdisjoint(section.supported | section.container)
+def test_no_key_is_both_supported_and_unsupported(section: keys.Section) -> None:
+    unsupported = section.unsupported.keys() | section.ignored.keys()
+    assert unsupported.isdisjoint(section.supported | section.container)
 
 
-def test_every_key_of_containers_is_tried() -> None:
+def test_every_container_key_is_covered() -> None:
     lines = " ".join(line for line, _ in SETTINGS)
-    elsewhere = {"mac_address", "build", "volumes", "tmpfs", "configs", "secrets"}
-    tried = {key for key in keys.SERVICE.container if f"{key}:" in lines}
-    assert tried | elsewhere == keys.SERVICE.container
+    covered_elsewhere = {"mac_address", "build", "volumes", "tmpfs", "configs", "secrets"}
+    covered = {key for key in keys.SERVICE.container if f"{key}:" in lines}
+    assert covered | covered_elsewhere == keys.SERVICE.container
 
 
-# A service whose image is built is a container.
+# `build` is excluded because it makes the service a container.
 @pytest.mark.parametrize("key", sorted(keys.SERVICE.container - {"build"}))
-def test_a_process_has_no_such_thing(key: str) -> None:
+def test_process_engine_rejects_container_key(key: str) -> None:
     (line,) = refused(service(f"{key}: x"))
     assert line == (
         f"engine 'process' does not support '{key}' (a.yml:4:5): it requires a container engine; "
@@ -199,7 +199,7 @@ def test_a_process_has_no_such_thing(key: str) -> None:
 
 @pytest.mark.parametrize("key", sorted(keys.SERVICE.container - {"build"}))
 @pytest.mark.parametrize("value", ["{a: {b: {c: d}}}", "[[[a]]]", "[{a: {b: c}}]"])
-def test_a_shape_that_no_setting_has(key: str, value: str) -> None:
+def test_wrong_value_shape_is_rejected(key: str, value: str) -> None:
     for line in refused(container(f"{key}: {value}")):
         assert line.startswith("a.yml:5:"), line
 
@@ -259,32 +259,32 @@ def test_a_shape_that_no_setting_has(key: str, value: str) -> None:
         ("deploy: {resources: {reservations: {devices: [{}]}}}", "capabilities are required"),
     ],
 )
-def test_a_setting_is_refused(line: str, expected: str) -> None:
-    (found,) = refused(container(line))
-    assert expected in found
-    assert found.startswith("a.yml:5:")
+def test_invalid_container_setting_is_rejected(line: str, expected: str) -> None:
+    (error,) = refused(container(line))
+    assert expected in error
+    assert error.startswith("a.yml:5:")
 
 
-# ------------------------------------------------------------------------------ what is run
+# ------------------------------------------------------------------------ image and command
 
 
-def test_what_is_not_said_is_the_images() -> None:
+def test_unset_fields_default_to_the_image() -> None:
     run = run_of()
     assert run == RunSpec(image="nginx:1", stop_signal="")
 
 
-def test_an_empty_entrypoint_takes_the_images_away() -> None:
+def test_empty_entrypoint_clears_image_entrypoint() -> None:
     assert run_of("entrypoint: []").command == ("",)
     assert run_of("entrypoint: ''", "command: a b").command == ("",)
     assert run_of("entrypoint: [a]").command == ("a",)
 
 
-def test_a_health_check_may_leave_the_test_to_the_image() -> None:
+def test_health_check_can_inherit_test_from_image() -> None:
     assert run_of("healthcheck: {retries: 5}").health == HealthCheck(retries=5)
     assert run_of("healthcheck: {disable: true}").health == HealthCheck(test=("NONE",))
 
 
-def test_a_folder_is_one_of_the_container() -> None:
+def test_working_dir_is_an_absolute_container_path() -> None:
     assert run_of("working_dir: /app").working_dir == "/app"
     assert "must start with /" in refused(container("working_dir: app"))[0]
 
@@ -308,12 +308,12 @@ def test_a_folder_is_one_of_the_container() -> None:
         ),
     ],
 )
-def test_an_image_is_needed(text: str, expected: str) -> None:
+def test_container_requires_a_valid_image(text: str, expected: str) -> None:
     assert expected in refused(text)[0]
 
 
-def test_a_service_may_have_another_engine_than_its_file() -> None:
-    found = load(
+def test_service_can_override_file_engine() -> None:
+    stack = load(
         """\
         x-engine: docker
         services:
@@ -321,15 +321,15 @@ def test_a_service_may_have_another_engine_than_its_file() -> None:
           b: {command: x, x-engine: process}
         """
     )
-    assert [each.task.engine for each in found.spec.services] == ["docker", "process"]
+    assert [spec.task.engine for spec in stack.spec.services] == ["docker", "process"]
 
 
-def test_limits_by_their_older_names() -> None:
+def test_legacy_resource_keys() -> None:
     lines = ("cpus: 0.5", "mem_limit: 100M", "mem_reservation: 50M", "pids_limit: 9", "scale: 3")
-    found = load(container(*lines, "memswap_limit: 200M")).only
-    assert found.task.limits == Resources(cpu_nano=5 * 10**8, memory_bytes=100 * 2**20, pids=9)
-    assert found.task.reservations == Resources(memory_bytes=50 * 2**20)
-    assert found.replicas == 3
+    spec = load(container(*lines, "memswap_limit: 200M")).only
+    assert spec.task.limits == Resources(cpu_nano=5 * 10**8, memory_bytes=100 * 2**20, pids=9)
+    assert spec.task.reservations == Resources(memory_bytes=50 * 2**20)
+    assert spec.replicas == 3
     assert load(container("cpus: 0.5", "deploy: {resources: {limits: {cpus: '0.50'}}}"))
     (line,) = refused(container("cpus: 1", "deploy: {resources: {limits: {cpus: '0.5'}}}"))
     assert line == (
@@ -352,26 +352,26 @@ def test_limits_by_their_older_names() -> None:
         ("on-failure:3", RestartPolicy(condition=RestartCondition.ON_FAILURE, max_attempts=3)),
     ],
 )
-def test_restarts_by_their_older_name(word: str, expected: RestartPolicy) -> None:
+def test_legacy_restart_key(word: str, expected: RestartPolicy) -> None:
     assert load(container(f"restart: {word}")).only.task.restart == expected
 
 
-def test_restart_beside_a_policy_changes_nothing() -> None:
-    found = load(container("restart: always", "deploy: {restart_policy: {condition: none}}"))
-    assert found.only.task.restart.condition is RestartCondition.NONE
-    assert "is ignored because deploy.restart_policy is set" in found.warnings[0]
+def test_restart_is_ignored_when_restart_policy_is_set() -> None:
+    stack = load(container("restart: always", "deploy: {restart_policy: {condition: none}}"))
+    assert stack.only.task.restart.condition is RestartCondition.NONE
+    assert "is ignored because deploy.restart_policy is set" in stack.warnings[0]
     assert "restart must be" in refused(container("restart: sometimes"))[0]
 
 
-def test_output_that_the_node_keeps() -> None:
+def test_json_file_logging_options_set_log_policy() -> None:
     lines = "logging: {driver: json-file, options: {max-size: 1m, max-file: 3, tag: x}}"
-    found = load(container(lines))
-    run = found.only.task.run
+    stack = load(container(lines))
+    run = stack.only.task.run
     assert (run.log, run.container.log_driver) == (LogPolicy(max_bytes=2**20, max_files=3), "")
-    assert "ignoring 'tag': Skep stores the logs itself" in found.warnings[0]
+    assert "ignoring 'tag': Skep stores the logs itself" in stack.warnings[0]
 
 
-def test_variables_from_files() -> None:
+def test_env_file() -> None:
     lines = ("env_file: [web.env, more.env]", "environment: {E: 5, A: 0}")
     assert run_of(*lines, HOME="/h").env == pairs({"A": "0", "B": "3", "C": "/h", "E": "5"})
     assert run_of("env_file: web.env").env == pairs({"A": "1", "B": "1-2"})
@@ -391,14 +391,14 @@ def test_variables_from_files() -> None:
         ("site.conf", "site.conf:1:8: missing '=' after 'listen'"),
     ],
 )
-def test_files_of_variables_that_are_refused(value: str, expected: str) -> None:
+def test_invalid_env_file_is_rejected(value: str, expected: str) -> None:
     assert expected in refused(container(f"env_file: {value}"))[0]
 
 
 # ------------------------------------------------------------------------------- networks
 
 
-def test_the_networks_of_a_node_by_either_way() -> None:
+def test_node_local_network_by_mode_or_by_name() -> None:
     by_mode = load(container("network_mode: host")).only.task
     top = "networks: {hostnet: {external: true, name: host}, none: {external: true}}"
     by_name = load(container("networks: [hostnet]", top=top)).only.task
@@ -407,12 +407,12 @@ def test_the_networks_of_a_node_by_either_way() -> None:
     assert (
         load(container("networks: [none]", top=top)).only.task.run.container.network_mode == "none"
     )
-    # A network of the stack's own may be called so.
+    # A network that the stack defines may also be named "host".
     own = load(container("networks: [host]", top="networks: {host: }")).only.task
     assert [use.network for use in own.networks] == ["shop_host"]
 
 
-def test_the_networks_of_a_node_exclude_others() -> None:
+def test_node_local_network_excludes_cluster_networking() -> None:
     top = "networks: {host: {external: true}, a: }"
     assert "a node-local network" in refused(container("networks: [host, a]", top=top))[0]
     (line,) = refused(container("network_mode: host", "networks: [a]", top=top))
@@ -423,25 +423,25 @@ def test_the_networks_of_a_node_exclude_others() -> None:
     assert line.startswith("a.yml:6:14: sysctls: 'net.' sysctls are not allowed")
 
 
-def test_an_address_of_an_interface_is_for_the_engines_own_bridge() -> None:
+def test_mac_address_applies_in_bridge_mode() -> None:
     run = run_of("network_mode: bridge", "mac_address: 02:42:ac:11:65:43")
     assert run.container.mac_address == "02:42:ac:11:65:43"
 
 
-# ---------------------------------------------------------------- what changes nothing, is load
+# --------------------------------------------------------------------------------- ignored keys
 
 
 @pytest.mark.parametrize("key", sorted(keys.SERVICE.ignored))
-def test_a_key_that_changes_nothing(key: str) -> None:
+def test_ignored_key_produces_warning(key: str) -> None:
     for text in (container(f"{key}: x"), service(f"{key}: {{a: {{condition: b}}}}")):
         (line,) = load(text).warnings
         assert f"'{key}' is ignored: " in line
     assert load(container(f"{key}: ")).warnings == ()
 
 
-def test_nothing_is_built_elsewhere() -> None:
-    found = load(container("build: {context: .}"))
-    assert found.warnings == (
+def test_build_is_ignored_when_building_is_unavailable() -> None:
+    stack = load(container("build: {context: .}"))
+    assert stack.warnings == (
         "a.yml:5:12: 'build' is ignored because only 'skep deploy' builds images; each node will "
         "pull this image from its registry",
     )
@@ -453,11 +453,11 @@ def test_profiles() -> None:
       a: {command: x}
       b: {command: x, profiles: [debug, test]}
     """
-    found = load(text)
-    assert [each.name for each in found.spec.services] == ["shop_a"]
-    assert found.warnings == (
+    stack = load(text)
+    assert [spec.name for spec in stack.spec.services] == ["shop_a"]
+    assert stack.warnings == (
         "a.yml:3:3: skipping this service because none of its profiles is in COMPOSE_PROFILES: "
         "debug, test",
     )
-    for wanted in ("test", "x,debug", "*"):
-        assert len(load(text, COMPOSE_PROFILES=wanted).spec.services) == 2
+    for profiles in ("test", "x,debug", "*"):
+        assert len(load(text, COMPOSE_PROFILES=profiles).spec.services) == 2

@@ -1,4 +1,4 @@
-"""How a service is brought to a new revision, and where its tasks may run."""
+"""Tests for `deploy:` settings: update policies and placement."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ S = 1_000_000_000
 PROBED = "healthcheck: {test: probe}"
 
 
-def test_an_update_config_with_every_key() -> None:
-    found = load(
+def test_update_config_with_every_key() -> None:
+    stack = load(
         service(
             PROBED,
             "deploy:",
@@ -38,7 +38,7 @@ def test_an_update_config_with_every_key() -> None:
             "  rollback_config: {parallelism: 0, failure_action: continue, order: stop-first}",
         )
     )
-    assert found.only.update == UpdatePolicy(
+    assert stack.only.update == UpdatePolicy(
         parallelism=2,
         delay_ns=90 * S,
         monitor_ns=20 * S,
@@ -47,26 +47,26 @@ def test_an_update_config_with_every_key() -> None:
         order=UpdateOrder.START_FIRST,
         healthy_deadline_ns=90 * S,
     )
-    assert found.only.rollback == UpdatePolicy(
+    assert stack.only.rollback == UpdatePolicy(
         parallelism=0, failure_action=FailureAction.CONTINUE, order=UpdateOrder.STOP_FIRST
     )
-    assert found.warnings == ()
+    assert stack.warnings == ()
 
 
-def test_no_monitoring_is_not_the_default_monitoring() -> None:
+def test_zero_monitor_differs_from_default() -> None:
     never = load(service("deploy: {update_config: {monitor: 0s}}")).only.update
     default = load(service("deploy: {update_config: {monitor: }}")).only.update
     assert (never.monitor_ns, default.monitor_ns) == (0, 5 * S)
 
 
-def test_what_a_later_file_leaves_out_has_its_default_again() -> None:
+def test_omitted_update_config_keys_use_defaults() -> None:
     assert load(service("deploy: {update_config: {parallelism: 3}}")).only.update.parallelism == 3
     assert load(service("deploy: {update_config: {}}")).only.update == UpdatePolicy()
     assert load(service()).only.update == UpdatePolicy()
 
 
 def test_placement() -> None:
-    found = load(
+    stack = load(
         service(
             "platform: linux/amd64",
             "deploy:",
@@ -78,16 +78,16 @@ def test_placement() -> None:
             '    max_replicas_per_node: "2"',
         )
     )
-    assert found.only.task.placement == Placement(
+    assert stack.only.task.placement == Placement(
         constraints=("node.role == worker",),
         preferences=("node.labels.zone", "node.labels.rack"),
         max_replicas_per_node=2,
         platforms=(Platform(os="linux", arch="amd64"),),
     )
-    assert found.warnings == ()
+    assert stack.warnings == ()
 
 
-def test_what_a_task_does_without_a_leader() -> None:
+def test_on_disconnect() -> None:
     for lines in (
         ["x-on-disconnect: stop-after 30s"],
         ["deploy: {x-on-disconnect: stop-after 30s}"],
@@ -114,13 +114,13 @@ def test_what_a_task_does_without_a_leader() -> None:
         ),
     ],
 )
-def test_what_is_refused_of_that(lines: list[str], expected: str) -> None:
+def test_invalid_on_disconnect_is_rejected(lines: list[str], expected: str) -> None:
     assert expected in refused(service(*lines))[0]
 
 
-def test_as_in_swarm_no_more_than_0_replicas_per_node_is_no_limit() -> None:
-    found = load(service("deploy: {placement: {max_replicas_per_node: 0}}")).only
-    assert found.task.placement.max_replicas_per_node is None
+def test_zero_max_replicas_per_node_means_unlimited() -> None:
+    spec = load(service("deploy: {placement: {max_replicas_per_node: 0}}")).only
+    assert spec.task.placement.max_replicas_per_node is None
 
 
 @pytest.mark.parametrize(
@@ -132,45 +132,45 @@ def test_as_in_swarm_no_more_than_0_replicas_per_node_is_no_limit() -> None:
     ],
 )
 def test_platforms(text: str, expected: Platform) -> None:
-    found = load(service(f"platform: {text}"))
-    assert (found.only.task.placement.platforms, found.warnings) == ((expected,), ())
+    stack = load(service(f"platform: {text}"))
+    assert (stack.only.task.placement.platforms, stack.warnings) == ((expected,), ())
 
 
-def test_a_variant_that_nobody_looks_at_is_told() -> None:
-    found = load(service("platform: linux/arm/v7"))
-    assert found.only.task.placement.platforms == (Platform(os="linux", arch="arm"),)
-    assert found.warnings == (
+def test_ignored_platform_variant_produces_warning() -> None:
+    stack = load(service("platform: linux/arm/v7"))
+    assert stack.only.task.placement.platforms == (Platform(os="linux", arch="arm"),)
+    assert stack.warnings == (
         "a.yml:4:15: platform variant 'v7' is ignored: tasks can run on any arm node",
     )
 
 
 def test_host_ports() -> None:
-    found = load(service("ports: [{target: 80, published: '8080', mode: host}, {target: 81}]"))
-    assert found.only.ports == (
+    stack = load(service("ports: [{target: 80, published: '8080', mode: host}, {target: 81}]"))
+    assert stack.only.ports == (
         Port(target=80, published=8080, mode=PortMode.HOST),
         Port(target=81),
     )
 
 
-def test_two_services_may_share_a_host_port_but_not_one_that_every_node_publishes() -> None:
+def test_services_can_share_host_port_but_not_ingress_port() -> None:
     host = "{command: x, ports: [{target: 80, published: 80, mode: host}]}"
-    every = "{command: x, ports: [80:80]}"
+    ingress = "{command: x, ports: [80:80]}"
     assert len(load(f"services:\n  a: {host}\n  b: {host}").spec.services) == 2
-    assert refused(f"services:\n  a: {host}\n  b: {every}") == [
+    assert refused(f"services:\n  a: {host}\n  b: {ingress}") == [
         "a.yml:3:27: port 80 is already published at a.yml:2:27; use a different port for one of "
         "them"
     ]
 
 
-def test_two_services_may_publish_one_number_on_different_addresses() -> None:
-    one, two = (f"{{command: x, ports: ['127.0.0.{number}:80:80']}}" for number in (1, 2))
-    assert len(load(f"services:\n  a: {one}\n  b: {two}").spec.services) == 2
-    for other in (one, "{command: x, ports: ['80:80']}"):
-        (error,) = refused(f"services:\n  a: {one}\n  b: {other}")
+def test_services_can_publish_same_port_on_different_addresses() -> None:
+    first, second = (f"{{command: x, ports: ['127.0.0.{number}:80:80']}}" for number in (1, 2))
+    assert len(load(f"services:\n  a: {first}\n  b: {second}").spec.services) == 2
+    for conflicting in (first, "{command: x, ports: ['80:80']}"):
+        (error,) = refused(f"services:\n  a: {first}\n  b: {conflicting}")
         assert "port 80 is already published at a.yml:2:27" in error
 
 
-def test_one_service_publishes_a_host_port_once() -> None:
+def test_service_cannot_publish_host_port_twice() -> None:
     twice = (
         "ports: [{target: 80, published: 80, mode: host}, {target: 81, published: 80, mode: host}]"
     )
@@ -216,7 +216,7 @@ def test_one_service_publishes_a_host_port_once() -> None:
         ("{endpoint_mode: vpi}", "4:29: endpoint_mode must be 'vip' or 'dnsrr', got 'vpi'"),
     ],
 )
-def test_what_is_refused_under_deploy(deploy: str, expected: str) -> None:
+def test_invalid_deploy_setting_is_rejected(deploy: str, expected: str) -> None:
     assert expected in refused(service(f"deploy: {deploy}"))[0]
 
 
@@ -228,7 +228,7 @@ def test_what_is_refused_under_deploy(deploy: str, expected: str) -> None:
         ("[linux]", "platform must be a string, got a list"),
     ],
 )
-def test_platforms_that_are_refused(platform: str, expected: str) -> None:
+def test_invalid_platform_is_rejected(platform: str, expected: str) -> None:
     assert expected in refused(service(f"platform: {platform}"))[0]
 
 
@@ -237,7 +237,7 @@ def test_platforms_that_are_refused(platform: str, expected: str) -> None:
 START_FIRST = "deploy: {update_config: {order: start-first}}"
 
 
-def test_start_first_without_a_healthcheck_is_told() -> None:
+def test_start_first_without_healthcheck_warns() -> None:
     (line,) = load(service(START_FIRST)).warnings
     assert line.startswith(
         "a.yml:4:37: start-first without a healthcheck: a new task is considered"
@@ -247,13 +247,13 @@ def test_start_first_without_a_healthcheck_is_told() -> None:
     assert load(service(START_FIRST, PROBED)).warnings == ()
 
 
-def test_monitoring_without_a_healthcheck_is_told() -> None:
+def test_monitor_without_healthcheck_warns() -> None:
     (line,) = load(service("deploy: {rollback_config: {monitor: 5s}}")).warnings
     assert line.startswith("a.yml:4:41: monitor without a healthcheck only detects tasks that exit")
     assert load(service("deploy: {update_config: {monitor: 0s}}")).warnings == ()
 
 
-def test_start_first_with_a_port_that_the_old_task_holds_is_told() -> None:
+def test_start_first_with_host_port_warns() -> None:
     port = "ports: [{target: 80, published: 80, mode: host}]"
     assert load(service(PROBED, START_FIRST, port)).warnings == (
         "a.yml:6:13: start-first is not possible with a host-mode port: the old task holds the "
@@ -263,36 +263,36 @@ def test_start_first_with_a_port_that_the_old_task_holds_is_told() -> None:
     assert load(service(PROBED, START_FIRST, "ports: ['80:80']")).warnings == ()
 
 
-def test_a_pace_of_the_start_period_without_one_is_told() -> None:
-    pace = "test: probe, start_interval: 200ms"
-    (line,) = load(service(f"healthcheck: {{{pace}}}")).warnings
+def test_start_interval_without_start_period_warns() -> None:
+    settings = "test: probe, start_interval: 200ms"
+    (line,) = load(service(f"healthcheck: {{{settings}}}")).warnings
     assert line.startswith("a.yml:4:48: start_interval has no effect without start_period")
-    assert load(service(f"healthcheck: {{{pace}, start_period: 1s}}")).warnings == ()
+    assert load(service(f"healthcheck: {{{settings}, start_period: 1s}}")).warnings == ()
 
 
-def test_an_image_beside_a_command_is_the_release_s_name_and_nothing_to_be_told() -> None:
+def test_image_with_command_does_not_warn() -> None:
     assert load(service("image: shop/web:1.2")).warnings == ()
 
 
-def test_labels_of_a_container_are_told_to_go_nowhere() -> None:
-    found = load(service("labels: [a=b]"))
-    assert found.only.labels == ()
-    assert found.warnings == (
+def test_container_labels_on_process_warn() -> None:
+    stack = load(service("labels: [a=b]"))
+    assert stack.only.labels == ()
+    assert stack.warnings == (
         "a.yml:4:13: 'labels' applies to containers, and this service runs as a process; use "
         "deploy.labels to label the service",
     )
     assert "labels must be a map, got 'x'" in refused(service("labels: x"))[0]
 
 
-def test_a_service_on_every_node() -> None:
-    found = load(service("deploy: {mode: global}"))
-    assert (found.only.mode, found.only.replicas) == (ServiceMode.GLOBAL, 1)
-    assert found.spec.replicas_kept == ()
-    assert stack_values(found.spec)["services"]["a"]["deploy"] == {"mode": "global"}
+def test_global_mode() -> None:
+    stack = load(service("deploy: {mode: global}"))
+    assert (stack.only.mode, stack.only.replicas) == (ServiceMode.GLOBAL, 1)
+    assert stack.spec.replicas_kept == ()
+    assert stack_values(stack.spec)["services"]["a"]["deploy"] == {"mode": "global"}
 
 
 @pytest.mark.parametrize("line", ["deploy: {mode: global, replicas: 1}", "scale: 2"])
-def test_a_service_on_every_node_has_no_number_of_replicas(line: str) -> None:
+def test_global_mode_rejects_replicas(line: str) -> None:
     (problem,) = refused(service(line, *([] if "global" in line else ["deploy: {mode: global}"])))
     assert problem.endswith(
         "not supported in a global mode, which runs one task on each eligible node; remove it"

@@ -1,4 +1,4 @@
-"""What people who come from Docker rely on: each of these was read in another way once."""
+"""Regression tests for stack file behavior that Docker users rely on."""
 
 from __future__ import annotations
 
@@ -16,22 +16,22 @@ def command(*lines: str) -> tuple[str, ...]:
     return load(container("command: |", *(f"  {line}" for line in lines))).only.task.run.args
 
 
-def test_a_backslash_in_double_quotes_is_taken_away() -> None:
-    found = load(container(r'command: sh -c "echo \$$HOME \`date\` \n"')).only.task.run
-    assert found.args == ("sh", "-c", "echo $HOME `date` n")
+def test_backslash_in_double_quotes_is_removed() -> None:
+    run = load(container(r'command: sh -c "echo \$$HOME \`date\` \n"')).only.task.run
+    assert run.args == ("sh", "-c", "echo $HOME `date` n")
 
 
-def test_comments_in_a_command_of_several_lines_are_no_arguments() -> None:
+def test_comments_in_multiline_command_are_dropped() -> None:
     assert command("serve", "# it's quick", "--fast # really", "--name=a#b") == (
         *("serve", "--fast", "--name=a#b"),
     )
 
 
-def test_a_hash_in_a_command_of_one_line_is_a_word() -> None:
+def test_hash_in_single_line_command_is_an_argument() -> None:
     assert load(container("command: 'grep # file'")).only.task.run.args == ("grep", "#", "file")
 
 
-def test_configs_and_secrets_from_files_come_out_as_they_went_in() -> None:
+def test_config_and_secret_sources_round_trip() -> None:
     text = container(
         "configs: [site]",
         "secrets: [key]",
@@ -40,68 +40,70 @@ def test_configs_and_secrets_from_files_come_out_as_they_went_in() -> None:
             secrets: {key: {environment: KEY}}
             """,
     )
-    found = load(text, KEY="hidden")
-    values = stack_values(found.spec, found.read.origins)
+    stack = load(text, KEY="hidden")
+    values = stack_values(stack.spec, stack.read.origins)
     assert values["configs"] == {"site": {"file": "/srv/site.conf", "labels": {"a": "b"}}}
     assert values["secrets"] == {"key": {"environment": "KEY"}}
 
 
-def test_extra_hosts_as_a_list_and_as_a_map_are_all_there() -> None:
-    found = load(
+def test_extra_hosts_list_and_map_are_merged() -> None:
+    settings = load(
         container("extra_hosts: ['h:2.2.2.2', 'i:3.3.3.3']"),
         "services: {a: {extra_hosts: {h: 4.4.4.4, j: [5.5.5.5, 6.6.6.6]}}}",
     ).only.task.run.container
-    assert found.extra_hosts == (
+    assert settings.extra_hosts == (
         *("h:2.2.2.2", "i:3.3.3.3", "h:4.4.4.4", "j:5.5.5.5", "j:6.6.6.6"),
     )
 
 
 @pytest.mark.parametrize("port", ["{target: 80, published: 90}", "'90:80'"])
-def test_a_port_without_a_mode_is_one_of_every_node_again(port: str) -> None:
+def test_overriding_port_without_mode_resets_it_to_ingress(port: str) -> None:
     base = container("ports: [{target: 80, published: 90, mode: host}]")
-    (found,) = load(base, f"services: {{a: {{ports: [{port}]}}}}").only.ports
-    assert found.mode is PortMode.INGRESS
+    (merged,) = load(base, f"services: {{a: {{ports: [{port}]}}}}").only.ports
+    assert merged.mode is PortMode.INGRESS
 
 
-def test_a_name_alone_in_a_file_of_variables_has_the_value_of_the_environment() -> None:
+def test_bare_name_in_env_file_takes_value_from_environment() -> None:
     text = container("env_file: names.env")
     assert load(text, A="1").only.task.run.env == (("A", "1"), ("B", "2"))
     assert load(text).only.task.run.env == (("B", "2"),)
 
 
-def test_a_name_alone_unsets_what_a_file_of_variables_says() -> None:
+def test_bare_name_in_environment_overrides_env_file() -> None:
     text = container("env_file: web.env", "environment: {A: }")
     assert load(text).only.task.run.env == (("B", "1-2"),)
     assert load(text, A="3").only.task.run.env == (("A", "3"), ("B", "3-2"))
 
 
 @pytest.mark.parametrize("key", ["command", "entrypoint"])
-def test_an_empty_command_is_the_images_own_again(key: str) -> None:
-    found = load(container(f"{key}: [a]"), f"services: {{a: {{{key}: }}}}").only.task.run
-    assert (found.command, found.args) == ((), ())
+def test_null_command_restores_image_default(key: str) -> None:
+    run = load(container(f"{key}: [a]"), f"services: {{a: {{{key}: }}}}").only.task.run
+    assert (run.command, run.args) == ((), ())
 
 
-def test_the_stacks_name_is_a_variable() -> None:
+def test_compose_project_name_is_the_stack_name() -> None:
     text = container("hostname: $COMPOSE_PROJECT_NAME", "environment: [COMPOSE_PROJECT_NAME]")
-    found = load(text, COMPOSE_PROJECT_NAME="other").only.task.run
-    assert (found.container.hostname, found.env) == ("shop", (("COMPOSE_PROJECT_NAME", "shop"),))
+    run = load(text, COMPOSE_PROJECT_NAME="other").only.task.run
+    assert (run.container.hostname, run.env) == ("shop", (("COMPOSE_PROJECT_NAME", "shop"),))
 
 
 @pytest.mark.parametrize("kind", ["configs", "secrets", "networks", "volumes"])
-def test_what_becomes_external_keeps_nothing_but_its_name(kind: str) -> None:
-    own = {"networks": "driver: overlay", "volumes": "driver: local"}.get(kind, "file: site.conf")
+def test_overriding_with_external_keeps_only_the_name(kind: str) -> None:
+    definition = {"networks": "driver: overlay", "volumes": "driver: local"}.get(
+        kind, "file: site.conf"
+    )
     use = "k:/k" if kind == "volumes" else "k"
-    base = container(f"{kind}: ['{use}']", top=f"{kind}: {{k: {{{own}, name: one}}}}")
-    found = load(base, f"{kind}: {{k: {{external: true}}}}")
-    assert not found.warnings
-    assert (found.spec.networks, found.read.configs, found.read.secrets) in (
+    base = container(f"{kind}: ['{use}']", top=f"{kind}: {{k: {{{definition}, name: one}}}}")
+    stack = load(base, f"{kind}: {{k: {{external: true}}}}")
+    assert not stack.warnings
+    assert (stack.spec.networks, stack.read.configs, stack.read.secrets) in (
         ((), (), ()),
         (load(container()).spec.networks, (), ()),
     )
-    assert "one" in str(found.only.task)
+    assert "one" in str(stack.only.task)
 
 
-def test_what_stands_beside_external_is_told() -> None:
+def test_keys_next_to_external_are_reported() -> None:
     text = container("networks: [n]", top="networks: {n: {external: true, driver: overlay}}")
     assert load(text).warnings == (
         "a.yml:6:40: 'driver' is ignored because an external network already exists; remove this "
@@ -111,13 +113,13 @@ def test_what_stands_beside_external_is_told() -> None:
     assert "cannot be set on an external volume" in refused(text)[0]
 
 
-# ------------------------------------------------------------- what was refused without need
+# ------------------------------------------------------------------ input that Docker accepts
 
 
-def test_a_rollback_that_is_to_be_rolled_back_is_paused() -> None:
-    found = load(container("deploy: {rollback_config: {failure_action: rollback}}"))
-    assert found.only.rollback.failure_action is FailureAction.PAUSE
-    assert found.warnings == (
+def test_rollback_failure_action_rollback_becomes_pause() -> None:
+    stack = load(container("deploy: {rollback_config: {failure_action: rollback}}"))
+    assert stack.only.rollback.failure_action is FailureAction.PAUSE
+    assert stack.warnings == (
         "a.yml:5:48: a failed rollback cannot be rolled back; using 'pause' instead",
     )
 
@@ -132,12 +134,12 @@ def test_a_rollback_that_is_to_be_rolled_back_is_paused() -> None:
         ("{target: 80, app_protocol: http}", [(None, 80)]),
     ],
 )
-def test_ports_as_others_write_them(port: str, expected: list[tuple[int | None, int]]) -> None:
+def test_alternative_port_syntax(port: str, expected: list[tuple[int | None, int]]) -> None:
     ports = load(container(f"ports: [{port}]")).only.ports
-    assert [(each.published, each.target) for each in ports] == expected
+    assert [(parsed.published, parsed.target) for parsed in ports] == expected
 
 
-def test_health_checks_that_say_nothing_are_the_images_own() -> None:
+def test_zero_valued_health_check_inherits_from_image() -> None:
     lines = "test: [], interval: 0s, timeout: 0s, start_period: 0s, retries: 0"
     assert load(container(f"healthcheck: {{{lines}}}")).only.task.run.health == HealthCheck(test=())
 
@@ -162,35 +164,35 @@ def test_health_checks_that_say_nothing_are_the_images_own() -> None:
         ("volumes: ['/a:/b:r0']", "ignoring unknown mount option 'r0'"),
     ],
 )
-def test_what_swarm_does_not_heed_is_told(line: str, warning: str) -> None:
-    found = load(container(line))
-    assert len(found.warnings) == 1
-    assert warning in found.warnings[0]
+def test_setting_that_swarm_ignores_produces_warning(line: str, warning: str) -> None:
+    stack = load(container(line))
+    assert len(stack.warnings) == 1
+    assert warning in stack.warnings[0]
 
 
-def test_a_bridge_of_one_machine_spans_all_of_them() -> None:
-    found = load(container("networks: [n]", top="networks: {n: {driver: bridge}}"))
-    assert found.spec.networks[0].driver == "overlay"
-    assert "bridge networks are limited to one host" in found.warnings[0]
+def test_bridge_network_becomes_overlay() -> None:
+    stack = load(container("networks: [n]", top="networks: {n: {driver: bridge}}"))
+    assert stack.spec.networks[0].driver == "overlay"
+    assert "bridge networks are limited to one host" in stack.warnings[0]
 
 
-def test_the_bridge_of_a_node_beside_ports_and_other_networks() -> None:
+def test_default_bridge_is_dropped_if_combined_with_ports_or_networks() -> None:
     top = "networks: {bridge: {external: true}, n: }"
     published = load(container("networks: [bridge]", "ports: ['80:80']", top=top))
     assert [use.network for use in published.only.task.networks] == ["shop_default"]
     assert "network 'bridge' is a node-local network" in published.warnings[0]
-    beside = load(container("networks: [bridge, n]", top=top))
-    assert [use.network for use in beside.only.task.networks] == ["shop_n"]
+    combined = load(container("networks: [bridge, n]", top=top))
+    assert [use.network for use in combined.only.task.networks] == ["shop_n"]
     alone = load(container("networks: [bridge]", top=top)).only.task
     assert (alone.networks, alone.run.container.network_mode) == ((), "bridge")
 
 
-def test_network_mode_bridge_beside_ports() -> None:
-    found = load(container("network_mode: bridge", "ports: ['80:80']"))
-    assert found.only.task.run.container.network_mode == ""
-    assert [use.network for use in found.only.task.networks] == ["shop_default"]
-    assert [port.target for port in found.only.ports] == [80]
-    (warning,) = found.warnings
+def test_network_mode_bridge_is_ignored_with_ports() -> None:
+    stack = load(container("network_mode: bridge", "ports: ['80:80']"))
+    assert stack.only.task.run.container.network_mode == ""
+    assert [use.network for use in stack.only.task.networks] == ["shop_default"]
+    assert [port.target for port in stack.only.ports] == [80]
+    (warning,) = stack.warnings
     assert warning.startswith("a.yml:5:19: network_mode is ignored: published ports route to tasks")
 
 
@@ -203,23 +205,23 @@ def test_network_mode_bridge_beside_ports() -> None:
         ("on_failure", RestartCondition.ON_FAILURE),
     ],
 )
-def test_conditions_by_their_other_names(word: str, condition: RestartCondition) -> None:
-    found = load(container(f"deploy: {{restart_policy: {{condition: {word}}}}}"))
-    assert found.only.task.restart.condition is condition
+def test_restart_condition_aliases(word: str, condition: RestartCondition) -> None:
+    stack = load(container(f"deploy: {{restart_policy: {{condition: {word}}}}}"))
+    assert stack.only.task.restart.condition is condition
 
 
-def test_ports_of_a_service_with_its_nodes_network_are_told_to_do_nothing() -> None:
-    found = load(container("network_mode: host", "ports: ['80:80']"))
-    assert (found.only.ports, found.only.task.run.container.network_mode) == ((), "host")
-    assert "a.yml:6:12: 'ports' is ignored" in found.warnings[0]
+def test_ports_are_ignored_with_host_networking() -> None:
+    stack = load(container("network_mode: host", "ports: ['80:80']"))
+    assert (stack.only.ports, stack.only.task.run.container.network_mode) == ((), "host")
+    assert "a.yml:6:12: 'ports' is ignored" in stack.warnings[0]
 
 
-def test_labels_of_engines_are_constraints() -> None:
-    found = load(container("deploy: {placement: {constraints: [engine.labels.disk == ssd]}}"))
-    assert found.only.task.placement.constraints == ("engine.labels.disk == ssd",)
+def test_constraints_accept_engine_labels() -> None:
+    stack = load(container("deploy: {placement: {constraints: [engine.labels.disk == ssd]}}"))
+    assert stack.only.task.placement.constraints == ("engine.labels.disk == ssd",)
 
 
-def test_a_volume_with_a_name_of_one_letter_is_no_drive_of_windows() -> None:
+def test_single_letter_volume_name_is_not_a_windows_drive() -> None:
     (mount,) = load(container("volumes: ['c:/data']", top="volumes: {c: }")).only.task.run.mounts
     assert (mount.source, mount.target) == ("shop_c", "/data")
 
@@ -240,9 +242,9 @@ services:
 """
 
 
-def test_braces_of_other_programs_stand_for_themselves() -> None:
-    found = load(MEANT_FOR_OTHERS)
-    run = expand_run(found.only.task.run, TemplateValues(task_slot="3"))
+def test_templates_for_other_tools_are_kept_literally() -> None:
+    stack = load(MEANT_FOR_OTHERS)
+    run = expand_run(stack.only.task.run, TemplateValues(task_slot="3"))
     assert run.command == ("report", "{{")
     assert run.args == ("docker", "ps", "--format", "{{.Names}}")
     assert run.container.labels == (("rule", "{{ .Name }}.example.com"),)
@@ -250,22 +252,22 @@ def test_braces_of_other_programs_stand_for_themselves() -> None:
     assert run.health is not None
     assert run.health.test[1] == "docker inspect -f '{{.State}}'"
     assert run.env == (("SLOT", "3"),)
-    (service,) = stack_values(found.spec)["services"].values()
+    (service,) = stack_values(stack.spec)["services"].values()
     assert service["command"] == ["docker", "ps", "--format", "{{.Names}}"]
     assert "x-template" not in service
 
 
-def test_templates_of_a_container_where_it_asks_for_them() -> None:
-    found = load(container("x-template: true", "command: serve {{.Task.Slot}} {{`{{`}}"))
-    run = expand_run(found.only.task.run, TemplateValues(task_slot="3"))
+def test_x_template_enables_templates_in_container_command() -> None:
+    stack = load(container("x-template: true", "command: serve {{.Task.Slot}} {{`{{`}}"))
+    run = expand_run(stack.only.task.run, TemplateValues(task_slot="3"))
     assert run.args == ("serve", "3", "{{")
-    (service,) = stack_values(found.spec)["services"].values()
+    (service,) = stack_values(stack.spec)["services"].values()
     assert service["x-template"] is True
-    assert load(json.dumps(stack_values(found.spec))).spec == found.spec
+    assert load(json.dumps(stack_values(stack.spec))).spec == stack.spec
     assert "unknown template" in refused(container("x-template: true", "command: a {{.x}}"))[0]
 
 
-def test_a_process_has_templates_in_its_command() -> None:
+def test_process_command_expands_templates_by_default() -> None:
     text = "services: {a: {command: 'serve {{.Task.Slot}}', x-template: %s}}"
     values = TemplateValues(task_slot="3")
     assert expand_run(load(text % "").only.task.run, values).args == ("serve", "3")
@@ -273,7 +275,7 @@ def test_a_process_has_templates_in_its_command() -> None:
     assert plain.args == ("serve", "{{.Task.Slot}}")
 
 
-def test_a_config_that_is_a_template() -> None:
+def test_template_driver_marks_config_as_template() -> None:
     text = container(
         "configs: [site]",
         "secrets: [key]",
@@ -282,12 +284,12 @@ def test_a_config_that_is_a_template() -> None:
             secrets: {key: {file: site.conf, template_driver: golang}}
             """,
     )
-    found = load(text)
-    assert [file.is_template for file in found.read.configs] == [True]
-    assert [file.is_template for file in found.read.secrets] == [True]
-    values = stack_values(found.spec, found.read.origins)
+    stack = load(text)
+    assert [file.is_template for file in stack.read.configs] == [True]
+    assert [file.is_template for file in stack.read.secrets] == [True]
+    values = stack_values(stack.spec, stack.read.origins)
     assert values["configs"]["site"]["template_driver"] == "golang"
-    assert load(json.dumps({**values, "name": "shop"})).read.configs == found.read.configs
+    assert load(json.dumps({**values, "name": "shop"})).read.configs == stack.read.configs
 
 
 @pytest.mark.parametrize(
@@ -301,16 +303,16 @@ def test_a_config_that_is_a_template() -> None:
         ("{target: 80, published: 8080, host_ip: 127.0.0.1, mode: host}", ("127.0.0.1", 8080)),
     ],
 )
-def test_a_port_on_one_address(port: str, expected: tuple[str, int | None]) -> None:
-    found = load(container(f"ports: [{port}]"))
-    (published,) = found.only.ports
+def test_port_with_host_ip(port: str, expected: tuple[str, int | None]) -> None:
+    stack = load(container(f"ports: [{port}]"))
+    (published,) = stack.only.ports
     assert (published.host_ip, published.published) == expected
-    assert load(json.dumps(stack_values(found.spec))).spec == found.spec
+    assert load(json.dumps(stack_values(stack.spec))).spec == stack.spec
 
 
-def test_a_port_on_two_addresses() -> None:
+def test_same_port_on_two_addresses() -> None:
     text = container("ports: ['127.0.0.1:80:80', '10.0.0.5:80:80']")
     assert [port.host_ip for port in load(text).only.ports] == ["127.0.0.1", "10.0.0.5"]
-    over = "services: {a: {ports: ['127.0.0.1:80:80']}}"
-    assert [port.host_ip for port in load(text, over).only.ports] == ["127.0.0.1", "10.0.0.5"]
+    override = "services: {a: {ports: ['127.0.0.1:80:80']}}"
+    assert [port.host_ip for port in load(text, override).only.ports] == ["127.0.0.1", "10.0.0.5"]
     assert "already published" in refused(container("ports: ['127.0.0.1:80:80', '80:80']"))[0]

@@ -1,4 +1,4 @@
-"""Files of variables, by Compose's rules."""
+"""Tests for parsing env files according to Compose's rules."""
 
 from __future__ import annotations
 
@@ -40,28 +40,28 @@ def variables(text: str, **environ: str) -> dict[str, str]:
         ("1A=1\n[section]\nB=2", {"1A": "1", "B": "2"}),
     ],
 )
-def test_what_is_read(text: str, expected: dict[str, str]) -> None:
+def test_valid_syntax(text: str, expected: dict[str, str]) -> None:
     assert variables(text) == expected
 
 
-def test_the_environment_wins_inside_values() -> None:
+def test_environment_takes_precedence_in_interpolation() -> None:
     assert variables("A=1\nB=$A", A="env") == {"A": "1", "B": "env"}
 
 
-def test_a_name_alone_has_the_value_of_the_environment() -> None:
+def test_bare_name_takes_value_from_environment() -> None:
     assert variables("A\nB\nC=$A", A="env") == {"A": "env", "C": "env"}
 
 
-def test_odd_lines_may_be_left_out() -> None:
+def test_invalid_lines_can_be_skipped() -> None:
     lines: list[str] = []
     text = "A=1\nit is odd\nB=${\nC='open\nD=4\n"
-    found = read_dotenv(text, file=".env", environ={}, warn=lines.append, skip_invalid_lines=True)
-    assert found == {"A": "1", "D": "4"}
+    parsed = read_dotenv(text, file=".env", environ={}, warn=lines.append, skip_invalid_lines=True)
+    assert parsed == {"A": "1", "D": "4"}
     assert [line.partition(" ")[0] for line in lines] == [".env:2:4:", ".env:3:3:", ".env:4:3:"]
     assert all(line.endswith("; skipping this line") for line in lines)
 
 
-def test_an_unset_variable_is_told_once_with_its_place() -> None:
+def test_unset_variable_warns_once_with_location() -> None:
     lines: list[str] = []
     read_dotenv("A=1\nB=$NO\nC=$NO", file=".env", environ={}, warn=lines.append)
     assert lines == [".env:2:3: variable 'NO' is not set; defaulting to an empty string"]
@@ -82,14 +82,14 @@ def test_an_unset_variable_is_told_once_with_its_place() -> None:
         ("A=" + "x" * 2**20, ".env:1:1: file exceeds the limit of 1048576 characters"),
     ],
 )
-def test_what_is_refused(text: str, expected: str) -> None:
+def test_invalid_syntax_is_rejected(text: str, expected: str) -> None:
     with pytest.raises(StackFileError) as caught:
         variables(text)
     assert str(caught.value).startswith(expected)
 
 
 @given(st.text(alphabet="AB=:'\"\\$#{} \n\t-export", max_size=60) | st.text())
-def test_any_text(text: str) -> None:
+def test_arbitrary_text_is_parsed_or_rejected(text: str) -> None:
     caught: StackFileError | None = None
     try:
         assert all(variables(text))
@@ -99,7 +99,7 @@ def test_any_text(text: str) -> None:
         assert f".env:{caught.line}:{caught.column}" in str(caught)
 
 
-def test_the_variables_of_a_file_have_one_budget() -> None:
+def test_variables_in_a_file_share_one_expansion_budget() -> None:
     value = "x" * (EXPANSION_LIMIT // 4)
     assert len(variables("A=$BIG${BIG}\nB=$BIG", BIG=value)) == 2
     with pytest.raises(StackFileError, match=r"\.env:3:3: variables expand to more than 4 MiB"):

@@ -1,4 +1,4 @@
-"""Which engine runs a service of a stack file."""
+"""Tests for choosing the engine of a service in a stack file."""
 
 from __future__ import annotations
 
@@ -12,19 +12,19 @@ from tests.unit.stackfile.files import load, texts
 IMAGE_WITH_COMMAND = "services: {a: {image: busybox, command: id}, b: {command: id}}"
 
 
-def test_an_image_means_a_container_unless_the_file_names_an_engine() -> None:
-    found = load(IMAGE_WITH_COMMAND)
-    assert [each.task.engine for each in found.spec.services] == ["docker", "process"]
-    found = load(f"x-engine: process\n{IMAGE_WITH_COMMAND}")
-    assert [each.task.engine for each in found.spec.services] == ["process", "process"]
-    found = load(IMAGE_WITH_COMMAND.replace("image", "x-engine: process, image"))
-    assert [each.task.engine for each in found.spec.services] == ["process", "process"]
-    # What is written means the same when it is read again.
-    again = json.dumps(stack_values(found.spec))
-    assert load(again).spec == found.spec
+def test_image_implies_docker_unless_engine_is_set() -> None:
+    stack = load(IMAGE_WITH_COMMAND)
+    assert [spec.task.engine for spec in stack.spec.services] == ["docker", "process"]
+    stack = load(f"x-engine: process\n{IMAGE_WITH_COMMAND}")
+    assert [spec.task.engine for spec in stack.spec.services] == ["process", "process"]
+    stack = load(IMAGE_WITH_COMMAND.replace("image", "x-engine: process, image"))
+    assert [spec.task.engine for spec in stack.spec.services] == ["process", "process"]
+    # The rendered stack parses back to the same spec.
+    rendered = json.dumps(stack_values(stack.spec))
+    assert load(rendered).spec == stack.spec
 
 
-def test_images_are_refused_once_where_no_node_runs_containers() -> None:
+def test_images_produce_one_error_if_no_node_runs_containers() -> None:
     text = IMAGE_WITH_COMMAND.replace("b: {", "b: {image: busybox, ")
     with pytest.raises(StackFileError) as caught:
         read(texts(text), ReadOptions({}, name="shop", has_containers=False))

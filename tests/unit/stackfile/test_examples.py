@@ -1,4 +1,4 @@
-"""What is shown to users works, and is all that there is."""
+"""Tests that the example stack files work, and that the documentation covers every key."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ EXAMPLES = [
 
 
 @pytest.mark.parametrize("names", EXAMPLES, ids="+".join)
-def test_an_example_is_read_without_a_warning(names: tuple[str, ...]) -> None:
+def test_example_loads_without_warnings(names: tuple[str, ...]) -> None:
     warnings: list[str] = []
     files = [StackText(name, (ROOT / "examples" / name).read_text("utf-8")) for name in names]
     read(files, ReadOptions({}, directory="/examples", warn=warnings.append))
@@ -30,41 +30,50 @@ def test_an_example_is_read_without_a_warning(names: tuple[str, ...]) -> None:
 
 
 @pytest.mark.parametrize("engine", ENGINES)
-def test_the_first_steps_have_a_stack_for_every_cluster(engine: str) -> None:
+def test_first_steps_stack_works_with_every_engine(engine: str) -> None:
     (text,) = re.findall(
         r"^    name: shop\n(?:    .*\n)+", (ROOT / "docs/first-steps.md").read_text(), re.M
     )
-    reading = ReadOptions({}, default_engine=engine, has_containers=engine == DOCKER)
-    found = read([StackText("shop.yaml", textwrap.dedent(text))], reading)
-    assert [service.task.engine for service in found.spec.services] == [PROCESS]
+    options = ReadOptions({}, default_engine=engine, has_containers=engine == DOCKER)
+    stack = read([StackText("shop.yaml", textwrap.dedent(text))], options)
+    assert [service.task.engine for service in stack.spec.services] == [PROCESS]
 
 
-def test_every_example_is_tried() -> None:
-    tried = {name for names in EXAMPLES for name in names}
-    assert tried == {path.name for path in (ROOT / "examples").glob("*.y*ml")}
+def test_every_example_is_covered() -> None:
+    covered = {name for names in EXAMPLES for name in names}
+    assert covered == {path.name for path in (ROOT / "examples").glob("*.y*ml")}
 
 
 def documented() -> str:
-    """The pages about stack files: examples, and all keys."""
+    """Return the text of the stack file guide and the key reference."""
     names = ("stack-files.md", "stack-file-keys.md")
     return "".join((ROOT / "docs" / name).read_text("utf-8") for name in names)
 
 
-def test_every_key_is_in_the_documentation() -> None:
+def test_every_key_is_documented() -> None:
     text = documented()
-    named = set(re.findall(r"[\w-]+", " ".join(re.findall(r"`([^`]+)`", text))))
-    # Those within a section that has a line of its own nowhere: what they mean is Compose's.
-    inner = {"healthcheck", "resources", "limits", "reservations", "restart_policy", "logging"}
-    sections = [each for each in vars(keys).values() if isinstance(each, keys.Section)]
+    mentioned = set(re.findall(r"[\w-]+", " ".join(re.findall(r"`([^`]+)`", text))))
+    # The keys in these sections are not listed individually, because they work as in Compose.
+    compose_sections = {
+        "healthcheck",
+        "resources",
+        "limits",
+        "reservations",
+        "restart_policy",
+        "logging",
+    }
+    sections = [value for value in vars(keys).values() if isinstance(value, keys.Section)]
     sections += keys.SECTIONS.values()
     sections += [
-        keys.item_section(of.kind.__name__, of) for of in (PORTS, MOUNTS, CONFIGS) if of.kind
+        keys.item_section(item_type.kind.__name__, item_type)
+        for item_type in (PORTS, MOUNTS, CONFIGS)
+        if item_type.kind
     ]
     for section in sections:
-        if section.name not in inner:
-            assert section.supported <= named, section.name
+        if section.name not in compose_sections:
+            assert section.supported <= mentioned, section.name
 
 
-def test_every_key_of_containers_is_documented() -> None:
+def test_every_container_key_is_documented() -> None:
     text = documented()
     assert {key for key in keys.SERVICE.container if f"`{key}" not in text} == set()

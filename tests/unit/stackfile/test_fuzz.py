@@ -1,4 +1,4 @@
-"""Whatever stands in files: a StackSpec, or a StackFileError that names its place."""
+"""Fuzz tests: any input produces either a StackSpec or a StackFileError with a location."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ networks = st.dictionaries(
 
 
 def objects(section: keys.Section) -> st.SearchStrategy[dict[str, Any]]:
-    """What may stand at the top under `volumes` and the like."""
+    """Generate the contents of a top-level section such as `volumes`."""
     fields = st.dictionaries(st.sampled_from(sorted(section.supported)), trees, max_size=4)
     return st.dictionaries(names, fields, max_size=3)
 
@@ -84,18 +84,18 @@ def outcome(attempt: Callable[[], T]) -> T | StackFileError:
 def check(*files: str) -> None:
     texts = [StackText(f"f{number}", text) for number, text in enumerate(files)]
     warnings: list[str] = []
-    reading = ReadOptions({"A": "1"}, name="s", warn=warnings.append)
-    for found in (
-        outcome(lambda: read(texts, reading)),
-        outcome(lambda: raw_values(texts, reading)),
+    options = ReadOptions({"A": "1"}, name="s", warn=warnings.append)
+    for result in (
+        outcome(lambda: read(texts, options)),
+        outcome(lambda: raw_values(texts, options)),
     ):
-        if isinstance(found, StackFileError):
-            assert min(found.line, found.column) >= 1
-            assert f"{found.file}:{found.line}:{found.column}" in str(found)
-            assert found.file in [text.file for text in texts]
-            assert len(found.additional_errors) <= 10
-        elif not isinstance(found, dict):
-            hash(found.spec)
+        if isinstance(result, StackFileError):
+            assert min(result.line, result.column) >= 1
+            assert f"{result.file}:{result.line}:{result.column}" in str(result)
+            assert result.file in [text.file for text in texts]
+            assert len(result.additional_errors) <= 10
+        elif not isinstance(result, dict):
+            hash(result.spec)
     check_shown(texts)
     assert all(line.startswith("f") for line in warnings)
     assert len({line.partition(" ")[2] for line in warnings if "is not set" in line}) == len(
@@ -104,13 +104,13 @@ def check(*files: str) -> None:
 
 
 def check_shown(texts: list[StackText]) -> None:
-    """Whatever can be shown is a stack file that can be shown itself."""
-    reading = ReadOptions({"A": "1"}, name="s", for_deploy=False)
-    found = outcome(lambda: read(texts, reading))
-    if not isinstance(found, StackFileError):
-        values = stack_values(found.spec, found.origins, found.undefined)
-        again = read([StackText("again", json.dumps(values, ensure_ascii=False))], reading)
-        assert bool(again.deploy_errors) == bool(found.deploy_errors)
+    """Check that a stack that can be rendered also parses after rendering."""
+    options = ReadOptions({"A": "1"}, name="s", for_deploy=False)
+    stack = outcome(lambda: read(texts, options))
+    if not isinstance(stack, StackFileError):
+        values = stack_values(stack.spec, stack.origins, stack.undefined)
+        reparsed = read([StackText("again", json.dumps(values, ensure_ascii=False))], options)
+        assert bool(reparsed.deploy_errors) == bool(stack.deploy_errors)
 
 
 @given(yaml_text | st.text())
@@ -133,10 +133,10 @@ def test_any_bytes(data: bytes) -> None:
 
 @whole_files
 @given(stacks, stacks | trees, st.lists(st.tuples(st.integers(0, 40), st.sampled_from(TAGGED))))
-def test_any_trees_that_are_merged(first: Any, second: Any, tags: list[tuple[int, str]]) -> None:
+def test_any_merged_trees(first: Any, second: Any, tags: list[tuple[int, str]]) -> None:
     parts = json.dumps(second, ensure_ascii=False).split(": ")
-    for place, tag in tags:
-        parts[place % len(parts)] = f"{tag} {parts[place % len(parts)]}"
+    for index, tag in tags:
+        parts[index % len(parts)] = f"{tag} {parts[index % len(parts)]}"
     check(json.dumps(first, ensure_ascii=False), ": ".join(parts))
 
 
@@ -144,13 +144,13 @@ def test_any_trees_that_are_merged(first: Any, second: Any, tags: list[tuple[int
 def test_any_variables(text: str) -> None:
     position = None
     try:
-        found = interpolate(text, {"A": "1", "E": ""})
+        result = interpolate(text, {"A": "1", "E": ""})
     except InterpolationError as error:
         position = error.position
     else:
-        assert all(text[at] == "$" for at in found.unset.values())
+        assert all(text[index] == "$" for index in result.unset.values())
         if "$" not in text:
-            assert found.text == text
+            assert result.text == text
     if position is not None:
         assert text[position] == "$"
 
@@ -171,7 +171,7 @@ BOMB = "\n".join(
     ("files", "expected"),
     [
         ((DEEP,), "nested more than 32 levels deep"),
-        # PyYAML has a limit of its own, which is met first.
+        # PyYAML's own depth limit is reached first.
         (("[" * 100_000,), "exceeded maximum nesting depth"),
         ((BOMB,), "aliases expand this"),
         (("services: {a: {command: x}}", BOMB), "aliases expand this"),
@@ -191,13 +191,13 @@ BOMB = "\n".join(
         (("x: 1", "a: 1\na: 3"), "f1:2:1: duplicate key 'a' (first defined at f1:1:1)"),
     ],
 )
-def test_what_could_take_for_ever_is_over_soon(files: tuple[str, ...], expected: str) -> None:
+def test_pathological_input_is_rejected_quickly(files: tuple[str, ...], expected: str) -> None:
     texts = [StackText(f"f{number}", text) for number, text in enumerate(files)]
     with pytest.raises(Rejected) as caught:
         read(texts, ReadOptions({"A": ""}, name="s"))
     assert expected in str(caught.value)
 
 
-def test_mistakes_without_end_are_told_in_ten_lines() -> None:
+def test_additional_errors_are_limited_to_ten() -> None:
     text = "services:\n" + "".join(f"  a{n}: {{command: x, frob{n}: 1}}\n" for n in range(200))
     assert len(refused(text)) == 11

@@ -1,4 +1,4 @@
-"""Hooks of services: read, refused at their places, and written back."""
+"""Tests for parsing, validating and rendering service hooks."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ pre_stop:
 """
 
 
-def test_all_keys_are_read() -> None:
+def test_all_keys_are_parsed() -> None:
     run = run_of(*ALL.splitlines(), C="3")
     step = Hook(
         command=("sh", "-c", "echo a b"),
@@ -49,19 +49,19 @@ def test_all_keys_are_read() -> None:
         is_per_replica=True,
     )
     assert run.pre_start == (step, Hook(is_per_replica=True))
-    # Braces are templates in the environment alone, as in the rest of a container's service.
+    # As elsewhere in a container service, templates are expanded only in the environment.
     after = Hook(command=("register", '{{"{{"}}.Names}}'), env=(("SLOT", "{{.Task.Slot}}"),))
     assert run.post_start == (after, after)
     assert run.pre_stop == (Hook(command=("leave", "now"), user="bob"),)
 
 
-def test_what_is_written_reads_as_the_same() -> None:
+def test_hooks_round_trip() -> None:
     stack = load(container(*ALL.splitlines())).spec
-    again = to_yaml(stack_values(stack), allow_unicode=True)
-    assert load(again).spec == stack
+    rendered = to_yaml(stack_values(stack), allow_unicode=True)
+    assert load(rendered).spec == stack
 
 
-# ------------------------------------------------------------------- once before each release
+# ------------------------------------------------------------------------------ pre-start jobs
 
 APP = """
 volumes: {data: {name: "data-{{.Task.Slot}}"}}
@@ -82,13 +82,16 @@ services:
 """
 
 
-def test_steps_are_jobs_one_after_the_other() -> None:
+def test_pre_start_steps_become_sequential_jobs() -> None:
     stack = load(APP).spec
     db, web, first, second = stack.services
     assert (db.name, web.name) == ("shop_db", "shop_web")
     names = ["shop_web-pre-start-1", "shop_web-pre-start-2"]
     assert [first.name, second.name] == names
-    assert [(each.service, each.on, each.condition) for each in stack.dependencies] == [
+    assert [
+        (dependency.service, dependency.on, dependency.condition)
+        for dependency in stack.dependencies
+    ] == [
         ("shop_web", "shop_db", Condition.HEALTHY),
         ("shop_web", names[1], Condition.COMPLETED),
         (names[0], "shop_db", Condition.HEALTHY),
@@ -116,15 +119,15 @@ def test_steps_are_jobs_one_after_the_other() -> None:
         ("period: 20s", "period: 30s", False),
     ],
 )
-def test_when_steps_run_again(old: str, new: str, *, runs: bool) -> None:
-    """The managers begin a run whenever a job has another spec."""
+def test_which_changes_rerun_steps(old: str, new: str, *, runs: bool) -> None:
+    """The managers start a new run whenever a job's spec changes."""
     assert old in APP
     before, after = load(APP).spec, load(APP.replace(old, new)).spec
-    changed = [needs_new_tasks(*both) for both in zip(before.services, after.services, strict=True)]
+    changed = [needs_new_tasks(*pair) for pair in zip(before.services, after.services, strict=True)]
     assert changed == [False, runs, runs, runs]
 
 
-def test_the_jobs_are_written_back_as_steps() -> None:
+def test_jobs_are_rendered_as_steps() -> None:
     stack = load(APP).spec
     values = stack_values(stack)
     assert list(values["services"]) == ["db", "web"]
@@ -136,7 +139,7 @@ def test_the_jobs_are_written_back_as_steps() -> None:
     assert load(to_yaml(values, allow_unicode=True)).spec == stack
 
 
-def test_a_service_with_the_name_of_a_step() -> None:
+def test_service_name_conflicting_with_step_is_rejected() -> None:
     (error,) = refused(f"{APP}  web-pre-start-2: {{image: a}}")
     assert (
         "runs as the job 'shop_web-pre-start-2', but a service with that name already exists"
@@ -144,21 +147,21 @@ def test_a_service_with_the_name_of_a_step() -> None:
     )
 
 
-def test_a_name_that_is_too_long_for_a_step() -> None:
+def test_service_name_too_long_for_step_is_rejected() -> None:
     error, _ = refused(APP.replace("  web:", f"  {'w' * 50}:"))
     assert "but the limit is 63" in error
 
 
-def test_a_later_file_adds_hooks() -> None:
+def test_later_file_appends_hooks() -> None:
     later = "services: {a: {post_start: [{command: b}]}}"
-    found = load(container("post_start: [{command: a}]"), later).only.task.run.post_start
-    assert found == (Hook(command=("a",)), Hook(command=("b",)))
+    hooks = load(container("post_start: [{command: a}]"), later).only.task.run.post_start
+    assert hooks == (Hook(command=("a",)), Hook(command=("b",)))
 
 
-def test_a_process_has_its_own_folder_and_templates() -> None:
-    run = load(service("post_start: [{command: 'join {{.Task.Slot}}', working_dir: x}]")).only
+def test_process_hook_supports_relative_working_dir_and_templates() -> None:
+    spec = load(service("post_start: [{command: 'join {{.Task.Slot}}', working_dir: x}]")).only
     expected = Hook(command=("join", "{{.Task.Slot}}"), working_dir="/srv/x")
-    assert run.task.run.post_start == (expected,)
+    assert spec.task.run.post_start == (expected,)
 
 
 @pytest.mark.parametrize(
@@ -181,12 +184,12 @@ def test_a_process_has_its_own_folder_and_templates() -> None:
         ),
     ],
 )
-def test_what_is_refused(make: type, line: str, why: str) -> None:
+def test_invalid_hook_is_rejected(make: type, line: str, why: str) -> None:
     (error,) = refused(make(line))
     assert why in error
     assert error.startswith("a.yml:")
 
 
-def test_more_programs_than_anyone_waits_for() -> None:
+def test_too_many_hooks_are_rejected() -> None:
     (error,) = refused(container(f"post_start: [{', '.join(['{command: a}'] * 21)}]"))
     assert "too many hooks: 21, the limit is 20" in error

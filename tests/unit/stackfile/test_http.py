@@ -1,4 +1,4 @@
-"""Host names of services, in a stack file and on the command line."""
+"""Tests for HTTP routes in stack files and on the command line."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def test_routes(text: str, expected: tuple[HttpRoute, ...]) -> None:
         ("{host: a.org, name: b}", "unknown key 'name' in x-http"),
     ],
 )
-def test_wrong_routes(text: str, problem: str) -> None:
+def test_invalid_routes(text: str, problem: str) -> None:
     (line,) = refused(AT + text)
     assert line.startswith("a.yml:4:")
     assert problem in line
@@ -55,7 +55,7 @@ def test_wrong_routes(text: str, problem: str) -> None:
         (HttpRoute(host="a.org", port=80, tls=RouteTls.AUTO), "host=a.org,port=80,tls=auto"),
     ],
 )
-def test_the_text_of_a_route(route: HttpRoute, text: str) -> None:
+def test_format_route(route: HttpRoute, text: str) -> None:
     assert format_route(route) == text
 
 
@@ -71,7 +71,7 @@ RULE = "traefik.http.routers.a.rule"
     ],
 )
 @pytest.mark.parametrize("what", ["image: i", "command: x"])
-def test_labels_for_traefik_are_found_where_compose_has_them(
+def test_traefik_container_labels_become_service_labels(
     what: str, lines: str, labels: dict[str, str]
 ) -> None:
     assert dict(load(f"services:\n  a:\n    {what}\n    {lines}").only.labels) == labels

@@ -40,8 +40,8 @@ ENVIRON = {"A": "a", "EMPTY": "", "MSG": "say"}
     ],
 )
 def test_variables(text: str, expected: str, unset: tuple[str, ...]) -> None:
-    found = interpolate(text, ENVIRON)
-    assert (found.text, tuple(found.unset)) == (expected, unset)
+    result = interpolate(text, ENVIRON)
+    assert (result.text, tuple(result.unset)) == (expected, unset)
 
 
 @pytest.mark.parametrize(
@@ -59,7 +59,7 @@ def test_variables(text: str, expected: str, unset: tuple[str, ...]) -> None:
         ("${A:-" * (DEPTH_LIMIT + 1) + "}" * (DEPTH_LIMIT + 1), "deep"),
     ],
 )
-def test_what_is_refused(text: str, part: str) -> None:
+def test_invalid_syntax_is_rejected(text: str, part: str) -> None:
     with pytest.raises(InterpolationError) as caught:
         interpolate(text, ENVIRON)
     assert part in str(caught.value)
@@ -74,11 +74,11 @@ def test_what_is_refused(text: str, part: str) -> None:
         ("$$ ${A} ${NO:?${A}}", 8),
     ],
 )
-def test_what_is_refused_is_known_by_its_dollar_sign(text: str, position: int) -> None:
+def test_error_position_is_the_dollar_sign(text: str, position: int) -> None:
     with pytest.raises(InterpolationError) as caught:
         interpolate(text, ENVIRON)
     assert caught.value.position == position
 
 
-def test_an_unset_variable_is_known_by_its_first_dollar_sign() -> None:
+def test_unset_variable_position_is_its_first_dollar_sign() -> None:
     assert interpolate("$A ${NO:-${B}} $B $$C $C", ENVIRON).unset == {"B": 9, "C": 22}

@@ -1,4 +1,4 @@
-"""Jobs in stack files."""
+"""Tests for jobs in stack files."""
 
 from __future__ import annotations
 
@@ -15,25 +15,25 @@ EVERY_NIGHT = (
 )
 
 
-def test_a_job() -> None:
-    found = load(service("deploy: {mode: replicated-job, replicas: 4}", "x-max-concurrent: 2"))
-    assert found.only.mode is ServiceMode.REPLICATED_JOB
-    assert (found.only.replicas, found.only.max_concurrent) == (4, 2)
-    values = stack_values(found.spec)["services"]["a"]
+def test_replicated_job() -> None:
+    stack = load(service("deploy: {mode: replicated-job, replicas: 4}", "x-max-concurrent: 2"))
+    assert stack.only.mode is ServiceMode.REPLICATED_JOB
+    assert (stack.only.replicas, stack.only.max_concurrent) == (4, 2)
+    values = stack_values(stack.spec)["services"]["a"]
     assert values["deploy"] == {"mode": "replicated-job", "replicas": 4}
     assert values["x-max-concurrent"] == 2
 
 
-def test_a_job_on_every_node() -> None:
-    found = load(service("deploy: {mode: global-job}"))
-    assert (found.only.mode, found.only.replicas) == (ServiceMode.GLOBAL_JOB, 1)
+def test_global_job() -> None:
+    stack = load(service("deploy: {mode: global-job}"))
+    assert (stack.only.mode, stack.only.replicas) == (ServiceMode.GLOBAL_JOB, 1)
 
 
 @pytest.mark.parametrize("lines", [[], ["deploy: {mode: replicated-job}"]])
-def test_a_service_with_a_schedule_is_a_job(lines: list[str]) -> None:
-    found = load(service(EVERY_NIGHT, *lines))
-    assert found.only.mode is ServiceMode.REPLICATED_JOB
-    assert found.only.schedule == Schedule(
+def test_schedule_implies_replicated_job(lines: list[str]) -> None:
+    stack = load(service(EVERY_NIGHT, *lines))
+    assert stack.only.mode is ServiceMode.REPLICATED_JOB
+    assert stack.only.schedule == Schedule(
         cron="0 3 * * *",
         zone="Europe/Berlin",
         overlap=Overlap.REPLACE,
@@ -58,9 +58,9 @@ def test_a_service_with_a_schedule_is_a_job(lines: list[str]) -> None:
         ("x-shedule: {cron: '@daily'}", "did you mean 'x-schedule'?"),
     ],
 )
-def test_a_schedule_that_is_wrong(line: str, problem: str) -> None:
-    [found] = refused(service(line))
-    assert problem in found
+def test_invalid_schedule_is_rejected(line: str, problem: str) -> None:
+    [error] = refused(service(line))
+    assert problem in error
 
 
 @pytest.mark.parametrize(
@@ -83,6 +83,6 @@ def test_a_schedule_that_is_wrong(line: str, problem: str) -> None:
         ),
     ],
 )
-def test_what_does_not_go_with_a_mode(lines: list[str], problem: str) -> None:
-    [found] = refused(service(*lines))
-    assert problem in found
+def test_setting_incompatible_with_mode_is_rejected(lines: list[str], problem: str) -> None:
+    [error] = refused(service(*lines))
+    assert problem in error

@@ -1,4 +1,4 @@
-"""`include` and `extends`, as `docker compose config` 5.5.1 reads them."""
+"""Tests that `include` and `extends` behave as in `docker compose config` 5.5.1."""
 
 from __future__ import annotations
 
@@ -12,15 +12,17 @@ from skep.stackfile import ParsedStack, ReadOptions, StackFileError, StackText, 
 
 
 def reading(files: Mapping[str, str], **environ: str) -> ReadOptions:
-    """For a stack file in /srv, with others beside it."""
+    """Return options for reading a stack file in /srv that can refer to `files`."""
 
-    def opened(path: str) -> bytes:
+    def open_file(path: str) -> bytes:
         name = path.removeprefix("/srv/")
         if name not in files:
             raise FileNotFoundError(errno.ENOENT, "No such file or directory", path)
         return files[name].encode()
 
-    return ReadOptions(environ, name="shop", directory="/srv", open=opened, default_engine=DOCKER)
+    return ReadOptions(
+        environ, name="shop", directory="/srv", open=open_file, default_engine=DOCKER
+    )
 
 
 def load(files: Mapping[str, str], *names: str, **environ: str) -> ParsedStack:
@@ -29,7 +31,7 @@ def load(files: Mapping[str, str], *names: str, **environ: str) -> ParsedStack:
 
 
 def images(found: ParsedStack) -> dict[str, str]:
-    return {at.name.removeprefix("shop_"): at.task.run.image for at in found.spec.services}
+    return {spec.name.removeprefix("shop_"): spec.task.run.image for spec in found.spec.services}
 
 
 def refused(files: Mapping[str, str]) -> list[str]:
@@ -46,39 +48,39 @@ INCLUDED = {
 }
 
 
-def test_an_included_file_has_its_own_folder_and_variables() -> None:
-    found = load(INCLUDED)
-    assert images(found) == {"a": "a", "b": "b:own"}
-    (run,) = (at.task.run for at in found.spec.services if at.name == "shop_b")
+def test_included_file_has_its_own_directory_and_variables() -> None:
+    stack = load(INCLUDED)
+    assert images(stack) == {"a": "a", "b": "b:own"}
+    (run,) = (item.task.run for item in stack.spec.services if item.name == "shop_b")
     assert dict(run.env) == {"E": "1"}
-    assert [at.source for at in run.mounts] == ["/srv/sub/x"]
-    assert found.locations["service", "shop_b"] == "shop/sub/b.yml:2:12"
+    assert [item.source for item in run.mounts] == ["/srv/sub/x"]
+    assert stack.locations["service", "shop_b"] == "shop/sub/b.yml:2:12"
 
 
-def test_variables_of_the_including_file_come_first() -> None:
+def test_variables_of_including_file_take_precedence() -> None:
     assert images(load(INCLUDED, V="outer"))["b"] == "b:outer"
 
 
-def test_an_included_file_may_name_its_folder_and_variables() -> None:
-    whole = "include: [{path: [sub/b.yml, c.yml], project_directory: ., env_file: v}]\nservices: {}"
-    more = {"v": "V=x\n", "e": "E=2\n", "c.yml": "services: {b: {user: u}}"}
-    found = load(INCLUDED | more | {"a.yml": whole})
-    (service,) = found.spec.services
+def test_include_accepts_project_directory_and_env_file() -> None:
+    main = "include: [{path: [sub/b.yml, c.yml], project_directory: ., env_file: v}]\nservices: {}"
+    extra_files = {"v": "V=x\n", "e": "E=2\n", "c.yml": "services: {b: {user: u}}"}
+    stack = load(INCLUDED | extra_files | {"a.yml": main})
+    (service,) = stack.spec.services
     run = service.task.run
     assert (run.image, run.user, dict(run.env)) == ("b:x", "u", {"E": "2"})
-    assert [at.source for at in run.mounts] == ["/srv/x"]
+    assert [mount.source for mount in run.mounts] == ["/srv/x"]
 
 
-def test_what_includes_is_merged_over_it_and_the_first_over_later_ones() -> None:
+def test_including_file_wins_and_earlier_include_wins_over_later() -> None:
     files = {
         "a.yml": "include: [b.yml, c.yml]\nservices: {x: {user: a}}",
         "b.yml": "services: {x: {image: b, ports: ['80:80']}}",
         "c.yml": "services: {x: {image: c, hostname: c}, y: {image: c}}",
         "over.yml": "services: {x: {ports: !reset []}}",
     }
-    found = load(files, "a.yml", "over.yml")
-    assert images(found) == {"x": "b", "y": "c"}
-    (service,) = (at for at in found.spec.services if at.name == "shop_x")
+    stack = load(files, "a.yml", "over.yml")
+    assert images(stack) == {"x": "b", "y": "c"}
+    (service,) = (spec for spec in stack.spec.services if spec.name == "shop_x")
     run = service.task.run
     assert (run.user, run.container.hostname, service.ports) == ("a", "c", ())
 
@@ -101,16 +103,16 @@ services:
 }
 
 
-def test_a_service_is_merged_over_the_one_that_it_extends() -> None:
-    found = load(EXTENDED)
-    a, b = found.spec.services
-    assert images(found) == {"a": "base", "b": "base"}
+def test_service_is_merged_over_the_service_it_extends() -> None:
+    stack = load(EXTENDED)
+    a, b = stack.spec.services
+    assert images(stack) == {"a": "base", "b": "base"}
     assert dict(a.task.run.env) == dict(b.task.run.env) == {"A": "1", "B": "2", "E": "1"}
-    assert [at.source for at in b.task.run.mounts] == ["/srv/sub/more/x", "/srv/sub/x"]
-    assert (b.task.run.args, [at.published for at in b.ports]) == (("y",), [81])
+    assert [item.source for item in b.task.run.mounts] == ["/srv/sub/more/x", "/srv/sub/x"]
+    assert (b.task.run.args, [item.published for item in b.ports]) == (("y",), [81])
 
 
-def test_files_without_replaced_variables_are_put_together_as_well() -> None:
+def test_includes_are_resolved_without_interpolation() -> None:
     values = raw_values([StackText("a.yml", INCLUDED["a.yml"])], reading(INCLUDED))
     assert values["services"]["b"]["image"] == "b:${V}"
 
@@ -152,11 +154,11 @@ def test_files_without_replaced_variables_are_put_together_as_well() -> None:
         ),
     ],
 )
-def test_what_is_wrong_with_them(files: Mapping[str, str], error: str) -> None:
+def test_invalid_include_or_extends_is_rejected(files: Mapping[str, str], error: str) -> None:
     assert refused(files)[0] == error
 
 
-def test_files_that_include_each_other_many_times_are_refused() -> None:
+def test_exponential_includes_are_rejected() -> None:
     files = {f"{n}.yml": f"include: [{n + 1}.yml, ./{n + 1}.yml]" for n in range(20)}
     files["20.yml"] = "services: {a: {image: a}}"
     assert (

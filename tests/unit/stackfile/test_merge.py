@@ -1,4 +1,4 @@
-"""Several files as one: what stands, and which file is named for what is wrong."""
+"""Tests for merging multiple stack files, and for attributing errors to the right file."""
 
 from __future__ import annotations
 
@@ -17,59 +17,59 @@ from skep.stackfile.nodes import NODE_LIMIT
 from tests.unit.stackfile.files import load, refused, service, texts
 
 
-def test_maps_are_merged_deeply_and_scalars_replaced() -> None:
-    found = load(
+def test_maps_are_deep_merged_and_scalars_replaced() -> None:
+    spec = load(
         service("user: me", "deploy: {replicas: 1, restart_policy: {delay: 1s, condition: any}}"),
         service("deploy: {replicas: 2, restart_policy: {condition: none}}", command="user: you"),
     ).only
-    assert (found.task.run.args, found.task.run.user, found.replicas) == (("x",), "you", 2)
-    assert (found.task.restart.delay_ns, found.task.restart.condition.value) == (10**9, "none")
+    assert (spec.task.run.args, spec.task.run.user, spec.replicas) == (("x",), "you", 2)
+    assert (spec.task.restart.delay_ns, spec.task.restart.condition.value) == (10**9, "none")
 
 
-def test_services_of_all_files_are_there_in_their_order() -> None:
-    found = load(service(name="b"), service(name="a"), service(name="b", command="user: me"))
-    assert [one.name for one in found.spec.services] == ["shop_b", "shop_a"]
-    assert found.spec.services[0].task.run.user == "me"
+def test_services_from_all_files_keep_their_order() -> None:
+    stack = load(service(name="b"), service(name="a"), service(name="b", command="user: me"))
+    assert [spec.name for spec in stack.spec.services] == ["shop_b", "shop_a"]
+    assert stack.spec.services[0].task.run.user == "me"
 
 
-def test_the_last_name_counts() -> None:
+def test_last_name_wins() -> None:
     files = texts("name: one\nversion: '2'\n" + service(), "name: two", "version: '3'")
     assert read(files, ReadOptions({})).spec.name == "two"
     assert read(files, ReadOptions({}, name="three")).spec.name == "three"
 
 
 def test_lists_are_appended() -> None:
-    found = load(
+    spec = load(
         service("deploy: {placement: {constraints: [node.role==worker]}}"),
         service("deploy: {placement: {constraints: [node.labels.a==b]}}"),
     ).only
-    assert found.task.placement.constraints == ("node.role==worker", "node.labels.a==b")
+    assert spec.task.placement.constraints == ("node.role==worker", "node.labels.a==b")
 
 
 def test_commands_and_health_tests_are_replaced() -> None:
-    found = load(
+    run = load(
         service("entrypoint: [a, b]", "healthcheck: {test: [CMD, c], retries: 7}"),
         service("entrypoint: d e", "healthcheck: {test: f}", command="command: [y]"),
     ).only.task.run
-    assert (found.command, found.args) == (("d", "e"), ("y",))
-    assert found.health
-    assert (found.health.test, found.health.retries) == (("CMD-SHELL", "f"), 7)
+    assert (run.command, run.args) == (("d", "e"), ("y",))
+    assert run.health
+    assert (run.health.test, run.health.retries) == (("CMD-SHELL", "f"), 7)
 
 
 @pytest.mark.parametrize("first", ["{A: 1, B: 2, C: 3}", "[A=1, B=2, C=3]"])
 @pytest.mark.parametrize("second", ["{B: 9, C: , D: '4=4'}", "[B=9, C, D=4=4]"])
 def test_variables_and_labels_are_merged_by_name_in_either_form(first: str, second: str) -> None:
-    found = load(
+    spec = load(
         service(f"environment: {first}", f"deploy: {{labels: {first}}}"),
         service(f"environment: {second}", f"deploy: {{labels: {second}}}"),
         C="mine",
     ).only
-    assert found.task.run.env == (("A", "1"), ("B", "9"), ("C", "mine"), ("D", "4=4"))
-    assert found.labels == (("A", "1"), ("B", "9"), ("C", ""), ("D", "4=4"))
+    assert spec.task.run.env == (("A", "1"), ("B", "9"), ("C", "mine"), ("D", "4=4"))
+    assert spec.labels == (("A", "1"), ("B", "9"), ("C", ""), ("D", "4=4"))
 
 
-def test_ports_are_merged_by_what_they_publish() -> None:
-    found = load(
+def test_ports_are_merged_by_published_port() -> None:
+    spec = load(
         service("ports: ['8080:80', '8000-8001:90-91', {target: 70, published: 7000, name: x}]"),
         service(
             "ports:",
@@ -79,8 +79,8 @@ def test_ports_are_merged_by_what_they_publish() -> None:
             "  - {target: 70, published: 7000, x-balance: least_connections}",
         ),
     ).only
-    # The later one takes the place of the earlier, with all that it leaves out.
-    assert found.ports == (
+    # The later entry replaces the earlier one entirely, so omitted keys are reset.
+    assert spec.ports == (
         Port(target=80, published=8080, mode=PortMode.HOST),
         Port(target=90, published=8000),
         Port(target=91, published=8001),
@@ -89,27 +89,27 @@ def test_ports_are_merged_by_what_they_publish() -> None:
     )
 
 
-def test_a_port_that_two_files_publish_for_different_targets_names_both() -> None:
+def test_port_conflict_between_files_names_both_locations() -> None:
     assert refused(service("ports: ['80:80']"), service("ports: ['80:81']")) == [
         "b.yml:4:13: port 80 is already published at a.yml:4:13; use a different port for one of "
         "them"
     ]
 
 
-def test_logging_of_another_driver_is_replaced() -> None:
+def test_changing_log_driver_discards_options() -> None:
     base = service("logging: {driver: json-file, options: {max-file: 9}}")
-    same = load(base, service("logging: {options: {max-size: 1m}}")).only.task.run.log
-    other = load(base, service("logging: {driver: local}")).only.task.run.log
-    assert (same.max_files, same.max_bytes, other.max_files) == (9, 2**20, 2)
+    merged = load(base, service("logging: {options: {max-size: 1m}}")).only.task.run.log
+    replaced = load(base, service("logging: {driver: local}")).only.task.run.log
+    assert (merged.max_files, merged.max_bytes, replaced.max_files) == (9, 2**20, 2)
 
 
-def test_a_key_that_says_nothing_changes_nothing() -> None:
+def test_null_value_does_not_override() -> None:
     base = service("user: me", "deploy: {replicas: 3}")
-    found = load(base, "services: {a: {user: , environment: null, deploy: }}", "services: ~").only
-    assert (found.task.run.user, found.task.run.args, found.replicas) == ("me", ("x",), 3)
+    spec = load(base, "services: {a: {user: , environment: null, deploy: }}", "services: ~").only
+    assert (spec.task.run.user, spec.task.run.args, spec.replicas) == ("me", ("x",), 3)
 
 
-def test_reset_removes_what_stood() -> None:
+def test_reset_tag_removes_earlier_value() -> None:
     base = service(
         "user: me",
         "ports: ['80:80']",
@@ -117,25 +117,25 @@ def test_reset_removes_what_stood() -> None:
         "deploy:",
         "  update_config: {parallelism: 5}",
     )
-    over = service(
+    override = service(
         "user: !reset null",
         "ports: !reset []",
         "environment: {A: !reset null}",
         "deploy: {update_config: !reset {}}",
     )
-    found = load(base, over).only
-    assert (found.task.run.user, found.ports) == ("", ())
-    assert found.task.run.env == (("B", "2"),)
-    assert found.update.parallelism == 1
-    # In a file by itself, it removes just as well.
+    spec = load(base, override).only
+    assert (spec.task.run.user, spec.ports) == ("", ())
+    assert spec.task.run.env == (("B", "2"),)
+    assert spec.update.parallelism == 1
+    # The tag also removes the value when there is only one file.
     assert load(service("user: !reset me", "cap_add: !reset [x]")).only.task.run.user == ""
 
 
-def test_override_replaces_what_stood() -> None:
+def test_override_tag_replaces_earlier_value() -> None:
     base = service("ports: ['80:80']", "environment: {A: 1}", "user: me")
-    found = load(base, service("ports: !override ['81:81']", "environment: !override [B=2]")).only
-    assert [port.published for port in found.ports] == [81]
-    assert (found.task.run.env, found.task.run.user) == ((("B", "2"),), "me")
+    spec = load(base, service("ports: !override ['81:81']", "environment: !override [B=2]")).only
+    assert [port.published for port in spec.ports] == [81]
+    assert (spec.task.run.env, spec.task.run.user) == ((("B", "2"),), "me")
     assert load(service("user: !override you")).only.task.run.user == "you"
 
 
@@ -151,20 +151,20 @@ def test_override_replaces_what_stood() -> None:
         ((service("deploy: {replicas: 3}"), service("deploy: {replicas: !reset null}")), None),
     ],
 )
-def test_what_no_file_says_of_replicas_is_left_to_the_cluster(
+def test_unspecified_replicas_keep_the_current_count(
     files: tuple[str, ...], replicas: int | None
 ) -> None:
-    found = load(*files)
-    assert found.only.replicas == (replicas or 1)
-    assert found.spec.replicas_kept == (("shop_a",) if replicas is None else ())
-    deployed = stack_values(found.spec)["services"]["a"]["deploy"]
+    stack = load(*files)
+    assert stack.only.replicas == (replicas or 1)
+    assert stack.spec.replicas_kept == (("shop_a",) if replicas is None else ())
+    deployed = stack_values(stack.spec)["services"]["a"]["deploy"]
     assert deployed.get("replicas") == replicas
 
 
 def test_errors_name_the_file_that_the_value_came_from() -> None:
     base = service("deploy: {replicas: x}", "stop_grace_period: 10")
-    over = service("deploy: {update_config: {order: x}}", "environment: ['A=${A:?why}']")
-    assert refused(base, over) == [
+    override = service("deploy: {update_config: {order: x}}", "environment: ['A=${A:?why}']")
+    assert refused(base, override) == [
         "a.yml:4:24: replicas: 'x' is not an integer",
         "a.yml:5:24: stop_grace_period: missing unit in duration '10'; use '10s' for seconds",
         "b.yml:4:37: order must be 'stop-first' or 'start-first', got 'x'",
@@ -172,19 +172,19 @@ def test_errors_name_the_file_that_the_value_came_from() -> None:
     ]
 
 
-def test_what_only_the_whole_shows_is_told_where_it_stands() -> None:
+def test_error_found_after_merging_has_original_location() -> None:
     base = service("environment: {A: '{{.Nope}}'}")
-    over = service("deploy: {labels: {A: b}}")
-    (line,) = refused(base, over)
+    override = service("deploy: {labels: {A: b}}")
+    (line,) = refused(base, override)
     assert line.startswith("a.yml:4:22: environment: unknown template {{.Nope}}; supported")
 
 
-def test_forms_that_do_not_fit_are_refused_with_both_places() -> None:
+def test_incompatible_types_are_rejected_with_both_locations() -> None:
     assert refused(service("deploy: {replicas: 1}"), service("deploy: [a]"))[0] == (
         "b.yml:4:13: cannot merge deploy: it is a list here, but a map at a.yml:4:13; use the "
         "same form in both files, or tag it with '!override' to replace it"
     )
-    # Of a key that is refused anyway, nothing more is said; nor of one that is not ours.
+    # No merge error is reported for unsupported keys or for extension fields.
     assert refused(service("volumes: [a:/b]"), service("volumes: {a: b}")) == [
         "engine 'process' does not support 'volumes' (b.yml:4:5): it requires a container engine; "
         "remove the key, or set 'x-engine: docker'"
@@ -192,7 +192,7 @@ def test_forms_that_do_not_fit_are_refused_with_both_places() -> None:
     assert load("x-a: 1\n" + service(), "x-a: [b]").only
 
 
-def test_extension_fields_are_replaced_whole_but_a_service_is_none() -> None:
+def test_extension_fields_are_replaced_but_services_named_x_are_merged() -> None:
     first = "x-a: {b: 1}\n" + service("environment: {x-v: 1, W: 1}", "x-e: {a: 1}", name="x-s")
     second = "x-a: {c: 2}\n" + service("x-e: {b: 2}", name="x-s", command="environment: [x-v=2]")
     values = raw_values(texts(first, second), ReadOptions({}, name="shop"))
@@ -206,12 +206,12 @@ def test_extension_fields_are_replaced_whole_but_a_service_is_none() -> None:
 
 def test_networks_in_both_forms_are_merged() -> None:
     top = "networks: {back: }\n"
-    found = load(
+    stack = load(
         top + service("networks: [default]"),
         service("networks: {back: {aliases: [x]}}"),
         service("networks: {back: {aliases: [y, x]}}"),
     ).only
-    assert found.task.networks == (
+    assert stack.task.networks == (
         NetworkUse(network="shop_back", aliases=("a", "x", "y")),
         NetworkUse(network="shop_default", aliases=("a",)),
     )
@@ -222,7 +222,7 @@ def test_networks_in_both_forms_are_merged() -> None:
     )
 
 
-def test_what_files_say_of_a_network_is_merged() -> None:
+def test_network_definitions_are_merged() -> None:
     first = """\
         networks:
           default:
@@ -255,7 +255,7 @@ def test_what_files_say_of_a_network_is_merged() -> None:
     ]
 
 
-def test_no_more_files_than_anybody_keeps_apart() -> None:
+def test_at_most_32_files_can_be_merged() -> None:
     files = [StackText(f"{number}.yml", service()) for number in range(33)]
     with pytest.raises(
         StackFileError, match=r"^32\.yml:1:1: too many files: a stack can have at most 32"
@@ -264,7 +264,7 @@ def test_no_more_files_than_anybody_keeps_apart() -> None:
     assert read(files[:32], ReadOptions({}, name="shop")).spec.services
 
 
-def test_files_that_are_too_much_together_are_refused() -> None:
+def test_merged_files_share_one_node_limit() -> None:
     count = NODE_LIMIT // 1000 // 2 + 1
     big = f"x-b: &b [{', '.join('a' * 1000)}]\nx-c: [{', '.join(['*b'] * count)}]\n"
     other = big.replace("x-", "x-other-")
@@ -273,27 +273,27 @@ def test_files_that_are_too_much_together_are_refused() -> None:
     )
 
 
-# ------------------------------------------------------------------------- all that is wrong
+# --------------------------------------------------------------------------- multiple errors
 
 
-def test_all_that_is_wrong_is_told_ten_at_a_time() -> None:
+def test_at_most_ten_errors_are_reported() -> None:
     lines = [f"cap_{number}: x" for number in range(12)]
-    found = refused(service("frob: 1", "cap_add: [x]", "deploy: {replicas: x, mode: all}"))
-    assert [line.partition(":")[2].split(" ")[0] for line in found[:1]] == ["4:5:"]
-    assert len(found) == 4
-    found = refused(service(*lines))
-    assert len(found) == 11
-    assert found[-1] == "2 more not shown; fix the errors above first"
+    errors = refused(service("frob: 1", "cap_add: [x]", "deploy: {replicas: x, mode: all}"))
+    assert [line.partition(":")[2].split(" ")[0] for line in errors[:1]] == ["4:5:"]
+    assert len(errors) == 4
+    errors = refused(service(*lines))
+    assert len(errors) == 11
+    assert errors[-1] == "2 more not shown; fix the errors above first"
 
 
-def test_a_name_that_can_not_be_is_told_once() -> None:
+def test_invalid_stack_name_is_reported_once() -> None:
     with pytest.raises(StackFileError) as caught:
         read(texts(service("user: [a]")), ReadOptions({}, fallback_name="a b"))
     assert str(caught.value).startswith("a.yml:1:1: 'a b' is not a valid stack name; use up to")
     assert caught.value.additional_errors == ("a.yml:4:11: user must be a string, got a list",)
 
 
-def test_a_mistake_that_an_alias_repeats_is_told_once() -> None:
+def test_error_repeated_by_alias_is_reported_once() -> None:
     text = """\
         x-a: &a {command: x, frobnicate: 1}
         services: {a: *a, b: *a}
@@ -301,8 +301,8 @@ def test_a_mistake_that_an_alias_repeats_is_told_once() -> None:
     assert refused(text) == ["a.yml:1:22: unknown key 'frobnicate' in a service; remove it"]
 
 
-def test_output_of_compose_itself_is_accepted() -> None:
-    found = load(
+def test_output_of_compose_config_is_accepted() -> None:
+    stack = load(
         """\
         name: other
         services:
@@ -326,5 +326,5 @@ def test_output_of_compose_itself_is_accepted() -> None:
             ipam: {}
         """
     )
-    assert found.only.ports == (Port(target=80, published=8080),)
-    assert found.warnings == ()
+    assert stack.only.ports == (Port(target=80, published=8080),)
+    assert stack.warnings == ()

@@ -1,4 +1,4 @@
-"""Networks of a stack: which are made, which are only named, and who is on them as what."""
+"""Tests for a stack's networks: which are created, which are external, and service aliases."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ from tests.unit.stackfile.files import load, refused, service, texts
 
 
 def used(*files: str) -> dict[str, dict[str, tuple[str, ...]]]:
-    """The networks of each service with its names there, by short names of services."""
+    """Return each service's aliases per network, keyed by the service's short name."""
     return {
-        one.name.removeprefix("shop_"): {use.network: use.aliases for use in one.task.networks}
-        for one in load(*files).spec.services
+        spec.name.removeprefix("shop_"): {use.network: use.aliases for use in spec.task.networks}
+        for spec in load(*files).spec.services
     }
 
 
-def test_who_names_no_network_is_on_the_default_one() -> None:
+def test_service_without_networks_joins_default_network() -> None:
     text = """\
         services:
           a: {command: x}
@@ -37,20 +37,20 @@ def test_who_names_no_network_is_on_the_default_one() -> None:
     assert load(text).spec.networks == (NetworkSpec(name="shop_default"),)
 
 
-def test_networks_that_nobody_is_on_are_not_made() -> None:
+def test_unused_networks_are_not_created() -> None:
     text = """\
         networks: {front: , back: , outside: {external: true}}
         services:
           a: {command: x, networks: [front]}
         """
-    found = load(text)
-    assert [network.name for network in found.spec.networks] == ["shop_front"]
-    assert found.warnings == (
+    stack = load(text)
+    assert [network.name for network in stack.spec.networks] == ["shop_front"]
+    assert stack.warnings == (
         "a.yml:1:21: this network is not used by any service and will not be created",
     )
 
 
-def test_a_service_goes_by_its_short_name_and_its_aliases() -> None:
+def test_aliases_include_the_short_service_name() -> None:
     text = """\
         networks: {front: , back: }
         services:
@@ -61,7 +61,7 @@ def test_a_service_goes_by_its_short_name_and_its_aliases() -> None:
     }
 
 
-def test_the_order_of_networks_means_nothing() -> None:
+def test_network_order_is_irrelevant() -> None:
     files = [
         f"networks: {{front: , back: }}\n{service(f'networks: {order}')}"
         for order in ("[front, back]", "[back, front]", "{front: {aliases: []}, back: }")
@@ -84,14 +84,14 @@ def test_the_order_of_networks_means_nothing() -> None:
         ("{name: '${N}bone'}", "backbone", True),
     ],
 )
-def test_names(says: str, name: str, is_made: bool) -> None:
+def test_network_names(says: str, name: str, is_made: bool) -> None:
     text = f"networks: {{net: {says}}}\n{service('networks: [net]')}"
-    found = load(text, N="back").spec
-    assert found.services[0].task.networks == (NetworkUse(network=name, aliases=("a",)),)
-    assert [network.name for network in found.networks] == ([name] if is_made else [])
+    spec = load(text, N="back").spec
+    assert spec.services[0].task.networks == (NetworkUse(network=name, aliases=("a",)),)
+    assert [network.name for network in spec.networks] == ([name] if is_made else [])
 
 
-def test_the_default_network_can_be_another() -> None:
+def test_default_network_can_be_external() -> None:
     text = f"networks: {{default: {{external: true, name: public}}}}\n{service()}"
     assert used(text) == {"a": {"public": ("a",)}}
     assert load(text).spec.networks == ()
@@ -166,17 +166,17 @@ def test_driver_options(says: str, options: object, is_encrypted: bool) -> None:
         ("[a]", "a.yml:1:21: default must be a map, got a list"),
     ],
 )
-def test_networks_that_are_refused(network: str, expected: str) -> None:
+def test_invalid_network_is_rejected(network: str, expected: str) -> None:
     text = f"networks: {{default: {network}}}\n{service()}"
     if not expected:
         assert load(text).spec.networks == (NetworkSpec(name="shop_default"),)
         return
-    (line, *others) = refused(text)
+    (line, *rest) = refused(text)
     assert expected in line
-    assert others == []
+    assert rest == []
 
 
-def test_networks_of_one_name_are_refused_with_both_places() -> None:
+def test_duplicate_network_name_is_rejected_with_both_locations() -> None:
     text = f"networks: {{a: {{name: shop_b}}, b: }}\n{service('networks: [a, b]')}"
     assert refused(text) == [
         "a.yml:1:31: network 'shop_b' is already defined at a.yml:1:12; remove one, or give it a "
@@ -208,30 +208,30 @@ def test_networks_of_one_name_are_refused_with_both_places() -> None:
         ("{back: {priority: 5}}", "'priority' is not supported"),
     ],
 )
-def test_uses_that_are_refused(says: str, expected: str) -> None:
-    (line, *others) = refused(f"networks: {{back: }}\n{service(f'networks: {says}')}")
+def test_invalid_network_attachment_is_rejected(says: str, expected: str) -> None:
+    (line, *rest) = refused(f"networks: {{back: }}\n{service(f'networks: {says}')}")
     assert expected in line
-    assert others == []
+    assert rest == []
 
 
-def test_what_is_wrong_with_a_network_is_told_once() -> None:
+def test_network_error_is_reported_once() -> None:
     text = f"networks: {{back: {{driver: macvlan}}}}\n{service('networks: [back]')}"
     assert len(refused(text)) == 1
 
 
-def test_places_of_networks_are_known_for_what_a_manager_says() -> None:
+def test_network_locations_are_recorded_for_manager_errors() -> None:
     text = f"networks: {{back: {{name: b}}}}\n{service('networks: [back, default]')}"
-    found = read(texts(text), ReadOptions({}, name="shop"))
-    assert found.locations["network", "b"] == "a.yml:1:12"
+    stack = read(texts(text), ReadOptions({}, name="shop"))
+    assert stack.locations["network", "b"] == "a.yml:1:12"
 
 
 # ----------------------------------------------------------------------- modes and ports
 
 
-def test_a_service_without_a_virtual_address() -> None:
-    found = load(service("deploy: {endpoint_mode: dnsrr}", "expose: [80, 53/udp, 80, '90-91']"))
-    assert found.only.endpoint_mode is EndpointMode.DNSRR
-    assert found.only.exposed == (
+def test_dnsrr_endpoint_mode() -> None:
+    stack = load(service("deploy: {endpoint_mode: dnsrr}", "expose: [80, 53/udp, 80, '90-91']"))
+    assert stack.only.endpoint_mode is EndpointMode.DNSRR
+    assert stack.only.exposed == (
         ExposedPort(target=80),
         ExposedPort(target=53, protocol=Protocol.UDP),
         ExposedPort(target=90),
@@ -245,9 +245,9 @@ def test_a_service_without_a_virtual_address() -> None:
     ]
 
 
-def test_ports_of_datagrams_and_of_connections_are_apart() -> None:
-    found = load(service("ports: ['53:53', '53:53/udp', {target: 54, protocol: UDP}]")).only
-    assert found.ports == (
+def test_tcp_and_udp_ports_do_not_conflict() -> None:
+    spec = load(service("ports: ['53:53', '53:53/udp', {target: 54, protocol: UDP}]")).only
+    assert spec.ports == (
         Port(target=53, published=53),
         Port(target=53, published=53, protocol=Protocol.UDP),
         Port(target=54, protocol=Protocol.UDP),
@@ -268,19 +268,19 @@ def test_ports_of_datagrams_and_of_connections_are_apart() -> None:
         ("{send: '${V}'}", ProxyProtocol.V1, False),
     ],
 )
-def test_who_is_told_who_the_client_is(says: str, sends: ProxyProtocol, accepts: bool) -> None:
-    found = load(service(f"ports: [{{target: 80, x-proxy-protocol: {says}}}]"), V="v1").only
-    (port,) = found.ports
+def test_proxy_protocol(says: str, sends: ProxyProtocol, accepts: bool) -> None:
+    spec = load(service(f"ports: [{{target: 80, x-proxy-protocol: {says}}}]"), V="v1").only
+    (port,) = spec.ports
     assert (port.proxy_protocol, port.accepts_proxy_protocol) == (sends, accepts)
 
 
-def test_options_for_the_driver_are_kept_and_refused_by_the_driver_that_has_none() -> None:
+def test_attachment_driver_options_are_parsed_but_rejected_on_deploy() -> None:
     text = "networks: {back: }\n" + service("networks: {back: {driver_opts: {mtu: 1400}}}")
-    reading = ReadOptions({}, name="shop", for_deploy=False)
-    found = read(texts(text), reading)
-    (use,) = found.spec.services[0].task.networks
+    options = ReadOptions({}, name="shop", for_deploy=False)
+    stack = read(texts(text), options)
+    (use,) = stack.spec.services[0].task.networks
     assert use.driver_options == (("mtu", "1400"),)
-    assert stack_values(found.spec)["services"]["a"]["networks"] == {
+    assert stack_values(stack.spec)["services"]["a"]["networks"] == {
         "back": {"driver_opts": {"mtu": "1400"}}
     }
     (line,) = refused(text)

@@ -1,4 +1,4 @@
-"""`depends_on` in stack files. Where there is no comment, Compose 5.5 does the same."""
+"""Tests for `depends_on`. Compose 5.5 behaves the same way unless a comment says otherwise."""
 
 from __future__ import annotations
 
@@ -15,28 +15,33 @@ COMPLETED = "depends_on: {job: {condition: service_completed_successfully}}"
 
 
 def file(app: str = "depends_on: [db]", **others: str) -> str:
-    """A file with the service `app`, and others with these lines."""
+    """Return a stack file with the service `app` and other services, each with the given keys."""
     services = {"app": app, **(others or {"db": "init: true"})}
     lines = [f"  {name}: {{image: box, {line}}}" for name, line in services.items()]
     return "\n".join(["services:", *lines])
 
 
 def order(found: Loaded) -> list[str]:
-    """The dependencies, with all that differs from the defaults."""
+    """Return one line per dependency, including its non-default options."""
     lines = []
-    for at in found.spec.dependencies:
-        more = ["" if at.is_required else " if there", " restart" if at.is_restarted else ""]
-        lines.append(f"{at.service} {at.condition.name} {at.on}{''.join(more)}")
+    for dependency in found.spec.dependencies:
+        flags = [
+            "" if dependency.is_required else " if there",
+            " restart" if dependency.is_restarted else "",
+        ]
+        lines.append(
+            f"{dependency.service} {dependency.condition.name} {dependency.on}{''.join(flags)}"
+        )
     return lines
 
 
 def job_of(found: Loaded) -> ServiceSpec:
-    """The service that others wait for; the file that is written of the stack means the same."""
+    """Check that the stack round-trips, and return the service named `job`."""
     assert load(to_yaml(stack_values(found.spec), allow_unicode=False)).spec == found.spec
-    return next(at for at in found.spec.services if at.name == "shop_job")
+    return next(spec for spec in found.spec.services if spec.name == "shop_job")
 
 
-def test_both_forms() -> None:
+def test_short_and_long_syntax() -> None:
     short = load(file("depends_on: [db, cache]", db="", cache=""))
     assert short.spec.dependencies == (
         Dependency(service="shop_app", on="shop_cache"),
@@ -63,7 +68,7 @@ def test_both_forms() -> None:
 
 
 @pytest.mark.parametrize("line", ["depends_on: ", "depends_on: []", "depends_on: {}"])
-def test_nothing_to_wait_for(line: str) -> None:
+def test_empty_depends_on(line: str) -> None:
     assert load(file(line)).spec.dependencies == ()
 
 
@@ -86,26 +91,26 @@ def test_nothing_to_wait_for(line: str) -> None:
         ("depends_on: [app]", "circular dependency: app -> app"),
     ],
 )
-def test_what_is_refused(line: str, problem: str) -> None:
-    [found] = refused(file(line))
-    assert problem in found
+def test_invalid_depends_on_is_rejected(line: str, problem: str) -> None:
+    [error] = refused(file(line))
+    assert problem in error
 
 
-def test_a_circle_is_named_whole() -> None:
+def test_circular_dependency_error_lists_the_full_cycle() -> None:
     text = file("depends_on: [b]", b="depends_on: [c, d]", c="depends_on: [app]", d="")
-    [found] = refused(text)
-    first, *others = found.partition("circular dependency: ")[2].partition(";")[0].split(" -> ")
-    assert others[-1] == first
-    # It may begin anywhere.
-    assert " -> ".join(others + others).count("app -> b -> c") >= 1
-    assert len(others) == 3
+    [error] = refused(text)
+    first, *rest = error.partition("circular dependency: ")[2].partition(";")[0].split(" -> ")
+    assert rest[-1] == first
+    # The cycle may start at any service.
+    assert " -> ".join(rest + rest).count("app -> b -> c") >= 1
+    assert len(rest) == 3
 
 
-def test_services_that_profiles_leave_out() -> None:
+def test_dependency_on_service_disabled_by_profile() -> None:
     db = "profiles: [data, all]"
-    [found] = refused(file(db=db))
-    assert "'db', which is disabled because none of its profiles is in COMPOSE_PROFILES" in found
-    assert "data, all" in found
+    [error] = refused(file(db=db))
+    assert "'db', which is disabled because none of its profiles is in COMPOSE_PROFILES" in error
+    assert "data, all" in error
     assert order(load(file(db=db), COMPOSE_PROFILES="data")) == ["shop_app STARTED shop_db"]
     optional = "depends_on: {db: {condition: service_started, required: false}}"
     assert load(file(optional, db=db)).spec.dependencies == ()
@@ -116,7 +121,7 @@ def test_services_that_profiles_leave_out() -> None:
         "optional dependency 'other' of service 'app' is not defined, and is ignored"
         in printed.warnings[0]
     )
-    # What is left out itself needs nothing.
+    # The dependencies of a disabled service are not validated.
     assert load(file("profiles: [x], depends_on: [y]")).spec.dependencies == ()
 
 
@@ -128,34 +133,34 @@ def test_services_that_profiles_leave_out() -> None:
         ("{db: {condition: service_healthy}}", "{db: {restart: true}}", "HEALTHY"),
     ],
 )
-def test_two_files_are_merged_by_service(first: str, second: str, expected: str) -> None:
+def test_dependencies_are_merged_by_service(first: str, second: str, expected: str) -> None:
     db = "healthcheck: {test: ready}"
-    found = load(
+    stack = load(
         file(f"depends_on: {first}", db=db), f"services: {{app: {{depends_on: {second}}}}}"
     )
-    assert order(found) == [f"shop_app {expected} shop_db restart"]
+    assert order(stack) == [f"shop_app {expected} shop_db restart"]
 
 
-def test_a_later_file_adds_and_removes() -> None:
+def test_later_file_adds_and_removes_dependencies() -> None:
     base = file("depends_on: [db]", db="", cache="")
     assert len(load(base, "services: {app: {depends_on: [cache]}}").spec.dependencies) == 2
-    for over in ("!override [cache]", "{db: !reset null, cache: {condition: service_started}}"):
-        found = load(base, f"services: {{app: {{depends_on: {over}}}}}")
-        assert order(found) == ["shop_app STARTED shop_cache"]
+    for override in ("!override [cache]", "{db: !reset null, cache: {condition: service_started}}"):
+        stack = load(base, f"services: {{app: {{depends_on: {override}}}}}")
+        assert order(stack) == ["shop_app STARTED shop_cache"]
     assert load(base, "services: {app: {depends_on: !reset []}}").spec.dependencies == ()
 
 
-def test_an_extended_service_brings_its_dependencies() -> None:
-    found = load(
+def test_extends_inherits_dependencies() -> None:
+    stack = load(
         file("extends: base, depends_on: [db]", base="depends_on: [cache]", db="", cache="")
     )
-    assert order(found)[:2] == ["shop_app STARTED shop_cache", "shop_app STARTED shop_db"]
+    assert order(stack)[:2] == ["shop_app STARTED shop_cache", "shop_app STARTED shop_db"]
 
 
 # --------------------------------------------------------------------------------- completed jobs
 
 
-def test_a_service_is_a_job_if_others_wait_for_its_completion() -> None:
+def test_service_becomes_job_if_others_wait_for_its_completion() -> None:
     job = job_of(load(file(COMPLETED, job="command: migrate")))
     assert job.mode is ServiceMode.REPLICATED_JOB
     assert job.task.restart.condition is RestartCondition.NONE
@@ -172,7 +177,7 @@ def test_a_service_is_a_job_if_others_wait_for_its_completion() -> None:
         ("{mode: global-job}", ServiceMode.GLOBAL_JOB, 1),
     ],
 )
-def test_the_mode_of_such_a_job(deploy: str, mode: ServiceMode, replicas: int) -> None:
+def test_implicit_job_mode(deploy: str, mode: ServiceMode, replicas: int) -> None:
     job = job_of(load(file(COMPLETED, job=f"deploy: {deploy}")))
     assert (job.mode, job.replicas) == (mode, replicas)
 
@@ -184,41 +189,41 @@ def test_the_mode_of_such_a_job(deploy: str, mode: ServiceMode, replicas: int) -
         ("restart: on-failure", RestartCondition.ON_FAILURE, None),
         ("restart: 'on-failure:3'", RestartCondition.ON_FAILURE, 3),
         ("deploy: {restart_policy: {condition: none}}", RestartCondition.NONE, None),
-        # Of jobs, "any" means "on-failure".
+        # For jobs, "any" means "on-failure".
         ("deploy: {restart_policy: {max_attempts: 3}}", RestartCondition.ANY, 3),
         ("deploy: {restart_policy: {condition: any}}", RestartCondition.ANY, None),
     ],
 )
-def test_such_a_job_has_more_tries_if_it_asks_for_them(
+def test_implicit_job_honors_restart_policy(
     line: str, condition: RestartCondition, attempts: int | None
 ) -> None:
     job = job_of(load(file(COMPLETED, job=line)))
     assert (job.task.restart.condition, job.task.restart.max_attempts) == (condition, attempts)
 
 
-def test_such_a_job_may_run_twice_if_it_says_so() -> None:
+def test_implicit_job_honors_on_disconnect() -> None:
     assert job_of(load(file(COMPLETED, job="x-on-disconnect: keep"))).task.is_exclusive is False
     job = job_of(load(file(COMPLETED, job="x-on-disconnect: stop-after 1m")))
     assert job.task.stop_after_disconnect_ns == 60 * SECOND_NS
 
 
 @pytest.mark.parametrize("word", ["always", "unless-stopped"])
-def test_what_is_always_restarted_never_completes(word: str) -> None:
-    [found] = refused(file(COMPLETED, job=f"restart: {word}"))
+def test_waiting_for_completion_of_always_restarting_service_is_rejected(word: str) -> None:
+    [error] = refused(file(COMPLETED, job=f"restart: {word}"))
     assert (
-        "a.yml:3:30: other services wait for this service to complete, but a service that" in found
+        "a.yml:3:30: other services wait for this service to complete, but a service that" in error
     )
 
 
-def test_a_job_with_a_schedule_does_not_complete_when_it_is_deployed() -> None:
-    [found] = refused(file(COMPLETED, job="x-schedule: {cron: '@daily'}"))
-    assert "a scheduled job does not run on deploy" in found
+def test_waiting_for_completion_of_scheduled_job_is_rejected() -> None:
+    [error] = refused(file(COMPLETED, job="x-schedule: {cron: '@daily'}"))
+    assert "a scheduled job does not run on deploy" in error
 
 
-def test_update_policies_of_such_a_job_have_no_effect() -> None:
-    found = load(file(COMPLETED, job="deploy: {update_config: {order: start-first, delay: 5s}}"))
-    assert job_of(found).update == UpdatePolicy()
-    [warning] = found.warnings
+def test_update_config_of_implicit_job_is_ignored() -> None:
+    stack = load(file(COMPLETED, job="deploy: {update_config: {order: start-first, delay: 5s}}"))
+    assert job_of(stack).update == UpdatePolicy()
+    [warning] = stack.warnings
     assert "this section is ignored" in warning
     assert "jobs do not have rolling updates" in warning
 
@@ -241,8 +246,8 @@ def test_update_policies_of_such_a_job_have_no_effect() -> None:
         ),
     ],
 )
-def test_health_without_a_check(line: str, warnings: list[str]) -> None:
-    found = load(file("depends_on: {db: {condition: service_healthy}}", db=line))
-    assert order(found) == [f"shop_app {Condition.HEALTHY.name} shop_db"]
-    assert len(found.warnings) == len(warnings)
-    assert all(text in warning for text, warning in zip(warnings, found.warnings, strict=True))
+def test_service_healthy_without_healthcheck_warns(line: str, warnings: list[str]) -> None:
+    stack = load(file("depends_on: {db: {condition: service_healthy}}", db=line))
+    assert order(stack) == [f"shop_app {Condition.HEALTHY.name} shop_db"]
+    assert len(stack.warnings) == len(warnings)
+    assert all(text in warning for text, warning in zip(warnings, stack.warnings, strict=True))

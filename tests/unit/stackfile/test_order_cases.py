@@ -1,4 +1,4 @@
-"""The stack files of many small cases about the order of services: which are refused, and why."""
+"""Tests which reference cases for service ordering are rejected, and with which error."""
 
 from __future__ import annotations
 
@@ -27,29 +27,29 @@ pytestmark = pytest.mark.skipif(not CASES, reason=f"{PATH} is missing")
 
 
 def problems(case: dict[str, Any], **environ: str) -> list[str]:
-    """What is wrong with the files that a case's commands name."""
+    """Return the errors in the files that a case's commands refer to."""
     texts = {f"/srv/{name}": text for name, text in case["files"].items()}
     names = re.findall(r"-f (\S+)", case["commands"][0]) or ["compose.yaml"]
     files = [StackText(name, case["files"][name]) for name in names]
-    reading = ReadOptions(
+    options = ReadOptions(
         environ, name="s", directory="/srv", open=lambda path: texts[path].encode()
     )
     try:
-        read(files, reading)
+        read(files, options)
     except StackFileError as error:
         return [str(error), *error.additional_errors]
     return []
 
 
 @pytest.mark.parametrize("name", CASES)
-def test_a_case(name: str) -> None:
-    found = problems(CASES[name])
-    assert len(found) == (name in REFUSED), found
-    assert REFUSED.get(name, "") in "".join(found)
+def test_reference_case(name: str) -> None:
+    errors = problems(CASES[name])
+    assert len(errors) == (name in REFUSED), errors
+    assert REFUSED.get(name, "") in "".join(errors)
 
 
-def test_other_profiles() -> None:
+def test_reference_cases_with_other_profiles() -> None:
     assert problems(CASES["g18"], COMPOSE_PROFILES="data") == []
-    [found] = problems(CASES["g112"], COMPOSE_PROFILES="x")
-    assert "none of its profiles is in COMPOSE_PROFILES: y" in found
+    [error] = problems(CASES["g112"], COMPOSE_PROFILES="x")
+    assert "none of its profiles is in COMPOSE_PROFILES: y" in error
     assert problems(CASES["g112"], COMPOSE_PROFILES="x,y") == []

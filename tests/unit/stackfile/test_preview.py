@@ -1,4 +1,4 @@
-"""A stack beside itself: what of it has to be another one's."""
+"""Tests for previews: which parts of a stack are renamed or isolated."""
 
 from __future__ import annotations
 
@@ -58,13 +58,13 @@ services:
 """
 
 
-def test_a_preview_shares_nothing_but_what_is_external() -> None:
-    found = read_preview([StackText("a.yml", FILE)], READING, "pr-1")
-    web, db = found.spec.services
-    assert found.spec.name == "shop-pr-1"
+def test_preview_shares_only_external_resources() -> None:
+    stack = read_preview([StackText("a.yml", FILE)], READING, "pr-1")
+    web, db = stack.spec.services
+    assert stack.spec.name == "shop-pr-1"
     assert (web.name, db.name) == ("shop-pr-1_web", "shop-pr-1_db")
     assert [port.published for port in web.ports] == [None, None, None]
-    assert [(each.host, each.path) for each in web.routes] == [
+    assert [(item.host, item.path) for item in web.routes] == [
         ("pr-1.shop.example.org", ""),
         ("pr-1.shop.example.org", "/api"),
     ]
@@ -75,7 +75,7 @@ def test_a_preview_shares_nothing_but_what_is_external() -> None:
     assert {use.network for use in web.task.networks} == {
         "shop-pr-1_default", "shop-pr-1_front-net", "proxy",
     }  # fmt: skip
-    assert {network.name: network.subnet for network in found.spec.networks} == {
+    assert {network.name: network.subnet for network in stack.spec.networks} == {
         "shop-pr-1_default": "",
         "shop-pr-1_front-net": "",
     }
@@ -84,25 +84,25 @@ def test_a_preview_shares_nothing_but_what_is_external() -> None:
     ]  # fmt: skip
     assert db.task.run.mounts[3].kind is MountKind.BIND
     assert [use.name for use in db.task.run.secrets] == ["password"]
-    assert {use.name for use in web.task.run.configs} == {each.name for each in found.configs}
+    assert {use.name for use in web.task.run.configs} == {item.name for item in stack.configs}
     assert [(use.name, use.target) for use in web.task.run.configs][1] == (
         "shop-pr-1_page-v2",
         "/index.html",
     )
-    assert found.locations["volume", "shop-pr-1_shop-media"].startswith("a.yml:22:")
+    assert stack.locations["volume", "shop-pr-1_shop-media"].startswith("a.yml:22:")
 
 
-def test_it_is_the_same_stack_otherwise() -> None:
+def test_preview_of_simple_stack_differs_only_by_name() -> None:
     plain = "name: shop\nservices: {web: {image: web, deploy: {replicas: 3}}}\n"
     files = [StackText("a.yml", plain)]
-    whole = read(files, dataclasses.replace(READING, name="shop-x")).spec
-    assert read_preview(files, READING, "x").spec == whole
-    assert isolate_preview(whole, "x") == whole
+    expected = read(files, dataclasses.replace(READING, name="shop-x")).spec
+    assert read_preview(files, READING, "x").spec == expected
+    assert isolate_preview(expected, "x") == expected
 
 
-def test_hosts_in_labels_for_traefik_get_its_name() -> None:
-    found = read_preview([StackText("a.yml", PROXIED)], READING, "x")
-    assert dict(found.spec.services[0].labels) == {
+def test_traefik_label_hosts_are_prefixed_with_preview_name() -> None:
+    stack = read_preview([StackText("a.yml", PROXIED)], READING, "x")
+    assert dict(stack.spec.services[0].labels) == {
         "traefik.http.routers.web.rule": "Host(`x.a.org`, `x.www.a.org`) && PathPrefix(`/a`)",
         "traefik.http.routers.web.tls": "true",
         "traefik.http.routers.re.rule": (
@@ -113,7 +113,7 @@ def test_hosts_in_labels_for_traefik_get_its_name() -> None:
     }
 
 
-def test_a_preview_moves_no_image_tag_and_supplies_no_certificate() -> None:
+def test_preview_drops_image_tags_and_certificate_labels() -> None:
     text = """\
 services:
   web:
@@ -122,15 +122,15 @@ services:
     secrets: [tls]
 secrets: {tls: {content: x, labels: {skep.ingress.host: shop.org, team: a}}}
 """
-    reading = dataclasses.replace(READING, name="shop", directory="/src", can_build=True)
-    stack = read_preview([StackText("a.yml", text)], reading, "x")
+    options = dataclasses.replace(READING, name="shop", directory="/src", can_build=True)
+    stack = read_preview([StackText("a.yml", text)], options, "x")
     (build,) = stack.builds
     assert (build.repository, local_name(build, "shop-x")) == ("shop-x/web", "shop-x-web")
     assert list(build.options) == ["context"]
     assert stack.secrets[0].labels == (("team", "a"),)
 
 
-def test_allowances_for_previews_are_read_validated_and_written() -> None:
+def test_preview_allowances_are_parsed_validated_and_rendered() -> None:
     text = "name: shop\nservices: {web: {image: web}}\nx-previews: {allow: ['network:proxy']}"
     spec = read([StackText("a.yml", text)], READING).spec
     assert spec.preview_allow == ("network:proxy",)
@@ -139,19 +139,19 @@ def test_allowances_for_previews_are_read_validated_and_written() -> None:
         read([StackText("a.yml", text.replace("network:", ""))], READING)
 
 
-def test_a_stack_without_a_name_has_that_of_its_file() -> None:
+def test_unnamed_stack_uses_fallback_name() -> None:
     files = [StackText("a.yml", "services: {web: {image: web, x-http: a.org}}")]
-    named = dataclasses.replace(READING, fallback_name="blog")
-    found = read_preview(files, named, "x").spec
-    assert found.name == "blog-x"
-    assert found.services[0].routes == (HttpRoute(host="x.a.org"),)
+    options = dataclasses.replace(READING, fallback_name="blog")
+    spec = read_preview(files, options, "x").spec
+    assert spec.name == "blog-x"
+    assert spec.services[0].routes == (HttpRoute(host="x.a.org"),)
 
 
 @pytest.mark.parametrize(
     ("name", "better"),
     [("Feature/Login_2", "'feature-login-2'"), ("-a", "'a'"), ("é", ""), ("a" * 40, "a" * 32)],
 )
-def test_names_fit_into_host_names(name: str, better: str) -> None:
+def test_preview_name_must_be_a_valid_dns_label(name: str, better: str) -> None:
     problem = name_problem(name)
     assert "invalid preview name" in problem
     assert better in problem

@@ -1,9 +1,9 @@
-"""Small files, read as Docker's two readers of stack files read them.
+"""Conformance tests against Docker's two stack file parsers.
 
-`docker compose config` 2.40.3 and `docker stack config` 28.5.2 have read each of them, and their
-answers stand beside it. Skep's reading is compared with what it makes of such an answer, which is a
-stack file itself. Where the two differ, Skep goes with Compose; the tables here name every case in
-which it doesn't, and why.
+Each case holds small files and their output from `docker compose config` 2.40.3 and `docker stack
+config` 28.5.2. That output is itself a stack file, so Skep must parse it to the same result as the
+original. Where the two tools differ, Skep follows Compose. The tables in this module list every
+exception and its reason.
 """
 
 from __future__ import annotations
@@ -27,12 +27,12 @@ CASES: dict[str, Any] = (
     if READINGS.is_file()
     else {}
 )
-pytestmark = pytest.mark.skipif(not CASES, reason=f"there are no readings in {READINGS}")
+pytestmark = pytest.mark.skipif(not CASES, reason=f"no conformance cases in {READINGS}")
 COMPOSE, SWARM = "compose", "stack"
 HOME = "/home/user"
 
-# Both tools rewrite plain numbers (1.10 becomes 1.1, 022 becomes 18), and one of them truths and
-# dates, which the other refuses; Skep keeps what is written.
+# Both tools rewrite unquoted numbers (1.10 becomes 1.1, 022 becomes 18). One also rewrites booleans
+# and dates, which the other rejects. Skep keeps the original text.
 AS_WRITTEN = {
     "Y04": "1_000",
     "Y05": "1.10",
@@ -47,65 +47,68 @@ AS_WRITTEN = {
     "Y27": "True 1.10",
 }
 
-# Read as `docker stack config` does, and not as Compose.
+# Cases in which Skep follows `docker stack config` instead of Compose.
 AS_SWARM = {
-    "V10": "a path that isn't there is not made",
-    "V06": "a path that isn't there is not made",
-    "B08": "a path that isn't there is not made",
-    "N23": "a command goes on after '|', '>' and '&&'",
-    "K03": "a command goes on after ';'",
+    "V10": "a missing host path is not created",
+    "V06": "a missing host path is not created",
+    "B08": "a missing host path is not created",
+    "N23": "a command continues after '|', '>' and '&&'",
+    "K03": "a command continues after ';'",
     "T06": "extra_hosts keep their order",
     "B01": "extra_hosts keep their order",
-    "L03": "a port that two files publish is the later one's, and not published twice",
+    "L03": "if two files publish a port, the later file wins and the port is published once",
 }
 
-# Taken by a tool that only prints, but refused here: what the message says, and why.
+# Cases that the Docker tools print but Skep rejects: the expected message, and the reason.
 REFUSED = {
-    "Y36": ("has a leading zero and could be read as octal", "a number that is read in two ways"),
+    "Y36": ("has a leading zero and could be read as octal", "the number is ambiguous"),
     "Y46": (
         "multiple YAML documents are not supported",
         "Compose merges documents, Swarm drops all but the first",
     ),
-    "D06": ("must be at least 1ms", "Docker's engine refuses it"),
-    "D07": ("invalid duration", "Docker's engine refuses it"),
-    "M06": ("memory must be at least 4M", "Swarm's managers refuse it"),
-    "M12": ("memory must be at least 4M", "Swarm's managers refuse it"),
+    "D06": ("must be at least 1ms", "Docker Engine rejects it"),
+    "D07": ("invalid duration", "Docker Engine rejects it"),
+    "M06": ("memory must be at least 4M", "Swarm managers reject it"),
+    "M12": ("memory must be at least 4M", "Swarm managers reject it"),
     "N10": ("the stack has no services", "there is nothing to deploy"),
     "R33": ("sysctl is not namespaced", "the container would not start"),
     "V07": ("is a Windows path", "nodes run Linux"),
-    "V18": ("duplicate mount point /y", "Swarm's managers refuse it"),
-    "X15": ("is not a valid service name", "Swarm's managers refuse it"),
-    "Q02": ("port 8080 is already published", "one address is among all addresses"),
-    "Q30": ("cannot be used with ports published in ingress mode", "Swarm's managers refuse it"),
+    "V18": ("duplicate mount point /y", "Swarm managers reject it"),
+    "X15": ("is not a valid service name", "Swarm managers reject it"),
+    "Q02": (
+        "port 8080 is already published",
+        "a specific address overlaps with the wildcard address",
+    ),
+    "Q30": ("cannot be used with ports published in ingress mode", "Swarm managers reject it"),
 }
 
-# Refused by Compose and mostly by both, though there is no doubt what is meant.
+# Cases that Compose (and usually Swarm) rejects, but Skep accepts because they are unambiguous.
 TAKEN = {
-    "E19": "a line of .env that can't be read is left out",
-    "E45": "a line of .env that can't be read is left out",
-    "A11": "a key without a value says nothing",
-    "N08": "a key without a value says nothing",
-    "Z02": "a key without a value says nothing",
-    "I34": "variables in extension fields are those of other programs",
-    "T01": "a number is a text as well",
-    "T03": "a truth is a text as well",
-    "X10": "a truth is a text as well",
-    "Y28": "a number is a text as well",
-    "Y38": "a number is a text as well",
-    "Y40": "a number is a text as well",
-    "Y41": "a number is a name as well",
+    "E19": "an invalid line in .env is skipped",
+    "E45": "an invalid line in .env is skipped",
+    "A11": "a key without a value is ignored",
+    "N08": "a key without a value is ignored",
+    "Z02": "a key without a value is ignored",
+    "I34": "variables in extension fields belong to other tools",
+    "T01": "a number is accepted as a string",
+    "T03": "a boolean is accepted as a string",
+    "X10": "a boolean is accepted as a string",
+    "Y28": "a number is accepted as a string",
+    "Y38": "a number is accepted as a string",
+    "Y40": "a number is accepted as a string",
+    "Y41": "a number is accepted as a name",
     "R49": "two files may name the same group",
-    "K11": "a command has no operators of a shell",
+    "K11": "shell operators have no special meaning in a command",
 }
 
 
-# A volume called "v", which both tools take for a drive of Windows, so that no container starts.
+# A volume named "v". Both tools mistake it for a Windows drive, so the container fails to start.
 ONE_LETTER = "V20"
 APART = {ONE_LETTER, *AS_WRITTEN, *AS_SWARM, *REFUSED, *TAKEN}
 
 
 class Read(NamedTuple):
-    """A stack, with the files that are made for it."""
+    """A stack with its configs and secrets."""
 
     spec: StackSpec
     configs: tuple[ConfigSpec, ...]
@@ -113,42 +116,42 @@ class Read(NamedTuple):
 
 
 class Folder:
-    """Where a case's files are, and the shell that they are read from."""
+    """The working directory and environment in which a case's files are read."""
 
     def __init__(self, path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         self.path = path
         self._monkeypatch = monkeypatch
 
     def read(self, *names: str, **environ: str) -> Read | str:
-        """The stack in these files; what is wrong, if they are refused."""
+        """Return the stack in these files, or the error message if they are rejected."""
         self._monkeypatch.chdir(self.path)
         self._monkeypatch.setattr(os, "environ", {"HOME": HOME, **environ})
         try:
-            found = read_stack(Sources(names, "p"), DOCKER)
+            stack = read_stack(Sources(names, "p"), DOCKER)
         except Failure as error:
             return str(error)
-        return Read(found.spec, found.configs, found.secrets)
+        return Read(stack.spec, stack.configs, stack.secrets)
 
     def answer(self, case: Any, tool: str) -> Read | str:
-        """The result of one of Docker's tools for a case's files, as Skep reads it."""
+        """Parse the output that a Docker tool produced for a case's files."""
         if "refused" in case[tool]:
             return "refused"
-        # In a folder of its own, where no `.env` is.
+        # Use a separate directory, which has no `.env`.
         name = f"{tool}/answer.yml"
         (self.path / tool).mkdir()
         (self.path / name).write_text(json.dumps(self._as_file(case[tool], tool)), "utf-8")
         return self.read(name, COMPOSE_PROFILES="*")
 
     def _as_file(self, value: Any, tool: str, path: tuple[str, ...] = ()) -> Any:
-        """An answer as the stack file that it was printed as."""
+        """Convert a tool's recorded output back to the stack file that it printed."""
         if isinstance(value, dict):
-            # Names hold no variables, so that a dollar sign in them is one.
+            # Keys are not interpolated, so their dollar signs need no escaping.
             return {
-                key.replace("$$", "$"): self._as_file(at, tool, (*path, key))
-                for key, at in value.items()
+                key.replace("$$", "$"): self._as_file(child, tool, (*path, key))
+                for key, child in value.items()
             }
         if isinstance(value, list):
-            return [self._as_file(at, tool, path) for at in value]
+            return [self._as_file(child, tool, path) for child in value]
         if value == "null" and path[2:3] in (("networks",), ("environment",)):
             return None
         if tool == SWARM:
@@ -171,48 +174,48 @@ def read_case(case: Any, folder: Folder) -> Read | str:
 
 
 @pytest.mark.parametrize("name", [name for name in CASES if name not in APART])
-def test_a_file_is_read_as_compose_reads_it(name: str, folder: Folder) -> None:
+def test_result_matches_compose(name: str, folder: Folder) -> None:
     case = CASES[name]
-    found = read_case(case, folder)
+    actual = read_case(case, folder)
     expected = folder.answer(case, COMPOSE)
     if isinstance(expected, str):
-        assert expected == "refused", "Skep can't read what Compose prints"
-        assert isinstance(found, str)
+        assert expected == "refused", "Skep cannot parse Compose's output"
+        assert isinstance(actual, str)
     else:
-        assert found == expected
+        assert actual == expected
 
 
 @pytest.mark.parametrize("name", AS_SWARM)
-def test_a_file_is_read_as_swarm_reads_it(name: str, folder: Folder) -> None:
-    found = read_case(CASES[name], folder)
-    assert isinstance(found, Read)
-    assert found == folder.answer(CASES[name], SWARM)
+def test_result_matches_swarm(name: str, folder: Folder) -> None:
+    actual = read_case(CASES[name], folder)
+    assert isinstance(actual, Read)
+    assert actual == folder.answer(CASES[name], SWARM)
 
 
 @pytest.mark.parametrize("name", AS_WRITTEN)
-def test_a_plain_number_stays_as_it_is_written(name: str, folder: Folder) -> None:
-    found = read_case(CASES[name], folder)
-    assert isinstance(found, Read)
-    run = found.spec.services[0].task.run
+def test_unquoted_scalar_is_kept_verbatim(name: str, folder: Folder) -> None:
+    actual = read_case(CASES[name], folder)
+    assert isinstance(actual, Read)
+    run = actual.spec.services[0].task.run
     values = [value for _, value in (*run.env, *run.container.labels)]
     assert " ".join(values) == AS_WRITTEN[name]
 
 
 @pytest.mark.parametrize("name", REFUSED)
-def test_a_file_that_no_cluster_would_run_is_refused(name: str, folder: Folder) -> None:
-    found = read_case(CASES[name], folder)
-    assert isinstance(found, str)
-    assert REFUSED[name][0] in found
+def test_undeployable_file_is_rejected(name: str, folder: Folder) -> None:
+    actual = read_case(CASES[name], folder)
+    assert isinstance(actual, str)
+    assert REFUSED[name][0] in actual
 
 
 @pytest.mark.parametrize("name", TAKEN)
-def test_a_file_without_doubt_is_taken(name: str, folder: Folder) -> None:
+def test_unambiguous_file_is_accepted(name: str, folder: Folder) -> None:
     assert "refused" in CASES[name][COMPOSE]
     assert isinstance(read_case(CASES[name], folder), Read)
 
 
-def test_a_volume_with_a_name_of_one_letter_is_a_volume(folder: Folder) -> None:
-    found = read_case(CASES[ONE_LETTER], folder)
-    assert isinstance(found, Read)
-    (mount,) = found.spec.services[0].task.run.mounts
+def test_single_letter_volume_name_is_a_volume(folder: Folder) -> None:
+    actual = read_case(CASES[ONE_LETTER], folder)
+    assert isinstance(actual, Read)
+    (mount,) = actual.spec.services[0].task.run.mounts
     assert (mount.source, mount.target) == ("w", "/y")

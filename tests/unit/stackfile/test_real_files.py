@@ -1,4 +1,4 @@
-"""Stack files that people use: each is read, or refused by the names and places of its keys."""
+"""Tests that real-world stack files either load or produce errors with accurate locations."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.support.shared import shared
 
 STACKS = shared("stacks")
 FILES = sorted(STACKS.glob("*/*.y*ml")) if STACKS.is_dir() else []
-# A file and what is laid over it.
+# Base files, each followed by its override files.
 NUMBERS = "diamol/ch14__exercises__numbers__"
 WHOAMI = "diamol/ch20__exercises__whoami__"
 SETS = [
@@ -26,10 +26,10 @@ SETS = [
     ),
     (f"{WHOAMI}docker-compose.yml", f"{WHOAMI}override-traefik-sticky.yml"),
 ]
-# Those that the files demand.
+# Variables that the files require.
 NAMES = ("DOMAIN", "USERNAME", "EMAIL", "ADMIN_USER", "ADMIN_PASSWORD", "HASHED_PASSWORD")
 VARIABLES = dict.fromkeys(NAMES, "x")
-pytestmark = pytest.mark.skipif(not FILES, reason=f"there are no real stack files in {STACKS}")
+pytestmark = pytest.mark.skipif(not FILES, reason=f"no real-world stack files in {STACKS}")
 
 
 def lines_of(*paths: Path) -> dict[str, list[str]]:
@@ -38,26 +38,26 @@ def lines_of(*paths: Path) -> dict[str, list[str]]:
 
 def problems(*paths: Path, engine: str = "process") -> list[str]:
     files = [StackText(path.name, decode(path.read_bytes(), file=path.name)) for path in paths]
-    # Whatever stands beside a file: what it says is not of interest here.
-    reading = ReadOptions(
+    # The contents of referenced files do not matter here.
+    options = ReadOptions(
         VARIABLES, name="s", directory="/srv", open=lambda path: b"A=1\n", default_engine=engine
     )
     try:
-        read(files, reading)
+        read(files, options)
     except StackFileError as error:
         return [str(error), *error.additional_errors]
     return []
 
 
 def check(line: str, lines: dict[str, list[str]]) -> None:
-    """What a problem says of a key stands at the place it names."""
+    """Check that the key or variable in an error message appears at the reported location."""
     if re.fullmatch(r"[0-9]+ more not shown; fix the errors above first", line):
         return
-    found = re.search(r"(?P<file>[\w.-]+):(?P<line>[0-9]+):(?P<column>[0-9]+)", line)
-    assert found, line
-    text = lines[found["file"]][int(found["line"]) - 1]
-    assert 1 <= int(found["column"]) <= len(text) + 1, line
-    rest = text[int(found["column"]) - 1 :]
+    location = re.search(r"(?P<file>[\w.-]+):(?P<line>[0-9]+):(?P<column>[0-9]+)", line)
+    assert location, line
+    text = lines[location["file"]][int(location["line"]) - 1]
+    assert 1 <= int(location["column"]) <= len(text) + 1, line
+    rest = text[int(location["column"]) - 1 :]
     key = re.search(
         r"does not support '([\w-]+)' \(|: '([\w-]+)' is not supported|unknown key '(.+?)'", line
     )
@@ -68,26 +68,27 @@ def check(line: str, lines: dict[str, list[str]]) -> None:
 
 
 @pytest.mark.parametrize("path", FILES, ids=lambda path: path.name)
-def test_a_real_file(path: Path) -> None:
+def test_error_locations_in_real_file(path: Path) -> None:
     lines = lines_of(path)
     for line in problems(path):
         check(line, lines)
 
 
-# What is still wrong with their networks: drivers of one machine, and parts of a stack that are
-# meant to be laid over the rest of it.
+# The remaining network errors: single-host drivers, and override files that need a base file.
 LEFT = re.compile(r"driver 'bridge'|'network_mode'|network '(elk|app-net)' is not defined")
 
 
 @pytest.mark.parametrize("path", FILES, ids=lambda path: path.name)
-def test_networks_and_protocols_of_a_real_file(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_networks_and_protocols_in_real_file_are_supported(
+    path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(errors, "MAX_REPORTED_ERRORS", errors.MAX_STORED_ERRORS)
     for line in problems(path):
         assert LEFT.search(line) or not re.search(r"network|udp|endpoint_mode|expose", line), line
 
 
-# Why a file is no stack of containers by itself: Docker refuses it too, or it is for laying over
-# another; nothing is built here; and what Skep hasn't got yet.
+# Reasons why a file cannot be deployed by itself: Docker rejects it too, it is an override file, it
+# needs a build, or it uses a feature that Skep does not support yet.
 NO_STACK = re.compile(
     r"engine 'docker' requires an image|"
     r"is not defined in the top-level '(networks|secrets):'|"
@@ -98,12 +99,14 @@ NOT_HERE = re.compile(
     r"images are built locally by 'skep deploy'|driver 'bridge'|names an address to listen on|"
     r"a Windows path"
 )
-# Fewer would be a loss; these are all that say nothing of the above.
+# The number of files that have none of these errors. A lower count is a regression.
 LEAST_WHOLE = 62
 
 
 @pytest.mark.parametrize("path", FILES, ids=lambda path: path.name)
-def test_containers_of_a_real_file(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_container_settings_in_real_file_are_supported(
+    path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(errors, "MAX_REPORTED_ERRORS", errors.MAX_STORED_ERRORS)
     lines = lines_of(path)
     for line in problems(path, engine="docker"):
@@ -111,13 +114,13 @@ def test_containers_of_a_real_file(path: Path, monkeypatch: pytest.MonkeyPatch) 
         assert NO_STACK.search(line) or NOT_HERE.search(line), line
 
 
-def test_many_real_files_are_stacks_of_containers_as_they_are() -> None:
-    whole = [path for path in FILES if not problems(path, engine="docker")]
-    assert len(whole) >= LEAST_WHOLE, f"{len(whole)} of {len(FILES)}"
+def test_many_real_files_load_unmodified() -> None:
+    valid = [path for path in FILES if not problems(path, engine="docker")]
+    assert len(valid) >= LEAST_WHOLE, f"{len(valid)} of {len(FILES)}"
 
 
 @pytest.mark.parametrize("names", SETS, ids=lambda names: Path(names[-1]).name)
-def test_real_files_that_are_merged(names: tuple[str, ...]) -> None:
+def test_error_locations_in_merged_real_files(names: tuple[str, ...]) -> None:
     paths = [STACKS / name for name in names]
     lines = lines_of(*paths)
     for line in problems(*paths):

@@ -1,4 +1,4 @@
-"""Every key that is read refuses what has not its shape, at the very place of the value."""
+"""Tests that every key rejects values of the wrong type, and reports the value's exact location."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from skep.domain.options.ports import PORTS
 from skep.stackfile import keys
 from tests.unit.stackfile.files import container, load, refused
 
-# Each key with a value that is right. What is indented by names is where it stands.
+# A valid value for each key. Dots separate the levels of nesting.
 SCALARS = {
     "image": "x",
     "working_dir": "/",
@@ -85,7 +85,7 @@ MAPS = (
     "deploy.update_config",
     "deploy.rollback_config",
 )
-# Those that have two shapes, with one that they have not.
+# Keys that accept two types, each with a value of a third type.
 BOTH = {
     "command": "{a: b}",
     "entrypoint": "{a: b}",
@@ -96,12 +96,12 @@ BOTH = {
     "healthcheck.test": "{a: b}",
 }
 PORT_KEYS = keys.item_section("ports", PORTS).supported
-# Words that YAML 1.1 takes for truths and numbers of other bases, and what is empty.
+# Scalars that YAML 1.1 treats as booleans or non-decimal numbers, and empty strings.
 ODD = ("yes", "True", "0o17", "0x1F", "1_000", "22:22", "1e2", "-1", ".inf", "''", "' '")
 
 
 def with_value(path: str, value: str) -> tuple[str, str]:
-    """A file with the value at a path, and the value's place."""
+    """Return a file that has `value` at `path`, and the value's location."""
     names = path.split(".")
     test = ", test: x" if path.startswith("healthcheck.") and names[-1] != "test" else ""
     line = "    " + "{".join(f"{name}: " for name in names)
@@ -110,38 +110,38 @@ def with_value(path: str, value: str) -> tuple[str, str]:
     return f"services:\n  a:\n{line}{value}{closed}\n{command}", f"a.yml:3:{len(line) + 1}: "
 
 
-def test_every_key_is_tried() -> None:
-    tried = {path.rpartition(".")[2] for path in (*SCALARS, *LISTS, *MAPS, *BOTH)}
-    tried |= PORT_KEYS | {"spread"}
-    # Of networks, containers, jobs, routes, hooks, backups, order and files of variables there are
-    # tests of their own.
-    tried |= {"env_file", "depends_on", "x-max-concurrent", "x-http", "x-backup"}
-    tried |= {"pre_start", "post_start", "pre_stop"}
+def test_every_key_is_covered() -> None:
+    covered = {path.rpartition(".")[2] for path in (*SCALARS, *LISTS, *MAPS, *BOTH)}
+    covered |= PORT_KEYS | {"spread"}
+    # Networks, containers, jobs, routes, hooks, backups, dependencies and env files have separate
+    # tests.
+    covered |= {"env_file", "depends_on", "x-max-concurrent", "x-http", "x-backup"}
+    covered |= {"pre_start", "post_start", "pre_stop"}
     for section in (keys.SERVICE, keys.DEPLOY, keys.HEALTHCHECK, *keys.SECTIONS.values()):
-        assert section.supported <= tried, section.name
+        assert section.supported <= covered, section.name
 
 
 @pytest.mark.parametrize("path", SCALARS)
-def test_a_scalar_key(path: str) -> None:
+def test_scalar_key(path: str) -> None:
     assert load(with_value(path, SCALARS[path])[0])
     assert load(with_value(path, f"'{SCALARS[path]}'")[0])
     assert load(with_value(path, "null")[0]) == load(with_value(path, "~")[0])
     for value, kind in (("[a]", "a list"), ("{a: b}", "a map"), ("[]", "a list")):
-        text, place = with_value(path, value)
-        found = refused(text)
+        text, location = with_value(path, value)
+        errors = refused(text)
         name = path.rpartition(".")[2]
-        assert found == [f"{place}{name} must be a string, got {kind}"]
+        assert errors == [f"{location}{name} must be a string, got {kind}"]
 
 
 @pytest.mark.parametrize("value", ODD)
 @pytest.mark.parametrize("path", [path for path in SCALARS if path.startswith("deploy.")])
-def test_a_number_or_a_word_is_no_odd_one(path: str, value: str) -> None:
-    text, place = with_value(path, value)
+def test_deploy_key_rejects_ambiguous_scalar(path: str, value: str) -> None:
+    text, location = with_value(path, value)
     if value == "''" and path.rpartition(".")[2] in keys.UNSET_IF_EMPTY:
         assert load(text)
         return
     (line,) = refused(text)
-    assert line.startswith(place)
+    assert line.startswith(location)
 
 
 @pytest.mark.parametrize(
@@ -153,10 +153,13 @@ def test_a_number_or_a_word_is_no_odd_one(path: str, value: str) -> None:
         "deploy.update_config.failure_action",
     ],
 )
-def test_a_variable_without_a_value_sets_nothing_where_compose_says_so(line: str) -> None:
-    """`docker compose config` 5.5.1 leaves these out, and refuses empty numbers and sizes."""
+def test_empty_variable_leaves_key_unset_as_in_compose(line: str) -> None:
+    """`docker compose config` 5.5.1 omits these keys, but rejects empty numbers and sizes."""
     *sections, key = line.split(".")
-    value = f'{"".join(f"{each}: {{" for each in sections)}{key}: "${{NONE-}}"{"}" * len(sections)}'
+    value = (
+        f"{''.join(f'{section}: {{' for section in sections)}{key}: "
+        f'"${{NONE-}}"{"}" * len(sections)}'
+    )
     assert load(container(value)).spec == load(container()).spec
 
 
@@ -170,39 +173,41 @@ def test_a_variable_without_a_value_sets_nothing_where_compose_says_so(line: str
         ("{target: 80, published: '', protocol: '', mode: ''}", "80"),
     ],
 )
-def test_a_port_with_a_variable_without_a_value(port: str, same: str) -> None:
+def test_port_with_empty_variable(port: str, same: str) -> None:
     port = port if port.startswith("{") else f'"{port}"'
     assert load(container(f"ports: [{port}]")).spec == load(container(f'ports: ["{same}"]')).spec
 
 
 @pytest.mark.parametrize("path", LISTS)
-def test_a_list_key(path: str) -> None:
+def test_list_key(path: str) -> None:
     assert load(with_value(path, "[]")[0])
     for value in ("a", "{a: b}", "yes", "1"):
-        text, place = with_value(path, value)
-        assert refused(text)[0].startswith(f"{place}{path.rpartition('.')[2]} must be a list, got")
+        text, location = with_value(path, value)
+        assert refused(text)[0].startswith(
+            f"{location}{path.rpartition('.')[2]} must be a list, got"
+        )
     for value in ("[null]", "[[a]]"):
-        text, place = with_value(path, value)
-        line = place.replace(place.split(":")[2], str(int(place.split(":")[2]) + 1))
+        text, location = with_value(path, value)
+        line = location.replace(location.split(":")[2], str(int(location.split(":")[2]) + 1))
         assert refused(text)[0].startswith(line)
 
 
 @pytest.mark.parametrize("path", MAPS)
-def test_a_map_key(path: str) -> None:
+def test_map_key(path: str) -> None:
     for value in ("a", "[a]", "yes", "1", "[]"):
-        text, place = with_value(path, value)
+        text, location = with_value(path, value)
         (line,) = refused(text)
-        assert line.startswith(f"{place}{path.rpartition('.')[2]} must be a map, got ")
+        assert line.startswith(f"{location}{path.rpartition('.')[2]} must be a map, got ")
 
 
 @pytest.mark.parametrize("path", BOTH)
-def test_a_key_of_two_shapes(path: str) -> None:
-    text, place = with_value(path, BOTH[path])
-    assert refused(text)[0].startswith(f"{place}{path.rpartition('.')[2]} must be a ")
+def test_key_with_two_types(path: str) -> None:
+    text, location = with_value(path, BOTH[path])
+    assert refused(text)[0].startswith(f"{location}{path.rpartition('.')[2]} must be a ")
 
 
 @pytest.mark.parametrize("key", sorted(PORT_KEYS))
-def test_a_ports_key(key: str) -> None:
+def test_port_key(key: str) -> None:
     target = "" if key == "target" else "target: 80, "
     text, _ = with_value("ports", f"[{{{target}{key}: [a]}}]")
     (line,) = refused(text)

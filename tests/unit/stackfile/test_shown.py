@@ -1,4 +1,4 @@
-"""Files that are only shown: what just a deployment refuses is listed, and stands in the answer."""
+"""Tests for rendering stacks that cannot be deployed. Deploy-only errors are listed separately."""
 
 from __future__ import annotations
 
@@ -12,22 +12,22 @@ from tests.unit.stackfile.files import BESIDE, container, refused, texts
 
 
 class Shown(NamedTuple):
-    """A stack as a file that means the same, and why it can't be deployed."""
+    """An equivalent stack file, and the reasons why it cannot be deployed."""
 
     values: dict[str, Any]
     errors: tuple[str, ...]
 
 
 def shown(*files: StackText) -> Shown:
-    reading = ReadOptions(
+    options = ReadOptions(
         {}, name="shop", directory="/srv", open=BESIDE.__getitem__, for_deploy=False
     )
-    found = read(files, reading)
-    return Shown(stack_values(found.spec, found.origins, found.undefined), found.deploy_errors)
+    stack = read(files, options)
+    return Shown(stack_values(stack.spec, stack.origins, stack.undefined), stack.deploy_errors)
 
 
 IMAGE = "image: nginx:1"
-# Lines of the service, what stands at the top, the service as it is shown, and the error.
+# The service's lines, the top-level sections, the rendered service, and the expected error.
 CASES: dict[str, tuple[list[str], str, dict[str, Any], str]] = {
     "no image": (["environment: {A: b}"], "", {"environment": {"A": "b"}}, "requires an image"),
     "image to build": (["build: ."], "", {}, "images are built locally by 'skep deploy'"),
@@ -52,7 +52,7 @@ CASES: dict[str, tuple[list[str], str, dict[str, Any], str]] = {
         {"configs": [{"source": "site", "target": "/site"}]},
         "config 'site' is not defined",
     ),
-    "secret's file": (
+    "missing secret file": (
         [IMAGE, "secrets: [key]"],
         "secrets: {key: {file: ./key}}",
         {"secrets": ["key"]},
@@ -64,7 +64,7 @@ CASES: dict[str, tuple[list[str], str, dict[str, Any], str]] = {
         {"configs": ["site"]},
         "'site' is empty",
     ),
-    "secret's variable": (
+    "unset secret variable": (
         [IMAGE, "secrets: [key]"],
         "secrets: {key: {environment: KEY}}",
         {"secrets": ["key"]},
@@ -81,25 +81,25 @@ CASES: dict[str, tuple[list[str], str, dict[str, Any], str]] = {
         },
         "'' is not a valid value",
     ),
-    "host's address": (
+    "empty host address": (
         [IMAGE, "extra_hosts: ['db:$ADDRESS']"],
         "",
         {"extra_hosts": ["db:"]},
         "invalid extra host",
     ),
-    "little memory": (
+    "memory too low": (
         [IMAGE, "deploy: {resources: {limits: {memory: 1K}}}"],
         "",
         {"deploy": {"mode": "replicated", "resources": {"limits": {"memory": "1K"}}}},
         "memory must be at least 4M",
     ),
-    "replicas on each node": (
+    "replicas in global mode": (
         [IMAGE, "deploy: {mode: global, replicas: 2}"],
         "",
         {"deploy": {"mode": "global", "replicas": 2}},
         "one task on each eligible node",
     ),
-    "target twice": (
+    "duplicate target": (
         [IMAGE, "tmpfs: [/a, /a]"],
         "",
         {"volumes": [{"type": "tmpfs", "target": "/a"}] * 2},
@@ -109,47 +109,47 @@ CASES: dict[str, tuple[list[str], str, dict[str, Any], str]] = {
 
 
 @pytest.mark.parametrize("name", CASES)
-def test_what_a_deployment_refuses_can_be_shown(name: str) -> None:
+def test_undeployable_stack_can_be_rendered(name: str) -> None:
     lines, top, service, error = CASES[name]
     text = container(*lines[1:], top=top).replace(IMAGE, lines[0])
-    found = shown(*texts(text))
-    assert found.values["services"]["a"] == {
+    rendered = shown(*texts(text))
+    assert rendered.values["services"]["a"] == {
         **({"image": "nginx:1"} if lines[0] == IMAGE else {}),
         "deploy": {"mode": "replicated"},
         **service,
     }
-    (line,) = found.errors
+    (line,) = rendered.errors
     assert line.startswith("a.yml:")
     assert error in line
-    # A deployment refuses the same thing in the same words, and what was shown as well.
+    # A deploy fails with the same message, and the rendered file has the same problem.
     assert refused(text) == [line]
-    again = shown(StackText("again.yml", json.dumps(found.values)))
-    assert again.values == found.values
-    assert len(again.errors) == 1
+    rerendered = shown(StackText("again.yml", json.dumps(rendered.values)))
+    assert rerendered.values == rendered.values
+    assert len(rerendered.errors) == 1
 
 
-def test_ports_that_are_published_twice_are_shown() -> None:
+def test_conflicting_ports_can_be_rendered() -> None:
     text = """
         x-engine: docker
         services:
           a: {image: a, ports: ["80:80", "80:81"]}
           b.c: {image: b, ports: ["80:82"]}
         """
-    found = shown(*texts(text))
-    services = found.values["services"]
+    rendered = shown(*texts(text))
+    services = rendered.values["services"]
     assert [port["target"] for port in services["a"]["ports"]] == [80, 81]
     assert [port["target"] for port in services["b.c"]["ports"]] == [82]
-    assert [line.partition(": ")[0] for line in found.errors] == [
+    assert [line.partition(": ")[0] for line in rendered.errors] == [
         "a.yml:4:34",
         "a.yml:5:3",
         "a.yml:5:27",
     ]
-    assert refused(text) == list(found.errors)
+    assert refused(text) == list(rendered.errors)
 
 
-def test_files_that_cant_be_read_are_not_shown() -> None:
+def test_unparsable_file_is_not_rendered() -> None:
     with pytest.raises(StackFileError) as caught:
         shown(*texts(container("prts: []", "networks: [back]")))
     assert "unknown key 'prts'" in str(caught.value)
-    # What only a deployment would refuse is no error here.
+    # Deploy-only errors are not reported here.
     assert caught.value.additional_errors == ()

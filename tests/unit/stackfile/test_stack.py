@@ -1,4 +1,4 @@
-"""Whole stack files: what is read, and what is refused where."""
+"""Tests for parsing complete stack files, and for the locations of errors."""
 
 from __future__ import annotations
 
@@ -117,7 +117,7 @@ def refusal(text: str, **environ: str) -> str:
 
 
 def test_every_supported_key() -> None:
-    found = parse(FULL, {"TZ": "UTC"}, folder="/srv")
+    stack = parse(FULL, {"TZ": "UTC"}, folder="/srv")
     web = ServiceSpec(
         name="shop_web",
         labels=(("empty", ""), ("team", "shop")),
@@ -171,7 +171,7 @@ def test_every_supported_key() -> None:
         ),
         exposed=(ExposedPort(target=9100), ExposedPort(target=53, protocol=Protocol.UDP)),
     )
-    assert found == StackSpec(
+    assert stack == StackSpec(
         name="shop",
         services=(web,),
         networks=(
@@ -189,15 +189,15 @@ def test_every_supported_key() -> None:
     )
 
 
-def test_defaults_are_the_domains() -> None:
-    found = read("services: {a: {command: sleep 1}}")
+def test_defaults_match_domain_defaults() -> None:
+    stack = read("services: {a: {command: sleep 1}}")
     use = NetworkUse(network="shop_default", aliases=("a",))
     task = TaskSpec(run=RunSpec(args=("sleep", "1")), networks=(use,))
-    assert found.services == (ServiceSpec(name="shop_a", task=task),)
+    assert stack.services == (ServiceSpec(name="shop_a", task=task),)
 
 
 def test_zero_amounts_mean_no_limit_as_in_swarm() -> None:
-    found = read(
+    spec = read(
         """
         services:
           a:
@@ -208,8 +208,8 @@ def test_zero_amounts_mean_no_limit_as_in_swarm() -> None:
               restart_policy: {max_attempts: 0, window: 0s}
         """
     ).services[0]
-    assert found.replicas == 0
-    assert (found.task.limits, found.task.restart) == (Resources(), RestartPolicy())
+    assert spec.replicas == 0
+    assert (spec.task.limits, spec.task.restart) == (Resources(), RestartPolicy())
 
 
 @pytest.mark.parametrize(
@@ -219,14 +219,14 @@ def test_zero_amounts_mean_no_limit_as_in_swarm() -> None:
         ("", "name: ${N}\nservices: {a: {command: x}}", "var"),
     ],
 )
-def test_the_stacks_name(name: str, text: str, expected: str) -> None:
-    found = parse(text, {"N": "var"}, name)
-    assert (found.name, found.services[0].name) == (expected, f"{expected}_a")
+def test_stack_name(name: str, text: str, expected: str) -> None:
+    stack = parse(text, {"N": "var"}, name)
+    assert (stack.name, stack.services[0].name) == (expected, f"{expected}_a")
 
 
-def test_a_list_of_variables() -> None:
-    found = read("services: {a: {command: x, environment: [A=1=2, B, C]}}", B="b")
-    assert found.services[0].task.run.env == (("A", "1=2"), ("B", "b"))
+def test_environment_as_list() -> None:
+    stack = read("services: {a: {command: x, environment: [A=1=2, B, C]}}", B="b")
+    assert stack.services[0].task.run.env == (("A", "1=2"), ("B", "b"))
 
 
 @pytest.mark.parametrize(
@@ -239,15 +239,15 @@ def test_a_list_of_variables() -> None:
     ],
 )
 def test_health_checks(health: str, expected: HealthCheck) -> None:
-    found = read(f"services: {{a: {{command: x, healthcheck: {health}}}}}")
-    assert found.services[0].task.run.health == expected
+    stack = read(f"services: {{a: {{command: x, healthcheck: {health}}}}}")
+    assert stack.services[0].task.run.health == expected
 
 
-def test_an_unset_variable_is_told() -> None:
-    load: list[str] = []
+def test_unset_variable_warns() -> None:
+    warnings: list[str] = []
     files = [StackText("f", "services: {a: {command: 'x $NO'}}")]
-    stackfile.read(files, ReadOptions({}, name="s", warn=load.append))
-    assert load == ["f:1:28: variable 'NO' is not set; defaulting to an empty string"]
+    stackfile.read(files, ReadOptions({}, name="s", warn=warnings.append))
+    assert warnings == ["f:1:28: variable 'NO' is not set; defaulting to an empty string"]
 
 
 def with_service(*lines: str) -> str:
@@ -333,7 +333,7 @@ def with_service(*lines: str) -> str:
         ("user: !rest null", "tag '!rest' is not supported"),
     ],
 )
-def test_a_service_is_refused(line: str, expected: str) -> None:
+def test_invalid_service_is_rejected(line: str, expected: str) -> None:
     assert expected in refusal(with_service(line))
 
 
@@ -383,11 +383,11 @@ def test_a_service_is_refused(line: str, expected: str) -> None:
         ("a: " + "x" * 1048576, "1048579 bytes, but a stack file is limited to 1048576"),
     ],
 )
-def test_a_file_is_refused(text: str, expected: str) -> None:
+def test_invalid_file_is_rejected(text: str, expected: str) -> None:
     assert expected in refusal(text)
 
 
-def test_a_port_published_twice_names_both_places() -> None:
+def test_port_conflict_names_both_locations() -> None:
     text = """\
         services:
           a: {command: x, ports: ["8080:80"]}
@@ -402,13 +402,13 @@ def test_a_port_published_twice_names_both_places() -> None:
     )
 
 
-def test_aliases_cannot_blow_up() -> None:
+def test_alias_expansion_is_bounded() -> None:
     lines = ["x0: &x0 [" + ", ".join(["a"] * 10) + "]"]
     lines += [f"x{n}: &x{n} [" + ", ".join([f"*x{n - 1}"] * 10) + "]" for n in range(1, 10)]
     assert "aliases expand this" in refusal("\n".join(lines))
 
 
-def test_the_first_of_two_merged_maps_wins_and_own_keys_win_over_both() -> None:
+def test_merge_key_prefers_explicit_keys_then_first_map() -> None:
     text = """\
         x-a: &a {user: a, stop_signal: INT, command: a}
         x-b: &b {user: b, working_dir: /b}
@@ -426,7 +426,7 @@ def test_encodings(data: bytes) -> None:
     assert decode(data, file="f") == "a: ü"
 
 
-def test_an_unknown_encoding_is_refused_with_its_place() -> None:
+def test_unknown_encoding_is_rejected_with_location() -> None:
     with pytest.raises(StackFileError) as caught:
         decode(b"a: 1\nb: \xff", file="f.yml")
     assert str(caught.value) == "f.yml:2:4: the file is not valid utf-8; save it as UTF-8"

@@ -1,4 +1,4 @@
-"""Volumes, mounts, configs and secrets, read into the spec, or refused at their places."""
+"""Tests for parsing and validating volumes, mounts, configs and secrets."""
 
 from __future__ import annotations
 
@@ -73,43 +73,43 @@ MOUNTS = [
 
 
 @pytest.mark.parametrize(("text", "expected"), MOUNTS)
-def test_a_mount(text: str, expected: Mount) -> None:
+def test_mount_is_parsed(text: str, expected: Mount) -> None:
     quoted = text if text.startswith("{") else f"'{text}'"
     assert mounts(f"volumes: [{quoted}]") == (expected,)
 
 
-def test_a_volume_brings_what_it_is_made_with() -> None:
-    (found,) = mounts("volumes: ['named:/c']")
-    assert found.is_movable
-    assert found == Mount(
+def test_mount_inherits_volume_definition() -> None:
+    (mount,) = mounts("volumes: ['named:/c']")
+    assert mount.is_movable
+    assert mount == Mount(
         **{name: getattr(NAMED, name) for name in ("kind", "source", "target", "driver")},
         driver_options=NAMED.driver_options,
         labels=NAMED.labels,
         is_movable=True,
     )
-    (found,) = mounts("volumes: [{source: named, target: /c, x-movable: false}]")
-    assert found == NAMED
+    (mount,) = mounts("volumes: [{source: named, target: /c, x-movable: false}]")
+    assert mount == NAMED
 
 
 @pytest.mark.parametrize(
     ("source", "path"),
     [("./a", "/srv/a"), ("../a/b", "/a/b"), (".", "/srv"), ("~/a", "/home/me/a")],
 )
-def test_relative_paths_are_told(source: str, path: str) -> None:
+def test_relative_bind_path_is_resolved_and_warns(source: str, path: str) -> None:
     text = container(f"volumes: ['{source}:/c']")
-    found = load(text, HOME="/home/me")
-    assert found.only.task.run.mounts == (bind(path, "/c"),)
-    assert found.warnings == (
+    stack = load(text, HOME="/home/me")
+    assert stack.only.task.run.mounts == (bind(path, "/c"),)
+    assert stack.warnings == (
         f"a.yml:5:15: {path} is a local path: it must exist on every node that runs a task",
     )
 
 
-def test_volumes_may_have_templates_and_go_unused() -> None:
-    found = load(
+def test_volume_names_support_templates_and_unused_volumes_warn() -> None:
+    stack = load(
         container("volumes: ['d:/c']", top="volumes: {d: {name: 'd-{{.Task.Slot}}'}, e: }")
     )
-    assert found.only.task.run.mounts == (volume("d-{{.Task.Slot}}", "/c"),)
-    assert found.warnings == (
+    assert stack.only.task.run.mounts == (volume("d-{{.Task.Slot}}", "/c"),)
+    assert stack.warnings == (
         "a.yml:6:42: this volume is not used by any service and will not be created",
     )
 
@@ -125,7 +125,7 @@ def test_volumes_may_have_templates_and_go_unused() -> None:
         ),
     ],
 )
-def test_memory(text: str, expected: Mount) -> None:
+def test_tmpfs(text: str, expected: Mount) -> None:
     assert mounts(f"tmpfs: '{text}'") == mounts(f"tmpfs: ['{text}']") == (expected,)
 
 
@@ -179,9 +179,9 @@ def test_memory(text: str, expected: Mount) -> None:
         ("tmpfs: [/c, /c]", "duplicate mount point /c"),
     ],
 )
-def test_a_mount_is_refused(line: str, expected: str) -> None:
-    (found,) = refused(container(line, top=TOP))
-    assert expected in found
+def test_invalid_mount_is_rejected(line: str, expected: str) -> None:
+    (error,) = refused(container(line, top=TOP))
+    assert expected in error
 
 
 @pytest.mark.parametrize(
@@ -197,7 +197,7 @@ def test_a_mount_is_refused(line: str, expected: str) -> None:
         ("[d]", "volumes must be a map"),
     ],
 )
-def test_a_volume_is_refused(top: str, expected: str) -> None:
+def test_invalid_volume_is_rejected(top: str, expected: str) -> None:
     assert expected in refused(container(top=f"volumes: {top}"))[0]
 
 
@@ -216,13 +216,13 @@ secrets:
 """
 
 
-def test_configs_and_secrets_and_what_is_made_of_them() -> None:
+def test_configs_and_secrets_are_parsed() -> None:
     lines = (
         "configs: [site, {source: greet, target: /etc/greet, uid: '5', gid: 6, mode: 0440}, there]",
         "secrets: [key, {source: outer, target: deep/key}, file]",
     )
-    found = load(container(*lines, top=FILES), WHO="you", KEY="k")
-    run = found.only.task.run
+    stack = load(container(*lines, top=FILES), WHO="you", KEY="k")
+    run = stack.only.task.run
     assert run.configs == (
         FileReference(name="shop_site", target="site"),
         FileReference(name="greeting", target="/etc/greet", uid="5", gid="6", mode=0o440),
@@ -233,16 +233,18 @@ def test_configs_and_secrets_and_what_is_made_of_them() -> None:
         FileReference(name="outer-key", target="deep/key"),
         FileReference(name="shop_file", target="file"),
     )
-    assert found.read.configs == (
+    assert stack.read.configs == (
         ConfigSpec(name="greeting", data=b"hello you\n"),
         ConfigSpec(name="shop_site", data=b"listen 80;\n", labels=(("a", "b"),)),
     )
-    assert found.read.secrets == (
+    assert stack.read.secrets == (
         SecretSpec(name="shop_file", data=b"listen 80;\n"),
         SecretSpec(name="shop_key", data=b"k"),
     )
-    places = {key: place for key, place in found.read.locations.items() if key[0] != "service"}
-    assert places == {
+    locations = {
+        key: location for key, location in stack.read.locations.items() if key[0] != "service"
+    }
+    assert locations == {
         ("config", "greeting"): "a.yml:9:3",
         ("config", "shop_site"): "a.yml:8:3",
         ("config", "there"): "a.yml:10:3",
@@ -250,13 +252,13 @@ def test_configs_and_secrets_and_what_is_made_of_them() -> None:
         ("secret", "shop_file"): "a.yml:14:3",
         ("secret", "shop_key"): "a.yml:13:3",
     }
-    assert found.warnings == ()
+    assert stack.warnings == ()
 
 
-def test_what_no_service_uses_is_not_made() -> None:
-    found = load(container(top=FILES), WHO="you", KEY="k")
-    assert (found.read.configs, found.read.secrets) == ((), ())
-    assert found.warnings == (
+def test_unused_configs_and_secrets_are_not_created() -> None:
+    stack = load(container(top=FILES), WHO="you", KEY="k")
+    assert (stack.read.configs, stack.read.secrets) == ((), ())
+    assert stack.warnings == (
         "a.yml:6:3: this config is not used by any service and will not be created",
         "a.yml:7:3: this config is not used by any service and will not be created",
         "a.yml:11:3: this secret is not used by any service and will not be created",
@@ -292,10 +294,10 @@ def test_modes_are_octal(mode: str) -> None:
         ),
     ],
 )
-def test_a_use_is_refused(line: str, expected: str) -> None:
-    found = refused(container(line, top=FILES), WHO="you", KEY="k")
-    assert expected in found[0]
-    assert len(found) == 1
+def test_invalid_config_or_secret_reference_is_rejected(line: str, expected: str) -> None:
+    errors = refused(container(line, top=FILES), WHO="you", KEY="k")
+    assert expected in errors[0]
+    assert len(errors) == 1
 
 
 @pytest.mark.parametrize(
@@ -313,24 +315,24 @@ def test_a_use_is_refused(line: str, expected: str) -> None:
         ("x", "c must be a map, got 'x'"),
     ],
 )
-def test_a_config_is_refused(config: str, expected: str) -> None:
-    (found,) = refused(container(top=f"configs: {{c: {config}}}"))
-    assert expected in found
+def test_invalid_config_is_rejected(config: str, expected: str) -> None:
+    (error,) = refused(container(top=f"configs: {{c: {config}}}"))
+    assert expected in error
 
 
-def test_a_secret_may_be_smaller_than_a_config() -> None:
-    (found,) = refused(container(top="secrets: {c: {environment: KEY}}"), KEY="x" * 512001)
-    assert "'c' is 512001 bytes, but a secret is limited to 512000 bytes (500 KiB)" in found
+def test_secret_size_limit_is_lower_than_config_limit() -> None:
+    (error,) = refused(container(top="secrets: {c: {environment: KEY}}"), KEY="x" * 512001)
+    assert "'c' is 512001 bytes, but a secret is limited to 512000 bytes (500 KiB)" in error
 
 
-def test_processes_have_named_volumes_and_services_commands_around_backups() -> None:
+def test_process_supports_named_volumes_and_backup_commands() -> None:
     spec = load(
         "services:\n  a:\n    command: x\n"
         "    volumes: ['data:/data:ro', {source: old, target: /old}]\n"
         "    x-backup: {before: 'sync; sync'}\n    deploy: {labels: {a: b}}\n"
         "volumes: {data: {driver: shared}, old: {external: true}}\n"
     ).only
-    assert [(at.source, at.driver, at.is_read_only) for at in spec.task.run.mounts] == [
+    assert [(mount.source, mount.driver, mount.is_read_only) for mount in spec.task.run.mounts] == [
         ("shop_data", "shared", True),
         ("old", "", False),
     ]

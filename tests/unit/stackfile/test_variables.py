@@ -1,4 +1,6 @@
-"""Variables in whole files: where they count, and which place is load."""
+"""Tests for variables in complete files: where they are expanded, and which location is
+reported.
+"""
 
 from __future__ import annotations
 
@@ -26,18 +28,18 @@ services:
 """
 
 
-def test_one_warning_per_variable_at_its_very_place() -> None:
-    found = load(SCRIPT % ("ONE}", "TWO}", "ONE}$THREE"))
-    assert found.warnings == (
+def test_one_warning_per_variable_with_exact_location() -> None:
+    stack = load(SCRIPT % ("ONE}", "TWO}", "ONE}$THREE"))
+    assert stack.warnings == (
         "a.yml:6:21: variable 'ONE' is not set; defaulting to an empty string",
         "a.yml:10:13: variable 'TWO' is not set; defaulting to an empty string",
         "a.yml:16:23: variable 'THREE' is not set; defaulting to an empty string",
     )
-    assert found.only.task.run.args == ("sh", "-c", "echo $HOME\né echo  \n")
-    assert found.only.task.run.env == (("NOTE", "folded text $ and \n"), ("WIDE", "one $ two "))
+    assert stack.only.task.run.args == ("sh", "-c", "echo $HOME\né echo  \n")
+    assert stack.only.task.run.env == (("NOTE", "folded text $ and \n"), ("WIDE", "one $ two "))
 
 
-def test_errors_are_at_the_dollar_sign_too() -> None:
+def test_errors_point_at_the_dollar_sign() -> None:
     assert refused(SCRIPT % ("A:?}", "B!}", "C")) == [
         "a.yml:6:21: variable 'A' must be set; set it in the environment or with --env-file",
         "a.yml:10:13: unexpected '!' after '${B'; use '${NAME}', '${NAME:-default}' or "
@@ -46,27 +48,27 @@ def test_errors_are_at_the_dollar_sign_too() -> None:
     ]
 
 
-def test_a_variable_inside_a_default_has_its_own_place() -> None:
-    found = load(service("user: x${A:-${B}}"))
-    assert found.warnings == ("a.yml:4:17: variable 'B' is not set; defaulting to an empty string",)
+def test_variable_in_default_has_its_own_location() -> None:
+    stack = load(service("user: x${A:-${B}}"))
+    assert stack.warnings == ("a.yml:4:17: variable 'B' is not set; defaulting to an empty string",)
 
 
-def test_windows_line_ends_move_no_place() -> None:
-    found = load((SCRIPT % ("ONE}", "TWO}", "THREE}")).replace("\n", "\r\n"))
-    assert [line.partition(" ")[0] for line in found.warnings] == [
+def test_crlf_line_endings_do_not_shift_locations() -> None:
+    stack = load((SCRIPT % ("ONE}", "TWO}", "THREE}")).replace("\n", "\r\n"))
+    assert [line.partition(" ")[0] for line in stack.warnings] == [
         "a.yml:6:21:",
         "a.yml:10:13:",
         "a.yml:16:17:",
     ]
 
 
-def test_keys_hold_no_variables() -> None:
-    found = load(service("environment: {$A: $A}"), A="a").only
-    assert found.task.run.env == (("$A", "a"),)
+def test_keys_are_not_interpolated() -> None:
+    spec = load(service("environment: {$A: $A}"), A="a").only
+    assert spec.task.run.env == (("$A", "a"),)
     assert "unknown key '$A'" in refused(service("$A: 1"), A="user")[0]
 
 
-def test_extension_fields_are_left_alone_but_for_what_is_taken_from_them() -> None:
+def test_extension_fields_are_interpolated_only_where_used() -> None:
     text = """\
         x-log: &log {max-file: "${N}"}
         x-other: $(date) $NOPE
@@ -78,24 +80,24 @@ def test_extension_fields_are_left_alone_but_for_what_is_taken_from_them() -> No
             logging: {options: *log}
             x-engine: ${ENGINE}
         """
-    found = load(text, N="7", ENGINE="process")
-    assert found.only.task.run.log.max_files == 7
-    assert found.only.task.run.env == (("x-b", "7"),)
-    assert found.warnings == ()
+    stack = load(text, N="7", ENGINE="process")
+    assert stack.only.task.run.log.max_files == 7
+    assert stack.only.task.run.env == (("x-b", "7"),)
+    assert stack.warnings == ()
 
 
-def test_a_service_may_be_called_like_a_map_of_names() -> None:
-    found = load(service("x-note: $NOPE", name="labels"))
-    assert (found.only.name, found.warnings) == ("shop_labels", ())
+def test_service_can_be_named_labels() -> None:
+    stack = load(service("x-note: $NOPE", name="labels"))
+    assert (stack.only.name, stack.warnings) == ("shop_labels", ())
 
 
-def test_where_dollar_signs_can_not_be_told_apart_the_scalar_is_named() -> None:
-    found = load(service('user: "\\x24$A $B"'))
-    assert found.warnings == ("a.yml:4:11: variable 'B' is not set; defaulting to an empty string",)
-    assert found.only.task.run.user == "$A "
+def test_ambiguous_dollar_sign_location_falls_back_to_the_scalar() -> None:
+    stack = load(service('user: "\\x24$A $B"'))
+    assert stack.warnings == ("a.yml:4:11: variable 'B' is not set; defaulting to an empty string",)
+    assert stack.only.task.run.user == "$A "
 
 
-def test_what_is_empty_is_a_value() -> None:
+def test_empty_variable_is_a_value() -> None:
     assert load(service("environment: {A: $E}"), E="", A="env").only.task.run.env == (("A", ""),)
     assert load(service("user: $E"), E="null").only.task.run.user == "null"
     assert refused(service("deploy: {replicas: $E}"), E="") == [
@@ -115,13 +117,15 @@ def test_what_is_empty_is_a_value() -> None:
         ),
     ],
 )
-def test_what_no_program_can_take(line: str, environ: dict[str, str], expected: str) -> None:
+def test_invalid_utf8_and_nul_are_rejected(
+    line: str, environ: dict[str, str], expected: str
+) -> None:
     assert expected in refused(service(line), **environ)[0]
 
 
 @pytest.mark.parametrize(
     "text", ["no", "on", "22:22", "0o777", "1_000", "010", "1.10", "~x", "1e3"]
 )
-def test_a_scalar_is_what_is_written(text: str) -> None:
-    found = load(service(f"environment: {{A: {text}}}", f"user: {text}")).only.task.run
-    assert (found.env, found.user) == ((("A", text),), text)
+def test_scalars_are_kept_verbatim(text: str) -> None:
+    run = load(service(f"environment: {{A: {text}}}", f"user: {text}")).only.task.run
+    assert (run.env, run.user) == ((("A", text),), text)

@@ -1,4 +1,4 @@
-"""What is written reads as the same stack again."""
+"""Tests that a rendered stack parses back to the same stack."""
 
 from __future__ import annotations
 
@@ -133,11 +133,11 @@ proxying: st.SearchStrategy[dict[str, Any]] = st.fixed_dictionaries(
 @st.composite
 def stacks(draw: st.DrawFn) -> StackSpec:
     services: list[spec.ServiceSpec] = []
-    made = draw(st.sets(st.sampled_from(NETWORKS)) if draw(st.booleans()) else st.just(set()))
-    made = made or {"s_default"}
-    outer = draw(st.sets(st.sampled_from(NETWORKS), max_size=2)) - made
+    created = draw(st.sets(st.sampled_from(NETWORKS)) if draw(st.booleans()) else st.just(set()))
+    created = created or {"s_default"}
+    external = draw(st.sets(st.sampled_from(NETWORKS), max_size=2)) - created
     for name in draw(st.lists(NAME, min_size=1, max_size=2, unique=True)):
-        taken = draw(st.lists(st.integers(1, 65535), max_size=3, unique=True))
+        published_ports = draw(st.lists(st.integers(1, 65535), max_size=3, unique=True))
         ports = tuple(
             spec.Port(
                 target=draw(st.integers(1, 65535)),
@@ -150,14 +150,14 @@ def stacks(draw: st.DrawFn) -> StackSpec:
                 protocol=protocol,
                 **(draw(proxying) if protocol is spec.Protocol.TCP else {}),
             )
-            for port in taken
+            for port in published_ports
             for is_ingress in [draw(st.booleans())]
             for protocol in [draw(st.sampled_from(spec.Protocol))]
         )
         if services:
             ports = ()
         mode = draw(st.sampled_from(spec.ServiceMode))
-        task = replace(draw(tasks), networks=draw(uses(name, sorted([*made, *outer]))))
+        task = replace(draw(tasks), networks=draw(uses(name, sorted([*created, *external]))))
         schedule = draw(st.none() | schedules) if mode.is_job else None
         if schedule and schedule.overlap is Overlap.ALLOW:
             # Validation rejects overlapping runs of a job that stops on disconnect.
@@ -184,16 +184,17 @@ def stacks(draw: st.DrawFn) -> StackSpec:
     return StackSpec(
         name="s",
         services=tuple(services),
-        networks=tuple(draw(network(name)) for name in sorted(made & used)),
+        networks=tuple(draw(network(name)) for name in sorted(created & used)),
     )
 
 
 @st.composite
 def uses(draw: st.DrawFn, short_name: str, names: list[str]) -> tuple[spec.NetworkUse, ...]:
     chosen = draw(st.lists(st.sampled_from(names), min_size=1, max_size=3, unique=True))
-    more = st.lists(st.sampled_from(["x", "y.z", "W-1"]), max_size=2, unique=True)
+    aliases = st.lists(st.sampled_from(["x", "y.z", "W-1"]), max_size=2, unique=True)
     return tuple(
-        spec.NetworkUse(network=name, aliases=(short_name, *draw(more))) for name in sorted(chosen)
+        spec.NetworkUse(network=name, aliases=(short_name, *draw(aliases)))
+        for name in sorted(chosen)
     )
 
 
@@ -224,28 +225,28 @@ def written(values: Any) -> list[str]:
     ]
 
 
-def test_signs_that_end_lines_in_unicode_are_read_as_they_were_written() -> None:
+def test_unicode_line_separators_round_trip() -> None:
     text = "a\x85b\u2028\u2029ü"
-    for shows_all in (False, True):
-        assert yaml.safe_load(to_yaml([text], allow_unicode=shows_all)) == [text]
+    for allow_unicode in (False, True):
+        assert yaml.safe_load(to_yaml([text], allow_unicode=allow_unicode)) == [text]
 
 
 @whole_files
 @given(stacks())
-def test_any_stack_reads_as_it_was_written(stack: StackSpec) -> None:
-    yaml_text, wide_text, _ = written(stack_values(stack))
+def test_any_stack_round_trips(stack: StackSpec) -> None:
+    yaml_text, unicode_text, _ = written(stack_values(stack))
     assert again(yaml_text) == stack
-    assert again(wide_text) == stack
+    assert again(unicode_text) == stack
 
 
-def test_a_file_with_every_key_reads_as_it_was_written() -> None:
-    found = load(FULL, TZ="UTC").spec
-    for text in written(stack_values(found)):
-        assert again(text) == found
+def test_file_with_every_key_round_trips() -> None:
+    stack = load(FULL, TZ="UTC").spec
+    for text in written(stack_values(stack)):
+        assert again(text) == stack
 
 
-def test_only_what_is_said_is_written_in_one_form() -> None:
-    found = load(
+def test_output_is_canonical_and_omits_defaults() -> None:
+    stack = load(
         service(
             "environment: [B=$$2, A=1]",
             "healthcheck: {test: probe, interval: 90s}",
@@ -253,7 +254,7 @@ def test_only_what_is_said_is_written_in_one_form() -> None:
             "ports: ['81:80']",
         )
     )
-    assert stack_values(found.spec) == {
+    assert stack_values(stack.spec) == {
         "name": "shop",
         "services": {
             "a": {
@@ -270,8 +271,8 @@ def test_only_what_is_said_is_written_in_one_form() -> None:
     }
 
 
-def test_networks_are_written_by_their_keys() -> None:
-    found = load(
+def test_networks_are_rendered_under_unique_keys() -> None:
+    stack = load(
         """\
         networks:
           front: {internal: true}
@@ -284,7 +285,7 @@ def test_networks_are_written_by_their_keys() -> None:
           c: {command: x}
         """
     ).spec
-    values = stack_values(found)
+    values = stack_values(stack)
     assert values["networks"] == {
         "front": {"internal": True},
         "backbone": {"name": "backbone"},
@@ -296,27 +297,27 @@ def test_networks_are_written_by_their_keys() -> None:
     assert services["b"]["networks"] == {"front": {"aliases": ["bee"]}}
     assert services["c"]["networks"] == {"shop_default": None}
     for text in written(values):
-        assert read([StackText("again.yml", text)], ReadOptions({})).spec == found
+        assert read([StackText("again.yml", text)], ReadOptions({})).spec == stack
 
 
-def test_the_default_network_is_written_only_where_something_is_said_of_it() -> None:
+def test_default_network_is_rendered_only_if_customized() -> None:
     assert "networks" not in stack_values(load(service()).spec)
     values = stack_values(load("networks: {default: {attachable: true}}\n" + service()).spec)
     assert values["networks"] == {"default": {"attachable": True}}
     assert "networks" not in values["services"]["a"]
 
 
-def test_without_variables_put_in_the_files_still_mean_the_same() -> None:
+def test_uninterpolated_output_is_equivalent() -> None:
     files = (
         FULL,
         service("user: ${U:-me}", "ports: ['82:82']", command="command: x $$y ${A}", name="web"),
     )
-    reading = ReadOptions({"A": "a"}, name="shop", directory="/srv")
-    values = raw_values(texts(*files), reading)
+    options = ReadOptions({"A": "a"}, name="shop", directory="/srv")
+    values = raw_values(texts(*files), options)
     assert values["services"]["web"]["user"] == "${U:-me}"
     for text in written(values):
-        found = read([StackText("again.yml", text)], reading).spec
-        assert found == read(texts(*files), reading).spec
+        stack = read([StackText("again.yml", text)], options).spec
+        assert stack == read(texts(*files), options).spec
 
 
 @pytest.mark.parametrize(
@@ -329,5 +330,5 @@ def test_without_variables_put_in_the_files_still_mean_the_same() -> None:
         ("[true, True, no, null, ~, '', 'null']", [True, "True", "no", None, None, "", "null"]),
     ],
 )
-def test_plain_values_come_out_as_they_went_in(text: str, expected: list[object]) -> None:
+def test_plain_scalars_round_trip(text: str, expected: list[object]) -> None:
     assert tree_values(compose(text, "f")) == expected

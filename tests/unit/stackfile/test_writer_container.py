@@ -1,4 +1,4 @@
-"""What is written of containers reads as the same stack again."""
+"""Tests that a rendered stack of containers parses back to the same stack."""
 
 from __future__ import annotations
 
@@ -101,7 +101,7 @@ plain = st.builds(
     cpu_realtime_runtime=NUMBERS,
     cpuset=each("", "0-2,5"),
     block_weight=each(None, 10, 500),
-    # One of a kind; kinds are written together.
+    # At most one, because the writer groups limits by kind.
     block_limits=st.lists(block_limits, max_size=1).map(tuple),
     cgroup_parent=each("", "/a$b"),
     cgroupns_mode=each("", "host", "private"),
@@ -156,8 +156,8 @@ def _is_short(mount: storage.Mount) -> bool:
 
 def uses(*names: str) -> st.SearchStrategy[tuple[storage.FileReference, ...]]:
     use = st.builds(
-        lambda name, target, **more: storage.FileReference(
-            name=name, target=f"/{name}{target}", **more
+        lambda name, target, **fields: storage.FileReference(
+            name=name, target=f"/{name}{target}", **fields
         ),
         each(*names),
         each("", "/x"),
@@ -165,7 +165,7 @@ def uses(*names: str) -> st.SearchStrategy[tuple[storage.FileReference, ...]]:
         gid=each("0", "6"),
         mode=each(0o444, 0o400, 0),
     )
-    return st.lists(use, max_size=2, unique_by=lambda at: at.name).map(tuple)
+    return st.lists(use, max_size=2, unique_by=lambda reference: reference.name).map(tuple)
 
 
 @st.composite
@@ -185,7 +185,7 @@ def services(draw: st.DrawFn) -> ServiceSpec:
         args=draw(WORDS),
         working_dir=draw(each("", "/$a")),
         stop_signal=draw(each("", "SIGTERM", "SIGQUIT")),
-        health=draw(st.none() | health | health.map(lambda found: replace(found, test=()))),
+        health=draw(st.none() | health | health.map(lambda check: replace(check, test=()))),
         log=spec.LogPolicy() if log else task.run.log,
         container=settings_,
         mounts=draw(mounts),
@@ -203,13 +203,13 @@ def services(draw: st.DrawFn) -> ServiceSpec:
 
 
 def again(values: Any) -> ParsedStack:
-    reading = ReadOptions({"KEY": "k"}, directory="/elsewhere", open=BESIDE.__getitem__)
-    return read([StackText("again.yml", to_yaml(values, allow_unicode=False))], reading)
+    options = ReadOptions({"KEY": "k"}, directory="/elsewhere", open=BESIDE.__getitem__)
+    return read([StackText("again.yml", to_yaml(values, allow_unicode=False))], options)
 
 
 @whole_files
 @given(services())
-def test_any_containers_read_as_they_were_written(service: ServiceSpec) -> None:
+def test_any_container_service_round_trips(service: ServiceSpec) -> None:
     used = bool(service.task.networks)
     networks = (spec.NetworkSpec(name="s_default"),) if used else ()
     stack = StackSpec(name="s", services=(service,), networks=networks)
@@ -217,7 +217,7 @@ def test_any_containers_read_as_they_were_written(service: ServiceSpec) -> None:
 
 
 @given(FULL_TEXT)
-def test_any_user_reads_as_it_was_written(user: str) -> None:
+def test_any_user_round_trips(user: str) -> None:
     run = spec.RunSpec(image="a", stop_signal="", user=user)
     task = spec.TaskSpec(run=run, engine="docker", networks=(spec.NetworkUse(network="n"),))
     service = ServiceSpec(name="s_a", task=replace(task, networks=_named("n", "a")))
@@ -229,10 +229,10 @@ def _named(network: str, alias: str) -> tuple[spec.NetworkUse, ...]:
     return (spec.NetworkUse(network=network, aliases=(alias,)),)
 
 
-def test_what_is_made_with_a_stack_is_written_by_where_it_is_from() -> None:
+def test_configs_and_secrets_are_rendered_with_their_source() -> None:
     lines = ("configs: [site, greet]", "secrets: [key, file, outer]")
-    found = load(a_container(*lines, top=FILES), WHO="$you", KEY="k").read
-    values = stack_values(found.spec, found.origins)
+    stack = load(a_container(*lines, top=FILES), WHO="$you", KEY="k").read
+    values = stack_values(stack.spec, stack.origins)
     assert values["configs"] == {
         "site": {"file": "/srv/site.conf", "labels": {"a": "b"}},
         "greeting": {"content": "hello $$you\n", "name": "greeting"},
@@ -244,16 +244,16 @@ def test_what_is_made_with_a_stack_is_written_by_where_it_is_from() -> None:
     }
     second = again(values)
     assert (second.configs, second.secrets, second.spec) == (
-        found.configs,
-        found.secrets,
-        found.spec,
+        stack.configs,
+        stack.secrets,
+        stack.spec,
     )
 
 
-def test_volumes_are_written_by_their_keys() -> None:
+def test_volumes_are_rendered_under_their_keys() -> None:
     line = "volumes: ['data:/a', 'named:/b', 'out:/c', '/d']"
-    found = load(a_container(line, top=TOP)).read
-    values = stack_values(found.spec)
+    stack = load(a_container(line, top=TOP)).read
+    values = stack_values(stack.spec)
     assert values["volumes"] == {
         "data": None,
         "out": {"name": "out"},
@@ -265,23 +265,23 @@ def test_volumes_are_written_by_their_keys() -> None:
         },
     }
     assert values["x-engine"] == "docker"
-    assert again(values).spec == found.spec
+    assert again(values).spec == stack.spec
 
 
-def test_services_of_two_engines_are_written_with_theirs() -> None:
-    found = load(
+def test_mixed_engines_are_rendered_per_service() -> None:
+    stack = load(
         """\
         services:
           a: {image: nginx, x-engine: docker}
           b: {command: x}
         """
     ).spec
-    values = stack_values(found)
-    assert [each["x-engine"] for each in values["services"].values()] == ["docker", "process"]
-    assert again(values).spec == found
+    values = stack_values(stack)
+    assert [entry["x-engine"] for entry in values["services"].values()] == ["docker", "process"]
+    assert again(values).spec == stack
 
 
-def test_devices_are_written_as_other_readers_take_them() -> None:
+def test_devices_are_rendered_in_docker_compatible_form() -> None:
     line = "devices: [/dev/a, '/dev/b:/dev/c', '/dev/d:r', nvidia.com/gpu=all]"
     devices = stack_values(load(a_container(line)).spec)["services"]["a"]["devices"]
     assert devices == ["/dev/a", "/dev/b:/dev/c:rwm", "/dev/d:/dev/d:r", "nvidia.com/gpu=all"]

@@ -1,1 +1,1 @@
-"""Tests of test helpers."""
+"""Tests for the test helpers."""

@@ -1,4 +1,4 @@
-"""Service specs as Docker's clients post them, and what their bodies have in common."""
+"""Hypothesis strategies and helpers for service specs as Docker clients post them."""
 
 from __future__ import annotations
 
@@ -27,14 +27,18 @@ def each(*values: Any) -> st.SearchStrategy[Any]:
 
 
 def record(**keys: st.SearchStrategy[Any]) -> st.SearchStrategy[dict[str, Any]]:
-    """Objects with some of these keys; clients may say null for any."""
-    return st.fixed_dictionaries({}, optional={name: st.none() | of for name, of in keys.items()})
+    """Generate objects with a subset of these keys. Clients may send null for any key."""
+    return st.fixed_dictionaries(
+        {}, optional={name: st.none() | strategy for name, strategy in keys.items()}
+    )
 
 
 def item(_needed: dict[str, Any], **keys: st.SearchStrategy[Any]) -> st.SearchStrategy[Any]:
-    """Items of a list, which have some keys always."""
-    needed = {name: st.just(of) if isinstance(of, str) else of for name, of in _needed.items()}
-    return st.fixed_dictionaries(needed, optional=keys)
+    """Generate list items, which always have the required keys."""
+    required = {
+        name: st.just(value) if isinstance(value, str) else value for name, value in _needed.items()
+    }
+    return st.fixed_dictionaries(required, optional=keys)
 
 
 def several(of: st.SearchStrategy[Any]) -> st.SearchStrategy[list[Any]]:
@@ -187,45 +191,47 @@ POSTED = st.builds(
         EndpointSpec=record(Mode=each("", "vip", "dnsrr"), Ports=several(PORT)),
     ),
 )
-# Keys that Docker's Go clients also send if the value is empty.
+# Keys that Docker's Go clients send even if the value is empty.
 _ALWAYS = """
 Replicas MaxConcurrent TotalCompletions Global GlobalJob Replicated ReplicatedJob Init
 StopGracePeriod Delay MaxAttempts Window Parallelism MaxFailureRatio Order ForceUpdate File Name UID
 GID Mode Hard Soft SecretID SecretName ConfigID ConfigName
 """
-# Maps whose keys are users' own.
+# Maps with user-defined keys.
 _MAPS = ("Labels", "DriverOpts", "Options", "Sysctls")
 
 
 def missing(sent: Any, kept: Any, path: str = "") -> list[str]:
-    """The paths of all that isn't empty in what was sent, and isn't the same in what was kept."""
+    """Return the paths of non-empty values in `sent` that differ in `stored`."""
     if is_empty(sent) or path.endswith("Consistency"):
         return []
     if isinstance(sent, Mapping) and isinstance(kept, Mapping):
         return [
-            found
+            lost
             for name, value in sent.items()
-            for found in missing(value, kept.get(name, find(kept, name)), f"{path}.{name}")
+            for lost in missing(value, kept.get(name, find(kept, name)), f"{path}.{name}")
         ]
     if isinstance(sent, list) and isinstance(kept, list) and len(sent) == len(kept):
         pairs = enumerate(zip(sent, kept, strict=True))
-        return [found for at, pair in pairs for found in missing(*pair, f"{path}[{at}]")]
+        return [lost for index, pair in pairs for lost in missing(*pair, f"{path}[{index}]")]
     return [] if sent == kept else [path]
 
 
 def by_go(value: Any, unknown: tuple[str, ...] = (), parent: str = "") -> Any:
-    """What a client in Go posts of what it has read: it leaves out most empty values, and keys that
-    are unknown to it, such as "Healthcheck.StartInterval"."""
+    """Return what a Go client posts after reading `value`.
+
+    It omits most empty values, and keys that it does not know, such as "Healthcheck.StartInterval".
+    """
     if isinstance(value, list):
-        return [by_go(each, unknown, parent) for each in value]
+        return [by_go(element, unknown, parent) for element in value]
     if not isinstance(value, Mapping):
         return value
     return {
-        name: of if name in _MAPS else by_go(of, unknown, name)
-        for name, of in value.items()
+        name: child if name in _MAPS else by_go(child, unknown, name)
+        for name, child in value.items()
         if f"{parent}.{name}" not in unknown
-        and of is not None
-        and (name in _ALWAYS.split() or of not in ("", 0, [], {}))
+        and child is not None
+        and (name in _ALWAYS.split() or child not in ("", 0, [], {}))
     }
 
 
@@ -238,7 +244,7 @@ JSON = st.recursive(
 
 @st.composite
 def spoiled(draw: st.DrawFn) -> Any:
-    """A spec with something else in place of one of its values."""
+    """Generate a spec in which one value is replaced with arbitrary JSON."""
     spec = draw(POSTED)
     path = draw(st.sampled_from(list(_paths(spec))))
     return _with(spec, path, draw(JSON))
@@ -247,8 +253,8 @@ def spoiled(draw: st.DrawFn) -> Any:
 def _paths(value: Any) -> Iterator[tuple[Any, ...]]:
     yield ()
     if isinstance(value, dict | list):
-        inner = value.items() if isinstance(value, dict) else enumerate(value)
-        yield from ((name, *path) for name, each in inner for path in _paths(each))
+        children = value.items() if isinstance(value, dict) else enumerate(value)
+        yield from ((name, *path) for name, child in children for path in _paths(child))
 
 
 def _with(value: Any, path: tuple[Any, ...], new: Any) -> Any:

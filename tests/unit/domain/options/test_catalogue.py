@@ -1,4 +1,4 @@
-"""Every field of a service has a row, and no name stands for two things."""
+"""Tests that every service field has an option, and that option names are unique."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from skep.domain.spec.service import (
 )
 from skep.domain.spec.storage import FileReference, Mount, MountKind
 
-# What users don't say.
+# Fields that users do not set.
 APART = {
     *("name", "task.engine", "task.run.image_digest", "task.run.health.unset"),
     *("written_defaults", "fencing"),
@@ -46,33 +46,35 @@ def fields(of: msgspec.Struct, path: str = "") -> Iterator[str]:
             yield f"{path}{name}"
 
 
-def test_every_field_has_a_row() -> None:
+def test_every_field_has_an_option() -> None:
     assert {option.field for option in SERVICE} == set(fields(DEFAULT_SPEC)) - APART
 
 
-def test_every_field_of_an_item_has_a_row() -> None:
+def test_every_item_field_has_an_option() -> None:
     for option in SERVICE:
-        of = option.type
-        if of.kind is not None:
-            assert {each.field for each in of.options} == set(of.kind.__struct_fields__)
+        item_type = option.type
+        if item_type.kind is not None:
+            assert {item_option.field for item_option in item_type.options} == set(
+                item_type.kind.__struct_fields__
+            )
 
 
-def test_what_says_nothing_is_for_admins() -> None:
-    """Also a field that has no row at all."""
+def test_options_are_admin_only_by_default() -> None:
+    """This includes fields that have no option at all."""
     port = Port(target=80, published=8080, name="http")
-    rows = (Option("target", TEXT).allow_deployers(), Option("published", TEXT, "published"))
-    assert list(iter_admin_only(port, rows)) == [
+    options = (Option("target", TEXT).allow_deployers(), Option("published", TEXT, "published"))
+    assert list(iter_admin_only(port, options)) == [
         ("published", "the option 'published'"),
         ("name", "the option 'name'"),
     ]
 
 
-def test_what_a_deployer_may_not_do_a_hook_may_not_do_either() -> None:
+def test_admin_only_options_also_apply_to_hooks() -> None:
     hooks = (Hook(command=("a",), user="root"), Hook(command=("a",), is_privileged=True))
     for kind in ("pre_start", "post_start", "pre_stop"):
         task = replace(DEFAULT_SPEC.task, run=replace(RunSpec(), **{kind: hooks}))
-        found = dict(iter_admin_only(replace(DEFAULT_SPEC, task=task), SERVICE, DEFAULT_SPEC))
-        assert found == {f"task.run.{kind}[1].is_privileged": "the option 'privileged'"}
+        restricted = dict(iter_admin_only(replace(DEFAULT_SPEC, task=task), SERVICE, DEFAULT_SPEC))
+        assert restricted == {f"task.run.{kind}[1].is_privileged": "the option 'privileged'"}
 
 
 @pytest.mark.parametrize("name", ["key", "docker", "engine"])
@@ -126,9 +128,9 @@ FULL = ServiceSpec(
 
 
 @pytest.mark.parametrize("spec", [FULL, ServiceSpec(name="a", task=TaskSpec(run=RunSpec()))])
-def test_docker_s_form_of_a_service_means_the_same(spec: ServiceSpec) -> None:
-    found = json.loads(json.dumps(service_to_swarm_view(spec)))
-    again = service_from_docker(found)
-    assert service_to_swarm_view(again) == service_to_swarm_view(spec)
+def test_service_round_trips_through_docker_format(spec: ServiceSpec) -> None:
+    data = json.loads(json.dumps(service_to_swarm_view(spec)))
+    parsed = service_from_docker(data)
+    assert service_to_swarm_view(parsed) == service_to_swarm_view(spec)
     if spec is FULL:
-        assert again == spec
+        assert parsed == spec

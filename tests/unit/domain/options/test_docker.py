@@ -1,5 +1,7 @@
-"""What Docker's clients post of a service is in the spec, or refused; and what they read and post
-back changes nothing."""
+"""Tests for converting between Docker's service specs and Skep's.
+
+Every posted value is either stored or rejected, and posting a spec back unmodified changes nothing.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +39,7 @@ from tests.unit.stackfile.test_writer_container import services
 REFERENCE = shared("reference")
 SPECS = services() | stacks().map(lambda stack: stack.services[0])
 UNSET = ("interval_ns", "timeout_ns", "start_interval_ns")
-# An API version of before these keys, as Debian's client has it.
+# An API version that predates these keys. Debian's Docker client uses it.
 OLD_API = 41
 NEW_KEYS = (
     *("Privileges.NoNewPrivileges", "Privileges.Seccomp", "Privileges.AppArmor"),
@@ -49,12 +51,12 @@ RUN = "TaskTemplate.ContainerSpec"
 
 
 def read_back(spec: ServiceSpec) -> Any:
-    """Docker's form of a spec, as it arrives at a client."""
+    """Return a spec in Docker's format, as a client receives it."""
     return json.loads(json.dumps(service_to_swarm_view(spec)))
 
 
 def body(path: str, value: Any) -> dict[str, Any]:
-    """A spec with this value at a path."""
+    """Return a request body that has `value` at `path`."""
     for name in reversed(path.split(".")):
         value = {name: value}
     return {"Name": "a", **value}
@@ -64,21 +66,21 @@ def body(path: str, value: Any) -> dict[str, Any]:
 
 
 @given(POSTED)
-def test_what_was_posted_is_what_is_read(posted: Any) -> None:
-    found = read_back(service_from_docker(posted))
-    assert missing(posted, found) == []
-    assert read_back(service_from_docker(found)) == found
+def test_created_spec_reads_back_as_posted(posted: Any) -> None:
+    stored = read_back(service_from_docker(posted))
+    assert missing(posted, stored) == []
+    assert read_back(service_from_docker(stored)) == stored
 
 
 @whole_files
 @given(POSTED, SPECS)
-def test_what_was_posted_as_an_update_is_what_is_read(posted: Any, present: ServiceSpec) -> None:
+def test_updated_spec_reads_back_as_posted(posted: Any, present: ServiceSpec) -> None:
     assert missing(posted, read_back(service_from_docker(posted, present))) == []
 
 
 @whole_files
 @given(SPECS)
-def test_posting_what_was_read_changes_nothing(spec: ServiceSpec) -> None:
+def test_posting_unmodified_spec_changes_nothing(spec: ServiceSpec) -> None:
     posted = read_back(spec)
     assert service_from_docker(posted, spec) == spec
     assert service_from_docker(by_go(posted), spec) == spec
@@ -89,16 +91,16 @@ def test_posting_what_was_read_changes_nothing(spec: ServiceSpec) -> None:
 
 
 @given(spoiled())
-def test_any_json_is_a_spec_or_refused(posted: Any) -> None:
+def test_arbitrary_json_is_parsed_or_rejected(posted: Any) -> None:
     try:
         spec = service_from_docker(posted)
     except BadValue:
         return
     encode(spec)
-    # Some clients put keys of their own beside those of a spec.
-    own = read_back(spec)
-    posted = {name: value for name, value in posted.items() if find(own, name) is not None}
-    assert missing(posted, own) == []
+    # Some clients send extra top-level keys alongside the spec.
+    stored = read_back(spec)
+    posted = {name: value for name, value in posted.items() if find(stored, name) is not None}
+    assert missing(posted, stored) == []
 
 
 def _recorded() -> list[Path]:
@@ -106,8 +108,8 @@ def _recorded() -> list[Path]:
     return sorted(path for name in names for path in REFERENCE.glob(name))
 
 
-@pytest.mark.skipif(not _recorded(), reason=f"there are no recorded requests in {REFERENCE}")
-def test_what_clients_have_posted_is_what_is_read() -> None:
+@pytest.mark.skipif(not _recorded(), reason=f"no recorded requests in {REFERENCE}")
+def test_recorded_client_requests_read_back_as_posted() -> None:
     count = 0
     for path in _recorded():
         request = json.loads(path.read_text("utf-8"))
@@ -123,7 +125,7 @@ def test_what_clients_have_posted_is_what_is_read() -> None:
     assert count > 40
 
 
-# --------------------------------------------------------------------------------- single settings
+# ----------------------------------------------------------------------------- individual settings
 
 
 @pytest.mark.parametrize(
@@ -136,7 +138,7 @@ def test_what_clients_have_posted_is_what_is_read() -> None:
         ("Mode.GlobalJob", {}, "mode", ServiceMode.GLOBAL_JOB),
         (f"{RUN}.Command", ["a"], "task.run.command", ("a",)),
         (f"{RUN}.Args", ["a"], "task.run.args", ("a",)),
-        # Portainer writes them so.
+        # Portainer sends networks at the top level.
         ("Networks", [{"Target": "a"}], "task.networks", (NetworkUse(network="a"),)),
         (f"{RUN}.Init", None, "task.run.container.init", None),
         (f"{RUN}.Init", False, "task.run.container.init", False),
@@ -165,7 +167,7 @@ def test_what_clients_have_posted_is_what_is_read() -> None:
         ("EndpointSpec.Ports", [{"TargetPort": 5, "PublishedPort": 0}], "ports", (Port(target=5),)),
     ],
 )
-def test_what_docker_s_names_mean(path: str, value: Any, field: str, expected: Any) -> None:
+def test_docker_keys_map_to_spec_fields(path: str, value: Any, field: str, expected: Any) -> None:
     assert value_at(service_from_docker(body(path, value)), field) == expected
 
 
@@ -216,7 +218,7 @@ def test_what_docker_s_names_mean(path: str, value: Any, field: str, expected: A
         ("Name", "\ud800", "Name: .* unpaired surrogate"),
     ],
 )
-def test_what_skep_lacks_is_refused(path: str, value: Any, error: str) -> None:
+def test_unsupported_or_invalid_setting_is_rejected(path: str, value: Any, error: str) -> None:
     with pytest.raises(BadValue, match=error):
         service_from_docker(body(path, value))
 
@@ -225,11 +227,11 @@ def test_unknown_keys_may_be_empty() -> None:
     assert service_from_docker(body(f"{RUN}.New", {"A": {"B": 0}, "C": []})).name == "a"
 
 
-def test_keys_beside_those_of_a_spec_are_ignored() -> None:
+def test_unknown_top_level_keys_are_ignored() -> None:
     assert service_from_docker(body("registryId", 5)).name == "a"
 
 
-def test_networks_of_the_template_count_first() -> None:
+def test_task_template_networks_take_precedence() -> None:
     data = body("TaskTemplate.Networks", [{"Target": "a"}])
     data["networks"] = [{"Target": "b"}]
     assert [use.network for use in service_from_docker(data).task.networks] == ["a"]
@@ -238,22 +240,22 @@ def test_networks_of_the_template_count_first() -> None:
 # ----------------------------------------------------------------------------------------- updates
 
 
-def test_an_update_keeps_what_docker_has_no_name_for() -> None:
+def test_update_keeps_settings_that_docker_cannot_express() -> None:
     ports = (
         Port(target=80, published=8080, balance=Balance.LEAST_CONNECTIONS),
         Port(target=81, host_ip="127.0.0.1"),
     )
     hooks = (Hook(command=("join", "now"), env=(("A", "1"),)),)
     run = RunSpec(args=("x",), pre_start=hooks, post_start=hooks, pre_stop=hooks)
-    present = ServiceSpec(name="a", task=TaskSpec(run=run), ports=ports)
-    data = read_back(present)
+    current = ServiceSpec(name="a", task=TaskSpec(run=run), ports=ports)
+    data = read_back(current)
     assert data["TaskTemplate"]["ContainerSpec"]["Image"] == "process"
     data["EndpointSpec"]["Ports"][1]["TargetPort"] = 82
-    assert service_from_docker(data, present) == replace(present, ports=(ports[0], Port(target=82)))
+    assert service_from_docker(data, current) == replace(current, ports=(ports[0], Port(target=82)))
 
 
-def test_a_health_check_is_read_as_it_was_written() -> None:
-    """Ansible takes every other key, and every missing one, for a change."""
+def test_health_check_reads_back_with_only_the_posted_keys() -> None:
+    """Ansible treats any additional or missing key as a change."""
     check: dict[str, Any] = {"Test": ["CMD", "true"], "Retries": 3}
     body = {"Name": "web", "TaskTemplate": {"ContainerSpec": {"Image": "a", "Healthcheck": check}}}
     spec = service_from_docker(body)
@@ -261,17 +263,17 @@ def test_a_health_check_is_read_as_it_was_written() -> None:
     assert health is not None
     assert (health.retries, health.timeout_ns) == (3, 30 * SECOND_NS)
     assert service_to_swarm_view(spec)["TaskTemplate"]["ContainerSpec"]["Healthcheck"] == check
-    later = with_value(spec, "task.run.health.timeout_ns", SECOND_NS)
-    found = service_to_swarm_view(later)["TaskTemplate"]["ContainerSpec"]["Healthcheck"]
-    assert found == {**check, "Timeout": SECOND_NS}
+    updated = with_value(spec, "task.run.health.timeout_ns", SECOND_NS)
+    stored = service_to_swarm_view(updated)["TaskTemplate"]["ContainerSpec"]["Healthcheck"]
+    assert stored == {**check, "Timeout": SECOND_NS}
 
 
-def test_what_an_update_leaves_out_has_its_default_again() -> None:
+def test_update_resets_omitted_fields_to_defaults() -> None:
     run = RunSpec(image="a", args=("x",), stop_grace_ns=0, env=(("A", "1"),))
-    present = ServiceSpec(name="a", replicas=3, task=TaskSpec(run=run, engine="docker"))
-    found = service_from_docker(body(f"{RUN}.Image", "a"), present)
+    current = ServiceSpec(name="a", replicas=3, task=TaskSpec(run=run, engine="docker"))
+    updated = service_from_docker(body(f"{RUN}.Image", "a"), current)
     plain = RunSpec(image="a", stop_signal="")
-    assert found == ServiceSpec(name="a", replicas=3, task=TaskSpec(run=plain, engine="docker"))
+    assert updated == ServiceSpec(name="a", replicas=3, task=TaskSpec(run=plain, engine="docker"))
 
 
 @pytest.mark.parametrize(
@@ -286,54 +288,54 @@ def test_what_an_update_leaves_out_has_its_default_again() -> None:
         ({"Global": {}}, (ServiceMode.GLOBAL, 1, None)),
     ],
 )
-def test_an_update_without_a_number_of_replicas_keeps_it(mode: Any, expected: Any) -> None:
-    present = ServiceSpec(name="a", replicas=4, task=TaskSpec(run=RunSpec()))
-    found = service_from_docker({"Name": "a", "Mode": mode}, present)
-    assert (found.mode, found.replicas, found.max_concurrent) == expected
+def test_update_without_replicas_keeps_replica_count(mode: Any, expected: Any) -> None:
+    current = ServiceSpec(name="a", replicas=4, task=TaskSpec(run=RunSpec()))
+    updated = service_from_docker({"Name": "a", "Mode": mode}, current)
+    assert (updated.mode, updated.replicas, updated.max_concurrent) == expected
 
 
 @pytest.mark.parametrize(
     ("numbers", "expected"),
     [({}, (4, None)), ({"MaxConcurrent": 2}, (2, 2)), ({"TotalCompletions": 5}, (5, 1))],
 )
-def test_an_update_without_a_job_s_numbers_keeps_them(numbers: Any, expected: Any) -> None:
+def test_update_without_job_counts_keeps_them(numbers: Any, expected: Any) -> None:
     job = ServiceSpec(
         name="a", mode=ServiceMode.REPLICATED_JOB, replicas=4, task=TaskSpec(run=RunSpec())
     )
-    found = service_from_docker({"Name": "a", "Mode": {"ReplicatedJob": numbers}}, job)
-    assert (found.replicas, found.max_concurrent) == expected
+    updated = service_from_docker({"Name": "a", "Mode": {"ReplicatedJob": numbers}}, job)
+    assert (updated.replicas, updated.max_concurrent) == expected
 
 
-def test_a_digest_belongs_to_its_image() -> None:
+def test_changing_image_clears_digest() -> None:
     run = RunSpec(image="a", image_digest=DIGEST)
-    present = ServiceSpec(name="a", task=TaskSpec(run=run, engine="docker"))
-    data = read_back(present)
+    current = ServiceSpec(name="a", task=TaskSpec(run=run, engine="docker"))
+    data = read_back(current)
     data["TaskTemplate"]["ContainerSpec"]["Image"] = "b"
-    found = service_from_docker(data, present).task.run
-    assert (found.image, found.image_digest) == ("b", "")
+    updated = service_from_docker(data, current).task.run
+    assert (updated.image, updated.image_digest) == ("b", "")
 
 
-def test_more_tasks_of_a_job_leave_its_limit_as_it_was_read() -> None:
+def test_raising_total_completions_keeps_max_concurrent() -> None:
     job = ServiceSpec(
         name="a", mode=ServiceMode.REPLICATED_JOB, replicas=4, task=TaskSpec(run=RunSpec())
     )
     data = read_back(job)
     data["Mode"]["ReplicatedJob"]["TotalCompletions"] = 6
-    found = service_from_docker(data, job)
-    assert (found.replicas, found.max_concurrent) == (6, 4)
+    updated = service_from_docker(data, job)
+    assert (updated.replicas, updated.max_concurrent) == (6, 4)
 
 
-def test_security_options_that_docker_lacks_stay() -> None:
+def test_update_keeps_security_options_that_docker_cannot_express() -> None:
     container = ContainerSpec(security_opt=("systempaths=unconfined", "label=disable"))
     run = RunSpec(image="a", container=container)
-    present = ServiceSpec(name="a", task=TaskSpec(run=run, engine="docker"))
-    data = read_back(present)
+    current = ServiceSpec(name="a", task=TaskSpec(run=run, engine="docker"))
+    data = read_back(current)
     data["TaskTemplate"]["ContainerSpec"]["Privileges"] = {"NoNewPrivileges": True}
-    found = service_from_docker(data, present).task.run.container
-    assert found.security_opt == ("systempaths=unconfined", "no-new-privileges=true")
+    updated = service_from_docker(data, current).task.run.container
+    assert updated.security_opt == ("systempaths=unconfined", "no-new-privileges=true")
 
 
-def test_networks_are_known_by_name() -> None:
+def test_network_ids_are_resolved_to_names() -> None:
     data = body("TaskTemplate.Networks", [{"Target": "id1"}, {"Target": "back"}])
-    found = service_from_docker(data, network_name=lambda text: {"id1": "front"}.get(text, text))
-    assert found.task.networks == (NetworkUse(network="front"), NetworkUse(network="back"))
+    spec = service_from_docker(data, network_name=lambda text: {"id1": "front"}.get(text, text))
+    assert spec.task.networks == (NetworkUse(network="front"), NetworkUse(network="back"))

@@ -58,7 +58,7 @@ S = 1_000_000_000
         (values.split_templated_command, "a '{{ .Task.Slot }}'", ("a", "{{ .Task.Slot }}")),
     ],
 )
-def test_good_values(parse: Callable[[str], Any], text: str, expected: object) -> None:
+def test_valid_values(parse: Callable[[str], Any], text: str, expected: object) -> None:
     assert parse(text) == expected
 
 
@@ -96,14 +96,14 @@ def test_good_values(parse: Callable[[str], Any], text: str, expected: object) -
         (values.split_templated_command, "a {{ .Task.Slot }}", "quote the template"),
     ],
 )
-def test_bad_values(parse: Callable[[str], Any], text: str, part: str) -> None:
+def test_invalid_values(parse: Callable[[str], Any], text: str, part: str) -> None:
     with pytest.raises(values.BadValue) as caught:
         parse(text)
     assert part in str(caught.value)
 
 
 @pytest.mark.parametrize("text", ["1_0", " 1", "1.0", "0x10", "", "1" * 30])
-def test_odd_integers(text: str) -> None:
+def test_malformed_integers_are_rejected(text: str) -> None:
     with pytest.raises(values.BadValue):
         values.integer(text, 0, 100)
 
@@ -123,11 +123,11 @@ def test_odd_integers(text: str) -> None:
         (59 * S + 999_999_999, "59.999999999s"),
     ],
 )
-def test_durations_as_text(span_ns: int, text: str) -> None:
+def test_format_duration(span_ns: int, text: str) -> None:
     assert values.duration_text(span_ns) == text
     assert values.duration_ns(text) == span_ns
 
 
-def test_sizes_as_text() -> None:
+def test_format_size() -> None:
     sizes = [10 * 2**20, 2**30, 1536 * 2**20, 1000, 512 * 1024]
     assert [values.size_text(size) for size in sizes] == ["10M", "1G", "1536M", "1000", "512K"]
