@@ -1,5 +1,4 @@
-"""The actor base class: mailboxes and their policies, requests, one message at a time, work by
-key."""
+"""Tests for actors: mailbox policies, requests, sequential handling and keyed work queues."""
 
 from __future__ import annotations
 
@@ -17,7 +16,7 @@ from tests.support.simulated import in_simulation
 # ---------------------------------------------------------------------------------------- mailbox
 
 
-def test_a_full_inbox_that_refuses_says_whose_it_is() -> None:
+def test_full_mailbox_error_includes_its_name() -> None:
     mailbox: Mailbox[int] = Mailbox("scheduler", limit=2)
     mailbox.send(1)
     mailbox.send(2)
@@ -37,7 +36,7 @@ def test_messages_are_taken_in_order() -> None:
     in_simulation(body)
 
 
-def test_coalescing_keeps_the_newest_at_the_oldest_place() -> None:
+def test_coalescing_keeps_latest_message_at_original_position() -> None:
     async def body(env: Env) -> None:
         mailbox: Mailbox[tuple[str, int]] = Mailbox(
             "m", limit=2, overflow=Overflow.COALESCE, key=lambda message: message[0]
@@ -70,33 +69,35 @@ def test_urgent_messages_are_taken_first_and_stay_urgent() -> None:
     in_simulation(body)
 
 
-def test_waiting_for_room_loses_nothing_and_overflows_nothing() -> None:
+def test_waiting_senders_lose_nothing_and_respect_the_limit() -> None:
     async def body(env: Env) -> None:
         mailbox: Mailbox[int] = Mailbox("m", limit=2, overflow=Overflow.WAIT)
-        got: list[int] = []
+        received: list[int] = []
 
-        async def give(begin: int) -> None:
+        async def produce(begin: int) -> None:
             for number in range(begin, begin + 20):
                 await mailbox.put(number)
 
         async def take() -> None:
-            while len(got) < 60:
-                got.append(await mailbox.take())
+            while len(received) < 60:
+                received.append(await mailbox.take())
                 if env.rng.random() < 0.3:
                     await env.clock.sleep(0.01)
 
-        givers = [env.spawn(f"give {begin}", give(begin)) for begin in (0, 100, 200)]
+        senders = [env.spawn(f"give {start}", produce(start)) for start in (0, 100, 200)]
         await env.clock.within(10.0, env.spawn("take", take()))
-        assert all(giver.done() for giver in givers)
-        assert sorted(got) == [*range(20), *range(100, 120), *range(200, 220)]
-        for begin in (0, 100, 200):
-            assert [n for n in got if begin <= n < begin + 20] == list(range(begin, begin + 20))
+        assert all(sender.done() for sender in senders)
+        assert sorted(received) == [*range(20), *range(100, 120), *range(200, 220)]
+        for start in (0, 100, 200):
+            assert [n for n in received if start <= n < start + 20] == list(
+                range(start, start + 20)
+            )
         assert mailbox.max_depth == 2
 
     in_simulation(body)
 
 
-def test_a_full_inbox_that_waits_still_refuses_those_who_can_not_wait() -> None:
+def test_nonblocking_send_to_full_waiting_mailbox_raises() -> None:
     async def body(env: Env) -> None:
         mailbox: Mailbox[int] = Mailbox("m", limit=1, overflow=Overflow.WAIT)
         await mailbox.put(1)
@@ -106,17 +107,17 @@ def test_a_full_inbox_that_waits_still_refuses_those_who_can_not_wait() -> None:
     in_simulation(body)
 
 
-def test_cancelled_waiters_neither_lose_messages_nor_sleep_for_ever() -> None:
-    """Senders and receivers are cancelled at random moments, including their own turn."""
+def test_canceled_waiters_neither_lose_messages_nor_hang() -> None:
+    """Senders and receivers are canceled at random times, including just after they are woken."""
 
     async def body(env: Env) -> None:
         mailbox: Mailbox[int] = Mailbox("m", limit=1, overflow=Overflow.WAIT)
-        given: list[int] = []
+        sent: list[int] = []
         taken: list[int] = []
 
-        async def give(number: int) -> None:
+        async def produce(number: int) -> None:
             await mailbox.put(number)
-            given.append(number)
+            sent.append(number)
 
         async def take() -> None:
             taken.append(await mailbox.take())
@@ -126,7 +127,7 @@ def test_cancelled_waiters_neither_lose_messages_nor_sleep_for_ever() -> None:
             tasks = []
             for _ in range(3):
                 number += 1
-                tasks.append(env.spawn("give", give(number)))
+                tasks.append(env.spawn("give", produce(number)))
                 tasks.append(env.spawn("take", take()))
             if env.rng.random() < 0.5:
                 await env.clock.sleep(0.0)
@@ -135,15 +136,14 @@ def test_cancelled_waiters_neither_lose_messages_nor_sleep_for_ever() -> None:
             env.rng.choice(tasks).cancel()
             await env.clock.sleep(0.1)
             for task in tasks:
-                # Nothing waits without need: senders only for a full inbox, receivers only for an
-                # empty one.
+                # Senders wait only if the mailbox is full, and receivers only if it is empty.
                 assert task.done() or len(mailbox) in (0, mailbox.limit)
                 task.cancel()
             await env.clock.sleep(0.1)
             if len(mailbox):
                 taken.append(await mailbox.take())
-        # A sender that was cancelled after its message was accepted has still sent it.
-        assert set(given) <= set(taken)
+        # A sender that is canceled after its message was accepted still delivers that message.
+        assert set(sent) <= set(taken)
         assert len(taken) == len(set(taken))
 
     in_simulation(body, range(30))
@@ -159,7 +159,7 @@ class Question:
 
 
 class Doubler(Actor[Question]):
-    """Answers with twice the number, after as many seconds as the number says."""
+    """Replies with twice the number, after sleeping for that many seconds."""
 
     busy = 0
 
@@ -183,7 +183,7 @@ def _asking(env: Env, mailbox: Mailbox[Question], number: int) -> asyncio.Task[i
     return env.spawn("ask", ask(env, mailbox, lambda reply: Question(number, reply), 99.0))
 
 
-def test_asking_gives_the_answer_or_the_error() -> None:
+def test_ask_returns_reply_or_raises_error() -> None:
     async def body(env: Env) -> None:
         mailbox = _doubler(env)
         assert await ask(env, mailbox, lambda reply: Question(2, reply), 3.0) == 4
@@ -193,21 +193,21 @@ def test_asking_gives_the_answer_or_the_error() -> None:
     in_simulation(body)
 
 
-def test_asking_ends_at_its_deadline_and_a_late_answer_is_harmless() -> None:
+def test_ask_times_out_and_late_reply_is_ignored() -> None:
     async def body(env: Env) -> None:
         mailbox = _doubler(env)
-        begin = env.now()
+        started_at = env.now()
         for number in (3, 6):
             with pytest.raises(TimeoutError):
                 await ask(env, mailbox, lambda reply, n=number: Question(n, reply), 1.0)  # type: ignore[misc]
-        assert env.now() - begin == 2.0
+        assert env.now() - started_at == 2.0
         await env.clock.sleep(20.0)
         assert await ask(env, mailbox, lambda reply: Question(1, reply), 2.0) == 2
 
     in_simulation(body)
 
 
-def test_asking_a_full_inbox_is_refused_at_once() -> None:
+def test_ask_fails_immediately_if_mailbox_is_full() -> None:
     async def body(env: Env) -> None:
         mailbox = _doubler(env, limit=1)
         first: asyncio.Task[int] = env.spawn(
@@ -228,10 +228,10 @@ def test_asking_a_full_inbox_is_refused_at_once() -> None:
 def test_an_actor_handles_one_message_at_a_time_and_in_order() -> None:
     async def body(env: Env) -> None:
         mailbox = _doubler(env)
-        asking = [_asking(env, mailbox, number) for number in (3, 1, 2)]
-        begin = env.now()
-        assert [await task for task in asking] == [6, 2, 4]
-        assert env.now() - begin == 6.0
+        requests = [_asking(env, mailbox, number) for number in (3, 1, 2)]
+        started_at = env.now()
+        assert [await task for task in requests] == [6, 2, 4]
+        assert env.now() - started_at == 6.0
 
     in_simulation(body)
 
@@ -258,22 +258,22 @@ class Fragile(Actor[str]):
         self.diary.lines.append(message)
 
 
-def test_an_actor_that_dies_or_is_cancelled_has_stopped() -> None:
+def test_stop_hook_runs_on_crash_and_on_cancellation() -> None:
     async def body(env: Env) -> None:
         mailbox: Mailbox[str] = Mailbox("m")
-        diary = Diary()
-        actor = Fragile(env, mailbox, diary)
+        event_log = Diary()
+        actor = Fragile(env, mailbox, event_log)
         for message in ("one", "bad", "two"):
             mailbox.send(message)
         with pytest.raises(ValueError):
             await actor.run()
-        assert diary.lines == ["started", "one", "stopped"]
+        assert event_log.lines == ["started", "one", "stopped"]
         assert (actor.stats.handled, len(mailbox)) == (2, 1)
-        second = env.spawn("again", Fragile(env, mailbox, diary).run())
+        second = env.spawn("again", Fragile(env, mailbox, event_log).run())
         await env.clock.sleep(1.0)
         second.cancel()
         await asyncio.wait((second,))
-        assert diary.lines[3:] == ["started", "two", "stopped"]
+        assert event_log.lines[3:] == ["started", "two", "stopped"]
 
     in_simulation(body)
 
@@ -281,7 +281,7 @@ def test_an_actor_that_dies_or_is_cancelled_has_stopped() -> None:
 # -------------------------------------------------------------------------------------- keyed work
 
 
-def test_many_hints_for_a_key_are_one_run() -> None:
+def test_repeated_hints_for_a_key_coalesce() -> None:
     async def body(env: Env) -> None:
         runs: list[str] = []
 
@@ -299,40 +299,40 @@ def test_many_hints_for_a_key_are_one_run() -> None:
     in_simulation(body)
 
 
-def test_a_hint_during_a_run_makes_one_more() -> None:
+def test_hint_during_run_triggers_one_more_run() -> None:
     async def body(env: Env) -> None:
-        ends: list[float] = []
+        finish_times: list[float] = []
 
         async def work(key: str) -> None:
             await env.clock.sleep(1.0)
-            ends.append(env.now())
+            finish_times.append(env.now())
 
         queue = KeyedQueue(env, "q", work, _never)
-        begin = env.now()
+        started_at = env.now()
         queue.hint("a")
         await env.clock.sleep(0.5)
         for _ in range(5):
             queue.hint("a")
         await env.clock.sleep(9.0)
-        assert [end - begin for end in ends] == [1.0, 2.0]
+        assert [end - started_at for end in finish_times] == [1.0, 2.0]
 
     in_simulation(body)
 
 
 @pytest.mark.parametrize("width", [1, 3])
-def test_one_key_never_runs_twice_at_once_and_no_hint_is_lost(width: int) -> None:
+def test_key_never_runs_concurrently_and_no_hint_is_lost(width: int) -> None:
     async def body(env: Env) -> None:
         running: Counter[int] = Counter()
-        widest = 0
-        begun: dict[int, float] = {}
+        max_concurrency = 0
+        started: dict[int, float] = {}
         hinted: dict[int, float] = {}
 
         async def work(key: int) -> None:
-            nonlocal widest
+            nonlocal max_concurrency
             running[key] += 1
             assert running[key] == 1, key
-            widest = max(widest, running.total())
-            begun[key] = env.now()
+            max_concurrency = max(max_concurrency, running.total())
+            started[key] = env.now()
             await env.clock.sleep(env.rng.uniform(0.0, 0.2))
             running[key] -= 1
             if env.rng.random() < 0.2:
@@ -346,15 +346,15 @@ def test_one_key_never_runs_twice_at_once_and_no_hint_is_lost(width: int) -> Non
             hinted[key] = env.now()
             await env.clock.sleep(env.rng.uniform(0.0, 0.1))
         await env.clock.sleep(20.0)
-        assert widest == width
+        assert max_concurrency == width
         assert errors
         assert len(queue) == 0
-        assert all(begun[key] >= hinted[key] for key in hinted)
+        assert all(started[key] >= hinted[key] for key in hinted)
 
     in_simulation(body)
 
 
-def test_a_failed_key_is_told_and_may_be_hinted_again() -> None:
+def test_failed_key_is_reported_and_can_be_retried() -> None:
     async def body(env: Env) -> None:
         attempts: list[str] = []
         errors: list[tuple[str, str]] = []
@@ -377,7 +377,7 @@ def test_a_failed_key_is_told_and_may_be_hinted_again() -> None:
     in_simulation(body)
 
 
-def test_a_closed_queue_cancels_what_runs_and_starts_nothing() -> None:
+def test_closed_queue_cancels_running_work_and_starts_nothing() -> None:
     async def body(env: Env) -> None:
         runs: list[str] = []
 

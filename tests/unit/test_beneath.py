@@ -1,4 +1,4 @@
-"""Walking directories that tasks change at the same time."""
+"""Tests for walking directories that tasks modify concurrently."""
 
 from __future__ import annotations
 

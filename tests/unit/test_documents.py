@@ -1,4 +1,4 @@
-"""The documentation's links are valid, the files it names exist, and `skep` takes its commands."""
+"""Tests that the documentation's links, file paths, commands and stack files are valid."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ TOP = "bench|deploy|docs|examples|findings|manager|netproxy|proto|skep|tests|wor
 
 
 def anchors(document: Path) -> set[str]:
-    """The anchors of a document's headings, as GitHub derives them."""
+    """Return the anchors of a document's headings, as GitHub derives them."""
     headings = re.findall(r"^#+ (.*)$", document.read_text(), re.MULTILINE)
     return {re.sub(r"[^\w\- ]", "", text.lower()).replace(" ", "-") for text in headings}
 
 
 @pytest.mark.parametrize("document", DOCUMENTS, ids=lambda document: document.name)
-def test_links_lead_to_documents_and_headings(document: Path) -> None:
+def test_links_resolve(document: Path) -> None:
     broken = []
     for path, anchor in re.findall(r"\]\(([\w./-]*)(?:#([\w-]*))?\)", document.read_text()):
         target = document.parent / path if path else document
@@ -36,46 +36,46 @@ def test_links_lead_to_documents_and_headings(document: Path) -> None:
 
 
 @pytest.mark.parametrize("document", DOCUMENTS, ids=lambda document: document.name)
-def test_files_that_are_named_exist(document: Path) -> None:
-    named = re.findall(rf"`((?:{TOP})/[\w./*-]*(?:\.\w+|/))`", document.read_text())
-    assert [path for path in named if not any(ROOT.glob(path.rstrip("/")))] == []
+def test_mentioned_files_exist(document: Path) -> None:
+    mentioned = re.findall(rf"`((?:{TOP})/[\w./*-]*(?:\.\w+|/))`", document.read_text())
+    assert [path for path in mentioned if not any(ROOT.glob(path.rstrip("/")))] == []
 
 
 @pytest.mark.parametrize("document", DOCUMENTS, ids=lambda document: document.name)
-def test_skep_takes_the_commands_that_are_shown(document: Path) -> None:
-    """A line ends at a comment, a column of output, or what a shell makes of it."""
+def test_example_commands_are_valid(document: Path) -> None:
+    """A command ends at a comment, a column of output, or a shell operator."""
     text = re.sub(r"\$\([^)]*\)", "X", document.read_text().replace("\\\n", " "))
     for line in re.findall(r"^    +(?:\$ |[A-Z_]+=\S+ )*(skep [a-z].*)$", text, re.MULTILINE):
         command = re.split(r"\s{3,}|\s+#|;\s|\s(?:\||&&|<|>)\s", line)[0]
         try:
             command_line.parse(shlex.split(command)[1:])
         except SystemExit:
-            pytest.fail(f"skep refuses: {command}")
+            pytest.fail(f"invalid command: {command}")
 
 
 def stack_files(document: Path) -> list[tuple[int, str]]:
-    """The stack files that a document shows, each with its first line's number."""
+    """Return the first line number and the text of each stack file in a document."""
     text = document.read_text()
-    shown = [*re.finditer(r"^```ya?ml\n(.*?)^```", text, re.MULTILINE | re.DOTALL)]
-    shown += re.finditer(r"((?:^(?:    .*)?\n)+)", text, re.MULTILINE)
-    found = [
-        (text.count("\n", 0, each.start(1)) + 1, re.sub("^    ", "", each[1], flags=re.MULTILINE))
-        if each[0].startswith(("\n", " "))
-        else (text.count("\n", 0, each.start(1)) + 1, each[1])
-        for each in shown
+    matches = [*re.finditer(r"^```ya?ml\n(.*?)^```", text, re.MULTILINE | re.DOTALL)]
+    matches += re.finditer(r"((?:^(?:    .*)?\n)+)", text, re.MULTILINE)
+    blocks = [
+        (text.count("\n", 0, block.start(1)) + 1, re.sub("^    ", "", block[1], flags=re.MULTILINE))
+        if block[0].startswith(("\n", " "))
+        else (text.count("\n", 0, block.start(1)) + 1, block[1])
+        for block in matches
     ]
-    return [(line, each) for line, each in found if re.search("^services:", each, re.MULTILINE)]
+    return [(line, block) for line, block in blocks if re.search("^services:", block, re.MULTILINE)]
 
 
 SITE_START = ROOT / "deploy/site/index.md"
 
 
 @pytest.mark.parametrize("document", [*DOCUMENTS, SITE_START], ids=lambda document: document.name)
-def test_stack_files_that_are_shown_can_be_deployed(document: Path) -> None:
+def test_example_stack_files_are_valid(document: Path) -> None:
     for line, text in stack_files(document):
-        # Images belong to containers, and commands alone to processes.
+        # Examples with an image are containers, and the rest are processes.
         engine = DOCKER if re.search(r"^ +(image|build):", text, re.MULTILINE) else PROCESS
-        reading = stackfile.ReadOptions(
+        options = stackfile.ReadOptions(
             environ=dict.fromkeys(re.findall("[A-Z][A-Z_]+", text), "x"),
             name="shop",
             directory="/srv",
@@ -83,5 +83,5 @@ def test_stack_files_that_are_shown_can_be_deployed(document: Path) -> None:
             default_engine=engine,
             can_build=True,
         )
-        read = stackfile.read([stackfile.StackText(f"{document.name}:{line}", text)], reading)
-        check_stack(read.spec)
+        parsed = stackfile.read([stackfile.StackText(f"{document.name}:{line}", text)], options)
+        check_stack(parsed.spec)

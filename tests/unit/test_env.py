@@ -1,4 +1,4 @@
-"""The production runtime: its disk, ids and clock."""
+"""Tests for the production runtime's disk, IDs and clock."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.sim.environment.world import World, simulate
 from tests.support.simulated import in_simulation
 
 
-def test_two_processes_never_share_a_folder(tmp_path: Path) -> None:
+def test_data_directory_is_locked(tmp_path: Path) -> None:
     first = RealDisk(tmp_path / "node")
     with pytest.raises(Rejected, match="in use by another process"):
         RealDisk(tmp_path / "node")
@@ -39,15 +39,15 @@ def test_files_are_appended_truncated_and_read_back(tmp_path: Path) -> None:
     assert disk.read("raft/log/1") == b"0123ab"
     file.close()
     file.close()
-    again = disk.open("raft/log/1")
-    again.append(b"!")
-    again.close()
+    reopened = disk.open("raft/log/1")
+    reopened.append(b"!")
+    reopened.close()
     assert disk.read("raft/log/1") == b"0123ab!"
     assert disk.read("raft/log/2") is None
     disk.close()
 
 
-def test_a_closed_file_writes_into_no_other(tmp_path: Path) -> None:
+def test_closed_file_does_not_write_to_reused_descriptor(tmp_path: Path) -> None:
     disk = RealDisk(tmp_path)
     closed = disk.open("a")
     closed.close()
@@ -61,7 +61,7 @@ def test_a_closed_file_writes_into_no_other(tmp_path: Path) -> None:
     disk.close()
 
 
-def test_files_and_folders_are_private(tmp_path: Path) -> None:
+def test_files_and_directories_are_private(tmp_path: Path) -> None:
     disk = RealDisk(tmp_path / "node")
     disk.open("x/y/file").close()
     asyncio.run(disk.replace("z/file", b""))
@@ -72,33 +72,33 @@ def test_files_and_folders_are_private(tmp_path: Path) -> None:
     disk.close()
 
 
-def test_replacing_shows_the_old_or_the_new_and_syncs_before_it_renames(
+def test_replace_is_atomic_and_syncs_before_rename(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     disk = RealDisk(tmp_path)
     asyncio.run(disk.replace("a/state", b"old"))
-    deeds: list[str] = []
+    operations: list[str] = []
     fsync, rename = os.fsync, os.rename
 
-    def noted_fsync(fd: int) -> None:
-        deeds.append(f"sync {Path(os.readlink(f'/proc/self/fd/{fd}')).name}")
+    def record_fsync(fd: int) -> None:
+        operations.append(f"sync {Path(os.readlink(f'/proc/self/fd/{fd}')).name}")
         fsync(fd)
 
-    def noted_rename(old: Path, new: Path) -> None:
+    def record_rename(old: Path, new: Path) -> None:
         assert disk.read("a/state") == b"old"
         assert disk.list("a") == ("state",)
-        deeds.append("rename")
+        operations.append("rename")
         rename(old, new)
 
-    monkeypatch.setattr(os, "fsync", noted_fsync)
-    monkeypatch.setattr(os, "rename", noted_rename)
+    monkeypatch.setattr(os, "fsync", record_fsync)
+    monkeypatch.setattr(os, "rename", record_rename)
     asyncio.run(disk.replace("a/state", b"new"))
     assert disk.read("a/state") == b"new"
-    assert deeds == ["sync .state.new", "rename", "sync a"]
+    assert operations == ["sync .state.new", "rename", "sync a"]
     disk.close()
 
 
-def test_a_new_file_is_durable_in_all_the_folders_above_it(
+def test_creating_file_syncs_parent_directories(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     disk = RealDisk(tmp_path)
@@ -112,7 +112,7 @@ def test_a_new_file_is_durable_in_all_the_folders_above_it(
     disk.close()
 
 
-def test_what_a_crash_leaves_of_a_replacement_is_not_listed(tmp_path: Path) -> None:
+def test_leftover_temporary_file_is_not_listed(tmp_path: Path) -> None:
     disk = RealDisk(tmp_path)
     (tmp_path / ".state.new").write_bytes(b"half")
     asyncio.run(disk.replace("other", b""))
@@ -120,13 +120,13 @@ def test_what_a_crash_leaves_of_a_replacement_is_not_listed(tmp_path: Path) -> N
     disk.close()
 
 
-def test_big_files_are_written_by_the_disks_thread_and_let_others_through(tmp_path: Path) -> None:
+def test_large_write_runs_in_disk_thread_without_blocking_small_writes(tmp_path: Path) -> None:
     disk = RealDisk(tmp_path)
-    order: list[str] = []
+    thread_names: list[str] = []
 
     def parts() -> Iterator[bytes]:
         for number in range(8):
-            order.append(threading.current_thread().name)
+            thread_names.append(threading.current_thread().name)
             yield bytes([number]) * diskwork.SLICE_BYTES
 
     async def body() -> None:
@@ -148,13 +148,13 @@ def test_big_files_are_written_by_the_disks_thread_and_let_others_through(tmp_pa
         await disk.discard("big")
 
     asyncio.run(body())
-    assert all(name.startswith("disk") for name in order)
+    assert all(name.startswith("disk") for name in thread_names)
     assert disk.read("log") == b"urgent and short"
     assert disk.reader("big") is None
     disk.close()
 
 
-def test_parts_that_fail_leave_the_old_file_and_nothing_else(tmp_path: Path) -> None:
+def test_failed_write_keeps_old_file_and_cleans_up(tmp_path: Path) -> None:
     disk = RealDisk(tmp_path)
     asyncio.run(disk.replace("state", b"old"))
 
@@ -169,7 +169,7 @@ def test_parts_that_fail_leave_the_old_file_and_nothing_else(tmp_path: Path) -> 
     assert {path.name for path in tmp_path.iterdir()} == {".lock", "state"}
 
 
-def test_a_disk_knows_its_folder_and_what_is_free(tmp_path: Path) -> None:
+def test_disk_reports_directory_and_free_space(tmp_path: Path) -> None:
     disk = RealDisk(tmp_path)
     assert disk.directory == str(tmp_path)
     free = asyncio.run(disk.free_bytes())
@@ -177,7 +177,7 @@ def test_a_disk_knows_its_folder_and_what_is_free(tmp_path: Path) -> None:
     disk.close()
 
 
-def test_removing_takes_files_and_whole_folders_but_follows_no_link(tmp_path: Path) -> None:
+def test_remove_is_recursive_and_does_not_follow_symlinks(tmp_path: Path) -> None:
     outside = tmp_path / "outside"
     outside.mkdir()
     (outside / "kept").touch()
@@ -194,36 +194,36 @@ def test_removing_takes_files_and_whole_folders_but_follows_no_link(tmp_path: Pa
     disk.close()
 
 
-def test_ids_are_long_lower_case_and_new_each_time() -> None:
+def test_ids_are_unique_and_well_formed() -> None:
     ids = RandomIds(random.Random(1))
-    made = {ids.new_id() for _ in range(1000)}
-    assert len(made) == 1000
-    assert all(len(each) == ID_LENGTH and set(each) <= set(ID_ALPHABET) for each in made)
+    generated = {ids.new_id() for _ in range(1000)}
+    assert len(generated) == 1000
+    assert all(len(new_id) == ID_LENGTH and set(new_id) <= set(ID_ALPHABET) for new_id in generated)
     numbers = {ids.new_raft_id() for _ in range(1000)}
     assert len(numbers) == 1000
     assert all(0 < number < 2**63 for number in numbers)
 
 
-def test_the_clock_waits_and_keeps_deadlines() -> None:
+def test_clock_timers_sleep_and_timeouts() -> None:
     async def body(env: Env) -> None:
         clock = LoopClock()
         fired: list[float] = []
-        begin = clock.now()
-        clock.call_at(begin + 2.0, lambda: fired.append(clock.now() - begin))
-        clock.call_at(begin + 2.5, lambda: fired.append(99.0)).cancel()
+        started_at = clock.now()
+        clock.call_at(started_at + 2.0, lambda: fired.append(clock.now() - started_at))
+        clock.call_at(started_at + 2.5, lambda: fired.append(99.0)).cancel()
         await clock.sleep(3.0)
         assert fired == [2.0]
         assert await clock.within(1.0, asyncio.sleep(0.5, "done")) == "done"
         with pytest.raises(TimeoutError):
             await clock.within(1.0, asyncio.sleep(5.0))
-        assert clock.now() - begin == 4.5
-        # The simulated clock has another origin, and is the same otherwise.
+        assert clock.now() - started_at == 4.5
+        # The simulated clock differs only in its origin.
         assert env.now() != clock.now()
 
     in_simulation(body, (1,))
 
 
-def test_spawned_tasks_are_held_by_name_until_they_end() -> None:
+def test_spawned_task_is_named_and_runs_to_completion() -> None:
     async def body(env: Env) -> None:
         spawn = LoopSpawn()
         task = spawn.spawn("named", asyncio.sleep(1.0, "done"))
@@ -233,7 +233,7 @@ def test_spawned_tasks_are_held_by_name_until_they_end() -> None:
     in_simulation(body, (1,))
 
 
-def test_components_have_dice_of_their_own() -> None:
+def test_forked_rngs_are_independent() -> None:
     async def body(env: Env) -> None:
         a, b = env.fork_rng("a"), env.fork_rng("b")
         assert [a.random() for _ in range(3)] != [b.random() for _ in range(3)]
@@ -241,12 +241,14 @@ def test_components_have_dice_of_their_own() -> None:
     in_simulation(body, (1,))
 
 
-def test_regular_checks_wake_a_process_together() -> None:
+def test_periodic_checks_align_to_shared_ticks() -> None:
     async def scenario(world: World) -> None:
         env = world.node("w1").boot()
         await env.clock.sleep(0.3)
         await env.clock.sleep(env.until_tick(2.0))
-        assert env.until_tick(2.0) == pytest.approx(2.0), "at a tick, the next one is meant"
+        assert env.until_tick(2.0) == pytest.approx(2.0), (
+            "at a tick, until_tick returns the time to the next tick"
+        )
         assert env.until_tick(0.25) == pytest.approx(0.25)
 
     simulate("ticks", scenario, 0)

@@ -1,4 +1,4 @@
-"""All that gRPC has done is handled in one turn of the event loop."""
+"""Tests that all pending gRPC events are handled in one iteration of the event loop."""
 
 from __future__ import annotations
 
@@ -15,8 +15,10 @@ from skep.rpc.transport import GrpcTransport
 from skep.runtime.env import Service
 
 
-def test_what_has_piled_up_is_handled_once() -> None:
-    """Bytes stand for events, of which each turn handles all but reads one."""
+def test_pending_events_are_handled_in_one_call() -> None:
+    """Each byte represents an event. gRPC's handler processes all events but reads only one
+    byte.
+    """
     handled = []
 
     async def body() -> None:
@@ -45,8 +47,8 @@ def test_what_has_piled_up_is_handled_once() -> None:
     assert handled == [b"4", b"5"]
 
 
-def test_that_is_how_grpc_reads_its_events(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It hangs on the name of one of its functions."""
+def test_patch_applies_to_grpc(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The patch depends on the name of a function inside gRPC."""
     handle, seen = eventloop._handle, []
 
     def counted(source: socket.socket, handler: Callable[[], object]) -> None:
@@ -55,13 +57,13 @@ def test_that_is_how_grpc_reads_its_events(monkeypatch: pytest.MonkeyPatch) -> N
 
     monkeypatch.setattr(eventloop, "_handle", counted)
 
-    async def answer(request: bytes) -> bytes:
+    async def echo(request: bytes) -> bytes:
         return request
 
     async def body() -> None:
         eventloop.read_all_events()
         transport = GrpcTransport()
-        listener = await transport.listen("127.0.0.1:0", Service({"test.Test/Answer": answer}, {}))
+        listener = await transport.listen("127.0.0.1:0", Service({"test.Test/Answer": echo}, {}))
         channel = transport.channel(listener.address)
         assert await channel.call("test.Test/Answer", b"hello", deadline_s=60.0) == b"hello"
         await channel.close()

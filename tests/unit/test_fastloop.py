@@ -1,4 +1,4 @@
-"""The clock and the log of a process on uvloop."""
+"""Tests for the clock and the logging of a process that runs on uvloop."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 
 from skep.runtime import fastloop
 
-# Between ticks of the loop's own clock, and below one.
+# Delays that fall between the ticks of the loop's clock, including some shorter than one tick.
 DELAYS_S = [0.0001 * tenths for tenths in range(1, 30, 2)]
 
 
@@ -32,13 +32,13 @@ def test_no_timer_is_early() -> None:
         runner.run(body())
 
 
-def test_only_writes_to_closed_connections_are_left_out_of_the_log(
+def test_only_writes_to_closed_connections_are_not_logged(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     async def body() -> None:
-        loop, (ours, theirs) = asyncio.get_running_loop(), socket.socketpair()
-        transport, _ = await loop.create_unix_connection(asyncio.Protocol, sock=ours)
-        theirs.close()
+        loop, (local, remote) = asyncio.get_running_loop(), socket.socketpair()
+        transport, _ = await loop.create_unix_connection(asyncio.Protocol, sock=local)
+        remote.close()
         transport.abort()
         await asyncio.sleep(0)
         with pytest.raises(RuntimeError) as closed:

@@ -1,4 +1,4 @@
-"""The in-process cluster that tests of the CLI, the client and the web UI use."""
+"""Tests for the in-process cluster that the CLI, client and web UI tests use."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Lone writes to the real disk: which thread syncs them, and their padding."""
+"""Tests for low-latency writes to the real disk: which thread syncs them, and their padding."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from skep.runtime.diskwork import PADDING_BYTES
 
 
 class Device:
-    """A file, and a clock by which each of its syncs takes `sync_s`."""
+    """A file with a fake clock on which each sync takes `sync_s`."""
 
     def __init__(self, disk: RealDisk) -> None:
         self.disk, self.file = disk, disk.open("log")
@@ -30,25 +30,25 @@ class Device:
         self._is_in_loop = threading.current_thread() is threading.main_thread()
 
     async def write(self, times: int = 1, *, is_alone: bool = True) -> list[bool]:
-        """Whether each of these writes was synced in the event loop."""
-        found = []
+        """Write `times` times, and return for each write whether the event loop synced it."""
+        synced_in_loop = []
         for _ in range(times):
             await self.file.write((b"x",), low_latency=is_alone)
-            found.append(self._is_in_loop)
-        return found
+            synced_in_loop.append(self._is_in_loop)
+        return synced_in_loop
 
 
 @pytest.fixture
 def device(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Device]:
     with contextlib.closing(RealDisk(tmp_path)) as disk:
-        made = Device(disk)
-        monkeypatch.setattr(os, "fdatasync", made.sync)
-        monkeypatch.setattr(disk_module, "time", SimpleNamespace(monotonic=lambda: made.now_s))
-        yield made
-        made.file.close()
+        fake = Device(disk)
+        monkeypatch.setattr(os, "fdatasync", fake.sync)
+        monkeypatch.setattr(disk_module, "time", SimpleNamespace(monotonic=lambda: fake.now_s))
+        yield fake
+        fake.file.close()
 
 
-def test_the_loop_syncs_lone_writes_while_the_disk_is_quick(device: Device) -> None:
+def test_event_loop_syncs_low_latency_writes_while_disk_is_fast(device: Device) -> None:
     async def body() -> None:
         assert await device.write(QUICK_SYNCS + 1) == [False] * QUICK_SYNCS + [True]
         assert await device.write(is_alone=False) == [False]
@@ -60,22 +60,22 @@ def test_the_loop_syncs_lone_writes_while_the_disk_is_quick(device: Device) -> N
     asyncio.run(body())
 
 
-def test_no_write_passes_what_the_thread_has_still_to_do(device: Device) -> None:
-    has_begun, may_end = threading.Event(), threading.Event()
+def test_write_does_not_overtake_pending_thread_writes(device: Device) -> None:
+    started, may_finish = threading.Event(), threading.Event()
 
     def slow() -> Iterator[bytes]:
-        has_begun.set()
-        may_end.wait()
+        started.set()
+        may_finish.wait()
         yield b"first"
 
     async def body() -> None:
         await device.write(QUICK_SYNCS)
-        given_up = [asyncio.create_task(device.file.write(each)) for each in (slow(), ())]
-        await asyncio.to_thread(has_begun.wait)
-        for each in given_up:
-            each.cancel()
-        await asyncio.wait(given_up)
-        asyncio.get_running_loop().call_soon(may_end.set)
+        abandoned = [asyncio.create_task(device.file.write(item)) for item in (slow(), ())]
+        await asyncio.to_thread(started.wait)
+        for item in abandoned:
+            item.cancel()
+        await asyncio.wait(abandoned)
+        asyncio.get_running_loop().call_soon(may_finish.set)
         assert await device.write() == [False]
 
     asyncio.run(body())
@@ -83,7 +83,7 @@ def test_no_write_passes_what_the_thread_has_still_to_do(device: Device) -> None
     assert device.disk.read("log") == b"x" * QUICK_SYNCS + b"firstx"
 
 
-def test_lone_writes_replace_padding_so_that_the_file_seldom_grows(device: Device) -> None:
+def test_low_latency_writes_overwrite_padding_so_file_rarely_grows(device: Device) -> None:
     async def body() -> None:
         await device.write(is_alone=False)
         assert device.disk.read("log") == b"x"

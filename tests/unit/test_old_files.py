@@ -1,4 +1,4 @@
-"""Files of earlier releases can still be read; see tests/data/README.md."""
+"""Tests that files from earlier releases can still be read. See tests/data/README.md."""
 
 from __future__ import annotations
 
@@ -30,12 +30,12 @@ from skep.worker.engine.process.adapters.files import read_record
 from skep.worker.session import manager_addresses
 
 DATA = Path(__file__).parent.parent / "data"
-# Fields that their types have no more.
+# Fields that have since been removed.
 REMOVED = re.compile(r"\.mesh_address: |\.endpoints\.nodes\[\d+]\.plane: ")
 
 
 async def database(folder: Path) -> dict[str, Any]:
-    """A manager's configuration, and the members and objects in its database."""
+    """Return a manager's configuration, and the members and objects in its database."""
     config = msgspec.json.decode((folder / "manager.json").read_bytes(), type=ConfigFile)
     with closing(RealDisk(folder / "manager")) as disk:
         env = real_env("m1", cast(Any, None), disk)
@@ -54,7 +54,7 @@ def rows(tables: Tables) -> dict[str, Any]:
 
 
 def node(folder: Path, config: ConfigFile, of: Node) -> dict[str, Any]:
-    """The files saved by the agent and the netproxy of a node."""
+    """Return the state that a node's agent and netproxy saved."""
     cluster_id = cast(Any, config.cluster_id)
     with closing(RealDisk(folder / "agent")) as agent:
         saved = {
@@ -70,51 +70,53 @@ def node(folder: Path, config: ConfigFile, of: Node) -> dict[str, Any]:
 
 
 def everything(folder: Path) -> dict[str, Any]:
-    """The whole content of the archive, read by the current code."""
-    found = asyncio.run(database(folder))
-    [w1] = [each for each in found["database"]["node"].values() if each.name == "w1"]
-    head, of_backup = backup.load(str(folder / "backup"), str(folder / "passphrase"))
+    """Read the entire extracted archive with the current code."""
+    contents = asyncio.run(database(folder))
+    [w1] = [row for row in contents["database"]["node"].values() if row.name == "w1"]
+    head, backup_store = backup.load(str(folder / "backup"), str(folder / "passphrase"))
     return {
-        **found,
-        **node(folder, found["config"], w1),
+        **contents,
+        **node(folder, contents["config"], w1),
         "context": contexts.read((folder / "context.json").read_bytes(), "context.json"),
-        "backup": {"head": head, "rows": rows(of_backup.tables)},
+        "backup": {"head": head, "rows": rows(backup_store.tables)},
     }
 
 
 def plain(value: Any) -> Any:
-    """An object as JSON, with every field."""
+    """Convert an object to JSON values, including fields that have their default."""
     if isinstance(value, msgspec.Struct):
         names = zip(value.__struct_encode_fields__, value.__struct_fields__, strict=True)
         return {name: plain(getattr(value, field)) for name, field in names}
     if isinstance(value, dict):
-        return {msgspec.to_builtins(key): plain(each) for key, each in value.items()}
+        return {msgspec.to_builtins(key): plain(child) for key, child in value.items()}
     if isinstance(value, list | tuple):
-        return [plain(each) for each in value]
+        return [plain(child) for child in value]
     return json.loads(msgspec.json.encode(value))
 
 
 def differences(old: Any, new: Any, where: str = "") -> list[str]:
-    """The places where `new` lacks or changes something of `old`; additions are allowed."""
+    """Return the paths at which `new` drops or changes a value in `old`. Additions are allowed."""
     if isinstance(old, dict) and isinstance(new, dict):
         return [
-            found
+            difference
             for key, value in old.items()
-            for found in differences(value, new.get(key), f"{where}.{key}")
+            for difference in differences(value, new.get(key), f"{where}.{key}")
         ]
     if isinstance(old, list) and isinstance(new, list) and len(old) == len(new):
         pairs = enumerate(zip(old, new, strict=True))
-        return [found for n, pair in pairs for found in differences(*pair, f"{where}[{n}]")]
+        return [
+            difference for n, pair in pairs for difference in differences(*pair, f"{where}[{n}]")
+        ]
     return [] if old == new else [f"{where}: {old!r} became {new!r}"]
 
 
 @pytest.mark.parametrize("archive", sorted(DATA.glob("*.tar.xz")), ids=lambda path: path.name)
-def test_every_object_is_read_as_it_was_written(archive: Path, tmp_path: Path) -> None:
+def test_old_objects_decode_unchanged(archive: Path, tmp_path: Path) -> None:
     subprocess.run(("tar", "-xf", str(archive), "-C", str(tmp_path)), check=True)
     written = json.loads((tmp_path / "objects.json").read_text())
-    assert all(written["database"].values()), "there is an object of each kind"
+    assert all(written["database"].values()), "the archive must contain an object of each kind"
     read = everything(tmp_path)
-    found = differences(written, plain(read))
-    assert [each for each in found if not REMOVED.search(each)] == []
-    [w1] = [each for each in read["database"]["node"].values() if each.name == "w1"]
+    changes = differences(written, plain(read))
+    assert [item for item in changes if not REMOVED.search(item)] == []
+    [w1] = [item for item in read["database"]["node"].values() if item.name == "w1"]
     assert w1.description.has_netproxy

@@ -1,10 +1,9 @@
-"""Messages of earlier releases can still be read: `tests/data/messages-*` have samples of all. Make
-those of a new release by
+"""Tests that messages from earlier releases can still be decoded.
 
-    python -m tests.unit.test_old_messages
-
-and again if a message changes before the release is out. At the release, copy
-`messages-unreleased.xz` to `messages-VERSION.xz`, which then never changes.
+`tests/data/messages-*` contain samples of every message. Generate the samples for a new release
+with `python -m tests.unit.test_old_messages`, and regenerate them if a message changes before the
+release. At release time, copy `messages-unreleased.xz` to `messages-VERSION.xz`, which must never
+change afterward.
 """
 
 from __future__ import annotations
@@ -26,19 +25,18 @@ from tests.support.domain import all_structs, least
 from tests.unit.test_old_files import DATA, differences, plain
 
 Samples = dict[str, list[tuple[bytes, Any]]]
-"""For each type some messages, and what they say: the values of all fields, defaults included."""
+"""Encoded messages of each type, with the values of all their fields, including defaults."""
 
 PRESENT = DATA / "messages-unreleased.xz"
 SIMPLE: dict[Any, Any] = {int: 1 << 40, float: 0.5, str: "é", bytes: b"\xff"}
 
 
 def samples() -> Samples:
-    """Of each type, an object with nothing but what it must have, and enough of those that have
-    everything for each value of its enums."""
+    """Return, for each type, a minimal object and enough full objects to cover every enum value."""
     return {
         get_wire_name(kind): [
-            (codec.encode(each), plain(each))
-            for each in (least(kind), *(full(kind, turn) for turn in range(_turns(kind))))
+            (codec.encode(sample), plain(sample))
+            for sample in (least(kind), *(full(kind, variant) for variant in range(_turns(kind))))
         ]
         for kind in api_types()
         if issubclass(kind, Struct)
@@ -47,12 +45,17 @@ def samples() -> Samples:
 
 def _turns(kind: type[Struct]) -> int:
     kinds = (unwrap_type(field.type) for field in msgspec.structs.fields(kind))
-    return max((len(of) for of in kinds if isinstance(of, enum.EnumMeta)), default=1)
+    return max(
+        (len(field_type) for field_type in kinds if isinstance(field_type, enum.EnumMeta)),
+        default=1,
+    )
 
 
 def full(kind: type[Struct], turn: int = 0, within: tuple[type, ...] = ()) -> Any:
-    """An object with a value in each field, which isn't the default unless the type has only that.
-    Types that contain their own kind end there."""
+    """Return an object in which every field has a non-default value, if its type has one.
+
+    Recursive types are not nested.
+    """
 
     def value(of: Any, default: Any) -> Any:
         of = unwrap_type(of)
@@ -74,25 +77,25 @@ def full(kind: type[Struct], turn: int = 0, within: tuple[type, ...] = ()) -> An
 
 
 @pytest.mark.parametrize("file", sorted(DATA.glob("messages-*.xz")), ids=lambda path: path.name)
-def test_every_message_is_read_as_it_was_meant(file: Path) -> None:
+def test_old_messages_decode_unchanged(file: Path) -> None:
     kinds = {get_wire_name(kind): kind for kind in all_structs()}
     old = msgspec.msgpack.decode(lzma.decompress(file.read_bytes()), type=Samples)
-    found = [
+    changes = [
         difference
         for name, messages in old.items()
-        for data, meant in messages
-        for difference in differences(meant, plain(codec.decode(kinds[name], data)), name)
+        for data, expected in messages
+        for difference in differences(expected, plain(codec.decode(kinds[name], data)), name)
     ]
-    assert found == []
+    assert changes == []
 
 
-def test_this_release_has_samples_of_all_its_messages() -> None:
+def test_current_release_has_samples_of_all_messages() -> None:
     advice = "run `python -m tests.unit.test_old_messages`"
     assert PRESENT.exists(), advice
-    kept = msgspec.msgpack.decode(lzma.decompress(PRESENT.read_bytes()), type=Samples)
-    assert {get_wire_name(kind) for kind in api_types() if issubclass(kind, Struct)} <= set(kept), (
-        advice
-    )
+    stored = msgspec.msgpack.decode(lzma.decompress(PRESENT.read_bytes()), type=Samples)
+    assert {get_wire_name(kind) for kind in api_types() if issubclass(kind, Struct)} <= set(
+        stored
+    ), advice
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""What processes write to their log, also when they crash."""
+"""Tests for the log output of processes, including crashes."""
 
 from __future__ import annotations
 
@@ -8,17 +8,17 @@ import sys
 from pathlib import Path
 
 
-def test_a_crash_says_where() -> None:
+def test_crash_prints_traceback() -> None:
     program = (
         "import os; from skep.runtime.processlog import configure_logging; configure_logging(); "
         "os.abort()"
     )
-    done = subprocess.run(
+    result = subprocess.run(
         (sys.executable, "-c", program), capture_output=True, text=True, timeout=60.0, check=False
     )
-    assert done.returncode < 0
-    assert "Fatal Python error: Aborted" in done.stderr
-    assert "most recent call first" in done.stderr
+    assert result.returncode < 0
+    assert "Fatal Python error: Aborted" in result.stderr
+    assert "most recent call first" in result.stderr
 
 
 FAILURE = """
@@ -33,7 +33,7 @@ except ZeroDivisionError:
 
 
 def logged(path: Path, environ: dict[str, str]) -> list[str]:
-    """The lines that a failing process writes to this file."""
+    """Run a process that logs an exception to `path`, and return the lines."""
     with path.open("w") as log:
         info = os.fstat(log.fileno())
         environ = {name: value.format(info) for name, value in environ.items()}
@@ -47,14 +47,14 @@ def logged(path: Path, environ: dict[str, str]) -> list[str]:
     return path.read_text().splitlines()
 
 
-def test_the_journal_gets_priorities_and_no_second_time(tmp_path: Path) -> None:
+def test_journal_lines_have_priority_and_no_timestamp(tmp_path: Path) -> None:
     lines = logged(tmp_path / "log", {"JOURNAL_STREAM": "{0.st_dev}:{0.st_ino}"})
     assert lines[0] == "<3>level=ERROR from=skep.part task=a why=tried"
     assert lines[-1] == "<3>ZeroDivisionError: division by zero"
 
 
-def test_other_logs_have_the_time(tmp_path: Path) -> None:
-    # A program that the journal's service has started may have another log.
+def test_other_logs_have_timestamps(tmp_path: Path) -> None:
+    # A child of a systemd service inherits JOURNAL_STREAM, but may log somewhere else.
     lines = logged(tmp_path / "log", {"JOURNAL_STREAM": "1:1"})
     assert lines[0].startswith("at=2")
     assert lines[0].endswith("Z level=ERROR from=skep.part task=a why=tried")

@@ -17,7 +17,7 @@ from skep.manager.webui.login import read_key
 from skep.runtime.rejections import LINES_LIMIT, PERIOD_S, RejectionFilter
 
 
-def test_the_next_period_says_how_many_lines_were_suppressed() -> None:
+def test_next_period_reports_suppressed_line_count() -> None:
     limit = RejectionFilter()
     times = [1000.0] * (LINES_LIMIT + 3) + [1000.0 + PERIOD_S]
     records = [logging.makeLogRecord({"msg": "a\nb", "created": time}) for time in times]

@@ -1,4 +1,4 @@
-"""The gRPC adapter over real sockets fulfils the contract of `Transport`."""
+"""Tests that the gRPC adapter fulfills the `Transport` contract over real sockets."""
 
 from __future__ import annotations
 
@@ -28,11 +28,11 @@ DEADLINE_S = 60.0
 
 
 def run(test: Awaitable[None]) -> None:
-    async def bounded() -> None:
+    async def with_timeout() -> None:
         async with asyncio.timeout(DEADLINE_S * 3):
             await test
 
-    asyncio.run(bounded())
+    asyncio.run(with_timeout())
 
 
 async def answer(request: bytes) -> bytes:
@@ -49,7 +49,7 @@ async def answer(request: bytes) -> bytes:
 
 
 class Slow:
-    """A call that outlives its caller's connection, and reports its arrival."""
+    """A handler that signals when a call arrives, and then outlives the caller's connection."""
 
     def __init__(self) -> None:
         self.has_arrived = asyncio.Event()
@@ -89,7 +89,7 @@ async def served(
         await listener.close()
 
 
-def test_a_call_and_a_stream_carry_bytes_both_ways(tmp_path: Path) -> None:
+def test_calls_and_streams_carry_bytes_both_ways(tmp_path: Path) -> None:
     async def test(address: str) -> None:
         async with served(address) as (_, channel):
             assert await channel.call("test.Test/Answer", b"abc", deadline_s=DEADLINE_S) == b"cba"
@@ -112,7 +112,7 @@ def test_a_call_and_a_stream_carry_bytes_both_ways(tmp_path: Path) -> None:
         (b"fault", Code.INTERNAL, "internal error: ZeroDivisionError: oops", {}),
     ],
 )
-def test_what_a_handler_raises_is_what_the_caller_gets(
+def test_handler_exception_maps_to_call_error(
     request_: bytes, code: Code, text: str, details: dict[str, str]
 ) -> None:
     async def test() -> None:
@@ -125,7 +125,7 @@ def test_what_a_handler_raises_is_what_the_caller_gets(
     run(test())
 
 
-def test_a_call_that_ends_without_an_answer_is_an_error() -> None:
+def test_call_without_response_is_an_error() -> None:
     async def test() -> None:
         async with served() as (_, channel):
             with pytest.raises(CallError, match="without a response") as caught:
@@ -135,7 +135,7 @@ def test_a_call_that_ends_without_an_answer_is_an_error() -> None:
     run(test())
 
 
-def test_a_server_that_ends_a_stream_says_why() -> None:
+def test_server_error_ends_stream_with_details() -> None:
     async def test() -> None:
         async with served() as (_, channel):
             stream = await channel.open("test.Test/Double", deadline_s=DEADLINE_S)
@@ -149,7 +149,7 @@ def test_a_server_that_ends_a_stream_says_why() -> None:
     run(test())
 
 
-def test_frames_that_meet_the_end_of_a_stream_hide_neither_its_last_frames_nor_its_reason() -> None:
+def test_failed_send_does_not_hide_final_frames_or_error() -> None:
     async def keep_sending(stream: Stream) -> None:
         while True:
             await stream.send(b"late")
@@ -168,7 +168,7 @@ def test_frames_that_meet_the_end_of_a_stream_hide_neither_its_last_frames_nor_i
     run(test())
 
 
-def test_nobody_there_is_unavailable_and_a_missed_deadline_is_not() -> None:
+def test_unreachable_server_differs_from_deadline_exceeded() -> None:
     async def test() -> None:
         missing = GrpcTransport().channel("127.0.0.1:1")
         with pytest.raises(CallError) as caught:
@@ -194,7 +194,7 @@ def test_nobody_there_is_unavailable_and_a_missed_deadline_is_not() -> None:
     run(test())
 
 
-def test_a_server_that_goes_leaves_calls_unknown_and_streams_broken() -> None:
+def test_server_shutdown_leaves_calls_unknown_and_streams_broken() -> None:
     async def test() -> None:
         transport = GrpcTransport()
         slow = Slow()
@@ -218,7 +218,7 @@ def test_a_server_that_goes_leaves_calls_unknown_and_streams_broken() -> None:
 
 
 @pytest.mark.parametrize("is_reset", [False, True])
-def test_a_call_whose_connection_breaks_may_have_been_done(is_reset: bool) -> None:
+def test_broken_connection_leaves_call_outcome_unknown(is_reset: bool) -> None:
     """The connections of a killed manager are reset if they have unread data."""
 
     async def test() -> None:
@@ -227,25 +227,25 @@ def test_a_call_whose_connection_breaks_may_have_been_done(is_reset: bool) -> No
             host, _, port = address.rpartition(":")
             cut = asyncio.Event()
 
-            async def between(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-                there, back = await asyncio.open_connection(host, int(port))
-                passing = [
-                    asyncio.ensure_future(pass_on(reader, back)),
-                    asyncio.ensure_future(pass_on(there, writer)),
+            async def proxy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+                upstream_reader, upstream_writer = await asyncio.open_connection(host, int(port))
+                forwarding = [
+                    asyncio.ensure_future(pass_on(reader, upstream_writer)),
+                    asyncio.ensure_future(pass_on(upstream_reader, writer)),
                 ]
                 await cut.wait()
-                for task in passing:
+                for task in forwarding:
                     task.cancel()
                 if is_reset:
                     connection = writer.get_extra_info("socket")
                     linger = struct.pack("ii", 1, 0)
                     connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, linger)
                 writer.transport.abort()
-                back.close()
+                upstream_writer.close()
 
-            listener = await asyncio.start_server(between, "127.0.0.1", 0)
-            port_between = listener.sockets[0].getsockname()[1]
-            channel = GrpcTransport().channel(f"127.0.0.1:{port_between}")
+            listener = await asyncio.start_server(proxy, "127.0.0.1", 0)
+            proxy_port = listener.sockets[0].getsockname()[1]
+            channel = GrpcTransport().channel(f"127.0.0.1:{proxy_port}")
             call = asyncio.ensure_future(channel.call("test.Test/Slow", b"", deadline_s=DEADLINE_S))
             await slow.has_arrived.wait()
             cut.set()
@@ -263,10 +263,12 @@ async def pass_on(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) ->
         writer.write(data)
 
 
-def test_a_manager_on_the_other_side_of_the_world_can_be_reached() -> None:
+def test_high_latency_manager_is_reachable() -> None:
     one_way_s = 0.7
 
-    async def late(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def forward_with_delay(
+        reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+    ) -> None:
         loop = asyncio.get_running_loop()
         while data := await reader.read(65536):
             loop.call_later(one_way_s, writer.write, data)
@@ -274,28 +276,31 @@ def test_a_manager_on_the_other_side_of_the_world_can_be_reached() -> None:
     async def test() -> None:
         async with served() as (address, _):
             host, _, port = address.rpartition(":")
-            ended = asyncio.Event()
+            finished = asyncio.Event()
 
-            async def between(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-                there, back = await asyncio.open_connection(host, int(port))
-                passing = asyncio.gather(late(reader, back), late(there, writer))
-                await ended.wait()
-                passing.cancel()
+            async def proxy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+                upstream_reader, upstream_writer = await asyncio.open_connection(host, int(port))
+                forwarding = asyncio.gather(
+                    forward_with_delay(reader, upstream_writer),
+                    forward_with_delay(upstream_reader, writer),
+                )
+                await finished.wait()
+                forwarding.cancel()
                 writer.transport.abort()
-                back.transport.abort()
+                upstream_writer.transport.abort()
 
-            listener = await asyncio.start_server(between, "127.0.0.1", 0)
-            port_between = listener.sockets[0].getsockname()[1]
-            channel = GrpcTransport().channel(f"127.0.0.1:{port_between}")
+            listener = await asyncio.start_server(proxy, "127.0.0.1", 0)
+            proxy_port = listener.sockets[0].getsockname()[1]
+            channel = GrpcTransport().channel(f"127.0.0.1:{proxy_port}")
             assert await channel.call("test.Test/Answer", b"x", deadline_s=DEADLINE_S)
             await channel.close()
-            ended.set()
+            finished.set()
             listener.close()
 
     run(test())
 
 
-def test_a_cancelled_reader_is_cancelled_and_a_closed_stream_is_broken() -> None:
+def test_receive_can_be_canceled_and_fails_after_close() -> None:
     async def test() -> None:
         async with served() as (_, channel):
             stream = await channel.open("test.Test/Double", deadline_s=DEADLINE_S)
@@ -315,7 +320,7 @@ def test_a_cancelled_reader_is_cancelled_and_a_closed_stream_is_broken() -> None
     run(test())
 
 
-def test_a_cancelled_reader_keeps_nothing() -> None:
+def test_canceled_reader_is_freed_immediately() -> None:
     """Otherwise its connection stays open until the next full garbage collection."""
 
     async def test() -> None:
@@ -325,15 +330,15 @@ def test_a_cancelled_reader_keeps_nothing() -> None:
             await asyncio.sleep(0)
             reader.cancel()
             await asyncio.wait((reader,))
-            left = weakref.ref(reader)
+            reader_ref = weakref.ref(reader)
             del reader
             await asyncio.sleep(0)
-            assert left() is None
+            assert reader_ref() is None
 
     run(test())
 
 
-def test_a_taken_address_is_refused() -> None:
+def test_listen_fails_if_address_is_in_use() -> None:
     async def test() -> None:
         async with served() as (address, _):
             with pytest.raises(OSError, match="cannot listen"):
@@ -354,44 +359,47 @@ def test_health_and_reflection_are_served() -> None:
             reflect: Any = channel.stream_stream(
                 "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo"
             )()
-            ask = reflection_pb2.ServerReflectionRequest(list_services="")
-            await reflect.write(ask.SerializeToString())
+            request = reflection_pb2.ServerReflectionRequest(list_services="")
+            await reflect.write(request.SerializeToString())
             listed = reflection_pb2.ServerReflectionResponse.FromString(await reflect.read())
             names = {service.name for service in listed.list_services_response.service}
             assert {"skep.v1.Control", "grpc.health.v1.Health"} <= names
             for name in SERVICES:
-                ask = reflection_pb2.ServerReflectionRequest(file_containing_symbol=name)
-                await reflect.write(ask.SerializeToString())
-                found = reflection_pb2.ServerReflectionResponse.FromString(await reflect.read())
-                assert found.file_descriptor_response.file_descriptor_proto, name
+                request = reflection_pb2.ServerReflectionRequest(file_containing_symbol=name)
+                await reflect.write(request.SerializeToString())
+                response = reflection_pb2.ServerReflectionResponse.FromString(await reflect.read())
+                assert response.file_descriptor_response.file_descriptor_proto, name
             reflect.cancel()
 
     run(test())
 
 
-def test_watches_of_health_are_guarded_like_other_streams() -> None:
-    """They count to a user's quota, and end when the user is removed."""
-    is_refused = False
+def test_health_watch_is_guarded_like_other_streams() -> None:
+    """Health watches count toward a user's quota, and end when the user is removed."""
+    should_reject = False
 
     def guard(handler: StreamHandler) -> StreamHandler:
         async def guarded(stream: Stream) -> None:
-            if is_refused:
+            if should_reject:
                 raise CallError(Code.RESOURCE_EXHAUSTED, "too many streams")
             await handler(stream)
 
         return guarded
 
     async def test() -> None:
-        nonlocal is_refused
-        async with served(guard=guard) as (address, _), grpc.aio.insecure_channel(address) as there:
-            ask = health_pb2.HealthCheckRequest().SerializeToString()
-            watch: Any = there.unary_stream("/grpc.health.v1.Health/Watch")
-            first = watch(ask)
+        nonlocal should_reject
+        async with (
+            served(guard=guard) as (address, _),
+            grpc.aio.insecure_channel(address) as channel,
+        ):
+            request = health_pb2.HealthCheckRequest().SerializeToString()
+            watch: Any = channel.unary_stream("/grpc.health.v1.Health/Watch")
+            first = watch(request)
             status = health_pb2.HealthCheckResponse.FromString(await first.read()).status
             assert status == health_pb2.HealthCheckResponse.SERVING
-            is_refused = True
+            should_reject = True
             with pytest.raises(grpc.aio.AioRpcError, match="too many streams") as caught:
-                await watch(ask).read()
+                await watch(request).read()
             assert caught.value.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
             first.cancel()
 
@@ -416,10 +424,12 @@ asyncio.run(main())
 """
 
 
-def test_grpc_takes_no_part_in_forks() -> None:
-    """Agents fork continuously, which sometimes crashed them. The process says so when it
-    crashes."""
-    # Python 3.12 and later warn of forks of processes with threads.
+def test_grpc_fork_handlers_are_disabled() -> None:
+    """Agents fork constantly, and gRPC's fork handlers sometimes crashed them.
+
+    The handlers write to stderr when they run.
+    """
+    # Python 3.12 and later warn when a multithreaded process forks.
     command = (sys.executable, "-W", "ignore::DeprecationWarning", "-c", FORKS)
-    done = subprocess.run(command, capture_output=True, text=True, check=True)
-    assert "fork" not in done.stderr
+    result = subprocess.run(command, capture_output=True, text=True, check=True)
+    assert "fork" not in result.stderr

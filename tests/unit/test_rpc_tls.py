@@ -1,5 +1,6 @@
-"""The gRPC adapter with certificates on both sides: which callers are accepted, and what both
-sides learn."""
+"""Tests for the gRPC adapter with mutual TLS: which callers are accepted, and how they are
+identified.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +30,7 @@ async def echo(data: bytes) -> bytes:
 
 
 async def who(data: bytes) -> bytes:
-    """The caller, and the user on whose behalf it calls."""
+    """Return the caller's identity, and the forwarder's role if the call was forwarded."""
     caller = current_caller.get()
     assert caller is not None
     forwarder = caller.forwarder
@@ -69,44 +70,45 @@ async def refused(address: str, credentials: Credentials | None) -> CallError:
 
 
 def renewed(made: Identities, of: Credentials, role: Role, name: str) -> None:
-    """The process finds a newer certificate in its folder."""
-    newer = made.credentials(role, f"{name}-newer")
-    key = (newer.directory / "key.pem").read_bytes()
-    certificate = (newer.directory / "cert.pem").read_bytes()
+    """Write a new certificate to the identity directory and reload it."""
+    renewed_credentials = made.credentials(role, f"{name}-newer")
+    key = (renewed_credentials.directory / "key.pem").read_bytes()
+    certificate = (renewed_credentials.directory / "cert.pem").read_bytes()
     (of.directory / "key.pem").write_bytes(key)
     (of.directory / "cert.pem").write_bytes(certificate)
     assert of.refresh()
 
 
-def test_callers_are_known_by_their_certificates(tmp_path: Path) -> None:
-    made = Identities(tmp_path)
+def test_callers_are_identified_by_certificate(tmp_path: Path) -> None:
+    identities = Identities(tmp_path)
 
     async def test() -> None:
-        async with served(made.credentials(Role.MANAGER, "m1")) as address:
-            assert await ask(address, made.credentials(Role.ADMIN, "anna")) == b"admin anna"
-            assert await ask(address, made.credentials(Role.WORKER, "w1")) == b"worker w1"
+        async with served(identities.credentials(Role.MANAGER, "m1")) as address:
+            assert await ask(address, identities.credentials(Role.ADMIN, "anna")) == b"admin anna"
+            assert await ask(address, identities.credentials(Role.WORKER, "w1")) == b"worker w1"
 
     run(test())
 
 
-def test_who_has_no_certificate_of_the_cluster_gets_no_connection(tmp_path: Path) -> None:
-    made, others = Identities(tmp_path / "a"), Identities(tmp_path / "b")
+def test_caller_without_cluster_certificate_cannot_connect(tmp_path: Path) -> None:
+    identities, other_identities = Identities(tmp_path / "a"), Identities(tmp_path / "b")
 
     async def test() -> None:
-        async with served(made.credentials(Role.MANAGER, "m1")) as address:
+        async with served(identities.credentials(Role.MANAGER, "m1")) as address:
             await refused(address, None)
-            error = await refused(address, others.credentials(Role.ADMIN, "anna"))
+            error = await refused(address, other_identities.credentials(Role.ADMIN, "anna"))
             assert "signed by an untrusted root" in error.message
-            # It trusts this cluster, but has a certificate from another one with the same name.
-            forged = others.credentials(Role.ADMIN, "bob")
-            (forged.directory / "ca.pem").write_bytes(made.authority.roots)
+            # This client trusts the cluster, but its certificate is from another cluster with the
+            # same ID.
+            forged = other_identities.credentials(Role.ADMIN, "bob")
+            (forged.directory / "ca.pem").write_bytes(identities.authority.roots)
             assert forged.refresh()
             await refused(address, forged)
 
     run(test())
 
 
-def test_a_refused_connection_is_reported_in_a_few_words() -> None:
+def test_connection_refused_message_is_concise() -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         address = "{}:{}".format(*listener.getsockname())
 
@@ -116,12 +118,12 @@ def test_a_refused_connection_is_reported_in_a_few_words() -> None:
     run(test())
 
 
-def test_an_expired_certificate_is_told_to_who_has_it(tmp_path: Path) -> None:
-    made = Identities(tmp_path)
+def test_client_is_told_that_its_certificate_expired(tmp_path: Path) -> None:
+    identities = Identities(tmp_path)
 
     async def test() -> None:
-        async with served(made.credentials(Role.MANAGER, "m1")) as address:
-            error = await refused(address, made.credentials(Role.ADMIN, "anna", life_s=-5))
+        async with served(identities.credentials(Role.MANAGER, "m1")) as address:
+            error = await refused(address, identities.credentials(Role.ADMIN, "anna", life_s=-5))
             assert (
                 f"{address}: the certificate of admin anna has expired according to"
                 in error.message
@@ -130,13 +132,13 @@ def test_an_expired_certificate_is_told_to_who_has_it(tmp_path: Path) -> None:
     run(test())
 
 
-def test_a_certificate_that_is_good_here_may_be_refused_by_a_wrong_clock(tmp_path: Path) -> None:
-    """Servers refuse one without a word."""
-    made = Identities(tmp_path)
+def test_error_mentions_possible_rejection_of_locally_valid_certificate(tmp_path: Path) -> None:
+    """A server with a skewed clock rejects the certificate without giving a reason."""
+    identities = Identities(tmp_path)
 
     async def test() -> None:
-        async with served(made.credentials(Role.MANAGER, "m1")) as address:
-            anna = made.credentials(Role.ADMIN, "anna", life_s=-5)
+        async with served(identities.credentials(Role.MANAGER, "m1")) as address:
+            anna = identities.credentials(Role.ADMIN, "anna", life_s=-5)
             anna.metadata = replace(anna.metadata, expires_ns=time.time_ns() + SECOND_NS * 1000)
             error = await refused(address, anna)
             assert "it may be rejecting the certificate of admin anna" in error.message
@@ -144,31 +146,34 @@ def test_a_certificate_that_is_good_here_may_be_refused_by_a_wrong_clock(tmp_pat
     run(test())
 
 
-def test_a_server_s_expired_certificate_may_be_the_fault_of_the_clock_here(tmp_path: Path) -> None:
-    made = Identities(tmp_path)
+def test_expired_server_certificate_suggests_checking_local_clock(tmp_path: Path) -> None:
+    identities = Identities(tmp_path)
 
     async def test() -> None:
-        async with served(made.credentials(Role.MANAGER, "m1", life_s=-5)) as address:
-            error = await refused(address, made.credentials(Role.ADMIN, "anna"))
+        async with served(identities.credentials(Role.MANAGER, "m1", life_s=-5)) as address:
+            error = await refused(address, identities.credentials(Role.ADMIN, "anna"))
             assert "check this machine's clock" in error.message
 
     run(test())
 
 
 @pytest.mark.parametrize("role", [Role.WORKER, Role.ADMIN])
-def test_nobody_else_can_pose_as_a_manager(tmp_path: Path, role: Role) -> None:
-    made = Identities(tmp_path)
+def test_other_roles_cannot_impersonate_a_manager(tmp_path: Path, role: Role) -> None:
+    identities = Identities(tmp_path)
 
     async def test() -> None:
-        async with served(made.credentials(role, "x")) as address:
-            await refused(address, made.credentials(Role.ADMIN, "anna"))
+        async with served(identities.credentials(role, "x")) as address:
+            await refused(address, identities.credentials(Role.ADMIN, "anna"))
 
     run(test())
 
 
-def test_a_renewal_on_either_side_closes_no_stream(tmp_path: Path) -> None:
-    made = Identities(tmp_path)
-    server, client = made.credentials(Role.MANAGER, "m1"), made.credentials(Role.WORKER, "w1")
+def test_renewal_on_either_side_keeps_streams_open(tmp_path: Path) -> None:
+    identities = Identities(tmp_path)
+    server, client = (
+        identities.credentials(Role.MANAGER, "m1"),
+        identities.credentials(Role.WORKER, "w1"),
+    )
 
     async def test() -> None:
         async with served(server) as address:
@@ -177,8 +182,8 @@ def test_a_renewal_on_either_side_closes_no_stream(tmp_path: Path) -> None:
             await stream.send(b"1")
             assert await stream.receive() == b"1"
             assert await channel.call(WHO, b"", deadline_s=DEADLINE_S) == b"worker w1"
-            renewed(made, server, Role.MANAGER, "m1")
-            renewed(made, client, Role.WORKER, "w1")
+            renewed(identities, server, Role.MANAGER, "m1")
+            renewed(identities, client, Role.WORKER, "w1")
             assert await channel.call(WHO, b"", deadline_s=DEADLINE_S) == b"worker w1-newer"
             await stream.send(b"2")
             assert await stream.receive() == b"2"
@@ -188,28 +193,30 @@ def test_a_renewal_on_either_side_closes_no_stream(tmp_path: Path) -> None:
     run(test())
 
 
-def test_a_manager_calls_for_others_and_a_worker_cannot(tmp_path: Path) -> None:
-    made = Identities(tmp_path)
-    identity = Identity(cluster_id=made.cluster_id, role=Role.DEPLOYER, name="anna")
+def test_only_managers_can_forward_calls(tmp_path: Path) -> None:
+    identities = Identities(tmp_path)
+    identity = Identity(cluster_id=identities.cluster_id, role=Role.DEPLOYER, name="anna")
     original = Caller(identity=identity, serial="1", expires_at_ns=1 << 62)
 
     async def test() -> None:
-        async with served(made.credentials(Role.MANAGER, "m1")) as address:
+        async with served(identities.credentials(Role.MANAGER, "m1")) as address:
             current_caller.set(original)
-            manager, worker = (made.credentials(role, "n2") for role in (Role.MANAGER, Role.WORKER))
+            manager, worker = (
+                identities.credentials(role, "n2") for role in (Role.MANAGER, Role.WORKER)
+            )
             output = await ask(address, manager, FORWARDED + WHO)
             assert output == b"deployer anna via manager"
-            # Without forwarding, there is no such user.
+            # A call that is not forwarded does not carry the original caller.
             assert await ask(address, manager) == b"manager n2"
             assert await ask(address, worker, FORWARDED + WHO) == b"worker n2"
 
     run(test())
 
 
-def test_a_forwarded_call_must_say_for_whom_in_words_that_are_understood(tmp_path: Path) -> None:
-    made = Identities(tmp_path)
-    folder = made.make(Role.MANAGER, "m1")
-    manager = read_caller((folder / "cert.pem").read_bytes())
+def test_forwarded_caller_is_validated(tmp_path: Path) -> None:
+    identities = Identities(tmp_path)
+    directory = identities.make(Role.MANAGER, "m1")
+    manager = read_caller((directory / "cert.pem").read_bytes())
     assert caller_of(FORWARDED + WHO, manager, b"").identity == manager.identity
     with pytest.raises(Rejected, match="invalid caller"):
         caller_of(FORWARDED + WHO, manager, b"\xff")

@@ -34,7 +34,7 @@ def test_the_timer_stops_when_a_function_raises() -> None:
     assert signal.getitimer(signal.ITIMER_VIRTUAL) == (0, 0)
 
 
-def test_a_child_returns_results_and_exceptions() -> None:
+def test_child_returns_results_and_exceptions() -> None:
     async def run() -> None:
         box = ProcessSandbox()
         assert await box.run_isolated(os.getppid) == os.getpid()
@@ -48,7 +48,7 @@ def test_a_child_returns_results_and_exceptions() -> None:
     ("job", "reason"),
     [
         ((bytes, sandbox.MEMORY_LIMIT_BYTES), "more than 384 MiB of memory"),
-        # One string, which a pickle would store only once.
+        # The same string repeated, which pickle stores only once.
         ((operator.mul, ["x" * 1024**2], 9), "expands to more than 8 MiB"),
         ((max, range(10**12)), "more than 1 s of CPU time"),
     ],

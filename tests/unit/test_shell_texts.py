@@ -1,4 +1,4 @@
-"""Checks the shell scripts that are texts in Python; `make check` checks those in files."""
+"""Run ShellCheck on shell scripts embedded in Python. `make check` covers standalone scripts."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from skep.worker.adapters import volumes, watchdog
 
 
 def _joining() -> str:
-    """The script with which a new machine joins by cloud-init."""
+    """Return the cloud-init script that joins a new machine to the cluster."""
     source = parse_source("http://example.org/skep.deb#sha256=" + 64 * "0")
     managers = ("192.0.2.1:7410", "192.0.2.2:7410")
     files = yaml.safe_load(user_data("worker", "token", managers, source))["write_files"]
-    (script,) = (each["content"] for each in files if each["path"].endswith("/join"))
+    (script,) = (file["content"] for file in files if file["path"].endswith("/join"))
     return str(script)
 
 
@@ -28,15 +28,15 @@ TEXTS = {
     "completion": SCRIPTS["bash"],
     "facts": facts.PROBE_SCRIPT,
     "installation": setup.INSTALL,
-    "own id": setup.READ_AGENT_CONFIG,
+    "read agent config": setup.READ_AGENT_CONFIG,
     "joining": _joining(),
     "guard": watchdog._SCRIPT,
-    **{f"{action.value} of a volume": text for action, text in volumes._SCRIPTS.items()},
+    **{f"volume {action.value}": text for action, text in volumes._SCRIPTS.items()},
 }
-# Findings that are meant so.
+# Intentional findings.
 ALLOWED = {
-    "facts": "SC1091",  # It reads /etc/os-release of the machine.
-    "guard": "SC2086",  # It splits /proc/PID/stat into words.
+    "facts": "SC1091",  # Sources the machine's /etc/os-release.
+    "guard": "SC2086",  # Splits /proc/PID/stat into words.
 }
 
 

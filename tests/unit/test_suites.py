@@ -16,18 +16,19 @@ def test_every_test_file_belongs_to_a_suite() -> None:
     paths = [path for suite in SUITES.values() for path in suite.list_paths()]
 
     def is_in_a_group(file: Path) -> bool:
-        place = file.relative_to("tests").as_posix()
+        relative_path = file.relative_to("tests").as_posix()
         return any(
-            any(map(file.is_relative_to, group.paths)) and not has_none_of(group.name, place)
+            any(map(file.is_relative_to, group.paths))
+            and not has_none_of(group.name, relative_path)
             for group in GROUPS
             if group.name not in ("containers", "relay", "shared", "short_sim")  # Parts of files.
         )
 
     files = [file.relative_to(ROOT) for file in ROOT.glob("tests/**/test_*.py")]
-    others = [file for file in files if not is_in_a_group(file)]
-    assert [file for file in others if not any(map(file.is_relative_to, paths))] == []
+    ungrouped = [file for file in files if not is_in_a_group(file)]
+    assert [file for file in ungrouped if not any(map(file.is_relative_to, paths))] == []
     # `fuzz-long` covers all of tests/unit, which must not hide a file that CI omits.
-    assert [file for file in others if file.parts[1] in ("unit", "trace", "sim", "e2e")] == []
+    assert [file for file in ungrouped if file.parts[1] in ("unit", "trace", "sim", "e2e")] == []
 
 
 def test_ci_runs_every_group() -> None:

@@ -1,4 +1,4 @@
-"""The supervisor: restarts with back-off, escalation, and the order of stopping."""
+"""Tests for the supervisor: restarts with backoff, escalation, and shutdown order."""
 
 from __future__ import annotations
 
@@ -23,7 +23,9 @@ def _quiet() -> Iterator[None]:
 
 
 class Worker(Actor[object]):
-    """Records its actions; a message that is an exception is raised, and a coroutine awaited."""
+    """Records its actions. Raises messages that are exceptions, and awaits messages that are
+    futures.
+    """
 
     def __init__(self, env: Env, mailbox: Mailbox[object], diary: list[object]) -> None:
         super().__init__(env, mailbox)
@@ -52,10 +54,10 @@ def _never(error: BaseException) -> None:
     raise AssertionError(f"escalated: {error!r}")
 
 
-def test_a_restart_loses_no_message_and_repeats_none() -> None:
+def test_restart_neither_loses_nor_repeats_messages() -> None:
     async def body(env: Env) -> None:
-        diary: list[object] = []
-        child = _child(env, "a", diary)
+        events: list[object] = []
+        child = _child(env, "a", events)
         supervisor = Supervisor(env, "s", (child,), _never)
         supervisor.start()
         bad = ValueError("bad")
@@ -65,44 +67,44 @@ def test_a_restart_loses_no_message_and_repeats_none() -> None:
             if env.rng.random() < 0.3:
                 await env.clock.sleep(0.01)
         await env.clock.sleep(1.0)
-        assert [line for line in diary if not isinstance(line, str)] == sent
+        assert [line for line in events if not isinstance(line, str)] == sent
         assert supervisor.restarts == {"a": 2}
         await supervisor.stop()
 
     in_simulation(body)
 
 
-def test_restarts_back_off_and_too_many_escalate() -> None:
+def test_restarts_back_off_and_then_escalate() -> None:
     async def body(env: Env) -> None:
-        diary: list[object] = []
+        events: list[object] = []
         escalated: list[BaseException] = []
-        births: list[float] = []
+        start_times: list[float] = []
 
         class Doomed(Worker):
             async def started(self) -> None:
-                births.append(env.now())
-                raise OSError(f"life {len(births)}")
+                start_times.append(env.now())
+                raise OSError(f"life {len(start_times)}")
 
         mailbox: Mailbox[object] = Mailbox("a")
-        child = Child("a", mailbox, lambda: Doomed(env, mailbox, diary))
-        supervisor = Supervisor(env, "s", (child, _child(env, "b", diary)), escalated.append)
+        child = Child("a", mailbox, lambda: Doomed(env, mailbox, events))
+        supervisor = Supervisor(env, "s", (child, _child(env, "b", events)), escalated.append)
         supervisor.start()
         await env.clock.sleep(30.0)
-        gaps = [round(b - a, 6) for a, b in itertools.pairwise(births)]
+        gaps = [round(b - a, 6) for a, b in itertools.pairwise(start_times)]
         assert gaps == [0.05, 0.1, 0.2, 0.4, 0.8]
         assert [str(error) for error in escalated] == [f"life {RESTART_LIMIT + 1}"]
-        # The others continue until the supervisor is stopped.
-        assert "b stopped" not in diary
+        # The other children keep running until the supervisor is stopped.
+        assert "b stopped" not in events
         await supervisor.stop()
-        assert "b stopped" in diary
+        assert "b stopped" in events
 
     in_simulation(body)
 
 
-def test_deaths_that_are_far_apart_never_escalate() -> None:
+def test_infrequent_crashes_never_escalate() -> None:
     async def body(env: Env) -> None:
-        diary: list[object] = []
-        child = _child(env, "a", diary)
+        events: list[object] = []
+        child = _child(env, "a", events)
         supervisor = Supervisor(env, "s", (child,), _never)
         supervisor.start()
         for _ in range(4 * RESTART_LIMIT):
@@ -114,9 +116,9 @@ def test_deaths_that_are_far_apart_never_escalate() -> None:
     in_simulation(body)
 
 
-def test_children_stop_in_reverse_order_each_before_the_next() -> None:
+def test_children_stop_sequentially_in_reverse_order() -> None:
     async def body(env: Env) -> None:
-        diary: list[object] = []
+        events: list[object] = []
 
         class Slow(Worker):
             async def stopped(self) -> None:
@@ -125,25 +127,25 @@ def test_children_stop_in_reverse_order_each_before_the_next() -> None:
 
         mailbox: Mailbox[object] = Mailbox("b")
         children = (
-            _child(env, "a", diary),
-            Child("b", mailbox, lambda: Slow(env, mailbox, diary)),
-            _child(env, "c", diary),
+            _child(env, "a", events),
+            Child("b", mailbox, lambda: Slow(env, mailbox, events)),
+            _child(env, "c", events),
         )
         supervisor = Supervisor(env, "s", children, _never)
         supervisor.start()
         await env.clock.sleep(1.0)
-        assert sorted(map(str, diary)) == ["a started", "b started", "c started"]
+        assert sorted(map(str, events)) == ["a started", "b started", "c started"]
         await supervisor.stop()
-        assert diary[3:] == ["c stopped", "b stopped", "a stopped"]
+        assert events[3:] == ["c stopped", "b stopped", "a stopped"]
         await supervisor.stop()
-        assert len(diary) == 6
+        assert len(events) == 6
 
     in_simulation(body)
 
 
-def test_a_child_that_will_not_stop_does_not_hold_up_the_others() -> None:
+def test_stuck_child_does_not_block_shutdown() -> None:
     async def body(env: Env) -> None:
-        diary: list[object] = []
+        events: list[object] = []
 
         class Stubborn(Worker):
             async def stopped(self) -> None:
@@ -151,47 +153,47 @@ def test_a_child_that_will_not_stop_does_not_hold_up_the_others() -> None:
 
         mailbox: Mailbox[object] = Mailbox("b")
         children = (
-            _child(env, "a", diary),
-            Child("b", mailbox, lambda: Stubborn(env, mailbox, diary)),
+            _child(env, "a", events),
+            Child("b", mailbox, lambda: Stubborn(env, mailbox, events)),
         )
         supervisor = Supervisor(env, "s", children, _never)
         supervisor.start()
         await env.clock.sleep(1.0)
-        begin = env.now()
+        started_at = env.now()
         await supervisor.stop()
-        assert env.now() - begin == 5.0
-        assert diary[-1] == "a stopped"
+        assert env.now() - started_at == 5.0
+        assert events[-1] == "a stopped"
 
     in_simulation(body)
 
 
-def test_an_actor_that_fails_while_it_is_stopped_is_not_restarted() -> None:
+def test_actor_that_fails_while_stopping_is_not_restarted() -> None:
     async def body(env: Env) -> None:
-        diary: list[object] = []
+        events: list[object] = []
 
         class Clumsy(Worker):
             async def stopped(self) -> None:
                 raise OSError("could not close")
 
         mailbox: Mailbox[object] = Mailbox("a")
-        child = Child("a", mailbox, lambda: Clumsy(env, mailbox, diary))
+        child = Child("a", mailbox, lambda: Clumsy(env, mailbox, events))
         supervisor = Supervisor(env, "s", (child,), _never)
         supervisor.start()
         await env.clock.sleep(1.0)
-        begin = env.now()
+        started_at = env.now()
         await supervisor.stop()
-        assert env.now() == begin
+        assert env.now() == started_at
         assert supervisor.restarts == {"a": 0}
 
     in_simulation(body)
 
 
-def test_a_cancellation_from_within_is_a_death_like_any_other() -> None:
-    """An actor that awaits a task which others cancel must be restarted."""
+def test_internal_cancellation_is_treated_as_a_crash() -> None:
+    """An actor must be restarted if a future that it awaits is canceled elsewhere."""
 
     async def body(env: Env) -> None:
-        diary: list[object] = []
-        child = _child(env, "a", diary)
+        events: list[object] = []
+        child = _child(env, "a", events)
         supervisor = Supervisor(env, "s", (child,), _never)
         supervisor.start()
         foreign: asyncio.Future[None] = asyncio.Future()
@@ -200,7 +202,7 @@ def test_a_cancellation_from_within_is_a_death_like_any_other() -> None:
         foreign.cancel()
         child.mailbox.send("after")
         await env.clock.sleep(1.0)
-        assert diary[-1] == "after"
+        assert events[-1] == "after"
         assert supervisor.restarts == {"a": 1}
         await supervisor.stop()
 

@@ -1,4 +1,4 @@
-"""The metrics and diagnostics of every process."""
+"""Tests for the metrics endpoint that every process serves."""
 
 from __future__ import annotations
 
@@ -27,22 +27,22 @@ def credentials(folder: Path) -> Credentials:
     return Identities(folder).credentials(Role.WORKER, "w1")
 
 
-def test_metrics_are_served_without_asking_a_name_server(
+def test_metrics_are_served_without_dns_lookup(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    def asked(*_: object) -> str:
-        raise AssertionError("a name server was asked, which may take ten seconds to be silent")
+    def fail_lookup(*_: object) -> str:
+        raise AssertionError("unexpected DNS lookup, which can take ten seconds to time out")
 
-    monkeypatch.setattr(socket, "getfqdn", asked)
-    monkeypatch.setattr(socket, "gethostbyaddr", asked)
+    monkeypatch.setattr(socket, "getfqdn", fail_lookup)
+    monkeypatch.setattr(socket, "gethostbyaddr", fail_lookup)
     port = _free_port()
     telemetry.serve(f"127.0.0.1:{port}", credentials(tmp_path))
-    with urllib.request.urlopen(f"http://127.0.0.1:{port}/metrics", timeout=60) as answer:
-        assert answer.headers["Content-Type"].startswith("text/plain")
-        assert b"python_info" in answer.read()
+    with urllib.request.urlopen(f"http://127.0.0.1:{port}/metrics", timeout=60) as response:
+        assert response.headers["Content-Type"].startswith("text/plain")
+        assert b"python_info" in response.read()
 
 
-def test_an_address_that_is_taken_is_told(tmp_path: Path) -> None:
+def test_address_in_use_raises(tmp_path: Path) -> None:
     with socket.socket() as holder:
         holder.bind(("127.0.0.1", 0))
         holder.listen()
@@ -54,19 +54,19 @@ def test_an_address_that_is_taken_is_told(tmp_path: Path) -> None:
     ("role", "status"),
     [(Role.VIEWER, 200), (Role.WORKER, 200), (Role.JOIN_WORKER, 403), (Role.RENEW_MANAGER, 403)],
 )
-def test_beyond_loopback_they_are_for_nodes_and_people(
+def test_non_loopback_metrics_require_node_or_user_certificate(
     tmp_path: Path, role: Role, status: int
 ) -> None:
-    made = Identities(tmp_path)
+    identities = Identities(tmp_path)
     port = _free_port()
-    telemetry.serve(f"0.0.0.0:{port}", made.credentials(Role.MANAGER, "m1"))
-    context = TlsContexts(made.credentials(role, "anybody")).client()
+    telemetry.serve(f"0.0.0.0:{port}", identities.credentials(Role.MANAGER, "m1"))
+    context = TlsContexts(identities.credentials(role, "anybody")).client()
     context.check_hostname = False
     connection = http.client.HTTPSConnection("127.0.0.1", port, timeout=60, context=context)
     try:
         connection.request("GET", "/metrics")
-        answer = connection.getresponse()
-        assert answer.status == status
-        assert (b"python_info" in answer.read()) is (status == 200)
+        response = connection.getresponse()
+        assert response.status == status
+        assert (b"python_info" in response.read()) is (status == 200)
     finally:
         connection.close()

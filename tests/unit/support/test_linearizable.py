@@ -1,5 +1,4 @@
-"""The check for linearizability: valid histories pass, and each known kind of violation is
-found."""
+"""Tests that the linearizability checker accepts valid histories and finds known violations."""
 
 from __future__ import annotations
 
@@ -34,25 +33,29 @@ def swap(called: float, returned: float, old: str | None, new: str, outcome: Out
 
 RIGHT = {
     "nothing": [],
-    "one after the other": [put(0, 1, "x"), get(2, 3, "x"), put(4, 5, None), get(6, 7, None)],
-    "a read beside a write sees either": [put(0, 9, "x"), get(1, 2, None), get(3, 4, "x")],
-    "two writes at a time, in any order": [put(0, 3, "x"), put(0, 3, "y"), get(4, 5, "x")],
-    "a lost answer, and the write was done late": [
+    "sequential operations": [put(0, 1, "x"), get(2, 3, "x"), put(4, 5, None), get(6, 7, None)],
+    "a read concurrent with a write sees either value": [
+        put(0, 9, "x"),
+        get(1, 2, None),
+        get(3, 4, "x"),
+    ],
+    "concurrent writes apply in any order": [put(0, 3, "x"), put(0, 3, "y"), get(4, 5, "x")],
+    "a write without a response applies late": [
         lost_put(0, "x"),
         get(1, 2, None),
         get(3, 4, "x"),
     ],
-    "a lost answer, and the write was never done": [lost_put(0, "x"), get(1, 2, None)],
-    "a swap that came second is refused": [
+    "a write without a response never applies": [lost_put(0, "x"), get(1, 2, None)],
+    "the second of two swaps is rejected": [
         swap(0, 3, None, "x", DONE),
         swap(1, 2, None, "y", REFUSED),
         get(4, 5, "x"),
     ],
-    "a swap is refused because of a write whose answer was lost": [
+    "a write without a response makes a swap fail": [
         lost_put(0, "x"),
         swap(1, 2, None, "y", REFUSED),
     ],
-    "a swap without an answer, seen by a read": [
+    "a read observes a swap without a response": [
         put(0, 1, "x"),
         swap(2, NEVER, "x", "y", UNKNOWN),
         get(3, 4, "y"),
@@ -61,15 +64,19 @@ RIGHT = {
 
 WRONG = {
     "stale read": [put(0, 1, "x"), put(2, 3, "y"), get(4, 5, "x")],
-    "a read goes back": [put(0, 9, "x"), get(1, 2, "x"), get(3, 4, None)],
-    "lost update: both swaps were done": [
+    "non-monotonic read": [put(0, 9, "x"), get(1, 2, "x"), get(3, 4, None)],
+    "lost update: both swaps succeed": [
         put(0, 1, "x"),
         swap(2, 5, "x", "y", DONE),
         swap(3, 6, "x", "z", DONE),
     ],
     "lost write": [put(0, 1, "x"), get(2, 3, None)],
-    "dirty read: seen once, and then gone": [lost_put(0, "x"), get(1, 2, "x"), get(3, 4, None)],
-    "a lost write is done twice": [
+    "dirty read: a value appears and disappears": [
+        lost_put(0, "x"),
+        get(1, 2, "x"),
+        get(3, 4, None),
+    ],
+    "a write without a response applies twice": [
         lost_put(0, "x"),
         get(1, 2, "x"),
         put(3, 4, "y"),
@@ -77,7 +84,7 @@ WRONG = {
     ],
     "read from the future": [get(0, 1, "x"), put(2, 3, "x")],
     "out of thin air": [put(0, 1, "x"), get(2, 3, "z")],
-    "refused over a state that is gone": [
+    "swap rejected based on stale state": [
         put(0, 1, "x"),
         put(2, 3, "y"),
         swap(4, 5, "y", "z", REFUSED),
@@ -86,12 +93,12 @@ WRONG = {
 
 
 @pytest.mark.parametrize("history", RIGHT.values(), ids=RIGHT)
-def test_what_has_an_order_is_right(history: list[Operation]) -> None:
+def test_linearizable_history_is_accepted(history: list[Operation]) -> None:
     assert anomaly(history) is None
 
 
 @pytest.mark.parametrize("history", WRONG.values(), ids=WRONG)
-def test_what_has_no_order_is_found(history: list[Operation]) -> None:
+def test_violation_is_detected(history: list[Operation]) -> None:
     assert anomaly(history) is not None
 
 
@@ -99,7 +106,7 @@ def both(called: float, returned: float, a: str, b: str) -> Operation:
     return Operation("t", called, returned, writes=(("a", a), ("b", b)))
 
 
-def test_two_keys_that_are_written_together_are_judged_together() -> None:
+def test_multi_key_write_must_be_atomic() -> None:
     torn = [
         both(0, 1, "1", "1"),
         both(2, 9, "2", "2"),
@@ -108,30 +115,30 @@ def test_two_keys_that_are_written_together_are_judged_together() -> None:
     ]
     assert anomaly(torn) is not None
     # Each key on its own would be valid.
-    apart = [
-        Operation(one.client, one.called_at, one.returned_at, writes=(pair,))
-        for one in torn
-        for pair in one.writes
+    split = [
+        Operation(operation.client, operation.called_at, operation.returned_at, writes=(pair,))
+        for operation in torn
+        for pair in operation.writes
     ]
-    assert anomaly([*apart, *torn[2:]]) is None
+    assert anomaly([*split, *torn[2:]]) is None
 
 
-def test_a_snapshot_of_two_keys_is_one_moment() -> None:
-    def seen(a: str, b: str) -> Operation:
+def test_multi_key_read_must_be_atomic() -> None:
+    def snapshot(a: str, b: str) -> Operation:
         return Operation("s", 3, 4, expects=(("a", a), ("b", b)))
 
     writes = [both(0, 1, "1", "1"), both(2, 9, "2", "2")]
-    assert anomaly([*writes, seen("1", "1")]) is None
-    assert anomaly([*writes, seen("2", "2")]) is None
-    assert anomaly([*writes, seen("2", "1")]) is not None
+    assert anomaly([*writes, snapshot("1", "1")]) is None
+    assert anomaly([*writes, snapshot("2", "2")]) is None
+    assert anomaly([*writes, snapshot("2", "1")]) is not None
 
 
-def test_what_was_there_before_counts() -> None:
+def test_initial_state_is_respected() -> None:
     assert anomaly([get(0, 1, "x")], initial={"k": "x"}) is None
     assert anomaly([get(0, 1, None)], initial={"k": "x"}) is not None
 
 
-# ------------------------------------------------------------------------------- every order
+# ------------------------------------------------------------------------------- brute force
 
 
 def holds(state: dict[str, str | None], expects: Pairs) -> bool:
@@ -139,7 +146,7 @@ def holds(state: dict[str, str | None], expects: Pairs) -> bool:
 
 
 def explains(order: tuple[Operation, ...]) -> bool:
-    """Whether all answers are correct in exactly this order, which the times must allow."""
+    """Return whether this order respects real time and produces every observed response."""
     state: dict[str, str | None] = {}
     latest_call = 0.0
     for operation in order:
@@ -155,12 +162,12 @@ def explains(order: tuple[Operation, ...]) -> bool:
 
 
 def orders(history: list[Operation]) -> Iterator[tuple[Operation, ...]]:
-    """Every order of the answered operations with any of the others."""
-    answered = [one for one in history if one.outcome is not UNKNOWN]
-    unanswered = [one for one in history if one.outcome is UNKNOWN]
-    chosen = (combinations(unanswered, count) for count in range(len(unanswered) + 1))
-    for some in chain.from_iterable(chosen):
-        yield from permutations([*answered, *some])
+    """Yield every permutation of the completed operations plus any subset of the rest."""
+    completed = [operation for operation in history if operation.outcome is not UNKNOWN]
+    indeterminate = [operation for operation in history if operation.outcome is UNKNOWN]
+    subsets = (combinations(indeterminate, count) for count in range(len(indeterminate) + 1))
+    for subset in chain.from_iterable(subsets):
+        yield from permutations([*completed, *subset])
 
 
 @st.composite
@@ -179,7 +186,7 @@ def operations(draw: st.DrawFn) -> Operation:
 
 @given(st.lists(operations(), max_size=5))
 @example([lost_put(0, "1"), lost_put(0, "2"), get(1, 2, "2"), get(3, 4, "1")])
-def test_it_finds_what_trying_every_order_finds(history: list[Operation]) -> None:
+def test_checker_agrees_with_brute_force(history: list[Operation]) -> None:
     assert (anomaly(history) is None) is any(explains(order) for order in orders(history))
 
 
@@ -187,17 +194,20 @@ def test_it_finds_what_trying_every_order_finds(history: list[Operation]) -> Non
 
 
 def made(seed: int, count: int, clients: int) -> list[Operation]:
-    """A valid history: each operation happens at one moment between its call and its answer; one
-    write in twenty loses its answer."""
+    """Generate a linearizable history.
+
+    Each operation takes effect at one instant between its call and its response. About one
+    operation in twenty is a write that loses its response.
+    """
     rng = Random(seed)
-    free = [0.0] * clients
+    idle_at = [0.0] * clients
     drawn = []
     for _ in range(count):
-        client = min(range(clients), key=free.__getitem__)
-        called = free[client] + rng.random()
-        happens = called + rng.random()
-        free[client] = happens + rng.random()
-        drawn.append((happens, called, free[client], client))
+        client = min(range(clients), key=idle_at.__getitem__)
+        called = idle_at[client] + rng.random()
+        applied_at = called + rng.random()
+        idle_at[client] = applied_at + rng.random()
+        drawn.append((applied_at, called, idle_at[client], client))
     history, value = [], None
     for number, (_, called, returned, client) in enumerate(sorted(drawn)):
         if rng.random() < 0.5:
@@ -214,10 +224,10 @@ def made(seed: int, count: int, clients: int) -> list[Operation]:
     return history
 
 
-def test_long_histories_are_judged_and_one_wrong_answer_in_them_is_found() -> None:
+def test_single_wrong_response_is_found_in_long_history() -> None:
     history = made(1, 2000, 8)
     assert anomaly(history) is None
-    reads = [place for place, one in enumerate(history) if one.expects]
+    reads = [index for index, operation in enumerate(history) if operation.expects]
     first, last = history[reads[0]], history[reads[-1]]
     assert first.expects != last.expects
     history[reads[-1]] = Operation("x", last.called_at, last.returned_at, first.expects)

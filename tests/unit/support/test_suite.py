@@ -1,4 +1,4 @@
-"""Programs with the packages of another suite."""
+"""Tests for running commands with the packages of another Debian release."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ import pytest
 from tests.support.suite import with_suite
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="mounts need root")
-def test_a_suite_lies_over_the_machines_own_files_for_one_process_alone(tmp_path: Path) -> None:
+@pytest.mark.skipif(os.geteuid() != 0, reason="mounting requires root")
+def test_overlay_is_visible_only_to_the_wrapped_process(tmp_path: Path) -> None:
     program = tmp_path / "usr" / "bin" / "skt-hello"
     program.parent.mkdir(parents=True)
     program.write_text("#!/bin/sh\necho hello $1 && command -v env\n")
     program.chmod(0o755)
-    done = subprocess.run(
+    result = subprocess.run(
         with_suite(tmp_path, "skt-hello", "you there"), capture_output=True, text=True, check=False
     )
-    assert done.stdout == "hello you there\n/usr/bin/env\n", done.stderr
+    assert result.stdout == "hello you there\n/usr/bin/env\n", result.stderr
     assert shutil.which("skt-hello") is None
