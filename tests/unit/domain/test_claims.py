@@ -54,7 +54,7 @@ def won(*specs: ServiceSpec) -> set[tuple[str, str, str]]:
         spec("a", rule="(Host(`other.org`) || Host(`shop.org`)) && PathPrefix(`/`)"),
         spec("a", rule="Host(`other.org`, `shop.org`)"),
     ],
-    ids=lambda each: dict(each.labels).get(f"{R}.web.rule", "route"),
+    ids=lambda case: dict(case.labels).get(f"{R}.web.rule", "route"),
 )
 def test_first_service_keeps_host_regardless_of_rule_syntax(second: ServiceSpec) -> None:
     assert won(spec("z", SHOP), second) == {("shop.org", "z", "a")}
@@ -72,7 +72,7 @@ def test_first_service_keeps_host_regardless_of_rule_syntax(second: ServiceSpec)
         # Only redirects HTTP, and for a different host than SHOP.
         spec("a", rule="Host(`mail.org`)", middlewares="to-https-redirect"),
     ],
-    ids=lambda each: dict(each.labels).get(f"{R}.web.rule", each.routes and each.routes[0].host),
+    ids=lambda case: dict(case.labels).get(f"{R}.web.rule", case.routes and case.routes[0].host),
 )
 def test_different_requests_do_not_conflict(second: ServiceSpec) -> None:
     assert won(spec("z", SHOP), second) == set()

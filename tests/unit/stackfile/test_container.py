@@ -173,7 +173,7 @@ def test_container_setting_is_parsed(line: str, expected: dict[str, Any]) -> Non
 
 
 @pytest.mark.parametrize(
-    "section", [each for each in vars(keys).values() if isinstance(each, keys.Section)]
+    "section", [value for value in vars(keys).values() if isinstance(value, keys.Section)]
 )
 def test_no_key_is_both_supported_and_unsupported(section: keys.Section) -> None:
     unsupported = section.unsupported.keys() | section.ignored.keys()

@@ -74,8 +74,8 @@ def test_error_locations_in_real_file(path: Path) -> None:
         check(line, lines)
 
 
-# The remaining network errors: single-host drivers, and override files that need a base file.
-LEFT = re.compile(r"driver 'bridge'|'network_mode'|network '(elk|app-net)' is not defined")
+# The remaining network errors: override files that need a base file.
+LEFT = re.compile(r"network '(elk|app-net)' is not defined")
 
 
 @pytest.mark.parametrize("path", FILES, ids=lambda path: path.name)
@@ -92,13 +92,9 @@ def test_networks_and_protocols_in_real_file_are_supported(
 NO_STACK = re.compile(
     r"engine 'docker' requires an image|"
     r"is not defined in the top-level '(networks|secrets):'|"
-    r"'\$' is not followed|'service:elasticsearch' is the network of another|"
     r"depends on undefined service '[\w-]+'"
 )
-NOT_HERE = re.compile(
-    r"images are built locally by 'skep deploy'|driver 'bridge'|names an address to listen on|"
-    r"a Windows path"
-)
+NOT_HERE = re.compile(r"images are built locally by 'skep deploy'|a Windows path")
 # The number of files that have none of these errors. A lower count is a regression.
 LEAST_WHOLE = 62
 

@@ -86,8 +86,8 @@ runs = st.builds(
 tasks = st.builds(
     spec.TaskSpec,
     run=runs,
-    limits=amounts.map(lambda found: spec.Resources(pids=5, cpu_nano=found.cpu_nano)),
-    reservations=amounts.map(lambda found: spec.Resources(memory_bytes=found.memory_bytes)),
+    limits=amounts.map(lambda amount: spec.Resources(pids=5, cpu_nano=amount.cpu_nano)),
+    reservations=amounts.map(lambda amount: spec.Resources(memory_bytes=amount.memory_bytes)),
     restart=st.builds(
         spec.RestartPolicy,
         condition=st.sampled_from(spec.RestartCondition),

@@ -33,10 +33,10 @@ def several(of: st.SearchStrategy[Any]) -> st.SearchStrategy[tuple[Any, ...]]:
 
 
 ulimits = st.dictionaries(each("core", "nofile", "nproc"), st.integers(0, 9), max_size=2).map(
-    lambda found: tuple(
-        container.Ulimit(name=name, soft=number, hard=each_hard)
-        for name, number in found.items()
-        for each_hard in [number + len(name) % 2]
+    lambda limits: tuple(
+        container.Ulimit(name=name, soft=number, hard=hard)
+        for name, number in limits.items()
+        for hard in [number + len(name) % 2]
     )
 )
 devices = st.lists(
@@ -147,7 +147,7 @@ memory_mounts = st.builds(
 )
 mounts = st.lists(
     volume_mounts | bind_mounts | memory_mounts, max_size=4, unique_by=lambda mount: mount.target
-).map(lambda found: tuple(sorted(found, key=_is_short)))
+).map(lambda drawn: tuple(sorted(drawn, key=_is_short)))
 
 
 def _is_short(mount: storage.Mount) -> bool:

@@ -99,7 +99,7 @@ CONTAINER = record(
     Args=WORDS,
     Hostname=each("", "h-{{.Task.Slot}}"),
     Env=st.dictionaries(each("A", "B", "C"), WORD).map(
-        lambda found: [f"{name}={value}" for name, value in sorted(found.items())]
+        lambda env: [f"{name}={value}" for name, value in sorted(env.items())]
     ),
     Dir=each("", "/srv"),
     User=each("", "0", "a:b"),
