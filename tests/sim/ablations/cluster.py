@@ -72,7 +72,7 @@ def _request_dedupe(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(control, "run_once", run_again)
 
 
-def _drain_hold(patch: pytest.MonkeyPatch) -> None:
+def _connection_draining(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(DrainTracker, "applied_everywhere", lambda *_: True)
     # The drain window would hide most of the netproxies' lag.
     patch.setattr(stopping, "DRAIN_WINDOW_S", 0.0)
@@ -269,7 +269,9 @@ ABLATIONS = {
     # A request that is retried with the same ID is executed once.
     "request dedupe": Ablation(_request_dedupe, "lost-answers", range(1, 6), ("already exists",)),
     # A task is stopped only after all netproxies have stopped routing to it.
-    "drain hold": Ablation(_drain_hold, "calm", range(13, 23), ("signaled while in use",)),
+    "connection draining": Ablation(
+        _connection_draining, "calm", range(13, 23), ("signaled while in use",)
+    ),
     # A replacement starts only after its predecessor has stopped.
     "predecessor wait": Ablation(
         _predecessor_wait, "calm", range(2, 12), ("two processes in one slot",)
@@ -377,7 +379,7 @@ ABLATIONS = {
         _held_addresses, "cluster", range(17, 70), ("is allocated to both task",)
     ),
     # A task that is reachable only by name or virtual IP is also drained.
-    "drain hold on networks": Ablation(
+    "connection draining on networks": Ablation(
         networks.drain_of_networks,
         "calm",
         range(6, 9),

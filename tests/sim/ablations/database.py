@@ -24,7 +24,7 @@ def sync_before_send(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(codec, "requires_durability", lambda _: False)
 
 
-def commit_clamp(patch: pytest.MonkeyPatch) -> None:
+def commit_index_limit(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(guard, "durable_commit_index", lambda _log, *, proposed, **_: proposed)
 
 
@@ -182,7 +182,7 @@ DATABASE = {
     # No vote or response is sent until the state it promises is durable.
     "sync before send": Ablation(sync_before_send, "raft-blackouts", range(1, 20), TWO_VERSIONS),
     # A leader counts its own entries only once they are durable.
-    "commit clamp": Ablation(commit_clamp, "raft-blackouts", range(20), TWO_VERSIONS),
+    "commit index limit": Ablation(commit_index_limit, "raft-blackouts", range(20), TWO_VERSIONS),
     "existing entries are not truncated": Ablation(
         present_entries, "raft", range(13, 33), TWO_VERSIONS
     ),
