@@ -111,7 +111,7 @@ def explain(inputs: ResolutionInput) -> Resolution:
 
 def lines(resolution: Resolution) -> list[str]:
     """Format a resolution as lines of text."""
-    source = f"for {resolution.task} on {resolution.node} ({resolution.plane} plane)"
+    source = f"for {resolution.task} on {resolution.node} ({resolution.plane} data plane)"
     if resolution.kind == UNKNOWN:
         detail = f": {resolution.why}" if resolution.why else ""
         output = [f"{resolution.name}, {source}: name not found{detail}"]

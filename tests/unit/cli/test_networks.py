@@ -560,7 +560,7 @@ def test_why_shows_how_a_name_resolves(shell: Shell) -> None:
         ),
     )
     assert out(shell, "network why web --from shop_db.1").splitlines() == [
-        "web, for shop_db.1 on w3 (kernel plane): virtual IP of service shop_web on network "
+        "web, for shop_db.1 on w3 (kernel data plane): virtual IP of service shop_web on network "
         "shop_back",
         "  addresses  10.0.1.2",
         "  endpoints  shop_web.1 on w1  10.0.1.5:80   0.3 ms",
@@ -588,7 +588,7 @@ def test_why_lists_all_services_that_share_a_name(shell: Shell) -> None:
     answered(shell, shared, "shop_web.1")
     lines = out(shell, "network why db --from shop_web.1").splitlines()
     target = "virtual IP of services blog_db, shop_db on network public"
-    assert lines[0] == f"db, for shop_web.1 on w1 (kernel plane): {target}"
+    assert lines[0] == f"db, for shop_web.1 on w1 (kernel data plane): {target}"
     assert "  reason     so" in lines
 
 
@@ -620,7 +620,7 @@ def advice(shell: Shell, name: str, asker: str = "shop_db.1") -> str:
     answered(shell, NameResolution(name=name, kind="unknown", reason="no such name"), asker)
     source = f"{asker} on {node_of(shell, asker)}"
     lines = out(shell, f"network why {name} --from {asker}").splitlines()
-    assert lines[0] == f"{name}, for {source} (kernel plane): name not found: no such name"
+    assert lines[0] == f"{name}, for {source} (kernel data plane): name not found: no such name"
     assert lines[1] == "  as of      version 41"
     (last,) = lines[2:]
     return last.removeprefix("  -> ")
