@@ -21,6 +21,7 @@ from skep.domain.rows.users import User, UserRole
 from skep.domain.spec.imagename import BUILTIN_REGISTRY
 from skep.domain.spec.preview import PreviewSpec
 from skep.domain.spec.service import PROCESS, HttpRoute, Port, ServiceMode, StackSpec
+from skep.domain.spec.stacklabel import STACK_LABEL
 from skep.domain.spec.storage import MountKind
 from skep.errors import CallError, Code
 from skep.manager.authorization.core import permissions, targets, writes
@@ -238,3 +239,19 @@ def test_annotation_of_a_former_service_is_redacted(service: str, at_s: int, tex
     redactor = Redactor(begin(ANNA, SHOP, make_service(WEB)), CALLER)
     annotation = Annotation(at_s=at_s, what="crash", text="output", service=service)
     assert redactor.apply(annotation).text == text
+
+
+def test_stack_that_exists_only_as_a_label_owns_its_name_prefix() -> None:
+    spec = make_spec("bank_web", labels=((STACK_LABEL, "bank"),))
+    tx = begin(SHOP, replace(make_service(spec), stack_id=None))
+    with denied("has the prefix of stack 'bank'"):
+        permissions.check_service(tx, ANNA, None, make_service(make_spec("bank_db")))
+
+
+def test_size_limits_apply_to_a_spec_that_is_only_stored_in_a_preview() -> None:
+    preview = make_stack(expires_at_ns=1)
+    oversized = with_value(WEB, "task.placement.constraints", ("node.role==worker",) * 33)
+    tx = begin(preview, make_service(WEB))
+    tx.update(make_stack("shop", oversized, expires_at_ns=1))
+    with denied("has 33 items"):
+        writes.check_writes(tx, None, None)

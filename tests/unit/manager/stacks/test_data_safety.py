@@ -22,6 +22,7 @@ from skep.domain.spec.service import (
     StackSpec,
     UpdatePolicy,
 )
+from skep.domain.spec.storage import Mount
 from skep.errors import CallError, Rejected
 from skep.manager.stacks.core import partial_rollback, removal, renames, stack_updates
 from skep.manager.stacks.core.previews import isolation, lifecycle
@@ -289,3 +290,66 @@ def test_invalid_preview_is_rejected(name: str, lifetime_ns: int | None, message
     )
     with pytest.raises(Rejected, match=message):
         lifecycle.check(begin(), None, isolation.isolate(begin(), request)[0])
+
+
+def test_named_storage_decides_who_inherits_an_anonymous_volume() -> None:
+    old, other = (
+        make_service(make_spec("old", make_mount(""))),
+        make_service(make_spec("other", DATA)),
+    )
+    tx = begin(make_stack(), old, other, make_anonymous_volume("old"))
+    matches = renames.find_renames(tx, StackSpec(name="shop", services=(NEW,)), (old, other))
+    assert [(rename.old.name, rename.anonymous) for rename in matches] == [("other", ())]
+
+
+@pytest.mark.parametrize(
+    ("replicas", "successors", "inherits"), [(1, (), False), (2, (), True), (1, ("new",), True)]
+)
+def test_scaled_up_service_inherits_only_from_a_scaled_or_renamed_service(
+    replicas: int, successors: tuple[str, ...], inherits: bool
+) -> None:
+    old = make_service(make_spec("old", make_mount(""), replicas=replicas), successors=successors)
+    new = make_spec("new", make_mount(""), replicas=2)
+    tx = begin(
+        make_stack(),
+        old,
+        make_anonymous_volume("old"),
+        *([make_service(new)] if successors else []),
+    )
+    matches = renames.find_renames(tx, StackSpec(name="shop", services=(new,)), (old,))
+    assert any(rename.anonymous for rename in matches) is inherits
+
+
+def test_mounting_an_anonymous_volume_by_name_does_not_take_ownership() -> None:
+    old, volume = make_service(OLD), make_anonymous_volume("old")
+    new = make_spec("new", make_mount(volume.name))
+    tx = begin(old, volume)
+    stack = StackSpec(name="shop", services=(new,))
+    renames.apply_renames(tx, stack, [renames.Rename(old, new)], ("old",))
+    assert get_volume(tx, volume.name).anonymous == volume.anonymous
+
+
+def test_manual_rollback_warns_about_storage_that_a_later_spec_dropped() -> None:
+    started, current = make_spec("old", DATA, image="app:2"), make_spec("old", image="app:3")
+    service = make_service(current, revision=3, task_revision=3, started_revision=2)
+    stack = make_stack("shop", current)
+    tx = begin(stack, service, make_revision(started, 2), make_revision(current, 3))
+    target = StackSpec(name="shop", services=(OLD,))
+    assert partial_rollback.downgraded_services(tx, stack, target) == ("old",)
+
+
+@pytest.mark.parametrize(("mounts", "is_restored"), [((DATA,), False), ((), True)])
+def test_rollback_does_not_restore_a_second_writer_of_retained_storage(
+    mounts: tuple[Mount, ...], is_restored: bool
+) -> None:
+    edges = (Dependency(service="web", on="old", condition=Condition.STARTED),)
+    services = (make_spec("old", *mounts), make_spec("web"))
+    base = make_stack(spec=StackSpec(name="shop", services=services, dependencies=edges))
+    change = ServiceChange(name="new", is_waiting=False)
+    update = replace(UPDATE, services=(change,), removed=("old",))
+    stack = make_stack("shop", NEW, revision=2, update=update)
+    tx = begin(stack, make_service(NEW, started_revision=1), make_revision(NEW))
+    spec = partial_rollback.plan_rollback(tx, stack, update, make_stack_revision(base)).spec
+    names = {service.name for service in spec.services}
+    assert names == ({"new", "web", "old"} if is_restored else {"new", "web"})
+    assert spec.dependencies == (edges if is_restored else ())

@@ -34,6 +34,9 @@ JOB = replace(DB, mode=ServiceMode.REPLICATED_JOB)
 WEB_WAITS = ServiceChange(name="web", is_waiting=True)
 DB_CHANGED = ServiceChange(name="db", before=1, is_waiting=False)
 UPDATE = StackUpdate(state=UpdateState.UPDATING, revision=1, services=(WEB_WAITS, DB_CHANGED))
+ROLLOUT = UpdateStatus(
+    state=UpdateState.COMPLETED, revision=1, base_revision=1, policy=UpdatePolicy(), started_at_ns=0
+)
 NO_NODE = Cause(code=ProblemCode.NO_NODE)
 
 
@@ -81,13 +84,7 @@ def test_only_unschedulable_slots_are_ignored(tasks: tuple[Task, ...], is_health
 
 @pytest.mark.parametrize(("revision", "is_done"), [(1, True), (2, False)])
 def test_completed_rollout_counts_only_for_its_revision(revision: int, is_done: bool) -> None:
-    update = UpdateStatus(
-        state=UpdateState.COMPLETED,
-        revision=revision,
-        base_revision=1,
-        policy=UpdatePolicy(),
-        started_at_ns=0,
-    )
+    update = replace(ROLLOUT, revision=revision)
     assert make_checker(make_service(DB, update=update)).is_done(DB_CHANGED) is is_done
 
 
@@ -218,3 +215,18 @@ def test_docker_does_not_discard_an_active_update() -> None:
     tx = begin(stack)
     docker_stacks.write_spec(tx, "shop", WEB, lambda: "id")
     assert tx.is_empty
+
+
+@pytest.mark.parametrize(
+    ("is_retained", "state", "is_done"),
+    [
+        (False, UpdateState.PAUSED, False),
+        (True, UpdateState.PAUSED, True),
+        (True, UpdateState.UPDATING, False),
+    ],
+)
+def test_failure_ends_the_wait_only_for_a_service_that_may_fail(
+    is_retained: bool, state: UpdateState, is_done: bool
+) -> None:
+    checker = make_checker(make_service(DB, update=replace(ROLLOUT, state=state, reason="crashed")))
+    assert checker.is_done(replace(DB_CHANGED, is_retained=is_retained)) is is_done
