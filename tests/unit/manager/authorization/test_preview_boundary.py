@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from skep.domain.base import ClusterId, pairs, replace
+from skep.domain.base import ClusterId, SecretId, pairs, replace
 from skep.domain.options.option import with_value
 from skep.domain.rows.objects import Cluster, Object, ProcessUse, Secret
 from skep.domain.rows.users import User, UserRole
@@ -68,7 +68,7 @@ def test_process_requires_an_allowance_if_deployers_may_not_run_processes() -> N
 
 def test_secret_created_before_its_preview_is_checked_with_the_stack() -> None:
     spec = SecretSpec(name="shop-pr_key", labels=pairs({STACK_LABEL: "shop"}))
-    tx = begin(Secret(id="s", name=spec.name, spec=spec, stack=STACK.name))
+    tx = begin(Secret(id=SecretId("s"), name=spec.name, spec=spec, stack=STACK.name))
     tx.create(STACK)
     with pytest.raises(CallError, match=f"--allow label:{STACK_LABEL}"):
         admission.check_writes(tx)
