@@ -46,8 +46,16 @@ class LocalCluster(Commands):
     """A local cluster with a private home directory."""
 
     def __init__(self, home: Path, prefix: tuple[str, ...] = ()) -> None:
-        overrides = {"SKEP_HOME": str(home), "XDG_CACHE_HOME": f"{home}-cache", "NO_COLOR": "1"}
-        super().__init__({**os.environ, **overrides}, prefix)
+        overrides = {
+            "SKEP_HOME": str(home),
+            "SKEP_CONFIG": f"{home}-config/config.json",
+            "XDG_CACHE_HOME": f"{home}-cache",
+            "NO_COLOR": "1",
+        }
+        # The developer's own settings would send the test's commands to a real cluster.
+        selectors = ("SKEP_ADDRESS", "SKEP_CONTEXT", "SKEP_IDENTITY")
+        inherited = {name: value for name, value in os.environ.items() if name not in selectors}
+        super().__init__({**inherited, **overrides}, prefix)
         self.home = home
         self._clients: dict[tuple[str, ...], sync.Cluster] = {}
 
