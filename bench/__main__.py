@@ -18,10 +18,10 @@ import msgspec
 
 from bench import machine
 from bench.report import MISSED, Effort, Row, show
-from bench.tables import Measured, differences, put_in
+from bench.tables import BenchmarkRun, differences, replace_table
 
 ROOT = Path(__file__).parent.parent
-KEPT = Path(__file__).with_name("figures.json")
+RESULTS_FILE = Path(__file__).with_name("figures.json")
 NAMES = (
     *("cli", "cluster", "rollout", "schedule", "neighbours"),
     *("store", "storage", "steady", "swarm", "swarm.growth"),
@@ -42,7 +42,7 @@ def main() -> None:
         parser.error(f"unknown benchmark: {unknown} (available: {' '.join(NAMES)})")
     effort = Effort.ONCE if arguments.once else Effort.FULL
     if effort is Effort.FULL:
-        print(machine.described())
+        print(machine.describe())
     broken = [name for name in arguments.names or NAMES if not _run(name, effort)]
     if broken:
         sys.exit(f"failed: {' '.join(broken)}")
@@ -62,26 +62,28 @@ def _run(name: str, effort: Effort) -> bool:
     print(f"\n== {name}", flush=True)
     with subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE) as process:
         assert process.stdout is not None
-        show(read(process.stdout), is_json=False)
+        show(read(process.stdout), as_json=False)
     if any(row.is_broken for row in rows) or process.returncode not in (0, MISSED):
         return False
     if effort is Effort.FULL:
-        _keep(name, [row for row in rows if row.skep is not None])
+        _save_results(name, [row for row in rows if row.skep is not None])
     return True
 
 
-def _keep(name: str, rows: Sequence[Row]) -> None:
+def _save_results(name: str, rows: Sequence[Row]) -> None:
     """Report changes from the stored results, then replace them and update the tables."""
-    results = msgspec.json.decode(KEPT.read_bytes(), type=dict[str, Measured])
+    results = msgspec.json.decode(RESULTS_FILE.read_bytes(), type=dict[str, BenchmarkRun])
     if name in results:
         print(*differences(results[name], rows), sep="\n", flush=True)
     if not rows:
         return
     today = datetime.datetime.now(datetime.UTC).date().isoformat()
-    results[name] = Measured(today, machine.described(), tuple(rows))
-    KEPT.write_bytes(msgspec.json.format(msgspec.json.encode(results, order="sorted"), indent=1))
+    results[name] = BenchmarkRun(today, machine.describe(), tuple(rows))
+    RESULTS_FILE.write_bytes(
+        msgspec.json.format(msgspec.json.encode(results, order="sorted"), indent=1)
+    )
     for page in (ROOT / "docs").glob("*.md"):
-        page.write_text(put_in(page.read_text(), name, results[name]))
+        page.write_text(replace_table(page.read_text(), name, results[name]))
 
 
 if __name__ == "__main__":

@@ -17,14 +17,14 @@ from pathlib import Path
 
 import msgspec
 
-from bench.net.load import missing, programs
-from bench.net.manager import Plan, identities_in
+from bench.net.load import missing, process_group
+from bench.net.manager import Plan, create_identities
 from bench.net.underload import Outcome
-from bench.net.updates import MANAGER, MANAGER_PORT, NODES, clean, said_by_manager
+from bench.net.updates import MANAGER, MANAGER_PORT, NODES, clean, run_manager
 from bench.report import Effort, Row, at_most, failed, run, skipped
 from skep.netproxy.kernel.vips.adapters import bpf_vips, nft_vips
 from skep.netproxy.kernel.vips.adapters.modes import BPF, NFT
-from tests.support.netns import lab, why_not
+from tests.support.netns import lab, unavailable_reason
 
 OUTSIDE = "n5"
 CHANGES, QUICK_CHANGES = 1000, 20
@@ -44,16 +44,16 @@ def measure(effort: Effort) -> Iterable[Row]:
     """Measure virtual IPs and published ports in the BPF and nftables modes."""
     # The smoke test runs one mode: each starts six processes, and `bench.net` covers the
     # differences.
-    for mode in effort.of((BPF, NFT), (BPF, NFT), (NFT,)):
+    for mode in effort.select((BPF, NFT), (BPF, NFT), (NFT,)):
         if (
-            reason := why_not()
+            reason := unavailable_reason()
             or missing()
             or (bpf_vips if mode == BPF else nft_vips).unsupported_reason()
         ):
             yield skipped(mode, reason)
             continue
         try:
-            outcomes = _measure(mode, effort.of(CHANGES, QUICK_CHANGES, 1))
+            outcomes = _measure(mode, effort.select(CHANGES, QUICK_CHANGES, 1))
         except RuntimeError as error:
             yield failed(mode, error)
             continue
@@ -68,7 +68,7 @@ def _measure(mode: str, changes: int) -> list[Outcome]:
         plan = Plan(
             address=f"{testbed.address(MANAGER)}:{MANAGER_PORT}",
             nodes=nodes,
-            identities=identities_in(directory, nodes),
+            identities=create_identities(directory, nodes),
             sockets=tuple(f"unix:{directory}/{node}.sock" for node in NODES),
             services=2,
             published=1,
@@ -79,9 +79,9 @@ def _measure(mode: str, changes: int) -> list[Outcome]:
             *("bench.net.underload", msgspec.json.encode(plan).decode()),
             str(testbed.path(OUTSIDE)),
         )
-        with programs(Path(directory)) as started:
+        with process_group(Path(directory)) as started:
             try:
-                output = said_by_manager(testbed, started, plan, mode, module, LIMIT_S)
+                output = run_manager(testbed, started, plan, mode, module, LIMIT_S)
             finally:
                 started.close()
                 clean(testbed, started, plan)

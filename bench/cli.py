@@ -22,10 +22,10 @@ from tests.support.local_cluster import local_cluster
 TRIALS = 20
 SKEP = str(Path(sys.executable).with_name("skep"))
 PYTHON = (sys.executable, "-c", "pass")
-ALONE_LIMIT = 3.0
+OFFLINE_LIMIT = 3.0
 # Importing asyncio, gRPC and msgspec alone takes longer.
 CALL_LIMIT = 7.0
-READING = (
+READ_COMMANDS = (
     ("service", "ls"),
     ("service", "ps", "web"),
     ("service", "inspect", "web"),
@@ -41,29 +41,29 @@ def main() -> None:
 
 def measure(effort: Effort) -> Iterable[Row]:
     """Time commands that need no cluster, then commands that query one."""
-    trials = effort.of(TRIALS, 5, 1)
-    times = _times(PYTHON, os.environ, trials)
+    trials = effort.select(TRIALS, 5, 1)
+    times = _time_command(PYTHON, os.environ, trials)
     yield from seconds("bare interpreter", times, None)
     bare = ("python", statistics.median(times))
     for word in ("version", "--help"):
-        times = _times((SKEP, word), os.environ, trials)
+        times = _time_command((SKEP, word), os.environ, trials)
         yield from seconds(f"skep {word}", times, 0.25)
-        yield against(f"skep {word}, ratio", "s", statistics.median(times), bare, ALONE_LIMIT)
+        yield against(f"skep {word}, ratio", "s", statistics.median(times), bare, OFFLINE_LIMIT)
     with tempfile.TemporaryDirectory() as home, local_cluster(Path(home), *effort.cluster_flags()):
         environ = {**os.environ, "SKEP_HOME": home, "XDG_CACHE_HOME": home}
-        for args in READING:
-            times = _times((SKEP, *args), environ, trials)
+        for args in READ_COMMANDS:
+            times = _time_command((SKEP, *args), environ, trials)
             name = f"skep {' '.join(args)}"
             yield from seconds(name, times, 0.4)
             yield against(f"{name}, ratio", "s", statistics.median(times), bare, CALL_LIMIT)
 
 
-def _times(words: Sequence[str], environ: Mapping[str, str], trials: int) -> list[float]:
+def _time_command(args: Sequence[str], environ: Mapping[str, str], trials: int) -> list[float]:
     """Return the duration of each run in seconds. Multiple trials are preceded by a warm-up run."""
     times = []
     for _ in range(trials + (trials > 1)):
         start_time = time.perf_counter()
-        subprocess.run(words, env=environ, capture_output=True, check=True)
+        subprocess.run(args, env=environ, capture_output=True, check=True)
         times.append(time.perf_counter() - start_time)
     return times[-trials:]
 

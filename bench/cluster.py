@@ -46,21 +46,21 @@ def main() -> None:
 
 def measure(effort: Effort) -> Iterable[Row]:
     """Run all measurements on one cluster, except for additional startup trials."""
-    trials = effort.of(TRIALS, 3, 1)
+    trials = effort.select(TRIALS, 3, 1)
     times = []
-    for _ in range(effort.of(4, 0, 0)):
-        with coming_up() as (_, took_s):
+    for _ in range(effort.select(4, 0, 0)):
+        with timed_cluster() as (_, took_s):
             times.append(took_s)
-    with coming_up() as (cluster, took_s):
+    with timed_cluster() as (cluster, took_s):
         yield from seconds("skep up until converged", [*times, took_s], None)
-        yield from idling(cluster, effort.of(60.0, 10.0, 0.1))
-        yield from web_servers(cluster, *effort.of((FIFTY, 5), (FIFTY, 1), (1, 1)))
-        yield from lost_leader(cluster, trials)
-        yield from lost_worker(cluster, trials)
+        yield from measure_idle(cluster, effort.select(60.0, 10.0, 0.1))
+        yield from measure_web_servers(cluster, *effort.select((FIFTY, 5), (FIFTY, 1), (1, 1)))
+        yield from measure_leader_failover(cluster, trials)
+        yield from measure_worker_failover(cluster, trials)
 
 
 @contextlib.contextmanager
-def coming_up() -> Iterator[tuple[LocalCluster, float]]:
+def timed_cluster() -> Iterator[tuple[LocalCluster, float]]:
     """Start a new cluster, and yield it with the seconds it took to converge."""
     with tempfile.TemporaryDirectory() as home:
         start_time = time.perf_counter()
@@ -68,7 +68,7 @@ def coming_up() -> Iterator[tuple[LocalCluster, float]]:
             yield cluster, time.perf_counter() - start_time
 
 
-def idling(cluster: LocalCluster, span_s: float) -> Iterator[Row]:
+def measure_idle(cluster: LocalCluster, span_s: float) -> Iterator[Row]:
     """Measure the memory and CPU usage of each type of process for `span_s` after convergence."""
     time.sleep(span_s)
     pids: dict[str, list[int]] = {kind: [] for kind in KINDS}
@@ -90,18 +90,18 @@ def idling(cluster: LocalCluster, span_s: float) -> Iterator[Row]:
     yield at_most("idle cluster of 9 processes, CPU (one core)", "%", total, 10.0)
 
 
-def web_servers(cluster: LocalCluster, count: int, trials: int) -> Iterator[Row]:
+def measure_web_servers(cluster: LocalCluster, count: int, trials: int) -> Iterator[Row]:
     """Compare web server startup under Skep with starting the processes directly."""
     ours, direct = [], []
     for _ in range(trials):
-        direct.append(_by_hand(count))
-        ours.append(_by_skep(cluster, count))
+        direct.append(_start_directly(count))
+        ours.append(_start_with_skep(cluster, count))
     direct_median = percentile(direct, 0.5)
     name = f"{count} web servers until listening"
     yield against(name, "s", percentile(ours, 0.5), ("started directly", direct_median), 2.0)
 
 
-def _by_hand(count: int) -> float:
+def _start_directly(count: int) -> float:
     addresses = [f"{own_host()}:{PORT + number}" for number in range(count)]
     start_time = time.perf_counter()
     children = [
@@ -114,7 +114,7 @@ def _by_hand(count: int) -> float:
         for address in addresses
     ]
     try:
-        _until_all_answer(addresses)
+        _wait_until_listening(addresses)
         return time.perf_counter() - start_time
     finally:
         for child in children:
@@ -122,7 +122,7 @@ def _by_hand(count: int) -> float:
             child.wait()
 
 
-def _by_skep(cluster: LocalCluster, count: int) -> float:
+def _start_with_skep(cluster: LocalCluster, count: int) -> float:
     start_time = time.perf_counter()
     flags = ("--replicas", str(count), "--detach", "--name", "fifty")
     cluster.skep(
@@ -131,10 +131,10 @@ def _by_skep(cluster: LocalCluster, count: int) -> float:
     tasks = eventually(
         lambda: _with_addresses(cluster, count), within_s=60.0, what="tasks with addresses"
     )
-    _until_all_answer([f"{host}:{PORT}" for host in tasks])
+    _wait_until_listening([f"{host}:{PORT}" for host in tasks])
     took = time.perf_counter() - start_time
     cluster.skep("service", "rm", "fifty")
-    eventually(lambda: not _named(cluster, "fifty"), within_s=60.0, what="fifty removed")
+    eventually(lambda: not _service_exists(cluster, "fifty"), within_s=60.0, what="fifty removed")
     return took
 
 
@@ -143,12 +143,12 @@ def _with_addresses(cluster: LocalCluster, count: int) -> list[str]:
     return addresses if len(addresses) == count else []
 
 
-def _named(cluster: LocalCluster, name: str) -> bool:
+def _service_exists(cluster: LocalCluster, name: str) -> bool:
     return any(row["name"] == name for row in cluster.rows("service", "ls"))
 
 
-def _until_all_answer(places: list[str]) -> None:
-    waiting = set(places)
+def _wait_until_listening(addresses: list[str]) -> None:
+    waiting = set(addresses)
 
     def all_listening() -> bool:
         for address in tuple(waiting):
@@ -160,7 +160,7 @@ def _until_all_answer(places: list[str]) -> None:
     eventually(all_listening, within_s=120.0, what="all servers listening")
 
 
-def lost_leader(cluster: LocalCluster, trials: int) -> Iterator[Row]:
+def measure_leader_failover(cluster: LocalCluster, trials: int) -> Iterator[Row]:
     """Measure the time from killing the leader until another manager accepts `service scale`."""
     times = []
     for trial in range(trials):
@@ -170,8 +170,8 @@ def lost_leader(cluster: LocalCluster, trials: int) -> Iterator[Row]:
         kill_pid(pid)
         scale_arg = f"web={3 + trial % 2}"
 
-        def accepted(words: str = scale_arg) -> bool:
-            return cluster.run("service", "scale", words, "--detach").returncode == 0
+        def accepted(args: str = scale_arg) -> bool:
+            return cluster.run("service", "scale", args, "--detach").returncode == 0
 
         eventually(accepted, within_s=30.0)
         times.append(time.perf_counter() - start_time)
@@ -181,7 +181,7 @@ def lost_leader(cluster: LocalCluster, trials: int) -> Iterator[Row]:
     yield from seconds("leader killed until a scale request is accepted", times, 3.0)
 
 
-def lost_worker(cluster: LocalCluster, trials: int) -> Iterator[Row]:
+def measure_worker_failover(cluster: LocalCluster, trials: int) -> Iterator[Row]:
     """Measure the time from killing a worker and its tasks until all replicas run elsewhere."""
     times = []
     for _ in range(trials):
@@ -212,10 +212,10 @@ def lost_worker(cluster: LocalCluster, trials: int) -> Iterator[Row]:
     yield from seconds("worker killed until its tasks are rescheduled", times, 10.0)
 
 
-def _settle(cluster: LocalCluster, look: Callable[[], bool]) -> None:
+def _settle(cluster: LocalCluster, condition: Callable[[], bool]) -> None:
     def settled() -> bool:
         try:
-            return look()
+            return condition()
         except AssertionError:
             return False
 

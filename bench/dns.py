@@ -42,7 +42,7 @@ AIM_PER_S = 50_000.0
 # CPU time per response at 50,000 responses per second. This also holds on a busy machine.
 AIM_CPU_US = 20.0
 AIM_RSS_MB = 24.0
-ASKER = r"""
+CLIENT_SOURCE = r"""
 #include <arpa/inet.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -80,9 +80,9 @@ def main() -> None:
 
 def measure(effort: Effort) -> Iterable[Row]:
     """Measure Skep and, if installed, dnsmasq, alternating so that both see the same conditions."""
-    queries = effort.of(100_000, 20_000, 100)
+    queries = effort.select(100_000, 20_000, 100)
     with tempfile.TemporaryDirectory() as directory, dns_process() as dns, _dnsmasq() as peer_port:
-        client = _asker(Path(directory))
+        client = _build_client(Path(directory))
         records = (record(f"s{n}", f"10.0.{n // 250}.{n % 250 + 1}") for n in range(SERVICES))
         dns.set_networks(zone("net", *records))
         port = dns.listen(scope("bench", "net"))
@@ -113,7 +113,7 @@ def _rows(outstanding: int, per_s: float, peers: list[float]) -> Iterator[Row]:
         yield Row("mean latency", "us", 1e6 / per_s)
 
 
-def _asker(folder: Path) -> list[str]:
+def _build_client(directory: Path) -> list[str]:
     """Build the client and return its command.
 
     The client takes the port, the number of outstanding queries and the total number of queries as
@@ -122,27 +122,27 @@ def _asker(folder: Path) -> list[str]:
     compiler = shutil.which("cc")
     if compiler is None:
         return [sys.executable, "-m", "bench.dns", "ask"]
-    source, binary = folder / "ask.c", folder / "ask"
-    source.write_text(ASKER)
+    source, binary = directory / "ask.c", directory / "ask"
+    source.write_text(CLIENT_SOURCE)
     subprocess.run([compiler, "-O2", "-o", str(binary), str(source)], check=True)
     return [str(binary)]
 
 
-def _rate(asker: list[str], port: int, outstanding: int, answers: int) -> float:
+def _rate(client: list[str], port: int, outstanding: int, queries: int) -> float:
     """Return the responses per second, after a warm-up."""
     times = []
-    for count in (WARM_UP, answers):
+    for count in (WARM_UP, queries):
         done = subprocess.run(
-            [*asker, str(port), str(outstanding), str(count)],
+            [*client, str(port), str(outstanding), str(count)],
             input=query(NAME),
             capture_output=True,
             check=True,
         )
         times.append(float(done.stdout))
-    return answers / times[-1]
+    return queries / times[-1]
 
 
-def _ask_from_python(port: int, outstanding: int, answers: int) -> float:
+def _run_python_client(port: int, outstanding: int, queries: int) -> float:
     """Return the seconds that all queries take. Used when there is no C compiler."""
     request = sys.stdin.buffer.read()
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
@@ -151,10 +151,10 @@ def _ask_from_python(port: int, outstanding: int, answers: int) -> float:
         start_time = time.perf_counter()
         for _ in range(outstanding):
             sock.send(request)
-        for number in range(answers):
+        for number in range(queries):
             response = sock.recv(4096)
             assert not response[3] & 15, response
-            if number + outstanding < answers:
+            if number + outstanding < queries:
                 sock.send(request)
         return time.perf_counter() - start_time
 
@@ -181,14 +181,14 @@ def _dnsmasq() -> Iterator[int | None]:
             ]
         )
         try:
-            eventually(lambda: _is_answered(port))
+            eventually(lambda: _is_responding(port))
             yield port
         finally:
             process.terminate()
             process.wait()
 
 
-def _is_answered(port: int) -> bool:
+def _is_responding(port: int) -> bool:
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
         sock.settimeout(0.1)
         sock.connect((LOOPBACK, port))
@@ -213,6 +213,6 @@ def _rss_mb(pid: int) -> float:
 
 if __name__ == "__main__":
     if sys.argv[1:2] == ["ask"]:
-        print(_ask_from_python(*map(int, sys.argv[2:5])))
+        print(_run_python_client(*map(int, sys.argv[2:5])))
     else:
         main()

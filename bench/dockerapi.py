@@ -22,14 +22,14 @@ from urllib.parse import quote
 from bench.report import Effort, Row, at_most, percentile, run
 from skep.client import sync
 from skep.domain.spec.service import Placement, RunSpec, ServiceSpec, TaskSpec
-from tests.support.dockerd import dockerd, why_not
-from tests.support.lone_manager import config_in, lone_manager
+from tests.support.dockerd import dockerd, unavailable_reason
+from tests.support.lone_manager import lone_manager, write_config
 
 SERVICES, REPLICAS = 1_000, 5
 NOWHERE = "node.labels.there == nowhere"
 POLLS_PER_S = 1_000
 ROUNDS = 5
-PIECE_BYTES = 1 << 20
+CHUNK_BYTES = 1 << 20
 
 
 class Client:
@@ -48,18 +48,18 @@ class Client:
         assert response.status == 200, body
         return body
 
-    def ask(self, path: str) -> None:
+    def get_raw(self, path: str) -> None:
         """Send a GET request and discard the response, with minimal client overhead."""
         connection = self._connection.sock
         connection.sendall(f"GET {path} HTTP/1.1\r\nHost: docker\r\n\r\n".encode())
-        head, _, rest = connection.recv(PIECE_BYTES).partition(b"\r\n\r\n")
+        head, _, rest = connection.recv(CHUNK_BYTES).partition(b"\r\n\r\n")
         _, has_length, more = head.lower().partition(b"content-length: ")
         length = int(more.split(b"\r\n")[0]) if has_length else 0
         # dockerd sends long responses without Content-Length, and ends them with an empty chunk.
         while len(rest) < length or not (has_length or rest.endswith(b"0\r\n\r\n")):
-            rest += connection.recv(PIECE_BYTES)
+            rest += connection.recv(CHUNK_BYTES)
 
-    def seconds(self, path: str, count: int) -> list[float]:
+    def time_requests(self, path: str, count: int) -> list[float]:
         """Send `count` requests and return the duration of each in seconds."""
         times = []
         for _ in range(count):
@@ -76,10 +76,10 @@ def main() -> None:
 
 def measure(effort: Effort) -> Iterator[Row]:
     """Measure full list requests, small requests, and the effect of polling on writes."""
-    services, count = effort.of((SERVICES, 200), (SERVICES // 10, 20), (2, 1))
+    services, count = effort.select((SERVICES, 200), (SERVICES // 10, 20), (2, 1))
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        cluster = stack.enter_context(lone_manager(config_in(directory)))
+        cluster = stack.enter_context(lone_manager(write_config(directory)))
         _fill(cluster, services)
         pid = _manager_pid(directory)
         before = _pss_mb(pid)
@@ -88,21 +88,21 @@ def measure(effort: Effort) -> Iterator[Row]:
         # The first request makes the manager load its HTTP server.
         ours.get("/_ping")
         for path in ("/services", "/tasks"):
-            peer = None if theirs is None else theirs.seconds(path, count)
-            mine = ours.seconds(path, count)
+            peer = None if theirs is None else theirs.time_requests(path, count)
+            mine = ours.time_requests(path, count)
             size = len(ours.get(path)) / 1e6
             row = at_most(
                 f"GET {path} ({size:.1f} MB), p99", "ms", percentile(mine, 0.99) * 1e3, 50
             )
-            yield _beside(row, None if peer is None else percentile(peer, 0.99) * 1e3)
+            yield _with_peer(row, None if peer is None else percentile(peer, 0.99) * 1e3)
         yield from _small(ours, theirs, count)
-        yield _writes(cluster, directory, effort.of(100, 20, 1))
+        yield _writes(cluster, directory, effort.select(100, 20, 1))
         yield at_most(
             "memory (PSS), relative to before the requests", "", _pss_mb(pid) / before, 1.25
         )
 
 
-def _beside(row: Row, peer: float | None) -> Row:
+def _with_peer(row: Row, peer: float | None) -> Row:
     return row if peer is None else replace(row, peer_name="dockerd", peer=peer)
 
 
@@ -119,7 +119,7 @@ def _fill(cluster: sync.Cluster, services: int) -> None:
 
 
 def _swarm(stack: ExitStack, services: int) -> Client | None:
-    if why_not():
+    if unavailable_reason():
         return None
     engine = stack.enter_context(dockerd())
     # live-restore is incompatible with swarm mode.
@@ -155,7 +155,7 @@ def _polls(client: Client) -> Callable[[int], None]:
         paths += [f"/tasks?filters={quote(json.dumps(filters))}"] + [f"/nodes/{node}"] * REPLICAS
 
     def poll(number: int) -> None:
-        client.ask(paths[number % len(paths)])
+        client.get_raw(paths[number % len(paths)])
 
     return poll
 
@@ -170,12 +170,12 @@ def _small(ours: Client, theirs: Client | None, count: int) -> Iterator[Row]:
     mine = rate(ours)
     row = Row("small requests (Traefik polling)", "1/s", mine, aim=f">= {POLLS_PER_S}")
     row = replace(row, is_ok=mine >= POLLS_PER_S)
-    yield _beside(row, None if theirs is None else rate(theirs))
+    yield _with_peer(row, None if theirs is None else rate(theirs))
 
 
-def _writes(cluster: sync.Cluster, folder: Path, count: int) -> Row:
+def _writes(cluster: sync.Cluster, directory: Path, count: int) -> Row:
     """Compare write latency with and without a client that polls 1,000 times per second."""
-    with _polling(folder / "raft/docker.sock") as is_polling:
+    with _polling(directory / "raft/docker.sock") as is_polling:
         ratios = []
         for _ in range(ROUNDS):
             alone = percentile(_write(cluster, count), 0.5)
@@ -222,16 +222,16 @@ def _write(cluster: sync.Cluster, count: int) -> list[float]:
     return times
 
 
-def _manager_pid(folder: Path) -> int:
+def _manager_pid(directory: Path) -> int:
     for entry in Path("/proc").iterdir():
         if entry.name.isdecimal():
             try:
                 command = (entry / "cmdline").read_bytes()
             except OSError:
                 continue
-            if str(folder).encode() in command and b"skep.manager.main" in command:
+            if str(directory).encode() in command and b"skep.manager.main" in command:
                 return int(entry.name)
-    raise AssertionError(f"no manager is running in {folder}")
+    raise AssertionError(f"no manager is running in {directory}")
 
 
 def _pss_mb(pid: int) -> float:

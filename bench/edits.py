@@ -21,12 +21,12 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-from bench.report import Effort, Row, paired, run, skipped, with_greatest_ratio
+from bench.report import Effort, Row, paired, run, skipped, with_max_ratio
 from skep.domain.rows.states import TaskState
 from tests.support.dockerd import Dockerd, dockerd
 from tests.support.imageshop import WITHIN_S, cluster_on
 from tests.support.local_cluster import LocalCluster, eventually, get
-from tests.support.netcluster import why_not
+from tests.support.netcluster import unavailable_reason
 from tests.support.netns import lab, run_in
 
 NODES = ("w1", "w2", "w3")
@@ -44,12 +44,12 @@ DATA_BYTES = 20_000_000
 PORTS = {"skep": [f"{PORT}:80"], "compose": []}
 
 
-class Shop:
+class Project:
     """The project directory that is edited and built."""
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
-        app = folder / "app"
+    def __init__(self, directory: Path) -> None:
+        self.folder = directory
+        app = directory / "app"
         app.mkdir(parents=True)
         busybox = shutil.which("busybox")
         assert busybox is not None
@@ -81,12 +81,12 @@ class Shop:
 
 def measure(effort: Effort) -> Iterator[Row]:
     """Release a series of edits, alternating between Skep and Compose."""
-    if reason := why_not("containers") or _no_compose():
+    if reason := unavailable_reason("containers") or _compose_skip_reason():
         yield skipped("edit until three nodes serve it", reason)
         return
     with tempfile.TemporaryDirectory() as name, contextlib.ExitStack() as stack:
         directory = Path(name)
-        project, testbed = Shop(directory / "shop"), stack.enter_context(lab(1))
+        project, testbed = Project(directory / "shop"), stack.enter_context(lab(1))
         namespace = testbed.path("n1")
         compose_engine = stack.enter_context(dockerd(namespace=namespace))
         builder, *engines = (stack.enter_context(dockerd()) for _ in range(4))
@@ -95,31 +95,35 @@ def measure(effort: Effort) -> Iterator[Row]:
             cluster_on(node_engines, directory / "skep", "--managers", "1")
         )
         ours, exit_times, theirs = list[float](), list[float](), list[float]()
-        for number in range(-1, effort.of(9, 3, 1)):
+        for number in range(-1, effort.select(9, 3, 1)):
             project.edit(f"skep {number}")
-            serving_s, exited_s = _by_skep(cluster, builder, project, f"skep {number}")
+            serving_s, exited_s = _deploy_with_skep(cluster, builder, project, f"skep {number}")
             project.edit(f"compose {number}")
-            compose_s = _by_compose(compose_engine, namespace, project, f"compose {number}")
+            compose_s = _deploy_with_compose(
+                compose_engine, namespace, project, f"compose {number}"
+            )
             # Skip the first release, which is not an update.
             if number >= 0:
                 ours.append(serving_s)
                 exit_times.append(exited_s)
                 theirs.append(compose_s)
         row = Row("edit until three nodes serve it", "s", 0.0, "compose up")
-        yield with_greatest_ratio(paired(row, ours, theirs), LIMIT)
+        yield with_max_ratio(paired(row, ours, theirs), LIMIT)
         row = Row("edit until the command exits", "s", 0.0, "compose up")
         yield paired(row, exit_times, theirs)
 
 
-def _no_compose() -> str:
+def _compose_skip_reason() -> str:
     result = subprocess.run(("docker", "compose", "version"), capture_output=True, check=False)
     return "docker compose is not installed" if result.returncode else ""
 
 
-def _by_skep(cluster: LocalCluster, builder: Dockerd, shop: Shop, page: str) -> tuple[float, float]:
+def _deploy_with_skep(
+    cluster: LocalCluster, builder: Dockerd, project: Project, page: str
+) -> tuple[float, float]:
     """Return the seconds until all nodes serve the page, and until the command exits."""
     environ = {**cluster.environ, **builder.environ}
-    command = (sys.executable, "-m", "skep.cli.main", "deploy", "-c", str(shop.file("skep")))
+    command = (sys.executable, "-m", "skep.cli.main", "deploy", "-c", str(project.file("skep")))
     addresses = [str(row["address"]) for row in cluster.workers()]
     before = {task.id for task in cluster.sdk.tasks.list()}
 
@@ -141,9 +145,9 @@ def _by_skep(cluster: LocalCluster, builder: Dockerd, shop: Shop, page: str) -> 
     return serving_s, time.perf_counter() - start_time
 
 
-def _by_compose(engine: Dockerd, namespace: Path, shop: Shop, page: str) -> float:
+def _deploy_with_compose(engine: Dockerd, namespace: Path, project: Project, page: str) -> float:
     """Return the seconds until `docker compose up` exits."""
-    command = ("docker", "compose", "-f", str(shop.file("compose")), "up", "--build", "--wait")
+    command = ("docker", "compose", "-f", str(project.file("compose")), "up", "--build", "--wait")
     start_time = time.perf_counter()
     environ = {**os.environ, **engine.environ}
     subprocess.run((*command, "--detach"), env=environ, capture_output=True, check=True)

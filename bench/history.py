@@ -21,7 +21,7 @@ from pathlib import Path
 
 from bench import machine
 from bench.net.load import cpu_s
-from bench.report import Effort, Row, at_most, in_loop, paired, run, skipped, with_greatest_ratio
+from bench.report import Effort, Row, at_most, iterate_async, paired, run, skipped, with_max_ratio
 from skep.api import codec
 from skep.domain.base import SECOND_NS, ClusterId
 from skep.domain.identity import Caller, Identity, Role, current_caller
@@ -46,7 +46,7 @@ from skep.runtime.env import LoopClock, Monotonic, WallNs, real_env
 from tests.support.dockerd import BUSYBOX, dockerd
 from tests.support.imageshop import cluster_on
 from tests.support.local_cluster import LocalCluster, eventually, local_cluster
-from tests.support.netcluster import why_not
+from tests.support.netcluster import unavailable_reason
 
 NODES, SERVICES, REPLICAS = 20, 200, 5
 TASKS_OF_AGENT = 50
@@ -91,7 +91,7 @@ def main() -> None:
 
 def measure(commit: str | None, effort: Effort) -> Iterator[Row]:
     """Measure a manager, then agents that run processes and containers."""
-    yield from in_loop(_manager(effort))
+    yield from iterate_async(_manager(effort))
     nodes = NODES_OF_AGENTS[: 1 if commit is None else 2]
     flags = ("--managers", "1", "--workers", str(len(nodes)))
     with tempfile.TemporaryDirectory() as name:
@@ -101,7 +101,7 @@ def measure(commit: str | None, effort: Effort) -> Iterator[Row]:
         )
         with local_cluster(directory / "processes", *flags, stack=None) as cluster:
             yield from _agents("processes", cluster, ("--",), earlier, effort)
-        if reason := why_not("containers"):
+        if reason := unavailable_reason("containers"):
             yield skipped("agent with containers", reason)
             return
         with contextlib.ExitStack() as stack:
@@ -119,7 +119,7 @@ async def _manager(effort: Effort) -> AsyncGenerator[Row, None]:
         history = TimeSeriesService(env, Store(env), LeaderClient(env, is_leader=True), "m1", file)
         running, calls = env.spawn("history", history.run()), history.handlers()
         # Responses include only complete minutes.
-        for _ in range(int(effort.of(HOUR_S, HOUR_S, 180) / PERIOD_S)):
+        for _ in range(int(effort.select(HOUR_S, HOUR_S, 180) / PERIOD_S)):
             await clock.step(PERIOD_S)
             for node in range(NODES):
                 identity = Identity(cluster_id=ClusterId("c"), role=Role.WORKER, name=f"w{node}")
@@ -128,7 +128,7 @@ async def _manager(effort: Effort) -> AsyncGenerator[Row, None]:
         grown_mb = machine.memory_mb("self")["Rss"] - before_mb
         yield at_most("manager memory for the history of 1,000 tasks", "MB", grown_mb, 15)
         request, times_ms = codec.encode(GetHistoryRequest(of=HistoryOf.SERVICES)), []
-        for _ in range(effort.of(20, 5, 1)):
+        for _ in range(effort.select(20, 5, 1)):
             start_time = time.perf_counter()
             response = codec.decode(GetHistoryResponse, await calls[GET](request))
             times_ms.append(1000 * (time.perf_counter() - start_time))
@@ -170,13 +170,13 @@ def _agents(
             cluster.kill(f"{node}.agent")
             cluster.start(f"{node}.agent")
         del cluster.environ["PYTHONPATH"]
-    count = effort.of(TASKS_OF_AGENT, TASKS_OF_AGENT, 1)
+    count = effort.select(TASKS_OF_AGENT, TASKS_OF_AGENT, 1)
     for node in nodes:
         flags = ("--name", node, "--replicas", str(count), "--constraint", f"node.hostname=={node}")
         cluster.skep("service", "create", "--detach", *flags, *image, "sleep", "86400")
     eventually(lambda: all(len(cluster.running(node)) == count for node in nodes), WITHIN_S)
     pids = [cluster.pid_of(f"{node}.agent") for node in nodes]
-    rounds, span_s = effort.of((5, 30.0), (2, 10.0), (1, 0.1))
+    rounds, span_s = effort.select((5, 30.0), (2, 10.0), (1, 0.1))
     time.sleep(span_s / 3)
     shares = [list[float]() for _ in nodes]
     for _ in range(rounds):
@@ -191,7 +191,7 @@ def _agents(
         yield from (row, Row(f"{name}: memory", "MB", own_mb))
         return
     row = dataclasses.replace(row, peer_name=earlier[0])
-    yield with_greatest_ratio(paired(row, *shares), 1.05)
+    yield with_max_ratio(paired(row, *shares), 1.05)
     yield at_most(f"{name}: memory increase over {earlier[0]}", "MB", own_mb - others_mb[0], 6)
 
 

@@ -18,14 +18,14 @@ from datetime import datetime
 from pathlib import Path
 from typing import NamedTuple
 
-from bench.report import Effort, Row, at_most, paired, run, skipped, with_greatest_ratio
-from skep.client import Refused
+from bench.report import Effort, Row, at_most, paired, run, skipped, with_max_ratio
+from skep.client import FailedPrecondition
 from tests.support.dockerd import BUSYBOX, Dockerd, dockerd
-from tests.support.engines import DOCKER_28, Kind
+from tests.support.engines import DOCKER_28, EngineKind
 from tests.support.imagepush import push
 from tests.support.imageshop import MIB, WITHIN_S, build, cluster_on, fetched, small_disks
 from tests.support.local_cluster import LocalCluster, eventually
-from tests.support.netcluster import why_not
+from tests.support.netcluster import unavailable_reason
 
 BASE_MIB = 300
 CHANGE_LIMIT_MB = 1.1
@@ -61,12 +61,16 @@ class Shop:
     """A cluster with a separate engine per node, and the engine that builds images."""
 
     def __init__(
-        self, cluster: LocalCluster, builder: Dockerd, engines: Mapping[str, Dockerd], folder: Path
+        self,
+        cluster: LocalCluster,
+        builder: Dockerd,
+        engines: Mapping[str, Dockerd],
+        directory: Path,
     ) -> None:
         self.cluster = cluster
         self.builder = builder
         self.engines = engines
-        self.file = folder / "shop.yml"
+        self.file = directory / "shop.yml"
 
     def release(self, image: str, name: str, builder: Dockerd | None = None) -> Release:
         """Push an image from a builder and wait until all nodes have it."""
@@ -76,7 +80,7 @@ class Shop:
         self.file.write_text(STACK.format(image=sent.image))
         self.cluster.skep("stack", "deploy", "--detach", "-c", str(self.file), within_s=WITHIN_S)
         digest = sent.image.rpartition("@")[2].replace(":", "-")
-        pull_times = sorted(eventually(lambda: self._pulled(digest), WITHIN_S))
+        pull_times = sorted(eventually(lambda: self._pull_times(digest), WITHIN_S))
         max_fetched = max(fetched(self.cluster, node) - before[node] for node in self.engines)
         share = sent.sent_bytes / sent.size_bytes
         return Release(
@@ -87,7 +91,7 @@ class Shop:
             share,
         )
 
-    def _pulled(self, digest: str) -> list[float]:
+    def _pull_times(self, digest: str) -> list[float]:
         """Return the time at which each node finished pulling an image, or [] until all have."""
         times = []
         for node in self.engines:
@@ -99,27 +103,27 @@ class Shop:
 
 def measure(effort: Effort) -> Iterator[Row]:
     """Measure the first push, incremental releases, and a push to full disks."""
-    if reason := why_not("containers"):
+    if reason := unavailable_reason("containers"):
         yield skipped("release", reason)
         return
     with tempfile.TemporaryDirectory() as directory, contextlib.ExitStack() as stack:
         builder = stack.enter_context(dockerd())
-        nodes = effort.of(NODES, NODES, NODES[:1])
+        nodes = effort.select(NODES, NODES, NODES[:1])
         engines = {node: stack.enter_context(dockerd()) for node in nodes}
         home = Path(directory) / "skep"
         cluster = stack.enter_context(cluster_on(engines, home, *effort.cluster_flags()))
         shop = Shop(cluster, builder, engines, Path(directory))
-        build(builder, "base:1", BUSYBOX, effort.of(BASE_MIB, BASE_MIB, 1) * MIB, 1)
+        build(builder, "base:1", BUSYBOX, effort.select(BASE_MIB, BASE_MIB, 1) * MIB, 1)
         build(builder, "web:0", "base:1", MIB, 2)
         first = shop.release("web:0", "shop/web:0")
         yield at_most("first push: fraction of the compressed image uploaded", "", first.share, 1.0)
-        yield from _in_turns(shop, effort.of(5, 2, 1))
+        yield from _compare_releases(shop, effort.select(5, 2, 1))
         # Installing the other Docker version takes as long as the rest of the smoke test.
-        yield from _by_other_ways(shop, {} if effort is Effort.ONCE else {"kind": DOCKER_28})
+        yield from _measure_layer_reuse(shop, {} if effort is Effort.ONCE else {"kind": DOCKER_28})
         yield _on_full_disks(shop)
 
 
-def _in_turns(shop: Shop, rounds: int) -> Iterator[Row]:
+def _compare_releases(shop: Shop, rounds: int) -> Iterator[Row]:
     ours, theirs = list[Release](), list[tuple[float, float]]()
     for number in range(1, rounds + 1):
         build(shop.builder, f"web:{number}", "base:1", MIB, 10 + number)
@@ -134,14 +138,14 @@ def _in_turns(shop: Shop, rounds: int) -> Iterator[Row]:
         ("three nodes", all_nodes, 1 / 15),
     ):
         row = paired(Row(f"release available on {name}", "s", 0.0, PEER), *pair)
-        yield with_greatest_ratio(row, max_ratio)
+        yield with_max_ratio(row, max_ratio)
 
 
-def _by_other_ways(shop: Shop, other_engine: dict[str, Kind]) -> Iterator[Row]:
+def _measure_layer_reuse(shop: Shop, other_engine: dict[str, EngineKind]) -> Iterator[Row]:
     build(shop.builder, "renamed:1", "base:1", MIB, 1000)
     yield from _bytes("renamed image", [shop.release("renamed:1", "shop/renamed:1")])
     with dockerd(**other_engine) as engine:
-        _pass_on(shop.builder, engine, "base:1")
+        _copy_image(shop.builder, engine, "base:1")
         build(engine, "web:elsewhere", "base:1", MIB, 1001)
         release = shop.release("web:elsewhere", "shop/web:elsewhere", engine)
         yield from _bytes("different machine and Docker version", [release])
@@ -159,12 +163,12 @@ def _save_and_load(shop: Shop, image: str) -> tuple[float, float]:
     start_time = time.perf_counter()
     times = []
     for engine in shop.engines.values():
-        _pass_on(shop.builder, engine, image)
+        _copy_image(shop.builder, engine, image)
         times.append(time.perf_counter() - start_time)
     return times[0], times[-1]
 
 
-def _pass_on(source: Dockerd, target: Dockerd, image: str) -> None:
+def _copy_image(source: Dockerd, target: Dockerd, image: str) -> None:
     save = ("docker", "-H", source.url, "save", image)
     load = ("docker", "-H", target.url, "load", "--quiet")
     with subprocess.Popen(save, stdout=subprocess.PIPE) as saving:
@@ -180,7 +184,7 @@ def _on_full_disks(shop: Shop) -> Row:
             with contextlib.suppress(OSError):
                 filling.write_bytes(bytes(MIB))
         start_time = time.perf_counter()
-        with contextlib.suppress(Refused):
+        with contextlib.suppress(FailedPrecondition):
             push(shop.builder, shop.cluster, "late:1", "shop/late:1")
             sys.exit("the push succeeded although all disks are full")
         return at_most("all disks full: time to error", "s", time.perf_counter() - start_time, 5.0)

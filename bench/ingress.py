@@ -26,8 +26,8 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from bench.net.figures import BadOutput, parse_wrk
-from bench.net.load import ever_longer, wrk_for
-from bench.report import Effort, Row, at_most, paired, run, skipped, with_least_ratio
+from bench.net.load import retry_longer, wrk_for
+from bench.report import Effort, Row, at_most, paired, run, skipped, with_min_ratio
 from skep.domain.base import SECOND_NS, pairs
 from skep.domain.base import replace as changed
 from skep.domain.messages.endpoints import is_serving
@@ -41,7 +41,7 @@ from skep.domain.spec.service import (
     UpdatePolicy,
 )
 from tests.support.local_cluster import LocalCluster, eventually, local_cluster
-from tests.support.netcluster import why_not
+from tests.support.netcluster import unavailable_reason
 
 PLANES = ("relay", "kernel")
 HOST, TARGET = "shop.example.org", 8080
@@ -50,7 +50,7 @@ REPLICAS = 3
 # Number of rounds, seconds per round, and seconds of sustained load.
 FULL, QUICK, ONCE = (15, 3, 600), (5, 2, 10), (1, 0.02, 0.02)
 READY_S = 60.0
-LEAST_RATIO = 0.9
+MIN_RATIO = 0.9
 # A minimal server, so that Python is not the bottleneck. It uses a tenth of Traefik's CPU time.
 SERVER = """
 import asyncio, sys, uvloop
@@ -77,27 +77,27 @@ class Router:
     pid: int
     address: str
 
-    def ask(self, seconds: float) -> tuple[float, str]:
+    def run_load(self, seconds: float) -> tuple[float, str]:
         """Run wrk and return the requests per second and any errors. Raises BadOutput."""
         request = ("-H", f"Host: {HOST}", f"http://{self.address}/")
 
         def attempt(span_s: float) -> tuple[float, float, str]:
-            return parse_wrk(self.beside(*wrk_for(span_s), *request))
+            return parse_wrk(self.run_in_netns(*wrk_for(span_s), *request))
 
         # A full second without a response is a router failure, so it is not retried.
-        rate, _, errors = ever_longer(attempt, seconds) if seconds < 1 else attempt(seconds)
+        rate, _, errors = retry_longer(attempt, seconds) if seconds < 1 else attempt(seconds)
         return rate, errors
 
     def is_ready(self) -> bool:
         """Return whether the router responds without errors."""
         with contextlib.suppress(BadOutput):
-            return not self.ask(0.02)[1]
+            return not self.run_load(0.02)[1]
         return False
 
-    def beside(self, *command: str) -> str:
+    def run_in_netns(self, *command: str) -> str:
         """Run a command in the router's network namespace and return its output."""
         return subprocess.run(
-            inside(self.pid, *command), capture_output=True, text=True, check=False
+            netns_command(self.pid, *command), capture_output=True, text=True, check=False
         ).stdout
 
     def memory_mb(self) -> float:
@@ -109,13 +109,15 @@ class Router:
         """Return the number of open file descriptors."""
         return len(os.listdir(f"/proc/{self.pid}/fd"))
 
-    def waiting(self) -> int:
+    def time_wait_sockets(self) -> int:
         """Return the number of TIME-WAIT sockets in the router's network namespace."""
-        match = re.search(r"^TCP: .* tw (\d+)", self.beside("cat", "/proc/net/sockstat"), re.M)
+        match = re.search(
+            r"^TCP: .* tw (\d+)", self.run_in_netns("cat", "/proc/net/sockstat"), re.M
+        )
         return int(match[1]) if match else 0
 
 
-def inside(pid: int, *command: str) -> tuple[str, ...]:
+def netns_command(pid: int, *command: str) -> tuple[str, ...]:
     """Wrap a command to run in the network namespace of a process."""
     return ("nsenter", "-t", str(pid), "-n", *command) if os.geteuid() == 0 else command
 
@@ -141,7 +143,7 @@ def web() -> ServiceSpec:
     )
 
 
-def tasks_of(cluster: LocalCluster) -> Iterator[str]:
+def task_addresses(cluster: LocalCluster) -> Iterator[str]:
     """Yield the addresses of the service's tasks, which are the same on all nodes."""
     ingress = {item.network.id for item in cluster.sdk.networks.list() if item.network.is_ingress}
     is_kernel = any(node.description.plane == "kernel" for node in cluster.sdk.nodes.list())
@@ -151,7 +153,7 @@ def tasks_of(cluster: LocalCluster) -> Iterator[str]:
 
 
 @contextlib.contextmanager
-def routers(cluster: LocalCluster, folder: Path) -> Iterator[tuple[Router, Router]]:
+def routers(cluster: LocalCluster, directory: Path) -> Iterator[tuple[Router, Router]]:
     """Yield the ingress router of one node, and a standalone Traefik on the same node."""
     ports = ("--http-port", str(HTTP_PORT), "--https-port", str(HTTPS_PORT))
     cluster.skep("ingress", "enable", *ports, within_s=READY_S)
@@ -163,15 +165,15 @@ def routers(cluster: LocalCluster, folder: Path) -> Iterator[tuple[Router, Route
     host = cluster.sdk.nodes.get(task.node_id).description.address
     ours = Router(task.status.pid, f"{host}:{HTTP_PORT}")
     program = Path(f"/proc/{ours.pid}/cmdline").read_text().split("\0")[0]
-    servers = [{"url": f"http://{address}:{TARGET}"} for address in tasks_of(cluster)]
+    servers = [{"url": f"http://{address}:{TARGET}"} for address in task_addresses(cluster)]
     router = {"rule": f"Host(`{HOST}`)", "service": "web"}
     http = {"routers": {"web": router}, "services": {"web": {"loadBalancer": {"servers": servers}}}}
-    (folder / "peer.yml").write_text(json.dumps({"http": http}))
+    (directory / "peer.yml").write_text(json.dumps({"http": http}))
     arguments = (
         f"--entryPoints.web.address={host}:{PEER_PORT}",
-        f"--providers.file.filename={folder / 'peer.yml'}",
+        f"--providers.file.filename={directory / 'peer.yml'}",
     )
-    command = inside(ours.pid, program, *arguments)
+    command = netns_command(ours.pid, program, *arguments)
     # Use a separate session, as the router does: Linux divides CPU time between sessions.
     with subprocess.Popen(command, stdout=subprocess.DEVNULL, start_new_session=True) as peer:
         try:
@@ -183,28 +185,28 @@ def routers(cluster: LocalCluster, folder: Path) -> Iterator[tuple[Router, Route
             peer.kill()
 
 
-def in_turns(name: str, ours: Router, theirs: Router, rounds: int, seconds: float) -> Row:
+def compare_routers(name: str, ours: Router, theirs: Router, rounds: int, seconds: float) -> Row:
     """Load both routers alternately and compare their request rates."""
     rates: tuple[list[float], list[float]] = ([], [])
     errors: dict[str, None] = {}
     for _ in range(rounds):
         for router, samples in zip((ours, theirs), rates, strict=True):
-            rate, error = router.ask(seconds)
+            rate, error = router.run_load(seconds)
             samples.append(rate)
             errors |= {error: None} if error else {}
     row = Row(name, "1/s", None, "Traefik", note="; ".join(errors))
-    return with_least_ratio(paired(row, *rates), LEAST_RATIO)
+    return with_min_ratio(paired(row, *rates), MIN_RATIO)
 
 
-def changes(cluster: LocalCluster, stays: str) -> None:
+def apply_changes(cluster: LocalCluster, router_address: str) -> None:
     """Replace all tasks, scale up and down, and drain a node.
 
     The node at `router_address` is never drained, because that would stop the router under test.
     """
     services, nodes = cluster.sdk.services, cluster.sdk.nodes
 
-    def change(how: Callable[[ServiceSpec], ServiceSpec]) -> None:
-        services.change("web", how)
+    def change(transform: Callable[[ServiceSpec], ServiceSpec]) -> None:
+        services.change("web", transform)
         cluster.sdk.wait_converged(("web",), timeout_s=READY_S)
 
     def next_release(spec: ServiceSpec) -> ServiceSpec:
@@ -214,7 +216,7 @@ def changes(cluster: LocalCluster, stays: str) -> None:
     change(next_release)
     change(lambda spec: changed(spec, replicas=2 * REPLICAS))
     change(lambda spec: changed(spec, replicas=REPLICAS))
-    router_nodes = {node.id for node in nodes.list() if node.description.address == stays}
+    router_nodes = {node.id for node in nodes.list() if node.description.address == router_address}
     node_ids = (task.node_id for task in filter(is_serving, cluster.sdk.tasks.list(service="web")))
     node_id = next(node for node in node_ids if node is not None and node not in router_nodes)
     nodes.update(node_id, availability=Availability.DRAIN)
@@ -227,13 +229,13 @@ def changes(cluster: LocalCluster, stays: str) -> None:
     nodes.update(node_id, availability=Availability.ACTIVE)
 
 
-def under_changes(cluster: LocalCluster, router: Router, seconds: float) -> Row:
+def measure_during_changes(cluster: LocalCluster, router: Router, seconds: float) -> Row:
     """Count failed requests during `apply_changes`, loading the router for `seconds` per second."""
     counts, errors = [], []
     with ThreadPoolExecutor(1) as pool:
-        changing = pool.submit(changes, cluster, router.address.partition(":")[0])
+        changing = pool.submit(apply_changes, cluster, router.address.partition(":")[0])
         while not changing.done():
-            rate, error = router.ask(seconds)
+            rate, error = router.run_load(seconds)
             counts.append(rate * seconds)
             errors += [error] if error else []
             wait((changing,), timeout=1.0 - seconds)
@@ -245,7 +247,7 @@ def under_changes(cluster: LocalCluster, router: Router, seconds: float) -> Row:
 
 def measure(plane: str, effort: Effort, seconds: float | None) -> Iterator[Row]:
     """Run all measurements on one data plane."""
-    rounds, round_s, usual_s = effort.of(FULL, QUICK, ONCE)
+    rounds, round_s, usual_s = effort.select(FULL, QUICK, ONCE)
     long_s = seconds or usual_s
     with tempfile.TemporaryDirectory() as name:
         directory = Path(name)
@@ -254,15 +256,19 @@ def measure(plane: str, effort: Effort, seconds: float | None) -> Iterator[Row]:
             local_cluster(directory, *flags, stack=None) as cluster,
             routers(cluster, directory) as (ours, theirs),
         ):
-            yield in_turns(f"{plane}: requests", ours, theirs, rounds, round_s)
+            yield compare_routers(f"{plane}: requests", ours, theirs, rounds, round_s)
             before = ours.memory_mb()
-            rate, errors = ours.ask(long_s)
+            rate, errors = ours.run_load(long_s)
             yield Row(f"{plane}: sustained load for {long_s:g} s", "1/s", rate, note=errors)
-            yield Row(f"{plane}: TIME-WAIT sockets after sustained load", "", ours.waiting())
+            yield Row(
+                f"{plane}: TIME-WAIT sockets after sustained load", "", ours.time_wait_sockets()
+            )
             yield Row(f"{plane}: memory", "MB", ours.memory_mb(), "before load", before)
             yield Row(f"{plane}: open files", "", ours.files())
-            yield in_turns(f"{plane}: requests after sustained load", ours, theirs, rounds, round_s)
-            row = under_changes(cluster, ours, min(round_s, 1.0))
+            yield compare_routers(
+                f"{plane}: requests after sustained load", ours, theirs, rounds, round_s
+            )
+            row = measure_during_changes(cluster, ours, min(round_s, 1.0))
             yield replace(row, metric=f"{plane}: {row.metric}")
 
 
@@ -274,8 +280,12 @@ def main() -> None:
     args, _ = options.parse_known_args()
 
     def rows(effort: Effort) -> Iterator[Row]:
-        for plane in (args.plane,) if args.plane else effort.of(PLANES, PLANES, PLANES[:1]):
-            if reason := "wrk is not installed" if shutil.which("wrk") is None else why_not(plane):
+        for plane in (args.plane,) if args.plane else effort.select(PLANES, PLANES, PLANES[:1]):
+            if (
+                reason := "wrk is not installed"
+                if shutil.which("wrk") is None
+                else unavailable_reason(plane)
+            ):
                 yield skipped(plane, reason)
             else:
                 yield from measure(plane, effort, args.seconds)

@@ -47,30 +47,30 @@ def main() -> None:
     asyncio.run(_run(Path(sys.argv[1]), json.loads(sys.argv[2])))
 
 
-async def _run(folder: Path, asked: dict[str, Any]) -> None:
+async def _run(directory: Path, params: dict[str, Any]) -> None:
     members = sorted_members(
         msgspec.structs.replace(managers.member(number), address=address)
-        for number, address in enumerate(asked["addresses"], start=1)
+        for number, address in enumerate(params["addresses"], start=1)
     )
-    me = members.members[asked["number"]]
-    manager = await managers.start(folder, me, members, Settings())
+    me = members.members[params["number"]]
+    manager = await managers.start(directory, me, members, Settings())
     try:
         # If leadership moves to another manager, that manager takes the measurement.
         result = None
         while result is None:
             await managers.until(lambda: manager.raft.is_leader)
-            result = await _measure(manager, asked)
+            result = await _measure(manager, params)
         print(json.dumps(result), flush=True)
     finally:
         await manager.stop()
 
 
-async def _measure(manager: managers.Manager, asked: dict[str, int]) -> dict[str, float] | None:
+async def _measure(manager: managers.Manager, params: dict[str, int]) -> dict[str, float] | None:
     """Return the results, or None if this manager loses leadership before timing starts."""
     store, term = manager.store, manager.raft.term
     await store.update(_create_cluster)
-    for begin in range(0, asked["nodes"], NODES_PER_TRANSACTION):
-        numbers = range(begin, min(begin + NODES_PER_TRANSACTION, asked["nodes"]))
+    for begin in range(0, params["nodes"], NODES_PER_TRANSACTION):
+        numbers = range(begin, min(begin + NODES_PER_TRANSACTION, params["nodes"]))
         await store.update(partial(_create_nodes, numbers))
     env = real_env("bench", GrpcTransport(), manager.disk)
     actors = _start_reconcilers(manager, env)
@@ -83,17 +83,17 @@ async def _measure(manager: managers.Manager, asked: dict[str, int]) -> dict[str
     if manager.raft.term != term:
         await _stop(actors)
         return None
-    count = asked["services"] * asked["replicas"]
-    are_decided = _all_decided(store, count, bool(asked["is_waiting"]))
+    count = params["services"] * params["replicas"]
+    are_decided = _all_decided(store, count, bool(params["is_waiting"]))
     # Managers do the same at startup.
     gc.collect()
     gc.freeze()
     began_s, computed_s = time.perf_counter(), time.process_time()
-    placement = Placement(constraints=NOWHERE if asked["is_waiting"] else ())
+    placement = Placement(constraints=NOWHERE if params["is_waiting"] else ())
     task = TaskSpec(run=RunSpec(command=("serve", "--port", "8080")), placement=placement)
     specs = (
-        ServiceSpec(name=f"web{number}", task=task, replicas=asked["replicas"])
-        for number in range(asked["services"])
+        ServiceSpec(name=f"web{number}", task=task, replicas=params["replicas"])
+        for number in range(params["services"])
     )
     await asyncio.gather(*(_create_service(store, env.ids.new_id, spec) for spec in specs))
     await asyncio.wait_for(are_decided.wait(), managers.DEADLINE_S)

@@ -15,10 +15,10 @@ from pathlib import Path
 
 ROOT = Path(__file__).parent.parent
 # The machine is considered busy above this CPU utilization.
-QUIET_SHARE = 0.05
+MAX_IDLE_LOAD = 0.05
 
 
-def described() -> str:
+def describe() -> str:
     """Return a description of the CPUs and the Python build."""
     lines = Path("/proc/cpuinfo").read_text().splitlines()
     models = {line.partition(": ")[2] for line in lines if line.startswith("model name")}
@@ -37,7 +37,7 @@ def alone() -> Iterator[None]:
         except BlockingIOError:
             print("waiting for another benchmark to finish", file=sys.stderr)
             fcntl.flock(lock, fcntl.LOCK_EX)
-        if (share := busy_share()) > QUIET_SHARE:
+        if (share := cpu_utilization()) > MAX_IDLE_LOAD:
             warning = (
                 f"warning: other processes are using {share:.0%} of the CPU; results may be "
                 "affected"
@@ -46,7 +46,7 @@ def alone() -> Iterator[None]:
         yield
 
 
-def busy_share(span_s: float = 1.0) -> float:
+def cpu_utilization(span_s: float = 1.0) -> float:
     """Return the machine's CPU utilization over `span_s`, from 0 to 1."""
     before, idle_before = _ticks()
     time.sleep(span_s)
@@ -67,12 +67,12 @@ def memory_mb(pid: int | str) -> dict[str, float]:
     return usage
 
 
-def checked_out(commit: str, folder: Path) -> Path:
+def checked_out(commit: str, directory: Path) -> Path:
     """Extract the files of a commit into a directory and return its path."""
-    folder.mkdir(exist_ok=True)
+    directory.mkdir(exist_ok=True)
     packed = subprocess.run(("git", "-C", ROOT, "archive", commit), capture_output=True, check=True)
-    subprocess.run(("tar", "-x", "-C", folder), input=packed.stdout, check=True)
-    return folder
+    subprocess.run(("tar", "-x", "-C", directory), input=packed.stdout, check=True)
+    return directory
 
 
 def busy_s() -> float:

@@ -26,17 +26,17 @@ POLL_S = 0.001
 _ports = itertools.count(7500)
 
 
-class RingingClock(LoopClock):
+class CountingClock(LoopClock):
     """A clock that counts fired timers. Only the Raft engine uses timers in these benchmarks."""
 
     def __init__(self) -> None:
-        self.rings = 0
+        self.fired = 0
 
     def call_at(self, when: float, callback: Callable[[], None]) -> Timer:
         """See `skep.runtime.env.Clock.call_at`."""
 
         def fire() -> None:
-            self.rings += 1
+            self.fired += 1
             callback()
 
         return super().call_at(when, fire)
@@ -46,7 +46,7 @@ class RingingClock(LoopClock):
 class Manager:
     """One manager's store and Raft node, with a separate data directory."""
 
-    clock: RingingClock
+    clock: CountingClock
     disk: RealDisk
     store: Store
     raft: RaftNode
@@ -57,16 +57,18 @@ class Manager:
         self.disk.close()
 
 
-async def start(folder: Path, me: Member, founding: Members, settings: Settings) -> Manager:
+async def start(
+    directory: Path, me: Member, initial_members: Members, settings: Settings
+) -> Manager:
     """Start a manager from its data directory."""
-    clock, disk = RingingClock(), RealDisk(folder / me.name)
+    clock, disk = CountingClock(), RealDisk(directory / me.name)
     env = replace(real_env(me.name, GrpcTransport(), disk), clock=clock)
     store = Store(env)
     raft = RaftNode(
         env,
         TcpTransport(FRAME_LIMIT_BYTES),
         me.raft_id,
-        founding,
+        initial_members,
         store,
         cluster="bench",
         listen=me.address,
@@ -79,10 +81,10 @@ async def start(folder: Path, me: Member, founding: Members, settings: Settings)
     return Manager(clock, disk, store, raft)
 
 
-async def found(folder: Path, numbers: range, settings: Settings) -> list[Manager]:
+async def bootstrap(directory: Path, numbers: range, settings: Settings) -> list[Manager]:
     """Start the managers of a new cluster and return them, leader first."""
     members = sorted_members(map(member, numbers))
-    managers = [await start(folder, me, members, settings) for me in members.members]
+    managers = [await start(directory, me, members, settings) for me in members.members]
     await until(lambda: any(manager.raft.is_leader for manager in managers))
     return sorted(managers, key=lambda manager: not manager.raft.is_leader)
 
@@ -93,10 +95,10 @@ def member(number: int, *, is_voter: bool = True) -> Member:
     return Member(number, address, is_voter, f"n{number}", f"m{number}", "")
 
 
-async def until(is_true: Callable[[], bool]) -> None:
+async def until(condition: Callable[[], bool]) -> None:
     """Wait until a condition is true, polling every millisecond."""
     deadline = time.monotonic() + DEADLINE_S
-    while not is_true():
+    while not condition():
         assert time.monotonic() < deadline, (
             "timed out: the machine is overloaded or a manager is stuck"
         )

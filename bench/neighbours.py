@@ -59,7 +59,7 @@ SLEEPER = f"{ATTACKER}_sleeper"
 
 WATCHES = 1_000
 READERS = 100
-PROGRAMS = 150
+EXECS = 150
 REPLICAS = 10_000
 CONFIG_BYTES = 500_000
 CONFIG_WRITERS = 8
@@ -70,7 +70,7 @@ ATTACKS = {"usage": "", "requests": "expensive requests: "}
 
 
 @dataclass(frozen=True)
-class Figures:
+class Result:
     """The measurements of one attack."""
 
     quiet_s: float
@@ -94,35 +94,35 @@ def main() -> None:
 
 def measure(commit: str | None, effort: report.Effort) -> Iterator[Row]:
     """Measure the current build, then the earlier commit if one is specified."""
-    size = effort.of((SPAN_S, 3, 1), (15.0, 3, 1), (0.1, 1, 100))
+    size = effort.select((SPAN_S, 3, 1), (15.0, 3, 1), (0.1, 1, 100))
     for kind, prefix in ATTACKS.items():
-        yield from _rows(prefix, _figures(ROOT, kind, *size), has_aims=True)
+        yield from _rows(prefix, _measure_build(ROOT, kind, *size), with_targets=True)
     if commit is not None:
         with tempfile.TemporaryDirectory() as directory:
             earlier = checked_out(commit, Path(directory))
             if "ATTACKS" not in (earlier / SCRIPT).read_text():
                 # Release 0.2.0 has only the first attack, and takes no argument to select one.
-                yield from _rows(f"{commit}: ", _figures(earlier, *size), has_aims=False)
+                yield from _rows(f"{commit}: ", _measure_build(earlier, *size), with_targets=False)
                 return
             for kind, prefix in ATTACKS.items():
-                result = _figures(earlier, kind, *size)
-                yield from _rows(f"{commit}: {prefix}", result, has_aims=False)
+                result = _measure_build(earlier, kind, *size)
+                yield from _rows(f"{commit}: {prefix}", result, with_targets=False)
 
 
-def _rows(name: str, found: Figures, *, has_aims: bool) -> Iterator[Row]:
-    yield Row(f"{name}median write before the attack", "ms", 1000 * found.quiet_s)
-    yield Row(f"{name}median write during the attack", "ms", 1000 * found.median_s)
-    yield Row(f"{name}p90 write during the attack", "ms", 1000 * found.p90_s)
-    ratio = found.median_s / found.quiet_s
-    if has_aims:
+def _rows(name: str, result: Result, *, with_targets: bool) -> Iterator[Row]:
+    yield Row(f"{name}median write before the attack", "ms", 1000 * result.quiet_s)
+    yield Row(f"{name}median write during the attack", "ms", 1000 * result.median_s)
+    yield Row(f"{name}p90 write during the attack", "ms", 1000 * result.p90_s)
+    ratio = result.median_s / result.quiet_s
+    if with_targets:
         yield at_most(f"{name}median write, relative to before", "", ratio, 2.0)
-        yield at_most(f"{name}elections", "", found.elections, 0)
+        yield at_most(f"{name}elections", "", result.elections, 0)
     else:
         yield Row(f"{name}median write, relative to before", "", ratio)
-        yield Row(f"{name}elections", "", found.elections)
+        yield Row(f"{name}elections", "", result.elections)
 
 
-def _figures(source: Path, *args: str | float) -> Figures:
+def _measure_build(source: Path, *args: str | float) -> Result:
     """Measure the source tree in `source`, passing `args` to its `run_victim`."""
     done = subprocess.run(
         (sys.executable, "-P", str(source / SCRIPT), "victim", *map(str, args)),
@@ -131,13 +131,13 @@ def _figures(source: Path, *args: str | float) -> Figures:
         stdout=subprocess.PIPE,
         check=True,
     )
-    return Figures(**json.loads(done.stdout.splitlines()[-1]))
+    return Result(**json.loads(done.stdout.splitlines()[-1]))
 
 
 # ------------------------------------------------------------------------------------- victim
 
 
-def attacked(kind: str, span_s: float, nodes: int, divisor: int) -> None:
+def run_victim(kind: str, span_s: float, nodes: int, divisor: int) -> None:
     """Start a cluster with `nodes` managers and workers, attack it, and print the results as JSON.
 
     The size of the attack is divided by `divisor`.
@@ -227,8 +227,10 @@ Start = Callable[[], Awaitable[Receive]]
 async def attack(managers: tuple[str, ...], identity: str, divisor: int) -> None:
     """Generate all types of load until killed. Print what was accepted once setup is complete."""
     async with connect(managers, identity=identity, deadline_s=DEADLINE_S) as cluster:
-        await _sleeper(cluster)
-        tasks = [await _crowd(cluster, number, REPLICAS // divisor) for number in range(3)]
+        await _create_sleeper(cluster)
+        tasks = [
+            await _create_unschedulable(cluster, number, REPLICAS // divisor) for number in range(3)
+        ]
 
         def watch() -> Awaitable[Receive]:
             return _first(cluster.watch())
@@ -240,7 +242,7 @@ async def attack(managers: tuple[str, ...], identity: str, divisor: int) -> None
             spec = ExecSpec(argv=("/bin/sleep", "1000"))
             return (await cluster.tasks.start_exec(f"{SLEEPER}.1", spec)).receive
 
-        starts: list[Start] = [watch] * WATCHES + [read] * READERS + [start_exec] * PROGRAMS
+        starts: list[Start] = [watch] * WATCHES + [read] * READERS + [start_exec] * EXECS
         starts = starts[::divisor]
         streams = await asyncio.gather(*(item() for item in starts), return_exceptions=True)
         opened = Counter(
@@ -251,8 +253,8 @@ async def attack(managers: tuple[str, ...], identity: str, divisor: int) -> None
         _yield_cpu()
         print(f"accepted: {sum(tasks)} tasks, {dict(opened)}", flush=True)
         await asyncio.gather(
-            *(_held(*item) for item in zip(starts, streams, strict=True)),
-            *(_configs(cluster, number) for number in range(CONFIG_WRITERS)),
+            *(_hold_open(*item) for item in zip(starts, streams, strict=True)),
+            *(_write_configs(cluster, number) for number in range(CONFIG_WRITERS)),
         )
 
 
@@ -269,7 +271,7 @@ async def _first(stream: AsyncGenerator[Any, None]) -> Receive:
     return lambda: anext(stream, None)
 
 
-async def _held(start: Start, receive: Receive | BaseException) -> None:
+async def _hold_open(start: Start, receive: Receive | BaseException) -> None:
     """Read a stream, and reopen it whenever it is rejected or closed."""
     while True:
         with contextlib.suppress(ClientError):
@@ -281,7 +283,7 @@ async def _held(start: Start, receive: Receive | BaseException) -> None:
         receive = ClientError("stream closed")
 
 
-async def _sleeper(cluster: Cluster) -> None:
+async def _create_sleeper(cluster: Cluster) -> None:
     """Create a task that prints one line and keeps running."""
     command = ("/bin/sh", "-c", "echo here; exec sleep 1000000")
     task = TaskSpec(run=RunSpec(command=command, user="nobody"))
@@ -289,7 +291,7 @@ async def _sleeper(cluster: Cluster) -> None:
     await cluster.wait_converged((SLEEPER,), timeout_s=60.0)
 
 
-async def _crowd(cluster: Cluster, number: int, replicas: int) -> int:
+async def _create_unschedulable(cluster: Cluster, number: int, replicas: int) -> int:
     """Create as many unschedulable tasks as the manager accepts, and return their number."""
     nowhere = Placement(constraints=("node.labels.there == nowhere",))
     task = TaskSpec(run=RunSpec(command=("x",), user="nobody"), placement=nowhere)
@@ -304,7 +306,7 @@ async def _crowd(cluster: Cluster, number: int, replicas: int) -> int:
     return 0
 
 
-async def _configs(cluster: Cluster, number: int) -> None:
+async def _write_configs(cluster: Cluster, number: int) -> None:
     """Create configs as fast as possible, removing the oldest whenever a create is rejected."""
     names: list[str] = []
     count = 0
@@ -402,7 +404,7 @@ async def _repeat(send: Send) -> None:
 if __name__ == "__main__":
     match sys.argv[1:]:
         case ["victim", kind, span_s, nodes, divisor]:
-            attacked(kind, float(span_s), int(nodes), int(divisor))
+            run_victim(kind, float(span_s), int(nodes), int(divisor))
         case ["usage", managers, home, divisor]:
             asyncio.run(attack(tuple(managers.split(",")), f"{home}/{ATTACKER}", int(divisor)))
         case ["requests", managers, home, divisor]:

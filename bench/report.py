@@ -32,13 +32,13 @@ class Effort(enum.Enum):
     QUICK = enum.auto()
     ONCE = enum.auto()
 
-    def of(self, full: T, quick: T, once: T) -> T:
+    def select(self, full: T, quick: T, once: T) -> T:
         """Return the argument that corresponds to this effort level."""
         return {Effort.FULL: full, Effort.QUICK: quick, Effort.ONCE: once}[self]
 
     def cluster_flags(self, workers: int = 1) -> tuple[str, ...]:
         """Return the flags that size a local cluster. `ONCE` uses the minimum size."""
-        return self.of((), (), ("--managers", "1", "--workers", str(workers)))
+        return self.select((), (), ("--managers", "1", "--workers", str(workers)))
 
 
 @dataclass(frozen=True)
@@ -116,28 +116,28 @@ def paired(row: Row, values: Sequence[float], peers: Sequence[float]) -> Row:
     )
 
 
-def with_least_ratio(row: Row, least: float | None) -> Row:
+def with_min_ratio(row: Row, minimum: float | None) -> Row:
     """Return the row with a lower limit for its ratio, or unchanged if the limit is None."""
-    if least is None or row.ratio is None:
+    if minimum is None or row.ratio is None:
         return row
-    return replace(row, aim=f">= {least:g}x", is_ok=row.ratio >= least)
+    return replace(row, aim=f">= {minimum:g}x", is_ok=row.ratio >= minimum)
 
 
-def with_greatest_ratio(row: Row, greatest: float | None) -> Row:
+def with_max_ratio(row: Row, maximum: float | None) -> Row:
     """Return the row with an upper limit for its ratio, or unchanged if the limit is None."""
-    if greatest is None or row.ratio is None:
+    if maximum is None or row.ratio is None:
         return row
-    return replace(row, aim=f"<= {greatest:.3g}x", is_ok=row.ratio <= greatest)
+    return replace(row, aim=f"<= {maximum:.3g}x", is_ok=row.ratio <= maximum)
 
 
-def skipped(metric: str, why: str) -> Row:
+def skipped(metric: str, reason: str) -> Row:
     """Return the row for a measurement that this machine cannot run."""
-    return Row(metric, "", None, note=f"skipped: {why}")
+    return Row(metric, "", None, note=f"skipped: {reason}")
 
 
-def failed(metric: str, why: Exception) -> Row:
+def failed(metric: str, error: Exception) -> Row:
     """Return the row for a measurement that failed. It counts as a missed target."""
-    return Row(metric, "", None, is_ok=False, note=f"failed: {why}")
+    return Row(metric, "", None, is_ok=False, note=f"failed: {error}")
 
 
 def seconds(
@@ -198,28 +198,28 @@ def run(
         # A single short trial is not enough to evaluate targets.
         rows = (row if row.is_broken else replace(row, is_ok=None) for row in rows)
     with contextlib.nullcontext() if arguments.effort is Effort.ONCE else machine.alone():
-        is_missed = show(rows, is_json=arguments.json)
+        is_missed = show(rows, as_json=arguments.json)
     sys.exit(MISSED if is_missed else 0)
 
 
-def show(rows: Iterable[Row], *, is_json: bool) -> bool:
+def show(rows: Iterable[Row], *, as_json: bool) -> bool:
     """Print rows as they are produced, and return whether any target was missed."""
     is_missed = False
-    if not is_json:
+    if not as_json:
         print(_line("metric", "unit", "skep", "peer_name", "peer", "ratio", "aim", "ok", "note"))
     for row in rows:
         is_missed |= row.is_ok is False
-        if is_json:
+        if as_json:
             print(json.dumps({**asdict(row), "ratio": row.ratio}), flush=True)
         else:
             print(
                 _line(
                     row.metric,
                     row.unit,
-                    number(row.skep),
+                    format_number(row.skep),
                     row.peer_name,
-                    number(row.peer),
-                    number(row.ratio),
+                    format_number(row.peer),
+                    format_number(row.ratio),
                     row.aim,
                     "-" if row.is_ok is None else ("yes" if row.is_ok else "NO"),
                     row.note,
@@ -229,7 +229,7 @@ def show(rows: Iterable[Row], *, is_json: bool) -> bool:
     return is_missed
 
 
-def in_loop(rows: AsyncGenerator[Row, None]) -> Iterator[Row]:
+def iterate_async(rows: AsyncGenerator[Row, None]) -> Iterator[Row]:
     """Run an asynchronous benchmark in an event loop, and yield its rows as they are produced."""
 
     async def next_row() -> Row | None:
@@ -248,7 +248,7 @@ def _line(*cells: str) -> str:
     return "  ".join(f"{cell:<{width}}" for cell, width in zip(cells, widths, strict=True)).rstrip()
 
 
-def number(value: float | None) -> str:
+def format_number(value: float | None) -> str:
     """Format a value with four significant digits, in full from 1,000 up, or as "-" if None."""
     if value is None:
         return "-"

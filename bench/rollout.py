@@ -63,7 +63,7 @@ def measure(effort: Effort) -> Iterable[Row]:
     ):
         for order in UpdateOrder:
             yield from _updates(client, order, effort)
-        yield from _killed_task(client, effort.of(TRIALS, 2, 1))
+        yield from _killed_task(client, effort.select(TRIALS, 2, 1))
 
 
 @dataclass(frozen=True)
@@ -74,13 +74,13 @@ class Rollout:
     """Seconds until all new tasks were running."""
     completed_s: float
     """Seconds until the update was reported as complete."""
-    fewest: int
+    min_running: int
     """Lowest number of running tasks during the update."""
     max_running: int
     """Highest number of running tasks during the update."""
 
 
-class Follower:
+class ServiceWatcher:
     """Watches a service in a background thread and timestamps each event, until it is removed."""
 
     def __init__(self, client: sync.Cluster, from_version: int, service: Service) -> None:
@@ -115,11 +115,11 @@ class Follower:
 
 
 @contextmanager
-def _service(client: sync.Cluster, spec: ServiceSpec) -> Iterator[tuple[Service, Follower]]:
+def _service(client: sync.Cluster, spec: ServiceSpec) -> Iterator[tuple[Service, ServiceWatcher]]:
     """Yield a converged service with an open watch, and remove the service on exit."""
     version = client.info().version
     service = client.services.create(spec)
-    watcher = Follower(client, version, service)
+    watcher = ServiceWatcher(client, version, service)
     try:
         client.wait_converged([service.id], timeout_s=LIMIT_S)
         watcher.until_open()
@@ -141,8 +141,8 @@ def _updates(client: sync.Cluster, order: UpdateOrder, effort: Effort) -> Iterat
     The monitor period may add at most twice its length: once to verify the first batch, and once
     for the last batch.
     """
-    trials, replicas = effort.of((TRIALS, REPLICAS), (2, REPLICAS), (1, 1))
-    monitor_s = effort.of(DEFAULT_MONITOR_S, DEFAULT_MONITOR_S, 0.1)
+    trials, replicas = effort.select((TRIALS, REPLICAS), (2, REPLICAS), (1, 1))
+    monitor_s = effort.select(DEFAULT_MONITOR_S, DEFAULT_MONITOR_S, 0.1)
     policy = UpdatePolicy(parallelism=PARALLELISM, order=order, monitor_ns=0)
     name = f"{order.value.replace('_', '-')}, {replicas} replicas, parallelism {PARALLELISM}"
     with _service(client, _spec("rollout", replicas, policy)) as (service, watcher):
@@ -162,14 +162,14 @@ def _updates(client: sync.Cluster, order: UpdateOrder, effort: Effort) -> Iterat
         aim_s + 2 * monitor_s,
         completed_s,
     )
-    missing = replicas - min(result.fewest for result in rollouts)
+    missing = replicas - min(result.min_running for result in rollouts)
     yield at_most(f"{name}: max unavailable", "tasks", missing, MISSING_AIM[order])
     extra = max(result.max_running for result in rollouts) - replicas
     yield Row(f"{name}: max surge", "tasks", extra)
 
 
 def _rollout(
-    client: sync.Cluster, follower: Follower, service: Service, policy: UpdatePolicy
+    client: sync.Cluster, watcher: ServiceWatcher, service: Service, policy: UpdatePolicy
 ) -> Rollout:
     tasks = {task.id: task for task in client.tasks.list(service=service.id)}
     start_time = time.perf_counter()
@@ -177,7 +177,7 @@ def _rollout(
     running_s: float | None = None
     counts = [requested.spec.replicas]
     version = requested.version
-    for at, event in follower:
+    for at, event in watcher:
         if event.version > version:
             # All events of the previous commit have arrived.
             counts.append(_running(tasks.values()))
@@ -203,10 +203,10 @@ def _running(tasks: Iterable[Task]) -> int:
     return sum(task.status.state is TaskState.RUNNING for task in tasks)
 
 
-def _is_complete(row: Service | None, asked: Service) -> bool:
+def _is_complete(row: Service | None, requested: Service) -> bool:
     return (
         row is not None
-        and row.revision == asked.revision
+        and row.revision == requested.revision
         and row.update is not None
         and row.update.state is UpdateState.COMPLETED
     )

@@ -57,7 +57,7 @@ SMALL_CASES = tuple(replace(case, replicas=1, nodes=1) for case in CASES)
 
 
 @dataclass(frozen=True)
-class Figures:
+class Result:
     """One measurement: wall-clock time and the leader's CPU time, in seconds."""
 
     clock_s: float
@@ -75,48 +75,48 @@ def main() -> None:
 
 def measure(commit: str | None, effort: Effort) -> Iterator[Row]:
     """Measure all cases, alternating with the earlier commit if one is specified."""
-    rounds = effort.of(ROUNDS, 1, 1)
-    few, more, nowhere = effort.of(CASES, CASES, SMALL_CASES)
+    rounds = effort.select(ROUNDS, 1, 1)
+    few, more, nowhere = effort.select(CASES, CASES, SMALL_CASES)
     with ExitStack() as stack:
         earlier = None
         if commit is not None:
             earlier = checked_out(commit, Path(stack.enter_context(tempfile.TemporaryDirectory())))
-        ten, ten_before = _in_turns(few, earlier, rounds)
+        ten, ten_before = _alternate(few, earlier, rounds)
         name = "10 services of 1,000 replicas"
         cpu_s = [result.cpu_s for result in ten]
         row = at_most(f"{name}: CPU time", "s", percentile(cpu_s, 0.5), 0.9)
-        yield _beside(row, cpu_s, [result.cpu_s for result in ten_before], commit)
+        yield _with_peer(row, cpu_s, [result.cpu_s for result in ten_before], commit)
         clock_s = [result.clock_s for result in ten]
         row = Row(f"{name}: wall-clock time", "s", percentile(clock_s, 0.5))
-        yield _beside(row, clock_s, [result.clock_s for result in ten_before], commit)
-        thirty = [_figures(ROOT, more).cpu_s / more.tasks for _ in ten]
+        yield _with_peer(row, clock_s, [result.clock_s for result in ten_before], commit)
+        thirty = [_run_case(ROOT, more).cpu_s / more.tasks for _ in ten]
         row = at_most("30 services: CPU time per task, relative to 10 services", "", 0, 1.2)
         ratios = [many / less.cpu_s * few.tasks for many, less in zip(thirty, ten, strict=True)]
         ratio = percentile(ratios, 0.5)
         yield replace(row, skep=ratio, is_ok=ratio <= 1.2)
-        three = [_figures(ROOT, replace(few, managers=3)).clock_s for _ in ten]
+        three = [_run_case(ROOT, replace(few, managers=3)).clock_s for _ in ten]
         yield at_most(
             "10 services, three managers: wall-clock time", "s", percentile(three, 0.5), 1.5
         )
         # Earlier commits are too slow in this case to compare.
-        waiting = _figures(ROOT, nowhere)
+        waiting = _run_case(ROOT, nowhere)
         yield Row("1,000 unschedulable services of 5 replicas: CPU time", "s", waiting.cpu_s)
 
 
-def _beside(row: Row, values: list[float], peers: list[float], commit: str | None) -> Row:
+def _with_peer(row: Row, values: list[float], peers: list[float], commit: str | None) -> Row:
     return row if commit is None else paired(replace(row, peer_name=commit), values, peers)
 
 
-def _in_turns(case: Case, earlier: Path | None, rounds: int) -> tuple[list[Figures], list[Figures]]:
+def _alternate(case: Case, earlier: Path | None, rounds: int) -> tuple[list[Result], list[Result]]:
     ours, theirs = [], []
     for _ in range(rounds):
-        ours.append(_figures(ROOT, case))
+        ours.append(_run_case(ROOT, case))
         if earlier is not None:
-            theirs.append(_figures(earlier, case))
+            theirs.append(_run_case(earlier, case))
     return ours, theirs
 
 
-def _figures(source: Path, case: Case) -> Figures:
+def _run_case(source: Path, case: Case) -> Result:
     """Run one process per manager, and return the result that the leader prints."""
     env = os.environ | {"PYTHONPATH": str(source), "GRPC_VERBOSITY": "NONE"}
     with tempfile.TemporaryDirectory() as directory:
@@ -148,7 +148,7 @@ def _figures(source: Path, case: Case) -> Figures:
                 process.kill()
                 process.wait()
     assert line, f"no result for {case}"
-    return Figures(**json.loads(line))
+    return Result(**json.loads(line))
 
 
 if __name__ == "__main__":

@@ -18,7 +18,7 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from bench.report import Effort, Row, at_most, run
-from bench.store.members import Members, ask, running
+from bench.store.members import Members, running, unary_call
 from bench.store.ours import SkepApi, skep
 from skep.api import codec
 from skep.domain.messages.control import GetClusterResponse
@@ -35,7 +35,7 @@ def main() -> None:
 
 def measure(effort: Effort) -> Iterable[Row]:
     """Count the elections during a run, which lasts ten minutes at full effort."""
-    minutes = effort.of(10.0, 1.0, 0.0)
+    minutes = effort.select(10.0, 1.0, 0.0)
     with tempfile.TemporaryDirectory() as directory:
         elections = asyncio.run(_elections(Path(directory), minutes * 60.0))
     name = f"elections in {minutes:g} min, with {HOGS} CPU hogs and pauses of {PAUSE_S} s"
@@ -55,8 +55,8 @@ def hogs() -> Iterator[None]:
             process.wait()
 
 
-async def _elections(folder: Path, span_s: float) -> int:
-    async with running(skep(folder)) as members:
+async def _elections(directory: Path, span_s: float) -> int:
+    async with running(skep(directory)) as members:
         before, deadline = await _term(members), time.monotonic() + span_s
         with hogs():
             for name in itertools.cycle(members.servers):
@@ -73,7 +73,7 @@ async def _term(members: Members) -> int:
     """Return the Raft term once all three managers know the leader."""
     leader = await members.leader()
     with contextlib.closing(await members.servers[leader].connect()) as connection:
-        response = await ask(connection, SkepApi.status_method, SkepApi.status)
+        response = await unary_call(connection, SkepApi.status_method, SkepApi.status)
     assert response is not None, "the leader did not respond to the status request"
     return codec.decode(GetClusterResponse, response).term
 

@@ -53,7 +53,7 @@ def main() -> None:
 def measure(effort: Effort) -> Iterator[Row]:
     """Measure a large store, then compare its write latency with that of a small store."""
     with tempfile.TemporaryDirectory() as directory:
-        objects, trials = effort.of((OBJECTS, 20), (OBJECTS, 3), (PER_COMMAND, 1))
+        objects, trials = effort.select((OBJECTS, 20), (OBJECTS, 3), (PER_COMMAND, 1))
         yield from asyncio.run(_many_objects(Path(directory), objects, trials))
     with tempfile.TemporaryDirectory() as directory:
         yield asyncio.run(growth(Path(directory), effort))
@@ -117,9 +117,9 @@ async def _lag() -> AsyncIterator[Lag]:
         watching.cancel()
 
 
-async def _many_objects(folder: Path, objects: int, trials: int) -> list[Row]:
+async def _many_objects(directory: Path, objects: int, trials: int) -> list[Row]:
     """Run two permanent managers, and a third that repeatedly joins, restarts and leaves."""
-    leader, follower = await managers.found(folder, range(1, 3), SETTINGS)
+    leader, follower = await managers.bootstrap(directory, range(1, 3), SETTINGS)
     await _fill(leader.store, objects)
     quiet, busy = [], []
     restarts, arrivals = [], []
@@ -129,8 +129,8 @@ async def _many_objects(folder: Path, objects: int, trials: int) -> list[Row]:
         quiet.append(lag)
         busy.append(await _snapshot(leader, trial))
         third = managers.member(3 + trial, is_voter=False)
-        arrivals.append(await _third(folder, third, leader))
-        restarts.append(await _third(folder, third, leader))
+        arrivals.append(await _time_catch_up(directory, third, leader))
+        restarts.append(await _time_catch_up(directory, third, leader))
         await leader.raft.remove_member(third.raft_id, deadline_s=DEADLINE_S)
     for manager in (leader, follower):
         await manager.stop()
@@ -164,10 +164,10 @@ async def _snapshot(leader: Manager, trial: int) -> Lag:
     return lag
 
 
-async def _third(folder: Path, me: Member, leader: Manager) -> float:
+async def _time_catch_up(directory: Path, me: Member, leader: Manager) -> float:
     """Start a third manager, add it if necessary, and return the seconds until it has caught up."""
     start_time = time.perf_counter()
-    third = await managers.start(folder, me, Members((me,)), SETTINGS)
+    third = await managers.start(directory, me, Members((me,)), SETTINGS)
     await leader.raft.add_member(me, deadline_s=DEADLINE_S)
     await managers.until(lambda: third.raft.applied_index == leader.raft.applied_index)
     took_s = time.perf_counter() - start_time
@@ -179,12 +179,12 @@ async def _third(folder: Path, me: Member, leader: Manager) -> float:
 # -------------------------------------------------------------------------------------- growth
 
 
-async def growth(folder: Path, effort: Effort) -> Row:
+async def growth(directory: Path, effort: Effort) -> Row:
     """Compare write latency on a single manager with few and with many objects, alternately."""
     stores = []
-    large_count, rounds = effort.of((MANY, 100), (MANY, 20), (2 * FEW, 1))
+    large_count, rounds = effort.select((MANY, 100), (MANY, 20), (2 * FEW, 1))
     for count in (FEW, large_count):
-        [manager] = await managers.found(folder / f"{count}", range(1, 2), SETTINGS)
+        [manager] = await managers.bootstrap(directory / f"{count}", range(1, 2), SETTINGS)
         stores.append(manager)
         await _fill(manager.store, count)
     times: tuple[list[float], list[float]] = ([], [])

@@ -9,14 +9,14 @@ import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
-from bench.report import Row, number
+from bench.report import Row, format_number
 
 # Smaller differences are noise: cloud machines vary this much within minutes.
-NOTABLE = 1.25
+SIGNIFICANT_RATIO = 1.25
 
 
 @dataclass(frozen=True)
-class Measured:
+class BenchmarkRun:
     """The results of one run, with its date and a description of the machine."""
 
     date: str
@@ -24,7 +24,7 @@ class Measured:
     rows: tuple[Row, ...]
 
 
-def differences(before: Measured, rows: Sequence[Row]) -> Iterator[str]:
+def differences(before: BenchmarkRun, rows: Sequence[Row]) -> Iterator[str]:
     """Yield a line for each result that differs significantly from an earlier run.
 
     Results with a peer are compared by their ratio, which is largely independent of the machine.
@@ -36,21 +36,22 @@ def differences(before: Measured, rows: Sequence[Row]) -> Iterator[str]:
             continue
         what = "ratio" if row.ratio and old.ratio else "value"
         now, then = (row.ratio, old.ratio) if row.ratio and old.ratio else (row.skep, old.skep)
-        if now and then and not 1 / NOTABLE < now / then < NOTABLE:
+        if now and then and not 1 / SIGNIFICANT_RATIO < now / then < SIGNIFICANT_RATIO:
             yield (
-                f"{row.metric}: {what} changed from {number(then)} ({before.date}) to {number(now)}"
+                f"{row.metric}: {what} changed from {format_number(then)} ({before.date}) to "
+                f"{format_number(now)}"
             )
 
 
-def put_in(text: str, name: str, measured: Measured) -> str:
+def replace_table(text: str, name: str, measured: BenchmarkRun) -> str:
     """Return the page with this benchmark's table replaced, or unchanged if it has none."""
     begin, end = f"<!-- bench.{name} -->", f"<!-- end of bench.{name} -->"
     pattern = re.compile(f"{re.escape(begin)}.*?{re.escape(end)}", re.DOTALL)
-    block = f"{begin}\n{table(measured)}\n{end}"
+    block = f"{begin}\n{render_table(measured)}\n{end}"
     return pattern.sub(lambda _: block, text)
 
 
-def table(measured: Measured) -> str:
+def render_table(measured: BenchmarkRun) -> str:
     """Render the results as a Markdown table, followed by the date and the machine."""
     has_peer = any(row.peer is not None for row in measured.rows)
     has_aim = any(row.aim != "-" for row in measured.rows)
@@ -75,4 +76,4 @@ def _aim(row: Row) -> str:
 
 
 def _amount(value: float | None, unit: str) -> str:
-    return f"{number(value)} {unit}".strip()
+    return f"{format_number(value)} {unit}".strip()

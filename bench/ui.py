@@ -42,7 +42,7 @@ from tests.browser.webdriver import browser
 from tests.support.inprocess.usage import constant_usage
 
 # Number of nodes, services, and replicas per service.
-LARGE, SEEN = (1_000, 100, 100), (50, 200, 5)
+LARGE, BROWSER_SIZE = (1_000, 100, 100), (50, 200, 5)
 CHANGE_PERIOD_S = 0.1
 VIEWERS = 5
 # Chromium uses more CPU during its first seconds.
@@ -152,13 +152,13 @@ class LoadGenerator:
             service=row, running=count, desired=count, is_converged=True, phase=Phase.CONVERGED
         )
 
-    def changes(self, rng: random.Random, *, is_seen: bool) -> Iterator[WatchEvent]:
+    def changes(self, rng: random.Random, *, replace_tasks: bool) -> Iterator[WatchEvent]:
         """Yield task changes forever, timestamped so that viewers can measure the delay.
 
         Tasks toggle between healthy and unhealthy, or are replaced if `replace_tasks` is set.
         """
         ids = list(self.tasks)
-        while not is_seen:
+        while not replace_tasks:
             task = self.tasks[rng.choice(ids)]
             status = replace(task.status, is_healthy=not task.status.is_healthy)
             yield self._write(replace(task, status=status, healthy_at_ns=time.time_ns()))
@@ -201,7 +201,9 @@ def _node(number: int) -> Node:
 async def serve(nodes: int, services: int, replicas: int) -> None:
     """Serve the simulated cluster and print its address."""
     generator = LoadGenerator(nodes, services, replicas)
-    changes = generator.changes(random.Random(1), is_seen=(nodes, services, replicas) == SEEN)
+    changes = generator.changes(
+        random.Random(1), replace_tasks=(nodes, services, replicas) == BROWSER_SIZE
+    )
 
     def handler_for(name: str):  # type: ignore[no-untyped-def]
         async def answer(request: bytes) -> bytes:
@@ -235,7 +237,7 @@ async def serve(nodes: int, services: int, replicas: int) -> None:
 
 
 @contextlib.contextmanager
-def started(*arguments: str) -> Iterator[tuple[int, str]]:
+def run_module(*arguments: str) -> Iterator[tuple[int, str]]:
     """Run a Python module, and yield its PID and its first line of output."""
     command = [sys.executable, "-m", *arguments]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=sys.stderr, text=True) as process:
@@ -280,7 +282,7 @@ def cpu_s(*pids: int) -> float:
     return sum(ticks) / os.sysconf("SC_CLK_TCK")
 
 
-def below(pid: int) -> set[int]:
+def descendants(pid: int) -> set[int]:
     """Return the PIDs of all descendants of a process."""
     parents: dict[int, list[int]] = {}
     for entry in Path("/proc").glob("[0-9]*"):
@@ -295,11 +297,11 @@ def below(pid: int) -> set[int]:
 
 
 @contextlib.contextmanager
-def page_of(cluster: tuple[int, int, int]) -> Iterator[tuple[int, str]]:
+def run_web_ui(cluster: tuple[int, int, int]) -> Iterator[tuple[int, str]]:
     """Run `skep ui` against a simulated cluster, and yield its PID and login URL."""
     with (
-        started("bench.ui", "cluster", *map(str, cluster)) as (_, managers),
-        started(
+        run_module("bench.ui", "cluster", *map(str, cluster)) as (_, managers),
+        run_module(
             "skep.cli.main", "ui", "--no-browser", "--port", "0", "--managers-address", managers
         ) as page,
     ):
@@ -308,14 +310,14 @@ def page_of(cluster: tuple[int, int, int]) -> Iterator[tuple[int, str]]:
 
 def measure_browser(seconds: float, settle_s: float) -> Iterable[Row]:
     """Measure the CPU usage of all Chromium processes while they display the overview."""
-    with page_of(SEEN) as (_, address):
-        existing = below(os.getpid())
+    with run_web_ui(BROWSER_SIZE) as (_, address):
+        existing = descendants(os.getpid())
         with browser() as window:
             window.resize(1440, 900)
             window.open(address)
             window.sees("50 nodes", "200 services")
             time.sleep(settle_s)
-            pids = below(os.getpid()) - existing
+            pids = descendants(os.getpid()) - existing
             before = cpu_s(*pids)
             time.sleep(seconds)
             used = (cpu_s(*pids) - before) / seconds
@@ -331,10 +333,10 @@ def memory_mb(pid: int) -> float:
 
 def measure(effort: Effort) -> Iterable[Row]:
     """Measure the web UI server, then the browser."""
-    cluster, seconds, warm_up_s = effort.of(
+    cluster, seconds, warm_up_s = effort.select(
         (LARGE, 30.0, 3.0), (LARGE, 5.0, 3.0), ((10, 10, 10), 0.5, 0.1)
     )
-    with page_of(cluster) as (pid, address):
+    with run_web_ui(cluster) as (pid, address):
         delays: list[float] = []
         used: list[float] = []
 
@@ -353,7 +355,7 @@ def measure(effort: Effort) -> Iterable[Row]:
         yield Row("update latency, median", "ms", 1000 * percentile(delays, 0.5))
         yield at_most("update latency, p99", "ms", 1000 * percentile(delays, 0.99), 300)
     if shutil.which("chromedriver"):
-        yield from measure_browser(seconds, effort.of(SETTLE_S, SETTLE_S, 0.0))
+        yield from measure_browser(seconds, effort.select(SETTLE_S, SETTLE_S, 0.0))
     else:
         yield skipped("browser CPU", "chromedriver is not installed")
 

@@ -18,7 +18,7 @@ from pathlib import Path
 
 from bench.report import Effort, Row, run, skipped
 from tests.support.local_cluster import eventually
-from tests.support.storing import StoringMachine, storing_cluster, why_not
+from tests.support.storing import StorageMachine, storage_cluster, unavailable_reason
 
 MIB = 1 << 20
 # Caches that GlusterFS enables by default and Skep disables.
@@ -74,12 +74,12 @@ print(json.dumps({{
 """
 
 
-def measured(
-    effort: Effort, folder: str, machine: StoringMachine | None = None
+def run_workloads(
+    effort: Effort, directory: str, machine: StorageMachine | None = None
 ) -> dict[str, float]:
     """Return the median duration of each workload over several rounds, in seconds."""
-    rounds, divisor = effort.of((3, 1), (1, 1), (1, 1000))
-    command = (sys.executable, "-c", PROGRAM, folder, str(divisor))
+    rounds, divisor = effort.select((3, 1), (1, 1), (1, 1000))
+    command = (sys.executable, "-c", PROGRAM, directory, str(divisor))
     results = []
     for _ in range(rounds):
         if machine is None:
@@ -90,7 +90,7 @@ def measured(
     return {name: statistics.median(result[name] for result in results) for name in results[0]}
 
 
-def set_options(machine: StoringMachine, *options: str) -> bool:
+def set_options(machine: StorageMachine, *options: str) -> bool:
     """Set GlusterFS volume options and return whether it succeeded.
 
     GlusterFS rejects the change while Skep is querying another node.
@@ -101,7 +101,7 @@ def set_options(machine: StoringMachine, *options: str) -> bool:
     return False
 
 
-def memory_mib(machine: StoringMachine) -> float:
+def memory_mib(machine: StorageMachine) -> float:
     """Return the resident memory of the GlusterFS processes on a node, in MiB."""
     total = 0
     for pid in machine.pids():
@@ -118,16 +118,16 @@ def main() -> None:
 
 def measure(effort: Effort) -> Iterator[Row]:
     """Run the workloads in a local directory, a shared volume, and a default GlusterFS mount."""
-    if reason := why_not():
+    if reason := unavailable_reason():
         yield skipped("shared volumes", reason)
         return
     with tempfile.TemporaryDirectory() as name:
         directory = Path(name)
-        local = measured(effort, str(directory / "local"))
-        with storing_cluster(directory, effort.of(3, 3, 1)) as machines:
+        local = run_workloads(effort, str(directory / "local"))
+        with storage_cluster(directory, effort.select(3, 3, 1)) as machines:
             first, last = machines[0], machines[-1]
             volumes = last.execute("sh", "-c", "echo /run/skep-shared/*/").strip()
-            ours = measured(effort, f"{volumes}/bench", last)
+            ours = run_workloads(effort, f"{volumes}/bench", last)
             memory = max(memory_mib(machine) for machine in machines)
             caches = (word for cache in CACHES for word in (f"performance.{cache}", "on"))
             eventually(
@@ -140,7 +140,7 @@ def measure(effort: Effort) -> Iterator[Row]:
             last.execute("touch", "/var/lib/glusterd/secure-access")
             server = f"--volfile-server={first.address}"
             last.execute("glusterfs", server, "--volfile-id=/skep", "/run/defaults")
-            defaults = measured(effort, "/run/defaults/bench", last)
+            defaults = run_workloads(effort, "/run/defaults/bench", last)
     for workload, took_s in ours.items():
         yield Row(workload, "s", took_s, "local", local[workload])
         yield Row(workload, "s", took_s, "GlusterFS", defaults[workload])

@@ -29,7 +29,7 @@ def deploy(cluster: sync.Cluster, path: str, timeout_s: float = 300) -> bool:
                     f"{stack.name}: rolled back to {stack.revision - 1} as revision "
                     f"{restored.revision}"
                 )
-            except client.Refused as refusal:
+            except client.FailedPrecondition as refusal:
                 # Only the user can decide whether an earlier version can read the data.
                 print(refusal)
         return False

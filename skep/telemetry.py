@@ -137,7 +137,7 @@ def watch_certificate(credentials: Credentials) -> None:
         "skep_certificate_expiry_timestamp_seconds",
         "Expiration time of this process's certificate. It is normally renewed well in advance.",
     )
-    gauge.set_function(lambda: credentials.metadata.expires_ns / SECOND_NS)
+    gauge.set_function(lambda: credentials.metadata.expires_at_ns / SECOND_NS)
 
 
 def watch_records(count: Callable[[], int]) -> None:

@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 from hypothesis import settings
 
-from tests.groups import GROUPS, group_of, has_none_of
+from tests.groups import GROUPS, get_group, is_outside_group
 
 TESTS = Path(__file__).parent
-PATIENT_S = 1100
+CPU_BOUND_TIMEOUT_S = 1100
 
 # Deadlines are off because they fail correct code on a busy machine. Examples are deterministic so
 # that results depend only on the change; the fuzz-long suite tries many new examples.
@@ -27,23 +27,23 @@ signal.signal(signal.SIGTERM, signal.default_int_handler)
 def pytest_configure(config: pytest.Config) -> None:
     """Register a marker for each test group."""
     for group in GROUPS:
-        config.addinivalue_line("markers", f"{group.name}: {group.what}")
+        config.addinivalue_line("markers", f"{group.name}: {group.description}")
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
     """Skip collecting other groups' files when a single group is selected."""
     name, path = config.option.markexpr, collection_path.relative_to(TESTS).as_posix()
     is_group = any(group.name == name for group in GROUPS)
-    return (is_group and path.endswith(".py") and has_none_of(name, path)) or None
+    return (is_group and path.endswith(".py") and is_outside_group(name, path)) or None
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Mark each test with its group."""
-    cpu_bound = {group.name for group in GROUPS if group.is_patient}
+    cpu_bound = {group.name for group in GROUPS if group.is_cpu_bound}
     for item in items:
-        group = group_of(item, item.path.relative_to(TESTS).as_posix())
+        group = get_group(item, item.path.relative_to(TESTS).as_posix())
         item.add_marker(group)
         if group in cpu_bound:
             # These tests are CPU-bound and run at low priority, so they can take a long time.
-            item.add_marker(pytest.mark.timeout(PATIENT_S))
+            item.add_marker(pytest.mark.timeout(CPU_BOUND_TIMEOUT_S))

@@ -17,12 +17,12 @@ class Group:
 
     name: str
     paths: tuple[str, ...]
-    what: str
-    is_patient: bool = False
+    description: str
+    is_cpu_bound: bool = False
     """Whether the tests only need CPU and tolerate delays. Other tests wait for real processes and
     are sensitive to timing.
     """
-    is_light: bool = False
+    is_mostly_idle: bool = False
     """Whether the tests mostly wait, and so do not count toward the concurrency limit."""
 
 
@@ -35,23 +35,23 @@ GROUPS = (
     Group("containers", ("tests/e2e",), "networks and the course, with containers"),
     Group("netproxy", ("tests/unit/netproxy",), "netproxy, with real processes and the kernel"),
     Group("worker", ("tests/unit/worker",), "the agent, with real processes"),
-    Group("benches", ("tests/e2e",), "one trial of each benchmark", is_light=True),
+    Group("benches", ("tests/e2e",), "one trial of each benchmark", is_mostly_idle=True),
     Group("relay", ("tests/e2e",), "networks in the relay plane"),
-    Group("storms", ("tests/sim",), "simulated clusters", is_patient=True),
-    Group("raft", ("tests/sim",), "simulated managers and their database", is_patient=True),
+    Group("storms", ("tests/sim",), "simulated clusters", is_cpu_bound=True),
+    Group("raft", ("tests/sim",), "simulated managers and their database", is_cpu_bound=True),
     Group("deploy", ("tests/e2e",), "a deploy, an update and a rollback"),
     Group("node", ("tests/unit",), "the worker and netproxy, without engines or the kernel"),
-    Group("short_sim", ("tests/sim",), "a few simulated clusters", is_patient=True),
-    Group("manager", ("tests/unit/manager",), "the manager's unit tests", is_patient=True),
+    Group("short_sim", ("tests/sim",), "a few simulated clusters", is_cpu_bound=True),
+    Group("manager", ("tests/unit/manager",), "the manager's unit tests", is_cpu_bound=True),
     Group(
         "core",
         ("tests/unit", "tests/trace", "tests/pages", "tests/test_house_rules.py"),
         "traces and all other unit tests",
-        is_patient=True,
+        is_cpu_bound=True,
     ),
 )
 # Groups by path prefix under tests/, for tests that are not grouped by fixture.
-PLACES = {
+GROUP_BY_PATH = {
     "e2e/test_benchmarks": "benches",
     "e2e/test_container": "engine",
     "e2e/test_di": "engine",
@@ -84,18 +84,18 @@ BY_FIXTURE = ("containers", "relay", "shared")
 SHORT_SIMULATIONS = (("calm", 0), ("cluster", 0), ("cluster", 1), ("stacks", 0))
 
 
-def has_none_of(name: str, place: str) -> bool:
+def is_outside_group(name: str, path: str) -> bool:
     """Return whether a file cannot contain tests of this group."""
     if name in BY_FIXTURE:
-        return not place.startswith("e2e/")
-    return _of_place(place) != ("storms" if name == "short_sim" else name)
+        return not path.startswith("e2e/")
+    return _get_group_by_path(path) != ("storms" if name == "short_sim" else name)
 
 
-def _of_place(place: str) -> str:
-    return next(group for prefix, group in PLACES.items() if place.startswith(prefix))
+def _get_group_by_path(path: str) -> str:
+    return next(group for prefix, group in GROUP_BY_PATH.items() if path.startswith(prefix))
 
 
-def group_of(item: pytest.Item, place: str) -> str:
+def get_group(item: pytest.Item, path: str) -> str:
     """Return the name of a test's group, given the path of its file relative to tests/."""
     if isinstance(item, pytest.Function):
         if "net_of_plane" in item.fixturenames:
@@ -103,6 +103,6 @@ def group_of(item: pytest.Item, place: str) -> str:
         if "shared_cluster" in item.fixturenames:
             return "shared"
         params = item.callspec.params if hasattr(item, "callspec") else {}
-        if _of_place(place) == "storms" and params.get("job") in SHORT_SIMULATIONS:
+        if _get_group_by_path(path) == "storms" and params.get("job") in SHORT_SIMULATIONS:
             return "short_sim"
-    return _of_place(place)
+    return _get_group_by_path(path)

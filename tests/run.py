@@ -35,24 +35,24 @@ from tests.support.suite import UNAVAILABLE
 
 REPORTS = Path("build/tests")
 # These groups mostly wait for other processes, but those processes need CPU.
-AT_ONCE = 3
+MAX_CONCURRENT_GROUPS = 3
 SLOWEST = 15
 # A sixth of the normal CPU share. With a thirtieth, other processes starved these groups.
-LOW = 8
+LOW_PRIORITY_NICE = 8
 DOTS = re.compile(r"[.sxX]+ +\[ *\d+%\]")
 
 
 @dataclass(frozen=True)
-class Ended:
+class GroupResult:
     """The result of a group's pytest run. `cpu_s` is the CPU time of its processes."""
 
     group: Group
     code: int
-    took_s: float
-    used_s: float
+    duration_s: float
+    cpu_s: float
 
 
-class Run:
+class GroupRunner:
     """Runs each group in a separate process."""
 
     def __init__(self, groups: Sequence[Group], arguments: Sequence[str]) -> None:
@@ -60,7 +60,7 @@ class Run:
         self._waiting = [*groups]
         self._running: dict[int, tuple[Group, float]] = {}
 
-    def play(self) -> Iterator[Ended]:
+    def run_all(self) -> Iterator[GroupResult]:
         """Run all groups, and yield each result as the group finishes."""
         while self._start_ready() or self._running:
             pid, status, usage = os.wait4(-1, 0)
@@ -68,24 +68,26 @@ class Run:
                 group, started_at = self._running.pop(pid)
                 used_s = usage.ru_utime + usage.ru_stime
                 code = os.waitstatus_to_exitcode(status)
-                yield Ended(group, code, time.monotonic() - started_at, used_s)
+                yield GroupResult(group, code, time.monotonic() - started_at, used_s)
 
     def _start_ready(self) -> bool:
         """Start the groups that can run now, and return whether there were any."""
-        cpu_bound = [group for group in self._waiting if group.is_patient]
-        mostly_idle = [group for group in self._waiting if group.is_light]
+        cpu_bound = [group for group in self._waiting if group.is_cpu_bound]
+        mostly_idle = [group for group in self._waiting if group.is_mostly_idle]
         others = [group for group in self._waiting if group not in (*cpu_bound, *mostly_idle)]
-        running = [group.is_patient for group, _ in self._running.values() if not group.is_light]
+        running = [
+            group.is_cpu_bound for group, _ in self._running.values() if not group.is_mostly_idle
+        ]
         # Once the CPU-bound groups have finished, there is capacity for one more group.
-        limit = AT_ONCE if cpu_bound or any(running) else AT_ONCE + 1
+        limit = MAX_CONCURRENT_GROUPS if cpu_bound or any(running) else MAX_CONCURRENT_GROUPS + 1
         ready = cpu_bound + mostly_idle + others[: limit - running.count(False)]
         for group in ready:
             self._waiting.remove(group)
             pid = os.fork()
             if pid == 0:
-                become(group, self._arguments)
+                run_group_and_exit(group, self._arguments)
             self._running[pid] = group, time.monotonic()
-        if not self._waiting and all(group.is_patient for group, _ in self._running.values()):
+        if not self._waiting and all(group.is_cpu_bound for group, _ in self._running.values()):
             # No higher-priority group is left, so restore the normal priority.
             for pid in self._running:
                 set_session_nice(pid, 0)
@@ -105,17 +107,17 @@ def set_session_nice(pid: int, nice: int) -> None:
         Path(f"/proc/{pid}/autogroup").write_text(str(nice))
 
 
-def become(group: Group, extra: Sequence[str]) -> NoReturn:
+def run_group_and_exit(group: Group, extra: Sequence[str]) -> NoReturn:
     """Run a group's pytest in this process."""
     os.setsid()
-    if group.is_patient:
-        os.nice(LOW)
-        set_session_nice(os.getpid(), LOW)
-    with output_of(group).open("w") as output:
+    if group.is_cpu_bound:
+        os.nice(LOW_PRIORITY_NICE)
+        set_session_nice(os.getpid(), LOW_PRIORITY_NICE)
+    with get_output_path(group).open("w") as output:
         os.dup2(output.fileno(), 1)
         os.dup2(output.fileno(), 2)
     arguments = (*group.paths, "-m", group.name, "-rsfE", "-p", "no:cacheprovider")
-    command = ("pytest", *arguments, *extra, f"--junitxml={report_of(group)}")
+    command = ("pytest", *arguments, *extra, f"--junitxml={get_report_path(group)}")
     forked.show((sys.executable, "-m", *command))
     sys.argv = [*command]
     code = 1
@@ -131,7 +133,7 @@ def become(group: Group, extra: Sequence[str]) -> NoReturn:
 
 
 @contextlib.contextmanager
-def server_of_forks() -> Iterator[None]:
+def run_fork_server() -> Iterator[None]:
     """Run one fork server for all groups."""
     address = f"skep-tests-{os.getpid()}"
     pid = os.fork()
@@ -148,25 +150,25 @@ def server_of_forks() -> Iterator[None]:
         os.kill(pid, signal.SIGKILL)
 
 
-def run_groups(groups: Sequence[Group], arguments: Sequence[str]) -> list[Ended]:
+def run_groups(groups: Sequence[Group], arguments: Sequence[str]) -> list[GroupResult]:
     """Run groups concurrently, and print their output, durations and failures."""
     forked.load()
     shutil.rmtree(REPORTS, ignore_errors=True)
     REPORTS.mkdir(parents=True)
-    runner, results = Run(groups, arguments), []
-    with server_of_forks():
+    runner, results = GroupRunner(groups, arguments), []
+    with run_fork_server():
         try:
-            for result in runner.play():
+            for result in runner.run_all():
                 results.append(result)
-                tell(result)
+                print_output(result)
         except BaseException:
             runner.stop()
             raise
-    print("\n".join(durations(results)))
+    print("\n".join(format_durations(results)))
     for result in results:
         if result.code:
             # Repeated here, because CI systems keep only the end of a long output.
-            print(f"\nfailed: {result.group.name}", *failures(result.group), sep="\n")
+            print(f"\nfailed: {result.group.name}", *list_failures(result.group), sep="\n")
     return results
 
 
@@ -227,14 +229,18 @@ def run_suites(names: Sequence[str], arguments: Sequence[str]) -> int:
     return int(verdict != "OK")
 
 
-def count_tests(ended: Sequence[Ended]) -> str:
+def count_tests(results: Sequence[GroupResult]) -> str:
     """Return the numbers of tests for the summary line, or "" if no group ran."""
-    reports = [report_of(result.group) for result in ended if report_of(result.group).exists()]
+    reports = [
+        get_report_path(result.group)
+        for result in results
+        if get_report_path(result.group).exists()
+    ]
     tests = [test for report in reports for test in ElementTree.parse(report).iter("testcase")]
     outcomes = [{child.tag for child in test} for test in tests]
     failed = sum(bool(tags & {"failure", "error"}) for tags in outcomes)
     skipped = sum("skipped" in tags for tags in outcomes)
-    return f" ({len(tests)} tests, {failed} failed, {skipped} skipped)" if ended else ""
+    return f" ({len(tests)} tests, {failed} failed, {skipped} skipped)" if results else ""
 
 
 def main() -> int:
@@ -253,41 +259,44 @@ def main() -> int:
     return run_suites(names or [DEFAULT], arguments)
 
 
-def report_of(group: Group) -> Path:
+def get_report_path(group: Group) -> Path:
     """Return the path of a group's JUnit XML report."""
     return REPORTS / f"{group.name}.xml"
 
 
-def output_of(group: Group) -> Path:
+def get_output_path(group: Group) -> Path:
     """Return the path of a group's pytest output."""
     return REPORTS / f"{group.name}.log"
 
 
-def said(group: Group) -> list[str]:
+def read_output(group: Group) -> list[str]:
     """Return the lines of a group's pytest output."""
-    return output_of(group).read_text(errors="replace").splitlines()
+    return get_output_path(group).read_text(errors="replace").splitlines()
 
 
-def failures(group: Group) -> list[str]:
+def list_failures(group: Group) -> list[str]:
     """Return the summary line of each failed test, or the last lines if pytest crashed."""
-    lines = said(group)
+    lines = read_output(group)
     return [line for line in lines if line.startswith(("FAILED ", "ERROR "))] or lines[-SLOWEST:]
 
 
-def tell(ended: Ended) -> None:
+def print_output(result: GroupResult) -> None:
     """Print a group's output, without the progress lines."""
-    lines = [line for line in said(ended.group) if not DOTS.fullmatch(line)]
-    print(f"== {ended.group.name}: {ended.group.what}", *lines, "", sep="\n", flush=True)
+    lines = [line for line in read_output(result.group) if not DOTS.fullmatch(line)]
+    print(f"== {result.group.name}: {result.group.description}", *lines, "", sep="\n", flush=True)
 
 
-def durations(ended: list[Ended]) -> Iterator[str]:
+def format_durations(results: list[GroupResult]) -> Iterator[str]:
     """Yield the lines of two tables: group durations, and the slowest files."""
     yield f"{'group':12} {'tests':>6} {'time':>8} {'CPU':>11}"
     files: dict[str, float] = defaultdict(float)
-    for result in sorted(ended, key=lambda result: -result.took_s):
-        report = report_of(result.group)
+    for result in sorted(results, key=lambda result: -result.duration_s):
+        report = get_report_path(result.group)
         tests = [*ElementTree.parse(report).iter("testcase")] if report.exists() else []
-        yield f"{result.group.name:12} {len(tests):6} {result.took_s:6.0f} s {result.used_s:9.0f} s"
+        yield (
+            f"{result.group.name:12} {len(tests):6} {result.duration_s:6.0f} s "
+            f"{result.cpu_s:9.0f} s"
+        )
         for test in tests:
             files[f"{test.get('classname')} ({result.group.name})"] += float(test.get("time", 0))
     yield "\nslowest files"

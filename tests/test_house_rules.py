@@ -21,10 +21,10 @@ IMPORT = re.compile(
 DIRECT_IO = re.compile(rf"\bopen\s*\(|\.\s*(time|call_at|call_soon|{'|'.join(LOOP_METHODS)})\b")
 
 
-def sources(*folders: str) -> list[Path]:
+def sources(*directories: str) -> list[Path]:
     """Return the Python files in these directories, relative to the root, without symlinks."""
     paths = []
-    for directory in folders:
+    for directory in directories:
         for path in (ROOT / directory).rglob("*.py"):
             if not crosses_symlink(path):
                 paths.append(path.relative_to(ROOT))
@@ -98,18 +98,18 @@ def imported_names(tree: ast.AST) -> Iterator[tuple[int, str]]:
             yield from ((node.lineno, f"{node.module}.{alias.name}") for alias in node.names)
 
 
-def imports_by_folder(tree: ast.AST) -> Iterator[str]:
+def find_directory_imports(tree: ast.AST) -> Iterator[str]:
     for line, name in imported_names(tree):
         if name.partition(".")[0] in {"manager", "worker", "netproxy", "proto"}:
             yield f"{line}: {name} is imported as skep.{name}"
 
 
-def breaches(path: Path) -> Iterator[str]:
+def find_violations(path: Path) -> Iterator[str]:
     """Return the violations in a file, each with its location."""
     text = (ROOT / path).read_text()
     violations: list[str] = []
     if IMPORT.search(text):
-        violations += imports_by_folder(ast.parse(text))
+        violations += find_directory_imports(ast.parse(text))
     if path.parts[0] in OURS and DIRECT_IO.search(text) and not may_do_io(path):
         violations += direct_io(ast.parse(text))
     return (f"{path}:{violation}" for violation in violations)
@@ -117,7 +117,7 @@ def breaches(path: Path) -> Iterator[str]:
 
 def test_only_the_runtime_and_adapters_do_io() -> None:
     paths = sources(*OURS, "tests", "bench")
-    assert [violation for path in paths for violation in breaches(path)] == []
+    assert [violation for path in paths for violation in find_violations(path)] == []
 
 
 def test_violations_are_detected() -> None:
@@ -133,7 +133,7 @@ def test_violations_are_detected() -> None:
     ]
     tree = ast.parse(text)
     lines = [violation.split(":")[0] for violation in direct_io(tree)]
-    lines += [violation.split(":")[0] for violation in imports_by_folder(tree)]
+    lines += [violation.split(":")[0] for violation in find_directory_imports(tree)]
     assert sorted(lines) == ["1", "2", "3", "4"]
 
 

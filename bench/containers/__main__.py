@@ -14,7 +14,7 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from bench.containers import figures
-from bench.containers.daemons import Place, daemons, give_images, why_not
+from bench.containers.daemons import DaemonConfig, daemons, load_images, skip_reason
 from bench.containers.ours import skep
 from bench.containers.side import IMAGE, RELEASES, Side
 from bench.containers.swarm import Swarm
@@ -34,28 +34,28 @@ def measure(effort: Effort) -> Iterable[Row]:
 
     Both stay up throughout, so each measurement includes the other one's idle daemons.
     """
-    reason = why_not()
+    reason = skip_reason()
     if reason:
-        yield from figures.recorded(reason)
+        yield from figures.recorded_rows(reason)
         return
-    nodes = effort.of(NODES, NODES, 1)
+    nodes = effort.select(NODES, NODES, 1)
     with (
         tempfile.TemporaryDirectory(prefix="skep-bench-") as directory,
         swarm(Path(directory) / "swarm", nodes) as peer,
         skep(Path(directory) / "skep", nodes) as ours,
     ):
-        yield from figures.measured(ours, peer, effort)
+        yield from figures.measure_all(ours, peer, effort)
 
 
 @contextlib.contextmanager
-def swarm(folder: Path, nodes: int) -> Iterator[Side]:
+def swarm(directory: Path, nodes: int) -> Iterator[Side]:
     """Start a swarm with each manager in a separate network namespace."""
     with netns.lab(nodes) as lab:
-        configs = [Place(node, folder / node, lab.path(node)) for node in lab.nodes]
+        configs = [DaemonConfig(node, directory / node, lab.path(node)) for node in lab.nodes]
         with daemons(configs) as running:
-            give_images(running, IMAGE, RELEASES)
+            load_images(running, IMAGE, RELEASES)
             peer = Swarm(running)
-            peer.found([lab.address(node) for node in lab.nodes])
+            peer.bootstrap([lab.address(node) for node in lab.nodes])
             yield peer
 
 

@@ -27,42 +27,42 @@ STOP_GRACE_S = 20.0
 GONE_WITHIN_S = 10.0
 
 
-def why_not() -> str:
+def skip_reason() -> str:
     """Return the reason why the daemons cannot run on this machine, or "" if they can."""
     missing = [name for name in NEEDED if shutil.which(name) is None]
     if missing:
         return f"not installed: {', '.join(missing)}"
     if not BUSYBOX.exists():
         return f"{BUSYBOX} not found; it is required to build the test image"
-    return netns.why_not()
+    return netns.unavailable_reason()
 
 
 @dataclass(frozen=True)
-class Place:
+class DaemonConfig:
     """Configuration of a Docker daemon."""
 
     name: str
     """Hostname."""
-    folder: Path
+    directory: Path
     namespace: Path
     """Path of the network namespace."""
     flags: tuple[str, ...] = ()
     """Additional dockerd flags."""
-    is_apart: bool = True
+    private_mounts: bool = True
     """Whether the daemon runs in a separate mount namespace."""
 
     @property
     def socket(self) -> Path:
         """Path of the API socket."""
-        return self.folder / "docker.sock"
+        return self.directory / "docker.sock"
 
 
 class Daemon:
     """A dockerd process and its containerd."""
 
-    def __init__(self, place: Place) -> None:
-        self.place = place
-        self.docker = Docker(place.socket)
+    def __init__(self, config: DaemonConfig) -> None:
+        self.config = config
+        self.docker = Docker(config.socket)
         self._process: subprocess.Popen[bytes] | None = None
 
     @property
@@ -73,9 +73,9 @@ class Daemon:
 
     def start(self) -> None:
         """Start the daemon without waiting for it to be ready."""
-        config = self.place
-        config.folder.mkdir(parents=True, exist_ok=True)
-        with (config.folder / "dockerd.log").open("ab") as log:
+        config = self.config
+        config.directory.mkdir(parents=True, exist_ok=True)
+        with (config.directory / "dockerd.log").open("ab") as log:
             self._process = subprocess.Popen(
                 _command(config),
                 stdin=subprocess.DEVNULL,
@@ -84,18 +84,18 @@ class Daemon:
                 start_new_session=True,
             )
 
-    def until_up(self) -> None:
+    def wait_ready(self) -> None:
         """Wait until the daemon responds to API requests."""
 
         def responds() -> bool:
             assert self._process is not None, "not started"
-            assert self._process.poll() is None, self._last_words()
+            assert self._process.poll() is None, self._log_tail()
             with contextlib.suppress(OSError):
                 self.docker.get("/_ping")
                 return True
             return False
 
-        eventually(responds, UP_WITHIN_S, f"dockerd {self.place.name}")
+        eventually(responds, UP_WITHIN_S, f"dockerd {self.config.name}")
 
     def stop(self) -> None:
         """Stop the containers, the daemon and any remaining processes. Idempotent."""
@@ -112,34 +112,34 @@ class Daemon:
             self._process.kill()
             self._process.wait()
         self._process = None
-        _end(_leftovers(self.place.folder))
-        for mount in _mounts(self.place.folder):
+        _kill_all(_leftover_pids(self.config.directory))
+        for mount in _mounts(self.config.directory):
             subprocess.run(("umount", "--lazy", mount), check=False, capture_output=True)
 
-    def _last_words(self) -> str:
-        lines = (self.place.folder / "dockerd.log").read_text().splitlines()
-        return f"dockerd {self.place.name}: " + " | ".join(lines[-3:])
+    def _log_tail(self) -> str:
+        lines = (self.config.directory / "dockerd.log").read_text().splitlines()
+        return f"dockerd {self.config.name}: " + " | ".join(lines[-3:])
 
 
 @contextlib.contextmanager
-def daemons(places: Sequence[Place]) -> Iterator[tuple[Daemon, ...]]:
+def daemons(configs: Sequence[DaemonConfig]) -> Iterator[tuple[Daemon, ...]]:
     """Start Docker daemons. On exit, stop them and delete their directories."""
-    running = tuple(Daemon(config) for config in places)
+    running = tuple(Daemon(config) for config in configs)
     try:
         for daemon in running:
             daemon.start()
         for daemon in running:
-            daemon.until_up()
+            daemon.wait_ready()
         yield running
     finally:
         for daemon in running:
             daemon.stop()
-            shutil.rmtree(daemon.place.folder, ignore_errors=True)
+            shutil.rmtree(daemon.config.directory, ignore_errors=True)
 
 
-def give_images(made: Iterable[Daemon], name: str, releases: Iterable[str]) -> None:
+def load_images(targets: Iterable[Daemon], name: str, releases: Iterable[str]) -> None:
     """Load all releases of an image into each daemon."""
-    for daemon in made:
+    for daemon in targets:
         for release in releases:
             daemon.docker.import_image(name, release)
 
@@ -159,22 +159,22 @@ def _child(pid: int) -> int:
     raise AssertionError(f"dockerd {pid} has no containerd child process")
 
 
-def _command(place: Place) -> tuple[str, ...]:
-    directory = place.folder
+def _command(config: DaemonConfig) -> tuple[str, ...]:
+    directory = config.directory
     dockerd = (
         "dockerd",
-        f"--host=unix://{place.socket}",
+        f"--host=unix://{config.socket}",
         f"--data-root={directory}/data",
         f"--exec-root={directory}/exec",
         f"--pidfile={directory}/dockerd.pid",
-        *place.flags,
+        *config.flags,
     )
-    inside = ("nsenter", f"--net={place.namespace}", "--")
-    if not place.is_apart:
+    inside = ("nsenter", f"--net={config.namespace}", "--")
+    if not config.private_mounts:
         return (*inside, *dockerd)
     (directory / "run").mkdir(exist_ok=True)
     (directory / "xtables.lock").touch()
-    (directory / "hosts").write_text(f"127.0.0.1 localhost {place.name}\n")
+    (directory / "hosts").write_text(f"127.0.0.1 localhost {config.name}\n")
     (directory / "resolv.conf").write_text("")
     script = (
         'mkdir -p /run/docker; touch /run/xtables.lock; mount --bind "$0/run" /run/docker; '
@@ -183,12 +183,12 @@ def _command(place: Place) -> tuple[str, ...]:
     )
     return (
         *inside,
-        *("unshare", "--mount", "--uts", "sh", "-ec", script, str(directory), place.name),
+        *("unshare", "--mount", "--uts", "sh", "-ec", script, str(directory), config.name),
         *dockerd,
     )
 
 
-def _leftovers(folder: Path) -> list[int]:
+def _leftover_pids(directory: Path) -> list[int]:
     """Return the processes with this directory on their command line, and their descendants.
 
     A killed daemon leaves containerd, the shims and their processes running.
@@ -201,14 +201,14 @@ def _leftovers(folder: Path) -> list[int]:
         with contextlib.suppress(OSError, IndexError, ValueError):
             pid = int(entry.name)
             parents[pid] = int((entry / "stat").read_text().rpartition(")")[2].split()[1])
-            if f"{folder}/".encode() in (entry / "cmdline").read_bytes():
+            if f"{directory}/".encode() in (entry / "cmdline").read_bytes():
                 pids.add(pid)
     while more := {pid for pid, parent in parents.items() if parent in pids} - pids:
         pids |= more
     return sorted(pids)
 
 
-def _end(pids: Iterable[int]) -> None:
+def _kill_all(pids: Iterable[int]) -> None:
     for pid in pids:
         with contextlib.suppress(ProcessLookupError):
             os.kill(pid, signal.SIGKILL)
@@ -217,11 +217,11 @@ def _end(pids: Iterable[int]) -> None:
         time.sleep(0.05)
 
 
-def _mounts(folder: Path) -> list[str]:
+def _mounts(directory: Path) -> list[str]:
     """Return the mount points under a directory, innermost first."""
     lines = Path("/proc/self/mounts").read_text().splitlines()
     return [
         mount_point
         for line in reversed(lines)
-        if (mount_point := line.split()[1]).startswith(f"{folder}/")
+        if (mount_point := line.split()[1]).startswith(f"{directory}/")
     ]

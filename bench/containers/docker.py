@@ -29,7 +29,7 @@ class Docker:
         self.path = path
         self._connection = _UnixConnection(path)
 
-    def ask(
+    def request(
         self, method: str, path: str, body: Any = None, *, query: dict[str, Any] | None = None
     ) -> Any:
         """Send a request and return the decoded response.
@@ -43,11 +43,11 @@ class Docker:
 
     def get(self, path: str, **query: Any) -> Any:
         """Send a GET request."""
-        return self.ask("GET", path, query=query)
+        return self.request("GET", path, query=query)
 
     def post(self, path: str, body: Any = None, **query: Any) -> Any:
         """Send a POST request."""
-        return self.ask("POST", path, body, query=query)
+        return self.request("POST", path, body, query=query)
 
     def containers(self, service: str | None = None) -> list[dict[str, Any]]:
         """List the containers of one service or of all services, including exited containers."""
@@ -59,7 +59,7 @@ class Docker:
 
     def remove_container(self, container: str) -> None:
         """Force-remove a container, like `docker container rm -f`."""
-        self.ask("DELETE", f"/containers/{container}", query={"force": "1"})
+        self.request("DELETE", f"/containers/{container}", query={"force": "1"})
 
     def import_image(self, name: str, release: str) -> None:
         """Create a distinct image "name:release" from the host's busybox."""
@@ -69,7 +69,7 @@ class Docker:
             "tag": release,
             "changes": f"LABEL release={release}",
         }
-        self._send("POST", "/images/create", _root(), "application/x-tar", query)
+        self._send("POST", "/images/create", _rootfs_archive(), "application/x-tar", query)
 
     def close(self) -> None:
         """Close the connection."""
@@ -105,7 +105,7 @@ class _UnixConnection(http.client.HTTPConnection):
         self.sock.connect(str(self._path))
 
 
-def _root() -> bytes:
+def _rootfs_archive() -> bytes:
     """Return a root file system as a tar archive."""
     packed = io.BytesIO()
     with tarfile.open(fileobj=packed, mode="w") as archive:

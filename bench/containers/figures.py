@@ -8,7 +8,7 @@ from typing import TypeVar
 
 from bench.containers import memory
 from bench.containers.side import PARALLELISM, Net, Order, Side
-from bench.containers.trials import Trials, a_service
+from bench.containers.trials import Trials, host_service
 from bench.report import (
     RECORDED,
     Effort,
@@ -16,7 +16,7 @@ from bench.report import (
     against,
     paired,
     percentile,
-    with_greatest_ratio,
+    with_max_ratio,
 )
 
 T = TypeVar("T")
@@ -51,7 +51,7 @@ class Sides:
     peer: Side
     trials: Trials
 
-    def in_turns(self, trial: Callable[[Side], T], count: int) -> tuple[list[T], list[T]]:
+    def alternate(self, trial: Callable[[Side], T], count: int) -> tuple[list[T], list[T]]:
         """Return Skep's and the peer's trial results, alternating which side goes first."""
         ours: list[T] = []
         theirs: list[T] = []
@@ -62,36 +62,36 @@ class Sides:
         return ours, theirs
 
 
-def measured(ours: Side, peer: Side, effort: Effort) -> Iterator[Row]:
+def measure_all(ours: Side, peer: Side, effort: Effort) -> Iterator[Row]:
     """Run all trials on both orchestrators."""
-    sides = Sides(ours, peer, effort.of(Trials(), Trials(), Trials(quiet_s=0.0)))
+    sides = Sides(ours, peer, effort.select(Trials(), Trials(), Trials(quiet_s=0.0)))
     if effort is not Effort.ONCE:
         # Warm up: the first trial loads binaries from disk and allocates memory.
-        sides.in_turns(lambda side: sides.trials.create_and_remove(side, FEW, Net.HOST), 1)
-    for replicas, count in effort.of({FEW: 5, MANY: 3}, {FEW: 2}, {1: 1}).items():
+        sides.alternate(lambda side: sides.trials.create_and_remove(side, FEW, Net.HOST), 1)
+    for replicas, count in effort.select({FEW: 5, MANY: 3}, {FEW: 2}, {1: 1}).items():
         for net in Net:
-            yield from _created(sides, replicas, net, count)
+            yield from _measure_create(sides, replicas, net, count)
     for order in Order:
-        yield from _updated(sides, order, *effort.of((FEW, 3), (FEW, 1), (1, 1)))
+        yield from _measure_update(sides, order, *effort.select((FEW, 3), (FEW, 1), (1, 1)))
     for net in Net:
-        yield from _replaced(sides, net, *effort.of((5, 2), (1, 2), (1, 1)))
-    yield from _remembered(sides, effort.of(MANY, FEW, 1))
+        yield from _measure_replace(sides, net, *effort.select((5, 2), (1, 2), (1, 1)))
+    yield from _measure_memory(sides, effort.select(MANY, FEW, 1))
 
 
-def recorded(why: str) -> Iterator[Row]:
+def recorded_rows(reason: str) -> Iterator[Row]:
     """Yield Swarm's recorded results, for machines that cannot run the benchmark."""
     for (replicas, net), value in CREATED_S.items():
-        yield _recorded(_create_name(replicas, net), value, why)
-    yield _recorded(_remove_name(FEW, Net.HOST), REMOVED_S, why)
+        yield _recorded(_create_name(replicas, net), value, reason)
+    yield _recorded(_remove_name(FEW, Net.HOST), REMOVED_S, reason)
     for order, value in UPDATED_S.items():
-        yield _recorded(f"{_update_name(order)} old tasks stopped", value, why)
+        yield _recorded(f"{_update_name(order)} old tasks stopped", value, reason)
     for net, value in REPLACED_S.items():
-        yield _recorded(_replace_name(net), value, why)
-    yield replace(_recorded("overhead per task, RSS", SHIM_MB, why), unit="MB")
+        yield _recorded(_replace_name(net), value, reason)
+    yield replace(_recorded("overhead per task, RSS", SHIM_MB, reason), unit="MB")
 
 
-def _recorded(metric: str, value: float, why: str) -> Row:
-    return Row(metric, "s", None, RECORDED, value, note=f"{SWARM}; not run here: {why}")
+def _recorded(metric: str, value: float, reason: str) -> Row:
+    return Row(metric, "s", None, RECORDED, value, note=f"{SWARM}; not run here: {reason}")
 
 
 def _create_name(replicas: int, net: Net) -> str:
@@ -110,11 +110,11 @@ def _replace_name(net: Net) -> str:
     return f"container rm -f until replaced, {net.value}"
 
 
-def _created(sides: Sides, replicas: int, net: Net, count: int) -> Iterator[Row]:
+def _measure_create(sides: Sides, replicas: int, net: Net, count: int) -> Iterator[Row]:
     def trial(side: Side) -> tuple[float, float]:
         return sides.trials.create_and_remove(side, replicas, net)
 
-    ours, theirs = sides.in_turns(trial, count)
+    ours, theirs = sides.alternate(trial, count)
     created = [[result[0] for result in side] for side in (ours, theirs)]
     removed = [[result[1] for result in side] for side in (ours, theirs)]
     yield from _rows(_create_name(replicas, net), sides.peer.name, created, CREATED_AIM[net])
@@ -129,8 +129,8 @@ def _within(row: Row, limit_s: float) -> Row:
     return replace(row, aim=f"<= {limit_s:g}", is_ok=row.skep <= limit_s)
 
 
-def _updated(sides: Sides, order: Order, replicas: int, count: int) -> Iterator[Row]:
-    turns = sides.in_turns(lambda side: sides.trials.update(side, replicas, order), count)
+def _measure_update(sides: Sides, order: Order, replicas: int, count: int) -> Iterator[Row]:
+    turns = sides.alternate(lambda side: sides.trials.update(side, replicas, order), count)
     new = [[result[0] for result in side] for side in turns]
     only = [[result[1] for result in side] for side in turns]
     yield from _rows(f"{_update_name(order)} new tasks running", sides.peer.name, new, None)
@@ -139,24 +139,24 @@ def _updated(sides: Sides, order: Order, replicas: int, count: int) -> Iterator[
     )
 
 
-def _replaced(sides: Sides, net: Net, replicas: int, count: int) -> Iterator[Row]:
-    turns = sides.in_turns(lambda side: sides.trials.replace(side, net, replicas), count)
+def _measure_replace(sides: Sides, net: Net, replicas: int, count: int) -> Iterator[Row]:
+    turns = sides.alternate(lambda side: sides.trials.replace(side, net, replicas), count)
     times = [[time for turn in side for time in turn] for side in turns]
     yield from _rows(_replace_name(net), sides.peer.name, times, REPLACED_AIM)
 
 
 def _rows(
-    name: str, peer: str, times: Sequence[Sequence[float]], greatest: float | None
+    name: str, peer: str, times: Sequence[Sequence[float]], max_ratio: float | None
 ) -> Iterator[Row]:
     """Yield the medians with the target for their ratio, then the p90 of both sides."""
     ours, theirs = times
     row = paired(Row(f"{name}, median of {len(ours)}", "s", None, peer), ours, theirs)
-    yield with_greatest_ratio(row, greatest)
+    yield with_max_ratio(row, max_ratio)
     late = (percentile(samples, 0.9) for samples in times)
     yield Row(f"{name}, p90", "s", next(late), peer, next(late))
 
 
-def _remembered(sides: Sides, replicas: int) -> Iterator[Row]:
+def _measure_memory(sides: Sides, replicas: int) -> Iterator[Row]:
     """Measure the memory usage of a service on each side.
 
     The sides run sequentially, because a service's processes are identified by being new.
@@ -165,10 +165,10 @@ def _remembered(sides: Sides, replicas: int) -> Iterator[Row]:
     kinds: list[dict[str, list[memory.Memory]]] = []
     for side in (sides.ours, sides.peer):
         before = memory.processes()
-        with sides.trials.service(side, a_service(replicas)) as service:
-            added.append(memory.beside_tasks(side, service.name, before))
-            own = side.own_processes().items()
-            kinds.append({kind: [memory.of([pid]) for pid in pids] for kind, pids in own})
+        with sides.trials.service(side, host_service(replicas)) as service:
+            added.append(memory.overhead_per_task(side, service.name, before))
+            own = side.daemon_pids().items()
+            kinds.append({kind: [memory.total([pid]) for pid in pids] for kind, pids in own})
     for metric in ("rss", "pss"):
         ours, theirs = (getattr(usage, metric) for usage in added)
         name = f"overhead per task, {metric.upper()}"

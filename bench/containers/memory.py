@@ -32,7 +32,7 @@ def processes() -> frozenset[int]:
     return frozenset(int(entry.name) for entry in Path("/proc").iterdir() if entry.name.isdigit())
 
 
-def beside_tasks(side: Side, service: str, before: Collection[int]) -> Memory:
+def overhead_per_task(side: Side, service: str, before: Collection[int]) -> Memory:
     """Return the memory overhead per task of a service.
 
     This counts the orchestrator's processes that are not in `before`, including shims, but not
@@ -40,15 +40,15 @@ def beside_tasks(side: Side, service: str, before: Collection[int]) -> Memory:
     """
     ids = [container["Id"] for docker in side.engines for container in docker.containers(service)]
     new = (pid for pid in processes() - set(before) if _belongs(pid, side))
-    return of(pid for pid in new if not _is_inside(pid, ids)).divided_by(len(ids))
+    return total(pid for pid in new if not _is_inside(pid, ids)).divided_by(len(ids))
 
 
-def of(pids: Iterable[int]) -> Memory:
+def total(pids: Iterable[int]) -> Memory:
     """Return the total memory usage of the processes, ignoring any that have exited."""
-    return sum(map(_of_one, pids), start=Memory())
+    return sum(map(_process_memory, pids), start=Memory())
 
 
-def _of_one(pid: int) -> Memory:
+def _process_memory(pid: int) -> Memory:
     values: dict[str, float] = {}
     for line in _lines(pid, "smaps_rollup"):
         if line.startswith(("Rss:", "Pss:")):

@@ -11,7 +11,7 @@ import json
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
-from bench.containers.daemons import Daemon, Place, daemons, engine_processes, give_images
+from bench.containers.daemons import Daemon, DaemonConfig, daemons, engine_processes, load_images
 from bench.containers.docker import Docker
 from bench.containers.side import (
     COMMAND,
@@ -20,9 +20,9 @@ from bench.containers.side import (
     RELEASES,
     Net,
     Order,
-    Seen,
+    ServiceRequest,
     Side,
-    Wish,
+    TaskInfo,
     image,
     until,
 )
@@ -61,7 +61,7 @@ class Skep:
 
     def __init__(self, cluster: LocalCluster, sdk: sync.Cluster, daemons: Sequence[Daemon]) -> None:
         self.engines: tuple[Docker, ...] = tuple(daemon.docker for daemon in daemons)
-        self.directories = (cluster.home, *(daemon.place.folder for daemon in daemons))
+        self.directories = (cluster.home, *(daemon.config.directory for daemon in daemons))
         self._cluster = cluster
         self._sdk = sdk
         self._daemons = tuple(daemons)
@@ -69,7 +69,7 @@ class Skep:
         self._releases: dict[tuple[str, int], str] = {}
         self._sdk.networks.create(NetworkSpec(name=NETWORK))
 
-    def own_processes(self) -> Mapping[str, Sequence[int]]:
+    def daemon_pids(self) -> Mapping[str, Sequence[int]]:
         """See `Side`."""
         pids: dict[str, list[int]] = engine_processes(self._daemons)
         for row in self._cluster.processes():
@@ -77,9 +77,9 @@ class Skep:
             pids.setdefault(kind, []).append(int(row["pid"]))
         return pids
 
-    def create(self, wish: Wish) -> None:
+    def create(self, request: ServiceRequest) -> None:
         """See `Side`."""
-        is_overlay = wish.net is Net.OVERLAY
+        is_overlay = request.net is Net.OVERLAY
         run = RunSpec(
             image=image(RELEASES[0]),
             command=COMMAND,
@@ -92,11 +92,11 @@ class Skep:
             networks=(NetworkUse(network=NETWORK),) if is_overlay else (),
         )
         spec = ServiceSpec(
-            name=wish.name,
+            name=request.name,
             task=task,
-            replicas=wish.replicas,
+            replicas=request.replicas,
             # Match Swarm, which continues an update without monitoring the first tasks.
-            update=UpdatePolicy(parallelism=PARALLELISM, order=ORDERS[wish.order], monitor_ns=0),
+            update=UpdatePolicy(parallelism=PARALLELISM, order=ORDERS[request.order], monitor_ns=0),
             endpoint_mode=EndpointMode.DNSRR if is_overlay else EndpointMode.VIP,
         )
         # Swarm does not query a registry here either.
@@ -112,10 +112,10 @@ class Skep:
         """See `Side`."""
         self._sdk.services.remove(name)
 
-    def tasks(self, name: str) -> list[Seen]:
+    def tasks(self, name: str) -> list[TaskInfo]:
         """See `Side`."""
         return [
-            Seen(
+            TaskInfo(
                 task.id,
                 self._releases[task.service_id, task.revision],
                 task.status.state is TaskState.RUNNING,
@@ -130,9 +130,9 @@ def _next_release(spec: ServiceSpec) -> ServiceSpec:
 
 
 @contextlib.contextmanager
-def skep(folder: Path, nodes: int) -> Iterator[Side]:
+def skep(directory: Path, nodes: int) -> Iterator[Side]:
     """Start a cluster with `nodes` managers and the same number of workers that run containers."""
-    runtime, settings = folder / "runtime", folder / "daemon.json"
+    runtime, settings = directory / "runtime", directory / "daemon.json"
     setup.install(runtime)
     setup.configure(settings, runtime / setup.PROGRAM)
     flags = (*FLAGS, f"--config-file={settings}")
@@ -140,40 +140,40 @@ def skep(folder: Path, nodes: int) -> Iterator[Side]:
         lab = stack.enter_context(netns.lab(nodes))
         configs = [
             # The daemons must see the network namespaces that netproxy mounts.
-            Place(worker, folder / worker, lab.path(node), flags, is_apart=False)
+            DaemonConfig(worker, directory / worker, lab.path(node), flags, private_mounts=False)
             for worker, node in zip(WORKERS[:nodes], lab.nodes, strict=True)
         ]
         running = stack.enter_context(daemons(configs))
-        give_images(running, IMAGE, RELEASES)
-        yield stack.enter_context(_cluster(folder / "home", running))
+        load_images(running, IMAGE, RELEASES)
+        yield stack.enter_context(_cluster(directory / "home", running))
 
 
 @contextlib.contextmanager
-def _cluster(home: Path, made: Sequence[Daemon]) -> Iterator[Skep]:
-    flags = ("--managers", str(len(made)), "--workers", str(len(made)), "--plane", "kernel")
+def _cluster(home: Path, dockerds: Sequence[Daemon]) -> Iterator[Skep]:
+    flags = ("--managers", str(len(dockerds)), "--workers", str(len(dockerds)), "--plane", "kernel")
     with local_cluster(home, *flags, stack=None) as cluster:
-        for daemon in made:
-            _turn_to(cluster, daemon)
+        for daemon in dockerds:
+            _use_daemon(cluster, daemon)
         rows = cluster.processes()
         managers = [str(row["address"]) for row in rows if "." not in str(row["name"])]
         with sync.connect(managers, identity=cluster.identity) as sdk:
 
             def all_ready() -> bool:
                 nodes = [node for node in sdk.nodes.list() if node.name in WORKERS]
-                return len(nodes) == len(made) and all(
+                return len(nodes) == len(dockerds) and all(
                     node.state is NodeState.READY and "docker" in node.description.engines
                     for node in nodes
                 )
 
             until(all_ready, "all nodes are ready")
-            yield Skep(cluster, sdk, made)
+            yield Skep(cluster, sdk, dockerds)
 
 
-def _turn_to(cluster: LocalCluster, daemon: Daemon) -> None:
+def _use_daemon(cluster: LocalCluster, daemon: Daemon) -> None:
     """Point a worker's agent at a dedicated daemon. By default, a local cluster shares one."""
-    agent = f"{daemon.place.name}.agent"
-    (path,) = cluster.home.glob(f"*/nodes/{daemon.place.name}/agent.json")
-    config = json.loads(path.read_text()) | {"docker": f"unix://{daemon.place.socket}"}
+    agent = f"{daemon.config.name}.agent"
+    (path,) = cluster.home.glob(f"*/nodes/{daemon.config.name}/agent.json")
+    config = json.loads(path.read_text()) | {"docker": f"unix://{daemon.config.socket}"}
     cluster.kill(agent)
     path.write_text(json.dumps(config))
     cluster.start(agent)

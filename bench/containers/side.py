@@ -36,7 +36,7 @@ class Order(enum.Enum):
 
 
 @dataclass(frozen=True)
-class Wish:
+class ServiceRequest:
     """A service with `replicas` tasks that run `COMMAND` and restart without delay."""
 
     name: str
@@ -46,7 +46,7 @@ class Wish:
 
 
 @dataclass(frozen=True)
-class Seen:
+class TaskInfo:
     """A task as listed by its orchestrator, with the release that it was created for."""
 
     task_id: str
@@ -72,11 +72,11 @@ class Side(Protocol):
         """The daemons' directories, which appear on the command lines of daemons and shims."""
         ...
 
-    def own_processes(self) -> Mapping[str, Sequence[int]]:
+    def daemon_pids(self) -> Mapping[str, Sequence[int]]:
         """Return the PIDs of the orchestrator's long-running processes, by type."""
         ...
 
-    def create(self, wish: Wish) -> None:
+    def create(self, request: ServiceRequest) -> None:
         """Create a service with the first release, without waiting for its tasks."""
         ...
 
@@ -88,7 +88,7 @@ class Side(Protocol):
         """Start removing a service."""
         ...
 
-    def tasks(self, name: str) -> Sequence[Seen]:
+    def tasks(self, name: str) -> Sequence[TaskInfo]:
         """List a service's tasks, including terminated tasks that are still retained."""
         ...
 
@@ -98,12 +98,12 @@ def image(release: str) -> str:
     return f"{IMAGE}:{release}"
 
 
-def until(look: Callable[[], bool], what: str) -> float:
+def until(condition: Callable[[], bool], what: str) -> float:
     """Poll until a condition is true, then return `time.perf_counter()`."""
     deadline = time.perf_counter() + LIMIT_S
     while True:
         polled_at = time.perf_counter()
-        if look():
+        if condition():
             return time.perf_counter()
         if polled_at > deadline:
             raise AssertionError(f"timed out after {LIMIT_S:g} s waiting for: {what}")

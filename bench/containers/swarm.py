@@ -13,8 +13,8 @@ from bench.containers.side import (
     PARALLELISM,
     RELEASES,
     Net,
-    Seen,
-    Wish,
+    ServiceRequest,
+    TaskInfo,
     image,
     until,
 )
@@ -29,11 +29,11 @@ class Swarm:
     def __init__(self, daemons: Sequence[Daemon]) -> None:
         self.engines: tuple[Docker, ...] = tuple(daemon.docker for daemon in daemons)
         self._daemons = tuple(daemons)
-        self.directories = tuple(daemon.place.folder for daemon in daemons)
+        self.directories = tuple(daemon.config.directory for daemon in daemons)
         self._manager = self.engines[0]
         self.name = f"Swarm {self._manager.get('/version')['Version']}"
 
-    def found(self, addresses: Sequence[str]) -> None:
+    def bootstrap(self, addresses: Sequence[str]) -> None:
         """Initialize the swarm and join all nodes, given one address per daemon."""
         first, *others = (f"{address}:{PORT}" for address in addresses)
         listen = {"ListenAddr": first, "AdvertiseAddr": first}
@@ -49,20 +49,20 @@ class Swarm:
                     "JoinToken": token,
                 },
             )
-        until(self._is_whole, "all nodes are ready")
+        until(self._all_ready, "all nodes are ready")
         self._manager.post("/networks/create", {"Name": NETWORK, "Driver": "overlay"})
 
-    def own_processes(self) -> dict[str, list[int]]:
+    def daemon_pids(self) -> dict[str, list[int]]:
         """See `Side`."""
         return engine_processes(self._daemons)
 
-    def create(self, wish: Wish) -> None:
+    def create(self, request: ServiceRequest) -> None:
         """See `Side`."""
-        policy = {"Parallelism": PARALLELISM, "Delay": 0, "Order": wish.order.value}
-        network = {Net.HOST: "host", Net.OVERLAY: NETWORK}[wish.net]
+        policy = {"Parallelism": PARALLELISM, "Delay": 0, "Order": request.order.value}
+        network = {Net.HOST: "host", Net.OVERLAY: NETWORK}[request.net]
         spec: dict[str, Any] = {
-            "Name": wish.name,
-            "Mode": {"Replicated": {"Replicas": wish.replicas}},
+            "Name": request.name,
+            "Mode": {"Replicated": {"Replicas": request.replicas}},
             "TaskTemplate": {
                 "ContainerSpec": {"Image": image(RELEASES[0]), "Command": list(COMMAND)},
                 "RestartPolicy": {"Condition": "any", "Delay": 0},
@@ -70,7 +70,7 @@ class Swarm:
             },
             "UpdateConfig": policy,
         }
-        if wish.net is Net.OVERLAY:
+        if request.net is Net.OVERLAY:
             # Virtual IPs do not work on every kernel, and slow Swarm down slightly.
             spec["EndpointSpec"] = {"Mode": "dnsrr"}
         self._manager.post("/services/create", spec)
@@ -85,13 +85,13 @@ class Swarm:
 
     def remove(self, name: str) -> None:
         """See `Side`."""
-        self._manager.ask("DELETE", f"/services/{name}")
+        self._manager.request("DELETE", f"/services/{name}")
 
-    def tasks(self, name: str) -> list[Seen]:
+    def tasks(self, name: str) -> list[TaskInfo]:
         """See `Side`."""
         filters = json.dumps({"service": [name]})
         return [
-            Seen(
+            TaskInfo(
                 task["ID"],
                 task["Spec"]["ContainerSpec"]["Image"].rpartition(":")[2],
                 task["Status"]["State"] == "running",
@@ -99,7 +99,7 @@ class Swarm:
             for task in self._manager.get("/tasks", filters=filters)
         ]
 
-    def _is_whole(self) -> bool:
+    def _all_ready(self) -> bool:
         nodes = self._manager.get("/nodes")
         return len(nodes) == len(self.engines) and all(
             node["Status"]["State"] == "ready"

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 
-from bench.containers.side import RELEASES, Net, Order, Seen, Side, Wish, until
+from bench.containers.side import RELEASES, Net, Order, ServiceRequest, Side, TaskInfo, until
 
 # Pause between trials, so that one doesn't affect the next.
 QUIET_S = 1.0
@@ -32,7 +32,7 @@ class Trials:
 
     def create_and_remove(self, side: Side, replicas: int, net: Net) -> tuple[float, float]:
         """Return the seconds to start all tasks, and to remove all their containers."""
-        request = _wish(replicas, net)
+        request = _new_request(replicas, net)
         start_time = time.perf_counter()
         side.create(request)
         created = _until_running(side, request) - start_time
@@ -48,7 +48,7 @@ class Trials:
 
         The service uses the host network.
         """
-        with self.service(side, _wish(replicas, Net.HOST, order)) as request:
+        with self.service(side, _new_request(replicas, Net.HOST, order)) as request:
             start_time = time.perf_counter()
             side.update(request.name)
             new = _until_running(side, request, RELEASES[1]) - start_time
@@ -60,7 +60,7 @@ class Trials:
         Each trial uses a different slot, because repeated failures in one slot delay its restarts.
         """
         times = []
-        with self.service(side, _wish(trials, net)) as request:
+        with self.service(side, _new_request(trials, net)) as request:
             for victim in [task.task_id for task in side.tasks(request.name)]:
                 docker, container = next(
                     (docker, candidate["Id"])
@@ -76,50 +76,56 @@ class Trials:
         return times
 
     @contextmanager
-    def service(self, side: Side, wish: Wish) -> Iterator[Wish]:
+    def service(self, side: Side, request: ServiceRequest) -> Iterator[ServiceRequest]:
         """Run a service in an otherwise idle cluster, and remove it on exit."""
-        side.create(wish)
+        side.create(request)
         try:
-            _until_running(side, wish)
+            _until_running(side, request)
             time.sleep(self.quiet_s)
-            yield wish
+            yield request
         finally:
-            side.remove(wish.name)
+            side.remove(request.name)
             if self.quiet_s:
-                _until_gone(side, wish)
+                _until_gone(side, request)
                 time.sleep(self.quiet_s)
 
 
-def a_service(replicas: int) -> Wish:
+def host_service(replicas: int) -> ServiceRequest:
     """Return a request for a service on the host network."""
-    return _wish(replicas, Net.HOST)
+    return _new_request(replicas, Net.HOST)
 
 
-def _wish(replicas: int, net: Net, order: Order = Order.STOP_FIRST) -> Wish:
-    return Wish(f"bench{next(_numbers)}", replicas, net, order)
+def _new_request(replicas: int, net: Net, order: Order = Order.STOP_FIRST) -> ServiceRequest:
+    return ServiceRequest(f"bench{next(_numbers)}", replicas, net, order)
 
 
-def _until_running(side: Side, wish: Wish, release: str = RELEASES[0], without: str = "") -> float:
-    def matches(task: Seen) -> bool:
+def _until_running(
+    side: Side, request: ServiceRequest, release: str = RELEASES[0], without: str = ""
+) -> float:
+    def matches(task: TaskInfo) -> bool:
         return task.is_running and task.release == release and task.task_id != without
 
-    return until(_all_are(side, wish, matches), f"{wish.replicas} running tasks of {wish.name}")
+    return until(
+        _all_are(side, request, matches), f"{request.replicas} running tasks of {request.name}"
+    )
 
 
-def _until_none_runs(side: Side, wish: Wish, release: str) -> float:
+def _until_none_runs(side: Side, request: ServiceRequest, release: str) -> float:
     def all_stopped() -> bool:
-        tasks = side.tasks(wish.name)
+        tasks = side.tasks(request.name)
         return not any(task.is_running and task.release == release for task in tasks)
 
-    return until(all_stopped, f"all tasks of release {release} of {wish.name} to stop")
+    return until(all_stopped, f"all tasks of release {release} of {request.name} to stop")
 
 
-def _all_are(side: Side, wish: Wish, is_right: Callable[[Seen], bool]) -> Callable[[], bool]:
-    return lambda: sum(map(is_right, side.tasks(wish.name))) >= wish.replicas
+def _all_are(
+    side: Side, request: ServiceRequest, matches: Callable[[TaskInfo], bool]
+) -> Callable[[], bool]:
+    return lambda: sum(map(matches, side.tasks(request.name))) >= request.replicas
 
 
-def _until_gone(side: Side, wish: Wish) -> float:
+def _until_gone(side: Side, request: ServiceRequest) -> float:
     def is_gone() -> bool:
-        return not any(docker.containers(wish.name) for docker in side.engines)
+        return not any(docker.containers(request.name) for docker in side.engines)
 
-    return until(is_gone, f"all containers of {wish.name} to be removed")
+    return until(is_gone, f"all containers of {request.name} to be removed")

@@ -14,7 +14,7 @@ import statistics
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
-from bench.report import Row, paired, with_greatest_ratio, with_least_ratio
+from bench.report import Row, paired, with_max_ratio, with_min_ratio
 
 
 @dataclass(frozen=True)
@@ -30,19 +30,19 @@ class Load:
     """Number of `cost_unit` in one second of CPU time."""
 
 
-KEPT = Load("keep-alive requests", "1/s", "CPU per request", "us", 1e6)
+KEEP_ALIVE = Load("keep-alive requests", "1/s", "CPU per request", "us", 1e6)
 NEW = Load("new connections", "1/s", "CPU per connection", "us", 1e6)
 BULK = Load("throughput, one stream", "Gbit/s", "CPU per GB", "s", 1.0)
-LOADS = (KEPT, NEW, BULK)
+LOADS = (KEEP_ALIVE, NEW, BULK)
 
 
 @dataclass(frozen=True)
-class Reading:
+class Sample:
     """The result of one load generator run."""
 
     rate: float
     """Throughput, in the unit of the load."""
-    pieces: float
+    count: float
     """Number of requests, connections or GB."""
     cpu_s: float
     """CPU time of the whole machine."""
@@ -50,9 +50,9 @@ class Reading:
     """Description of any failures."""
 
     @property
-    def cpu_s_per_piece(self) -> float:
+    def cpu_s_per_unit(self) -> float:
         """CPU seconds per request, connection or GB."""
-        return self.cpu_s / self.pieces
+        return self.cpu_s / self.count
 
 
 @dataclass(frozen=True)
@@ -90,7 +90,7 @@ def parse_iperf(text: str) -> tuple[float, float, str]:
     return gbit, gigabytes, ""
 
 
-Readings = Mapping[Load, Sequence[Reading]]
+Readings = Mapping[Load, Sequence[Sample]]
 
 
 def compare(
@@ -105,16 +105,16 @@ def compare(
         row = paired(
             row, [sample.rate for sample in our_samples], [sample.rate for sample in peer_samples]
         )
-        yield with_least_ratio(row, bounds.rate)
+        yield with_min_ratio(row, bounds.rate)
         costs, peer_costs = (
-            [load.costs_per_s * sample.cpu_s_per_piece for sample in samples]
+            [load.costs_per_s * sample.cpu_s_per_unit for sample in samples]
             for samples in (our_samples, peer_samples)
         )
         row = Row(f"{name}: {load.cost}", load.cost_unit, None, peer_name)
-        yield with_greatest_ratio(paired(row, costs, peer_costs), bounds.cpu)
+        yield with_max_ratio(paired(row, costs, peer_costs), bounds.cpu)
 
 
-def _errors(readings: Iterable[Reading]) -> str:
+def _errors(readings: Iterable[Sample]) -> str:
     return "; ".join(dict.fromkeys(sample.errors for sample in readings if sample.errors))
 
 

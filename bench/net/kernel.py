@@ -19,8 +19,8 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from bench.net import load
-from bench.net.figures import BULK, KEPT, LOADS, NEW, Aims, BadOutput, Reading, compare
-from bench.net.load import BULK_PORT, WEB_PORT, Target, programs, start_servers
+from bench.net.figures import BULK, KEEP_ALIVE, LOADS, NEW, Aims, BadOutput, Sample, compare
+from bench.net.load import BULK_PORT, WEB_PORT, Target, process_group, start_servers
 from bench.report import Effort, Row, failed, skipped
 from skep.errors import Rejected
 from skep.netproxy.kernel.ingress.adapters import mode as means
@@ -34,7 +34,7 @@ from skep.netproxy.kernel.links.core.overlays import Peer, TaskLink
 from skep.netproxy.kernel.vips.adapters import bpf_vips, modes, nft_vips
 from skep.netproxy.kernel.vips.adapters.modes import BPF, NFT, VipMode
 from skep.netproxy.kernel.vips.core.scopes import TaskScope, VipKey
-from tests.support.netns import Lab, lab, why_not
+from tests.support.netns import Lab, lab, unavailable_reason
 from tests.unit.netproxy.kernel.support import Node, network, run_sync
 
 NET, VNI, SUBNET, PREFIX = "bench", 4100, "10.0.0.0/16", 16
@@ -44,20 +44,20 @@ SERVICES = 1000
 # Number of rounds, and seconds per load.
 ROUNDS, QUICK, ONCE = (20, 1.0), (3, 1.0), (1, 0.03)
 VIP_AIMS = {
-    BPF: dict.fromkeys((KEPT, NEW, BULK), Aims(0.98, 1.02)),
-    NFT: {KEPT: Aims(0.87), NEW: Aims(), BULK: Aims(0.87)},
+    BPF: dict.fromkeys((KEEP_ALIVE, NEW, BULK), Aims(0.98, 1.02)),
+    NFT: {KEEP_ALIVE: Aims(0.87), NEW: Aims(), BULK: Aims(0.87)},
 }
 INGRESS_AIMS = {
-    BPF: {KEPT: Aims(0.95, 1.1), NEW: Aims(0.9, 1.1), BULK: Aims(0.95, 1.1)},
+    BPF: {KEEP_ALIVE: Aims(0.95, 1.1), NEW: Aims(0.9, 1.1), BULK: Aims(0.95, 1.1)},
     NFT: dict.fromkeys(LOADS, Aims()),
 }
-BY_HAND_AIMS = {BPF: dict.fromkeys(LOADS, Aims(1.0, 1.0)), NFT: INGRESS_AIMS[NFT]}
+PLAIN_NAT_AIMS = {BPF: dict.fromkeys(LOADS, Aims(1.0, 1.0)), NFT: INGRESS_AIMS[NFT]}
 LABELS = {BPF: f"BPF VIP, {SERVICES} services", NFT: f"nft VIP, {SERVICES} services"}
 INGRESS_LABELS = {
     BPF: f"published port, one hop away, {SERVICES} ports, BPF",
     NFT: f"published port, one hop away, {SERVICES} ports, nft",
 }
-BY_HAND = "SNAT and DNAT"
+PLAIN_NAT = "SNAT and DNAT"
 VXLAN_PORT = 4789
 GROWTH = {BPF: (100, 1000, 10_000), NFT: (100, 1000, 10_000)}
 
@@ -65,14 +65,14 @@ GROWTH = {BPF: (100, 1000, 10_000), NFT: (100, 1000, 10_000)}
 def measure_vips(effort: Effort, mode: str) -> Iterable[Row]:
     """Measure all loads with one virtual IP implementation."""
     label = LABELS[mode]
-    if reason := _hindrance(mode):
+    if reason := _skip_reason(mode):
         yield skipped(label, reason)
         return
     aims = VIP_AIMS[mode]
     with _vip_path() as path:
         targets = {"direct": path.direct, label: path.by_vip(mode, SERVICES)}
         try:
-            samples = load.in_turns(targets, *effort.of(ROUNDS, QUICK, ONCE))
+            samples = load.measure_alternately(targets, *effort.select(ROUNDS, QUICK, ONCE))
         except BadOutput as error:
             yield failed(label, error)
             return
@@ -82,16 +82,16 @@ def measure_vips(effort: Effort, mode: str) -> Iterable[Row]:
 def measure_growth(effort: Effort) -> Iterable[Row]:
     """Measure the connection rate with increasing numbers of services."""
     for mode in (BPF, NFT):
-        if reason := _hindrance(mode):
+        if reason := _skip_reason(mode):
             yield skipped(f"scaling, {mode}", reason)
             continue
         with _vip_path() as path:
-            for services in GROWTH[mode][: effort.of(None, 2, 1)]:
+            for services in GROWTH[mode][: effort.select(None, 2, 1)]:
                 label = f"scaling, {mode} VIP, {services} services"
                 target = path.by_vip(mode, services)
-                direct: list[Reading] = []
-                ours: list[Reading] = []
-                rounds, span_s = effort.of((3, 1.0), QUICK, ONCE)
+                direct: list[Sample] = []
+                ours: list[Sample] = []
+                rounds, span_s = effort.select((3, 1.0), QUICK, ONCE)
                 for _ in range(rounds):
                     direct.append(load.measure(NEW, path.direct, span_s))
                     ours.append(load.measure(NEW, target, span_s))
@@ -99,8 +99,8 @@ def measure_growth(effort: Effort) -> Iterable[Row]:
                 yield from compare(label, {NEW: ours}, peer, {NEW: Aims()})
 
 
-def _hindrance(mode: str) -> str:
-    if reason := why_not() or load.missing():
+def _skip_reason(mode: str) -> str:
+    if reason := unavailable_reason() or load.missing():
         return reason
     return (bpf_vips.unsupported_reason() if mode == BPF else nft_vips.unsupported_reason()) or ""
 
@@ -108,14 +108,14 @@ def _hindrance(mode: str) -> str:
 class _VipPath:
     """A server and two clients on one network."""
 
-    def __init__(self, made: Lab, node: Node, folder: Path) -> None:
-        self._made = made
+    def __init__(self, testbed: Lab, node: Node, directory: Path) -> None:
+        self._testbed = testbed
         self._node = node
-        self._folder = folder
+        self._folder = directory
         self._modes: dict[str, VipMode] = {}
-        self._programs = load.Programs(folder)
+        self._programs = load.ProcessGroup(directory)
 
-    def make(self) -> None:
+    def set_up(self) -> None:
         """Attach the server and both clients, and start the server processes."""
         self._node.networks = [network(NET, VNI, SUBNET)]
         assert self._node.apply() == ()
@@ -156,7 +156,7 @@ def _vip_path() -> Iterator[_VipPath]:
         node = Node(testbed, "n1", Path(directory))
         path = _VipPath(testbed, node, Path(directory))
         try:
-            path.make()
+            path.set_up()
             yield path
         finally:
             path.close()
@@ -178,27 +178,27 @@ def _services(count: int) -> Iterator[tuple[VipKey, tuple[str, ...]]]:
 def measure_ingress(effort: Effort, mode: str) -> Iterable[Row]:
     """Measure all loads through a published port, plain routing, and plain NAT."""
     label = INGRESS_LABELS[mode]
-    reason = why_not() or load.missing() or nft_vips.unsupported_reason()
+    reason = unavailable_reason() or load.missing() or nft_vips.unsupported_reason()
     if reason := reason or (means.unsupported_reason() if mode == BPF else None):
         yield skipped(label, reason)
         return
     with tempfile.TemporaryDirectory() as name, ExitStack() as stack:
         directory = Path(name)
         testbed = stack.enter_context(lab(7))
-        started = stack.enter_context(programs(directory))
+        started = stack.enter_context(process_group(directory))
         client = testbed.path("n5")
         load.tune(client)
         try:
-            port = _by_port(stack, testbed, directory, started, mode)
-            direct = _by_route(stack, testbed, directory, started)
-            nat = _by_hand(stack, testbed, directory, started)
-            samples = load.in_turns(
+            port = _set_up_published_port(stack, testbed, directory, started, mode)
+            direct = _set_up_routing(stack, testbed, directory, started)
+            nat = _set_up_nat(stack, testbed, directory, started)
+            samples = load.measure_alternately(
                 {
                     "direct": Target(client, direct),
                     label: Target(client, port, 9000, 9001),
-                    BY_HAND: Target(client, nat, 9000, 9001),
+                    PLAIN_NAT: Target(client, nat, 9000, 9001),
                 },
-                *effort.of(ROUNDS, QUICK, ONCE),
+                *effort.select(ROUNDS, QUICK, ONCE),
             )
         except (BadOutput, Rejected) as error:
             yield failed(label, error)
@@ -206,21 +206,25 @@ def measure_ingress(effort: Effort, mode: str) -> Iterable[Row]:
         yield from compare(
             label, samples[label], ("VXLAN, no NAT", samples["direct"]), INGRESS_AIMS[mode]
         )
-        yield from compare(label, samples[label], (BY_HAND, samples[BY_HAND]), BY_HAND_AIMS[mode])
+        yield from compare(
+            label, samples[label], (PLAIN_NAT, samples[PLAIN_NAT]), PLAIN_NAT_AIMS[mode]
+        )
 
 
 class _Pair:
     """Two nodes on an ingress network, and a task on the second one."""
 
-    def __init__(self, stack: ExitStack, made: Lab, folder: Path, names: tuple[str, str]) -> None:
-        self.number = made.nodes.index(names[0]) + 1
+    def __init__(
+        self, stack: ExitStack, testbed: Lab, directory: Path, names: tuple[str, str]
+    ) -> None:
+        self.number = testbed.nodes.index(names[0]) + 1
         self.subnet = f"10.{100 + self.number}.0.0/24"
         self.way_in, self.way_out, self.task = (
             f"10.{100 + self.number}.0.{last}" for last in (1, 2, 21)
         )
         self.nodes = []
         for name in names:
-            node = Node(made, name, folder / name)
+            node = Node(testbed, name, directory / name)
             stack.callback(node.remove)
             self.nodes.append(node)
         first, second = self.nodes
@@ -238,8 +242,10 @@ class _Pair:
         self.namespace = Path(run_sync(attaching).path)
 
 
-def _by_port(stack: ExitStack, made: Lab, folder: Path, started: load.Programs, mode: str) -> str:
-    pair = _Pair(stack, made, folder, ("n1", "n2"))
+def _set_up_published_port(
+    stack: ExitStack, testbed: Lab, directory: Path, started: load.ProcessGroup, mode: str
+) -> str:
+    pair = _Pair(stack, testbed, directory, ("n1", "n2"))
     ports = [
         IngressPort("tcp", 9000, WEB_PORT, (pair.task,)),
         IngressPort("tcp", 9001, BULK_PORT, (pair.task,)),
@@ -247,7 +253,7 @@ def _by_port(stack: ExitStack, made: Lab, folder: Path, started: load.Programs, 
     ]
     routes = (SourceRoute(1, pair.way_in), SourceRoute(2, pair.way_out))
     for node, tasks in zip(pair.nodes, (False, True), strict=True):
-        path = str(made.path(node.name))
+        path = str(testbed.path(node.name))
         sandbox = node.config.sandbox
         ingress = Ingress(
             *(node.config.node, path, HOST_INGRESS), use_fastpath=mode == BPF, sandbox=sandbox
@@ -263,13 +269,13 @@ def _by_port(stack: ExitStack, made: Lab, folder: Path, started: load.Programs, 
         assert problems == (), problems
         stack.callback(ingress.clean)
         if mode == BPF:
-            stack.enter_context(_looking(ingress))
+            stack.enter_context(_polling(ingress))
     start_servers(started, pair.namespace, "0.0.0.0", "port")
     return pair.nodes[0].address
 
 
 @contextmanager
-def _looking(ingress: Ingress) -> Iterator[None]:
+def _polling(ingress: Ingress) -> Iterator[None]:
     """Run netproxy's periodic ingress maintenance in a background thread."""
     is_over = threading.Event()
 
@@ -287,25 +293,27 @@ def _looking(ingress: Ingress) -> Iterator[None]:
         thread.join()
 
 
-def _by_route(stack: ExitStack, made: Lab, folder: Path, started: load.Programs) -> str:
-    pair = _Pair(stack, made, folder, ("n3", "n4"))
+def _set_up_routing(
+    stack: ExitStack, testbed: Lab, directory: Path, started: load.ProcessGroup
+) -> str:
+    pair = _Pair(stack, testbed, directory, ("n3", "n4"))
     first = pair.nodes[0]
-    made.command(made.path("n3"), "sysctl", "-qw", "net.ipv4.ip_forward=1")
-    made.command(made.path("n5"), "ip", "route", "add", pair.subnet, "via", first.address)
-    underlay = f"{made.address('n5')}/32"
-    made.command(pair.namespace, "ip", "route", "add", underlay, "via", pair.way_in)
+    testbed.command(testbed.path("n3"), "sysctl", "-qw", "net.ipv4.ip_forward=1")
+    testbed.command(testbed.path("n5"), "ip", "route", "add", pair.subnet, "via", first.address)
+    underlay = f"{testbed.address('n5')}/32"
+    testbed.command(pair.namespace, "ip", "route", "add", underlay, "via", pair.way_in)
     start_servers(started, pair.namespace, "0.0.0.0", "route")
     return pair.task
 
 
-def _by_hand(stack: ExitStack, made: Lab, folder: Path, started: load.Programs) -> str:
-    pair = _Pair(stack, made, folder, ("n6", "n7"))
-    made.command(made.path("n6"), "sysctl", "-qw", "net.ipv4.ip_forward=1")
+def _set_up_nat(stack: ExitStack, testbed: Lab, directory: Path, started: load.ProcessGroup) -> str:
+    pair = _Pair(stack, testbed, directory, ("n6", "n7"))
+    testbed.command(testbed.path("n6"), "sysctl", "-qw", "net.ipv4.ip_forward=1")
     filler_ports = "".join(f", {10_000 + n} : 80" for n in range(SERVICES - 2))
     ports = f"{{ 9000 : {WEB_PORT}, 9001 : {BULK_PORT}{filler_ports} }}"
     hook = "type nat hook"
-    made.command(
-        *(made.path("n6"), "nft", "table ip by-hand {"),
+    testbed.command(
+        *(testbed.path("n6"), "nft", "table ip by-hand {"),
         f"chain in {{ {hook} prerouting priority -100; "
         f"fib daddr type local meta l4proto tcp dnat to {pair.task} : tcp dport map {ports}; }};",
         f"chain out {{ {hook} postrouting priority 100; ct status dnat masquerade; }}; }}",

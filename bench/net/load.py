@@ -17,12 +17,12 @@ from typing import TypeVar
 from bench.machine import busy_s
 from bench.net.figures import (
     BULK,
-    KEPT,
+    KEEP_ALIVE,
     LOADS,
     NEW,
     BadOutput,
     Load,
-    Reading,
+    Sample,
     parse_iperf,
     parse_wrk,
 )
@@ -31,8 +31,8 @@ from tests.support.netns import run_in
 
 WEB_PORT, BULK_PORT = 8080, 5201
 CONNECTIONS = 32
-SPAN_S, PATIENT_S = 1.0, 3.0
-PATIENCE_S = 20.0
+SPAN_S, MAX_SPAN_S = 1.0, 3.0
+TIMEOUT_S = 20.0
 START_S = 60.0
 # Resolution of the kernel's CPU time accounting.
 TICK_S = 0.01
@@ -78,7 +78,7 @@ class Target:
 
 
 @dataclass
-class Programs:
+class ProcessGroup:
     """Background processes that are stopped together. Their output is written to files."""
 
     folder: Path
@@ -97,15 +97,15 @@ class Programs:
         self.processes.append(process)
         return process
 
-    def start_module(self, namespace: Path, name: str, module: str, *words: str) -> Process:
+    def start_module(self, namespace: Path, name: str, module: str, *args: str) -> Process:
         """Run a Python module in a network namespace, without standard input."""
-        command = ("nsenter", f"--net={namespace}", "--", sys.executable, "-m", module, *words)
+        command = ("nsenter", f"--net={namespace}", "--", sys.executable, "-m", module, *args)
         with (self.folder / f"{name}.out").open("wb") as output:
             process = forked.start(command, output)
         self.processes.append(process)
         return process
 
-    def said(self, name: str) -> str:
+    def output(self, name: str) -> str:
         """Return the output of a process so far."""
         return (self.folder / f"{name}.out").read_text(errors="replace")
 
@@ -125,27 +125,27 @@ class Programs:
 
 
 @contextlib.contextmanager
-def programs(folder: Path) -> Iterator[Programs]:
+def process_group(directory: Path) -> Iterator[ProcessGroup]:
     """Yield a `ProcessGroup`, and stop its processes on exit."""
-    folder.mkdir(parents=True, exist_ok=True)
-    group = Programs(folder)
+    directory.mkdir(parents=True, exist_ok=True)
+    group = ProcessGroup(directory)
     try:
         yield group
     finally:
         group.close()
 
 
-def start_servers(made: Programs, namespace: Path, address: str, name: str = "server") -> None:
+def start_servers(group: ProcessGroup, namespace: Path, address: str, name: str = "server") -> None:
     """Start a web server and an iperf3 server, and wait until they listen."""
-    text = NGINX.format(folder=made.folder, name=name, address=address, port=WEB_PORT, text=TEXT)
-    config = made.folder / f"{name}.conf"
+    text = NGINX.format(folder=group.folder, name=name, address=address, port=WEB_PORT, text=TEXT)
+    config = group.folder / f"{name}.conf"
     config.write_text(text)
     tune(namespace)
-    made.start(namespace, f"{name}-web", "nginx", "-c", str(config))
+    group.start(namespace, f"{name}-web", "nginx", "-c", str(config))
     bulk = ("iperf3", "--server", "--bind", address, "--port", str(BULK_PORT))
-    made.start(namespace, f"{name}-bulk", *bulk)
+    group.start(namespace, f"{name}-bulk", *bulk)
     for port in (WEB_PORT, BULK_PORT):
-        until_open(namespace, address, port)
+        wait_for_port(namespace, address, port)
 
 
 def tune(namespace: Path) -> None:
@@ -163,7 +163,7 @@ def tune(namespace: Path) -> None:
     run_in(namespace, write)
 
 
-def until_open(namespace: Path, host: str, port: int) -> None:
+def wait_for_port(namespace: Path, host: str, port: int) -> None:
     """Wait until a connection is accepted. Raises TimeoutError."""
     deadline = time.monotonic() + START_S
     address = "127.0.0.1" if host == "0.0.0.0" else host
@@ -181,20 +181,20 @@ def until_open(namespace: Path, host: str, port: int) -> None:
         time.sleep(0.02)
 
 
-def _run_once(load: Load, target: Target, span_s: float) -> Reading:
+def _run_once(load: Load, target: Target, span_s: float) -> Sample:
     before_s = busy_s()
     text = _client(target, _command(load, target, span_s))
     used_s = max(busy_s() - before_s, TICK_S)
     parse = parse_iperf if load is BULK else parse_wrk
     rate, pieces, errors = parse(text)
-    return Reading(rate, pieces, used_s, errors)
+    return Sample(rate, pieces, used_s, errors)
 
 
-def in_turns(
+def measure_alternately(
     targets: Mapping[str, Target], rounds: int, span_s: float
-) -> dict[str, dict[Load, list[Reading]]]:
+) -> dict[str, dict[Load, list[Sample]]]:
     """Measure every load in rounds, alternating between the targets. Raises BadOutput."""
-    samples: dict[str, dict[Load, list[Reading]]] = {
+    samples: dict[str, dict[Load, list[Sample]]] = {
         name: {load: [] for load in LOADS} for name in targets
     }
     for _ in range(rounds):
@@ -204,7 +204,7 @@ def in_turns(
     return samples
 
 
-def measure(load: Load, target: Target, span_s: float = SPAN_S) -> Reading:
+def measure(load: Load, target: Target, span_s: float = SPAN_S) -> Sample:
     """Run one load for `span_s`, and retry with a longer duration if there is no result.
 
     wrk may be interrupted during startup, and iperf3 may still be busy with the previous client.
@@ -213,14 +213,14 @@ def measure(load: Load, target: Target, span_s: float = SPAN_S) -> Reading:
         BadOutput: The longest attempt also produced no result.
     """
 
-    def attempt(for_s: float) -> Reading:
+    def attempt(for_s: float) -> Sample:
         time.sleep(0.0 if for_s == span_s else min(for_s, 0.5))
         return _run_once(load, target, for_s)
 
-    return ever_longer(attempt, span_s)
+    return retry_longer(attempt, span_s)
 
 
-def ever_longer(attempt: Callable[[float], T], span_s: float) -> T:
+def retry_longer(attempt: Callable[[float], T], span_s: float) -> T:
     """Run a load generator for `span_s`, and retry with longer durations if it fails.
 
     On a busy machine, a short run can finish before any response arrives.
@@ -228,10 +228,10 @@ def ever_longer(attempt: Callable[[float], T], span_s: float) -> T:
     Raises:
         BadOutput: The longest attempt also failed.
     """
-    while span_s < PATIENT_S:
+    while span_s < MAX_SPAN_S:
         with contextlib.suppress(BadOutput):
             return attempt(span_s)
-        span_s = min(4 * span_s, PATIENT_S)
+        span_s = min(4 * span_s, MAX_SPAN_S)
     return attempt(span_s)
 
 
@@ -250,7 +250,7 @@ def _command(load: Load, target: Target, span_s: float) -> list[str]:
         server = ["--client", target.host, "--port", str(target.bulk_port)]
         amount = ["--time", f"{span_s:g}"] if span_s >= 1 else ["--bytes", "1M"]
         return ["iperf3", *server, *amount, "--json"]
-    assert load in (KEPT, NEW)
+    assert load in (KEEP_ALIVE, NEW)
     closing = ["-H", "Connection: close"] if load is NEW else []
     url = f"http://{target.host}:{target.web_port}/"
     return [*wrk_for(span_s), *closing, url]
@@ -265,10 +265,10 @@ def _client(target: Target, command: Sequence[str]) -> str:
 
     with run_in(target.namespace, start) as process:
         try:
-            text, _ = process.communicate(timeout=PATIENCE_S)
+            text, _ = process.communicate(timeout=TIMEOUT_S)
         except subprocess.TimeoutExpired:
             process.kill()
-            raise BadOutput(f"{' '.join(command)}: timed out after {PATIENCE_S:g} s") from None
+            raise BadOutput(f"{' '.join(command)}: timed out after {TIMEOUT_S:g} s") from None
     return text.decode(errors="replace")
 
 

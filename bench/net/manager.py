@@ -43,7 +43,7 @@ from skep.runtime.env import Service as Calls
 from skep.runtime.env import real_env
 from tests.support.identities import Identities
 
-PATIENCE_S = 120.0
+TIMEOUT_S = 120.0
 CLUSTER = ClusterId("bench")
 INGRESS, FIRST, SECOND = NetworkId("ingress"), NetworkId("first"), NetworkId("second")
 NETWORKS = (
@@ -52,7 +52,7 @@ NETWORKS = (
     (SECOND, 4202, "10.96.0.0/12"),
 )
 # Minimum number of changes in a series, however long they take.
-FEWEST = 10
+MIN_CHANGES = 10
 BIG = ServiceId("big")
 # Offsets within a subnet at which each type of address starts.
 TASKS_FROM, VIPS_FROM, ATTACHED_FROM = 1000, 600_000, 900_000
@@ -92,7 +92,7 @@ class Series(msgspec.Struct, frozen=True, kw_only=True):
 class Result(msgspec.Struct, frozen=True, kw_only=True):
     """Timings of the initial sync, each type of change, and task attachment."""
 
-    whole_s: float = 0.0
+    initial_sync_s: float = 0.0
     internal: Series = Series()
     published: Series = Series()
     big: Series = Series()
@@ -100,18 +100,18 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
     problems: tuple[str, ...] = ()
 
 
-class Committed:
+class FakeStore:
     """A stand-in for the store that has only tables and commit subscribers."""
 
     def __init__(self) -> None:
         self.tables = Tables()
         self.version = 1
         self.has_caught_up = True
-        self._followers: list[Callable[[list[Change]], None]] = []
+        self._subscribers: list[Callable[[list[Change]], None]] = []
 
-    def subscribe(self, follower: Callable[[list[Change]], None]) -> None:
+    def subscribe(self, subscriber: Callable[[list[Change]], None]) -> None:
         """See `Store.subscribe`."""
-        self._followers.append(follower)
+        self._subscribers.append(subscriber)
 
     def commit(self, *rows: Object) -> None:
         """Write these rows and notify subscribers."""
@@ -122,27 +122,27 @@ class Committed:
             self.tables.put(row)
             action = WatchAction.CREATE if old is None else WatchAction.UPDATE
             changes.append(Change(self.version, action, row, old))
-        for subscriber in self._followers:
+        for subscriber in self._subscribers:
             subscriber(changes)
 
 
-def identities_in(folder: str, nodes: Sequence[tuple[str, str]]) -> str:
+def create_identities(directory: str, nodes: Sequence[tuple[str, str]]) -> str:
     """Create identities for the manager and the nodes, and return their directory."""
-    identities = Identities(Path(folder) / "identities", str(CLUSTER))
+    identities = Identities(Path(directory) / "identities", str(CLUSTER))
     identities.make(Role.MANAGER, "bench")
     for node_id, _ in nodes:
         identities.make(Role.WORKER, node_id)
-    return str(identities.folder)
+    return str(identities.directory)
 
 
 class Bench:
     """Runs the measurements of one cluster in sequence."""
 
-    def __init__(self, plan: Plan, folder: Path) -> None:
+    def __init__(self, plan: Plan, directory: Path) -> None:
         self._plan = plan
         own = Credentials(Path(plan.identities) / "manager-bench")
-        self._env = real_env("bench", GrpcTransport((), own), RealDisk(folder))
-        self._store = Committed()
+        self._env = real_env("bench", GrpcTransport((), own), RealDisk(directory))
+        self._store = FakeStore()
         self._server = EndpointServer(self._env, self._store, CLUSTER)
         self._moved = asyncio.Event()
         self._server.on_progress = self._moved.set
@@ -159,11 +159,13 @@ class Bench:
                 await self._attach(number, f"client{number}", (FIRST,))
             await self._change(ServiceId("s0"), 4)
             return Result(
-                whole_s=whole_s,
+                initial_sync_s=whole_s,
                 attach=await self._series(self._time_attaches(plan.attaches), 1),
-                internal=await self._of(ServiceId(f"s{plan.services - 1}"), plan.changes),
-                published=await self._of(ServiceId("s0"), plan.changes),
-                big=await self._of(BIG, plan.big_changes) if plan.big else Series(),
+                internal=await self._measure_service(
+                    ServiceId(f"s{plan.services - 1}"), plan.changes
+                ),
+                published=await self._measure_service(ServiceId("s0"), plan.changes),
+                big=await self._measure_service(BIG, plan.big_changes) if plan.big else Series(),
                 problems=await self._problems(),
             )
 
@@ -182,7 +184,7 @@ class Bench:
         finally:
             await listener.close()
 
-    async def _of(self, service_id: ServiceId, count: int) -> Series:
+    async def _measure_service(self, service_id: ServiceId, count: int) -> Series:
         # Warm up: the first changes include one-time work.
         await self._change(service_id, 2)
         return await self._series(self._change(service_id, count), len(self._plan.nodes))
@@ -199,7 +201,7 @@ class Bench:
         task = next(iter(self._store.tables.tasks_of_service(service_id)))
         times: list[float] = []
         until = time.perf_counter() + self._plan.series_s
-        while len(times) < count and (len(times) < FEWEST or time.perf_counter() < until):
+        while len(times) < count and (len(times) < MIN_CHANGES or time.perf_counter() < until):
             status = replace(task.status, is_healthy=not task.status.is_healthy)
             task = replace(task, status=status)
             start_time = time.perf_counter()
@@ -209,7 +211,7 @@ class Bench:
         return times
 
     async def _all_applied(self) -> None:
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             while not self._is_applied():
                 self._moved.clear()
                 await self._moved.wait()
@@ -249,7 +251,7 @@ class Bench:
             service_name="bench",
             attachments=attachments,
         )
-        until = self._env.now() + PATIENCE_S
+        until = self._env.now() + TIMEOUT_S
         while True:
             try:
                 return codec.decode(AttachResponse, await self._call(node, "Attach", request))
@@ -264,14 +266,14 @@ class Bench:
         channel = self._env.transport.channel(self._plan.sockets[node])
         try:
             data = codec.encode(request)
-            return await channel.call(f"skep.v1.Attach/{name}", data, deadline_s=PATIENCE_S)
+            return await channel.call(f"skep.v1.Attach/{name}", data, deadline_s=TIMEOUT_S)
         finally:
             await channel.close()
 
     async def _problems(self) -> tuple[str, ...]:
         """Return the problems that netproxy reports, including drift of the kernel state."""
         question = NetworkQuery(id="bench")
-        responses, unresponsive = await self._server.query(question, None, PATIENCE_S)
+        responses, unresponsive = await self._server.query(question, None, TIMEOUT_S)
         problems = [f"{node} did not respond" for node in unresponsive]
         for response in responses:
             problems += [

@@ -21,20 +21,20 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from bench.net import load
-from bench.net.figures import BULK, KEPT, NEW, Aims, BadOutput, compare
+from bench.net.figures import BULK, KEEP_ALIVE, NEW, Aims, BadOutput, compare
 from bench.net.kernel import ONCE, QUICK, ROUNDS
-from bench.net.load import BULK_PORT, WEB_PORT, Programs, Target, programs, start_servers
+from bench.net.load import BULK_PORT, WEB_PORT, ProcessGroup, Target, process_group, start_servers
 from bench.net.relayhost import WEB
 from bench.report import Effort, Row, failed, skipped
 from skep.netproxy.adapters.options import default_workers
-from tests.support.netns import FOLDER, run_in, why_not
+from tests.support.netns import NETNS_DIR, run_in, unavailable_reason
 
 SKEP, DIRECT, HAPROXY, NGINX, DOCKER = "relay", "direct", "HAProxy", "nginx stream", "docker-proxy"
-NO_AIMS = dict.fromkeys((KEPT, NEW, BULK), Aims())
+NO_AIMS = dict.fromkeys((KEEP_ALIVE, NEW, BULK), Aims())
 AIMS = {
     HAPROXY: NO_AIMS,
     NGINX: NO_AIMS,
-    DOCKER: {KEPT: Aims(1.0), NEW: Aims(), BULK: Aims(1.0)},
+    DOCKER: {KEEP_ALIVE: Aims(1.0), NEW: Aims(), BULK: Aims(1.0)},
 }
 STREAM_MODULE = Path("/usr/lib/nginx/modules/ngx_stream_module.so")
 HAPROXY_TEXT = """\
@@ -55,11 +55,11 @@ error_log {folder}/stream.log crit;
 events {{ worker_connections 16384; multi_accept on; }}
 stream {{ tcp_nodelay on; {servers} }}
 """
-_Made = AbstractContextManager["Places"]
+_Made = AbstractContextManager["Topology"]
 
 
 @dataclass(frozen=True)
-class Places:
+class Topology:
     """The network namespaces and addresses used in a proxy benchmark."""
 
     clients: Path
@@ -71,20 +71,20 @@ class Places:
 
 def measure_loopback(effort: Effort) -> Iterable[Row]:
     """Measure the proxies on loopback, as in the relay data plane."""
-    yield from _measure("relay on loopback", _loopback, effort.of(ROUNDS, QUICK, ONCE))
+    yield from _measure("relay on loopback", _loopback, effort.select(ROUNDS, QUICK, ONCE))
 
 
 def measure_links(effort: Effort) -> Iterable[Row]:
     """Measure the proxies between two veth links."""
-    yield from _measure("relay on veth", _links, effort.of(ROUNDS, QUICK, ONCE))
+    yield from _measure("relay on veth", _links, effort.select(ROUNDS, QUICK, ONCE))
 
 
 def _measure(label: str, make: Callable[[], _Made], rounds: tuple[int, float]) -> Iterator[Row]:
-    if why := why_not() or load.missing():
+    if why := unavailable_reason() or load.missing():
         yield skipped(label, why)
         return
     with make() as topology, tempfile.TemporaryDirectory() as directory:
-        with programs(Path(directory)) as started:
+        with process_group(Path(directory)) as started:
             start_servers(started, topology.servers, topology.task)
             load.tune(topology.clients)
             load.tune(topology.proxies)
@@ -95,7 +95,7 @@ def _measure(label: str, make: Callable[[], _Made], rounds: tuple[int, float]) -
                 else:
                     targets[proxy] = start(started, topology)
             try:
-                samples = load.in_turns(targets, *rounds)
+                samples = load.measure_alternately(targets, *rounds)
             except BadOutput as error:
                 yield failed(label, error)
                 return
@@ -108,34 +108,35 @@ def _measure(label: str, make: Callable[[], _Made], rounds: tuple[int, float]) -
 # ------------------------------------------------------------------------------------- proxies
 
 
-def _relay(started: Programs, places: Places) -> Target:
-    args = (places.host, places.task, str(default_workers()))
+def _relay(started: ProcessGroup, topology: Topology) -> Target:
+    args = (topology.host, topology.task, str(default_workers()))
     command = (sys.executable, "-m", "bench.net.relayhost", *args)
-    process = started.start(places.proxies, "relay", *command)
+    process = started.start(topology.proxies, "relay", *command)
     deadline = time.monotonic() + load.START_S
-    while '"pids"' not in (text := started.said("relay")):
+    while '"pids"' not in (text := started.output("relay")):
         if process.poll() is not None or time.monotonic() > deadline:
             raise BadOutput(f"the relay failed to start: {text[-500:]}")
         time.sleep(0.02)
     status = json.loads(next(line for line in text.splitlines() if line.startswith("{")))
     assert not status["errors"], status["errors"]
-    return _target(places, WEB)
+    return _target(topology, WEB)
 
 
-def _haproxy(started: Programs, places: Places) -> Target:
+def _haproxy(started: ProcessGroup, topology: Topology) -> Target:
     config = started.folder / "haproxy.cfg"
     text = HAPROXY_TEXT.format(workers=default_workers())
     for name, port, target in (("web", 9010, WEB_PORT), ("bulk", 9011, BULK_PORT)):
-        text += f"listen {name}\n  bind {places.host}:{port} backlog 8192\n"
-        text += f"  server task {places.task}:{target}\n"
+        text += f"listen {name}\n  bind {topology.host}:{port} backlog 8192\n"
+        text += f"  server task {topology.task}:{target}\n"
     config.write_text(text)
-    started.start(places.proxies, "haproxy", "haproxy", "-db", "-f", str(config))
-    return _target(places, 9010)
+    started.start(topology.proxies, "haproxy", "haproxy", "-db", "-f", str(config))
+    return _target(topology, 9010)
 
 
-def _nginx(started: Programs, places: Places) -> Target:
+def _nginx(started: ProcessGroup, topology: Topology) -> Target:
     servers = "".join(
-        f"server {{ listen {places.host}:{port} backlog=8192; proxy_pass {places.task}:{target}; }}"
+        f"server {{ listen {topology.host}:{port} backlog=8192; proxy_pass "
+        f"{topology.task}:{target}; }}"
         for port, target in ((9020, WEB_PORT), (9021, BULK_PORT))
     )
     text = NGINX_TEXT.format(
@@ -143,27 +144,27 @@ def _nginx(started: Programs, places: Places) -> Target:
     )
     config = started.folder / "stream.conf"
     config.write_text(text)
-    started.start(places.proxies, "stream", "nginx", "-c", str(config))
-    return _target(places, 9020)
+    started.start(topology.proxies, "stream", "nginx", "-c", str(config))
+    return _target(topology, 9020)
 
 
-def _docker(started: Programs, places: Places) -> Target:
+def _docker(started: ProcessGroup, topology: Topology) -> Target:
     for port, target in ((9030, WEB_PORT), (9031, BULK_PORT)):
         command = (
             # docker-proxy reports readiness to its parent on file descriptor 3.
             *("sh", "-c", 'exec "$@" 3>/dev/null', "sh", "docker-proxy", "-proto", "tcp"),
-            *("-host-ip", places.host, "-host-port", str(port)),
-            *("-container-ip", places.task, "-container-port", str(target)),
+            *("-host-ip", topology.host, "-host-port", str(port)),
+            *("-container-ip", topology.task, "-container-port", str(target)),
         )
-        started.start(places.proxies, f"docker-{port}", *command)
-    return _target(places, 9030)
+        started.start(topology.proxies, f"docker-{port}", *command)
+    return _target(topology, 9030)
 
 
-def _target(places: Places, port: int) -> Target:
+def _target(topology: Topology, port: int) -> Target:
     """Return a proxy's target once it listens on `port` (web) and `port + 1` (bulk)."""
     for proxy_port in (port, port + 1):
-        load.until_open(places.proxies, places.host, proxy_port)
-    return Target(places.clients, places.host, port, port + 1)
+        load.wait_for_port(topology.proxies, topology.host, proxy_port)
+    return Target(topology.clients, topology.host, port, port + 1)
 
 
 def _needs(*programs: str) -> Callable[[], str]:
@@ -178,7 +179,7 @@ def _no_stream() -> str:
     return "" if STREAM_MODULE.exists() else f"nginx module {STREAM_MODULE.name} is not installed"
 
 
-PROXIES: dict[str, tuple[Callable[[], str], Callable[[Programs, Places], Target]]] = {
+PROXIES: dict[str, tuple[Callable[[], str], Callable[[ProcessGroup, Topology], Target]]] = {
     SKEP: (_needs(), _relay),
     HAPROXY: (_needs("haproxy"), _haproxy),
     NGINX: (_no_stream, _nginx),
@@ -189,13 +190,13 @@ PROXIES: dict[str, tuple[Callable[[], str], Callable[[Programs, Places], Target]
 
 
 @contextmanager
-def _loopback() -> Iterator[Places]:
+def _loopback() -> Iterator[Topology]:
     with _namespaces("lo") as (_, (only,)):
-        yield Places(only, only, only, "127.0.0.1", "127.1.0.1")
+        yield Topology(only, only, only, "127.0.0.1", "127.1.0.1")
 
 
 @contextmanager
-def _links() -> Iterator[Places]:
+def _links() -> Iterator[Topology]:
     with _namespaces("c", "p", "s") as (name, (clients, proxies, servers)):
         for inside, ours, other, theirs in (
             ("c", "10.50.0.1", "p", "10.50.0.254"),
@@ -210,7 +211,7 @@ def _links() -> Iterator[Places]:
             _ip("-n", f"{name}-{other}", "link", "set", f"to-{inside}", "up")
             _ip("-n", f"{name}-{inside}", "route", "add", "default", "via", theirs)
         run_in(proxies, Path("/proc/sys/net/ipv4/ip_forward").write_text, "1")
-        yield Places(clients, proxies, servers, "10.50.0.254", "10.50.1.2")
+        yield Topology(clients, proxies, servers, "10.50.0.254", "10.50.1.2")
 
 
 @contextmanager
@@ -220,11 +221,11 @@ def _namespaces(*parts: str) -> Iterator[tuple[str, list[Path]]]:
         for part in parts:
             _ip("netns", "add", f"{name}-{part}")
             _ip("-n", f"{name}-{part}", "link", "set", "lo", "up")
-        yield name, [FOLDER / f"{name}-{part}" for part in parts]
+        yield name, [NETNS_DIR / f"{name}-{part}" for part in parts]
     finally:
-        for path in FOLDER.glob(f"{name}-*"):
+        for path in NETNS_DIR.glob(f"{name}-*"):
             _ip("netns", "delete", path.name)
 
 
-def _ip(*words: str) -> None:
-    subprocess.run(("ip", *words), check=True)
+def _ip(*args: str) -> None:
+    subprocess.run(("ip", *args), check=True)

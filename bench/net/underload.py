@@ -24,7 +24,7 @@ import msgspec
 import uvloop
 
 from bench.net.figures import parse_wrk
-from bench.net.load import JOIN, NGINX, TEXT, Programs, programs, tune, until_open
+from bench.net.load import JOIN, NGINX, TEXT, ProcessGroup, process_group, tune, wait_for_port
 from bench.net.manager import Bench, Plan
 from skep.domain.base import ServiceId, replace
 from skep.domain.messages.attach import AttachResponse
@@ -63,16 +63,16 @@ class _Backend:
 class UnderLoad(Bench):
     """Runs all cases, with the plan's first service as server and its second as client."""
 
-    def __init__(self, plan: Plan, folder: Path, outside: Path) -> None:
-        super().__init__(plan, folder)
+    def __init__(self, plan: Plan, directory: Path, outside: Path) -> None:
+        super().__init__(plan, directory)
         self._outside = outside
-        self._folder = folder
+        self._folder = directory
         self._backends: list[_Backend] = []
 
     async def cases(self) -> list[Outcome]:
         """Run all cases in sequence."""
         async with self.serving():
-            with programs(self._folder / "servers") as started:
+            with process_group(self._folder / "servers") as started:
                 await self._start_backends(started)
                 client = await self._attached(self._tasks(CLIENT)[0])
                 tune(Path(client.namespace))
@@ -86,7 +86,7 @@ class UnderLoad(Bench):
                     await self._case(started, BY_PORT, *by_port),
                 ]
 
-    async def _start_backends(self, started: Programs) -> None:
+    async def _start_backends(self, started: ProcessGroup) -> None:
         for row in self._tasks(SERVICE):
             attachment = await self._attached(row)
             backend = _Backend(row, Path(attachment.namespace))
@@ -95,7 +95,7 @@ class UnderLoad(Bench):
             self._backends.append(backend)
 
     async def _case(
-        self, started: Programs, case: str, url: str, client: AttachResponse | None
+        self, started: ProcessGroup, case: str, url: str, client: AttachResponse | None
     ) -> Outcome:
         with self._load(url, client) as load:
             changes = 0
@@ -108,7 +108,7 @@ class UnderLoad(Bench):
                 self._start(started, backend)
                 await self._set(backend, is_healthy=True)
                 changes += 2
-            text = await asyncio.to_thread(_interrupted, load)
+            text = await asyncio.to_thread(_interrupt, load)
         per_s, connections, failed = parse_wrk(text.decode(errors="replace"))
         return Outcome(
             case=case, changes=changes, connections=connections, per_s=per_s, failed=failed
@@ -138,7 +138,7 @@ class UnderLoad(Bench):
         self._store.commit(backend.row)
         await self._all_applied()
 
-    def _start(self, started: Programs, backend: _Backend) -> None:
+    def _start(self, started: ProcessGroup, backend: _Backend) -> None:
         name = str(backend.row.id)
         port = self._port().target
         text = NGINX.format(
@@ -147,7 +147,7 @@ class UnderLoad(Bench):
         config = started.folder / f"{name}.conf"
         config.write_text(text)
         backend.server = started.start(backend.namespace, name, "nginx", "-c", str(config))
-        until_open(backend.namespace, "127.0.0.1", port)
+        wait_for_port(backend.namespace, "127.0.0.1", port)
 
     async def _stop(self, backend: _Backend) -> None:
         """Stop nginx gracefully, after its last connection."""
@@ -173,7 +173,7 @@ class UnderLoad(Bench):
         return ports[0]
 
 
-def _interrupted(wrk: subprocess.Popen[bytes]) -> bytes:
+def _interrupt(wrk: subprocess.Popen[bytes]) -> bytes:
     """Interrupt wrk and return its output. Retries, because wrk ignores SIGINT during startup."""
     while True:
         wrk.send_signal(signal.SIGINT)

@@ -16,12 +16,12 @@ from pathlib import Path
 import msgspec
 
 from bench.net.figures import percentile_rows
-from bench.net.load import Programs, programs
-from bench.net.manager import Plan, Result, Series, identities_in
+from bench.net.load import ProcessGroup, process_group
+from bench.net.manager import Plan, Result, Series, create_identities
 from bench.report import Effort, Row, failed, skipped
 from skep.netproxy.kernel.vips.adapters import bpf_vips, nft_vips
 from skep.netproxy.kernel.vips.adapters.modes import BPF, NFT
-from tests.support.netns import Lab, lab, why_not
+from tests.support.netns import Lab, lab, unavailable_reason
 
 NODES = ("n1", "n2", "n3")
 MANAGER, MANAGER_PORT = "n4", 7777
@@ -35,17 +35,20 @@ def measure(effort: Effort, mode: str) -> Iterable[Row]:
     """Measure 1,000 services with one virtual IP implementation."""
     if effort is Effort.ONCE and mode == NFT:
         return  # Covered by `bench.changes`.
-    yield from _measure(mode, effort.of(SERVICES, SERVICES, 20), effort)
+    yield from _measure(mode, effort.select(SERVICES, SERVICES, 20), effort)
 
 
 def measure_growth(effort: Effort) -> Iterable[Row]:
     """Measure 100 and 10,000 services."""
-    for mode, services in effort.of(OTHER_SIZES, (), ()):
+    for mode, services in effort.select(OTHER_SIZES, (), ()):
         yield from _measure(mode, services, effort)
 
 
 def _measure(mode: str, services: int, effort: Effort) -> Iterator[Row]:
-    if reason := why_not() or (bpf_vips if mode == BPF else nft_vips).unsupported_reason():
+    if (
+        reason := unavailable_reason()
+        or (bpf_vips if mode == BPF else nft_vips).unsupported_reason()
+    ):
         yield skipped(f"updates, {mode}", reason)
         return
     is_main = services == SERVICES or effort is Effort.ONCE
@@ -56,19 +59,19 @@ def _measure(mode: str, services: int, effort: Effort) -> Iterator[Row]:
         plan = Plan(
             address=f"{testbed.address(MANAGER)}:{MANAGER_PORT}",
             nodes=nodes,
-            identities=identities_in(directory, nodes),
+            identities=create_identities(directory, nodes),
             sockets=tuple(f"unix:{directory}/{node}.sock" for node in NODES),
             services=services,
             # Only the number of services matters here, and one node could not run that many tasks.
             replicas=1 if services > SERVICES else 3,
             marks=(directory, testbed.name),
-            changes=effort.of(20 if few else 200 if is_main else 100, 20, 1),
-            big=effort.of(BIG, BIG, 20) if is_main else 0,
-            big_changes=effort.of(50, 10, 1),
+            changes=effort.select(20 if few else 200 if is_main else 100, 20, 1),
+            big=effort.select(BIG, BIG, 20) if is_main else 0,
+            big_changes=effort.select(50, 10, 1),
             series_s=4.0 if few else 9.0,
-            attaches=effort.of(50, 10, 1) if is_main and mode == BPF else 0,
+            attaches=effort.select(50, 10, 1) if is_main and mode == BPF else 0,
         )
-        with programs(Path(directory)) as started:
+        with process_group(Path(directory)) as started:
             try:
                 result = _run(testbed, started, plan, mode)
             except RuntimeError as error:
@@ -82,7 +85,7 @@ def _measure(mode: str, services: int, effort: Effort) -> Iterator[Row]:
 
 def _rows(name: str, result: Result, is_main: bool) -> Iterator[Row]:
     problems = "; ".join(result.problems[:3])
-    yield Row(f"initial sync of three nodes, {name}", "s", result.whole_s, note=problems)
+    yield Row(f"initial sync of three nodes, {name}", "s", result.initial_sync_s, note=problems)
     limit = P99_MS if is_main else None
     label = f"change applied on all nodes, {name}"
     yield from series_rows(f"{label}, VIP", result.internal, 0.99, limit)
@@ -99,15 +102,20 @@ def series_rows(label: str, series: Series, share: float, limit_ms: float | None
         yield Row(f"{label}, CPU per node", "ms", 1000 * series.cpu_s)
 
 
-def _run(made: Lab, started: Programs, plan: Plan, mode: str) -> Result:
+def _run(testbed: Lab, started: ProcessGroup, plan: Plan, mode: str) -> Result:
     """Run the plan. Raises RuntimeError if the manager process fails."""
     text = msgspec.json.encode(plan).decode()
-    output = said_by_manager(made, started, plan, mode, ("bench.net.manager", text), LIMIT_S)
+    output = run_manager(testbed, started, plan, mode, ("bench.net.manager", text), LIMIT_S)
     return msgspec.json.decode(output, type=Result)
 
 
-def said_by_manager(  # noqa: PLR0913 - the testbed and the module to run on it
-    made: Lab, started: Programs, plan: Plan, mode: str, module: Sequence[str], limit_s: float
+def run_manager(  # noqa: PLR0913 - the testbed and the module to run on it
+    testbed: Lab,
+    started: ProcessGroup,
+    plan: Plan,
+    mode: str,
+    module: Sequence[str],
+    limit_s: float,
 ) -> str:
     """Start netproxy on each node, run `module` as the manager, and return its last output line.
 
@@ -115,27 +123,29 @@ def said_by_manager(  # noqa: PLR0913 - the testbed and the module to run on it
         RuntimeError: The manager process failed or timed out.
     """
     for node in range(len(NODES)):
-        _start(made, started, plan, mode, node)
-    manager = started.start_module(made.path(MANAGER), "manager", *module)
+        _start(testbed, started, plan, mode, node)
+    manager = started.start_module(testbed.path(MANAGER), "manager", *module)
     try:
         status = manager.wait(limit_s)
     except subprocess.TimeoutExpired:
         status = -1
-    output = started.said("manager")
+    output = started.output("manager")
     if status != 0:
         last = (
-            line for text in (output, *map(started.said, NODES)) for line in text.splitlines()[-1:]
+            line
+            for text in (output, *map(started.output, NODES))
+            for line in text.splitlines()[-1:]
         )
         raise RuntimeError(f"manager exited with status {status}: {' | '.join(last)}")
     return output.splitlines()[-1]
 
 
-def _start(made: Lab, started: Programs, plan: Plan, mode: str, node: int) -> None:
-    args = (*_words(started, plan, node), "--vip", mode, "--ports", mode)
-    started.start_module(made.path(NODES[node]), NODES[node], *args)
+def _start(testbed: Lab, started: ProcessGroup, plan: Plan, mode: str, node: int) -> None:
+    args = (*_netproxy_args(started, plan, node), "--vip", mode, "--ports", mode)
+    started.start_module(testbed.path(NODES[node]), NODES[node], *args)
 
 
-def _words(started: Programs, plan: Plan, node: int) -> tuple[str, ...]:
+def _netproxy_args(started: ProcessGroup, plan: Plan, node: int) -> tuple[str, ...]:
     node_id, address = plan.nodes[node]
     return (
         *("skep.netproxy.main", "--plane", "kernel"),
@@ -147,8 +157,8 @@ def _words(started: Programs, plan: Plan, node: int) -> tuple[str, ...]:
     )
 
 
-def clean(made: Lab, started: Programs, plan: Plan) -> None:
+def clean(testbed: Lab, started: ProcessGroup, plan: Plan) -> None:
     """Remove the state that netproxy left on each node, as an operator would."""
     for node, name in enumerate(NODES):
-        args = (*_words(started, plan, node), "--clean")
-        started.start_module(made.path(name), f"{name}-clean", *args).wait(LIMIT_S)
+        args = (*_netproxy_args(started, plan, node), "--clean")
+        started.start_module(testbed.path(name), f"{name}-clean", *args).wait(LIMIT_S)

@@ -27,7 +27,7 @@ from bench.report import (
     seconds,
     skipped,
     spread,
-    with_least_ratio,
+    with_min_ratio,
 )
 from bench.storage import growth
 from bench.store import inside, load
@@ -39,7 +39,7 @@ from skep.errors import Retryable
 
 SIZES = {"200 B": 200, "2 KB": 2000}
 CLIENTS = (1, 16, 256)
-CROWD = max(CLIENTS)
+MAX_CLIENTS = max(CLIENTS)
 PEER = "etcd"
 WRITE_CLIENTS = (1, 16)
 FAIL_OVER_S = 1.0
@@ -48,7 +48,7 @@ OBJECTS_PER_S = 30_000
 READ, INSIDE, STREAM = "read", "inside", "stream"
 Case = tuple[str, int | str]
 """A measurement key: the object size or the operation, and the number of clients."""
-Found = dict[Case, Load]
+Results = dict[Case, Load]
 
 T = TypeVar("T")
 
@@ -60,25 +60,27 @@ def main() -> None:
 
 def measure(effort: Effort) -> Iterable[Row]:
     """Measure throughput in rounds, then run the individually timed measurements."""
-    rounds, span_s = effort.of((5, 1.0), (1, 0.4), (1, 0.01))
+    rounds, span_s = effort.select((5, 1.0), (1, 0.4), (1, 0.01))
     ours, in_process, peers = [], [], []
     for _ in range(rounds):
-        ours.append(_in_folder(lambda folder: _round(skep(folder), span_s)))
-        in_process.append(_in_folder(lambda folder: _inside(folder, span_s)))
-        peers.append(_in_folder(lambda folder: _round(etcd(folder), span_s)))
-    pairs, turn_s = effort.of((20, 0.25), (5, 0.25), (1, 0.01))
-    yield from _in_folder(lambda folder: _in_turns(folder, pairs, turn_s))
+        ours.append(_run_in_temp_dir(lambda folder: _round(skep(folder), span_s)))
+        in_process.append(_run_in_temp_dir(lambda folder: _inside(folder, span_s)))
+        peers.append(_run_in_temp_dir(lambda folder: _round(etcd(folder), span_s)))
+    pairs, turn_s = effort.select((20, 0.25), (5, 0.25), (1, 0.01))
+    yield from _run_in_temp_dir(lambda folder: _compare_write_latency(folder, pairs, turn_s))
     yield from _write_rows(ours, peers)
     yield from _read_rows(ours, peers)
     yield from _inside_rows(in_process, peers)
-    yield from _in_folder(lambda folder: _fail_over(folder, effort.of(20, 5, 1)))
-    wakeups = _in_folder(lambda folder: inside.wakes(folder, effort.of(10.0, 2.0, 0.1)))
+    yield from _run_in_temp_dir(lambda folder: _fail_over(folder, effort.select(20, 5, 1)))
+    wakeups = _run_in_temp_dir(
+        lambda folder: inside.measure_wakeups(folder, effort.select(10.0, 2.0, 0.1))
+    )
     yield at_most("Raft timer wakeups of an idle manager", "1/s", wakeups, 20)
     if effort is not Effort.ONCE:  # Covered by `bench.storage`.
-        yield _in_folder(lambda folder: growth(folder, effort))
+        yield _run_in_temp_dir(lambda folder: growth(folder, effort))
 
 
-def _in_folder(work: Callable[[Path], Coroutine[Any, Any, T]]) -> T:
+def _run_in_temp_dir(work: Callable[[Path], Coroutine[Any, Any, T]]) -> T:
     """Run in a temporary directory. Retries once, because a busy machine can cause an election."""
     for is_last in (False, True):
         with tempfile.TemporaryDirectory() as directory:
@@ -94,11 +96,11 @@ def _in_folder(work: Callable[[Path], Coroutine[Any, Any, T]]) -> T:
 # --------------------------------------------------------------------------------- measuring
 
 
-async def _round(members: Members | None, span_s: float) -> Found:
+async def _round(members: Members | None, span_s: float) -> Results:
     """Measure all rates of one system. Return an empty result if it is not installed."""
     if members is None:
         return {}
-    results: Found = {}
+    results: Results = {}
     async with running(members):
         # Warm up connections, caches and the first files.
         await load.write(members, SIZES["200 B"], max(CLIENTS), span_s / 2)
@@ -106,21 +108,23 @@ async def _round(members: Members | None, span_s: float) -> Found:
             for clients in CLIENTS:
                 results[size, clients] = await load.write(members, size_bytes, clients, span_s)
             if members.api.name != PEER:
-                results[size, STREAM] = await load.write_stream(members, size_bytes, CROWD, span_s)
-        for clients in (1, CROWD):
+                results[size, STREAM] = await load.write_stream(
+                    members, size_bytes, MAX_CLIENTS, span_s
+                )
+        for clients in (1, MAX_CLIENTS):
             results[READ, clients] = await load.read(members, clients, span_s)
         if members.api.name != PEER:
-            results[READ, STREAM] = await load.read_stream(members, CROWD, span_s)
+            results[READ, STREAM] = await load.read_stream(members, MAX_CLIENTS, span_s)
     return results
 
 
-async def _in_turns(folder: Path, pairs: int, span_s: float) -> list[Row]:
+async def _compare_write_latency(directory: Path, pairs: int, span_s: float) -> list[Row]:
     """Alternate short write bursts between both systems, as machine speed varies quickly."""
-    peer = etcd(folder)
+    peer = etcd(directory)
     if peer is None:
         return [skipped("paired writes", f"{PEER} is not installed")]
     rows = []
-    async with running(skep(folder)) as members, running(peer):
+    async with running(skep(directory)) as members, running(peer):
         for clients in WRITE_CLIENTS:
             times: dict[str, list[float]] = {members.api.name: [], PEER: []}
             bare = []
@@ -138,23 +142,23 @@ async def _in_turns(folder: Path, pairs: int, span_s: float) -> list[Row]:
     return rows
 
 
-async def _inside(folder: Path, span_s: float) -> Found:
-    async with inside.three(folder) as cluster:
+async def _inside(directory: Path, span_s: float) -> Results:
+    async with inside.three_managers(directory) as cluster:
         store = cluster[0].store
-        many = inside.TRANSACTIONS_UNDER_WAY
+        many = inside.TRANSACTIONS_IN_FLIGHT
         return {
             (INSIDE, 1): await inside.write(store, 1, 1, span_s),
-            (INSIDE, CROWD): await inside.write(store, CROWD, 1, span_s),
+            (INSIDE, MAX_CLIENTS): await inside.write(store, MAX_CLIENTS, 1, span_s),
             (INSIDE, STREAM): await inside.write(store, many, inside.PER_TRANSACTION, span_s),
         }
 
 
-async def _fail_over(folder: Path, trials: int) -> list[Row]:
+async def _fail_over(directory: Path, trials: int) -> list[Row]:
     """Run both systems, and alternately kill their leaders."""
-    peer = etcd(folder)
+    peer = etcd(directory)
     times: list[float] = []
     theirs: list[float] = []
-    async with running(skep(folder)) as members:
+    async with running(skep(directory)) as members:
         if peer is None:
             times = [await load.fail_over(members) for _ in range(trials)]
         else:
@@ -172,45 +176,47 @@ async def _fail_over(folder: Path, trials: int) -> list[Row]:
 # -------------------------------------------------------------------------------------- rows
 
 
-def _write_rows(ours: list[Found], peers: list[Found]) -> Iterator[Row]:
+def _write_rows(ours: list[Results], peers: list[Results]) -> Iterator[Row]:
     for size in SIZES:
         for clients in CLIENTS:
             case = (size, clients)
             name = f"write of {size}, {clients} client" + ("s" if clients > 1 else "")
-            yield _beside(f"{name}: p50", "ms", _p50, (ours, case), (peers, case))
-            yield _beside(f"{name}: p99", "ms", _p99, (ours, case), (peers, case))
-            yield _beside(f"{name}: rate", "1/s", _rate, (ours, case), (peers, case))
-            yield _beside(f"{name}: CPU per 1,000", "s", _cpu, (ours, case), (peers, case))
+            yield _comparison_row(f"{name}: p50", "ms", _p50, (ours, case), (peers, case))
+            yield _comparison_row(f"{name}: p99", "ms", _p99, (ours, case), (peers, case))
+            yield _comparison_row(f"{name}: rate", "1/s", _rate, (ours, case), (peers, case))
+            yield _comparison_row(f"{name}: CPU per 1,000", "s", _cpu, (ours, case), (peers, case))
         name, stream, crowd = (
-            f"write of {size}, {CROWD} on one stream",
+            f"write of {size}, {MAX_CLIENTS} on one stream",
             (size, STREAM),
-            (size, CROWD),
+            (size, MAX_CLIENTS),
         )
-        yield _beside(f"{name}: p50", "ms", _p50, (ours, stream), (peers, crowd))
-        yield _beside(f"{name}: p99", "ms", _p99, (ours, stream), (peers, crowd))
-        rate = _beside(f"{name}: rate", "1/s", _rate, (ours, stream), (peers, crowd))
-        yield with_least_ratio(rate, 1.0)
-        yield _beside(f"{name}: CPU per 1,000", "s", _cpu, (ours, stream), (peers, crowd))
+        yield _comparison_row(f"{name}: p50", "ms", _p50, (ours, stream), (peers, crowd))
+        yield _comparison_row(f"{name}: p99", "ms", _p99, (ours, stream), (peers, crowd))
+        rate = _comparison_row(f"{name}: rate", "1/s", _rate, (ours, stream), (peers, crowd))
+        yield with_min_ratio(rate, 1.0)
+        yield _comparison_row(f"{name}: CPU per 1,000", "s", _cpu, (ours, stream), (peers, crowd))
 
 
-def _read_rows(ours: list[Found], peers: list[Found]) -> Iterator[Row]:
-    one, crowd = (READ, 1), (READ, CROWD)
-    yield _beside("linearizable read, 1 client: p50", "ms", _p50, (ours, one), (peers, one))
-    name = f"linearizable reads, {CROWD} clients: rate"
-    yield _beside(name, "1/s", _rate, (ours, crowd), (peers, crowd))
-    name = f"linearizable reads, {CROWD} on one stream: rate"
-    yield _beside(name, "1/s", _rate, (ours, (READ, STREAM)), (peers, crowd))
+def _read_rows(ours: list[Results], peers: list[Results]) -> Iterator[Row]:
+    one, crowd = (READ, 1), (READ, MAX_CLIENTS)
+    yield _comparison_row("linearizable read, 1 client: p50", "ms", _p50, (ours, one), (peers, one))
+    name = f"linearizable reads, {MAX_CLIENTS} clients: rate"
+    yield _comparison_row(name, "1/s", _rate, (ours, crowd), (peers, crowd))
+    name = f"linearizable reads, {MAX_CLIENTS} on one stream: rate"
+    yield _comparison_row(name, "1/s", _rate, (ours, (READ, STREAM)), (peers, crowd))
 
 
-def _inside_rows(alone: list[Found], peers: list[Found]) -> Iterator[Row]:
+def _inside_rows(in_process: list[Results], peers: list[Results]) -> Iterator[Row]:
     """Compare in-process Skep writes, without gRPC, with etcd writes over gRPC."""
-    one, crowd, many = (INSIDE, 1), (INSIDE, CROWD), (INSIDE, STREAM)
+    one, crowd, many = (INSIDE, 1), (INSIDE, MAX_CLIENTS), (INSIDE, STREAM)
     small = next(iter(SIZES))
-    yield _beside("in process, 1 writer: p50", "ms", _p50, (alone, one), (peers, (small, 1)))
-    name = f"in process, {CROWD} writers: rate"
-    rate = _beside(name, "1/s", _rate, (alone, crowd), (peers, (small, CROWD)))
-    yield with_least_ratio(rate, 1.0)
-    values = [inside.PER_TRANSACTION * results[many].rate for results in alone]
+    yield _comparison_row(
+        "in process, 1 writer: p50", "ms", _p50, (in_process, one), (peers, (small, 1))
+    )
+    name = f"in process, {MAX_CLIENTS} writers: rate"
+    rate = _comparison_row(name, "1/s", _rate, (in_process, crowd), (peers, (small, MAX_CLIENTS)))
+    yield with_min_ratio(rate, 1.0)
+    values = [inside.PER_TRANSACTION * results[many].rate for results in in_process]
     objects = statistics.median(values)
     yield Row(
         f"in process, objects in transactions of {inside.PER_TRANSACTION}",
@@ -222,16 +228,16 @@ def _inside_rows(alone: list[Found], peers: list[Found]) -> Iterator[Row]:
     )
 
 
-Source = tuple[list[Found], Case]
+Source = tuple[list[Results], Case]
 """The results of all rounds for one system, and the case to select."""
 
 
-def _beside(
-    name: str, unit: str, figure: Callable[[Load], float], ours: Source, peers: Source
+def _comparison_row(
+    name: str, unit: str, metric: Callable[[Load], float], ours: Source, peers: Source
 ) -> Row:
     """Return a row for a metric, paired with the peer's values if there are any."""
     values, theirs = (
-        [figure(results[case]) for results in rounds if results] for rounds, case in (ours, peers)
+        [metric(results[case]) for results in rounds if results] for rounds, case in (ours, peers)
     )
     row = Row(name, unit, statistics.median(values), note=f"{min(values):.3g} to {max(values):.3g}")
     if not theirs:
@@ -239,21 +245,21 @@ def _beside(
     return paired(replace(row, peer_name=PEER, peer=theirs[0]), values, theirs)
 
 
-def _p50(of: Load) -> float:
-    return 1000 * percentile(of.times, 0.50)
+def _p50(result: Load) -> float:
+    return 1000 * percentile(result.times, 0.50)
 
 
-def _p99(of: Load) -> float:
-    return 1000 * percentile(of.times, 0.99)
+def _p99(result: Load) -> float:
+    return 1000 * percentile(result.times, 0.99)
 
 
-def _rate(of: Load) -> float:
-    return of.rate
+def _rate(result: Load) -> float:
+    return result.rate
 
 
-def _cpu(of: Load) -> float:
+def _cpu(result: Load) -> float:
     """Return the CPU seconds per 1,000 calls, which equals milliseconds per call."""
-    return of.cpu_ms
+    return result.cpu_ms
 
 
 if __name__ == "__main__":

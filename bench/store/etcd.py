@@ -6,7 +6,7 @@ import shutil
 from collections.abc import Iterator
 from pathlib import Path
 
-from bench.store.members import MARK, Members, Message, Server, Standing
+from bench.store.members import MARK, Members, Message, RaftState, Server
 from tests.support.loopback import own_host
 
 # Client ports. Each member's peer port is one higher.
@@ -30,17 +30,17 @@ class EtcdApi:
         """RangeRequest: key = 1."""
         return Message(_field(1, b"bench/" + MARK))
 
-    def standing(self, server: str, answer: bytes) -> Standing:
+    def raft_state(self, server: str, response: bytes) -> RaftState:
         """StatusResponse: header = 1 (member_id = 2), leader = 4."""
-        fields = dict(_fields(answer))
+        fields = dict(_fields(response))
         header = fields[1]
         assert isinstance(header, bytes)
         if not fields.get(4):
-            return Standing.LOST
-        return Standing.LEADS if dict(_fields(header))[2] == fields[4] else Standing.FOLLOWS
+            return RaftState.LOST
+        return RaftState.LEADS if dict(_fields(header))[2] == fields[4] else RaftState.FOLLOWS
 
 
-def etcd(folder: Path) -> Members | None:
+def etcd(directory: Path) -> Members | None:
     """Return a three-member etcd cluster, or None if etcd is not installed."""
     program = shutil.which("etcd")
     if program is None:
@@ -52,7 +52,7 @@ def etcd(folder: Path) -> Members | None:
         client, peer = f"http://{host}:{port}", f"http://{host}:{port + 1}"
         flags = {
             "name": name,
-            "data-dir": str(folder / name),
+            "data-dir": str(directory / name),
             "listen-client-urls": client,
             "advertise-client-urls": client,
             "listen-peer-urls": peer,
@@ -63,7 +63,7 @@ def etcd(folder: Path) -> Members | None:
         }
         args = (f"--{flag}={value}" for flag, value in flags.items())
         servers[name] = Server(f"{host}:{port}", (program, *args))
-    return Members(EtcdApi(), servers, folder / "etcd.log")
+    return Members(EtcdApi(), servers, directory / "etcd.log")
 
 
 # ------------------------------------------------------------------------------ protobuf, by hand

@@ -21,71 +21,71 @@ DATA, HEADERS, RESET, SETTINGS, PING, GOAWAY, WINDOW_UPDATE = 0, 1, 3, 4, 6, 7, 
 END_STREAM, ACK, END_HEADERS = 1, 1, 4
 INITIAL_WINDOW_SETTING = 4
 WINDOW_BYTES = 65_535
-WINDOW_MOST_BYTES = 2**31 - 1
+MAX_WINDOW_BYTES = 2**31 - 1
 FRAME_BYTES = 16_384
 FRAME_HEAD_BYTES = 9
 
-Answered = Callable[[bytes | None], None]
+ResponseCallback = Callable[[bytes | None], None]
 """Called with each response message, or with None if the call failed or the stream closed."""
 
 
-class Line(asyncio.Protocol):
+class Connection(asyncio.Protocol):
     """An HTTP/2 connection. `trailers` holds the raw trailers of the last completed call."""
 
     def __init__(self, host: str) -> None:
-        self.is_lost = False
+        self.is_closed = False
         self.trailers = b""
         self._host = host.encode()
         self._heads: dict[str, bytes] = {}
         self._next_stream = 1
-        self._answered: dict[int, Answered] = {}
+        self._callbacks: dict[int, ResponseCallback] = {}
         self._partial: dict[int, bytes] = {}
         self._streaming: set[int] = set()
-        self._rest = b""
+        self._buffer = b""
         self._window = WINDOW_BYTES
         self._first_window = WINDOW_BYTES
         self._windows: dict[int, int] = {}
-        self._held: deque[tuple[int, bytes, int]] = deque()
+        self._send_queue: deque[tuple[int, bytes, int]] = deque()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Announce unlimited flow control windows."""
         self._transport = cast(asyncio.Transport, transport)  # uvloop does not subclass it
         self._transport.write(
             PREFACE
-            + _frame(SETTINGS, 0, 0, struct.pack(">HI", INITIAL_WINDOW_SETTING, WINDOW_MOST_BYTES))
-            + _frame(WINDOW_UPDATE, 0, 0, struct.pack(">I", WINDOW_MOST_BYTES - WINDOW_BYTES))
+            + _frame(SETTINGS, 0, 0, struct.pack(">HI", INITIAL_WINDOW_SETTING, MAX_WINDOW_BYTES))
+            + _frame(WINDOW_UPDATE, 0, 0, struct.pack(">I", MAX_WINDOW_BYTES - WINDOW_BYTES))
         )
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Fail all open calls."""
-        self.is_lost = True
-        waiting, self._answered = self._answered, {}
+        self.is_closed = True
+        waiting, self._callbacks = self._callbacks, {}
         for callback in waiting.values():
             callback(None)
 
     def close(self) -> None:
         """Close the connection."""
-        self.is_lost = True
+        self.is_closed = True
         self._transport.close()
 
     # ------------------------------------------------------------------------------- sending
 
-    def call(self, method: str, message: bytes, answered: Answered) -> None:
+    def call(self, method: str, message: bytes, callback: ResponseCallback) -> None:
         """Start a unary call."""
-        stream = self._begin(method, answered)
+        stream = self._start_stream(method, callback)
         self._send(stream, _framed(message), END_STREAM)
 
-    def open(self, method: str, answered: Answered) -> Callable[[bytes], None]:
+    def open(self, method: str, callback: ResponseCallback) -> Callable[[bytes], None]:
         """Open a bidirectional stream, and return a function that sends a message on it."""
-        stream = self._begin(method, answered)
+        stream = self._start_stream(method, callback)
         self._streaming.add(stream)
         return lambda message: self._send(stream, _framed(message), 0)
 
-    def _begin(self, method: str, answered: Answered) -> int:
-        if self.is_lost:
+    def _start_stream(self, method: str, callback: ResponseCallback) -> int:
+        if self.is_closed:
             raise ConnectionError("connection closed")
         stream, self._next_stream = self._next_stream, self._next_stream + 2
-        self._answered[stream] = answered
+        self._callbacks[stream] = callback
         self._windows[stream] = self._first_window
         head = self._heads.get(method)
         if head is None:
@@ -96,18 +96,18 @@ class Line(asyncio.Protocol):
     def _send(self, stream: int, data: bytes, flags: int) -> None:
         for at in range(0, len(data), FRAME_BYTES):
             is_last = at + FRAME_BYTES >= len(data)
-            self._held.append((stream, data[at : at + FRAME_BYTES], flags if is_last else 0))
-        self._send_held()
+            self._send_queue.append((stream, data[at : at + FRAME_BYTES], flags if is_last else 0))
+        self._flush()
 
-    def _send_held(self) -> None:
+    def _flush(self) -> None:
         """Send queued frames in order, as far as the flow control windows allow."""
         ready = []
-        while self._held:
-            stream, data, flags = self._held[0]
+        while self._send_queue:
+            stream, data, flags = self._send_queue[0]
             size = len(data)
             if size > self._window or size > self._windows.get(stream, size):
                 break
-            self._held.popleft()
+            self._send_queue.popleft()
             self._window -= size
             if stream in self._windows:
                 self._windows[stream] -= size
@@ -119,21 +119,21 @@ class Line(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         """Process all complete frames in the buffer."""
-        data = self._rest + data if self._rest else data
+        data = self._buffer + data if self._buffer else data
         at, end = 0, len(data)
         while end - at >= FRAME_HEAD_BYTES:
             size = int.from_bytes(data[at : at + 3], "big")
             begins = at + FRAME_HEAD_BYTES
             if end - begins < size:
                 break
-            stream = int.from_bytes(data[at + 5 : begins], "big") & WINDOW_MOST_BYTES
-            self._take(data[at + 3], data[at + 4], stream, data[begins : begins + size])
+            stream = int.from_bytes(data[at + 5 : begins], "big") & MAX_WINDOW_BYTES
+            self._handle_frame(data[at + 3], data[at + 4], stream, data[begins : begins + size])
             at = begins + size
-        self._rest = data[at:]
+        self._buffer = data[at:]
 
-    def _take(self, kind: int, flags: int, stream: int, payload: bytes) -> None:
+    def _handle_frame(self, kind: int, flags: int, stream: int, payload: bytes) -> None:
         if kind == DATA:
-            self._take_data(stream, payload)
+            self._handle_data(stream, payload)
         if kind in (DATA, HEADERS) and flags & END_STREAM:
             self.trailers = payload
             self._end(stream)
@@ -146,20 +146,20 @@ class Line(asyncio.Protocol):
                 self._window += more
             elif stream in self._windows:
                 self._windows[stream] += more
-            self._send_held()
+            self._flush()
         elif kind == SETTINGS and not flags & ACK:
             self._configure(payload)
             self._transport.write(_frame(SETTINGS, ACK, 0, b""))
         elif kind == PING and not flags & ACK:
             self._transport.write(_frame(PING, ACK, 0, payload))
 
-    def _take_data(self, stream: int, payload: bytes) -> None:
+    def _handle_data(self, stream: int, payload: bytes) -> None:
         data = self._partial.pop(stream, b"") + payload
         while stream in self._streaming and len(data) >= 5:
             size = int.from_bytes(data[1:5], "big")
             if len(data) < 5 + size:
                 break
-            self._answered[stream](data[5 : 5 + size])
+            self._callbacks[stream](data[5 : 5 + size])
             data = data[5 + size :]
         if data:
             self._partial[stream] = data
@@ -167,7 +167,7 @@ class Line(asyncio.Protocol):
     def _end(self, stream: int) -> None:
         message = self._partial.pop(stream, b"")
         self._windows.pop(stream, None)
-        callback = self._answered.pop(stream, None)
+        callback = self._callbacks.pop(stream, None)
         if callback is not None:
             callback(message[5:] if message and stream not in self._streaming else None)
 
@@ -177,7 +177,7 @@ class Line(asyncio.Protocol):
                 more, self._first_window = value - self._first_window, value
                 for stream in self._windows:
                     self._windows[stream] += more
-        self._send_held()
+        self._flush()
 
 
 class Tls(NamedTuple):
@@ -187,7 +187,7 @@ class Tls(NamedTuple):
     host: str
 
 
-async def connect(address: str, tls: Tls | None = None) -> Line:
+async def connect(address: str, tls: Tls | None = None) -> Connection:
     """Connect to "host:port". Raises OSError."""
     host, _, port = address.rpartition(":")
     loop = asyncio.get_running_loop()
@@ -195,7 +195,7 @@ async def connect(address: str, tls: Tls | None = None) -> Line:
         {} if tls is None else {"ssl": tls.context, "server_hostname": tls.host}
     )
     _, connection = await loop.create_connection(
-        lambda: Line(address), host, int(port), **tls_options
+        lambda: Connection(address), host, int(port), **tls_options
     )
     return connection
 
@@ -213,9 +213,9 @@ def _framed(message: bytes) -> bytes:
 def _request_head(method: str, host: bytes) -> bytes:
     """Encode request headers in HPACK (RFC 7541), without Huffman coding or the dynamic table."""
 
-    def text(of: bytes) -> bytes:
-        assert len(of) < 127, of
-        return bytes((len(of),)) + of
+    def text(value: bytes) -> bytes:
+        assert len(value) < 127, value
+        return bytes((len(value),)) + value
 
     return (
         b"\x83\x86"  # :method POST, :scheme http

@@ -26,13 +26,13 @@ from skep.manager.store.store import Store
 SETTLING_S = 1.0
 PER_TRANSACTION = 200
 # Keeps the disk busy while the next transactions are prepared.
-TRANSACTIONS_UNDER_WAY = 4
+TRANSACTIONS_IN_FLIGHT = 4
 
 
 @asynccontextmanager
-async def three(folder: Path) -> AsyncIterator[list[Manager]]:
+async def three_managers(directory: Path) -> AsyncIterator[list[Manager]]:
     """Start three managers of a new cluster and yield them, leader first."""
-    cluster = await managers.found(folder, range(1, 4), Settings())
+    cluster = await managers.bootstrap(directory, range(1, 4), Settings())
     try:
         yield cluster
     finally:
@@ -67,13 +67,13 @@ async def write(store: Store, writers: int, per_write: int, span_s: float) -> Lo
     return load
 
 
-async def wakes(folder: Path, span_s: float) -> float:
+async def measure_wakeups(directory: Path, span_s: float) -> float:
     """Return the Raft timer wakeups per second of an idle manager, as the maximum of all three."""
-    async with three(folder) as cluster:
+    async with three_managers(directory) as cluster:
         await asyncio.sleep(SETTLING_S)
-        before = [manager.clock.rings for manager in cluster]
+        before = [manager.clock.fired for manager in cluster]
         await asyncio.sleep(span_s)
         return max(
-            (manager.clock.rings - rings) / span_s
+            (manager.clock.fired - rings) / span_s
             for manager, rings in zip(cluster, before, strict=True)
         )

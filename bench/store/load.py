@@ -10,13 +10,13 @@ import time
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
-from bench.store.http2 import Line
+from bench.store.http2 import Connection
 from bench.store.members import Members
 from skep.api import codec
 from skep.domain.messages.calls import Call, CallBatch, ResponseBatch
 
 # Clients beyond this number share connections, as they would within one process.
-LINES_LIMIT = 16
+MAX_CONNECTIONS = 16
 END_DEADLINE_S = 30.0
 CALLS = "skep.v1.Control/Calls"
 PROBE_PERIOD_S = 0.01
@@ -86,13 +86,13 @@ async def _unary(
     members: Members, method: str, messages: Iterator[bytes], clients: int, span_s: float
 ) -> Load:
     leader = members.servers[await members.leader()]
-    connections = [await leader.connect() for _ in range(min(clients, LINES_LIMIT))]
+    connections = [await leader.connect() for _ in range(min(clients, MAX_CONNECTIONS))]
     load, finished = Load(), asyncio.get_running_loop().create_future()
     before_s = members.cpu_s()
     start_time = time.perf_counter()
     deadline, remaining = start_time + span_s, clients
 
-    def send_request(line: Line) -> None:
+    def send_request(line: Connection) -> None:
         sent_at = time.perf_counter()
 
         def answered(answer: bytes | None) -> None:

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Protocol
 
 from bench.net.load import cpu_s
-from bench.store.http2 import Line, Tls, connect
+from bench.store.http2 import Connection, Tls, connect
 from tests.support import forked
 
 START_DEADLINE_S = 60.0
@@ -24,7 +24,7 @@ ASK_DEADLINE_S = 1.0
 MARK = b"00000000"
 
 
-class Standing(enum.Enum):
+class RaftState(enum.Enum):
     """A server's Raft role. `LOST` means that it is unreachable or knows no leader."""
 
     LEADS = "leads"
@@ -49,7 +49,7 @@ class Api(Protocol):
         """Return a request for a linearizable read of an object."""
         ...
 
-    def standing(self, server: str, answer: bytes) -> Standing:
+    def raft_state(self, server: str, response: bytes) -> RaftState:
         """Parse the response to the `status` request."""
         ...
 
@@ -74,7 +74,7 @@ class Server:
     command: tuple[str, ...]
     tls: Tls | None = None
 
-    async def connect(self) -> Line:
+    async def connect(self) -> Connection:
         """Connect to the server. Raises OSError."""
         return await connect(self.address, self.tls)
 
@@ -117,22 +117,22 @@ class Members:
         """Return the leader's name once all members report one. Raises TimeoutError."""
         async with asyncio.timeout(START_DEADLINE_S):
             while True:
-                states = [await self._standing(name) for name in self.servers]
-                if Standing.LOST not in states and states.count(Standing.LEADS) == 1:
-                    return list(self.servers)[states.index(Standing.LEADS)]
+                states = [await self._raft_state(name) for name in self.servers]
+                if RaftState.LOST not in states and states.count(RaftState.LEADS) == 1:
+                    return list(self.servers)[states.index(RaftState.LEADS)]
                 await asyncio.sleep(POLL_S)
 
-    async def _standing(self, name: str) -> Standing:
+    async def _raft_state(self, name: str) -> RaftState:
         try:
             connection = await self.servers[name].connect()
         except OSError:
-            return Standing.LOST
+            return RaftState.LOST
         with contextlib.closing(connection):
-            response = await ask(connection, self.api.status_method, self.api.status)
-        return Standing.LOST if response is None else self.api.standing(name, response)
+            response = await unary_call(connection, self.api.status_method, self.api.status)
+        return RaftState.LOST if response is None else self.api.raft_state(name, response)
 
 
-async def ask(line: Line, method: str, message: bytes) -> bytes | None:
+async def unary_call(connection: Connection, method: str, message: bytes) -> bytes | None:
     """Make a unary call and return the response, or None on error or after a one-second timeout."""
     response: asyncio.Future[bytes | None] = asyncio.get_running_loop().create_future()
 
@@ -140,7 +140,7 @@ async def ask(line: Line, method: str, message: bytes) -> bytes | None:
         if not response.done():
             response.set_result(got)
 
-    line.call(method, message, on_response)
+    connection.call(method, message, on_response)
     with contextlib.suppress(TimeoutError):
         return await asyncio.wait_for(response, ASK_DEADLINE_S)
     return None

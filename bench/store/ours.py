@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from bench.store.http2 import Tls
-from bench.store.members import MARK, Members, Message, Server, Standing
+from bench.store.members import MARK, Members, Message, RaftState, Server
 from skep.api import codec
 from skep.domain.identity import manager_host
 from skep.domain.messages.control import GetClusterRequest, GetClusterResponse, GetRequest
@@ -35,17 +35,17 @@ class SkepApi:
         """Return a request that reads a config, including its data."""
         return Message(codec.encode(GetRequest(ref=f"bench-{MARK.decode()}")))
 
-    def standing(self, server: str, answer: bytes) -> Standing:
+    def raft_state(self, server: str, response: bytes) -> RaftState:
         """Derive the server's role from the leader that it reports."""
-        leader = codec.decode(GetClusterResponse, answer).leader_id
+        leader = codec.decode(GetClusterResponse, response).leader_id
         if leader is None:
-            return Standing.LOST
-        return Standing.LEADS if leader == server else Standing.FOLLOWS
+            return RaftState.LOST
+        return RaftState.LEADS if leader == server else RaftState.FOLLOWS
 
 
-def skep(folder: Path) -> Members:
+def skep(directory: Path) -> Members:
     """Return three managers that store their data in a directory."""
-    managers = Managers(folder)
+    managers = Managers(directory)
     identities = managers.identities
     context = TlsContexts(Credentials(Path(managers.admin))).client()
     context.set_alpn_protocols(["h2"])
@@ -54,4 +54,4 @@ def skep(folder: Path) -> Members:
         name: Server(address, managers.command(name), tls)
         for name, address in zip(managers.names, managers.addresses, strict=True)
     }
-    return Members(SkepApi(), servers, folder / "skep.log")
+    return Members(SkepApi(), servers, directory / "skep.log")

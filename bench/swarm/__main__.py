@@ -19,8 +19,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from bench.net.load import cpu_s
-from bench.report import Effort, Row, at_most, in_loop, percentile, run, skipped
-from bench.swarm.board import Board, Slot
+from bench.report import Effort, Row, at_most, iterate_async, percentile, run, skipped
+from bench.swarm.board import Slot, TaskTracker
 from bench.swarm.processes import Size, Swarm, leader_of, memory_kb, pinned, spec_of, start, until
 from skep.client.cluster import Cluster, connect
 from skep.domain.base import replace
@@ -36,7 +36,7 @@ ONCE = Size(managers=3, workers=3, services=2, tasks=4, rolled=1, lost=1, client
 
 
 @dataclass(frozen=True)
-class Loss:
+class NodeFailure:
     """The recovery from one node failure."""
 
     took_s: float
@@ -49,18 +49,18 @@ class Loss:
 class LeaderChange:
     """The monotonic times between which the leader failed and all workers reconnected."""
 
-    began: float = 0.0
-    ended: float = 0.0
+    started_at: float = 0.0
+    finished_at: float = 0.0
 
     def overlaps(self, began: float, took_s: float) -> bool:
         """Return whether a call was in flight during the leader change."""
-        return began <= self.ended and began + took_s >= self.began
+        return began <= self.finished_at and began + took_s >= self.started_at
 
 
-async def measure(size: Size, folder: Path, idle_s: float) -> AsyncGenerator[Row, None]:
+async def measure(size: Size, directory: Path, idle_s: float) -> AsyncGenerator[Row, None]:
     """Run all phases in sequence."""
-    with Managers(folder, size.managers, [pinned(0)] * size.managers) as managers:
-        swarm = Swarm(size, folder, managers)
+    with Managers(directory, size.managers, [pinned(0)] * size.managers) as managers:
+        swarm = Swarm(size, directory, managers)
         try:
             async with connect(managers.addresses, identity=managers.admin) as cluster:
                 async for row in _phases(swarm, cluster, idle_s):
@@ -71,8 +71,8 @@ async def measure(size: Size, folder: Path, idle_s: float) -> AsyncGenerator[Row
 
 async def _phases(swarm: Swarm, cluster: Cluster, idle_s: float) -> AsyncGenerator[Row, None]:
     size = swarm.size
-    swarm.started()
-    await swarm.all_sessions(0)
+    swarm.wait_started()
+    await swarm.wait_for_sessions(0)
     leader = await leader_of(cluster)
     pid = swarm.managers.pid(leader)
     used = cpu_s([pid])
@@ -80,9 +80,9 @@ async def _phases(swarm: Swarm, cluster: Cluster, idle_s: float) -> AsyncGenerat
     share = 100 * (cpu_s([pid]) - used) / idle_s
     yield at_most(f"idle leader with {size.workers} workers, CPU", "% core", share, IDLE_AIM)
 
-    board = Board(cluster)
-    async with board.following():
-        async for row in _started(swarm, cluster, board, pid):
+    board = TaskTracker(cluster)
+    async with board.watching():
+        async for row in _measure_creation(swarm, cluster, board, pid):
             yield row
         os.environ["SKEP_IDENTITY"] = swarm.managers.admin
         clients = start(
@@ -95,10 +95,10 @@ async def _phases(swarm: Swarm, cluster: Cluster, idle_s: float) -> AsyncGenerat
         )
         try:
             change = LeaderChange()
-            async for row in _changed(swarm, cluster, board, change):
+            async for row in _measure_disruptions(swarm, cluster, board, change):
                 yield row
             output, _ = clients.communicate()
-            for row in _calls(output, change):
+            for row in _api_rows(output, change):
                 yield row
         finally:
             clients.kill()
@@ -106,8 +106,8 @@ async def _phases(swarm: Swarm, cluster: Cluster, idle_s: float) -> AsyncGenerat
         yield Row("watch resyncs", "", board.resyncs)
 
 
-async def _started(
-    swarm: Swarm, cluster: Cluster, board: Board, pid: int
+async def _measure_creation(
+    swarm: Swarm, cluster: Cluster, board: TaskTracker, pid: int
 ) -> AsyncGenerator[Row, None]:
     """Create all tasks at once and measure their startup."""
     size, memory, used = swarm.size, memory_kb(pid), cpu_s([pid])
@@ -134,15 +134,17 @@ async def _started(
     yield at_most("leader memory per task", "KB", grown, TASK_AIM_KB)
 
 
-async def _changed(
-    swarm: Swarm, cluster: Cluster, board: Board, change: LeaderChange
+async def _measure_disruptions(
+    swarm: Swarm, cluster: Cluster, board: TaskTracker, change: LeaderChange
 ) -> AsyncGenerator[Row, None]:
     """Measure updates, node failures and a leader failure while clients call the API."""
     size = swarm.size
     board.delays_s.clear()
     start_time = time.monotonic()
     rolled = [f"s{number}" for number in range(size.rolled)]
-    services = await asyncio.gather(*(cluster.services.change(ref, _newer) for ref in rolled))
+    services = await asyncio.gather(
+        *(cluster.services.change(ref, _next_release) for ref in rolled)
+    )
     revisions = {service.id: service.revision for service in services}
     replicas = size.tasks // size.services
     await until(lambda: board.updated(revisions) >= replicas * len(rolled))
@@ -155,7 +157,7 @@ async def _changed(
 
     start_time, missing = time.monotonic(), dict[str, set[Slot]]()
     lost = [
-        asyncio.create_task(_lose(swarm, board, name, float(after), missing))
+        asyncio.create_task(_fail_node(swarm, board, name, float(after), missing))
         for after, name in enumerate(swarm.names[: size.lost])
     ]
     await asyncio.sleep(size.lost / 2)
@@ -164,16 +166,18 @@ async def _changed(
     others = [swarm.managers.pid(name) for name in swarm.managers.names if name != leader]
     sides = {"managers": others, "workers": swarm.pids}
     used_s = {side: cpu_s(pids) for side, pids in sides.items()}
-    change.began = time.monotonic()
+    change.started_at = time.monotonic()
     swarm.managers.send(leader, signal.SIGKILL)
-    reconnect_s = await swarm.all_sessions(term + 1)
-    change.ended = time.monotonic()
+    reconnect_s = await swarm.wait_for_sessions(term + 1)
+    change.finished_at = time.monotonic()
     yield Row("leader killed: until all workers have reconnected", "s", reconnect_s)
     for side, pids in sides.items():
         per_session_ms = 1000 * (cpu_s(pids) - used_s[side]) / size.workers
         yield Row(f"reconnection: CPU time of the {side}, per session", "ms", per_session_ms)
     losses = await asyncio.gather(*lost)
-    for row in _losses(losses, change.began - start_time - LOSS_AIM_S, change.ended - start_time):
+    for row in _failure_rows(
+        losses, change.started_at - start_time - LOSS_AIM_S, change.finished_at - start_time
+    ):
         yield row
     delay = percentile(board.delays_s, 0.99)
     yield at_most(
@@ -181,7 +185,7 @@ async def _changed(
     )
 
 
-def _losses(losses: list[Loss], change_s: float, changed_s: float) -> Iterator[Row]:
+def _failure_rows(losses: list[NodeFailure], change_s: float, changed_s: float) -> Iterator[Row]:
     """Yield the recovery times of nodes that failed one second apart.
 
     Nodes that failed between `change_s` and `changed_s` are reported separately, because there was
@@ -207,9 +211,9 @@ def _losses(losses: list[Loss], change_s: float, changed_s: float) -> Iterator[R
         yield Row("tasks rescheduled during the leader change, max", "s", max(during))
 
 
-async def _lose(
-    swarm: Swarm, board: Board, name: str, after_s: float, missing: dict[str, set[Slot]]
-) -> Loss:
+async def _fail_node(
+    swarm: Swarm, board: TaskTracker, name: str, after_s: float, missing: dict[str, set[Slot]]
+) -> NodeFailure:
     """Fail a node, and wait until its tasks run elsewhere.
 
     `missing` holds the slots of all failed nodes.
@@ -222,16 +226,16 @@ async def _lose(
     for pending in missing.values():
         pending -= slots
     missing[name] = slots
-    swarm.ask(f"lose {name}")
+    swarm.send_command(f"lose {name}")
     swarm.names.remove(name)
     board.lost.add(name)
-    took_s = await until(lambda: board.elsewhere(slots, name))
-    return Loss(took_s, is_repeated=not slots.isdisjoint(board.lost_again))
+    took_s = await until(lambda: board.are_rescheduled(slots, name))
+    return NodeFailure(took_s, is_repeated=not slots.isdisjoint(board.lost_again))
 
 
-def _calls(said: str, change: LeaderChange) -> Iterator[Row]:
+def _api_rows(output: str, change: LeaderChange) -> Iterator[Row]:
     """Yield the API latencies that the clients measured."""
-    report = json.loads(said)
+    report = json.loads(output)
     during = []
     for kind, calls in report["calls"].items():
         times = [took for began, took in calls if not change.overlaps(began, took)]
@@ -248,7 +252,7 @@ def _calls(said: str, change: LeaderChange) -> Iterator[Row]:
     yield Row("API, failed calls", "", report["failures"])
 
 
-def _newer(spec: ServiceSpec) -> ServiceSpec:
+def _next_release(spec: ServiceSpec) -> ServiceSpec:
     run = replace(spec.task.run, env=(("RELEASE", "2"),))
     return replace(spec, task=replace(spec.task, run=run))
 
@@ -267,9 +271,11 @@ def main() -> None:
             os.sched_setaffinity(0, {1 % (os.cpu_count() or 1)})
         # Garbage collection would repeatedly scan all tasks, taking CPU time from the workers.
         gc.disable()
-        size = dataclasses.replace(effort.of(FULL, QUICK, ONCE), **overrides)
+        size = dataclasses.replace(effort.select(FULL, QUICK, ONCE), **overrides)
         with tempfile.TemporaryDirectory() as directory:
-            yield from in_loop(measure(size, Path(directory), effort.of(IDLE_S, IDLE_S, 0.1)))
+            yield from iterate_async(
+                measure(size, Path(directory), effort.select(IDLE_S, IDLE_S, 0.1))
+            )
 
     run("swarm", "measure a cluster of many simulated workers", rows, parser)
 

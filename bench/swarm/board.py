@@ -18,7 +18,7 @@ Slot = tuple[ServiceId, int]
 
 
 @dataclass
-class Board:
+class TaskTracker:
     """The state of all tasks, as reported by a watch."""
 
     cluster: Cluster
@@ -40,12 +40,12 @@ class Board:
     resyncs: int = 0
     # Number of serving tasks, by service and revision.
     _counts: Counter[tuple[ServiceId, int]] = field(default_factory=Counter)
-    _follower: asyncio.Task[None] | None = None
+    _watch_task: asyncio.Task[None] | None = None
 
     @contextlib.asynccontextmanager
-    async def following(self) -> AsyncIterator[None]:
+    async def watching(self) -> AsyncIterator[None]:
         """Watch the cluster for the duration of the context."""
-        watch_task = self._follower = asyncio.create_task(self._follow())
+        watch_task = self._watch_task = asyncio.create_task(self._follow())
         try:
             yield
         finally:
@@ -61,18 +61,18 @@ class Board:
                 self._counts.clear()
                 self.stopping.clear()
                 for task in await self.cluster.tasks.list():
-                    self._keep(task)
+                    self._store(task)
             elif event.task is not None:
-                self._take(event.task, is_removed=event.action is WatchAction.REMOVE)
+                self._handle_event(event.task, is_removed=event.action is WatchAction.REMOVE)
 
-    def _take(self, task: Task, *, is_removed: bool) -> None:
+    def _handle_event(self, task: Task, *, is_removed: bool) -> None:
         old = self.tasks.get(task.id)
         if is_removed:
             self.tasks.pop(task.id, None)
             self._stop_counting(task)
             self.stopping.discard(task.id)
             return
-        self._keep(task)
+        self._store(task)
         if task.node_id is not None and (old is None or old.node_id is None):
             self.delays_s.append((task.updated_at_ns - task.created_at_ns) / SECOND_NS)
             if task.node_id in self.lost:
@@ -80,7 +80,7 @@ class Board:
         if old is not None and task.status.counter > old.status.counter:
             self.statuses += 1
 
-    def _keep(self, task: Task) -> None:
+    def _store(self, task: Task) -> None:
         self.tasks[task.id] = task
         self._stop_counting(task)
         if is_serving(task):
@@ -111,15 +111,15 @@ class Board:
 
     def _check(self) -> None:
         """Re-raise the error that stopped the watch, so that callers do not wait forever."""
-        if self._follower is not None and self._follower.done():
-            self._follower.result()
+        if self._watch_task is not None and self._watch_task.done():
+            self._watch_task.result()
 
     def on_node(self, node_id: str) -> set[Slot]:
         """Return the slots that are assigned to a node."""
         node_tasks = (task for task in self.tasks.values() if task.node_id == node_id)
         return {slot_of(task) for task in node_tasks if task.is_wanted and not task.is_terminal}
 
-    def elsewhere(self, slots: set[Slot], node_id: str) -> bool:
+    def are_rescheduled(self, slots: set[Slot], node_id: str) -> bool:
         """Return whether all the slots are running on other nodes."""
         self._check()
         return all(

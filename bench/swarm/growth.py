@@ -14,8 +14,8 @@ from collections.abc import AsyncGenerator, Iterator
 from functools import partial
 from pathlib import Path
 
-from bench.report import Effort, Row, in_loop, run
-from bench.swarm.board import Board
+from bench.report import Effort, Row, iterate_async, run
+from bench.swarm.board import TaskTracker
 from bench.swarm.processes import Size, Swarm, leader_of, memory_kb, pinned, spec_of, until
 from skep.client.cluster import Cluster, connect
 from skep.domain.base import replace
@@ -23,7 +23,7 @@ from skep.domain.spec.service import ServiceSpec
 from tests.support.managers import Managers
 
 SIZE = Size(managers=1, workers=50, services=10, tasks=2_000, rolled=0, lost=0, clients=0)
-LEAST = dataclasses.replace(SIZE, workers=1, services=1, tasks=2)
+MIN_SIZE = dataclasses.replace(SIZE, workers=1, services=1, tasks=2)
 STEP = 50_000
 
 
@@ -34,26 +34,28 @@ def main() -> None:
     minutes = parser.parse_known_args()[0].minutes
 
     def rows(effort: Effort) -> Iterator[Row]:
-        span_s = 60 * (minutes or effort.of(15.0, 1.0, 0.0))
-        size, step = effort.of((SIZE, STEP), (SIZE, STEP), (LEAST, 1))
+        span_s = 60 * (minutes or effort.select(15.0, 1.0, 0.0))
+        size, step = effort.select((SIZE, STEP), (SIZE, STEP), (MIN_SIZE, 1))
         with tempfile.TemporaryDirectory() as directory:
-            yield from in_loop(_measure(Path(directory), size, step, time.monotonic() + span_s))
+            yield from iterate_async(
+                _measure(Path(directory), size, step, time.monotonic() + span_s)
+            )
 
     run("swarm.growth", "measure the leader's memory growth over many status updates", rows, parser)
 
 
 async def _measure(
-    folder: Path, size: Size, step: int, ends_at: float
+    directory: Path, size: Size, step: int, ends_at: float
 ) -> AsyncGenerator[Row, None]:
     replicas = size.tasks // size.services
-    with Managers(folder, size.managers, [pinned(0)]) as managers:
-        swarm = Swarm(size, folder, managers)
+    with Managers(directory, size.managers, [pinned(0)]) as managers:
+        swarm = Swarm(size, directory, managers)
         try:
             async with connect(managers.addresses, identity=managers.admin) as cluster:
-                swarm.started()
-                await swarm.all_sessions(0)
-                pid, board = managers.pid(await leader_of(cluster)), Board(cluster)
-                async with board.following():
+                swarm.wait_started()
+                await swarm.wait_for_sessions(0)
+                pid, board = managers.pid(await leader_of(cluster)), TaskTracker(cluster)
+                async with board.watching():
                     for number in range(size.services):
                         await cluster.services.create(spec_of(number, replicas))
                     await until(lambda: board.running() >= size.tasks)
@@ -72,12 +74,14 @@ async def _measure(
             swarm.close()
 
 
-async def _update(cluster: Cluster, board: Board, name: str, release: int, each: int) -> None:
-    service = await cluster.services.change(name, partial(_of_release, release))
-    await until(lambda: board.updated({service.id: service.revision}) >= each)
+async def _update(
+    cluster: Cluster, board: TaskTracker, name: str, release: int, replicas: int
+) -> None:
+    service = await cluster.services.change(name, partial(_with_release, release))
+    await until(lambda: board.updated({service.id: service.revision}) >= replicas)
 
 
-def _of_release(number: int, spec: ServiceSpec) -> ServiceSpec:
+def _with_release(number: int, spec: ServiceSpec) -> ServiceSpec:
     changed = replace(spec.task.run, env=(("RELEASE", str(number)),))
     return replace(spec, task=replace(spec.task, run=changed))
 

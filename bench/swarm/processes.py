@@ -41,19 +41,19 @@ class Size:
 class Swarm:
     """The processes of one run."""
 
-    def __init__(self, size: Size, folder: Path, managers: Managers) -> None:
+    def __init__(self, size: Size, directory: Path, managers: Managers) -> None:
         self.size = size
         self.managers = managers
         identities = managers.identities
         self.names = [f"w{number}" for number in range(size.workers)]
         self._workers: list[subprocess.Popen[str]] = []
         for first in range(0, size.workers, WORKERS_PER_PROCESS):
-            identities.folder = folder / f"workers-{first}"
+            identities.directory = directory / f"workers-{first}"
             for name in self.names[first : first + WORKERS_PER_PROCESS]:
                 identities.make(Role.WORKER, name)
             # Run the workers at a lower priority, so that their load does not skew the
             # measurements. At nice 10, the clients would make them miss heartbeats.
-            arguments = ("bench.swarm.workers", str(identities.folder), *managers.addresses)
+            arguments = ("bench.swarm.workers", str(identities.directory), *managers.addresses)
             self._workers.append(start(*arguments, prefix=("nice", "-n", "5")))
 
     @property
@@ -61,26 +61,26 @@ class Swarm:
         """PIDs of the worker processes."""
         return [process.pid for process in self._workers]
 
-    def ask(self, command: str) -> list[str]:
+    def send_command(self, command: str) -> list[str]:
         """Send a command to all worker processes and return their responses."""
         for process in self._workers:
             print(command, file=process.stdin, flush=True)
-        return self._answers()
+        return self._read_responses()
 
-    def _answers(self) -> list[str]:
+    def _read_responses(self) -> list[str]:
         return [
             process.stdout.readline().strip()
             for process in self._workers
             if process.stdout is not None
         ]
 
-    async def all_sessions(self, term: int) -> float:
+    async def wait_for_sessions(self, term: int) -> float:
         """Wait until all workers have a session in `term` or later. Return the elapsed seconds."""
-        return await until(lambda: {*self.ask(f"lacking {term}")} == {"0"})
+        return await until(lambda: {*self.send_command(f"lacking {term}")} == {"0"})
 
-    def started(self) -> None:
+    def wait_started(self) -> None:
         """Wait until all workers have started."""
-        assert {*self._answers()} == {"started"}
+        assert {*self._read_responses()} == {"started"}
 
     def close(self) -> None:
         """Kill the worker processes."""
@@ -89,10 +89,10 @@ class Swarm:
             process.wait()
 
 
-async def until(is_true: Callable[[], bool]) -> float:
+async def until(condition: Callable[[], bool]) -> float:
     """Wait until a condition is true, and return the elapsed seconds."""
     start_time = time.monotonic()
-    while not is_true():
+    while not condition():
         assert time.monotonic() - start_time < PHASE_LIMIT_S, (
             "timed out: the machine is overloaded or the cluster is stuck"
         )
@@ -112,7 +112,7 @@ def start(module: str, *arguments: str, prefix: tuple[str, ...] = ()) -> subproc
 
 def pinned(core: int) -> tuple[str, ...]:
     """Return a command prefix that pins a process to a core. It is empty in smoke tests."""
-    return () if forked.are_wanted() else ("taskset", "-c", str(core % (os.cpu_count() or 1)))
+    return () if forked.is_enabled() else ("taskset", "-c", str(core % (os.cpu_count() or 1)))
 
 
 def memory_kb(pid: int) -> int:

@@ -10,7 +10,7 @@ import asyncio
 import re
 import ssl
 
-from bench.store.http2 import Line, Tls, connect
+from bench.store.http2 import Connection, Tls, connect
 from skep.domain.identity import manager_host
 from skep.errors import CallError, Code, StreamBroken
 from skep.identity.adapters.credentials import Credentials
@@ -46,45 +46,45 @@ class _Channel:
     def __init__(self, address: str, tls: Tls) -> None:
         self._address = address
         self._tls = tls
-        self._line: Line | None = None
+        self._connection: Connection | None = None
 
     async def call(self, method: str, request: bytes, *, deadline_s: float) -> bytes:
         raise NotImplementedError
 
     async def open(self, method: str, *, deadline_s: float) -> Stream:
-        if self._line is None or self._line.is_lost:
+        if self._connection is None or self._connection.is_closed:
             try:
                 async with asyncio.timeout(deadline_s):
-                    self._line = await connect(self._address, self._tls)
+                    self._connection = await connect(self._address, self._tls)
             except OSError as error:
                 raise CallError(Code.UNAVAILABLE, f"{self._address}: {error!r}") from None
-        return _Stream(self._address, self._line, method)
+        return _Stream(self._address, self._connection, method)
 
     async def close(self) -> None:
-        if self._line is not None:
-            self._line.close()
+        if self._connection is not None:
+            self._connection.close()
 
 
 class _Stream:
     certificate = b""
 
-    def __init__(self, peer: str, line: Line, method: str) -> None:
+    def __init__(self, peer: str, connection: Connection, method: str) -> None:
         self.peer = peer
-        self._line = line
+        self._connection = connection
         self._frames: asyncio.Queue[bytes | None] = asyncio.Queue()
-        self._send = line.open(method, self._frames.put_nowait)
+        self._send = connection.open(method, self._frames.put_nowait)
 
     async def send(self, frame: bytes) -> None:
-        if self._line.is_lost:
+        if self._connection.is_closed:
             raise StreamBroken(f"{self.peer}: connection closed")
         self._send(frame)
 
     async def receive(self) -> bytes | None:
         if (frame := await self._frames.get()) is not None:
             return frame
-        if self._line.is_lost or not _REFUSED.search(self._line.trailers):
+        if self._connection.is_closed or not _REFUSED.search(self._connection.trailers):
             raise StreamBroken(f"{self.peer}: stream closed")
-        leader = _LEADER.search(self._line.trailers)
+        leader = _LEADER.search(self._connection.trailers)
         details = {"leader": leader[1].decode()} if leader else {}
         raise CallError(Code.FAILED_PRECONDITION, "this manager is not the leader", details)
 

@@ -43,7 +43,7 @@ class Swarm:
 
     agents: dict[str, Agent] = field(default_factory=dict)
     # Workers not yet seen with a session, by term. Scanning all workers would use 10% of the core.
-    _lacking: dict[int, list[str]] = field(default_factory=dict)
+    _pending: dict[int, list[str]] = field(default_factory=dict)
 
     async def start(self, identities: Iterable[Path], managers: tuple[str, ...]) -> None:
         """Start one worker per identity, named after the identity."""
@@ -57,21 +57,21 @@ class Swarm:
                 await asyncio.sleep(START_PERIOD_S)
                 starting = [pending for pending in starting if not _has_session(pending, 0)]
 
-    def _lacks(self, term: int) -> bool:
+    def _has_pending(self, term: int) -> bool:
         """Return whether any worker that had no session in this term still has none."""
-        names = self._lacking[term] = self._lacking.get(term) or list(self.agents)
+        names = self._pending[term] = self._pending.get(term) or list(self.agents)
         while names and (
             names[-1] not in self.agents or _has_session(self.agents[names[-1]], term)
         ):
             names.pop()
         return bool(names)
 
-    async def answer(self, command: str) -> str:
+    async def execute(self, command: str) -> str:
         """Execute a command and return its output."""
         match command.split():
             case ["lacking", term]:
                 # The second call rescans all workers, in case one has lost its session again.
-                return str(int(self._lacks(int(term)) or self._lacks(int(term))))
+                return str(int(self._has_pending(int(term)) or self._has_pending(int(term))))
             case ["lose", name]:
                 if name in self.agents:
                     await self.agents.pop(name).stop()
@@ -121,7 +121,7 @@ async def _run(identities: list[Path], managers: tuple[str, ...]) -> None:
     await swarm.start(identities, managers)
     print("started", flush=True)
     while line := await reader.readline():
-        print(await swarm.answer(line.decode()), flush=True)
+        print(await swarm.execute(line.decode()), flush=True)
 
 
 def main() -> None:

@@ -98,7 +98,7 @@ class Node:
     role: str = os.environ.get("SKEP_NODE_ROLE", "")
     name: str = os.environ.get("SKEP_NODE_NAME", "")
     address: str = os.environ.get("SKEP_NODE_ADDRESS", "")
-    founder: str = os.environ.get("SKEP_NODE_FOUNDER", "")
+    bootstrap_manager: str = os.environ.get("SKEP_NODE_FOUNDER", "")
     vip: str = os.environ.get("SKEP_NODE_VIP", "auto")
 
     def init_or_join(self) -> None:

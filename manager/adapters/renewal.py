@@ -37,7 +37,7 @@ async def run_certificate_renewal(
 
     async def renew() -> IssuedIdentity:
         public_key = certificates.public_key(credentials.tls_material.key)
-        if credentials.metadata.expires_ns > env.wall():
+        if credentials.metadata.expires_at_ns > env.wall():
             request = codec.encode(RenewRequest(public_key=public_key))
             response = await channel.call(f"{SERVICE}/Renew", request, deadline_s=RENEW_DEADLINE_S)
             return codec.decode(IssuedIdentity, response)

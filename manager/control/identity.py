@@ -330,7 +330,7 @@ class IdentityService:
         return AuthorityView(
             serial=authority.serial,
             root=certificates.digest(authority.certificate).hex(),
-            expires_at_ns=certificates.expires_ns(authority.certificate),
+            expires_at_ns=certificates.read_expires_at_ns(authority.certificate),
             is_rotating=is_rotating,
             nodes=self.store.tables.count(Node),
             waiting=rotation.outdated_node_names(self.store.tables, authority)
@@ -394,4 +394,4 @@ class IdentityService:
 
 def _expires_at_ns(key: JoinKey) -> int:
     """Return the wall-clock time at which a join token expires."""
-    return certificates.expires_ns(key.certificate)
+    return certificates.read_expires_at_ns(key.certificate)

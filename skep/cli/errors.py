@@ -82,7 +82,7 @@ def as_failure(error: BaseException) -> Failure | None:
         (errors.OutcomeUnknown, Exit.UNREACHABLE),
         (errors.AlreadyExists, Exit.REFUSED),
         (errors.Conflict, Exit.REFUSED),
-        (errors.Refused, Exit.REFUSED),
+        (errors.FailedPrecondition, Exit.REFUSED),
         (errors.PermissionDenied, Exit.REFUSED),
         (errors.ClientError, Exit.ERROR),
     )

@@ -339,7 +339,7 @@ class Cluster:
         Raises:
             RolledBack: The awaited revision was rolled back.
             UpdatePaused: The update or its rollback failed and is paused.
-            GivenUp: Tasks failed and are no longer restarted.
+            TasksFailed: Tasks failed and are no longer restarted.
             Superseded: A newer spec replaced the awaited revision, or the service is being removed.
             NotConverged: The services did not converge within `timeout_s`.
             NotFound: A service or the stack does not exist.

@@ -53,8 +53,8 @@ def route_findings(shadowed: ShadowedRoutes, name: str) -> list[Observation]:
     """Return a service's shadowed routes as findings for `skep service why`."""
     return [
         Observation(
-            about=requests,
-            what=f"these requests are routed to {winner}, which takes precedence",
+            subject=requests,
+            message=f"these requests are routed to {winner}, which takes precedence",
             advice=f"use a different hostname, or remove this hostname from {winner}",
         )
         for requests, winner in sorted(shadowed.get(name, {}).items())

@@ -13,10 +13,10 @@ from dataclasses import dataclass
 
 from skep.client.errors import (
     ClientError,
-    GivenUp,
     NotConverged,
     RolledBack,
     Superseded,
+    TasksFailed,
     UpdatePaused,
 )
 from skep.domain.base import SECOND_NS, ServiceId
@@ -66,7 +66,7 @@ def outcome_of(view: ServiceView, revision: int) -> Outcome | None:
         if not is_rollback_of(update, revision):
             return Outcome(Superseded, _superseded_message(service, revision))
         is_over = update is None or not update.state.is_active
-        return Outcome(RolledBack, rolled_back(service)) if is_over else None
+        return Outcome(RolledBack, rollback_message(service)) if is_over else None
     if view.phase is Phase.REMOVING:
         return Outcome(Superseded, f"{service.name}: service is being removed")
     if view.is_converged:
@@ -77,7 +77,9 @@ def outcome_of(view: ServiceView, revision: int) -> Outcome | None:
     if view.phase in (Phase.PAUSED, Phase.ROLLBACK_PAUSED):
         return Outcome(UpdatePaused, _paused_message(view), HOLD_S)
     return (
-        Outcome(GivenUp, _given_up_message(view), HOLD_S) if view.phase is Phase.GAVE_UP else None
+        Outcome(TasksFailed, _given_up_message(view), HOLD_S)
+        if view.phase is Phase.GAVE_UP
+        else None
     )
 
 
@@ -181,7 +183,7 @@ class ServiceWaiter:
             if is_rollback_of(view.service.update, self._revision_of(view))
         )
         if rolling_back:
-            summary = ", ".join(rolled_back(view.service) for view in rolling_back)
+            summary = ", ".join(rollback_message(view.service) for view in rolling_back)
             return RolledBack(
                 f"{summary}; still in progress after {timeout_s:g} s", self.views, rolling_back
             )
@@ -228,14 +230,16 @@ def _most_severe_error(
     """Return the most severe error, with the messages of all failures combined."""
     message = ", ".join(outcome.message for _, outcome in failures)
     errors = {outcome.error for _, outcome in failures}
-    error_type = next((e for e in (RolledBack, UpdatePaused, GivenUp) if e in errors), Superseded)
+    error_type = next(
+        (e for e in (RolledBack, UpdatePaused, TasksFailed) if e in errors), Superseded
+    )
     return error_type(message, views, tuple(view for view, _ in failures))
 
 
 # ------------------------------------------------------------------------------- messages
 
 
-def rolled_back(service: Service) -> str:
+def rollback_message(service: Service) -> str:
     """Describe a rollback that is in progress, paused, or complete."""
     update = service.update
     assert update is not None

@@ -40,7 +40,7 @@ class Conflict(ClientError):
     """The object has changed since it was read. Read it again and retry."""
 
 
-class Refused(ClientError):
+class FailedPrecondition(ClientError):
     """The cluster's current state does not allow the request. The message explains why."""
 
 
@@ -104,7 +104,7 @@ class NotConverged(WaitError):
     """The wait timed out."""
 
 
-class GivenUp(WaitError):
+class TasksFailed(WaitError):
     """Tasks failed and the restart policy does not restart them. Fix the spec or force an
     update.
     """
@@ -126,7 +126,7 @@ _TYPES: dict[Code, type[ClientError]] = {
     Code.INVALID_ARGUMENT: InvalidArgument,
     Code.NOT_FOUND: NotFound,
     Code.ALREADY_EXISTS: AlreadyExists,
-    Code.FAILED_PRECONDITION: Refused,
+    Code.FAILED_PRECONDITION: FailedPrecondition,
     Code.PERMISSION_DENIED: PermissionDenied,
     Code.ABORTED: Conflict,
     Code.RESOURCE_EXHAUSTED: Unavailable,

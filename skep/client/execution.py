@@ -91,7 +91,7 @@ class Execution:
             The chunk, or None once the command has exited and `exit_code` is set.
 
         Raises:
-            Refused: The command could not be started.
+            FailedPrecondition: The command could not be started.
             OutcomeUnknown: The connection was lost.
         """
         while self.exit_code is None:

@@ -8,7 +8,13 @@ from collections.abc import AsyncIterator, Mapping, Sequence
 
 from skep.api import codec
 from skep.client.calls import ResourceClient
-from skep.client.errors import ClientError, OutcomeUnknown, Refused, ServerError, from_call
+from skep.client.errors import (
+    ClientError,
+    FailedPrecondition,
+    OutcomeUnknown,
+    ServerError,
+    from_call,
+)
 from skep.client.execution import Execution, open_push_stream
 from skep.domain.base import Struct, replace
 from skep.domain.messages.control import RemoveResponse
@@ -29,7 +35,7 @@ from skep.errors import CallError, Rejected, StreamBroken
 PART_BYTES = 256 * 1024
 
 
-class NoSpace(Refused):
+class NoSpace(FailedPrecondition):
     """The node that receives the push is out of disk space. Another node may have space."""
 
     @property
@@ -70,7 +76,7 @@ class ImagePush:
             The size in bytes of each existing blob, by digest.
 
         Raises:
-            Refused: The node rejected the request.
+            FailedPrecondition: The node rejected the request.
             OutcomeUnknown: The connection was lost.
         """
         response = await self._request(PushInput(find=tuple(digests)))
@@ -86,7 +92,7 @@ class ImagePush:
             The blob of each existing layer, by diff ID.
 
         Raises:
-            Refused: The node rejected the request.
+            FailedPrecondition: The node rejected the request.
             OutcomeUnknown: The connection was lost.
         """
         response = await self._request(PushInput(layers=tuple(diff_ids)))
@@ -101,7 +107,7 @@ class ImagePush:
 
         Raises:
             NoSpace: The node is out of disk space.
-            Refused: The node rejected the upload.
+            FailedPrecondition: The node rejected the upload.
             OutcomeUnknown: The connection was lost.
         """
         for start in range(0, len(data), PART_BYTES):
@@ -120,7 +126,7 @@ class ImagePush:
 
         Raises:
             NoSpace: The node is out of disk space.
-            Refused: The digest does not match, or the node rejected the upload.
+            FailedPrecondition: The digest does not match, or the node rejected the upload.
             OutcomeUnknown: The connection was lost.
         """
         response = await self._request(PushInput(end=BlobEnd(upload=upload, digest=digest)))
@@ -139,7 +145,7 @@ class ImagePush:
 
         Raises:
             NoSpace: The node is out of disk space.
-            Refused: The manifest is invalid or references missing blobs.
+            FailedPrecondition: The manifest is invalid or references missing blobs.
             OutcomeUnknown: The connection was lost.
         """
         response = await self._request(PushInput(manifest=Manifest(data=data, tag=tag)))
@@ -200,7 +206,11 @@ class ImagePush:
 def _raise_for_problem(output: PushOutput) -> None:
     if output.problem:
         details = {"node": output.node}
-        raise NoSpace(output.problem, details) if output.is_full else Refused(output.problem)
+        raise (
+            NoSpace(output.problem, details)
+            if output.is_full
+            else FailedPrecondition(output.problem)
+        )
 
 
 class Images(ResourceClient):
@@ -233,7 +243,7 @@ class Images(ResourceClient):
 
         Raises:
             NotFound: The image does not exist.
-            Refused: A service needs the image to run or to roll back.
+            FailedPrecondition: A service needs the image to run or to roll back.
         """
         return await self._remove("RemoveImage", image_id)
 
@@ -254,7 +264,7 @@ class Images(ResourceClient):
         Raises:
             InvalidArgument: The name is invalid.
             PermissionDenied: The caller is not allowed to push this name.
-            Refused: No ready node can store images or has space for them.
+            FailedPrecondition: No ready node can store images or has space for them.
             Unavailable: No suitable node is connected.
         """
         execution = await open_push_stream(

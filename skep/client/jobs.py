@@ -49,8 +49,8 @@ class Jobs(ResourceClient):
 
         Raises:
             NotFound: The job does not exist.
-            Refused: The service is not a job, is being removed, or has an active run that must not
-                overlap with another.
+            FailedPrecondition: The service is not a job, is being removed, or has an active run
+                that must not overlap with another.
 
         Example:
             started = await cluster.jobs.start("migrate")
@@ -103,7 +103,7 @@ class Jobs(ResourceClient):
 
         Raises:
             NotFound: The job does not exist.
-            Refused: The service is not a scheduled job, or is being removed.
+            FailedPrecondition: The service is not a scheduled job, or is being removed.
         """
         return await self._set_paused(ref, paused=True)
 
@@ -118,7 +118,7 @@ class Jobs(ResourceClient):
 
         Raises:
             NotFound: The job does not exist.
-            Refused: The service is not a scheduled job, or is being removed.
+            FailedPrecondition: The service is not a scheduled job, or is being removed.
         """
         return await self._set_paused(ref, paused=False)
 

@@ -91,7 +91,7 @@ class Managers(ResourceClient):
         Raises:
             InvalidArgument: The name is empty or an address is invalid.
             AlreadyExists: Another node has this name.
-            Refused: The Raft group rejected the membership change.
+            FailedPrecondition: The Raft group rejected the membership change.
             PermissionDenied: The caller is not an admin.
         """
         ids = self._caller.ids
@@ -118,7 +118,7 @@ class Managers(ResourceClient):
 
         Raises:
             NotFound: The manager does not exist.
-            Refused: The remaining reachable managers would not form a majority.
+            FailedPrecondition: The remaining reachable managers would not form a majority.
             PermissionDenied: The caller is not an admin.
         """
         manager = await self.get(ref)
@@ -138,7 +138,7 @@ class Managers(ResourceClient):
 
         Raises:
             NotFound: The manager does not exist.
-            Refused: The manager is unreachable or cannot become the leader.
+            FailedPrecondition: The manager is unreachable or cannot become the leader.
             Unavailable: No leader was elected before the client's deadline.
             PermissionDenied: The caller is not an admin.
         """

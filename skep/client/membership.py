@@ -56,7 +56,7 @@ class Membership(ResourceClient):
 
         Raises:
             NotFound: The node does not exist.
-            Refused: The remaining reachable managers would not form a majority.
+            FailedPrecondition: The remaining reachable managers would not form a majority.
             PermissionDenied: The caller is not an admin.
         """
         request = SetNodeRoleRequest(ref=ref, role=role)
@@ -86,8 +86,8 @@ class Membership(ResourceClient):
             The CA. Call `authority` to follow the progress.
 
         Raises:
-            Refused: `force` is set, but no rotation is in progress or nodes that are up still need
-                a new certificate.
+            FailedPrecondition: `force` is set, but no rotation is in progress or nodes that are up
+                still need a new certificate.
             PermissionDenied: The caller is not an admin.
         """
         request = RotateRootRequest(force=force)

@@ -214,7 +214,7 @@ class Nodes(ResourceClient):
 
         Raises:
             NotFound: The node does not exist.
-            Refused: The node is not connected or rejected the package.
+            FailedPrecondition: The node is not connected or rejected the package.
             OutcomeUnknown: The connection was lost. This is normal, because the agent usually
                 restarts before it can respond.
             PermissionDenied: The caller is not an admin.
@@ -233,8 +233,8 @@ class Nodes(ResourceClient):
 
         Raises:
             NotFound: The node does not exist.
-            Refused: The node is a manager or may still run a task that must never run twice, or the
-                removal requires `force`.
+            FailedPrecondition: The node is a manager or may still run a task that must never run
+                twice, or the removal requires `force`.
             PermissionDenied: The caller is not an admin.
         """
         request = RemoveNodeRequest(request_id=self._caller.ids.new_id(), ref=ref, force=force)
@@ -255,8 +255,8 @@ class Nodes(ResourceClient):
 
         Raises:
             NotFound: The node or the duplicate does not exist.
-            Refused: The node is not down, may still run a task that must never run twice, or stores
-                shared volumes; or several duplicates match.
+            FailedPrecondition: The node is not down, may still run a task that must never run
+                twice, or stores shared volumes; or several duplicates match.
             PermissionDenied: The caller is not an admin.
         """
         request = AcceptDuplicateRequest(
@@ -276,7 +276,7 @@ class Nodes(ResourceClient):
 
         Raises:
             NotFound: The node or the duplicate does not exist.
-            Refused: Several duplicates match.
+            FailedPrecondition: Several duplicates match.
             PermissionDenied: The caller is not an admin.
         """
         request = DismissDuplicateRequest(
@@ -372,7 +372,8 @@ class Services(ResourceClient):
         Raises:
             InvalidArgument: The spec is invalid or references a missing config or secret.
             AlreadyExists: The name or a published port is already in use.
-            Refused: The spec uses a missing network, or a volume or image that is unusable.
+            FailedPrecondition: The spec uses a missing network, or a volume or image that is
+                unusable.
             PermissionDenied: The caller is not allowed to make this change, or it would exceed the
                 caller's quota.
 
@@ -414,7 +415,8 @@ class Services(ResourceClient):
         Raises:
             InvalidArgument: A setting is invalid.
             AlreadyExists: The name or a published port is already in use.
-            Refused: A network does not exist, or the image is missing from the built-in registry.
+            FailedPrecondition: A network does not exist, or the image is missing from the built-in
+                registry.
             PermissionDenied: The caller is not allowed to make this change, or it would exceed the
                 caller's quota.
 
@@ -456,8 +458,8 @@ class Services(ResourceClient):
             InvalidArgument: The spec is invalid or changes the name.
             AlreadyExists: A published port is already in use.
             Conflict: The service has changed since `version`.
-            Refused: The service is being removed, or the spec changes the mode or uses a missing
-                network or an unusable volume or image.
+            FailedPrecondition: The service is being removed, or the spec changes the mode or uses a
+                missing network or an unusable volume or image.
             PermissionDenied: The caller is not allowed to make this change, or it would exceed the
                 caller's quota.
         """
@@ -496,8 +498,8 @@ class Services(ResourceClient):
             InvalidArgument: The new spec is invalid or changes the name.
             AlreadyExists: A published port is already in use.
             Conflict: Every attempt conflicted with a concurrent change.
-            Refused: The service is being removed, or the spec changes the mode or uses a missing
-                network or an unusable volume or image.
+            FailedPrecondition: The service is being removed, or the spec changes the mode or uses a
+                missing network or an unusable volume or image.
             PermissionDenied: The caller is not allowed to make this change, or it would exceed the
                 caller's quota.
 
@@ -535,7 +537,7 @@ class Services(ResourceClient):
             NotFound: The service does not exist.
             InvalidArgument: The count is invalid, or the service is global.
             Conflict: Every attempt conflicted with a concurrent change.
-            Refused: The service is being removed.
+            FailedPrecondition: The service is being removed.
             PermissionDenied: The caller is not allowed to make this change, or it would exceed the
                 caller's quota.
 
@@ -556,7 +558,7 @@ class Services(ResourceClient):
         Raises:
             NotFound: The service does not exist.
             Conflict: Every attempt conflicted with a concurrent change.
-            Refused: The service is being removed.
+            FailedPrecondition: The service is being removed.
         """
         return await self.change(ref, restart_edit)
 
@@ -577,8 +579,8 @@ class Services(ResourceClient):
 
         Raises:
             NotFound: The service does not exist, or the revision is not retained.
-            Refused: There is no earlier revision, its spec is identical to the current spec or
-                references objects that no longer exist, or the service is being removed.
+            FailedPrecondition: There is no earlier revision, its spec is identical to the current
+                spec or references objects that no longer exist, or the service is being removed.
             AlreadyExists: A published port of that revision is now in use.
             Conflict: The service has changed since `version`.
 
@@ -624,7 +626,7 @@ class Services(ResourceClient):
         Example:
             diagnosis = await cluster.services.why("web")
             for finding in diagnosis.findings:
-                print(finding.about, finding.what, finding.advice)
+                print(finding.subject, finding.message, finding.advice)
         """
         from skep.explain.jobs import diagnose
 
@@ -776,7 +778,7 @@ class Tasks(ResourceClient):
         Raises:
             NotFound: The task does not exist.
             InvalidArgument: The command is empty or invalid.
-            Refused: The task is not running, or the command could not be started.
+            FailedPrecondition: The task is not running, or the command could not be started.
             Unavailable: The task's node could not be reached. The command was not started.
         """
         return await execution.execute(self._caller, ref, spec)
@@ -794,7 +796,7 @@ class Tasks(ResourceClient):
         Raises:
             NotFound: The task does not exist.
             InvalidArgument: The command is empty or invalid.
-            Refused: The task is not running, or the command could not be started.
+            FailedPrecondition: The task is not running, or the command could not be started.
             Unavailable: The task's node could not be reached. The command was not started.
             OutcomeUnknown: The connection was lost while the command was running.
 
@@ -855,8 +857,8 @@ class Networks(ResourceClient):
         Raises:
             InvalidArgument: The spec is invalid.
             AlreadyExists: The name is already in use.
-            Refused: The subnet contains a node's address, or the network is encrypted and no node
-                supports encryption.
+            FailedPrecondition: The subnet contains a node's address, or the network is encrypted
+                and no node supports encryption.
             PermissionDenied: The caller is not allowed to make this change, or it would exceed the
                 caller's quota.
         """
@@ -876,8 +878,9 @@ class Networks(ResourceClient):
         Raises:
             NotFound: The network does not exist.
             InvalidArgument: A subnet is invalid.
-            Refused: A subnet overlaps with addresses in use, the network has too many subnets, is
-                the ingress network or is being removed, or a node runs an older version.
+            FailedPrecondition: A subnet overlaps with addresses in use, the network has too many
+                subnets, is the ingress network or is being removed, or a node runs an older
+                version.
             PermissionDenied: The caller is not allowed to make this change, or it would exceed the
                 caller's quota.
         """
@@ -897,7 +900,7 @@ class Networks(ResourceClient):
 
         Raises:
             NotFound: The network does not exist.
-            Refused: A service uses the network, or it is the ingress network.
+            FailedPrecondition: A service uses the network, or it is the ingress network.
         """
         return await self._remove("RemoveNetwork", ref)
 
@@ -914,7 +917,7 @@ class Networks(ResourceClient):
         Raises:
             NotFound: The task does not exist.
             InvalidArgument: Only one of the two arguments is set.
-            Refused: The task is not assigned to a node, or has terminated.
+            FailedPrecondition: The task is not assigned to a node, or has terminated.
         """
         request = DiagnoseNetworkRequest(name=name, from_task=from_task)
         return await self._caller.call("DiagnoseNetwork", request, DiagnoseNetworkResponse)

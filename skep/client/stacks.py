@@ -12,10 +12,10 @@ from skep.client.calls import ResourceClient
 from skep.client.errors import (
     BuildFailed,
     ClientError,
+    FailedPrecondition,
     InvalidArgument,
     NotFound,
     OutcomeUnknown,
-    Refused,
     Unavailable,
     Unsupported,
 )
@@ -157,8 +157,8 @@ class Stacks(ResourceClient):
         Raises:
             InvalidArgument: A spec is invalid.
             AlreadyExists: A name or a published port is already in use.
-            Refused: The stack or one of its services is being removed, a network, volume or image
-                is unusable, or a preview uses an unapproved external resource.
+            FailedPrecondition: The stack or one of its services is being removed, a network, volume
+                or image is unusable, or a preview uses an unapproved external resource.
             PermissionDenied: The caller is not allowed to make this change, or it would exceed the
                 caller's quota.
             Unsupported: The managers are too old to isolate the preview.
@@ -245,8 +245,8 @@ class Stacks(ResourceClient):
                 The message includes the file and line where possible.
             BuildFailed: An image could not be built.
             AlreadyExists: A name or a published port is already in use.
-            Refused: The stack or one of its services is being removed, a network, volume or image
-                is unusable, or a preview uses an unapproved external resource.
+            FailedPrecondition: The stack or one of its services is being removed, a network, volume
+                or image is unusable, or a preview uses an unapproved external resource.
             PermissionDenied: The caller is not allowed to make this change, or it would exceed the
                 caller's quota.
             Unsupported: The managers are too old to isolate the preview.
@@ -352,8 +352,8 @@ class Stacks(ResourceClient):
             NotFound: The stack does not exist.
             InvalidArgument: The spec is invalid.
             AlreadyExists: A name or a published port is already in use.
-            Refused: The stack is being updated or removed, or a network, volume or image is
-                unusable.
+            FailedPrecondition: The stack is being updated or removed, or a network, volume or image
+                is unusable.
             PermissionDenied: The caller is not allowed to make this change, or it would exceed the
                 caller's quota.
         """
@@ -361,7 +361,7 @@ class Stacks(ResourceClient):
         stack = stack_view.stack
         if stack.update is not None and stack.update.state.is_active:
             advice = f"wait for the update to finish: skep stack wait {stack.name}"
-            raise Refused(f"stack {stack.name!r} is being updated; {advice}")
+            raise FailedPrecondition(f"stack {stack.name!r} is being updated; {advice}")
         current_specs = (
             view.service.spec for view in stack_view.services if not view.service.is_removing
         )
@@ -400,7 +400,7 @@ class Stacks(ResourceClient):
         Raises:
             InvalidArgument: A spec is invalid.
             AlreadyExists: A name or a published port is already in use.
-            Refused: The cluster's state does not allow the deploy; see `deploy`.
+            FailedPrecondition: The cluster's state does not allow the deploy; see `deploy`.
             PermissionDenied: The caller is not allowed to make this change, or it would exceed the
                 caller's quota.
         """
@@ -454,9 +454,9 @@ class Stacks(ResourceClient):
         Raises:
             NotFound: The stack does not exist, or the revision is not retained.
             AlreadyExists: A name or a published port of that revision is now in use.
-            Refused: The revision can no longer be deployed, or the rollback needs `force`. In the
-                latter case, `details["downgrades"]` lists the affected services, separated by
-                commas.
+            FailedPrecondition: The revision can no longer be deployed, or the rollback needs
+                `force`. In the latter case, `details["downgrades"]` lists the affected services,
+                separated by commas.
 
         Example:
             response = await cluster.stacks.rollback("shop")
@@ -616,7 +616,7 @@ class Stacks(ResourceClient):
         Raises:
             RolledBack: The update failed, and the previous revision is running again.
             UpdatePaused: The update or its rollback failed and is paused.
-            GivenUp: A first deploy or a job failed, or failed tasks are no longer restarted.
+            TasksFailed: A first deploy or a job failed, or failed tasks are no longer restarted.
             Superseded: The stack was removed, or `revision` was replaced before it completed.
             NotConverged: The deploy did not finish within `timeout_s`.
             NotFound: The stack does not exist.
@@ -658,7 +658,8 @@ class Stacks(ResourceClient):
 
         Raises:
             NotFound: The stack does not exist.
-            Refused: A service outside the stack uses one of its networks, configs or secrets.
+            FailedPrecondition: A service outside the stack uses one of its networks, configs or
+                secrets.
         """
         return await self._remove("RemoveStack", ref)
 

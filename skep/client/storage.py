@@ -125,7 +125,7 @@ class Configs(ResourceClient):
 
         Raises:
             NotFound: The config does not exist.
-            Refused: A service uses the config.
+            FailedPrecondition: A service uses the config.
         """
         return await self._remove("RemoveConfig", ref)
 
@@ -210,7 +210,7 @@ class Secrets(ResourceClient):
 
         Raises:
             NotFound: The secret does not exist.
-            Refused: A service uses the secret.
+            FailedPrecondition: A service uses the secret.
         """
         return await self._remove("RemoveSecret", ref)
 
@@ -364,7 +364,7 @@ class Volumes(ResourceClient):
 
         Raises:
             NotFound: The volume does not exist.
-            Refused: The volume is in use, or its files cannot be deleted right now.
+            FailedPrecondition: The volume is in use, or its files cannot be deleted right now.
         """
         volume = (await self.get(ref)).volume
         if volume.driver == SHARED:
@@ -387,8 +387,8 @@ class Volumes(ResourceClient):
 
         Raises:
             NotFound: The volume or the node does not exist.
-            Refused: The volume was not lost, is being restored, or is partially restored and
-                requires `accept_partial` or `node`.
+            FailedPrecondition: The volume was not lost, is being restored, or is partially restored
+                and requires `accept_partial` or `node`.
         """
         request = RenewVolumeRequest(
             request_id=self._caller.ids.new_id(),
@@ -413,7 +413,7 @@ class Volumes(ResourceClient):
 
         Raises:
             NotFound: A node does not exist.
-            Refused: Exactly two nodes are specified, or no node has GlusterFS.
+            FailedPrecondition: Exactly two nodes are specified, or no node has GlusterFS.
             PermissionDenied: The caller is not an admin.
         """
         request = EnableStorageRequest(
@@ -446,8 +446,8 @@ class Volumes(ResourceClient):
 
         Raises:
             NotFound: The volume or the node does not exist.
-            Refused: No ready node has the files, `node` is required, or the volume is a bind mount
-                or is partially restored.
+            FailedPrecondition: No ready node has the files, `node` is required, or the volume is a
+                bind mount or is partially restored.
             OutcomeUnknown: The connection was lost.
 
         Example:
@@ -474,8 +474,8 @@ class Volumes(ResourceClient):
 
         Raises:
             NotFound: The volume or the node does not exist.
-            Refused: The volume is in use or is a bind mount, no suitable node is ready, `node` is
-                required, or the archive is invalid.
+            FailedPrecondition: The volume is in use or is a bind mount, no suitable node is ready,
+                `node` is required, or the archive is invalid.
             OutcomeUnknown: The restore was interrupted. Run it again.
         """
         async with self._operation(ref, VolumeAction.RESTORE, node) as operation:
@@ -494,7 +494,8 @@ class Volumes(ResourceClient):
 
         Raises:
             NotFound: The volume or the node does not exist.
-            Refused: No ready node has the files, `node` is required, or the volume is a bind mount.
+            FailedPrecondition: No ready node has the files, `node` is required, or the volume is a
+                bind mount.
         """
         async with self._operation(ref, VolumeAction.MEASURE, node) as operation:
             return int(await _read_output(operation) or 0)

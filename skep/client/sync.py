@@ -162,7 +162,7 @@ class Tasks(Blocking[objects.Tasks]):
         Raises:
             NotFound: The task does not exist.
             InvalidArgument: The command is empty or invalid.
-            Refused: The task is not running, or the command could not be started.
+            FailedPrecondition: The task is not running, or the command could not be started.
             Unavailable: The task's node could not be reached. The command was not started.
         """
         return Execution(self._loop.run(self._inner.start_exec(ref, spec)), self._loop)

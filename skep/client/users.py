@@ -100,7 +100,7 @@ class Users(ResourceClient):
             InvalidArgument: The name, the key or a pattern is invalid, or patterns are set for an
                 admin.
             AlreadyExists: The name is already in use.
-            Refused: The cluster has no CA.
+            FailedPrecondition: The cluster has no CA.
             PermissionDenied: The caller is not an admin.
         """
         request = CreateUserRequest(
@@ -126,7 +126,7 @@ class Users(ResourceClient):
         Raises:
             NotFound: The user does not exist.
             InvalidArgument: The key is invalid.
-            Refused: The user is the caller.
+            FailedPrecondition: The user is the caller.
             PermissionDenied: The caller is not an admin.
         """
         request = RotateUserRequest(
@@ -161,7 +161,7 @@ class Users(ResourceClient):
 
         Raises:
             NotFound: The user does not exist.
-            Refused: The user is the only admin.
+            FailedPrecondition: The user is the only admin.
             PermissionDenied: The caller is not an admin.
         """
         return await self._remove("RemoveUser", name, service=SERVICE)

@@ -8,13 +8,13 @@ from skep.client.convergence import (
     counts_text,
     has_crashed,
     outcome_of,
-    rolled_back,
+    rollback_message,
 )
 from skep.client.errors import (
-    GivenUp,
     NotConverged,
     RolledBack,
     Superseded,
+    TasksFailed,
     UpdatePaused,
     WaitError,
 )
@@ -31,7 +31,7 @@ JOB_TIMEOUT_S = 4 * 3600.0
 _ERRORS: dict[StackVerdict, type[WaitError]] = {
     StackVerdict.ROLLED_BACK: RolledBack,
     StackVerdict.PAUSED: UpdatePaused,
-    StackVerdict.FAILED: GivenUp,
+    StackVerdict.FAILED: TasksFailed,
 }
 
 
@@ -141,7 +141,7 @@ def _service_failure(view: StackView) -> WaitError:
             continue
         failed.append(service)
         if verdict is StackVerdict.ROLLED_BACK:
-            messages.append(rolled_back(service.service))
+            messages.append(rollback_message(service.service))
         elif outcome := outcome_of(service, service.service.revision):
             messages.append(outcome.message)
     return _ERRORS[view.verdict](", ".join(messages), view.services, tuple(failed))

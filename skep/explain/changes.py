@@ -45,7 +45,7 @@ class Change(msgspec.Struct, frozen=True, kw_only=True):
     """The kind of object, or "resync" if events were missed."""
     id: str
     name: str
-    what: str
+    message: str = msgspec.field(name="what")
     """Description of the change."""
     service: str | None = None
     """Name of the affected service, or of the service that owns the object. `node` and `stack` are
@@ -53,7 +53,7 @@ class Change(msgspec.Struct, frozen=True, kw_only=True):
     """
     node: str | None = None
     stack: str | None = None
-    is_bad: bool = False
+    is_failure: bool = msgspec.field(default=False, name="is_bad")
     """Whether the event reports a failure."""
 
     @property
@@ -95,7 +95,7 @@ class ClusterSnapshot:
                 kind="resync",
                 id="",
                 name="",
-                what=(
+                message=(
                     "events were missed: the cluster no longer retains all changes up to version "
                     f"{event.version}; resuming with newer events"
                 ),
@@ -116,7 +116,7 @@ class ClusterSnapshot:
         self._record(row, event.version, is_removed=is_removed)
         if not include_steps and event.action is WatchAction.UPDATE:
             description = "" if isinstance(row, Task) and transitions.is_step(row) else description
-        is_bad = not is_removed and transitions.is_bad(old, row)
+        is_bad = not is_removed and transitions.has_new_failure(old, row)
         return (
             None
             if not description
@@ -150,11 +150,11 @@ class ClusterSnapshot:
             kind=KINDS[type(row)],
             id=row.id,
             name=row.name,
-            what=description,
+            message=description,
             service=service,
             node=node,
             stack=stack,
-            is_bad=is_bad,
+            is_failure=is_bad,
         )
 
     def _owners(self, row: AnyRow) -> tuple[str | None, str | None, str | None]:

@@ -112,7 +112,7 @@ def _blocking_runs(inputs: DiagnosisInput, job: JobStatus) -> list[Observation]:
             "run starts when it finishes, because runs of this job must not overlap"
         )
         advice = "to abort it: " + restart_command(ids, detach=True) if ids else ""
-        findings.append(Observation(about=f"run {run.number}", what=message, advice=advice))
+        findings.append(Observation(subject=f"run {run.number}", message=message, advice=advice))
         findings += _slot_findings(inputs, run)
     if started:
         return findings
@@ -152,8 +152,8 @@ def _missed_runs(inputs: DiagnosisInput, job: JobStatus) -> list[Observation]:
         )
     return [
         Observation(
-            about="schedule",
-            what=f"{gap.reason.value} {schedule_text(gap)}: {gap.message}",
+            subject="schedule",
+            message=f"{gap.reason.value} {schedule_text(gap)}: {gap.message}",
             advice=advice,
         )
         for gap in job.gaps

@@ -39,17 +39,17 @@ FINDINGS_LIMIT = 12
 class Observation:
     """A `Finding` with advice that has not been rendered as text yet."""
 
-    about: str
-    what: str
+    subject: str
+    message: str
     advice: Advice | str = ""
 
 
 class Finding(msgspec.Struct, frozen=True, kw_only=True):
     """A problem or a contributing condition."""
 
-    about: str
+    subject: str = msgspec.field(name="about")
     """The subject, such as a slot, a node, or "update"."""
-    what: str
+    message: str = msgspec.field(name="what")
     """Description of the problem."""
     advice: str = ""
     """The suggested fix, if any."""
@@ -113,7 +113,9 @@ def explain(inputs: DiagnosisInput) -> Diagnosis:
     ]
     has_no_nodes = service.spec.mode is ServiceMode.GLOBAL and not inputs.view.desired
     if not findings and (has_no_nodes or not inputs.view.is_converged):
-        findings = [Observation(about="service", what=what) for what in state.problems(inputs.view)]
+        findings = [
+            Observation(subject="service", message=what) for what in state.problems(inputs.view)
+        ]
     is_healthy = inputs.view.is_converged and not findings
     summary = _summary(inputs, is_healthy=is_healthy)
     if is_healthy and (last := slots.last_failure(inputs.tasks_by_age(), inputs.now_ns)):
@@ -133,8 +135,8 @@ def render_findings(observations: Iterable[Observation], cli_flags: str) -> tupl
         advice = as_advice(observation.advice)
         findings.append(
             Finding(
-                about=observation.about,
-                what=observation.what,
+                subject=observation.subject,
+                message=observation.message,
                 advice=advice.render(cli_flags),
                 actions=advice.actions,
             )
@@ -149,7 +151,7 @@ def group_findings(verdicts: Iterable[tuple[str, slots.SlotProblem | None]]) -> 
         if verdict is not None:
             names.setdefault(verdict, []).append(name)
     return [
-        Observation(about=join_names(about), what=what, advice=advice)
+        Observation(subject=join_names(about), message=what, advice=advice)
         for (what, advice), about in names.items()
     ]
 
@@ -157,9 +159,9 @@ def group_findings(verdicts: Iterable[tuple[str, slots.SlotProblem | None]]) -> 
 def lines(diagnosis: Diagnosis) -> list[str]:
     """Format a diagnosis as a summary line followed by its findings."""
     output = [diagnosis.summary]
-    width = max((len(finding.about) for finding in diagnosis.findings), default=0)
+    width = max((len(finding.subject) for finding in diagnosis.findings), default=0)
     for finding in diagnosis.findings:
-        output.append(f"  {finding.about.ljust(width)}  {finding.what}")
+        output.append(f"  {finding.subject.ljust(width)}  {finding.message}")
         if finding.advice:
             output.append(f"  {' ' * width}  -> {finding.advice}")
     return output
@@ -197,8 +199,8 @@ def _diagnose_removal(inputs: DiagnosisInput) -> Diagnosis:
     if names:
         message += f" on {', '.join(names)}"
     finding = Observation(
-        about="removal",
-        what=message,
+        subject="removal",
+        message=message,
         advice="no action needed: the service is removed once its tasks have stopped",
     )
     return Diagnosis(
@@ -226,15 +228,17 @@ def _slot_findings(inputs: DiagnosisInput) -> list[Observation]:
     if missing > 0:
         findings.append(
             Observation(
-                about="slots",
-                what=f"{pluralize(missing, 'task')} not created yet",
+                subject="slots",
+                message=f"{pluralize(missing, 'task')} not created yet",
                 advice="if this persists, check the manager logs",
             )
         )
     if len(findings) > FINDINGS_LIMIT:
         more = len(findings) - FINDINGS_LIMIT
         rest = Observation(
-            about="…", what=f"and {more} more", advice=command(f"skep service ps {inputs.name}")
+            subject="…",
+            message=f"and {more} more",
+            advice=command(f"skep service ps {inputs.name}"),
         )
         findings = [*findings[:FINDINGS_LIMIT], rest]
     return findings
@@ -281,7 +285,7 @@ def _update_findings(inputs: DiagnosisInput) -> list[Observation]:
         UpdateState.ROLLBACK_COMPLETED: _rolled_back,
     }
     what, advice = describers[update.state](inputs, update)
-    return [Observation(about="update", what=what, advice=advice)]
+    return [Observation(subject="update", message=what, advice=advice)]
 
 
 def _updating(inputs: DiagnosisInput, update: UpdateStatus) -> tuple[str, Advice | str]:
@@ -410,12 +414,15 @@ def _port_findings(inputs: DiagnosisInput) -> list[Observation]:
                 advice += "publish a different port" + remedies.republish_advice(
                     inputs.service, cause
                 )
-            findings.append(Observation(about=f"port on {name}", what=problem.text, advice=advice))
+            findings.append(
+                Observation(subject=f"port on {name}", message=problem.text, advice=advice)
+            )
     for port in inputs.service.effective_ports:
         if port.published is None:
             findings.append(
                 Observation(
-                    about=f"port {port.target}", what="no published port has been allocated yet"
+                    subject=f"port {port.target}",
+                    message="no published port has been allocated yet",
                 )
             )
     return findings
@@ -430,8 +437,8 @@ def _disk_warnings(inputs: DiagnosisInput) -> list[Observation]:
     node_ids = {task.node_id for task in inputs.tasks if task.is_wanted}
     return [
         Observation(
-            about=f"node {node.name}",
-            what=node.description.disk_warning,
+            subject=f"node {node.name}",
+            message=node.description.disk_warning,
             advice=(
                 "free up disk space or enlarge the disk; Skep never deletes volumes automatically"
             ),
@@ -480,7 +487,7 @@ def _node_findings(inputs: DiagnosisInput) -> list[Observation]:
             advice = _activate_advice(node)
         else:
             continue
-        findings.append(Observation(about=f"node {node.name}", what=what, advice=advice))
+        findings.append(Observation(subject=f"node {node.name}", message=what, advice=advice))
     return findings
 
 

@@ -95,7 +95,9 @@ def _find_regression(
     else:
         message = f"p99 latency rose from {old_text} to {new_text} with {revision}"
         about = curve.name
-    return Observation(about=about, what=message, advice="to roll back: " + rollback_command(name))
+    return Observation(
+        subject=about, message=message, advice="to roll back: " + rollback_command(name)
+    )
 
 
 def _find_throttling(name: str, tasks: GetHistoryResponse) -> Observation | None:
@@ -108,8 +110,8 @@ def _find_throttling(name: str, tasks: GetHistoryResponse) -> Observation | None
         return None
     worst = max(shares.values())
     return Observation(
-        about=join_names(sorted(shares)),
-        what=f"throttled by the CPU limit up to {worst:.0%} of the time",
+        subject=join_names(sorted(shares)),
+        message=f"throttled by the CPU limit up to {worst:.0%} of the time",
         advice="to raise the limit: " + command(f"skep service update --limit-cpu N {name}"),
     )
 
@@ -133,7 +135,9 @@ def _find_hot_replica(tasks: GetHistoryResponse, nodes: Mapping[str, Node]) -> O
         f"using {format_value('cpu', highest)} CPUs{location}, compared with "
         f"{format_value('cpu', typical)} for the other replicas"
     )
-    return Observation(about=name, what=message, advice="to replace it: " + restart_command(name))
+    return Observation(
+        subject=name, message=message, advice="to replace it: " + restart_command(name)
+    )
 
 
 def _find_busy_nodes(response: GetHistoryResponse, nodes: Iterable[Node]) -> Iterable[Observation]:
@@ -146,7 +150,7 @@ def _find_busy_nodes(response: GetHistoryResponse, nodes: Iterable[Node]) -> Ite
             advice = (
                 command("skep top --sort cpu", "usage", node.name) + " shows what is using them"
             )
-            yield Observation(about=f"node {node.name}", what=message, advice=advice)
+            yield Observation(subject=f"node {node.name}", message=message, advice=advice)
 
 
 def _without_gaps(points: Sequence[float]) -> list[float]:

@@ -44,7 +44,7 @@ def explain(
     is_rolled_back = stack.update is not None and is_automatic_rollback(stack.update)
     retained = stack.update.partial.services if stack.update and stack.update.partial else ()
     waiting = sorted(waiting_reasons(view).items())
-    findings += [Observation(about=name, what=what) for name, what in waiting]
+    findings += [Observation(subject=name, message=what) for name, what in waiting]
     unhealthy = [
         diagnosis
         for diagnosis in diagnoses
@@ -54,7 +54,7 @@ def explain(
         and not (
             is_rolled_back
             and diagnosis.service not in retained
-            and all(finding.about == "update" for finding in diagnosis.findings)
+            and all(finding.subject == "update" for finding in diagnosis.findings)
         )
     ]
     summary = f"{stack.name}: revision {stack.revision}, {_counts(view)}"
@@ -136,10 +136,10 @@ def _update_findings(stack: Stack, update: StackUpdate, now_ns: int) -> list[Obs
             advice = join((redeploy, diff_advice, logs_advice))
         case _:
             return []
-    findings = [Observation(about="update", what=what, advice=advice)]
+    findings = [Observation(subject="update", message=what, advice=advice)]
     if partial is not None:
         advice = "if the earlier version can read the data: " + rollback
-        findings.append(Observation(about="storage", what=partial.message, advice=advice))
+        findings.append(Observation(subject="storage", message=partial.message, advice=advice))
     return findings
 
 

@@ -36,7 +36,7 @@ _DESIRED_STATE_MESSAGES = {
 _BAD_UPDATES = (UpdateState.PAUSED, UpdateState.ROLLBACK_STARTED, UpdateState.ROLLBACK_PAUSED)
 
 
-def is_bad(old: object, new: object) -> bool:
+def has_new_failure(old: object, new: object) -> bool:
     """Return whether an object has a failure that its old version did not have."""
     return bool(_failures(new) - _failures(old))
 

@@ -310,7 +310,7 @@ def read_caller(certificate: bytes) -> Caller:
     )
 
 
-def expires_ns(certificate: bytes) -> int:
+def read_expires_at_ns(certificate: bytes) -> int:
     """Return the expiration time of a PEM certificate as a Unix timestamp in nanoseconds."""
     return int(_load_certificate(certificate).not_valid_after_utc.timestamp()) * SECOND_NS
 

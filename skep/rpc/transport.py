@@ -172,7 +172,7 @@ class _GrpcChannel:
 def _explain_rejection(metadata: IdentityMetadata, details: str, now: str) -> str:
     """Return a likely reason why the server rejected our certificate, or "" if there is none."""
     certificate = f"the certificate of {metadata.identity.role.value} {metadata.identity.name}"
-    if metadata.expires_ns < time.time_ns():
+    if metadata.expires_at_ns < time.time_ns():
         return f"{certificate} has expired according to this machine's clock ({now})"
     if "Socket closed" in details:
         return (

@@ -18,9 +18,9 @@ from skep.domain.rows.objects import Service, Task, TaskStatus
 from skep.domain.rows.problems import Phase
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.explain.changes import AnyRow
-from skep.ui.calls import Given
-from skep.ui.core.view_state import Picture
-from skep.ui.core.viewmodels import Shown, ShownCluster, ShownEvent, look_of, seconds
+from skep.ui.calls import Params
+from skep.ui.core.view_state import ViewState
+from skep.ui.core.viewmodels import ClusterModel, EventModel, ViewModel, display_state, to_seconds
 
 # About an hour of changes in most clusters.
 CHANGES = 2000
@@ -33,24 +33,24 @@ class Step(Struct, frozen=True, kw_only=True):
     """The document changes at one Unix time, in the format of `skep.ui.core.view_state.Batch`."""
 
     time: float
-    put: tuple[Shown, ...] = ()
+    put: tuple[ViewModel, ...] = ()
     gone: tuple[str, ...] = ()
 
 
-async def past(cluster: Cluster, given: Given) -> list[Step]:
+async def read_steps(cluster: Cluster, params: Params) -> list[Step]:
     """Return the oldest known state followed by its changes, or [] if none are retained."""
     version, rows = await read_all(cluster)
     start_version = max(0, version - CHANGES)
     latest = max(rows, key=lambda row: row.version, default=None)
     if latest is None or latest.version <= start_version:
         return []
-    events = await cluster.clock.within(DEADLINE_S, _events(cluster, start_version, latest))
+    events = await cluster.clock.within(DEADLINE_S, _read_events(cluster, start_version, latest))
     if not events:
         return []
-    state, steps = Picture(), list[Step]()
-    state.read(start_version, _oldest(rows, events))
-    state.managers(await cluster.managers.snapshot())
-    services = {row.id: row for row in _oldest(rows, events) if isinstance(row, Service)}
+    state, steps = ViewState(), list[Step]()
+    state.reset(start_version, _initial_rows(rows, events))
+    state.set_managers(await cluster.managers.snapshot())
+    services = {row.id: row for row in _initial_rows(rows, events) if isinstance(row, Service)}
     changed = set[str](services)
     # Removal events have no timestamp.
     write_times = (
@@ -59,15 +59,17 @@ async def past(cluster: Cluster, given: Given) -> list[Step]:
     last_ns = next(write_times, cluster.clock.wall())
 
     def add_step() -> None:
-        state.progress([_view(row, state) for row in services.values() if row.id in changed])
+        state.set_status(
+            [_infer_service_view(row, state) for row in services.values() if row.id in changed]
+        )
         changed.clear()
-        batch = state.changes(last_ns)
+        batch = state.flush(last_ns)
         put = tuple(
             document
             for document in batch.put
-            if not isinstance(document, ShownCluster | ShownEvent)
+            if not isinstance(document, ClusterModel | EventModel)
         )
-        steps.append(Step(time=seconds(last_ns), put=put, gone=batch.gone))
+        steps.append(Step(time=to_seconds(last_ns), put=put, gone=batch.gone))
 
     add_step()
     for event in events:
@@ -77,7 +79,7 @@ async def past(cluster: Cluster, given: Given) -> list[Step]:
             last_ns = row.updated_at_ns
             # Yield to the event loop, so that the manager is not blocked.
             await cluster.clock.sleep(0)
-        state.take(event)
+        state.apply(event)
         if isinstance(row, Service):
             services[row.id] = row
         changed.add(row.service_id if isinstance(row, Task) else row.id)
@@ -85,17 +87,17 @@ async def past(cluster: Cluster, given: Given) -> list[Step]:
     return steps
 
 
-async def _events(cluster: Cluster, begin: int, newest: AnyRow) -> list[WatchEvent]:
+async def _read_events(cluster: Cluster, start_version: int, latest: AnyRow) -> list[WatchEvent]:
     """Return the changes from `start_version` up to `latest`, or [] if they were compacted."""
     events: list[WatchEvent] = []
-    async with aclosing(cluster.watch(from_version=begin)) as stream:
+    async with aclosing(cluster.watch(from_version=start_version)) as stream:
         async for event in stream:
             if event.is_resync:
                 return []
             if event.action is not None:
                 events.append(event)
             # Stop here: waiting for confirmation that no more events follow would take seconds.
-            if event.version > newest.version or (events and _row(events[-1]) == newest):
+            if event.version > latest.version or (events and _row(events[-1]) == latest):
                 break
     return events
 
@@ -107,16 +109,20 @@ def _row(event: WatchEvent) -> AnyRow:
     return row
 
 
-def _oldest(rows: Iterable[AnyRow], events: Iterable[WatchEvent]) -> list[AnyRow]:
+def _initial_rows(rows: Iterable[AnyRow], events: Iterable[WatchEvent]) -> list[AnyRow]:
     """Return the objects as they were before `events`, given their current state in `rows`."""
     first: dict[str, WatchEvent] = {}
     for event in events:
         first.setdefault(_row(event).id, event)
-    older = [_before(event) for event in first.values() if event.action is not WatchAction.CREATE]
+    older = [
+        _infer_previous_row(event)
+        for event in first.values()
+        if event.action is not WatchAction.CREATE
+    ]
     return [*(row for row in rows if row.id not in first), *older]
 
 
-def _before(event: WatchEvent) -> AnyRow:
+def _infer_previous_row(event: WatchEvent) -> AnyRow:
     """Infer the state of an object before its first known change."""
     row = _row(event)
     if isinstance(row, Node):
@@ -130,10 +136,10 @@ def _before(event: WatchEvent) -> AnyRow:
     return row
 
 
-def _view(service: Service, picture: Picture) -> ServiceView:
+def _infer_service_view(service: Service, state: ViewState) -> ServiceView:
     """Infer a service's status from its tasks."""
-    live = [task for task in picture.tasks_of(service.id) if not task.is_terminal]
-    running = {task.run_slot for task in live if look_of(task) == "running"}
+    live = [task for task in state.tasks_of(service.id) if not task.is_terminal]
+    running = {task.run_slot for task in live if display_state(task) == "running"}
     slots = {task.run_slot for task in live}
     desired = service.spec.replicas if service.spec.mode.is_counted else len(slots)
     is_converged = len(running) >= desired

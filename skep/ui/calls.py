@@ -8,10 +8,10 @@ from dataclasses import dataclass
 from skep.client import Cluster
 from skep.domain.base import Struct
 
-Given = Mapping[str, object]
+Params = Mapping[str, object]
 """The parameters of a request, plus `at` (see `skep.ui.users.Authenticator`)."""
 
-Calls = Mapping[str, Callable[[Cluster, Given], Awaitable[object]]]
+Calls = Mapping[str, Callable[[Cluster, Params], Awaitable[object]]]
 """Request handlers by name. Their results are encoded as JSON."""
 
 
@@ -26,7 +26,7 @@ class Problem(Struct, frozen=True, kw_only=True):
     column: int = 0
 
 
-class Wrong(Exception):
+class BadRequest(Exception):
     """A request parameter is missing or invalid. For a file, `problems` lists each error."""
 
     def __init__(self, message: str, problems: tuple[Problem, ...] = ()) -> None:
@@ -34,31 +34,31 @@ class Wrong(Exception):
         self.problems = problems
 
 
-def text(given: Given, name: str) -> str:
+def require_str(params: Params, name: str) -> str:
     """Return a required string parameter.
 
     Raises:
         BadRequest: The parameter is missing, empty, or not a string.
     """
-    value = given.get(name)
+    value = params.get(name)
     if not isinstance(value, str) or not value:
-        raise Wrong(f"'{name}' is required")
+        raise BadRequest(f"'{name}' is required")
     return value
 
 
-def number(given: Given, name: str) -> int | None:
+def optional_int(params: Params, name: str) -> int | None:
     """Return an integer parameter, which may be sent as a string, or None if it is missing.
 
     Raises:
         BadRequest: The value is not an integer.
     """
-    value = given.get(name)
+    value = params.get(name)
     if value is None or value == "":
         return None
     try:
         return int(str(value))
     except ValueError:
-        raise Wrong(f"invalid '{name}': must be an integer, got {str(value)[:20]!r}") from None
+        raise BadRequest(f"invalid '{name}': must be an integer, got {str(value)[:20]!r}") from None
 
 
 @dataclass(frozen=True)
@@ -67,7 +67,7 @@ class Plan:
 
     effects: tuple[str, ...]
     """Sentences that describe what the change will do."""
-    act: Callable[[], Awaitable[object]]
+    apply: Callable[[], Awaitable[object]]
     """Applies the change."""
     command: str = ""
     """The equivalent CLI command, if there is one."""

@@ -10,9 +10,9 @@ from collections.abc import Awaitable, Callable, Mapping
 
 from skep.client import Cluster
 from skep.ui import files, nodes, services, stacks
-from skep.ui.calls import Given, Plan, Wrong
+from skep.ui.calls import BadRequest, Params, Plan
 
-Planner = Callable[[Cluster, Given], Awaitable[Plan]]
+Planner = Callable[[Cluster, Params], Awaitable[Plan]]
 
 PLANNERS: Mapping[str, Planner] = {
     "scale": services.scale,
@@ -36,17 +36,17 @@ PLANNERS: Mapping[str, Planner] = {
 """The function that plans each change."""
 
 
-async def change(cluster: Cluster, name: str, given: Given) -> object:
+async def plan_or_apply(cluster: Cluster, name: str, params: Params) -> object:
     """Plan a change, and apply it if the user has confirmed it."""
     if name not in PLANNERS:
-        raise Wrong(f"unknown action {name[:40]!r}")
-    plan = await PLANNERS[name](cluster, given)
-    if not given.get("is_confirmed"):
+        raise BadRequest(f"unknown action {name[:40]!r}")
+    plan = await PLANNERS[name](cluster, params)
+    if not params.get("is_confirmed"):
         return {
             "effects": plan.effects,
-            "command": plan.command and plan.command + str(given.get("at", "")),
+            "command": plan.command and plan.command + str(params.get("at", "")),
             "is_dangerous": plan.is_dangerous,
             "details": plan.details,
         }
-    await plan.act()
+    await plan.apply()
     return {}

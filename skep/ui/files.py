@@ -7,38 +7,38 @@ import shlex
 from skep.client import Cluster
 from skep.domain.spec.storage import ConfigSpec, SecretSpec
 from skep.explain.text import join_names
-from skep.ui.calls import Given, Plan, Wrong, text
+from skep.ui.calls import BadRequest, Params, Plan, require_str
 
 
-async def create(cluster: Cluster, given: Given) -> Plan:
+async def create(cluster: Cluster, params: Params) -> Plan:
     """Plan the creation of a config, or of a secret if `is_secret` is set."""
-    name, data = text(given, "name").strip(), text(given, "data").encode()
-    if given.get("is_secret"):
+    name, data = require_str(params, "name").strip(), require_str(params, "data").encode()
+    if params.get("is_secret"):
         return Plan(
             effects=(
                 f"secret {name} will be created",
                 "only tasks that use it can read it",
             ),
             command=f"skep secret create {shlex.quote(name)} -",
-            act=lambda: cluster.secrets.create(SecretSpec(name=name, data=data)),
+            apply=lambda: cluster.secrets.create(SecretSpec(name=name, data=data)),
         )
     return Plan(
         effects=(f"config {name} will be created",),
         command=f"skep config create {shlex.quote(name)} -",
-        act=lambda: cluster.configs.create(ConfigSpec(name=name, data=data)),
+        apply=lambda: cluster.configs.create(ConfigSpec(name=name, data=data)),
     )
 
 
-async def remove(cluster: Cluster, given: Given) -> Plan:
+async def remove(cluster: Cluster, params: Params) -> Plan:
     """Plan the removal of a config, or of a secret if `is_secret` is set."""
-    ref, is_secret = text(given, "ref"), bool(given.get("is_secret"))
+    ref, is_secret = require_str(params, "ref"), bool(params.get("is_secret"))
     resources = cluster.secrets if is_secret else cluster.configs
     kind = "secret" if is_secret else "config"
     if services := (await resources.get(ref)).services:
-        raise Wrong(f"{kind} {ref} is in use by {join_names(services)}")
+        raise BadRequest(f"{kind} {ref} is in use by {join_names(services)}")
     return Plan(
         effects=(f"{kind} {ref} will be removed; no service uses it",),
         command=f"skep {kind} rm {ref}",
         is_dangerous=True,
-        act=lambda: resources.remove(ref),
+        apply=lambda: resources.remove(ref),
     )

@@ -22,7 +22,7 @@ from skep.client.reading import read_all
 from skep.domain.messages.history import STEP_S, HistoryOf, Series
 from skep.ui.accounts import Account
 from skep.ui.core.metrics import Usage
-from skep.ui.core.view_state import Picture
+from skep.ui.core.view_state import ViewState
 
 log = logging.getLogger(__name__)
 
@@ -36,7 +36,7 @@ QUIET_PERIOD_S = 5.0
 RETRY_DELAY_S = 1.0
 READ_DEADLINE_S = 3.0
 # Above this number, one list call is cheaper than individual reads.
-SINGLE_READS = 8
+MAX_INDIVIDUAL_READS = 8
 # Number of earlier changes to load for the event timeline.
 PAST_CHANGES = 2000
 # Keep watching after the last viewer leaves, so that a reload or a brief network outage does not
@@ -47,7 +47,7 @@ USAGE_PERIOD_S = 5.0
 USAGE_WINDOW_S = 3 * STEP_S
 # A few seconds of updates in a busy cluster. A viewer that falls further behind gets a new
 # snapshot.
-BATCHES_WAITING = 50
+MAX_QUEUED_BATCHES = 50
 
 _encode = msgspec.json.Encoder().encode
 
@@ -55,35 +55,35 @@ _encode = msgspec.json.Encoder().encode
 class Viewer:
     """The update queue of one browser tab."""
 
-    def __init__(self, whole: Callable[[], bytes]) -> None:
-        self._whole = whole
-        self._waiting: deque[bytes] = deque()
-        self._is_behind = True
-        self._arrived = asyncio.Event()
+    def __init__(self, encode_snapshot: Callable[[], bytes]) -> None:
+        self._encode_snapshot = encode_snapshot
+        self._queue: deque[bytes] = deque()
+        self._needs_snapshot = True
+        self._has_data = asyncio.Event()
 
-    def begin(self) -> None:
+    def notify_ready(self) -> None:
         """Signal that the initial snapshot is available."""
-        self._arrived.set()
+        self._has_data.set()
 
     def put(self, data: bytes) -> None:
         """Queue an encoded batch. If the queue is full, drop it and send a snapshot instead."""
-        if len(self._waiting) >= BATCHES_WAITING:
-            self._waiting.clear()
-            self._is_behind = True
-        if not self._is_behind:
-            self._waiting.append(data)
-        self._arrived.set()
+        if len(self._queue) >= MAX_QUEUED_BATCHES:
+            self._queue.clear()
+            self._needs_snapshot = True
+        if not self._needs_snapshot:
+            self._queue.append(data)
+        self._has_data.set()
 
     async def next(self) -> bytes:
         """Wait for the next batch and return it as JSON."""
         while True:
-            await self._arrived.wait()
-            if self._is_behind:
-                self._is_behind = False
-                return self._whole()
-            if self._waiting:
-                return self._waiting.popleft()
-            self._arrived.clear()
+            await self._has_data.wait()
+            if self._needs_snapshot:
+                self._needs_snapshot = False
+                return self._encode_snapshot()
+            if self._queue:
+                return self._queue.popleft()
+            self._has_data.clear()
 
 
 class Follower:
@@ -105,44 +105,44 @@ class Follower:
         self._env = env
         self._title = title
         self._viewers: dict[Viewer, None] = {}
-        self._work: list[asyncio.Task[None]] = []
-        self._end: asyncio.Task[None] | None = None
+        self._tasks: list[asyncio.Task[None]] = []
+        self._stop_task: asyncio.Task[None] | None = None
         self._changed = asyncio.Event()
-        self._troubles: dict[str, str] = {}
+        self._errors: dict[str, str] = {}
         self._all_read_at = float("-inf")
         self._is_ready = False
         self._has_objects = asyncio.Event()
-        self._has_no_past = False
-        self.picture = Picture()
+        self._is_history_compacted = False
+        self.state = ViewState()
 
     def join(self) -> Viewer:
         """Add a viewer, which first receives a snapshot. The caller must call `leave` afterward."""
-        if self._end is not None:
-            self._end.cancel()
-            self._end = None
-        if not self._work:
+        if self._stop_task is not None:
+            self._stop_task.cancel()
+            self._stop_task = None
+        if not self._tasks:
             self._start()
-        viewer = Viewer(lambda: _encode(self.picture.whole()))
+        viewer = Viewer(lambda: _encode(self.state.snapshot()))
         self._viewers[viewer] = None
         if self._is_ready:
-            viewer.begin()
+            viewer.notify_ready()
         return viewer
 
     def leave(self, viewer: Viewer) -> None:
         """Remove a viewer. Watching stops `LINGER_S` seconds after the last viewer leaves."""
         del self._viewers[viewer]
         if not self._viewers:
-            self._end = self._env.tasks.spawn("ui/end", self._stop_later())
+            self._stop_task = self._env.tasks.spawn("ui/end", self._stop_later())
 
     def cancel(self) -> None:
         """Stop watching immediately, without waiting for the background tasks to exit."""
-        for task in (*self._work, self._end):
+        for task in (*self._tasks, self._stop_task):
             if task is not None:
                 task.cancel()
 
     async def close(self) -> None:
         """Stop watching and wait for the background tasks to exit."""
-        tasks, self._work = self._work, []
+        tasks, self._tasks = self._tasks, []
         for task in tasks:
             task.cancel()
         for task in tasks:
@@ -152,7 +152,7 @@ class Follower:
     async def _stop_later(self) -> None:
         await self._env.clock.sleep(LINGER_S)
         await self.close()
-        self.picture, self._is_ready = Picture(), False
+        self.state, self._is_ready = ViewState(), False
         self._has_objects.clear()
 
     def _start(self) -> None:
@@ -164,57 +164,59 @@ class Follower:
             ("send", self._send),
         )
         spawn = self._env.tasks.spawn
-        self._work = [spawn(f"ui/{name}", self._keep(name, step)) for name, step in loops]
+        self._tasks = [spawn(f"ui/{name}", self._run_loop(name, step)) for name, step in loops]
 
-    async def _keep(self, name: str, part: Callable[[], Awaitable[None]]) -> None:
+    async def _run_loop(self, name: str, step: Callable[[], Awaitable[None]]) -> None:
         """Run `step` repeatedly, and report its errors in the UI."""
         while True:
             try:
-                await self._account.charge(part())
-                self._say(name, "")
+                await self._account.charge(step())
+                self._set_error(name, "")
             except client.ClientError as error:
-                self._say(name, str(error))
+                self._set_error(name, str(error))
                 await self._env.clock.sleep(RETRY_DELAY_S)
             except Exception:
                 log.exception("page=%s failed", name)
-                self._say(name, "internal error in the web UI server; check its logs for details")
+                self._set_error(
+                    name, "internal error in the web UI server; check its logs for details"
+                )
                 await self._env.clock.sleep(RETRY_DELAY_S)
 
-    def _say(self, name: str, trouble: str) -> None:
-        if self._troubles.get(name, "") != trouble:
-            self._troubles[name] = trouble
-            self._begin()
-            self.picture.trouble(next((error for error in self._troubles.values() if error), ""))
+    def _set_error(self, name: str, message: str) -> None:
+        if self._errors.get(name, "") != message:
+            self._errors[name] = message
+            self._mark_ready()
+            self.state.set_error(next((error for error in self._errors.values() if error), ""))
             self._changed.set()
 
-    def _begin(self) -> None:
+    def _mark_ready(self) -> None:
         """Wake up the viewers that are waiting for the initial snapshot."""
         if not self._is_ready:
             self._is_ready = True
             for viewer in self._viewers:
-                viewer.begin()
+                viewer.notify_ready()
 
     async def _follow(self) -> None:
         info = await self._cluster.info()
-        self.picture.about(name=self._title or info.cluster.name, release=info.release)
+        self.state.set_cluster_info(name=self._title or info.cluster.name, release=info.release)
         version, rows = await read_all(self._cluster)
-        self.picture.read(version, rows)
+        self.state.reset(version, rows)
         self._has_objects.set()
         if not self._is_ready:
             # Discard pending changes, because the snapshot that viewers are about to get includes
             # them.
-            self.picture.changes(self._env.clock.wall())
-            self._begin()
-        self._say("changes", "")
+            self.state.flush(self._env.clock.wall())
+            self._mark_ready()
+        self._set_error("changes", "")
         # A manager that was restored from a snapshot may not have earlier changes.
-        start_version = version if self._has_no_past else max(0, version - PAST_CHANGES)
+        start_version = version if self._is_history_compacted else max(0, version - PAST_CHANGES)
         async with contextlib.aclosing(self._cluster.watch(from_version=start_version)) as events:
             async for event in events:
                 if event.is_resync:
-                    self._has_no_past = True
+                    self._is_history_compacted = True
                     return
-                self.picture.take(event)
-                if self.picture.is_changed:
+                self.state.apply(event)
+                if self.state.has_changes:
                     self._changed.set()
 
     async def _read_progress(self) -> None:
@@ -224,28 +226,31 @@ class Follower:
         events.
         """
         clock, services, stacks = self._env.clock, self._cluster.services, self._cluster.stacks
-        stale_ids = self.picture.take_unread()
-        if len(stale_ids) > SINGLE_READS or clock.now() > self._all_read_at + QUIET_PERIOD_S:
+        stale_ids = self.state.pop_stale_ids()
+        if (
+            len(stale_ids) > MAX_INDIVIDUAL_READS
+            or clock.now() > self._all_read_at + QUIET_PERIOD_S
+        ):
             overview = await stacks.overview(deadline_s=READ_DEADLINE_S)
-            self.picture.progress(overview.services, overview.stacks)
+            self.state.set_status(overview.services, overview.stacks)
             self._all_read_at = clock.now()
         else:
             for row_id in stale_ids:
                 with contextlib.suppress(client.NotFound):
-                    if self.picture.is_stack(row_id):
+                    if self.state.is_stack(row_id):
                         overview = await stacks.overview(row_id, deadline_s=READ_DEADLINE_S)
-                        self.picture.progress(overview.services, overview.stacks)
+                        self.state.set_status(overview.services, overview.stacks)
                     else:
                         view = await services.get(row_id, deadline_s=READ_DEADLINE_S)
-                        self.picture.progress((view,))
-        if self.picture.is_changed:
+                        self.state.set_status((view,))
+        if self.state.has_changes:
             self._changed.set()
         await clock.sleep(PROGRESS_PERIOD_S)
 
     async def _read_managers(self) -> None:
         response = await self._cluster.managers.snapshot(deadline_s=READ_DEADLINE_S)
-        self.picture.managers(response)
-        if self.picture.is_changed:
+        self.state.set_managers(response)
+        if self.state.has_changes:
             self._changed.set()
         if response.leader_id is None:
             raise client.Unavailable("the cluster has no leader; running tasks are not affected")
@@ -264,8 +269,8 @@ class Follower:
             # The UI works without usage, and the other readers report connection problems.
             log.debug("failed to read resource usage: %s", error)
             usage = Usage()
-        self.picture.set_usage(usage)
-        if self.picture.is_changed:
+        self.state.set_usage(usage)
+        if self.state.has_changes:
             self._changed.set()
         await self._env.clock.sleep(USAGE_PERIOD_S)
 
@@ -280,7 +285,7 @@ class Follower:
             # Wake up periodically, because failed tasks expire without a watch event.
             await clock.within(QUIET_PERIOD_S, self._changed.wait())
         self._changed.clear()
-        batch = self.picture.changes(clock.wall())
+        batch = self.state.flush(clock.wall())
         if self._is_ready and (batch.put or batch.gone):
             data = _encode(batch)
             for viewer in self._viewers:

@@ -10,17 +10,17 @@ from skep.domain.base import SECOND_NS
 from skep.domain.rows.nodes import JOB_DEADLINE_NS, Availability, Node, NodeRole
 from skep.explain.drains import NAMED_LIMIT
 from skep.explain.text import format_duration, join_names, pluralize
-from skep.ui.calls import Given, Plan, Wrong, number, text
+from skep.ui.calls import BadRequest, Params, Plan, optional_int, require_str
 
 
-async def availability(cluster: Cluster, given: Given) -> Plan:
+async def availability(cluster: Cluster, params: Params) -> Plan:
     """Plan draining, pausing or activating a node."""
-    node = await cluster.nodes.get(text(given, "ref"))
+    node = await cluster.nodes.get(require_str(params, "ref"))
     try:
-        target = Availability(text(given, "availability"))
+        target = Availability(require_str(params, "availability"))
     except ValueError:
-        raise Wrong("invalid availability: must be 'active', 'pause' or 'drain'") from None
-    deadline_s = number(given, "job_deadline")
+        raise BadRequest("invalid availability: must be 'active', 'pause' or 'drain'") from None
+    deadline_s = optional_int(params, "job_deadline")
     tasks = await cluster.tasks.list(node=node.id)
     running_jobs = [task.name for task in tasks if task.is_active_job_task]
     task_count = pluralize(len(tasks), "task")
@@ -53,18 +53,18 @@ async def availability(cluster: Cluster, given: Given) -> Plan:
     return Plan(
         effects=tuple(effects),
         command=f"skep node update {node.name} --availability {target.value}{option}",
-        act=lambda: cluster.nodes.update(
+        apply=lambda: cluster.nodes.update(
             node.id, availability=target, job_deadline_s=deadline_s, version=node.version
         ),
     )
 
 
-async def label(cluster: Cluster, given: Given) -> Plan:
+async def label(cluster: Cluster, params: Params) -> Plan:
     """Plan setting a node label, or removing it if no value is given."""
-    node = await cluster.nodes.get(text(given, "ref"))
-    key, value = text(given, "key"), str(given.get("value") or "")
+    node = await cluster.nodes.get(require_str(params, "ref"))
+    key, value = require_str(params, "key"), str(params.get("value") or "")
     if not value and key not in dict(node.labels):
-        raise Wrong(f"label {key[:60]!r} not found on node {node.name}")
+        raise BadRequest(f"label {key[:60]!r} not found on node {node.name}")
     assignment = f"{key}={value}"
     option = f"--label-add {shlex.quote(assignment)}" if value else f"--label-rm {shlex.quote(key)}"
     change = f"will get the label {assignment}" if value else f"will lose the label {key}"
@@ -74,7 +74,7 @@ async def label(cluster: Cluster, given: Given) -> Plan:
             "tasks with constraints that no longer match will be moved off the node",
         ),
         command=f"skep node update {node.name} {option}",
-        act=lambda: cluster.nodes.update(
+        apply=lambda: cluster.nodes.update(
             node.id,
             labels_set={key: value} if value else {},
             labels_removed=() if value else (key,),
@@ -83,12 +83,12 @@ async def label(cluster: Cluster, given: Given) -> Plan:
     )
 
 
-async def role(cluster: Cluster, given: Given) -> Plan:
+async def role(cluster: Cluster, params: Params) -> Plan:
     """Plan promoting a node to manager or demoting it to worker."""
-    node = await cluster.nodes.get(text(given, "ref"))
-    is_manager = text(given, "role") == NodeRole.MANAGER.value
+    node = await cluster.nodes.get(require_str(params, "ref"))
+    is_manager = require_str(params, "role") == NodeRole.MANAGER.value
     if _is_local(node):
-        raise Wrong(
+        raise BadRequest(
             "cannot change the role of a node in a local cluster; use 'skep manager add' instead"
         )
     effects = ["its tasks will keep running"]
@@ -104,7 +104,7 @@ async def role(cluster: Cluster, given: Given) -> Plan:
     return Plan(
         effects=tuple(effects),
         command=f"skep node {'promote' if is_manager else 'demote'} {node.name}",
-        act=lambda: cluster.membership.set_role(
+        apply=lambda: cluster.membership.set_role(
             node.id, NodeRole.MANAGER if is_manager else NodeRole.WORKER
         ),
     )

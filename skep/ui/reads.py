@@ -22,17 +22,17 @@ from skep.explain.stack_diagnosis import StackDiagnosis
 from skep.explain.stacks import partial_note
 from skep.ui import backfill, output, stacks
 from skep.ui.accounts import compute
-from skep.ui.calls import Calls, Given, Wrong, number, text
+from skep.ui.calls import BadRequest, Calls, Params, optional_int, require_str
 from skep.ui.core import viewmodels
-from skep.ui.users import allowed_with
+from skep.ui.users import allowed_service_actions
 
 # Maximum number of tasks listed for a service, including terminal tasks.
-TASKS_SHOWN = 200
+MAX_TASKS = 200
 # Larger configs are truncated for display.
-CONTENT_SHOWN_BYTES = 64 * 1024
+MAX_CONTENT_BYTES = 64 * 1024
 
 
-class PastTask(Struct, frozen=True, kw_only=True):
+class TaskDetails(Struct, frozen=True, kw_only=True):
     """A current or past task of a service."""
 
     id: str
@@ -52,7 +52,7 @@ class PastTask(Struct, frozen=True, kw_only=True):
     """Whether the user can run commands in the task."""
 
 
-class PastRevision(Struct, frozen=True, kw_only=True):
+class RevisionDetails(Struct, frozen=True, kw_only=True):
     """A revision of a service or stack."""
 
     number: int
@@ -65,7 +65,7 @@ class PastRevision(Struct, frozen=True, kw_only=True):
     """Whether the user can roll back to this revision."""
 
 
-class ServiceStory(Struct, frozen=True, kw_only=True):
+class ServiceDetails(Struct, frozen=True, kw_only=True):
     """The data for a service's detail page."""
 
     id: str
@@ -75,17 +75,17 @@ class ServiceStory(Struct, frozen=True, kw_only=True):
     may: tuple[str, ...]
     """Actions that the user can perform on the service. See `skep.ui.users`."""
     findings: tuple[Finding, ...]
-    tasks: tuple[PastTask, ...]
-    revisions: tuple[PastRevision, ...]
+    tasks: tuple[TaskDetails, ...]
+    revisions: tuple[RevisionDetails, ...]
     spec: dict[str, object]
     settings: str
     """The service's spec in stack file format."""
 
 
-async def service(cluster: Cluster, given: Given) -> ServiceStory:
+async def service(cluster: Cluster, params: Params) -> ServiceDetails:
     """Return a service's diagnosis, tasks and revisions."""
     inputs = await cluster.services.diagnosis_input(
-        text(given, "ref"), cli_flags=str(given.get("at", ""))
+        require_str(params, "ref"), cli_flags=str(params.get("at", ""))
     )
     service, explanation = inputs.service, await compute(diagnose, inputs)
     permissions = await cluster.users.permissions(service=service.id)
@@ -93,28 +93,28 @@ async def service(cluster: Cluster, given: Given) -> ServiceStory:
     sorted_tasks = sorted(
         inputs.tasks, key=lambda task: (task.is_terminal, task.slot, -task.created_at_ns)
     )
-    return ServiceStory(
+    return ServiceDetails(
         id=service.id,
         name=service.name,
         summary=explanation.summary,
         is_well=explanation.is_healthy,
-        may=allowed_with(service, permissions),
+        may=allowed_service_actions(service, permissions),
         findings=explanation.findings,
-        tasks=tuple(_task(task, names, permissions) for task in sorted_tasks[:TASKS_SHOWN]),
-        revisions=await compute(_revisions, inputs.revisions, service.revision, permissions),
+        tasks=tuple(_build_task(task, names, permissions) for task in sorted_tasks[:MAX_TASKS]),
+        revisions=await compute(_build_revisions, inputs.revisions, service.revision, permissions),
         spec=msgspec.to_builtins(service.spec),
         settings=await compute(stacks.settings, service.spec),
     )
 
 
-def _task(task: Task, nodes: dict[str, str], rights: Permissions) -> PastTask:
+def _build_task(task: Task, nodes: dict[str, str], permissions: Permissions) -> TaskDetails:
     status = task.status
     changed_at_ns = (
         task.finished_at_ns or task.healthy_at_ns or status.since_ns or task.created_at_ns
     )
-    look = viewmodels.look_of(task)
+    look = viewmodels.display_state(task)
     pinned = nodes.get(task.pinned_node_id or "", "")
-    return PastTask(
+    return TaskDetails(
         id=task.id,
         name=task.name,
         slot=pinned or str(task.slot),
@@ -123,79 +123,79 @@ def _task(task: Task, nodes: dict[str, str], rights: Permissions) -> PastTask:
         state=status.state.value,
         wanted=task.desired_state.value,
         revision=task.revision,
-        created=viewmodels.seconds(task.created_at_ns),
-        since=viewmodels.seconds(changed_at_ns),
+        created=viewmodels.to_seconds(task.created_at_ns),
+        since=viewmodels.to_seconds(changed_at_ns),
         error=status.error or status.message,
         exit_code=status.exit_code,
-        has_terminal=viewmodels.has_process(task) and task.revision in rights.exec_revisions,
+        has_terminal=viewmodels.has_process(task) and task.revision in permissions.exec_revisions,
     )
 
 
-def _revisions(
-    kept: Sequence[Revision], present: int, rights: Permissions
-) -> tuple[PastRevision, ...]:
+def _build_revisions(
+    revisions: Sequence[Revision], current: int, permissions: Permissions
+) -> tuple[RevisionDetails, ...]:
     """Return the revisions with a summary of their changes, latest first."""
     details = []
-    for index, revision in enumerate(kept):
-        previous = kept[index + 1] if index + 1 < len(kept) else None
+    for index, revision in enumerate(revisions):
+        previous = revisions[index + 1] if index + 1 < len(revisions) else None
         changes = differ.summary(differ.changes(previous.spec, revision.spec)) if previous else ""
         details.append(
-            PastRevision(
+            RevisionDetails(
                 number=revision.number,
-                created=viewmodels.seconds(revision.created_at_ns),
+                created=viewmodels.to_seconds(revision.created_at_ns),
                 image=revision.spec.task.run.image,
                 what=revision.note
                 if revision.note not in ("", "updated")
                 else changes or revision.note,
-                is_present=revision.number == present,
-                can_return=revision.number != present and revision.number in rights.revisions,
+                is_present=revision.number == current,
+                can_return=revision.number != current and revision.number in permissions.revisions,
             )
         )
     return tuple(details)
 
 
-async def diff(cluster: Cluster, given: Given) -> dict[str, object]:
+async def diff(cluster: Cluster, params: Params) -> dict[str, object]:
     """Return the diff between two revisions of a service, by default the latest two."""
-    revisions = await cluster.services.history(text(given, "ref"))
+    revisions = await cluster.services.history(require_str(params, "ref"))
     specs = {revision.number: revision.spec for revision in revisions}
-    new = number(given, "new") or max(specs)
-    old = number(given, "old") or max(
+    new = optional_int(params, "new") or max(specs)
+    old = optional_int(params, "old") or max(
         (revision for revision in specs if revision < new), default=new
     )
     for revision in (old, new):
         if revision not in specs:
-            raise Wrong(
+            raise BadRequest(
                 f"revision {revision} not found; available revisions: {', '.join(map(str, specs))}"
             )
     changes = await compute(differ.changes, specs[old], specs[new])
     return {"old": old, "new": new, "lines": tuple(differ.lines(changes))}
 
 
-class StackPage(Struct, frozen=True, kw_only=True):
+class StackDetails(Struct, frozen=True, kw_only=True):
     """The data for a stack's detail page: its diagnosis, revisions and current stack file."""
 
     name: str
     revision: int
     story: StackDiagnosis
-    revisions: tuple[PastRevision, ...]
+    revisions: tuple[RevisionDetails, ...]
     file: str
     can_deploy: bool
     can_read_output: bool
 
 
-async def stack(cluster: Cluster, given: Given) -> StackPage:
+async def stack(cluster: Cluster, params: Params) -> StackDetails:
     """Return a stack's diagnosis, revisions and stack file."""
-    current = await cluster.stacks.get(text(given, "ref"))
+    current = await cluster.stacks.get(require_str(params, "ref"))
     permissions = await cluster.users.permissions(stack=current.name)
     revisions = await cluster.stacks.history(current.id)
-    return StackPage(
+    return StackDetails(
         name=current.name,
         revision=current.revision,
-        story=await cluster.stacks.why(current.id, cli_flags=str(given.get("at", ""))),
+        story=await cluster.stacks.why(current.id, cli_flags=str(params.get("at", ""))),
         revisions=tuple(
-            PastRevision(
+            RevisionDetails(
                 number=row.number,
-                created=viewmodels.seconds(row.created_at_ns),
+                created=viewmodels.to_seconds(row.created_at_ns),
                 image="",
                 what=summary,
                 is_present=row.number == current.revision,
@@ -219,9 +219,9 @@ def _describe(before: StackRevision | None, after: StackRevision) -> str:
     return "; ".join(filter(None, (after.note or changes, partial_note(after))))
 
 
-async def network(cluster: Cluster, given: Given) -> dict[str, object]:
+async def network(cluster: Cluster, params: Params) -> dict[str, object]:
     """Return a network's services and whether every node has applied the desired state."""
-    view = await cluster.networks.get(text(given, "ref"))
+    view = await cluster.networks.get(require_str(params, "ref"))
     response = await cluster.networks.diagnose()
     names = {str(node.id): node.name for node in await cluster.nodes.list()}
     report = diagnosis.build_report(response, names, response.version)
@@ -243,22 +243,22 @@ async def network(cluster: Cluster, given: Given) -> dict[str, object]:
     }
 
 
-async def file(cluster: Cluster, given: Given) -> dict[str, object]:
+async def file(cluster: Cluster, params: Params) -> dict[str, object]:
     """Return a config or secret and the services that use it. Secret data is never included."""
-    if given.get("is_secret"):
-        secret = await cluster.secrets.get(text(given, "ref"))
+    if params.get("is_secret"):
+        secret = await cluster.secrets.get(require_str(params, "ref"))
         return {"services": secret.services, "labels": dict(secret.labels)}
-    view = await cluster.configs.get(text(given, "ref"))
+    view = await cluster.configs.get(require_str(params, "ref"))
     data, spec = view.config.spec.data, view.config.spec
     return {
         "services": view.services,
         "labels": dict(spec.labels),
-        "content": data[:CONTENT_SHOWN_BYTES].decode(errors="replace"),
+        "content": data[:MAX_CONTENT_BYTES].decode(errors="replace"),
         "size": len(data),
     }
 
 
-async def volumes(cluster: Cluster, given: Given) -> list[dict[str, object]]:
+async def volumes(cluster: Cluster, params: Params) -> list[dict[str, object]]:
     """Return all volumes and the nodes that store them."""
     names = {str(node.id): node.name for node in await cluster.nodes.list()}
     return [
@@ -277,7 +277,7 @@ async def volumes(cluster: Cluster, given: Given) -> list[dict[str, object]]:
     ]
 
 
-async def images(cluster: Cluster, given: Given) -> list[dict[str, object]]:
+async def images(cluster: Cluster, params: Params) -> list[dict[str, object]]:
     """Return the images in the built-in registry and the nodes that store them."""
     names = {str(node.id): node.name for node in await cluster.nodes.list()}
     users = image_users(view.service.spec for view in await cluster.services.list())
@@ -296,19 +296,19 @@ async def images(cluster: Cluster, given: Given) -> list[dict[str, object]]:
     ]
 
 
-async def history(cluster: Cluster, given: Given) -> dict[str, object]:
+async def history(cluster: Cluster, params: Params) -> dict[str, object]:
     """Return time series and annotations for one kind of object.
 
     The optional `ref` and `measures` parameters select a single object and specific metrics.
     """
     try:
-        kind = HistoryOf(text(given, "of"))
+        kind = HistoryOf(require_str(params, "of"))
     except ValueError:
-        raise Wrong(f"unknown history type {text(given, 'of')[:20]!r}") from None
-    names = (text(given, "ref"),) if given.get("ref") else ()
-    since_s, step_s = number(given, "since") or 3600, number(given, "step") or 60
+        raise BadRequest(f"unknown history type {require_str(params, 'of')[:20]!r}") from None
+    names = (require_str(params, "ref"),) if params.get("ref") else ()
+    since_s, step_s = optional_int(params, "since") or 3600, optional_int(params, "step") or 60
     response = await cluster.history.get(kind, *names, since_s=since_s, step_s=step_s)
-    measures = str(given.get("measures", "")).split(",")
+    measures = str(params.get("measures", "")).split(",")
     series_by_name: dict[str, dict[str, tuple[float, ...]]] = {}
     for series in response.series:
         if measures == [""] or series.measure in measures:
@@ -325,8 +325,8 @@ async def history(cluster: Cluster, given: Given) -> dict[str, object]:
 READS: Calls = {
     "history": history,
     "images": images,
-    "lines": output.around,
-    "past": backfill.past,
+    "lines": output.read_context,
+    "past": backfill.read_steps,
     "service": service,
     "diff": diff,
     "stack": stack,

@@ -12,38 +12,38 @@ from skep.domain.spec.service import ServiceSpec
 from skep.explain import diff as differ
 from skep.explain.text import pluralize
 from skep.ui.accounts import compute
-from skep.ui.calls import Given, Plan, Wrong, number, text
+from skep.ui.calls import BadRequest, Params, Plan, optional_int, require_str
 
 
-async def scale(cluster: Cluster, given: Given) -> Plan:
+async def scale(cluster: Cluster, params: Params) -> Plan:
     """Plan scaling a service."""
-    view = await cluster.services.get(text(given, "ref"))
-    name, replicas = view.service.name, number(given, "replicas")
+    view = await cluster.services.get(require_str(params, "ref"))
+    name, replicas = view.service.name, optional_int(params, "replicas")
     if replicas is None or replicas < 0:
-        raise Wrong("invalid replica count: must be 0 or greater")
+        raise BadRequest("invalid replica count: must be 0 or greater")
     current = view.service.spec.replicas
-    effect = f"{name} has {pluralize(current, 'replica')}; {_more_or_less(replicas - current)}"
+    effect = f"{name} has {pluralize(current, 'replica')}; {_describe_scaling(replicas - current)}"
     return Plan(
         effects=(effect,),
         command=f"skep service scale {name}={replicas}",
-        act=lambda: cluster.services.scale(view.service.id, replicas),
+        apply=lambda: cluster.services.scale(view.service.id, replicas),
     )
 
 
-def _more_or_less(more: int) -> str:
-    if more == 0:
+def _describe_scaling(delta: int) -> str:
+    if delta == 0:
         return "nothing will change"
-    tasks = pluralize(abs(more), "task")
-    return f"{tasks} will be started" if more > 0 else f"{tasks} will be stopped"
+    tasks = pluralize(abs(delta), "task")
+    return f"{tasks} will be started" if delta > 0 else f"{tasks} will be stopped"
 
 
-async def rollback(cluster: Cluster, given: Given) -> Plan:
+async def rollback(cluster: Cluster, params: Params) -> Plan:
     """Plan rolling a service back to an earlier revision."""
-    service = (await cluster.services.get(text(given, "ref"))).service
-    revision = number(given, "revision")
+    service = (await cluster.services.get(require_str(params, "ref"))).service
+    revision = optional_int(params, "revision")
     target = revision or service.previous_revision
     if target is None:
-        raise Wrong(f"{service.name} has no earlier revision")
+        raise BadRequest(f"{service.name} has no earlier revision")
     revisions = await cluster.services.history(service.id)
     image = next((r.spec.task.run.image for r in revisions if r.number == target), "")
     spec = f"revision {target} ({image})" if image else f"revision {target}"
@@ -54,34 +54,34 @@ async def rollback(cluster: Cluster, given: Given) -> Plan:
             "tasks of other revisions will be replaced in a rolling update",
         ),
         command=f"skep service rollback {service.name}{option}",
-        act=lambda: cluster.services.rollback(
+        apply=lambda: cluster.services.rollback(
             service.id, revision=revision, version=service.version
         ),
     )
 
 
-async def restart(cluster: Cluster, given: Given) -> Plan:
+async def restart(cluster: Cluster, params: Params) -> Plan:
     """Plan replacing one task."""
-    task = await cluster.tasks.get(text(given, "ref"))
+    task = await cluster.tasks.get(require_str(params, "ref"))
     return Plan(
         effects=(f"{task.name} will be stopped as soon as its replacement is ready",),
-        act=lambda: cluster.tasks.restart(task.id),
+        apply=lambda: cluster.tasks.restart(task.id),
     )
 
 
-async def restart_all(cluster: Cluster, given: Given) -> Plan:
+async def restart_all(cluster: Cluster, params: Params) -> Plan:
     """Plan replacing all tasks of a service."""
-    service = (await cluster.services.get(text(given, "ref"))).service
+    service = (await cluster.services.get(require_str(params, "ref"))).service
     return Plan(
         effects=(f"all tasks of {service.name} will be replaced according to its update policy",),
         command=f"skep service restart {service.name}",
-        act=lambda: cluster.services.restart(service.id),
+        apply=lambda: cluster.services.restart(service.id),
     )
 
 
-async def remove(cluster: Cluster, given: Given) -> Plan:
+async def remove(cluster: Cluster, params: Params) -> Plan:
     """Plan removing a service."""
-    service = (await cluster.services.get(text(given, "ref"))).service
+    service = (await cluster.services.get(require_str(params, "ref"))).service
     effects = [f"{service.name} and its revisions will be removed, and its tasks will be stopped"]
     if service.stack_id:
         stack = (await cluster.stacks.get(service.stack_id)).name
@@ -92,15 +92,15 @@ async def remove(cluster: Cluster, given: Given) -> Plan:
         effects=tuple(effects),
         command=f"skep service rm {service.name}",
         is_dangerous=True,
-        act=lambda: cluster.services.remove(service.id),
+        apply=lambda: cluster.services.remove(service.id),
     )
 
 
-async def edit(cluster: Cluster, given: Given) -> Plan:
+async def edit(cluster: Cluster, params: Params) -> Plan:
     """Plan changing a service's image or environment. `env` has one KEY=VALUE per line."""
-    service = (await cluster.services.get(text(given, "ref"))).service
+    service = (await cluster.services.get(require_str(params, "ref"))).service
     run = service.spec.task.run
-    image, env = str(given.get("image") or ""), _variables(str(given.get("env") or ""))
+    image, env = str(params.get("image") or ""), _parse_env(str(params.get("env") or ""))
 
     def change(spec: ServiceSpec) -> ServiceSpec:
         # Keep the pinned digest if the image is unchanged.
@@ -110,7 +110,7 @@ async def edit(cluster: Cluster, given: Given) -> Plan:
 
     differences = await compute(differ.changes, service.spec, change(service.spec))
     if not differences:
-        raise Wrong("no changes to apply")
+        raise BadRequest("no changes to apply")
     old_env = dict(run.env)
     args = ["--image", image] if image != run.image else []
     for key in env.keys() - old_env.keys() | {k for k in env if env[k] != old_env.get(k)}:
@@ -127,61 +127,61 @@ async def edit(cluster: Cluster, given: Given) -> Plan:
         return Plan(
             effects=(*differ.lines(differences), steps, replaced),
             command=command,
-            act=lambda: cluster.stacks.release(stack_id, new),
+            apply=lambda: cluster.stacks.release(stack_id, new),
         )
     return Plan(
         effects=(*differ.lines(differences), replaced),
         command=command,
-        act=lambda: cluster.services.change(service.id, change),
+        apply=lambda: cluster.services.change(service.id, change),
     )
 
 
-def _variables(lines: str) -> dict[str, str]:
+def _parse_env(lines: str) -> dict[str, str]:
     env = {}
     for line in filter(str.strip, lines.splitlines()):
         key, separator, value = line.partition("=")
         if not separator or not key.strip():
-            raise Wrong(f"invalid environment variable {line[:60]!r}: expected KEY=VALUE")
+            raise BadRequest(f"invalid environment variable {line[:60]!r}: expected KEY=VALUE")
         env[key.strip()] = value
     return env
 
 
-async def resume(cluster: Cluster, given: Given) -> Plan:
+async def resume(cluster: Cluster, params: Params) -> Plan:
     """Plan resuming a paused update or a job's schedule."""
-    service = (await cluster.services.get(text(given, "ref"))).service
+    service = (await cluster.services.get(require_str(params, "ref"))).service
     name = service.name
     if service.job is not None:
         return Plan(
             effects=(f"the schedule of {name} will resume at the next scheduled time",),
             command=f"skep job resume {name}",
-            act=lambda: cluster.jobs.resume(service.id),
+            apply=lambda: cluster.jobs.resume(service.id),
         )
     if not is_paused(service):
-        raise Wrong(f"the update of {name} is not paused")
+        raise BadRequest(f"the update of {name} is not paused")
     return Plan(
         effects=(f"the update of {name} will continue with the remaining slots",),
         command=f"skep service update {name}",
-        act=lambda: cluster.services.change(service.id, lambda spec: spec),
+        apply=lambda: cluster.services.change(service.id, lambda spec: spec),
     )
 
 
-async def pause(cluster: Cluster, given: Given) -> Plan:
+async def pause(cluster: Cluster, params: Params) -> Plan:
     """Plan pausing a job's schedule."""
-    service = (await cluster.services.get(text(given, "ref"))).service
+    service = (await cluster.services.get(require_str(params, "ref"))).service
     return Plan(
         effects=(
             f"the schedule of {service.name} will be paused; a run in progress will continue",
         ),
         command=f"skep job pause {service.name}",
-        act=lambda: cluster.jobs.pause(service.id),
+        apply=lambda: cluster.jobs.pause(service.id),
     )
 
 
-async def start(cluster: Cluster, given: Given) -> Plan:
+async def start(cluster: Cluster, params: Params) -> Plan:
     """Plan running a job immediately."""
-    service = (await cluster.services.get(text(given, "ref"))).service
+    service = (await cluster.services.get(require_str(params, "ref"))).service
     return Plan(
         effects=(f"{service.name} will run now, regardless of its schedule",),
         command=f"skep job run {service.name}",
-        act=lambda: cluster.jobs.start(service.id),
+        apply=lambda: cluster.jobs.start(service.id),
     )

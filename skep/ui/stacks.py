@@ -30,15 +30,15 @@ from skep.explain.storage import anonymous_volume_notes, placement_notes
 from skep.explain.text import join_names
 from skep.stackfile import ParsedStack, ReadOptions, StackFileError, StackText
 from skep.ui.accounts import compute, parse
-from skep.ui.calls import Given, Plan, Problem, Wrong, number, text
+from skep.ui.calls import BadRequest, Params, Plan, Problem, optional_int, require_str
 
 T = TypeVar("T")
 
 FILE = "stack.yml"
-VARIABLES = ".env"
+ENV_FILE = ".env"
 # The virtual directory of uploaded files. It must not match a real path on any node.
-FOLDER = "/the-page"
-_PLACE = re.compile(rf" ?\(?{re.escape(FILE)}:([0-9]+):([0-9]+)\)?:?")
+VIRTUAL_DIRECTORY = "/the-page"
+_LOCATION = re.compile(rf" ?\(?{re.escape(FILE)}:([0-9]+):([0-9]+)\)?:?")
 
 
 _KINDS = {
@@ -71,7 +71,7 @@ class ServiceChange(Struct, frozen=True, kw_only=True):
 
 
 def read(
-    given: Given, engine: str, has_containers: bool = True
+    params: Params, engine: str, has_containers: bool = True
 ) -> tuple[ParsedStack, tuple[Problem, ...]]:
     """Parse and validate the stack file in a request.
 
@@ -88,18 +88,18 @@ def read(
     Raises:
         BadRequest: The stack file is invalid.
     """
-    files = _beside(given)
+    files = _decode_uploads(params)
     warnings: list[str] = []
     try:
         variables = stackfile.read_dotenv(
-            stackfile.decode(files.get(VARIABLES, b""), file=VARIABLES),
-            file=VARIABLES,
+            stackfile.decode(files.get(ENV_FILE, b""), file=ENV_FILE),
+            file=ENV_FILE,
             environ={},
             warn=warnings.append,
         )
 
         def read_upload(path: str) -> bytes:
-            name = path.removeprefix(f"{FOLDER}/")
+            name = path.removeprefix(f"{VIRTUAL_DIRECTORY}/")
             if name not in files and posixpath.basename(name) not in files:
                 raise FileNotFoundError(
                     errno.ENOENT, 'file not uploaded; add it with "Open files"', name
@@ -108,31 +108,31 @@ def read(
 
         options = ReadOptions(
             environ=variables,
-            name=str(given.get("name") or ""),
-            directory=FOLDER,
+            name=str(params.get("name") or ""),
+            directory=VIRTUAL_DIRECTORY,
             warn=warnings.append,
             open=read_upload,
             default_engine=engine,
             has_containers=has_containers,
         )
-        stack = stackfile.read([StackText(FILE, text(given, "file"))], options)
+        stack = stackfile.read([StackText(FILE, require_str(params, "file"))], options)
     except StackFileError as error:
         messages = (str(error), *error.additional_errors)
-        raise Wrong("invalid stack file", tuple(map(problem, messages))) from None
-    _check(stack)
-    return stack, tuple(map(problem, warnings))
+        raise BadRequest("invalid stack file", tuple(map(parse_problem, messages))) from None
+    _validate(stack)
+    return stack, tuple(map(parse_problem, warnings))
 
 
-def _beside(given: Given) -> Mapping[str, bytes]:
-    files = given.get("files") or {}
+def _decode_uploads(params: Params) -> Mapping[str, bytes]:
+    files = params.get("files") or {}
     if not isinstance(files, dict):
-        raise Wrong("invalid 'files': must be a map of file names to contents")
+        raise BadRequest("invalid 'files': must be a map of file names to contents")
     try:
         return {
             str(name).removeprefix("./"): b64decode(str(content)) for name, content in files.items()
         }
     except ValueError as error:
-        raise Wrong(f"invalid 'files': {error}") from None
+        raise BadRequest(f"invalid 'files': {error}") from None
 
 
 class _Dumper(yaml.SafeDumper):
@@ -149,37 +149,40 @@ _Dumper.add_representer(str, _represent)
 
 def write(spec: StackSpec) -> str:
     """Render a stack spec as a deployable stack file."""
-    return _written(stackfile.stack_values(spec))
+    return _dump_yaml(stackfile.stack_values(spec))
 
 
 def settings(spec: ServiceSpec) -> str:
     """Render a service spec in stack file format."""
-    return _written(stackfile.stack_values(StackSpec(name=spec.name, services=(spec,)))["services"])
-
-
-def _written(values: object) -> str:
-    return yaml.dump(values, Dumper=_Dumper, sort_keys=False, allow_unicode=True)
-
-
-def problem(message: str) -> Problem:
-    """Convert a stack file error to a `Problem` at the first location that it mentions."""
-    message = message.replace(f"{FOLDER}/", "./")
-    match = _PLACE.search(message)
-    if match is None:
-        return Problem(text=message)
-    rest = message[: match.start()] + message[match.end() :]
-    text = _PLACE.sub(r" line \1", rest).strip()
-    return Problem(text=text, line=int(match[1]), column=int(match[2]))
-
-
-def refused(message: str, stack: ParsedStack) -> Wrong:
-    """Convert a manager's validation error to a `BadRequest` with its location in the file."""
-    return Wrong(
-        "the stack was rejected by the manager", (problem(with_file_location(message, stack)),)
+    return _dump_yaml(
+        stackfile.stack_values(StackSpec(name=spec.name, services=(spec,)))["services"]
     )
 
 
-def _check(stack: ParsedStack) -> None:
+def _dump_yaml(values: object) -> str:
+    return yaml.dump(values, Dumper=_Dumper, sort_keys=False, allow_unicode=True)
+
+
+def parse_problem(message: str) -> Problem:
+    """Convert a stack file error to a `Problem` at the first location that it mentions."""
+    message = message.replace(f"{VIRTUAL_DIRECTORY}/", "./")
+    match = _LOCATION.search(message)
+    if match is None:
+        return Problem(text=message)
+    rest = message[: match.start()] + message[match.end() :]
+    text = _LOCATION.sub(r" line \1", rest).strip()
+    return Problem(text=text, line=int(match[1]), column=int(match[2]))
+
+
+def _to_bad_request(message: str, stack: ParsedStack) -> BadRequest:
+    """Convert a manager's validation error to a `BadRequest` with its location in the file."""
+    return BadRequest(
+        "the stack was rejected by the manager",
+        (parse_problem(with_file_location(message, stack)),),
+    )
+
+
+def _validate(stack: ParsedStack) -> None:
     """Validate a stack as the manager would, and reject relative host paths.
 
     Raises:
@@ -188,22 +191,22 @@ def _check(stack: ParsedStack) -> None:
     try:
         check_stack(stack.spec)
     except Rejected as error:
-        raise refused(str(error), stack) from None
+        raise _to_bad_request(str(error), stack) from None
     problems = [
-        problem(
+        parse_problem(
             f"{stack.locations['service', spec.name]}: relative path {path.decode()!r} cannot be "
             "resolved on nodes; use an absolute path"
         )
         for spec in stack.spec.services
-        if (path := _relative(spec))
+        if (path := _find_relative_path(spec))
     ]
     if problems:
-        raise Wrong("invalid stack file", tuple(problems))
+        raise BadRequest("invalid stack file", tuple(problems))
 
 
-def _relative(spec: ServiceSpec) -> bytes:
+def _find_relative_path(spec: ServiceSpec) -> bytes:
     """Return the first relative path in a service spec, or b"" if there is none."""
-    match = re.search(rb'"%s(/[^"]*)?"' % FOLDER.encode(), msgspec.json.encode(spec))
+    match = re.search(rb'"%s(/[^"]*)?"' % VIRTUAL_DIRECTORY.encode(), msgspec.json.encode(spec))
     return b"." + (match[1] or b"") if match else b""
 
 
@@ -263,19 +266,19 @@ def _describe_storage(
 
 async def _check_permission(cluster: Cluster, stack: str) -> None:
     if refusal := (await cluster.users.permissions(stack=stack)).refusal:
-        raise Wrong(refusal)
+        raise BadRequest(refusal)
 
 
-async def deploy(cluster: Cluster, given: Given) -> Plan:
+async def deploy(cluster: Cluster, params: Params) -> Plan:
     """Plan deploying a stack file."""
     engine = (await cluster.info()).cluster.default_engine
     has_containers = engine == DOCKER or DOCKER in await cluster.nodes.engines()
     # Without this parameter, the stack's name comes from the file.
-    if name := str(given.get("name") or ""):
+    if name := str(params.get("name") or ""):
         await _check_permission(cluster, name)
-    stack, warnings = await parse(read, given, engine, has_containers)
+    stack, warnings = await parse(read, params, engine, has_containers)
     await _check_permission(cluster, stack.spec.name)
-    should_prune = bool(given.get("is_prune"))
+    should_prune = bool(params.get("is_prune"))
 
     async def send(method: Callable[..., Awaitable[T]]) -> T:
         try:
@@ -283,7 +286,7 @@ async def deploy(cluster: Cluster, given: Given) -> Plan:
                 stack.spec, configs=stack.configs, secrets=stack.secrets, prune=should_prune
             )
         except (client.InvalidArgument, client.AlreadyExists) as error:
-            raise refused(str(error), stack) from None
+            raise _to_bad_request(str(error), stack) from None
 
     plan = await send(cluster.stacks.plan)
     services = await compute(_describe_services, plan)
@@ -293,20 +296,22 @@ async def deploy(cluster: Cluster, given: Given) -> Plan:
         command=f"skep stack deploy{prune} -c {FILE} {stack.spec.name}",
         is_dangerous=_removes_services(plan),
         details={"stack": stack.spec.name, "services": services, "warnings": warnings},
-        act=lambda: send(cluster.stacks.deploy),
+        apply=lambda: send(cluster.stacks.deploy),
     )
 
 
-async def rollback(cluster: Cluster, given: Given) -> Plan:
+async def rollback(cluster: Cluster, params: Params) -> Plan:
     """Plan rolling a whole stack back to an earlier revision."""
-    stack = await cluster.stacks.get(text(given, "ref"))
+    stack = await cluster.stacks.get(require_str(params, "ref"))
     await _check_permission(cluster, stack.name)
     history = await cluster.stacks.history(stack.id)
     specs = {row.number: row.spec for row in history}
-    revision = number(given, "revision") or (default_rollback_target(history[0]) if history else 0)
+    revision = optional_int(params, "revision") or (
+        default_rollback_target(history[0]) if history else 0
+    )
     spec = specs.get(revision)
     if spec is None:
-        raise Wrong(
+        raise BadRequest(
             f"revision {revision} not found; available revisions: {', '.join(map(str, specs))}"
         )
     plan = await cluster.stacks.plan(
@@ -329,13 +334,13 @@ async def rollback(cluster: Cluster, given: Given) -> Plan:
         command=f"skep stack rollback {stack.name} --to {revision}",
         is_dangerous=_removes_services(plan) or bool(downgrades),
         # The user has confirmed the effects above, including the warning.
-        act=lambda: cluster.stacks.rollback(stack.id, revision, force=bool(downgrades)),
+        apply=lambda: cluster.stacks.rollback(stack.id, revision, force=bool(downgrades)),
     )
 
 
-async def remove(cluster: Cluster, given: Given) -> Plan:
+async def remove(cluster: Cluster, params: Params) -> Plan:
     """Plan removing a stack."""
-    stack = await cluster.stacks.get(text(given, "ref"))
+    stack = await cluster.stacks.get(require_str(params, "ref"))
     services = [view.service.name for view in await cluster.services.list(stack=stack.id)]
     return Plan(
         effects=(
@@ -345,5 +350,5 @@ async def remove(cluster: Cluster, given: Given) -> Plan:
         ),
         command=f"skep stack rm {stack.name}",
         is_dangerous=True,
-        act=lambda: cluster.stacks.remove(stack.id),
+        apply=lambda: cluster.stacks.remove(stack.id),
     )

@@ -21,7 +21,7 @@ class User(Struct, frozen=True, kw_only=True):
     caller: Caller | None = None
 
 
-class Door(Protocol):
+class Authenticator(Protocol):
     """Authenticates web UI users.
 
     A browser exchanges the token in a login link for a session key, which it sends with all later
@@ -76,7 +76,7 @@ class Door(Protocol):
 # For nodes, the role alone decides. For services and stacks, the manager reports the user's
 # permissions using the same rules that it enforces.
 
-LEAST_ROLES: Mapping[str, UserRole] = {
+MINIMUM_ROLES: Mapping[str, UserRole] = {
     "deploy": UserRole.DEPLOYER,
     "rollback-stack": UserRole.DEPLOYER,
     "remove-stack": UserRole.DEPLOYER,
@@ -88,25 +88,25 @@ LEAST_ROLES: Mapping[str, UserRole] = {
 }
 """The minimum role for each action that does not target a service. See `skep.ui.changes`."""
 
-OF_SERVICES = ("scale", "resume", "pause", "start", "restart", "restart-service", "remove")
+SERVICE_ACTIONS = ("scale", "resume", "pause", "start", "restart", "restart-service", "remove")
 """Actions that do not submit a new spec. Any user who can modify the service may perform them."""
 
 
-def allowed_with(service: Service, rights: Permissions) -> tuple[str, ...]:
+def allowed_service_actions(service: Service, permissions: Permissions) -> tuple[str, ...]:
     """Return the actions a user can perform on a service, plus "output" if logs are readable."""
-    actions = ["output"] if rights.can_read_logs else []
-    if not rights.refusal:
-        actions += OF_SERVICES
-    if service.revision in rights.revisions:
+    actions = ["output"] if permissions.can_read_logs else []
+    if not permissions.refusal:
+        actions += SERVICE_ACTIONS
+    if service.revision in permissions.revisions:
         actions.append("edit")
-    if service.previous_revision in rights.revisions:
+    if service.previous_revision in permissions.revisions:
         actions.append("rollback")
     return tuple(actions)
 
 
-def allowed(role: UserRole) -> tuple[str, ...]:
+def allowed_actions(role: UserRole) -> tuple[str, ...]:
     """Return the actions that a role permits."""
     order = list(UserRole)
     return tuple(
-        name for name, minimum in LEAST_ROLES.items() if order.index(role) >= order.index(minimum)
+        name for name, minimum in MINIMUM_ROLES.items() if order.index(role) >= order.index(minimum)
     )

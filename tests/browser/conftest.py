@@ -25,7 +25,7 @@ def pytest_ignore_collect(config: pytest.Config) -> bool | None:
 
 
 @contextmanager
-def page_of(user: Commands) -> Iterator[str]:
+def running_ui(user: Commands) -> Iterator[str]:
     """Run `skep ui` and yield its login URL."""
     command = [sys.executable, "-m", "skep.cli.main", "ui", "--no-browser", "--port", "0"]
     with subprocess.Popen(
@@ -48,7 +48,7 @@ def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
 @pytest.fixture(scope="session")
 def address(shared: LocalCluster) -> Iterator[str]:
     """The login URL of the shared cluster's web UI."""
-    with page_of(shared) as url:
+    with running_ui(shared) as url:
         yield url
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.browser.webdriver import Browser
-from tests.clients.programs import node_packages
+from tests.clients.programs import install_node_packages
 
 AXE = "axe-core@4.14.1"
 # Maps each path to text that appears once the page has loaded.
@@ -34,7 +34,7 @@ return found.violations.map((item) =>
 @pytest.fixture(scope="session")
 def axe() -> str:
     """The axe-core script, from its official npm package."""
-    return (node_packages(AXE) / "node_modules/axe-core/axe.min.js").read_text()
+    return (install_node_packages(AXE) / "node_modules/axe-core/axe.min.js").read_text()
 
 
 @pytest.mark.parametrize("is_dark", [False, True])

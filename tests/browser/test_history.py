@@ -31,7 +31,7 @@ http.server.ThreadingHTTPServer((sys.argv[1], 8080), Answer).serve_forever()
 
 
 @contextmanager
-def visitors(address: str) -> Iterator[None]:
+def background_traffic(address: str) -> Iterator[None]:
     """Send requests to the hostname continuously."""
     stop = threading.Event()
 
@@ -61,7 +61,7 @@ def test_slow_release_is_diagnosed_and_rolled_back(page: Browser, shared: LocalC
     route = ("--http", f"host={HOST},port=8080", "--env", "WORK_S=0", "--replicas", "3")
     command = ("python3", "-c", SERVER, "{{.Task.Address}}", "{{.Node.Hostname}}")
     shared.skep("service", "create", "--name", "slow", *route, "--", *command, within_s=WITHIN_S)
-    with visitors(str(shared.workers()[0]["address"])):
+    with background_traffic(str(shared.workers()[0]["address"])):
         page.sees(HOST, within=".list")
         page.click("slow")
         page.sees("Latency (p99)", within_s=WITHIN_S)

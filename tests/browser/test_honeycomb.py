@@ -75,7 +75,7 @@ def test_cell_fills_when_task_starts_running(
 
 
 def test_reduced_motion_disables_animations(page: Browser, shared: LocalCluster) -> None:
-    page.resize(1440, 900, is_still=True)
+    page.resize(1440, 900, reduced_motion=True)
     page.run(WATCH)
     node = shared.running("demo_web")[0]["node"]
     drain(shared, node)

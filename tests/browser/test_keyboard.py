@@ -18,7 +18,7 @@ return isSeen ? (at.ariaLabel ?? at.innerText).trim() : "";
 """
 
 
-class Person:
+class KeyboardUser:
     """A keyboard-only user. Checks after every key press that the focus is visible."""
 
     def __init__(self, page: Browser) -> None:
@@ -58,7 +58,7 @@ class Person:
 
 
 def test_ui_is_usable_with_keyboard_only(page: Browser, shared: LocalCluster) -> None:
-    user = Person(page)
+    user = KeyboardUser(page)
     user.press(TAB)
     user.find("demo_timecheck")
 
@@ -117,7 +117,7 @@ def test_ui_is_usable_with_keyboard_only(page: Browser, shared: LocalCluster) ->
 
 
 def test_focus_survives_list_updates(page: Browser, shared: LocalCluster) -> None:
-    user = Person(page)
+    user = KeyboardUser(page)
     user.press(TAB)
     user.go_to("demo_web")
     # A failing service is sorted to the top of the list.
@@ -134,7 +134,7 @@ def test_focus_survives_list_updates(page: Browser, shared: LocalCluster) -> Non
 
 
 def test_escape_closes_search_and_restores_focus(page: Browser) -> None:
-    user = Person(page)
+    user = KeyboardUser(page)
     user.press(TAB)
     user.go_to("demo_web")
     user.press("/demo")

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from skep.domain.base import SECOND_NS, pairs, replace
 from skep.domain.spec.service import FailureAction, RunSpec, ServiceSpec, TaskSpec
-from tests.browser.conftest import page_of
+from tests.browser.conftest import running_ui
 from tests.browser.webdriver import Browser
 from tests.support.commands import Commands
 from tests.support.local_cluster import ROOT, LocalCluster, eventually
@@ -93,11 +93,11 @@ def test_ui_survives_leader_failure(page: Browser, shared: LocalCluster) -> None
     page.errors()
 
 
-def commands_of(shared: LocalCluster, folder: Path, name: str, *options: str) -> Commands:
+def create_user(shared: LocalCluster, directory: Path, name: str, *options: str) -> Commands:
     """Create a user and return a CLI that is logged in as that user."""
-    shared.skep("user", "create", name, *options, "--file", str(folder / name))
-    commands = Commands({**shared.environ, "SKEP_CONFIG": str(folder / "config.json")})
-    commands.skep("context", "import", str(folder / name))
+    shared.skep("user", "create", name, *options, "--file", str(directory / name))
+    commands = Commands({**shared.environ, "SKEP_CONFIG": str(directory / "config.json")})
+    commands.skep("context", "import", str(directory / name))
     return commands
 
 
@@ -112,7 +112,7 @@ def buttons(window: Browser) -> set[str]:
 
 
 def test_viewers_have_no_buttons(window: Browser, shared: LocalCluster, tmp_path: Path) -> None:
-    with page_of(commands_of(shared, tmp_path, "vera", "--role", "viewer")) as address:
+    with running_ui(create_user(shared, tmp_path, "vera", "--role", "viewer")) as address:
         window.open("about:blank")
         window.open(address)
         window.sees("vera, viewer", "demo_web")
@@ -124,9 +124,9 @@ def test_viewers_have_no_buttons(window: Browser, shared: LocalCluster, tmp_path
 def test_scoped_deployer_has_buttons_only_for_allowed_stacks(
     window: Browser, shared: LocalCluster, tmp_path: Path
 ) -> None:
-    anna = commands_of(shared, tmp_path, "anna", "--role", "deployer", "--stacks", "shop*")
+    anna = create_user(shared, tmp_path, "anna", "--role", "deployer", "--stacks", "shop*")
     file = "name: {}\nservices:\nweb:\ncommand: sh -c 'echo it runs; sleep 1000'\nuser: nobody"
-    with page_of(anna) as address:
+    with running_ui(anna) as address:
         window.open("about:blank")
         window.open(address)
         window.click("demo_web")
@@ -242,7 +242,7 @@ def test_record_readme_animation(page: Browser, shared: LocalCluster, tmp_path: 
             nonlocal captured_at
             if time.monotonic() - captured_at >= FRAME_S:
                 captured_at = time.monotonic()
-                page.picture(frames[-1])
+                page.screenshot(frames[-1])
                 frames.append(tmp_path / f"{len(frames)}.png")
             return bool(until())
 

@@ -20,9 +20,9 @@ from typing import Any
 
 from tests.support.local_cluster import eventually
 
-PATIENCE_S = 30.0
+WAIT_TIMEOUT_S = 30.0
 # Timeout for a single command, generous enough for a heavily loaded machine.
-COMMAND_S = 300
+COMMAND_TIMEOUT_S = 300
 _ELEMENT = "element-6066-11e4-a52e-4f735466cecf"
 _FLAGS = (
     "--headless=new",
@@ -54,17 +54,17 @@ class Browser:
         options = {"args": flags, "binary": shutil.which("chromium")}
         capabilities = {
             "browserName": "chrome",
-            "timeouts": {"script": COMMAND_S * 1000, "pageLoad": COMMAND_S * 1000},
+            "timeouts": {"script": COMMAND_TIMEOUT_S * 1000, "pageLoad": COMMAND_TIMEOUT_S * 1000},
             "goog:chromeOptions": options,
             "goog:loggingPrefs": {"browser": "ALL"},
         }
         response = self._call("POST", "/session", {"capabilities": {"alwaysMatch": capabilities}})
         self._session = f"/session/{response['sessionId']}"
 
-    def _call(self, method: str, path: str, given: object = None) -> Any:
-        connection = http.client.HTTPConnection("127.0.0.1", self._port, timeout=COMMAND_S)
+    def _call(self, method: str, path: str, payload: object = None) -> Any:
+        connection = http.client.HTTPConnection("127.0.0.1", self._port, timeout=COMMAND_TIMEOUT_S)
         try:
-            body = json.dumps(given or {}) if method == "POST" else None
+            body = json.dumps(payload or {}) if method == "POST" else None
             connection.request(method, self._session + path, body)
             value = json.loads(connection.getresponse().read())["value"]
         finally:
@@ -86,13 +86,13 @@ class Browser:
         self._call("POST", "/back")
 
     def resize(
-        self, width: int, height: int, *, is_dark: bool = False, is_still: bool = False
+        self, width: int, height: int, *, is_dark: bool = False, reduced_motion: bool = False
     ) -> None:
         """Set the viewport size and the color scheme and reduced motion preferences."""
         size = {"width": width, "height": height, "deviceScaleFactor": 1, "mobile": width < 600}
         self._chrome("Emulation.setDeviceMetricsOverride", size)
         scheme = {"name": "prefers-color-scheme", "value": "dark" if is_dark else "light"}
-        motion = {"name": "prefers-reduced-motion", "value": "reduce" if is_still else ""}
+        motion = {"name": "prefers-reduced-motion", "value": "reduce" if reduced_motion else ""}
         self._chrome("Emulation.setEmulatedMedia", {"features": [scheme, motion]})
 
     def _chrome(self, command: str, parameters: dict[str, Any]) -> None:
@@ -112,7 +112,7 @@ class Browser:
         text = self.run("return document.querySelector(arguments[0])?.innerText", selector)
         return text or ""
 
-    def sees(self, *texts: str, within: str = "body", within_s: float = PATIENCE_S) -> None:
+    def sees(self, *texts: str, within: str = "body", within_s: float = WAIT_TIMEOUT_S) -> None:
         """Wait until all of these texts are visible."""
         try:
             eventually(lambda: all(t in self.text(within) for t in texts), within_s)
@@ -121,7 +121,7 @@ class Browser:
 
     def find(self, selector: str, text: str) -> str:
         """Wait for an element with this text or label and return its ID."""
-        element = eventually(lambda: self.run(_FIND, selector, text), PATIENCE_S, f"{text!r}")
+        element = eventually(lambda: self.run(_FIND, selector, text), WAIT_TIMEOUT_S, f"{text!r}")
         return str(element[_ELEMENT])
 
     def click(self, text: str, selector: str = "button, a") -> None:
@@ -134,7 +134,7 @@ class Browser:
                 return True
             return False
 
-        eventually(is_clicked, PATIENCE_S, f"a click on {text!r}")
+        eventually(is_clicked, WAIT_TIMEOUT_S, f"a click on {text!r}")
 
     def type(self, label: str, text: str) -> None:
         """Replace the text of a field."""
@@ -148,7 +148,7 @@ class Browser:
         keyboard = {"type": "key", "id": "keyboard", "actions": actions}
         self._call("POST", "/actions", {"actions": [keyboard]})
 
-    def picture(self, path: Path) -> None:
+    def screenshot(self, path: Path) -> None:
         """Save a screenshot as a PNG file."""
         path.write_bytes(base64.b64decode(self._call("GET", "/screenshot")))
 
@@ -166,7 +166,7 @@ def browser() -> Iterator[Browser]:
         port = free.getsockname()[1]
     with subprocess.Popen(["chromedriver", f"--port={port}"], stdout=subprocess.DEVNULL) as driver:
         try:
-            instance = eventually(lambda: _started(port), PATIENCE_S, "chromedriver")
+            instance = eventually(lambda: _try_connect(port), WAIT_TIMEOUT_S, "chromedriver")
             assert instance is not None
             try:
                 yield instance
@@ -176,7 +176,7 @@ def browser() -> Iterator[Browser]:
             driver.terminate()
 
 
-def _started(port: int) -> Browser | None:
+def _try_connect(port: int) -> Browser | None:
     with contextlib.suppress(ConnectionError):
         return Browser(port)
     return None

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.clients.dockercli import MACHINES_OWN, Docker
+from tests.clients.dockercli import SYSTEM_DOCKER, Docker
 from tests.clients.servers import SERVERS, Server
 
 
@@ -37,7 +37,7 @@ def server(
 @pytest.fixture(scope="session")
 def docker_program() -> tuple[str, ...]:
     """The command line that runs the `docker` CLI."""
-    return (MACHINES_OWN,)
+    return (SYSTEM_DOCKER,)
 
 
 @pytest.fixture

@@ -17,14 +17,14 @@ from tests.support.local_cluster import get
 STOP_S = 20.0
 
 
-def free_port() -> int:
+def find_free_port() -> int:
     """Return a loopback port that is currently free."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
         return int(listener.getsockname()[1])
 
 
 @contextlib.contextmanager
-def daemon(command: Sequence[str], log: Path, environ: dict[str, str]) -> Iterator[None]:
+def run_daemon(command: Sequence[str], log: Path, environ: dict[str, str]) -> Iterator[None]:
     """Run a daemon for the duration of the block, and attach its log to a failed assertion."""
     with log.open("wb") as output:
         process = subprocess.Popen(

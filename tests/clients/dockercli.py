@@ -14,7 +14,7 @@ from tests.clients.servers import Server
 from tests.support.local_cluster import eventually
 
 # The binary from Debian 12's docker.io package, which other installations may shadow on PATH.
-MACHINES_OWN = "/usr/bin/docker"
+SYSTEM_DOCKER = "/usr/bin/docker"
 # Flags for a service whose image is in no registry and whose command ignores SIGTERM.
 PLAIN = ("--no-resolve-image", "--stop-signal", "KILL")
 IDLE = ("sleep", "10000")
@@ -25,10 +25,10 @@ STOPPED_S = 60.0
 class Docker:
     """One version of the `docker` CLI, isolated from the user's configuration."""
 
-    def __init__(self, command: Sequence[str], server: Server, folder: Path) -> None:
+    def __init__(self, command: Sequence[str], server: Server, config_dir: Path) -> None:
         self._command = command
         self.server = server
-        settings = {"DOCKER_HOST": server.host, "DOCKER_CONFIG": str(folder)}
+        settings = {"DOCKER_HOST": server.host, "DOCKER_CONFIG": str(config_dir)}
         self.environ = {**os.environ, **server.environ, **settings}
 
     def run(
@@ -51,12 +51,12 @@ class Docker:
             [*self._command, *words], env=self.environ, stdout=subprocess.PIPE, text=True
         )
 
-    def as_program(self, folder: Path) -> Path:
+    def write_wrapper(self, directory: Path) -> Path:
         """Create a directory containing a `docker` wrapper script, and return the directory."""
-        folder.mkdir()
-        (folder / "docker").write_text(f'#!/bin/sh\nexec {shlex.join(self._command)} "$@"\n')
-        (folder / "docker").chmod(0o755)
-        return folder
+        directory.mkdir()
+        (directory / "docker").write_text(f'#!/bin/sh\nexec {shlex.join(self._command)} "$@"\n')
+        (directory / "docker").chmod(0o755)
+        return directory
 
     def __call__(self, *words: str, stdin: str = "") -> str:
         """Run a command that must succeed, and return its output without trailing newlines."""

@@ -23,7 +23,7 @@ INSTALL_TIMEOUT_S = 600.0
 _CERTIFICATES = Path("/etc/ssl/certs/ca-certificates.crt")
 
 
-def debian_program(suite: str, package: str, program: str) -> tuple[tuple[str, ...], str]:
+def install_debian_program(suite: str, package: str, program: str) -> tuple[tuple[str, ...], str]:
     """Install a program from a Debian release.
 
     Returns:
@@ -39,7 +39,7 @@ def debian_program(suite: str, package: str, program: str) -> tuple[tuple[str, .
     return command, versions(root)[package]
 
 
-def python_packages(*requirements: str) -> Path:
+def install_python_packages(*requirements: str) -> Path:
     """Install packages in a virtual environment and return its `bin`. Raises Unavailable."""
 
     def install(directory: Path) -> None:
@@ -53,12 +53,12 @@ def python_packages(*requirements: str) -> Path:
             # Fall back to pip, which may be configured with a different index.
             _run(sys.executable, "-m", "pip", *python, "install", "--quiet", *requirements)
 
-    return _kept("python", requirements, install) / "bin"
+    return _install_cached("python", requirements, install) / "bin"
 
 
 def load(module: str, *requirements: str) -> Any:
     """Install packages and import one of their modules into this process. Raises Unavailable."""
-    (packages,) = (python_packages(*requirements).parent / "lib").glob("*/site-packages")
+    (packages,) = (install_python_packages(*requirements).parent / "lib").glob("*/site-packages")
     if str(packages) not in sys.path:
         # Append, so that packages in Skep's environment take precedence.
         sys.path.append(str(packages))
@@ -66,7 +66,7 @@ def load(module: str, *requirements: str) -> Any:
     return importlib.import_module(module)
 
 
-def node_packages(*requirements: str) -> Path:
+def install_node_packages(*requirements: str) -> Path:
     """Install npm packages and return their prefix directory. Raises Unavailable."""
     if shutil.which("npm") is None:
         raise Unavailable("requires npm and Node.js")
@@ -75,10 +75,12 @@ def node_packages(*requirements: str) -> Path:
         quiet = ("--no-audit", "--no-fund", "--silent")
         _run("npm", "install", "--prefix", str(directory), *quiet, *requirements)
 
-    return _kept("node", requirements, install)
+    return _install_cached("node", requirements, install)
 
 
-def _kept(kind: str, requirements: Sequence[str], install: Callable[[Path], None]) -> Path:
+def _install_cached(
+    kind: str, requirements: Sequence[str], install: Callable[[Path], None]
+) -> Path:
     """Return the directory of a cached installation, creating it on first use.
 
     Installed scripts embed the directory's path, so it cannot be built elsewhere and renamed. A

@@ -34,7 +34,7 @@ class Server:
         """Whether the server is Skep, for behavior that intentionally differs from Swarm."""
         return self.name != "swarm"
 
-    def needs_containers(self) -> None:
+    def require_containers(self) -> None:
         """Skip the test if services run as processes."""
         if self.name == "relay":
             pytest.skip("requires containers")
@@ -81,7 +81,7 @@ def one_node(directory: Path) -> Iterator[Server]:
         try:
             engine.start()
             engine.make_image(BUSYBOX, busybox_files(), 'CMD ["sh"]', "ENV PATH=/bin")
-            host.found()
+            host.bootstrap()
             yield Server("skep", host.skep("context", "docker-host").strip())
         finally:
             host.clean()

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from tests.clients.dockercli import Docker
-from tests.clients.programs import python_packages
+from tests.clients.programs import install_python_packages
 from tests.support.suite import Unavailable
 
 RUN_S = 300.0
@@ -64,7 +64,7 @@ PLAYBOOK = """
       working_dir: /tmp
       init: true
 """
-LOOK = """
+INSPECTION = """
 - hosts: localhost
   gather_facts: false
   tasks:
@@ -117,7 +117,7 @@ class Ansible:
         self._directory = directory
         self._environ = {
             **docker.environ,
-            "PATH": f"{docker.as_program(directory / 'bin')}:{programs}:{os.environ['PATH']}",
+            "PATH": f"{docker.write_wrapper(directory / 'bin')}:{programs}:{os.environ['PATH']}",
             "ANSIBLE_HOME": str(directory),
             "ANSIBLE_REMOTE_TMP": str(directory),
             "ANSIBLE_PIPELINING": "True",
@@ -155,7 +155,7 @@ class Ansible:
 def ansible(docker: Docker, tmp_path: Path) -> Ansible:
     """Ansible, installed from PyPI."""
     try:
-        programs = python_packages(*PACKAGES)
+        programs = install_python_packages(*PACKAGES)
     except Unavailable as error:
         pytest.skip(str(error))
     return Ansible(programs, docker, tmp_path)
@@ -177,7 +177,7 @@ def test_playbook(docker: Docker, ansible: Ansible) -> None:
 
     assert changed(ansible.play(STACK)) == {"stack"}
     assert changed(ansible.play(STACK)) == set()
-    results = ansible.play(LOOK)
+    results = ansible.play(INSPECTION)
     assert results["swarm"]["docker_swarm_active"]
     assert {item["Spec"]["Name"] for item in results["swarm"]["services"]} == {"web", "shop_web"}
     assert node in {item["Description"]["Hostname"] for item in results["nodes"]["nodes"]}

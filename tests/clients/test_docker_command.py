@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.clients.dockercli import IDLE, MACHINES_OWN, PLAIN, Docker
-from tests.clients.programs import debian_program
+from tests.clients.dockercli import IDLE, PLAIN, SYSTEM_DOCKER, Docker
+from tests.clients.programs import install_debian_program
 from tests.support.dockerd import BUSYBOX
 from tests.support.local_cluster import eventually
 from tests.support.suite import Unavailable
@@ -49,9 +49,9 @@ secrets:
 def docker_program(request: pytest.FixtureRequest) -> tuple[str, ...]:
     """Run every test in this module with each CLI version."""
     if request.param == "debian12":
-        return (MACHINES_OWN,)
+        return (SYSTEM_DOCKER,)
     try:
-        return debian_program("sid", "docker-cli", "docker")[0]
+        return install_debian_program("sid", "docker-cli", "docker")[0]
     except Unavailable as error:
         pytest.skip(str(error))
 
@@ -154,7 +154,7 @@ def test_service_without_options(docker: Docker) -> None:
 
 def test_service_with_many_options(docker: Docker) -> None:
     """`service inspect` returns the options that were specified."""
-    docker.server.needs_containers()
+    docker.server.require_containers()
     docker("network", "create", "-d", "overlay", "back")
     docker("config", "create", "conf", "-", stdin="c")
     docker("secret", "create", "key", "-", stdin="s")
@@ -251,7 +251,7 @@ def test_global_service_and_jobs(docker: Docker) -> None:
 def test_logs(docker: Docker) -> None:
     script = "echo out; echo err >&2; sleep 10000"
     docker("service", "create", "--name", "web", *QUICK, BUSYBOX, "sh", "-c", script)
-    output = eventually(lambda: both_lines(docker), SETTLED_S)
+    output = eventually(lambda: read_both_streams(docker), SETTLED_S)
     (task,) = running(docker, "web")
     node = docker.rows("service", "ps", "web")[0]["Node"]
     assert output == (f"web.1.{task}@{node}    | out\n", f"web.1.{task}@{node}    | err\n")
@@ -267,14 +267,14 @@ def test_logs(docker: Docker) -> None:
         follower.communicate()
 
 
-def both_lines(docker: Docker) -> tuple[str, str] | None:
+def read_both_streams(docker: Docker) -> tuple[str, str] | None:
     """Return the service's stdout and stderr, or None until both have output."""
     result = docker.run("service", "logs", "web")
     return (result.stdout, result.stderr) if result.stdout and result.stderr else None
 
 
 def test_stack(docker: Docker, tmp_path: Path) -> None:
-    docker.server.needs_containers()
+    docker.server.require_containers()
     file = tmp_path / "stack.yml"
     file.write_text(STACK % "red")
     (tmp_path / "conf.txt").write_text("conf")
@@ -285,7 +285,7 @@ def test_stack(docker: Docker, tmp_path: Path) -> None:
         assert line in output
     assert "Creating service shop_web" in output
     assert [(row["Name"], row["Services"]) for row in docker.rows("stack", "ls")] == [("shop", "2")]
-    eventually(lambda: is_whole(docker), SETTLED_S)
+    eventually(lambda: is_stack_running(docker), SETTLED_S)
     heading, *rows = docker.table("stack", "services", "shop")
     assert heading == ["ID", "NAME", "MODE", "REPLICAS", "IMAGE", "PORTS"]
     assert {row[1]: row[3] for row in rows} == {"shop_clock": "1/1", "shop_web": "2/2"}
@@ -322,14 +322,14 @@ def test_stack(docker: Docker, tmp_path: Path) -> None:
     assert docker.error("stack", "ps", "shop") == "nothing found in stack: shop"
 
 
-def is_whole(docker: Docker) -> bool:
+def is_stack_running(docker: Docker) -> bool:
     """Return whether all tasks of the stack are running."""
     replicas = {row["Name"]: row["Replicas"] for row in docker.rows("stack", "services", "shop")}
     return replicas == {"shop_clock": "1/1", "shop_web": "2/2"}
 
 
 def test_configs_and_secrets(docker: Docker) -> None:
-    docker.server.needs_containers()
+    docker.server.require_containers()
     docker("config", "create", "--label", "a=b", "conf", "-", stdin="hello")
     assert docker.table("config", "ls")[0] == ["ID", "NAME", "CREATED", "UPDATED"]
     (row,) = docker.rows("config", "ls")

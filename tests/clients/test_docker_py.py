@@ -162,10 +162,10 @@ def test_configs_secrets_and_networks(docker_py: Any, client: Any) -> None:
         assert "/" in attached[network.id]["Addresses"][0]
         service.remove()
     finally:
-        eventually(lambda: removed(docker_py, network), SETTLED_S)
+        eventually(lambda: try_remove_network(docker_py, network), SETTLED_S)
 
 
-def removed(docker_py: Any, network: Any) -> bool:
+def try_remove_network(docker_py: Any, network: Any) -> bool:
     """Try to remove a network, and return False if tasks still use it."""
     try:
         network.remove()

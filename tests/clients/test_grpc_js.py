@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.clients.programs import node_packages
+from tests.clients.programs import install_node_packages
 from tests.foreign import scenario
 from tests.support.local_cluster import ROOT, local_cluster
 from tests.support.suite import Unavailable
@@ -19,7 +19,7 @@ TIMEOUT_S = 300.0
 
 def test_node_js_client(tmp_path: Path) -> None:
     try:
-        packages = node_packages("@grpc/grpc-js@1.14.7", "@grpc/proto-loader@0.8.1")
+        packages = install_node_packages("@grpc/grpc-js@1.14.7", "@grpc/proto-loader@0.8.1")
     except Unavailable as error:
         pytest.skip(str(error))
     files, scenario_file = tmp_path / "files", tmp_path / "scenario"

@@ -12,8 +12,8 @@ from typing import Any
 import aiodocker
 import pytest
 
-from tests.clients.dockercli import IDLE, MACHINES_OWN, Docker
-from tests.clients.programs import debian_program, load, node_packages
+from tests.clients.dockercli import IDLE, SYSTEM_DOCKER, Docker
+from tests.clients.programs import install_debian_program, install_node_packages, load
 from tests.support.dockerd import BUSYBOX
 from tests.support.local_cluster import eventually
 from tests.support.suite import Unavailable
@@ -26,14 +26,14 @@ SCRIPT = Path(__file__).with_name("dockerode.js")
 def docker_program() -> tuple[str, ...]:
     """The latest CLI version, which prints fields that older versions drop."""
     try:
-        return debian_program("sid", "docker-cli", "docker")[0]
+        return install_debian_program("sid", "docker-cli", "docker")[0]
     except Unavailable:
-        return (MACHINES_OWN,)
+        return (SYSTEM_DOCKER,)
 
 
 def test_dockerode(docker: Docker) -> None:
     try:
-        packages = node_packages("dockerode@5.0.1")
+        packages = install_node_packages("dockerode@5.0.1")
     except Unavailable as error:
         pytest.skip(str(error))
     environ = {**os.environ, **docker.environ}
@@ -87,7 +87,8 @@ def whales(docker: Docker, tmp_path: Path) -> Any:
     except Unavailable as error:
         pytest.skip(str(error))
     return module.DockerClient(
-        host=docker.server.host, client_call=[str(docker.as_program(tmp_path / "bin") / "docker")]
+        host=docker.server.host,
+        client_call=[str(docker.write_wrapper(tmp_path / "bin") / "docker")],
     )
 
 

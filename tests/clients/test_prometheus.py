@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from tests.clients.daemons import daemon, fetch, free_port
+from tests.clients.daemons import fetch, find_free_port, run_daemon
 from tests.clients.dockercli import IDLE, PLAIN, Docker
-from tests.clients.programs import debian_program
+from tests.clients.programs import install_debian_program
 from tests.support.dockerd import BUSYBOX
 from tests.support.local_cluster import eventually
 from tests.support.suite import Unavailable
@@ -28,7 +28,7 @@ Targets = Callable[[str], list[dict[str, str]]]
 def targets(request: pytest.FixtureRequest, docker: Docker, tmp_path: Path) -> Iterator[Targets]:
     """A function that returns the labels of the targets that Prometheus discovered for a role."""
     try:
-        program, _ = debian_program(request.param, "prometheus", "prometheus")
+        program, _ = install_debian_program(request.param, "prometheus", "prometheus")
     except Unavailable as error:
         pytest.skip(str(error))
     jobs = (
@@ -36,7 +36,7 @@ def targets(request: pytest.FixtureRequest, docker: Docker, tmp_path: Path) -> I
     )
     config = tmp_path / "prometheus.yml"
     config.write_text("scrape_configs:" + "".join(jobs))
-    port = free_port()
+    port = find_free_port()
     options = (
         f"--config.file={config}",
         f"--web.listen-address=127.0.0.1:{port}",
@@ -48,7 +48,7 @@ def targets(request: pytest.FixtureRequest, docker: Docker, tmp_path: Path) -> I
         listed = response.get("data", {}).get("activeTargets", ())
         return [target["discoveredLabels"] for target in listed if target["scrapePool"] == role]
 
-    with daemon([*program, *options], tmp_path / "prometheus.log", docker.server.environ):
+    with run_daemon([*program, *options], tmp_path / "prometheus.log", docker.server.environ):
         yield list_targets
 
 

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.support.containers import WORKERS, Containers, container_cluster, load_image
+from tests.support.containers import WORKERS, ContainerCluster, container_cluster, load_image
 from tests.support.local_cluster import eventually
 
 ENGINES_S = 60.0
@@ -15,7 +15,7 @@ collect_ignore_glob = [] if os.environ.get("SKEP_TEST_CLUSTER") else ["test_*.py
 
 
 @pytest.fixture(scope="session")
-def shared_cluster() -> Iterator[Containers]:
+def shared_cluster() -> Iterator[ContainerCluster]:
     """The cluster shared by all tests."""
     with container_cluster() as cluster:
         load_image(cluster)
@@ -23,16 +23,16 @@ def shared_cluster() -> Iterator[Containers]:
 
 
 @pytest.fixture
-def cluster(shared_cluster: Containers) -> Iterator[Containers]:
+def cluster(shared_cluster: ContainerCluster) -> Iterator[ContainerCluster]:
     """The shared cluster. After the test, its nodes are restored and its services removed."""
     yield shared_cluster
     shared_cluster.heal()
-    shared_cluster.are_ready()
-    shared_cluster.forget()
+    shared_cluster.wait_ready()
+    shared_cluster.remove_services()
 
 
 @pytest.fixture(params=["process", "docker"])
-def engine(request: pytest.FixtureRequest, cluster: Containers) -> str:
+def engine(request: pytest.FixtureRequest, cluster: ContainerCluster) -> str:
     """The engine that runs the test's tasks."""
     name = str(request.param)
 

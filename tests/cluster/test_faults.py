@@ -11,7 +11,7 @@ import pytest
 
 from skep.client import ClientError
 from skep.domain.rows.nodes import NodeState
-from tests.support.containers import LOST_S, MANAGERS, READY_S, WORKERS, Containers
+from tests.support.containers import LOST_S, MANAGERS, READY_S, WORKERS, ContainerCluster
 from tests.support.local_cluster import eventually
 
 pytestmark = pytest.mark.process
@@ -19,22 +19,22 @@ pytestmark = pytest.mark.process
 REPLICAS = 6
 
 
-class Steady:
+class ServiceUnderTest:
     """A service that must recover from every fault."""
 
-    def __init__(self, cluster: Containers, engine: str) -> None:
+    def __init__(self, cluster: ContainerCluster, engine: str) -> None:
         self.cluster = cluster
         self.engine = engine
         self.port = cluster.port()
         self.name = cluster.create(cluster.spec(engine, replicas=REPLICAS, port=self.port)).name
-        cluster.is_served(self.port)
-        cluster.settles(self.name, REPLICAS, engine)
+        cluster.wait_served(self.port)
+        cluster.wait_settled(self.name, REPLICAS, engine)
 
-    def ids(self) -> set[str]:
+    def task_ids(self) -> set[str]:
         """Return the IDs of the running tasks."""
         return {task.id for task in self.cluster.running(self.name)}
 
-    def runs_without(self, node: str) -> None:
+    def wait_until_moved_off(self, node: str) -> None:
         """Wait until all tasks run on other nodes, and those nodes serve requests."""
 
         def has_moved() -> bool:
@@ -49,121 +49,123 @@ class Steady:
             return False
 
         eventually(has_moved, LOST_S + READY_S, f"all tasks have moved off {node}")
-        self.cluster.is_served(self.port, by=[name for name in WORKERS if name != node])
+        self.cluster.wait_served(self.port, by=[name for name in WORKERS if name != node])
 
-    def is_right(self) -> None:
+    def wait_until_recovered(self) -> None:
         """Wait until every node serves requests again, and the cluster accepts changes."""
-        self.cluster.are_ready()
-        self.cluster.settles(self.name, REPLICAS, self.engine)
-        self.cluster.is_served(self.port)
-        self.cluster.converged(self.cluster.sdk.services.scale(self.name, REPLICAS + 1))
-        self.cluster.settles(self.name, REPLICAS + 1, self.engine)
+        self.cluster.wait_ready()
+        self.cluster.wait_settled(self.name, REPLICAS, self.engine)
+        self.cluster.wait_served(self.port)
+        self.cluster.wait_converged(self.cluster.sdk.services.scale(self.name, REPLICAS + 1))
+        self.cluster.wait_settled(self.name, REPLICAS + 1, self.engine)
 
 
 @pytest.fixture
-def steady(cluster: Containers, engine: str) -> Steady:
-    return Steady(cluster, engine)
+def steady(cluster: ContainerCluster, engine: str) -> ServiceUnderTest:
+    return ServiceUnderTest(cluster, engine)
 
 
 @pytest.mark.smoke
-def test_killed_worker(cluster: Containers, steady: Steady) -> None:
+def test_killed_worker(cluster: ContainerCluster, steady: ServiceUnderTest) -> None:
     cluster.kill("w2")
-    steady.runs_without("w2")
+    steady.wait_until_moved_off("w2")
     cluster.start("w2")
-    steady.is_right()
+    steady.wait_until_recovered()
 
 
-def test_paused_worker(cluster: Containers, steady: Steady) -> None:
+def test_paused_worker(cluster: ContainerCluster, steady: ServiceUnderTest) -> None:
     """The worker's tasks have been replaced by the time it resumes."""
     cluster.pause("w3")
-    steady.runs_without("w3")
+    steady.wait_until_moved_off("w3")
     cluster.unpause("w3")
-    steady.is_right()
+    steady.wait_until_recovered()
 
 
-def test_disconnected_worker(cluster: Containers, steady: Steady) -> None:
-    held = cluster.held_by("w1")
+def test_disconnected_worker(cluster: ContainerCluster, steady: ServiceUnderTest) -> None:
+    held = cluster.actual_tasks_on("w1")
     assert held
     cluster.unplug("w1")
-    steady.runs_without("w1")
+    steady.wait_until_moved_off("w1")
     # The worker cannot know that its tasks have been replaced.
-    assert cluster.held_by("w1") == held
+    assert cluster.actual_tasks_on("w1") == held
     cluster.plug("w1")
-    steady.is_right()
+    steady.wait_until_recovered()
 
 
 @pytest.mark.smoke
-def test_killed_leader(cluster: Containers, steady: Steady) -> None:
-    before = steady.ids()
+def test_killed_leader(cluster: ContainerCluster, steady: ServiceUnderTest) -> None:
+    before = steady.task_ids()
     leader = cluster.leader()
     cluster.kill(leader)
-    cluster.converged(cluster.sdk.services.scale(steady.name, REPLICAS + 2))
+    cluster.wait_converged(cluster.sdk.services.scale(steady.name, REPLICAS + 2))
     assert cluster.leader() != leader
-    cluster.settles(steady.name, REPLICAS + 2, steady.engine)
-    assert before < steady.ids()
-    cluster.converged(cluster.sdk.services.scale(steady.name, REPLICAS))
+    cluster.wait_settled(steady.name, REPLICAS + 2, steady.engine)
+    assert before < steady.task_ids()
+    cluster.wait_converged(cluster.sdk.services.scale(steady.name, REPLICAS))
     cluster.start(leader)
-    steady.is_right()
+    steady.wait_until_recovered()
 
 
-def test_disconnected_leader(cluster: Containers, steady: Steady) -> None:
-    before = steady.ids()
+def test_disconnected_leader(cluster: ContainerCluster, steady: ServiceUnderTest) -> None:
+    before = steady.task_ids()
     leader = cluster.leader()
     cluster.unplug(leader)
-    cluster.converged(cluster.sdk.services.scale(steady.name, REPLICAS + 2))
-    assert before < steady.ids()
-    cluster.converged(cluster.sdk.services.scale(steady.name, REPLICAS))
+    cluster.wait_converged(cluster.sdk.services.scale(steady.name, REPLICAS + 2))
+    assert before < steady.task_ids()
+    cluster.wait_converged(cluster.sdk.services.scale(steady.name, REPLICAS))
     cluster.plug(leader)
-    steady.is_right()
+    steady.wait_until_recovered()
 
 
-def test_all_managers_killed_at_once(cluster: Containers, steady: Steady) -> None:
+def test_all_managers_killed_at_once(cluster: ContainerCluster, steady: ServiceUnderTest) -> None:
     """Tasks keep serving without managers, and none restarts when the managers return."""
-    before = steady.ids()
+    before = steady.task_ids()
     cluster.kill(*MANAGERS)
-    held = cluster.held()
-    cluster.is_served(steady.port)
+    held = cluster.actual_tasks()
+    cluster.wait_served(steady.port)
     cluster.start(*MANAGERS)
-    cluster.are_ready()
-    cluster.settles(steady.name, REPLICAS, steady.engine)
-    assert steady.ids() == before
-    assert cluster.held() == held
-    steady.is_right()
+    cluster.wait_ready()
+    cluster.wait_settled(steady.name, REPLICAS, steady.engine)
+    assert steady.task_ids() == before
+    assert cluster.actual_tasks() == held
+    steady.wait_until_recovered()
 
 
-def test_nodes_restarted_one_by_one(cluster: Containers, steady: Steady) -> None:
+def test_nodes_restarted_one_by_one(cluster: ContainerCluster, steady: ServiceUnderTest) -> None:
     for node in (*MANAGERS, *WORKERS):
         cluster.restart(node)
-        cluster.are_ready()
-        cluster.settles(steady.name, REPLICAS, steady.engine)
-    steady.is_right()
+        cluster.wait_ready()
+        cluster.wait_settled(steady.name, REPLICAS, steady.engine)
+    steady.wait_until_recovered()
 
 
-def test_all_nodes_lose_power(cluster: Containers, steady: Steady) -> None:
+def test_all_nodes_lose_power(cluster: ContainerCluster, steady: ServiceUnderTest) -> None:
     cluster.kill(*MANAGERS, *WORKERS)
     cluster.start(*MANAGERS, *WORKERS)
-    steady.is_right()
+    steady.wait_until_recovered()
 
 
 @pytest.mark.parametrize("module", ["skep.worker.main", "skep.netproxy.main"])
-def test_killed_worker_processes(cluster: Containers, steady: Steady, module: str) -> None:
+def test_killed_worker_processes(
+    cluster: ContainerCluster, steady: ServiceUnderTest, module: str
+) -> None:
     """The processes restart without affecting clients."""
-    before = steady.ids()
+    before = steady.task_ids()
     for node in WORKERS:
         cluster.on(node, "pkill", "-KILL", "-f", module)
-    cluster.is_served(steady.port)
-    cluster.are_ready()
-    cluster.settles(steady.name, REPLICAS, steady.engine)
-    assert steady.ids() == before
-    steady.is_right()
+    cluster.wait_served(steady.port)
+    cluster.wait_ready()
+    cluster.wait_settled(steady.name, REPLICAS, steady.engine)
+    assert steady.task_ids() == before
+    steady.wait_until_recovered()
 
 
 @pytest.mark.parametrize("program", ["dockerd", "containerd"])
-def test_killed_engine(cluster: Containers, steady: Steady, program: str) -> None:
+def test_killed_engine(cluster: ContainerCluster, steady: ServiceUnderTest, program: str) -> None:
     """Containers keep running when the engine is killed."""
-    before = steady.ids()
+    before = steady.task_ids()
     for node in WORKERS:
         cluster.on(node, "pkill", "-KILL", "-x", program)
-    cluster.is_served(steady.port)
-    steady.is_right()
-    assert before < steady.ids()
+    cluster.wait_served(steady.port)
+    steady.wait_until_recovered()
+    assert before < steady.task_ids()

@@ -20,7 +20,7 @@ from tests.support.containers import (
     MANAGERS,
     TARGET,
     WORKERS,
-    Containers,
+    ContainerCluster,
 )
 from tests.support.local_cluster import eventually
 
@@ -28,7 +28,7 @@ pytestmark = pytest.mark.process
 
 
 @pytest.mark.smoke
-def test_cluster_has_formed(cluster: Containers) -> None:
+def test_cluster_has_formed(cluster: ContainerCluster) -> None:
     nodes = cluster.nodes()
     assert {name: node.description.address for name, node in nodes.items()} == ADDRESSES
     assert {n for n, node in nodes.items() if node.role is NodeRole.MANAGER} == set(MANAGERS)
@@ -39,23 +39,23 @@ def test_cluster_has_formed(cluster: Containers) -> None:
 
 
 @pytest.mark.smoke
-def test_cli_works_in_client_container(cluster: Containers) -> None:
+def test_cli_works_in_client_container(cluster: ContainerCluster) -> None:
     listed = cluster.docker("exec", cluster.container("client"), "skep", "node", "ls", "-q")
     assert len(listed.split()) == len(ADDRESSES)
 
 
-def test_each_worker_has_separate_engine(cluster: Containers) -> None:
+def test_each_worker_has_separate_engine(cluster: ContainerCluster) -> None:
     ids = {cluster.on(node, "docker", "info", "--format", "{{.ID}}") for node in WORKERS}
     assert len(ids) == len(WORKERS)
 
 
 @pytest.mark.smoke
-def test_every_node_serves_published_port(cluster: Containers, engine: str) -> None:
+def test_every_node_serves_published_port(cluster: ContainerCluster, engine: str) -> None:
     port = cluster.port()
     service = cluster.create(cluster.spec(engine, replicas=2, port=port))
-    cluster.is_served(port)
-    cluster.settles(service.name, 2, engine)
-    seen = {node: {cluster.answers(node, port) for _ in range(20)} for node in WORKERS}
+    cluster.wait_served(port)
+    cluster.wait_settled(service.name, 2, engine)
+    seen = {node: {cluster.fetch(node, port) for _ in range(20)} for node in WORKERS}
     task_names = {f"{task.service_name}.{task.slot}" for task in cluster.running(service.name)}
     for node, responses in seen.items():
         # The name's suffix distinguishes the tasks of a slot.
@@ -63,18 +63,18 @@ def test_every_node_serves_published_port(cluster: Containers, engine: str) -> N
         assert len(responses) == len(task_names), (node, responses)
 
 
-def test_scaling(cluster: Containers, engine: str) -> None:
+def test_scaling(cluster: ContainerCluster, engine: str) -> None:
     service = cluster.create(cluster.spec(engine, replicas=3))
     first = {task.id for task in cluster.running(service.name)}
     for replicas in (7, 2, 5, 0, 3):
-        cluster.converged(cluster.sdk.services.scale(service.name, replicas))
-        cluster.settles(service.name, replicas, engine)
+        cluster.wait_converged(cluster.sdk.services.scale(service.name, replicas))
+        cluster.wait_settled(service.name, replicas, engine)
         if replicas == 7:
             assert first < {task.id for task in cluster.running(service.name)}
 
 
 @pytest.mark.parametrize("order", list(UpdateOrder))
-def test_rolling_update(cluster: Containers, engine: str, order: UpdateOrder) -> None:
+def test_rolling_update(cluster: ContainerCluster, engine: str, order: UpdateOrder) -> None:
     port = cluster.port()
     service = cluster.create(cluster.spec(engine, replicas=4, port=port))
     policy = UpdatePolicy(parallelism=1, order=order, monitor_ns=0)
@@ -84,12 +84,12 @@ def test_rolling_update(cluster: Containers, engine: str, order: UpdateOrder) ->
         return replace(spec, task=replace(spec.task, run=run), update=policy)
 
     old = {task.id for task in cluster.running(service.name)}
-    cluster.converged(cluster.sdk.services.change(service.name, release_two))
-    cluster.settles(service.name, 4, engine)
+    cluster.wait_converged(cluster.sdk.services.change(service.name, release_two))
+    cluster.wait_settled(service.name, 4, engine)
     assert not old & {task.id for task in cluster.running(service.name)}
 
     def get_releases(node: str) -> set[str]:
-        return {cluster.answers(node, port).rpartition(" ")[2] for _ in range(8)}
+        return {cluster.fetch(node, port).rpartition(" ")[2] for _ in range(8)}
 
     eventually(
         lambda: all(get_releases(node) == {"two"} for node in WORKERS),
@@ -97,12 +97,12 @@ def test_rolling_update(cluster: Containers, engine: str, order: UpdateOrder) ->
         "every node serves only the new release",
     )
 
-    cluster.converged(cluster.sdk.services.rollback(service.name))
-    cluster.settles(service.name, 4, engine)
+    cluster.wait_converged(cluster.sdk.services.rollback(service.name))
+    cluster.wait_settled(service.name, 4, engine)
 
 
 @pytest.mark.smoke
-def test_stack_with_network(cluster: Containers, engine: str) -> None:
+def test_stack_with_network(cluster: ContainerCluster, engine: str) -> None:
     """The client service is healthy only if it can reach the other service by name from any
     node.
     """
@@ -127,9 +127,13 @@ def test_stack_with_network(cluster: Containers, engine: str) -> None:
     cluster.sdk.stacks.deploy(stack)
     try:
         cluster.sdk.wait_converged([web.name, client.name], timeout_s=CONVERGED_S)
-        cluster.is_served(port)
-        assert {n: sorted(ids) for n, ids in cluster.believed().items()} == cluster.held()
+        cluster.wait_served(port)
+        assert {
+            n: sorted(ids) for n, ids in cluster.reported_tasks().items()
+        } == cluster.actual_tasks()
     finally:
         cluster.sdk.stacks.remove(stack.name)
         cluster.sdk.wait_removed([web.name, client.name], timeout_s=CONVERGED_S)
-    eventually(lambda: not any(cluster.held().values()), CONVERGED_S, "all tasks are removed")
+    eventually(
+        lambda: not any(cluster.actual_tasks().values()), CONVERGED_S, "all tasks are removed"
+    )

@@ -40,7 +40,7 @@ def previous_release(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture
 def cluster(previous_release: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """A cluster of the previous release, with a client writing to its databases."""
-    if reason := netns.why_not() or dockerd.why_not():
+    if reason := netns.unavailable_reason() or dockerd.unavailable_reason():
         pytest.fail(reason)
     if (installation := find_installation()) is None:
         pytest.fail("requires PostgreSQL: apt-get install postgresql")

@@ -13,7 +13,13 @@ from skep.domain.spec.service import ServiceSpec
 from tests.support.course import Course
 from tests.support.courseimages import make_images
 from tests.support.local_cluster import LocalCluster, local_cluster
-from tests.support.netcluster import SHARED_PLANES, Idle, Net, net_cluster, why_not
+from tests.support.netcluster import (
+    SHARED_PLANES,
+    IdleConnections,
+    Net,
+    net_cluster,
+    unavailable_reason,
+)
 
 
 @pytest.hookimpl(wrapper=True)
@@ -28,7 +34,7 @@ def pytest_runtest_makereport(
             if isinstance(cluster, LocalCluster):
                 # An unresponsive cluster must not abort the remaining tests.
                 with contextlib.suppress(subprocess.TimeoutExpired):
-                    report.sections.append(("the cluster", cluster.story()))
+                    report.sections.append(("the cluster", cluster.diagnostics()))
                 break
     return report
 
@@ -43,13 +49,13 @@ def shared_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCl
 @pytest.fixture(scope="package")
 def example_specs(shared_cluster: LocalCluster) -> dict[str, ServiceSpec]:
     """The service specs of the example stack, as created by `skep up`."""
-    return specs(shared_cluster)
+    return list_specs(shared_cluster)
 
 
 @pytest.fixture
 def cluster(shared_cluster: LocalCluster, example_specs: dict[str, ServiceSpec]) -> LocalCluster:
     """The shared cluster, reset before each test to the state after `skep up`."""
-    if not is_whole(shared_cluster):
+    if not is_cluster_healthy(shared_cluster):
         shared_cluster.skep("up", "examples/timecheck.yaml", within_s=120.0)
     for name, spec in example_specs.items():
         # Writes nothing if nothing has changed.
@@ -63,7 +69,7 @@ def cluster(shared_cluster: LocalCluster, example_specs: dict[str, ServiceSpec])
     return shared_cluster
 
 
-def is_whole(cluster: LocalCluster) -> bool:
+def is_cluster_healthy(cluster: LocalCluster) -> bool:
     """Return whether all processes are running and all nodes are ready and active."""
     if not all(row["pid"] for row in cluster.processes()):
         return False
@@ -73,7 +79,7 @@ def is_whole(cluster: LocalCluster) -> bool:
     return False
 
 
-def specs(cluster: LocalCluster) -> dict[str, ServiceSpec]:
+def list_specs(cluster: LocalCluster) -> dict[str, ServiceSpec]:
     """Return the service specs by name."""
     return {view.service.name: view.service.spec for view in cluster.sdk.services.list()}
 
@@ -84,13 +90,13 @@ def net_of_plane(
 ) -> Iterator[Net]:
     """One cluster per data plane, shared by all network tests."""
     plane = str(request.param)
-    if reason := why_not(plane):
+    if reason := unavailable_reason(plane):
         pytest.skip(reason)
     with net_cluster(plane, tmp_path_factory.mktemp(plane)) as net:
         if net.docker is not None:
             make_images(net.docker)
         # Open the idle connections now, so that they age while other tests run.
-        net.idle = Idle(net)
+        net.idle = IdleConnections(net)
         yield net
         net.idle.close()
 
@@ -99,7 +105,7 @@ def net_of_plane(
 def net(net_of_plane: Net) -> Iterator[Net]:
     """The data plane's cluster. The test's services are removed afterward."""
     yield net_of_plane
-    net_of_plane.forget()
+    net_of_plane.clean_up()
 
 
 @pytest.fixture
@@ -107,4 +113,4 @@ def course(net: Net) -> Iterator[Course]:
     """The container cluster. The services of a tutorial are removed afterward."""
     tutorial = Course(net)
     yield tutorial
-    tutorial.forget()
+    tutorial.clean_up()

@@ -153,21 +153,21 @@ class Bench:
         await self.engine.start(TaskId(task_id))
         return TaskId(task_id)
 
-    def renew(self) -> None:
+    def recreate_engine(self) -> None:
         """Replace the engine with a new one that uses the same directory."""
         self.engine = self._engine()
 
     async def restart(self) -> list[ExistingTask]:
         """Replace the engine as an agent restart would, and return the existing tasks."""
         await self.engine.close()
-        self.renew()
+        self.recreate_engine()
         return list(await self.engine.existing())
 
-    def give(self, name: str, data: bytes, kind: FileKind = FileKind.CONFIG) -> None:
+    def provide_file(self, name: str, data: bytes, kind: FileKind = FileKind.CONFIG) -> None:
         """Provide a config or secret as the leader would, using its name as its ID."""
         self.dependencies.files[name] = FileDependency(id=name, name=name, kind=kind, data=data)
 
-    async def ended(self, task_id: str) -> Exit:
+    async def wait_for_exit(self, task_id: str) -> Exit:
         """Wait for a task to exit and return its exit status."""
         async with asyncio.timeout(DEADLINE_S):
             return await self.engine.wait(TaskId(task_id))
@@ -191,12 +191,12 @@ class Bench:
             data = data[8 + size :]
         return payload.decode(errors="replace")
 
-    async def output_has(self, task_id: str, text: str) -> str:
+    async def wait_for_output(self, task_id: str, text: str) -> str:
         """Wait until the task's logs contain `text`, and return them."""
         await eventually(lambda: text in self.output(task_id))
         return self.output(task_id)
 
-    def ours(self) -> list[str]:
+    def container_names(self) -> list[str]:
         """Return the names of this node's containers."""
         return [
             container["Names"][0].lstrip("/")

@@ -9,14 +9,14 @@ import pytest
 
 from skep.domain.spec.service import NetworkSpec
 from tests.support.local_cluster import eventually
-from tests.support.lone_manager import command, config_in, lone_manager
+from tests.support.lone_manager import command, lone_manager, write_config
 
 pytestmark = pytest.mark.process
 SETTLED_S = 30.0
 
 
 def test_networks_are_allocated_from_configured_pools(tmp_path: Path) -> None:
-    config = config_in(tmp_path, address_pools=["172.20.0.0/16"], subnet_prefix=26)
+    config = write_config(tmp_path, address_pools=["172.20.0.0/16"], subnet_prefix=26)
     with lone_manager(config) as sdk:
         sdk.networks.create(NetworkSpec(name="a"))
 
@@ -30,7 +30,7 @@ def test_networks_are_allocated_from_configured_pools(tmp_path: Path) -> None:
 
 
 def test_invalid_pool_is_rejected_at_startup(tmp_path: Path) -> None:
-    config = config_in(tmp_path, address_pools=["10.0.0.0/33"])
+    config = write_config(tmp_path, address_pools=["10.0.0.0/33"])
     result = subprocess.run(
         command(config), capture_output=True, text=True, timeout=60, check=False
     )

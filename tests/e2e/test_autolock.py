@@ -35,7 +35,7 @@ def locked(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
         yield cluster
 
 
-def folder(cluster: LocalCluster, manager: str) -> Path:
+def data_directory(cluster: LocalCluster, manager: str) -> Path:
     """Return a manager's data directory."""
     [keys] = cluster.home.glob(f"*/nodes/{manager}/**/raft/keys")
     return keys.parent.parent
@@ -59,11 +59,11 @@ def restart(cluster: LocalCluster, *names: str) -> None:
     cluster.kill(*names)
     cluster.start(*names)
     for name in names:
-        directory = folder(cluster, name)
+        directory = data_directory(cluster, name)
         eventually(lambda: unlocking.is_waiting(directory), STARTED_S, f"{name} waits for the key")  # noqa: B023
 
 
-def readable(data: bytes, *planted: bytes) -> list[bytes]:
+def find_leaks(data: bytes, *planted: bytes) -> list[bytes]:
     """Return the secrets that appear in `data` as plain text, hex or base64."""
     return [
         secret
@@ -81,7 +81,7 @@ def metrics(cluster: LocalCluster) -> bytes:
     return text
 
 
-def refusals(cluster: LocalCluster) -> str:
+def collect_errors(cluster: LocalCluster) -> str:
     """Return the error messages of invalid requests that contain the test's secrets."""
     sdk, messages = cluster.sdk, []
     run = RunSpec(image="img", secrets=(FileReference(name="tls", target="/proc/x"),))
@@ -107,23 +107,27 @@ def test_secrets_appear_in_no_file_or_output(locked: LocalCluster) -> None:
     sdk.registries.login("registry.example.com", "me", PASSWORD)
     key = sdk.autolock.rotate()
     planted = SECRET, OTHER_SECRET, PASSWORD.encode(), key.encode()
-    outputs = [refusals(locked), locked.story(), locked.skep("secret", "inspect", "tls")]
+    outputs = [
+        collect_errors(locked),
+        locked.diagnostics(),
+        locked.skep("secret", "inspect", "tls"),
+    ]
     outputs += [locked.skep("cluster", "status"), repr(sdk.registries.list())]
     watching = sdk.watch(from_version=from_version)
     events = [next(watching) for _ in range(4)]
     assert any(event.secret is not None for event in events)
     outputs.append(repr(events))
-    assert readable("\n".join(outputs).encode(), *planted) == []
-    assert readable(metrics(locked), *planted) == []
+    assert find_leaks("\n".join(outputs).encode(), *planted) == []
+    assert find_leaks(metrics(locked), *planted) == []
     # Wait until no manager's key file contains a planted secret.
     for name in MANAGERS:
         eventually(
-            lambda: b"planted" not in (folder(locked, name) / "raft/keys").read_bytes(),  # noqa: B023
+            lambda: b"planted" not in (data_directory(locked, name) / "raft/keys").read_bytes(),  # noqa: B023
             STARTED_S,
         )
     files = contents(locked.home)
     assert sum("raft/log" in str(path) for path in files) >= len(MANAGERS)
-    leaks = {str(path): readable(data, *planted) for path, data in files.items()}
+    leaks = {str(path): find_leaks(data, *planted) for path, data in files.items()}
     assert {path: words for path, words in leaks.items() if words} == {}
 
 
@@ -139,7 +143,7 @@ def test_restarted_managers_wait_for_unlock_key(locked: LocalCluster) -> None:
     assert "this manager is locked with key" in wrong.stderr
     result = unlock(locked, key)
     assert result.stdout.split("\n")[:3] == [f"{name} is unlocked" for name in MANAGERS]
-    eventually(locked.is_led, STARTED_S, "a leader is elected")
+    eventually(locked.has_leader, STARTED_S, "a leader is elected")
     assert locked.sdk.autolock.unlock_key() == key
 
 
@@ -148,21 +152,21 @@ def test_manager_down_during_rotation_requires_previous_key(
 ) -> None:
     before = locked.sdk.autolock.unlock_key()
     restart(locked, "m1")
-    eventually(locked.is_led, STARTED_S)
+    eventually(locked.has_leader, STARTED_S)
     after = locked.sdk.autolock.rotate()
     rejected = unlock(locked, after)
     assert "down when the key was rotated" in rejected.stderr
-    old = (folder(locked, "m1") / "raft/keys").read_bytes()
+    old = (data_directory(locked, "m1") / "raft/keys").read_bytes()
     assert unlock(locked, before).returncode == 0
     eventually(
-        lambda: (folder(locked, "m1") / "raft/keys").read_bytes() != old,
+        lambda: (data_directory(locked, "m1") / "raft/keys").read_bytes() != old,
         STARTED_S,
         "m1 applies the rotation",
     )
     restart(locked, "m1")
     assert unlock(locked, after).returncode == 0
     locked.skep("cluster", "autolock", "off")
-    keys = folder(locked, "m1") / "raft/keys"
+    keys = data_directory(locked, "m1") / "raft/keys"
     eventually(lambda: b"identity_secret" in keys.read_bytes(), STARTED_S, "m1 is no longer locked")
     locked.kill("m1")
     locked.start("m1")
@@ -177,7 +181,7 @@ def test_new_cluster_can_replace_locked_cluster(tmp_path: Path) -> None:
     """The directories are reused, including one that contains a manager's old keys."""
     flags = "--managers", "1", "--workers", "1"
     with local_cluster(tmp_path, *flags, "--autolock", stack=None) as cluster:
-        keys = folder(cluster, "m1") / "raft/keys"
+        keys = data_directory(cluster, "m1") / "raft/keys"
         eventually(
             lambda: b"identity_secret" not in keys.read_bytes(), STARTED_S, "the manager is locked"
         )
@@ -185,7 +189,7 @@ def test_new_cluster_can_replace_locked_cluster(tmp_path: Path) -> None:
     keys.parent.mkdir(parents=True)
     keys.write_bytes(stale_keys)
     with local_cluster(tmp_path, *flags, stack=None) as cluster:
-        assert cluster.is_led()
+        assert cluster.has_leader()
 
 
 def can_use(machine: Machine) -> bool:

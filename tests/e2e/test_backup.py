@@ -13,7 +13,7 @@ import pytest
 from skep.client import sync
 from skep.domain.spec.storage import ConfigSpec
 from tests.support.local_cluster import CLOCK, WEB, LocalCluster, eventually
-from tests.support.lone_manager import config_in, lone_manager
+from tests.support.lone_manager import lone_manager, write_config
 
 pytestmark = pytest.mark.process
 
@@ -25,7 +25,7 @@ PASSPHRASE = "correct horse battery staple"
 
 
 @contextmanager
-def written_to(cluster: LocalCluster) -> Iterator[list[str]]:
+def continuous_writes(cluster: LocalCluster) -> Iterator[list[str]]:
     """Create configs continuously, and yield the list of acknowledged names."""
     rows = [row for row in cluster.processes() if row["kind"] == "manager"]
     acknowledged: list[str] = []
@@ -55,7 +55,7 @@ def test_restored_cluster_has_all_writes_acknowledged_before_backup(
     passphrase_flags = ("--passphrase-file", str(passphrase))
     file, copy = tmp_path / "skep.backup", LocalCluster(tmp_path / "copy")
     cluster.skep("node", "update", "--label-add", "disk=ssd", "w2")
-    with written_to(cluster) as acknowledged:
+    with continuous_writes(cluster) as acknowledged:
         eventually(lambda: len(acknowledged) >= BEFORE, STARTED_S, "enough writes are acknowledged")
         before = set(acknowledged)
         cluster.skep("cluster", "backup", str(file), *passphrase_flags)
@@ -83,7 +83,7 @@ def test_restored_cluster_has_all_writes_acknowledged_before_backup(
 def test_restore_with_config_bootstraps_first_manager(
     cluster: LocalCluster, tmp_path: Path
 ) -> None:
-    file, config = tmp_path / "skep.backup", config_in(tmp_path)
+    file, config = tmp_path / "skep.backup", write_config(tmp_path)
     cluster.skep("cluster", "backup", "--unencrypted", str(file))
     output = cluster.skep("cluster", "restore", str(file), "--config", str(config))
     assert "start this manager" in output

@@ -55,14 +55,14 @@ def test_interrupted_benchmark_removes_its_cluster() -> None:
         ) as process:
             assert process.stdout is not None
             first = process.stdout.readline()
-            assert with_folder(directory), first + process.stdout.read()
+            assert find_processes_using(directory), first + process.stdout.read()
             os.killpg(process.pid, signal.SIGINT)
             process.communicate()
         assert process.returncode != 0
-        assert with_folder(directory) == []
+        assert find_processes_using(directory) == []
 
 
-def with_folder(folder: str) -> list[bytes]:
+def find_processes_using(folder: str) -> list[bytes]:
     """Return the command lines that mention a directory."""
     command_lines = []
     for path in Path("/proc").glob("[0-9]*/cmdline"):

@@ -71,7 +71,7 @@ def test_process_service_lifecycle(cluster: LocalCluster) -> None:
         kill=lambda task: kill_pid(int(task["pid"])),
         is_output_kept=True,
     )
-    a_first_service(swarm)
+    run_tutorial(swarm)
 
 
 @in_containers
@@ -80,39 +80,39 @@ def test_container_service_lifecycle(course: Course) -> None:
         course.net.cluster,
         first=(f"{IMAGE}:1.0",),
         second=("--image", f"{IMAGE}:2.0"),
-        kill=lambda _: the_last_container_is_removed(course.docker),
+        kill=lambda _: remove_last_container(course.docker),
         is_output_kept=False,
     )
-    a_first_service(swarm)
+    run_tutorial(swarm)
 
 
-def the_last_container_is_removed(docker: Dockerd) -> None:
+def remove_last_container(docker: Dockerd) -> None:
     """Do the equivalent of `docker container rm -f $(docker container ls --last 1 -q)`."""
     (last,) = docker.get("/containers/json?limit=1")
     assert last["Names"][0].startswith(f"/{NAME}.1.")
     docker.call("DELETE", f"/containers/{last['Id']}?force=1")
 
 
-def a_first_service(swarm: Swarm) -> None:
+def run_tutorial(swarm: Swarm) -> None:
     try:
-        a_node_leads(swarm)
-        it_is_created(swarm)
-        it_is_listed(swarm)
-        its_task_is_killed(swarm)
-        its_logs_are_read(swarm)
-        its_image_is_looked_up(swarm)
-        it_is_updated(swarm)
-        it_is_rolled_back(swarm)
+        check_leader(swarm)
+        create_service(swarm)
+        check_service_list(swarm)
+        kill_task(swarm)
+        check_logs(swarm)
+        check_image(swarm)
+        update_service(swarm)
+        roll_back_service(swarm)
     finally:
         swarm.cluster.run("service", "rm", NAME)
 
 
-def a_node_leads(swarm: Swarm) -> None:
+def check_leader(swarm: Swarm) -> None:
     rows = swarm.cluster.skep("node", "ls").splitlines()
     assert re.search(r"\bReady +Active +Leader\b", "\n".join(rows[1:]))
 
 
-def it_is_created(swarm: Swarm) -> None:
+def create_service(swarm: Swarm) -> None:
     result = swarm.cluster.run(
         *("service", "create", "--name", NAME, "--replicas", "1"),
         *("--stop-grace-period", "1s", "--restart-delay", "0s"),
@@ -123,16 +123,16 @@ def it_is_created(swarm: Swarm) -> None:
     assert re.search(rf"verify: service {NAME} converged", result.stderr, re.IGNORECASE)
 
 
-def it_is_listed(swarm: Swarm) -> None:
+def check_service_list(swarm: Swarm) -> None:
     (row,) = (
         line for line in swarm.cluster.skep("service", "ls").splitlines() if f" {NAME} " in line
     )
     assert re.search(rf"{NAME} +replicated +1/1 +{IMAGE}:1\.0", row)
-    (task,) = shown_tasks(swarm)
+    (task,) = task_rows(swarm)
     assert re.search(rf"^{ID} +{NAME}\.1 +{IMAGE}:1\.0 +w\d +Running +Running .* ago", task)
 
 
-def its_task_is_killed(swarm: Swarm) -> None:
+def kill_task(swarm: Swarm) -> None:
     (victim,) = swarm.cluster.running(NAME)
     swarm.kill(victim)
     eventually(
@@ -140,7 +140,7 @@ def its_task_is_killed(swarm: Swarm) -> None:
         REPLACED_S,
         "the task is replaced",
     )
-    new, old = shown_tasks(swarm)
+    new, old = task_rows(swarm)
     assert re.search(rf"^{ID} +{NAME}\.1 +{IMAGE}:1\.0 +w\d +Running +Running", new)
     assert re.search(
         rf"^{victim['id'][:12]} +\\_ {NAME}\.1 +{IMAGE}:1\.0 +w\d +Shutdown +Failed .* ago .*"
@@ -149,55 +149,55 @@ def its_task_is_killed(swarm: Swarm) -> None:
     )
 
 
-def its_logs_are_read(swarm: Swarm) -> None:
-    lines = eventually(lambda: logs_longer_than_the_window(swarm), REPLACED_S, "older lines")
+def check_logs(swarm: Swarm) -> None:
+    lines = eventually(lambda: check_log_window(swarm), REPLACED_S, "older lines")
     new, killed = (task["id"][:12] for task in swarm.cluster.tasks(NAME))
     assert {line["task"] for line in lines} == ({new, killed} if swarm.is_output_kept else {new})
     nodes = {task["id"][:12]: task["node"] for task in swarm.cluster.tasks(NAME)}
     assert all(nodes[line["task"]] == line["node"] for line in lines)
 
 
-def logs_longer_than_the_window(swarm: Swarm) -> list[dict[str, str]]:
+def check_log_window(swarm: Swarm) -> list[dict[str, str]]:
     """Check that `--since` excludes older lines and return all lines, or [] if none are old
     enough.
     """
     everything = logs(swarm)
     requested_at = time.time()
     recent = logs(swarm, "--since", f"{WINDOW_S:g}s")
-    oldest_s, newest_s = (seconds_of(everything[index]) for index in (0, -1))
+    oldest_s, newest_s = (timestamp_s(everything[index]) for index in (0, -1))
     if newest_s - oldest_s < WINDOW_S + SLACK_S:
         return []
     assert recent
-    assert requested_at - WINDOW_S - 0.001 <= seconds_of(recent[0])
-    assert seconds_of(recent[0]) <= requested_at - WINDOW_S + SLACK_S
+    assert requested_at - WINDOW_S - 0.001 <= timestamp_s(recent[0])
+    assert timestamp_s(recent[0]) <= requested_at - WINDOW_S + SLACK_S
     return everything
 
 
-def its_image_is_looked_up(swarm: Swarm) -> None:
+def check_image(swarm: Swarm) -> None:
     field = "{{.Spec.TaskTemplate.ContainerSpec.Image}}"
     assert swarm.cluster.skep("service", "inspect", NAME, "-f", field).startswith(f"{IMAGE}:1.0")
 
 
-def it_is_updated(swarm: Swarm) -> None:
+def update_service(swarm: Swarm) -> None:
     result = swarm.cluster.run("service", "update", *swarm.second, NAME)
     assert result.returncode == 0, result.stderr
     assert re.search(rf"verify: service {NAME} converged", result.stderr, re.IGNORECASE)
-    new, old, killed = shown_tasks(swarm)
+    new, old, killed = task_rows(swarm)
     assert re.search(rf" {NAME}\.1 +{IMAGE}:2\.0 +w\d +Running +Running", new)
     assert re.search(rf" \\_ {NAME}\.1 +{IMAGE}:1\.0 +w\d +Shutdown +Shutdown", old)
     assert re.search(rf" \\_ {NAME}\.1 +{IMAGE}:1\.0 +w\d +Shutdown +Failed", killed)
     eventually(lambda: versions(logs(swarm, "--since", "20s"))[-1:] == ["2.0"], REPLACED_S, "2.0")
 
 
-def it_is_rolled_back(swarm: Swarm) -> None:
+def roll_back_service(swarm: Swarm) -> None:
     result = swarm.cluster.run("service", "update", "--rollback", NAME)
     assert result.returncode == 0, result.stderr
     assert "rollback: manually requested rollback" in result.stderr
     assert re.search(rf"verify: service {NAME} converged", result.stderr, re.IGNORECASE)
-    images = [re.search(rf"{IMAGE}:(\S+)", row) for row in shown_tasks(swarm)]
+    images = [re.search(rf"{IMAGE}:(\S+)", row) for row in task_rows(swarm)]
     assert [match and match.group(1) for match in images] == ["1.0", "2.0", "1.0", "1.0"]
     is_rolled_back = eventually(
-        lambda: ended_with(versions(logs(swarm, "--since", "25s")), ["2.0", "1.0"]),
+        lambda: ends_with(versions(logs(swarm, "--since", "25s")), ["2.0", "1.0"]),
         REPLACED_S,
         "logs of both versions",
     )
@@ -207,7 +207,7 @@ def it_is_rolled_back(swarm: Swarm) -> None:
 # ------------------------------------------------------------------------------- helpers
 
 
-def shown_tasks(swarm: Swarm) -> list[str]:
+def task_rows(swarm: Swarm) -> list[str]:
     """Return the rows of `skep service ps`."""
     return swarm.cluster.skep("service", "ps", NAME).splitlines()[1:]
 
@@ -222,7 +222,7 @@ def logs(swarm: Swarm, *flags: str) -> list[dict[str, str]]:
     return lines
 
 
-def seconds_of(line: dict[str, str]) -> float:
+def timestamp_s(line: dict[str, str]) -> float:
     """Return the timestamp of a log line, in seconds."""
     at = re.sub(r"(\.\d{6})\d*", r"\1", line["at"].removesuffix("Z"))
     return datetime.fromisoformat(at).replace(tzinfo=UTC).timestamp()
@@ -237,5 +237,5 @@ def versions(lines: list[dict[str, str]]) -> list[str]:
     return sequence
 
 
-def ended_with(answer: list[Any], end: list[Any]) -> bool:
-    return answer[-len(end) :] == end
+def ends_with(items: list[Any], suffix: list[Any]) -> bool:
+    return items[-len(suffix) :] == suffix

@@ -73,40 +73,40 @@ def test_services_discover_each_other_on_overlay_network(swarm: Net) -> None:
     for name, image, replicas in (("iotd", "image-of-the-day", 3), ("accesslog", "access-log", 2)):
         created_id = swarm.cluster.skep(
             *("service", "create", "--detach", "--replicas", str(replicas), "--network"),
-            *("iotd-net", "--name", name, *runs(swarm, f"diamol/ch09-{image}", *WEB)),
+            *("iotd-net", "--name", name, *image_arguments(swarm, f"diamol/ch09-{image}", *WEB)),
         )
         assert re.fullmatch(ID, created_id.strip())
     eventually(
-        lambda: listed(swarm, "iotd", "3/3") and listed(swarm, "accesslog", "2/2"), STARTED_S
+        lambda: is_listed(swarm, "iotd", "3/3") and is_listed(swarm, "accesslog", "2/2"), STARTED_S
     )
 
-    (iotd,) = looked_up(swarm, "iotd", "iotd")
-    (accesslog,) = looked_up(swarm, "iotd", "accesslog")
+    (iotd,) = resolve(swarm, "iotd", "iotd")
+    (accesslog,) = resolve(swarm, "iotd", "accesslog")
     assert iotd != accesslog
-    tasks = looked_up(swarm, "iotd", "tasks.iotd")
+    tasks = resolve(swarm, "iotd", "tasks.iotd")
     assert len(tasks) == 3
     assert not {iotd, accesslog} & set(tasks)
     swarm.scale("iotd", 4)
-    assert looked_up(swarm, "accesslog", "iotd") == [iotd]
-    assert len(looked_up(swarm, "accesslog", "tasks.iotd")) == 4
-    assert looked_up(swarm, "iotd", "nobody") == []
-    the_gallery_is_published(swarm)
+    assert resolve(swarm, "accesslog", "iotd") == [iotd]
+    assert len(resolve(swarm, "accesslog", "tasks.iotd")) == 4
+    assert resolve(swarm, "iotd", "nobody") == []
+    publish_gallery(swarm)
 
 
-def the_gallery_is_published(swarm: Net) -> None:
+def publish_gallery(swarm: Net) -> None:
     created_id = swarm.cluster.skep(
         *("service", "create", "--detach", "--name", "image-gallery", "--network", "iotd-net"),
         *("--publish", f"{GALLERY_PORT}:80", "--replicas", "2"),
-        *runs(swarm, "diamol/ch09-image-gallery", *WEB),
+        *image_arguments(swarm, "diamol/ch09-image-gallery", *WEB),
     )
     assert re.fullmatch(ID, created_id.strip())
     ports = rf"\*:{GALLERY_PORT}->80/tcp"
-    eventually(lambda: listed(swarm, "image-gallery", "2/2", ports), STARTED_S)
+    eventually(lambda: is_listed(swarm, "image-gallery", "2/2", ports), STARTED_S)
     swarm.settle()
     assert len(swarm.nodes_of("image-gallery")) == 2, "one node must have no replica"
     for node in swarm.workers:
         address = swarm.addresses[node]
-        eventually(lambda at=address: is_open(at, GALLERY_PORT), STARTED_S, (f"{address} responds"))  # type: ignore[misc]
+        eventually(lambda at=address: is_open(at, GALLERY_PORT), STARTED_S, f"{address} responds")  # type: ignore[misc]
         responses = {get(address, GALLERY_PORT) for _ in range(6)}
         assert len(responses) == 2, responses
         assert all(status == 200 for status, _ in responses)
@@ -120,24 +120,26 @@ def test_web_service_calls_api_by_name(swarm: Net, tmp_path: Path) -> None:
     swarm.cluster.skep(
         *("service", "create", "--detach", "--network", "numbers", "--name", "numbers-api"),
         *("--expose", "80"),
-        *runs(swarm, "diamol/ch08-numbers-api:v3", sys.executable, "-S", str(program)),
+        *image_arguments(swarm, "diamol/ch08-numbers-api:v3", sys.executable, "-S", str(program)),
     )
     swarm.cluster.skep(
         *("service", "create", "--detach", "--network", "numbers", "--name", "numbers-web"),
         *("--publish", f"{NUMBERS_PORT}:80"),
-        *runs(swarm, "diamol/ch08-numbers-web:v3", sys.executable, "-S", str(program), API),
+        *image_arguments(
+            swarm, "diamol/ch08-numbers-web:v3", sys.executable, "-S", str(program), API
+        ),
     )
     for name in ("numbers-api", "numbers-web"):
-        eventually(lambda name=name: listed(swarm, name, "1/1"), STARTED_S, name)  # type: ignore[misc]
+        eventually(lambda name=name: is_listed(swarm, name, "1/1"), STARTED_S, name)  # type: ignore[misc]
     for node in swarm.workers:
         address = swarm.addresses[node]
-        eventually(lambda at=address: is_open(at, NUMBERS_PORT), STARTED_S, (f"{address} responds"))  # type: ignore[misc]
+        eventually(lambda at=address: is_open(at, NUMBERS_PORT), STARTED_S, f"{address} responds")  # type: ignore[misc]
         status, page = get(address, NUMBERS_PORT, timeout_s=15.0)
         assert status == 200
         assert re.fullmatch(r"Random number: \d\d?\n?", page)
 
 
-def runs(swarm: Net, image: str, *command: str) -> tuple[str, ...]:
+def image_arguments(swarm: Net, image: str, *command: str) -> tuple[str, ...]:
     """Return the arguments that run an image, or an equivalent command without containers."""
     if swarm.docker is not None:
         return (image,)
@@ -147,13 +149,13 @@ def runs(swarm: Net, image: str, *command: str) -> tuple[str, ...]:
 # ------------------------------------------------------------------------------- helpers
 
 
-def listed(swarm: Net, name: str, running: str, ports: str = "") -> bool:
+def is_listed(swarm: Net, name: str, running: str, ports: str = "") -> bool:
     """Return whether `service ls` shows the given replica count and ports."""
     rows = swarm.cluster.skep("service", "ls").splitlines()
     return any(re.search(rf" {name} +replicated +{running} .*{ports}", row) for row in rows)
 
 
-def looked_up(swarm: Net, service: str, name: str) -> list[str]:
+def resolve(swarm: Net, service: str, name: str) -> list[str]:
     """Resolve a name from inside a task of the service, and return the addresses."""
     command = ("getent", "ahostsv4") if swarm.docker is None else ("nslookup",)
     output = swarm.cluster.run("exec", service, *command, name).stdout

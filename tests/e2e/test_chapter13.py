@@ -23,18 +23,18 @@ GONE_S = 30.0
 
 
 def test_stack_evolves_through_successive_files(course: Course) -> None:
-    a_file_without_a_word_of_deploying_is_enough(course)
-    copies_and_limits_are_new_tasks(course)
-    it_is_removed_without_its_file(course)
-    a_config_sends_it_to_a_database(course)
-    a_secret_lets_it_in(course)
-    a_volume_is_where_the_disks_are(course)
-    another_database_finds_the_same_files(course)
-    named_volumes_survive_the_stack(course)
+    deploy_without_deploy_section(course)
+    add_replicas_and_limits(course)
+    remove_stack_by_name(course)
+    add_config(course)
+    add_secret(course)
+    add_volume_on_labeled_nodes(course)
+    upgrade_database(course)
+    check_named_volumes_survive_removal(course)
 
 
-def a_file_without_a_word_of_deploying_is_enough(course: Course) -> None:
-    output = course.deployed("todo", "todo-list/v1.yml")
+def deploy_without_deploy_section(course: Course) -> None:
+    output = course.deploy_and_wait("todo", "todo-list/v1.yml")
     assert output.startswith(f"created network todo_default\ncreated {WEB}\n")
     assert [row[:2] for row in course.rows("stack", "ls")] == [["todo", "1"]]
     (service,) = course.rows("stack", "services", "todo")
@@ -42,8 +42,8 @@ def a_file_without_a_word_of_deploying_is_enough(course: Course) -> None:
     assert course.page(TODO_PORT, "/new/bread") == "To do: bread"
 
 
-def copies_and_limits_are_new_tasks(course: Course) -> None:
-    course.deployed("todo", "todo-list/v2.yml")
+def add_replicas_and_limits(course: Course) -> None:
+    course.deploy_and_wait("todo", "todo-list/v2.yml")
     assert [(row[1], row[5].split()[0]) for row in course.rows("service", "ps", WEB)] == [
         (f"{WEB}.1", "Running"),
         (f"\\_ {WEB}.1", "Shutdown"),
@@ -54,44 +54,44 @@ def copies_and_limits_are_new_tasks(course: Course) -> None:
         assert (host["NanoCpus"], host["Memory"]) == (500_000_000, 100 * 1024 * 1024)
 
 
-def it_is_removed_without_its_file(course: Course) -> None:
+def remove_stack_by_name(course: Course) -> None:
     course.skep("stack", "rm", "todo")
     assert course.rows("stack", "ls") == []
     assert "todo_default" not in course.skep("network", "ls")
     assert course.containers(WEB) == []
 
 
-def a_config_sends_it_to_a_database(course: Course) -> None:
+def add_config(course: Course) -> None:
     course.skep("config", "create", CONFIG, file_of("todo-list/config.json"))
     assert '"Provider": "Postgres"' in course.skep("config", "inspect", "--pretty", CONFIG)
-    course.deployed("todo", "todo-list/v3.yml")
+    course.deploy_and_wait("todo", "todo-list/v3.yml")
     assert course.services("todo") == {WEB: "1/1", DB: "1/1"}
     assert course.page(TODO_PORT, "/list", status=500) == "no database"
 
 
-def a_secret_lets_it_in(course: Course) -> None:
+def add_secret(course: Course) -> None:
     course.skep("secret", "create", SECRET, file_of("todo-list/secrets.json"))
     output = course.skep("secret", "inspect", "--pretty", SECRET)
     assert SECRET in output
     assert "ToDoDb" not in output
-    course.deployed("todo", "todo-list/v4.yml")
+    course.deploy_and_wait("todo", "todo-list/v4.yml")
     assert course.page(TODO_PORT, "/list") == "To do:"
     content = course.skep("exec", WEB, "cat", "/app/config/secrets.json")
     assert f"Password={DATABASE_PASSWORD};" in content
 
 
-def a_volume_is_where_the_disks_are(course: Course) -> None:
+def add_volume_on_labeled_nodes(course: Course) -> None:
     nodes = course.skep("node", "ls", "-q").split()
     course.skep("node", "update", "--label-add", "storage=raid", *nodes)
     assert VOLUME not in course.skep("volume", "ls", "-q")
-    course.deployed("todo", "todo-list/v5.yml")
+    course.deploy_and_wait("todo", "todo-list/v5.yml")
     assert VOLUME in course.skep("volume", "ls", "-q")
     assert course.page(TODO_PORT, "/new/milk") == "To do: milk"
 
 
-def another_database_finds_the_same_files(course: Course) -> None:
+def upgrade_database(course: Course) -> None:
     web, nodes = course.containers(WEB), course.net.nodes_of(DB)
-    course.deployed("todo", "todo-list/v6.yml")
+    course.deploy_and_wait("todo", "todo-list/v6.yml")
     assert course.page(TODO_PORT, "/list") == "To do: milk"
     assert course.net.nodes_of(DB) == nodes
     assert course.containers(WEB) == web, "the web service must not be restarted"
@@ -99,18 +99,18 @@ def another_database_finds_the_same_files(course: Course) -> None:
     assert (new[2], old[2]) == ("diamol/postgres:11.6", "diamol/postgres:11.5")
 
 
-def named_volumes_survive_the_stack(course: Course) -> None:
+def check_named_volumes_survive_removal(course: Course) -> None:
     course.skep("stack", "rm", "todo")
     # The first database stored its data in the anonymous volume that its image declares.
     [anonymous] = set(course.skep("volume", "ls", "-q").split()) - {VOLUME}
     course.skep("volume", "rm", "--force", anonymous)
     eventually(lambda: course.volumes() == [VOLUME], GONE_S, "the other volumes are removed")
-    course.deployed("todo", "todo-list/v6.yml")
+    course.deploy_and_wait("todo", "todo-list/v6.yml")
     assert course.page(TODO_PORT, "/list") == "To do: milk"
 
 
 def test_gallery_stack_deploys_in_one_step(course: Course) -> None:
-    course.deployed("gallery", "image-gallery/chapter13.yml")
+    course.deploy_and_wait("gallery", "image-gallery/chapter13.yml")
     assert course.services("gallery") == {
         "gallery_accesslog": "3/3",
         "gallery_iotd": "5/5",

@@ -35,77 +35,83 @@ MOVED_S = 60.0
 
 
 def test_successive_releases_and_rollbacks(course: Course, tmp_path: Path) -> None:
-    files_are_merged_into_one(course, tmp_path / "stack.yml")
-    one_is_replaced_after_the_other(course)
-    new_settings_are_those_of_the_update_that_brings_them(course)
-    a_bad_release_goes_back(course, APP, PROD, CHECKS, UPDATES, "numbers/v5-bad.yml")
-    a_bad_release_goes_back(course, APP, PROD, CHECKS, UPDATES, ROLLBACKS, "numbers/v5-bad.yml")
+    deploy_merged_files(course, tmp_path / "stack.yml")
+    update_one_task_at_a_time(course)
+    check_update_uses_its_new_policy(course)
+    check_bad_release_rolls_back(course, APP, PROD, CHECKS, UPDATES, "numbers/v5-bad.yml")
+    check_bad_release_rolls_back(
+        course, APP, PROD, CHECKS, UPDATES, ROLLBACKS, "numbers/v5-bad.yml"
+    )
     # The restored spec has its original settings. The history shows the settings that the rollback
     # used.
     assert "- deploy.rollback_config.parallelism: 6" in course.skep("service", "diff", API, "6")
-    a_file_in_another_encoding_is_read(course, tmp_path / "prod-full.yml")
+    deploy_utf16_file(course, tmp_path / "prod-full.yml")
 
 
-def files_are_merged_into_one(course: Course, merged: Path) -> None:
+def deploy_merged_files(course: Course, merged: Path) -> None:
     files = ("-c", file_of(APP), "-c", file_of(PROD))
     merged.write_text(course.skep("stack", "config", *files))
-    course.deployed("numbers", str(merged))
+    course.deploy_and_wait("numbers", str(merged))
     assert course.services("numbers") == ALL
     for node in course.net.workers:
         assert re.fullmatch(r"Random number: \d\d?", course.page(PORT, node=node))
 
 
-def one_is_replaced_after_the_other(course: Course) -> None:
-    progress = course.deployed("numbers", APP, PROD, CHECKS, "numbers/v2.yml")
+def update_one_task_at_a_time(course: Course) -> None:
+    progress = course.deploy_and_wait("numbers", APP, PROD, CHECKS, "numbers/v2.yml")
     # If the file specifies no order, a service without storage is updated start-first.
-    assert seen(progress, API) == (1, 6)
-    check = output(course, WEB, "Task")["Health check"]
+    assert progress_extremes(progress, API) == (1, 6)
+    check = inspect_section(course, WEB, "Task")["Health check"]
     assert check == "image default, every 2s, unhealthy after 3 failures"
     images = [row[2] for row in course.rows("service", "ps", API)]
     assert images == ["diamol/ch08-numbers-api:v2", "diamol/ch08-numbers-api"] * 6
 
 
-def new_settings_are_those_of_the_update_that_brings_them(course: Course) -> None:
-    progress = course.deployed("numbers", APP, PROD, CHECKS, UPDATES, "numbers/v3.yml")
-    assert seen(progress, API) == (3, 6)
-    policy = output(course, API, "UpdateConfig")
+def check_update_uses_its_new_policy(course: Course) -> None:
+    progress = course.deploy_and_wait("numbers", APP, PROD, CHECKS, UPDATES, "numbers/v3.yml")
+    assert progress_extremes(progress, API) == (3, 6)
+    policy = inspect_section(course, API, "UpdateConfig")
     assert (policy["Parallelism"], policy["Order"]) == ("3", "start-first")
-    assert output(course, API, "UpdateStatus")["State"] == "completed"
+    assert inspect_section(course, API, "UpdateStatus")["State"] == "completed"
 
 
-def a_bad_release_goes_back(course: Course, *files: str) -> None:
+def check_bad_release_rolls_back(course: Course, *files: str) -> None:
     result = course.deploy("numbers", *files)
     assert result.returncode == ROLLED_BACK, result.stderr
-    assert seen(result.stderr, API) == (3, 6)
-    status = output(course, API, "UpdateStatus")
+    assert progress_extremes(result.stderr, API) == (3, 6)
+    status = inspect_section(course, API, "UpdateStatus")
     assert status["State"] == "rolled back"
     prefix = r"rollback completed \(update rolled back due to failure or early termination of task "
     assert re.match(rf"{prefix}{API}\.\d \(\w+\): unhealthy: ", status["Message"])
-    assert output(course, API, "Task")["Image"] == "diamol/ch08-numbers-api:v3"
+    assert inspect_section(course, API, "Task")["Image"] == "diamol/ch08-numbers-api:v3"
     eventually(lambda: course.services("numbers") == ALL, MOVED_S, "all tasks are running")
 
 
-def a_file_in_another_encoding_is_read(course: Course, full: Path) -> None:
+def deploy_utf16_file(course: Course, full: Path) -> None:
     """Deploy a UTF-16 file with Windows line endings."""
     text = Path(file_of("numbers/prod-full.yml")).read_text()
     full.write_bytes(f"\ufeff{text}".replace("\n", "\r\n").encode("utf-16-le"))
-    course.deployed("numbers", APP, str(full), "numbers/v5.yml")
+    course.deploy_and_wait("numbers", APP, str(full), "numbers/v5.yml")
     assert course.services("numbers") == ALL
-    assert output(course, API, "Task")["Image"] == "diamol/ch14-numbers-api:v5"
+    assert inspect_section(course, API, "Task")["Image"] == "diamol/ch14-numbers-api:v5"
     assert re.fullmatch(r"Random number: \d\d?", course.page(PORT))
 
 
 def test_gallery_updates_in_pairs_and_survives_drain(course: Course) -> None:
-    course.deployed("gallery", "image-gallery/chapter14.yml")
-    progress = course.deployed("gallery", "image-gallery/chapter14.yml", "image-gallery/v2.yml")
-    assert seen(progress, IMAGES) == (2, 4)
-    update, rollback = (output(course, IMAGES, f"{name}Config") for name in ("Update", "Rollback"))
+    course.deploy_and_wait("gallery", "image-gallery/chapter14.yml")
+    progress = course.deploy_and_wait(
+        "gallery", "image-gallery/chapter14.yml", "image-gallery/v2.yml"
+    )
+    assert progress_extremes(progress, IMAGES) == (2, 4)
+    update, rollback = (
+        inspect_section(course, IMAGES, f"{name}Config") for name in ("Update", "Rollback")
+    )
     assert (update["Parallelism"], update["On failure"]) == ("2", "rollback")
     assert rollback["Parallelism"] == "4"
-    a_node_is_drained_and_taken_back(course)
+    drain_and_reactivate_node(course)
 
 
-def a_node_is_drained_and_taken_back(course: Course) -> None:
+def drain_and_reactivate_node(course: Course) -> None:
     # Other tests have tasks pinned to the other two nodes.
     node = "w2"
     assert node in course.net.nodes_of(IMAGES)
@@ -122,18 +128,18 @@ def a_node_is_drained_and_taken_back(course: Course) -> None:
 # ------------------------------------------------------------------------------- helpers
 
 
-def seen(said: str, service: str) -> tuple[int, int]:
+def progress_extremes(progress: str, service: str) -> tuple[int, int]:
     """Return the most tasks in flight and the fewest running slots in a service's update
     progress.
     """
     matches = [
-        PROGRESS.search(line) for line in said.splitlines() if line.startswith(f"{service}:")
+        PROGRESS.search(line) for line in progress.splitlines() if line.startswith(f"{service}:")
     ]
     steps = [(int(match[1] or 0), int(match[2])) for match in matches if match]
     return max(step[0] for step in steps), min(step[1] for step in steps)
 
 
-def output(course: Course, service: str, section: str) -> dict[str, str]:
+def inspect_section(course: Course, service: str, section: str) -> dict[str, str]:
     """Return one section of `skep service inspect --pretty` as a dictionary."""
     text = course.skep("service", "inspect", "--pretty", service)
     _, _, rest = text.partition(f"\n{section}:\n")

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from tests.clients.dockercli import IDLE, MACHINES_OWN, PLAIN, Docker
+from tests.clients.dockercli import IDLE, PLAIN, SYSTEM_DOCKER, Docker
 from tests.clients.programs import load
 from tests.clients.servers import Server
 from tests.support.local_cluster import LocalCluster, eventually
@@ -26,10 +26,10 @@ def server_of(cluster: LocalCluster) -> Server:
 
 
 @pytest.mark.skipif(
-    not Path(MACHINES_OWN).exists(), reason="requires the docker CLI from docker.io"
+    not Path(SYSTEM_DOCKER).exists(), reason="requires the docker CLI from docker.io"
 )
 def test_docker_command(cluster: LocalCluster, tmp_path: Path) -> None:
-    docker = Docker((MACHINES_OWN,), server_of(cluster), tmp_path)
+    docker = Docker((SYSTEM_DOCKER,), server_of(cluster), tmp_path)
     create = ("service", "create", "--name", "clock", "--replicas", "2", "--update-monitor", "1ms")
     try:
         output = docker(*create, *PLAIN, "clock:1", *IDLE)

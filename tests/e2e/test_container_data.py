@@ -25,7 +25,7 @@ from tests.support.commands import Commands
 from tests.support.dockerd import Dockerd, busybox_files, dockerd
 from tests.support.imageshop import cluster_on
 from tests.support.local_cluster import LocalCluster, eventually
-from tests.support.netcluster import why_not
+from tests.support.netcluster import unavailable_reason
 
 pytestmark = pytest.mark.process
 
@@ -73,7 +73,7 @@ class Site:
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
-    if reason := why_not("containers"):
+    if reason := unavailable_reason("containers"):
         pytest.skip(reason)
     directory = tmp_path_factory.mktemp("data")
     with contextlib.ExitStack() as stack:

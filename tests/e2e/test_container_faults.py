@@ -37,9 +37,9 @@ from tests.support.dockerd import BUSYBOX, Dockerd, dockerd
 from tests.support.images import BUSYBOX as BUSYBOX_FILE
 from tests.support.images import make_image
 from tests.support.local_cluster import eventually, local_cluster
-from tests.support.netcluster import CONVERGED_S, PLANES, Net, why_not
+from tests.support.netcluster import CONVERGED_S, PLANES, Net, unavailable_reason
 from tests.support.registry import Registry, served
-from tests.support.remains import Remains
+from tests.support.remains import HostResources
 
 pytestmark = pytest.mark.process
 
@@ -48,14 +48,14 @@ REPLICAS = 6
 WAITS = "trap 'exit 0' TERM; sleep 10000 & wait"
 
 
-class Yard:
+class FaultCluster:
     """A cluster without services, and a baseline of the machine's resources."""
 
     def __init__(self, net: Net, docker: Dockerd) -> None:
         self.net = net
         self.docker = docker
         self.network = net.network()
-        self.remains = Remains(net, docker)
+        self.remains = HostResources(net, docker)
         net.settle()
         self.before = self.remains.list()
 
@@ -80,7 +80,7 @@ class Yard:
         """Create a service and, by default, wait until it has converged."""
         service = self.net.create(spec)
         if is_awaited:
-            self.converges(service)
+            self.wait_converged(service)
         return service
 
     def change(self, spec: ServiceSpec, **run: Any) -> Service:
@@ -94,11 +94,11 @@ class Yard:
         matching = [task for task in all_tasks if not states or task.status.state in states]
         return sorted(matching, key=lambda task: task.created_at_ns)
 
-    def harmed(self, service: Service) -> list[Task]:
+    def failed_tasks(self, service: Service) -> list[Task]:
         """Return the service's failed and rejected tasks."""
         return self.tasks(service, TaskState.FAILED, TaskState.REJECTED)
 
-    def has_begun(self, service: Service, count: int) -> None:
+    def wait_for_new_tasks(self, service: Service, count: int) -> None:
         """Wait until the service's latest revision has at least `count` tasks."""
 
         def has_enough_tasks() -> bool:
@@ -112,13 +112,13 @@ class Yard:
         self.net.cluster.kill(*agents)
         self.net.cluster.start(*agents)
 
-    def converges(self, service: Service) -> None:
+    def wait_converged(self, service: Service) -> None:
         """Wait until the service has converged, with exactly one container per task."""
         self.net.sdk.wait_converged({service.id: service.revision}, timeout_s=CONVERGED_S)
         # The managers' view may lag behind the latest events.
-        becomes(lambda: self._doubled_or_missing(service), Counter())
+        wait_for_state(lambda: self._mismatches(service), Counter())
 
-    def _doubled_or_missing(self, service: Service) -> Counter[str]:
+    def _mismatches(self, service: Service) -> Counter[str]:
         """Return containers without a desired task, desired tasks without a container, and empty
         slots.
         """
@@ -138,24 +138,24 @@ class Yard:
         ]
         return [name[1:] for name in names if name.startswith(f"/{service.name}.")]
 
-    def is_left_as_found(self, *services: Service) -> None:
+    def remove_and_check_no_leaks(self, *services: Service) -> None:
         """Remove the services, and check that they leave nothing behind."""
         self.net.remove(*(service.name for service in services))
-        becomes(self.remains.list, self.before)
+        wait_for_state(self.remains.list, self.before)
 
 
-def becomes(look: Callable[[], Counter[str]], wanted: Counter[str]) -> None:
+def wait_for_state(read_state: Callable[[], Counter[str]], expected: Counter[str]) -> None:
     """Wait until the machine is in the expected state. On timeout, the assertion shows the
     difference.
     """
     with contextlib.suppress(AssertionError):
-        eventually(lambda: look() == wanted, CONVERGED_S)
-    assert look() == wanted
+        eventually(lambda: read_state() == expected, CONVERGED_S)
+    assert read_state() == expected
 
 
 @pytest.fixture(scope="module")
-def yard(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Yard]:
-    if reason := why_not("containers"):
+def yard(tmp_path_factory: pytest.TempPathFactory) -> Iterator[FaultCluster]:
+    if reason := unavailable_reason("containers"):
         pytest.skip(reason)
     directory = tmp_path_factory.mktemp("yard")
     with contextlib.ExitStack() as stack:
@@ -164,54 +164,54 @@ def yard(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Yard]:
         cluster = stack.enter_context(local_cluster(directory / "skep", *flags, stack=None))
         net = Net("containers", cluster, directory, docker)
         stack.callback(net.close)
-        yield Yard(net, docker)
+        yield FaultCluster(net, docker)
 
 
 @pytest.fixture(autouse=True)
-def forgotten(yard: Yard) -> Iterator[None]:
+def remove_services(yard: FaultCluster) -> Iterator[None]:
     yield
-    yard.net.forget()
+    yard.net.clean_up()
 
 
 # ---------------------------------------------------------------------- infrastructure failures
 
 
-def test_update_survives_repeated_dockerd_crashes(yard: Yard) -> None:
+def test_update_survives_repeated_dockerd_crashes(yard: FaultCluster) -> None:
     spec = yard.spec("rolled", replicas=REPLICAS)
     yard.create(spec)
     service = yard.change(spec, env=pairs({"RELEASE": "two"}))
     for count in (1, 3, 5):
-        yard.has_begun(service, count)
+        yard.wait_for_new_tasks(service, count)
         yard.docker.kill()
         yard.docker.start()
-    yard.converges(service)
+    yard.wait_converged(service)
     # The outages were brief, so no task was affected.
-    assert yard.harmed(service) == []
-    yard.is_left_as_found(service)
+    assert yard.failed_tasks(service) == []
+    yard.remove_and_check_no_leaks(service)
 
 
-def test_tasks_survive_agent_crashes_during_pull_and_start(yard: Yard) -> None:
+def test_tasks_survive_agent_crashes_during_pull_and_start(yard: FaultCluster) -> None:
     image = make_image({"big": os.urandom(2_000_000)})
     with served(Registry(bytes_per_s=1_000_000)) as registry:
         spec = yard.spec("pulled", registry.put("team/web", "1", image), replicas=REPLICAS)
         service = yard.create(spec, is_awaited=False)
-        eventually(lambda: registry.record_message, CONVERGED_S, "the pull has started")
+        eventually(lambda: registry.blobs_in_flight, CONVERGED_S, "the pull has started")
         yard.kill_agents()
         registry.bytes_per_s = None
         eventually(lambda: yard.running(service), CONVERGED_S, "the first containers have started")
         yard.kill_agents()
-        yard.converges(service)
-    assert yard.harmed(service) == []
-    yard.is_left_as_found(service)
+        yard.wait_converged(service)
+    assert yard.failed_tasks(service) == []
+    yard.remove_and_check_no_leaks(service)
 
 
-def test_service_recovers_after_node_reboot(yard: Yard) -> None:
+def test_service_recovers_after_node_reboot(yard: FaultCluster) -> None:
     secret = yard.net.sdk.secrets.create(SecretSpec(name=yard.net.name("key"), data=b"honey"))
     spec = yard.spec("booted", replicas=REPLICAS, secrets=(FileReference(name=secret.name),))
     service = yard.create(spec)
-    yard.remains.boot("w2")
-    yard.converges(service)
-    yard.is_left_as_found(service)
+    yard.remains.reboot("w2")
+    yard.wait_converged(service)
+    yard.remove_and_check_no_leaks(service)
 
 
 # -------------------------------------------------------------------------- container failures
@@ -223,11 +223,11 @@ FORKS = "while :; do sleep 1000 & done"
 
 
 @dataclass(frozen=True)
-class Bad:
+class FailureCase:
     """A service that cannot run, with the expected final state and error of its tasks."""
 
     state: TaskState
-    said: str
+    error: str
     exit_codes: tuple[int | None, ...] = (None,)
     image: str = BUSYBOX
     limits: Resources = UNLIMITED
@@ -235,11 +235,13 @@ class Bad:
 
 
 BAD = {
-    "missing": Bad(TaskState.REJECTED, "has no such image", image="team/nosuch:1"),
-    "foreign": Bad(TaskState.REJECTED, "is built for s390x; this node is", image="team/foreign:1"),
-    "silent": Bad(TaskState.REJECTED, "has no default command", image="team/silent:1"),
+    "missing": FailureCase(TaskState.REJECTED, "has no such image", image="team/nosuch:1"),
+    "foreign": FailureCase(
+        TaskState.REJECTED, "is built for s390x; this node is", image="team/foreign:1"
+    ),
+    "silent": FailureCase(TaskState.REJECTED, "has no default command", image="team/silent:1"),
     # The image claims this node's architecture, but contains a foreign executable.
-    "liar": Bad(
+    "liar": FailureCase(
         TaskState.FAILED,
         "exec /bin/foreign: exec format error (the executable is built for another architecture",
         # The exit codes of runc 1.1 and 1.3.
@@ -247,14 +249,14 @@ BAD = {
         image="team/liar:1",
         command=("/bin/foreign",),
     ),
-    "forks": Bad(
+    "forks": FailureCase(
         TaskState.FAILED,
         f"can't fork: Resource temporarily unavailable (its limit is {PIDS} processes)",
         exit_codes=(2,),
         limits=Resources(pids=PIDS),
         command=("sh", "-c", FORKS),
     ),
-    "eats": Bad(
+    "eats": FailureCase(
         TaskState.FAILED,
         "out of memory: its limit is 16777216 bytes (OOM)",
         exit_codes=(137,),
@@ -272,7 +274,7 @@ def foreign_program() -> bytes:
 
 
 @pytest.fixture(scope="module")
-def bad(yard: Yard) -> Iterator[dict[str, Service]]:
+def bad(yard: FaultCluster) -> Iterator[dict[str, Service]]:
     """All failing services, created together because their restarts take time."""
     with served(Registry()) as registry:
         registry.put("team/foreign", "1", make_image(architecture="s390x"))
@@ -290,7 +292,7 @@ def bad(yard: Yard) -> Iterator[dict[str, Service]]:
 
 @pytest.mark.parametrize("name", BAD)
 def test_failing_service_reports_cause_and_backs_off(
-    name: str, yard: Yard, bad: dict[str, Service]
+    name: str, yard: FaultCluster, bad: dict[str, Service]
 ) -> None:
     service, expected = bad[name], BAD[name]
 
@@ -300,28 +302,28 @@ def test_failing_service_reports_cause_and_backs_off(
     eventually(lambda: pauses()[-1] >= SECOND_NS, CONVERGED_S, "the restart delay has grown")
     delays = pauses()  # Another attempt may start at any moment.
     assert delays == sorted(delays)
-    for task in yard.harmed(service):
+    for task in yard.failed_tasks(service):
         assert task.status.state is expected.state
         assert task.status.exit_code in expected.exit_codes
-        assert expected.said in task.status.error
+        assert expected.error in task.status.error
 
 
-def test_failed_services_leak_nothing(yard: Yard, bad: dict[str, Service]) -> None:
-    yard.is_left_as_found(*bad.values())
+def test_failed_services_leak_nothing(yard: FaultCluster, bad: dict[str, Service]) -> None:
+    yard.remove_and_check_no_leaks(*bad.values())
 
 
-def test_task_ignoring_stop_signal_is_killed_and_reported(yard: Yard) -> None:
+def test_task_ignoring_stop_signal_is_killed_and_reported(yard: FaultCluster) -> None:
     ignores = "trap '' TERM; while :; do sleep 10000; done"
     spec = yard.spec("stubborn", command=("sh", "-c", ignores), stop_grace_ns=SECOND_NS)
     yard.create(spec)
     service = yard.change(spec, env=pairs({"RELEASE": "two"}))
-    yard.converges(service)
+    yard.wait_converged(service)
     old = yard.tasks(service)[0].status
     assert (old.state, old.exit_code, old.message) == (TaskState.SHUTDOWN, 137, KILLED_MESSAGE)
-    yard.is_left_as_found(service)
+    yard.remove_and_check_no_leaks(service)
 
 
-def test_fork_loop_is_limited_and_leaks_nothing(yard: Yard) -> None:
+def test_fork_loop_is_limited_and_leaks_nothing(yard: FaultCluster) -> None:
     bomb = "(while :; do sleep 1000 & done) & exec tail -f /dev/null"
     spec = yard.spec("bomb", command=("sh", "-c", bomb), stop_grace_ns=0)
     service = yard.create(replace(spec, task=replace(spec.task, limits=Resources(pids=PIDS))))
@@ -332,27 +334,27 @@ def test_fork_loop_is_limited_and_leaks_nothing(yard: Yard) -> None:
 
     eventually(lambda: count() >= PIDS - 1, CONVERGED_S, "the process limit is reached")
     assert count() <= PIDS
-    yard.is_left_as_found(service)
+    yard.remove_and_check_no_leaks(service)
 
 
 @pytest.mark.skipif(
-    podman.IS_WANTED,
+    podman.IS_ENABLED,
     reason=(
         "Podman's database is on the full disk, so it cannot remove the container that filled it"
     ),
 )
-def test_full_disk_is_reported_and_reclaimed(yard: Yard) -> None:
+def test_full_disk_is_reported_and_reclaimed(yard: FaultCluster) -> None:
     """A container fills its node's disk and exits, and is removed to free space for an image."""
     fill = ("dd", "if=/dev/zero", "of=/fill", "bs=1M")
     spec = yard.spec("hog", command=fill)
     once = replace(spec.task, restart=RestartPolicy(condition=RestartCondition.NONE))
     hog = yard.create(replace(spec, task=once), is_awaited=False)
-    eventually(lambda: yard.harmed(hog), CONVERGED_S, "the disk is full")
-    status = yard.harmed(hog)[0].status
+    eventually(lambda: yard.failed_tasks(hog), CONVERGED_S, "the disk is full")
+    status = yard.failed_tasks(hog)[0].status
     assert (status.state, status.exit_code) == (TaskState.FAILED, 1)
     # The error comes from the container's logs, unless there was no space to write them.
     assert re.search("node's disk( or a volume)? is full", status.error)
     with served(Registry()) as registry:
         image = registry.put("team/late", "1", make_image({"big": os.urandom(2_000_000)}))
         late = yard.create(yard.spec("late", image))
-    yard.is_left_as_found(hog, late)
+    yard.remove_and_check_no_leaks(hog, late)

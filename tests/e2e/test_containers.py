@@ -10,11 +10,11 @@ from typing import Any
 
 import pytest
 
-from tests.clients.dockercli import MACHINES_OWN, Docker
+from tests.clients.dockercli import SYSTEM_DOCKER, Docker
 from tests.clients.servers import Server
 from tests.support.dockerd import BUSYBOX, Dockerd, dockerd
 from tests.support.local_cluster import LocalCluster, eventually, get, local_cluster
-from tests.support.netcluster import why_not
+from tests.support.netcluster import unavailable_reason
 
 pytestmark = pytest.mark.process
 
@@ -68,7 +68,7 @@ class Shop:
     def docker_command(self) -> Docker:
         """Return a Docker CLI that connects to a manager instead of an engine."""
         server = Server("skep", self.cluster.skep("context", "docker-host").strip())
-        return Docker((MACHINES_OWN,), server, self.file.parent)
+        return Docker((SYSTEM_DOCKER,), server, self.file.parent)
 
     def containers(self, service: str) -> list[dict[str, Any]]:
         """Return the service's running containers."""
@@ -82,7 +82,7 @@ class Shop:
 
 @pytest.fixture(scope="module")
 def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
-    if reason := why_not("containers"):
+    if reason := unavailable_reason("containers"):
         pytest.skip(reason)
     directory = tmp_path_factory.mktemp("shop")
     with contextlib.ExitStack() as stack:
@@ -95,7 +95,7 @@ def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
         deployment = Shop(cluster, docker, directory)
         deployment.deploy("one\n")
         yield deployment
-    assert docker.folder.exists() is False
+    assert docker.directory.exists() is False
 
 
 def test_stack_has_files_dns_names_and_ports(shop: Shop) -> None:

@@ -25,7 +25,7 @@ from skep.domain.messages.control import GetRequest, UpdateNodeRequest
 from skep.domain.rows.nodes import Node
 from tests.support.linearizable import Outcome, anomaly
 from tests.support.managers import Managers
-from tests.support.registers import Clerk, History
+from tests.support.registers import History, RegisterClient
 
 pytestmark = pytest.mark.process
 
@@ -58,10 +58,10 @@ class Load:
         self._is_busy = False
         await asyncio.gather(*self._clerks)
 
-    async def more(self, answers: int) -> None:
+    async def wait_for_responses(self, responses: int) -> None:
         """Wait for this many additional responses. Raises TimeoutError if they stop arriving."""
         first = len(self.history)
-        for count in range(first + 1, first + answers + 1):
+        for count in range(first + 1, first + responses + 1):
             async with asyncio.timeout(BACK_S):
                 while len(self.history) < count:
                     self._acted.clear()
@@ -75,7 +75,7 @@ class Load:
             Caller(rng.sample(addresses, len(addresses)), env, CALL_DEADLINE_S) for _ in range(2)
         ]
         registers = [(node, label) for node in self._managers.names for label in LABELS]
-        clerk = Clerk(f"c{number}", callers, self.history, rng, registers)
+        clerk = RegisterClient(f"c{number}", callers, self.history, rng, registers)
         while self._is_busy:
             await clerk.act()
             self._acted.set()
@@ -85,7 +85,7 @@ class Load:
             await caller.close()
 
 
-async def founded(managers: Managers) -> None:
+async def wait_for_bootstrap(managers: Managers) -> None:
     """Wait until all managers are registered in the store."""
     caller = Caller(managers.addresses, client_env(managers.admin), BACK_S)
     async with asyncio.timeout(BACK_S):
@@ -122,13 +122,13 @@ def test_history_is_linearizable_while_managers_are_killed_and_suspended(tmp_pat
     rng = Random(seed)
 
     async def scenario(managers: Managers) -> History:
-        await founded(managers)
+        await wait_for_bootstrap(managers)
         async with Load(managers, rng) as load:
             for _ in range(ROUNDS):
                 for inject_fault in (kill_all, stop_some):
-                    await load.more(rng.randint(20, 300))
+                    await load.wait_for_responses(rng.randint(20, 300))
                     await inject_fault(managers, rng)
-            await load.more(50)
+            await load.wait_for_responses(50)
         return load.history
 
     with Managers(tmp_path) as managers:
@@ -145,7 +145,7 @@ SYNC_S = 0.25
 WRITES = 4
 
 
-def why_not() -> str | None:
+def strace_skip_reason() -> str | None:
     """Return why system calls cannot be traced here, or None if they can."""
     if shutil.which("strace") is None:
         return "strace is not installed"
@@ -154,7 +154,7 @@ def why_not() -> str | None:
 
 
 def test_write_is_acknowledged_only_after_majority_has_synced(tmp_path: Path) -> None:
-    if (reason := why_not()) is not None:
+    if (reason := strace_skip_reason()) is not None:
         pytest.skip(reason)
     logs = [tmp_path / f"strace{number}" for number in range(3)]
     delay = f"inject=fdatasync:delay_enter={int(SYNC_S * 1e6)}"
@@ -164,7 +164,7 @@ def test_write_is_acknowledged_only_after_majority_has_synced(tmp_path: Path) ->
     ]
 
     async def writes(managers: Managers) -> list[tuple[float, float]]:
-        await founded(managers)
+        await wait_for_bootstrap(managers)
         caller = Caller(managers.addresses, client_env(managers.admin), BACK_S)
         times = []
         for number in range(WRITES):

@@ -17,7 +17,7 @@ import pytest
 
 from tests.support.dockerd import Dockerd, dockerd
 from tests.support.local_cluster import LocalCluster, get, local_cluster
-from tests.support.netcluster import why_not
+from tests.support.netcluster import unavailable_reason
 
 pytestmark = pytest.mark.process
 
@@ -77,7 +77,7 @@ class Shop:
 
 @pytest.fixture(scope="module")
 def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
-    if reason := why_not("containers"):
+    if reason := unavailable_reason("containers"):
         pytest.skip(reason)
     if shutil.which("docker") is None:
         pytest.skip("requires the docker CLI: apt-get install docker.io")

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.dockerd import BUSYBOX, Dockerd, dockerd, why_not
+from tests.support.dockerd import BUSYBOX, Dockerd, dockerd, unavailable_reason
 from tests.support.images import make_image
 from tests.support.local_cluster import LocalCluster, local_cluster
 from tests.support.registry import Registry, serving
@@ -34,7 +34,7 @@ IMAGE = "{{.Spec.TaskTemplate.ContainerSpec.Image}}"
 
 @pytest.fixture(scope="module")
 def docker() -> Iterator[Dockerd]:
-    if reason := why_not():
+    if reason := unavailable_reason():
         pytest.skip(reason)
     with dockerd() as engine:
         yield engine
@@ -48,7 +48,7 @@ def cluster(docker: Dockerd, tmp_path_factory: pytest.TempPathFactory) -> Iterat
         yield started
 
 
-def beside(registry: Registry, body: Callable[[], None]) -> None:
+def run_with_registry(registry: Registry, body: Callable[[], None]) -> None:
     """Run `body` while the registry is serving."""
 
     async def run() -> None:
@@ -99,7 +99,7 @@ def test_tasks_run_digest_resolved_at_deploy_time(
         assert (running(), inspected_image()) == ([old.id] * 3, f"{name}@{old.digest}")
         cluster.skep("stack", "rm", "shop", within_s=WITHIN_S)
 
-    beside(registry, body)
+    run_with_registry(registry, body)
 
 
 def test_image_without_registry_runs_with_warning(cluster: LocalCluster) -> None:
@@ -133,4 +133,4 @@ def test_nodes_use_private_registry_credentials(
         assert result.returncode == 0, result.stderr
         assert image.id in [container["ImageID"] for container in docker.containers()]
 
-    beside(registry, body)
+    run_with_registry(registry, body)

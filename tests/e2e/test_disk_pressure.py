@@ -16,12 +16,12 @@ from tests.support import podman
 from tests.support.dockerd import BUSYBOX, Dockerd, busybox_files, dockerd
 from tests.support.images import make_image
 from tests.support.local_cluster import LocalCluster, eventually, local_cluster
-from tests.support.netcluster import CONVERGED_S, PLANES, why_not
+from tests.support.netcluster import CONVERGED_S, PLANES, unavailable_reason
 from tests.support.registry import Registry, served
 
 pytestmark = [
     pytest.mark.process,
-    pytest.mark.skipif(podman.IS_WANTED, reason="Podman cannot remove containers on a full disk"),
+    pytest.mark.skipif(podman.IS_ENABLED, reason="Podman cannot remove containers on a full disk"),
 ]
 
 MIB = 1 << 20
@@ -85,7 +85,7 @@ class SmallNode:
 
 @pytest.fixture(scope="module")
 def shared_node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SmallNode]:
-    if reason := why_not("containers"):
+    if reason := unavailable_reason("containers"):
         pytest.skip(reason)
     directory = tmp_path_factory.mktemp("disk")
     with dockerd(disk_bytes=DISK_BYTES) as docker:

@@ -24,7 +24,7 @@ from skep.worker.engine.docker.adapters.files import RUN_DIR, unmount_tmpfs
 from skep.worker.engine.docker.core.description import DockerNotes
 from tests.e2e.dockerbench import Bench, assignment, eventually, on_bench
 from tests.support import podman
-from tests.support.dockerd import BUSYBOX, Dockerd, dockerd, why_not
+from tests.support.dockerd import BUSYBOX, Dockerd, dockerd, unavailable_reason
 from tests.unit.worker.test_main import agent_process, fake_leader, until
 
 pytestmark = pytest.mark.process
@@ -35,7 +35,7 @@ FAST = HealthCheck(interval_ns=SECOND_NS // 10)
 
 @pytest.fixture(scope="module")
 def docker() -> Iterator[Dockerd]:
-    if reason := why_not():
+    if reason := unavailable_reason():
         pytest.skip(reason)
     with dockerd() as engine:
         check = 'HEALTHCHECK CMD ["test", "-e", "/run/secrets/pw"]'
@@ -119,7 +119,7 @@ def test_unavailable_engine_is_withdrawn_until_it_returns(
 ) -> None:
     monkeypatch.setattr(description, "DOCKER_PERIOD_S", 0.02)
     monkeypatch.setattr(description, "DOCKER_OUTAGE_S", 0.5)
-    monkeypatch.setattr(api, "READ_DEADLINE_S", 10.0 if podman.IS_WANTED else 0.5)
+    monkeypatch.setattr(api, "READ_DEADLINE_S", 10.0 if podman.IS_ENABLED else 0.5)
 
     async def body(bench: Bench) -> None:
         output: list[DockerNotes] = []

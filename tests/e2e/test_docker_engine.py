@@ -41,7 +41,14 @@ from tests.e2e.dockerbench import (
     on_bench,
 )
 from tests.support import podman
-from tests.support.dockerd import BUSYBOX, GLIBC, Dockerd, busybox_files, dockerd, why_not
+from tests.support.dockerd import (
+    BUSYBOX,
+    GLIBC,
+    Dockerd,
+    busybox_files,
+    dockerd,
+    unavailable_reason,
+)
 from tests.support.local_cluster import is_alive
 from tests.support.netns import run_in
 
@@ -68,7 +75,7 @@ sysctl net.ipv4.conf
 @pytest.fixture(scope="session")
 def docker() -> Iterator[Dockerd]:
     """A dockerd with live-restore."""
-    if reason := why_not():
+    if reason := unavailable_reason():
         pytest.skip(reason)
     with dockerd() as engine:
         yield engine
@@ -77,7 +84,7 @@ def docker() -> Iterator[Dockerd]:
 @pytest.fixture
 def mortal_docker() -> Iterator[Dockerd]:
     """A dockerd without live-restore, so its containers stop when it does."""
-    if reason := why_not():
+    if reason := unavailable_reason():
         pytest.skip(reason)
     with dockerd(has_live_restore=False) as engine:
         yield engine
@@ -88,11 +95,11 @@ def test_task_runs_exits_and_is_removed(tmp_path: Path, docker: Dockerd) -> None
         await bench.engine.prepare(assignment("t1", "sh", "-c", "echo hi; exit 3"), NODE)
         assert docker.inspect("web.3.t1")["State"]["Status"] == "created"
         await bench.engine.start(T1)
-        exit_ = await bench.ended("t1")
+        exit_ = await bench.wait_for_exit("t1")
         assert (exit_.exit_code, exit_.reason) == (3, "exit code 3")
         assert bench.output("t1") == "hi\n"
         await bench.engine.remove(T1)
-        assert bench.ours() == []
+        assert bench.container_names() == []
         assert not (bench.places.directory / "t1").exists()
 
     on_bench(tmp_path, docker, body)
@@ -110,7 +117,7 @@ def test_container_has_hosts_dns_environment_and_address(tmp_path: Path, docker:
             env=(("SLOT", "{{.Task.Slot}}"),),
             working_dir="/tmp",
         )
-        await bench.ended("t1")
+        await bench.wait_for_exit("t1")
         output = bench.output("t1")
         assert f"{ADDRESS}\tt1\n" in output
         assert "10.9.9.9\tdb\n" in output
@@ -127,7 +134,7 @@ def test_container_has_hosts_dns_environment_and_address(tmp_path: Path, docker:
             on_network=True,
             container=container,
         )
-        assert (await bench.ended("t2")).exit_code == 0, bench.output("t2")
+        assert (await bench.wait_for_exit("t2")).exit_code == 0, bench.output("t2")
         assert {line.split()[0] for line in bench.output("t2").splitlines()} == {
             ADDRESS,
             "10.9.9.9",
@@ -145,7 +152,7 @@ def test_a_container_never_runs_without_its_network(tmp_path: Path, docker: Dock
         assert docker.inspect("web.3.t1")["State"]["Status"] == "created"
         await bench.engine.stop(T1)
         await bench.engine.remove(T1)
-        assert bench.ours() == []
+        assert bench.container_names() == []
 
     on_bench(tmp_path, docker, body)
 
@@ -182,16 +189,16 @@ def test_stop_sends_signal_then_kills(tmp_path: Path, docker: Dockerd) -> None:
     async def body(bench: Bench) -> None:
         polite = "trap 'echo bye; exit 0' USR1; echo up; while :; do sleep 0.01; done"
         await bench.run("t1", "sh", "-c", polite, stop_signal="SIGUSR1", grace_s=30.0)
-        await bench.output_has("t1", "up")
+        await bench.wait_for_output("t1", "up")
         await bench.engine.stop(T1)
-        assert (await bench.ended("t1")).exit_code == 0
+        assert (await bench.wait_for_exit("t1")).exit_code == 0
         assert "bye" in bench.output("t1")
 
         stubborn = "trap '' TERM; echo up; while :; do sleep 0.01; done"
         await bench.run("t2", "sh", "-c", stubborn, grace_s=0.2, on_network=True)
-        await bench.output_has("t2", "up")
+        await bench.wait_for_output("t2", "up")
         await bench.engine.stop(TaskId("t2"))
-        assert (await bench.ended("t2")).exit_code == 137
+        assert (await bench.wait_for_exit("t2")).exit_code == 137
         assert bench.network.attached == set()
         # Stopping is idempotent, and accepts unknown tasks.
         await bench.engine.stop(TaskId("t2"))
@@ -206,14 +213,14 @@ def test_image_stop_signal_is_used(tmp_path: Path, docker: Dockerd) -> None:
         docker.build_image(image, f"FROM {BUSYBOX}", "STOPSIGNAL SIGQUIT")
         line = "trap 'exit 7' QUIT; echo up; while :; do sleep 0.01; done"
         await bench.run("t1", "sh", "-c", line, image=image, grace_s=30.0)
-        await bench.output_has("t1", "up")
+        await bench.wait_for_output("t1", "up")
         await bench.engine.stop(T1)
-        assert (await bench.ended("t1")).exit_code == 7
+        assert (await bench.wait_for_exit("t1")).exit_code == 7
         # It also applies once the service no longer specifies a signal.
         await bench.run("t2", "sh", "-c", line, image=image, stop_signal="SIGKILL", grace_s=0.01)
-        await bench.output_has("t2", "up")
+        await bench.wait_for_output("t2", "up")
         await bench.engine.stop(TaskId("t2"), StopPolicy(signal="", grace_ns=30 * SECOND_NS))
-        assert (await bench.ended("t2")).exit_code == 7
+        assert (await bench.wait_for_exit("t2")).exit_code == 7
 
     on_bench(tmp_path, docker, body)
 
@@ -222,7 +229,7 @@ def test_external_removal_is_reported_as_kill(tmp_path: Path, docker: Dockerd) -
     async def body(bench: Bench) -> None:
         await bench.run("t1", *SLEEP, on_network=True)
         docker.call("DELETE", "/containers/web.3.t1?force=1")
-        exit_ = await bench.ended("t1")
+        exit_ = await bench.wait_for_exit("t1")
         assert exit_.exit_code == 137
         assert bench.network.attached == set()
         await bench.engine.remove(T1)
@@ -235,11 +242,11 @@ def test_external_stop_is_reported(tmp_path: Path, docker: Dockerd) -> None:
         await bench.run(
             "t1", "sh", "-c", "trap 'exit 3' TERM; echo up; while :; do sleep 0.01; done"
         )
-        await bench.output_has("t1", "up")
+        await bench.wait_for_output("t1", "up")
         docker.call("POST", "/containers/web.3.t1/stop")
-        exit_ = await bench.ended("t1")
+        exit_ = await bench.wait_for_exit("t1")
         assert exit_.exit_code == 3
-        if not podman.IS_WANTED:  # Podman does not report that a container was stopped.
+        if not podman.IS_ENABLED:  # Podman does not report that a container was stopped.
             assert "the Docker engine sent SIGTERM" in exit_.reason
 
     on_bench(tmp_path, docker, body)
@@ -268,7 +275,7 @@ def test_out_of_memory_is_reported(tmp_path: Path, docker: Dockerd) -> None:
     async def body(bench: Bench) -> None:
         limits = Resources(memory_bytes=16 << 20)
         await bench.run("t1", "tail", "/dev/zero", limits=limits)
-        exit_ = await bench.ended("t1")
+        exit_ = await bench.wait_for_exit("t1")
         assert exit_.exit_code == 137
         # A busy engine may miss the OOM event, in which case the reason is reported as probable.
         assert exit_.reason.endswith("out of memory: its limit is 16777216 bytes (OOM)")
@@ -317,7 +324,7 @@ def test_restarted_agent_adopts_existing_containers(tmp_path: Path, docker: Dock
             "waits": ExistingState.RUNNING,
         }
         await bench.engine.stop(TaskId("runs"))
-        assert (await bench.ended("runs")).exit_code == 137
+        assert (await bench.wait_for_exit("runs")).exit_code == 137
 
     on_bench(tmp_path, docker, body)
 
@@ -328,7 +335,7 @@ def test_interrupted_operations_are_redone(tmp_path: Path, docker: Dockerd) -> N
         first = docker.inspect("web.3.t1")["Id"]
         await bench.engine.prepare(assignment("t1", "true", on_network=True), NODE)
         assert docker.inspect("web.3.t1")["Id"] != first
-        assert len(bench.ours()) == 1
+        assert len(bench.container_names()) == 1
         # The container started, but the agent died before recording it.
         record = bench.places.directory / "t1" / "container.json"
         before = record.read_text()
@@ -337,7 +344,7 @@ def test_interrupted_operations_are_redone(tmp_path: Path, docker: Dockerd) -> N
         record.write_text(before)
         await bench.restart()
         await bench.engine.start(T1)
-        assert (await bench.ended("t1")).exit_code == 0
+        assert (await bench.wait_for_exit("t1")).exit_code == 0
 
         # The container was removed while the agent was down.
         await bench.engine.prepare(assignment("t2", *SLEEP), NODE)
@@ -382,7 +389,7 @@ def test_interrupted_start_is_redone(tmp_path: Path, docker: Dockerd) -> None:
     async def body(bench: Bench) -> None:
         await bench.engine.prepare(assignment("t1", *SLEEP, on_network=True), NODE)
         container = docker.inspect("web.3.t1")["Id"]
-        (docker.folder / "exec" / "runtime-runc" / "moby" / container).mkdir(parents=True)
+        (docker.directory / "exec" / "runtime-runc" / "moby" / container).mkdir(parents=True)
         await bench.engine.start(T1)
         assert docker.inspect(container)["State"]["Running"]
 
@@ -400,9 +407,9 @@ def test_exit_missed_by_podman_is_detected(tmp_path: Path, docker: Dockerd) -> N
         for pid in (*holders, container["State"]["Pid"]):
             os.kill(pid, signal.SIGKILL)
         await bench.engine.stop(T1)
-        assert (await bench.ended("t1")).exit_code == 137
+        assert (await bench.wait_for_exit("t1")).exit_code == 137
         await bench.engine.remove(T1)
-        assert bench.ours() == []
+        assert bench.container_names() == []
 
     on_bench(tmp_path, docker, body)
 
@@ -448,7 +455,7 @@ def test_listing_skips_tasks_being_prepared(tmp_path: Path, docker: Dockerd) -> 
         await bench.engine.prepare(assignment("t1", *SLEEP), NODE)
         await bench.engine.close()
         (bench.places.directory / "t1" / "container.json").unlink()
-        bench.renew()
+        bench.recreate_engine()
         # The container exists, but is not recorded until preparation finishes.
         bench.engine._tasks.preparing[T1] = 0.0
         assert list(await bench.engine.existing()) == []
@@ -481,7 +488,7 @@ def test_canceled_preparation_leaks_nothing(
         resume.set()
         await bench.engine.stop(T1)
         await bench.engine.remove(T1)
-        assert bench.ours() == []
+        assert bench.container_names() == []
         assert list(bench.places.links.glob(f"{container}*")) == []
 
     on_bench(tmp_path, docker, body)
@@ -516,7 +523,7 @@ def test_container_created_after_cancellation_is_removed(
         resume.set()
         await asyncio.wait(creations)
         await removing
-        assert bench.ours() == []
+        assert bench.container_names() == []
 
     on_bench(tmp_path, docker, body)
 
@@ -553,7 +560,7 @@ def test_start_failure_reports_cause(
         assert str(caught.value) == said
         await bench.engine.stop(T1)
         await bench.engine.remove(T1)
-        assert bench.ours() == []
+        assert bench.container_names() == []
 
     on_bench(tmp_path, docker, body)
 
@@ -565,7 +572,7 @@ def test_start_failure_reports_cause(
         (("/etc/passwd",), "/etc/f", '"/etc/passwd" in the image is not executable'),
         pytest.param(
             *(SLEEP, "/etc", " at /etc: one is a directory and the other is a file"),
-            marks=pytest.mark.skipif(podman.IS_WANTED, reason="Podman only reports this at start"),
+            marks=pytest.mark.skipif(podman.IS_ENABLED, reason="Podman only reports this at start"),
         ),
         (SLEEP, "/new/folder/f", ""),
     ],
@@ -589,7 +596,7 @@ def test_waiting_task_reports_start_failure_during_preparation(
             await bench.engine.start(T1)
         await bench.engine.stop(T1)
         await bench.engine.remove(T1)
-        assert bench.ours() == []
+        assert bench.container_names() == []
 
     on_bench(tmp_path, docker, body)
 
@@ -612,7 +619,7 @@ def test_unsupported_settings_are_rejected_before_start(
         spec = ContainerSpec(network_mode="none", **container)
         with pytest.raises(Rejected, match=said):
             await bench.engine.prepare(assignment("t1", *SLEEP, container=spec), NODE)
-        assert bench.ours() == []
+        assert bench.container_names() == []
 
     on_bench(tmp_path, docker, body)
 
@@ -637,7 +644,7 @@ def test_supported_settings_are_checked_only_once(
         ]
         await asyncio.gather(*(bench.engine.prepare(item, NODE) for item in tasks))
         await bench.engine.start(T1)
-        assert sorted(bench.ours()) == ["web.3.t1", "web.3.t2"]
+        assert sorted(bench.container_names()) == ["web.3.t1", "web.3.t2"]
         assert len([name for name in created if name.endswith(PREFLIGHT_SUFFIX)]) == 1
 
     on_bench(tmp_path, docker, body)
@@ -655,14 +662,14 @@ def test_configs_and_secrets_are_files(tmp_path: Path, docker: Dockerd) -> None:
                 FileReference(name="key", id="key", target="/etc/key", mode=0o400),
             ),
         )
-        bench.give("conf", b"one\n")
+        bench.provide_file("conf", b"one\n")
         with pytest.raises(Retryable, match="secret pw has not been received yet"):
             await bench.engine.prepare(task, NODE)
-        bench.give("pw", b"two\n", FileKind.SECRET)
-        bench.give("key", b"three\n", FileKind.SECRET)
+        bench.provide_file("pw", b"two\n", FileKind.SECRET)
+        bench.provide_file("key", b"three\n", FileKind.SECRET)
         await bench.engine.prepare(task, NODE)
         await bench.engine.start(T1)
-        output = await bench.output_has("t1", "Read-only file system")
+        output = await bench.wait_for_output("t1", "Read-only file system")
         assert output.startswith("/conf 640 7 8\n/etc/key 400 0 0\none\ntwo\nthree\n")
         ensure_tmpfs(bench.places.secrets)
         secrets = sorted((bench.places.secrets / "t1").iterdir())
@@ -681,7 +688,7 @@ def test_cleanup_of_failed_attempt_does_not_affect_retry(tmp_path: Path, docker:
         task = assignment("t1", "sleep", "1000", secrets=secrets, on_network=True)
         with pytest.raises(Retryable, match="has not been received yet"):
             await bench.engine.prepare(task, NODE)
-        bench.give("pw", b"two", FileKind.SECRET)
+        bench.provide_file("pw", b"two", FileKind.SECRET)
         await bench.engine.prepare(task, NODE)
         assert bench.network.attached == {"t1"}
         await bench.engine.start(T1)
@@ -723,7 +730,7 @@ def test_volumes_are_created_and_retained(tmp_path: Path, docker: Dockerd) -> No
         line = "echo x >>/data/f; cat /data/f; touch /made/file; mount | grep -c ' /mem '"
         for task_id in ("t1", "t2"):
             await bench.run(task_id, "sh", "-c", line, mounts=mounts)
-            assert (await bench.ended(task_id)).exit_code == 0
+            assert (await bench.wait_for_exit(task_id)).exit_code == 0
             await bench.engine.remove(TaskId(task_id)) if task_id == "t1" else None
         assert bench.output("t2") == "x\nx\n1\n"
         await bench.engine.remove(TaskId("t2"))
@@ -764,7 +771,7 @@ def test_shared_volume_is_initialized_like_local_volume(tmp_path: Path, docker: 
         line = "cat /data/f; stat -c %u:%g:%a /data; echo y >/data/f"
         for task_id in ("t1", "t2"):
             await bench.run(task_id, "sh", "-c", line, mounts=mounts, image=image)
-            assert (await bench.ended(task_id)).exit_code == 0, bench.output(task_id)
+            assert (await bench.wait_for_exit(task_id)).exit_code == 0, bench.output(task_id)
         assert [bench.output(name) for name in ("t1", "t2")] == ["x\n7:8:750\n", "y\n7:8:750\n"]
         assert (tmp_path / "volumes/data/f").read_text() == "y\n"
 
@@ -780,7 +787,7 @@ def test_shared_volume_is_initialized_like_local_volume(tmp_path: Path, docker: 
         data.rename(tmp_path / "volumes/moved")
         data.symlink_to(host)
         await bench.engine.start(TaskId("t3"))
-        await bench.ended("t3")
+        await bench.wait_for_exit("t3")
         assert bench.output("t3") == "y\n"
         await bench.engine.remove(TaskId("t3"))
 
@@ -812,7 +819,7 @@ def test_mounts_match_the_spec(tmp_path: Path, docker: Dockerd) -> None:
         )
         line = "mount | grep ' /small ' | cut -d' ' -f5; stat -c %a /mem; echo x >/mem/f"
         await bench.run("t1", "sh", "-c", line, mounts=mounts, user="nobody")
-        assert (await bench.ended("t1")).exit_code == 0, bench.output("t1")
+        assert (await bench.wait_for_exit("t1")).exit_code == 0, bench.output("t1")
         assert bench.output("t1") == "tmpfs\n1777\n"
         assert docker.get("/volumes/small")["Labels"] == {"owner": "web"}
 
@@ -881,12 +888,12 @@ def test_tasks_survive_dockerd_restarts(tmp_path: Path, docker: Dockerd) -> None
         Path(f"/proc/{pid}/root/stop").touch()
         await eventually(lambda: not Path(f"/proc/{pid}").exists())
         docker.start()
-        exit_ = await bench.ended("t2")
+        exit_ = await bench.wait_for_exit("t2")
         assert exit_.exit_code == 5
         await eventually(lambda: bench.engine.watch.unavailable_since is None)
         assert await bench.engine.probe(T1, HealthCheck(test=("CMD", "true"))) is None
         await bench.engine.stop(T1)
-        await bench.ended("t1")
+        await bench.wait_for_exit("t1")
 
         # The agent starts while dockerd is down.
         await bench.run("t4", *SLEEP)
@@ -895,7 +902,7 @@ def test_tasks_survive_dockerd_restarts(tmp_path: Path, docker: Dockerd) -> None
         assert existing[TaskId("t4")] is ExistingState.RUNNING
         docker.start()
         docker.call("DELETE", "/containers/web.3.t4?force=1")
-        assert (await bench.ended("t4")).exit_code == 137
+        assert (await bench.wait_for_exit("t4")).exit_code == 137
 
     on_bench(tmp_path, docker, body)
 
@@ -908,13 +915,13 @@ def test_containers_stopped_with_dockerd_report_cause(
     async def body(bench: Bench) -> None:
         line = "trap 'exit 0' TERM; echo up; while :; do sleep 0.01; done"
         await bench.run("t1", "sh", "-c", line)
-        await bench.output_has("t1", "up")
+        await bench.wait_for_output("t1", "up")
         mortal_docker.kill(number)
         if number is signal.SIGTERM:
             # dockerd may never return, so the task must be reported as exited now.
-            await bench.ended("t1")
+            await bench.wait_for_exit("t1")
         mortal_docker.start()
-        exit_ = await bench.ended("t1")
+        exit_ = await bench.wait_for_exit("t1")
         assert exit_.exit_code == 137 or exit_.is_interrupted
         assert "without live-restore" in exit_.reason
 

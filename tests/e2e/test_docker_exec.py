@@ -18,7 +18,7 @@ from skep.errors import Rejected
 from skep.netproxy.kernel.bpf.adapters import cgroup
 from skep.worker.engine.protocol import Execution
 from tests.e2e.dockerbench import Bench, eventually, on_bench
-from tests.support.dockerd import Dockerd, dockerd, why_not
+from tests.support.dockerd import Dockerd, dockerd, unavailable_reason
 from tests.support.local_cluster import is_alive
 
 pytestmark = pytest.mark.process
@@ -29,13 +29,13 @@ SLEEP = ("sleep", "1000")
 
 @pytest.fixture(scope="module")
 def docker() -> Iterator[Dockerd]:
-    if reason := why_not():
+    if reason := unavailable_reason():
         pytest.skip(reason)
     with dockerd() as engine:
         yield engine
 
 
-async def whole(running: Execution) -> tuple[int | None, bytes, bytes]:
+async def collect_output(running: Execution) -> tuple[int | None, bytes, bytes]:
     """Read an execution to its end, and return its exit code, stdout and stderr."""
     parts = {stream: b"" for stream in LogStream}
     while (output := await running.receive()).exit_code is None:
@@ -52,9 +52,9 @@ def test_exec_returns_output_and_exit_code(tmp_path: Path, docker: Dockerd) -> N
         spec = ExecSpec(
             argv=("sh", "-c", line), user="65534", working_dir="/tmp", env=(("MORE", "more"),)
         )
-        result = await whole(await bench.engine.exec(T1, spec))
+        result = await collect_output(await bench.engine.exec(T1, spec))
         assert result == (7, b"task more\n/tmp\n65534\n", b"oops\n")
-        code, *streams = await whole(await bench.engine.exec(T1, ExecSpec(argv=("nope",))))
+        code, *streams = await collect_output(await bench.engine.exec(T1, ExecSpec(argv=("nope",))))
         assert code in (126, 127)
         assert b"nope" in b"".join(streams)
 
@@ -66,7 +66,7 @@ def test_exec_forwards_stdin_and_eof(tmp_path: Path, docker: Dockerd) -> None:
         await bench.run("t1", *SLEEP)
         data = os.urandom(1 << 20)
         running = await bench.engine.exec(T1, ExecSpec(argv=("cat",), has_input=True))
-        reading = asyncio.ensure_future(whole(running))
+        reading = asyncio.ensure_future(collect_output(running))
         await running.send(data)
         await running.end_input()
         code, stdout, _ = await reading
@@ -83,7 +83,7 @@ def test_exec_with_terminal(tmp_path: Path, docker: Dockerd) -> None:
         spec = ExecSpec(argv=("sh",), is_tty=True, has_input=True, size=size)
         running = await bench.engine.exec(T1, spec)
         await running.send(b"stty size; exit 5\n")
-        code, stdout, _ = await whole(running)
+        code, stdout, _ = await collect_output(running)
         assert code == 5
         assert b"33 77" in stdout
 
@@ -122,7 +122,7 @@ def archive(*members: tuple[str, str, bytes]) -> bytes:
 async def copy_in(bench: Bench, path: str, data: bytes) -> int | None:
     """Copy an archive into the task, and return 0 or the engine's HTTP status."""
     copying = bench.engine.start_operation(TaskJob(task="t1", action=TaskAction.WRITE, path=path))
-    reading = asyncio.ensure_future(whole(copying))
+    reading = asyncio.ensure_future(collect_output(copying))
     await copying.send(data)
     await copying.end_input()
     return (await reading)[0]
@@ -136,18 +136,22 @@ def test_copied_files_stay_inside_container(tmp_path: Path, docker: Dockerd) -> 
     async def body(bench: Bench) -> None:
         await bench.run("t1", *SLEEP)
         inside = f"mkdir -p {outside} && ln -s {outside} /tmp/a && ln -s /../..{outside} /tmp/b"
-        result = await whole(await bench.engine.exec(T1, ExecSpec(argv=("sh", "-c", inside))))
+        result = await collect_output(
+            await bench.engine.exec(T1, ExecSpec(argv=("sh", "-c", inside)))
+        )
         assert result == (0, b"", b"")
         for number, path in enumerate(("/tmp/a", "/tmp/b", f"/tmp/../../../..{outside}")):
             assert await copy_in(bench, path, archive((f"f{number}", "", b"hello"))) == 0
         tricky = archive(("c", str(outside), b""), ("c/f3", "", b"hello"))
         await copy_in(bench, "/tmp", tricky)
         assert await copy_in(bench, "/nope", archive(("f", "", b"hello"))) == 404
-        listing = await whole(await bench.engine.exec(T1, ExecSpec(argv=("ls", str(outside)))))
+        listing = await collect_output(
+            await bench.engine.exec(T1, ExecSpec(argv=("ls", str(outside))))
+        )
         assert {b"f0", b"f1", b"f2"} <= set(listing[1].split())
 
         job = TaskJob(task="t1", action=TaskAction.READ, path=f"{outside}/f0")
-        code, stdout, _ = await whole(bench.engine.start_operation(job))
+        code, stdout, _ = await collect_output(bench.engine.start_operation(job))
         assert code == 0
         assert b"hello" in stdout
 
@@ -181,7 +185,7 @@ def test_processes_are_listed_without_environments(tmp_path: Path, docker: Docke
 def test_exec_in_stopped_task_is_rejected(tmp_path: Path, docker: Dockerd) -> None:
     async def body(bench: Bench) -> None:
         await bench.run("t1", "true")
-        await bench.ended("t1")
+        await bench.wait_for_exit("t1")
         with pytest.raises(Rejected, match="is not running"):
             await bench.engine.exec(T1, ExecSpec(argv=("true",)))
 

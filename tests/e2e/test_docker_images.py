@@ -30,7 +30,7 @@ from skep.domain.spec.service import Resources
 from skep.runtime.disk import RealDisk
 from skep.runtime.env import Stream
 from tests.e2e.dockerbench import assignment
-from tests.support.dockerd import Dockerd, dockerd, why_not
+from tests.support.dockerd import Dockerd, dockerd, unavailable_reason
 from tests.support.images import make_image
 from tests.support.registry import Registry, serving
 from tests.unit.worker.fakes import FakeLeader
@@ -45,7 +45,7 @@ SCRIPT = "{ tail /dev/zero; } 2>/dev/null; echo ready; exec sleep 1000"
 
 @pytest.fixture(scope="module")
 def docker() -> Iterator[Dockerd]:
-    if reason := why_not():
+    if reason := unavailable_reason():
         pytest.skip(reason)
     with dockerd() as engine:
         yield engine
@@ -58,13 +58,15 @@ def free_port() -> int:
         return port
 
 
-def scraped(port: int) -> list[str]:
+def scrape_metrics(port: int) -> list[str]:
     with urllib.request.urlopen(f"http://127.0.0.1:{port}/metrics", timeout=10) as response:
         return [line for line in response.read().decode().splitlines() if line[:1] != "#"]
 
 
-def assigned(of: Assignment) -> Assignment:
-    return replace(of, task=replace(of.task, status=TaskStatus(state=TaskState.ASSIGNED)))
+def as_assigned(original: Assignment) -> Assignment:
+    return replace(
+        original, task=replace(original.task, status=TaskStatus(state=TaskState.ASSIGNED))
+    )
 
 
 def message(leader: FakeLeader) -> str:
@@ -92,7 +94,7 @@ def test_private_image_pull_progress_metrics_and_logs(tmp_path: Path, docker: Do
         await until("the task is running", lambda: leader.is_in("t1", TaskState.RUNNING))
         record = json.loads((tmp_path / "agent" / "images.json").read_text())
         assert [entry["id"] for entry in record["images"]] == [image.id]
-        lines = await asyncio.to_thread(scraped, metrics)
+        lines = await asyncio.to_thread(scrape_metrics, metrics)
         labels = '{service="web",slot="3",task="t1"}'
         samples = dict(line.rsplit(" ", 1) for line in lines if labels in line)
         assert float(samples[f"skep_task_memory_bytes{labels}"]) > 0
@@ -114,7 +116,7 @@ def test_private_image_pull_progress_metrics_and_logs(tmp_path: Path, docker: Do
         async with serving(registry):
             name = registry.put("team/web", "1", image)
             limits = Resources(memory_bytes=32 << 20)
-            leader.assignments = {T1: assigned(assignment("t1", image=name, limits=limits))}
+            leader.assignments = {T1: as_assigned(assignment("t1", image=name, limits=limits))}
             listener = await leader.serve()
             changes = {"docker": docker.url, "metrics": f"127.0.0.1:{metrics}"}
             with agent_process(tmp_path, managers=[listener.address], **changes) as agent:
@@ -127,7 +129,7 @@ def test_private_image_pull_progress_metrics_and_logs(tmp_path: Path, docker: Do
                 await until("the logs arrive", lambda: bytes(output) == b"ready")
                 await until("a kill is reported", lambda: leader.stored[T1].memory_kills == 1)
                 kills = 'skep_task_memory_kills_total{service="web",slot="3",task="t1"} 1.0'
-                assert kills in await asyncio.to_thread(scraped, metrics)
+                assert kills in await asyncio.to_thread(scrape_metrics, metrics)
                 await leader.set_desired_state("t1", DesiredState.REMOVE)
                 await until("the task has stopped", lambda: leader.is_in("t1", TaskState.SHUTDOWN))
                 await until("the container is removed", lambda: docker.containers() == [])

@@ -21,7 +21,7 @@ from skep.worker.adapters.filling import READY, STAGING_PREFIX, ConfinedFiller
 from skep.worker.storage.core.driver import MountSource
 from tests.e2e.dockerbench import NODE, Bench, assignment, on_bench
 from tests.support import podman
-from tests.support.dockerd import BUSYBOX, Dockerd, busybox_files, dockerd, why_not
+from tests.support.dockerd import BUSYBOX, Dockerd, busybox_files, dockerd, unavailable_reason
 from tests.unit.worker.engine.process.adapters.harness import new_env
 
 pytestmark = pytest.mark.process
@@ -35,7 +35,9 @@ SHARED = replace(LOCAL, source="data", driver="shared")
 
 @pytest.fixture(scope="module")
 def docker() -> Iterator[Dockerd]:
-    if reason := why_not() or ("Podman populates volumes itself" if podman.IS_WANTED else ""):
+    if reason := unavailable_reason() or (
+        "Podman populates volumes itself" if podman.IS_ENABLED else ""
+    ):
         pytest.skip(reason)
     directory, file, link = map(tarfile.TarInfo, ("data", "data/f", "data/link"))
     directory.type, directory.mode, directory.uid, directory.gid = tarfile.DIRTYPE, 0o2750, 7, 8
@@ -59,7 +61,7 @@ def list_no_copy(bench: Bench, container: str) -> list[bool]:
 async def show(bench: Bench, task_id: str, mount: Mount) -> tuple[str, bool]:
     """Return what a task sees in a volume, and whether the engine was told not to populate it."""
     await bench.run(task_id, *SHOW, mounts=(mount,), image=IMAGE)
-    await bench.ended(task_id)
+    await bench.wait_for_exit(task_id)
     return bench.output(task_id), list_no_copy(bench, bench.name(task_id))[0]
 
 
@@ -76,7 +78,7 @@ def test_the_engine_populates_only_private_volumes(tmp_path: Path, docker: Docke
         )
         tasks = (show(bench, f"t{number}", mount) for number, mount in enumerate(mounts))
         assert await asyncio.gather(*tasks) == [(POPULATED, True)] * len(mounts)
-        assert len(bench.ours()) == len(mounts)
+        assert len(bench.container_names()) == len(mounts)
         assert len(docker.get("/volumes")["Volumes"]) == 3
         assert await show(bench, "private", anonymous) == (POPULATED, False)
         for number in range(len(mounts)):
@@ -145,7 +147,7 @@ def test_preparing_creates_no_mount_points_in_volumes(tmp_path: Path, docker: Do
 
 
 def test_interrupted_copies_are_completed_without_overwriting(tmp_path: Path) -> None:
-    if reason := why_not():
+    if reason := unavailable_reason():
         pytest.skip(reason)
     image, volume = tmp_path / "image", tmp_path / "volume"
     staged = volume / "interrupted" / READY

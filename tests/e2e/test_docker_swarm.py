@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from tests.support import podman
-from tests.support.dockerd import BUSYBOX, Dockerd, busybox_files, why_not
+from tests.support.dockerd import BUSYBOX, Dockerd, busybox_files, unavailable_reason
 from tests.support.local_cluster import eventually
 from tests.support.netns import lab, needs_namespaces
 from tests.support.onemachine import Host
@@ -22,8 +22,8 @@ from tests.support.onemachine import Host
 pytestmark = [
     pytest.mark.process,
     needs_namespaces(),
-    pytest.mark.skipif(bool(why_not()), reason=why_not()),
-    pytest.mark.skipif(podman.IS_WANTED, reason="Podman does not support Swarm mode"),
+    pytest.mark.skipif(bool(unavailable_reason()), reason=unavailable_reason()),
+    pytest.mark.skipif(podman.IS_ENABLED, reason="Podman does not support Swarm mode"),
     pytest.mark.skipif(
         not os.environ.get("SKEP_TEST_SWARM"), reason="run by 'make test SUITE=docker'"
     ),
@@ -48,7 +48,7 @@ def host(tmp_path: Path) -> Iterator[Host]:
             docker.remove()
 
 
-def found_swarm(host: Host) -> dict[str, Any]:
+def create_swarm(host: Host) -> dict[str, Any]:
     """Create a Swarm with the single-service stack "shop", and return the service's spec."""
     docker = host.docker
     docker.make_image(IMAGE, busybox_files(), "ENV PATH=/bin")
@@ -114,10 +114,10 @@ def settings(docker: Dockerd) -> dict[str, Any]:
 
 
 def test_service_migrates_with_its_data_on_shared_engine(host: Host) -> None:
-    docker, spec = host.docker, found_swarm(host)
+    docker, spec = host.docker, create_swarm(host)
     eventually(lambda: len(running(docker)) == 1, SOON_S, "Swarm runs the service")
     before = settings(docker)
-    host.found()
+    host.bootstrap()
     moved = host.root / "moved"
     host.skep("import", "swarm", "--secrets", str(moved))
 

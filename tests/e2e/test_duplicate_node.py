@@ -62,7 +62,7 @@ def test_duplicate_is_rejected_until_admin_accepts_it(tmp_path: Path) -> None:
         address = copy_node(config.parent, copy)
 
         def is_w1(state: NodeState) -> bool:
-            return cluster.is_led() and cluster.sdk.nodes.get("w1").state is state
+            return cluster.has_leader() and cluster.sdk.nodes.get("w1").state is state
 
         with agent_of(copy) as log:
             eventually(lambda: REJECTED in log.read_text(), WITHIN_S, "the copy is rejected")

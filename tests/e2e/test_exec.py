@@ -13,7 +13,7 @@ import termios
 
 import pytest
 
-from skep.client import NotFound, Refused, sync
+from skep.client import FailedPrecondition, NotFound, sync
 from skep.domain.messages.execution import ExecSpec
 from skep.domain.rows.objects import TASK_UIDS
 from skep.domain.spec.service import RunSpec, ServiceSpec, TaskSpec
@@ -27,13 +27,13 @@ def managers(cluster: LocalCluster) -> list[str]:
 
 
 def exec_(
-    cluster: LocalCluster, *words: str, given: bytes = b""
+    cluster: LocalCluster, *words: str, stdin: bytes = b""
 ) -> subprocess.CompletedProcess[bytes]:
     return subprocess.run(
         [sys.executable, "-m", "skep.cli.main", "exec", *words],
         env=cluster.environ,
         cwd=ROOT,
-        input=given,
+        input=stdin,
         capture_output=True,
         timeout=30.0,
         check=False,
@@ -49,7 +49,7 @@ def test_exec_runs_in_task_environment(cluster: LocalCluster) -> None:
 
 def test_exec_forwards_stdin(cluster: LocalCluster) -> None:
     data = os.urandom(1 << 20)
-    result = exec_(cluster, "-i", "web.1", "cat", given=data)
+    result = exec_(cluster, "-i", "web.1", "cat", stdin=data)
     assert (result.returncode, result.stderr) == (0, b"")
     assert result.stdout == data
 
@@ -139,7 +139,7 @@ def test_sdk_streams_input_and_reports_errors(cluster: LocalCluster) -> None:
         execution.close()
         with pytest.raises(NotFound):
             sdk.tasks.exec("web.99", ExecSpec(argv=("true",)))
-        with pytest.raises(Refused):
+        with pytest.raises(FailedPrecondition):
             sdk.tasks.exec("web.1", ExecSpec(argv=("true",), user="nobody"))
 
 

@@ -44,7 +44,7 @@ def sdk(cluster: LocalCluster) -> Iterator[sync.Cluster]:
         yield connection
 
 
-def using(name: str, config: str, secret: str) -> ServiceSpec:
+def spec_using(name: str, config: str, secret: str) -> ServiceSpec:
     """Return a service with no replicas, which still keeps its config and secret in use."""
     run = RunSpec(
         image="app",
@@ -55,7 +55,7 @@ def using(name: str, config: str, secret: str) -> ServiceSpec:
     return ServiceSpec(name=name, task=TaskSpec(run=run, engine=DOCKER), replicas=0)
 
 
-def fed(cluster: LocalCluster, data: bytes, *words: str) -> str:
+def run_with_stdin(cluster: LocalCluster, data: bytes, *words: str) -> str:
     """Run `skep` with `data` on stdin, and return its combined output."""
     result = subprocess.run(
         [sys.executable, "-m", "skep.cli.main", *words],
@@ -76,8 +76,8 @@ def test_config_and_secret_lifecycle_survives_leader_failure(
     big = tmp_path / "big"
     big.write_bytes(bytes(range(256)) * 4000)
     id_ = cluster.skep("config", "create", "--label", "a=b", "conf", str(big)).strip()
-    fed(cluster, HIDDEN.encode(), "secret", "create", "key", "-")
-    service = sdk.services.create(using("web", "conf", "key"))
+    run_with_stdin(cluster, HIDDEN.encode(), "secret", "create", "key", "-")
+    service = sdk.services.create(spec_using("web", "conf", "key"))
     assert [use.id for use in service.spec.task.run.configs] == [id_]
 
     leader = cluster.leader()
@@ -107,10 +107,10 @@ def test_config_and_secret_lifecycle_survives_leader_failure(
 def test_secrets_are_never_exposed(cluster: LocalCluster, sdk: sync.Cluster) -> None:
     """This covers CLI output, events, the raw watch, metrics and all of the cluster's logs."""
     start_version = sdk.info().version
-    cli_output = fed(cluster, HIDDEN.encode(), "secret", "create", "hidden", "-")
+    cli_output = run_with_stdin(cluster, HIDDEN.encode(), "secret", "create", "hidden", "-")
     login = ("registry", "login", "-u", "me", "--password-stdin", "reg.example.com")
-    cli_output += fed(cluster, HIDDEN.encode(), *login)
-    sdk.services.create(using("user", _config(sdk), "hidden"))
+    cli_output += run_with_stdin(cluster, HIDDEN.encode(), *login)
+    sdk.services.create(spec_using("user", _config(sdk), "hidden"))
     for words in (
         ("secret", "inspect", "hidden"),
         ("secret", "inspect", "--pretty", "hidden"),

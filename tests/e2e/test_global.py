@@ -7,13 +7,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.test_returning_nodes import silent, status_of
+from tests.e2e.test_returning_nodes import status_of, suspended_agent
 from tests.support.local_cluster import LocalCluster, eventually
 
 WORKERS = {"w1", "w2", "w3"}
 
 
-def on(cluster: LocalCluster, revision: int = 0) -> set[str]:
+def nodes_with_task(cluster: LocalCluster, revision: int = 0) -> set[str]:
     """Return the nodes that run a task, optionally only of the given revision."""
     rows = cluster.running("each")
     assert len({row["node"] for row in rows}) == len(rows), rows
@@ -28,19 +28,19 @@ def test_global_service_tracks_eligible_nodes(cluster: LocalCluster, tmp_path: P
     create = ("service", "create", "--name", "each", "--mode", "global")
     cluster.skep(*create, "--update-monitor", "0s", "--", "sh", "-c", line)
     try:
-        assert on(cluster) == WORKERS
+        assert nodes_with_task(cluster) == WORKERS
         cluster.skep("node", "update", "w1", "--availability", "drain")
-        eventually(lambda: on(cluster) == {"w2", "w3"}, 30.0, "w1 has no task")
+        eventually(lambda: nodes_with_task(cluster) == {"w2", "w3"}, 30.0, "w1 has no task")
         cluster.skep("node", "update", "w1", "--availability", "active", "--label-add", "disk=ssd")
-        eventually(lambda: on(cluster) == WORKERS, 30.0, "w1 has a task again")
+        eventually(lambda: nodes_with_task(cluster) == WORKERS, 30.0, "w1 has a task again")
 
         cluster.skep("service", "update", "each", "--constraint-add", "node.labels.disk==ssd")
-        assert on(cluster) == {"w1"}
+        assert nodes_with_task(cluster) == {"w1"}
         cluster.skep("node", "update", "w2", "--label-add", "disk=ssd")
         cluster.skep("node", "update", "w1", "--label-rm", "disk")
-        eventually(lambda: on(cluster) == {"w2"}, 30.0, "the task follows the label")
+        eventually(lambda: nodes_with_task(cluster) == {"w2"}, 30.0, "the task follows the label")
         cluster.skep("service", "update", "each", "--constraint-rm", "node.labels.disk==ssd")
-        assert on(cluster) == WORKERS
+        assert nodes_with_task(cluster) == WORKERS
 
         half = str((os.cpu_count() or 1) / 2)
         full = ("--constraint", "node.hostname==w2", "--reserve-cpu", half)
@@ -51,19 +51,21 @@ def test_global_service_tracks_eligible_nodes(cluster: LocalCluster, tmp_path: P
         cluster.skep("service", "rm", "db")
         cluster.skep("service", "update", "each", "--reserve-cpu", "0")
 
-        with silent(cluster, "w3"):
+        with suspended_agent(cluster, "w3"):
             # The update does not wait for unreachable nodes.
             cluster.skep("service", "update", "each", "--force")
             revision = max(row["revision"] for row in cluster.running("each"))
-            assert on(cluster, revision) == {"w1", "w2"}
-        eventually(lambda: on(cluster, revision) == WORKERS, 60.0, "w3 has the new release")
+            assert nodes_with_task(cluster, revision) == {"w1", "w2"}
+        eventually(
+            lambda: nodes_with_task(cluster, revision) == WORKERS, 60.0, "w3 has the new release"
+        )
 
         cluster.kill("w3")
         eventually(lambda: status_of(cluster, "w3") == "down", 60.0, "w3 is down")
         cluster.skep("node", "rm", "w3")
-        eventually(lambda: on(cluster) == {"w1", "w2"}, 30.0, "w3 is removed")
+        eventually(lambda: nodes_with_task(cluster) == {"w1", "w2"}, 30.0, "w3 is removed")
         cluster.start("w3")
-        eventually(lambda: on(cluster) == WORKERS, 60.0, "w3 has joined")
+        eventually(lambda: nodes_with_task(cluster) == WORKERS, 60.0, "w3 has joined")
     finally:
         cluster.skep("service", "rm", "each")
     for node in WORKERS:

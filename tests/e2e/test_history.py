@@ -29,17 +29,17 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
         yield started
 
 
-def highest(answer: GetHistoryResponse, measure: str) -> dict[str, float]:
+def peak_values(response: GetHistoryResponse, measure: str) -> dict[str, float]:
     """Return the maximum of each series of a metric, omitting series without nonzero data."""
     peaks = {}
-    for curve in answer.series:
+    for curve in response.series:
         values = [point for point in curve.points if point == point]
         if curve.measure == measure and any(values):
             peaks[curve.name] = max(values)
     return peaks
 
 
-def ask(cluster: LocalCluster, port: int) -> int:
+def request_status(cluster: LocalCluster, port: int) -> int:
     """Send a request with the test's Host header, and return its status, or 0 on failure."""
     node = cluster.workers()[0]["address"]
     connection = http.client.HTTPConnection(str(node), port, timeout=10)
@@ -53,15 +53,17 @@ def ask(cluster: LocalCluster, port: int) -> int:
 
 
 def test_ports_and_hosts_have_time_series(cluster: LocalCluster) -> None:
-    eventually(lambda: ask(cluster, HTTP_PORT) == 200, WITHIN_S)
+    eventually(lambda: request_status(cluster, HTTP_PORT) == 200, WITHIN_S)
 
     def has_series() -> bool:
         for port in (8080, HTTP_PORT):
-            assert ask(cluster, port) == 200
+            assert request_status(cluster, port) == 200
         ports = cluster.sdk.history.get(HistoryOf.PORTS, "demo_web", since_s=120, step_s=5)
         hosts = cluster.sdk.history.get(HistoryOf.HOSTS, HOST, since_s=120, step_s=5)
-        has_latency = highest(hosts, "p99").keys() == {HOST}
-        return has_latency and bool(highest(ports, "connections") and highest(hosts, "requests"))
+        has_latency = peak_values(hosts, "p99").keys() == {HOST}
+        return has_latency and bool(
+            peak_values(ports, "connections") and peak_values(hosts, "requests")
+        )
 
     eventually(has_series, WITHIN_S, "time series of a port and a host")
     output = cluster.skep("service", "stats", "demo_web", "--since", "2m")
@@ -80,7 +82,7 @@ def test_every_manager_retains_history_of_lost_nodes(cluster: LocalCluster) -> N
             response = connection.history.get(
                 HistoryOf.NODES, since_s=300, step_s=5, allow_stale=True
             )
-        return highest(response, "memory").keys() == names
+        return peak_values(response, "memory").keys() == names
 
     eventually(lambda: has_copy("m1"), WITHIN_S)
     lost = min(names)
@@ -88,7 +90,7 @@ def test_every_manager_retains_history_of_lost_nodes(cluster: LocalCluster) -> N
     for manager in ("m1", "m2", "m3"):
         cluster.kill(manager)
         cluster.start(manager)
-        eventually(cluster.is_led, WITHIN_S)
+        eventually(cluster.has_leader, WITHIN_S)
         eventually(lambda: has_copy(manager), WITHIN_S)  # noqa: B023
     cluster.start(f"{lost}.agent")
 

@@ -58,7 +58,7 @@ async def wait_for_output(bench: Bench, wanted: str) -> str:
 def test_hook_output_is_merged_by_time(tmp_path: Path, docker: Dockerd) -> None:
     async def body(bench: Bench) -> None:
         await bench.run("t1", "sh", "-c", "seq 450; exec sleep 1000")
-        await bench.output_has("t1", "450")
+        await bench.wait_for_output("t1", "450")
         follower = await bench.engine.logs(T1, LogQuery(tail=0, follow=True))
         following = asyncio.ensure_future(follow_until(follower, "b"))
         await bench.engine.run_hook(T1, run("echo a; printf b"))
@@ -98,7 +98,7 @@ def test_hook_output_ignores_redirected_task_stdout(tmp_path: Path, docker: Dock
             mount = Mount(kind=MountKind.BIND, source=str(tmp_path), target="/test")
             line = "exec >/test/pipe; echo ready >&2; exec sleep 1000"
             await bench.run("t1", "sh", "-c", line, mounts=(mount,))
-            await bench.output_has("t1", "ready")
+            await bench.wait_for_output("t1", "ready")
             assert await bench.engine.run_hook(T1, run("echo canary")) == ""
             assert not pipe.read()
         assert await read_output(bench) == "ready\ncanary\n"
@@ -203,7 +203,7 @@ def test_pre_start_steps_run_before_main_process(tmp_path: Path, docker: Dockerd
         await bench.engine.start(T1)
         output = await wait_for_output(bench, "first\nfirst\n")
         assert ADDRESS in output.partition("first\n")[0]
-        await eventually(lambda: bench.ours() == [bench.name("t1")])
+        await eventually(lambda: bench.container_names() == [bench.name("t1")])
 
     on_bench(tmp_path, docker, body)
 
@@ -222,6 +222,6 @@ def test_stop_before_start_terminates_step(tmp_path: Path, docker: Dockerd) -> N
         await bench.engine.stop(T1)
         assert bench.dockerd.inspect(name)["State"]["Status"] == "exited"
         await bench.engine.remove(T1)
-        assert bench.ours() == []
+        assert bench.container_names() == []
 
     on_bench(tmp_path, docker, body)

@@ -80,7 +80,7 @@ async def other_protocols(port: Port) -> None:
     await _exchange(port, RNG.choice(GREETINGS))
 
 
-async def cut_at_once(port: Port) -> None:
+async def abort_immediately(port: Port) -> None:
     _, writer = await asyncio.open_connection(port.host, port.number)
     writer.transport.abort()
 
@@ -88,14 +88,14 @@ async def cut_at_once(port: Port) -> None:
 def _hello() -> bytes:
     """Return a TLS ClientHello."""
     incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
-    speaker = _unchecked().wrap_bio(incoming, outgoing)
+    speaker = _unverified_context().wrap_bio(incoming, outgoing)
     with contextlib.suppress(ssl.SSLWantReadError):
         speaker.do_handshake()
     return outgoing.read()
 
 
 @functools.cache
-def _unchecked() -> ssl.SSLContext:
+def _unverified_context() -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
@@ -123,32 +123,32 @@ async def slow_writer(port: Port) -> None:
 
 
 async def no_certificate(port: Port) -> None:
-    await _exchange(port, RNG.randbytes(1000), _unchecked())
+    await _exchange(port, RNG.randbytes(1000), _unverified_context())
 
 
 @functools.cache
-def _shown(folder: Path) -> ssl.SSLContext:
+def _client_context(directory: Path) -> ssl.SSLContext:
     """Return a TLS context that presents the certificate in `directory` and does not verify the
     server.
     """
-    context = TlsContexts(Credentials(folder)).client()
+    context = TlsContexts(Credentials(directory)).client()
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
     return context
 
 
 async def another_cluster(port: Port) -> None:
-    await _exchange(port, RNG.randbytes(1000), _shown(port.stranger.directory))
+    await _exchange(port, RNG.randbytes(1000), _client_context(port.stranger.directory))
 
 
-async def insider_s_nonsense(port: Port) -> None:
+async def authenticated_garbage(port: Port) -> None:
     """Use a valid certificate to send random bytes, nothing, or a frame with a huge length."""
     huge = struct.pack(">IB", 0xFFFFFFFF, 1) + bytes(1000)
     data = RNG.choice((RNG.randbytes(5_000), huge, b""))
-    await _exchange(port, data, _shown(port.insider.directory))
+    await _exchange(port, data, _client_context(port.insider.directory))
 
 
-async def insider_s_calls(port: Port) -> None:
+async def authenticated_bad_calls(port: Port) -> None:
     """Send invalid or oversized requests, and requests for unknown methods."""
     channel = GrpcTransport((), port.insider).channel(f"{port.host}:{port.number}")
     names = ("GetNode", "DeployStack", "CreateConfig", "Nothing", "Watch", "Calls", "Logs")
@@ -172,13 +172,13 @@ async def insider_s_calls(port: Port) -> None:
 
 
 STRANGERS: tuple[Attack, ...] = (
-    *(random_bytes, random_bytes, silence, other_protocols, cut_at_once),
+    *(random_bytes, random_bytes, silence, other_protocols, abort_immediately),
     *(broken_tls, broken_tls, slow_writer, no_certificate, another_cluster),
 )
-INSIDERS: tuple[Attack, ...] = (insider_s_nonsense, insider_s_calls)
+INSIDERS: tuple[Attack, ...] = (authenticated_garbage, authenticated_bad_calls)
 
 
-class Honest:
+class LegitimateClient:
     """A client that reads and writes continuously."""
 
     def __init__(self, managers: Managers) -> None:
@@ -230,7 +230,7 @@ async def attack(port: Port, kinds: tuple[Attack, ...], count: int) -> None:
             group.create_task(attack_once(RNG.choice(kinds)))
 
 
-async def settled(pid: int, files: int) -> None:
+async def wait_for_connections_closed(pid: int, files: int) -> None:
     """Wait until the connections are closed."""
     ends_at = time.monotonic() + 2 * PATIENCE_S
     while open_files(pid) > files + SETTLED_FILES:
@@ -250,7 +250,7 @@ def test_manager_survives_hostile_connections(managers: Managers, tmp_path: Path
     )
 
     async def test() -> None:
-        honest = Honest(managers)
+        honest = LegitimateClient(managers)
         working = asyncio.ensure_future(honest.work())
         while honest.calls < 3:
             assert not working.done(), working.exception()
@@ -261,9 +261,9 @@ def test_manager_survives_hostile_connections(managers: Managers, tmp_path: Path
             await attack(port, STRANGERS, AT_ONCE)
         files, memory = open_files(pid), memory_bytes(pid)
         await attack(control, (*STRANGERS, *INSIDERS, *INSIDERS), COUNT)
-        await attack(raft, (*STRANGERS, insider_s_nonsense), COUNT)
+        await attack(raft, (*STRANGERS, authenticated_garbage), COUNT)
         await attack(metrics, STRANGERS[:8], COUNT)
-        await settled(pid, files)
+        await wait_for_connections_closed(pid, files)
         grown = memory_bytes(pid) - memory
         print(
             f"{3 * COUNT} connections: memory {grown / 2**20:+.0f} MiB, {open_files(pid)} files "

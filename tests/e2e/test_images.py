@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from skep.client import Refused
+from skep.client import FailedPrecondition
 from skep.localcluster.namespaces import HOST_NUMBER
 from tests.support import podman
 from tests.support.dockerd import BUSYBOX
@@ -30,7 +30,7 @@ from tests.support.imageshop import (
     use_engines,
 )
 from tests.support.local_cluster import eventually
-from tests.support.netcluster import why_not
+from tests.support.netcluster import unavailable_reason
 from tests.support.registry import Registry, served
 
 pytestmark = pytest.mark.process
@@ -38,7 +38,7 @@ pytestmark = pytest.mark.process
 
 @pytest.fixture(scope="module")
 def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
-    if reason := why_not("containers"):
+    if reason := unavailable_reason("containers"):
         pytest.skip(reason)
     with image_shop(tmp_path_factory.mktemp("shop")) as started:
         build(started.builder, "base:1", BUSYBOX, 20 * MIB, 1)
@@ -59,7 +59,9 @@ def test_release_transfers_only_changed_layer(shop: Shop) -> None:
     assert MIB < second.sent_bytes < 1.1 * MIB
     shop.deploy(second.image)
     assert all(shop.fetched(node) - before[node] < 1.1 * MIB for node in before)
-    names = [name for image in shop.other.get("/images/json") for name in image["RepoTags"] or ()]
+    names = [
+        name for image in shop.shared_engine.get("/images/json") for name in image["RepoTags"] or ()
+    ]
     assert not [name for name in names if name.startswith("127.")], (
         "images must have only the cluster's names"
     )
@@ -94,18 +96,18 @@ def ports_of(pid: int) -> list[str]:
     return re.findall(rf"127\.0\.0\.1:(\d+) .*pid={pid},", listening)
 
 
-def asked_by_stranger(shop: Shop, url: str, *options: str) -> str:
+def request_from_container(shop: Shop, url: str, *options: str) -> str:
     """Request a URL from a container on the host network, and return the container's logs."""
     command = ["wget", "-S", "-O-", *options, url]
     host = {"NetworkMode": "host"}
-    container = shop.other.call(
+    container = shop.shared_engine.call(
         "POST", "/containers/create", {"Image": BUSYBOX, "Cmd": command, "HostConfig": host}
     )
     path = f"/containers/{container['Id']}"
-    shop.other.call("POST", f"{path}/start")
-    assert shop.other.call("POST", f"{path}/wait")["StatusCode"] == 1
-    logs = str(shop.other.call("GET", f"{path}/logs?stderr=1&stdout=1"))
-    shop.other.call("DELETE", path)
+    shop.shared_engine.call("POST", f"{path}/start")
+    assert shop.shared_engine.call("POST", f"{path}/wait")["StatusCode"] == 1
+    logs = str(shop.shared_engine.call("GET", f"{path}/logs?stderr=1&stdout=1"))
+    shop.shared_engine.call("DELETE", path)
     return logs
 
 
@@ -113,13 +115,13 @@ def test_host_network_containers_cannot_pull_or_push(shop: Shop) -> None:
     (agent,) = (row["pid"] for row in shop.cluster.processes() if row["name"] == "w2.agent")
     (port,) = ports_of(agent)
     repository = f"http://127.0.0.1:{port}/v2/shop/web"
-    assert "401 Unauthorized" in asked_by_stranger(shop, f"{repository}/manifests/1")
-    assert "401 Unauthorized" in asked_by_stranger(
+    assert "401 Unauthorized" in request_from_container(shop, f"{repository}/manifests/1")
+    assert "401 Unauthorized" in request_from_container(
         shop, f"{repository}/blobs/uploads/", "--post-data", "x"
     )
     # Transfers between nodes are authenticated with certificates.
     (address,) = (row["address"] for row in shop.cluster.nodes() if row["name"] == "w2")
-    output = asked_by_stranger(shop, f"http://{address}:7418/v2/shop/web/manifests/1")
+    output = request_from_container(shop, f"http://{address}:7418/v2/shop/web/manifests/1")
     assert "HTTP/" not in output
 
     build(shop.builder, "spied:1", BUSYBOX, 4 * MIB, 10)
@@ -129,7 +131,7 @@ def test_host_network_containers_cannot_pull_or_push(shop: Shop) -> None:
         """Attempt an upload while the builder's engine is pushing to this process."""
         (port,) = ports_of(os.getpid())
         uploads = f"http://127.0.0.1:{port}/v2/shop/spied/blobs/uploads/"
-        responses.append(asked_by_stranger(shop, uploads, "--post-data", "x"))
+        responses.append(request_from_container(shop, uploads, "--post-data", "x"))
 
     push(shop.builder, shop.cluster, "spied:1", "shop/spied:1", cut=(MIB, spy))
     assert "401 Unauthorized" in responses[0]
@@ -175,7 +177,7 @@ def test_node_that_joins_later_fetches_its_images(shop: Shop) -> None:
     eventually(lambda: len(nodes_with(shop, "shop/old")) == 2, WITHIN_S, "a second copy")
     shop.cluster.skep("node", "rm", "--force", "w3", within_s=WITHIN_S)
     shop.cluster.skep("local", "start", "w3", within_s=WITHIN_S)
-    use_engines(shop.cluster, {"w3": shop.other})
+    use_engines(shop.cluster, {"w3": shop.shared_engine})
     create = ("service", "create", "--name", "old", "--constraint", "node.hostname==w3")
     words = ("--stop-grace-period", "0s", sent.image, "--", "sleep", "10000")
     shop.cluster.skep(*create, *words, within_s=WITHIN_S)
@@ -191,26 +193,26 @@ def test_push_uses_node_with_space_or_reports_none(shop: Shop) -> None:
         assert nodes_with(shop, "shop/large") == {"w1", "w2", "w3"} - preferred
     with (
         small_disks(shop.cluster, ("w1", "w2", "w3"), 6 * MIB),
-        pytest.raises(Refused, match="no node has space left for images"),
+        pytest.raises(FailedPrecondition, match="no node has space left for images"),
     ):
         push(shop.builder, shop.cluster, "large:1", "shop/larger:1")
 
 
-def reachable(shop: Shop, **about: Any) -> Registry:
+def reachable_registry(shop: Shop, **options: Any) -> Registry:
     """Return a registry that the nodes and their engines can reach."""
-    if podman.IS_WANTED:
+    if podman.IS_ENABLED:
         pytest.skip("Podman's configuration would have to allow this registry")
     network, _, _ = shop.cluster.nodes()[0]["address"].rpartition(".")
-    return Registry(host=f"{network}.{HOST_NUMBER}", **about)
+    return Registry(host=f"{network}.{HOST_NUMBER}", **options)
 
 
 def test_each_layer_is_pulled_from_registry_once(shop: Shop) -> None:
     image = make_image({"data": random.Random(7).randbytes(5 * MIB)})
-    with served(reachable(shop)) as registry:
+    with served(reachable_registry(shop)) as registry:
         shop.deploy(registry.put("team/web", "1", image))
         # Exclude the image configuration, which an engine also reads to resolve a tag.
         layers = {f"GET /v2/team/web/blobs/{each}" for each in image.blobs if each != image.id}
-        assert sorted(each for each in registry.asked if each in layers) == sorted(layers)
+        assert sorted(each for each in registry.requests if each in layers) == sorted(layers)
     assert {row["node"] for row in shop.cluster.running("shop_web")} == {"w1", "w2", "w3"}
 
 
@@ -218,7 +220,7 @@ def test_a_task_starts_while_its_registry_is_down(shop: Shop) -> None:
     image = make_image({"data": b"8"})
     create = ("service", "create", "--name", "late", "--constraint", "node.hostname==w1")
     quick = ("--stop-grace-period", "0s")
-    with served(reachable(shop)) as registry:
+    with served(reachable_registry(shop)) as registry:
         name = registry.put("team/late", "1", image)
         shop.cluster.skep(*create, *quick, name, "--", "sleep", "10000", within_s=WITHIN_S)
     move = ("--constraint-rm", "node.hostname==w1", "--constraint-add", "node.hostname==w2")
@@ -229,7 +231,7 @@ def test_a_task_starts_while_its_registry_is_down(shop: Shop) -> None:
 
 def test_private_image_is_served_only_to_stacks_with_credentials(shop: Shop) -> None:
     image = make_image({"data": b"9"})
-    with served(reachable(shop, auth="token", users={"ci": "honey"})) as registry:
+    with served(reachable_registry(shop, auth="token", users={"ci": "honey"})) as registry:
         name = registry.put("team/secret", "1", image)
         login = ("registry", "login", "-u", "ci", "-p", "honey", f"shop@{registry.server}")
         shop.cluster.skep(*login)

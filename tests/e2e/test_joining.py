@@ -45,7 +45,7 @@ def join(manager: Machine, machine: Machine, role: str) -> None:
     eventually(lambda: nodes(manager).get(machine.name) == "ready", SOON_S, f"{machine.name} joins")
 
 
-def refuse_false_tokens(manager: Machine, machine: Machine) -> None:
+def check_invalid_tokens_are_rejected(manager: Machine, machine: Machine) -> None:
     """Check tokens with another cluster's root CA or a wrong secret, and a rotated token."""
     flags = ("--name", machine.name, "--advertise-addr", machine.address)
     old = manager.skep("join-token", "worker", "-q").strip()
@@ -71,14 +71,14 @@ def expiry(machine: Machine) -> int:
     return int(json.loads(path.read_text())["expires_ns"])
 
 
-def see_certificates_renewed(worker: Machine) -> None:
+def check_certificate_renewal(worker: Machine) -> None:
     """Check that the certificate is renewed in time without interrupting the session."""
     before, sessions = expiry(worker), worker.log("agent").count(" session=")
     eventually(lambda: expiry(worker) > before, LIFE_S, "a new certificate")
     assert worker.log("agent").count(" session=") == sessions
 
 
-def replace_the_root(manager: Machine) -> None:
+def rotate_root_ca(manager: Machine) -> None:
     """Rotate the root CA, and check that all nodes use the new one."""
     before = manager.skep("ca", "ls")
     manager.skep("ca", "rotate")
@@ -116,13 +116,13 @@ def change_roles(manager: Machine, worker: Machine) -> None:
     assert agent.poll() is None
 
 
-def lose_no_request(first: Machine, second: Machine) -> None:
+def check_no_request_is_lost(first: Machine, second: Machine) -> None:
     """Change tokens, the root CA and roles while both machines serve and forward requests."""
     first.skep("stack", "deploy", "--compose-file", str(EXAMPLE), "demo")
 
     def change() -> None:
         first.skep("join-token", "worker", "--rotate")
-        replace_the_root(first)
+        rotate_root_ca(first)
         change_roles(first, second)
 
     async def under_load() -> Report:
@@ -136,37 +136,39 @@ def lose_no_request(first: Machine, second: Machine) -> None:
     first.skep("stack", "rm", "demo")
 
 
-def _runs(argument: str) -> bool:
+def _is_running(argument: str) -> bool:
     return any(arguments[-1:] == (argument,) for _, arguments in procs.command_lines())
 
 
-def be_removed(manager: Machine, worker: Machine) -> None:
+def check_node_removal(manager: Machine, worker: Machine) -> None:
     """Check that a removed node stops its tasks, and is notified immediately and on every
     restart.
     """
     pinned = ("--constraint", f"node.hostname=={worker.name}")
     manager.skep("service", "create", "--name", "last", *pinned, "--", "sleep", LAST_S)
-    assert _runs(LAST_S)
+    assert _is_running(LAST_S)
     assert "is ready; run 'skep leave' on it" in manager.run("node", "rm", worker.name).stderr
     manager.skep("node", "rm", "--force", worker.name)
     assert worker.processes.pop("agent").wait(SOON_S) == 2
     assert worker.name not in nodes(manager)
-    assert not _runs(LAST_S)
+    assert not _is_running(LAST_S)
     worker.start("agent")
     assert worker.processes.pop("agent").wait(SOON_S) == 2
     assert "was removed from this cluster; to rejoin the cluster" in worker.log("agent")
 
 
-def keep_the_only_content(manager: Machine, worker: Machine, folder: str) -> None:
+def check_leave_protects_only_volume_copy(
+    manager: Machine, worker: Machine, directory: str
+) -> None:
     """Check that a node with the only copy of a volume cannot leave without --force."""
     flags = (
         "--constraint",
         f"node.hostname=={worker.name}",
         "--mount",
-        f"source=data,target={folder}",
+        f"source=data,target={directory}",
     )
     manager.skep("service", "create", "--name", "db", *flags, "--", "sleep", "1000")
-    Path(folder).rmdir()
+    Path(directory).rmdir()
     rejected = worker.run("leave")
     assert rejected.returncode == 5
     assert "has the only copy of volumes data (used by db)" in rejected.stderr
@@ -182,15 +184,15 @@ def test_machines_join_renew_and_leave(tmp_path: Path) -> None:
         first.start()
         eventually(lambda: nodes(first) == {first.name: "ready"}, SOON_S, "the first node")
         assert len(fetch_certificate_chain(first.address, 7410)) >= 4
-        refuse_false_tokens(first, second)
+        check_invalid_tokens_are_rejected(first, second)
         join(first, second, "worker")
         assert "this machine is a worker" in second.run("node", "ls").stderr
-        see_certificates_renewed(second)
-        lose_no_request(first, second)
+        check_certificate_renewal(second)
+        check_no_request_is_lost(first, second)
         sleep_past_expiry((first, second))
-        be_removed(first, second)
+        check_node_removal(first, second)
         join(first, third, "worker")
-        keep_the_only_content(first, third, f"/srv/{tmp_path.name}")
+        check_leave_protects_only_volume_copy(first, third, f"/srv/{tmp_path.name}")
         third.stop()
         assert "left the cluster" in third.skep("leave", "--force")
         assert "is not part of a cluster" in third.skep("leave")

@@ -16,7 +16,7 @@ from skep.discovery.local import core
 from skep.localcluster import masquerade, namespaces
 from skep.runtime.env import RandomIds
 from tests.support.dockerd import Dockerd
-from tests.support.dockerd import why_not as no_dockerd
+from tests.support.dockerd import unavailable_reason as no_dockerd
 from tests.support.netns import Lab, lab, needs_namespaces, run_in
 
 pytestmark = [
@@ -34,10 +34,10 @@ CONNECT_S = 3.0
 class Machine:
     """A freshly booted machine with Docker's firewall, for a two-node cluster."""
 
-    def __init__(self, made: Lab) -> None:
-        self._lab = made
-        self.namespace = made.path("n1")
-        self.address = made.address("n1")
+    def __init__(self, network: Lab) -> None:
+        self._lab = network
+        self.namespace = network.path("n1")
+        self.address = network.address("n1")
         self.docker = Dockerd(namespace=self.namespace)
         options = core.ClusterOptions(managers=2, workers=0, plane=core.Plane.KERNEL)
         self.cluster = core.plan_cluster("demo", options, BLOCK, RandomIds(random.Random("x")))
@@ -74,7 +74,7 @@ class Machine:
                     return False
         return True
 
-    def seen_outside(self) -> str:
+    def external_source_address(self) -> str:
         """Return the source address that another machine sees for the second node's connections.
 
         Returns "" if they do not arrive. The other machine has a route only to the network that
@@ -119,10 +119,10 @@ def test_nodes_reach_other_machines_despite_docker_firewall(
     machine: Machine, capsys: pytest.CaptureFixture[str]
 ) -> None:
     machine.make()
-    assert machine.seen_outside() == machine.address
+    assert machine.external_source_address() == machine.address
     machine.docker.kill(signal.SIGTERM)
     machine.docker.start()
-    assert machine.seen_outside() == machine.address
+    assert machine.external_source_address() == machine.address
     # Setup is idempotent.
     with_cluster = machine.run("iptables", "--list-rules")
     machine.make()
@@ -141,7 +141,7 @@ def test_blocking_firewall_is_reported(
     stderr = capsys.readouterr().err
     assert "(chain everything of table inet own) drops forwarded traffic" in stderr
     assert f"allow traffic from skep{BLOCK} and" in stderr
-    assert machine.seen_outside() == ""
+    assert machine.external_source_address() == ""
 
 
 def test_cluster_started_by_earlier_release_is_reconnected(machine: Machine) -> None:

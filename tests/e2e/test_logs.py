@@ -112,7 +112,7 @@ def test_logs(tmp_path: Path) -> None:
     stack.write_text(STACK)
     home = tmp_path / "home"
     with local_cluster(home, "--managers", "3", "--workers", "2", stack=stack) as cluster:
-        _reads_what_was_written(cluster)
+        _check_past_logs(cluster)
         with following(cluster) as follower:
             first = titles(cluster)
             assert len(first) == 2
@@ -139,10 +139,10 @@ def test_logs(tmp_path: Path) -> None:
             for title, numbers in follower.numbers().items():
                 assert numbers == list(range(1, len(numbers) + 1)), title
             assert follower.problems() == []
-        _tells_of_a_node_that_is_down(cluster)
+        _check_warning_for_down_node(cluster)
 
 
-def _reads_what_was_written(cluster: LocalCluster) -> None:
+def _check_past_logs(cluster: LocalCluster) -> None:
     eventually(lambda: "line 30" in cluster.skep("service", "logs", "demo_count"), 20.0)
     result = cluster.run("service", "logs", "-t", "--tail", "10", "demo_count")
     assert result.returncode == 0
@@ -158,7 +158,7 @@ def _reads_what_was_written(cluster: LocalCluster) -> None:
     assert 2 <= len(recent) <= 2 * 20 * (2 + time.monotonic() - started_at) + 20
 
 
-def _tells_of_a_node_that_is_down(cluster: LocalCluster) -> None:
+def _check_warning_for_down_node(cluster: LocalCluster) -> None:
     def has_status(status: str) -> bool:
         return ("w2", status) in {(node["name"], node["status"]) for node in cluster.nodes()}
 

@@ -47,7 +47,7 @@ def addresses(cluster: LocalCluster) -> list[str]:
     return [str(node["address"]) for node in cluster.workers()]
 
 
-def answers(cluster: LocalCluster, requests: int) -> Counter[str]:
+def count_responses(cluster: LocalCluster, requests: int) -> Counter[str]:
     """Send requests to all workers in turn, and count the responses by replica. All must
     succeed.
     """
@@ -69,12 +69,12 @@ def test_up_converges_and_every_worker_reaches_every_replica(cluster: LocalClust
     assert sum(1 for node in nodes if node["leader"]) == 1
     for address in addresses(cluster):
         assert get(address)[0] == 200
-    assert set(answers(cluster, 300)) == {"web.1", "web.2", "web.3"}
+    assert set(count_responses(cluster, 300)) == {"web.1", "web.2", "web.3"}
 
 
 def test_node_without_replica_forwards_requests(cluster: LocalCluster) -> None:
     cluster.skep("service", "scale", "web=1")
-    assert len(answers(cluster, 30)) == 1
+    assert len(count_responses(cluster, 30)) == 1
 
 
 def test_killed_replica_is_replaced_and_reported(cluster: LocalCluster) -> None:
@@ -141,7 +141,7 @@ def test_requests_continue_without_managers_and_cluster_recovers(
     for address in targets * 10:
         assert get(address)[0] == 200
     cluster.start("m1", "m2", "m3")
-    eventually(cluster.is_led, FAILED_OVER_S, "a leader")
+    eventually(cluster.has_leader, FAILED_OVER_S, "a leader")
 
     def same_again() -> bool:
         return {task["id"]: task["pid"] for task in cluster.running()} == before
@@ -207,7 +207,7 @@ def test_killed_agent_leaves_tasks_running(cluster: LocalCluster) -> None:
     assert task["pid"] in {now["pid"] for now in cluster.running()}
 
 
-def refuses(address: str) -> bool:
+def is_port_closed(address: str) -> bool:
     """Return whether connections to the address are refused."""
     try:
         get(address)
@@ -226,7 +226,9 @@ def test_killed_netproxy_recovers_while_other_nodes_keep_serving(
     cluster.kill(f"{node['name']}.netproxy")
     # The relay workers exit shortly afterward, closing their connections.
     eventually(
-        lambda: refuses(str(node["address"])), SERVED_AGAIN_S, "the relay workers have exited"
+        lambda: is_port_closed(str(node["address"])),
+        SERVED_AGAIN_S,
+        "the relay workers have exited",
     )
     for address in other_addresses * 5:
         assert get(address)[0] == 200
@@ -281,7 +283,7 @@ def test_sigterm_to_a_daemon_leaves_its_tasks_running(cluster: LocalCluster) -> 
         cluster.skep("local", "stop", name)
     assert all(is_alive(pid) for pid in pids)
     cluster.skep("local", "start", "m1", "w1.agent", "w1.netproxy")
-    eventually(cluster.is_led, FAILED_OVER_S, "a leader")
+    eventually(cluster.has_leader, FAILED_OVER_S, "a leader")
 
 
 def test_the_sdk_example_runs(cluster: LocalCluster) -> None:
@@ -330,13 +332,13 @@ def test_down_leaves_nothing(tmp_path: Path) -> None:
         assert all(is_alive(pid) for pid in pids)
         cluster.skep("down", within_s=60.0)
         assert not any(is_alive(pid) for pid in pids)
-    left = _processes_that_name(str(tmp_path))
+    left = _processes_mentioning(str(tmp_path))
     assert left == []
     assert not list(tmp_path.rglob("*.sock"))
     assert str(tmp_path) not in Path("/proc/self/mountinfo").read_text()
 
 
-def _processes_that_name(text: str) -> list[str]:
+def _processes_mentioning(text: str) -> list[str]:
     commands = []
     for directory in Path("/proc").glob("[0-9]*"):
         try:

@@ -36,7 +36,7 @@ def pids(cluster: LocalCluster) -> dict[str, int]:
     return {str(task["id"]): int(task["pid"]) for task in cluster.running()}
 
 
-def grow_and_lose_the_leader(cluster: LocalCluster) -> None:
+def grow_and_remove_leader(cluster: LocalCluster) -> None:
     """Grow to five managers, then remove the leader."""
     assert "4 managers tolerate no more failures than 3" in cluster.run("manager", "add").stderr
     cluster.skep("manager", "add", "m5")
@@ -50,7 +50,7 @@ def grow_and_lose_the_leader(cluster: LocalCluster) -> None:
     assert old not in {node["name"] for node in cluster.nodes()}
 
 
-def replace_one_with_an_empty_disk(cluster: LocalCluster) -> None:
+def replace_manager_with_empty_disk(cluster: LocalCluster) -> None:
     """Check that a wiped manager is rejected until it is removed and added again."""
     lost = next(name for name, role in managers(cluster).items() if role == "voter")
     cluster.kill(lost)
@@ -68,7 +68,7 @@ def replace_one_with_an_empty_disk(cluster: LocalCluster) -> None:
     assert managers(cluster)[lost] == "voter"
 
 
-def restart_a_worker_whose_managers_are_gone(cluster: LocalCluster) -> None:
+def restart_worker_with_stale_manager_list(cluster: LocalCluster) -> None:
     """Check that a worker uses the manager addresses it has learned if its configured ones are
     gone.
     """
@@ -85,9 +85,9 @@ def restart_a_worker_whose_managers_are_gone(cluster: LocalCluster) -> None:
 def test_manager_membership_changes_do_not_interrupt_services(tmp_path: Path) -> None:
     async def under_load(cluster: LocalCluster) -> None:
         async with Load([f"{w['address']}:8080" for w in cluster.workers()], per_s=PER_S) as load:
-            await asyncio.to_thread(grow_and_lose_the_leader, cluster)
-            await asyncio.to_thread(replace_one_with_an_empty_disk, cluster)
-            await asyncio.to_thread(restart_a_worker_whose_managers_are_gone, cluster)
+            await asyncio.to_thread(grow_and_remove_leader, cluster)
+            await asyncio.to_thread(replace_manager_with_empty_disk, cluster)
+            await asyncio.to_thread(restart_worker_with_stale_manager_list, cluster)
         assert not load.report.failures, str(load.report)
 
     with local_cluster(tmp_path) as cluster:

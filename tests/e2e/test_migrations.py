@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.test_returning_nodes import silent
+from tests.e2e.test_returning_nodes import suspended_agent
 from tests.support.local_cluster import LocalCluster, eventually
 
 pytestmark = pytest.mark.process
@@ -119,7 +119,7 @@ def test_next_migration_starts_after_run_on_lost_node_is_fenced(migration: Migra
     migration.wait_for("begin 1")
     # The node reports the task shortly afterward.
     node = str(eventually(lambda: cluster.running("shop_migrate"), WITHIN_S)[0]["node"])
-    with silent(cluster, node):
+    with suspended_agent(cluster, node):
         migration.deploy(2)
         assert "to be fenced" in cluster.run("service", "why", "shop_migrate").stdout
         # The agent is suspended, so it cannot stop the task itself.

@@ -58,7 +58,7 @@ def restart(cluster: LocalCluster, name: str, release: Path) -> None:
     cluster.environ["PYTHONPATH"] = str(release)
     cluster.skep("local", "stop", name)
     cluster.start(name)
-    eventually(cluster.is_led, SOON_S, "a leader")
+    eventually(cluster.has_leader, SOON_S, "a leader")
     cluster.sdk.nodes.update("w1", labels_set={"last": name})
 
     def are_managers_in_sync() -> bool:

@@ -43,7 +43,7 @@ pytestmark = pytest.mark.process
 METRICS_PORT = 9100
 
 
-def play(work: Coroutine[Any, Any, None]) -> None:
+def run_scenario(work: Coroutine[Any, Any, None]) -> None:
     async def bounded() -> None:
         async with asyncio.timeout(60.0):
             await work
@@ -170,7 +170,7 @@ def test_ingress_forwards_to_task_on_another_node(loop: str, tmp_path: Path) -> 
             writer.close()
             await task.stop()
 
-    play(scenario())
+    run_scenario(scenario())
 
 
 def test_sigterm_exits_promptly_and_restart_serves_without_managers(
@@ -199,7 +199,7 @@ def test_sigterm_exits_promptly_and_restart_serves_without_managers(
             assert any("state=loaded version=5" in line for line in a.log_lines())
         await task.stop()
 
-    play(scenario())
+    run_scenario(scenario())
 
 
 @pytest.mark.parametrize(
@@ -229,7 +229,7 @@ def test_invalid_options_are_rejected(changes: list[str], output: str, tmp_path:
         assert output in errors.decode()
         assert not (tmp_path / "state").exists()
 
-    play(scenario())
+    run_scenario(scenario())
 
 
 def test_two_netproxies_cannot_share_state_directory(tmp_path: Path) -> None:
@@ -243,4 +243,4 @@ def test_two_netproxies_cannot_share_state_directory(tmp_path: Path) -> None:
             assert await second._process.wait() == 2
             assert any("another netproxy is already running" in line for line in a.log_lines())
 
-    play(scenario())
+    run_scenario(scenario())

@@ -13,8 +13,8 @@ from skep.discovery.local import core
 from skep.domain.base import replace
 from skep.domain.spec.service import EndpointMode, ExposedPort, NetworkSpec, NetworkUse, StackSpec
 from tests.support.local_cluster import ROOT, eventually, kill_pid
-from tests.support.netcluster import PEER, TARGET, Agent, Net, Refused, ingress
-from tests.support.packets import VNI, Wire
+from tests.support.netcluster import PEER, TARGET, Agent, CommandFailed, Net, ingress
+from tests.support.packets import VNI, PacketCapture
 
 pytestmark = pytest.mark.process
 
@@ -170,7 +170,7 @@ def test_networks_are_isolated(net: Net) -> None:
     assert between.greeted(task) == [f"{far}.1"]
     for address in (vip, task):
         # Addresses of other networks are routed externally, where something else may be listening.
-        with pytest.raises(Refused):
+        with pytest.raises(CommandFailed):
             inside.do("touch", host=address, port=TARGET, timeout_s=1.0)
 
 
@@ -242,7 +242,7 @@ def test_task_cannot_reach_cluster_ports(net: Net) -> None:
     for name, address in net.addresses.items():
         for number in manager_ports if name.startswith("m") else worker_ports:
             for is_secured in (False, True):
-                with contextlib.suppress(Refused):
+                with contextlib.suppress(CommandFailed):
                     response = agent.do("intrude", host=address, port=number, is_secured=is_secured)
                     assert response == "", (name, number)
 
@@ -278,9 +278,9 @@ def test_encrypted_network_traffic_is_not_visible_between_nodes(net: Net) -> Non
     agent = net.agent(front, node="w1")
     vni = net.sdk.networks.get(front).network.vni
     assert vni is not None
-    with Wire(net.namespace("w1")) as wire:
+    with PacketCapture(net.namespace("w1")) as wire:
         assert agent.greeted(echo, 5) == [f"{echo}.1"] * 5
         in_the_clear = {frame[VNI] for frame in wire.udp(4789)}
         assert vni.to_bytes(3, "big") not in in_the_clear
         assert wire.udp(51820)
-    assert net.troubles() == []
+    assert net.problems() == []

@@ -15,7 +15,7 @@ import pytest
 from skep.domain.rows.nodes import NodeState
 from tests.support import netpeer
 from tests.support.local_cluster import eventually
-from tests.support.netcluster import TARGET, Agent, Net, Refused, ingress
+from tests.support.netcluster import TARGET, Agent, CommandFailed, Net, ingress
 
 pytestmark = pytest.mark.process
 
@@ -55,10 +55,10 @@ class Traffic:
         for connection in self.held:
             connection.sendall(b"echo\n")
 
-    def goes_on(self) -> None:
+    def check_progress(self) -> None:
         """Wait for more connections from both sources, and check the open connections and DNS."""
-        more(lambda: int(self.outside.report()["total"]))
-        more(lambda: int(self.agent.do("report")["total"]))
+        wait_for_more(lambda: int(self.outside.report()["total"]))
+        wait_for_more(lambda: int(self.agent.do("report")["total"]))
         for connection in self.held:
             assert netpeer.said(connection, "still") == "still"
         assert self.agent.do("say", key="held", text="still") == "still"
@@ -75,36 +75,36 @@ class Traffic:
         }
 
 
-def more(count: Callable[[], int]) -> None:
+def wait_for_more(count: Callable[[], int]) -> None:
     """Wait for PHASE more connections."""
     target = count() + PHASE
     eventually(lambda: count() >= target, PHASE_S, "connections continue")
 
 
 @contextlib.contextmanager
-def no_failure(
+def expect_no_failures(
     net: Net, what: str, asked: tuple[str, ...] = ("w1", "w2", "w3"), node: str = "w1"
 ) -> Iterator[Callable[[], None]]:
     """Run traffic that must not fail, and yield a function that waits for more of it."""
     traffic = Traffic(net, asked=asked, node=node)
     try:
-        traffic.goes_on()
-        yield traffic.goes_on
-        traffic.goes_on()
+        traffic.check_progress()
+        yield traffic.check_progress
+        traffic.check_progress()
     finally:
         results = traffic.stop()
     print(f"{net.plane}, {what}: {results['total']} connections, {len(results['failures'])} failed")
     assert results["failures"] == []
 
 
-def is_well(net: Net, within_s: float = READY_S) -> None:
+def wait_until_in_sync(net: Net, within_s: float = READY_S) -> None:
     """Wait until every node has applied the managers' current state."""
     started_at = time.monotonic()
     problems: list[str] = []
 
     def is_clean() -> bool:
         with contextlib.suppress(Exception):
-            problems[:] = net.troubles()
+            problems[:] = net.problems()
             return not problems
         return False
 
@@ -115,7 +115,7 @@ def is_well(net: Net, within_s: float = READY_S) -> None:
     print(f"{net.plane}: in sync after {time.monotonic() - started_at:.1f} s")
 
 
-def are_ready(net: Net) -> None:
+def wait_for_workers(net: Net) -> None:
     """Wait until all workers are connected again."""
 
     def ready() -> bool:
@@ -131,13 +131,13 @@ def are_ready(net: Net) -> None:
 
 def test_traffic_continues_without_managers_and_agents(net: Net) -> None:
     agents = [f"{node}.agent" for node in net.workers]
-    with no_failure(net, "without managers and agents") as check_progress:
+    with expect_no_failures(net, "without managers and agents") as check_progress:
         net.cluster.skep("local", "kill", "m1", "m2", "m3", *agents)
         check_progress()
         net.cluster.start("m1", "m2", "m3", *agents)
-        are_ready(net)
+        wait_for_workers(net)
         net.settle()
-    is_well(net)
+    wait_until_in_sync(net)
 
 
 def test_traffic_continues_without_netproxies(net: Net) -> None:
@@ -147,7 +147,7 @@ def test_traffic_continues_without_netproxies(net: Net) -> None:
     names = [f"{node}.netproxy" for node in net.workers]
     pids = {row["name"]: int(row["pid"]) for row in net.cluster.processes() if row["name"] in names}
     *gone, silent = names
-    with no_failure(net, "netproxies") as check_progress:
+    with expect_no_failures(net, "netproxies") as check_progress:
         for name, signal_number in zip(
             names, (signal.SIGKILL, signal.SIGTERM, signal.SIGSTOP), strict=True
         ):
@@ -161,7 +161,7 @@ def test_traffic_continues_without_netproxies(net: Net) -> None:
         )
         net.cluster.start(*gone)
         net.settle(READY_S)
-    is_well(net)
+    wait_until_in_sync(net)
 
 
 def test_restarted_netproxy_catches_up(net: Net) -> None:
@@ -180,7 +180,7 @@ def test_restarted_netproxy_catches_up(net: Net) -> None:
     assert set(agent.greeted(echo, 6)) == remaining
     assert {netpeer.greet(net.addresses["w2"], port)[0] for _ in range(6)} == remaining
     assert len(agent.names(f"tasks.{echo}")) == 2
-    is_well(net)
+    wait_until_in_sync(net)
 
 
 # ---------------------------------------------------------------------------------- nodes
@@ -191,17 +191,19 @@ def test_partitioned_node_keeps_serving_and_catches_up(net: Net) -> None:
         pytest.skip("all nodes of a relay cluster share one loopback interface")
     port = net.port()
     with contextlib.ExitStack() as partition:
-        with no_failure(net, "partitioned node", asked=("w2",), node="w2") as check_progress:
-            net.part("w2", "m1", "m2", "m3")
+        with expect_no_failures(
+            net, "partitioned node", asked=("w2",), node="w2"
+        ) as check_progress:
+            net.partition("w2", "m1", "m2", "m3")
             partition.callback(net.heal, "w2")
             check_progress()
             eventually(lambda: net.sdk.nodes.get("w2").state is NodeState.DOWN, READY_S, "lost")
             # The other nodes continue without it, and keep their existing connections to it.
             late = net.peers_without("w2", "late", publish=[ingress(port)])
         assert netpeer.greet(net.addresses["w1"], port)[0] == f"{late}.1"
-    is_well(net, HEALED_S)
+    wait_until_in_sync(net, HEALED_S)
     assert netpeer.greet(net.addresses["w2"], port)[0] == f"{late}.1"
-    are_ready(net)
+    wait_for_workers(net)
 
 
 def test_tasks_of_dead_node_receive_no_traffic(net: Net) -> None:
@@ -215,17 +217,17 @@ def test_tasks_of_dead_node_receive_no_traffic(net: Net) -> None:
     assert gone
     with contextlib.ExitStack() as dead:
         dead.callback(revive, net, "w2")
-        net.set_lost_nodes("w2")
+        net.power_off("w2")
         died = time.monotonic()
         targets = [(net.addresses[node], port) for node in ("w1", "w3")]
         # The relay accepts connections itself, and closes any that it cannot forward.
-        attempts = [begun(target) for target in targets * ATTEMPTS if net.is_kernel]
+        attempts = [start_connection(target) for target in targets * ATTEMPTS if net.is_kernel]
         for agent in agents:
             eventually(
-                lambda a=agent: not gone & {*a.names(f"tasks.{echo}")},
+                lambda a=agent: not gone & {*a.names(f"tasks.{echo}")},  # type: ignore[misc]
                 LOST_S,
-                ("the DNS records are removed"),
-            )  # type: ignore[misc]
+                "the DNS records are removed",
+            )
         print(
             f"{net.plane}: DNS records of a dead node removed after {time.monotonic() - died:.1f} s"
         )
@@ -236,15 +238,15 @@ def test_tasks_of_dead_node_receive_no_traffic(net: Net) -> None:
         names = {f"{echo}.{n}" for n in range(1, 7)}
         for agent in agents:
             eventually(
-                lambda a=agent: {*a.greeted(echo, 12)} == names,
+                lambda a=agent: {*a.greeted(echo, 12)} == names,  # type: ignore[misc]
                 READY_S,
-                ("all tasks are rescheduled"),
-            )  # type: ignore[misc]
+                "all tasks are rescheduled",
+            )
         for attempt in attempts:
             with attempt:
                 assert netpeer.hello(attempt)[0] in names
     net.settle(READY_S)
-    is_well(net)
+    wait_until_in_sync(net)
     assert netpeer.greet(net.addresses["w2"], port)[0] in names
 
 
@@ -267,22 +269,22 @@ def test_both_ends_of_connections_to_a_lost_machine_are_reset(net: Net) -> None:
 
     assert count_connections() == 2
     with contextlib.ExitStack() as unplugged, client:
-        unplugged.callback(net.plug, "w2", is_in=True)
-        net.plug("w2", is_in=False)
+        unplugged.callback(net.plug, "w2", connected=True)
+        net.plug("w2", connected=False)
         started_at = time.monotonic()
         # One client only waits to receive, and the other sends.
         with pytest.raises(ConnectionResetError):
             client.recv(1)
-        with pytest.raises(Refused, match="ConnectionAbortedError"):
+        with pytest.raises(CommandFailed, match="ConnectionAbortedError"):
             agent.do("say", within_s=RESET_S, key="held", text="still")
         print(f"{net.plane}: reset after {time.monotonic() - started_at:.1f} s")
         assert count_connections() == 2
     eventually(lambda: count_connections() == 0, READY_S, "the task has no connection left")
-    are_ready(net)
-    is_well(net)
+    wait_for_workers(net)
+    wait_until_in_sync(net)
 
 
-def begun(place: tuple[str, int]) -> socket.socket:
+def start_connection(place: tuple[str, int]) -> socket.socket:
     """Start a connection without waiting for the handshake."""
     attempt = socket.socket()
     attempt.setblocking(False)
@@ -294,6 +296,6 @@ def begun(place: tuple[str, int]) -> socket.socket:
 def revive(net: Net, node: str) -> None:
     """Bring a lost node back, and wait until it is ready."""
     if net.is_kernel:
-        net.plug(node, is_in=True)
+        net.plug(node, connected=True)
     net.cluster.start(node)
-    are_ready(net)
+    wait_for_workers(net)

@@ -300,7 +300,7 @@ def test_many_concurrent_connections(net: Net) -> None:
 # ----------------------------------------------------------------------- unreachable ports
 
 
-def waited(net: Net, name: str, within_s: int) -> tuple[int, str]:
+def wait_for_service(net: Net, name: str, within_s: int) -> tuple[int, str]:
     """Wait for a service with a no-op update, and return the command's exit code and stderr."""
     result = net.cluster.run("service", "update", name, "--timeout", f"{within_s}s")
     return result.returncode, result.stderr
@@ -315,7 +315,7 @@ def test_port_of_host_process_is_taken_over_only_on_request(net: Net) -> None:
     with run_in(namespace, socket.create_server, (host, port)):
         echo = net.create(net.spec("echo", publish=[ingress(port)])).name
         eventually(lambda: net.pids(echo), SETTLED_S, "the task is running")
-        code, stderr = waited(net, echo, 5)
+        code, stderr = wait_for_service(net, echo, 5)
         assert (code, f"w2: port {port}: Address already in use" in stderr) == (3, True), stderr
         (row,) = net.cluster.rows("service", "ls", "--filter", f"name={echo}")
         assert row["converged"] is False
@@ -331,7 +331,7 @@ def test_port_of_host_process_is_taken_over_only_on_request(net: Net) -> None:
     words = command.split()
     net.cluster.skep(*words)
     try:
-        assert waited(net, echo, 30)[0] == 0
+        assert wait_for_service(net, echo, 30)[0] == 0
         assert netpeer.greet(net.addresses["w2"], port)[0] == f"{echo}.1"
     finally:
         label = words[words.index("--label-add") + 1].partition("=")[0]
@@ -349,10 +349,12 @@ def test_service_blocked_by_firewall_does_not_converge(net: Net) -> None:
         unpublished = net.peers("other")
         message = "w1: table ip other, chain cut drops forwarded"
         eventually(
-            lambda: message in waited(net, echo, 1)[1], NOTICED_S, "the firewall is reported"
+            lambda: message in wait_for_service(net, echo, 1)[1],
+            NOTICED_S,
+            "the firewall is reported",
         )
-        assert waited(net, echo, 10)[0] == 3
-        assert waited(net, unpublished, 30)[0] == 0
+        assert wait_for_service(net, echo, 10)[0] == 3
+        assert wait_for_service(net, unpublished, 30)[0] == 0
     finally:
         net.on("w1", "nft", "delete table ip other")
-    assert waited(net, echo, 30)[0] == 0
+    assert wait_for_service(net, echo, 30)[0] == 0

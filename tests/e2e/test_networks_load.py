@@ -27,7 +27,7 @@ PLANES = [*SHARED_PLANES, "kernel-nft"] if IS_LONG else ["relay"]
 ENOUGH_S = 300.0
 
 
-def play(net: Net, name: str) -> int:
+def churn(net: Net, name: str) -> int:
     """Scale down and up repeatedly, and return the number of tasks that were added or removed.
 
     All replicas are running at the end, so that each one receives connections.
@@ -35,7 +35,7 @@ def play(net: Net, name: str) -> int:
     changes = 0
     while changes < CHANGES:
         for replicas in (FEW, MANY):
-            net.scale(name, replicas, is_settled=False)
+            net.scale(name, replicas, settle=False)
             changes += MANY - FEW
     return changes
 
@@ -55,9 +55,9 @@ def test_no_connection_fails_while_backends_change(net: Net) -> None:
     agent.do("load", host=echo, port=TARGET, per_s=PER_S)
     outside = netpeer.Load([(net.addresses[n], port) for n in net.workers], PER_S)
     try:
-        changes = play(net, echo)
-        enough(outside.report)
-        enough(lambda: agent.do("report"))
+        changes = churn(net, echo)
+        wait_for_connections(outside.report)
+        wait_for_connections(lambda: agent.do("report"))
     finally:
         by_ingress = outside.stop()
         by_name = agent.do("stop")
@@ -83,7 +83,7 @@ def test_no_request_fails_during_updates(net: Net) -> None:
                 lambda old, task=task: replace(old, task=task),  # type: ignore[misc]
             )
             net.sdk.wait_converged({service.id: service.revision}, timeout_s=120.0)
-        enough(load.report, names=2)
+        wait_for_connections(load.report, names=2)
     finally:
         report = load.stop()
     output = f"{net.plane}: {report['total']} connections, {report['failed']} failed"
@@ -97,10 +97,10 @@ def test_idle_connections_stay_open(net: Net) -> None:
     eventually(
         lambda: idle.age_s > IDLE_S, IDLE_S + 1.0, "the connections have been idle long enough"
     )
-    idle.end()
+    idle.check()
 
 
-def enough(report: Callable[[], dict[str, Any]], names: int = MANY) -> None:
+def wait_for_connections(report: Callable[[], dict[str, Any]], names: int = MANY) -> None:
     """Wait until enough connections have reached at least `names` tasks."""
 
     def is_enough() -> bool:

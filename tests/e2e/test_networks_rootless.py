@@ -54,7 +54,7 @@ def test_dns_vips_and_ports_work_without_root(net: Net) -> None:
         address = net.addresses[node]
         assert {netpeer.greet(address, port)[0] for _ in range(6)} == names
         assert {netpeer.ask_udp(address, port)[0] for _ in range(6)} == names
-    assert net.troubles() == []
+    assert net.problems() == []
 
 
 def test_dns_server_is_passed_in_environment(net: Net) -> None:

@@ -50,7 +50,7 @@ UPDATED_S = 60.0
 LIMIT_S = 600.0
 
 
-def play(work: Coroutine[Any, Any, None]) -> None:
+def run_scenario(work: Coroutine[Any, Any, None]) -> None:
     async def bounded() -> None:
         async with asyncio.timeout(LIMIT_S):
             await work
@@ -84,13 +84,13 @@ def web(order: UpdateOrder | None, version: int = 0) -> ServiceSpec:
     )
 
 
-def released(spec: ServiceSpec, version: int) -> ServiceSpec:
+def with_version(spec: ServiceSpec, version: int) -> ServiceSpec:
     env = pairs({**dict(spec.task.run.env), "VERSION": str(version)})
     return replace(spec, task=replace(spec.task, run=replace(spec.task.run, env=env)))
 
 
 @asynccontextmanager
-async def steady(local: LocalCluster, spec: ServiceSpec) -> AsyncIterator[Cluster]:
+async def running_service(local: LocalCluster, spec: ServiceSpec) -> AsyncIterator[Cluster]:
     """Run the service, and yield a client of its cluster."""
     control = [str(row["address"]) for row in local.processes() if row["name"][0] == "m"]
     async with client.connect(control, identity=local.identity) as cluster:
@@ -109,16 +109,16 @@ def every_node(local: LocalCluster) -> list[str]:
 
 async def release(cluster: Cluster, version: int) -> None:
     """Update to a version, and wait until the update completes."""
-    await changed(cluster, version)
-    await completed(cluster)
+    await start_update(cluster, version)
+    await wait_for_update(cluster)
 
 
-async def changed(cluster: Cluster, version: int) -> Service:
+async def start_update(cluster: Cluster, version: int) -> Service:
     """Start the update to a version."""
-    return await cluster.services.change("steady", lambda spec: released(spec, version))
+    return await cluster.services.change("steady", lambda spec: with_version(spec, version))
 
 
-async def completed(cluster: Cluster) -> None:
+async def wait_for_update(cluster: Cluster) -> None:
     """Wait until an update is complete."""
     (view,) = await cluster.wait_converged(["steady"], timeout_s=UPDATED_S)
     assert view.service.update is not None
@@ -139,8 +139,8 @@ def check(report: Report, addresses: list[str], versions: int) -> None:
     print(f"{versions} updates under load: {report}")
     assert report.failures == [], str(report)
     assert report.total >= AT_LEAST
-    assert report.answered_by.total() == report.total
-    assert set(report.asked) == set(addresses)
+    assert report.served_by.total() == report.total
+    assert set(report.requests) == set(addresses)
     assert report.versions() == {str(version) for version in range(versions + 1)}
 
 
@@ -148,13 +148,13 @@ def check(report: Report, addresses: list[str], versions: int) -> None:
 def test_rolling_updates_through_many_versions(cluster: LocalCluster, order: UpdateOrder) -> None:
     async def scenario() -> None:
         addresses = every_node(cluster)
-        async with steady(cluster, web(order)) as skep:
+        async with running_service(cluster, web(order)) as skep:
             async with Load(addresses, per_s=PER_S) as load:
                 for version in rounds(load, VERSIONS):
                     await release(skep, version)
             check(load.report, addresses, version)
 
-    play(scenario())
+    run_scenario(scenario())
 
 
 def test_single_replica_updates_with_default_order(cluster: LocalCluster) -> None:
@@ -162,9 +162,9 @@ def test_single_replica_updates_with_default_order(cluster: LocalCluster) -> Non
 
     async def scenario() -> None:
         spec = replace(web(None), replicas=1)
-        async with steady(cluster, spec) as skep:
+        async with running_service(cluster, spec) as skep:
             async with Load(every_node(cluster), per_s=PER_S) as load:
-                good = released(spec, 1)
+                good = with_version(spec, 1)
                 service = await skep.services.update("steady", good)
                 await skep.wait_converged({service.id: service.revision}, timeout_s=UPDATED_S)
                 run = replace(good.task.run, args=("{{.Task.Address}}:no-port",))
@@ -177,40 +177,40 @@ def test_single_replica_updates_with_default_order(cluster: LocalCluster) -> Non
             assert load.report.failures == [], str(load.report)
             assert load.report.versions() == {"0", "1"}
 
-    play(scenario())
+    run_scenario(scenario())
 
 
 def test_each_node_is_drained_and_reactivated(cluster: LocalCluster) -> None:
     async def scenario() -> None:
         addresses = every_node(cluster)
         names = [str(node["name"]) for node in cluster.workers()]
-        async with steady(cluster, web(UpdateOrder.START_FIRST)) as skep:
+        async with running_service(cluster, web(UpdateOrder.START_FIRST)) as skep:
             async with Load(addresses, per_s=PER_S) as load:
                 for number in rounds(load, len(names)):
                     name = names[number % len(names)]
-                    await emptied(cluster, skep, name)
+                    await drain_node(cluster, skep, name)
                     await skep.nodes.update(name, availability=Availability.ACTIVE)
             check(load.report, addresses, 0)
             assert load.report.nodes() == set(names)
 
-    play(scenario())
+    run_scenario(scenario())
 
 
 def test_leader_is_killed_during_update(cluster: LocalCluster) -> None:
     async def scenario() -> None:
         addresses = every_node(cluster)
-        async with steady(cluster, web(UpdateOrder.START_FIRST)) as skep:
+        async with running_service(cluster, web(UpdateOrder.START_FIRST)) as skep:
             async with Load(addresses, per_s=PER_S) as load:
                 for version in rounds(load):
                     leader = await asyncio.to_thread(cluster.leader)
-                    await is_under_way(skep, await changed(skep, version))
+                    await wait_for_first_new_task(skep, await start_update(skep, version))
                     await asyncio.to_thread(cluster.kill, leader)
-                    await completed(skep)
+                    await wait_for_update(skep)
                     assert await asyncio.to_thread(cluster.leader) != leader
                     await asyncio.to_thread(cluster.start, leader)
             check(load.report, addresses, version)
 
-    play(scenario())
+    run_scenario(scenario())
 
 
 def test_netproxy_is_restarted_during_update(cluster: LocalCluster) -> None:
@@ -221,20 +221,20 @@ def test_netproxy_is_restarted_during_update(cluster: LocalCluster) -> None:
     async def scenario() -> None:
         name, *_ = (str(node["name"]) for node in cluster.workers())
         _, *addresses = every_node(cluster)
-        async with steady(cluster, web(UpdateOrder.START_FIRST)) as skep:
+        async with running_service(cluster, web(UpdateOrder.START_FIRST)) as skep:
             async with Load(addresses, per_s=PER_S) as load:
                 for version in rounds(load):
-                    await is_under_way(skep, await changed(skep, version))
+                    await wait_for_first_new_task(skep, await start_update(skep, version))
                     for step in ("stop", "start"):
                         words = ("local", step, f"{name}.netproxy")
                         await asyncio.to_thread(cluster.skep, *words)
-                    await completed(skep)
+                    await wait_for_update(skep)
             check(load.report, addresses, version)
 
-    play(scenario())
+    run_scenario(scenario())
 
 
-async def is_under_way(skep: Cluster, service: Service) -> None:
+async def wait_for_first_new_task(skep: Cluster, service: Service) -> None:
     """Wait until the first task of the current release is healthy."""
     async with asyncio.timeout(UPDATED_S):
         async for event in skep.watch(from_version=service.version, kinds=["task"]):
@@ -245,7 +245,7 @@ async def is_under_way(skep: Cluster, service: Service) -> None:
                 return
 
 
-async def emptied(local: LocalCluster, skep: Cluster, name: str) -> None:
+async def drain_node(local: LocalCluster, skep: Cluster, name: str) -> None:
     """Drain a node, and wait until all of its tasks are running elsewhere."""
     words = ("node", "update", "--availability", "drain", "--wait", name)
     await asyncio.to_thread(local.skep, *words)

@@ -16,10 +16,10 @@ from tests.support.local_cluster import LocalCluster
 pytestmark = pytest.mark.process
 
 
-def call(base: str, path: str, given: object = None, key: str = "") -> tuple[int, dict[str, str]]:
+def call(base: str, path: str, body: object = None, key: str = "") -> tuple[int, dict[str, str]]:
     """Send a request as the web UI does, and return the response's status and body."""
     headers = {"Origin": base, "Authorization": f"Bearer {key}"}
-    data = None if given is None else json.dumps(given).encode()
+    data = None if body is None else json.dumps(body).encode()
     try:
         with urlopen(Request(base + path, data, headers), timeout=30) as response:
             return response.status, json.load(response)

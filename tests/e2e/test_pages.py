@@ -16,7 +16,7 @@ PAGE = ROOT / "deploy/site/index.md"
 def test_quick_start_works(cluster: LocalCluster, tmp_path: Path) -> None:
     worker = next(str(node["address"]) for node in cluster.nodes() if node["name"] == "w1")
     path = f"{ROOT}/.venv/bin:{os.environ['PATH']}"
-    shell = Shell(environ={**cluster.environ, "PATH": path}, folder=str(tmp_path))
+    shell = Shell(environ={**cluster.environ, "PATH": path}, directory=str(tmp_path))
     # The shared cluster's example stack already uses port 8080.
     names = {"127.32.0.4:8080": f"{worker}:8079", "8080:8080": "8079:8080"}
     # The first stack file is an illustration that needs containers.

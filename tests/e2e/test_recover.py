@@ -41,4 +41,4 @@ def test_recovery_from_one_manager_does_not_interrupt_services(tmp_path: Path) -
         assert {task["pid"] for name in (WEB, CLOCK) for task in cluster.running(name)} == pids
         # The new managers can continue without m1.
         cluster.kill("m1")
-        eventually(cluster.is_led, ELECTED_S)
+        eventually(cluster.has_leader, ELECTED_S)

@@ -81,9 +81,9 @@ class Release:
     order: UpdateOrder
     action: FailureAction
     change: tuple[str, ...]
-    ends: UpdateState
+    final_state: UpdateState
     code: Exit
-    says: str
+    message_pattern: str
     last_output: str
     serving: int
     first: str = SERVES
@@ -122,7 +122,7 @@ class Release:
         )
 
 
-def to(script: str) -> tuple[str, ...]:
+def command_arguments(script: str) -> tuple[str, ...]:
     return ("--", "sh", "-c", script)
 
 
@@ -148,7 +148,7 @@ RELEASES = (
         "never-placed-rollback",
         START_FIRST,
         ROLLBACK,
-        ("--constraint-add", "node.labels.disk == quantum", *to(SERVES_AGAIN)),
+        ("--constraint-add", "node.labels.disk == quantum", *command_arguments(SERVES_AGAIN)),
         ROLLED_BACK,
         Exit.ROLLED_BACK,
         r"update rolled back .*did not become healthy within 3 s \(no suitable node .*constraints",
@@ -160,7 +160,7 @@ RELEASES = (
         "crashes-rollback",
         STOP_FIRST,
         ROLLBACK,
-        to(CRASHES),
+        command_arguments(CRASHES),
         ROLLED_BACK,
         Exit.ROLLED_BACK,
         r"update rolled back due to failure or early termination .*crashes-rollback\.1 .*\b3\b",
@@ -171,7 +171,7 @@ RELEASES = (
         "crashes-continue",
         START_FIRST,
         CONTINUE,
-        to(CRASHES),
+        command_arguments(CRASHES),
         COMPLETED,
         Exit.ERROR,
         r"update completed; failed slots: 1, 2, 3",
@@ -183,7 +183,7 @@ RELEASES = (
         "crashes-late-rollback",
         START_FIRST,
         ROLLBACK,
-        to(CRASHES_LATE),
+        command_arguments(CRASHES_LATE),
         ROLLED_BACK,
         Exit.ROLLED_BACK,
         r"update rolled back .*crashes-late-rollback\.1 .*\b4\b",
@@ -194,7 +194,7 @@ RELEASES = (
         "crashes-late-pause",
         STOP_FIRST,
         PAUSE,
-        to(CRASHES_LATE),
+        command_arguments(CRASHES_LATE),
         PAUSED,
         Exit.PAUSED,
         r"update paused due to failure .*crashes-late-pause\.1 .*\b4\b",
@@ -205,7 +205,7 @@ RELEASES = (
         "unhealthy-late-rollback",
         STOP_FIRST,
         ROLLBACK,
-        to(UNHEALTHY),
+        command_arguments(UNHEALTHY),
         ROLLED_BACK,
         Exit.ROLLED_BACK,
         r"update rolled back .*unhealthy-late-rollback\.1 .*unhealthy",
@@ -216,7 +216,7 @@ RELEASES = (
         "unhealthy-continue",
         STOP_FIRST,
         CONTINUE,
-        to(UNHEALTHY),
+        command_arguments(UNHEALTHY),
         COMPLETED,
         Exit.ERROR,
         r"update completed; failed slots: 1, 2, 3",
@@ -228,7 +228,7 @@ RELEASES = (
         "hangs-at-stop-pause",
         STOP_FIRST,
         PAUSE,
-        to(SERVES_AGAIN),
+        command_arguments(SERVES_AGAIN),
         COMPLETED,
         Exit.OK,
         r"update completed$",
@@ -240,7 +240,7 @@ RELEASES = (
         "hangs-at-stop-late-rollback",
         START_FIRST,
         ROLLBACK,
-        to(UNHEALTHY_AND_STAYS),
+        command_arguments(UNHEALTHY_AND_STAYS),
         ROLLED_BACK,
         Exit.ROLLED_BACK,
         r"update rolled back .*hangs-at-stop-late-rollback\.1 .*unhealthy",
@@ -251,7 +251,7 @@ RELEASES = (
 
 
 @dataclass(frozen=True)
-class Ended:
+class ReleaseResult:
     """The outcome of a release.
 
     `before` holds the IDs of the tasks that ran before it, and `serving` is the minimum number of
@@ -294,7 +294,7 @@ def serves(task: Task) -> bool:
 
 
 @dataclass
-class Serving:
+class ServingTracker:
     """A record of how many slots of each service have a serving task."""
 
     tasks: dict[str, Task] = field(default_factory=dict)
@@ -331,24 +331,24 @@ class Serving:
 @pytest.fixture(scope="module")
 def ended(
     shared_cluster: LocalCluster, tmp_path_factory: pytest.TempPathFactory
-) -> dict[str, Ended]:
+) -> dict[str, ReleaseResult]:
     """The outcome of each release, by name."""
     shared_cluster.skep("up", "examples/timecheck.yaml", within_s=120.0)
-    return asyncio.run(play_all(shared_cluster, tmp_path_factory.mktemp("spoiled")))
+    return asyncio.run(roll_out_all(shared_cluster, tmp_path_factory.mktemp("spoiled")))
 
 
-async def play_all(local: LocalCluster, folder: Path) -> dict[str, Ended]:
+async def roll_out_all(local: LocalCluster, folder: Path) -> dict[str, ReleaseResult]:
     control = [str(row["address"]) for row in local.processes() if row["name"][0] == "m"]
     names = [release.name for release in RELEASES]
     async with client.connect(control, identity=local.identity) as skep:
-        serving = Serving()
+        serving = ServingTracker()
         version = (await skep.services.snapshot()).version
         following = asyncio.create_task(serving.follow(skep, version))
         try:
             for release in RELEASES:
                 await skep.services.create(release.spec(folder))
             await skep.wait_converged(names, timeout_s=ENDED_S)
-            rollouts = [play(local, skep, release, serving) for release in RELEASES]
+            rollouts = [roll_out(local, skep, release, serving) for release in RELEASES]
             return dict(zip(names, await asyncio.gather(*rollouts), strict=True))
         finally:
             following.cancel()
@@ -359,7 +359,9 @@ async def play_all(local: LocalCluster, folder: Path) -> dict[str, Ended]:
             await skep.wait_removed(names, timeout_s=ENDED_S)
 
 
-async def play(local: LocalCluster, skep: Cluster, release: Release, serving: Serving) -> Ended:
+async def roll_out(
+    local: LocalCluster, skep: Cluster, release: Release, serving: ServingTracker
+) -> ReleaseResult:
     before = frozenset(task.id for task in await skep.tasks.list(service=release.name))
     serving.begin(release.name)
     started_at = time.monotonic()
@@ -367,7 +369,7 @@ async def play(local: LocalCluster, skep: Cluster, release: Release, serving: Se
     result = await asyncio.to_thread(lambda: local.run(*words, within_s=ENDED_S))
     took_s = time.monotonic() - started_at
     view = await skep.services.get(release.name)
-    return Ended(
+    return ReleaseResult(
         service=view.service,
         running=view.running,
         tasks=await skep.tasks.list(service=release.name, all=True),
@@ -383,12 +385,12 @@ async def play(local: LocalCluster, skep: Cluster, release: Release, serving: Se
 
 
 @pytest.mark.parametrize("release", RELEASES, ids=lambda release: str(release.name))
-def test_bad_release_follows_its_policy(release: Release, ended: dict[str, Ended]) -> None:
+def test_bad_release_follows_its_policy(release: Release, ended: dict[str, ReleaseResult]) -> None:
     result = ended[release.name]
     print(result)
     assert result.service.update is not None
-    assert result.service.update.state is release.ends
-    assert re.search(release.says, result.message)
+    assert result.service.update.state is release.final_state
+    assert re.search(release.message_pattern, result.message)
     assert result.code == release.code
     assert release.last_output in result.output
     if result.code in (Exit.PAUSED, Exit.ROLLED_BACK):
@@ -398,10 +400,12 @@ def test_bad_release_follows_its_policy(release: Release, ended: dict[str, Ended
 
 @pytest.mark.parametrize(
     "release",
-    [release for release in RELEASES if release.ends is ROLLED_BACK],
+    [release for release in RELEASES if release.final_state is ROLLED_BACK],
     ids=lambda release: str(release.name),
 )
-def test_rollback_restores_previous_revision(release: Release, ended: dict[str, Ended]) -> None:
+def test_rollback_restores_previous_revision(
+    release: Release, ended: dict[str, ReleaseResult]
+) -> None:
     result = ended[release.name]
     assert result.running == REPLICAS
     assert {task.revision for task in result.serving_now()} == {1}
@@ -412,20 +416,22 @@ def test_rollback_restores_previous_revision(release: Release, ended: dict[str, 
     "name", ["never-starts-pause", "never-placed-rollback", "crashes-continue"]
 )
 def test_task_keeps_running_if_replacement_cannot_take_over(
-    name: str, ended: dict[str, Ended]
+    name: str, ended: dict[str, ReleaseResult]
 ) -> None:
     assert {task.id for task in ended[name].serving_now()} == ended[name].before
 
 
 @pytest.mark.parametrize("name", ["crashes-rollback", "crashes-late-pause"])
-def test_failure_in_one_slot_does_not_spread(name: str, ended: dict[str, Ended]) -> None:
+def test_failure_in_one_slot_does_not_spread(name: str, ended: dict[str, ReleaseResult]) -> None:
     # The next slot's task was prepared but never started.
     new = [task for task in ended[name].tasks if task.revision == 2]
     assert {task.slot for task in new if task.status.state is TaskState.FAILED} == {1}
     assert {task.slot for task in new if task.healthy_at_ns is not None} <= {1}
 
 
-def test_task_that_hangs_on_stop_is_killed_after_grace_period(ended: dict[str, Ended]) -> None:
+def test_task_that_hangs_on_stop_is_killed_after_grace_period(
+    ended: dict[str, ReleaseResult],
+) -> None:
     result = ended["hangs-at-stop-pause"]
     old = [task for task in result.tasks if task.id in result.before]
     assert {(task.status.state, task.status.exit_code) for task in old} == {

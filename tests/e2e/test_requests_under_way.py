@@ -25,18 +25,18 @@ pytestmark = pytest.mark.process
 REPLICAS = 3
 
 
-def slow(net: Net, answer_s: float) -> ServiceSpec:
+def slow_server_spec(net: Net, response_s: float) -> ServiceSpec:
     """Return the spec of a server that responds after a delay and exits immediately on SIGTERM."""
     port = Port(target=TARGET, published=net.port())
     spec = net.spec("slow", replicas=REPLICAS, publish=[port], env={"VERSION": "0"})
     program, ready = str(Path(slowweb.__file__)), spec.task.run.command[-1]
-    command = ("python3", "-S", program, str(TARGET), str(answer_s), ready)
+    command = ("python3", "-S", program, str(TARGET), str(response_s), ready)
     run = replace(spec.task.run, command=command)
     update = replace(spec.update, monitor_ns=SECOND_NS // 5)
     return replace(spec, update=update, task=replace(spec.task, run=run))
 
 
-def released(spec: ServiceSpec, version: int, order: UpdateOrder) -> ServiceSpec:
+def with_version(spec: ServiceSpec, version: int, order: UpdateOrder) -> ServiceSpec:
     env = pairs({**dict(spec.task.run.env), "VERSION": str(version)})
     run = replace(spec.task.run, env=env)
     update = replace(spec.update, order=order)
@@ -46,7 +46,7 @@ def released(spec: ServiceSpec, version: int, order: UpdateOrder) -> ServiceSpec
 def change_everything(net: Net, name: str) -> None:
     """Update the service in both orders, scale it down and up, and move it off a node."""
     for version, order in enumerate(UpdateOrder, 1):
-        change(net, name, released(net.sdk.services.get(name).service.spec, version, order))
+        change(net, name, with_version(net.sdk.services.get(name).service.spec, version, order))
     net.scale(name, REPLICAS - 1)
     net.scale(name, REPLICAS)
     # This is like draining the node, but does not affect the tasks of other tests.
@@ -64,7 +64,7 @@ def change(net: Net, name: str, spec: ServiceSpec) -> None:
 
 
 def test_in_flight_requests_complete_before_stop_signal(net: Net) -> None:
-    spec = slow(net, answer_s=1.0)
+    spec = slow_server_spec(net, response_s=1.0)
     net.start(spec)
     addresses = [f"{net.addresses[name]}:{spec.ports[0].published}" for name in net.workers]
 
@@ -80,7 +80,7 @@ def test_in_flight_requests_complete_before_stop_signal(net: Net) -> None:
 
 
 def test_idle_keep_alive_connections_do_not_delay_stop(net: Net) -> None:
-    spec = slow(net, answer_s=0.0)
+    spec = slow_server_spec(net, response_s=0.0)
     net.start(spec)
     with contextlib.ExitStack() as opened:
         for name in net.workers:
@@ -89,7 +89,7 @@ def test_idle_keep_alive_connections_do_not_delay_stop(net: Net) -> None:
             opened.callback(client.close)
             client.request("GET", "/")
             assert client.getresponse().read().startswith(b"slow.")
-        net.scale(spec.name, 0, is_settled=False)
+        net.scale(spec.name, 0, settle=False)
 
         def have_tasks_stopped() -> bool:
             return all(task.is_terminal for task in net.sdk.tasks.list(service=spec.name))

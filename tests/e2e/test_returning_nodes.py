@@ -30,7 +30,7 @@ def database(cluster: LocalCluster, folder: Path, *flags: str) -> Iterator[Path]
 
 
 @contextmanager
-def silent(cluster: LocalCluster, node: str) -> Iterator[None]:
+def suspended_agent(cluster: LocalCluster, node: str) -> Iterator[None]:
     """Suspend a node's agent, and enter the context once the managers have marked the node as
     down.
     """
@@ -54,7 +54,7 @@ def test_running_task_is_retained_when_its_node_returns(
     flags = ("--constraint", "node.hostname==w1", "--stop-grace-period", "30s")
     with database(cluster, tmp_path, *flags) as journal:
         [before] = cluster.running("db")
-        with silent(cluster, "w1"):
+        with suspended_agent(cluster, "w1"):
             diagnosis = cluster.run("service", "why", "db").stdout
             assert "is kept if its node reconnects" in diagnosis
         eventually(lambda: status_of(cluster, "w1") == "ready", 60.0, "w1 is back")
@@ -70,7 +70,7 @@ def test_fenced_service_moves_only_after_its_task_has_exited(
     """The agent is suspended, so it cannot stop the task itself."""
     with database(cluster, tmp_path, "--on-disconnect", "stop-after=5s") as journal:
         node = str(cluster.running("db")[0]["node"])
-        with silent(cluster, node):
+        with suspended_agent(cluster, node):
             diagnosis = cluster.run("service", "why", "db").stdout
             assert "to be fenced, because it must never run twice" in diagnosis
             eventually(

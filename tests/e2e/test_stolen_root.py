@@ -37,7 +37,7 @@ CALL_S = 20.0
 GET, WATCH = "skep.v1.Control/GetCluster", "skep.v1.Control/Watch"
 
 
-def stolen(manager: Machine, folder: Path) -> Authority:
+def steal_root_ca(manager: Machine, folder: Path) -> Authority:
     """Return the CA and its key, extracted from a backup."""
     file = folder / "stolen.skep"
     manager.skep("cluster", "backup", "--unencrypted", str(file))
@@ -46,24 +46,24 @@ def stolen(manager: Machine, folder: Path) -> Authority:
     return authority
 
 
-def forged(of: Authority, role: Role, name: str) -> FixedCredentials:
+def forge_certificate(authority: Authority, role: Role, name: str) -> FixedCredentials:
     """Return a certificate that is signed with the stolen key."""
     key = certificates.new_key()
-    identity = Identity(cluster_id=ClusterId(of.id), role=role, name=name)
+    identity = Identity(cluster_id=ClusterId(authority.id), role=role, name=name)
     certificate = certificates.sign(
-        KeyPair(of.certificate, of.key),
+        KeyPair(authority.certificate, authority.key),
         certificates.public_key(key),
         identity,
         Lifetime(time.time_ns(), certificates.DAY_S),
     )
-    return FixedCredentials(TlsMaterial(key, certificate, of.roots))
+    return FixedCredentials(TlsMaterial(key, certificate, authority.roots))
 
 
 def channel(manager: Machine, who: Credentials | FixedCredentials) -> Channel:
     return GrpcTransport((), who).channel(f"{manager.address}:7410")
 
 
-async def answer(manager: Machine, who: FixedCredentials, method: str, request: Struct) -> str:
+async def call_error(manager: Machine, who: FixedCredentials, method: str, request: Struct) -> str:
     """Make a call and return its error, or "" if it succeeds."""
     open_ = channel(manager, who)
     try:
@@ -75,7 +75,9 @@ async def answer(manager: Machine, who: FixedCredentials, method: str, request: 
     return ""
 
 
-async def refusals(manager: Machine, of: Authority, ids: dict[str, str]) -> list[str]:
+async def forged_call_errors(
+    manager: Machine, authority: Authority, ids: dict[str, str]
+) -> list[str]:
     """Return the error for each kind of forged caller: existing and unknown nodes and users."""
     join_request = JoinRequest(public_key=b"", name="ghost", address="127.0.0.1")
     callers = (
@@ -84,17 +86,17 @@ async def refusals(manager: Machine, of: Authority, ids: dict[str, str]) -> list
         (Role.WORKER, ids["n2"], "skep.v1.Identity/GetOwnNode", GetOwnNodeRequest()),
         (Role.ADMIN, "admin", GET, GetClusterRequest()),
         (Role.ADMIN, "anna", GET, GetClusterRequest()),
-        (Role.JOIN_MANAGER, of.manager_join.id, "skep.v1.Identity/Join", join_request),
+        (Role.JOIN_MANAGER, authority.manager_join.id, "skep.v1.Identity/Join", join_request),
     )
     return [
-        await answer(manager, forged(of, role, name), method, request)
+        await call_error(manager, forge_certificate(authority, role, name), method, request)
         for role, name, method, request in callers
     ]
 
 
-async def watched(by: Channel) -> Stream:
+async def open_watch(connection: Channel) -> Stream:
     """Open a watch, and return it after its first message."""
-    stream = await by.open(WATCH, deadline_s=CALL_S)
+    stream = await connection.open(WATCH, deadline_s=CALL_S)
     await stream.send(codec.encode(WatchRequest()))
     assert await stream.receive() is not None
     return stream
@@ -106,7 +108,7 @@ async def until(stream: Stream, text: bytes) -> None:
         pass
 
 
-def user(manager: Machine, name: str, folder: Path) -> Credentials:
+def create_admin(manager: Machine, name: str, folder: Path) -> Credentials:
     """Create an admin, and return the credentials from the user's file."""
     file = folder / f"{name}.skep"
     manager.skep("user", "create", name, "--role", "admin", "--file", str(file))
@@ -119,13 +121,13 @@ def test_stolen_root_grants_no_access_and_rotation_keeps_node_sessions(tmp_path:
         async def skep(*words: str) -> str:
             return await asyncio.to_thread(first.skep, *words)
 
-        authority = stolen(first, tmp_path)
+        authority = steal_root_ca(first, tmp_path)
         ids = {row["name"]: row["id"] for row in first.rows("node", "ls")}
-        anna, bert = (user(first, name, tmp_path) for name in ("anna", "bert"))
-        before = await refusals(first, authority, ids)
+        anna, bert = (create_admin(first, name, tmp_path) for name in ("anna", "bert"))
+        before = await forged_call_errors(first, authority, ids)
         assert [error for error in before if not error.startswith("PERMISSION_DENIED: ")] == []
         late, renewed = channel(first, anna), channel(first, bert)
-        expired_watch, renewed_watch = await watched(late), await watched(renewed)
+        expired_watch, renewed_watch = await open_watch(late), await open_watch(renewed)
         sessions = second.log("agent").count(" session=")
 
         await skep("ca", "rotate", "--detach")
@@ -147,7 +149,7 @@ def test_stolen_root_grants_no_access_and_rotation_keeps_node_sessions(tmp_path:
                 await until(expired_watch, b"never")
             await skep("network", "create", "after-all")
             await until(renewed_watch, b"after-all")
-        after = await refusals(first, authority, ids)
+        after = await forged_call_errors(first, authority, ids)
         assert "" not in after
         assert second.log("agent").count(" session=") == sessions
         assert nodes(first)[second.name] == "ready"

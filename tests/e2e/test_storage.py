@@ -22,19 +22,22 @@ from tests.support import writers
 from tests.support.local_cluster import eventually
 from tests.support.storing import (
     READY_S,
-    StoringMachine,
-    storing_cluster,
-    storing_machines,
+    StorageMachine,
+    storage_cluster,
+    storage_machines,
+    unavailable_reason,
     wait_stored,
-    why_not,
 )
 
-pytestmark = [pytest.mark.process, pytest.mark.skipif(bool(why_not()), reason=why_not())]
+pytestmark = [
+    pytest.mark.process,
+    pytest.mark.skipif(bool(unavailable_reason()), reason=unavailable_reason()),
+]
 
 FOLDER = "/srv/skep-test"
 
 
-def create(first: StoringMachine, kind: str, notes: Path, *options: str) -> None:
+def create(first: StorageMachine, kind: str, notes: Path, *options: str) -> None:
     """Create a service with two writers on two nodes, and wait for it."""
     mount = f"source=files,target={FOLDER},volume-driver=shared"
     first.skep(
@@ -45,7 +48,7 @@ def create(first: StoringMachine, kind: str, notes: Path, *options: str) -> None
     )
 
 
-def check_together(first: StoringMachine, files: str, folder: Path) -> None:
+def check_concurrent_writes(first: StorageMachine, files: str, folder: Path) -> None:
     """Check that no concurrent write was lost, and that no node read stale data."""
     lines = first.execute("cat", f"{files}/lines").splitlines()
     assert len(set(lines)) == len(lines) == 2 * writers.LINES
@@ -56,27 +59,27 @@ def check_together(first: StoringMachine, files: str, folder: Path) -> None:
     assert (folder / "stale").read_text() == "0"
 
 
-def check_grown(first: StoringMachine, second: StoringMachine) -> None:
+def check_grown(first: StorageMachine, second: StorageMachine) -> None:
     """Check that new copies receive data written only to the first, which GlusterFS does not
     detect.
     """
-    assert "storage=grown" in (first.folder / "agent.log").read_text()
+    assert "storage=grown" in (first.directory / "agent.log").read_text()
     write = "cd /run/skep-shared/*/volumes; mkdir early; echo new >early/file"
     first.execute("sh", "-c", write)
     missed = second.brick / "early/file"
     missed.write_text("old\n")
     # Simulate the state right after copies were added.
-    growing = first.folder / "root/var/lib/skep-agent/storage/growing"
+    growing = first.directory / "root/var/lib/skep-agent/storage/growing"
     growing.touch()
     os.utime(growing, (0, 0))
     eventually(lambda: missed.read_text() == "new\n", READY_S, "the second copy is complete")
 
 
-def check_confined(machine: StoringMachine) -> None:
+def check_confined(machine: StorageMachine) -> None:
     """Check that no GlusterFS process can see the host's files or has the node's key."""
     canary = machine.root / "canary"
     machine.execute("touch", str(canary))
-    node_key = (machine.folder / "root/var/lib/skep-agent/identity/key.pem").read_bytes()
+    node_key = (machine.directory / "root/var/lib/skep-agent/identity/key.pem").read_bytes()
     names = set()
     for pid in machine.pids():
         # Short-lived commands come and go.
@@ -88,10 +91,10 @@ def check_confined(machine: StoringMachine) -> None:
                     assert Path(f"/proc/{pid}/root/{keys}/glusterfs.key").read_bytes() != node_key
                 names.add(name)
     assert names >= {"glusterd", "glusterfsd", "glusterfs"}
-    assert not machine.finds("/etc/ssl/glusterfs.key")
+    assert not machine.has_file("/etc/ssl/glusterfs.key")
 
 
-def check_groups(machine: StoringMachine) -> None:
+def check_groups(machine: StorageMachine) -> None:
     """Check that the servers learn a caller's supplementary groups from the confined client."""
     script = (
         "cd /run/skep-shared/*/volumes; mkdir -m 770 team; chgrp 77 team; cd team; "
@@ -100,7 +103,7 @@ def check_groups(machine: StoringMachine) -> None:
     machine.execute("sh", "-ec", script)
 
 
-def check_daemon_restarts(machine: StoringMachine) -> None:
+def check_daemon_restarts(machine: StorageMachine) -> None:
     """Check that the brick process survives a glusterd crash and is adopted by the new daemon."""
     copy, daemon = machine.find_pid("glusterfsd"), machine.find_pid("glusterd")
     os.kill(daemon, signal.SIGKILL)
@@ -118,14 +121,14 @@ def test_an_unconfined_copy_is_confined_when_its_machine_restarts(tmp_path: Path
     """This simulates an upgrade from 0.2.0, which started GlusterFS unconfined, as the opt-out
     does.
     """
-    with storing_machines(tmp_path, 1) as (machine,):
+    with storage_machines(tmp_path, 1) as (machine,):
         machine.skep("init", "--name", machine.name, "--advertise-addr", machine.address)
-        config = machine.folder / "root/etc/skep/agent.json"
+        config = machine.directory / "root/etc/skep/agent.json"
         default = config.read_text()
         config.write_text(json.dumps({**json.loads(default), "confine_storage": False}))
         machine.start("manager", "agent")
         eventually(lambda: machine.run("storage", "enable").returncode == 0, READY_S)
-        eventually(lambda: machine.finds("/run/skep-shared/*/volumes"), READY_S)
+        eventually(lambda: machine.has_file("/run/skep-shared/*/volumes"), READY_S)
         machine.execute("sh", "-c", "cd /run/skep-shared/*/volumes && echo kept >file")
         copy = machine.find_pid("glusterfsd")
 
@@ -138,7 +141,7 @@ def test_an_unconfined_copy_is_confined_when_its_machine_restarts(tmp_path: Path
 
         machine.kill()
         machine.start("manager", "agent")
-        eventually(lambda: machine.finds("/run/skep-shared/*/volumes/file"), READY_S)
+        eventually(lambda: machine.has_file("/run/skep-shared/*/volumes/file"), READY_S)
         assert machine.execute("sh", "-c", "cat /run/skep-shared/*/volumes/file") == "kept\n"
         check_confined(machine)
         check_daemon_restarts(machine)
@@ -147,21 +150,21 @@ def test_an_unconfined_copy_is_confined_when_its_machine_restarts(tmp_path: Path
 def test_shared_volumes_on_built_in_storage(tmp_path: Path) -> None:
     notes = tmp_path / "notes"
     notes.mkdir()
-    with storing_cluster(tmp_path, 4) as machines:
+    with storage_cluster(tmp_path, 4) as machines:
         first, second, third, fourth = machines
         check_grown(first, second)
         check_confined(first)
         check_groups(second)
         create(first, "together", tmp_path, "--mode", "replicated-job")
         files = first.execute("sh", "-c", "echo /run/skep-shared/*/volumes/files").strip()
-        check_together(first, files, tmp_path)
+        check_concurrent_writes(first, files, tmp_path)
         # Nothing accesses this file again, so only a full heal finds it.
         first.execute("sh", "-c", f"cd {files}/../.. && mkdir cold && echo kept >cold/file")
         # When two nodes create a directory at once, GlusterFS may leave one copy without it.
         wait_stored(first, "n1", "n2", "n3")
 
         create(first, "synced", notes, "--constraint", "node.hostname!=n1")
-        second.set_lost_nodes()
+        second.power_off()
         # The next copy is created while nodes have certificates from both root CAs.
         first.skep("ca", "rotate", "--detach")
         wait_stored(first, "n1", "n4", "n3", is_whole=False)
@@ -170,7 +173,9 @@ def test_shared_volumes_on_built_in_storage(tmp_path: Path) -> None:
         wait_stored(first, "n1", "n4", "n3")
         assert (fourth.brick.parent / "cold/file").read_text() == "kept\n"
         for machine in (first, third, fourth):
-            has_accused = "storage=accused places=[1]" in (machine.folder / "agent.log").read_text()
+            has_accused = (
+                "storage=accused places=[1]" in (machine.directory / "agent.log").read_text()
+            )
             assert has_accused == (machine is not fourth)
         for note in notes.iterdir():
             acknowledged = set(note.read_text().split())
@@ -178,10 +183,10 @@ def test_shared_volumes_on_built_in_storage(tmp_path: Path) -> None:
             for copy in (first, fourth):
                 assert acknowledged <= set((copy.brick / "files" / note.name).read_text().split())
 
-        assert third.finds("/run/skep-shared/*/volumes/files")
+        assert third.has_file("/run/skep-shared/*/volumes/files")
         first.skep("node", "rm", "--force", "n3")
         eventually(
-            lambda: not third.finds("/run/skep-shared/*/volumes/files"),
+            lambda: not third.has_file("/run/skep-shared/*/volumes/files"),
             READY_S,
             "the removed node has lost access",
         )

@@ -40,7 +40,7 @@ def test_stack_commands_and_preview(
     file.write_text(STACK.replace("SITE", str(public_path / "site")))
     cluster.skep("deploy", "-c", str(file), "-d")
     cluster.skep("stack", "wait", "shop")
-    assert cluster.skep("stack", "why", "shop") == ("shop: revision 1, 2 of 2 services converged\n")
+    assert cluster.skep("stack", "why", "shop") == "shop: revision 1, 2 of 2 services converged\n"
     assert cluster.run("stack", "plan", "-c", str(file)).returncode == 0
     changed = tmp_path / "changed.yaml"
     changed.write_text(file.read_text().replace("echo last", "echo new"))

@@ -12,9 +12,9 @@ import pytest
 from tests.e2e.conftest import pytest_runtest_makereport as pytest_runtest_makereport
 from tests.engines.machines import Machines
 from tests.support.dockerd import Dockerd, dockerd
-from tests.support.engines import KINDS, Kind
-from tests.support.imageshop import cluster_on, end_tasks, use_engines
-from tests.support.netcluster import why_not
+from tests.support.engines import KINDS, EngineKind
+from tests.support.imageshop import cluster_on, remove_containers, use_engines
+from tests.support.netcluster import unavailable_reason
 
 
 def pytest_ignore_collect() -> bool | None:
@@ -25,7 +25,7 @@ def pytest_ignore_collect() -> bool | None:
 @pytest.fixture(scope="session")
 def machines(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Machines]:
     """A cluster with one node per kind of engine, plus a last node for the engine that builds."""
-    if reason := why_not("containers"):
+    if reason := unavailable_reason("containers"):
         pytest.fail(reason)
     directory: Path = tmp_path_factory.mktemp("skep")
     with contextlib.ExitStack() as stack:
@@ -41,8 +41,8 @@ def machines(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Machines]:
 @pytest.fixture(scope="session", params=KINDS, ids=lambda kind: kind.name)
 def source(request: pytest.FixtureRequest, machines: Machines) -> Iterator[Dockerd]:
     """The engine that builds images and runs on the last node, parametrized by kind."""
-    kind: Kind = request.param
+    kind: EngineKind = request.param
     with dockerd(kind=kind) as engine:
         use_engines(machines.cluster, {machines.last: engine})
         yield engine
-        end_tasks(machines.cluster, {machines.last: engine})
+        remove_containers(machines.cluster, {machines.last: engine})

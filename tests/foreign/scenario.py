@@ -54,20 +54,22 @@ def call(
     }
 
 
-def write(name: str, request: dict[str, Any], answer: Any = None, **more: Any) -> dict[str, Any]:
+def write(
+    name: str, request: dict[str, Any], response: Any = None, **options: Any
+) -> dict[str, Any]:
     """Build a step for a write, which carries a request ID."""
     request_id = f"foreign{next(_numbers):018}"
-    return call(name, {"request_id": request_id, **request}, answers=[answer or {}], **more)
+    return call(name, {"request_id": request_id, **request}, answers=[response or {}], **options)
 
 
-def read(name: str, request: Any, answer: Any, **more: Any) -> dict[str, Any]:
+def read(name: str, request: Any, response: Any, **options: Any) -> dict[str, Any]:
     """Build a step for a read."""
-    return call(name, request, answers=[answer], **more)
+    return call(name, request, answers=[response], **options)
 
 
-def text(of: str | bytes) -> str:
+def to_base64(data: str | bytes) -> str:
     """Encode bytes as protobuf's JSON format does."""
-    return base64.b64encode(of if isinstance(of, bytes) else of.encode()).decode()
+    return base64.b64encode(data if isinstance(data, bytes) else data.encode()).decode()
 
 
 def service(name: str, command: list[str], **more: Any) -> dict[str, Any]:
@@ -82,7 +84,7 @@ def archive() -> str:
         member = tarfile.TarInfo("greeting")
         member.size = 5
         tar.addfile(member, io.BytesIO(b"hello"))
-    return text(buffer.getvalue())
+    return to_base64(buffer.getvalue())
 
 
 def nodes_and_services() -> list[dict[str, Any]]:
@@ -139,13 +141,13 @@ def tasks() -> list[dict[str, Any]]:
         read("ListTasks", page, {}, keep={"task": "tasks.0.id", "token": "next_page_token"}),
         read("ListTasks", {**page, "page_token": "$token"}, {"tasks": [running]}),
         read("GetTask", {"ref": "$task"}, running),
-        call("Logs", {"services": ["web"]}, answers=[{"lines": [{"text": text("hello")}]}]),
+        call("Logs", {"services": ["web"]}, answers=[{"lines": [{"text": to_base64("hello")}]}]),
         call(
             "Execution/Exec",
             {"request": cat},
-            {"input": {"data": text("meow")}},
+            {"input": {"data": to_base64("meow")}},
             {"input": {"is_end": True}},
-            answers=[{"data": text("meow")}, {"exit_code": "0"}],
+            answers=[{"data": to_base64("meow")}, {"exit_code": "0"}],
         ),
         call(
             "Execution/Observe",
@@ -205,10 +207,10 @@ def networks_and_files() -> list[dict[str, Any]]:
         ("Network", {"name": "back"}, {"networks": [{"network": {"name": "back"}}]}),
         (
             "Config",
-            {"name": "conf", "data": text("a")},
+            {"name": "conf", "data": to_base64("a")},
             {"configs": [{"config": {"name": "conf"}}]},
         ),
-        ("Secret", {"name": "key", "data": text("b")}, {"secrets": [{"name": "key"}]}),
+        ("Secret", {"name": "key", "data": to_base64("b")}, {"secrets": [{"name": "key"}]}),
     ):
         steps += [
             write(f"Create{kind}", {"spec": spec}),
@@ -253,7 +255,7 @@ def volumes(directory: Path) -> list[dict[str, Any]]:
     ]
 
 
-def people() -> list[dict[str, Any]]:
+def users() -> list[dict[str, Any]]:
     """Return steps that manage a user and check the user's permissions."""
     eve = {"name": "eve", "role": "USER_ROLE_VIEWER"}
     saved = {"eve_cert": "certificate"}
@@ -287,7 +289,7 @@ def managers() -> list[dict[str, Any]]:
         call(
             "Execution/Upgrade",
             {"upgrade": {"node": "w1", "package": package}},
-            {"input": {"data": text("?")}},
+            {"input": {"data": to_base64("?")}},
             {"input": {"is_end": True}},
             answers=[{"exit_code": "0"}],
             fails="FAILED_PRECONDITION",
@@ -326,7 +328,7 @@ def _address(cluster: LocalCluster) -> str:
     return next(str(row["address"]) for row in cluster.processes() if row["name"] == "m1")
 
 
-def write_scenario(to: Path, cluster: LocalCluster, directory: Path) -> list[str]:
+def write_scenario(path: Path, cluster: LocalCluster, directory: Path) -> list[str]:
     """Write the scenario for a local cluster to a file, and return the methods that it calls.
 
     `directory` holds the files of a volume.
@@ -340,7 +342,7 @@ def write_scenario(to: Path, cluster: LocalCluster, directory: Path) -> list[str
         *jobs_and_stacks(),
         *networks_and_files(),
         *volumes(directory),
-        *people(),
+        *users(),
         *managers(),
     ]
     content = {
@@ -353,10 +355,10 @@ def write_scenario(to: Path, cluster: LocalCluster, directory: Path) -> list[str
             "node_id": second.node_id,
             "raft_id": str(second.raft_id),
             **{name: getattr(second, name) for name in ADDRESSES},
-            "eve_key": text(keys["eve"]),
-            **{f"{name}_public": text(certificates.public_key(keys[name])) for name in keys},
+            "eve_key": to_base64(keys["eve"]),
+            **{f"{name}_public": to_base64(certificates.public_key(keys[name])) for name in keys},
         },
         "steps": steps,
     }
-    to.write_text(json.dumps(content))
+    path.write_text(json.dumps(content))
     return [f"skep.v1.{step['call']}" for step in steps]

@@ -11,7 +11,7 @@ import pytest
 
 from skep.domain.spec.service import DOCKER
 from tests.order.processes import SERVE
-from tests.support.dockerd import Dockerd, busybox_files, dockerd, why_not
+from tests.support.dockerd import Dockerd, busybox_files, dockerd, unavailable_reason
 from tests.support.local_cluster import LocalCluster, local_cluster
 
 ENGINE = os.environ.get("SKEP_TEST_ORDER", "")
@@ -30,7 +30,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
         with local_cluster(home, *size, stack=None) as cluster:
             yield cluster
         return
-    if reason := why_not():
+    if reason := unavailable_reason():
         pytest.fail(reason)
     with dockerd() as docker:
         _make_images(docker)

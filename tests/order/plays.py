@@ -16,7 +16,7 @@ from skep.stackfile import ParsedStack, ReadOptions, StackText, read
 from tests.support.shared import shared
 
 NAME = "s"
-WAITS = 120
+MAX_POLLS = 120
 PATH = shared("reference") / "order-cases.jsonl"
 LINES = PATH.read_text("utf-8").splitlines() if PATH.is_file() else []
 CASES = {case["id"]: case for case in map(json.loads, LINES)}
@@ -27,7 +27,7 @@ class Deployer(Protocol):
 
     files: dict[str, str]
     """The contents of the stack files, by file name."""
-    said: str
+    output: str
     """The output of the last command."""
     deadline_s: float
     """The time within which a service must become healthy."""
@@ -36,8 +36,8 @@ class Deployer(Protocol):
         self,
         *names: str,
         interrupted_after_s: float | None = None,
-        is_pruning: bool = False,
-        is_kept: bool = False,
+        prune: bool = False,
+        keep: bool = False,
         **environ: str,
     ) -> int:
         """Run `skep deploy` with these files and variables, and return its exit code.
@@ -91,10 +91,10 @@ def is_in_order(events: Sequence[str], *expected: str) -> bool:
     return all(event in remaining for event in expected)
 
 
-def until(deployer: Deployer, last: str) -> list[str]:
+def wait_for_event(deployer: Deployer, last: str) -> list[str]:
     """Wait for an event, and return all events collected while waiting."""
     events = deployer.events()
-    for _ in range(WAITS):
+    for _ in range(MAX_POLLS):
         if last in events:
             return events
         deployer.sleep(0.5)
@@ -139,7 +139,7 @@ def healthy(deployer: Deployer) -> None:
 
 
 @case("g05")
-def healthy_after_a_bad_spell(deployer: Deployer) -> None:
+def healthy_after_failed_checks(deployer: Deployer) -> None:
     assert deployer.deploy() == Exit.OK
     assert deployer.events()[-2:] == ["db.1 is healthy", "app.1 starts"]
     assert deployer.deploy() == Exit.OK
@@ -147,7 +147,7 @@ def healthy_after_a_bad_spell(deployer: Deployer) -> None:
 
 
 @case("g07")
-def healthy_at_the_third_try(deployer: Deployer) -> None:
+def healthy_on_third_attempt(deployer: Deployer) -> None:
     assert deployer.deploy() == Exit.OK
     crashes = ["db.1 starts", "db.1 ends 1"] * 2
     assert deployer.events() == [*crashes, "db.1 starts", "db.1 is healthy", "app.1 starts"]
@@ -160,27 +160,27 @@ def completed(deployer: Deployer) -> None:
 
 
 @case("g10")
-def a_failed_job(deployer: Deployer) -> None:
+def failed_job(deployer: Deployer) -> None:
     deployer.files["compose.yaml"] = deployer.files["compose.yaml"].replace(
         "'exit", "'echo no such table; exit"
     )
     assert deployer.deploy() == Exit.ERROR
-    assert "s_job failed" in deployer.said
-    assert "recent logs of s_job.0" in deployer.said
+    assert "s_job failed" in deployer.output
+    assert "recent logs of s_job.0" in deployer.output
     deployer.sleep(600.0)
     assert deployer.events() == ["job.0 starts", "job.0 ends 3"]
 
 
 @case("g13")
-def an_endless_job(deployer: Deployer) -> None:
+def job_that_never_completes(deployer: Deployer) -> None:
     assert deployer.deploy() == Exit.USAGE
-    assert "a service that always restarts never completes" in deployer.said
+    assert "a service that always restarts never completes" in deployer.output
 
 
 @case("g15")
-def a_failed_job_that_is_not_required(deployer: Deployer) -> None:
+def failed_optional_job(deployer: Deployer) -> None:
     assert deployer.deploy() == Exit.OK
-    assert "warning: optional dependency s_job has failed" in deployer.said
+    assert "warning: optional dependency s_job has failed" in deployer.output
     assert deployer.events() == ["job.0 starts", "job.0 ends 3", "app.1 starts"]
     assert deployer.deploy() == Exit.OK
     assert deployer.events() == ["job.0 starts", "job.0 ends 3"]
@@ -189,21 +189,21 @@ def a_failed_job_that_is_not_required(deployer: Deployer) -> None:
 @case("g17", "g103")
 def undefined(deployer: Deployer) -> None:
     assert deployer.deploy() == Exit.USAGE
-    assert "service 'app' depends on undefined service 'db'" in deployer.said
+    assert "service 'app' depends on undefined service 'db'" in deployer.output
 
 
 @case("g18")
-def left_out(deployer: Deployer) -> None:
+def dependency_disabled_by_profile(deployer: Deployer) -> None:
     assert deployer.deploy() == Exit.USAGE
-    assert "none of its profiles is in COMPOSE_PROFILES: data" in deployer.said
+    assert "none of its profiles is in COMPOSE_PROFILES: data" in deployer.output
     assert deployer.deploy(COMPOSE_PROFILES="data") == Exit.OK
     assert deployer.events() == ["db.1 starts", "app.1 starts"]
 
 
 @case("g21")
-def a_circle(deployer: Deployer) -> None:
+def circular_dependency(deployer: Deployer) -> None:
     assert deployer.deploy() == Exit.USAGE
-    assert "circular dependency: a -> b -> a" in deployer.said
+    assert "circular dependency: a -> b -> a" in deployer.output
 
 
 @case("g23")
@@ -223,26 +223,26 @@ def one_of_two_fails(deployer: Deployer) -> None:
 
 
 @case("g79")
-def the_dependency_always_crashes(deployer: Deployer) -> None:
+def dependency_always_crashes(deployer: Deployer) -> None:
     assert deployer.deploy() == Exit.ERROR
-    assert f"s_db failed: not healthy after {deployer.deadline_s:g} s" in deployer.said
+    assert f"s_db failed: not healthy after {deployer.deadline_s:g} s" in deployer.output
     assert "app.1 starts" not in deployer.events()
 
 
 @case("g80", "g107")
 def without_a_health_check(deployer: Deployer) -> None:
     assert deployer.deploy() == Exit.OK
-    assert "this dependency has no healthcheck" in deployer.said
+    assert "this dependency has no healthcheck" in deployer.output
     assert is_in_order(deployer.events(), "db.1 starts", "app.1 starts")
 
 
 @case("g90")
-def the_last_one_crashes(deployer: Deployer) -> None:
+def last_service_crashes(deployer: Deployer) -> None:
     deployer.files["compose.yaml"] = deployer.files["compose.yaml"].replace(
         "'exit", "'echo no such table; exit"
     )
     assert deployer.deploy() == Exit.ERROR
-    assert "recent logs of s_app.1" in deployer.said
+    assert "recent logs of s_app.1" in deployer.output
     deployer.sleep(1.0)
     assert deployer.deploy() == Exit.ERROR
 
@@ -256,7 +256,7 @@ def nothing_changed(deployer: Deployer) -> None:
     deployer.events()
     assert deployer.deploy() == Exit.OK
     assert deployer.events() == []
-    assert "unchanged s_job (completed" in deployer.said
+    assert "unchanged s_job (completed" in deployer.output
 
 
 @case("g28")
@@ -279,7 +279,7 @@ def restarted_with_its_dependency(deployer: Deployer) -> None:
 
 
 @case("g31")
-def the_old_one_serves_during_a_migration(deployer: Deployer) -> None:
+def old_task_serves_during_migration(deployer: Deployer) -> None:
     assert deployer.deploy() == Exit.OK
     deployer.events()
     assert deployer.deploy(V="2") == Exit.OK
@@ -293,12 +293,12 @@ def the_old_one_serves_during_a_migration(deployer: Deployer) -> None:
 
 
 @case("g32")
-def a_later_migration_fails(deployer: Deployer) -> None:
+def later_migration_fails(deployer: Deployer) -> None:
     assert deployer.deploy() == Exit.OK
     deployer.events()
     assert deployer.deploy(V="2") == Exit.ERROR
     assert deployer.events() == ["job.0 starts", "job.0 ends 1"]
-    assert "rolled back to revision 1 because s_job failed" in deployer.said
+    assert "rolled back to revision 1 because s_job failed" in deployer.output
     deployer.deploy()
     assert not any(event.startswith("app") for event in deployer.events())
     assert deployer.running() == {"app": 1}
@@ -310,7 +310,7 @@ def changed_while_its_dependency_is_unhealthy(deployer: Deployer) -> None:
     deployer.events()
     # Skep replaces unhealthy tasks, and in this case the replacement is healthy.
     deployer.execute("db", "rm", "/ok")
-    events = until(deployer, "db.1 starts")
+    events = wait_for_event(deployer, "db.1 starts")
     assert deployer.deploy(V="2") == Exit.OK
     events += deployer.events()
     assert is_in_order(events, "db.1 is healthy", "app.1 gets its stop signal")
@@ -337,13 +337,13 @@ def three_replicas(deployer: Deployer) -> None:
 def interrupted(deployer: Deployer) -> None:
     assert deployer.deploy(interrupted_after_s=4.0) == Exit.INTERRUPTED
     assert deployer.events() == ["job.0 starts"]
-    assert until(deployer, "app.1 starts") == ["job.0 ends 0", "app.1 starts"]
+    assert wait_for_event(deployer, "app.1 starts") == ["job.0 ends 0", "app.1 starts"]
     assert deployer.deploy() == Exit.OK
     assert deployer.events() == []
 
 
 @case("g88")
-def the_usual_three(deployer: Deployer) -> None:
+def database_migration_and_app(deployer: Deployer) -> None:
     assert deployer.deploy() == Exit.OK
     assert deployer.events() == [
         "db.1 starts",
@@ -369,7 +369,7 @@ def scaled_while_its_dependency_is_unhealthy(deployer: Deployer) -> None:
     assert deployer.deploy() == Exit.OK
     deployer.events()
     deployer.execute("db", "rm", "/ok")
-    until(deployer, "db.1 starts")
+    wait_for_event(deployer, "db.1 starts")
     deployer.files["compose.yaml"] = deployer.files["compose.yaml"].replace(
         "app: {", "app: {scale: 3, "
     )
@@ -378,7 +378,7 @@ def scaled_while_its_dependency_is_unhealthy(deployer: Deployer) -> None:
 
 
 @case("g106")
-def a_second_command_during_a_migration(deployer: Deployer) -> None:
+def second_deploy_during_migration(deployer: Deployer) -> None:
     assert deployer.deploy(interrupted_after_s=4.0) == Exit.INTERRUPTED
     assert deployer.deploy() == Exit.OK
     assert deployer.events() == ["job.0 starts", "job.0 ends 0", "app.1 starts"]
@@ -388,7 +388,7 @@ def a_second_command_during_a_migration(deployer: Deployer) -> None:
 
 
 @case("g39", "g42")
-def a_chain_beside_others(deployer: Deployer) -> None:
+def chain_and_independent_service(deployer: Deployer) -> None:
     """Skep always deploys the whole file; no command deploys a subset of its services."""
     assert deployer.deploy() == Exit.OK
     assert is_in_order(deployer.events(), "disk.1 starts", "db.1 starts", "db.1 is healthy")
@@ -398,11 +398,11 @@ def a_chain_beside_others(deployer: Deployer) -> None:
 @case("g112")
 def in_another_profile(deployer: Deployer) -> None:
     assert deployer.deploy(COMPOSE_PROFILES="x") == Exit.USAGE
-    assert "none of its profiles is in COMPOSE_PROFILES: y" in deployer.said
+    assert "none of its profiles is in COMPOSE_PROFILES: y" in deployer.output
 
 
 @case("g44")
-def removed_from_the_end(deployer: Deployer) -> None:
+def removed_in_reverse_order(deployer: Deployer) -> None:
     assert deployer.deploy() == Exit.OK
     deployer.events()
     deployer.remove()
@@ -421,7 +421,7 @@ def restarted(deployer: Deployer) -> None:
 
 
 @case("g60")
-def the_short_form_over_the_long_one(deployer: Deployer) -> None:
+def short_syntax_overrides_long_syntax(deployer: Deployer) -> None:
     [dependency] = read_files(deployer.files, ("compose.yaml", "over.yaml"), {}).spec.dependencies
     assert (dependency.condition.value, dependency.is_restarted) == ("service_started", True)
     assert deployer.deploy("compose.yaml", "over.yaml") == Exit.OK
@@ -435,16 +435,16 @@ def extended(deployer: Deployer) -> None:
 
 
 @case("g68")
-def the_network_of_another(deployer: Deployer) -> None:
+def shared_network_namespace(deployer: Deployer) -> None:
     assert deployer.deploy() == Exit.USAGE
-    assert "network_mode" in deployer.said
+    assert "network_mode" in deployer.output
 
 
 @case("g101")
-def an_unknown_condition(deployer: Deployer) -> None:
+def unknown_condition(deployer: Deployer) -> None:
     assert deployer.deploy() == Exit.USAGE
     for condition in ("service_started", "service_healthy", "service_completed_successfully"):
-        assert condition in deployer.said
+        assert condition in deployer.output
 
 
 @case("g63")
@@ -456,7 +456,7 @@ def both_run(deployer: Deployer) -> None:
 @case("g67")
 def never_healthy(deployer: Deployer) -> None:
     assert deployer.deploy() == Exit.ERROR
-    assert f"not healthy after {deployer.deadline_s:g} s" in deployer.said
+    assert f"not healthy after {deployer.deadline_s:g} s" in deployer.output
 
 
 # ---------------------------------------------------------------------------------------- hooks
@@ -465,18 +465,18 @@ TRUE = "sh -c 'exit 0'"
 
 
 @case("g91")
-def no_hook_for_what_has_ended(deployer: Deployer) -> None:
+def no_hook_after_task_exits(deployer: Deployer) -> None:
     deployer.files["compose.yaml"] = deployer.files["compose.yaml"].replace(
         "app: {", 'app: {restart: "no", '
     )
     assert deployer.deploy() == Exit.OK
-    until(deployer, "app.1 ends 0")
+    wait_for_event(deployer, "app.1 ends 0")
     deployer.remove()
     assert deployer.hooks() == []
 
 
 @case("g47")
-def as_in_the_task(deployer: Deployer) -> None:
+def hooks_inherit_task_settings(deployer: Deployer) -> None:
     """Other tests cover the user, working directory and environment of hooks in containers."""
     [spec] = read_files(deployer.files, (), {}).spec.services
     plain, customized = spec.task.run.post_start
@@ -491,8 +491,8 @@ def as_in_the_task(deployer: Deployer) -> None:
 @case("g48")
 def post_start_fails(deployer: Deployer) -> None:
     assert deployer.deploy() == Exit.ERROR
-    assert "s_app failed" in deployer.said
-    assert "post_start" in deployer.said
+    assert "s_app failed" in deployer.output
+    assert "post_start" in deployer.output
     assert deployer.running().keys() <= {"app"}
     assert len(deployer.hooks()) > 1
 
@@ -500,9 +500,9 @@ def post_start_fails(deployer: Deployer) -> None:
 @case("g52")
 def each_new_task_has_its_hooks(deployer: Deployer) -> None:
     assert deployer.deploy() == Exit.OK
-    until(deployer, "app.1 ends 1")
-    until(deployer, "app.1 starts")
-    until(deployer, "app.1 ends 1")
+    wait_for_event(deployer, "app.1 ends 1")
+    wait_for_event(deployer, "app.1 starts")
+    wait_for_event(deployer, "app.1 ends 1")
     assert set(deployer.hooks()) == {f"app.1 post_start {TRUE}"}
 
 
@@ -517,7 +517,7 @@ def removed_with_its_hook(deployer: Deployer) -> None:
 
 
 @case("g56")
-def a_long_hook(deployer: Deployer) -> None:
+def slow_hook(deployer: Deployer) -> None:
     assert deployer.deploy() == Exit.OK
     deployer.remove()
     assert deployer.hooks() == ["app.1 pre_stop sleep 4"]
@@ -525,7 +525,7 @@ def a_long_hook(deployer: Deployer) -> None:
 
 
 @case("g57")
-def hooks_at_an_update(deployer: Deployer) -> None:
+def hooks_during_update(deployer: Deployer) -> None:
     assert deployer.deploy() == Exit.OK
     assert deployer.hooks() == [f"app.1 post_start {TRUE}"]
     assert deployer.deploy(V="2") == Exit.OK
@@ -533,7 +533,7 @@ def hooks_at_an_update(deployer: Deployer) -> None:
 
 
 @case("g74")
-def the_second_hook_is_not_run(deployer: Deployer) -> None:
+def second_hook_is_skipped(deployer: Deployer) -> None:
     assert deployer.deploy() == Exit.ERROR
     assert set(deployer.hooks()) == {"app.1 post_start sh -c 'exit 5'"}
 
@@ -552,7 +552,7 @@ def stopped_and_started(deployer: Deployer) -> None:
 
 
 @case("g81")
-def a_job_that_ends_before_its_hook(deployer: Deployer) -> None:
+def job_exits_before_its_hook(deployer: Deployer) -> None:
     job = "job: {deploy: {mode: replicated-job}, "
     deployer.files["compose.yaml"] = deployer.files["compose.yaml"].replace("job: {", job)
     assert deployer.deploy() == Exit.OK
@@ -568,7 +568,7 @@ def restarted_with_its_hooks(deployer: Deployer) -> None:
 
 
 @case("g70")
-def a_step_before_the_release(deployer: Deployer) -> None:
+def pre_start_step(deployer: Deployer) -> None:
     assert deployer.deploy() == Exit.OK
     step = "app-pre-start-1.0"
     assert is_in_order(deployer.events(), f"{step} starts", f"{step} ends 0", "app.1 starts")
@@ -577,7 +577,7 @@ def a_step_before_the_release(deployer: Deployer) -> None:
 
 
 @case("g64b")
-def a_job_beside_it(deployer: Deployer) -> None:
+def independent_job(deployer: Deployer) -> None:
     """Without `restart: "no"`, a service restarts whenever it exits."""
     deployer.files["compose.yaml"] = deployer.files["compose.yaml"].replace(
         "job: {", 'job: {restart: "no", '

@@ -56,7 +56,7 @@ def as_process(text: str, directory: Path) -> str:
         if "image" in service and "extends" not in service:
             service.setdefault("command", "serve")
         if isinstance(service.get("command"), str):
-            service["command"] = _placed(service["command"], directory)
+            service["command"] = _rewrite_paths(service["command"], directory)
         for key in ("post_start", "pre_stop"):
             for hook in service.get(key, ()):
                 words = shlex.split(hook["command"])
@@ -65,11 +65,11 @@ def as_process(text: str, directory: Path) -> str:
                 hook["command"] = ["sh", "-c", f'{note}; exec "$$@"', label, *words]
         if "healthcheck" in service:
             test = " ".join(service["healthcheck"]["test"][1:])
-            service["healthcheck"]["test"] = ["CMD-SHELL", _placed(test, directory)]
+            service["healthcheck"]["test"] = ["CMD-SHELL", _rewrite_paths(test, directory)]
     return str(yaml.safe_dump(file, sort_keys=False))
 
 
-def _placed(command: str, directory: Path) -> str:
+def _rewrite_paths(command: str, directory: Path) -> str:
     command = re.sub(r"(?<=\s)/s/", f"{directory}/shared/", command)
     command = re.sub(r"(?<=\s)/ok\b", f"{directory}/ok.$$SKEP_TASK_ID", command)
     return re.sub(r"\bserve\b", f"{directory}/serve", command)
@@ -82,9 +82,9 @@ class Processes:
 
     def __init__(self, cluster: LocalCluster, files: Mapping[str, str], directory: Path) -> None:
         self.files = dict(files)
-        self.said = ""
+        self.output = ""
         self._cluster = cluster
-        self._is_contained = cluster.sdk.info().cluster.default_engine == DOCKER
+        self._uses_containers = cluster.sdk.info().cluster.default_engine == DOCKER
         self._directory = directory
         self._services: dict[str, Service] = {}
         self._tasks: dict[TaskId, set[str]] = {}
@@ -100,19 +100,19 @@ class Processes:
         self,
         *names: str,
         interrupted_after_s: float | None = None,
-        is_pruning: bool = False,
-        is_kept: bool = False,
+        prune: bool = False,
+        keep: bool = False,
         **environ: str,
     ) -> int:
         for name, text in self.files.items():
             text = with_deadline(text)
-            if not self._is_contained:
+            if not self._uses_containers:
                 text = as_process(text, self._directory)
             (self._directory / name).write_text(text)
         words = ["stack", "deploy", "--quiet", NAME]
         for name in names or ("compose.yaml",):
             words += ["-c", str(self._directory / name)]
-        words += ["--prune"] * is_pruning + ["--keep"] * is_kept
+        words += ["--prune"] * prune + ["--keep"] * keep
         return self._run(words, environ, interrupted_after_s)
 
     def _run(
@@ -121,7 +121,7 @@ class Processes:
         environ = {**self._cluster.environ, **environ}
         if interrupted_after_s is None:
             result = Commands(dict(environ)).run(*words, within_s=WITHIN_S)
-            self.said = result.stdout + result.stderr
+            self.output = result.stdout + result.stderr
             return result.returncode
         # Shells make background jobs ignore SIGINT, and child processes inherit that.
         command = subprocess.Popen(
@@ -134,21 +134,23 @@ class Processes:
         )
         time.sleep(interrupted_after_s)
         command.send_signal(signal.SIGINT)
-        self.said, _ = command.communicate(timeout=WITHIN_S)
+        self.output, _ = command.communicate(timeout=WITHIN_S)
         return command.returncode
 
     def remove(self) -> None:
-        assert self._run(["stack", "rm", NAME], {}) == 0, self.said
+        assert self._run(["stack", "rm", NAME], {}) == 0, self.output
 
     def restart(self, service: str) -> None:
-        assert self._run(["service", "restart", f"{NAME}_{service}"], {}) == 0, self.said
+        assert self._run(["service", "restart", f"{NAME}_{service}"], {}) == 0, self.output
 
     def execute(self, service: str, *words: str) -> None:
-        if self._is_contained:
+        if self._uses_containers:
             self._cluster.skep("exec", f"{NAME}_{service}.1", *words)
             return
         for task in self._cluster.sdk.tasks.list(service=f"{NAME}_{service}"):
-            script = _placed(" ".join(words), self._directory).replace("$$SKEP_TASK_ID", task.id)
+            script = _rewrite_paths(" ".join(words), self._directory).replace(
+                "$$SKEP_TASK_ID", task.id
+            )
             subprocess.run(["sh", "-c", script], check=True)
 
     def sleep(self, seconds: float) -> None:
@@ -161,14 +163,14 @@ class Processes:
         watched = self._cluster.sdk.watch(from_version=self._version, kinds=("service", "task"))
         for event in watched:
             for change in (event, *event.more):
-                descriptions += self._news(change)
+                descriptions += self._describe_changes(change)
             if event.version >= until:
                 break
         watched.close()
         self._version = until
         return descriptions
 
-    def _news(self, event: WatchEvent) -> list[str]:
+    def _describe_changes(self, event: WatchEvent) -> list[str]:
         if event.service is not None:
             self._services[event.service.id] = event.service
         task = event.task
@@ -177,7 +179,7 @@ class Processes:
         seen = self._tasks.setdefault(task.id, set())
         unseen = [
             description
-            for description in _story(task, self._services[task.service_id])
+            for description in _list_task_events(task, self._services[task.service_id])
             if description not in seen
         ]
         seen.update(unseen)
@@ -198,7 +200,7 @@ class Processes:
         return {name: tasks.count(name) for name in sorted(tasks)}
 
 
-def _story(task: Task, service: Service) -> list[str]:
+def _list_task_events(task: Task, service: Service) -> list[str]:
     """Return the events that a task has gone through so far."""
     status, events = task.status, list[str]()
     has_started = status.pid is not None or bool(status.container_id)

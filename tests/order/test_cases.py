@@ -27,7 +27,7 @@ def test_case(name: str, cluster: LocalCluster, tmp_path: Path) -> None:
     try:
         PLAYS[name](deployer)
     except AssertionError:
-        print(deployer.said)
+        print(deployer.output)
         raise
     finally:
         if any(stack.name == NAME for stack in cluster.sdk.stacks.list()):

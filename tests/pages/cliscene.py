@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from tests.pages.player import Scene
-from tests.pages.shell import Typed
+from tests.pages.shell import KeyInput
 from tests.support.local_cluster import ROOT
-from tests.support.testmachines import HERE, LOGIN, PRIVATE_PORT
+from tests.support.testmachines import HOST_ADDRESS, LOGIN, PRIVATE_PORT
 
 DEMO = "name: demo\nservices: {web: {image: 'nginx:1.27'}}\n"
 SHOP = "name: shop\nservices: {web: {image: 'nginx:1.27'}}\nvolumes: {data: }\n"
 UP = "skep up --plane kernel --engine docker"
-PASSPHRASE = Typed("assphrase", "correct horse\n")
+PASSPHRASE = KeyInput("assphrase", "correct horse\n")
 
 USER = Scene(
     files={
@@ -29,7 +29,7 @@ USER = Scene(
         mkdir examples
         for each in examples-*; do mv $each examples/${each#examples-}; done
     """,
-    names={"registry.example.com:5000": f"{HERE}:{PRIVATE_PORT}", "-u me": "-u ci"},
+    names={"registry.example.com:5000": f"{HOST_ADDRESS}:{PRIVATE_PORT}", "-u me": "-u ci"},
     before={
         "skep deploy": f"""
             skep node setup-docker
@@ -90,9 +90,9 @@ OPERATOR = Scene(
         "skep cluster restore *": "skep down",
         "skep cluster recover *": "skep local kill m1 m2 m3",
     },
-    answers={
+    inputs={
         "skep cluster verify *": (PASSPHRASE,),
         "skep cluster restore *": (PASSPHRASE,),
-        "skep cluster recover *": (Typed("?", "y\n"),),
+        "skep cluster recover *": (KeyInput("?", "y\n"),),
     },
 )

@@ -9,21 +9,21 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from tests.pages import text
-from tests.pages.shell import CTRL_C, Done, Shell, Typed
+from tests.pages.shell import CTRL_C, CommandResult, KeyInput, Shell
 
 WITHIN_S = 420.0
 # Keyboard input for commands that prompt or run until interrupted. The first matching pattern wins.
-HABITS = (
-    (r"^skep top(?!.*--once)", (Typed("converged", "q"),)),
-    (r"^skep ui(?!.*--link)", (Typed("http", CTRL_C),)),
-    (r"^skep (service |stack )?logs\b.* (-f|--follow)\b", (Typed("\n", CTRL_C),)),
-    (r"^skep (events$|audit .*--follow)", (Typed("\n", CTRL_C),)),
-    (r"^skep exec -it \S+ sh$", (Typed("#", "exit\n"),)),
+DEFAULT_INPUTS = (
+    (r"^skep top(?!.*--once)", (KeyInput("converged", "q"),)),
+    (r"^skep ui(?!.*--link)", (KeyInput("http", CTRL_C),)),
+    (r"^skep (service |stack )?logs\b.* (-f|--follow)\b", (KeyInput("\n", CTRL_C),)),
+    (r"^skep (events$|audit .*--follow)", (KeyInput("\n", CTRL_C),)),
+    (r"^skep exec -it \S+ sh$", (KeyInput("#", "exit\n"),)),
     (
         r"^skep cluster backup (?!.*--passphrase-file)",
-        (Typed("assphrase", "correct horse\n"), Typed("Confirm", "correct horse\n")),
+        (KeyInput("assphrase", "correct horse\n"), KeyInput("Confirm", "correct horse\n")),
     ),
-    (r"^skep (volume rm|stack rm --volumes) (?!.*--force)", (Typed("?", "y\n"),)),
+    (r"^skep (volume rm|stack rm --volumes) (?!.*--force)", (KeyInput("?", "y\n"),)),
 )
 # Parts of the output that vary between runs: numbers and IDs.
 _ID = re.compile(r"\b[a-z0-9]{12,}\b")
@@ -50,17 +50,17 @@ class Scene:
     """Commands to run before a step."""
     names: Mapping[str, str] = field(default_factory=dict)
     """Replacements that adapt names on the page to the test machines."""
-    answers: Mapping[str, tuple[Typed, ...]] = field(default_factory=dict)
+    inputs: Mapping[str, tuple[KeyInput, ...]] = field(default_factory=dict)
     """Keyboard input for a command."""
     codes: Mapping[str, int] = field(default_factory=dict)
     """Expected exit codes that the page's comments do not state."""
     elsewhere: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
     """The machines on which to run a command, instead of the default one."""
     # Whether the stack files are independent examples, each replacing the previous one.
-    is_apart: bool = False
+    has_independent_stacks: bool = False
 
 
-def found(table: Mapping[str, object], command: str) -> str | None:
+def find_key(table: Mapping[str, object], command: str) -> str | None:
     """Return the key that matches a command exactly, or else by the longest prefix."""
     if command in table:
         return command
@@ -112,19 +112,19 @@ class Player:
     def prepare(self, script: str) -> None:
         """Run setup commands, one per line. Raises AssertionError if one fails."""
         for line in script.strip().splitlines():
-            result = self._shell.run(self._named(line.strip()), WITHIN_S)
+            result = self._shell.run(self._adapt_command(line.strip()), WITHIN_S)
             assert result.code == 0, f"{line}\n{result.output}"
 
     def _save(self, step: text.StackFile, *, is_deployed: bool) -> None:
         self._files += 1
         if self._is_left_out(f"file {self._files}"):
             return
-        if self._stack and self._scene.is_apart:
+        if self._stack and self._scene.has_independent_stacks:
             self._shell.run(f"skep stack rm --volumes --force {self._stack}", WITHIN_S)
         named = re.search(r"^name: *(\S+)", step.text, re.MULTILINE)
         self._stack = named[1] if named else "shop"
         self._prepare_for(f"file {self._files}")
-        self._shell.write(step.name, self._renamed(step.text))
+        self._shell.write(step.name, self._replace_names(step.text))
         if is_deployed:
             result = self._shell.run(f"skep deploy -c {step.name} {self._stack}", WITHIN_S)
             self._check(step.line, f"the stack file\n{step.text}", result, 0)
@@ -140,20 +140,22 @@ class Player:
             if machines_key
             else (self._shell,)
         ):
-            command = self._named(step.text)
-            if inputs := self._answers(step.text):
+            command = self._adapt_command(step.text)
+            if inputs := self._get_inputs(step.text):
                 result = shell.type(command, *inputs, within_s=WITHIN_S)
             else:
                 result = shell.run(command, WITHIN_S)
             self._tokens += re.findall(r"SKEP-1-\S+", result.output)
             self._check(step.line, command, result, expected)
-            if missing := not_printed(step.shown, result.output):
-                self._add(step.line, command, result, f"expected output not found: {missing!r}")
+            if missing := find_missing_line(step.shown, result.output):
+                self._add_problem(
+                    step.line, command, result, f"expected output not found: {missing!r}"
+                )
 
-    def _answers(self, command: str) -> tuple[Typed, ...]:
+    def _get_inputs(self, command: str) -> tuple[KeyInput, ...]:
         if key := self._key("answers", command):
-            return self._scene.answers[key]
-        return next((keys for pattern, keys in HABITS if re.search(pattern, command)), ())
+            return self._scene.inputs[key]
+        return next((keys for pattern, keys in DEFAULT_INPUTS if re.search(pattern, command)), ())
 
     def _prepare_for(self, command: str) -> None:
         if key := self._key("before", command):
@@ -166,46 +168,48 @@ class Player:
         return keys - self.used
 
     def _key(self, table: str, command: str) -> str | None:
-        key = found(getattr(self._scene, table), command)
+        key = find_key(getattr(self._scene, table), command)
         if key is not None:
             self.used.add(f"{table}: {key}")
         return key
 
-    def _renamed(self, content: str) -> str:
+    def _replace_names(self, content: str) -> str:
         for name, replacement in self._scene.names.items():
             content = content.replace(name, replacement)
         return content
 
-    def _named(self, command: str) -> str:
-        command = self._renamed(command)
+    def _adapt_command(self, command: str) -> str:
+        command = self._replace_names(command)
         command = command.replace("SKEP-1-...", self._tokens[-1])
         # A CI pipeline's script stops at its first error.
         return f"(set -e\n{command}\n)" if "\n" in command else command
 
-    def _check(self, line: int, command: str, done: Done, wanted: int) -> None:
-        if done.code != wanted:
-            self._add(line, command, done, f"exit code {done.code}, expected {wanted}")
+    def _check(self, line: int, command: str, result: CommandResult, expected: int) -> None:
+        if result.code != expected:
+            self._add_problem(
+                line, command, result, f"exit code {result.code}, expected {expected}"
+            )
 
-    def _add(self, line: int, command: str, done: Done, what: str) -> None:
-        self.problems.append(f"line {line}: {command}\n  {what}\n{done.output[-3000:]}\n")
+    def _add_problem(self, line: int, command: str, result: CommandResult, problem: str) -> None:
+        self.problems.append(f"line {line}: {command}\n  {problem}\n{result.output[-3000:]}\n")
 
 
-def not_printed(shown: tuple[str, ...], output: str) -> str:
+def find_missing_line(shown: tuple[str, ...], output: str) -> str:
     """Return the first line of `shown` that does not appear, in order, in the output, or "".
 
     Numbers, IDs and column widths may differ, and `...` matches anything.
     """
-    printed = iter([_plain(line) for line in output.splitlines()])
+    printed = iter([_normalize(line) for line in output.splitlines()])
     for line in shown:
         if line == "...":
             continue
-        pattern = re.compile(".*".join(map(re.escape, _plain(line).split("..."))))
+        pattern = re.compile(".*".join(map(re.escape, _normalize(line).split("..."))))
         if not any(pattern.search(candidate) for candidate in printed):
             return line
     return ""
 
 
-def _plain(line: str) -> str:
+def _normalize(line: str) -> str:
     for pattern, replacement in ((_ID, "ID"), (_SIZE, "SIZE"), (_AGO, "ago"), (_NUMBER, "0")):
         line = pattern.sub(replacement, line)
     return " ".join(line.split())

@@ -7,9 +7,9 @@ from pathlib import Path
 
 from tests.pages import cliscene
 from tests.pages.player import Scene
-from tests.pages.shell import Typed
+from tests.pages.shell import KeyInput
 from tests.support.local_cluster import ROOT
-from tests.support.testmachines import ADDRESSES, HERE, LOGIN, PRIVATE_PORT
+from tests.support.testmachines import ADDRESSES, HOST_ADDRESS, LOGIN, PRIVATE_PORT
 
 PROCESSES = "skep up --managers 1"
 CONTAINERS = """
@@ -72,7 +72,7 @@ ONE_MACHINE = {
             "password.txt": "not so secret",
             "site.conf": "server { listen 80; location / { return 200 site; } }",
         },
-        is_apart=True,
+        has_independent_stacks=True,
     ),
     "updates.md": Scene(
         first=CONTAINERS,
@@ -83,7 +83,7 @@ ONE_MACHINE = {
             """
         },
     ),
-    "jobs.md": Scene(first=CONTAINERS, is_apart=True),
+    "jobs.md": Scene(first=CONTAINERS, has_independent_stacks=True),
     "networks.md": Scene(
         first=f"apt-get install -y wireguard-go\n{CONTAINERS}",
         before={
@@ -99,7 +99,7 @@ ONE_MACHINE = {
         first="skep init",
         names={"192.0.2.10": "$(hostname -I | cut -d' ' -f1)"},
         before={"cat key.pem *": CERTIFICATE},
-        is_apart=True,
+        has_independent_stacks=True,
     ),
     "grafana.md": Scene(
         first="skep init\nopenssl rand -hex 16 >password.txt",
@@ -143,12 +143,12 @@ ONE_MACHINE = {
         first=CONTAINERS,
         files={"Dockerfile": "FROM nginx:1.27\nRUN date >/usr/share/nginx/html/index.html\n"},
         before={"skep deploy": "skep deploy\necho RUN date >>Dockerfile"},
-        is_apart=True,
+        has_independent_stacks=True,
     ),
     "storage.md": Scene(
         first=CONTAINERS,
         before={"skep volume rm media": "skep volume create --driver shared media"},
-        is_apart=True,
+        has_independent_stacks=True,
     ),
     "backups.md": Scene(
         first=f"""{CONTAINERS}
@@ -184,7 +184,7 @@ ONE_MACHINE = {
             echo {LOGIN["ci"]} >token
         """,
         names={
-            "registry.example.org": f"{HERE}:{PRIVATE_PORT}",
+            "registry.example.org": f"{HOST_ADDRESS}:{PRIVATE_PORT}",
             "store-Wed.tar": "store-$(date +%a).tar",
         },
         before={
@@ -205,13 +205,13 @@ ONE_MACHINE = {
             """,
         },
     ),
-    "containers.md": Scene(answers={"skep exec -it web sh": (Typed("#", "exit\n"),)}),
+    "containers.md": Scene(inputs={"skep exec -it web sh": (KeyInput("#", "exit\n"),)}),
 }
 # Pages that require several machines and have a dedicated test.
 SEVERAL = ("tutorial.md",)
 
 
-def place(page: str) -> Path:
+def get_page_path(page: str) -> Path:
     """Return the path of a page."""
     directories = {"README.md": ROOT, "index.md": ROOT / "deploy/site"}
     return directories.get(page, ROOT / "docs") / page

@@ -18,7 +18,7 @@ _END = "end-of-command"
 
 
 @dataclass(frozen=True)
-class Done:
+class CommandResult:
     """A command's exit code, and its combined stdout and stderr."""
 
     code: int
@@ -26,7 +26,7 @@ class Done:
 
 
 @dataclass(frozen=True)
-class Typed:
+class KeyInput:
     """Keys to press once the text `after` has appeared on the terminal."""
 
     after: str
@@ -37,7 +37,10 @@ class Shell:
     """A Bash process. `prefix` is a command that starts it on another machine."""
 
     def __init__(
-        self, prefix: Sequence[str] = (), environ: Mapping[str, str] | None = None, folder: str = ""
+        self,
+        prefix: Sequence[str] = (),
+        environ: Mapping[str, str] | None = None,
+        directory: str = "",
     ) -> None:
         command = (*prefix, "bash", "--noprofile", "--norc")
         self._bash = subprocess.Popen(
@@ -47,9 +50,9 @@ class Shell:
             stderr=subprocess.STDOUT,
             env=None if environ is None else dict(environ),
         )
-        self.run(f"mkdir -p {folder or '.'} && cd {folder or '.'}")
+        self.run(f"mkdir -p {directory or '.'} && cd {directory or '.'}")
 
-    def run(self, command: str, within_s: float = 300.0) -> Done:
+    def run(self, command: str, within_s: float = 300.0) -> CommandResult:
         """Run a command without a terminal, and wait for it to exit."""
         assert self._bash.stdin is not None
         line = f"eval {shlex.quote(command)} </dev/null; printf '\\n{_END} %s\\n' $?\n"
@@ -57,7 +60,7 @@ class Shell:
         self._bash.stdin.flush()
         return self._read(command, within_s)
 
-    def type(self, command: str, *typed: Typed, within_s: float = 300.0) -> Done:
+    def type(self, command: str, *typed: KeyInput, within_s: float = 300.0) -> CommandResult:
         """Run a command on a terminal, and send these inputs in order."""
         words = [
             command,
@@ -78,7 +81,7 @@ class Shell:
         # This also closes its pipes.
         self._bash.communicate()
 
-    def _read(self, command: str, within_s: float) -> Done:
+    def _read(self, command: str, within_s: float) -> CommandResult:
         assert self._bash.stdout is not None
         fd, output = self._bash.stdout.fileno(), b""
         deadline = time.monotonic() + within_s
@@ -91,4 +94,4 @@ class Shell:
             chunk = os.read(fd, 65536)
             assert chunk, f"the shell exited: {command}\n{output.decode(errors='replace')}"
             output += chunk
-        return Done(int(end[2]), end[1].decode(errors="replace").strip("\n"))
+        return CommandResult(int(end[2]), end[1].decode(errors="replace").strip("\n"))

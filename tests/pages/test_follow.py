@@ -7,14 +7,14 @@ import pytest
 from tests.pages import text
 from tests.pages.leftout import reason
 from tests.pages.player import Player
-from tests.pages.scenes import HOST, ONE_MACHINE, place
+from tests.pages.scenes import HOST, ONE_MACHINE, get_page_path
 from tests.pages.shell import Shell
-from tests.support.testmachines import FOLDER, PROGRAM, clean
+from tests.support.testmachines import PAGES_DIR, PROGRAM, clean
 
 
 def shell_on(machine: str) -> Shell:
     """Open a root shell on a test machine."""
-    return Shell((PROGRAM, "in", machine), folder=FOLDER)
+    return Shell((PROGRAM, "in", machine), directory=PAGES_DIR)
 
 
 @pytest.mark.usefixtures("machines")
@@ -24,7 +24,7 @@ def test_single_machine_page(page: str) -> None:
     shell = shell_on(HOST)
     player = Player(ONE_MACHINE[page], shell, lambda command: bool(reason(page, command)))
     try:
-        player.play(text.read(place(page)))
+        player.play(text.read(get_page_path(page)))
     finally:
         shell.close()
     assert not player.problems, "\n".join(player.problems)

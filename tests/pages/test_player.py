@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.pages import text
-from tests.pages.player import not_printed
+from tests.pages.player import find_missing_line
 
 PAGE = """\
 Save this as `shop.yaml`:
@@ -53,4 +53,4 @@ def test_page_is_parsed_into_files_and_commands() -> None:
     ],
 )
 def test_only_numbers_may_differ(shown: tuple[str, ...], missing: str) -> None:
-    assert not_printed(shown, PRINTED) == missing
+    assert find_missing_line(shown, PRINTED) == missing

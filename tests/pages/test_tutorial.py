@@ -13,16 +13,16 @@ import pytest
 
 from tests.pages import text
 from tests.pages.player import Player, Scene
-from tests.pages.shell import Shell, Typed
+from tests.pages.shell import KeyInput, Shell
 from tests.support.local_cluster import ROOT, eventually
-from tests.support.pebble import IS_THERE, WHY_NOT, pebble
-from tests.support.testmachines import ADDRESSES, FOLDER, HERE, PROGRAM, clean, inside
+from tests.support.pebble import IS_INSTALLED, SKIP_REASON, pebble
+from tests.support.testmachines import ADDRESSES, HOST_ADDRESS, PAGES_DIR, PROGRAM, clean, inside
 
 SERVERS = ("m1", "m2", "m3")
 NAME = "git.example.org"
 USER = ("anna", "correct-horse-battery")
 # A machine may be slowed down by the other machines' containers.
-ANSWERS_S = 120.0
+RESPONSE_TIMEOUT_S = 120.0
 LOST_S = 180.0
 
 
@@ -40,7 +40,7 @@ def scene(directory: str) -> Scene:
                 skep deploy
             """
         },
-        answers={"skep stack rollback git": (Typed("?", "y\n"),)},
+        inputs={"skep stack rollback git": (KeyInput("?", "y\n"),)},
         elsewhere={"apt-get install *": SERVERS, "skep join *": SERVERS[1:]},
     )
 
@@ -51,7 +51,7 @@ class Site:
     def __init__(self, root: Path) -> None:
         self._root = root
 
-    def ask(self, server: str, path: str, *options: str) -> str:
+    def request(self, server: str, path: str, *options: str) -> str:
         """Return the response body, or "" if the request or certificate validation fails."""
         at = f"{NAME}:443:{ADDRESSES[server]}"
         curl = ("curl", "-sf", "--max-time", "10", "--cacert", self._root, "--resolve", at)
@@ -60,31 +60,31 @@ class Site:
         )
         return result.stdout
 
-    def answers(self, *servers: str) -> None:
+    def wait_until_serving(self, *servers: str) -> None:
         """Wait until all of these servers respond."""
         for server in servers:
-            eventually(lambda: self.ask(server, "/api/healthz"), ANSWERS_S, server)  # noqa: B023
+            eventually(lambda: self.request(server, "/api/healthz"), RESPONSE_TIMEOUT_S, server)  # noqa: B023
 
     def repositories(self) -> list[str]:
         """Return the names of the public repositories."""
-        response = json.loads(self.ask("m1", "/api/v1/repos/search") or "{}")
+        response = json.loads(self.request("m1", "/api/v1/repos/search") or "{}")
         return [repository["full_name"] for repository in response.get("data", ())]
 
 
 @pytest.fixture
 def shells() -> Iterator[dict[str, Shell]]:
     clean(*SERVERS)
-    by_machine = {name: Shell((PROGRAM, "in", name), folder=FOLDER) for name in SERVERS}
+    by_machine = {name: Shell((PROGRAM, "in", name), directory=PAGES_DIR) for name in SERVERS}
     yield by_machine
     for shell in by_machine.values():
         shell.close()
     clean(*SERVERS)
 
 
-@pytest.mark.skipif(not IS_THERE, reason=WHY_NOT)
+@pytest.mark.skipif(not IS_INSTALLED, reason=SKIP_REASON)
 @pytest.mark.usefixtures("machines")
 def test_tutorial(shells: dict[str, Shell], tmp_path: Path) -> None:
-    with pebble(tmp_path, ADDRESSES["m1"], host=HERE) as authority:
+    with pebble(tmp_path, ADDRESSES["m1"], host=HOST_ADDRESS) as authority:
         root = tmp_path / "root.pem"
         root.write_text(authority.root)
         shells["m1"].write("authority.pem", authority.own_root.read_text())
@@ -96,7 +96,7 @@ def test_tutorial(shells: dict[str, Shell], tmp_path: Path) -> None:
             player.play(part)
             assert not player.problems, "\n".join(player.problems)
             if "skep deploy" in map(command_of, part):
-                site.answers(*SERVERS)
+                site.wait_until_serving(*SERVERS)
                 sign_up(site)
         assert site.repositories() == ["anna/notes"]
         lose_a_server(site)
@@ -125,7 +125,7 @@ def sign_up(site: Site) -> None:
     )
     login, body = f"{name}:{password}", json.dumps({"name": "notes"})
     sent = ("-u", login, "-H", "Content-Type: application/json", "-d", body)
-    assert '"notes"' in site.ask("m2", "/api/v1/user/repos", *sent)
+    assert '"notes"' in site.request("m2", "/api/v1/user/repos", *sent)
     assert site.repositories() == ["anna/notes"]
 
 
@@ -136,7 +136,7 @@ def lose_a_server(site: Site) -> None:
     lost = next(name for name in reversed(SERVERS) if name not in used)
     subprocess.run((PROGRAM, "off", lost), check=True, timeout=LOST_S)
     try:
-        site.answers(*(name for name in SERVERS if name != lost))
+        site.wait_until_serving(*(name for name in SERVERS if name != lost))
         assert site.repositories() == ["anna/notes"]
     finally:
         subprocess.run((PROGRAM, "on", lost), check=True, timeout=LOST_S)

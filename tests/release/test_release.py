@@ -25,7 +25,7 @@ from tests.support.local_cluster import eventually
 from tests.support.testmachines import ADDRESSES, PROGRAM, clean, inside, machines
 
 Release = Callable[..., Path]
-BEFORE = next(iter(earlier_commits()))
+PREVIOUS_VERSION = next(iter(earlier_commits()))
 RELEASE_DIR = "/root/release"
 PER_S = 20.0
 UPGRADED_S = 1800.0
@@ -42,7 +42,7 @@ def test_release_is_reproducible(release_of: Release) -> None:
     assert sums[0] == sums[1]
 
 
-@pytest.mark.parametrize("installed", ["", BEFORE], ids=["bare", "upgrade"])
+@pytest.mark.parametrize("installed", ["", PREVIOUS_VERSION], ids=["bare", "upgrade"])
 def test_front_page_instructions_create_cluster(release_of: Release, installed: str) -> None:
     release = release_of(__version__)
     with tarfile.open(release / f"skep-{__version__}.tar.gz") as source:
@@ -54,7 +54,7 @@ def test_front_page_instructions_create_cluster(release_of: Release, installed: 
         (root / "etc/apt/apt.conf.d/yes").write_text('APT::Get::Assume-Yes "true";\n')
         # The booted machine has no network, so its packages are installed first, in a chroot.
         chroot_shell = Shell(
-            ("chroot", str(root), "env", "DEBIAN_FRONTEND=noninteractive"), folder=RELEASE_DIR
+            ("chroot", str(root), "env", "DEBIAN_FRONTEND=noninteractive"), directory=RELEASE_DIR
         )
         assert chroot_shell.run("apt-get update").code == 0
         machine = None
@@ -69,7 +69,7 @@ def test_front_page_instructions_create_cluster(release_of: Release, installed: 
             player.play([step for step in steps if isinstance(step, text.Command)])
             assert not player.problems, player.problems
             machine = check.Machine(root)
-            shell = Shell(machine.command_prefix, folder=RELEASE_DIR)
+            shell = Shell(machine.command_prefix, directory=RELEASE_DIR)
             player = Player(Scene(), shell, lambda step: step.startswith(("apt-get", "file 1")))
             player.play(steps)
             assert not player.problems, "\n".join(player.problems)
@@ -85,9 +85,9 @@ def test_front_page_instructions_create_cluster(release_of: Release, installed: 
 @pytest.fixture
 def cluster(release_of: Release) -> Iterator[None]:
     """Five machines that run the previous release: three managers and two workers."""
-    [package] = release_of(BEFORE).glob("*.deb")
+    [package] = release_of(PREVIOUS_VERSION).glob("*.deb")
     with machines(package):
-        assert inside("m1", "skep", "version") == f"skep {BEFORE}\n", (
+        assert inside("m1", "skep", "version") == f"skep {PREVIOUS_VERSION}\n", (
             "existing test machines run a different release"
         )
         clean(*NODES)

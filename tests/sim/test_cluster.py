@@ -64,63 +64,67 @@ def _name(job: Job) -> str:
     return str(job[1])
 
 
-def _of(name: str, *seeds: int) -> list[Job]:
+def _jobs_for(name: str, *seeds: int) -> list[Job]:
     return [(name, seed) for seed in seeds]
 
 
 # The cheapest early seeds that together cover all fault types, with and without storage.
-@pytest.mark.parametrize("job", _of("cluster", 0, 1, 2, 5, 7), ids=_name)
+@pytest.mark.parametrize("job", _jobs_for("cluster", 0, 1, 2, 5, 7), ids=_name)
 def test_cluster_converges_after_storm(jobs: dict[Job, Future[Any]], job: Job) -> None:
     jobs[job].result()
 
 
-@pytest.mark.parametrize("job", _of("cluster", 502), ids=_name)
+@pytest.mark.parametrize("job", _jobs_for("cluster", 502), ids=_name)
 def test_address_reused_in_the_command_that_releases_it(
     jobs: dict[Job, Future[Any]], job: Job
 ) -> None:
     jobs[job].result()
 
 
-@pytest.mark.parametrize("job", [*_of("cluster", 820549351), *_of("drains", 502)], ids=str)
+@pytest.mark.parametrize(
+    "job", [*_jobs_for("cluster", 820549351), *_jobs_for("drains", 502)], ids=str
+)
 def test_stack_rollback_removes_new_services_and_cancels_pruning(
     jobs: dict[Job, Future[Any]], job: Job
 ) -> None:
     jobs[job].result()
 
 
-@pytest.mark.parametrize("job", _of("datagrams", 1), ids=_name)
+@pytest.mark.parametrize("job", _jobs_for("datagrams", 1), ids=_name)
 def test_cluster_converges_with_lost_heartbeats(jobs: dict[Job, Future[Any]], job: Job) -> None:
     jobs[job].result()
 
 
-@pytest.mark.parametrize("job", _of("hooks", 2), ids=_name)
+@pytest.mark.parametrize("job", _jobs_for("hooks", 2), ids=_name)
 def test_hooks_run_once_and_in_order(jobs: dict[Job, Future[Any]], job: Job) -> None:
     jobs[job].result()
 
 
-@pytest.mark.parametrize("job", _of("calm", 0, 2), ids=_name)
+@pytest.mark.parametrize("job", _jobs_for("calm", 0, 2), ids=_name)
 def test_no_violations_without_faults(jobs: dict[Job, Future[Any]], job: Job) -> None:
     jobs[job].result()
 
 
-@pytest.mark.parametrize("job", [*_of("data", 0, 3), *_of("calm-data", 200)], ids=str)
+@pytest.mark.parametrize("job", [*_jobs_for("data", 0, 3), *_jobs_for("calm-data", 200)], ids=str)
 def test_random_stacks_keep_single_writer_and_data(jobs: dict[Job, Future[Any]], job: Job) -> None:
     jobs[job].result()
 
 
-@pytest.mark.parametrize("job", _of("returns", 1), ids=_name)
+@pytest.mark.parametrize("job", _jobs_for("returns", 1), ids=_name)
 def test_returning_machines_keep_their_tasks(jobs: dict[Job, Future[Any]], job: Job) -> None:
     jobs[job].result()
 
 
-@pytest.mark.parametrize("job", _of("copies", 2), ids=_name)
+@pytest.mark.parametrize("job", _jobs_for("copies", 2), ids=_name)
 def test_replacing_storage_nodes_loses_no_acknowledged_write(
     jobs: dict[Job, Future[Any]], job: Job
 ) -> None:
     jobs[job].result()
 
 
-@pytest.mark.parametrize("job", [*_of("lost-changes", 1), *_of("lost-answers", 1)], ids=str)
+@pytest.mark.parametrize(
+    "job", [*_jobs_for("lost-changes", 1), *_jobs_for("lost-answers", 1)], ids=str
+)
 def test_lost_messages_take_effect_exactly_once(jobs: dict[Job, Future[Any]], job: Job) -> None:
     jobs[job].result()
 
@@ -168,18 +172,18 @@ def test_scripted_scenario_passes_with_safeguards(jobs: dict[Job, Future[Any]], 
     jobs[job].result()
 
 
-@pytest.mark.parametrize("job", _of("few-jobs-on-time", 1), ids=_name)
+@pytest.mark.parametrize("job", _jobs_for("few-jobs-on-time", 1), ids=_name)
 def test_jobs_run_on_time(jobs: dict[Job, Future[Any]], job: Job) -> None:
     """Managers crash and their clocks jump. The longer `jobs-on-time` has over 1,000 runs."""
     jobs[job].result()
 
 
-@pytest.mark.parametrize("job", _of("everywhere", 3), ids=_name)
+@pytest.mark.parametrize("job", _jobs_for("everywhere", 3), ids=_name)
 def test_global_service_follows_node_changes(jobs: dict[Job, Future[Any]], job: Job) -> None:
     jobs[job].result()
 
 
-@pytest.mark.parametrize("job", _of("memberships", 1), ids=_name)
+@pytest.mark.parametrize("job", _jobs_for("memberships", 1), ids=_name)
 def test_removed_nodes_are_rejected_and_others_renew(
     jobs: dict[Job, Future[Any]], job: Job
 ) -> None:
@@ -192,7 +196,7 @@ def test_every_safeguard_is_needed(jobs: dict[Job, Future[Any]], job: Job) -> No
     assert seed is not None, f"no seed fails without this safeguard: {job[1]}"
 
 
-@pytest.mark.parametrize("job", _of("calm", 2), ids=_name)
+@pytest.mark.parametrize("job", _jobs_for("calm", 2), ids=_name)
 def test_run_is_deterministic_across_hash_seeds(jobs: dict[Job, Future[Any]], job: Job) -> None:
     """The result must also be the same in a process that has run other simulations."""
     name, seed = job

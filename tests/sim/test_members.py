@@ -10,11 +10,11 @@ import pytest
 from skep.errors import Rejected
 from skep.manager.raft.core.model import NotLeader, ProposalUnknown
 from tests.sim.database.member_scenarios import (
-    Quiet,
+    QuietCluster,
     a_voter_without_its_disk,
     one_goes_on_alone,
-    one_that_lagged_goes_on_alone,
     raft_of,
+    recover_lagging_survivor,
     two_new_members,
 )
 from tests.sim.database.members import storm
@@ -42,7 +42,7 @@ def test_voter_with_wiped_disk_is_rejected() -> None:
 
 def test_force_new_cluster_on_lagging_survivor() -> None:
     for seed in range(5):
-        simulate("lagged", one_that_lagged_goes_on_alone, seed)
+        simulate("lagged", recover_lagging_survivor, seed)
 
 
 def test_force_new_cluster_rejects_old_members() -> None:
@@ -53,9 +53,11 @@ def test_force_new_cluster_rejects_old_members() -> None:
 # --------------------------------------------------------------------------------- behavior
 
 
-def quiet(body: Callable[[Quiet], Coroutine[Any, Any, None]], founders: int = 3) -> None:
+def run_without_faults(
+    body: Callable[[QuietCluster], Coroutine[Any, Any, None]], founders: int = 3
+) -> None:
     async def scenario(world: World) -> None:
-        calm = Quiet(world, founders)
+        calm = QuietCluster(world, founders)
         await calm.begin()
         await body(calm)
 
@@ -64,7 +66,7 @@ def quiet(body: Callable[[Quiet], Coroutine[Any, Any, None]], founders: int = 3)
 
 
 def test_new_member_catches_up_before_voting() -> None:
-    async def joining(calm: Quiet) -> None:
+    async def joining(calm: QuietCluster) -> None:
         for _ in range(200):
             await calm.write()
         seat = calm.machines.seats[3]
@@ -84,11 +86,11 @@ def test_new_member_catches_up_before_voting() -> None:
         await calm.leader.add_member(new, deadline_s=3.0)
         assert calm.leader.last_index == before
 
-    quiet(joining)
+    run_without_faults(joining)
 
 
 def test_learner_that_never_starts_blocks_nothing() -> None:
-    async def absent(calm: Quiet) -> None:
+    async def absent(calm: QuietCluster) -> None:
         for seat in calm.machines.seats[3:6]:
             new = calm.machines.begin_joining(seat)
             await calm.leader.add_member(new, deadline_s=3.0)
@@ -97,11 +99,11 @@ def test_learner_that_never_starts_blocks_nothing() -> None:
         assert len(calm.leader.members.voters()) == 3
         assert len(calm.leader.members.learners()) == 3
 
-    quiet(absent)
+    run_without_faults(absent)
 
 
 def test_cluster_grows_from_one_manager_to_three() -> None:
-    async def growing(calm: Quiet) -> None:
+    async def growing(calm: QuietCluster) -> None:
         for seat in calm.machines.seats[1:3]:
             await calm.join(seat)
         await calm.until("votes", lambda: len(calm.leader.members.voters()) == 3)
@@ -109,11 +111,11 @@ def test_cluster_grows_from_one_manager_to_three() -> None:
         await calm.until("another leader", lambda: calm.machines.leader() is not None)
         await calm.write()
 
-    quiet(growing, founders=1)
+    run_without_faults(growing, founders=1)
 
 
 def test_removed_manager_is_rejected_without_disruption() -> None:
-    async def removed(calm: Quiet) -> None:
+    async def removed(calm: QuietCluster) -> None:
         seat = calm.followers()[0]
         await calm.remove(seat)
         await calm.until("the manager is rejected", lambda: bool(seat.end), within_s=0.5)
@@ -131,11 +133,11 @@ def test_removed_manager_is_rejected_without_disruption() -> None:
         with pytest.raises(Rejected, match="was removed from this cluster"):
             await calm.leader.add_member(member(seat.raft_id), deadline_s=1.0)
 
-    quiet(removed)
+    run_without_faults(removed)
 
 
 def test_manager_removed_while_partitioned_is_rejected_on_return() -> None:
-    async def away(calm: Quiet) -> None:
+    async def away(calm: QuietCluster) -> None:
         seat = calm.followers()[0]
         calm.cut(seat)
         await calm.until(
@@ -154,11 +156,11 @@ def test_manager_removed_while_partitioned_is_rejected_on_return() -> None:
         await calm.write()
         assert calm.leader.term == before
 
-    quiet(away)
+    run_without_faults(away)
 
 
 def test_leader_transfers_leadership_before_removal() -> None:
-    async def leaving(calm: Quiet) -> None:
+    async def leaving(calm: QuietCluster) -> None:
         seat, before = calm.leading_seat(), calm.world.now()
         with pytest.raises(NotLeader, match="try again") as caught:
             await calm.remove(seat)
@@ -168,11 +170,11 @@ def test_leader_transfers_leadership_before_removal() -> None:
         await calm.remove(seat)
         await calm.until("the manager is rejected", lambda: bool(seat.end))
 
-    quiet(leaving)
+    run_without_faults(leaving)
 
 
 def test_removal_that_would_lose_quorum_is_rejected() -> None:
-    async def refused(calm: Quiet) -> None:
+    async def refused(calm: QuietCluster) -> None:
         down, other = calm.followers()
         down.process.crash()
         await calm.until(
@@ -190,11 +192,11 @@ def test_removal_that_would_lose_quorum_is_rejected() -> None:
             await calm.remove(calm.leading_seat())
         await calm.write()
 
-    quiet(refused)
+    run_without_faults(refused)
 
 
 def test_manager_with_wiped_disk_is_detected_and_replaced() -> None:
-    async def replaced(calm: Quiet) -> None:
+    async def replaced(calm: QuietCluster) -> None:
         seat, before = calm.followers()[0], calm.leader.term
         await calm.write()
         calm.machines.empty_disk(seat)
@@ -210,11 +212,11 @@ def test_manager_with_wiped_disk_is_detected_and_replaced() -> None:
         await calm.until("the new member is a voter", lambda: calm.votes(new.raft_id))
         assert len(calm.leader.members.members) == 3
 
-    quiet(replaced)
+    run_without_faults(replaced)
 
 
 def test_uncommitted_membership_change_is_rolled_back() -> None:
-    async def rolled_back(calm: Quiet) -> None:
+    async def rolled_back(calm: QuietCluster) -> None:
         seat = calm.leading_seat()
         raft = raft_of(seat)
         calm.cut(seat)
@@ -228,11 +230,11 @@ def test_uncommitted_membership_change_is_rolled_back() -> None:
         await calm.until("the memberships match", lambda: raft.members == calm.leader.members)
         assert raft.members.get(joining_manager.raft_id) is None
 
-    quiet(rolled_back)
+    run_without_faults(rolled_back)
 
 
 def test_leadership_is_transferred_to_the_named_manager() -> None:
-    async def transferring(calm: Quiet) -> None:
+    async def transferring(calm: QuietCluster) -> None:
         for seat in calm.followers():
             await calm.leader.transfer_leadership(seat.raft_id, deadline_s=1.0)
             await calm.until("another leader", lambda: calm.machines.leader() is not None)
@@ -241,13 +243,13 @@ def test_leadership_is_transferred_to_the_named_manager() -> None:
         with pytest.raises(Rejected):
             await calm.leader.transfer_leadership(1, deadline_s=1.0)
 
-    quiet(transferring)
+    run_without_faults(transferring)
 
 
 def test_single_manager_cannot_transfer_leadership() -> None:
-    async def alone(calm: Quiet) -> None:
+    async def alone(calm: QuietCluster) -> None:
         with pytest.raises(Rejected):
             await calm.leader.transfer_leadership(None, deadline_s=1.0)
         await calm.write()
 
-    quiet(alone, founders=1)
+    run_without_faults(alone, founders=1)

@@ -16,7 +16,7 @@ def in_world(body: Callable[[World], Coroutine[None, None, None]], seed: int = 1
     simulate("test", body, seed)
 
 
-async def _two(world: World, service: Service) -> tuple[Env, Env]:
+async def _start_server_and_client(world: World, service: Service) -> tuple[Env, Env]:
     server, client = world.node("server").boot(), world.node("client").boot()
     await server.transport.listen("server:1", service)
     return server, client
@@ -41,7 +41,9 @@ def test_handler_errors_match_the_real_transport(
             await stream.send(b"first")
             raise error
 
-        _, client = await _two(world, Service({"C": handler}, {"S": stream_handler}))
+        _, client = await _start_server_and_client(
+            world, Service({"C": handler}, {"S": stream_handler})
+        )
         channel = client.transport.channel("server:1")
         with pytest.raises(CallError) as caught:
             await channel.call("C", b"", deadline_s=1.0)
@@ -60,7 +62,7 @@ def test_handler_bug_is_internal_error_and_fails_the_seed() -> None:
         async def handler(_: bytes) -> bytes:
             raise KeyError("bug")
 
-        _, client = await _two(world, Service({"C": handler}))
+        _, client = await _start_server_and_client(world, Service({"C": handler}))
         with pytest.raises(CallError) as caught:
             await client.transport.channel("server:1").call("C", b"", deadline_s=1.0)
         assert caught.value.code is Code.INTERNAL
@@ -71,7 +73,7 @@ def test_handler_bug_is_internal_error_and_fails_the_seed() -> None:
 
 def test_call_without_server_is_unavailable() -> None:
     async def scenario(world: World) -> None:
-        _, client = await _two(world, Service())
+        _, client = await _start_server_and_client(world, Service())
         for address, method, code in (
             ("server:2", "C", Code.UNAVAILABLE),
             ("server:1", "C", Code.UNIMPLEMENTED),
@@ -93,7 +95,7 @@ def test_lost_response_is_unknown(seed: int) -> None:
             await asyncio.sleep(1.0)
             return request
 
-        _, client = await _two(world, Service({"C": handler}))
+        _, client = await _start_server_and_client(world, Service({"C": handler}))
         world.after(0.5, world.nodes["server"].crash)
         with pytest.raises(CallError) as caught:
             await client.transport.channel("server:1").call("C", b"1", deadline_s=5.0)
@@ -115,7 +117,7 @@ def test_deadline_cancels_call_and_handler() -> None:
                 raise
             return b""
 
-        _, client = await _two(world, Service({"C": handler}))
+        _, client = await _start_server_and_client(world, Service({"C": handler}))
         with pytest.raises(CallError) as caught:
             await client.transport.channel("server:1").call("C", b"", deadline_s=1.0)
         assert caught.value.code is Code.DEADLINE_EXCEEDED
@@ -135,7 +137,7 @@ def test_frames_stay_in_order_across_short_partition(seed: int) -> None:
                 received.append(frame)
 
         world.network.behavior.mean_delay_s = 0.1
-        _, client = await _two(world, Service(streams={"S": handler}))
+        _, client = await _start_server_and_client(world, Service(streams={"S": handler}))
         stream = await client.transport.channel("server:1").open("S", deadline_s=9.0)
         world.after(0.3, lambda: world.network.cut("client", "server"))
         world.after(1.3, lambda: world.network.heal("client", "server"))
@@ -165,7 +167,7 @@ def test_long_partition_breaks_streams_without_duplicates(one_way: bool) -> None
                 raise
 
         world.network.behavior.keepalive_s = 5.0
-        _, client = await _two(world, Service(streams={"S": handler}))
+        _, client = await _start_server_and_client(world, Service(streams={"S": handler}))
         stream = await client.transport.channel("server:1").open("S", deadline_s=1.0)
         await stream.send(b"before")
         await asyncio.sleep(1.0)
@@ -201,7 +203,7 @@ def test_slow_reader_applies_backpressure() -> None:
                 await stream.send(b"x")
                 sent.append(number)
 
-        _, client = await _two(world, Service(streams={"S": handler}))
+        _, client = await _start_server_and_client(world, Service(streams={"S": handler}))
         stream = await client.transport.channel("server:1").open("S", deadline_s=1.0)
         task = client.spawn("send", send_all(stream))
         await asyncio.sleep(5.0)
@@ -219,7 +221,7 @@ def test_killed_process_is_detected_faster_than_power_loss() -> None:
             await stream.receive()
 
         world.network.behavior.keepalive_s = 8.0
-        _, client = await _two(world, Service(streams={"S": handler}))
+        _, client = await _start_server_and_client(world, Service(streams={"S": handler}))
         channel = client.transport.channel("server:1")
         stream = await channel.open("S", deadline_s=1.0)
         world.nodes["server"].crash(is_power_lost=is_power_lost)

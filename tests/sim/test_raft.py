@@ -37,14 +37,14 @@ from tests.sim.database.raft_scenarios import (
     followers,
     halves,
     hard,
-    leads,
-    led,
+    is_leading,
     propose,
     raft_of,
+    start_with_leader,
     storm_of_five,
 )
 from tests.sim.environment.world import World, simulate
-from tests.support.members import founded_by
+from tests.support.members import voters_at
 
 pytestmark = pytest.mark.sim
 ROOT = Path(__file__).parent.parent.parent
@@ -108,22 +108,22 @@ def test_every_database_safeguard_is_needed(name: str) -> None:
 # --------------------------------------------------------------------------------- behavior
 
 
-def quiet(scenario: Callable[[World], object]) -> None:
+def run_without_faults(scenario: Callable[[World], object]) -> None:
     simulate(scenario.__name__, scenario, 1)  # type: ignore[arg-type]
 
 
 def test_single_node_commits_alone() -> None:
     async def alone(world: World) -> None:
-        _, leader = await led(world, size=1)
+        _, leader = await start_with_leader(world, size=1)
         assert await propose(leader, b"x") == raft_of(leader).applied_index
         assert await raft_of(leader).read_index(deadline_s=1.0) == raft_of(leader).applied_index
 
-    quiet(alone)
+    run_without_faults(alone)
 
 
 def test_lagging_follower_gets_snapshot_then_log() -> None:
     async def lagging(world: World) -> None:
-        cluster, leader = await led(world)
+        cluster, leader = await start_with_leader(world)
         late = followers(cluster, leader)[0]
         late.process.crash()
         for number in range(150):
@@ -135,12 +135,12 @@ def test_lagging_follower_gets_snapshot_then_log() -> None:
         await propose(leader, b"after")
         await world.eventually("equal states", cluster._are_equal, within_s=1.0)
 
-    quiet(lagging)
+    run_without_faults(lagging)
 
 
 def test_reelected_leader_resends_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
     async def lost_and_back(world: World) -> None:
-        cluster, leader = await led(world)
+        cluster, leader = await start_with_leader(world)
         late, other = followers(cluster, leader)
         late.process.crash()
         for number in range(150):
@@ -150,16 +150,16 @@ def test_reelected_leader_resends_snapshot(monkeypatch: pytest.MonkeyPatch) -> N
             late.process.boot()
             await asyncio.sleep(1.0)
             await raft_of(leader).transfer_leadership(other.raft_id, deadline_s=2.0)
-            await world.eventually("another leader", lambda: leads(other), within_s=1.0)
+            await world.eventually("another leader", lambda: is_leading(other), within_s=1.0)
         await raft_of(other).transfer_leadership(leader.raft_id, deadline_s=2.0)
         await world.eventually("equal states", cluster._are_equal, within_s=10.0)
 
-    quiet(lost_and_back)
+    run_without_faults(lost_and_back)
 
 
 def test_node_catches_up_once_there_is_a_leader() -> None:
     async def booting(world: World) -> None:
-        cluster, leader = await led(world)
+        cluster, leader = await start_with_leader(world)
         late, other = followers(cluster, leader)
         late.process.crash()
         for number in range(150):
@@ -192,12 +192,12 @@ def test_node_catches_up_once_there_is_a_leader() -> None:
             member.process.boot()
         await world.eventually("all have caught up again", all_caught_up, within_s=10.0)
 
-    quiet(booting)
+    run_without_faults(booting)
 
 
 def test_clean_stop_transfers_leadership_without_election_timeout() -> None:
     async def handing_over(world: World) -> None:
-        cluster, leader = await led(world)
+        cluster, leader = await start_with_leader(world)
         await propose(leader, b"x")
         started_at = world.now()
         stopping = leader.process.env.spawn("stop", raft_of(leader).stop())
@@ -208,12 +208,12 @@ def test_clean_stop_transfers_leadership_without_election_timeout() -> None:
         await world.eventually("a new leader", lambda: cluster.leader() is not None, within_s=0.4)
         assert world.now() - started_at < 0.5
 
-    quiet(handing_over)
+    run_without_faults(handing_over)
 
 
 def test_leader_without_quorum_steps_down_and_fails_requests() -> None:
     async def cut_off(world: World) -> None:
-        cluster, leader = await led(world)
+        cluster, leader = await start_with_leader(world)
         for other in followers(cluster, leader):
             world.network.cut(leader.name, other.name)
             world.network.cut(other.name, leader.name)
@@ -227,20 +227,20 @@ def test_leader_without_quorum_steps_down_and_fails_requests() -> None:
         with pytest.raises(NotLeader):
             await raft_of(leader).read_index(deadline_s=1.0)
 
-    quiet(cut_off)
+    run_without_faults(cut_off)
 
 
 def test_returning_node_does_not_depose_leader() -> None:
-    quiet(back_again)
+    run_without_faults(back_again)
 
 
 def test_node_cut_off_from_leader_does_not_depose_it() -> None:
-    quiet(deaf)
+    run_without_faults(deaf)
 
 
 def test_slow_disks_do_not_depose_leader() -> None:
     async def slow_disks(world: World) -> None:
-        cluster, leader = await led(world)
+        cluster, leader = await start_with_leader(world)
         term = raft_of(leader).term
         for member in cluster.members:
             member.process.disk.behavior.mean_sync_s = 4.0
@@ -248,12 +248,12 @@ def test_slow_disks_do_not_depose_leader() -> None:
             await propose(leader, b"%d" % number, deadline_s=60.0)
         assert raft_of(leader).term == term
 
-    quiet(slow_disks)
+    run_without_faults(slow_disks)
 
 
 def test_slow_proposal_fails_at_its_deadline() -> None:
     async def slow(world: World) -> None:
-        cluster, leader = await led(world)
+        cluster, leader = await start_with_leader(world)
         for member in cluster.members:
             member.process.disk.behavior.slowness = 1e6
         started_at = world.now()
@@ -261,12 +261,12 @@ def test_slow_proposal_fails_at_its_deadline() -> None:
             await propose(leader, b"x", deadline_s=0.2)
         assert world.now() - started_at == pytest.approx(0.2)
 
-    quiet(slow)
+    run_without_faults(slow)
 
 
 def test_only_leader_of_matching_term_may_propose() -> None:
     async def other_terms(world: World) -> None:
-        cluster, leader = await led(world)
+        cluster, leader = await start_with_leader(world)
         raft = raft_of(leader)
         before = raft.last_index
         for term in (raft.term - 1, raft.term + 1):
@@ -277,13 +277,13 @@ def test_only_leader_of_matching_term_may_propose() -> None:
         assert caught.value.leader == leader.raft_id
         assert raft.last_index == before
 
-    quiet(other_terms)
+    run_without_faults(other_terms)
 
 
 def test_proposals_are_bounded_in_number_and_bytes() -> None:
     async def full(world: World) -> None:
         settings = Settings(proposals_limit=3, proposals_limit_bytes=99)
-        cluster, leader = await led(world, settings=settings)
+        cluster, leader = await start_with_leader(world, settings=settings)
         raft = raft_of(leader)
         with pytest.raises(Rejected, match=r"1572865 bytes \(limit: 1572864\)"):
             await propose(leader, bytes(1_572_865))
@@ -300,12 +300,12 @@ def test_proposals_are_bounded_in_number_and_bytes() -> None:
         assert len(await asyncio.gather(*waiting)) == 3
         await propose(leader, b"x")
 
-    quiet(full)
+    run_without_faults(full)
 
 
 def test_node_of_another_cluster_is_rejected() -> None:
     async def strangers(world: World) -> None:
-        _, leader = await led(world)
+        _, leader = await start_with_leader(world)
         raft = raft_of(leader)
         before = raft.term, raft.is_leader
         stranger = RaftCluster(world, 0, SMALL)
@@ -316,7 +316,7 @@ def test_node_of_another_cluster_is_rejected() -> None:
             env,
             env.transport,
             3,
-            founded_by({leader.raft_id: f"{leader.name}:7000", 3: "stranger:7000"}),
+            voters_at({leader.raft_id: f"{leader.name}:7000", 3: "stranger:7000"}),
             state,
             cluster="another",
             listen="stranger:7000",
@@ -328,22 +328,22 @@ def test_node_of_another_cluster_is_rejected() -> None:
         assert (raft.term, raft.is_leader) == before
         assert not node._running.links.is_up(leader.raft_id)
 
-    quiet(strangers)
+    run_without_faults(strangers)
 
 
 def test_many_large_commands_are_committed() -> None:
     async def big(world: World) -> None:
-        cluster, leader = await led(world, settings=Settings())
+        cluster, leader = await start_with_leader(world, settings=Settings())
         commands = [bytes([number]) * 1_572_864 for number in range(8)]
         await asyncio.gather(*(propose(leader, command) for command in commands))
         await world.eventually("equal states", cluster._are_equal, within_s=10.0)
 
-    quiet(big)
+    run_without_faults(big)
 
 
 def test_state_machine_error_stops_node() -> None:
     async def raising(world: World) -> None:
-        _, leader = await led(world, size=1)
+        _, leader = await start_with_leader(world, size=1)
         problems: list[BaseException] = []
         raft = raft_of(leader)
         raft._on_fatal = problems.append
@@ -355,24 +355,24 @@ def test_state_machine_error_stops_node() -> None:
         with pytest.raises(NotLeader):
             await propose(leader, b"y")
 
-    quiet(raising)
+    run_without_faults(raising)
 
 
 def test_failed_sync_stops_node() -> None:
     async def failing(world: World) -> None:
-        cluster, leader = await led(world, size=1)
+        cluster, leader = await start_with_leader(world, size=1)
         leader.process.disk.behavior.sync_error = 1.0
         with pytest.raises(ProposalUnknown, match=r"disk error in /m1"):
             await propose(leader, b"x")
         leader.process.disk.behavior.sync_error = 0.0
         await world.eventually("a restart", lambda: cluster.leader() is not None, within_s=5.0)
 
-    quiet(failing)
+    run_without_faults(failing)
 
 
 def test_leader_with_nearly_full_disk_rejects_proposals_and_transfers_leadership() -> None:
     async def filling(world: World) -> None:
-        cluster, leader = await led(world)
+        cluster, leader = await start_with_leader(world)
         cluster.are_clients_busy = True
         leader.process.disk.behavior.room_bytes = 15_000
         await world.eventually(
@@ -388,12 +388,12 @@ def test_leader_with_nearly_full_disk_rejects_proposals_and_transfers_leadership
         cluster.are_clients_busy = False
         await world.eventually("equal states", cluster._are_equal, within_s=10.0)
 
-    quiet(filling)
+    run_without_faults(filling)
 
 
 def test_nearly_full_disks_allow_reads_and_reject_writes() -> None:
     async def full(world: World) -> None:
-        cluster, leader = await led(world)
+        cluster, leader = await start_with_leader(world)
         await propose(leader, b"x")
         for member in cluster.members:
             member.process.disk.behavior.room_bytes = 15_000
@@ -412,13 +412,13 @@ def test_nearly_full_disks_allow_reads_and_reject_writes() -> None:
         assert current is not None
         await propose(current, b"z")
 
-    quiet(full)
+    run_without_faults(full)
 
 
 def test_node_continues_without_space_for_snapshot() -> None:
     async def no_snapshot(world: World) -> None:
         settings = Settings(snapshot_entries=20, disk_reserve_bytes=0)
-        _, leader = await led(world, size=1, settings=settings)
+        _, leader = await start_with_leader(world, size=1, settings=settings)
         raft = raft_of(leader)
         for number in range(15):
             await propose(leader, b"%d" % number + bytes(1_000))
@@ -432,12 +432,12 @@ def test_node_continues_without_space_for_snapshot() -> None:
         await world.eventually("a snapshot", lambda: raft.stats.snapshots_taken == 1, within_s=1.0)
         assert leader.process.lives == 1
 
-    quiet(no_snapshot)
+    run_without_faults(no_snapshot)
 
 
 def test_corrupt_snapshot_is_retaken_instead_of_sent() -> None:
     async def bad(world: World) -> None:
-        cluster, leader = await led(world)
+        cluster, leader = await start_with_leader(world)
         late = followers(cluster, leader)[0]
         late.process.crash()
         for number in range(150):
@@ -448,7 +448,7 @@ def test_corrupt_snapshot_is_retaken_instead_of_sent() -> None:
         await world.eventually("equal states", cluster._are_equal, within_s=20.0)
         assert leader.process.lives == late.process.lives - 1 == 1
 
-    quiet(bad)
+    run_without_faults(bad)
 
 
 # These seeds corrupt the log, a snapshot, the journal's state, and the keys.

@@ -46,7 +46,7 @@ def test_no_write_is_evaluated_while_previous_outcome_is_unknown() -> None:
 # ------------------------------------------------------------------------------------- watchers
 
 
-async def written(cluster: StoreCluster, leader: Member, commits: int) -> None:
+async def write_commits(cluster: StoreCluster, leader: Member, commits: int) -> None:
     """Make this many commits. Every third commit has two changes."""
     for number in range(commits):
 
@@ -59,7 +59,7 @@ async def written(cluster: StoreCluster, leader: Member, commits: int) -> None:
         await cluster.stores[leader.name].update(write)
 
 
-async def watching(env: Env, address: str, version: int) -> Stream:
+async def open_watch(env: Env, address: str, version: int) -> Stream:
     channel = env.transport.channel(address)
     stream = await channel.open(watch.METHOD, deadline_s=1.0)
     await stream.send(codec.encode(WatchRequest(from_version=version, kinds=("node",))))
@@ -76,14 +76,14 @@ def test_watch_resumes_from_any_retained_version_on_any_manager() -> None:
     async def resuming(world: World) -> None:
         cluster = StoreCluster(world, Settings())
         leader = await cluster.found()
-        await written(cluster, leader, 60)
+        await write_commits(cluster, leader, 60)
         await world.eventually("equal states", cluster._are_equal, within_s=5.0)
         env, resumed = world.node("watcher").boot(), 0
         for address in cluster.addresses:
             for version in {row.version for row in cluster.log.rows}:
                 remaining = len(cluster.log.rows) - cluster.log.place_after(version)
                 checker = WatchChecker(cluster.log, version)
-                stream = await watching(env, address, version)
+                stream = await open_watch(env, address, version)
                 for _ in range(remaining + 1):
                     checker.check(await next_event(stream))
                     if checker.resyncs:
@@ -103,9 +103,9 @@ def test_stalled_watcher_resyncs_without_blocking_writes() -> None:
         leader = await cluster.found()
         env = world.node("watcher").boot()
         version = cluster.log.rows[-1].version
-        stream = await watching(env, f"{leader.name}:7100", version)
+        stream = await open_watch(env, f"{leader.name}:7100", version)
         started_at = world.now()
-        await written(cluster, leader, 5 * WINDOW_CHANGES)
+        await write_commits(cluster, leader, 5 * WINDOW_CHANGES)
         assert world.now() - started_at < 5.0
         checker = WatchChecker(cluster.log, version)
         while not checker.resyncs:
@@ -113,7 +113,7 @@ def test_stalled_watcher_resyncs_without_blocking_writes() -> None:
         # At most the events in flight, plus those in the change window when the connection filled
         # up.
         assert checker.received <= world.network.behavior.window + WINDOW_CHANGES
-        await written(cluster, leader, 3)
+        await write_commits(cluster, leader, 3)
         for _ in range(4):
             checker.check(await next_event(stream))
         assert checker.resyncs == 1

@@ -28,8 +28,8 @@ from skep.netproxy.dns.core.protocol import Listen
 from skep.netproxy.dns.core.zones import Scope
 from skep.netproxy.kernel.core.plan import Planner
 from skep.netproxy.network.core.names import ZoneBuilder
-from tests.sim.checkers.connectivity import why_not_connected
-from tests.sim.checkers.traffic import BEHIND_S, NetworkState, TrafficChecker, shared_addresses
+from tests.sim.checkers.connectivity import list_connectivity_problems
+from tests.sim.checkers.traffic import MAX_LAG_S, NetworkState, TrafficChecker, shared_addresses
 from tests.sim.cluster.plane import FakePlane, Kernel, PlaneBehavior
 
 APP, WEB, HERE = NetworkId("app"), ServiceId("web"), NodeId("w1")
@@ -125,7 +125,7 @@ class Machine:
         return self.faults
 
     def why(self, *running: TaskId) -> list[str]:
-        return why_not_connected(self.tables, self.node, self.kernel, set(running))
+        return list_connectivity_problems(self.tables, self.node, self.kernel, set(running))
 
 
 @pytest.fixture
@@ -137,8 +137,8 @@ def test_departed_task_may_be_reachable_while_netproxy_lags(
     machine: Machine,
 ) -> None:
     machine.commit(task(T2, TaskState.SHUTDOWN), at=10.0)
-    assert machine.check(10.0 + BEHIND_S) == []
-    [fault] = machine.check(10.1 + BEHIND_S)
+    assert machine.check(10.0 + MAX_LAG_S) == []
+    [fault] = machine.check(10.1 + MAX_LAG_S)
     assert "w1 has been fault-free since 0.000, but still routes via" in fault
     assert "to t2, which left at 10.000 in version 6" in fault
 
@@ -148,7 +148,7 @@ def test_allowed_lag_counts_from_healing(
 ) -> None:
     machine.commit(task(T2, TaskState.SHUTDOWN), at=10.0)
     assert machine.check(100.0, quiet_since=90.0) == []
-    assert machine.check(90.1 + BEHIND_S, quiet_since=90.0) != []
+    assert machine.check(90.1 + MAX_LAG_S, quiet_since=90.0) != []
 
 
 def test_acknowledged_version_must_be_in_effect(machine: Machine) -> None:
@@ -164,13 +164,13 @@ def test_acknowledged_version_must_be_in_effect(machine: Machine) -> None:
 def test_names_and_virtual_ips_both_count_as_routes(machine: Machine) -> None:
     network_state = NetworkState("w1", machine.kernel, machine.plane, 0, 0.0)
     machine.kernel.plan = machine.kernel.before = Kernel().plan
-    assert machine.traffic.ways_to(task(T2), network_state) == ["a name"]
+    assert machine.traffic.routes_to(task(T2), network_state) == ["a name"]
     machine.apply_state(T1, T2)
     machine.kernel.zones = {}
-    routes = machine.traffic.ways_to(task(T2), network_state)
+    routes = machine.traffic.routes_to(task(T2), network_state)
     assert routes == ["a virtual address or an ingress port"]
     machine.apply_state(T1)
-    assert machine.traffic.ways_to(task(T2), network_state) == []
+    assert machine.traffic.routes_to(task(T2), network_state) == []
 
 
 def test_reused_address_is_not_a_stale_route(machine: Machine) -> None:

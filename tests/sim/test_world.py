@@ -47,7 +47,7 @@ async def echo_scenario(world: World) -> None:
     async def caller(env: Env) -> None:
         numbers = iter(range(1_000_000))
         for peer in ("a", "b", "c"):
-            env.spawn(f"call {peer}", _call_for_ever(env, peer, numbers.__next__))
+            env.spawn(f"call {peer}", _call_forever(env, peer, numbers.__next__))
         await _echo_main(env)
 
     nodes = [world.node(name, caller) for name in ("a", "b", "c")]
@@ -71,7 +71,7 @@ async def echo_scenario(world: World) -> None:
     await task
 
 
-async def _call_for_ever(env: Env, peer: str, number: Callable[[], int]) -> None:
+async def _call_forever(env: Env, peer: str, number: Callable[[], int]) -> None:
     channel = env.transport.channel(f"{peer}:7")
     while True:
         await env.turn()

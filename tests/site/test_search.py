@@ -11,7 +11,7 @@ import pytest
 from tests.browser.webdriver import Browser, browser
 
 SITE = Path(__file__).parents[2] / "build/site"
-FIRST = 3
+TOP_RESULTS = 3
 # Written by an engineer who knew Docker Compose, but had not read Skep's documentation.
 QUESTIONS = {
     "how do I install skep on a fresh ubuntu server": "machines",
@@ -35,7 +35,7 @@ QUESTIONS = {
     "what happens when a server dies in the middle of the night": "operations",
     "prometheus grafana monitoring and alerts": "operations",
 }
-FOUND = """return [...document.querySelectorAll("#search-results li > a")]
+LIST_RESULTS_SCRIPT = """return [...document.querySelectorAll("#search-results li > a")]
     .map((link) => link.getAttribute("href").split(".html")[0])"""
 
 
@@ -49,4 +49,4 @@ def window() -> Iterator[Browser]:
 def test_expected_page_is_in_top_results(window: Browser, question: str) -> None:
     window.open(f"{SITE.as_uri()}/search.html?q={quote(question)}")
     window.sees("Results for", within=".search-summary")
-    assert QUESTIONS[question] in window.run(FOUND)[:FIRST]
+    assert QUESTIONS[question] in window.run(LIST_RESULTS_SCRIPT)[:TOP_RESULTS]

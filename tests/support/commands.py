@@ -23,7 +23,7 @@ class Commands:
 
     def run(self, *words: str, within_s: float = 60.0) -> subprocess.CompletedProcess[str]:
         """Run `skep words...` and return the result, regardless of the exit code."""
-        if forked.are_wanted() and (not self._prefix or self._prefix[0] == "nsenter"):
+        if forked.is_enabled() and (not self._prefix or self._prefix[0] == "nsenter"):
             return forked.run(words, self.environ, within_s, self._prefix)
         return subprocess.run(
             [*self._prefix, sys.executable, "-m", "skep.cli.main", *words],

@@ -50,7 +50,7 @@ SERVER = (
 ALIVE = f"busybox nc -w 1 127.0.0.1 {TARGET} < /dev/null"
 
 
-class Containers:
+class ContainerCluster:
     """A handle on the cluster. Allocates unique names and ports so that tests do not collide."""
 
     def __init__(self, project: str, directory: Path) -> None:
@@ -60,27 +60,25 @@ class Containers:
         self.started: list[str] = []
         # The client container receives the identity from the first manager.
         self._identity = directory / "identity"
-        eventually(self._is_invited, READY_S, "the first manager issues the client identity")
+        eventually(self._copy_identity, READY_S, "the first manager issues the client identity")
         self.sdk = sync.connect(
             [f"{address}:7410" for address in MANAGERS.values()],
             identity=str(self._identity),
         )
 
-    def _is_invited(self) -> bool:
+    def _copy_identity(self) -> bool:
         source = f"{self.container('client')}:/shared/identity"
-        self.docker("cp", source, str(self._identity.parent), is_checked=False)
+        self.docker("cp", source, str(self._identity.parent), check=False)
         return (self._identity / "identity.json").exists()
 
     # Machines
 
-    def docker(self, *words: str, within_s: float = 60.0, is_checked: bool = True) -> str:
+    def docker(self, *words: str, within_s: float = 60.0, check: bool = True) -> str:
         """Run a docker command on the host and return its output. With `check`, it must succeed."""
         result = subprocess.run(
             ("docker", *words), capture_output=True, text=True, timeout=within_s, check=False
         )
-        assert result.returncode == 0 or not is_checked, (
-            f"docker {' '.join(words)}: {result.stderr}"
-        )
+        assert result.returncode == 0 or not check, f"docker {' '.join(words)}: {result.stderr}"
         return result.stdout
 
     def container(self, node: str) -> str:
@@ -93,9 +91,9 @@ class Containers:
         )
         return output.strip()
 
-    def on(self, node: str, *words: str, is_checked: bool = True) -> str:
+    def on(self, node: str, *words: str, check: bool = True) -> str:
         """Run a command on a node and return its output."""
-        return self.docker("exec", self.container(node), *words, is_checked=is_checked)
+        return self.docker("exec", self.container(node), *words, check=check)
 
     def kill(self, *nodes: str) -> None:
         """Kill nodes, as in a power failure."""
@@ -194,14 +192,14 @@ class Containers:
         self.started.append(spec.name)
         # The image is on every node, but not in any registry.
         service = self.sdk.services.create(spec, resolve_image=ResolveImage.NEVER)
-        self.converged(service)
+        self.wait_converged(service)
         return service
 
-    def converged(self, service: Service) -> None:
+    def wait_converged(self, service: Service) -> None:
         """Wait until only this revision of the service is running."""
         self.sdk.wait_converged({service.id: service.revision}, timeout_s=CONVERGED_S)
 
-    def forget(self) -> None:
+    def remove_services(self) -> None:
         """Remove the services created by tests, and wait until their tasks have exited on all
         nodes.
         """
@@ -210,7 +208,9 @@ class Containers:
                 self.sdk.services.remove(name)
         self.sdk.wait_removed(self.started, timeout_s=CONVERGED_S)
         self.started.clear()
-        eventually(lambda: not any(self.held().values()), CONVERGED_S, "all tasks have exited")
+        eventually(
+            lambda: not any(self.actual_tasks().values()), CONVERGED_S, "all tasks have exited"
+        )
 
     # Inspecting the cluster
 
@@ -218,7 +218,7 @@ class Containers:
         """Return all nodes by name."""
         return {node.name: node for node in self.sdk.nodes.list()}
 
-    def are_ready(self, *names: str) -> None:
+    def wait_ready(self, *names: str) -> None:
         """Wait until the given nodes (by default, all nodes) are ready."""
         expected = set(names or ADDRESSES)
 
@@ -240,7 +240,7 @@ class Containers:
         tasks = self.sdk.tasks.list(service=name)
         return [t for t in tasks if t.is_wanted and t.status.state is TaskState.RUNNING]
 
-    def believed(self, name: str = "") -> dict[str, set[str]]:
+    def reported_tasks(self, name: str = "") -> dict[str, set[str]]:
         """Return the IDs of the tasks that the managers report as running, by node."""
         names = {node.id: node.name for node in self.nodes().values()}
         tasks = self.sdk.tasks.list(service=name) if name else self.sdk.tasks.list()
@@ -250,15 +250,15 @@ class Containers:
                 task_ids[names[task.node_id]].add(task.id)
         return task_ids
 
-    def held(self) -> dict[str, list[str]]:
+    def actual_tasks(self) -> dict[str, list[str]]:
         """Return the IDs of the tasks that have a running process, by node, including
         duplicates.
         """
-        return {node: self.held_by(node) for node in WORKERS}
+        return {node: self.actual_tasks_on(node) for node in WORKERS}
 
-    def held_by(self, node: str) -> list[str]:
+    def actual_tasks_on(self, node: str) -> list[str]:
         """Return the IDs of the tasks running on a node, including those in containers."""
-        output = self.on(node, "pgrep", "-a", "-f", "^busybox httpd", is_checked=False)
+        output = self.on(node, "pgrep", "-a", "-f", "^busybox httpd", check=False)
         return sorted(line.rpartition("/tmp/www.")[2] for line in output.splitlines())
 
     def containers_of(self, node: str) -> list[str]:
@@ -267,17 +267,17 @@ class Containers:
         The result is empty while the node's engine is not responding.
         """
         label = '{{.Label "com.docker.swarm.task.id"}}'
-        output = self.on(node, "docker", "ps", "--no-trunc", "--format", label, is_checked=False)
+        output = self.on(node, "docker", "ps", "--no-trunc", "--format", label, check=False)
         return sorted(line for line in output.splitlines() if line)
 
-    def answers(self, node: str, port: int) -> str:
+    def fetch(self, node: str, port: int) -> str:
         """Return the response body from a node's published port, or "" if the request fails."""
         with contextlib.suppress(OSError):
             status, body = get(WORKERS[node], port, timeout_s=2.0)
             return body.strip() if status == 200 else ""
         return ""
 
-    def is_right(self, name: str, replicas: int, engine: str) -> str:
+    def find_problem(self, name: str, replicas: int, engine: str) -> str:
         """Describe how a service differs from its expected state, or return "" if it does not.
 
         Checks the number of tasks, and that the nodes run exactly the tasks that the managers
@@ -288,8 +288,8 @@ class Containers:
             return f"{len(tasks)} of {replicas} tasks of {name} are running"
         if len({task.slot for task in tasks}) != replicas:
             return f"two tasks share a slot: {[task.name for task in tasks]}"
-        reported = {node: sorted(ids) for node, ids in self.believed().items()}
-        actual = self.held()
+        reported = {node: sorted(ids) for node, ids in self.reported_tasks().items()}
+        actual = self.actual_tasks()
         if actual != reported:
             return f"nodes are running {actual}, managers report {reported}"
         if (
@@ -299,13 +299,15 @@ class Containers:
             return f"engines have {containers}, managers report {reported}"
         return ""
 
-    def settles(self, name: str, replicas: int, engine: str, within_s: float = READY_S) -> None:
+    def wait_settled(
+        self, name: str, replicas: int, engine: str, within_s: float = READY_S
+    ) -> None:
         """Wait until a service has its replicas and the nodes run only the reported tasks."""
         problem = ["not checked yet"]
 
         def is_settled() -> bool:
             with contextlib.suppress(ClientError):
-                problem[:] = [self.is_right(name, replicas, engine)]
+                problem[:] = [self.find_problem(name, replicas, engine)]
                 return not problem[0]
             return False
 
@@ -314,26 +316,26 @@ class Containers:
         except AssertionError:
             raise AssertionError(f"did not settle within {within_s} s: {problem[0]}") from None
 
-    def is_served(self, port: int, *, by: Sequence[str] = tuple(WORKERS)) -> None:
+    def wait_served(self, port: int, *, by: Sequence[str] = tuple(WORKERS)) -> None:
         """Wait until each of the given nodes forwards the port to a task."""
         eventually(
-            lambda: all(self.answers(node, port) for node in by), READY_S, f"{by} serve {port}"
+            lambda: all(self.fetch(node, port) for node in by), READY_S, f"{by} serve {port}"
         )
 
 
 @contextlib.contextmanager
-def container_cluster() -> Iterator[Containers]:
+def container_cluster() -> Iterator[ContainerCluster]:
     """Connect to the cluster started by deploy/test-cluster."""
     with tempfile.TemporaryDirectory() as directory:
-        cluster = Containers(os.environ["SKEP_TEST_CLUSTER"], Path(directory))
+        cluster = ContainerCluster(os.environ["SKEP_TEST_CLUSTER"], Path(directory))
         try:
-            cluster.are_ready()
+            cluster.wait_ready()
             yield cluster
         finally:
             cluster.sdk.close()
 
 
-def load_image(cluster: Containers) -> None:
+def load_image(cluster: ContainerCluster) -> None:
     """Load the image into each worker's engine, without a registry."""
     for node in WORKERS:
         if not cluster.on(node, "docker", "images", "--quiet", IMAGE).strip():

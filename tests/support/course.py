@@ -46,7 +46,7 @@ class Course:
         options = (word for file in files for word in ("-c", file_of(file)))
         return self.run("stack", "deploy", *options, stack, within_s=180.0)
 
-    def deployed(self, stack: str, *files: str) -> str:
+    def deploy_and_wait(self, stack: str, *files: str) -> str:
         """Deploy a stack successfully, wait until every node has applied it, and return stderr."""
         result = self.deploy(stack, *files)
         assert result.returncode == 0, result.stderr
@@ -84,7 +84,7 @@ class Course:
         """Return the names of the Docker engine's volumes."""
         return [volume["Name"] for volume in self.docker.get("/volumes")["Volumes"] or ()]
 
-    def forget(self) -> None:
+    def clean_up(self) -> None:
         """Remove all stacks, then any remaining configs and secrets."""
         for kind in ("stack", "config", "secret"):
             if names := self.skep(kind, "ls", "-q").split():

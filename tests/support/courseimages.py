@@ -76,7 +76,7 @@ esac
 say "200 OK" "$(cat "$PGDATA/items")"
 """
 DATABASE_PASSWORD = "a-password"
-DATABASE_FOLDER = "/var/lib/postgresql/data"
+DATABASE_DIR = "/var/lib/postgresql/data"
 _CHECK = "wget -q -O /dev/null http://127.0.0.1/health"
 
 
@@ -116,9 +116,9 @@ def _images() -> dict[str, Image]:
             _POSTGRES,
             f"POSTGRES_PASSWORD={DATABASE_PASSWORD}",
             f"PG_VERSION={version}",
-            f"PGDATA={DATABASE_FOLDER}",
+            f"PGDATA={DATABASE_DIR}",
             port=5432,
-            Volumes={DATABASE_FOLDER: {}},
+            Volumes={DATABASE_DIR: {}},
         )
         for version in ("11.5", "11.6")
     }

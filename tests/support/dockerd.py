@@ -31,7 +31,7 @@ from typing import Any
 
 from skep.worker.engine.docker.adapters import setup
 from tests.support import podman
-from tests.support.engines import OWN, Kind
+from tests.support.engines import OWN, EngineKind
 from tests.support.local_cluster import eventually
 from tests.support.suspended import suspend
 
@@ -45,11 +45,11 @@ _GLIBC_PROGRAMS = ("/bin/sh", "/bin/cat", "/bin/sleep", "/usr/bin/getent", "/usr
 
 
 @functools.cache
-def why_not() -> str:
+def unavailable_reason() -> str:
     """Return the reason why a Docker engine cannot run here, or "" if it can."""
     if os.geteuid() != 0:
         return "requires root to start a private Docker engine"
-    programs = podman.PROGRAMS if podman.IS_WANTED else _PROGRAMS
+    programs = podman.PROGRAMS if podman.IS_ENABLED else _PROGRAMS
     missing = [name for name in programs if shutil.which(name) is None]
     if missing:
         return f"requires {', '.join(missing)}: apt-get install docker.io busybox-static"
@@ -92,18 +92,18 @@ class Dockerd:
         disk_bytes: int | None = None,
         cgroup_driver: str = "cgroupfs",
         namespace: Path | None = None,
-        kind: Kind = OWN,
+        kind: EngineKind = OWN,
     ) -> None:
         self.kind = kind
         # Socket paths must be short, and pytest's temporary paths are too long.
-        self.folder = Path(tempfile.mkdtemp(prefix="skd-", dir="/tmp"))
-        self.socket = self.folder / "docker.sock"
+        self.directory = Path(tempfile.mkdtemp(prefix="skd-", dir="/tmp"))
+        self.socket = self.directory / "docker.sock"
         self.url = f"unix://{self.socket}"
-        self.config = self.folder / "daemon.json"
+        self.config = self.directory / "daemon.json"
         self._namespace = namespace
         self._containerd: subprocess.Popen[bytes] | None = None
         self._dockerd: subprocess.Popen[bytes] | None = None
-        self.data = self.folder / "data"
+        self.data = self.directory / "data"
         if disk_bytes is not None:
             self.data.mkdir()
             size = ("-o", f"size={disk_bytes}")
@@ -118,14 +118,14 @@ class Dockerd:
             config["features"] = {"containerd-snapshotter": True}
         self.config.write_text(json.dumps(config))
         if kind.is_podman:
-            podman.configure(self.folder, self.data)
+            podman.configure(self.directory, self.data)
             return
-        setup.install(self.folder / "runtime")
-        setup.configure(self.config, self.folder / "runtime" / setup.PROGRAM)
-        (self.folder / "containerd.toml").write_text(
-            f'version = 2\nroot = "{self.folder}/containerd"\nstate = "{self.folder}/c-state"\n'
-            'disabled_plugins = ["io.containerd.grpc.v1.cri"]\n'
-            f'[grpc]\naddress = "{self.folder}/containerd.sock"\n'
+        setup.install(self.directory / "runtime")
+        setup.configure(self.config, self.directory / "runtime" / setup.PROGRAM)
+        (self.directory / "containerd.toml").write_text(
+            f'version = 2\nroot = "{self.directory}/containerd"\nstate = '
+            f'"{self.directory}/c-state"\ndisabled_plugins = ["io.containerd.grpc.v1.cri"]\n'
+            f'[grpc]\naddress = "{self.directory}/containerd.sock"\n'
         )
 
     @property
@@ -138,25 +138,25 @@ class Dockerd:
     def environ(self) -> dict[str, str]:
         """The environment variables that point commands at this engine."""
         if self.kind.is_podman:
-            return podman.environment(self.folder)
+            return podman.environment(self.directory)
         return {"DOCKER_HOST": self.url}
 
     @property
     def log(self) -> str:
         """The contents of dockerd's log."""
-        return (self.folder / "dockerd.log").read_text(errors="replace")
+        return (self.directory / "dockerd.log").read_text(errors="replace")
 
     def start(self) -> None:
         """Start any stopped processes and wait until the engine responds."""
         if self._containerd is None and not self.kind.is_podman:
             self._containerd = self._run(
-                "containerd", "containerd", "--config", f"{self.folder}/containerd.toml"
+                "containerd", "containerd", "--config", f"{self.directory}/containerd.toml"
             )
         if self._dockerd is None:
             self.socket.unlink(missing_ok=True)
             self._dockerd = self._run("dockerd", *self._command(), beside=self._containerd)
         deadline = time.monotonic() + START_DEADLINE_S
-        while not self._answers():
+        while not self._is_responding():
             assert self._dockerd.poll() is None, f"dockerd exited: {self.log[-2000:]}"
             assert time.monotonic() < deadline, f"dockerd is not responding: {self.log[-2000:]}"
             time.sleep(0.02)
@@ -178,7 +178,7 @@ class Dockerd:
 
     def remove(self) -> None:
         """Stop all of the engine's processes and remove its files and mounts."""
-        if self._dockerd is not None and self._answers():
+        if self._dockerd is not None and self._is_responding():
             self.clear()
         self.kill(signal.SIGTERM)
         for pid in self.shims():
@@ -190,7 +190,7 @@ class Dockerd:
             self._containerd = None
         for target in self._mounts():
             subprocess.run(["umount", "-l", target], check=False, capture_output=True)
-        shutil.rmtree(self.folder, ignore_errors=True)
+        shutil.rmtree(self.directory, ignore_errors=True)
 
     def clear(self) -> None:
         """Remove all containers and all named volumes."""
@@ -266,9 +266,9 @@ class Dockerd:
                 with contextlib.suppress(OSError):
                     argv = (entry / "cmdline").read_text().split("\0")
                     if self.kind.is_podman:
-                        owner = podman.container_of(self.folder, argv)
+                        owner = podman.container_of(self.directory, argv)
                     else:
-                        is_shim = "shim" in argv[0] and f"{self.folder}/containerd.sock" in argv
+                        is_shim = "shim" in argv[0] and f"{self.directory}/containerd.sock" in argv
                         owner = argv[argv.index("-id") + 1] if is_shim else ""
                     if owner:
                         shims[int(entry.name)] = owner
@@ -283,9 +283,9 @@ class Dockerd:
         return (
             *(("nsenter", f"--net={self._namespace}") if self._namespace else ()),
             *("dockerd", "--config-file", str(self.config), "--host", self.url),
-            *("--containerd", f"{self.folder}/containerd.sock"),
-            *("--data-root", str(self.data), "--exec-root", f"{self.folder}/exec"),
-            *("--pidfile", f"{self.folder}/dockerd.pid", "--userland-proxy=false"),
+            *("--containerd", f"{self.directory}/containerd.sock"),
+            *("--data-root", str(self.data), "--exec-root", f"{self.directory}/exec"),
+            *("--pidfile", f"{self.directory}/dockerd.pid", "--userland-proxy=false"),
             *(() if self._namespace else without_network),
         )
 
@@ -297,9 +297,9 @@ class Dockerd:
         else:
             # The two processes must share a mount namespace. Once the first one is listening, it
             # has set up its mounts.
-            eventually((self.folder / "containerd.sock").exists, START_DEADLINE_S)
+            eventually((self.directory / "containerd.sock").exists, START_DEADLINE_S)
             command = ("nsenter", f"--mount=/proc/{beside.pid}/ns/mnt", *command)
-        with (self.folder / f"{name}.log").open("ab") as log:
+        with (self.directory / f"{name}.log").open("ab") as log:
             return subprocess.Popen(
                 command,
                 stdin=subprocess.DEVNULL,
@@ -308,7 +308,7 @@ class Dockerd:
                 env=os.environ | self.environ,
             )
 
-    def _answers(self) -> bool:
+    def _is_responding(self) -> bool:
         try:
             self.get("/_ping")
         except (OSError, http.client.HTTPException, ApiError):
@@ -318,7 +318,7 @@ class Dockerd:
     def _mounts(self) -> list[str]:
         lines = Path("/proc/self/mounts").read_text().splitlines()
         targets = [line.split()[1] for line in lines]
-        return sorted((t for t in targets if t.startswith(f"{self.folder}/")), reverse=True)
+        return sorted((t for t in targets if t.startswith(f"{self.directory}/")), reverse=True)
 
 
 @contextlib.contextmanager
@@ -342,7 +342,7 @@ def busybox_files() -> bytes:
     names = subprocess.run([path, "--list"], check=True, capture_output=True, text=True).stdout
     out = io.BytesIO()
     with tarfile.open(fileobj=out, mode="w") as tar:
-        _add_folders(tar, "bin", "etc", "tmp")
+        _add_directories(tar, "bin", "etc", "tmp")
         tar.add(path, "bin/busybox")
         for name in names.split():
             if name != "busybox":
@@ -359,7 +359,7 @@ def glibc_files() -> bytes:
     """Return a tar archive of a few binaries, the C library, and its name resolution files."""
     out = io.BytesIO()
     with tarfile.open(fileobj=out, mode="w") as tar:
-        _add_folders(tar, "bin", "etc", "tmp", "usr", "usr/bin")
+        _add_directories(tar, "bin", "etc", "tmp", "usr", "usr/bin")
         seen: set[str] = set()
         for program in _GLIBC_PROGRAMS:
             tar.add(os.path.realpath(program), program.lstrip("/"))
@@ -386,7 +386,7 @@ def libraries(program: str) -> Iterator[str]:
                 yield word
 
 
-def _add_folders(tar: tarfile.TarFile, *names: str) -> None:
+def _add_directories(tar: tarfile.TarFile, *names: str) -> None:
     for name in names:
         entry = tarfile.TarInfo(name)
         entry.type, entry.mode = tarfile.DIRTYPE, 0o1777 if name == "tmp" else 0o755

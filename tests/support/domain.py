@@ -99,7 +99,7 @@ def _structs_in(module: ModuleType) -> list[type[Struct]]:
     ]
 
 
-def least(kind: type[Struct]) -> Struct:
+def minimal_instance(kind: type[Struct]) -> Struct:
     """Return an instance with only its required fields set."""
     samples: dict[Any, Any] = {int: 0, bool: False, float: 0.0, str: "", bytes: b""}
     values: dict[str, Any] = {}
@@ -107,7 +107,7 @@ def least(kind: type[Struct]) -> Struct:
         if field.required:
             field_type = getattr(field.type, "__supertype__", field.type)
             if isinstance(field_type, type) and issubclass(field_type, Struct):
-                values[field.name] = least(field_type)
+                values[field.name] = minimal_instance(field_type)
             elif isinstance(field_type, type) and issubclass(field_type, enum.Enum):
                 values[field.name] = next(iter(field_type))
             else:
@@ -128,7 +128,7 @@ def any_of(kind: type[Struct]) -> st.SearchStrategy[Any]:
     )
 
 
-def drawn(kind: type[Struct], rng: Random) -> Any:
+def random_instance(kind: type[Struct], rng: Random) -> Any:
     """Return a random instance of a type, with lists of up to three elements."""
     return _maker(kind)(rng, rng.randint(0, 3))
 
@@ -137,28 +137,28 @@ Maker = Callable[[Random, int], Any]
 
 
 @functools.cache
-def _maker(of: Any) -> Maker:
+def _maker(annotation: Any) -> Maker:
     """Return a function that generates a value of this type from an RNG and a list length limit."""
-    if of == Pairs:
+    if annotation == Pairs:
         return lambda rng, limit: pairs(
             (_text(rng, limit), _text(rng, limit)) for _ in range(rng.randint(0, limit))
         )
-    while hasattr(of, "__supertype__"):
-        of = of.__supertype__
-    if typing.get_origin(of) in (typing.Union, types.UnionType):
-        choices = [_maker(arg) for arg in typing.get_args(of)]
+    while hasattr(annotation, "__supertype__"):
+        annotation = annotation.__supertype__
+    if typing.get_origin(annotation) in (typing.Union, types.UnionType):
+        choices = [_maker(arg) for arg in typing.get_args(annotation)]
         return lambda rng, limit: rng.choice(choices)(rng, limit)
-    if typing.get_origin(of) is tuple:
-        inner, dots = typing.get_args(of)
-        assert dots is Ellipsis, of
+    if typing.get_origin(annotation) is tuple:
+        inner, dots = typing.get_args(annotation)
+        assert dots is Ellipsis, annotation
         # Types can be recursive, so resolve the element type lazily and reduce the limit.
         return lambda rng, limit: tuple(
             _maker(inner)(rng, limit - 1) for _ in range(rng.randint(0, limit))
         )
-    return _simple(of)
+    return _simple(annotation)
 
 
-def _simple(of: Any) -> Maker:
+def _simple(annotation: Any) -> Maker:
     simple: dict[Any, Maker] = {
         type(None): lambda _rng, _limit: None,
         bool: lambda rng, _: rng.random() < 0.5,
@@ -167,14 +167,14 @@ def _simple(of: Any) -> Maker:
         str: _text,
         bytes: lambda rng, _: rng.randbytes(rng.randint(0, BYTES_LIMIT)),
     }
-    if of in simple:
-        return simple[of]
-    if issubclass(of, enum.Enum):
-        members = list(of)
+    if annotation in simple:
+        return simple[annotation]
+    if issubclass(annotation, enum.Enum):
+        members = list(annotation)
         return lambda rng, _: rng.choice(members)
-    assert issubclass(of, Struct), of
-    fields = [(field.name, _maker(field.type)) for field in msgspec.structs.fields(of)]
-    return lambda rng, limit: of(**{name: make(rng, limit) for name, make in fields})
+    assert issubclass(annotation, Struct), annotation
+    fields = [(field.name, _maker(field.type)) for field in msgspec.structs.fields(annotation)]
+    return lambda rng, limit: annotation(**{name: make(rng, limit) for name, make in fields})
 
 
 def _text(rng: Random, limit: int) -> str:

@@ -9,7 +9,7 @@ from tests.support import podman
 from tests.support.suite import suite_root, with_suite
 
 
-class Kind(NamedTuple):
+class EngineKind(NamedTuple):
     """A container engine and its CLI, from packages of a Debian suite.
 
     Without `packages`, the host's installation is used. With Docker 28 or later, setting `store` to
@@ -30,14 +30,14 @@ class Kind(NamedTuple):
         return with_suite(suite_root(self.suite, self.packages), *words)
 
 
-OWN = Kind("own", store=os.environ.get("SKEP_TEST_STORE", ""), is_podman=podman.IS_WANTED)
+OWN = EngineKind("own", store=os.environ.get("SKEP_TEST_STORE", ""), is_podman=podman.IS_ENABLED)
 _OLD = ("docker.io", "containerd", "runc")
 _NEW = (*_OLD, "docker-cli", "docker-buildx", "docker-compose")
 _PODMAN = ("podman", "conmon", "netavark", "catatonit", "runc")
-DOCKER_28 = Kind("docker28", "sid", _NEW)
+DOCKER_28 = EngineKind("docker28", "sid", _NEW)
 KINDS = (
-    Kind("docker20", "bookworm", _OLD),
+    EngineKind("docker20", "bookworm", _OLD),
     DOCKER_28,
-    Kind("containerd28", "sid", _NEW, store="containerd"),
-    Kind("podman", "sid", _PODMAN, is_podman=True),
+    EngineKind("containerd28", "sid", _NEW, store="containerd"),
+    EngineKind("podman", "sid", _PODMAN, is_podman=True),
 )

@@ -41,11 +41,11 @@ REQUEST_BYTES = 1 << 20
 BACKLOG = 16
 # The maximum number of file descriptors passed to a fork, excluding its output, and a number that
 # is higher than all of them.
-MOST_PASSED = 4
-ABOVE_ALL = 512
-LONGEST_COMMAND = 4096
+MAX_PASSED_FDS = 4
+MIN_TEMPORARY_FD = 512
+MAX_COMMAND_BYTES = 4096
 # Passed as the server's last argument, to reserve space for the command lines of its forks.
-ROOM = " " * LONGEST_COMMAND
+ROOM = " " * MAX_COMMAND_BYTES
 # Environment variable with the address of a server that is already running.
 SHARED = "SKEP_TEST_FORKS"
 # Environment variable that disables forks. Benchmarks set it, because forks start faster than real
@@ -64,7 +64,7 @@ MODULES = (
 PYTHONPATH = os.environ.get("PYTHONPATH")
 # Modules that the processes import lazily. The server itself must not use gRPC, which would not
 # work in its forks afterwards.
-LATER = (
+LAZY_MODULES = (
     "skep.rpc.transport",
     "skep.netproxy.kernel.adapters.plane",
     "skep.netproxy.kernel.adapters.cleanup",
@@ -88,7 +88,7 @@ class Fork:
         self,
         command: Sequence[str],
         environ: Mapping[str, str],
-        folder: Path = ROOT,
+        cwd: Path = ROOT,
         detached_to: IO[bytes] | None = None,
         passed: Sequence[int] = (),
         written_to: IO[bytes] | None = None,
@@ -103,7 +103,7 @@ class Fork:
             if output
             else [os.memfd_create("output"), os.memfd_create("errors")]
         )
-        request = [command, dict(environ), str(folder), bool(detached_to), list(passed)]
+        request = [command, dict(environ), str(cwd), bool(detached_to), list(passed)]
         socket.send_fds(self._connection, [json.dumps(request).encode()], [*files, *passed])
         self.pid = int(self._connection.recv(16))
         if detached_to:
@@ -120,7 +120,7 @@ class Fork:
             except TimeoutError:
                 raise subprocess.TimeoutExpired(self.args, timeout or 0.0) from None
             self._connection.close()
-        output, errors = map(_text_in, self._written)
+        output, errors = map(_read_text, self._written)
         return output, errors
 
     def kill(self) -> None:
@@ -133,9 +133,9 @@ class Program(Fork):
     """A long-running fork. Implements the subset of `Popen` that nodes and managers use."""
 
     def __init__(
-        self, command: Sequence[str], environ: Mapping[str, str], folder: Path, output: IO[bytes]
+        self, command: Sequence[str], environ: Mapping[str, str], cwd: Path, output: IO[bytes]
     ) -> None:
-        super().__init__(command, environ, folder, written_to=output)
+        super().__init__(command, environ, cwd, written_to=output)
         self._status: int | None = None
 
     def poll(self) -> int | None:
@@ -213,13 +213,13 @@ class DnsStarter:
         """See `asyncio.subprocess.Process.wait`."""
 
 
-def _text_in(file: int) -> str:
+def _read_text(file: int) -> str:
     with open(file) as opened:
         opened.seek(0)
         return opened.read()
 
 
-def are_wanted() -> bool:
+def is_enabled() -> bool:
     """Return whether forks may be used instead of new processes."""
     return UNWANTED not in os.environ
 
@@ -229,7 +229,7 @@ def start(command: Sequence[str], output: IO[bytes]) -> Program | subprocess.Pop
 
     The command is forked, unless it has a prefix other than nsenter.
     """
-    if are_wanted() and command[0] in (sys.executable, "nsenter"):
+    if is_enabled() and command[0] in (sys.executable, "nsenter"):
         return Program(command, os.environ, ROOT, output)
     return subprocess.Popen(
         command, cwd=ROOT, stdin=subprocess.DEVNULL, stdout=output, stderr=output
@@ -349,7 +349,7 @@ def load() -> None:
     commands = importlib.import_module("skep.cli.commands")
     for module in pkgutil.iter_modules(commands.__path__, "skep.cli.commands."):
         importlib.import_module(module.name)
-    for name in (*MODULES, *LATER):
+    for name in (*MODULES, *LAZY_MODULES):
         importlib.import_module(name)
     gc.freeze()
 
@@ -370,15 +370,15 @@ def serve(address: str) -> None:
             with connection:
                 if os.fork() == 0:
                     listener.close()
-                    _answer(connection, f"\0{address}")
+                    _handle_connection(connection, f"\0{address}")
 
 
-def _answer(connection: socket.socket, address: str) -> NoReturn:
+def _handle_connection(connection: socket.socket, address: str) -> NoReturn:
     """Run the requested module and send its exit code. Kill it if the client disconnects."""
     # Commands start processes through the same server.
     globals()["_server"] = lambda: address
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-    request, files, _, _ = socket.recv_fds(connection, REQUEST_BYTES, 2 + MOST_PASSED)
+    request, files, _, _ = socket.recv_fds(connection, REQUEST_BYTES, 2 + MAX_PASSED_FDS)
     if request:
         command, environ, cwd, is_detached, passed = json.loads(request)
         pid = os.fork()
@@ -388,7 +388,7 @@ def _answer(connection: socket.socket, address: str) -> NoReturn:
                 os.setsid()
             connection.send(b"%d" % os.getpid())
             connection.close()
-            _become(command, environ, cwd, dict(zip((1, 2, *passed), files, strict=True)))
+            _run_command(command, environ, cwd, dict(zip((1, 2, *passed), files, strict=True)))
         if not is_detached:
             pidfd = os.pidfd_open(pid)
             if pidfd not in select.select([pidfd, connection.fileno()], [], [])[0]:
@@ -413,14 +413,14 @@ def show(command: Sequence[str]) -> None:
     ctypes.memmove(start, text, len(text))
 
 
-def _enter(first: str, *others: str) -> None:
+def _enter(first: str, *rest: str) -> None:
     """Emulate nsenter with `--net=NAMESPACE` or with `--target=PID --mount --net`."""
     netns = importlib.import_module("skep.netproxy.linux.netns")
     name, _, value = first.partition("=")
     if name == "--net":
         netns.enter(Path(value))
         return
-    assert (name, *others) == ("--target", "--mount", "--net"), (first, *others)
+    assert (name, *rest) == ("--target", "--mount", "--net"), (first, *rest)
     mounts = os.open(f"/proc/{value}/ns/mnt", os.O_RDONLY)
     netns.enter(Path(f"/proc/{value}/ns/net"))
     if ctypes.CDLL(None, use_errno=True).setns(mounts, 0) != 0:
@@ -428,8 +428,8 @@ def _enter(first: str, *others: str) -> None:
     os.close(mounts)
 
 
-def _become(
-    command: Sequence[str], environ: Mapping[str, str], folder: str, files: Mapping[int, int]
+def _run_command(
+    command: Sequence[str], environ: Mapping[str, str], cwd: str, files: Mapping[int, int]
 ) -> NoReturn:
     """Run the command in this process. `files` maps target descriptor numbers to open
     descriptors.
@@ -440,10 +440,12 @@ def _become(
     grpc = {name: value for name, value in os.environ.items() if name.startswith("GRPC_")}
     os.environ.clear()
     os.environ.update({**grpc, **environ})
-    os.chdir(folder)
+    os.chdir(cwd)
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
     # Move the descriptors out of the way first, because a target number may be in use by another.
-    moved = {number: fcntl.fcntl(file, fcntl.F_DUPFD, ABOVE_ALL) for number, file in files.items()}
+    moved = {
+        number: fcntl.fcntl(file, fcntl.F_DUPFD, MIN_TEMPORARY_FD) for number, file in files.items()
+    }
     for file in files.values():
         os.close(file)
     for number, file in moved.items():

@@ -90,16 +90,16 @@ def _debian() -> bytes:
         for link in ("bin", "sbin", "lib", "lib64"):
             _add_link(tar, link, f"usr/{link}")
         for directory in ("dev", "proc", "sys", "run", "root", "srv", "data", "var/log/nginx"):
-            _add_folder(tar, directory)
-        _add_folder(tar, "tmp", 0o1777)
-        _add_folder(tar, "var/lib/nginx")
+            _add_directory(tar, directory)
+        _add_directory(tar, "tmp", 0o1777)
+        _add_directory(tar, "var/lib/nginx")
         _add_link(tar, "var/run", "/run")
-        tar.add(root, "usr", filter=_wanted)
+        tar.add(root, "usr", filter=_filter_entry)
         tar.add(root.parent / "etc/nginx/mime.types", "etc/nginx/mime.types")
     return out.getvalue()
 
 
-def _wanted(entry: tarfile.TarInfo) -> tarfile.TarInfo | None:
+def _filter_entry(entry: tarfile.TarInfo) -> tarfile.TarInfo | None:
     path = entry.name.removeprefix("usr/")
     entry.uid = entry.gid = 0
     entry.uname = entry.gname = "root"
@@ -187,7 +187,7 @@ def _gitea() -> Path:
     return prefix / "bin/gitea"
 
 
-def _add_folder(tar: tarfile.TarFile, name: str, mode: int = 0o755) -> None:
+def _add_directory(tar: tarfile.TarFile, name: str, mode: int = 0o755) -> None:
     entry = tarfile.TarInfo(name)
     entry.type, entry.mode = tarfile.DIRTYPE, mode
     tar.addfile(entry)

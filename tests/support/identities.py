@@ -17,8 +17,8 @@ from skep.runtime.env import RandomIds
 class Identities:
     """The identities of one cluster, each in a subdirectory of `directory`."""
 
-    def __init__(self, folder: Path, cluster_id: str = "c1") -> None:
-        self.folder = folder
+    def __init__(self, directory: Path, cluster_id: str = "c1") -> None:
+        self.directory = directory
         self.cluster_id = ClusterId(cluster_id)
         self.authority = authority.create_authority(
             self.cluster_id, time.time_ns(), RandomIds(random.SystemRandom())
@@ -26,7 +26,7 @@ class Identities:
 
     def make(self, role: Role, name: str, life_s: float | None = None) -> Path:
         """Create an identity and return its directory."""
-        directory = self.folder / f"{role.value}-{name}"
+        directory = self.directory / f"{role.value}-{name}"
         key = certificates.new_key()
         write_identity(directory, self.issue(role, name, certificates.public_key(key), life_s), key)
         return directory
@@ -38,7 +38,7 @@ class Identities:
         identity = Identity(cluster_id=self.cluster_id, role=role, name=name)
         return authority.issue(self.authority, public, identity, time.time_ns(), life_s)
 
-    def founder(self, name: str) -> Path:
+    def bootstrap_manager(self, name: str) -> Path:
         """Create the identity directory of one of the managers that bootstrap the cluster."""
         directory = self.make(Role.MANAGER, name)
         write_bootstrap_ca(directory, self.authority)

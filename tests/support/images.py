@@ -75,7 +75,7 @@ def make_image(*files: dict[str, bytes], architecture: str = "amd64", **config: 
 
 def image_of(layers: tuple[bytes, ...], architecture: str = "amd64", **config: Any) -> Image:
     """Return an image with the given layers, which are tar archives."""
-    compressed = [_packed(layer) for layer in layers]
+    compressed = [_compress(layer) for layer in layers]
     body = {
         "architecture": architecture,
         "os": "linux",
@@ -88,8 +88,8 @@ def image_of(layers: tuple[bytes, ...], architecture: str = "amd64", **config: A
     manifest = {
         "schemaVersion": 2,
         "mediaType": MANIFEST,
-        "config": _described(_CONFIG, encoded),
-        "layers": [_described(_LAYER, blob) for blob in compressed],
+        "config": _descriptor(_CONFIG, encoded),
+        "layers": [_descriptor(_LAYER, blob) for blob in compressed],
     }
     blobs = {digest_of(blob): blob for blob in (encoded, *compressed)}
     return Image(blobs, json.dumps(manifest).encode(), encoded, layers)
@@ -107,13 +107,13 @@ def list_of(image: Image, architecture: str) -> bytes:
     return json.dumps(body).encode()
 
 
-def _described(media_type: str, data: bytes) -> dict[str, object]:
+def _descriptor(media_type: str, data: bytes) -> dict[str, object]:
     return {"mediaType": media_type, "size": len(data), "digest": digest_of(data)}
 
 
 # Cached because images share their large base layers.
 @functools.lru_cache(maxsize=8)
-def _packed(layer: bytes) -> bytes:
+def _compress(layer: bytes) -> bytes:
     return gzip.compress(layer, compresslevel=1, mtime=0)
 
 

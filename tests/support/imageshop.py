@@ -24,12 +24,12 @@ class Shop:
     """A cluster with two engines: w1 uses the one that builds, and w2 and w3 share the other."""
 
     def __init__(
-        self, cluster: LocalCluster, builder: Dockerd, other: Dockerd, folder: Path
+        self, cluster: LocalCluster, builder: Dockerd, shared_engine: Dockerd, directory: Path
     ) -> None:
         self.cluster = cluster
         self.builder = builder
-        self.other = other
-        self.file = folder / "shop.yml"
+        self.shared_engine = shared_engine
+        self.file = directory / "shop.yml"
 
     def deploy(self, image: str, name: str = "web") -> None:
         """Deploy a stack that runs this image on every node."""
@@ -81,12 +81,12 @@ def build(docker: Dockerd, name: str, base: str, size: int, seed: int) -> None:
 
 
 @contextlib.contextmanager
-def image_shop(folder: Path) -> Iterator[Shop]:
+def image_shop(directory: Path) -> Iterator[Shop]:
     """Run a `Shop` cluster for the duration of the context."""
     with dockerd() as builder, dockerd() as shared_engine:
         engines = {"w1": builder, "w2": shared_engine, "w3": shared_engine}
-        with cluster_on(engines, folder / "skep") as cluster:
-            yield Shop(cluster, builder, shared_engine, folder)
+        with cluster_on(engines, directory / "skep") as cluster:
+            yield Shop(cluster, builder, shared_engine, directory)
 
 
 @contextlib.contextmanager
@@ -100,7 +100,7 @@ def cluster_on(engines: Mapping[str, Dockerd], home: Path, *flags: str) -> Itera
             use_engines(cluster, others)
             yield cluster
         finally:
-            end_tasks(cluster, others)
+            remove_containers(cluster, others)
 
 
 def use_engines(cluster: LocalCluster, engines: Mapping[str, Dockerd]) -> None:
@@ -115,7 +115,7 @@ def use_engines(cluster: LocalCluster, engines: Mapping[str, Dockerd]) -> None:
     eventually(lambda: all(row["status"] == "ready" for row in cluster.nodes()), WITHIN_S)
 
 
-def end_tasks(cluster: LocalCluster, engines: Mapping[str, Dockerd]) -> None:
+def remove_containers(cluster: LocalCluster, engines: Mapping[str, Dockerd]) -> None:
     """Remove the tasks of nodes that use engines unknown to `skep down`.
 
     Otherwise their cgroups and namespaces would be left behind, occupying one of the few local

@@ -66,13 +66,13 @@ def anomaly(history: Iterable[Operation], initial: Mapping[str, str | None] = {}
     Raises:
         Undecided: The search exceeded `STEPS_LIMIT`.
     """
-    for part in _apart(list(history)):
+    for part in _partition(list(history)):
         if (description := _Search(part, initial).run()) is not None:
             return description
     return None
 
 
-def _apart(history: list[Operation]) -> Iterator[list[Operation]]:
+def _partition(history: list[Operation]) -> Iterator[list[Operation]]:
     """Split the operations into groups that share no keys."""
     group_of: dict[str, str] = {}
 
@@ -95,7 +95,7 @@ State = tuple[str | None, ...]
 
 
 @dataclass(frozen=True, slots=True)
-class _Place:
+class _SearchNode:
     """A partial linearization and the state that it produces.
 
     It contains all completed operations before index `first`, the later ones in the bit set `ahead`
@@ -114,74 +114,74 @@ class _Search:
     def __init__(self, history: list[Operation], initial: Mapping[str, str | None]) -> None:
         history = sorted(history, key=lambda operation: operation.called_at)
         keys = sorted({key for op in history for key, _ in op.expects + op.writes})
-        self._places = {key: index for index, key in enumerate(keys)}
+        self._key_indexes = {key: index for index, key in enumerate(keys)}
         self._initial = tuple(initial.get(key) for key in keys)
-        self._answered = [op for op in history if op.outcome is not Outcome.UNKNOWN]
-        self._unanswered = [op for op in history if op.outcome is Outcome.UNKNOWN and op.writes]
+        self._completed = [op for op in history if op.outcome is not Outcome.UNKNOWN]
+        self._indeterminate = [op for op in history if op.outcome is Outcome.UNKNOWN and op.writes]
 
     def run(self) -> str | None:
         """Run the search and return the same result as `anomaly`."""
-        start = _Place(0, 0, 0, self._initial)
+        start = _SearchNode(0, 0, 0, self._initial)
         seen, stack, furthest = {start}, [start], start
         while stack:
             node = stack.pop()
-            if node.first == len(self._answered):
+            if node.first == len(self._completed):
                 return None
             if (node.first, node.ahead) > (furthest.first, furthest.ahead):
                 furthest = node
-            for successor in self._following(node):
+            for successor in self._successors(node):
                 if successor not in seen:
                     seen.add(successor)
                     stack.append(successor)
             if len(seen) > STEPS_LIMIT:
-                raise Undecided(f"{len(self._answered)} operations, {STEPS_LIMIT} steps")
+                raise Undecided(f"{len(self._completed)} operations, {STEPS_LIMIT} steps")
         return self._describe(furthest)
 
-    def _following(self, place: _Place) -> list[_Place]:
+    def _successors(self, node: _SearchNode) -> list[_SearchNode]:
         """Return the nodes that can follow this one, with the most promising last."""
-        due = self._due(place)
+        due = self._due(node)
         possible = []
         for number in reversed(due):
-            operation = self._answered[number]
-            if self._holds(operation, place.state) is not (operation.outcome is Outcome.DONE):
+            operation = self._completed[number]
+            if self._holds(operation, node.state) is not (operation.outcome is Outcome.DONE):
                 continue
             if operation.outcome is Outcome.REFUSED or not operation.writes:
                 # The operation changes nothing, so it can go here without trying alternatives.
-                return [self._with(place, number)]
-            possible.append(self._with(place, number))
-        return self._guesses(place, [self._answered[number] for number in due]) + possible
+                return [self._with(node, number)]
+            possible.append(self._with(node, number))
+        return self._guesses(node, [self._completed[number] for number in due]) + possible
 
-    def _due(self, place: _Place) -> list[int]:
+    def _due(self, node: _SearchNode) -> list[int]:
         """Return the remaining completed operations that were called before any of them
         returned.
         """
         numbers, first_return = [], NEVER
-        for number in range(place.first, len(self._answered)):
-            operation = self._answered[number]
+        for number in range(node.first, len(self._completed)):
+            operation = self._completed[number]
             if operation.called_at > first_return:
                 break
-            if not place.ahead >> (number - place.first) & 1:
+            if not node.ahead >> (number - node.first) & 1:
                 numbers.append(number)
                 first_return = min(first_return, operation.returned_at)
         return numbers
 
-    def _with(self, place: _Place, number: int) -> _Place:
-        operation = self._answered[number]
-        state = place.state
+    def _with(self, node: _SearchNode, number: int) -> _SearchNode:
+        operation = self._completed[number]
+        state = node.state
         if operation.outcome is Outcome.DONE:
-            state = self._written(operation, state)
-        first, ahead = place.first, place.ahead | 1 << (number - place.first)
+            state = self._apply(operation, state)
+        first, ahead = node.first, node.ahead | 1 << (number - node.first)
         while ahead & 1:
             first, ahead = first + 1, ahead >> 1
-        return _Place(first, ahead, place.guessed, state)
+        return _SearchNode(first, ahead, node.guessed, state)
 
-    def _guesses(self, place: _Place, due: Sequence[Operation]) -> list[_Place]:
+    def _guesses(self, node: _SearchNode, due: Sequence[Operation]) -> list[_SearchNode]:
         """Return successors that apply an operation with no response, if that explains a result."""
         first_return = min(operation.returned_at for operation in due)
         pending = [
             (number, operation)
-            for number, operation in enumerate(self._unanswered)
-            if operation.called_at <= first_return and not place.guessed >> number & 1
+            for number, operation in enumerate(self._indeterminate)
+            if operation.called_at <= first_return and not node.guessed >> number & 1
         ]
         needed_values = {pair for op in due if op.outcome is Outcome.DONE for pair in op.expects}
         needed_values |= {pair for _, operation in pending for pair in operation.expects}
@@ -191,14 +191,14 @@ class _Search:
             key for op in due if op.outcome is Outcome.REFUSED for key, _ in op.expects
         }
         return [
-            _Place(
-                place.first,
-                place.ahead,
-                place.guessed | 1 << number,
-                self._written(operation, place.state),
+            _SearchNode(
+                node.first,
+                node.ahead,
+                node.guessed | 1 << number,
+                self._apply(operation, node.state),
             )
             for number, operation in pending
-            if self._holds(operation, place.state)
+            if self._holds(operation, node.state)
             and (
                 len({key for key, _ in operation.expects + operation.writes}) > 1
                 # A write that no operation needs yet can just as well happen later, or never.
@@ -208,15 +208,15 @@ class _Search:
         ]
 
     def _holds(self, operation: Operation, state: State) -> bool:
-        return all(state[self._places[key]] == value for key, value in operation.expects)
+        return all(state[self._key_indexes[key]] == value for key, value in operation.expects)
 
-    def _written(self, operation: Operation, state: State) -> State:
+    def _apply(self, operation: Operation, state: State) -> State:
         new = list(state)
         for key, value in operation.writes:
-            new[self._places[key]] = value
+            new[self._key_indexes[key]] = value
         return tuple(new)
 
-    def _describe(self, place: _Place) -> str:
-        state = " ".join(f"{key}={place.state[index]}" for key, index in self._places.items())
-        due = "\n".join(f"  {self._answered[number]}" for number in self._due(place))
+    def _describe(self, node: _SearchNode) -> str:
+        state = " ".join(f"{key}={node.state[index]}" for key, index in self._key_indexes.items())
+        due = "\n".join(f"  {self._completed[number]}" for number in self._due(node))
         return f"with {state}, nothing explains all of these:\n{due}"

@@ -33,11 +33,11 @@ TIMEOUT_S = 10.0
 CLIENTS = 64
 
 # Maximum number of failures that a report lists. All failures are counted.
-SHOWN_LIMIT = 20
+MAX_FAILURES_SHOWN = 20
 
 
 @dataclass(frozen=True)
-class Asked:
+class RequestResult:
     """The result of one request. `error` is empty if the response was complete."""
 
     at: datetime
@@ -45,12 +45,12 @@ class Asked:
     local_port: int
     connected_s: float
     after_s: float
-    why: str
+    error: str
 
     def __str__(self) -> str:
         when = self.at.strftime("%H:%M:%S.%f")[:-3]
         return (
-            f"{when} {self.address} from port {self.local_port}: {self.why or 'succeeded'} after "
+            f"{when} {self.address} from port {self.local_port}: {self.error or 'succeeded'} after "
             f"{self.after_s:.3f} s (connected after {self.connected_s:.3f} s)"
         )
 
@@ -59,40 +59,43 @@ class Asked:
 class Report:
     """The results of a load run. `served_by` counts responses by the first line of their body."""
 
-    asked: Counter[str] = field(default_factory=Counter)
-    answered_by: Counter[str] = field(default_factory=Counter)
-    failures: list[Asked] = field(default_factory=list)
-    slowest: Asked | None = None
-    lasted_s: float = 0.0
+    requests: Counter[str] = field(default_factory=Counter)
+    served_by: Counter[str] = field(default_factory=Counter)
+    failures: list[RequestResult] = field(default_factory=list)
+    slowest: RequestResult | None = None
+    duration_s: float = 0.0
 
     @property
     def total(self) -> int:
         """The number of requests sent."""
-        return self.asked.total()
+        return self.requests.total()
 
     def versions(self) -> set[str]:
         """Return the application versions that served responses."""
-        return self._warned(r"version (\S+)")
+        return self._extract(r"version (\S+)")
 
     def nodes(self) -> set[str]:
         """Return the nodes whose replicas served responses."""
-        return self._warned(r" on (\w+)")
+        return self._extract(r" on (\w+)")
 
-    def _warned(self, pattern: str) -> set[str]:
-        matches = (re.search(pattern, line) for line in self.answered_by)
+    def _extract(self, pattern: str) -> set[str]:
+        matches = (re.search(pattern, line) for line in self.served_by)
         return {match.group(1) for match in matches if match}
 
     def __str__(self) -> str:
-        head = f"{self.total} requests in {self.lasted_s:.1f} s, {len(self.failures)} failed"
-        details = [*map(str, self.failures[:SHOWN_LIMIT]), f"slowest request: {self.slowest}"]
+        head = f"{self.total} requests in {self.duration_s:.1f} s, {len(self.failures)} failed"
+        details = [
+            *map(str, self.failures[:MAX_FAILURES_SHOWN]),
+            f"slowest request: {self.slowest}",
+        ]
         return "\n".join([head, *details])
 
-    def note(self, asked: Asked) -> None:
+    def record(self, result: RequestResult) -> None:
         """Record a finished request."""
-        if self.slowest is None or asked.after_s > self.slowest.after_s:
-            self.slowest = asked
-        if asked.why:
-            self.failures.append(asked)
+        if self.slowest is None or result.after_s > self.slowest.after_s:
+            self.slowest = result
+        if result.error:
+            self.failures.append(result)
 
 
 class Load:
@@ -115,10 +118,10 @@ class Load:
         self._is_over = False
         self._numbers = itertools.count()
         self._clients: list[asyncio.Task[None]] = []
-        self._began = 0.0
+        self._started_at = 0.0
 
     async def __aenter__(self) -> Load:
-        self._began = time.monotonic()
+        self._started_at = time.monotonic()
         self._clients = [asyncio.create_task(self._client()) for _ in range(CLIENTS)]
         return self
 
@@ -130,25 +133,25 @@ class Load:
     ) -> None:
         self._is_over = True
         await asyncio.gather(*self._clients)
-        self.report.lasted_s = time.monotonic() - self._began
+        self.report.duration_s = time.monotonic() - self._started_at
 
     async def _client(self) -> None:
         while True:
             number = next(self._numbers)
-            due_s = self._began + number / self._per_s
-            if due_s > self._began + self._limit_s:
+            due_s = self._started_at + number / self._per_s
+            if due_s > self._started_at + self._limit_s:
                 return
             await asyncio.sleep(max(0.0, due_s - time.monotonic()))
             if self._is_over:
                 return
-            await self._ask(number)
+            await self._send_request(number)
 
-    async def _ask(self, number: int) -> None:
+    async def _send_request(self, number: int) -> None:
         address = self._addresses[number % len(self._addresses)]
         host, _, port = address.rpartition(":")
         at, started = datetime.now(UTC), time.monotonic()
         local_port, connected_s = 0, 0.0
-        self.report.asked[address] += 1
+        self.report.requests[address] += 1
         failure, writer = "", None
         try:
             async with asyncio.timeout(TIMEOUT_S):
@@ -160,7 +163,7 @@ class Load:
                 await asyncio.sleep(SLOW_S if number % HALTING_EVERY == 0 else 0)
                 writer.write(SECOND_PART)
                 response = await reader.read(-1)
-            failure = self._read(response)
+            failure = self._check_response(response)
         except TimeoutError:
             failure = "timed out waiting for the response"
         except OSError as error:
@@ -169,17 +172,17 @@ class Load:
             if writer is not None:
                 writer.close()
         after_s = time.monotonic() - started
-        self.report.note(Asked(at, address, local_port, connected_s, after_s, failure))
+        self.report.record(RequestResult(at, address, local_port, connected_s, after_s, failure))
 
-    def _read(self, answer: bytes) -> str:
+    def _check_response(self, response: bytes) -> str:
         """Count a complete response and return "", or return what is wrong with it."""
-        head, end, body = answer.partition(b"\r\n\r\n")
+        head, end, body = response.partition(b"\r\n\r\n")
         if not end:
-            return f"response truncated after {len(answer)} bytes"
+            return f"response truncated after {len(response)} bytes"
         length = re.search(rb"(?i)content-length: *(\d+)", head)
         if not head.startswith(b"HTTP/1.1 200 ") or length is None:
             return f"unexpected response {head[:60]!r}"
         if len(body) != int(length.group(1)):
             return f"body truncated at {len(body)} of {int(length.group(1))} bytes"
-        self.report.answered_by[body.partition(b"\n")[0].decode()] += 1
+        self.report.served_by[body.partition(b"\n")[0].decode()] += 1
         return ""

@@ -34,8 +34,8 @@ WEB = "web"
 CLOCK = "timecheck"
 POLL_S = 0.05
 # Long waits poll less often: the interval is this fraction of the elapsed time.
-LATER = 0.1
-LONGEST_POLL_S = 1.0
+POLL_FRACTION = 0.1
+MAX_POLL_S = 1.0
 # An election takes about a second, and longer on a busy machine.
 CALL_S = 10.0
 # The number of log lines per process in the report of a failed test.
@@ -99,7 +99,7 @@ class LocalCluster(Commands):
             if task["state"] == "running" and task["desired_state"] == "running"
         ]
 
-    def is_led(self) -> bool:
+    def has_leader(self) -> bool:
         """Return whether the cluster responds and has a leader."""
         try:
             return bool(self.sdk.info().leader_id)
@@ -143,7 +143,7 @@ class LocalCluster(Commands):
         home.logs, home.identity = home.directory / "logs", home.directory / "identity"
         return home, home.require()
 
-    def story(self) -> str:
+    def diagnostics(self) -> str:
         """Return a report for a failed test: processes, nodes, and the end of each log.
 
         The logs of stopped processes come first.
@@ -208,30 +208,30 @@ def local_cluster(
         cluster.down()
 
 
-def eventually(look: Callable[[], T], within_s: float, what: str = "") -> T:
+def eventually(condition: Callable[[], T], within_s: float, what: str = "") -> T:
     """Poll until `condition` returns a truthy value, and return it. Fail after `within_s`."""
     started = time.monotonic()
     while True:
         poll_started = time.monotonic()
-        result = look()
+        result = condition()
         if result:
             return result
         now = time.monotonic()
         if now > started + within_s:
-            raise AssertionError(f"timed out after {within_s} s waiting for: {what or look}")
+            raise AssertionError(f"timed out after {within_s} s waiting for: {what or condition}")
         # Polling uses CPU, both here and in the cluster, which can delay the awaited event.
-        pause_s = max(POLL_S, 2 * (now - poll_started), LATER * (now - started))
-        time.sleep(min(pause_s, LONGEST_POLL_S))
+        pause_s = max(POLL_S, 2 * (now - poll_started), POLL_FRACTION * (now - started))
+        time.sleep(min(pause_s, MAX_POLL_S))
 
 
-def contents(folder: Path) -> dict[Path, bytes]:
+def contents(directory: Path) -> dict[Path, bytes]:
     """Return the contents of all files under a directory.
 
     Starts over if a file disappears, which happens when a process renames a temporary file.
     """
     while True:
         with contextlib.suppress(FileNotFoundError):
-            return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
+            return {path: path.read_bytes() for path in directory.rglob("*") if path.is_file()}
 
 
 def get(address: str, port: int = 8080, timeout_s: float = 5.0, path: str = "/") -> tuple[int, str]:

@@ -15,10 +15,10 @@ from tests.support.identities import Identities
 from tests.support.loopback import own_host
 
 
-def config_in(folder: Path, **fields: object) -> Path:
+def write_config(directory: Path, **fields: object) -> Path:
     """Create the identities and manager.json in a directory, and return the file's path."""
-    path = folder / "manager.json"
-    identities = Identities(folder / "identities")
+    path = directory / "manager.json"
+    identities = Identities(directory / "identities")
     identities.make(Role.ADMIN, "admin")
     config = {
         "name": "m1",
@@ -30,8 +30,8 @@ def config_in(folder: Path, **fields: object) -> Path:
         "raft": f"{own_host()}:7411",
         "metrics": f"{own_host()}:7413",
         "peers": {},
-        "data_dir": str(folder / "raft"),
-        "identity": str(identities.founder("n1")),
+        "data_dir": str(directory / "raft"),
+        "identity": str(identities.bootstrap_manager("n1")),
         "block": 200,
     }
     path.write_text(json.dumps(config | fields))

@@ -29,9 +29,9 @@ STOP_S = 20.0
 class Machine(Commands):
     """A simulated machine. `block` selects the cluster's address range."""
 
-    def __init__(self, folder: Path, block: int, number: int) -> None:
+    def __init__(self, directory: Path, block: int, number: int) -> None:
         self.name = f"n{number}"
-        self.root = folder / self.name
+        self.root = directory / self.name
         self.root.mkdir(parents=True)
         self.address = f"127.{block}.0.{number}"
         self.processes: dict[str, Program] = {}
@@ -74,28 +74,28 @@ class Machine(Commands):
         self.processes.clear()
 
 
-def _kill_what_is_left(folder: Path) -> None:
+def _kill_leftovers(directory: Path) -> None:
     """Kill the tasks and DNS processes, which outlive the daemons. Each leads a process group."""
     for pid, arguments in procs.command_lines():
-        if pid != os.getpid() and any(str(folder) in word for word in arguments):
+        if pid != os.getpid() and any(str(directory) in word for word in arguments):
             with contextlib.suppress(ProcessLookupError):
                 if os.getpgid(pid) == pid:
                     os.killpg(pid, signal.SIGKILL)
 
 
 @contextmanager
-def machines(folder: Path, count: int) -> Iterator[tuple[Machine, ...]]:
+def machines(directory: Path, count: int) -> Iterator[tuple[Machine, ...]]:
     """Create `count` machines at addresses that no other cluster on this host uses."""
     for block in reversed(core.BLOCKS):
         with home.reserve_block(block) as is_free:
             if not is_free or home.is_listening(block, core.Ports()):
                 continue
-            created = tuple(Machine(folder, block, number) for number in range(1, count + 1))
+            created = tuple(Machine(directory, block, number) for number in range(1, count + 1))
             try:
                 yield created
             finally:
                 for machine in created:
                     machine.stop()
-                _kill_what_is_left(folder)
+                _kill_leftovers(directory)
             return
     raise AssertionError("no free block of loopback addresses")

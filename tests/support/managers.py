@@ -22,15 +22,15 @@ class Managers:
     """A cluster of managers only. `prefixes` has a command prefix for each manager."""
 
     def __init__(
-        self, folder: Path, count: int = 3, prefixes: Sequence[tuple[str, ...]] = ()
+        self, directory: Path, count: int = 3, prefixes: Sequence[tuple[str, ...]] = ()
     ) -> None:
         host = own_host()
         self.names = tuple(f"m{number}" for number in range(1, count + 1))
         self.addresses = tuple(f"{host}:{7400 + 10 * index}" for index in range(count))
-        self._folder = folder
+        self._directory = directory
         self._prefixes = tuple(prefixes) or ((),) * count
         self._processes: dict[str, forked.Program | subprocess.Popen[bytes]] = {}
-        self.identities = identities = Identities(folder / "identities")
+        self.identities = identities = Identities(directory / "identities")
         self.admin = str(identities.make(Role.ADMIN, "admin"))
         rows = {
             str(index + 1): {
@@ -48,12 +48,12 @@ class Managers:
                 "raft_id": index + 1,
                 "metrics": f"{host}:{7402 + 10 * index}",
                 "peers": {raft_id: row for raft_id, row in rows.items() if row["name"] != name},
-                "data_dir": str(folder / name),
-                "identity": str(identities.founder(name)),
+                "data_dir": str(directory / name),
+                "identity": str(identities.bootstrap_manager(name)),
                 "block": 200,
                 "is_local": True,
             }
-            (folder / f"{name}.json").write_text(json.dumps(config))
+            (directory / f"{name}.json").write_text(json.dumps(config))
 
     def __enter__(self) -> Managers:
         for name in self.names:
@@ -70,30 +70,30 @@ class Managers:
 
     def _print_logs(self) -> None:
         for name, process in self._processes.items():
-            lines = (self._folder / f"{name}.log").read_text(errors="replace").splitlines()
+            lines = (self._directory / f"{name}.log").read_text(errors="replace").splitlines()
             print(f"{name} (exit code {process.poll()}):", *lines[-LOG_LINES:], sep="\n")
 
     def pid(self, name: str) -> int:
         """Return the PID of a running manager."""
         process = self._processes[name]
-        assert process.poll() is None, f"{name} exited: see {self._folder / name}.log"
+        assert process.poll() is None, f"{name} exited: see {self._directory / name}.log"
         return process.pid
 
     def command(self, name: str) -> tuple[str, ...]:
         """Return a manager's command line."""
-        config = str(self._folder / f"{name}.json")
+        config = str(self._directory / f"{name}.json")
         prefix = self._prefixes[self.names.index(name)]
         return (*prefix, sys.executable, "-m", "skep.manager.main", "--config", config)
 
     def start(self, name: str) -> None:
         """Start a stopped manager."""
-        with (self._folder / f"{name}.log").open("ab") as log:
+        with (self._directory / f"{name}.log").open("ab") as log:
             self._processes[name] = forked.start(self.command(name), log)
 
     def send(self, name: str, number: signal.Signals) -> None:
         """Send a signal to a manager. After SIGKILL, wait for it to exit."""
         process = self._processes[name]
-        assert process.poll() is None, f"{name} exited: see {self._folder / name}.log"
+        assert process.poll() is None, f"{name} exited: see {self._directory / name}.log"
         process.send_signal(number)
         if number is signal.SIGKILL:
             process.wait(STOP_S)

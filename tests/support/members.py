@@ -19,6 +19,6 @@ def members(*voters: int, learners: Iterable[int] = (), removed: tuple[int, ...]
     return sorted_members((*map(member, voters), *non_voters), removed)
 
 
-def founded_by(addresses: Mapping[int, str]) -> Members:
+def voters_at(addresses: Mapping[int, str]) -> Members:
     """Return a configuration of voters with these addresses, keyed by Raft ID."""
     return sorted_members(member(raft_id, address) for raft_id, address in addresses.items())

@@ -36,7 +36,7 @@ from skep.explain import diagnosis
 from skep.netproxy.kernel.vips.adapters import bpf_vips, nft_vips
 from tests.support import netns, netpeer
 from tests.support.dockerd import Dockerd, dockerd
-from tests.support.dockerd import why_not as no_dockerd
+from tests.support.dockerd import unavailable_reason as no_dockerd
 from tests.support.local_cluster import LocalCluster, eventually, local_cluster
 from tests.support.pythonimage import PYTHON, make_python_image
 
@@ -69,7 +69,7 @@ IDENTITY = {
 }
 
 
-class Refused(OSError):
+class CommandFailed(OSError):
     """A task failed to execute a command. The message is the task's error."""
 
 
@@ -91,7 +91,7 @@ class Net:
         self.sdk = sync.connect(managers, identity=cluster.identity)
         # The host's address as seen from nodes that have their own network namespace.
         self.own_address = self._own_address()
-        self.idle: Idle | None = None
+        self.idle: IdleConnections | None = None
         self._ready = ready
         self._started: set[str] = set()
         self._ports = itertools.count(8100)
@@ -208,11 +208,11 @@ class Net:
         host = self.addresses[self.workers[0]]
         return [Agent(name, host, port) for name, port in zip(names, ports, strict=True)]
 
-    def scale(self, name: str, replicas: int, *, is_settled: bool = True) -> None:
+    def scale(self, name: str, replicas: int, *, settle: bool = True) -> None:
         """Scale a service and, by default, wait until every node has applied the change."""
         service = self.sdk.services.scale(name, replicas)
         self.sdk.wait_converged({service.id: service.revision}, timeout_s=CONVERGED_S)
-        if is_settled:
+        if settle:
             self.settle()
 
     def remove(self, *names: str) -> None:
@@ -222,7 +222,7 @@ class Net:
         self.sdk.wait_removed(names, timeout_s=CONVERGED_S)
         self._started.difference_update(names)
 
-    def forget(self) -> None:
+    def clean_up(self) -> None:
         """Remove the started services, except those passed to `keep`, without waiting."""
         for name in sorted(self._started):
             with contextlib.suppress(NotFound):
@@ -248,7 +248,7 @@ class Net:
 
         eventually(is_applied, within_s, "every node has applied the managers' state")
 
-    def troubles(self) -> list[str]:
+    def problems(self) -> list[str]:
         """Return the problems that `skep network doctor` reports."""
         response = self.sdk.networks.diagnose()
         names = {str(node.id): node.name for node in self.sdk.nodes.list()}
@@ -313,21 +313,21 @@ class Net:
             if item["Labels"].get("io.skep.node") == ids[node]
         ]
 
-    def set_lost_nodes(self, node: str) -> None:
+    def power_off(self, node: str) -> None:
         """Kill all processes of a node, as in a power failure."""
         if self.is_kernel:
-            self.plug(node, is_in=False)
+            self.plug(node, connected=False)
         for pid in self.processes_of(node):
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
 
-    def plug(self, node: str, *, is_in: bool) -> None:
+    def plug(self, node: str, *, connected: bool) -> None:
         """Connect or disconnect a node's link. Kernel data plane only."""
-        self.change_port(node, "set", "up" if is_in else "down")
+        self.change_port(node, "set", "up" if connected else "down")
 
-    def part(self, node: str, *others: str) -> None:
+    def partition(self, node: str, *peers: str) -> None:
         """Drop all packets between a node and `peers` until `heal`. Kernel data plane only."""
-        addresses = ", ".join(self.addresses[peer] for peer in others)
+        addresses = ", ".join(self.addresses[peer] for peer in peers)
         chains = (("in", "input", "saddr"), ("out", "output", "daddr"))
         rules = "".join(
             f"add chain ip {CUT} {name} {{ type filter hook {hook} priority -300; }}\n"
@@ -356,7 +356,7 @@ class Net:
 
     def namespace(self, node: str) -> Path:
         """Return the path of a node's network namespace. Kernel data plane only."""
-        return netns.FOLDER / f"skep-{self.block}-{node}"
+        return netns.NETNS_DIR / f"skep-{self.block}-{node}"
 
     def _own_address(self) -> str:
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
@@ -368,7 +368,7 @@ class Net:
         self.sdk.close()
 
 
-class Idle:
+class IdleConnections:
     """Two idle cross-node connections: one through the routing mesh and one through a virtual
     IP.
     """
@@ -389,7 +389,7 @@ class Idle:
         """How long the connections have been idle."""
         return time.monotonic() - self._since
 
-    def end(self) -> None:
+    def check(self) -> None:
         """Assert that both connections still work."""
         assert netpeer.said(self._connection, "late") == "late"
         assert self._agent.do("say", key="idle", text="late") == "late"
@@ -414,7 +414,7 @@ class Agent:
             connection.sendall(b"order\n")
             response = json.loads(netpeer.said(connection, json.dumps({"do": what, **arguments})))
         if "error" in response:
-            raise Refused(response["error"])
+            raise CommandFailed(response["error"])
         return response["ok"]
 
     def names(self, name: str) -> list[str]:
@@ -440,11 +440,11 @@ def has_containers(plane: str) -> bool:
     return plane.startswith("containers")
 
 
-def why_not(plane: str) -> str:
+def unavailable_reason(plane: str) -> str:
     """Return the reason why this host cannot run the data plane, or "" if it can."""
     if plane == "relay":
         return ""
-    if reason := netns.why_not():
+    if reason := netns.unavailable_reason():
         return reason
     if has_containers(plane) and (reason := no_dockerd()):
         return reason

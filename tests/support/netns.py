@@ -22,7 +22,7 @@ import pytest
 
 T = TypeVar("T")
 
-FOLDER = Path("/run/netns")
+NETNS_DIR = Path("/run/netns")
 UNDERLAY_PREFIX = 24
 CLONE_NEWNET = 0x40000000
 COMMAND_TIMEOUT_S = 30.0
@@ -70,7 +70,7 @@ class Lab:
         _ip("netns", "add", switch)
         _ip("-n", switch, "link", "add", "br0", "mtu", str(self._mtu), "type", "bridge")
         # Otherwise the host firewall would process every bridged frame.
-        run_in(FOLDER / switch, _let_bridges_alone)
+        run_in(NETNS_DIR / switch, _disable_bridge_netfilter)
         _ip("-n", switch, "link", "set", "br0", "up")
         for number, node in enumerate(self.nodes, 1):
             inside, port, mtu = f"{self.name}-{node}", f"p{number}", str(self._mtu)
@@ -91,7 +91,7 @@ class Lab:
 
     def path(self, node: str) -> Path:
         """Return the path of a node's network namespace."""
-        return FOLDER / f"{self.name}-{node}"
+        return NETNS_DIR / f"{self.name}-{node}"
 
     def run(self, node: str, work: Callable[..., T], *args: Any) -> T:
         """Run `work(*args)` on the node; see `run_in`."""
@@ -144,7 +144,7 @@ class Lab:
             process.kill()
             process.communicate()
         self._processes.clear()
-        for path in FOLDER.glob(f"{self.name}-*"):
+        for path in NETNS_DIR.glob(f"{self.name}-*"):
             _ip("netns", "delete", path.name)
 
 
@@ -159,7 +159,7 @@ def lab(nodes: int, mtu: int = 1500) -> Iterator[Lab]:
         instance.remove()
 
 
-def why_not() -> str:
+def unavailable_reason() -> str:
     """Return the reason why this host cannot run a `Lab`, or "" if it can."""
     if os.geteuid() != 0:
         return "network namespaces require root"
@@ -179,11 +179,11 @@ def why_not() -> str:
 
 def needs_namespaces() -> pytest.MarkDecorator:
     """Return a mark for `pytestmark` that skips tests if a `Lab` cannot run."""
-    reason = why_not()
+    reason = unavailable_reason()
     return pytest.mark.skipif(bool(reason), reason=reason)
 
 
-def _let_bridges_alone() -> None:
+def _disable_bridge_netfilter() -> None:
     for path in Path("/proc/sys/net/bridge").glob("bridge-nf-call-*"):
         path.write_text("0")
 

@@ -74,7 +74,7 @@ class Server:
     def __init__(self) -> None:
         self.open: set[socket.socket] = set()
         self.last = ""
-        self.orders = Orders()
+        self.orders = Commands()
 
     def serve(self, connection: socket.socket, peer: tuple[str, int]) -> None:
         try:
@@ -97,7 +97,7 @@ class Server:
             connection.sendall(f"{self.last}\n".encode())
         elif words[0] == "order":
             for line in stream:
-                response = self.orders.obey(json.loads(line))
+                response = self.orders.execute(json.loads(line))
                 connection.sendall(json.dumps(response).encode() + b"\n")
         else:
             if words[0] == "source":
@@ -131,7 +131,7 @@ def read_header(stream: IO[bytes]) -> tuple[str, int]:
     return socket.inet_ntop(kind, body[:size]), port
 
 
-def answer_datagrams(udp: socket.socket) -> None:
+def serve_udp(udp: socket.socket) -> None:
     while True:
         data, peer = udp.recvfrom(CHUNK)
         with contextlib.suppress(OSError):
@@ -143,7 +143,7 @@ def main(arguments: list[str]) -> None:
     listener = socket.create_server(bind_address, backlog=1024)
     udp = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
     udp.bind(bind_address)
-    threading.Thread(target=answer_datagrams, args=(udp,), daemon=True).start()
+    threading.Thread(target=serve_udp, args=(udp,), daemon=True).start()
     server, stopping = Server(), list[float]()
     signal.signal(signal.SIGTERM, lambda *_: stopping.append(time.monotonic()))
     for path in arguments[1:]:
@@ -240,23 +240,23 @@ def ask_udp(
 class Load:
     """Opens new connections continuously from a few threads, at a fixed rate."""
 
-    def __init__(self, places: list[tuple[str, int]], per_s: float, threads: int = 4) -> None:
+    def __init__(self, targets: list[tuple[str, int]], per_s: float, threads: int = 4) -> None:
         self.by_name: dict[str, int] = {}
         self.failures: list[str] = []
         self.total = 0
-        self._places = places
+        self._targets = targets
         self._stop = threading.Event()
         self._lock = threading.Lock()
         self._pause_s = threads / per_s
-        self._threads = [threading.Thread(target=self._go, args=(n,)) for n in range(threads)]
+        self._threads = [threading.Thread(target=self._run, args=(n,)) for n in range(threads)]
         for thread in self._threads:
             thread.start()
 
-    def _go(self, number: int) -> None:
+    def _run(self, number: int) -> None:
         due = time.monotonic() + self._pause_s * number / len(self._threads)
         while not self._stop.wait(max(0.0, due - time.monotonic())):
             due = max(due + self._pause_s, time.monotonic() - 1.0)
-            host, port = self._places[self.total % len(self._places)]
+            host, port = self._targets[self.total % len(self._targets)]
             started = time.time()
             try:
                 name, failure = greet(host, port)[0], ""
@@ -319,16 +319,16 @@ def resolve(name: str, kind: int = 1, timeout_s: float = 5.0) -> dict[str, Any]:
     return {"rcode": flags & 15, "addresses": addresses, "took_s": took_s}
 
 
-class Orders:
+class Commands:
     """The commands that a client can send, as {"do": NAME, ...} with named arguments."""
 
     def __init__(self) -> None:
         self.load: Load | None = None
         self.held: dict[str, socket.socket] = {}
 
-    def obey(self, order: dict[str, Any]) -> dict[str, Any]:
+    def execute(self, command: dict[str, Any]) -> dict[str, Any]:
         try:
-            return {"ok": getattr(self, "do_" + order.pop("do"))(**order)}
+            return {"ok": getattr(self, "do_" + command.pop("do"))(**command)}
         except (OSError, LookupError) as error:
             return {"error": f"{type(error).__name__}: {error}"}
 
@@ -352,7 +352,7 @@ class Orders:
         connection, response = socket.create_connection((host, port), timeout=timeout_s), b""
         with contextlib.suppress(OSError), connection:
             if is_secured:
-                connection = secured(connection)
+                connection = wrap_tls(connection)
             connection.sendall(b"GET /metrics HTTP/1.0\r\n\r\n")
             while chunk := connection.recv(CHUNK):
                 response += chunk
@@ -395,7 +395,7 @@ class Orders:
         return self.load.stop()
 
 
-def secured(connection: socket.socket) -> socket.socket:
+def wrap_tls(connection: socket.socket) -> socket.socket:
     """Wrap a connection in TLS without verifying the server."""
     # Few tasks need ssl, and importing it doubles the startup time.
     import ssl

@@ -18,9 +18,9 @@ from skep.manager.store.core.tables import View
 _network = functools.lru_cache(1 << 12)(ipaddress.IPv4Network)
 
 
-def faults(view: View) -> list[str]:
+def violations(view: View) -> list[str]:
     """Return a description of each violated invariant."""
-    return [*_ranges(view), *_addresses(view), *_unequipped(view)]
+    return [*_check_subnets(view), *_check_addresses(view), *_check_attachments(view)]
 
 
 def is_network_row(row: object) -> bool:
@@ -32,7 +32,7 @@ def is_network_row(row: object) -> bool:
     return isinstance(row, Network | Node)
 
 
-def _ranges(view: View) -> Iterator[str]:
+def _check_subnets(view: View) -> Iterator[str]:
     networks = [row for row in view.all(Network) if row.vni is not None]
     vnis = [row.vni for row in networks]
     if len(set(vnis)) < len(vnis):
@@ -52,10 +52,10 @@ def _ranges(view: View) -> Iterator[str]:
             seen.append((row.name, subnet))
 
 
-def _addresses(view: View) -> Iterator[str]:
+def _check_addresses(view: View) -> Iterator[str]:
     nets = {row.id: (row.name, row.subnets) for row in view.all(Network) if row.vni is not None}
     owners: dict[tuple[NetworkId, str], str] = {}
-    for network_id, address, owner in _held(view):
+    for network_id, address, owner in _allocated_addresses(view):
         if network_id not in nets:
             yield f"{owner} has {address} on a network that does not exist"
             continue
@@ -85,7 +85,7 @@ def _is_edge(address: str, subnet: str) -> bool:
     return ipaddress.IPv4Address(address) in (net[0], net[-1])
 
 
-def _held(view: View) -> Iterator[tuple[NetworkId, str, str]]:
+def _allocated_addresses(view: View) -> Iterator[tuple[NetworkId, str, str]]:
     for network in view.all(Network):
         if network.vni is not None:
             yield network.id, network.gateway, f"gateway of {network.name}"
@@ -103,7 +103,7 @@ def _held(view: View) -> Iterator[tuple[NetworkId, str, str]]:
             yield ingress.id, node.ingress_address, f"node {node.name}"
 
 
-def _unequipped(view: View) -> Iterator[str]:
+def _check_attachments(view: View) -> Iterator[str]:
     """Check that each schedulable task is attached to exactly the networks of its revision."""
     for task in view.all(Task):
         is_placeable = order(TaskState.PENDING) <= order(task.status.state)

@@ -22,13 +22,13 @@ READY_S = 60.0
 class Host(Machine):
     """A machine in a network namespace, which it may share with a swarm."""
 
-    def __init__(self, folder: Path, namespace: Path, address: str, docker: Dockerd) -> None:
-        super().__init__(folder, 0, 1)
+    def __init__(self, directory: Path, namespace: Path, address: str, docker: Dockerd) -> None:
+        super().__init__(directory, 0, 1)
         self.name, self.address, self.docker = NAME, address, docker
         self.environ["DOCKER_HOST"] = docker.url
         self._prefix = ("nsenter", f"--net={namespace}", "--")
 
-    def found(self) -> None:
+    def bootstrap(self) -> None:
         """Create a cluster as `skep init` does on a machine with Docker."""
         self.skep("init", "--name", self.name, "--advertise-addr", self.address)
         for program, settings in (

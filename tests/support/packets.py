@@ -26,14 +26,14 @@ def packet_socket(interface: str = "") -> socket.socket:
     return sock
 
 
-class Wire:
+class PacketCapture:
     """Captures frames in both directions, since it was created or last cleared."""
 
     def __init__(self, namespace: Path, interface: str = "") -> None:
         self._socket = run_in(namespace, packet_socket, interface)
         self._frames: list[bytes] = []
 
-    def __enter__(self) -> Wire:
+    def __enter__(self) -> PacketCapture:
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -50,7 +50,7 @@ class Wire:
                 self._frames.append(self._socket.recv(65536))
         return self._frames
 
-    def forget(self) -> None:
+    def clear(self) -> None:
         """Discard the captured frames."""
         self.read()
         self._frames.clear()

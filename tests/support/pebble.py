@@ -23,8 +23,8 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from tests.support.local_cluster import eventually
 
 PROGRAMS = ("pebble", "pebble-challtestsrv")
-IS_THERE = all(map(shutil.which, PROGRAMS))
-WHY_NOT = "pebble not found: apt-get install pebble"
+IS_INSTALLED = all(map(shutil.which, PROGRAMS))
+SKIP_REASON = "pebble not found: apt-get install pebble"
 HOST = "127.0.0.1"
 STARTED_S = 20.0
 
@@ -49,7 +49,7 @@ def _free_ports(host: str, number: int) -> list[int]:
     return ports
 
 
-def _write_identity(folder: Path, host: str) -> tuple[Path, Path]:
+def _write_identity(directory: Path, host: str) -> tuple[Path, Path]:
     """Write a self-signed certificate and key for Pebble's address, and return their paths."""
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "pebble")])
@@ -67,7 +67,7 @@ def _write_identity(folder: Path, host: str) -> tuple[Path, Path]:
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
         .sign(key, hashes.SHA256())
     )
-    chain, private = folder / "pebble.pem", folder / "pebble-key.pem"
+    chain, private = directory / "pebble.pem", directory / "pebble-key.pem"
     pem = serialization.Encoding.PEM
     chain.write_bytes(certificate.public_bytes(pem))
     plain = serialization.NoEncryption()
@@ -77,14 +77,14 @@ def _write_identity(folder: Path, host: str) -> tuple[Path, Path]:
 
 @contextmanager
 def pebble(
-    folder: Path,
+    directory: Path,
     address: str,
     http_port: int = 80,
     lifetime_s: int = 90 * 86400,
     host: str = HOST,
 ) -> Iterator[Pebble]:
     """Run a CA at `host` that validates the challenges for every name at `address`."""
-    chain, private = _write_identity(folder, host)
+    chain, private = _write_identity(directory, host)
     api, management, dns, control = _free_ports(host, 4)
     config = {
         "listenAddress": f"{host}:{api}",
@@ -95,7 +95,7 @@ def pebble(
         "tlsPort": 5001,
         "certificateValidityPeriod": lifetime_s,
     }
-    path = folder / "pebble.json"
+    path = directory / "pebble.json"
     path.write_text(json.dumps({"pebble": config}))
     environ = {**os.environ, "PEBBLE_VA_NOSLEEP": "1", "PEBBLE_WFE_NONCEREJECT": "0"}
     dns_flags = ("-defaultIPv4", address, "-defaultIPv6", "", "-dns01", f"{host}:{dns}")
@@ -104,7 +104,7 @@ def pebble(
         ("pebble-challtestsrv", "-management", f"{host}:{control}", *dns_flags),
         ("pebble", "-config", str(path), "-dnsserver", f"{host}:{dns}"),
     )
-    with open(folder / "pebble.log", "ab") as log:
+    with open(directory / "pebble.log", "ab") as log:
         running = [
             subprocess.Popen(
                 (*command, *disable_flags) if command[0] != "pebble" else command,

@@ -14,46 +14,46 @@ import pytest
 from skep.localcluster.namespaces import HOST_NUMBER
 
 # `make test SUITE=podman` sets this variable to "podman".
-IS_WANTED = os.environ.get("SKEP_TEST_ENGINE") == "podman"
+IS_ENABLED = os.environ.get("SKEP_TEST_ENGINE") == "podman"
 needs_dockerd = pytest.mark.skipif(
-    IS_WANTED,
+    IS_ENABLED,
     reason="unlike dockerd, Podman does not stop or lose containers when its service exits",
 )
-needs_podman = pytest.mark.skipif(not IS_WANTED, reason="requires Podman: make test SUITE=podman")
+needs_podman = pytest.mark.skipif(not IS_ENABLED, reason="requires Podman: make test SUITE=podman")
 PROGRAMS = ("podman", "conmon", "runc", "catatonit", "busybox")
 
 
-def configure(folder: Path, data: Path) -> None:
+def configure(directory: Path, data: Path) -> None:
     """Write all the configuration that Podman would otherwise read from /etc/containers."""
     # crun, Podman's default runtime, does not support hosts with both cgroup v1 and v2.
-    (folder / "containers.conf").write_text(
+    (directory / "containers.conf").write_text(
         f'[engine]\nruntime = "runc"\ncgroup_manager = "cgroupfs"\n'
         'exit_command_delay = 30\nevents_logger = "file"\n'
-        f'tmp_dir = "{folder}/tmp"\n[network]\nnetwork_config_dir = "{folder}/networks"\n'
+        f'tmp_dir = "{directory}/tmp"\n[network]\nnetwork_config_dir = "{directory}/networks"\n'
     )
-    (folder / "storage.conf").write_text(
-        f'[storage]\ndriver = "overlay"\ngraphroot = "{data}"\nrunroot = "{folder}/run"\n'
+    (directory / "storage.conf").write_text(
+        f'[storage]\ndriver = "overlay"\ngraphroot = "{data}"\nrunroot = "{directory}/run"\n'
     )
     # Docker allows insecure registries on loopback by default, and in tests also at the host's
     # address in local clusters. Podman does not support address ranges.
     insecure = ("127.0.0.1", *(f"172.30.{block}.{HOST_NUMBER}" for block in range(256)))
-    (folder / "registries.conf").write_text(
+    (directory / "registries.conf").write_text(
         'unqualified-search-registries = ["docker.io"]\n'
         + "".join(f'[[registry]]\nlocation = "{host}"\ninsecure = true\n' for host in insecure)
     )
-    policy = folder / ".config" / "containers" / "policy.json"
+    policy = directory / ".config" / "containers" / "policy.json"
     policy.parent.mkdir(parents=True)
     policy.write_text(json.dumps({"default": [{"type": "insecureAcceptAnything"}]}))
 
 
-def environment(folder: Path) -> dict[str, str]:
+def environment(directory: Path) -> dict[str, str]:
     """Return the environment variables that point Podman at these files."""
     return {
-        "HOME": str(folder),
-        "XDG_CONFIG_HOME": f"{folder}/.config",
-        "CONTAINERS_CONF": f"{folder}/containers.conf",
-        "CONTAINERS_STORAGE_CONF": f"{folder}/storage.conf",
-        "CONTAINERS_REGISTRIES_CONF": f"{folder}/registries.conf",
+        "HOME": str(directory),
+        "XDG_CONFIG_HOME": f"{directory}/.config",
+        "CONTAINERS_CONF": f"{directory}/containers.conf",
+        "CONTAINERS_STORAGE_CONF": f"{directory}/storage.conf",
+        "CONTAINERS_REGISTRIES_CONF": f"{directory}/registries.conf",
     }
 
 
@@ -67,7 +67,7 @@ def short(name: str) -> str:
     return name.removeprefix("docker.io/").removeprefix("library/")
 
 
-def container_of(folder: Path, words: list[str]) -> str:
+def container_of(directory: Path, argv: list[str]) -> str:
     """Return the container ID in a conmon command line, or "" for any other process."""
-    is_conmon = words[0].endswith("conmon") and any(f"{folder}/" in word for word in words)
-    return words[words.index("-c") + 1] if is_conmon else ""
+    is_conmon = argv[0].endswith("conmon") and any(f"{directory}/" in word for word in argv)
+    return argv[argv.index("-c") + 1] if is_conmon else ""

@@ -25,14 +25,14 @@ class History:
 
     def __init__(self, now: Callable[[], float]) -> None:
         self._now = now
-        self._answered: list[Operation] = []
+        self._completed: list[Operation] = []
         self._open: dict[int, Operation] = {}
         self._serial = 0
 
     def __len__(self) -> int:
-        return len(self._answered)
+        return len(self._completed)
 
-    def called(
+    def record_call(
         self, client: str, writes: linearizable.Pairs = (), expects: linearizable.Pairs = ()
     ) -> int:
         """Record the start of an operation and return its number.
@@ -45,7 +45,7 @@ class History:
         )
         return self._serial
 
-    def answered(
+    def record_response(
         self,
         number: int,
         expects: linearizable.Pairs = (),
@@ -53,27 +53,27 @@ class History:
     ) -> None:
         """Record that an operation succeeded or was rejected, and what it read or required."""
         started = self._open.pop(number)
-        self._answered.append(
+        self._completed.append(
             Operation(
                 started.client, started.called_at, self._now(), expects, started.writes, outcome
             )
         )
 
-    def decided(self, number: int, expects: linearizable.Pairs) -> None:
+    def record_read(self, number: int, expects: linearizable.Pairs) -> None:
         """Record a read's result, which holds whether or not the client received a response."""
         self._open[number] = replace(self._open[number], expects=expects)
 
-    def forget(self, number: int) -> None:
+    def discard(self, number: int) -> None:
         """Drop an operation that had no effect or that provides no information."""
         del self._open[number]
 
     def operations(self) -> list[Operation]:
         """Return all operations, except reads that have no response or no result."""
-        completed = [op for op in self._answered if op.expects or op.writes]
+        completed = [op for op in self._completed if op.expects or op.writes]
         return [*completed, *(op for op in self._open.values() if op.writes)]
 
 
-class Clerk:
+class RegisterClient:
     """A client that picks one of its `callers` at random for each call.
 
     `registers` are (node, label) pairs. A swap is rejected if the node has changed. When other
@@ -116,14 +116,14 @@ class Clerk:
     async def read(self, register: tuple[str, str]) -> None:
         """Read the current value of a register."""
         node, label = register
-        number = self._history.called(self.name)
+        number = self._history.record_call(self.name)
         try:
             row = await self._caller().call("GetNode", GetRequest(ref=node), Node)
         except (Unavailable, OutcomeUnknown):
-            self._history.forget(number)
+            self._history.discard(number)
             return
         self._seen[register] = row
-        self._history.answered(number, ((_key(register), _value(row, label)),))
+        self._history.record_response(number, ((_key(register), _value(row, label)),))
 
     async def read_all(self) -> None:
         """Read every register."""
@@ -141,7 +141,7 @@ class Clerk:
             return None
 
     async def _write(self, register: tuple[str, str], value: str | None) -> None:
-        number = self._history.called(self.name, ((_key(register), value),))
+        number = self._history.record_call(self.name, ((_key(register), value),))
         await self._update(number, self._request(register, value), ())
 
     async def _swap(self, register: tuple[str, str]) -> None:
@@ -152,7 +152,7 @@ class Clerk:
             return
         expects = ((_key(register), _value(seen, register[1])),)
         value = self._new_value()
-        number = self._history.called(self.name, ((_key(register), value),), expects)
+        number = self._history.record_call(self.name, ((_key(register), value),), expects)
         await self._update(number, self._request(register, value, seen.version), expects)
 
     async def _update(
@@ -161,17 +161,17 @@ class Clerk:
         try:
             await self._caller().call("UpdateNode", request, Node)
         except Unavailable:
-            self._history.forget(number)  # The request had no effect.
+            self._history.discard(number)  # The request had no effect.
         except OutcomeUnknown:
             pass
         except Conflict:
             # An empty register may have changed and become empty again.
             if self._is_alone and expects[0][1] is not None:
-                self._history.answered(number, expects, Outcome.REFUSED)
+                self._history.record_response(number, expects, Outcome.REFUSED)
             else:
-                self._history.forget(number)
+                self._history.discard(number)
         else:
-            self._history.answered(number, expects)
+            self._history.record_response(number, expects)
 
     def _request(
         self, register: tuple[str, str], value: str | None, version: int | None = None

@@ -18,7 +18,7 @@ from aiohttp import web
 from tests.support.images import MANIFEST, MANIFEST_LIST, Image, digest_of, list_of
 
 TOKEN = "a-token-of-this-registry"
-_PIECE = 64 * 1024
+_CHUNK_BYTES = 64 * 1024
 
 
 @dataclass
@@ -37,8 +37,8 @@ class Registry:
     """Whether requests hang until the registry is closed."""
     host: str = "127.0.0.1"
     port: int = 0
-    asked: list[str] = field(default_factory=list)
-    record_message: int = 0
+    requests: list[str] = field(default_factory=list)
+    blobs_in_flight: int = 0
     """The number of blobs being sent."""
     _manifests: dict[tuple[str, str], tuple[str, bytes]] = field(default_factory=dict)
     _blobs: dict[str, bytes] = field(default_factory=dict)
@@ -65,18 +65,18 @@ class Registry:
 
     def count(self, part: str) -> int:
         """Return the number of requests whose method and path contain this text."""
-        return sum(part in request for request in self.asked)
+        return sum(part in request for request in self.requests)
 
-    async def answer(self, request: web.Request) -> web.StreamResponse:
-        self.asked.append(f"{request.method} {request.path}")
+    async def handle(self, request: web.Request) -> web.StreamResponse:
+        self.requests.append(f"{request.method} {request.path}")
         if self.is_hung:
             await self._closing.wait()
         if self.fail_status:
             kind = "application/json" if self.fail_body.startswith("{") else "text/plain"
             return web.Response(status=self.fail_status, text=self.fail_body, content_type=kind)
         if request.path == "/token":
-            return self._give_token(request)
-        if (challenge := self._refuse(request)) is not None:
+            return self._issue_token(request)
+        if (challenge := self._challenge(request)) is not None:
             return challenge
         if request.path in ("/v2", "/v2/"):
             return web.json_response({})
@@ -101,31 +101,31 @@ class Registry:
         if self.bytes_per_s is None or request.method == "HEAD":
             return web.Response(body=blob, headers=headers)
         response = web.StreamResponse(headers={**headers, "Content-Length": str(len(blob))})
-        self.record_message += 1
+        self.blobs_in_flight += 1
         try:
             await response.prepare(request)
-            for offset in range(0, len(blob), _PIECE):
-                chunk = blob[offset : offset + _PIECE]
+            for offset in range(0, len(blob), _CHUNK_BYTES):
+                chunk = blob[offset : offset + _CHUNK_BYTES]
                 await response.write(chunk)
                 await asyncio.sleep(len(chunk) / self.bytes_per_s)
         finally:
-            self.record_message -= 1
+            self.blobs_in_flight -= 1
         return response
 
-    def _login(self, request: web.Request) -> str | None:
+    def _authenticate(self, request: web.Request) -> str | None:
         scheme, _, encoded = request.headers.get("Authorization", "").partition(" ")
         if scheme != "Basic":
             return None
         user, _, password = base64.b64decode(encoded).decode().partition(":")
         return user if self.users.get(user) == password else None
 
-    def _give_token(self, request: web.Request) -> web.Response:
-        if self._login(request) is None:
+    def _issue_token(self, request: web.Request) -> web.Response:
+        if self._authenticate(request) is None:
             return _error(401, "UNAUTHORIZED", "incorrect username or password")
         return web.json_response({"token": TOKEN, "access_token": TOKEN, "expires_in": 300})
 
-    def _refuse(self, request: web.Request) -> web.Response | None:
-        if self.auth == "basic" and self._login(request) is None:
+    def _challenge(self, request: web.Request) -> web.Response | None:
+        if self.auth == "basic" and self._authenticate(request) is None:
             challenge = 'Basic realm="tests"'
         elif self.auth == "token" and request.headers.get("Authorization") != f"Bearer {TOKEN}":
             challenge = f'Bearer realm="http://{self.server}/token",service="tests"'
@@ -144,7 +144,7 @@ def _error(status: int, code: str, message: str) -> web.Response:
 async def serving(registry: Registry) -> AsyncIterator[Registry]:
     """Serve the registry for the duration of the context."""
     app = web.Application()
-    app.router.add_route("*", "/{path:.*}", registry.answer)
+    app.router.add_route("*", "/{path:.*}", registry.handle)
     runner = web.AppRunner(app, shutdown_timeout=0.1)
     await runner.setup()
     site = web.TCPSite(runner, registry.host, registry.port)

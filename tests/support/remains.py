@@ -25,10 +25,10 @@ CGROUPS = Path("/sys/fs/cgroup")
 GONE_S = 20.0
 # The gateway and the tmpfs for secrets are created with a node's first task and shared by all later
 # tasks.
-FOR_ALL = ("skep-gw", "skg-gateway", "skg-host", "secrets")
+SHARED_RESOURCES = ("skep-gw", "skg-gateway", "skg-host", "secrets")
 
 
-class Remains:
+class HostResources:
     """The host resources of one cluster and its Docker engine, ignoring any other clusters."""
 
     def __init__(self, net: Net, docker: Dockerd) -> None:
@@ -47,19 +47,19 @@ class Remains:
         # Docker 28 may leave a container's root file system mounted if it is killed at the wrong
         # time.
         docker_mounts = (
-            item for item in mounts((str(self._docker.folder),)) if "/overlay2/" not in item
+            item for item in mounts((str(self._docker.directory),)) if "/overlay2/" not in item
         )
         resources.update(f"mount {target}" for target in docker_mounts)
         for node in self._ids:
-            resources.update(f"mount {target}" for target in mounts(self._places(node)))
+            resources.update(f"mount {target}" for target in mounts(self._mount_prefixes(node)))
             resources.update(f"{path} of {node}" for path in self._files(node))
             resources.update(f"control group {directory}" for directory in self._cgroups(node))
             resources.update(self._links(node))
         return Counter(
-            {resource: count for resource, count in resources.items() if not _is_for_all(resource)}
+            {resource: count for resource, count in resources.items() if not _is_shared(resource)}
         )
 
-    def boot(self, node: str) -> None:
+    def reboot(self, node: str) -> None:
         """Simulate a power cycle of a node.
 
         Kills all of its processes, including dockerd, and removes its files in /run, its network
@@ -79,7 +79,7 @@ class Remains:
             path.unlink()
         # Delete the veth while the namespace exists; afterwards it could disappear at any moment.
         self._net.change_port(node, "delete")
-        for target in mounts(self._places(node)):
+        for target in mounts(self._mount_prefixes(node)):
             subprocess.run(("umount", "--lazy", target), check=True)
         shutil.rmtree(RUN_DIR / self._ids[node], ignore_errors=True)
         self._net.namespace(node).unlink()
@@ -93,7 +93,7 @@ class Remains:
         label, node_id = "io.skep.node", self._ids[node]
         return {e["Id"] for e in self._docker.containers() if e["Labels"].get(label) == node_id}
 
-    def _places(self, node: str) -> tuple[str, ...]:
+    def _mount_prefixes(self, node: str) -> tuple[str, ...]:
         """Return the path prefixes of a node's mount points."""
         return f"{RUN_DIR / self._ids[node]}/", str(self._net.namespace(node))
 
@@ -106,7 +106,7 @@ class Remains:
 
     def _container_links(self, node: str) -> Iterator[Path]:
         """Yield the symlinks that point the runtime at each container's network namespace."""
-        targets = (*self._places(node), f"/skep/{self._ids[node]}/")
+        targets = (*self._mount_prefixes(node), f"/skep/{self._ids[node]}/")
         for path in LINKS_DIR.glob("*"):
             with contextlib.suppress(FileNotFoundError):
                 if os.readlink(path).startswith(targets):
@@ -129,11 +129,11 @@ class Remains:
             yield from (Path(directory) for directory, _, _ in os.walk(top))
 
 
-def _is_for_all(thing: str) -> bool:
-    return any(word.rpartition("/")[2] in FOR_ALL for word in thing.split())
+def _is_shared(resource: str) -> bool:
+    return any(word.rpartition("/")[2] in SHARED_RESOURCES for word in resource.split())
 
 
-def mounts(places: Iterable[str]) -> list[str]:
+def mounts(prefixes: Iterable[str]) -> list[str]:
     """Return the mount points under these paths, most recent first."""
     lines = reversed(Path("/proc/self/mounts").read_text().splitlines())
-    return [target for line in lines if (target := line.split()[1]).startswith(tuple(places))]
+    return [target for line in lines if (target := line.split()[1]).startswith(tuple(prefixes))]

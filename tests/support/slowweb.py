@@ -14,7 +14,7 @@ import threading
 import time
 
 
-def answer(connection: socket.socket, after_s: float) -> None:
+def handle(connection: socket.socket, after_s: float) -> None:
     slot, node = os.environ["SKEP_TASK_SLOT"], os.environ["SKEP_NODE_NAME"]
     body = f"slow.{slot} on {node}, version {os.environ.get('VERSION')}\n".encode()
     request = b""
@@ -39,7 +39,7 @@ def main() -> None:
     open(ready, "w").close()
     while True:
         connection, _ = server.accept()
-        threading.Thread(target=answer, args=(connection, after_s), daemon=True).start()
+        threading.Thread(target=handle, args=(connection, after_s), daemon=True).start()
 
 
 if __name__ == "__main__":

@@ -102,7 +102,7 @@ class Machine:
         process.stderr.write(err)
         process.exit(shell.returncode or 0)
 
-    async def _run(self, is_up: threading.Event, ends: asyncio.Event) -> None:
+    async def _run(self, is_up: threading.Event, stop: asyncio.Event) -> None:
         class Server(asyncssh.SSHServer):
             def password_auth_supported(self) -> bool:
                 return True
@@ -123,7 +123,7 @@ class Machine:
         ) as server:
             self.port = server.get_port()
             is_up.set()
-            await ends.wait()
+            await stop.wait()
 
     @contextmanager
     def running(self) -> Iterator[None]:

@@ -27,9 +27,9 @@ from tests.support.netns import Lab
 
 READY_S = 240.0
 # Lifetime of node certificates. It is short so that they are renewed during reads and writes.
-LIFE_S = 60
+CERT_LIFETIME_S = 60
 # System directories in which GlusterFS stores files.
-FOLDERS = ("/var/lib/glusterd", "/var/log/glusterfs", "/usr/lib/ssl", "/etc/ssl")
+GLUSTER_DIRS = ("/var/lib/glusterd", "/var/log/glusterfs", "/usr/lib/ssl", "/etc/ssl")
 MAKE_MOUNTS = """
 for dir in "$@"; do mount --bind "$MACHINE$dir" "$dir"; done
 mount --bind "$MACHINE/root" "$SKEP_ROOT"
@@ -64,35 +64,35 @@ exec sleep infinity
 """
 
 
-def why_not() -> str:
+def unavailable_reason() -> str:
     """Return the reason why this host cannot run storage machines, or "" if it can."""
-    if reason := netns.why_not():
+    if reason := netns.unavailable_reason():
         return reason
     if shutil.which("glusterd") is None:
         return "GlusterFS not found: apt-get install glusterfs-server"
     return "" if Path("/dev/fuse").exists() else "/dev/fuse not found"
 
 
-class StoringMachine(Commands):
+class StorageMachine(Commands):
     """A machine with its files in `directory`. `root` is the same path on every machine."""
 
-    def __init__(self, lab: Lab, name: str, folder: Path, root: Path) -> None:
+    def __init__(self, lab: Lab, name: str, directory: Path, root: Path) -> None:
         self.name = name
         self.address = lab.address(name)
-        self.folder = folder
+        self.directory = directory
         self.root = root
         self._lab = lab
         self.programs: dict[str, Fork] = {}
-        for path in FOLDERS:
-            (folder / path[1:]).parent.mkdir(parents=True, exist_ok=True)
+        for path in GLUSTER_DIRS:
+            (directory / path[1:]).parent.mkdir(parents=True, exist_ok=True)
             if path.endswith("/ssl"):
-                shutil.copytree(path, folder / path[1:], symlinks=True)
+                shutil.copytree(path, directory / path[1:], symlinks=True)
             else:
-                (folder / path[1:]).mkdir()
-        (folder / "root").mkdir()
+                (directory / path[1:]).mkdir()
+        (directory / "root").mkdir()
         environ = {
             **os.environ,
-            "MACHINE": str(folder),
+            "MACHINE": str(directory),
             "REPOSITORY": str(ROOT),
             "SKEP_ROOT": str(root),
             "SKEP_HOME": f"{root}/home",
@@ -101,7 +101,7 @@ class StoringMachine(Commands):
         }
         command = ("unshare", "--mount", "--propagation", "private", "sh", "-ec", MAKE_MOUNTS, "sh")
         self._holder = subprocess.Popen(
-            ("nsenter", f"--net={lab.path(name)}", *command, *FOLDERS),
+            ("nsenter", f"--net={lab.path(name)}", *command, *GLUSTER_DIRS),
             env=environ,
             stdout=subprocess.PIPE,
             text=True,
@@ -117,13 +117,13 @@ class StoringMachine(Commands):
             module = (sys.executable, "-P", "-m", MODULES[program])
             config = f"{self.root}/etc/skep/{program}.json"
             if program == "agent":
-                self._leave_out_netproxy(config)
-            with (self.folder / f"{program}.log").open("ab") as log:
+                self._disable_netproxy(config)
+            with (self.directory / f"{program}.log").open("ab") as log:
                 command = [*self._prefix, *module, "--config", config]
                 self.programs[program] = Fork(command, self.environ, detached_to=log)
 
-    def _leave_out_netproxy(self, config: str) -> None:
-        file = self.folder / "root" / Path(config).relative_to(self.root)
+    def _disable_netproxy(self, config: str) -> None:
+        file = self.directory / "root" / Path(config).relative_to(self.root)
         file.write_text(json.dumps({**json.loads(file.read_text()), "netproxy": "", "plane": ""}))
 
     def execute(self, *command: str, within_s: float = 60.0) -> str:
@@ -139,14 +139,14 @@ class StoringMachine(Commands):
         assert result.returncode == 0, f"{command}: {result.stderr}"
         return result.stdout
 
-    def finds(self, pattern: str) -> bool:
+    def has_file(self, pattern: str) -> bool:
         """Return whether any path on this machine matches a glob pattern."""
         return bool(self.execute("sh", "-c", f"ls -d {pattern} 2>/dev/null || true"))
 
     @property
     def brick(self) -> Path:
         """The directory with this machine's replica of all volumes."""
-        return self.folder / "root/var/lib/skep-agent/storage/brick/files/volumes"
+        return self.directory / "root/var/lib/skep-agent/storage/brick/files/volumes"
 
     def pids(self) -> list[int]:
         """Return the PIDs of its processes, except the one that holds the mount namespace."""
@@ -164,7 +164,7 @@ class StoringMachine(Commands):
                     return pid
         raise AssertionError(f"{name} is not running on {self.name}")
 
-    def set_lost_nodes(self) -> None:
+    def power_off(self) -> None:
         """Disconnect the machine and kill all of its processes."""
         self._lab.cut(self.name)
         self.kill()
@@ -179,7 +179,7 @@ class StoringMachine(Commands):
                 with contextlib.suppress(ChildProcessError):
                     os.waitpid(pid, 0)
 
-    def end(self) -> None:
+    def destroy(self) -> None:
         """Kill all processes and release the mount namespace."""
         self.kill()
         self._holder.kill()
@@ -187,19 +187,19 @@ class StoringMachine(Commands):
 
 
 @contextlib.contextmanager
-def storing_machines(folder: Path, count: int) -> Iterator[tuple[StoringMachine, ...]]:
+def storage_machines(directory: Path, count: int) -> Iterator[tuple[StorageMachine, ...]]:
     """Create `count` machines, named "n1", "n2" and so on."""
-    root = folder / "root"
+    root = directory / "root"
     root.mkdir()
     with netns.lab(count) as lab:
         created = []
         try:
             for name in lab.nodes:
-                created.append(StoringMachine(lab, name, folder / name, root))
+                created.append(StorageMachine(lab, name, directory / name, root))
             yield tuple(created)
         finally:
             for machine in created:
-                machine.end()
+                machine.destroy()
 
 
 # Polls from a single process, because starting the CLI takes longer than the query itself.
@@ -222,7 +222,7 @@ with sync.connect([address + ":7410"], identity=identity) as cluster:
 """
 
 
-def wait_stored(first: StoringMachine, *on: str, is_whole: bool = True) -> None:
+def wait_stored(first: StorageMachine, *on: str, is_whole: bool = True) -> None:
     """Wait until these nodes hold the replicas and, with `is_whole`, there are no problems."""
     identity = f"{first.root}/var/lib/skep-manager/identity"
     command = (
@@ -238,15 +238,15 @@ def wait_stored(first: StoringMachine, *on: str, is_whole: bool = True) -> None:
 
 
 @contextlib.contextmanager
-def storing_cluster(folder: Path, count: int) -> Iterator[tuple[StoringMachine, ...]]:
+def storage_cluster(directory: Path, count: int) -> Iterator[tuple[StorageMachine, ...]]:
     """Run a cluster of storage machines, with the first as the manager.
 
     The storage starts with one replica and is expanded when the third node joins. A lost node is
     replaced after one second. There is no netproxy, so tasks must use the host network.
     """
-    with storing_machines(folder, count) as machines:
+    with storage_machines(directory, count) as machines:
         first, *workers = machines
-        expiry_flags = ("--cert-expiry", f"{LIFE_S}s")
+        expiry_flags = ("--cert-expiry", f"{CERT_LIFETIME_S}s")
         first.skep("init", "--name", first.name, "--advertise-addr", first.address, *expiry_flags)
         first.start("manager", "agent")
 
@@ -256,7 +256,7 @@ def storing_cluster(folder: Path, count: int) -> Iterator[tuple[StoringMachine, 
         eventually(enable_storage, READY_S, "storage is enabled on the first node")
         token = first.skep("join-token", "worker", "-q").strip()
 
-        def join(machine: StoringMachine) -> None:
+        def join(machine: StorageMachine) -> None:
             flags = ("--name", machine.name, "--advertise-addr", machine.address)
             machine.skep("join", *flags, token, first.address)
             machine.start("agent")

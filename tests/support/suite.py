@@ -76,26 +76,26 @@ def versions(root: Path) -> dict[str, str]:
     return dict(line.split(" ", 1) for line in lines)
 
 
-def _make(folder: Path, suite: str, packages: Sequence[str], arch: str) -> Path:
+def _make(directory: Path, suite: str, packages: Sequence[str], arch: str) -> Path:
     if shutil.which("apt-get") is None or not _KEYRING.exists():
         raise Unavailable(
             f"requires apt and the Debian archive keyring to download packages of {suite}"
         )
     for name in ("lists/partial", "archives/partial", "etc", "root/usr"):
-        (folder / name).mkdir(parents=True)
+        (directory / name).mkdir(parents=True)
     # With no package marked as installed, apt downloads all dependencies.
-    (folder / "status").touch()
+    (directory / "status").touch()
     source = f"deb [signed-by={_KEYRING}] {archive()} {suite} main\n"
-    (folder / "sources.list").write_text(source)
+    (directory / "sources.list").write_text(source)
     foreign = ("-o", f"APT::Architecture={arch}") if arch else ()
-    apt = ("apt-get", "-qq", *_options(folder), *foreign)
+    apt = ("apt-get", "-qq", *_options(directory), *foreign)
     _run(suite, *apt, "update")
     _run(suite, *apt, "install", "--yes", "--download-only", "--no-install-recommends", *packages)
-    root = folder / "root"
+    root = directory / "root"
     for name in _MERGED:
         (root / "usr" / name).mkdir()
         (root / name).symlink_to(f"usr/{name}")
-    debs = sorted((folder / "archives").glob("*.deb"))
+    debs = sorted((directory / "archives").glob("*.deb"))
     for package in debs:
         _unpack(package, root)
     show_command = ("dpkg-deb", "--show", "--showformat", "${Package} ${Version}\n")
@@ -103,17 +103,17 @@ def _make(folder: Path, suite: str, packages: Sequence[str], arch: str) -> Path:
     return root
 
 
-def _options(folder: Path) -> Iterator[str]:
+def _options(directory: Path) -> Iterator[str]:
     settings = {
-        "Dir::Etc::sourcelist": folder / "sources.list",
+        "Dir::Etc::sourcelist": directory / "sources.list",
         "Dir::Etc::sourceparts": "/dev/null",
         "Dir::Etc::preferences": "/dev/null",
         "Dir::Etc::preferencesparts": "/dev/null",
-        "Dir::State": folder,
-        "Dir::State::lists": folder / "lists",
-        "Dir::State::status": folder / "status",
-        "Dir::Cache": folder,
-        "Dir::Cache::archives": folder / "archives",
+        "Dir::State": directory,
+        "Dir::State::lists": directory / "lists",
+        "Dir::State::status": directory / "status",
+        "Dir::Cache": directory,
+        "Dir::Cache::archives": directory / "archives",
         "APT::Sandbox::User": "root",
         "APT::Update::Post-Invoke": "",
         "Acquire::Languages": "none",

@@ -24,7 +24,7 @@ from tests.support.registry import Registry, served
 
 PROGRAM = str(ROOT / "deploy/test-machines")
 # The host's address as seen from the machines.
-HERE = "172.31.77.1"
+HOST_ADDRESS = "172.31.77.1"
 ADDRESSES = {
     name: f"172.31.77.{number}"
     for name, number in {"m1": 11, "m2": 12, "m3": 13, "w1": 21, "w2": 22}.items()
@@ -33,13 +33,13 @@ PORT, PRIVATE_PORT = 5000, 5001
 # Credentials for the private registry, which has only the reader's images.
 LOGIN = {"ci": "a-token"}
 # The working directory for documentation examples. It contains the package.
-FOLDER = "/root/pages"
+PAGES_DIR = "/root/pages"
 READY = Path("/run/skep-machines/ready")
 BOOT_S = 1800.0
 COMMAND_S = 300.0
 
 
-def inside(name: str, *words: str, is_checked: bool = True, within_s: float = COMMAND_S) -> str:
+def inside(name: str, *words: str, check: bool = True, within_s: float = COMMAND_S) -> str:
     """Run a command on a machine and return its output."""
     command = (PROGRAM, "in", name, *words)
     result = subprocess.run(
@@ -51,20 +51,20 @@ def inside(name: str, *words: str, is_checked: bool = True, within_s: float = CO
         check=False,
         timeout=within_s,
     )
-    assert result.returncode == 0 or not is_checked, f"{name}: {' '.join(words)}\n{result.stdout}"
+    assert result.returncode == 0 or not check, f"{name}: {' '.join(words)}\n{result.stdout}"
     return result.stdout
 
 
 def clean(*names: str) -> None:
     """Remove clusters, containers and volumes from machines, but keep Skep installed."""
     for name in names:
-        inside(name, "skep", "down", is_checked=False)
-        inside(name, "skep", "leave", "--force", is_checked=False)
+        inside(name, "skep", "down", check=False)
+        inside(name, "skep", "leave", "--force", check=False)
         script = (
             "docker ps -aq | xargs -r docker rm -f;"
             "docker volume ls -q | xargs -r docker volume rm;"
             "rm -rf /root/pages /root/.config/skep;"
-            f"install -D /root/skep.deb {FOLDER}/skep_0_amd64.deb"
+            f"install -D /root/skep.deb {PAGES_DIR}/skep_0_amd64.deb"
         )
         inside(name, "sh", "-c", script)
 
@@ -92,22 +92,22 @@ def machines(package: Path) -> Iterator[None]:
 @contextlib.contextmanager
 def registries() -> Iterator[None]:
     """Serve a Docker Hub mirror and a private registry for the machines."""
-    private = Registry(host=HERE, port=PRIVATE_PORT, auth="basic", users=LOGIN)
-    with served(Registry(host=HERE, port=PORT)) as hub, served(private):
+    private = Registry(host=HOST_ADDRESS, port=PRIVATE_PORT, auth="basic", users=LOGIN)
+    with served(Registry(host=HOST_ADDRESS, port=PORT)) as hub, served(private):
         for name, image in images(with_gitea=True).items():
             repository, _, tag = name.partition(":")
             for registry in (hub, private) if repository.startswith("shop/") else (hub,):
                 registry.put(repository, tag, image)
         for name in ADDRESSES:
-            _use(name, hub)
+            _configure_mirror(name, hub)
         yield
 
 
-def _use(name: str, hub: Registry) -> None:
+def _configure_mirror(name: str, hub: Registry) -> None:
     """Configure a machine's engine to pull images through `hub`."""
     config = {
         "registry-mirrors": [f"http://{hub.server}"],
-        "insecure-registries": [f"{HERE}:{PRIVATE_PORT}"],
+        "insecure-registries": [f"{HOST_ADDRESS}:{PRIVATE_PORT}"],
         "live-restore": True,
     }
     script = f"mkdir -p /etc/docker; echo '{json.dumps(config)}' >/etc/docker/daemon.json"

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-ANSWER_DEADLINE_S = 10.0
+ACCEPT_DEADLINE_S = 10.0
 
 
 @contextmanager
@@ -25,7 +25,7 @@ def tls_listener(identity: Path, *protocols: str) -> Iterator[str]:
             tls.recv(1)
 
     with socket.create_server(("127.0.0.1", 0)) as listener:
-        listener.settimeout(ANSWER_DEADLINE_S)
+        listener.settimeout(ACCEPT_DEADLINE_S)
         thread = threading.Thread(target=serve)
         thread.start()
         yield "{}:{}".format(*listener.getsockname())

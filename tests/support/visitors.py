@@ -15,7 +15,7 @@ CLIENTS = 16
 # A connection is closed after this many requests, and the next one goes to another node.
 REQUESTS = 20
 TIMEOUT_S = 10.0
-SHOWN_LIMIT = 20
+MAX_FAILURES_SHOWN = 20
 _LENGTH = re.compile(rb"(?i)\r\ncontent-length: *(\d+)")
 
 
@@ -24,23 +24,23 @@ class Visits:
     """The results of a load run. `retried` counts requests that were sent again."""
 
     total: int = 0
-    repeated: int = 0
+    retried: int = 0
     failures: list[str] = field(default_factory=list)
-    answered_by: Counter[str] = field(default_factory=Counter)
+    served_by: Counter[str] = field(default_factory=Counter)
     slowest_s: float = 0.0
-    lasted_s: float = 0.0
+    duration_s: float = 0.0
 
     def versions(self) -> set[str]:
         """Return the application versions that served responses."""
-        matches = (re.search(r"version (\S+)", line) for line in self.answered_by)
+        matches = (re.search(r"version (\S+)", line) for line in self.served_by)
         return {match.group(1) for match in matches if match}
 
     def __str__(self) -> str:
         head = (
-            f"{self.total} requests in {self.lasted_s:.1f} s, {len(self.failures)} failed, "
-            f"{self.repeated} retried, the slowest took {self.slowest_s:.2f} s"
+            f"{self.total} requests in {self.duration_s:.1f} s, {len(self.failures)} failed, "
+            f"{self.retried} retried, the slowest took {self.slowest_s:.2f} s"
         )
-        return "\n".join([head, *self.failures[:SHOWN_LIMIT]])
+        return "\n".join([head, *self.failures[:MAX_FAILURES_SHOWN]])
 
 
 class Visitors:
@@ -67,10 +67,10 @@ class Visitors:
         self._retries = retries
         self._is_over = False
         self._clients: list[asyncio.Task[None]] = []
-        self._began = 0.0
+        self._started_at = 0.0
 
     async def __aenter__(self) -> Visitors:
-        self._began = time.monotonic()
+        self._started_at = time.monotonic()
         self._clients = [asyncio.create_task(self._client(n)) for n in range(CLIENTS)]
         return self
 
@@ -82,7 +82,7 @@ class Visitors:
     ) -> None:
         self._is_over = True
         await asyncio.gather(*self._clients)
-        self.visits.lasted_s = time.monotonic() - self._began
+        self.visits.duration_s = time.monotonic() - self._started_at
 
     async def _client(self, number: int) -> None:
         """Send requests at a fixed interval. A failed request closes its connection."""
@@ -102,9 +102,9 @@ class Visitors:
                                 ssl=self._trusted,
                                 server_hostname=self._host if self._trusted else None,
                             )
-                        line = await self._ask(reader, writer)
+                        line = await self._send_request(reader, writer)
                     self.visits.total += 1
-                    self.visits.answered_by[line] += 1
+                    self.visits.served_by[line] += 1
                     took_s = time.monotonic() - started
                     self.visits.slowest_s = max(self.visits.slowest_s, took_s)
                     failures = 0
@@ -114,18 +114,20 @@ class Visitors:
             except (OSError, EOFError, ValueError) as error:
                 failures += 1
                 if failures <= self._retries:
-                    self.visits.repeated += 1
+                    self.visits.retried += 1
                 else:
                     failures = 0
                     self.visits.total += 1
-                    at_s = time.monotonic() - self._began
+                    at_s = time.monotonic() - self._started_at
                     reason = f"{type(error).__name__}: {error}"
                     self.visits.failures.append(f"after {at_s:.1f} s, {host}:{port}: {reason}")
             finally:
                 if writer is not None:
                     writer.close()
 
-    async def _ask(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> str:
+    async def _send_request(
+        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+    ) -> str:
         writer.write(f"GET / HTTP/1.1\r\nHost: {self._host}\r\n\r\n".encode())
         head = await reader.readuntil(b"\r\n\r\n")
         length = _LENGTH.search(head)

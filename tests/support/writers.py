@@ -22,17 +22,17 @@ LINES, ROWS, REPLACEMENTS = 200, 40, 16
 ROWS_AT_ONCE = 4
 
 
-def together(folder: Path, notes: Path) -> None:
+def together(directory: Path, notes: Path) -> None:
     """Append to an open file, insert into a table, and replace a file, alongside another task."""
     slot = os.environ["SKEP_TASK_SLOT"]
     (notes / f"ready-{slot}").touch()
     while len(list(notes.glob("ready-*"))) < 2:
         time.sleep(0.01)
-    file = os.open(folder / "lines", os.O_WRONLY | os.O_APPEND | os.O_CREAT)
+    file = os.open(directory / "lines", os.O_WRONLY | os.O_APPEND | os.O_CREAT)
     for number in range(LINES):
         os.write(file, f"{slot} {number}\n".encode())
     os.close(file)
-    table = sqlite3.connect(folder / "rows", timeout=120.0)
+    table = sqlite3.connect(directory / "rows", timeout=120.0)
     table.execute("create table if not exists t (slot, number)")
     for start in range(0, ROWS, ROWS_AT_ONCE):
         rows = ((slot, number) for number in range(start, start + ROWS_AT_ONCE))
@@ -42,7 +42,7 @@ def together(folder: Path, notes: Path) -> None:
     for name in ("written", "read"):
         with contextlib.suppress(FileExistsError):
             os.mkfifo(notes / name)
-    (replace if slot == "1" else read_replaced)(folder / "replaced", notes)
+    (replace if slot == "1" else read_replaced)(directory / "replaced", notes)
 
 
 def content(number: int) -> str:
@@ -70,10 +70,10 @@ def read_replaced(file: Path, notes: Path) -> None:
     (notes / "stale").write_text(str(stale))
 
 
-def synced(folder: Path, notes: Path) -> None:
+def synced(directory: Path, notes: Path) -> None:
     """Append and sync lines until a write fails."""
     name = os.environ["SKEP_TASK_ID"]
-    file = os.open(folder / name, os.O_WRONLY | os.O_APPEND | os.O_CREAT)
+    file = os.open(directory / name, os.O_WRONLY | os.O_APPEND | os.O_CREAT)
     with (notes / name).open("w", buffering=1) as noted:
         number = 0
         while True:

@@ -23,16 +23,16 @@ class Accepted(NamedTuple):
 
     line: str
     calls: tuple[str, ...]
-    places: tuple[str, ...]
+    fields: tuple[str, ...]
 
-    def has(self, call: str, place: str) -> bool:
+    def covers(self, call: str, field: str) -> bool:
         """Return whether the row accepts a difference in this field of this call."""
-        is_call = not self.calls or any(_begins(call, prefix, "/") for prefix in self.calls)
-        return is_call and any(_begins(place, prefix, ".[ ") for prefix in self.places)
+        is_call = not self.calls or any(_has_prefix(call, prefix, "/") for prefix in self.calls)
+        return is_call and any(_has_prefix(field, prefix, ".[ ") for prefix in self.fields)
 
 
-def _begins(text: str, start: str, marks: str) -> bool:
-    return text == start or any(text.startswith(f"{start}{mark}") for mark in marks)
+def _has_prefix(text: str, prefix: str, separators: str) -> bool:
+    return text == prefix or any(text.startswith(f"{prefix}{mark}") for mark in separators)
 
 
 def accepted() -> tuple[Accepted, ...]:

@@ -20,13 +20,13 @@ from tests.support.local_cluster import eventually
 from tests.swarm.bodies import TASKS_OF_WEB
 
 SETTLED_S = 60.0
-NEWEST = 51
+LATEST_API_MINOR = 51
 # Second path segments that are actions rather than object names.
 _ACTIONS = frozenset(("create", "json", "prune", "df", "update", "unlockkey"))
 # Networks that the engine creates itself.
-_OF_ENGINES = frozenset(("bridge", "docker_gwbridge", "host", "none"))
+_ENGINE_NETWORKS = frozenset(("bridge", "docker_gwbridge", "host", "none"))
 ABSENT = "nothing"
-_SHOWN = 160
+_MAX_SHOWN_CHARACTERS = 160
 # Values that vary between runs and between servers.
 _CHANGING = (
     (re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(\.\d+)?(Z|[+-]\d\d:\d\d)"), "<time>"),
@@ -41,11 +41,11 @@ _CHANGING_KEYS = frozenset(
 )
 
 
-class Answer(NamedTuple):
+class Response(NamedTuple):
     """One server's response. `body` is parsed if it is JSON."""
 
     status: int
-    kind: str
+    content_type: str
     body: Any
 
 
@@ -53,17 +53,17 @@ class Difference(NamedTuple):
     """The values of two responses at a location where they differ, as text."""
 
     call: str
-    place: str
+    location: str
     swarm: str
     skep: str
 
     @property
-    def is_refusal(self) -> bool:
+    def is_rejection(self) -> bool:
         """Whether Swarm accepted the request and Skep rejected it."""
-        return re.match("status 2.. [45]", self.place) is not None
+        return re.match("status 2.. [45]", self.location) is not None
 
     def __str__(self) -> str:
-        return f"{self.call}  {self.place}:  Swarm {self.swarm}  |  Skep {self.skep}"
+        return f"{self.call}  {self.location}:  Swarm {self.swarm}  |  Skep {self.skep}"
 
 
 @dataclass
@@ -71,18 +71,18 @@ class Side:
     """One server, with the values from its responses that later requests need."""
 
     server: Server
-    kept: dict[str, Any] = field(default_factory=dict)
+    saved: dict[str, Any] = field(default_factory=dict)
 
-    def ask(self, method: str, path: str, body: Any = None, query: str = "") -> Answer:
+    def request(self, method: str, path: str, body: Any = None, query: str = "") -> Response:
         """Send a request. `{name}` in the path is replaced by the value saved under that name."""
         connection = UnixConnection(self.server.socket)
-        sent = body(self.kept) if callable(body) else body
+        sent = body(self.saved) if callable(body) else body
         data = b"" if sent is None else json.dumps(sent).encode()
-        target = urllib.parse.quote(f"{path.format_map(self.kept)}{query}", safe="/?&=:")
+        target = urllib.parse.quote(f"{path.format_map(self.saved)}{query}", safe="/?&=:")
         try:
             headers = {"Content-Type": "application/json"}
             # The API version is known after the first response.
-            prefix = f"/v1.{self.kept['api']}" if "api" in self.kept else ""
+            prefix = f"/v1.{self.saved['api']}" if "api" in self.saved else ""
             connection.request(method, f"{prefix}{target}", data, headers)
             response = connection.getresponse()
             text = response.read().decode(errors="replace")
@@ -90,44 +90,44 @@ class Side:
             connection.close()
         kind = response.headers.get("Content-Type", "").partition(";")[0]
         is_json = kind == "application/json" and text
-        return Answer(response.status, kind, json.loads(text) if is_json else text)
+        return Response(response.status, kind, json.loads(text) if is_json else text)
 
     def clear(self) -> None:
         """Remove everything that a test may have left. Volumes are removed after the tasks exit."""
         for kind in ("services", "configs", "secrets"):
-            for item in self.ask("GET", f"/{kind}").body:
-                self.ask("DELETE", f"/{kind}/{item['ID']}")
-        for item in self.ask("GET", "/networks").body:
-            if not item["Ingress"] and item["Name"] not in _OF_ENGINES:
-                self.ask("DELETE", f"/networks/{item['Id']}")
+            for item in self.request("GET", f"/{kind}").body:
+                self.request("DELETE", f"/{kind}/{item['ID']}")
+        for item in self.request("GET", "/networks").body:
+            if not item["Ingress"] and item["Name"] not in _ENGINE_NETWORKS:
+                self.request("DELETE", f"/networks/{item['Id']}")
         eventually(self._has_no_tasks, SETTLED_S)
-        for item in self.ask("GET", "/volumes").body["Volumes"] or ():
-            self.ask("DELETE", f"/volumes/{item['Name']}?force=1")
+        for item in self.request("GET", "/volumes").body["Volumes"] or ():
+            self.request("DELETE", f"/volumes/{item['Name']}?force=1")
 
     def _has_no_tasks(self) -> bool:
         return not any(
             "com.docker.swarm.task" in container["Labels"]
-            for container in self.ask("GET", "/containers/json").body
+            for container in self.request("GET", "/containers/json").body
         )
 
 
-class Both:
+class ServerPair:
     """Sends the same requests to Swarm and Skep."""
 
     def __init__(self, swarm: Server, skep: Server) -> None:
         self.sides = Side(swarm), Side(skep)
-        self.found: dict[tuple[str, str], Difference] = {}
-        versions = [side.ask("GET", "/version").body for side in self.sides]
+        self.differences: dict[tuple[str, str], Difference] = {}
+        versions = [side.request("GET", "/version").body for side in self.sides]
         api = min(int(version["ApiVersion"].partition(".")[2]) for version in versions)
         for side in self.sides:
-            side.kept["api"] = api
+            side.saved["api"] = api
 
     @property
     def is_older(self) -> bool:
         """Whether Swarm's API version is older than the version that Skep implements."""
-        return bool(self.sides[0].kept["api"] < NEWEST)
+        return bool(self.sides[0].saved["api"] < LATEST_API_MINOR)
 
-    def ask(
+    def request(
         self,
         method: str,
         path: str,
@@ -142,22 +142,22 @@ class Both:
         """
         filters = {name: dict.fromkeys(values, True) for name, values in (query or {}).items()}
         query_string = f"?filters={json.dumps(filters)}" if filters else ""
-        responses = [side.ask(method, path, body, query_string) for side in self.sides]
+        responses = [side.request(method, path, body, query_string) for side in self.sides]
         for side, response in zip(self.sides, responses, strict=True):
             for name, field_path in keep.items():
                 assert response.status < 300, f"{side.server.name}: {method} {path}: {response}"
-                side.kept[name] = _part(response.body, field_path)
+                side.saved[name] = _get_field(response.body, field_path)
         for difference in differences(f"{method} {pattern(path)}", *responses):
-            self.found.setdefault((difference.call, difference.place), difference)
+            self.differences.setdefault((difference.call, difference.location), difference)
 
-    def until(self, path: str, is_right: Callable[[Any], bool]) -> None:
+    def wait_until(self, path: str, predicate: Callable[[Any], bool]) -> None:
         """Wait until both servers' responses satisfy a predicate."""
         for side in self.sides:
             seen: list[Any] = []
 
             def poll(side: Side = side, seen: list[Any] = seen) -> bool:
-                seen[:] = [side.ask("GET", path).body]
-                return is_right(seen[0])
+                seen[:] = [side.request("GET", path).body]
+                return predicate(seen[0])
 
             try:
                 eventually(poll, SETTLED_S, path)
@@ -165,17 +165,17 @@ class Both:
                 error.add_note(f"{side.server.name}: {json.dumps(seen)}")
                 raise
 
-    def until_tasks(self, state: str, count: int) -> None:
+    def wait_for_tasks(self, state: str, count: int) -> None:
         """Wait until the service "web" has exactly `count` tasks, all in this state."""
 
         def has_expected_states(tasks: Any) -> bool:
             return [task["Status"]["State"] for task in tasks] == [state] * count
 
-        self.until(TASKS_OF_WEB, has_expected_states)
+        self.wait_until(TASKS_OF_WEB, has_expected_states)
 
 
-def _part(body: Any, place: str) -> Any:
-    for name in place.split(".") if place else ():
+def _get_field(body: Any, path: str) -> Any:
+    for name in path.split(".") if path else ():
         body = body[name]
     return body
 
@@ -190,22 +190,22 @@ def pattern(path: str) -> str:
     return f"/{'/'.join((kind, *rest))}"
 
 
-def differences(call: str, swarm: Answer, skep: Answer) -> Iterator[Difference]:
+def differences(call: str, swarm: Response, skep: Response) -> Iterator[Difference]:
     """Yield every difference between two responses."""
     if swarm.status != skep.status:
         location = f"status {swarm.status} {skep.status}"
         yield Difference(call, location, _short(swarm.body), _short(skep.body))
-    elif swarm.kind != skep.kind:
-        yield Difference(call, "Content-Type", swarm.kind, skep.kind)
+    elif swarm.content_type != skep.content_type:
+        yield Difference(call, "Content-Type", swarm.content_type, skep.content_type)
     else:
         for location, swarm_value, skep_value in _compare("", swarm.body, skep.body):
             yield Difference(call, location or "body", _short(swarm_value), _short(skep_value))
 
 
-def _compare(place: str, swarm: Any, skep: Any) -> Iterator[tuple[str, Any, Any]]:
+def _compare(location: str, swarm: Any, skep: Any) -> Iterator[tuple[str, Any, Any]]:
     if isinstance(swarm, dict) and isinstance(skep, dict):
         for key in {**swarm, **skep}:
-            inner = f"{place}.{key}" if place else str(_plain(key))
+            inner = f"{location}.{key}" if location else str(_normalize(key))
             swarm_value, skep_value = swarm.get(key, ABSENT), skep.get(key, ABSENT)
             if ABSENT in (swarm_value, skep_value):
                 if not _is_empty(skep_value):
@@ -213,31 +213,35 @@ def _compare(place: str, swarm: Any, skep: Any) -> Iterator[tuple[str, Any, Any]
             elif key not in _CHANGING_KEYS or type(swarm_value) is not type(skep_value):
                 yield from _compare(inner, swarm_value, skep_value)
     elif isinstance(swarm, list) and isinstance(skep, list):
-        yield from _compare_lists(place, swarm, skep)
+        yield from _compare_lists(location, swarm, skep)
     elif swarm is None and _is_empty(skep):
         return
-    elif isinstance(swarm, bool) is not isinstance(skep, bool) or _plain(swarm) != _plain(skep):
-        yield place, swarm, skep
+    elif isinstance(swarm, bool) is not isinstance(skep, bool) or _normalize(swarm) != _normalize(
+        skep
+    ):
+        yield location, swarm, skep
 
 
-def _compare_lists(place: str, swarm: list[Any], skep: list[Any]) -> Iterator[tuple[str, Any, Any]]:
+def _compare_lists(
+    location: str, swarm: list[Any], skep: list[Any]
+) -> Iterator[tuple[str, Any, Any]]:
     """Compare list elements by name if the names are unique, and otherwise by position."""
     swarm_items, skep_items = ({_name(item): item for item in items} for items in (swarm, skep))
     if len(swarm_items) == len(swarm) and len(skep_items) == len(skep):
         for name in {**swarm_items, **skep_items}:
             if name in swarm_items and name in skep_items:
-                yield from _compare(place, swarm_items[name], skep_items[name])
+                yield from _compare(location, swarm_items[name], skep_items[name])
             else:
                 yield (
-                    f"{place}[{name}]",
+                    f"{location}[{name}]",
                     swarm_items.get(name, ABSENT),
                     skep_items.get(name, ABSENT),
                 )
     elif len(swarm) != len(skep):
-        yield f"{place}[]", swarm, skep
+        yield f"{location}[]", swarm, skep
     else:
         for pair in zip(swarm, skep, strict=True):
-            yield from _compare(place, *pair)
+            yield from _compare(location, *pair)
 
 
 def _is_empty(value: Any) -> bool:
@@ -251,14 +255,14 @@ def _is_empty(value: Any) -> bool:
 
 def _name(item: Any) -> str:
     if not isinstance(item, dict):
-        return str(_plain(item))
+        return str(_normalize(item))
     spec = item.get("Spec") or {}
     network = item.get("Network") or {}
     name = item.get("Name") or spec.get("Name") or item.get("Slot") or network.get("Spec")
-    return str(_plain(name["Name"] if isinstance(name, dict) else name or ""))
+    return str(_normalize(name["Name"] if isinstance(name, dict) else name or ""))
 
 
-def _plain(value: Any) -> Any:
+def _normalize(value: Any) -> Any:
     if isinstance(value, str):
         for changing, placeholder in _CHANGING:
             value = changing.sub(placeholder, value)
@@ -267,4 +271,4 @@ def _plain(value: Any) -> Any:
 
 def _short(value: Any) -> str:
     text = value if value is ABSENT else json.dumps(value)
-    return text if len(text) < _SHOWN else f"{text[:_SHOWN]}..."
+    return text if len(text) < _MAX_SHOWN_CHARACTERS else f"{text[:_MAX_SHOWN_CHARACTERS]}..."

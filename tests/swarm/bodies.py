@@ -34,7 +34,7 @@ def service(name: str = "web", task: Body | None = None, **more: Any) -> Body:
     }
 
 
-def of_stack(kept: Body) -> Body:
+def stack_deploy_body(saved: Body) -> Body:
     """Return the body of `docker stack deploy` for a service with a published port."""
     label = {STACK: "shop"}
     container = {
@@ -53,7 +53,7 @@ def of_stack(kept: Body) -> Body:
             "Resources": {},
             "RestartPolicy": {"Condition": "on-failure", "MaxAttempts": 3},
             "Placement": {"Constraints": ["node.platform.os == linux"]},
-            "Networks": [{"Target": kept["back"], "Aliases": ["web"]}],
+            "Networks": [{"Target": saved["back"], "Aliases": ["web"]}],
             "ForceUpdate": 0,
         },
         "Mode": {"Replicated": {"Replicas": 1}},
@@ -62,7 +62,7 @@ def of_stack(kept: Body) -> Body:
     }
 
 
-def by_docker_py(_: Body) -> Body:
+def docker_py_body(_: Body) -> Body:
     """Return the body that docker-py and Ansible send, which has some lowercase keys."""
     return {
         "Name": "web",
@@ -80,7 +80,7 @@ def by_docker_py(_: Body) -> Body:
     }
 
 
-def by_swarmpit(_: Body) -> Body:
+def swarmpit_body(_: Body) -> Body:
     """Return the body that Swarmpit sends, which sets every field."""
     policy = {"Parallelism": 1, "Delay": 0, "Order": "stop-first", "FailureAction": "pause"}
     port = {"Protocol": "tcp", "PublishMode": "ingress", "PublishedPort": 8081, "TargetPort": 80}
@@ -107,7 +107,7 @@ def by_swarmpit(_: Body) -> Body:
     }
 
 
-def by_portainer(_: Body) -> Body:
+def portainer_body(_: Body) -> Body:
     """Return the body that Portainer sends."""
     return {
         "Name": "web",
@@ -131,7 +131,7 @@ def by_portainer(_: Body) -> Body:
     }
 
 
-def by_dokploy(_: Body) -> Body:
+def dokploy_body(_: Body) -> Body:
     """Return the body that Dokploy sends, which includes registry credentials."""
     return {
         "authconfig": {"username": "a", "password": "b", "serveraddress": ""},
@@ -150,7 +150,7 @@ def by_dokploy(_: Body) -> Body:
     }
 
 
-def with_much(kept: Body) -> Body:
+def many_options_body(saved: Body) -> Body:
     """Return the body of `docker service create` with most of its options."""
     file = {"UID": "0", "GID": "0", "Mode": 0o444}
     memory = {"Type": "tmpfs", "Target": "/scratch", "TmpfsOptions": {"SizeBytes": 1 << 20}}
@@ -165,9 +165,9 @@ def with_much(kept: Body) -> Body:
         "Mounts": [memory, {**volume, "VolumeOptions": {"Labels": {"a": "b"}}}, bind],
         "Healthcheck": {"Test": ["CMD-SHELL", "true"], "Interval": SECOND_NS, "Retries": 2},
         "DNSConfig": {"Nameservers": ["10.0.0.2"], "Search": ["example.org"]},
-        "Secrets": [{"File": {**file, "Name": "k"}, "SecretID": kept["key"], "SecretName": "key"}],
+        "Secrets": [{"File": {**file, "Name": "k"}, "SecretID": saved["key"], "SecretName": "key"}],
         "Configs": [
-            {"File": {**file, "Name": "/c"}, "ConfigID": kept["conf"], "ConfigName": "conf"}
+            {"File": {**file, "Name": "/c"}, "ConfigID": saved["conf"], "ConfigName": "conf"}
         ],
         "CapabilityAdd": ["CAP_NET_ADMIN"],
         "CapabilityDrop": ["CAP_CHOWN"],
@@ -202,10 +202,10 @@ def with_much(kept: Body) -> Body:
 
 
 SERVICES: dict[str, Callable[[Body], Body]] = {
-    "docker stack deploy": of_stack,
-    "docker-py": by_docker_py,
-    "Swarmpit": by_swarmpit,
-    "Portainer": by_portainer,
-    "Dokploy": by_dokploy,
-    "many options": with_much,
+    "docker stack deploy": stack_deploy_body,
+    "docker-py": docker_py_body,
+    "Swarmpit": swarmpit_body,
+    "Portainer": portainer_body,
+    "Dokploy": dokploy_body,
+    "many options": many_options_body,
 }

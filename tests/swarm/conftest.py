@@ -8,10 +8,10 @@ from collections.abc import Iterator
 import pytest
 
 from tests.clients import servers
-from tests.support.dockerd import why_not
-from tests.support.netns import why_not as no_namespaces
+from tests.support.dockerd import unavailable_reason
+from tests.support.netns import unavailable_reason as no_namespaces
 from tests.swarm.accepted import Accepted, accepted
-from tests.swarm.answers import Both, Difference
+from tests.swarm.answers import Difference, ServerPair
 
 
 def pytest_ignore_collect() -> bool | None:
@@ -22,7 +22,7 @@ def pytest_ignore_collect() -> bool | None:
 @pytest.fixture(scope="session")
 def pair(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[servers.Server, ...]]:
     """Both servers, shared by all tests. Each test removes the objects that it creates."""
-    if reason := why_not() or no_namespaces():
+    if reason := unavailable_reason() or no_namespaces():
         pytest.fail(reason)
     with servers.swarm() as swarm, servers.one_node(tmp_path_factory.mktemp("skep")) as skep:
         yield swarm, skep
@@ -37,18 +37,18 @@ def rows() -> dict[Accepted, list[Difference]]:
 @pytest.fixture
 def both(
     pair: tuple[servers.Server, servers.Server], rows: dict[Accepted, list[Difference]]
-) -> Iterator[Both]:
+) -> Iterator[ServerPair]:
     """Both servers. The test fails if it finds a difference that is not accepted."""
-    comparison = Both(*pair)
+    comparison = ServerPair(*pair)
     yield comparison
     for side in comparison.sides:
         side.clear()
     unexpected = []
-    for difference in comparison.found.values():
-        matching = [row for row in rows if row.has(difference.call, difference.place)]
+    for difference in comparison.differences.values():
+        matching = [row for row in rows if row.covers(difference.call, difference.location)]
         for row in matching:
             rows[row].append(difference)
         # An older engine has different fields, but Skep must still accept every call that it does.
-        if not matching and (difference.is_refusal or not comparison.is_older):
+        if not matching and (difference.is_rejection or not comparison.is_older):
             unexpected.append(str(difference))
     assert not unexpected, "\n".join(("differences not listed in docs/docker-api.md:", *unexpected))

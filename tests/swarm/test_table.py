@@ -6,7 +6,7 @@ import pytest
 
 from tests.clients.servers import Server
 from tests.swarm.accepted import Accepted
-from tests.swarm.answers import Both, Difference
+from tests.swarm.answers import Difference, ServerPair
 
 
 def test_accepted_differences_still_occur(
@@ -14,7 +14,7 @@ def test_accepted_differences_still_occur(
     pair: tuple[Server, Server],
     request: pytest.FixtureRequest,
 ) -> None:
-    if request.session.testsfailed or request.config.option.keyword or Both(*pair).is_older:
+    if request.session.testsfailed or request.config.option.keyword or ServerPair(*pair).is_older:
         pytest.skip("requires a full, passing run against a current engine")
     obsolete = [row.line for row, seen in rows.items() if not seen]
     assert not obsolete, "\n".join(("remove from docs/docker-api.md:", *obsolete))

@@ -28,7 +28,7 @@ from skep.manager.services.authors import act_for
 from skep.manager.stacks.core import stack_updates
 from skep.manager.store.core.transaction import Transaction
 from tests.trace.support.events import stage
-from tests.trace.support.stage import Stage, at_once
+from tests.trace.support.stage import Stage, run_sync
 from tests.trace.test_partial_rollback import CRASHING, run, shop
 from tests.trace.test_stack_order import after, exists, service, update
 
@@ -46,7 +46,7 @@ def app(name: str, version: int = 1, **changes: Any) -> ServiceSpec:
     return service(name, version, **{"engine": DOCKER, "image": "app", **changes})
 
 
-def deploy(stage: Stage, user: User, spec: StackSpec, **how: Any) -> None:
+def deploy(stage: Stage, user: User, spec: StackSpec, **options: Any) -> None:
     """Deploy a stack the same way as `Control`."""
 
     def write(tx: Transaction) -> None:
@@ -54,7 +54,7 @@ def deploy(stage: Stage, user: User, spec: StackSpec, **how: Any) -> None:
             tx.create(user)
         step = Transaction(tx, tx.now_ns)
         limited = permissions.limited_user(tx, act_for(step, f"{user.role.value} {user.id}"))
-        request = DeployStackRequest(request_id="r", spec=spec, **how)
+        request = DeployStackRequest(request_id="r", spec=spec, **options)
         stack = stacks.deploy_stack(step, request, stage.env.ids.new_id).stack
         writes.check_writes(step, limited, quotas.count_usage(tx, user))
         quotas.set_owner(step, "" if limited is None else user.id)
@@ -178,7 +178,7 @@ def test_reconciler_cannot_write_spec_without_author(stage: Stage) -> None:
     web = stage.store.tables.named(Service, "web")
     changed = replace(web, spec=app("web", mounts=(HOST,)))
     with pytest.raises(AssertionError, match="writing a spec requires an author"):
-        at_once(stage.store.update(lambda tx: tx.update(changed), term=1))
+        run_sync(stage.store.update(lambda tx: tx.update(changed), term=1))
 
 
 def test_an_unchecked_job_is_recognized_after_its_digest_is_replaced(stage: Stage) -> None:

@@ -35,7 +35,7 @@ __all__ = ["stage"]
 ONCE = RestartPolicy(condition=RestartCondition.NONE)
 TOO_MUCH = Resources(memory_bytes=1 << 50)
 # 10 s without a leader, a 10 s grace period, and the managers' margin.
-CERTAIN_S = 25.1
+FENCED_S = 25.1
 
 
 def migration(version: int, **changes: Any) -> ServiceSpec:
@@ -47,46 +47,46 @@ def migration(version: int, **changes: Any) -> ServiceSpec:
     return spec("web", command=("migrate", str(version)), **changes)
 
 
-def runs(of: Stage) -> tuple[Run, ...]:
-    status = of.service().job
+def runs(stage: Stage) -> tuple[Run, ...]:
+    status = stage.service().job
     assert status is not None
     return status.runs
 
 
-def states(of: Stage) -> list[tuple[int, str]]:
+def states(stage: Stage) -> list[tuple[int, str]]:
     """Return the revision and state of each run."""
-    return [(run.revision, run.status) for run in runs(of)]
+    return [(run.revision, run.status) for run in runs(stage)]
 
 
-def at_work(of: Stage) -> list[tuple[int, int]]:
+def running_slots(stage: Stage) -> list[tuple[int, int]]:
     """Return the run and slot of each task that is running according to its worker."""
-    placed = (task for task in of.tasks() if task.node_id in of.workers)
-    running = (task for task in placed if of.status(task).state is TaskState.RUNNING)
+    placed = (task for task in stage.tasks() if task.node_id in stage.workers)
+    running = (task for task in placed if stage.status(task).state is TaskState.RUNNING)
     return sorted(task.run_slot for task in running)
 
 
-def end(of: Stage, state: TaskState = TaskState.COMPLETE, slot: int | None = None) -> None:
+def finish(stage: Stage, state: TaskState = TaskState.COMPLETE, slot: int | None = None) -> None:
     """Finish all running tasks, or only those in one slot."""
-    for task in of.tasks():
+    for task in stage.tasks():
         if task.status.state is TaskState.RUNNING and slot in (None, task.slot):
-            of.report(task, state, "" if state is TaskState.COMPLETE else "exit 1")
-    of.run()
+            stage.report(task, state, "" if state is TaskState.COMPLETE else "exit 1")
+    stage.run()
 
 
-def begin(of: Stage, spec: ServiceSpec) -> Task:
-    of.create(spec)
-    of.run()
-    return of.tasks()[0]
+def start(stage: Stage, spec: ServiceSpec) -> Task:
+    stage.create(spec)
+    stage.run()
+    return stage.tasks()[0]
 
 
-def is_certain(of: Stage, node: str) -> None:
+def fence(stage: Stage, node: str) -> None:
     """Treat the node as silent for long enough that its exclusive tasks must have stopped."""
-    of.store.commit(lambda tx: mark_fenced_tasks(tx, NodeId(node), CERTAIN_S, 100))
-    of.run()
+    stage.store.commit(lambda tx: mark_fenced_tasks(tx, NodeId(node), FENCED_S, 100))
+    stage.run()
 
 
 def test_updates_wait_for_active_run_and_coalesce_into_one_run(stage: Stage) -> None:
-    old = begin(stage, migration(1))
+    old = start(stage, migration(1))
     for version in (2, 3, 4):
         stage.update(migration(version))
         stage.run()
@@ -95,46 +95,46 @@ def test_updates_wait_for_active_run_and_coalesce_into_one_run(stage: Stage) -> 
         assert states(stage) == [(1, "running"), (version, "waiting")]
     assert [task.id for task in stage.tasks()] == [old.id]
     assert runs(stage)[1].message == "run 1 has not finished"
-    end(stage)
+    finish(stage)
     assert states(stage) == [(1, "complete"), (4, "running")]
-    assert at_work(stage) == [(2, 0)]
+    assert running_slots(stage) == [(2, 0)]
     assert runs(stage)[1].message == ""
-    end(stage)
+    finish(stage)
     assert states(stage) == [(1, "complete"), (4, "complete")]
 
 
 def test_non_exclusive_job_is_replaced_as_in_swarm(stage: Stage) -> None:
-    begin(stage, migration(1, stop_after_disconnect_ns=None))
+    start(stage, migration(1, stop_after_disconnect_ns=None))
     stage.update(migration(2, stop_after_disconnect_ns=None))
     stage.run()
     assert states(stage) == [(1, "replaced"), (2, "running")]
 
 
-def force(of: Stage) -> None:
-    of.update(migration(1, force_update=1))
+def force(stage: Stage) -> None:
+    stage.update(migration(1, force_update=1))
 
 
 @pytest.mark.parametrize("ask", [force, Stage.run_job])
 def test_manual_run_waits_for_active_run(stage: Stage, ask: Callable[[Stage], object]) -> None:
-    begin(stage, migration(1))
+    start(stage, migration(1))
     ask(stage)
     stage.run_job()
     stage.run()
-    assert at_work(stage) == [(1, 0)]
+    assert running_slots(stage) == [(1, 0)]
     assert [state for _, state in states(stage)] == ["running", "waiting"]
-    end(stage)
-    assert at_work(stage) == [(2, 0)]
+    finish(stage)
+    assert running_slots(stage) == [(2, 0)]
 
 
 def test_reverting_to_active_spec_needs_no_new_run(stage: Stage) -> None:
-    begin(stage, migration(1))
+    start(stage, migration(1))
     stage.update(migration(2))
     stage.run()
     stage.update(migration(1))
     stage.run()
     assert states(stage) == [(1, "running"), (2, "replaced")]
     assert runs(stage)[1].message == "run 1 has the same spec and is still in progress"
-    end(stage)
+    finish(stage)
     assert states(stage) == [(1, "complete"), (2, "replaced")]
     assert service_view(stage.store.tables, stage.service()).is_converged
 
@@ -149,8 +149,8 @@ def test_run_waiting_for_node_is_replaced_immediately(stage: Stage) -> None:
 
 
 def test_run_waiting_for_retry_is_replaced_immediately(stage: Stage) -> None:
-    begin(stage, migration(1, restart=RestartPolicy(delay_ns=60 * SECOND_NS)))
-    end(stage, TaskState.FAILED)
+    start(stage, migration(1, restart=RestartPolicy(delay_ns=60 * SECOND_NS)))
+    finish(stage, TaskState.FAILED)
     assert states(stage) == [(1, "running")]
     stage.update(migration(2))
     stage.run()
@@ -174,33 +174,33 @@ def test_task_that_may_have_started_counts_as_running(stage: Stage) -> None:
     stage.settle()
     stage.update(migration(2))
     stage.run()
-    assert at_work(stage) == [(1, 0)]
+    assert running_slots(stage) == [(1, 0)]
 
 
 def test_failed_task_is_not_retried_while_newer_run_waits(stage: Stage) -> None:
     """This holds even with no restart delay and with other tasks of the run still running."""
-    begin(stage, migration(1, replicas=2, restart=RestartPolicy(delay_ns=0)))
+    start(stage, migration(1, replicas=2, restart=RestartPolicy(delay_ns=0)))
     stage.update(migration(2))
     stage.run()
-    end(stage, TaskState.FAILED, slot=0)
-    assert at_work(stage) == [(1, 1)]
-    end(stage)
+    finish(stage, TaskState.FAILED, slot=0)
+    assert running_slots(stage) == [(1, 1)]
+    finish(stage)
     assert states(stage) == [(1, "failed"), (2, "running")]
     assert (runs(stage)[0].completed, runs(stage)[0].exit_code) == (1, 1)
 
 
 def test_all_slots_of_run_finish_before_next_run(stage: Stage) -> None:
-    begin(stage, migration(1, replicas=3, max_concurrent=1))
+    start(stage, migration(1, replicas=3, max_concurrent=1))
     stage.update(migration(2))
     stage.run()
     for slot in range(3):
-        assert at_work(stage) == [(1, slot)]
-        end(stage)
+        assert running_slots(stage) == [(1, slot)]
+        finish(stage)
     assert states(stage) == [(1, "complete"), (2, "running")]
 
 
 def test_stopping_tasks_manually_lets_next_run_start(stage: Stage) -> None:
-    begin(stage, migration(1, replicas=2))
+    start(stage, migration(1, replicas=2))
     stage.update(migration(2))
     stage.run()
     for task in stage.tasks():
@@ -214,13 +214,13 @@ def test_stopping_tasks_manually_lets_next_run_start(stage: Stage) -> None:
 
 
 def test_lost_task_is_replaced_after_fencing(stage: Stage) -> None:
-    old = begin(stage, migration(1))
+    old = start(stage, migration(1))
     stage.mark_down(str(old.node_id))
     stage.run()
     stage.advance(3600.0)
     stage.run()
-    assert at_work(stage) == [(1, 0)]
-    is_certain(stage, str(old.node_id))
+    assert running_slots(stage) == [(1, 0)]
+    fence(stage, str(old.node_id))
     [new] = [task for task in stage.tasks() if task.id != old.id]
     assert new.status.state is TaskState.RUNNING
     assert states(stage) == [(1, "running")]
@@ -228,7 +228,7 @@ def test_lost_task_is_replaced_after_fencing(stage: Stage) -> None:
 
 def test_newer_spec_waits_for_lost_task(stage: Stage) -> None:
     """The new run must not overlap the lost task, and the node's return does not stop that task."""
-    old = begin(stage, migration(1))
+    old = start(stage, migration(1))
     stage.mark_down(str(old.node_id))
     stage.run()
     stage.update(migration(2, replicas=3))
@@ -239,12 +239,12 @@ def test_newer_spec_waits_for_lost_task(stage: Stage) -> None:
     assert states(stage) == [(1, "running"), (2, "waiting")]
     stage.register(str(old.node_id))
     stage.run()
-    assert at_work(stage) == [(1, 0)]
+    assert running_slots(stage) == [(1, 0)]
     stage.mark_down(str(old.node_id))
     stage.run()
-    is_certain(stage, str(old.node_id))
+    fence(stage, str(old.node_id))
     assert states(stage) == [(1, "replaced"), (2, "running")]
-    assert [run for run, _ in at_work(stage) if run == 2] == [2, 2, 2]
+    assert [run for run, _ in running_slots(stage) if run == 2] == [2, 2, 2]
 
 
 def test_newer_run_waits_for_tasks_of_replaced_run_to_stop(stage: Stage) -> None:
@@ -258,42 +258,42 @@ def test_newer_run_waits_for_tasks_of_replaced_run_to_stop(stage: Stage) -> None
     stage.run()
     assert states(stage) == [(1, "replaced"), (2, "waiting")]
     assert runs(stage)[1].message == "web.0 of run 1 has not stopped"
-    is_certain(stage, str(old.node_id))
+    fence(stage, str(old.node_id))
     assert states(stage) == [(1, "replaced"), (2, "running")]
 
 
 def test_node_cannot_be_removed_before_fencing(stage: Stage) -> None:
-    old = begin(stage, migration(1))
+    old = start(stage, migration(1))
     stage.mark_down(str(old.node_id))
     stage.run()
     with pytest.raises(CallError, match="may still be running exclusive task"):
         stage.remove_node(str(old.node_id))
-    is_certain(stage, str(old.node_id))
+    fence(stage, str(old.node_id))
     stage.remove_node(str(old.node_id))
     stage.run()
-    assert len(at_work(stage)) == 1
+    assert len(running_slots(stage)) == 1
 
 
 def test_drained_task_is_replaced_only_after_it_stops(stage: Stage) -> None:
-    old = begin(stage, migration(1))
+    old = start(stage, migration(1))
     stage.set_availability(str(old.node_id), Availability.DRAIN, job_deadline_s=0.0)
     stage.settle()
-    assert at_work(stage) == [(1, 0)]
+    assert running_slots(stage) == [(1, 0)]
     stage.run()
     assert [task.node_id != old.node_id for task in stage.tasks() if not task.is_terminal] == [True]
 
 
 def test_new_leader_preserves_run_order(stage: Stage) -> None:
-    begin(stage, migration(1))
+    start(stage, migration(1))
     stage.update(migration(2))
     for _ in range(3):
         stage.lead()
         stage.run()
         assert states(stage) == [(1, "running"), (2, "waiting")]
-    end(stage)
+    finish(stage)
     stage.lead()
     stage.run()
-    assert at_work(stage) == [(2, 0)]
+    assert running_slots(stage) == [(2, 0)]
 
 
 # Global jobs
@@ -301,25 +301,25 @@ def test_new_leader_preserves_run_order(stage: Stage) -> None:
 
 def test_global_job_waits_for_all_nodes(stage: Stage) -> None:
     mode = ServiceMode.GLOBAL_JOB
-    begin(stage, migration(1, mode=mode))
+    start(stage, migration(1, mode=mode))
     stage.update(migration(2, mode=mode))
     stage.run()
-    end(stage, slot=0)
-    assert at_work(stage) == [(1, 1)]
+    finish(stage, slot=0)
+    assert running_slots(stage) == [(1, 1)]
     stage.mark_down("n2")
     stage.advance(700.0)
     stage.run()
     assert states(stage) == [(1, "running"), (2, "waiting")]
-    is_certain(stage, "n2")
+    fence(stage, "n2")
     assert states(stage) == [(1, "failed"), (2, "running")]
 
 
 def test_global_job_times_out_waiting_for_lost_node(stage: Stage) -> None:
-    begin(stage, migration(1, mode=ServiceMode.GLOBAL_JOB))
+    start(stage, migration(1, mode=ServiceMode.GLOBAL_JOB))
     stage.mark_down("n2")
     stage.run()
-    end(stage, slot=0)
-    is_certain(stage, "n2")
+    finish(stage, slot=0)
+    fence(stage, "n2")
     stage.advance(570.0)
     stage.run()
     assert states(stage) == [(1, "running")]
@@ -331,18 +331,18 @@ def test_global_job_times_out_waiting_for_lost_node(stage: Stage) -> None:
 # Status output
 
 
-def why(of: Stage) -> str:
+def why(stage: Stage) -> str:
     """Return the output of `skep service why`."""
-    view = service_view(of.store.tables, of.service())
-    nodes = tuple(of.store.tables.all(Node))
+    view = service_view(stage.store.tables, stage.service())
+    nodes = tuple(stage.store.tables.all(Node))
     diagnosis_input = DiagnosisInput(
-        view=view, tasks=of.tasks(), nodes=nodes, now_ns=of.store.wall_ns
+        view=view, tasks=stage.tasks(), nodes=nodes, now_ns=stage.store.wall_ns
     )
     return "\n".join(lines(diagnose(diagnosis_input)))
 
 
 def test_waiting_run_reports_blocker_and_how_to_abort_it(stage: Stage) -> None:
-    old = begin(stage, migration(1))
+    old = start(stage, migration(1))
     stage.update(migration(2))
     stage.run()
     stage.advance(300.0)
@@ -355,12 +355,12 @@ def test_waiting_run_reports_blocker_and_how_to_abort_it(stage: Stage) -> None:
         "running for 5 min; the next run starts when it finishes, because runs of this job must "
         f"not overlap\n         -> to abort it: skep service restart -d {old.id[:12]}"
     )
-    end(stage)
+    finish(stage)
     assert status_line(service_view(stage.store.tables, stage.service())) == ("busy", "Running")
 
 
 def test_waiting_run_reports_when_lost_task_will_be_fenced(stage: Stage) -> None:
-    old = begin(stage, migration(1))
+    old = start(stage, migration(1))
     stage.mark_down(str(old.node_id))
     stage.run()
     stage.update(migration(2))

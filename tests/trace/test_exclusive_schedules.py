@@ -11,7 +11,7 @@ from skep.domain.spec.service import RestartPolicy
 from skep.errors import Rejected
 from tests.trace.support.events import stage
 from tests.trace.support.stage import Stage
-from tests.trace.test_exclusive_jobs import at_work, begin, end, migration, states
+from tests.trace.test_exclusive_jobs import finish, migration, running_slots, start, states
 
 __all__ = ["stage"]
 
@@ -25,7 +25,7 @@ def test_overlap_policy_decides_whether_next_run_replaces_active_run(
     for seconds in (40.0, 60.0):
         stage.advance(seconds)
         stage.run()
-    assert at_work(stage) == [(run, 0), (run, 1)]
+    assert running_slots(stage) == [(run, 0), (run, 1)]
 
 
 def test_exclusive_job_rejects_overlap_allow(stage: Stage) -> None:
@@ -46,7 +46,7 @@ def test_new_spec_of_scheduled_job_waits_for_schedule(stage: Stage) -> None:
     assert states(stage) == [(1, "running")]
     stage.run_job()
     stage.run()
-    end(stage)
+    finish(stage)
     assert states(stage) == [(1, "complete"), (2, "running")]
 
 
@@ -55,7 +55,7 @@ def test_forced_update_replaces_failing_run_with_single_run(stage: Stage) -> Non
     stage.create(migration(1, schedule=schedule, restart=restart))
     stage.run_job()
     stage.run()
-    end(stage, TaskState.FAILED)
+    finish(stage, TaskState.FAILED)
     stage.update(migration(2, schedule=schedule, restart=restart, force_update=1))
     stage.run()
     assert states(stage) == [(1, "replaced"), (2, "running")]
@@ -63,10 +63,10 @@ def test_forced_update_replaces_failing_run_with_single_run(stage: Stage) -> Non
 
 def test_waiting_manual_run_survives_change_that_keeps_tasks(stage: Stage) -> None:
     """The waiting run was requested manually; it was not caused by a spec change."""
-    begin(stage, migration(1))
+    start(stage, migration(1))
     stage.run_job()
     stage.update(migration(1, replicas=2))
     stage.run()
     assert states(stage) == [(1, "running"), (1, "waiting")]
-    end(stage)
-    assert at_work(stage) == [(2, 0), (2, 1)]
+    finish(stage)
+    assert running_slots(stage) == [(2, 0), (2, 1)]

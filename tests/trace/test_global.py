@@ -30,7 +30,7 @@ from skep.explain.state import problems, status_line
 from skep.manager.orchestrator.core.slots import is_running
 from skep.manager.resources.core.status import service_view
 from tests.trace.support.events import assert_events, stage, status_of
-from tests.trace.support.stage import Behaviour, Stage, spec
+from tests.trace.support.stage import Behavior, Stage, spec
 
 __all__ = ["stage"]
 
@@ -38,18 +38,18 @@ ON_SSD = Placement(constraints=("node.labels.disk == ssd",))
 START_FIRST = UpdatePolicy(order=UpdateOrder.START_FIRST)
 
 
-def everywhere(**changes: Any) -> ServiceSpec:
+def global_spec(**changes: Any) -> ServiceSpec:
     return spec(mode=ServiceMode.GLOBAL, **changes)
 
 
-def started(stage: Stage, **changes: Any) -> None:
-    stage.create(everywhere(**changes))
+def start_service(stage: Stage, **changes: Any) -> None:
+    stage.create(global_spec(**changes))
     stage.run()
     stage.events()
 
 
 def test_every_node_gets_one_task_including_new_nodes(stage: Stage) -> None:
-    stage.create(everywhere())
+    stage.create(global_spec())
     stage.run()
     assert_events(
         stage,
@@ -75,7 +75,7 @@ def test_every_node_gets_one_task_including_new_nodes(stage: Stage) -> None:
 
 
 def test_drained_node_loses_task_until_reactivated(stage: Stage) -> None:
-    started(stage)
+    start_service(stage)
     stage.set_availability("n1", Availability.DRAIN)
     stage.run()
     stage.set_availability("n1", Availability.ACTIVE)
@@ -97,7 +97,7 @@ def test_drained_node_loses_task_until_reactivated(stage: Stage) -> None:
 
 def test_paused_node_keeps_its_task_but_gets_no_new_one(stage: Stage) -> None:
     stage.set_availability("n2", Availability.PAUSE)
-    started(stage)
+    start_service(stage)
     stage.set_availability("n1", Availability.PAUSE)
     stage.run()
     assert_events(
@@ -139,7 +139,7 @@ def test_paused_node_keeps_its_task_but_gets_no_new_one(stage: Stage) -> None:
 
 def test_node_labels_determine_placement(stage: Stage) -> None:
     stage.label("n1", disk="ssd")
-    started(stage, placement=ON_SSD)
+    start_service(stage, placement=ON_SSD)
     stage.label("n1")
     stage.label("n2", disk="ssd")
     stage.run()
@@ -165,7 +165,7 @@ def test_node_labels_determine_placement(stage: Stage) -> None:
 
 
 def test_lost_node_keeps_task_when_it_returns(stage: Stage) -> None:
-    started(stage)
+    start_service(stage)
     stage.mark_down("n1")
     stage.run()
     assert_events(
@@ -180,8 +180,8 @@ def test_lost_node_keeps_task_when_it_returns(stage: Stage) -> None:
 
 
 def test_a_rebooted_node_gets_a_new_task(stage: Stage) -> None:
-    started(stage)
-    stage.set_lost_nodes("n1")
+    start_service(stage)
+    stage.kill_node("n1")
     stage.run()
     assert_events(
         stage,
@@ -204,8 +204,8 @@ def test_a_rebooted_node_gets_a_new_task(stage: Stage) -> None:
 
 
 def test_removing_node_removes_its_slot(stage: Stage) -> None:
-    started(stage)
-    stage.set_lost_nodes("n1")
+    start_service(stage)
+    stage.kill_node("n1")
     stage.run()
     stage.remove_node("n1")
     stage.run()
@@ -230,14 +230,14 @@ ON_ENCRYPTED = (NetworkUse(network="private"),)
 
 def with_encrypted_network(stage: Stage) -> None:
     """Create an encrypted network, and a third node that is the only one to support it."""
-    stage.register("n3", notes=WIREGUARD)
+    stage.register("n3", attributes=WIREGUARD)
     stage.create_network(NetworkSpec(name="private", is_encrypted=True))
     stage.run()
 
 
 def test_encrypted_network_limits_tasks_to_supporting_nodes(stage: Stage) -> None:
     with_encrypted_network(stage)
-    stage.create(everywhere(networks=ON_ENCRYPTED))
+    stage.create(global_spec(networks=ON_ENCRYPTED))
     stage.run()
     assert_events(
         stage,
@@ -247,7 +247,7 @@ def test_encrypted_network_limits_tasks_to_supporting_nodes(stage: Stage) -> Non
         0.0 web.n3a running
         """,
     )
-    stage.register("n1", notes=WIREGUARD)
+    stage.register("n1", attributes=WIREGUARD)
     stage.run()
     assert_events(
         stage,
@@ -263,8 +263,8 @@ def test_update_to_encrypted_network_removes_tasks_from_unsupported_nodes(
     stage: Stage,
 ) -> None:
     with_encrypted_network(stage)
-    started(stage)
-    stage.update(everywhere(networks=ON_ENCRYPTED))
+    start_service(stage)
+    stage.update(global_spec(networks=ON_ENCRYPTED))
     for _ in range(3):
         stage.run()
         stage.advance(5)
@@ -279,7 +279,7 @@ def test_pending_task_is_removed_when_node_loses_encryption_support(
     stage: Stage,
 ) -> None:
     with_encrypted_network(stage)
-    stage.create(everywhere(networks=ON_ENCRYPTED))
+    stage.create(global_spec(networks=ON_ENCRYPTED))
     stage.step("orchestrator")
     stage.register("n3")
     stage.run()
@@ -296,7 +296,7 @@ def test_global_job_runs_only_on_nodes_that_support_its_networks(stage: Stage) -
 def test_service_without_eligible_node_reports_reason(stage: Stage) -> None:
     with_encrypted_network(stage)
     stage.register("n3")
-    stage.create(everywhere(networks=ON_ENCRYPTED))
+    stage.create(global_spec(networks=ON_ENCRYPTED))
     stage.run()
     assert stage.tasks() == []
     view = service_view(stage.store.tables, stage.service())
@@ -304,9 +304,9 @@ def test_service_without_eligible_node_reports_reason(stage: Stage) -> None:
 
 
 def test_paused_update_reports_that_old_spec_has_no_eligible_node(stage: Stage) -> None:
-    stage.create(everywhere(placement=ON_SSD))
+    stage.create(global_spec(placement=ON_SSD))
     stage.run()
-    stage.update(everywhere(image="v2", restart=RestartPolicy(condition=RestartCondition.NONE)))
+    stage.update(global_spec(image="v2", restart=RestartPolicy(condition=RestartCondition.NONE)))
     stage.run()
     stage.fail("web.n1")
     stage.fail("web.n2")
@@ -318,7 +318,7 @@ def test_paused_update_reports_that_old_spec_has_no_eligible_node(stage: Stage) 
 
 def test_status_is_computed_while_only_node_returns_with_removed_task(stage: Stage) -> None:
     stage.label("n1", disk="ssd")
-    started(stage, placement=ON_SSD)
+    start_service(stage, placement=ON_SSD)
     stage.mark_down("n1")
     stage.settle()
     stage.remove_task("web.n1")
@@ -334,8 +334,8 @@ def test_status_is_computed_while_only_node_returns_with_removed_task(stage: Sta
 
 
 def test_update_respects_parallelism_but_new_node_starts_immediately(stage: Stage) -> None:
-    started(stage)
-    stage.update(everywhere(image="v2", update=UpdatePolicy(delay_ns=10 * SECOND_NS)))
+    start_service(stage)
+    stage.update(global_spec(image="v2", update=UpdatePolicy(delay_ns=10 * SECOND_NS)))
     stage.run()
     stage.register("n3")
     stage.run()
@@ -381,9 +381,9 @@ def test_update_respects_parallelism_but_new_node_starts_immediately(stage: Stag
 def test_update_skips_lost_node_until_it_returns(
     stage: Stage,
 ) -> None:
-    started(stage)
+    start_service(stage)
     stage.mark_down("n1")
-    stage.update(everywhere(image="v2"))
+    stage.update(global_spec(image="v2"))
     stage.run()
     stage.advance(5)
     stage.run()
@@ -418,10 +418,10 @@ def test_update_skips_lost_node_until_it_returns(
 
 
 def test_a_node_lost_during_an_update_is_not_a_failure(stage: Stage) -> None:
-    started(stage)
-    stage.update(everywhere(image="v2", update=UpdatePolicy(monitor_ns=0)))
+    start_service(stage)
+    stage.update(global_spec(image="v2", update=UpdatePolicy(monitor_ns=0)))
     stage.settle()
-    stage.set_lost_nodes("n1")
+    stage.kill_node("n1")
     stage.run()
     stage.advance(400)
     stage.run()
@@ -457,9 +457,9 @@ def test_a_node_lost_during_an_update_is_not_a_failure(stage: Stage) -> None:
 
 
 def test_update_skips_paused_node_until_it_is_active(stage: Stage) -> None:
-    started(stage)
+    start_service(stage)
     stage.set_availability("n1", Availability.PAUSE)
-    stage.update(everywhere(image="v2"))
+    stage.update(global_spec(image="v2"))
     stage.run()
     stage.advance(5)
     stage.run()
@@ -498,8 +498,8 @@ def test_update_skips_paused_node_until_it_is_active(stage: Stage) -> None:
 
 def test_task_with_host_port_stops_before_replacement_starts(stage: Stage) -> None:
     port = Port(target=80, published=8080, mode=PortMode.HOST)
-    started(stage, ports=(port,))
-    stage.update(everywhere(image="v2", ports=(port,), update=START_FIRST))
+    start_service(stage, ports=(port,))
+    stage.update(global_spec(image="v2", ports=(port,), update=START_FIRST))
     stage.run()
     stage.advance(5)
     stage.run()
@@ -526,8 +526,8 @@ def test_task_with_host_port_stops_before_replacement_starts(stage: Stage) -> No
 
 
 def test_start_first_briefly_runs_two_tasks_on_node(stage: Stage) -> None:
-    started(stage)
-    stage.update(everywhere(image="v2", update=START_FIRST))
+    start_service(stage)
+    stage.update(global_spec(image="v2", update=START_FIRST))
     stage.run()
     stage.advance(5)
     stage.run()
@@ -550,8 +550,10 @@ def test_start_first_briefly_runs_two_tasks_on_node(stage: Stage) -> None:
 
 
 def test_a_bad_release_is_rolled_back_on_the_first_node(stage: Stage) -> None:
-    started(stage)
-    stage.update(everywhere(image="v2", update=UpdatePolicy(failure_action=FailureAction.ROLLBACK)))
+    start_service(stage)
+    stage.update(
+        global_spec(image="v2", update=UpdatePolicy(failure_action=FailureAction.ROLLBACK))
+    )
     stage.settle()
     stage.fail("web.n1")
     stage.run()
@@ -568,8 +570,8 @@ def test_a_bad_release_is_rolled_back_on_the_first_node(stage: Stage) -> None:
 
 def test_nodes_excluded_by_new_spec_lose_task_during_rollout(stage: Stage) -> None:
     stage.label("n2", disk="ssd")
-    started(stage)
-    stage.update(everywhere(image="v2", placement=ON_SSD))
+    start_service(stage)
+    stage.update(global_spec(image="v2", placement=ON_SSD))
     stage.run()
     stage.advance(5)
     stage.run()
@@ -593,7 +595,7 @@ def test_nodes_excluded_by_new_spec_lose_task_during_rollout(stage: Stage) -> No
 
 
 def test_a_completed_task_is_not_repeated_when_its_node_returns(stage: Stage) -> None:
-    started(stage, restart=RestartPolicy(condition=RestartCondition.ON_FAILURE))
+    start_service(stage, restart=RestartPolicy(condition=RestartCondition.ON_FAILURE))
     stage.fail("web.n1", TaskState.COMPLETE)
     stage.run()
     stage.set_availability("n1", Availability.DRAIN)
@@ -617,7 +619,7 @@ def test_a_global_service_converges_on_the_available_nodes(stage: Stage) -> None
         return view.running, view.desired, view.is_converged
 
     stage.register("n3")
-    stage.create(everywhere())
+    stage.create(global_spec())
     assert counts() == (0, 3, False)
     stage.run()
     assert counts() == (3, 3, True)
@@ -625,7 +627,7 @@ def test_a_global_service_converges_on_the_available_nodes(stage: Stage) -> None
     stage.settle()
     assert counts() == (2, 2, True)
     stage.set_availability("n2", Availability.PAUSE)
-    stage.update(everywhere(image="v2"))
+    stage.update(global_spec(image="v2"))
     stage.run()
     stage.advance(5)
     # The paused node's old task keeps running.
@@ -652,7 +654,7 @@ SMALL, LARGE = (Resources(memory_bytes=gib * GIB) for gib in (1, 4))
 TWO_AT_ONCE = UpdatePolicy(parallelism=2, failure_action=FailureAction.ROLLBACK)
 
 
-def beside_a_large_service(*, on: str = "n1") -> Stage:
+def stage_with_large_service(*, on: str = "n1") -> Stage:
     """Return a cluster of three 8 GiB nodes, one of which has only 2 GiB free."""
     stage = Stage()
     for name in ("n1", "n2", "n3"):
@@ -663,13 +665,13 @@ def beside_a_large_service(*, on: str = "n1") -> Stage:
     return stage
 
 
-def rest(stage: Stage, seconds: float) -> None:
+def run_for(stage: Stage, seconds: float) -> None:
     for _ in range(int(seconds)):
         stage.run()
         stage.advance(1.0)
 
 
-def has(stage: Stage) -> dict[str, int]:
+def running_revisions(stage: Stage) -> dict[str, int]:
     """Return the revision that is running on each node."""
     running = (task for task in stage.tasks() if is_running(task))
     return {str(task.node_id): task.revision for task in running}
@@ -681,43 +683,43 @@ def has(stage: Stage) -> dict[str, int]:
 def test_full_node_does_not_block_update_of_other_nodes(
     on: str, order: UpdateOrder, policy: UpdatePolicy
 ) -> None:
-    stage = beside_a_large_service(on=on)
-    stage.create(everywhere(reservations=SMALL))
+    stage = stage_with_large_service(on=on)
+    stage.create(global_spec(reservations=SMALL))
     stage.run()
-    stage.update(everywhere(reservations=LARGE, update=replace(policy, order=order)))
-    rest(stage, 30)
+    stage.update(global_spec(reservations=LARGE, update=replace(policy, order=order)))
+    run_for(stage, 30)
     updated = {"n1": 2, "n2": 2, "n3": 2}
-    assert has(stage) == updated | {on: 1}
+    assert running_revisions(stage) == updated | {on: 1}
     assert status_of(stage).state is UpdateState.COMPLETED
     view = service_view(stage.store.tables, stage.service())
     assert (view.running, view.desired, view.is_converged) == (3, 3, True)
     problem = f"not yet applied on {on}: no suitable node (insufficient resources on 1 node)"
     assert status_line(view) == ("good", f"Converged: {problem}")
-    rest(stage, 600)
+    run_for(stage, 600)
     assert status_of(stage).state is UpdateState.COMPLETED
     # The node is updated once it has capacity.
     stage.remove("db")
-    rest(stage, 30)
-    assert has(stage) == updated
+    run_for(stage, 30)
+    assert running_revisions(stage) == updated
     assert not service_view(stage.store.tables, stage.service()).problems
 
 
 def test_update_that_fits_on_no_node_fails() -> None:
-    stage = beside_a_large_service()
-    stage.create(everywhere(reservations=SMALL))
+    stage = stage_with_large_service()
+    stage.create(global_spec(reservations=SMALL))
     stage.run()
     huge = Resources(memory_bytes=9 * GIB)
-    stage.update(everywhere(reservations=huge, update=TWO_AT_ONCE))
-    rest(stage, 290)
+    stage.update(global_spec(reservations=huge, update=TWO_AT_ONCE))
+    run_for(stage, 290)
     assert status_of(stage).state is UpdateState.UPDATING
-    rest(stage, 30)
+    run_for(stage, 30)
     assert status_of(stage).state is UpdateState.ROLLBACK_COMPLETED
-    assert has(stage) == {"n1": 1, "n2": 1, "n3": 1}
+    assert running_revisions(stage) == {"n1": 1, "n2": 1, "n3": 1}
 
 
 def test_new_service_converges_despite_one_full_node() -> None:
-    stage = beside_a_large_service()
-    stage.create(everywhere(reservations=LARGE))
+    stage = stage_with_large_service()
+    stage.create(global_spec(reservations=LARGE))
     stage.run()
     view = service_view(stage.store.tables, stage.service())
     assert (view.running, view.desired, view.is_converged) == (2, 2, True)
@@ -726,7 +728,7 @@ def test_new_service_converges_despite_one_full_node() -> None:
 
 
 def test_new_service_does_not_converge_if_all_nodes_are_full(stage: Stage) -> None:
-    stage.create(everywhere(reservations=Resources(memory_bytes=9 * GIB)))
+    stage.create(global_spec(reservations=Resources(memory_bytes=9 * GIB)))
     stage.run()
     view = service_view(stage.store.tables, stage.service())
     assert (view.running, view.desired, view.is_converged) == (0, 2, False)
@@ -739,19 +741,19 @@ def test_host_port_conflict_on_one_node_does_not_block_others() -> None:
     port = Port(target=80, published=8080, mode=PortMode.HOST)
     placement = Placement(constraints=("node.hostname == n1",))
     stage.create(spec("db", ports=(port,), placement=placement))
-    stage.create(everywhere())
+    stage.create(global_spec())
     stage.run()
-    stage.update(everywhere(ports=(port,)))
-    rest(stage, 30)
-    assert has(stage) == {"n1": 1, "n2": 2, "n3": 2}
+    stage.update(global_spec(ports=(port,)))
+    run_for(stage, 30)
+    assert running_revisions(stage) == {"n1": 1, "n2": 2, "n3": 2}
     assert status_of(stage).state is UpdateState.COMPLETED
 
 
 def test_full_node_does_not_block_job_on_other_nodes() -> None:
-    stage = beside_a_large_service()
+    stage = stage_with_large_service()
     stage.create(spec(mode=ServiceMode.GLOBAL_JOB, reservations=LARGE))
     stage.run()
-    assert has(stage) == {"n2": 1, "n3": 1}
+    assert running_revisions(stage) == {"n2": 1, "n3": 1}
     assert not service_view(stage.store.tables, stage.service()).is_converged
     for task in stage.tasks():
         if task.node_id is not None:
@@ -763,13 +765,13 @@ def test_full_node_does_not_block_job_on_other_nodes() -> None:
     assert [problem.nodes for problem in view.problems] == [("n1",)]
     stage.remove("db")
     stage.run()
-    assert has(stage) == {"n1": 1}
+    assert running_revisions(stage) == {"n1": 1}
 
 
 # Nodes that cannot start the new version
 
 
-def lacks(*nodes: str) -> Behaviour:
+def rejecting_on(*nodes: str) -> Behavior:
     """Return a behavior in which these nodes reject later revisions, as if a device were
     missing.
     """
@@ -781,7 +783,7 @@ def lacks(*nodes: str) -> Behaviour:
     return behave
 
 
-def rest_with(stage: Stage, seconds: float, behave: Behaviour) -> None:
+def run_with(stage: Stage, seconds: float, behave: Behavior) -> None:
     for _ in range(int(seconds)):
         stage.settle()
         while stage.work(behave):
@@ -795,32 +797,34 @@ def test_node_that_rejects_update_does_not_block_other_nodes(
     stage: Stage, node: str, policy: UpdatePolicy
 ) -> None:
     stage.register("n3")
-    started(stage)
-    stage.update(everywhere(image="v2", update=policy))
-    rest_with(stage, 60, lacks(node))
-    assert has(stage) == {"n1": 2, "n2": 2, "n3": 2} | {node: 1}
+    start_service(stage)
+    stage.update(global_spec(image="v2", update=policy))
+    run_with(stage, 60, rejecting_on(node))
+    assert running_revisions(stage) == {"n1": 2, "n2": 2, "n3": 2} | {node: 1}
     assert status_of(stage).state is UpdateState.COMPLETED
     view = service_view(stage.store.tables, stage.service())
     assert status_line(view) == ("good", f"Converged: not yet applied on {node}: exit 1")
     # The node retries.
-    rest(stage, 60)
-    assert has(stage) == {"n1": 2, "n2": 2, "n3": 2}
+    run_for(stage, 60)
+    assert running_revisions(stage) == {"n1": 2, "n2": 2, "n3": 2}
     assert status_line(service_view(stage.store.tables, stage.service())) == ("good", "Converged")
 
 
 def test_update_fails_when_two_nodes_reject_it(stage: Stage) -> None:
     stage.register("n3")
-    started(stage)
-    stage.update(everywhere(image="v2", update=UpdatePolicy(failure_action=FailureAction.ROLLBACK)))
-    rest_with(stage, 20, lacks("n1", "n2", "n3"))
+    start_service(stage)
+    stage.update(
+        global_spec(image="v2", update=UpdatePolicy(failure_action=FailureAction.ROLLBACK))
+    )
+    run_with(stage, 20, rejecting_on("n1", "n2", "n3"))
     assert status_of(stage).state is UpdateState.ROLLBACK_COMPLETED
-    assert has(stage) == {"n1": 1, "n2": 1, "n3": 1}
+    assert running_revisions(stage) == {"n1": 1, "n2": 1, "n3": 1}
 
 
 def test_update_pauses_when_only_node_rejects_it() -> None:
     stage = Stage()
     stage.register("n1")
-    started(stage)
-    stage.update(everywhere(image="v2"))
-    rest_with(stage, 5, lacks("n1"))
+    start_service(stage)
+    stage.update(global_spec(image="v2"))
+    run_with(stage, 5, rejecting_on("n1"))
     assert status_of(stage).state is UpdateState.PAUSED

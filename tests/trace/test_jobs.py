@@ -30,31 +30,31 @@ def job(replicas: int = 1, **changes: Any) -> ServiceSpec:
     return spec("web", mode=ServiceMode.REPLICATED_JOB, replicas=replicas, **changes)
 
 
-def up(of: Stage) -> list[str]:
+def running_tasks(stage: Stage) -> list[str]:
     """Return the names of the running tasks, in slot order."""
-    return [task.name for task in of.tasks() if task.status.state is TaskState.RUNNING]
+    return [task.name for task in stage.tasks() if task.status.state is TaskState.RUNNING]
 
 
-def complete(of: Stage, *names: str) -> None:
+def complete(stage: Stage, *names: str) -> None:
     for name in names:
-        of.fail(name, TaskState.COMPLETE)
-    of.run()
+        stage.fail(name, TaskState.COMPLETE)
+    stage.run()
 
 
-def runs_of(of: Stage) -> tuple[Run, ...]:
-    status = of.service().job
+def runs_of(stage: Stage) -> tuple[Run, ...]:
+    status = stage.service().job
     assert status is not None
     return status.runs
 
 
-def last_run(of: Stage) -> tuple[RunState, int]:
-    return runs_of(of)[-1].state, runs_of(of)[-1].completed
+def last_run(stage: Stage) -> tuple[RunState, int]:
+    return runs_of(stage)[-1].state, runs_of(stage)[-1].completed
 
 
 def test_job_runs_until_all_slots_complete(stage: Stage) -> None:
     stage.create(job(3, max_concurrent=2))
     stage.run()
-    assert up(stage) == ["web.0", "web.1"]
+    assert running_tasks(stage) == ["web.0", "web.1"]
     stage.events()
     complete(stage, "web.0")
     complete(stage, "web.1", "web.2")
@@ -86,7 +86,7 @@ def test_permanently_failed_slot_is_not_refilled(stage: Stage) -> None:
     stage.fail("web.0")
     stage.run()
     complete(stage, "web.1")
-    assert up(stage) == ["web.2"]
+    assert running_tasks(stage) == ["web.2"]
     complete(stage, "web.2")
     assert last_run(stage) == (RunState.FAILED, 2)
     [run] = runs_of(stage)
@@ -99,12 +99,12 @@ def test_retries_stop_at_max_attempts(stage: Stage) -> None:
     stage.create(job(1, restart=RestartPolicy(max_attempts=2, delay_ns=SECOND_NS)))
     stage.run()
     for _ in range(3):
-        assert up(stage) == ["web.0"]
+        assert running_tasks(stage) == ["web.0"]
         stage.fail("web.0")
         stage.run()
         stage.advance(30.0)
         stage.run()
-    assert up(stage) == []
+    assert running_tasks(stage) == []
     assert len(stage.tasks()) == 3
     assert last_run(stage) == (RunState.FAILED, 0)
 
@@ -163,7 +163,7 @@ def test_scaling_up_adds_slots_to_active_run(stage: Stage) -> None:
     stage.run()
     stage.update(job(3))
     stage.run()
-    assert up(stage) == ["web.0", "web.1", "web.2"]
+    assert running_tasks(stage) == ["web.0", "web.1", "web.2"]
     assert [run.number for run in runs_of(stage)] == [1]
 
 
@@ -178,7 +178,7 @@ def test_completion_on_lost_node_counts_once(stage: Stage) -> None:
     stage.report(old, TaskState.COMPLETE, is_lost=True)
     stage.register(str(old.node_id))
     stage.run()
-    assert up(stage) == ["web.1"]
+    assert running_tasks(stage) == ["web.1"]
     complete(stage, "web.1")
     assert last_run(stage) == (RunState.COMPLETE, 2)
 
@@ -204,7 +204,7 @@ def test_task_survives_repeated_loss_of_its_node(stage: Stage) -> None:
     for _ in range(3):
         stage.mark_down(str(old.node_id))
         stage.run()
-        assert len(up(stage)) == 2
+        assert len(running_tasks(stage)) == 2
         stage.register(str(old.node_id))
         stage.run()
         assert [task.id for task in stage.tasks() if task.is_wanted] == [old.id]
@@ -316,26 +316,26 @@ def test_job_status_counts_slots(stage: Stage) -> None:
 # Global jobs
 
 
-def everywhere(**changes: Any) -> ServiceSpec:
+def global_job(**changes: Any) -> ServiceSpec:
     return spec("web", mode=ServiceMode.GLOBAL_JOB, **changes)
 
 
-def complete_on(of: Stage, *nodes: str) -> None:
-    for task in of.tasks():
+def complete_on(stage: Stage, *nodes: str) -> None:
+    for task in stage.tasks():
         if task.node_id in nodes and not task.is_terminal:
-            of.report(task, TaskState.COMPLETE)
-    of.run()
+            stage.report(task, TaskState.COMPLETE)
+    stage.run()
 
 
 def test_global_job_runs_once_per_node_including_new_nodes(stage: Stage) -> None:
-    stage.create(everywhere())
+    stage.create(global_job())
     stage.run()
-    assert sorted(up(stage)) == ["web.n1", "web.n2"]
+    assert sorted(running_tasks(stage)) == ["web.n1", "web.n2"]
     complete_on(stage, "n1", "n2")
     assert last_run(stage) == (RunState.COMPLETE, 2)
     stage.register("n3")
     stage.run()
-    assert up(stage) == ["web.n3"]
+    assert running_tasks(stage) == ["web.n3"]
     assert last_run(stage)[0] is RunState.RUNNING
     complete_on(stage, "n3")
     assert last_run(stage) == (RunState.COMPLETE, 3)
@@ -344,7 +344,7 @@ def test_global_job_runs_once_per_node_including_new_nodes(stage: Stage) -> None
 
 def test_global_job_waits_for_first_node() -> None:
     stage = Stage()
-    stage.create(everywhere())
+    stage.create(global_job())
     stage.run()
     assert last_run(stage) == (RunState.RUNNING, 0)
     stage.register("n1")
@@ -354,7 +354,7 @@ def test_global_job_waits_for_first_node() -> None:
 
 
 def test_global_job_retries_stop_at_max_attempts(stage: Stage) -> None:
-    stage.create(everywhere(restart=RestartPolicy(max_attempts=1, delay_ns=0)))
+    stage.create(global_job(restart=RestartPolicy(max_attempts=1, delay_ns=0)))
     stage.run()
     complete_on(stage, "n1")
     for _ in range(2):
@@ -362,18 +362,18 @@ def test_global_job_retries_stop_at_max_attempts(stage: Stage) -> None:
         stage.run()
         stage.advance(30.0)
         stage.run()
-    assert up(stage) == []
+    assert running_tasks(stage) == []
     assert last_run(stage) == (RunState.FAILED, 1)
     assert len(stage.tasks()) == 3
 
 
 def test_global_job_runs_on_drained_node_until_deadline(stage: Stage) -> None:
-    stage.create(everywhere())
+    stage.create(global_job())
     stage.run()
     stage.set_availability("n2", Availability.DRAIN, job_deadline_s=60.0)
     stage.run()
     complete_on(stage, "n1")
-    assert up(stage) == ["web.n2"]
+    assert running_tasks(stage) == ["web.n2"]
     assert last_run(stage)[0] is RunState.RUNNING
     stage.advance(60.0)
     stage.run()
@@ -381,7 +381,7 @@ def test_global_job_runs_on_drained_node_until_deadline(stage: Stage) -> None:
 
 
 def test_global_job_times_out_waiting_for_lost_node(stage: Stage) -> None:
-    stage.create(everywhere())
+    stage.create(global_job())
     stage.run()
     stage.mark_down("n2")
     complete_on(stage, "n1")
@@ -392,7 +392,7 @@ def test_global_job_times_out_waiting_for_lost_node(stage: Stage) -> None:
 
 
 def test_completion_counts_when_lost_node_returns(stage: Stage) -> None:
-    stage.create(everywhere())
+    stage.create(global_job())
     stage.run()
     stage.mark_down("n2")
     stage.run()
@@ -403,17 +403,17 @@ def test_completion_counts_when_lost_node_returns(stage: Stage) -> None:
     assert last_run(stage) == (RunState.COMPLETE, 2)
 
 
-def ended(of: Stage) -> list[Task]:
-    return [task for task in of.tasks() if task.is_terminal]
+def terminal_tasks(stage: Stage) -> list[Task]:
+    return [task for task in stage.tasks() if task.is_terminal]
 
 
 def test_removed_tasks_of_a_run_still_count(stage: Stage) -> None:
     stage.create(job(2, restart=ONCE))
     stage.run()
     complete(stage, "web.0")
-    stage.remove_task(ended(stage)[0].id)
+    stage.remove_task(terminal_tasks(stage)[0].id)
     stage.run()
-    assert up(stage) == ["web.1"]
+    assert running_tasks(stage) == ["web.1"]
     stage.fail("web.1")
     stage.run()
     assert last_run(stage) == (RunState.FAILED, 1)
@@ -424,7 +424,7 @@ def test_a_new_leader_continues_the_run(stage: Stage) -> None:
     for slot in range(5):
         stage.lead()
         stage.run()
-        assert up(stage) == [f"web.{slot}"]
+        assert running_tasks(stage) == [f"web.{slot}"]
         complete(stage, f"web.{slot}")
     assert last_run(stage) == (RunState.COMPLETE, 5)
     assert len(stage.tasks()) == 5

@@ -27,47 +27,47 @@ def migration(version: int, **changes: Any) -> ServiceSpec:
     return spec("web", command=("migrate", str(version)), **changes)
 
 
-def end(of: Stage, state: TaskState = TaskState.COMPLETE) -> None:
+def finish(stage: Stage, state: TaskState = TaskState.COMPLETE) -> None:
     """Finish all running tasks."""
-    for task in of.tasks():
+    for task in stage.tasks():
         if task.status.state is TaskState.RUNNING:
-            of.report(task, state, "" if state is TaskState.COMPLETE else "exit 1")
-    of.run()
+            stage.report(task, state, "" if state is TaskState.COMPLETE else "exit 1")
+    stage.run()
 
 
-def go_back(of: Stage, to: int, *, is_automatic: bool = False) -> Service:
+def roll_back_with_stack(stage: Stage, to: int, *, is_automatic: bool = False) -> Service:
     """Roll the job back to an earlier revision, as a stack rollback does."""
 
     def write(tx: Transaction) -> Service:
-        service = of.service()
+        service = stage.service()
         row = tx.get(Revision, revision_id(service.id, to))
         assert row is not None
         return revisions.roll_back(
             tx, service, row, "its stack", automatic=is_automatic, start_run=is_automatic
         )
 
-    restored = of.store.commit(write)
-    of.run()
+    restored = stage.store.commit(write)
+    stage.run()
     return restored
 
 
-def retry(of: Stage) -> bool:
+def retry(stage: Stage) -> bool:
     """Simulate a deploy without changes, and return whether it starts another run."""
 
     def write(tx: Transaction) -> bool:
-        service = of.service()
+        service = stage.service()
         retried = retry_job(service, tx.now_ns, tx.tasks_of_service(service.id))
         if retried is not None:
             tx.update(retried)
         return retried is not None
 
-    is_retried = of.store.commit(write)
-    of.run()
+    is_retried = stage.store.commit(write)
+    stage.run()
     return is_retried
 
 
-def runs(of: Stage) -> list[tuple[int, RunState]]:
-    status = of.service().job
+def runs(stage: Stage) -> list[tuple[int, RunState]]:
+    status = stage.service().job
     assert status is not None
     return [(run.revision, run.state) for run in status.runs]
 
@@ -79,11 +79,11 @@ COMPLETE, FAILED = RunState.COMPLETE, RunState.FAILED
 def test_stack_rollback_does_not_rerun_old_migration(stage: Stage, is_automatic: bool) -> None:
     stage.create(migration(1))
     stage.run()
-    end(stage)
+    finish(stage)
     stage.update(migration(2))
     stage.run()
-    end(stage, TaskState.FAILED)
-    restored = go_back(stage, 1, is_automatic=is_automatic)
+    finish(stage, TaskState.FAILED)
+    restored = roll_back_with_stack(stage, 1, is_automatic=is_automatic)
     assert restored.spec == migration(1)
     assert runs(stage) == [(1, COMPLETE), (2, FAILED)]
     view = service_view(stage.store.tables, stage.service())
@@ -95,10 +95,10 @@ def test_stack_rollback_does_not_rerun_old_migration(stage: Stage, is_automatic:
 def test_direct_job_rollback_starts_run(stage: Stage) -> None:
     stage.create(migration(1))
     stage.run()
-    end(stage)
+    finish(stage)
     stage.update(migration(2))
     stage.run()
-    end(stage)
+    finish(stage)
     stage.roll_back("web")
     stage.run()
     assert runs(stage) == [(1, COMPLETE), (2, COMPLETE), (1, RunState.RUNNING)]
@@ -107,7 +107,7 @@ def test_direct_job_rollback_starts_run(stage: Stage) -> None:
 def test_change_during_rollback_does_not_start_run(stage: Stage) -> None:
     stage.create(migration(1))
     stage.run()
-    end(stage)
+    finish(stage)
 
     def write(tx: Transaction) -> Service:
         return revisions.change(tx, stage.service(), migration(2), start_run=False)
@@ -125,12 +125,12 @@ def test_running_migration_may_finish_after_rollback_but_is_not_retried(
     for final_state in (TaskState.COMPLETE, TaskState.FAILED):
         stage.create(migration(1, restart=RestartPolicy()))
         stage.run()
-        end(stage)
+        finish(stage)
         stage.update(migration(2, restart=RestartPolicy()))
         stage.run()
-        go_back(stage, 1)
+        roll_back_with_stack(stage, 1)
         assert runs(stage)[-1] == (2, RunState.RUNNING)
-        end(stage, final_state)
+        finish(stage, final_state)
         stage.advance(60.0)
         stage.run()
         assert runs(stage)[-1] == (2, COMPLETE if final_state is TaskState.COMPLETE else FAILED)
@@ -143,12 +143,12 @@ def test_rolled_back_job_remembers_its_completed_run(stage: Stage) -> None:
     """This holds no matter how many releases have failed since."""
     stage.create(migration(1))
     stage.run()
-    end(stage)
+    finish(stage)
     for version in range(2, 30):
         stage.update(migration(version))
         stage.run()
-        end(stage, TaskState.FAILED)
-        go_back(stage, 1)
+        finish(stage, TaskState.FAILED)
+        roll_back_with_stack(stage, 1)
     assert runs(stage)[0] == (1, COMPLETE)
     assert not retry(stage)
 
@@ -156,11 +156,11 @@ def test_rolled_back_job_remembers_its_completed_run(stage: Stage) -> None:
 def test_new_node_does_not_run_abandoned_spec(stage: Stage) -> None:
     stage.create(migration(1, mode=ServiceMode.GLOBAL_JOB))
     stage.run()
-    end(stage)
+    finish(stage)
     stage.update(migration(2, mode=ServiceMode.GLOBAL_JOB))
     stage.run()
-    end(stage, TaskState.FAILED)
-    go_back(stage, 1)
+    finish(stage, TaskState.FAILED)
+    roll_back_with_stack(stage, 1)
     stage.register("n3")
     stage.run()
     assert runs(stage) == [(1, COMPLETE), (2, FAILED)]
@@ -170,10 +170,10 @@ def test_next_deploy_retries_failed_job(stage: Stage) -> None:
     stage.create(migration(1))
     stage.run()
     assert not retry(stage)
-    end(stage, TaskState.FAILED)
+    finish(stage, TaskState.FAILED)
     assert retry(stage)
     assert not retry(stage)
-    end(stage)
+    finish(stage)
     assert runs(stage) == [(1, FAILED), (1, COMPLETE)]
     assert not retry(stage)
 
@@ -183,6 +183,6 @@ def test_deploy_does_not_retry_failed_scheduled_job(stage: Stage) -> None:
     stage.run()
     stage.advance(40.0)
     stage.run()
-    end(stage, TaskState.FAILED)
+    finish(stage, TaskState.FAILED)
     assert runs(stage) == [(1, FAILED)]
     assert not retry(stage)

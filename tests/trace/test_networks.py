@@ -294,7 +294,7 @@ def test_a_full_network_grows_and_its_tasks_keep_their_addresses() -> None:
 
 def test_full_network_grows_once_all_nodes_are_upgraded() -> None:
     stage = stage_with(net())
-    stage.register("n3", notes=())
+    stage.register("n3", attributes=())
     stage.create(on("back", replicas=253))
     stage.run()
     [waiting] = [task for task in stage.tasks() if task.status.state is TaskState.NEW]
@@ -310,8 +310,8 @@ def test_full_network_grows_once_all_nodes_are_upgraded() -> None:
 
 def test_down_node_does_not_block_network_growth() -> None:
     stage = stage_with(net())
-    stage.register("n3", notes=())
-    stage.set_lost_nodes("n3")
+    stage.register("n3", attributes=())
+    stage.kill_node("n3")
     stage.create(on("back", replicas=253))
     stage.run()
     assert {task.status.state for task in stage.tasks()} == {TaskState.RUNNING}
@@ -479,7 +479,7 @@ def test_removing_node_releases_its_address() -> None:
     stage.run()
     assert stage.node("n6").ingress_address == ""
     released = stage.node("n1").ingress_address
-    stage.set_lost_nodes("n1")
+    stage.kill_node("n1")
     stage.remove_node("n1")
     stage.run()
     assert stage.node("n6").ingress_address == released
@@ -512,7 +512,7 @@ def test_network_removal_waits_for_tasks_on_down_node() -> None:
     stage.run()
     lost = stage.task("web.1")
     assert lost.node_id is not None
-    stage.set_lost_nodes(lost.node_id)
+    stage.kill_node(lost.node_id)
     stage.run()
     stage.update(spec())
     for _ in range(3):

@@ -99,7 +99,7 @@ def test_a_removed_service_does_not_wait_for_a_lost_node(stage: Stage) -> None:
         0.0 web.2a forgotten
         """,
     )
-    stage.set_lost_nodes("n1")
+    stage.kill_node("n1")
     stage.run()
     assert_events(
         stage,

@@ -24,7 +24,7 @@ from tests.trace.support.stage import Stage, spec
 __all__ = ["stage"]
 
 
-def once(**changes: Any) -> ServiceSpec:
+def exclusive(**changes: Any) -> ServiceSpec:
     """Return a spec whose tasks stop 10 s after losing the leader, with a 10 s grace period."""
     return spec(stop_after_disconnect_ns=10 * SECOND_NS, **changes)
 
@@ -34,14 +34,14 @@ def silent_for(stage: Stage, node: str, seconds: float) -> None:
     stage.store.commit(lambda tx: mark_fenced_tasks(tx, NodeId(node), seconds, 100))
 
 
-def begin(stage: Stage, of: ServiceSpec) -> None:
-    stage.create(of)
+def start_service(stage: Stage, service_spec: ServiceSpec) -> None:
+    stage.create(service_spec)
     stage.run()
     stage.events()
 
 
 def test_lost_task_is_replaced_after_fencing(stage: Stage) -> None:
-    begin(stage, once())
+    start_service(stage, exclusive())
     stage.mark_down("n1")
     stage.run()
     stage.advance(3600.0)
@@ -70,7 +70,7 @@ def test_lost_task_is_replaced_after_fencing(stage: Stage) -> None:
 
 
 def test_lost_task_is_kept_if_node_returns_in_time(stage: Stage) -> None:
-    begin(stage, once())
+    start_service(stage, exclusive())
     stage.mark_down("n1")
     stage.run()
     stage.register("n1")
@@ -80,10 +80,10 @@ def test_lost_task_is_kept_if_node_returns_in_time(stage: Stage) -> None:
 
 @pytest.mark.parametrize("order", UpdateOrder)
 def test_an_update_waits_for_a_lost_task(stage: Stage, order: UpdateOrder) -> None:
-    begin(stage, once(image="v1", update=UpdatePolicy(order=order)))
+    start_service(stage, exclusive(image="v1", update=UpdatePolicy(order=order)))
     stage.mark_down("n1")
     stage.run()
-    stage.update(once(image="v2", update=UpdatePolicy(order=order)))
+    stage.update(exclusive(image="v2", update=UpdatePolicy(order=order)))
     stage.run()
     stage.advance(60.0)
     stage.run()
@@ -94,14 +94,14 @@ def test_an_update_waits_for_a_lost_task(stage: Stage, order: UpdateOrder) -> No
 
 
 def test_scaling_down_and_up_waits_for_a_lost_task(stage: Stage) -> None:
-    begin(stage, once())
+    start_service(stage, exclusive())
     stage.mark_down("n1")
     stage.run()
-    stage.update(once(replicas=0))
+    stage.update(exclusive(replicas=0))
     stage.run()
-    stage.update(once())
+    stage.update(exclusive())
     stage.run()
-    stage.update(once(image="v2"))
+    stage.update(exclusive(image="v2"))
     stage.run()
     stage.advance(60.0)
     assert "running" not in stage.events()
@@ -111,20 +111,20 @@ def test_scaling_down_and_up_waits_for_a_lost_task(stage: Stage) -> None:
 
 
 def test_service_name_is_released_after_lost_task_is_fenced(stage: Stage) -> None:
-    begin(stage, once())
+    start_service(stage, exclusive())
     stage.mark_down("n1")
     stage.run()
     stage.remove("web")
     stage.run()
     with pytest.raises(CallError, match="still being removed"):
-        stage.create(once())
+        stage.create(exclusive())
     silent_for(stage, "n1", 26.0)
     stage.run()
-    stage.create(once())
+    stage.create(exclusive())
 
 
 def test_node_can_be_removed_after_lost_task_is_fenced(stage: Stage) -> None:
-    begin(stage, once())
+    start_service(stage, exclusive())
     stage.mark_down("n1")
     stage.run()
     with pytest.raises(CallError, match=r"may still be running exclusive task web\.1"):
@@ -134,7 +134,7 @@ def test_node_can_be_removed_after_lost_task_is_fenced(stage: Stage) -> None:
 
 
 def test_drained_task_stops_when_replacement_is_ready(stage: Stage) -> None:
-    begin(stage, once())
+    start_service(stage, exclusive())
     stage.set_availability("n1", Availability.DRAIN)
     stage.run()
     assert_events(
@@ -152,12 +152,14 @@ def test_drained_task_stops_when_replacement_is_ready(stage: Stage) -> None:
     )
 
 
-@pytest.mark.parametrize(("before", "after"), [(once, once), (once, spec), (spec, once)])
+@pytest.mark.parametrize(
+    ("before", "after"), [(exclusive, exclusive), (exclusive, spec), (spec, exclusive)]
+)
 def test_update_is_stop_first_regardless_of_order(
     stage: Stage, before: Callable[..., ServiceSpec], after: Callable[..., ServiceSpec]
 ) -> None:
     policy = UpdatePolicy(order=UpdateOrder.START_FIRST)
-    begin(stage, before(image="v1", update=policy))
+    start_service(stage, before(image="v1", update=policy))
     stage.update(after(image="v2", update=policy))
     stage.run()
     events = stage.events()
@@ -165,7 +167,7 @@ def test_update_is_stop_first_regardless_of_order(
 
 
 def test_task_keeps_running_if_node_of_ready_replacement_is_lost(stage: Stage) -> None:
-    begin(stage, once())
+    start_service(stage, exclusive())
     stage.set_availability("n1", Availability.DRAIN)
     stage.settle()
     new = stage.task("web.1")

@@ -16,7 +16,7 @@ def test_lost_tasks_are_replaced_immediately_without_using_attempt(stage: Stage)
     stage.create(spec(replicas=2, restart=RestartPolicy(max_attempts=1)))
     stage.run()
     stage.events()
-    stage.set_lost_nodes("n1")
+    stage.kill_node("n1")
     stage.run()
     assert_events(
         stage,
@@ -369,7 +369,7 @@ def test_tasks_of_a_removed_node_are_replaced(stage: Stage) -> None:
     stage.create(spec())
     stage.run()
     stage.events()
-    stage.set_lost_nodes("n1")
+    stage.kill_node("n1")
     stage.remove_node("n1")
     stage.run()
     assert_events(
@@ -395,7 +395,7 @@ def test_new_task_waits_for_predecessor_of_lost_task(stage: Stage) -> None:
     stage.settle()
     stage.register("n3")
     stage.events()
-    stage.set_lost_nodes("n2")
+    stage.kill_node("n2")
     stage.settle()
     assert_events(
         stage,

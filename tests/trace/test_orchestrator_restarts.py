@@ -245,17 +245,17 @@ def test_rejected_tasks_are_retried_with_backoff(stage: Stage, delay_s: int, att
     assert len(tried) == attempts
 
 
-def state(of: Stage) -> str:
-    return status_line(service_view(of.store.tables, of.service()))[1]
+def state(stage: Stage) -> str:
+    return status_line(service_view(stage.store.tables, stage.service()))[1]
 
 
-def live(of: Stage, seconds: float, end: TaskState = TaskState.FAILED) -> None:
+def run_then_exit(stage: Stage, seconds: float, final_state: TaskState = TaskState.FAILED) -> None:
     """Let the task run for `seconds` and exit, then wait for its replacement to start."""
-    of.advance(seconds)
-    of.fail("web.1", end)
-    of.run()
-    of.advance(31.0)
-    of.run()
+    stage.advance(seconds)
+    stage.fail("web.1", final_state)
+    stage.run()
+    stage.advance(31.0)
+    stage.run()
 
 
 @pytest.mark.parametrize("life_s", [0.5, 4.0, 60.0])
@@ -264,10 +264,10 @@ def test_service_in_crash_loop_is_not_converged(stage: Stage, life_s: float) -> 
     stage.create(spec())
     stage.run()
     for _ in range(2):
-        live(stage, life_s)
+        run_then_exit(stage, life_s)
         assert state(stage) == "Converged"
     for restarts in (3, 4, 5, 6, 7):
-        live(stage, life_s)
+        run_then_exit(stage, life_s)
         assert state(stage) == f"Converging: web.1: exit 1, restarted {restarts} times"
     stage.lead()
     stage.advance(max(2 * life_s, 5.0) - 1.0)
@@ -280,7 +280,7 @@ def test_repeated_clean_exits_count_as_crash_loop(stage: Stage) -> None:
     stage.create(spec())
     stage.run()
     for _ in range(3):
-        live(stage, 3.0, TaskState.COMPLETE)
+        run_then_exit(stage, 3.0, TaskState.COMPLETE)
     assert state(stage) == "Converging: web.1: exited unexpectedly (exit code 0), restarted 3 times"
 
 
@@ -288,12 +288,12 @@ def test_crash_loop_is_detected_without_task_history(stage: Stage) -> None:
     stage.create(spec())
     stage.run()
     for _ in range(3):
-        live(stage, 3.0)
+        run_then_exit(stage, 3.0)
     for task in stage.tasks()[:-1]:
         stage.remove_task(task.id)
     stage.run()
     assert len(stage.tasks()) == 1
-    assert state(stage) == ("Converging: web.1: its tasks keep exiting, restarted 3 times")
+    assert state(stage) == "Converging: web.1: its tasks keep exiting, restarted 3 times"
     stage.advance(6.1)
     assert state(stage) == "Converged"
 
@@ -302,7 +302,7 @@ def test_infrequent_failures_are_not_crash_loop(stage: Stage) -> None:
     stage.create(spec())
     stage.run()
     for _ in range(4):
-        live(stage, 3600.0)
+        run_then_exit(stage, 3600.0)
         assert state(stage) == "Converged"
 
 
@@ -310,7 +310,7 @@ def test_crash_loop_status_follows_task_to_another_node(stage: Stage) -> None:
     stage.create(spec())
     stage.run()
     for _ in range(3):
-        live(stage, 3.0)
+        run_then_exit(stage, 3.0)
     old = stage.task("web.1")
     stage.set_availability(str(old.node_id), Availability.DRAIN)
     stage.run()
@@ -322,7 +322,7 @@ def test_update_resets_crash_loop_status(stage: Stage) -> None:
     stage.create(spec())
     stage.run()
     for _ in range(3):
-        live(stage, 3.0)
+        run_then_exit(stage, 3.0)
     stage.update(spec(image="v2"))
     stage.run()
     stage.advance(5.0)

@@ -14,14 +14,14 @@ from tests.trace.support.stage import Stage, spec
 __all__ = ["stage"]
 
 
-def tied(**changes: Any) -> ServiceSpec:
+def pinned(**changes: Any) -> ServiceSpec:
     """Return a spec for a service that can only run on n1."""
     return spec(placement=Placement(constraints=("node.hostname == n1",)), **changes)
 
 
-def silent(stage: Stage, of: ServiceSpec) -> None:
+def start_and_lose_node(stage: Stage, service_spec: ServiceSpec) -> None:
     """Start the service on n1, then mark n1 as down."""
-    stage.create(of)
+    stage.create(service_spec)
     stage.run()
     stage.events()
     stage.mark_down("n1")
@@ -29,7 +29,7 @@ def silent(stage: Stage, of: ServiceSpec) -> None:
 
 
 def test_running_task_is_kept_when_node_returns(stage: Stage) -> None:
-    silent(stage, tied())
+    start_and_lose_node(stage, pinned())
     stage.register("n1")
     stage.run()
     assert_events(
@@ -73,7 +73,7 @@ def test_task_is_kept_if_replacement_is_not_yet_healthy(stage: Stage) -> None:
 
 
 def test_replaced_task_stops_when_node_returns(stage: Stage) -> None:
-    silent(stage, spec())
+    start_and_lose_node(stage, spec())
     stage.register("n1")
     stage.run()
     assert_events(
@@ -91,9 +91,9 @@ def test_replaced_task_stops_when_node_returns(stage: Stage) -> None:
 
 def test_replacement_is_kept_until_returning_worker_reports(stage: Stage) -> None:
     """A rebooted machine also returns, but without its tasks."""
-    stage.create(tied(restart=RestartPolicy(max_attempts=1)))
+    stage.create(pinned(restart=RestartPolicy(max_attempts=1)))
     stage.run()
-    stage.set_lost_nodes("n1")
+    stage.kill_node("n1")
     stage.run()
     stage.events()
     stage.register("n1")
@@ -112,7 +112,7 @@ def test_replacement_is_kept_until_returning_worker_reports(stage: Stage) -> Non
 
 
 def test_a_new_leader_keeps_tasks_that_were_marked_as_lost(stage: Stage) -> None:
-    silent(stage, tied())
+    start_and_lose_node(stage, pinned())
     first = stage.tasks()[0]
     stage.lead()
     stage.run()
@@ -160,8 +160,8 @@ def test_task_is_kept_when_node_returns_after_replacements_exhaust_attempts(stag
 
 
 def test_update_while_node_is_down_replaces_its_tasks(stage: Stage) -> None:
-    silent(stage, tied(image="v1"))
-    stage.update(tied(image="v2"))
+    start_and_lose_node(stage, pinned(image="v1"))
+    stage.update(pinned(image="v2"))
     stage.run()
     stage.register("n1")
     stage.run()

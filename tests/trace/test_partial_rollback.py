@@ -38,7 +38,7 @@ from skep.manager.resources.core import files
 from skep.manager.resources.core.stack_revisions import revisions_of
 from skep.manager.resources.core.status import service_view
 from tests.trace.support.events import stage
-from tests.trace.support.stage import Behaviour, Stage
+from tests.trace.support.stage import Behavior, Stage
 from tests.trace.test_stack_order import after, commands, exists, job, service, update
 
 __all__ = ["stage"]
@@ -64,7 +64,7 @@ def version_of(stage: Stage, task: Task) -> int:
     return int((run.command or run.args)[1])
 
 
-def workers(stage: Stage, stalled: Collection[str] = ()) -> Behaviour:
+def workers(stage: Stage, stalled: Collection[str] = ()) -> Behavior:
     """Return a behavior that crashes or rejects bad versions and ignores `stalled` services."""
 
     def behave(task: Task, state: TaskState | None) -> TaskState | None:
@@ -397,7 +397,7 @@ def test_a_failed_database_is_reported_down_and_the_rest_rolls_back(running: Sta
     view = evaluate(running.stack(), [service_view(tables, row) for row in tables.all(Service)])
     assert status_line(view)[0] == "bad"
     finding = explain(view, ()).findings[1]
-    assert finding.what.endswith("db is down")
+    assert finding.message.endswith("db is down")
     assert finding.advice.endswith("skep stack rollback shop --to 1")
     # A retry fails the same way, and still points to the revision that worked.
     deploy(running, db(CRASHING), service("web", 2))

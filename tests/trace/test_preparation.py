@@ -22,7 +22,7 @@ from skep.domain.spec.service import (
     UpdatePolicy,
 )
 from tests.trace.support.events import assert_events, running, stage, status_of
-from tests.trace.support.stage import Behaviour, Stage, spec
+from tests.trace.support.stage import Behavior, Stage, spec
 
 __all__ = ["stage"]
 
@@ -51,7 +51,7 @@ def slow(task: Task, state: TaskState | None) -> TaskState | None:
     return None if task.revision == 2 and state is TaskState.READY else state
 
 
-def go(stage: Stage, seconds: int, behave: Behaviour | None = None) -> int:
+def run_for(stage: Stage, seconds: int, behave: Behavior | None = None) -> int:
     """Run the cluster for `seconds`, and return the minimum number of running tasks."""
     minimum = len(running(stage))
     for _ in range(seconds):
@@ -74,11 +74,11 @@ def test_a_release_whose_image_is_missing_stops_no_task(
     stage.create(spec(image="v1", **changes))
     stage.run()
     stage.update(spec(image="typo", **changes))
-    assert go(stage, 30, without_image) == 2
+    assert run_for(stage, 30, without_image) == 2
     assert running(stage) == [1, 1]
     assert status_of(stage).state is ENDS[action]
     stage.update(spec(image="v2", **changes))
-    go(stage, 30)
+    run_for(stage, 30)
     assert running(stage) == [stage.service().task_revision] * 2
     assert status_of(stage).state is UpdateState.COMPLETED
 
@@ -87,7 +87,7 @@ def test_the_old_task_serves_while_the_image_is_pulled(stage: Stage) -> None:
     stage.create(spec(image="v1"))
     stage.run()
     stage.update(spec(image="v2"))
-    assert go(stage, 200, slow) == 1
+    assert run_for(stage, 200, slow) == 1
     assert status_of(stage).state is UpdateState.UPDATING
     stage.events()
     stage.run()
@@ -107,7 +107,7 @@ def test_image_pull_that_never_finishes_fails_at_deadline(stage: Stage) -> None:
     stage.create(spec(image="v1"))
     stage.run()
     stage.update(spec(image="v2", update=UpdatePolicy(healthy_deadline_ns=20 * SECOND_NS)))
-    assert go(stage, 90, slow) == 1
+    assert run_for(stage, 90, slow) == 1
     assert status_of(stage).state is UpdateState.PAUSED
     assert running(stage) == [1]
     assert [task.revision for task in stage.tasks() if task.is_wanted] == [1]
@@ -119,8 +119,8 @@ def test_update_recovers_when_registry_returns(stage: Stage) -> None:
     stage.create(spec(replicas=2, image="v1", update=policy))
     stage.run()
     stage.update(spec(replicas=2, image="v2", update=policy))
-    assert go(stage, 60, without_image) == 2
-    assert go(stage, 60) == 1
+    assert run_for(stage, 60, without_image) == 2
+    assert run_for(stage, 60) == 1
     assert running(stage) == [2, 2]
 
 
@@ -131,10 +131,10 @@ def test_losing_node_of_prepared_task_does_not_affect_old_task(stage: Stage) -> 
     stage.set_availability("n2", Availability.ACTIVE)
     stage.set_availability("n1", Availability.PAUSE)
     stage.update(spec(image="v2"))
-    go(stage, 3, slow)
+    run_for(stage, 3, slow)
     stage.register("n3")
     stage.events()
-    stage.set_lost_nodes("n2")
+    stage.kill_node("n2")
     stage.run()
     assert_events(
         stage,
@@ -184,7 +184,7 @@ def test_slot_prepared_ahead_restarts_on_old_revision_if_its_task_fails(
         """,
     )
     assert running(stage) == [1, 1, 2]
-    go(stage, 200)
+    run_for(stage, 200)
     assert running(stage) == [2, 2, 2]
 
 
@@ -192,7 +192,7 @@ def test_newer_update_replaces_task_that_is_still_preparing(stage: Stage) -> Non
     stage.create(spec(image="v1"))
     stage.run()
     stage.update(spec(image="v2"))
-    go(stage, 3, slow)
+    run_for(stage, 3, slow)
     stage.events()
     stage.update(spec(image="v3"))
     stage.run()
@@ -237,10 +237,10 @@ def test_resumed_update_gives_each_slot_its_full_deadline(stage: Stage) -> None:
     stage.create(spec(image="v1", **changes))
     stage.run()
     stage.update(spec(image="v2", **changes))
-    go(stage, 100, without_image)
+    run_for(stage, 100, without_image)
     assert status_of(stage).failed_slots == (1, 2)
     stage.update(spec(image="v2", **changes))
-    go(stage, 200)
+    run_for(stage, 200)
     assert status_of(stage).state is UpdateState.COMPLETED
     assert status_of(stage).failed_slots == ()
     assert running(stage) == [2, 2]

@@ -15,7 +15,7 @@ LIFETIME_S = 3600
 def test_redeploy_keeps_an_expired_volume_that_it_does_not_mount() -> None:
     SHARED_DELETED.clear()
     stage = Stage()
-    stage.register("n1", notes=((f"{STORAGE_ATTRIBUTE}{SHARED}", "ready"),))
+    stage.register("n1", attributes=((f"{STORAGE_ATTRIBUTE}{SHARED}", "ready"),))
     mount = Mount(kind=MountKind.VOLUME, source="shop-pr_data", target="/data", driver=SHARED)
     with_volume = StackSpec(name="shop-pr", services=(spec("shop-pr_db", mounts=(mount,)),))
     stage.deploy(with_volume, lifetime_ns=LIFETIME_S * SECOND_NS)

@@ -27,31 +27,31 @@ def stage() -> Stage:
     stage = Stage()
     for name in ("n1", "n2"):
         stage.register(
-            name, notes=((f"{STORAGE_ATTRIBUTE}{SHARED}", "ready"), (SUBNETS_ATTRIBUTE, "8"))
+            name, attributes=((f"{STORAGE_ATTRIBUTE}{SHARED}", "ready"), (SUBNETS_ATTRIBUTE, "8"))
         )
     return stage
 
 
-def mount(source: str, **more: Any) -> Mount:
-    return Mount(kind=MountKind.VOLUME, source=source, target=f"/{source}", **more)
+def mount(source: str, **fields: Any) -> Mount:
+    return Mount(kind=MountKind.VOLUME, source=source, target=f"/{source}", **fields)
 
 
-def shop(name: str = "shop-pr1", **more: Any) -> StackSpec:
+def shop(name: str = "shop-pr1", **fields: Any) -> StackSpec:
     """Return a stack with a site and a database, which mounts a stack volume and an external
     one.
     """
     mounts = (mount(f"{name}_data"), mount("media"))
     db = spec(f"{name}_db", mounts=mounts)
     web = spec(f"{name}_web", mounts=(mount(f"{name}_shared", driver=SHARED),))
-    return StackSpec(name=name, services=(db, web), **more)
+    return StackSpec(name=name, services=(db, web), **fields)
 
 
-def volumes(of: Stage) -> set[str]:
-    return {volume.name for volume in of.store.tables.all(Volume)}
+def volumes(stage: Stage) -> set[str]:
+    return {volume.name for volume in stage.store.tables.all(Volume)}
 
 
-def left(of: Stage) -> list[str]:
-    tables = of.store.tables
+def remaining(stage: Stage) -> list[str]:
+    tables = stage.store.tables
     return [row.name for kind in (Stack, Service, Task) for row in tables.all(kind)]
 
 
@@ -74,7 +74,7 @@ def test_preview_expires_with_its_volumes_unless_redeployed(stage: Stage) -> Non
     assert SHARED_DELETED == []
     stage.run()
     stage.advance(10)
-    assert left(stage) == []
+    assert remaining(stage) == []
     assert volumes(stage) == {"media"}
     assert SHARED_DELETED == ["shop-pr1_shared"]
     nodes = stage.store.tables.all(Node)
@@ -90,7 +90,7 @@ def test_new_leader_continues_expiration(stage: Stage) -> None:
     stage.run()
     stage.lead()
     stage.advance(10)
-    assert left(stage) == []
+    assert remaining(stage) == []
     assert volumes(stage) == {"media"}
 
 
@@ -104,7 +104,7 @@ def test_services_stop_in_reverse_dependency_order(stage: Stage) -> None:
     for _ in range(3):
         stage.run()
         stage.advance(10)
-    assert left(stage) == []
+    assert remaining(stage) == []
     assert volumes(stage) == {"media"}
 
 
@@ -132,11 +132,11 @@ def test_expiry_waits_while_another_stack_uses_the_previews_network(stage: Stage
     stage.create(spec("probe", networks=(NetworkUse(network="shop-pr1_net"),)))
     stage.run()
     stage.advance(3 * DAY_S)
-    assert "shop-pr1" in left(stage)
+    assert "shop-pr1" in remaining(stage)
     stage.remove("probe")
     stage.advance(60)
     stage.run()
-    assert left(stage) == []
+    assert remaining(stage) == []
 
 
 def test_regular_stack_cannot_become_preview(stage: Stage) -> None:

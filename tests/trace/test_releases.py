@@ -48,7 +48,7 @@ AFTER_JOB = "front: {depends_on: {job: {condition: service_completed_successfull
 def test_renamed_service_serves_until_new_one_can_start() -> None:
     operator = deployed(RENAMED)
     edit(operator, "web: {", AFTER_JOB)
-    assert operator.deploy(V="2", is_pruning=True) == Exit.OK
+    assert operator.deploy(V="2", prune=True) == Exit.OK
     assert operator.events()[:3] == ["job.0 starts", "job.0 ends 0", "front.1 starts"]
     assert operator.running() == {"front": 1}
 
@@ -56,7 +56,7 @@ def test_renamed_service_serves_until_new_one_can_start() -> None:
 def test_failed_migration_leaves_renamed_service_unchanged() -> None:
     operator = deployed(RENAMED)
     edit(operator, "web: {", AFTER_JOB)
-    assert operator.deploy(V="2", E="1", is_pruning=True) == Exit.ERROR
+    assert operator.deploy(V="2", E="1", prune=True) == Exit.ERROR
     assert operator.events() == ["job.0 starts", "job.0 ends 1"]
     assert operator.running() == {"web": 1}
 
@@ -65,14 +65,14 @@ def test_crashing_new_service_rolls_back_deploy() -> None:
     operator = deployed("services: {web: {image: box}}")
     edit(operator, "web: {", "new: {image: box, command: sh -c 'exit 3'}, web: {scale: 2, ")
     assert operator.deploy() == Exit.ROLLED_BACK
-    assert "s_new failed: s_new.1: task: non-zero exit (3)" in operator.said
+    assert "s_new failed: s_new.1: task: non-zero exit (3)" in operator.output
     assert operator.running() == {"web": 1}
 
 
 def test_new_service_that_exits_immediately_fails_deploy() -> None:
     operator = cluster("services: {web: {image: box, command: sh -c 'sleep 0.5; exit 3'}}")
     assert operator.deploy() == Exit.ERROR
-    assert "s_web failed" in operator.said
+    assert "s_web failed" in operator.output
     assert operator.stack.complete_revision == 0
 
 
@@ -101,7 +101,7 @@ def test_dependents_do_not_wait_for_unschedulable_slots() -> None:
         """
     )
     assert operator.deploy() == Exit.TIMED_OUT
-    assert "s_db 2/3 (s_db.3: no suitable node" in operator.said
+    assert "s_db 2/3 (s_db.3: no suitable node" in operator.output
     assert operator.running() == {"app": 1, "db": 2}
     assert operator.update.state is UpdateState.COMPLETED
 
@@ -147,7 +147,7 @@ def test_deploy_succeeds_after_failed_job_is_removed_from_file(is_pruning: bool)
     )
     assert operator.deploy() == Exit.ERROR
     operator.files["compose.yaml"] = "services: {app: {image: box}}"
-    assert operator.deploy(is_pruning=is_pruning) == Exit.OK
+    assert operator.deploy(prune=is_pruning) == Exit.OK
     assert operator.running() == {"app": 1}
 
 
@@ -160,7 +160,7 @@ services:
 """
     for _ in range(2):
         assert operator.deploy(E="1") == Exit.ERROR
-        assert "recent logs of s_job.0" in operator.said
+        assert "recent logs of s_job.0" in operator.output
         assert operator.events() == ["job.0 starts", "job.0 ends 1"]
         assert operator.running() == {"app": 1}
         assert operator.update.state is UpdateState.ROLLBACK_COMPLETED
@@ -181,7 +181,7 @@ def test_rollback_reports_completed_migrations() -> None:
         """
     )
     assert operator.deploy(V="2", E="1") == Exit.ROLLED_BACK
-    assert "job s_job already completed; its effects are not rolled back" in operator.said
+    assert "job s_job already completed; its effects are not rolled back" in operator.output
 
 
 STEPS = """
@@ -195,8 +195,8 @@ STEPS = """
 def test_failed_pre_start_step_reports_no_lasting_effects() -> None:
     operator = deployed(STEPS)
     assert operator.deploy(V="2", E="1") == Exit.ERROR
-    assert "s_app-pre-start-1 failed" in operator.said
-    assert "its effects are not" not in operator.said
+    assert "s_app-pre-start-1 failed" in operator.output
+    assert "its effects are not" not in operator.output
     assert operator.running() == {"app": 1}
 
 
@@ -204,7 +204,7 @@ def test_pre_start_job_is_removed_with_its_definition() -> None:
     operator = deployed(STEPS)
     edit(operator, "pre_start:", "x-former:")
     assert operator.deploy() == Exit.OK
-    assert "kept" not in operator.said
+    assert "kept" not in operator.output
     assert operator.stage.store.tables.named(Service, "s_app-pre-start-1") is None
 
 
@@ -224,7 +224,7 @@ def test_deploy_pauses_if_dependency_is_unhealthy() -> None:
     operator.execute("db", "rm", "/ok")
     operator.sleep(5.0)
     assert operator.deploy(V="2") == Exit.PAUSED
-    assert "s_db failed: not healthy after 300 s" in operator.said
+    assert "s_db failed: not healthy after 300 s" in operator.output
     assert not any(event.startswith("app") for event in operator.events())
     assert operator.running()["app"] == 1
     operator.execute("db", "rm", "/s/bad")
@@ -246,7 +246,7 @@ def test_lost_migration_is_retried_after_fencing() -> None:
     operator = deployed(MIGRATED)
     assert operator.deploy(V="2", interrupted_after_s=4.0) == Exit.INTERRUPTED
     node = operator.node_of("job")
-    operator.engines.set_lost_nodes(node)
+    operator.engines.kill_node(node)
     operator.sleep(600.0)
     assert operator.events() == ["job.0 starts"]
     operator.mark_ended(node)

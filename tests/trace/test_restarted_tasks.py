@@ -16,7 +16,7 @@ from skep.domain.rows.states import TaskState
 from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.service import Port, PortMode, Resources, ServiceMode
 from tests.trace.support.events import assert_events, running, stage, status_of
-from tests.trace.support.stage import Behaviour, Stage, spec
+from tests.trace.support.stage import Behavior, Stage, spec
 
 __all__ = ["stage"]
 
@@ -40,7 +40,7 @@ def slow(_: Task, state: TaskState | None) -> TaskState | None:
     return None if state is TaskState.READY else state
 
 
-def go(stage: Stage, behave: Behaviour) -> int:
+def run_ten_minutes(stage: Stage, behave: Behavior) -> int:
     """Run the cluster for ten minutes, and return the minimum number of running tasks."""
     minimum = len(running(stage))
     for _ in range(10):
@@ -57,7 +57,7 @@ def test_restarted_task_serves_until_replacement_is_ready(stage: Stage) -> None:
     stage.run()
     stage.events()
     stage.restart_task("web.1")
-    assert go(stage, slow) == 1
+    assert run_ten_minutes(stage, slow) == 1
     stage.run()
     assert_events(
         stage,
@@ -79,7 +79,7 @@ def test_restart_with_missing_image_stops_nothing(stage: Stage, kind: str) -> No
     stage.run()
     old = stage.tasks()[0]
     new = stage.restart_task(old.id)
-    assert go(stage, without_image) == 2
+    assert run_ten_minutes(stage, without_image) == 2
     assert stage.store.tables.get(Task, old.id).is_wanted
     assert not stage.store.tables.get(Task, new.id).is_wanted
     stage.restart_task(old.id)
@@ -92,7 +92,7 @@ def test_task_that_fails_during_restart_gets_prepared_replacement(stage: Stage) 
     stage.create(spec(image="v1"))
     stage.run()
     old, new = stage.task("web.1"), stage.restart_task("web.1")
-    go(stage, slow)
+    run_ten_minutes(stage, slow)
     stage.report(old, TaskState.FAILED, "exit 1")
     stage.run()
     assert [task.id for task in stage.tasks() if task.is_wanted] == [new.id]
@@ -122,7 +122,7 @@ def test_task_drained_during_restart_serves_until_replacement_runs(stage: Stage)
     stage.create(spec(image="v1"))
     stage.run()
     stage.restart_task("web.1")
-    go(stage, slow)
+    run_ten_minutes(stage, slow)
     stage.events()
     stage.set_availability("n1", Availability.DRAIN)
     stage.run()
@@ -148,8 +148,8 @@ def test_restart_is_abandoned_if_replacement_node_is_lost(stage: Stage) -> None:
     old = stage.task("web.1")
     stage.set_availability("n1", Availability.PAUSE)
     stage.restart_task("web.1")
-    go(stage, slow)
-    stage.set_lost_nodes("n2")
+    run_ten_minutes(stage, slow)
+    stage.kill_node("n2")
     stage.run()
     assert [task.id for task in stage.tasks() if task.is_wanted] == [old.id]
 

@@ -27,7 +27,7 @@ from skep.manager.control.core import stacks
 from skep.manager.orchestrator.core.slots import is_running
 from skep.manager.resources.core.status import service_view
 from tests.trace.support.events import stage
-from tests.trace.support.stage import Behaviour, Stage, at_once, spec
+from tests.trace.support.stage import Behavior, Stage, run_sync, spec
 
 __all__ = ["stage"]
 
@@ -55,7 +55,7 @@ def crash_second(task: Task, state: TaskState | None) -> TaskState | None:
     return TaskState.FAILED if task.revision == 2 and state is TaskState.RUNNING else state
 
 
-def go(stage: Stage, steps: int, behave: Behaviour, step_s: float = 1.0) -> None:
+def run_with(stage: Stage, steps: int, behave: Behavior, step_s: float = 1.0) -> None:
     for _ in range(steps):
         stage.settle()
         while stage.work(behave):
@@ -63,7 +63,7 @@ def go(stage: Stage, steps: int, behave: Behaviour, step_s: float = 1.0) -> None
         stage.advance(step_s)
 
 
-def rest(stage: Stage, seconds: float, times: int = 1) -> None:
+def advance_and_run(stage: Stage, seconds: float, times: int = 1) -> None:
     for _ in range(times):
         stage.advance(seconds)
         stage.run()
@@ -77,7 +77,7 @@ def test_old_tasks_are_limited_per_node_by_their_own_spec(stage: Stage) -> None:
     stage.run()
     stage.update(spec(replicas=4, image="v2", placement=Placement(max_replicas_per_node=2)))
     stage.run()
-    rest(stage, 5.0, 2)
+    advance_and_run(stage, 5.0, 2)
     assert state_of(stage) is UpdateState.COMPLETED
     assert running(stage) == [2, 2, 2, 2]
 
@@ -94,7 +94,7 @@ def test_old_tasks_use_latest_constraints_of_their_revision(stage: Stage) -> Non
     slow = UpdatePolicy(delay_ns=400 * SECOND_NS)
     stage.update(spec(replicas=3, image="v2", placement=hdd, update=slow))
     stage.run()
-    rest(stage, 50.0, 7)
+    advance_and_run(stage, 50.0, 7)
     assert len(running(stage)) == 3
 
 
@@ -132,7 +132,7 @@ def test_lost_node_does_not_count_as_failed_slot(stage: Stage) -> None:
     stage.run()
     stage.advance(350)
     node = next(str(task.node_id) for task in stage.tasks() if task.slot == 1 and is_running(task))
-    stage.set_lost_nodes(node)
+    stage.kill_node(node)
     stage.remove_node(node)
     stage.run()
     assert state_of(stage) is UpdateState.UPDATING
@@ -146,14 +146,14 @@ def test_an_old_task_that_crashes_during_a_rollback_does_not_fail_it(stage: Stag
     stage.advance(3600)
     stage.update(spec(replicas=3, image="v2", update=policy, rollback=rollback_policy))
     stage.run()
-    rest(stage, 20.0)
+    advance_and_run(stage, 20.0)
     assert running(stage) == [2, 2, 1]
     stage.fail("web.2")
     stage.settle()
     stage.run()
     stage.fail("web.3")
     stage.run()
-    rest(stage, 20.0, 6)
+    advance_and_run(stage, 20.0, 6)
     assert running(stage) == [1, 1, 1]
     assert state_of(stage) is UpdateState.ROLLBACK_COMPLETED
 
@@ -168,9 +168,9 @@ def test_the_deadline_starts_when_the_old_task_has_stopped(stage: Stage) -> None
     for _ in range(3):
         stage.work(lambda task, state: None if state is TaskState.SHUTDOWN else state)
         stage.settle()
-    rest(stage, 40.0)
+    advance_and_run(stage, 40.0)
     assert state_of(stage) is UpdateState.UPDATING
-    rest(stage, 5.0)
+    advance_and_run(stage, 5.0)
     assert state_of(stage) is UpdateState.COMPLETED
 
 
@@ -228,10 +228,10 @@ def test_a_node_can_be_drained_while_a_start_first_update_is_paused(stage: Stage
     for name in ("n2", "n3"):
         stage.set_availability(name, Availability.ACTIVE)
     stage.update(spec(replicas=3, image="v2", update=START_FIRST))
-    go(stage, 40, crash_second)
+    run_with(stage, 40, crash_second)
     assert state_of(stage) is UpdateState.PAUSED
     stage.set_availability("n1", Availability.DRAIN)
-    go(stage, 60, crash_second)
+    run_with(stage, 60, crash_second)
     assert running(stage) == [1, 1, 1]
     assert not [task for task in stage.tasks() if is_running(task) and task.node_id == "n1"]
 
@@ -246,7 +246,7 @@ def test_drain_completes_even_if_replacement_crashes(stage: Stage) -> None:
         is_bad = task.node_id != node and state is TaskState.RUNNING
         return TaskState.FAILED if is_bad else state
 
-    go(stage, 330, crash_elsewhere)
+    run_with(stage, 330, crash_elsewhere)
     assert not [task for task in stage.tasks() if is_running(task) and task.node_id == node]
 
 
@@ -256,7 +256,7 @@ def test_unschedulable_slots_leave_drained_node_together(stage: Stage) -> None:
     stage.run()
     stage.set_availability("n1", Availability.DRAIN)
     stage.run()
-    rest(stage, 61.0, 5)
+    advance_and_run(stage, 61.0, 5)
     assert not running(stage)
 
 
@@ -299,7 +299,7 @@ def test_update_delay_applies_to_completed_tasks(stage: Stage) -> None:
     stage.fail("web.1", TaskState.COMPLETE)
     stage.settle()
     assert [t.revision for t in stage.tasks() if t.slot == 2 and is_running(t)] == [1]
-    rest(stage, 60.0)
+    advance_and_run(stage, 60.0)
     assert [t.revision for t in stage.tasks() if t.slot == 2 and t.is_wanted] == [2]
 
 
@@ -320,7 +320,7 @@ def test_resumed_update_retries_exhausted_slot(stage: Stage) -> None:
     assert state_of(stage) is UpdateState.PAUSED
     stage.update(second)
     stage.run()
-    rest(stage, 5.0, 2)
+    advance_and_run(stage, 5.0, 2)
     assert state_of(stage) is UpdateState.COMPLETED
 
 
@@ -335,7 +335,7 @@ def test_resumed_update_resets_healthy_deadline(stage: Stage) -> None:
             return state
         return None if task.status.state is TaskState.STARTING else TaskState.STARTING
 
-    go(stage, 30, never_healthy)
+    run_with(stage, 30, never_healthy)
     assert state_of(stage) is UpdateState.PAUSED
     stage.update(second)
     stage.settle()
@@ -367,12 +367,12 @@ def test_resuming_late_crashing_update_affects_no_more_slots(stage: Stage, how: 
     deploy("v1", "a")
     stage.run()
     deploy("v2", "a")
-    go(stage, 20, crash_late, 0.5)
+    run_with(stage, 20, crash_late, 0.5)
     for attempt in range(2):
         while not any(task.revision == 2 and is_running(task) for task in stage.tasks()):
-            go(stage, 1, crash_late, 0.5)
+            run_with(stage, 1, crash_late, 0.5)
         deploy("v2", f"b{attempt}")
-        go(stage, 40, crash_late, 0.5)
+        run_with(stage, 40, crash_late, 0.5)
         assert state_of(stage) is UpdateState.PAUSED
     has_run = (task for task in stage.tasks("web") if task.healthy_at_ns is not None)
     assert {task.slot for task in has_run if task.revision == 2} == {1}
@@ -403,7 +403,7 @@ def test_a_job_that_was_rolled_back_runs_again(stage: Stage) -> None:
     stage.run()
     stage.roll_back("web")
     stage.run()
-    rest(stage, 10.0)
+    advance_and_run(stage, 10.0)
     assert service_view(stage.store.tables, stage.service()).is_converged
 
 
@@ -445,7 +445,7 @@ def test_a_rollback_does_not_wait_for_untouched_slots(stage: Stage) -> None:
     stage.advance(1)
     node = next(str(task.node_id) for task in stage.tasks() if task.slot == 2)
     stage.set_availability({"n1": "n2", "n2": "n1"}[node], Availability.PAUSE)
-    stage.set_lost_nodes(node)
+    stage.kill_node(node)
     stage.run()
     stage.advance(310)
     stage.run()
@@ -471,7 +471,7 @@ def test_a_rollback_to_an_earlier_release_respects_the_parallelism(stage: Stage)
     stage.settle()
     assert running(stage) == [1, 1]
     stage.run()
-    rest(stage, 5.0, 6)
+    advance_and_run(stage, 5.0, 6)
     assert running(stage) == [2, 2, 2]
 
 
@@ -516,7 +516,7 @@ def test_a_task_removed_during_a_paused_update_is_replaced_by_the_same_revision(
     assert state_of(stage) is UpdateState.PAUSED
     stage.remove_task(stage.task("web.3").id)
     stage.run()
-    rest(stage, 60.0)
+    advance_and_run(stage, 60.0)
     assert {task.slot: task.revision for task in stage.tasks() if task.is_wanted}[3] == 1
 
 
@@ -533,7 +533,7 @@ def test_slots_added_during_paused_update_get_previous_revision(
     assert state_of(stage) is UpdateState.PAUSED
     stage.update(replace(second, replicas=4))
     stage.run()
-    rest(stage, 60.0)
+    advance_and_run(stage, 60.0)
     assert running(stage) == [2, 1, 1, 1]
 
 
@@ -548,7 +548,7 @@ def test_old_task_keeps_running_if_replacement_node_is_lost(stage: Stage) -> Non
     stage.settle()
     new = stage.task("web.1")
     stage.report(new, TaskState.RUNNING)
-    stage.set_lost_nodes(str(new.node_id))
+    stage.kill_node(str(new.node_id))
     stage.lead()
     stage.settle()
     assert 1 in running(stage)
@@ -581,7 +581,7 @@ def test_task_that_becomes_unhealthy_during_monitor_period_fails_update(
     stage.advance(3)
     task = stage.task("web.1")
     for actor in stage.actors.values():
-        at_once(actor.stopped())
+        run_sync(actor.stopped())
     stage.actors = {}
     old = stage.status(task)
     assert task.node_id is not None
@@ -595,7 +595,7 @@ def test_task_that_becomes_unhealthy_during_monitor_period_fails_update(
     stage.settle()
     stage.report(stage.task("web.1"), TaskState.FAILED, "gone sick")
     stage.run()
-    rest(stage, 1.0, 30)
+    advance_and_run(stage, 1.0, 30)
     assert state_of(stage) is UpdateState.PAUSED
 
 
@@ -627,7 +627,7 @@ def test_previous_task_revision_is_retained_while_it_may_be_needed(
         for slot in (1, 2):
             stage.fail(f"web.{slot}")
         stage.run()
-        rest(stage, 60.0)
+        advance_and_run(stage, 60.0)
     assert state_of(stage) is UpdateState.PAUSED
     assert {task.revision for task in stage.tasks()} == {stage.service().task_revision}
     stage.update(replace(second, replicas=3))

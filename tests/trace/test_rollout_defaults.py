@@ -134,7 +134,7 @@ def test_update_completes_if_spare_capacity_is_lost() -> None:
     stage.run()
     spare_node = "n2" if stage.task("web.1").node_id == "n1" else "n1"
     stage.update(big("v2"))
-    stage.set_lost_nodes(spare_node)
+    stage.kill_node(spare_node)
     stage.run()
     stage.advance(11.0)
     stage.run()

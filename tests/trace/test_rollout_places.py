@@ -52,7 +52,7 @@ def stage() -> Stage:
     return stage
 
 
-def rest(stage: Stage, seconds: int) -> int:
+def run_for(stage: Stage, seconds: int) -> int:
     """Run the cluster for `seconds`, and return the minimum number of running replicas."""
     minimum = len(running(stage))
     for _ in range(seconds):
@@ -76,16 +76,16 @@ def test_a_lost_node_does_not_delay_an_update(
 ) -> None:
     stage.create(full(kind, "v1"))
     stage.run()
-    stage.set_lost_nodes(node)
+    stage.kill_node(node)
     stage.run()
     assert running(stage) == [1, 1]
     stage.update(full(kind, "v2", update=policy))
-    assert rest(stage, 30) >= 1
+    assert run_for(stage, 30) >= 1
     assert running(stage) == [2, 2]
     assert status_of(stage).state is UpdateState.COMPLETED
     # Unscheduled slots are updated once there is capacity.
     stage.register(node)
-    rest(stage, 2)
+    run_for(stage, 2)
     assert running(stage) == [2, 2, 2]
 
 
@@ -94,11 +94,11 @@ def test_a_rollback_does_not_wait_for_unplaced_slots(stage: Stage, kind: str) ->
     stage.create(full(kind, "v1"))
     stage.run()
     stage.update(full(kind, "v2"))
-    rest(stage, 30)
-    stage.set_lost_nodes("n2")
+    run_for(stage, 30)
+    stage.kill_node("n2")
     stage.run()
     stage.roll_back("web")
-    rest(stage, 30)
+    run_for(stage, 30)
     assert running(stage) == [1, 1]
     assert status_of(stage).state is UpdateState.ROLLBACK_COMPLETED
 
@@ -123,12 +123,12 @@ def test_no_healthy_replica_is_lost_while_a_node_accepts_no_tasks(
     stage.run()
     assert running(stage) == [1, 1, 1]
     stage.update(full(kind, "v2", update=UpdatePolicy(order=order)))
-    minimum = rest(stage, 30)
+    minimum = run_for(stage, 30)
     assert minimum >= (3 if order is UpdateOrder.START_FIRST and kind != "host port" else 2)
     assert running(stage) == [1, 2, 2]
     assert status_of(stage).state is UpdateState.COMPLETED
     stage.set_availability(node, Availability.ACTIVE)
-    rest(stage, 30)
+    run_for(stage, 30)
     assert running(stage) == [2, 2, 2]
 
 
@@ -138,10 +138,10 @@ def test_stop_first_succeeds_where_start_first_lacks_capacity(stage: Stage) -> N
     stage.create(full("memory", "v1"))
     stage.run()
     stage.update(full("memory", "v2", update=start_first))
-    assert rest(stage, 30) == 3
+    assert run_for(stage, 30) == 3
     assert status_of(stage).state is UpdateState.PAUSED
     stage.update(full("memory", "v2", update=UpdatePolicy()))
-    assert rest(stage, 30) == 2
+    assert run_for(stage, 30) == 2
     assert running(stage) == [2, 2, 2]
 
 
@@ -152,10 +152,10 @@ def test_drain_completes_even_if_new_revision_is_unschedulable(stage: Stage) -> 
     stage.set_availability("n2", Availability.DRAIN)
     stage.run()
     stage.update(full("one per node", "v2", update=policy))
-    rest(stage, 70)
+    run_for(stage, 70)
     assert running(stage) == [2, 2]
     stage.set_availability("n2", Availability.ACTIVE)
-    rest(stage, 5)
+    run_for(stage, 5)
     assert running(stage) == [2, 2, 2]
 
 
@@ -175,9 +175,9 @@ def test_drained_task_gets_full_deadline_despite_earlier_crashes(stage: Stage) -
     assert status_of(stage).state is UpdateState.PAUSED
     stage.update(spec(image="v2", update=start_first))
     stage.set_availability(str(stage.tasks()[0].node_id), Availability.DRAIN)
-    rest(stage, 18)
+    run_for(stage, 18)
     assert running(stage) == [1]
-    rest(stage, 5)
+    run_for(stage, 5)
     assert running(stage) == []
 
 
@@ -186,10 +186,10 @@ def test_drain_does_not_wait_for_task_with_local_volume(stage: Stage) -> None:
     stage.run()
     node = str(stage.tasks()[0].node_id)
     stage.set_availability(node, Availability.DRAIN)
-    rest(stage, 3)
+    run_for(stage, 3)
     assert running(stage) == []
     stage.set_availability(node, Availability.ACTIVE)
-    rest(stage, 3)
+    run_for(stage, 3)
     assert running(stage) == [1]
     assert str(stage.tasks()[-1].node_id) == node
 
@@ -240,7 +240,7 @@ def test_unschedulable_update_stops_no_replica(
     stage.run()
     policy = UpdatePolicy(order=order, failure_action=action, healthy_deadline_ns=20 * SECOND_NS)
     stage.update(spec(replicas=3, image="v2", update=policy, **NOWHERE[kind]))
-    assert rest(stage, 100) == 3
+    assert run_for(stage, 100) == 3
     assert running(stage) == [1, 1, 1]
     status = status_of(stage)
     assert (
@@ -261,7 +261,7 @@ def test_update_that_fits_one_node_stops_no_replica_elsewhere(stage: Stage) -> N
     stage.create(spec(replicas=3, image="v1"))
     stage.run()
     stage.update(spec(replicas=3, image="v2", placement=placement))
-    assert rest(stage, 400) >= 2
+    assert run_for(stage, 400) >= 2
     assert len(running(stage)) == 3
     assert status_of(stage).state is UpdateState.PAUSED
 
@@ -273,7 +273,7 @@ def test_capacity_freed_by_an_update_is_reserved_for_its_slot(stage: Stage) -> N
     stage.create(spec("other", replicas=3, reservations=Resources(memory_bytes=5 * GIB)))
     stage.run()
     stage.update(full("memory", "v2", restart=RestartPolicy(delay_ns=0)))
-    assert rest(stage, 30) >= 2
+    assert run_for(stage, 30) >= 2
     assert running(stage) == [2, 2, 2]
 
 
@@ -285,10 +285,10 @@ def test_update_proceeds_once_it_becomes_schedulable(stage: Stage) -> None:
     stage.create(spec(replicas=3, image="v1", reservations=memory))
     stage.run()
     stage.update(spec(replicas=3, image="v2", placement=ssd, reservations=memory, update=policy))
-    assert rest(stage, 100) == 3
+    assert run_for(stage, 100) == 3
     for name in ("n1", "n2", "n3"):
         stage.label(name, disk="ssd")
-    assert rest(stage, 60) >= 2
+    assert run_for(stage, 60) >= 2
     assert running(stage) == [2, 2, 2]
 
 
@@ -299,7 +299,7 @@ def test_temporarily_unschedulable_update_still_applies_its_policy(stage: Stage)
     for name in ("n1", "n2", "n3"):
         stage.set_availability(name, Availability.PAUSE)
     stage.update(full("one per node", "v2", update=ROLLBACK, restart=RestartPolicy(delay_ns=0)))
-    assert rest(stage, 400) == 3
+    assert run_for(stage, 400) == 3
     assert status_of(stage).state is UpdateState.UPDATING
     for name in ("n1", "n2", "n3"):
         stage.set_availability(name, Availability.ACTIVE)
@@ -325,15 +325,15 @@ def test_a_replica_that_a_paused_update_did_not_reach_keeps_running(
     stage.create(spec(replicas=3, image="v1"))
     stage.run()
     stage.update(spec(replicas=3, image="v2", update=policy, **NOWHERE["memory"]))
-    rest(stage, 30)
+    run_for(stage, 30)
     assert status_of(stage).state is UpdateState.PAUSED
     for task in stage.tasks():
         if is_running(task):
             stage.report(task, TaskState.FAILED, "exit 1")
-    rest(stage, 10)
+    run_for(stage, 10)
     assert running(stage) == [1, 1, 1]
     stage.set_availability("n1", availability)
-    rest(stage, 10)
+    run_for(stage, 10)
     assert running(stage) == [1, 1, 1]
 
 
@@ -347,7 +347,7 @@ def test_replicas_updated_in_parallel_keep_their_nodes(
     nodes = {task.slot: task.node_id for task in stage.tasks()}
     stage.update(full(kind, "v2", update=UpdatePolicy(parallelism=parallelism)))
     stage.run()
-    rest(stage, 10)
+    run_for(stage, 10)
     new = [task for task in stage.tasks() if task.revision == 2]
     assert {task.slot: task.node_id for task in new} == nodes
     assert len(new) == 3

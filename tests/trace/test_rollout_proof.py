@@ -19,7 +19,7 @@ from skep.domain.spec.service import (
 )
 from skep.manager.orchestrator.core.slots import is_running
 from tests.trace.support.events import running, stage, status_of
-from tests.trace.support.stage import Behaviour, Stage, spec
+from tests.trace.support.stage import Behavior, Stage, spec
 
 __all__ = ["stage"]
 
@@ -34,7 +34,7 @@ def tried(stage: Stage) -> set[int]:
     }
 
 
-def crash_after_a_second(stage: Stage) -> Behaviour:
+def crash_after_a_second(stage: Stage) -> Behavior:
     """Return a behavior like `sh -c "sleep 1; exit 1"`, which is healthy until it exits."""
 
     def behave(task: Task, state: TaskState | None) -> TaskState | None:
@@ -46,7 +46,7 @@ def crash_after_a_second(stage: Stage) -> Behaviour:
     return behave
 
 
-def go(stage: Stage, seconds: int, behave: Behaviour | None = None) -> int:
+def run_for(stage: Stage, seconds: int, behave: Behavior | None = None) -> int:
     """Run the cluster for `seconds`, and return the minimum number of serving slots."""
     minimum = 100
     for _ in range(5 * seconds):
@@ -68,7 +68,7 @@ def test_late_crash_affects_only_first_batch(
     stage.create(spec(replicas=5, image="v1"))
     stage.run()
     stage.update(spec(replicas=5, image="v2", update=policy, restart=RestartPolicy(delay_ns=0)))
-    minimum = go(stage, 60, crash_after_a_second(stage))
+    minimum = run_for(stage, 60, crash_after_a_second(stage))
     assert tried(stage) == set(range(1, parallelism + 1))
     assert minimum >= (5 if order is UpdateOrder.START_FIRST else 5 - parallelism)
 
@@ -81,7 +81,7 @@ def test_added_slots_verify_revision_before_any_task_is_replaced(
     stage.create(spec(replicas=3, image="v1"))
     stage.run()
     stage.update(spec(replicas=5, image="v2", update=policy))
-    assert go(stage, 60, crash_after_a_second(stage)) == 3
+    assert run_for(stage, 60, crash_after_a_second(stage)) == 3
     assert tried(stage) == {4, 5}
     assert status_of(stage).state is UpdateState.PAUSED
     stage.update(spec(replicas=5, image="v3", update=policy))
@@ -109,7 +109,7 @@ def test_a_bad_release_stops_no_replica_with_start_first_and_no_parallelism_limi
     stage.create(spec(replicas=5, image="v1"))
     stage.run()
     stage.update(spec(replicas=5, image="v2", update=policy))
-    assert go(stage, 60, crash_after_a_second(stage)) == 5
+    assert run_for(stage, 60, crash_after_a_second(stage)) == 5
     assert status_of(stage).state is UpdateState.PAUSED
 
 
@@ -145,7 +145,7 @@ def test_the_second_batch_waits_for_the_whole_first_one(stage: Stage) -> None:
         is_slow = (task.revision, task.slot) == (2, 2) and state is TaskState.RUNNING
         return None if is_slow else state
 
-    go(stage, 3, slow)
+    run_for(stage, 3, slow)
     stage.run()
     stage.advance(4.0)
     assert tried(stage) == {1, 2}
@@ -216,6 +216,6 @@ def test_node_can_be_drained_during_monitor_period(stage: Stage) -> None:
     stage.run()
     node = str(stage.task("web.1").node_id)
     stage.set_availability(node, Availability.DRAIN)
-    assert go(stage, 20) == 2
+    assert run_for(stage, 20) == 2
     assert running(stage) == [2, 2]
     assert not [task for task in stage.tasks() if is_running(task) and task.node_id == node]

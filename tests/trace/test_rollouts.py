@@ -555,7 +555,7 @@ def test_bad_release_is_handled_according_to_policy(
         # The release itself is fine; the update waits for each old task, but not forever.
         assert status.state is UpdateState.COMPLETED
         assert minimum >= (3 if order is UpdateOrder.START_FIRST else 2)
-        assert running_revisions_wanted(stage) == [2, 2, 2]
+        assert running_desired_revisions(stage) == [2, 2, 2]
         return
     expected = {
         FailureAction.PAUSE: UpdateState.PAUSED,
@@ -608,7 +608,7 @@ def test_unhealthy_task_fails_update_even_if_slow_to_stop(stage: Stage) -> None:
     assert status_of(stage).message.endswith(": gone sick")
 
 
-def running_revisions_wanted(stage: Stage) -> list[int]:
+def running_desired_revisions(stage: Stage) -> list[int]:
     return [task.revision for task in stage.tasks() if task.is_wanted and is_running(task)]
 
 

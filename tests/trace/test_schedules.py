@@ -25,44 +25,44 @@ def job(cron: str = "* * * * *", **changes: Any) -> ServiceSpec:
     return spec("web", mode=ServiceMode.REPLICATED_JOB, schedule=Schedule(cron=cron, **changes))
 
 
-def status(of: Stage) -> JobStatus:
-    job_status = of.service().job
+def status(stage: Stage) -> JobStatus:
+    job_status = stage.service().job
     assert job_status is not None
     return job_status
 
 
-def at(time_ns: int | None) -> str:
+def time_of_day(time_ns: int | None) -> str:
     return datetime.fromtimestamp((time_ns or 0) / SECOND_NS, UTC).strftime("%H:%M")
 
 
 def planned(runs: tuple[Run, ...]) -> list[str]:
-    return [at(run.planned_ns) for run in runs]
+    return [time_of_day(run.planned_ns) for run in runs]
 
 
-def pass_time(of: Stage, seconds: float, *, completes: bool = True) -> None:
+def pass_time(stage: Stage, seconds: float, *, completes: bool = True) -> None:
     """Advance the clock in 10 s steps, by default completing running tasks after each."""
     for _ in range(int(seconds / 10)):
-        of.advance(10.0)
-        of.run()
+        stage.advance(10.0)
+        stage.run()
         if completes:
-            for task in of.tasks():
+            for task in stage.tasks():
                 if task.status.state is TaskState.RUNNING:
-                    of.report(task, TaskState.COMPLETE)
-        of.run()
+                    stage.report(task, TaskState.COMPLETE)
+        stage.run()
 
 
 def test_a_scheduled_job_waits_for_its_time(stage: Stage) -> None:
     stage.create(job())
     stage.run()
     assert stage.tasks() == []
-    assert at(status(stage).next_ns) == "22:14"
+    assert time_of_day(status(stage).next_ns) == "22:14"
     stage.advance(FIRST_S - 1.0)
     assert stage.tasks() == []
     stage.advance(1.0)
     stage.run()
     [run] = status(stage).runs
-    assert (run.number, at(run.planned_ns), run.state) == (1, "22:14", RunState.RUNNING)
-    assert at(status(stage).next_ns) == "22:15"
+    assert (run.number, time_of_day(run.planned_ns), run.state) == (1, "22:14", RunState.RUNNING)
+    assert time_of_day(status(stage).next_ns) == "22:15"
 
 
 def test_only_latest_runs_are_retained(stage: Stage) -> None:
@@ -87,7 +87,10 @@ def test_overlap(stage: Stage, overlap: Overlap, active: list[str], states: list
     live = [task for task in stage.tasks() if not task.is_terminal]
     assert len(live) == len(active)
     assert {task.node_id for task in live} == ({"n1", "n2"} if len(active) > 1 else {"n1"})
-    gaps = [(gap.reason, at(gap.first_ns), at(gap.last_ns)) for gap in status(stage).gaps]
+    gaps = [
+        (gap.reason, time_of_day(gap.first_ns), time_of_day(gap.last_ns))
+        for gap in status(stage).gaps
+    ]
     is_forbidden = overlap is Overlap.FORBID
     assert gaps == ([(GapReason.SKIPPED, "22:15", "22:16")] if is_forbidden else [])
 
@@ -101,12 +104,12 @@ def test_a_new_leader_neither_misses_nor_repeats_a_run(stage: Stage) -> None:
     assert planned(status(stage).runs) == [f"22:{minute}" for minute in range(14, 24)]
 
 
-def lead_later(of: Stage, seconds: float) -> None:
+def lead_later(stage: Stage, seconds: float) -> None:
     """Start a new leader after `seconds` without one."""
-    of.clock.at += seconds
-    of.clock.timers.clear()
-    of.lead()
-    of.run()
+    stage.clock.at += seconds
+    stage.clock.timers.clear()
+    stage.lead()
+    stage.run()
 
 
 def test_latest_missed_run_starts_late_without_deadline(stage: Stage) -> None:
@@ -115,7 +118,11 @@ def test_latest_missed_run_starts_late_without_deadline(stage: Stage) -> None:
     lead_later(stage, 600)
     assert planned(status(stage).runs) == ["22:23"]
     [gap] = status(stage).gaps
-    assert (gap.reason, at(gap.first_ns), at(gap.last_ns)) == (GapReason.MISSED, "22:14", "22:22")
+    assert (gap.reason, time_of_day(gap.first_ns), time_of_day(gap.last_ns)) == (
+        GapReason.MISSED,
+        "22:14",
+        "22:22",
+    )
 
 
 def test_all_missed_runs_within_deadline_start(stage: Stage) -> None:
@@ -124,7 +131,11 @@ def test_all_missed_runs_within_deadline_start(stage: Stage) -> None:
     lead_later(stage, 600)
     assert planned(status(stage).runs) == ["22:20", "22:21", "22:22", "22:23"]
     [gap] = status(stage).gaps
-    assert (gap.reason, at(gap.first_ns), at(gap.last_ns)) == (GapReason.MISSED, "22:14", "22:19")
+    assert (gap.reason, time_of_day(gap.first_ns), time_of_day(gap.last_ns)) == (
+        GapReason.MISSED,
+        "22:14",
+        "22:19",
+    )
 
 
 def test_a_daily_run_beyond_its_deadline_is_missed(stage: Stage) -> None:
@@ -133,7 +144,11 @@ def test_a_daily_run_beyond_its_deadline_is_missed(stage: Stage) -> None:
     lead_later(stage, 4 * 3600)
     assert status(stage).runs == ()
     [gap] = status(stage).gaps
-    assert (gap.reason, at(gap.first_ns), at(gap.last_ns)) == (GapReason.MISSED, "23:00", "23:00")
+    assert (gap.reason, time_of_day(gap.first_ns), time_of_day(gap.last_ns)) == (
+        GapReason.MISSED,
+        "23:00",
+        "23:00",
+    )
 
 
 @pytest.mark.parametrize("ahead_s", [300.0, 3600.0, 400 * 86400.0])
@@ -152,7 +167,7 @@ def test_temporary_forward_clock_jump_skips_no_run(stage: Stage, ahead_s: float)
     assert len(set(times)) == len(times)
     now_ns = stage.clock.wall()
     past = sorted(time for time in times if time <= now_ns)
-    assert [at(time) for time in past] == [f"22:{minute}" for minute in range(14, 25)]
+    assert [time_of_day(time) for time in past] == [f"22:{minute}" for minute in range(14, 25)]
     assert status(stage).gaps == ()
 
 
@@ -210,4 +225,4 @@ def test_new_schedule_takes_effect_immediately(stage: Stage) -> None:
     stage.run()
     stage.update(job("30 22 * * *"))
     stage.run()
-    assert (at(status(stage).next_ns), status(stage).runs) == ("22:30", ())
+    assert (time_of_day(status(stage).next_ns), status(stage).runs) == ("22:30", ())

@@ -33,11 +33,11 @@ from tests.trace.support.stage import Stage, spec
 __all__ = ["stage"]
 
 ONCE = RestartPolicy(condition=RestartCondition.NONE)
-TESTED = HealthCheck(test=("CMD", "true"))
+HEALTH_CHECK = HealthCheck(test=("CMD", "true"))
 
 
 def service(name: str, release: int = 1, **changes: Any) -> ServiceSpec:
-    return spec(name, command=("serve", str(release)), health=TESTED, **changes)
+    return spec(name, command=("serve", str(release)), health=HEALTH_CHECK, **changes)
 
 
 def job(release: int = 1, **changes: Any) -> ServiceSpec:
@@ -60,52 +60,52 @@ TRIO = (
 )
 
 
-def shop(release: int = 1, *more: ServiceSpec, db: int = 1) -> StackSpec:
+def shop(release: int = 1, *extra: ServiceSpec, db: int = 1) -> StackSpec:
     """Return a stack in which a site depends on a migration, which depends on a database."""
-    services = (service("web", release, replicas=2), job(release), service("db", db), *more)
+    services = (service("web", release, replicas=2), job(release), service("db", db), *extra)
     return StackSpec(name="shop", services=services, dependencies=TRIO)
 
 
-def exists(of: Stage, name: str) -> bool:
-    return of.store.tables.named(Service, name) is not None
+def exists(stage: Stage, name: str) -> bool:
+    return stage.store.tables.named(Service, name) is not None
 
 
-def update(of: Stage) -> StackUpdate:
-    stack_update = of.stack().update
+def update(stage: Stage) -> StackUpdate:
+    stack_update = stage.stack().update
     assert stack_update is not None
     return stack_update
 
 
-def commands(of: Stage, name: str) -> set[str]:
+def commands(stage: Stage, name: str) -> set[str]:
     """Return the release numbers in the commands of the serving tasks."""
     releases = set()
-    for task in of.tasks(name):
+    for task in stage.tasks(name):
         if task.status.state is TaskState.RUNNING and task.is_wanted:
-            rows = of.store.tables.revisions_of(task.service_id)
+            rows = stage.store.tables.revisions_of(task.service_id)
             row = next(row for row in rows if row.number == task.revision)
             releases.add(row.spec.task.run.command[1])
     return releases
 
 
-def migration(of: Stage) -> Task:
-    [task] = [task for task in of.tasks("migrate") if not task.is_terminal]
+def migration(stage: Stage) -> Task:
+    [task] = [task for task in stage.tasks("migrate") if not task.is_terminal]
     return task
 
 
-def end_migration(of: Stage, *, is_good: bool = True) -> None:
-    task = migration(of)
-    state = TaskState.COMPLETE if is_good else TaskState.FAILED
-    of.report(task, state, "" if is_good else "no such table")
-    of.run()
+def end_migration(stage: Stage, *, success: bool = True) -> None:
+    task = migration(stage)
+    state = TaskState.COMPLETE if success else TaskState.FAILED
+    stage.report(task, state, "" if success else "no such table")
+    stage.run()
 
 
-def deployed(of: Stage, release: int = 1) -> None:
-    of.deploy(shop(release))
-    of.run()
-    end_migration(of)
-    of.advance(60.0)
-    of.run()
-    assert update(of).state is UpdateState.COMPLETED
+def deploy_shop(stage: Stage, release: int = 1) -> None:
+    stage.deploy(shop(release))
+    stage.run()
+    end_migration(stage)
+    stage.advance(60.0)
+    stage.run()
+    assert update(stage).state is UpdateState.COMPLETED
 
 
 def test_services_wait_for_their_dependencies(stage: Stage) -> None:
@@ -130,7 +130,7 @@ def test_services_wait_for_their_dependencies(stage: Stage) -> None:
 
 
 def test_the_old_release_serves_until_the_migration_is_complete(stage: Stage) -> None:
-    deployed(stage)
+    deploy_shop(stage)
     stage.deploy(shop(2))
     stage.run()
     stage.advance(600.0)
@@ -158,7 +158,7 @@ def test_failed_deploy_rolls_back_to_services_created_by_docker_clients(stage: S
     stage.advance(10.0)
     stage.run()
     assert commands(stage, "db") == {"2"}
-    end_migration(stage, is_good=False)
+    end_migration(stage, success=False)
     stage.advance(60.0)
     stage.run()
     assert (commands(stage, "web"), commands(stage, "db")) == ({"1"}, {"1"})
@@ -166,13 +166,13 @@ def test_failed_deploy_rolls_back_to_services_created_by_docker_clients(stage: S
 
 
 def test_failed_migration_rolls_back_whole_stack(stage: Stage) -> None:
-    deployed(stage)
+    deploy_shop(stage)
     stage.deploy(shop(2, db=2))
     stage.run()
     stage.advance(10.0)
     stage.run()
     assert commands(stage, "db") == {"2"}
-    end_migration(stage, is_good=False)
+    end_migration(stage, success=False)
     stage.advance(60.0)
     stage.run()
     assert commands(stage, "web") == {"1"}
@@ -199,7 +199,7 @@ def test_failed_migration_rolls_back_whole_stack(stage: Stage) -> None:
 def test_failed_first_deploy_keeps_running_services(stage: Stage) -> None:
     stage.deploy(shop())
     stage.run()
-    end_migration(stage, is_good=False)
+    end_migration(stage, success=False)
     assert update(stage).state is UpdateState.PAUSED
     assert update(stage).failed == "migrate"
     assert commands(stage, "db") == {"1"}
@@ -214,7 +214,7 @@ def test_failed_first_deploy_keeps_running_services(stage: Stage) -> None:
 
 
 def test_unchanged_deploy_does_not_rerun_job(stage: Stage) -> None:
-    deployed(stage)
+    deploy_shop(stage)
     tasks = {task.id for task in stage.tasks("migrate")}
     before = stage.stack()
     assert stage.deploy(shop()) == before
@@ -223,7 +223,7 @@ def test_unchanged_deploy_does_not_rerun_job(stage: Stage) -> None:
 
 
 def test_scaling_does_not_wait_for_dependencies(stage: Stage) -> None:
-    deployed(stage)
+    deploy_shop(stage)
     spec = shop()
     services = tuple(
         replace(item, replicas=3) if item.name == "web" else item for item in spec.services
@@ -247,7 +247,7 @@ def test_a_second_deploy_waits_for_the_first(stage: Stage) -> None:
 
 @pytest.mark.parametrize("keep_on_failure", [False, True])
 def test_failed_service_rolls_back_other_services(stage: Stage, keep_on_failure: bool) -> None:
-    deployed(stage)
+    deploy_shop(stage)
     worker = service("worker", 1)
     stage.deploy(shop(1, worker))
     stage.run()
@@ -284,12 +284,12 @@ def test_optional_dependency_may_fail(stage: Stage) -> None:
     stage.deploy(StackSpec(name="shop", services=(service("web"), job()), dependencies=(needs,)))
     stage.run()
     assert not exists(stage, "web")
-    end_migration(stage, is_good=False)
+    end_migration(stage, success=False)
     assert commands(stage, "web") == {"1"}
 
 
 def test_deploy_waits_for_unhealthy_dependency_until_deadline(stage: Stage) -> None:
-    deployed(stage)
+    deploy_shop(stage)
     stage.deploy(shop())
 
     def stall_db(task: Task, state: TaskState | None) -> TaskState | None:
@@ -359,7 +359,7 @@ def test_dependents_restart_when_dependency_is_updated_directly(stage: Stage) ->
 
 
 def test_a_rollback_runs_no_migration(stage: Stage) -> None:
-    deployed(stage)
+    deploy_shop(stage)
     stage.deploy(shop(2))
     for _ in range(5):
         stage.run()
@@ -379,7 +379,7 @@ def test_a_rollback_runs_no_migration(stage: Stage) -> None:
 
 
 def test_pruned_service_is_removed_last(stage: Stage) -> None:
-    deployed(stage)
+    deploy_shop(stage)
     stage.deploy(shop(1, service("cache")))
     stage.run()
     stage.deploy(shop(2), prune=True)
@@ -403,7 +403,7 @@ def test_a_pruned_service_stays_if_its_port_is_not_taken_over(stage: Stage) -> N
 
 
 def test_stack_is_removed_in_reverse_dependency_order(stage: Stage) -> None:
-    deployed(stage)
+    deploy_shop(stage)
     stage.remove_stack()
     stage.settle()
     assert stage.service("web").is_removing
@@ -416,10 +416,10 @@ def test_stack_is_removed_in_reverse_dependency_order(stage: Stage) -> None:
 
 
 def test_lost_node_does_not_block_stack_removal(stage: Stage) -> None:
-    deployed(stage)
+    deploy_shop(stage)
     for task in stage.tasks("web"):
         if task.node_id is not None:
-            stage.set_lost_nodes(task.node_id)
+            stage.kill_node(task.node_id)
     stage.remove_stack()
     stage.run()
     assert stage.store.tables.named(Stack, "shop") is None
@@ -438,7 +438,7 @@ def test_plan_matches_deploy(stage: Stage) -> None:
     ]
     assert first.services[2].waits_for == ("migrate",)
     assert stage.store.tables.named(Stack, "shop") is None
-    deployed(stage)
+    deploy_shop(stage)
     unchanged = stage.plan(shop())
     assert not unchanged.is_changed
     assert {item.change for item in unchanged.services} == {PlannedChange.NONE}

@@ -58,8 +58,8 @@ def nodes_of(stage: Stage, *names: str) -> set[str | None]:
     return {task.node_id for task in running(stage, *names)}
 
 
-def on(*constraints: str, **more: Any) -> Placement:
-    return Placement(constraints=constraints, **more)
+def on(*constraints: str, **fields: Any) -> Placement:
+    return Placement(constraints=constraints, **fields)
 
 
 # Single writer
@@ -266,7 +266,7 @@ def test_a_single_writer_of_shared_storage_is_fenced(
 
 
 def test_possible_network_mount_is_fenced(stage: Stage) -> None:
-    stage.register("n1", notes=((MOUNTS_ATTRIBUTE, "automount /srv"),))
+    stage.register("n1", attributes=((MOUNTS_ATTRIBUTE, "automount /srv"),))
     deploy(stage, db(1, mounts=(BIND,)))
     assert fenced_after(stage) == DEFAULT_STOP_AFTER_NS
 
@@ -313,18 +313,18 @@ def test_a_bind_mount_from_before_an_upgrade_pins_its_task(stage: Stage) -> None
     stage.store.commit(lambda tx: tx.remove(Volume, row.id))
     stage.lead()
     stage.settle()
-    stage.set_lost_nodes(str(node))
+    stage.kill_node(str(node))
     run(stage)
     assert f"bind mount /srv/pg of this slot is on node {node}" in stage.task("db.1").status.error
 
 
 def test_a_network_mount_fails_over_only_to_nodes_that_have_it(stage: Stage) -> None:
     for name in ("n1", "n3"):
-        stage.register(name, notes=((MOUNTS_ATTRIBUTE, "network /srv"),))
-    stage.register("n2", notes=())
+        stage.register(name, attributes=((MOUNTS_ATTRIBUTE, "network /srv"),))
+    stage.register("n2", attributes=())
     deploy(stage, db(1, mounts=(BIND,), placement=on("node.hostname == n1"), fencing=Fencing.KEEP))
     deploy(stage, db(1, mounts=(BIND,), fencing=Fencing.KEEP))
-    stage.set_lost_nodes("n1")
+    stage.kill_node("n1")
     run(stage)
     assert stage.task("db.1").node_id == "n3"
     stage.remove_node("n1")

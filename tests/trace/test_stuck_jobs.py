@@ -38,51 +38,51 @@ def job(schedule: Schedule | None = DAILY, **changes: Any) -> ServiceSpec:
     return spec("web", mode=mode, schedule=schedule, **{"command": BROKEN, **changes})
 
 
-def runs(of: Stage) -> tuple[Run, ...]:
-    status = of.service().job
+def runs(stage: Stage) -> tuple[Run, ...]:
+    status = stage.service().job
     assert status is not None
     return status.runs
 
 
-def states(of: Stage) -> list[RunState]:
-    return [run.state for run in runs(of)]
+def states(stage: Stage) -> list[RunState]:
+    return [run.state for run in runs(stage)]
 
 
-def end_tasks(of: Stage) -> None:
+def finish_tasks(stage: Stage) -> None:
     """Finish all running tasks. They fail unless they have the right password."""
-    for task in of.tasks():
+    for task in stage.tasks():
         if task.status.state is TaskState.RUNNING:
-            revision = of.store.tables.revisions_of(task.service_id)
+            revision = stage.store.tables.revisions_of(task.service_id)
             command = next(r for r in revision if r.number == task.revision).spec.task.run.command
             is_repaired = command == REPAIRED
-            of.report(task, TaskState.COMPLETE if is_repaired else TaskState.FAILED, "exit 1")
-    of.run()
+            stage.report(task, TaskState.COMPLETE if is_repaired else TaskState.FAILED, "exit 1")
+    stage.run()
 
 
-def pass_time(of: Stage, seconds: float) -> None:
+def pass_time(stage: Stage, seconds: float) -> None:
     """Advance the clock in 10 s steps, finishing running tasks after each."""
     for _ in range(int(seconds / 10)):
-        of.advance(10.0)
-        of.run()
-        end_tasks(of)
+        stage.advance(10.0)
+        stage.run()
+        finish_tasks(stage)
 
 
-def begin(of: Stage, spec: ServiceSpec) -> None:
+def start_job(stage: Stage, spec: ServiceSpec) -> None:
     """Create a job and advance to the start of its first run."""
-    of.create(spec)
-    of.run()
-    of.advance(FIRST_S)
-    of.run()
+    stage.create(spec)
+    stage.run()
+    stage.advance(FIRST_S)
+    stage.run()
 
 
 def test_fixed_spec_replaces_failing_run(stage: Stage) -> None:
     """The operator does not have to wait for the next day's run either."""
-    begin(stage, job(restart=RestartPolicy(max_attempts=0)))
+    start_job(stage, job(restart=RestartPolicy(max_attempts=0)))
     pass_time(stage, 600)
     assert states(stage) == [RunState.RUNNING]
     stage.update(job(command=REPAIRED))
     stage.run()
-    end_tasks(stage)
+    finish_tasks(stage)
     assert states(stage) == [RunState.REPLACED, RunState.COMPLETE]
     assert runs(stage)[0].planned_ns == runs(stage)[1].planned_ns
 
@@ -91,7 +91,7 @@ def test_fixed_spec_replaces_failing_run(stage: Stage) -> None:
 def test_new_spec_replaces_run_that_cannot_start(stage: Stage, state: TaskState | None) -> None:
     """The run either has no suitable node or is stuck pulling its image."""
     if state is None:
-        begin(stage, job(reservations=TOO_MUCH))
+        start_job(stage, job(reservations=TOO_MUCH))
     else:
         stage.create(job())
         stage.settle()
@@ -99,12 +99,12 @@ def test_new_spec_replaces_run_that_cannot_start(stage: Stage, state: TaskState 
         stage.report(stage.task("web.0"), state)
     stage.update(job(command=REPAIRED))
     stage.run()
-    end_tasks(stage)
+    finish_tasks(stage)
     assert states(stage) == [RunState.REPLACED, RunState.COMPLETE]
 
 
 def test_a_task_that_runs_may_finish_with_the_old_spec(stage: Stage) -> None:
-    begin(stage, job(replicas=2, max_concurrent=1))
+    start_job(stage, job(replicas=2, max_concurrent=1))
     stage.update(job(command=REPAIRED))
     stage.run()
     for name in ("web.0", "web.1"):
@@ -116,18 +116,18 @@ def test_a_task_that_runs_may_finish_with_the_old_spec(stage: Stage) -> None:
 def test_task_that_fails_after_fix_is_not_retried_with_old_spec(
     stage: Stage,
 ) -> None:
-    begin(stage, job())
+    start_job(stage, job())
     stage.update(job(command=REPAIRED))
     stage.run()
     assert states(stage) == [RunState.RUNNING]
-    end_tasks(stage)
-    end_tasks(stage)
+    finish_tasks(stage)
+    finish_tasks(stage)
     assert states(stage) == [RunState.REPLACED, RunState.COMPLETE]
 
 
 def test_a_paused_job_is_not_run_by_a_new_spec(stage: Stage) -> None:
-    begin(stage, job())
-    end_tasks(stage)
+    start_job(stage, job())
+    finish_tasks(stage)
     stage.pause_job()
     stage.update(job(command=REPAIRED))
     stage.run()
@@ -136,8 +136,8 @@ def test_a_paused_job_is_not_run_by_a_new_spec(stage: Stage) -> None:
 
 def test_scheduled_run_fails_after_default_attempts(stage: Stage) -> None:
     """The attempts span ten minutes, to tolerate a temporary database outage."""
-    begin(stage, job())
-    end_tasks(stage)
+    start_job(stage, job())
+    finish_tasks(stage)
     pass_time(stage, 580)
     assert states(stage) == [RunState.RUNNING]
     pass_time(stage, 100)
@@ -147,14 +147,14 @@ def test_scheduled_run_fails_after_default_attempts(stage: Stage) -> None:
 
 
 def test_every_scheduled_time_gets_run_despite_earlier_failures(stage: Stage) -> None:
-    begin(stage, job(MINUTELY))
+    start_job(stage, job(MINUTELY))
     pass_time(stage, 300)
     assert states(stage) == [*[RunState.FAILED] * 5, RunState.RUNNING]
     assert "slot 0 had not completed when the next run was due: exit 1" in runs(stage)[0].message
 
 
 def test_explicit_max_attempts_blocks_next_run(stage: Stage) -> None:
-    begin(stage, job(MINUTELY, restart=RestartPolicy(max_attempts=0)))
+    start_job(stage, job(MINUTELY, restart=RestartPolicy(max_attempts=0)))
     pass_time(stage, 1200)
     assert states(stage) == [RunState.RUNNING]
     assert stage.task("web.0").attempt > SCHEDULED_ATTEMPTS
@@ -168,7 +168,7 @@ def test_full_node_does_not_block_job_on_other_nodes(stage: Stage) -> None:
     )
     stage.create(big)
     reserved = Resources(memory_bytes=1 << 30)
-    begin(
+    start_job(
         stage, job(MINUTELY, mode=ServiceMode.GLOBAL_JOB, command=REPAIRED, reservations=reserved)
     )
     pass_time(stage, 120)
@@ -179,7 +179,7 @@ def test_full_node_does_not_block_job_on_other_nodes(stage: Stage) -> None:
 
 @pytest.mark.parametrize("schedule", [None, DAILY])
 def test_manual_run_replaces_run_waiting_for_retry(stage: Stage, schedule: Schedule | None) -> None:
-    begin(stage, job(schedule, restart=RestartPolicy(max_attempts=0)))
+    start_job(stage, job(schedule, restart=RestartPolicy(max_attempts=0)))
     with pytest.raises(CallError, match="is still active"):
         stage.run_job()
     pass_time(stage, 60)
@@ -192,19 +192,19 @@ def test_manual_run_replaces_run_waiting_for_retry(stage: Stage, schedule: Sched
 
 def test_new_spec_replaces_concurrent_failing_runs_with_one(stage: Stage) -> None:
     schedule = replace(MINUTELY, overlap=Overlap.ALLOW)
-    begin(stage, job(schedule, restart=RestartPolicy(max_attempts=0, delay_ns=300 * SECOND_NS)))
+    start_job(stage, job(schedule, restart=RestartPolicy(max_attempts=0, delay_ns=300 * SECOND_NS)))
     pass_time(stage, 180)
     stage.update(job(schedule, command=REPAIRED))
     stage.run()
-    end_tasks(stage)
+    finish_tasks(stage)
     assert states(stage) == [*[RunState.REPLACED] * 4, RunState.COMPLETE]
 
 
 def test_lost_node_delays_fixed_job_for_ten_minutes(stage: Stage) -> None:
     """The lost task may still be running, but it must not block the new run forever."""
-    begin(stage, job())
+    start_job(stage, job())
     stage.set_availability("n2", Availability.PAUSE)
-    stage.set_lost_nodes("n1")
+    stage.kill_node("n1")
     stage.run()
     stage.update(job(command=REPAIRED))
     stage.advance(570.0)

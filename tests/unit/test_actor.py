@@ -153,17 +153,17 @@ def test_canceled_waiters_neither_lose_messages_nor_hang() -> None:
 
 
 @dataclass(frozen=True)
-class Question:
+class DoubleRequest:
     number: int
     reply: Reply[int]
 
 
-class Doubler(Actor[Question]):
+class Doubler(Actor[DoubleRequest]):
     """Replies with twice the number, after sleeping for that many seconds."""
 
     busy = 0
 
-    async def handle(self, message: Question) -> None:
+    async def handle(self, message: DoubleRequest) -> None:
         self.busy += 1
         assert self.busy == 1, "two messages at once"
         await self.env.clock.sleep(message.number)
@@ -173,53 +173,53 @@ class Doubler(Actor[Question]):
         message.reply.set(message.number * 2)
 
 
-def _doubler(env: Env, limit: int = 10) -> Mailbox[Question]:
-    mailbox: Mailbox[Question] = Mailbox("doubler", limit)
+def _start_doubler(env: Env, limit: int = 10) -> Mailbox[DoubleRequest]:
+    mailbox: Mailbox[DoubleRequest] = Mailbox("doubler", limit)
     env.spawn("doubler", Doubler(env, mailbox).run())
     return mailbox
 
 
-def _asking(env: Env, mailbox: Mailbox[Question], number: int) -> asyncio.Task[int]:
-    return env.spawn("ask", ask(env, mailbox, lambda reply: Question(number, reply), 99.0))
+def _spawn_ask(env: Env, mailbox: Mailbox[DoubleRequest], number: int) -> asyncio.Task[int]:
+    return env.spawn("ask", ask(env, mailbox, lambda reply: DoubleRequest(number, reply), 99.0))
 
 
 def test_ask_returns_reply_or_raises_error() -> None:
     async def body(env: Env) -> None:
-        mailbox = _doubler(env)
-        assert await ask(env, mailbox, lambda reply: Question(2, reply), 3.0) == 4
+        mailbox = _start_doubler(env)
+        assert await ask(env, mailbox, lambda reply: DoubleRequest(2, reply), 3.0) == 4
         with pytest.raises(Retryable, match="too much"):
-            await ask(env, mailbox, lambda reply: Question(6, reply), 7.0)
+            await ask(env, mailbox, lambda reply: DoubleRequest(6, reply), 7.0)
 
     in_simulation(body)
 
 
 def test_ask_times_out_and_late_reply_is_ignored() -> None:
     async def body(env: Env) -> None:
-        mailbox = _doubler(env)
+        mailbox = _start_doubler(env)
         started_at = env.now()
         for number in (3, 6):
             with pytest.raises(TimeoutError):
-                await ask(env, mailbox, lambda reply, n=number: Question(n, reply), 1.0)  # type: ignore[misc]
+                await ask(env, mailbox, lambda reply, n=number: DoubleRequest(n, reply), 1.0)  # type: ignore[misc]
         assert env.now() - started_at == 2.0
         await env.clock.sleep(20.0)
-        assert await ask(env, mailbox, lambda reply: Question(1, reply), 2.0) == 2
+        assert await ask(env, mailbox, lambda reply: DoubleRequest(1, reply), 2.0) == 2
 
     in_simulation(body)
 
 
 def test_ask_fails_immediately_if_mailbox_is_full() -> None:
     async def body(env: Env) -> None:
-        mailbox = _doubler(env, limit=1)
+        mailbox = _start_doubler(env, limit=1)
         first: asyncio.Task[int] = env.spawn(
-            "ask", ask(env, mailbox, lambda reply: Question(1, reply), 9.0)
+            "ask", ask(env, mailbox, lambda reply: DoubleRequest(1, reply), 9.0)
         )
         await env.clock.sleep(0.1)
         second: asyncio.Task[int] = env.spawn(
-            "ask", ask(env, mailbox, lambda reply: Question(2, reply), 9.0)
+            "ask", ask(env, mailbox, lambda reply: DoubleRequest(2, reply), 9.0)
         )
         await env.clock.sleep(0.1)
         with pytest.raises(InboxFull):
-            await ask(env, mailbox, lambda reply: Question(3, reply), 9.0)
+            await ask(env, mailbox, lambda reply: DoubleRequest(3, reply), 9.0)
         assert (await first, await second) == (2, 4)
 
     in_simulation(body)
@@ -227,8 +227,8 @@ def test_ask_fails_immediately_if_mailbox_is_full() -> None:
 
 def test_an_actor_handles_one_message_at_a_time_and_in_order() -> None:
     async def body(env: Env) -> None:
-        mailbox = _doubler(env)
-        requests = [_asking(env, mailbox, number) for number in (3, 1, 2)]
+        mailbox = _start_doubler(env)
+        requests = [_spawn_ask(env, mailbox, number) for number in (3, 1, 2)]
         started_at = env.now()
         assert [await task for task in requests] == [6, 2, 4]
         assert env.now() - started_at == 6.0
@@ -237,31 +237,31 @@ def test_an_actor_handles_one_message_at_a_time_and_in_order() -> None:
 
 
 @dataclass
-class Diary:
+class EventLog:
     lines: list[str] = field(default_factory=list)
 
 
 class Fragile(Actor[str]):
-    def __init__(self, env: Env, mailbox: Mailbox[str], diary: Diary) -> None:
+    def __init__(self, env: Env, mailbox: Mailbox[str], event_log: EventLog) -> None:
         super().__init__(env, mailbox)
-        self.diary = diary
+        self.event_log = event_log
 
     async def started(self) -> None:
-        self.diary.lines.append("started")
+        self.event_log.lines.append("started")
 
     async def stopped(self) -> None:
-        self.diary.lines.append("stopped")
+        self.event_log.lines.append("stopped")
 
     async def handle(self, message: str) -> None:
         if message == "bad":
             raise ValueError(message)
-        self.diary.lines.append(message)
+        self.event_log.lines.append(message)
 
 
 def test_stop_hook_runs_on_crash_and_on_cancellation() -> None:
     async def body(env: Env) -> None:
         mailbox: Mailbox[str] = Mailbox("m")
-        event_log = Diary()
+        event_log = EventLog()
         actor = Fragile(env, mailbox, event_log)
         for message in ("one", "bad", "two"):
             mailbox.send(message)
@@ -288,7 +288,7 @@ def test_repeated_hints_for_a_key_coalesce() -> None:
         async def work(key: str) -> None:
             runs.append(key)
 
-        queue = KeyedQueue(env, "q", work, _never)
+        queue = KeyedQueue(env, "q", work, _fail_on_error)
         for _ in range(50):
             queue.hint("a")
             queue.hint("b")
@@ -307,7 +307,7 @@ def test_hint_during_run_triggers_one_more_run() -> None:
             await env.clock.sleep(1.0)
             finish_times.append(env.now())
 
-        queue = KeyedQueue(env, "q", work, _never)
+        queue = KeyedQueue(env, "q", work, _fail_on_error)
         started_at = env.now()
         queue.hint("a")
         await env.clock.sleep(0.5)
@@ -386,7 +386,7 @@ def test_closed_queue_cancels_running_work_and_starts_nothing() -> None:
             await env.clock.sleep(1.0)
             runs.append(f"{key} ends")
 
-        queue = KeyedQueue(env, "q", work, _never)
+        queue = KeyedQueue(env, "q", work, _fail_on_error)
         queue.hint("a")
         queue.hint("b")
         await env.clock.sleep(0.5)
@@ -398,5 +398,5 @@ def test_closed_queue_cancels_running_work_and_starts_nothing() -> None:
     in_simulation(body)
 
 
-def _never(key: str, error: Exception) -> None:
+def _fail_on_error(key: str, error: Exception) -> None:
     raise AssertionError(f"{key}: {error!r}")

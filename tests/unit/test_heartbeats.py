@@ -47,8 +47,8 @@ def test_socket_replies_to_the_sender() -> None:
         replies: asyncio.Queue[bytes] = asyncio.Queue()
         early_replies: asyncio.Queue[bytes] = asyncio.Queue()
 
-        def receive(data: bytes, answer: SendReply) -> None:
-            answer(data.upper())
+        def receive(data: bytes, reply: SendReply) -> None:
+            reply(data.upper())
 
         sockets = UdpSockets()
         address = "127.201.7.7:7991"

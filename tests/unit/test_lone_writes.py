@@ -29,11 +29,11 @@ class Device:
         self.now_s += self.sync_s
         self._is_in_loop = threading.current_thread() is threading.main_thread()
 
-    async def write(self, times: int = 1, *, is_alone: bool = True) -> list[bool]:
+    async def write(self, times: int = 1, *, low_latency: bool = True) -> list[bool]:
         """Write `times` times, and return for each write whether the event loop synced it."""
         synced_in_loop = []
         for _ in range(times):
-            await self.file.write((b"x",), low_latency=is_alone)
+            await self.file.write((b"x",), low_latency=low_latency)
             synced_in_loop.append(self._is_in_loop)
         return synced_in_loop
 
@@ -51,7 +51,7 @@ def device(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Device]:
 def test_event_loop_syncs_low_latency_writes_while_disk_is_fast(device: Device) -> None:
     async def body() -> None:
         assert await device.write(QUICK_SYNCS + 1) == [False] * QUICK_SYNCS + [True]
-        assert await device.write(is_alone=False) == [False]
+        assert await device.write(low_latency=False) == [False]
         device.sync_s = 2 * QUICK_SYNC_S
         assert await device.write(3) == [True, False, False]
         device.sync_s = 0.0
@@ -85,7 +85,7 @@ def test_write_does_not_overtake_pending_thread_writes(device: Device) -> None:
 
 def test_low_latency_writes_overwrite_padding_so_file_rarely_grows(device: Device) -> None:
     async def body() -> None:
-        await device.write(is_alone=False)
+        await device.write(low_latency=False)
         assert device.disk.read("log") == b"x"
         await device.write(3)
         assert device.disk.read("log") == b"xxxx" + bytes(PADDING_BYTES - 2)

@@ -34,10 +34,10 @@ DATA = Path(__file__).parent.parent / "data"
 REMOVED = re.compile(r"\.mesh_address: |\.endpoints\.nodes\[\d+]\.plane: ")
 
 
-async def database(folder: Path) -> dict[str, Any]:
+async def read_database(directory: Path) -> dict[str, Any]:
     """Return a manager's configuration, and the members and objects in its database."""
-    config = msgspec.json.decode((folder / "manager.json").read_bytes(), type=ConfigFile)
-    with closing(RealDisk(folder / "manager")) as disk:
+    config = msgspec.json.decode((directory / "manager.json").read_bytes(), type=ConfigFile)
+    with closing(RealDisk(directory / "manager")) as disk:
         env = real_env("m1", cast(Any, None), disk)
         store = Store(env)
         keys = KeyStore(disk, env.rng)
@@ -53,61 +53,61 @@ def rows(tables: Tables) -> dict[str, Any]:
     return {name: {row.id: row for row in tables.all(kind)} for name, kind in TABLES.items()}
 
 
-def node(folder: Path, config: ConfigFile, of: Node) -> dict[str, Any]:
+def read_node_files(directory: Path, config: ConfigFile, worker: Node) -> dict[str, Any]:
     """Return the state that a node's agent and netproxy saved."""
     cluster_id = cast(Any, config.cluster_id)
-    with closing(RealDisk(folder / "agent")) as agent:
+    with closing(RealDisk(directory / "agent")) as agent:
         saved = {
-            "ledger": StateStore.open(agent, cluster_id, of.id).state.snapshot(),
+            "ledger": StateStore.open(agent, cluster_id, worker.id).state.snapshot(),
             "managers": manager_addresses.load(agent, cluster_id),
         }
-    with closing(RealDisk(folder / "netproxy")) as netproxy:
-        saved["endpoints"] = endpoints.load(netproxy, cluster_id, of.id)
-        saved["attachments"] = attachments.load_attachments(netproxy, of.id, cluster_id)[0]
+    with closing(RealDisk(directory / "netproxy")) as netproxy:
+        saved["endpoints"] = endpoints.load(netproxy, cluster_id, worker.id)
+        saved["attachments"] = attachments.load_attachments(netproxy, worker.id, cluster_id)[0]
     return saved | {
-        "tasks": {task.name: read_record(task) for task in (folder / "tasks").iterdir()}
+        "tasks": {task.name: read_record(task) for task in (directory / "tasks").iterdir()}
     }
 
 
-def everything(folder: Path) -> dict[str, Any]:
+def read_archive(directory: Path) -> dict[str, Any]:
     """Read the entire extracted archive with the current code."""
-    contents = asyncio.run(database(folder))
+    contents = asyncio.run(read_database(directory))
     [w1] = [row for row in contents["database"]["node"].values() if row.name == "w1"]
-    head, backup_store = backup.load(str(folder / "backup"), str(folder / "passphrase"))
+    head, backup_store = backup.load(str(directory / "backup"), str(directory / "passphrase"))
     return {
         **contents,
-        **node(folder, contents["config"], w1),
-        "context": contexts.read((folder / "context.json").read_bytes(), "context.json"),
+        **read_node_files(directory, contents["config"], w1),
+        "context": contexts.read((directory / "context.json").read_bytes(), "context.json"),
         "backup": {"head": head, "rows": rows(backup_store.tables)},
     }
 
 
-def plain(value: Any) -> Any:
+def to_plain_json(value: Any) -> Any:
     """Convert an object to JSON values, including fields that have their default."""
     if isinstance(value, msgspec.Struct):
         names = zip(value.__struct_encode_fields__, value.__struct_fields__, strict=True)
-        return {name: plain(getattr(value, field)) for name, field in names}
+        return {name: to_plain_json(getattr(value, field)) for name, field in names}
     if isinstance(value, dict):
-        return {msgspec.to_builtins(key): plain(child) for key, child in value.items()}
+        return {msgspec.to_builtins(key): to_plain_json(child) for key, child in value.items()}
     if isinstance(value, list | tuple):
-        return [plain(child) for child in value]
+        return [to_plain_json(child) for child in value]
     return json.loads(msgspec.json.encode(value))
 
 
-def differences(old: Any, new: Any, where: str = "") -> list[str]:
+def differences(old: Any, new: Any, path: str = "") -> list[str]:
     """Return the paths at which `new` drops or changes a value in `old`. Additions are allowed."""
     if isinstance(old, dict) and isinstance(new, dict):
         return [
             difference
             for key, value in old.items()
-            for difference in differences(value, new.get(key), f"{where}.{key}")
+            for difference in differences(value, new.get(key), f"{path}.{key}")
         ]
     if isinstance(old, list) and isinstance(new, list) and len(old) == len(new):
         pairs = enumerate(zip(old, new, strict=True))
         return [
-            difference for n, pair in pairs for difference in differences(*pair, f"{where}[{n}]")
+            difference for n, pair in pairs for difference in differences(*pair, f"{path}[{n}]")
         ]
-    return [] if old == new else [f"{where}: {old!r} became {new!r}"]
+    return [] if old == new else [f"{path}: {old!r} became {new!r}"]
 
 
 @pytest.mark.parametrize("archive", sorted(DATA.glob("*.tar.xz")), ids=lambda path: path.name)
@@ -115,8 +115,8 @@ def test_old_objects_decode_unchanged(archive: Path, tmp_path: Path) -> None:
     subprocess.run(("tar", "-xf", str(archive), "-C", str(tmp_path)), check=True)
     written = json.loads((tmp_path / "objects.json").read_text())
     assert all(written["database"].values()), "the archive must contain an object of each kind"
-    read = everything(tmp_path)
-    changes = differences(written, plain(read))
+    read = read_archive(tmp_path)
+    changes = differences(written, to_plain_json(read))
     assert [item for item in changes if not REMOVED.search(item)] == []
     [w1] = [item for item in read["database"]["node"].values() if item.name == "w1"]
     assert w1.description.has_netproxy

@@ -21,13 +21,13 @@ from skep.api import codec
 from skep.api.codec import unwrap_type
 from skep.api.descriptors import api_types
 from skep.domain.base import Pairs, Struct, get_wire_name
-from tests.support.domain import all_structs, least
-from tests.unit.test_old_files import DATA, differences, plain
+from tests.support.domain import all_structs, minimal_instance
+from tests.unit.test_old_files import DATA, differences, to_plain_json
 
 Samples = dict[str, list[tuple[bytes, Any]]]
 """Encoded messages of each type, with the values of all their fields, including defaults."""
 
-PRESENT = DATA / "messages-unreleased.xz"
+UNRELEASED = DATA / "messages-unreleased.xz"
 SIMPLE: dict[Any, Any] = {int: 1 << 40, float: 0.5, str: "é", bytes: b"\xff"}
 
 
@@ -35,15 +35,18 @@ def samples() -> Samples:
     """Return, for each type, a minimal object and enough full objects to cover every enum value."""
     return {
         get_wire_name(kind): [
-            (codec.encode(sample), plain(sample))
-            for sample in (least(kind), *(full(kind, variant) for variant in range(_turns(kind))))
+            (codec.encode(sample), to_plain_json(sample))
+            for sample in (
+                minimal_instance(kind),
+                *(full(kind, variant) for variant in range(_variant_count(kind))),
+            )
         ]
         for kind in api_types()
         if issubclass(kind, Struct)
     }
 
 
-def _turns(kind: type[Struct]) -> int:
+def _variant_count(kind: type[Struct]) -> int:
     kinds = (unwrap_type(field.type) for field in msgspec.structs.fields(kind))
     return max(
         (len(field_type) for field_type in kinds if isinstance(field_type, enum.EnumMeta)),
@@ -51,26 +54,28 @@ def _turns(kind: type[Struct]) -> int:
     )
 
 
-def full(kind: type[Struct], turn: int = 0, within: tuple[type, ...] = ()) -> Any:
+def full(kind: type[Struct], variant: int = 0, parents: tuple[type, ...] = ()) -> Any:
     """Return an object in which every field has a non-default value, if its type has one.
 
     Recursive types are not nested.
     """
 
-    def value(of: Any, default: Any) -> Any:
-        of = unwrap_type(of)
-        if of == Pairs:
+    def value(field_type: Any, default: Any) -> Any:
+        field_type = unwrap_type(field_type)
+        if field_type == Pairs:
             return (("key", "value"),)
-        if typing.get_origin(of) is tuple:
-            inner = unwrap_type(typing.get_args(of)[0])
-            return () if inner in (kind, *within) else (value(inner, None),)
-        if of is bool:
+        if typing.get_origin(field_type) is tuple:
+            inner = unwrap_type(typing.get_args(field_type)[0])
+            return () if inner in (kind, *parents) else (value(inner, None),)
+        if field_type is bool:
             return default is not True
-        if isinstance(of, enum.EnumMeta):
-            return list(of)[turn % len(of)]
-        if of in SIMPLE:
-            return SIMPLE[of]
-        return None if of in (kind, *within) else full(of, within=(*within, kind))
+        if isinstance(field_type, enum.EnumMeta):
+            return list(field_type)[variant % len(field_type)]
+        if field_type in SIMPLE:
+            return SIMPLE[field_type]
+        return (
+            None if field_type in (kind, *parents) else full(field_type, parents=(*parents, kind))
+        )
 
     fields = msgspec.structs.fields(kind)
     return kind(**{field.name: value(field.type, field.default) for field in fields})
@@ -84,19 +89,21 @@ def test_old_messages_decode_unchanged(file: Path) -> None:
         difference
         for name, messages in old.items()
         for data, expected in messages
-        for difference in differences(expected, plain(codec.decode(kinds[name], data)), name)
+        for difference in differences(
+            expected, to_plain_json(codec.decode(kinds[name], data)), name
+        )
     ]
     assert changes == []
 
 
 def test_current_release_has_samples_of_all_messages() -> None:
     advice = "run `python -m tests.unit.test_old_messages`"
-    assert PRESENT.exists(), advice
-    stored = msgspec.msgpack.decode(lzma.decompress(PRESENT.read_bytes()), type=Samples)
+    assert UNRELEASED.exists(), advice
+    stored = msgspec.msgpack.decode(lzma.decompress(UNRELEASED.read_bytes()), type=Samples)
     assert {get_wire_name(kind) for kind in api_types() if issubclass(kind, Struct)} <= set(
         stored
     ), advice
 
 
 if __name__ == "__main__":
-    PRESENT.write_bytes(lzma.compress(msgspec.msgpack.encode(samples())))
+    UNRELEASED.write_bytes(lzma.compress(msgspec.msgpack.encode(samples())))

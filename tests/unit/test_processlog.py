@@ -32,7 +32,7 @@ except ZeroDivisionError:
 """
 
 
-def logged(path: Path, environ: dict[str, str]) -> list[str]:
+def capture_log(path: Path, environ: dict[str, str]) -> list[str]:
     """Run a process that logs an exception to `path`, and return the lines."""
     with path.open("w") as log:
         info = os.fstat(log.fileno())
@@ -48,14 +48,14 @@ def logged(path: Path, environ: dict[str, str]) -> list[str]:
 
 
 def test_journal_lines_have_priority_and_no_timestamp(tmp_path: Path) -> None:
-    lines = logged(tmp_path / "log", {"JOURNAL_STREAM": "{0.st_dev}:{0.st_ino}"})
+    lines = capture_log(tmp_path / "log", {"JOURNAL_STREAM": "{0.st_dev}:{0.st_ino}"})
     assert lines[0] == "<3>level=ERROR from=skep.part task=a why=tried"
     assert lines[-1] == "<3>ZeroDivisionError: division by zero"
 
 
 def test_other_logs_have_timestamps(tmp_path: Path) -> None:
     # A child of a systemd service inherits JOURNAL_STREAM, but may log somewhere else.
-    lines = logged(tmp_path / "log", {"JOURNAL_STREAM": "1:1"})
+    lines = capture_log(tmp_path / "log", {"JOURNAL_STREAM": "1:1"})
     assert lines[0].startswith("at=2")
     assert lines[0].endswith("Z level=ERROR from=skep.part task=a why=tried")
     assert lines[-1] == "ZeroDivisionError: division by zero"

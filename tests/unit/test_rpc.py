@@ -35,7 +35,7 @@ def run(test: Awaitable[None]) -> None:
     asyncio.run(with_timeout())
 
 
-async def answer(request: bytes) -> bytes:
+async def respond(request: bytes) -> bytes:
     match request:
         case b"rejected":
             raise Rejected("spec.name: too long", field="spec.name")
@@ -70,13 +70,13 @@ async def double(stream: Stream) -> None:
 
 
 @asynccontextmanager
-async def served(
+async def serve(
     address: str = "127.0.0.1:0",
     slow: Slow | None = None,
     guard: Callable[[StreamHandler], StreamHandler] | None = None,
 ) -> AsyncIterator[tuple[str, Channel]]:
     transport = GrpcTransport(("skep.v1.Control",))
-    calls: dict[str, CallHandler] = {"test.Test/Answer": answer}
+    calls: dict[str, CallHandler] = {"test.Test/Answer": respond}
     if slow is not None:
         calls["test.Test/Slow"] = slow
     service = Service(calls, {"test.Test/Double": double}, guard=guard)
@@ -91,7 +91,7 @@ async def served(
 
 def test_calls_and_streams_carry_bytes_both_ways(tmp_path: Path) -> None:
     async def test(address: str) -> None:
-        async with served(address) as (_, channel):
+        async with serve(address) as (_, channel):
             assert await channel.call("test.Test/Answer", b"abc", deadline_s=DEADLINE_S) == b"cba"
             stream = await channel.open("test.Test/Double", deadline_s=DEADLINE_S)
             await stream.send(b"x")
@@ -116,7 +116,7 @@ def test_handler_exception_maps_to_call_error(
     request_: bytes, code: Code, text: str, details: dict[str, str]
 ) -> None:
     async def test() -> None:
-        async with served() as (_, channel):
+        async with serve() as (_, channel):
             with pytest.raises(CallError) as caught:
                 await channel.call("test.Test/Answer", request_, deadline_s=DEADLINE_S)
             assert (caught.value.code, caught.value.message) == (code, text)
@@ -127,7 +127,7 @@ def test_handler_exception_maps_to_call_error(
 
 def test_call_without_response_is_an_error() -> None:
     async def test() -> None:
-        async with served() as (_, channel):
+        async with serve() as (_, channel):
             with pytest.raises(CallError, match="without a response") as caught:
                 await channel.call("test.Test/Double", b"end", deadline_s=DEADLINE_S)
             assert caught.value.code is Code.UNKNOWN
@@ -137,7 +137,7 @@ def test_call_without_response_is_an_error() -> None:
 
 def test_server_error_ends_stream_with_details() -> None:
     async def test() -> None:
-        async with served() as (_, channel):
+        async with serve() as (_, channel):
             stream = await channel.open("test.Test/Double", deadline_s=DEADLINE_S)
             await stream.send(b"leave")
             with pytest.raises(CallError, match="not here") as caught:
@@ -155,7 +155,7 @@ def test_failed_send_does_not_hide_final_frames_or_error() -> None:
             await stream.send(b"late")
 
     async def test() -> None:
-        async with served() as (_, channel):
+        async with serve() as (_, channel):
             stream = await channel.open("test.Test/Double", deadline_s=DEADLINE_S)
             await stream.send(b"x")
             await stream.send(b"leave")
@@ -183,7 +183,7 @@ def test_unreachable_server_differs_from_deadline_exceeded() -> None:
             await nowhere.call("test.Test/Answer", b"", deadline_s=DEADLINE_S)
         assert caught.value.code is Code.UNAVAILABLE
         await nowhere.close()
-        async with served(slow=Slow()) as (_, channel):
+        async with serve(slow=Slow()) as (_, channel):
             with pytest.raises(CallError) as caught:
                 await channel.call("test.Test/Slow", b"", deadline_s=0.1)
             assert caught.value.code is Code.DEADLINE_EXCEEDED
@@ -223,15 +223,15 @@ def test_broken_connection_leaves_call_outcome_unknown(is_reset: bool) -> None:
 
     async def test() -> None:
         slow = Slow()
-        async with served(slow=slow) as (address, _):
+        async with serve(slow=slow) as (address, _):
             host, _, port = address.rpartition(":")
             cut = asyncio.Event()
 
             async def proxy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
                 upstream_reader, upstream_writer = await asyncio.open_connection(host, int(port))
                 forwarding = [
-                    asyncio.ensure_future(pass_on(reader, upstream_writer)),
-                    asyncio.ensure_future(pass_on(upstream_reader, writer)),
+                    asyncio.ensure_future(forward(reader, upstream_writer)),
+                    asyncio.ensure_future(forward(upstream_reader, writer)),
                 ]
                 await cut.wait()
                 for task in forwarding:
@@ -258,7 +258,7 @@ def test_broken_connection_leaves_call_outcome_unknown(is_reset: bool) -> None:
     run(test())
 
 
-async def pass_on(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+async def forward(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
     while data := await reader.read(65536):
         writer.write(data)
 
@@ -274,7 +274,7 @@ def test_high_latency_manager_is_reachable() -> None:
             loop.call_later(one_way_s, writer.write, data)
 
     async def test() -> None:
-        async with served() as (address, _):
+        async with serve() as (address, _):
             host, _, port = address.rpartition(":")
             finished = asyncio.Event()
 
@@ -302,7 +302,7 @@ def test_high_latency_manager_is_reachable() -> None:
 
 def test_receive_can_be_canceled_and_fails_after_close() -> None:
     async def test() -> None:
-        async with served() as (_, channel):
+        async with serve() as (_, channel):
             stream = await channel.open("test.Test/Double", deadline_s=DEADLINE_S)
             with pytest.raises(TimeoutError):
                 async with asyncio.timeout(0.05):
@@ -324,7 +324,7 @@ def test_canceled_reader_is_freed_immediately() -> None:
     """Otherwise its connection stays open until the next full garbage collection."""
 
     async def test() -> None:
-        async with served() as (_, channel):
+        async with serve() as (_, channel):
             stream = await channel.open("test.Test/Double", deadline_s=DEADLINE_S)
             reader = asyncio.create_task(stream.receive())
             await asyncio.sleep(0)
@@ -340,7 +340,7 @@ def test_canceled_reader_is_freed_immediately() -> None:
 
 def test_listen_fails_if_address_is_in_use() -> None:
     async def test() -> None:
-        async with served() as (address, _):
+        async with serve() as (address, _):
             with pytest.raises(OSError, match="cannot listen"):
                 await GrpcTransport().listen(address, Service())
 
@@ -349,7 +349,7 @@ def test_listen_fails_if_address_is_in_use() -> None:
 
 def test_health_and_reflection_are_served() -> None:
     async def test() -> None:
-        async with served() as (address, _), grpc.aio.insecure_channel(address) as channel:
+        async with serve() as (address, _), grpc.aio.insecure_channel(address) as channel:
             check: Callable[..., Awaitable[bytes]] = channel.unary_unary(
                 "/grpc.health.v1.Health/Check"
             )
@@ -389,7 +389,7 @@ def test_health_watch_is_guarded_like_other_streams() -> None:
     async def test() -> None:
         nonlocal should_reject
         async with (
-            served(guard=guard) as (address, _),
+            serve(guard=guard) as (address, _),
             grpc.aio.insecure_channel(address) as channel,
         ):
             request = health_pb2.HealthCheckRequest().SerializeToString()

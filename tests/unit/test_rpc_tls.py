@@ -29,7 +29,7 @@ async def echo(data: bytes) -> bytes:
     return data
 
 
-async def who(data: bytes) -> bytes:
+async def whoami(data: bytes) -> bytes:
     """Return the caller's identity, and the forwarder's role if the call was forwarded."""
     caller = current_caller.get()
     assert caller is not None
@@ -44,8 +44,8 @@ async def follow(stream: Stream) -> None:
 
 
 @asynccontextmanager
-async def served(credentials: Credentials) -> AsyncIterator[str]:
-    calls = {ECHO: echo, WHO: who, FORWARDED + WHO: who}
+async def serve(credentials: Credentials) -> AsyncIterator[str]:
+    calls = {ECHO: echo, WHO: whoami, FORWARDED + WHO: whoami}
     service = Service(calls, {FOLLOW: follow})
     listener = await GrpcTransport((), credentials).listen("127.0.0.1:0", service)
     try:
@@ -54,7 +54,7 @@ async def served(credentials: Credentials) -> AsyncIterator[str]:
         await listener.close()
 
 
-async def ask(address: str, credentials: Credentials | None, method: str = WHO) -> bytes:
+async def call(address: str, credentials: Credentials | None, method: str = WHO) -> bytes:
     channel = GrpcTransport((), credentials).channel(address)
     try:
         return await channel.call(method, b"x", deadline_s=DEADLINE_S)
@@ -62,30 +62,30 @@ async def ask(address: str, credentials: Credentials | None, method: str = WHO) 
         await channel.close()
 
 
-async def refused(address: str, credentials: Credentials | None) -> CallError:
+async def expect_rejection(address: str, credentials: Credentials | None) -> CallError:
     with pytest.raises(CallError) as caught:
-        await ask(address, credentials)
+        await call(address, credentials)
     assert caught.value.code is Code.UNAVAILABLE
     return caught.value
 
 
-def renewed(made: Identities, of: Credentials, role: Role, name: str) -> None:
+def renew(identities: Identities, credentials: Credentials, role: Role, name: str) -> None:
     """Write a new certificate to the identity directory and reload it."""
-    renewed_credentials = made.credentials(role, f"{name}-newer")
+    renewed_credentials = identities.credentials(role, f"{name}-newer")
     key = (renewed_credentials.directory / "key.pem").read_bytes()
     certificate = (renewed_credentials.directory / "cert.pem").read_bytes()
-    (of.directory / "key.pem").write_bytes(key)
-    (of.directory / "cert.pem").write_bytes(certificate)
-    assert of.refresh()
+    (credentials.directory / "key.pem").write_bytes(key)
+    (credentials.directory / "cert.pem").write_bytes(certificate)
+    assert credentials.refresh()
 
 
 def test_callers_are_identified_by_certificate(tmp_path: Path) -> None:
     identities = Identities(tmp_path)
 
     async def test() -> None:
-        async with served(identities.credentials(Role.MANAGER, "m1")) as address:
-            assert await ask(address, identities.credentials(Role.ADMIN, "anna")) == b"admin anna"
-            assert await ask(address, identities.credentials(Role.WORKER, "w1")) == b"worker w1"
+        async with serve(identities.credentials(Role.MANAGER, "m1")) as address:
+            assert await call(address, identities.credentials(Role.ADMIN, "anna")) == b"admin anna"
+            assert await call(address, identities.credentials(Role.WORKER, "w1")) == b"worker w1"
 
     run(test())
 
@@ -94,16 +94,18 @@ def test_caller_without_cluster_certificate_cannot_connect(tmp_path: Path) -> No
     identities, other_identities = Identities(tmp_path / "a"), Identities(tmp_path / "b")
 
     async def test() -> None:
-        async with served(identities.credentials(Role.MANAGER, "m1")) as address:
-            await refused(address, None)
-            error = await refused(address, other_identities.credentials(Role.ADMIN, "anna"))
+        async with serve(identities.credentials(Role.MANAGER, "m1")) as address:
+            await expect_rejection(address, None)
+            error = await expect_rejection(
+                address, other_identities.credentials(Role.ADMIN, "anna")
+            )
             assert "signed by an untrusted root" in error.message
             # This client trusts the cluster, but its certificate is from another cluster with the
             # same ID.
             forged = other_identities.credentials(Role.ADMIN, "bob")
             (forged.directory / "ca.pem").write_bytes(identities.authority.roots)
             assert forged.refresh()
-            await refused(address, forged)
+            await expect_rejection(address, forged)
 
     run(test())
 
@@ -113,7 +115,7 @@ def test_connection_refused_message_is_concise() -> None:
         address = "{}:{}".format(*listener.getsockname())
 
     async def test() -> None:
-        assert (await refused(address, None)).message == f"{address}: Connection refused"
+        assert (await expect_rejection(address, None)).message == f"{address}: Connection refused"
 
     run(test())
 
@@ -122,8 +124,10 @@ def test_client_is_told_that_its_certificate_expired(tmp_path: Path) -> None:
     identities = Identities(tmp_path)
 
     async def test() -> None:
-        async with served(identities.credentials(Role.MANAGER, "m1")) as address:
-            error = await refused(address, identities.credentials(Role.ADMIN, "anna", life_s=-5))
+        async with serve(identities.credentials(Role.MANAGER, "m1")) as address:
+            error = await expect_rejection(
+                address, identities.credentials(Role.ADMIN, "anna", life_s=-5)
+            )
             assert (
                 f"{address}: the certificate of admin anna has expired according to"
                 in error.message
@@ -137,10 +141,10 @@ def test_error_mentions_possible_rejection_of_locally_valid_certificate(tmp_path
     identities = Identities(tmp_path)
 
     async def test() -> None:
-        async with served(identities.credentials(Role.MANAGER, "m1")) as address:
+        async with serve(identities.credentials(Role.MANAGER, "m1")) as address:
             anna = identities.credentials(Role.ADMIN, "anna", life_s=-5)
-            anna.metadata = replace(anna.metadata, expires_ns=time.time_ns() + SECOND_NS * 1000)
-            error = await refused(address, anna)
+            anna.metadata = replace(anna.metadata, expires_at_ns=time.time_ns() + SECOND_NS * 1000)
+            error = await expect_rejection(address, anna)
             assert "it may be rejecting the certificate of admin anna" in error.message
 
     run(test())
@@ -150,8 +154,8 @@ def test_expired_server_certificate_suggests_checking_local_clock(tmp_path: Path
     identities = Identities(tmp_path)
 
     async def test() -> None:
-        async with served(identities.credentials(Role.MANAGER, "m1", life_s=-5)) as address:
-            error = await refused(address, identities.credentials(Role.ADMIN, "anna"))
+        async with serve(identities.credentials(Role.MANAGER, "m1", life_s=-5)) as address:
+            error = await expect_rejection(address, identities.credentials(Role.ADMIN, "anna"))
             assert "check this machine's clock" in error.message
 
     run(test())
@@ -162,8 +166,8 @@ def test_other_roles_cannot_impersonate_a_manager(tmp_path: Path, role: Role) ->
     identities = Identities(tmp_path)
 
     async def test() -> None:
-        async with served(identities.credentials(role, "x")) as address:
-            await refused(address, identities.credentials(Role.ADMIN, "anna"))
+        async with serve(identities.credentials(role, "x")) as address:
+            await expect_rejection(address, identities.credentials(Role.ADMIN, "anna"))
 
     run(test())
 
@@ -176,14 +180,14 @@ def test_renewal_on_either_side_keeps_streams_open(tmp_path: Path) -> None:
     )
 
     async def test() -> None:
-        async with served(server) as address:
+        async with serve(server) as address:
             channel = GrpcTransport((), client).channel(address)
             stream = await channel.open(FOLLOW, deadline_s=DEADLINE_S)
             await stream.send(b"1")
             assert await stream.receive() == b"1"
             assert await channel.call(WHO, b"", deadline_s=DEADLINE_S) == b"worker w1"
-            renewed(identities, server, Role.MANAGER, "m1")
-            renewed(identities, client, Role.WORKER, "w1")
+            renew(identities, server, Role.MANAGER, "m1")
+            renew(identities, client, Role.WORKER, "w1")
             assert await channel.call(WHO, b"", deadline_s=DEADLINE_S) == b"worker w1-newer"
             await stream.send(b"2")
             assert await stream.receive() == b"2"
@@ -199,16 +203,16 @@ def test_only_managers_can_forward_calls(tmp_path: Path) -> None:
     original = Caller(identity=identity, serial="1", expires_at_ns=1 << 62)
 
     async def test() -> None:
-        async with served(identities.credentials(Role.MANAGER, "m1")) as address:
+        async with serve(identities.credentials(Role.MANAGER, "m1")) as address:
             current_caller.set(original)
             manager, worker = (
                 identities.credentials(role, "n2") for role in (Role.MANAGER, Role.WORKER)
             )
-            output = await ask(address, manager, FORWARDED + WHO)
+            output = await call(address, manager, FORWARDED + WHO)
             assert output == b"deployer anna via manager"
             # A call that is not forwarded does not carry the original caller.
-            assert await ask(address, manager) == b"manager n2"
-            assert await ask(address, worker, FORWARDED + WHO) == b"worker n2"
+            assert await call(address, manager) == b"manager n2"
+            assert await call(address, worker, FORWARDED + WHO) == b"worker n2"
 
     run(test())
 

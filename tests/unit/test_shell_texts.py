@@ -15,7 +15,7 @@ from skep.machine.remote.cloudinit import parse_source, user_data
 from skep.worker.adapters import volumes, watchdog
 
 
-def _joining() -> str:
+def _join_script() -> str:
     """Return the cloud-init script that joins a new machine to the cluster."""
     source = parse_source("http://example.org/skep.deb#sha256=" + 64 * "0")
     managers = ("192.0.2.1:7410", "192.0.2.2:7410")
@@ -24,12 +24,12 @@ def _joining() -> str:
     return str(script)
 
 
-TEXTS = {
+EMBEDDED_SCRIPTS = {
     "completion": SCRIPTS["bash"],
     "facts": facts.PROBE_SCRIPT,
     "installation": setup.INSTALL,
     "read agent config": setup.READ_AGENT_CONFIG,
-    "joining": _joining(),
+    "joining": _join_script(),
     "guard": watchdog._SCRIPT,
     **{f"volume {action.value}": text for action, text in volumes._SCRIPTS.items()},
 }
@@ -40,12 +40,12 @@ ALLOWED = {
 }
 
 
-@pytest.mark.parametrize("name", TEXTS)
+@pytest.mark.parametrize("name", EMBEDDED_SCRIPTS)
 def test_shellcheck_finds_nothing(name: str) -> None:
     shellcheck = str(Path(sys.executable).with_name("shellcheck"))
     shell = "bash" if name == "completion" else "sh"
     command = [shellcheck, "--shell", shell, "--exclude", ALLOWED.get(name, ""), "-"]
     checked = subprocess.run(
-        command, input=TEXTS[name], capture_output=True, text=True, check=False
+        command, input=EMBEDDED_SCRIPTS[name], capture_output=True, text=True, check=False
     )
     assert checked.returncode == 0, checked.stdout + checked.stderr

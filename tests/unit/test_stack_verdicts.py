@@ -23,7 +23,7 @@ from skep.domain.messages.control import (
     StackWarningCode,
 )
 from skep.explain.stacks import status_line, warning_lines
-from skep.ui.changes import change
+from skep.ui.changes import plan_or_apply
 from skep.ui.follower import Follower
 from tests.support.inprocess import InProcessCluster
 from tests.support.inprocess.agents import Exit, Hold
@@ -130,7 +130,7 @@ OUTCOMES: dict[StackVerdict, tuple[int, type[client.WaitError] | None]] = {
     StackVerdict.PENDING: (ExitCode.TIMED_OUT, client.NotConverged),
     StackVerdict.ROLLED_BACK: (ExitCode.ROLLED_BACK, client.RolledBack),
     StackVerdict.PAUSED: (ExitCode.PAUSED, client.UpdatePaused),
-    StackVerdict.FAILED: (ExitCode.ERROR, client.GivenUp),
+    StackVerdict.FAILED: (ExitCode.ERROR, client.TasksFailed),
 }
 
 
@@ -268,6 +268,6 @@ def test_web_ui_shows_the_managers_plan(shell: Shell, cluster: InProcessCluster)
     )
     assert deploy(shell, web + service("db", "store")) == 0, shell.err
     request = {"file": stack_file(web + service("db", "store2"))}
-    plan: Any = with_client(cluster, lambda api: change(api, "deploy", request))
+    plan: Any = with_client(cluster, lambda api: plan_or_apply(api, "deploy", request))
     changes = [(entry.name, entry.what) for entry in plan["details"]["services"]]
     assert changes == [("shop_db", "changed"), ("shop_web", "restarted")]

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests import run, suites
-from tests.groups import GROUPS, has_none_of
+from tests.groups import GROUPS, is_outside_group
 from tests.suites import ALIASES, ROOT, SUITES, Suite, select
 
 
@@ -19,7 +19,7 @@ def test_every_test_file_belongs_to_a_suite() -> None:
         relative_path = file.relative_to("tests").as_posix()
         return any(
             any(map(file.is_relative_to, group.paths))
-            and not has_none_of(group.name, relative_path)
+            and not is_outside_group(group.name, relative_path)
             for group in GROUPS
             if group.name not in ("containers", "relay", "shared", "short_sim")  # Parts of files.
         )

@@ -27,30 +27,30 @@ class Worker(Actor[object]):
     futures.
     """
 
-    def __init__(self, env: Env, mailbox: Mailbox[object], diary: list[object]) -> None:
+    def __init__(self, env: Env, mailbox: Mailbox[object], events: list[object]) -> None:
         super().__init__(env, mailbox)
-        self.diary = diary
+        self.events = events
 
     async def started(self) -> None:
-        self.diary.append(f"{self.mailbox.name} started")
+        self.events.append(f"{self.mailbox.name} started")
 
     async def stopped(self) -> None:
-        self.diary.append(f"{self.mailbox.name} stopped")
+        self.events.append(f"{self.mailbox.name} stopped")
 
     async def handle(self, message: object) -> None:
-        self.diary.append(message)
+        self.events.append(message)
         if isinstance(message, Exception):
             raise message
         if asyncio.isfuture(message):
             await message
 
 
-def _child(env: Env, name: str, diary: list[object]) -> Child:
+def _child(env: Env, name: str, events: list[object]) -> Child:
     mailbox: Mailbox[object] = Mailbox(name)
-    return Child(name, mailbox, lambda: Worker(env, mailbox, diary))
+    return Child(name, mailbox, lambda: Worker(env, mailbox, events))
 
 
-def _never(error: BaseException) -> None:
+def _fail_on_escalation(error: BaseException) -> None:
     raise AssertionError(f"escalated: {error!r}")
 
 
@@ -58,7 +58,7 @@ def test_restart_neither_loses_nor_repeats_messages() -> None:
     async def body(env: Env) -> None:
         events: list[object] = []
         child = _child(env, "a", events)
-        supervisor = Supervisor(env, "s", (child,), _never)
+        supervisor = Supervisor(env, "s", (child,), _fail_on_escalation)
         supervisor.start()
         bad = ValueError("bad")
         sent: list[object] = [1, 2, bad, 3, bad, 4]
@@ -105,7 +105,7 @@ def test_infrequent_crashes_never_escalate() -> None:
     async def body(env: Env) -> None:
         events: list[object] = []
         child = _child(env, "a", events)
-        supervisor = Supervisor(env, "s", (child,), _never)
+        supervisor = Supervisor(env, "s", (child,), _fail_on_escalation)
         supervisor.start()
         for _ in range(4 * RESTART_LIMIT):
             child.mailbox.send(ValueError("now and then"))
@@ -131,7 +131,7 @@ def test_children_stop_sequentially_in_reverse_order() -> None:
             Child("b", mailbox, lambda: Slow(env, mailbox, events)),
             _child(env, "c", events),
         )
-        supervisor = Supervisor(env, "s", children, _never)
+        supervisor = Supervisor(env, "s", children, _fail_on_escalation)
         supervisor.start()
         await env.clock.sleep(1.0)
         assert sorted(map(str, events)) == ["a started", "b started", "c started"]
@@ -156,7 +156,7 @@ def test_stuck_child_does_not_block_shutdown() -> None:
             _child(env, "a", events),
             Child("b", mailbox, lambda: Stubborn(env, mailbox, events)),
         )
-        supervisor = Supervisor(env, "s", children, _never)
+        supervisor = Supervisor(env, "s", children, _fail_on_escalation)
         supervisor.start()
         await env.clock.sleep(1.0)
         started_at = env.now()
@@ -177,7 +177,7 @@ def test_actor_that_fails_while_stopping_is_not_restarted() -> None:
 
         mailbox: Mailbox[object] = Mailbox("a")
         child = Child("a", mailbox, lambda: Clumsy(env, mailbox, events))
-        supervisor = Supervisor(env, "s", (child,), _never)
+        supervisor = Supervisor(env, "s", (child,), _fail_on_escalation)
         supervisor.start()
         await env.clock.sleep(1.0)
         started_at = env.now()
@@ -194,7 +194,7 @@ def test_internal_cancellation_is_treated_as_a_crash() -> None:
     async def body(env: Env) -> None:
         events: list[object] = []
         child = _child(env, "a", events)
-        supervisor = Supervisor(env, "s", (child,), _never)
+        supervisor = Supervisor(env, "s", (child,), _fail_on_escalation)
         supervisor.start()
         foreign: asyncio.Future[None] = asyncio.Future()
         child.mailbox.send(foreign)

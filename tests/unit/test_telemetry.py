@@ -23,8 +23,8 @@ def _free_port() -> int:
         return port
 
 
-def credentials(folder: Path) -> Credentials:
-    return Identities(folder).credentials(Role.WORKER, "w1")
+def credentials(directory: Path) -> Credentials:
+    return Identities(directory).credentials(Role.WORKER, "w1")
 
 
 def test_metrics_are_served_without_dns_lookup(

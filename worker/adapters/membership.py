@@ -79,7 +79,7 @@ class Membership:
         public_key = certificates.public_key(self._credentials.tls_material.key)
         request = codec.encode(RenewRequest(public_key=public_key, storage_key=storage_key))
         transport = self._env.transport
-        if self._credentials.metadata.expires_ns <= self._env.wall():
+        if self._credentials.metadata.expires_at_ns <= self._env.wall():
             transport = GrpcTransport((), self._credentials.for_renewal())
         last_error = CallError(Code.UNAVAILABLE, "no known managers")
         for address in self._managers():

@@ -22,7 +22,7 @@ from skep.manager.resources.core.checks import NAMES_LIMIT
 from skep.manager.services.restores import without_node
 from skep.manager.services.revisions import stack_name
 from skep.manager.store.core.command import Database
-from skep.manager.store.core.restore import renewed
+from skep.manager.store.core.restore import build_restored_database
 from skep.manager.store.core.tables import View
 from skep.manager.store.core.transaction import Transaction
 
@@ -93,7 +93,7 @@ def restore_database(old: Database, cluster_id: ClusterId, block: int, now_ns: i
         record_storage(tx, service.id, ids.__next__)
         _lose_external_volumes(tx, service, ids)
     names = {node.id: node.name for node in tx.all(Node)}
-    new = renewed(old, cluster_id, block, now_ns)
+    new = build_restored_database(old, cluster_id, block, now_ns)
     for volume in tx.all(Volume):
         missed = (place for place in volume.locations if _needs_data(tx, volume, place))
         lost = (*volume.lost, *(_as_lost(at, names.get(at.node_id, at.node_id)) for at in missed))

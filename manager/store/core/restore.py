@@ -33,7 +33,9 @@ _NOT_RESTORED = (
 _UIDS_SKIPPED = 1 << 20
 
 
-def renewed(old: Database, cluster_id: ClusterId, block: int, now_ns: int) -> Database:
+def build_restored_database(
+    old: Database, cluster_id: ClusterId, block: int, now_ns: int
+) -> Database:
     """Return the new cluster's database, with a version higher than any that the old cluster
     reached.
 

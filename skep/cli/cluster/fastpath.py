@@ -143,7 +143,7 @@ def cache_connection(options: ClusterOptions, access: Access) -> None:
         "managers": access.managers,
         "identity": directory,
         "host": manager_host(note.identity.cluster_id),
-        "until_ns": note.expires_ns - expiry.WARNING_NS,
+        "until_ns": note.expires_at_ns - expiry.WARNING_NS,
         "stamps": connection_cache.stamps([str(path) for path in paths]),
     }
     entry = connection_cache.cache_key(options)

@@ -46,7 +46,7 @@ class WaitLimits:
 _WaitFailure = (
     client.RolledBack
     | client.UpdatePaused
-    | client.GivenUp
+    | client.TasksFailed
     | client.Superseded
     | client.NotConverged
 )

@@ -51,7 +51,7 @@ def complete(options: CompleteOptions) -> None:
             from skep.cli.completion.candidates import candidates
             from skep.cli.parser import command_line
 
-            completions = candidates(command_line.top(), words, names)
+            completions = candidates(command_line.root_parser(), words, names)
         else:
             parser = argparse.ArgumentParser(add_help=False)
             for flag in ("--cluster", "--context", "--managers-address"):

@@ -131,7 +131,7 @@ def format_change(change: Change) -> str:
     """Format a change as one line."""
     when = text.format_time(round(change.time * SECOND_NS)) if change.time else " " * 19
     subject = f"{change.subject}: " if change.kind != "resync" else ""
-    return text.printable(f"{when}  {subject}{change.what}")
+    return text.printable(f"{when}  {subject}{change.message}")
 
 
 def _json(value: object) -> str:

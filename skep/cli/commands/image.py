@@ -120,7 +120,7 @@ async def prune(cluster: Cluster, options: ImagePruneOptions) -> None:
     before_ns, removed_bytes = time.time_ns() - RECENT_NS, 0
     for image in await cluster.images.list():
         if image.pushed_at_ns < before_ns:
-            with contextlib.suppress(client.Refused, client.NotFound):
+            with contextlib.suppress(client.FailedPrecondition, client.NotFound):
                 await cluster.images.remove(image.id)
                 print(image.id)
                 removed_bytes += image.size_bytes

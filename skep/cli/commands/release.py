@@ -20,7 +20,7 @@ from skep.cli.parser.stack import (
 )
 from skep.cli.terminal import output
 from skep.cli.views.table import show
-from skep.client import Cluster, Refused
+from skep.client import Cluster, FailedPrecondition
 from skep.domain.rows.stacks import StackRevision, default_rollback_target
 from skep.domain.spec.service import ServiceSpec, StackSpec
 from skep.explain import diff as differ
@@ -126,7 +126,7 @@ async def rollback(cluster: Cluster, options: StackRollbackOptions) -> None:
     """Roll back all services of a stack to an earlier revision, and wait for the rollout."""
     try:
         response = await cluster.stacks.rollback(options.ref, options.to, force=options.force)
-    except Refused as error:
+    except FailedPrecondition as error:
         if "downgrades" not in error.details:
             raise
         # Pin the target, so that a deploy during the prompt cannot change it.

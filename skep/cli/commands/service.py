@@ -33,9 +33,9 @@ from skep.cli.views import shown
 from skep.client import (
     AlreadyExists,
     Cluster,
+    FailedPrecondition,
     InvalidArgument,
     NotFound,
-    Refused,
     Unsupported,
 )
 from skep.client.convergence import is_paused
@@ -168,7 +168,7 @@ def _map_errors_to_flags(*, is_new: bool) -> Iterator[None]:
 
     try:
         yield
-    except (AlreadyExists, InvalidArgument, Refused) as error:
+    except (AlreadyExists, InvalidArgument, FailedPrecondition) as error:
         failure = as_failure(error)
         assert failure is not None
         raise Failure(

@@ -194,7 +194,7 @@ async def _renew_admin(home: Home, plan: core.LocalCluster, name: str, deadline:
 
     identity_dir = home.node_dir(plan.managers()[0]) / "identity"
     while (
-        read_identity_metadata(identity_dir).expires_ns <= time.time_ns()
+        read_identity_metadata(identity_dir).expires_at_ns <= time.time_ns()
         and time.monotonic() < deadline
     ):
         # Managers first renew their own certificates, using the state on disk.

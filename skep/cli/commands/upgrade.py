@@ -200,7 +200,7 @@ async def _send_package(
     while True:
         try:
             await cluster.nodes.upgrade(target.node.id, package.release, package.data)
-        except client.Refused as error:
+        except client.FailedPrecondition as error:
             if wire_text.is_node_not_connected(error.message) and time.monotonic() < deadline:
                 current = await _refresh_target(cluster, target)
                 if current is None or not current.problem:

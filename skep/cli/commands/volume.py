@@ -138,7 +138,7 @@ async def _size(cluster: Cluster, view: VolumeView) -> int | None:
     nodes = dict.fromkeys(str(location.node_id) for location in view.volume.locations) or {"": None}
     try:
         return sum([await cluster.volumes.measure(view.volume.id, node=node) for node in nodes])
-    except (client.Refused, client.NotFound) as error:
+    except (client.FailedPrecondition, client.NotFound) as error:
         output.note(f"skep: note: cannot measure {view.volume.name}: {error}")
         return None
 

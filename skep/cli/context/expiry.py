@@ -30,7 +30,7 @@ def read(directory: str) -> IdentityMetadata | None:
 
 def is_expired(credentials: IdentityMetadata | UserFile) -> bool:
     """Return whether a certificate has expired, according to this machine's clock."""
-    return credentials.expires_ns <= time.time_ns()
+    return credentials.expires_at_ns <= time.time_ns()
 
 
 def check(credentials: IdentityMetadata | UserFile, directory: str = "") -> None:
@@ -62,7 +62,7 @@ def _renewal_hint(identity: Identity, directory: str) -> str:
 
 def warn(credentials: IdentityMetadata) -> None:
     """Remind the user to renew a certificate that expires soon."""
-    if credentials.expires_ns - time.time_ns() < WARNING_NS:
+    if credentials.expires_at_ns - time.time_ns() < WARNING_NS:
         note(
             f"skep: note: your certificate expires on {_day(credentials)}; to renew it, run: skep "
             "user renew"
@@ -70,4 +70,4 @@ def warn(credentials: IdentityMetadata) -> None:
 
 
 def _day(credentials: IdentityMetadata | UserFile) -> str:
-    return time.strftime("%Y-%m-%d", time.localtime(credentials.expires_ns / SECOND_NS))
+    return time.strftime("%Y-%m-%d", time.localtime(credentials.expires_at_ns / SECOND_NS))

@@ -28,7 +28,7 @@ class UserFile(msgspec.Struct, frozen=True, kw_only=True):
     managers: tuple[str, ...]
     identity: Identity
     begins_ns: int
-    expires_ns: int
+    expires_at_ns: int = msgspec.field(name="expires_ns")
     certificate: str
     roots: str
     key: str
@@ -45,7 +45,7 @@ def from_issued(managers: tuple[str, ...], issued: IssuedIdentity, key: bytes) -
         managers=managers,
         identity=issued.identity,
         begins_ns=issued.starts_at_ns,
-        expires_ns=issued.expires_at_ns,
+        expires_at_ns=issued.expires_at_ns,
         certificate=issued.certificate.decode(),
         roots=issued.roots.decode(),
         key=key.decode(),
@@ -58,8 +58,8 @@ def from_directory(managers: tuple[str, ...], directory: Path) -> UserFile:
     return UserFile(
         managers=managers,
         identity=note.identity,
-        begins_ns=note.begins_ns,
-        expires_ns=note.expires_ns,
+        begins_ns=note.starts_at_ns,
+        expires_at_ns=note.expires_at_ns,
         certificate=(directory / "cert.pem").read_text(),
         roots=(directory / "ca.pem").read_text(),
         key=(directory / "key.pem").read_text(),
@@ -71,7 +71,7 @@ def install_identity(directory: Path, credentials: UserFile) -> None:
     issued = IssuedIdentity(
         uri=credentials.identity.uri,
         starts_at_ns=credentials.begins_ns,
-        expires_at_ns=credentials.expires_ns,
+        expires_at_ns=credentials.expires_at_ns,
         certificate=credentials.certificate.encode(),
         roots=credentials.roots.encode(),
     )

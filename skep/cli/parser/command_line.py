@@ -103,7 +103,7 @@ class _Version(argparse.Action):
 
 
 @functools.cache
-def top() -> Parser:
+def root_parser() -> Parser:
     """Return the root parser. Subcommand parsers are built on first use."""
     parser = _RootParser(
         prog="skep", description="Deploy and run self-healing services across multiple machines."
@@ -128,8 +128,8 @@ def _fill(options: str, parser: Parser, *, is_group: bool) -> None:
 @functools.cache
 def build() -> Parser:
     """Return the root parser with all subcommand parsers built."""
-    _complete(top())
-    return top()
+    _complete(root_parser())
+    return root_parser()
 
 
 def _complete(parser: Parser) -> None:
@@ -169,7 +169,7 @@ def parse(arguments: Sequence[str]) -> tuple[Callable[[Options], None], Options]
     if words[:1] == ["help"]:
         words = [*words[1:], "--help"]
     cut = words.index("--") if "--" in words else len(words)
-    parser = top()
+    parser = root_parser()
     values = vars(parser.parse_args(words[:cut]))
     handler, options_type = values.pop("run"), values.pop("options_type")
     needs_command, rest = values.pop("needs_command", False), values.pop("rest", ())

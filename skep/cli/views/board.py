@@ -267,4 +267,6 @@ def _events(state: State) -> list[Line]:
 
 def _event(change: Change) -> Line:
     clock = time.strftime("%H:%M:%S", time.localtime(change.time))
-    return "bad" if change.is_bad else "", printable(f"{clock}  {change.subject}: {change.what}")
+    return "bad" if change.is_failure else "", printable(
+        f"{clock}  {change.subject}: {change.message}"
+    )

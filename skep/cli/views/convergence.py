@@ -7,9 +7,9 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from skep.client import (
     ClientError,
-    GivenUp,
     RolledBack,
     Superseded,
+    TasksFailed,
     UpdatePaused,
 )
 from skep.client.convergence import ROLLBACK_STATES, drain_text, is_unschedulable
@@ -251,7 +251,7 @@ def _next_steps(
         resume = (f"skep service update {name}", "resume the update")
         roll_back = (f"skep service rollback {name}", "roll back to the previous revision")
         return [*[roll_back] * rollback, resume, *logs, why]
-    if isinstance(error, GivenUp):
+    if isinstance(error, TasksFailed):
         return [*logs, why, *[(f"skep service restart {name}", "retry")] * restart]
     if isinstance(error, Superseded):
         return [(f"skep service history {name}", "list its revisions")]

@@ -67,7 +67,7 @@ async def join(token: JoinToken, host: str, port: int, request: JoinRequest) -> 
     root, token_certificate = certificates.find_join_certificates(
         chain, root=token.root, public=certificates.public_key(key)
     )
-    if certificates.expires_ns(token_certificate) <= time.time_ns():
+    if certificates.read_expires_at_ns(token_certificate) <= time.time_ns():
         raise Rejected(
             "join token has expired; check this machine's clock, or run 'skep join-token' on a "
             "manager to get a new token"

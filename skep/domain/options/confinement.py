@@ -189,7 +189,7 @@ def find_unsafe_block_limit(limit: BlockLimit) -> str:
     return find_unsafe_block_weight(limit.rate) if limit.kind == "weight_device" else ""
 
 
-def log_driver(name: str) -> str:
+def find_unsafe_log_driver(name: str) -> str:
     """Describe a log driver that would open files or connections as root, or return ""."""
     return "" if name in _SAFE_LOG_DRIVERS else f"the log driver {name!r}"
 

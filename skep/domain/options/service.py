@@ -329,7 +329,7 @@ SERVICE = (
     *within("task.run.container", "", "TaskTemplate.ContainerSpec.", CONTAINER),
     Option("task.run.container.log_driver", NAME, "logging.driver", "TaskTemplate.LogDriver.Name")
     .with_flag("log-driver", "DRIVER", "logging driver; set its options with --log-opt")
-    .allow_deployers(unless=confinement.log_driver),
+    .allow_deployers(unless=confinement.find_unsafe_log_driver),
     Option(
         "task.run.container.log_options", PAIRS, "logging.options", "TaskTemplate.LogDriver.Options"
     ).allow_deployers(unless=confinement.find_unsafe_log_option),

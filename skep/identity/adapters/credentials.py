@@ -39,8 +39,8 @@ class IdentityMetadata(Struct, frozen=True, kw_only=True):
     """The content of identity.json. Times are Unix timestamps in nanoseconds."""
 
     identity: Identity
-    begins_ns: int
-    expires_ns: int
+    starts_at_ns: int = msgspec.field(name="begins_ns")
+    expires_at_ns: int = msgspec.field(name="expires_ns")
     authority_serial: int = 1
 
 
@@ -159,7 +159,7 @@ class FixedCredentials:
         caller = read_caller(tls_material.chain)
         self.identity = caller.identity
         self.metadata = IdentityMetadata(
-            identity=caller.identity, begins_ns=0, expires_ns=caller.expires_at_ns
+            identity=caller.identity, starts_at_ns=0, expires_at_ns=caller.expires_at_ns
         )
 
 
@@ -180,8 +180,8 @@ def write_identity(directory: Path, issued: IssuedIdentity, key: bytes | None = 
     """
     metadata = IdentityMetadata(
         identity=issued.identity,
-        begins_ns=issued.starts_at_ns,
-        expires_ns=issued.expires_at_ns,
+        starts_at_ns=issued.starts_at_ns,
+        expires_at_ns=issued.expires_at_ns,
         authority_serial=issued.authority_serial,
     )
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)

@@ -46,7 +46,7 @@ async def run_renewal_loop(
     while True:
         metadata = credentials.metadata
         if metadata.authority_serial < desired_serial() or is_due(
-            metadata.begins_ns, metadata.expires_ns, fraction, env.wall()
+            metadata.starts_at_ns, metadata.expires_at_ns, fraction, env.wall()
         ):
             try:
                 write_identity(credentials.directory, await renew())
@@ -60,13 +60,13 @@ async def run_renewal_loop(
                 if isinstance(error, CallError) and REMOVED in error.details:
                     raise
                 log.warning("identity=%s renewal failed why=%s", credentials.identity.uri, error)
-                is_expired = metadata.expires_ns <= env.wall()
+                is_expired = metadata.expires_at_ns <= env.wall()
                 limit_s = MAX_BACKOFF_EXPIRED_S if is_expired else MAX_BACKOFF_S
                 delay_s = next_delay(delay_s, limit_s)
         await env.clock.sleep(env.until_tick(delay_s) if delay_s == POLL_INTERVAL_S else delay_s)
 
 
-def is_due(begins_ns: int, expires_ns: int, fraction: float, wall_ns: int) -> bool:
+def is_due(starts_at_ns: int, expires_at_ns: int, fraction: float, wall_ns: int) -> bool:
     """Return whether the given fraction of a certificate's lifetime has elapsed."""
-    issued_ns = begins_ns + BACKDATING_S * SECOND_NS
-    return wall_ns >= issued_ns + fraction * (expires_ns - issued_ns)
+    issued_ns = starts_at_ns + BACKDATING_S * SECOND_NS
+    return wall_ns >= issued_ns + fraction * (expires_at_ns - issued_ns)

@@ -14,7 +14,7 @@ from skep.runtime.env import Clock
 # A browser opens up to six connections per tab.
 CONNECTIONS_LIMIT = 1_000
 # Long enough to load the UI and log in.
-STRANGERS_S = 30.0
+UNAUTHENTICATED_TIMEOUT_S = 30.0
 
 
 class Handler(Protocol):
@@ -34,34 +34,34 @@ class HttpServer(Protocol):
         """Create a handler for a new connection."""
 
 
-class Connections:
+class ConnectionLimiter:
     """A protocol factory for `create_server` that enforces the connection limits."""
 
     def __init__(self, server: HttpServer, clock: Clock) -> None:
         self._server = server
         self._clock = clock
-        self._known: set[Handler] = set()
+        self._authenticated: set[Handler] = set()
 
     def accept(self) -> Handler | asyncio.Protocol:
         """Return a protocol for a new connection, which is aborted if the limit is reached."""
         open_handlers = self._server.connections
-        self._known.intersection_update(open_handlers)
+        self._authenticated.intersection_update(open_handlers)
         if len(open_handlers) >= CONNECTIONS_LIMIT:
-            return _Refusal()
+            return _RejectingProtocol()
         handler = self._server()
-        deadline = self._clock.now() + STRANGERS_S
-        self._clock.call_at(deadline, lambda: self._end_stranger(handler))
+        deadline = self._clock.now() + UNAUTHENTICATED_TIMEOUT_S
+        self._clock.call_at(deadline, lambda: self._abort_if_unauthenticated(handler))
         return handler
 
-    def is_of_user(self, handler: Handler) -> None:
+    def mark_authenticated(self, handler: Handler) -> None:
         """Exempt a connection from the timeout after it carries an authenticated request."""
-        self._known.add(handler)
+        self._authenticated.add(handler)
 
-    def _end_stranger(self, handler: Handler) -> None:
-        if handler not in self._known and handler.transport is not None:
+    def _abort_if_unauthenticated(self, handler: Handler) -> None:
+        if handler not in self._authenticated and handler.transport is not None:
             handler.transport.abort()
 
 
-class _Refusal(asyncio.Protocol):
+class _RejectingProtocol(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         cast(asyncio.Transport, transport).abort()

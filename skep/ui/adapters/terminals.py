@@ -16,89 +16,91 @@ from skep.client.execution import Execution
 from skep.domain.base import Struct, pairs
 from skep.domain.messages.execution import ExecSpec, TerminalSize
 from skep.runtime.env import Spawn
-from skep.ui.calls import Given, Wrong, number, text
+from skep.ui.calls import BadRequest, Params, optional_int, require_str
 
 # The package that ships xterm.js as an ES module, and its path there. The package is never
 # imported.
-PACKAGE, FOLDER = "nicegui", "elements/xterm/dist"
+PACKAGE, DIRECTORY = "nicegui", "elements/xterm/dist"
 FILES = {"xterm.js": "index.js", "xterm.css": "xterm.css"}
-MISSING = (
+NOT_INSTALLED_MESSAGE = (
     "xterm.js is not installed on the web UI's host: install a Skep package, or run 'make setup' "
     "in a source checkout"
 )
 
 
-class Size(Struct, frozen=True, kw_only=True):
+class ResizeMessage(Struct, frozen=True, kw_only=True):
     """The terminal's new size, in characters."""
 
     rows: int
     columns: int
 
 
-class End(Struct, frozen=True, kw_only=True):
+class ExitMessage(Struct, frozen=True, kw_only=True):
     """The last message of a session: the command's exit code, or an error in `problem`."""
 
     exit_code: int | None = None
     problem: str = ""
 
 
-_size_of = msgspec.json.Decoder(Size).decode
+_decode_size = msgspec.json.Decoder(ResizeMessage).decode
 _encode = msgspec.json.Encoder().encode
 
 
-def library(name: str) -> Path | None:
+def find_library_file(name: str) -> Path | None:
     """Return the path of an xterm.js file, or None if it is unknown or not installed."""
     spec = importlib.util.find_spec(PACKAGE)
     directories = (spec and spec.submodule_search_locations) or ()
-    paths = [Path(directory, FOLDER, FILES[name]) for directory in directories if name in FILES]
+    paths = [Path(directory, DIRECTORY, FILES[name]) for directory in directories if name in FILES]
     return next((path for path in paths if path.exists()), None)
 
 
-async def serve(sock: web.WebSocketResponse, cluster: Cluster, given: Given, tasks: Spawn) -> None:
+async def serve(
+    sock: web.WebSocketResponse, cluster: Cluster, params: Params, tasks: Spawn
+) -> None:
     """Run a command until it exits. Closing the WebSocket terminates the command."""
     try:
-        execution = await start_program(cluster, given)
-        output_task = tasks.spawn("ui/terminal", _show(sock, execution))
+        execution = await start_exec(cluster, params)
+        output_task = tasks.spawn("ui/terminal", _forward_output(sock, execution))
         try:
-            await _type(sock, execution)
+            await _forward_input(sock, execution)
         finally:
             output_task.cancel()
             await execution.close()
-    except (client.ClientError, Wrong) as error:
-        await _end(sock, End(problem=str(error)))
+    except (client.ClientError, BadRequest) as error:
+        await _finish(sock, ExitMessage(problem=str(error)))
 
 
-async def _type(sock: web.WebSocketResponse, execution: Execution) -> None:
+async def _forward_input(sock: web.WebSocketResponse, execution: Execution) -> None:
     async for message in sock:
         if message.type is WSMsgType.BINARY:
             await execution.send(message.data)
         elif message.type is WSMsgType.TEXT:
-            size = _size_of(message.data)
+            size = _decode_size(message.data)
             await execution.resize(size.rows, size.columns)
 
 
-async def _show(sock: web.WebSocketResponse, execution: Execution) -> None:
+async def _forward_output(sock: web.WebSocketResponse, execution: Execution) -> None:
     try:
         while (output := await execution.receive()) is not None:
             await sock.send_bytes(output.data)
-        await _end(sock, End(exit_code=execution.exit_code))
+        await _finish(sock, ExitMessage(exit_code=execution.exit_code))
     except client.ClientError as error:
-        await _end(sock, End(problem=str(error)))
+        await _finish(sock, ExitMessage(problem=str(error)))
     except ConnectionError:
         pass
 
 
-async def _end(sock: web.WebSocketResponse, end: End) -> None:
+async def _finish(sock: web.WebSocketResponse, message: ExitMessage) -> None:
     with contextlib.suppress(ConnectionError):
-        await sock.send_str(_encode(end).decode())
+        await sock.send_str(_encode(message).decode())
         await sock.close()
 
 
 # The terminal type that xterm.js emulates.
-TERMINAL_KIND = "xterm-256color"
+TERMINAL_TYPE = "xterm-256color"
 
 
-async def start_program(cluster: Cluster, given: Given) -> Execution:
+async def start_exec(cluster: Cluster, params: Params) -> Execution:
     """Start a command in a task.
 
     Raises:
@@ -106,16 +108,18 @@ async def start_program(cluster: Cluster, given: Given) -> Execution:
         ClientError: The command could not be started.
     """
     try:
-        argv = shlex.split(text(given, "command"))
+        argv = shlex.split(require_str(params, "command"))
     except ValueError as error:
-        raise Wrong(f"invalid command: {error}") from None
+        raise BadRequest(f"invalid command: {error}") from None
     if not argv:
-        raise Wrong("'command' is required")
+        raise BadRequest("'command' is required")
     spec = ExecSpec(
         argv=tuple(argv),
         is_tty=True,
         has_input=True,
-        env=pairs({"TERM": TERMINAL_KIND}),
-        size=TerminalSize(rows=number(given, "rows") or 24, columns=number(given, "columns") or 80),
+        env=pairs({"TERM": TERMINAL_TYPE}),
+        size=TerminalSize(
+            rows=optional_int(params, "rows") or 24, columns=optional_int(params, "columns") or 80
+        ),
     )
-    return await cluster.tasks.start_exec(text(given, "ref"), spec)
+    return await cluster.tasks.start_exec(require_str(params, "ref"), spec)

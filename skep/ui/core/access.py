@@ -9,15 +9,17 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+import msgspec
+
 from skep.domain.base import Struct
 
 # The hash of an empty style sheet. xterm.js creates its style sheets empty.
-_EMPTY = "'sha256-47DEQpj8HBSa+/TImW+5JCeuQeRkm5NMpJWZG3hSuFU='"
+_EMPTY_STYLE_HASH = "'sha256-47DEQpj8HBSa+/TImW+5JCeuQeRkm5NMpJWZG3hSuFU='"
 # Forbid third-party resources, inline scripts and styles, and framing.
-PAGE_HEADERS: Mapping[str, str] = {
+SECURITY_HEADERS: Mapping[str, str] = {
     "Content-Security-Policy": (
-        f"default-src 'none'; script-src 'self'; style-src 'self' {_EMPTY}; img-src 'self' data:; "
-        "font-src 'self'; connect-src 'self'; manifest-src 'self'; base-uri 'none'; "
+        f"default-src 'none'; script-src 'self'; style-src 'self' {_EMPTY_STYLE_HASH}; img-src "
+        "'self' data:; font-src 'self'; connect-src 'self'; manifest-src 'self'; base-uri 'none'; "
         "form-action 'none'; frame-ancestors 'none'"
     ),
     "Cross-Origin-Opener-Policy": "same-origin",
@@ -28,16 +30,16 @@ PAGE_HEADERS: Mapping[str, str] = {
 }
 
 
-class Asked(Struct, frozen=True, kw_only=True):
+class RequestInfo(Struct, frozen=True, kw_only=True):
     """The parts of a request that the access checks use. Missing headers are empty strings."""
 
     method: str
     host: str
     origin: str = ""
-    is_socket: bool = False
+    is_websocket: bool = msgspec.field(default=False, name="is_socket")
 
 
-def refusal(asked: Asked, origins: frozenset[str] | None) -> str:
+def rejection_reason(request: RequestInfo, origins: frozenset[str] | None) -> str:
     """Return the reason for rejecting a request, or "" if it is allowed.
 
     Args:
@@ -45,12 +47,14 @@ def refusal(asked: Asked, origins: frozenset[str] | None) -> str:
         origins: Allowed origins, such as "http://127.0.0.1:7417". If None, any host is allowed, but
             the Origin header must match it.
     """
-    host = asked.origin.partition("://")[2]
-    if origins is not None and asked.host not in {origin.partition("://")[2] for origin in origins}:
+    host = request.origin.partition("://")[2]
+    if origins is not None and request.host not in {
+        origin.partition("://")[2] for origin in origins
+    }:
         return f"invalid Host header: the web UI is served at {', '.join(sorted(origins))}"
-    is_same_origin = host == asked.host if origins is None else asked.origin in origins
-    if asked.origin and not is_same_origin:
+    is_same_origin = host == request.host if origins is None else request.origin in origins
+    if request.origin and not is_same_origin:
         return "cross-origin requests are not allowed"
-    if not asked.origin and (asked.is_socket or asked.method not in ("GET", "HEAD")):
+    if not request.origin and (request.is_websocket or request.method not in ("GET", "HEAD")):
         return "missing Origin header"
     return ""

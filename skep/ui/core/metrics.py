@@ -8,7 +8,7 @@ from collections.abc import Iterable
 
 from skep.domain.messages.history import VIRTUAL_IP_SERIES, Series
 from skep.domain.rows.nodes import Node
-from skep.ui.core.viewmodels import ShownNodeFigures, ShownServiceFigures
+from skep.ui.core.viewmodels import NodeUsageModel, ServiceUsageModel
 
 
 class Usage:
@@ -37,25 +37,25 @@ class Usage:
             if port != VIRTUAL_IP_SERIES:
                 _add_latest(self._services[service_name], series)
 
-    def for_node(self, node: Node) -> ShownNodeFigures | None:
+    def for_node(self, node: Node) -> NodeUsageModel | None:
         """Return a node's usage, or None if it has no recent samples."""
         values = self._nodes.get(node.name)
         if not values:
             return None
         free_bytes = max(0, node.description.memory_bytes - values.get("memory", 0))
-        return ShownNodeFigures(
+        return NodeUsageModel(
             id=f"{node.id}/figures",
             cpu=round(values.get("cpu", 0), 1),
             memory_free=_round_size(free_bytes),
             disk_used=_round_size(values.get("disk", 0)),
         )
 
-    def for_service(self, service_id: str, name: str) -> ShownServiceFigures | None:
+    def for_service(self, service_id: str, name: str) -> ServiceUsageModel | None:
         """Return a service's usage across all nodes, or None if it has no recent samples."""
         values = self._services.get(name)
         if not values:
             return None
-        return ShownServiceFigures(
+        return ServiceUsageModel(
             id=f"{service_id}/figures",
             connections=round(values.get("connections", 0), 1),
             errors=round(values.get("refused", 0), 1),

@@ -21,8 +21,14 @@ from skep.explain.changes import AnyRow, Change
 from skep.explain.stacks import status_line
 
 
-class Shown(
-    msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, tag_field="kind", gc=False
+class ViewModel(
+    msgspec.Struct,
+    frozen=True,
+    kw_only=True,
+    omit_defaults=True,
+    tag_field="kind",
+    gc=False,
+    tag="Shown",
 ):
     """Base class of all documents. `id` is the object's ID, except for the cluster and events."""
 
@@ -30,7 +36,7 @@ class Shown(
     name: str = ""
 
 
-class ShownCluster(Shown, frozen=True, kw_only=True, tag="cluster"):
+class ClusterModel(ViewModel, frozen=True, kw_only=True, tag="cluster"):
     """The cluster. If `trouble` is set, it explains why the other documents may be stale."""
 
     leader: str = ""
@@ -38,7 +44,7 @@ class ShownCluster(Shown, frozen=True, kw_only=True, tag="cluster"):
     trouble: str = ""
 
 
-class ShownManager(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+class ManagerModel(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A node's manager status. `lag` is the number of log entries that it is behind."""
 
     role: str
@@ -46,7 +52,7 @@ class ShownManager(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     lag: int = 0
 
 
-class ShownNode(Shown, frozen=True, kw_only=True, tag="node"):
+class NodeModel(ViewModel, frozen=True, kw_only=True, tag="node"):
     """A node. `state` and `availability` are enum values from `skep.domain.rows.nodes`."""
 
     state: str
@@ -62,14 +68,14 @@ class ShownNode(Shown, frozen=True, kw_only=True, tag="node"):
     memory_bytes: int = 0
     cpus: float = 0
     labels: dict[str, str] = {}
-    manager: ShownManager | None = None
+    manager: ManagerModel | None = None
     duplicates: tuple[str, ...] = ()
     disk_alert: str = ""
     """Describes the disks that are full or nearly full."""
     is_disk_full: bool = False
 
 
-class ShownTask(Shown, frozen=True, kw_only=True, tag="task"):
+class TaskModel(ViewModel, frozen=True, kw_only=True, tag="task"):
     """A task that is running, is pending, or has recently failed."""
 
     service: str
@@ -86,7 +92,7 @@ class ShownTask(Shown, frozen=True, kw_only=True, tag="task"):
     """Whether the task is a running job."""
 
 
-class ShownPort(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+class PortModel(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A published port. A host-mode port is open only on nodes that run the service's tasks."""
 
     target: int
@@ -95,7 +101,7 @@ class ShownPort(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     is_host: bool = False
 
 
-class ShownUpdate(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+class UpdateModel(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """An update that is in progress or paused.
 
     `done` of `total` slots have a healthy task at the target revision.
@@ -109,7 +115,7 @@ class ShownUpdate(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     failed: tuple[int, ...] = ()
 
 
-class ShownService(Shown, frozen=True, kw_only=True, tag="service"):
+class ServiceModel(ViewModel, frozen=True, kw_only=True, tag="service"):
     """A service and its status."""
 
     look: str
@@ -125,12 +131,12 @@ class ShownService(Shown, frozen=True, kw_only=True, tag="service"):
     desired: int = 0
     revision: int = 1
     task_revision: int = 1
-    ports: tuple[ShownPort, ...] = ()
+    ports: tuple[PortModel, ...] = ()
     hosts: tuple[str, ...] = ()
-    update: ShownUpdate | None = None
+    update: UpdateModel | None = None
 
 
-class ShownNodeFigures(Shown, frozen=True, kw_only=True, tag="node-figures"):
+class NodeUsageModel(ViewModel, frozen=True, kw_only=True, tag="node-figures"):
     """A node's resource usage. The ID is the node's ID followed by "/figures"."""
 
     cpu: float = 0
@@ -141,7 +147,7 @@ class ShownNodeFigures(Shown, frozen=True, kw_only=True, tag="node-figures"):
     """Bytes in use on the disk that holds task data."""
 
 
-class ShownServiceFigures(Shown, frozen=True, kw_only=True, tag="service-figures"):
+class ServiceUsageModel(ViewModel, frozen=True, kw_only=True, tag="service-figures"):
     """A service's resource usage. The ID is the service's ID followed by "/figures"."""
 
     connections: float = 0
@@ -154,7 +160,7 @@ class ShownServiceFigures(Shown, frozen=True, kw_only=True, tag="service-figures
     """Memory in use, in bytes."""
 
 
-class ShownStack(Shown, frozen=True, kw_only=True, tag="stack"):
+class StackModel(ViewModel, frozen=True, kw_only=True, tag="stack"):
     """A stack. `look` and `words` describe its overall status, as in `ServiceModel`."""
 
     look: str
@@ -168,7 +174,7 @@ class ShownStack(Shown, frozen=True, kw_only=True, tag="stack"):
     """Time at which a preview stack is removed."""
 
 
-class ShownNetwork(Shown, frozen=True, kw_only=True, tag="network"):
+class NetworkModel(ViewModel, frozen=True, kw_only=True, tag="network"):
     """A network."""
 
     stack: str = ""
@@ -178,7 +184,7 @@ class ShownNetwork(Shown, frozen=True, kw_only=True, tag="network"):
     message: str = ""
 
 
-class ShownFile(Shown, frozen=True, kw_only=True, tag="file"):
+class FileModel(ViewModel, frozen=True, kw_only=True, tag="file"):
     """A config or a secret, without its content."""
 
     is_secret: bool = False
@@ -186,14 +192,14 @@ class ShownFile(Shown, frozen=True, kw_only=True, tag="file"):
     created: float = 0
 
 
-class ShownEvent(Shown, frozen=True, kw_only=True, tag="event"):
+class EventModel(ViewModel, frozen=True, kw_only=True, tag="event"):
     """A timeline event. `about` is the kind of the affected object and `ref` is its ID."""
 
     time: float
     about: str
     ref: str
     what: str
-    is_bad: bool = False
+    is_failure: bool = msgspec.field(default=False, name="is_bad")
     service: str = ""
     node: str = ""
 
@@ -209,7 +215,7 @@ def is_serving(task: Task) -> bool:
     return has_process(task) and task.status.is_healthy
 
 
-def look_of(task: Task) -> str:
+def display_state(task: Task) -> str:
     """Return a task's display state. See `TaskModel.look`."""
     state = task.status.state
     if state in FAILURES:
@@ -226,33 +232,33 @@ def look_of(task: Task) -> str:
     return "running" if task.status.is_healthy else "unhealthy"
 
 
-def of_task(task: Task) -> ShownTask:
+def build_task(task: Task) -> TaskModel:
     """Build the document for a task."""
     status_ns = (
         task.finished_at_ns or task.healthy_at_ns or task.status.since_ns or task.created_at_ns
     )
-    return ShownTask(
+    return TaskModel(
         id=task.id,
         name=task.name,
         service=task.service_id,
-        look=look_of(task),
+        look=display_state(task),
         node=task.node_id or "",
         revision=task.revision,
-        since=seconds(status_ns),
+        since=to_seconds(status_ns),
         error=task.status.error,
         is_at_work=task.is_active_job_task,
     )
 
 
-def of_node(node: Node, manager: ManagerView | None) -> ShownNode:
+def build_node(node: Node, manager: ManagerView | None) -> NodeModel:
     """Build the document for a node, including its manager status."""
     description = node.description
-    return ShownNode(
+    return NodeModel(
         id=node.id,
         name=node.name,
         state=node.state.value,
         availability=node.availability.value,
-        jobs_end=seconds(node.jobs_end_ns or 0),
+        jobs_end=to_seconds(node.jobs_end_ns or 0),
         is_manager=node.role is NodeRole.MANAGER,
         runs_tasks=node.runs_tasks,
         message=node.message,
@@ -265,7 +271,7 @@ def of_node(node: Node, manager: ManagerView | None) -> ShownNode:
         duplicates=tuple(duplicate.label for duplicate in node.duplicates),
         manager=None
         if manager is None
-        else ShownManager(
+        else ManagerModel(
             role=manager.role.value, is_reachable=manager.is_reachable, lag=manager.lag or 0
         ),
         disk_alert=description.disk_alert,
@@ -273,12 +279,12 @@ def of_node(node: Node, manager: ManagerView | None) -> ShownNode:
     )
 
 
-def of_service(view: ServiceView, tasks: list[Task], stack: str, colour: int) -> ShownService:
+def build_service(view: ServiceView, tasks: list[Task], stack: str, color: int) -> ServiceModel:
     """Build the document for a service from its status and its non-terminal tasks."""
     service = view.service
     look, words = state.status_line(view)
     ports = tuple(
-        ShownPort(
+        PortModel(
             target=port.target,
             published=port.published or 0,
             protocol=port.protocol.value,
@@ -286,13 +292,13 @@ def of_service(view: ServiceView, tasks: list[Task], stack: str, colour: int) ->
         )
         for port in service.effective_ports
     )
-    return ShownService(
+    return ServiceModel(
         id=service.id,
         name=service.name,
         look=look,
         words=words,
         stack=stack,
-        colour=colour,
+        colour=color,
         mode=service.spec.mode.value,
         image=service.spec.task.run.image,
         running=view.running,
@@ -301,11 +307,11 @@ def of_service(view: ServiceView, tasks: list[Task], stack: str, colour: int) ->
         task_revision=service.task_revision,
         ports=ports,
         hosts=tuple(dict.fromkeys(route.host for route in service.spec.routes)),
-        update=_update(view, tasks),
+        update=_build_update(view, tasks),
     )
 
 
-def _update(view: ServiceView, tasks: list[Task]) -> ShownUpdate | None:
+def _build_update(view: ServiceView, tasks: list[Task]) -> UpdateModel | None:
     service = view.service
     update = service.update
     if update is None or not (update.state.is_active or update.state.is_paused):
@@ -313,9 +319,9 @@ def _update(view: ServiceView, tasks: list[Task]) -> ShownUpdate | None:
     done = {
         task.run_slot
         for task in tasks
-        if task.revision == service.task_revision and look_of(task) == "running"
+        if task.revision == service.task_revision and display_state(task) == "running"
     }
-    return ShownUpdate(
+    return UpdateModel(
         state=update.state.value,
         revision=update.revision,
         base=update.base_revision,
@@ -325,10 +331,10 @@ def _update(view: ServiceView, tasks: list[Task]) -> ShownUpdate | None:
     )
 
 
-def of_stack(row: Stack, view: StackView | None) -> ShownStack:
+def build_stack(row: Stack, view: StackView | None) -> StackModel:
     """Build the document for a stack. Its status is empty until `view` is available."""
     look, words = ("", "") if view is None else status_line(view)
-    return ShownStack(
+    return StackModel(
         id=row.id,
         name=row.name,
         look=look,
@@ -336,15 +342,15 @@ def of_stack(row: Stack, view: StackView | None) -> ShownStack:
         revision=row.revision,
         verdict="" if view is None else view.verdict.value,
         services=len(row.spec.services if view is None else view.services),
-        updated=seconds(row.updated_at_ns),
-        expires=seconds(row.expires_at_ns or 0),
+        updated=to_seconds(row.updated_at_ns),
+        expires=to_seconds(row.expires_at_ns or 0),
     )
 
 
-def of_other(row: AnyRow, stack: str) -> Shown | None:
+def build_resource(row: AnyRow, stack: str) -> ViewModel | None:
     """Build the document for a network, config or secret. Return None for other objects."""
     if isinstance(row, Network):
-        return ShownNetwork(
+        return NetworkModel(
             id=row.id,
             name=row.name,
             stack=stack,
@@ -354,31 +360,31 @@ def of_other(row: AnyRow, stack: str) -> Shown | None:
             message=row.message,
         )
     if isinstance(row, Config | SecretView):
-        return ShownFile(
+        return FileModel(
             id=row.id,
             name=row.name,
             is_secret=isinstance(row, SecretView),
             stack=row.stack,
-            created=seconds(row.created_at_ns),
+            created=to_seconds(row.created_at_ns),
         )
     return None
 
 
-def of_event(change: Change, number: int) -> ShownEvent:
+def build_event(change: Change, number: int) -> EventModel:
     """Build the document for an event. `number` distinguishes events with the same version."""
-    return ShownEvent(
+    return EventModel(
         id=f"event-{change.version}-{number}",
         name=change.name,
         time=change.time,
         about=change.kind,
         ref=change.id,
-        what=change.what,
-        is_bad=change.is_bad,
+        what=change.message,
+        is_failure=change.is_failure,
         service=change.service or "",
         node=change.node or "",
     )
 
 
-def seconds(time_ns: int) -> float:
+def to_seconds(time_ns: int) -> float:
     """Convert a wall-clock time to seconds, rounded to milliseconds."""
     return round(time_ns / SECOND_NS, 3)

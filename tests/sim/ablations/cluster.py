@@ -76,7 +76,7 @@ def _connection_draining(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(DrainTracker, "applied_everywhere", lambda *_: True)
     # The drain window would hide most of the netproxies' lag.
     patch.setattr(stopping, "DRAIN_WINDOW_S", 0.0)
-    networks.awaited_answers(patch)
+    networks.skip_idle_wait(patch)
 
 
 def _predecessor_wait(patch: pytest.MonkeyPatch) -> None:
@@ -124,7 +124,7 @@ def _plan_in_transaction(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Orchestrator, "reconcile", run)
 
 
-def _records_set_aside(patch: pytest.MonkeyPatch) -> None:
+def _disable_quarantine(patch: pytest.MonkeyPatch) -> None:
     def reject(self: DiskView, path: str, why: str) -> None:
         raise Rejected(f"{path} is unreadable: {why}")
 
@@ -143,14 +143,14 @@ def _default_order(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(revisions, "find_obstacle", lambda *_: Obstacle("what Swarm's defaults are for"))
 
 
-def _order_without_room(patch: pytest.MonkeyPatch) -> None:
+def _disable_stop_first_fallback(patch: pytest.MonkeyPatch) -> None:
     resolve = revisions._with_resolved_policy
     patch.setattr(
         revisions, "_with_resolved_policy", lambda *of: replace(resolve(*of), may_stop_first=False)
     )
 
 
-def _single_holders(patch: pytest.MonkeyPatch) -> None:
+def _allow_shared_host_resources(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(snapshot, "excludes_successor", lambda _: False)
 
 
@@ -158,7 +158,7 @@ def _parallelism(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(rollout, "_free_parallelism", lambda *_: None)
 
 
-def _proof(patch: pytest.MonkeyPatch) -> None:
+def _skip_first_batch_verification(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(
         rollout, "_with_proof", lambda _snapshot, status, _views: replace(status, is_proven=True)
     )
@@ -172,16 +172,16 @@ def _healthy_deadline(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(progress, "_deadline_ns", lambda *_: NEVER_NS)
 
 
-def _slots_without_place(patch: pytest.MonkeyPatch) -> None:
+def _wait_for_unplaceable_slots(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(progress, "_is_unplaceable", lambda _snapshot, slot: not slot.was_ever_placed)
 
 
-def _one_for_all(patch: pytest.MonkeyPatch) -> None:
+def _require_capacity_on_every_node(patch: pytest.MonkeyPatch) -> None:
     """Require a global service's release to fit on every node."""
     patch.setattr(progress, "is_placed_elsewhere", lambda *_: False)
 
 
-def _any_failure(patch: pytest.MonkeyPatch) -> None:
+def _require_start_on_every_node(patch: pytest.MonkeyPatch) -> None:
     """Require a global service's release to start on every node."""
     patch.setattr(rollout, "_excused_slots", lambda _: set())
 
@@ -190,7 +190,7 @@ def _preparation_before_stop(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(progress, "_may_take_over", progress.is_held_back)
 
 
-def _kept_places(patch: pytest.MonkeyPatch) -> None:
+def _disable_in_place_replacement(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(scheduler, "place_as_replacement", lambda placement, *_: placement)
 
 
@@ -198,21 +198,21 @@ def _no_standby(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(StandbyConnections, "maintain", lambda self, addresses: None)
 
 
-def _parts_of_a_crowd(patch: pytest.MonkeyPatch) -> None:
+def _disable_scheduler_batching(patch: pytest.MonkeyPatch) -> None:
     take = Usage.take
     patch.setattr(Usage, "take", lambda self, view, _: take(self, view, NEVER_NS))
 
 
-def _no_steadiness(patch: pytest.MonkeyPatch) -> None:
+def _ignore_restart_loops(patch: pytest.MonkeyPatch) -> None:
     """Treat a running task as stable, regardless of its predecessors' failures."""
     patch.setattr(eviction, "steady_after_ns", lambda *_: 0)
 
 
-def _first_test(patch: pytest.MonkeyPatch) -> None:
+def _delay_first_health_check(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(HealthTracker, "delay_s", lambda self, _now: self.check.interval_ns / SECOND_NS)
 
 
-def _soft_moves(patch: pytest.MonkeyPatch) -> None:
+def _move_stop_first(patch: pytest.MonkeyPatch) -> None:
     def move_immediately(snapshot: Snapshot, slot: Slot, why: str, plan: Plan, moving: int) -> int:
         eviction.replace_immediately(snapshot, slot, why, plan)
         return 0
@@ -228,23 +228,23 @@ def _restored_revisions(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(revisions, "_task_revision", always_new)
 
 
-def _held_addresses(patch: pytest.MonkeyPatch) -> None:
+def _release_addresses_early(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(index, "holds_addresses", lambda task: task.is_wanted and not task.is_terminal)
 
 
-def _kept_tasks(patch: pytest.MonkeyPatch) -> None:
+def _replace_lost_tasks_immediately(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(reconcile, "replace_lost", eviction.replace_immediately)
 
 
-def _one_of_a_slot(patch: pytest.MonkeyPatch) -> None:
+def _ignore_local_predecessor(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(start_blockers, "_predecessor", lambda *_: None)
 
 
-def _stopped_alone(patch: pytest.MonkeyPatch) -> None:
+def _disable_self_fencing(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(AgentCore, "_leader_checked", lambda *_: None)
 
 
-def _certain_end(patch: pytest.MonkeyPatch) -> None:
+def _skip_fencing_delay(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(liveness, "fencing_delay_s", lambda of: 0.0 if of.is_exclusive else None)
 
 
@@ -259,7 +259,7 @@ def _pinned_tasks(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(VolumeLocations, "restrict", ignore_pin)
 
 
-def _seen_nodes(patch: pytest.MonkeyPatch) -> None:
+def _ignore_node_changes(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Orchestrator, "keys_for", ServiceReconciler.keys_for)
 
 
@@ -294,11 +294,11 @@ ABLATIONS = {
     ),
     # The default falls back to stop-first if there is capacity for only one task.
     "stop-first fallback": Ablation(
-        _order_without_room, "open-order", range(6), ("the update or rollback finishes",)
+        _disable_stop_first_fallback, "open-order", range(6), ("the update or rollback finishes",)
     ),
     # The old task also stops first if it holds a resource that is exclusive on its node.
     "exclusive host resources": Ablation(
-        _single_holders, "full-house", range(11, 21), ("replicas of the new release",)
+        _allow_shared_host_resources, "full-house", range(11, 21), ("replicas of the new release",)
     ),
     # No more slots are updated concurrently than the policy allows.
     "parallelism": Ablation(
@@ -308,7 +308,9 @@ ABLATIONS = {
         ("are already updating", "serving slots, expected at least"),
     ),
     # The first batch of an update must prove the release.
-    "first batch verification": Ablation(_proof, "calm", range(10), ("proven too early",)),
+    "first batch verification": Ablation(
+        _skip_first_batch_verification, "calm", range(10), ("proven too early",)
+    ),
     # Failed slots are counted, and too many fail the update.
     "failure counting": Ablation(
         _counted_failures, "calm", range(9, 29), ("the release never served",)
@@ -319,7 +321,7 @@ ABLATIONS = {
     ),
     # Unschedulable tasks are processed in batches.
     "scheduler batching": Ablation(
-        _parts_of_a_crowd,
+        _disable_scheduler_batching,
         "crowds",
         range(3),
         ("leadership has just changed", "has no leader", "the leader changed"),
@@ -327,20 +329,24 @@ ABLATIONS = {
     # Workers of a large cluster keep standby connections to followers.
     "standby": Ablation(_no_standby, "standby", range(1), ("after losing their leader",)),
     # The first health check runs soon after a task starts.
-    "early first health check": Ablation(_first_test, "rare-tests", range(4), ("3 replicas",)),
+    "early first health check": Ablation(
+        _delay_first_health_check, "rare-tests", range(4), ("3 replicas",)
+    ),
     # A service in a restart loop is not converged, even while a task is running.
     "restart loops": Ablation(
-        _no_steadiness, "restart-loop", range(2), ("converged between two failures",)
+        _ignore_restart_loops, "restart-loop", range(2), ("converged between two failures",)
     ),
     # A slot without a suitable node does not block a release.
     "unplaceable slots": Ablation(
-        _slots_without_place, "full-house", range(10), ("replicas of the new release",)
+        _wait_for_unplaceable_slots, "full-house", range(10), ("replicas of the new release",)
     ),
     # A full node does not block a release on other nodes.
-    "full nodes": Ablation(_one_for_all, "one-is-full", range(2), ("replicas of the new release",)),
+    "full nodes": Ablation(
+        _require_capacity_on_every_node, "one-is-full", range(2), ("replicas of the new release",)
+    ),
     # A node that cannot prepare a release does not block it on other nodes.
     "nodes that reject a release": Ablation(
-        _any_failure, "one-refuses", range(2), ("replicas of the new release",)
+        _require_start_on_every_node, "one-refuses", range(2), ("replicas of the new release",)
     ),
     # A serving task is stopped only once its successor is assigned and ready to start.
     "preparation before stop": Ablation(
@@ -348,27 +354,29 @@ ABLATIONS = {
     ),
     # A successor may be scheduled in place of the old task.
     "in-place replacement": Ablation(
-        _kept_places, "full-house", range(8, 18), ("replicas of the new release",)
+        _disable_in_place_replacement, "full-house", range(8, 18), ("replicas of the new release",)
     ),
     # An evicted task keeps running until its successor is healthy.
-    "moves start first": Ablation(_soft_moves, "drains", range(10), ("stops serving",)),
+    "moves start first": Ablation(_move_stop_first, "drains", range(10), ("stops serving",)),
     # A task that is still running when its node returns is kept, unless it was replaced.
-    "kept when its node returns": Ablation(_kept_tasks, "cut-off", range(5), ("was restarted",)),
+    "kept when its node returns": Ablation(
+        _replace_lost_tasks_immediately, "cut-off", range(5), ("was restarted",)
+    ),
     # A worker never runs two tasks of one slot concurrently, regardless of its assignments.
     "one task per slot on a node": Ablation(
-        _one_of_a_slot, "returns", range(2, 12), ("alongside",)
+        _ignore_local_predecessor, "returns", range(2, 12), ("alongside",)
     ),
     # A worker that has lost the leader stops its exclusive tasks.
-    "self-fencing": Ablation(_stopped_alone, "cut-off", range(5), ("alongside",)),
+    "self-fencing": Ablation(_disable_self_fencing, "cut-off", range(5), ("alongside",)),
     # An exclusive task is replaced only once it is certain to have stopped.
-    "fencing delay": Ablation(_certain_end, "cut-off", range(5), ("alongside",)),
+    "fencing delay": Ablation(_skip_fencing_delay, "cut-off", range(5), ("alongside",)),
     # A global service's task runs on the node it was created for.
     "global tasks are pinned": Ablation(
         _pinned_tasks, "everywhere", range(8, 18), ("concurrently",)
     ),
     # A node that becomes eligible immediately gets a global service's task.
     "newly eligible nodes": Ablation(
-        _seen_nodes, "everywhere", range(3, 13), ("has had no task", "not within")
+        _ignore_node_changes, "everywhere", range(3, 13), ("has had no task", "not within")
     ),
     # After a rollback, tasks still running the restored revision are up to date again.
     "restored revisions": Ablation(
@@ -376,33 +384,35 @@ ABLATIONS = {
     ),
     # A task keeps its addresses until it has exited.
     "held addresses": Ablation(
-        _held_addresses, "cluster", range(17, 70), ("is allocated to both task",)
+        _release_addresses_early, "cluster", range(17, 70), ("is allocated to both task",)
     ),
     # A task that is reachable only by name or virtual IP is also drained.
     "connection draining on networks": Ablation(
-        networks.drain_of_networks,
+        networks.drain_only_published_ports,
         "calm",
         range(6, 9),
         ("signaled while in use", "with requests in flight"),
     ),
     # In-flight requests complete before a task is stopped.
     "in-flight requests": Ablation(
-        networks.awaited_answers, "calm", range(10), ("with requests in flight",)
+        networks.skip_idle_wait, "calm", range(10), ("with requests in flight",)
     ),
     # A netproxy acknowledges a version only after applying it, including DNS records.
     "applied before acknowledged": Ablation(
-        networks.in_force_first, "calm", range(1, 11), ("acknowledged", "while in use")
+        networks.acknowledge_early, "calm", range(1, 11), ("acknowledged", "while in use")
     ),
     # A netproxy that was disconnected for a long time receives the full state.
     "full state after a gap": Ablation(
-        networks.whole_on_a_gap, "lost-changes", (0, 2), ("converged", "but still routes via")
+        networks.skip_full_state, "lost-changes", (0, 2), ("converged", "but still routes via")
     ),
     # An exited task is detached from its networks.
     "detach": Ablation(networks.detach, "attachments", range(5), ("unexpectedly attached",)),
     # A failed detach is retried.
-    "detach retry": Ablation(networks.hold, "attachments", range(5), ("unexpectedly attached",)),
+    "detach retry": Ablation(
+        networks.skip_take_over, "attachments", range(5), ("unexpectedly attached",)
+    ),
     "preparation cleanup": Ablation(
-        networks.undone_preparations, "attachments", range(5), ("unexpectedly attached",)
+        networks.skip_preparation_cleanup, "attachments", range(5), ("unexpectedly attached",)
     ),
     # A restarted netproxy restores its attachments and serves DNS for them.
     "persisted attachments": Ablation(
@@ -410,43 +420,49 @@ ABLATIONS = {
     ),
     # An unreadable record crashes neither the agent nor the netproxy.
     "quarantined records": Ablation(
-        _records_set_aside, "damaged-records", range(5), ("is unreadable",)
+        _disable_quarantine, "damaged-records", range(5), ("is unreadable",)
     ),
     # Running tasks keep their networks when a record is unreadable.
     "reattachment": Ablation(
-        networks.attached_again, "damaged-records", range(5), ("tasks without DNS", "attached")
+        networks.ignore_unreadable_attachments,
+        "damaged-records",
+        range(5),
+        ("tasks without DNS", "attached"),
     ),
     # A full network is expanded.
     "network expansion": Ablation(networks.growth, "calm", range(3, 13), ("converged",)),
     # Running tasks get routes to a network's new subnets.
     "routes to new subnets": Ablation(
-        networks.ways_to_subnets, "calm", range(9, 19), ("has routes to",)
+        networks.skip_subnet_routes, "calm", range(9, 19), ("has routes to",)
     ),
     # Connections to a lost node are reset, but only if its machine is unreachable too.
     "resets": Ablation(networks.resets, "lost-machine", range(2), ("clients notice",)),
     "reachable machines": Ablation(
-        networks.silent_machines, "lost-machine", range(2), ("although the machine is reachable",)
+        networks.assume_unreachable,
+        "lost-machine",
+        range(2),
+        ("although the machine is reachable",),
     ),
     # A node that is itself isolated resets no connections.
     "isolated probers": Ablation(
-        networks.reachable_others, "lost-machine", range(4), ("by an isolated machine",)
+        networks.ignore_isolation, "lost-machine", range(4), ("by an isolated machine",)
     ),
     # When the machine returns, its ends of the connections are reset too.
-    "both ends": Ablation(networks.both_ends, "lost-machine", range(2), ("servers notice",)),
+    "both ends": Ablation(networks.keep_remote_ends, "lost-machine", range(2), ("servers notice",)),
     # A config is immutable: new content creates a new object.
     "new content, new object": Ablation(
-        storage.new_objects, "files", range(5), ("has different content",)
+        storage.mutate_configs, "files", range(5), ("has different content",)
     ),
     # A task gets exactly the objects that its spec references.
-    "exact object": Ablation(storage.very_objects, "files", range(5), ("starts with",)),
+    "exact object": Ablation(storage.serve_latest_config, "files", range(5), ("starts with",)),
     # A node receives only the configs and secrets of its own tasks.
-    "only needed files": Ablation(storage.needed_alone, "files", range(5), ("ever needed",)),
+    "only needed files": Ablation(storage.send_all_files, "files", range(5), ("ever needed",)),
     # A node drops configs and secrets that its tasks no longer need.
     "unneeded files are dropped": Ablation(
-        storage.taken_back, "files", range(5), ("no task has needed",)
+        storage.retain_files, "files", range(5), ("no task has needed",)
     ),
     # A worker keeps configs and secrets only in memory.
-    "files in memory": Ablation(storage.in_memory, "files", range(5), ("to its disk",)),
+    "files in memory": Ablation(storage.persist_files, "files", range(5), ("to its disk",)),
     # Managers encrypt configs and secrets on disk.
     "encrypted disks": Ablation(storage.encrypted, "files", range(5), ("to its disk",)),
     # A slot stays on the node that has its volume.
@@ -463,7 +479,7 @@ ABLATIONS = {
     ),
     # A node with the only copy of a volume can be removed only by force.
     "content of removed nodes": Ablation(
-        storage.removed_by_mistake, "lost-volumes", range(5), ("without force",)
+        storage.skip_data_loss_check, "lost-volumes", range(5), ("without force",)
     ),
     # After a volume is lost, no task starts with an empty one until an operator accepts that.
     "lost content": Ablation(
@@ -473,16 +489,20 @@ ABLATIONS = {
         ("two processes in one slot", "empty volume", "silently empty storage"),
     ),
     # Objects in use cannot be removed.
-    "objects in use": Ablation(storage.kept_in_use, "files", range(5), ("needs it for its spec",)),
+    "objects in use": Ablation(
+        storage.remove_objects_in_use, "files", range(5), ("needs it for its spec",)
+    ),
     # Objects that tasks of an earlier revision still use cannot be removed.
     "objects in use by old tasks": Ablation(
-        storage.kept_for_tasks, "files", range(5), ("needs it for task",)
+        storage.ignore_old_task_specs, "files", range(5), ("needs it for task",)
     ),
     # A stack's configs and secrets are removed with it.
-    "stack files are removed": Ablation(storage.whole_stacks, "files", range(5), ("left behind",)),
+    "stack files are removed": Ablation(
+        storage.keep_stack_files, "files", range(5), ("left behind",)
+    ),
     # A lost storage node is replaced only if the other replicas are in sync.
     "replicas in sync": Ablation(
-        storage.whole_copies, "copies", range(10, 20), ("writes are lost",)
+        storage.skip_sync_check, "copies", range(10, 20), ("writes are lost",)
     ),
     **duplicates.DUPLICATES,
     **disks.DISKS,

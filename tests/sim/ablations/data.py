@@ -39,7 +39,7 @@ def _stub(owner: object, name: str, result: object) -> Removal:
     return lambda patch: patch.setattr(owner, name, lambda *_, **__: result)
 
 
-def _in_way(way: str, violation: str, remove: Removal) -> Ablation:
+def _during_replacement(way: str, violation: str, remove: Removal) -> Ablation:
     return Ablation(remove, partial(replace_safely, way=way), range(3), (violation,))
 
 
@@ -108,66 +108,68 @@ def _continue_on_shared_volumes(patch: pytest.MonkeyPatch) -> None:
 
 
 DATA = {
-    "a writer stops before it moves": _in_way(
+    "a writer stops before it moves": _during_replacement(
         "drain of a stuck writer", SECOND_WRITER, _overlap_unless_fenced
     ),
-    "an explicit stop-first applies to drains": _in_way(
+    "an explicit stop-first applies to drains": _during_replacement(
         "drain", "its stop-first slot", _overlap_unless_fenced
     ),
-    "no time limit on waiting for a writer": _in_way(
+    "no time limit on waiting for a writer": _during_replacement(
         "drain of a stuck writer", SECOND_WRITER, _limit_waiting
     ),
-    "a single replica waits for slots that were scaled away": _in_way(
+    "a single replica waits for slots that were scaled away": _during_replacement(
         "scaling while replicas stop", SECOND_WRITER, _stub(snapshot, "is_single_replica", False)
     ),
-    "default fencing": _in_way("node loss", SECOND_WRITER, _skip_default_fencing),
-    "default fencing of network mounts": _in_way(
+    "default fencing": _during_replacement("node loss", SECOND_WRITER, _skip_default_fencing),
+    "default fencing of network mounts": _during_replacement(
         "node loss", SECOND_WRITER, _stub(fencing, "_may_be_shared", False)
     ),
-    "a node with a fenced task cannot be removed": _in_way(
+    "a node with a fenced task cannot be removed": _during_replacement(
         "node removal", "alongside", _stub(nodes, "spec_of", None)
     ),
-    "a renamed service waits for the old one": _in_way(
+    "a renamed service waits for the old one": _during_replacement(
         "rename", SECOND_WRITER, _stub(snapshot, "previous_writers", [])
     ),
-    "a renamed service inherits the data": _in_way(
+    "a renamed service inherits the data": _during_replacement(
         "rename", EMPTY_STORAGE, _stub(renames, "_inherit_volumes", None)
     ),
-    "a rename without pruning is rejected": _in_way(
+    "a rename without pruning is rejected": _during_replacement(
         "rename without pruning", SECOND_WRITER, _stub(renames, "find_renames", [])
     ),
-    "a second rename inherits the data": _in_way(
+    "a second rename inherits the data": _during_replacement(
         "second rename during the first", EMPTY_STORAGE, _ignore_unfinished_renames
     ),
-    "the successor of an undone rename does not start": _in_way(
+    "the successor of an undone rename does not start": _during_replacement(
         "undone rename", SECOND_WRITER, _stub(renames, "_undo_rename", ())
     ),
-    "an abandoned successor does not start": _in_way(
+    "an abandoned successor does not start": _during_replacement(
         "abandoned rename", EMPTY_STORAGE, _stub(renames, "_undo_rename", ())
     ),
-    "a new service waits for a removed writer": _in_way(
+    "a new service waits for a removed writer": _during_replacement(
         "creation after a removal", SECOND_WRITER, _stub(writers, "_is_changing", False)
     ),
-    "a worker waits for a removed writer": _in_way(
+    "a worker waits for a removed writer": _during_replacement(
         "creation after a removal on a lost node",
         SECOND_WRITER,
         _stub(start_blockers, "_removed_writer", ""),
     ),
-    "anonymous volumes are retained": _in_way("update", EMPTY_STORAGE, _discard_anonymous_volumes),
+    "anonymous volumes are retained": _during_replacement(
+        "update", EMPTY_STORAGE, _discard_anonymous_volumes
+    ),
     "anonymous volumes are recorded before the start": Ablation(
         _start_before_recording, "unrecorded-volume", range(3), (EMPTY_STORAGE,)
     ),
-    "anonymous volumes are adopted after an upgrade": _in_way(
+    "anonymous volumes are adopted after an upgrade": _during_replacement(
         UPGRADE, EMPTY_STORAGE, _skip_adoption
     ),
-    "a successor waits for its predecessor's volumes": _in_way(
+    "a successor waits for its predecessor's volumes": _during_replacement(
         "update during an upgrade", EMPTY_STORAGE, _stub(recording, "_adopt_from_predecessor", True)
     ),
-    "bind mounts pin their tasks": _in_way("update", EMPTY_STORAGE, _move_bind_mounts),
-    "bind mounts are recorded after an upgrade": _in_way(
+    "bind mounts pin their tasks": _during_replacement("update", EMPTY_STORAGE, _move_bind_mounts),
+    "bind mounts are recorded after an upgrade": _during_replacement(
         UPGRADE, EMPTY_STORAGE, _stub(recording, "_record_bind_mounts", None)
     ),
-    "a network mount moves only to nodes that have it": _in_way(
+    "a network mount moves only to nodes that have it": _during_replacement(
         "drain with few network mounts",
         EMPTY_STORAGE,
         _stub(volumes, "filesystem_of", Filesystem.NETWORK),
@@ -178,13 +180,13 @@ DATA = {
     "a stack is placed as a whole": Ablation(
         _stub(placement, "colocated_with", []), "common-files", range(3), ("both readers run",)
     ),
-    "a scale-down keeps the slot with the data": _in_way(
+    "a scale-down keeps the slot with the data": _during_replacement(
         "scale up and down", EMPTY_STORAGE, _keep_any_slot
     ),
-    "local data is lost after a restore": _in_way(
+    "local data is lost after a restore": _during_replacement(
         "cluster restore", EMPTY_STORAGE, _stub(losses, "_needs_data", False)
     ),
-    "shared volumes wait after a restore": _in_way(
+    "shared volumes wait after a restore": _during_replacement(
         "cluster restore", SECOND_WRITER, _continue_on_shared_volumes
     ),
 }

@@ -69,7 +69,7 @@ def padding(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Journal, "_remove_padding", keep_padding)
 
 
-def errors_of_the_disk(patch: pytest.MonkeyPatch) -> None:
+def ignore_disk_errors(patch: pytest.MonkeyPatch) -> None:
     write_batch = Journal._write_batch
 
     async def write_what_fits(self: Journal) -> None:
@@ -85,7 +85,7 @@ def one_change_at_a_time(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(members, "may_change", lambda *_: True)
 
 
-def removal_of_the_lost(patch: pytest.MonkeyPatch) -> None:
+def keep_lost_members(patch: pytest.MonkeyPatch) -> None:
     """Do not record the other members as removed when forcing a new cluster."""
     with_sole_voter = members.with_sole_voter
 
@@ -99,7 +99,7 @@ def known_journals(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(members, "rejection_reason", lambda *_: "")
 
 
-def terms_on_answers(patch: pytest.MonkeyPatch) -> None:
+def ignore_response_terms(patch: pytest.MonkeyPatch) -> None:
     """Make the leader accept responses from any term."""
     to_leader = Receiver._to_leader
 
@@ -162,7 +162,7 @@ def settled_writes(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Store, "_settle", settle)
 
 
-def certain_refusals(patch: pytest.MonkeyPatch) -> None:
+def reject_before_commit(patch: pytest.MonkeyPatch) -> None:
     """Return a rejection before the state it is based on is committed."""
     commit = Store._commit
 
@@ -204,7 +204,7 @@ DATABASE = {
     "padding": Ablation(padding, only("kill", "power"), range(10), ("another segment follows",)),
     # A disk error terminates the process.
     "disk errors": Ablation(
-        errors_of_the_disk,
+        ignore_disk_errors,
         only("sync_error", "full_disk", "power", "kill"),
         range(4, 40),
         ("invalid record",),
@@ -214,8 +214,8 @@ DATABASE = {
     ),
     # A voter that has lost its disk is rejected.
     "known journals": Ablation(known_journals, "lost-disk", range(5), TWO_VERSIONS),
-    "removal of lost members": Ablation(removal_of_the_lost, "alone", range(5), ("",)),
-    "response terms": Ablation(terms_on_answers, "raft-news", range(3, 13), TWO_VERSIONS),
+    "removal of lost members": Ablation(keep_lost_members, "alone", range(5), ("",)),
+    "response terms": Ablation(ignore_response_terms, "raft-news", range(3, 13), TWO_VERSIONS),
     "one vote per voter": Ablation(
         one_vote_per_voter, "raft-halves", range(12, 26), ("has two leaders", *TWO_VERSIONS)
     ),
@@ -233,6 +233,6 @@ DATABASE = {
     ),
     # A rejection is returned only once the state it is based on is committed.
     "committed rejections": Ablation(
-        certain_refusals, "store-deposed", range(4, 16), ("rejected based on stale state",)
+        reject_before_commit, "store-deposed", range(4, 16), ("rejected based on stale state",)
     ),
 }

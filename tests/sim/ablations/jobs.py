@@ -15,7 +15,7 @@ from skep.manager.services import runs
 from tests.sim.ablations.ablation import Ablation
 
 
-def _one_run_each(patch: pytest.MonkeyPatch) -> None:
+def _repeat_scheduled_times(patch: pytest.MonkeyPatch) -> None:
     """Run a job again when a clock that was set back makes it due again."""
     patch.setattr(
         schedule,
@@ -24,28 +24,28 @@ def _one_run_each(patch: pytest.MonkeyPatch) -> None:
     )
 
 
-def _held_up(patch: pytest.MonkeyPatch) -> None:
+def _block_on_waiting_runs(patch: pytest.MonkeyPatch) -> None:
     """Skip a scheduled time while an earlier run is active, even if it is only waiting."""
     patch.setattr(schedule, "is_making_progress", lambda *_: True)
 
 
-def _old_spec(patch: pytest.MonkeyPatch) -> None:
+def _keep_outdated_runs(patch: pytest.MonkeyPatch) -> None:
     """Keep retrying a run with the spec it started with."""
     patch.setattr(jobs, "replace_outdated_runs", lambda service, *_: service)
 
 
-def _moved(patch: pytest.MonkeyPatch) -> None:
+def _evict_job_tasks(patch: pytest.MonkeyPatch) -> None:
     """Evict a job's tasks from a drained node, like a service's tasks."""
     patch.setattr(jobs._RunReconciler, "_may_finish_in_place", lambda *_: False)
 
 
-def _half_way(patch: pytest.MonkeyPatch) -> None:
+def _interrupt_runs(patch: pytest.MonkeyPatch) -> None:
     """Let a new run stop the previous run, even if it is in progress."""
     patch.setattr(concurrency, "is_running", lambda *_: False)
     patch.setattr(runs, "is_running", lambda *_: False)
 
 
-def _reported(patch: pytest.MonkeyPatch) -> None:
+def _trust_reported_state(patch: pytest.MonkeyPatch) -> None:
     """Count a task as running only once its worker has reported that."""
 
     def is_running(run: Run, tasks: Sequence[Task], now_ns: int) -> bool:
@@ -58,41 +58,44 @@ def _reported(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(runs, "is_running", is_running)
 
 
-def _beside(patch: pytest.MonkeyPatch) -> None:
+def _overlap_runs(patch: pytest.MonkeyPatch) -> None:
     """Start a run as soon as the previous run is canceled, before its tasks have stopped."""
     patch.setattr(concurrency, "_wait_reason", lambda _, __, before: "it runs" if before else "")
 
 
-def _lost(patch: pytest.MonkeyPatch) -> None:
+def _skip_fencing_delay(patch: pytest.MonkeyPatch) -> None:
     """Treat tasks on lost nodes as exited immediately."""
     patch.setattr(liveness, "fencing_delay_s", lambda of: 0.0 if of.is_exclusive else None)
 
 
 JOBS = {
     "running jobs finish in place": Ablation(
-        _moved, "drained-jobs", range(2), ("has stopped sums", "serving slots, expected at least")
+        _evict_job_tasks,
+        "drained-jobs",
+        range(2),
+        ("has stopped sums", "serving slots, expected at least"),
     ),
     "failing runs do not block later runs": Ablation(
-        _held_up, "repaired-jobs", range(1), ("was blocked by a failed run",)
+        _block_on_waiting_runs, "repaired-jobs", range(1), ("was blocked by a failed run",)
     ),
     "a new spec replaces an idle run": Ablation(
-        _old_spec, "repaired-jobs", range(1), ("repaired jobs run",)
+        _keep_outdated_runs, "repaired-jobs", range(1), ("repaired jobs run",)
     ),
     # A scheduled time has only one run. `tests/trace/test_schedules.py` verifies that no run is
     # lost when a clock was ahead.
     "one run per scheduled time": Ablation(
-        _one_run_each, "clocks-set-back", range(5), ("two runs for one scheduled time",)
+        _repeat_scheduled_times, "clocks-set-back", range(5), ("two runs for one scheduled time",)
     ),
     "a new run does not stop running tasks": Ablation(
-        _half_way, "taking-turns", range(3), ("while it is running",)
+        _interrupt_runs, "taking-turns", range(3), ("while it is running",)
     ),
     "a task that may have started counts as running": Ablation(
-        _reported, "taking-turns", range(10), ("while it is running",)
+        _trust_reported_state, "taking-turns", range(10), ("while it is running",)
     ),
     "a run waits for the previous run's tasks": Ablation(
-        _beside, "taking-turns", range(21, 31), ("starts alongside",)
+        _overlap_runs, "taking-turns", range(21, 31), ("starts alongside",)
     ),
     "a lost job is retried only after fencing": Ablation(
-        _lost, "taking-turns", range(1, 9), ("alongside",)
+        _skip_fencing_delay, "taking-turns", range(1, 9), ("alongside",)
     ),
 }

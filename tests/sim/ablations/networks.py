@@ -25,7 +25,7 @@ from skep.worker.core.task import TaskMachine
 from skep.worker.engine.network import TaskNetwork
 
 
-def drain_of_networks(patch: pytest.MonkeyPatch) -> None:
+def drain_only_published_ports(patch: pytest.MonkeyPatch) -> None:
     """Drain only tasks that have a published port."""
     has_clients = stopping.has_clients
     patch.setattr(
@@ -33,7 +33,7 @@ def drain_of_networks(patch: pytest.MonkeyPatch) -> None:
     )
 
 
-def awaited_answers(patch: pytest.MonkeyPatch) -> None:
+def skip_idle_wait(patch: pytest.MonkeyPatch) -> None:
     """Stop a task as soon as no netproxy routes to it, even with requests in flight."""
 
     async def return_immediately(self: TaskNetwork, task: Task) -> None: ...
@@ -41,7 +41,7 @@ def awaited_answers(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(TaskNetwork, "wait_until_idle", return_immediately)
 
 
-def in_force_first(patch: pytest.MonkeyPatch) -> None:
+def acknowledge_early(patch: pytest.MonkeyPatch) -> None:
     """Acknowledge a version while it is still being applied."""
     apply = EndpointWatcher._apply
 
@@ -52,7 +52,7 @@ def in_force_first(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(EndpointWatcher, "_apply", early)
 
 
-def whole_on_a_gap(patch: pytest.MonkeyPatch) -> None:
+def skip_full_state(patch: pytest.MonkeyPatch) -> None:
     """Send only the known changes, even if there is a gap since the client's version."""
     update_since = EndpointFeed.update_since
 
@@ -75,7 +75,7 @@ def detach(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(TaskNetwork, "detach", forget)
 
 
-def hold(patch: pytest.MonkeyPatch) -> None:
+def skip_take_over(patch: pytest.MonkeyPatch) -> None:
     """Do not tell the netproxy which tasks exist."""
     patch.setattr(TaskNetwork, "take_over", lambda self, live, engine: self._live.update(live))
 
@@ -85,12 +85,12 @@ def persisted_attachments(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(network, "load_attachments", lambda *_: ((), True))
 
 
-def attached_again(patch: pytest.MonkeyPatch) -> None:
+def ignore_unreadable_attachments(patch: pytest.MonkeyPatch) -> None:
     """Treat unreadable attachments as if there were none."""
     patch.setattr(network, "load_attachments", lambda *of: (load_attachments(*of)[0], True))
 
 
-def undone_preparations(patch: pytest.MonkeyPatch) -> None:
+def skip_preparation_cleanup(patch: pytest.MonkeyPatch) -> None:
     """Forget a task that never started, without undoing its preparation."""
     start_stopping: Callable[[TaskMachine, EventTime], None] = TaskMachine._start_stopping
 
@@ -108,28 +108,28 @@ def growth(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(allocator, "expand_network", lambda view, row, cursor: ("so it was made", cursor))
 
 
-def ways_to_subnets(patch: pytest.MonkeyPatch) -> None:
+def skip_subnet_routes(patch: pytest.MonkeyPatch) -> None:
     """Do not add routes for new subnets to running tasks."""
     patch.setattr(subnets, "has_new_subnets", lambda *_: False)
 
 
-def silent_machines(patch: pytest.MonkeyPatch) -> None:
+def assume_unreachable(patch: pytest.MonkeyPatch) -> None:
     """Treat every lost node's machine as unreachable."""
-    _judge(patch, is_reachable=False)
+    _override_probe_result(patch, is_reachable=False)
 
 
-def reachable_others(patch: pytest.MonkeyPatch) -> None:
+def ignore_isolation(patch: pytest.MonkeyPatch) -> None:
     """Let an isolated node conclude that a lost node's machine is unreachable."""
-    _judge(patch, is_isolated=False)
+    _override_probe_result(patch, is_isolated=False)
 
 
-def _judge(patch: pytest.MonkeyPatch, **known: bool) -> None:
+def _override_probe_result(patch: pytest.MonkeyPatch, **overrides: bool) -> None:
     record_probe = DeadNodeTracker.record_probe
 
     def record_overridden(
         self: DeadNodeTracker, now: float, node_id: NodeId, **found: bool
     ) -> Step:
-        return record_probe(self, now, node_id, **{**found, **known})
+        return record_probe(self, now, node_id, **{**found, **overrides})
 
     patch.setattr(DeadNodeTracker, "record_probe", record_overridden)
 
@@ -139,7 +139,7 @@ def resets(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(DeadNodeProber, "_reset", _nothing)
 
 
-def both_ends(patch: pytest.MonkeyPatch) -> None:
+def keep_remote_ends(patch: pytest.MonkeyPatch) -> None:
     """Let a returning machine keep its ends of connections that its peers have reset."""
     patch.setattr(DeadNodeProber, "_finish", _nothing)
 

@@ -10,12 +10,12 @@ from skep.manager.stacks.core import dependencies, partial_rollback, stack_rollb
 from tests.sim.ablations.ablation import Ablation
 
 
-def _open(patch: pytest.MonkeyPatch) -> None:
+def _ignore_dependencies(patch: pytest.MonkeyPatch) -> None:
     """Start services without waiting for their dependencies."""
     patch.setattr(dependencies.DependencyChecker, "wait_reason", lambda *_: "")
 
 
-def _mixed(patch: pytest.MonkeyPatch) -> None:
+def _roll_back_only_failed_service(patch: pytest.MonkeyPatch) -> None:
     """After a failure, roll back only the service that failed."""
     patch.setattr(stack_rollback, "_roll_back_service", lambda *_: None)
 
@@ -46,9 +46,12 @@ STACKS = {
         _trusting_reports, "migrated-data", range(4), ("starts on data of release",)
     ),
     "services wait for their dependencies": Ablation(
-        _open, "stacks", range(1), ("is released before",)
+        _ignore_dependencies, "stacks", range(1), ("is released before",)
     ),
     "a failed release rolls back the whole stack": Ablation(
-        _mixed, "stacks", range(4), ("does not match its stack's spec", "did not restore")
+        _roll_back_only_failed_service,
+        "stacks",
+        range(4),
+        ("does not match its stack's spec", "did not restore"),
     ),
 }

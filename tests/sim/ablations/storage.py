@@ -28,7 +28,7 @@ from skep.worker.core.events import AgentEffect, UpdateDependencies
 from skep.worker.engine.dependencies import Dependencies as WorkerDependencies
 
 
-def new_objects(patch: pytest.MonkeyPatch) -> None:
+def mutate_configs(patch: pytest.MonkeyPatch) -> None:
     """Overwrite a stack's config in place when its file has changed."""
 
     def overwrite(tx: Transaction, kind: type[Any], request: Any) -> Any:
@@ -43,7 +43,7 @@ def new_objects(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(files, "_reuse_identical", overwrite)
 
 
-def very_objects(patch: pytest.MonkeyPatch) -> None:
+def serve_latest_config(patch: pytest.MonkeyPatch) -> None:
     """Give a task the latest config with a name instead of the one in its spec."""
     file: Callable[[Dependencies, FileKind, str], FileDependency | None] = Dependencies.file
 
@@ -59,7 +59,7 @@ def very_objects(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Dependencies, "file", latest)
 
 
-def needed_alone(patch: pytest.MonkeyPatch) -> None:
+def send_all_files(patch: pytest.MonkeyPatch) -> None:
     """Send every node the files that tasks on any node use."""
     needs_of: Callable[[TaskSpec, str], TaskDependencies] = assignments.task_dependencies
     seen: dict[tuple[str, FileKind], None] = {}
@@ -72,7 +72,7 @@ def needed_alone(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(assignments, "task_dependencies", all_seen)
 
 
-def taken_back(patch: pytest.MonkeyPatch) -> None:
+def retain_files(patch: pytest.MonkeyPatch) -> None:
     """Make a worker retain every object that it has received."""
     update: Callable[[WorkerDependencies, AssignmentSet], None] = WorkerDependencies.update
 
@@ -82,7 +82,7 @@ def taken_back(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(WorkerDependencies, "update", add)
 
 
-def in_memory(patch: pytest.MonkeyPatch) -> None:
+def persist_files(patch: pytest.MonkeyPatch) -> None:
     """Make a worker write objects to disk, to keep them across restarts."""
     execute: Callable[[AgentActor, AgentEffect], None] = AgentActor._execute_one
 
@@ -128,27 +128,27 @@ def removed_in_use(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(VolumeRemovals, "_in_use_reason", lambda *_: "")
 
 
-def removed_by_mistake(patch: pytest.MonkeyPatch) -> None:
+def skip_data_loss_check(patch: pytest.MonkeyPatch) -> None:
     """Remove a node even if it has the only copy of a volume."""
     patch.setattr(nodes, "check_data_loss", lambda *_, **__: None)
 
 
-def kept_in_use(patch: pytest.MonkeyPatch) -> None:
+def remove_objects_in_use(patch: pytest.MonkeyPatch) -> None:
     """Remove configs, secrets and volumes even if they are in use."""
     for module in (files, volumes):
         patch.setattr(module, "find_removal_blocker", lambda *_: "")
 
 
-def kept_for_tasks(patch: pytest.MonkeyPatch) -> None:
+def ignore_old_task_specs(patch: pytest.MonkeyPatch) -> None:
     """Protect only the objects that a service's current spec references."""
     patch.setattr(checks, "specs_needed", lambda view, service: [(service.spec, False)])
 
 
-def whole_stacks(patch: pytest.MonkeyPatch) -> None:
+def keep_stack_files(patch: pytest.MonkeyPatch) -> None:
     """Keep a stack's configs and secrets when the stack is removed."""
     patch.setattr(removal, "remove_stack_files", lambda tx, stack: None)
 
 
-def whole_copies(patch: pytest.MonkeyPatch) -> None:
+def skip_sync_check(patch: pytest.MonkeyPatch) -> None:
     """Replace a lost storage node even if the other replicas are out of sync."""
     patch.setattr(pool, "_are_in_sync", lambda *_: True)

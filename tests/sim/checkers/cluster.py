@@ -26,7 +26,7 @@ from tests.sim.checkers.storage import StorageChecker
 from tests.sim.checkers.traffic import TrafficChecker
 from tests.sim.checkers.updates import UpdateChecker
 from tests.sim.environment.world import World
-from tests.support.networks import faults, is_network_row, task_spec
+from tests.support.networks import is_network_row, task_spec, violations
 from tests.support.reservations import reserved
 
 # Leaders are sampled periodically. This is an upper bound on the sampling interval.
@@ -46,7 +46,7 @@ def _closure() -> frozenset[tuple[TaskState, TaskState]]:
     return frozenset(transitions)
 
 
-LEGAL_WAYS = _closure()
+REACHABLE_TRANSITIONS = _closure()
 
 
 class ClusterChecker:
@@ -126,7 +126,7 @@ class ClusterChecker:
         for change in changes:
             self._check_change(change, tables)
         if any(is_network_row(change.row) for change in changes):
-            for fault in faults(tables):
+            for fault in violations(tables):
                 self._fail(fault)
         if self.expects_honesty:
             self.updates.applied(changes, tables)
@@ -136,7 +136,7 @@ class ClusterChecker:
         self.storage.applied(changes, tables)
         self.data.applied(changes, tables)
 
-    def started(self, node_id: NodeId, task: Task, given: Mapping[str, bytes]) -> None:
+    def started(self, node_id: NodeId, task: Task, files: Mapping[str, bytes]) -> None:
         """Check that a starting process is assigned to this node and has the right files.
 
         The mapping holds the contents of its configs and secrets, by ID.
@@ -145,7 +145,7 @@ class ClusterChecker:
             self._fail(
                 f"{node_id} starts {task.id}, which is assigned to {self._placed.get(task.id)}"
             )
-        self.storage.started(task, given)
+        self.storage.started(task, files)
 
     def signaled(self, node_id: NodeId, task_id: TaskId, *, is_unwanted: bool) -> None:
         """Check a stop signal against the store.
@@ -182,7 +182,7 @@ class ClusterChecker:
         if isinstance(old, Task):
             transition = (old.status.state, new.status.state)
             self.moves.add(transition)
-            if transition not in LEGAL_WAYS and self.expects_honesty:
+            if transition not in REACHABLE_TRANSITIONS and self.expects_honesty:
                 self._fail(f"{context}: illegal transition from {old.status.state.value}")
             if desired_order(new.desired_state) < desired_order(old.desired_state):
                 self._fail(f"{context}: desired state moved back from {old.desired_state.value}")
@@ -234,7 +234,7 @@ class ClusterChecker:
         if node is None or spec is None:
             return
         before = self._nodes_before.get(node.id, node)
-        if not (_is_open(node) or _is_open(before)):
+        if not (_is_schedulable(node) or _is_schedulable(before)):
             self._fail(f"{context}: placed on {node.name}, which is not schedulable")
         # One command may contain a placement, followed by a newer spec that does not apply to it.
         is_same_spec = task.service_id not in self._respecified
@@ -247,7 +247,7 @@ class ClusterChecker:
         limit = spec.placement.max_replicas_per_node
         # One command may also contain tasks of a later spec that has no such limit.
         service_tasks = [t for t in active if t.is_wanted and t.service_id == task.service_id]
-        slots = {t.slot for t in service_tasks if _most(t, tables) == limit}
+        slots = {t.slot for t in service_tasks if _max_replicas_per_node(t, tables) == limit}
         if is_same_spec and limit is not None and len(slots | {task.slot}) > limit:
             self._fail(f"{context}: {node.name} has slots {sorted(slots)} (limit: {limit})")
 
@@ -285,11 +285,11 @@ class ClusterChecker:
         self._world.problem(f"violation: {text}")
 
 
-def _is_open(node: Node) -> bool:
+def _is_schedulable(node: Node) -> bool:
     is_usable = node.state is NodeState.READY and node.runs_tasks
     return is_usable and node.availability is Availability.ACTIVE
 
 
-def _most(task: Task, tables: Tables) -> int | None:
+def _max_replicas_per_node(task: Task, tables: Tables) -> int | None:
     spec = task_spec(tables, task)
     return None if spec is None else spec.placement.max_replicas_per_node

@@ -21,13 +21,13 @@ from tests.sim.cluster.plane import Kernel
 
 K = TypeVar("K", bound=Hashable)
 
-Answers = dict[str, frozenset[str]]
+Records = dict[str, frozenset[str]]
 """Addresses by name."""
 Backends = dict[tuple[int | str, int | str], frozenset[str]]
 """Task addresses, by (VXLAN ID, virtual IP) or by (protocol, port)."""
 
 
-def _known(view: View, node_id: NodeId) -> set[NetworkId]:
+def _node_networks(view: View, node_id: NodeId) -> set[NetworkId]:
     """Return the networks of a node's tasks, including exited tasks that still have a row."""
     return {
         attachment.network_id
@@ -36,9 +36,9 @@ def _known(view: View, node_id: NodeId) -> set[NetworkId]:
     }
 
 
-def expected_names(view: View, node_id: NodeId) -> dict[NetworkId, Answers]:
+def expected_names(view: View, node_id: NodeId) -> dict[NetworkId, Records]:
     """Return the expected DNS records for each of a node's networks."""
-    network_ids = _known(view, node_id)
+    network_ids = _node_networks(view, node_id)
     return {
         network.id: _names_on(view, network)
         for network in view.all(Network)
@@ -46,7 +46,7 @@ def expected_names(view: View, node_id: NodeId) -> dict[NetworkId, Answers]:
     }
 
 
-def _names_on(view: View, network: Network) -> Answers:
+def _names_on(view: View, network: Network) -> Records:
     records: dict[str, set[str]] = {}
     aliases: dict[str, set[str]] = {}
     hosts: dict[str, set[str]] = {}
@@ -76,7 +76,7 @@ def _names_on(view: View, network: Network) -> Answers:
 def expected_backends(view: View, node_id: NodeId) -> Backends:
     """Return the expected backends of each virtual IP and published port on a node."""
     backends: Backends = {}
-    network_ids = _known(view, node_id)
+    network_ids = _node_networks(view, node_id)
     vnis = {network.id: network.vni for network in view.all(Network) if network.id in network_ids}
     ingress = next((network.id for network in view.all(Network) if network.is_ingress), None)
     for service in view.all(Service):
@@ -97,7 +97,9 @@ def expected_backends(view: View, node_id: NodeId) -> Backends:
     return backends
 
 
-def why_not_connected(view: View, node: Node, kernel: Kernel, running: set[TaskId]) -> list[str]:
+def list_connectivity_problems(
+    view: View, node: Node, kernel: Kernel, running: set[TaskId]
+) -> list[str]:
     """Describe what is wrong with the network state of a machine that runs these tasks."""
     alive = {task.id for task in view.all(Task) if is_placed(task) and task.node_id == node.id}
     attached = kernel.attached.keys()
@@ -200,10 +202,12 @@ def _subnets(view: View, node: Node, kernel: Kernel) -> Iterator[str]:
                 )
 
 
-def _differences(what: str, found: Mapping[K, object], wanted: Mapping[K, object]) -> Iterator[str]:
-    for key in sorted(found.keys() | wanted.keys(), key=str):
-        if found.get(key) != wanted.get(key):
-            yield f"{what} {key}: {found.get(key)} instead of {wanted.get(key)}"
+def _differences(
+    what: str, actual: Mapping[K, object], expected: Mapping[K, object]
+) -> Iterator[str]:
+    for key in sorted(actual.keys() | expected.keys(), key=str):
+        if actual.get(key) != expected.get(key):
+            yield f"{what} {key}: {actual.get(key)} instead of {expected.get(key)}"
 
 
 def _serving(view: View, service: Service) -> Iterator[Task]:

@@ -29,7 +29,7 @@ from skep.manager.store.core.tables import KINDS, Tables
 from skep.worker.core.session import MAX_BACKOFF_S, MISSED_LIMIT, REGISTER_DEADLINE_S
 from skep.worker.engine.dependencies import Dependencies
 from tests.sim.checkers.traffic import SETTLED_S
-from tests.sim.cluster.operator_storage import SECRECY, used_files
+from tests.sim.cluster.operator_storage import SECRET_MARKER, used_files
 
 # How long a worker that can reach all managers may hold an object that no task needs. Its stream
 # may have just broken undetected. It then searches for the leader, in the worst case after the
@@ -153,7 +153,7 @@ class StorageChecker:
 
     # ----------------------------------------------------------------------------- worker state
 
-    def started(self, task: Task, given: Mapping[str, bytes]) -> None:
+    def started(self, task: Task, files: Mapping[str, bytes]) -> None:
         """Check that a container starts with the file contents that its revision references."""
         spec = self._spec(task)
         if spec is None:
@@ -161,8 +161,8 @@ class StorageChecker:
         for mount in spec.task.run.mounts:
             self._volume_used(task, _name_for(mount, task))
         expected = {id_: self._contents[id_] for id_ in used_files(spec.task.run)}
-        if given != expected:
-            self._fail(f"{task.id} ({task.name}) starts with {given}, expected {expected}")
+        if files != expected:
+            self._fail(f"{task.id} ({task.name}) starts with {files}, expected {expected}")
 
     def _volume_used(self, task: Task, name: str) -> None:
         """Check that a task's volume does not contain the files of a removed volume."""
@@ -208,7 +208,7 @@ class StorageChecker:
 
     def written(self, process: str, data: bytes) -> None:
         """Check that a process writes no secret to disk in plaintext."""
-        if SECRECY in data:
+        if SECRET_MARKER in data:
             self._fail(f"{process} writes a secret to its disk in plaintext")
 
     def missing_dependencies(

@@ -21,7 +21,7 @@ from skep.netproxy.endpoint_watcher.core.selector import LONGEST_BACKOFF_S, SILE
 from skep.netproxy.network.core.names import network_of
 from tests.sim.cluster.plane import FakePlane, Kernel, targets
 
-Place = tuple[NetworkId, str]
+NetworkAddress = tuple[NetworkId, str]
 """An address on a network."""
 
 # Time for an election without packet loss, and for applying a few changes in sequence.
@@ -29,11 +29,11 @@ SETTLED_S = 4.0
 # How far a netproxy that can reach all managers may lag. Its stream may have just broken
 # undetected. It then searches for a manager, in the worst case after the maximum backoff, and must
 # apply what it receives.
-BEHIND_S = SILENCE_LIMIT_S + LONGEST_BACKOFF_S + DIAL_DEADLINE_S + SETTLED_S
+MAX_LAG_S = SILENCE_LIMIT_S + LONGEST_BACKOFF_S + DIAL_DEADLINE_S + SETTLED_S
 
 
 @dataclass(frozen=True)
-class Left:
+class Departure:
     """The time at which a task left, and the version of that command."""
 
     task_id: TaskId
@@ -60,10 +60,12 @@ class TrafficChecker:
     def __init__(self, fail: Callable[[str], None]) -> None:
         self._fail = fail
         self._serving: dict[TaskId, Task] = {}
-        self._left: dict[TaskId, Left] = {}
-        self._left_places: dict[Place, Left] = {}
+        self._left: dict[TaskId, Departure] = {}
+        self._left_places: dict[NetworkAddress, Departure] = {}
         self._vnis: dict[int, NetworkId] = {}
-        self._seen: dict[str, tuple[tuple[object, ...], frozenset[Place], frozenset[TaskId]]] = {}
+        self._seen: dict[
+            str, tuple[tuple[object, ...], frozenset[NetworkAddress], frozenset[TaskId]]
+        ] = {}
         self._reported: set[tuple[str, TaskId]] = set()
 
     # -------------------------------------------------------------------------- committed state
@@ -94,7 +96,7 @@ class TrafficChecker:
             for place in _places(task.attachments):
                 self._left_places.pop(place, None)
         elif task_id in self._serving:
-            left = self._left[task_id] = Left(task_id, now, version)
+            left = self._left[task_id] = Departure(task_id, now, version)
             for place in _places(self._serving.pop(task_id).attachments):
                 self._left_places[place] = left
 
@@ -111,7 +113,7 @@ class TrafficChecker:
                 route = stale.get(left, "a port")
                 if left.version <= network_state.applied_version:
                     text = f"acknowledged {network_state.applied_version}"
-                elif now - max(left.at, network_state.quiet_since) > BEHIND_S:
+                elif now - max(left.at, network_state.quiet_since) > MAX_LAG_S:
                     text = f"has been fault-free since {network_state.quiet_since:.3f}"
                 else:
                     continue
@@ -123,7 +125,7 @@ class TrafficChecker:
                         f"{left.task_id}, which left at {left.at:.3f} in version {left.version}"
                     )
 
-    def ways_to(self, task: Task, network_state: NetworkState) -> list[str]:
+    def routes_to(self, task: Task, network_state: NetworkState) -> list[str]:
         """Describe the routes over which a machine can still reach a task."""
         places = set(_places(task.attachments))
         routes = []
@@ -137,7 +139,7 @@ class TrafficChecker:
 
     def _leads(
         self, name: str, kernel: Kernel, plane: FakePlane
-    ) -> tuple[frozenset[Place], frozenset[TaskId]]:
+    ) -> tuple[frozenset[NetworkAddress], frozenset[TaskId]]:
         """Return the addresses and tasks that a machine routes to, cached until its state
         changes.
         """
@@ -150,7 +152,7 @@ class TrafficChecker:
             cached = self._seen[name] = (state, places, tasks)
         return cached[1], cached[2]
 
-    def _planned(self, kernel: Kernel) -> set[Place]:
+    def _planned(self, kernel: Kernel) -> set[NetworkAddress]:
         places = set()
         for plan in (kernel.plan, kernel.before):
             for (vni, _), backends in plan.vips.items():
@@ -162,7 +164,7 @@ class TrafficChecker:
         return places
 
 
-def _named(kernel: Kernel) -> set[Place]:
+def _named(kernel: Kernel) -> set[NetworkAddress]:
     return {
         (network_of(zone_id)[0], address)
         for zone_id, zone in kernel.zones.items()
@@ -171,7 +173,7 @@ def _named(kernel: Kernel) -> set[Place]:
     }
 
 
-def _places(attachments: Iterable[Attachment]) -> list[Place]:
+def _places(attachments: Iterable[Attachment]) -> list[NetworkAddress]:
     return [(attachment.network_id, attachment.address) for attachment in attachments]
 
 

@@ -36,9 +36,9 @@ EDGES = {
     },
     UpdateState.ROLLBACK_STARTED: {UpdateState.ROLLBACK_PAUSED, UpdateState.ROLLBACK_COMPLETED},
 }
-BEGINNINGS = (UpdateState.UPDATING, UpdateState.ROLLBACK_STARTED)
+ACTIVE_STATES = (UpdateState.UPDATING, UpdateState.ROLLBACK_STARTED)
 COMPLETED = (UpdateState.COMPLETED, UpdateState.ROLLBACK_COMPLETED)
-PERSONS = ("UpdateService", "RollbackService", "DeployStack")
+USER_METHODS = ("UpdateService", "RollbackService", "DeployStack")
 
 
 @dataclass
@@ -79,14 +79,14 @@ class UpdateChecker:
     def applied(self, changes: Sequence[Change], tables: Tables) -> None:
         """Check one command."""
         requests = [change.row for change in changes if isinstance(change.row, IdempotencyRecord)]
-        self._has_user_request = any(_called(request) in PERSONS for request in requests)
+        self._has_user_request = any(_method_name(request) in USER_METHODS for request in requests)
         # A stack update changes several services for one request.
         self._has_user_request |= any(isinstance(change.row, Stack) for change in changes)
         for request in requests:
-            if _called(request) == "RemoveTask":
+            if _method_name(request) == "RemoveTask":
                 response = msgspec.msgpack.decode(request.answer, type=RemoveResponse)
                 self._given_up.add(response.id)
-            elif _called(request) == "RestartTask":
+            elif _method_name(request) == "RestartTask":
                 task = msgspec.msgpack.decode(request.answer, type=Task)
                 is_new = task.id not in self._tasks.get(task.service_id, {})
                 (self._successors if is_new else self._given_up).add(task.id)
@@ -164,7 +164,9 @@ class UpdateChecker:
             self._check_step(old, new, tables, context)
         elif not self._has_user_request:
             self.fail(f"{context}: no user requested this transition")
-        elif after.state not in BEGINNINGS and (before is None or after.state is not before.state):
+        elif after.state not in ACTIVE_STATES and (
+            before is None or after.state is not before.state
+        ):
             self.fail(f"{context}: invalid initial state")
         is_new = before is None or after.started_at_ns != before.started_at_ns
         if is_new:
@@ -449,7 +451,7 @@ class UpdateChecker:
         is_late = self._is_late(service, old)
         if is_late:
             self._floors[service.id].is_armed = False
-        if status is None or (status.state not in BEGINNINGS and not is_late):
+        if status is None or (status.state not in ACTIVE_STATES and not is_late):
             self.fail(f"{context}: no update is in progress")
         elif old.revision == service.task_revision:
             self.fail(f"{context}: it is already up to date")
@@ -532,7 +534,7 @@ class UpdateChecker:
         are_all_serving = serving >= max(minimum, len(slots))
         floor.is_armed = are_all_serving or (floor.is_armed and rules == floor.rules)
         floor.rules = rules
-        is_changing = status is not None and status.state in BEGINNINGS
+        is_changing = status is not None and status.state in ACTIVE_STATES
         if status and is_changing and (status.may_stop_first or self._stops_first(service, status)):
             minimum -= (status.policy.parallelism or minimum) + len(status.failed_slots)
             # A slot that has lost its node and cannot be placed does not block an update.
@@ -542,7 +544,7 @@ class UpdateChecker:
             self.fail(f"{service.name} has {serving} serving slots, expected at least {minimum}")
 
 
-def _called(request: IdempotencyRecord) -> str:
+def _method_name(request: IdempotencyRecord) -> str:
     """Return a request's method name."""
     return request.method.rpartition("/")[2]
 

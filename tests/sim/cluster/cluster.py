@@ -43,16 +43,16 @@ from tests.sim.cluster.plane import PlaneBehavior
 from tests.sim.cluster.volumes import Directory, MachineVolumes
 from tests.sim.environment.nemesis import Nemesis
 from tests.sim.environment.world import World
-from tests.support.members import founded_by
+from tests.support.members import voters_at
 
 MANAGERS = 3
 WORKERS = 5
 # Errors that may terminate an actor or a process when disks and leaders fail.
 TOLERATED = (OSError, Retryable, OutcomeUnknown, DiskFailed)
-ROUNDS_BETWEEN_LOOKS = 8
+ROUNDS_PER_CHECK = 8
 # Interval between machine checks. Networks are also checked whenever a version is acknowledged or a
 # task is asked to stop.
-LOOK_S = 0.25
+CHECK_INTERVAL_S = 0.25
 # Small enough that snapshots are taken and sent within a minute.
 SETTINGS = Settings(snapshot_entries=60, retained_entries=10, chunk_bytes=4096)
 
@@ -157,7 +157,7 @@ class SimCluster:
     async def _manager(self, env: Env) -> None:
         died: asyncio.Future[BaseException] = asyncio.Future()
         raft_id = self._names.index(env.node) + 1
-        initial_members = founded_by(
+        initial_members = voters_at(
             {number: f"{n}:7000" for number, n in enumerate(self._names, start=1)}
         )
         node = ManagerNode(
@@ -230,8 +230,8 @@ class SimCluster:
         """
         self._rounds += 1
         now, acknowledged = self.world.loop.virtual_now, self._acknowledged
-        is_due = now - self._checked_at >= LOOK_S
-        if self._rounds % ROUNDS_BETWEEN_LOOKS == 0:
+        is_due = now - self._checked_at >= CHECK_INTERVAL_S
+        if self._rounds % ROUNDS_PER_CHECK == 0:
             self._check_leaders()
             acknowledged = [worker.progress.applied_version for worker in self.workers]
             is_due = is_due or acknowledged != self._acknowledged
@@ -343,7 +343,7 @@ class SimCluster:
         self._check_requests(worker, machine)
         self.checker.traffic.check(network_states, now)
         for network_state in network_states:
-            if routes := self.checker.traffic.ways_to(task, network_state):
+            if routes := self.checker.traffic.routes_to(task, network_state):
                 details = (
                     f"{task.id} on {worker.name}: {network_state.name} via {', '.join(routes)}"
                 )

@@ -23,16 +23,16 @@ from tests.sim.checkers.data import EMPTY_STORAGE, Process
 from tests.sim.cluster import lifecycle
 from tests.sim.cluster.cluster import SimCluster
 from tests.sim.cluster.databases import Kind, make_database
-from tests.sim.cluster.operator_services import released
+from tests.sim.cluster.operator_services import with_release
 from tests.sim.cluster.volumes import Directory
 from tests.sim.environment.world import World
-from tests.sim.scenarios.returning_nodes import are_well
-from tests.sim.scenarios.updates import started
+from tests.sim.scenarios.returning_nodes import all_converged
+from tests.sim.scenarios.updates import start_cluster
 
 # Replaces the default of five minutes, which would dominate the simulation time.
 STOP_AFTER_S = 15
 # Upper bound for a replacement that waits for nothing, including detection of a lost node.
-AT_ONCE_S = 12.0
+IMMEDIATE_S = 12.0
 # Upper bound for a replacement that waits only for fencing.
 FENCED_S = 40.0
 SETTLED_WITHIN_S = 60.0
@@ -88,12 +88,12 @@ class Databases:
 
     async def create(self, *, releases: int = 1) -> None:
         """Start the cluster, deploy this many releases on the home node, and write data."""
-        self.client = await started(self.cluster)
+        self.client = await start_cluster(self.cluster)
         other_nodes = [worker.name for worker in self.cluster.workers[1:]]
         for name in other_nodes:
             await self.client.nodes.update(name, availability=Availability.PAUSE)
         for number in range(releases):
-            await self.deploy(partial(released, name=f"v{number + 1}"))
+            await self.deploy(partial(with_release, name=f"v{number + 1}"))
             await self.settle()
         for name in other_nodes:
             await self.client.nodes.update(name, availability=Availability.ACTIVE)
@@ -142,7 +142,7 @@ class Databases:
             return (
                 len(self.cluster.list_running()) == replicas * len(self.specs)
                 and not any(update and update.state.is_active for update in updates)
-                and are_well(self.cluster)
+                and all_converged(self.cluster)
             )
 
         await asyncio.sleep(1.0)
@@ -151,9 +151,9 @@ class Databases:
     async def lose_home(self) -> None:
         """Isolate the home node while its tasks are running, and wait for the cluster to react."""
         self.cluster.isolate(self.home.name)
-        await asyncio.sleep(AT_ONCE_S)
+        await asyncio.sleep(IMMEDIATE_S)
         self.awaited = Outcome.AFTER_FENCING
-        await asyncio.sleep(FENCED_S - AT_ONCE_S)
+        await asyncio.sleep(FENCED_S - IMMEDIATE_S)
 
     async def recover_data(self) -> None:
         """Power off the home node, copy its files to another node, and renew the volumes there."""

@@ -36,7 +36,7 @@ from skep.worker.engine.protocol import (
     Started,
     ignore_report,
 )
-from tests.sim.cluster.operator_services import LATE_S, Bad, badness
+from tests.sim.cluster.operator_services import LATE_S, Bad, failure_mode
 from tests.sim.cluster.volumes import MachineVolumes
 from tests.sim.environment.network import EPOCH_NS
 from tests.sim.environment.world import World
@@ -179,13 +179,13 @@ class EngineHost:
 
     # ------------------------------------------------------------------------------- operations
 
-    def prepare(self, assignment: Assignment, given: Mapping[str, bytes]) -> None:
-        if badness(assignment.spec) is Bad.IMAGE:
+    def prepare(self, assignment: Assignment, files: Mapping[str, bytes]) -> None:
+        if failure_mode(assignment.spec) is Bad.IMAGE:
             raise Rejected("there is no such image")
         if self.rng.random() < self.behavior.prepare_error:
             raise self._error("can't be prepared")
         self.world.trace.note("engine", f"{self.machine} prepares {assignment.task.id}")
-        self._tasks.setdefault(assignment.task.id, _Process(assignment, given)).files = given
+        self._tasks.setdefault(assignment.task.id, _Process(assignment, files)).files = files
         self.volumes.create_container(assignment)
 
     def start(self, task_id: TaskId) -> None:
@@ -202,7 +202,7 @@ class EngineHost:
             f"{task_id} starts before its hooks have run: {task.hooks}"
         )
         assert not missed, f"{task_id} starts although its hooks failed: {task.hooks}"
-        bad = badness(task.assignment.spec)
+        bad = failure_mode(task.assignment.spec)
         if bad is Bad.START:
             raise Rejected("this release can't be started")
         if self.rng.random() < self.behavior.start_error:
@@ -269,7 +269,7 @@ class EngineHost:
         self.world.trace.note("engine", f"{self.machine} signals {task_id}")
         prepared = stop_policy(task.assignment.spec.task.run)
         grace_s = (policy or prepared).grace_ns / SECOND_NS
-        ignores_signal = badness(task.assignment.spec) is Bad.STOP
+        ignores_signal = failure_mode(task.assignment.spec) is Bad.STOP
         if ignores_signal or self.rng.random() < self.behavior.ignores_signal:
             killed_s = grace_s + self.behavior.unkillable_s
             self.world.after(killed_s, lambda: self._end(task_id, EXIT_KILLED, "killed"))

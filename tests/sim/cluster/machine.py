@@ -34,7 +34,7 @@ from skep.worker.session.actor import NodeRemoved
 from tests.sim.checkers.traffic import NetworkState, shared_addresses
 from tests.sim.cluster.connections import MachineConnections, OpenConnections
 from tests.sim.cluster.engine import EngineHost, FakeEngine
-from tests.sim.cluster.plane import FakeNames, FakePlane, Kernel, PlaneBehavior
+from tests.sim.cluster.plane import FakeNameServer, FakePlane, Kernel, PlaneBehavior
 from tests.sim.cluster.requests import Requests
 from tests.sim.cluster.volumes import MachineVolumes
 from tests.sim.environment.world import SimNode, World
@@ -47,7 +47,7 @@ ATTACH = "unix:/run/attach.sock"
 DELETION_S = 0.5
 
 
-class Watched:
+class ObservedNetwork:
     """Wraps a `NodeNetwork` to record the version that is being applied."""
 
     def __init__(self, network: NodeNetwork) -> None:
@@ -122,7 +122,7 @@ class Worker:
         self.agent.on_death = self._agent_died
         self.proxy.on_death = self._proxy_died
         self.plane = self._plane(world.rng(f"{name}:no plane"))
-        self.network: Watched | None = None
+        self.network: ObservedNetwork | None = None
         self.view: AgentView | None = None
         self.dependencies = Dependencies()
         self.progress = Progress()
@@ -199,9 +199,9 @@ class Worker:
         died: asyncio.Future[BaseException] = asyncio.Future()
         ids = (CLUSTER, self.node_id)
         plane = self.plane = self._plane(env.fork_rng("plane"))
-        names = FakeNames(env, self.kernel, self.plane_behavior, env.fork_rng("names"))
+        names = FakeNameServer(env, self.kernel, self.plane_behavior, env.fork_rng("names"))
         node = NodeNetwork(env, ids, plane, names, None)
-        network = self.network = Watched(node)
+        network = self.network = ObservedNetwork(node)
         progress = self.progress = Progress()
         identity = Identity(*ids, self.managers, env.ids.new_id(), self.address)
         mailbox = make_mailbox()

@@ -15,9 +15,9 @@ from skep.client.errors import (
     AlreadyExists,
     ClientError,
     Conflict,
+    FailedPrecondition,
     NotFound,
     OutcomeUnknown,
-    Refused,
     Unavailable,
 )
 from skep.domain.base import Struct, replace
@@ -54,8 +54,8 @@ from tests.sim.cluster.operator_services import (
     draw_spec,
     is_as_acknowledged,
     is_doomed,
-    released,
     with_hooks,
+    with_release,
 )
 from tests.sim.cluster.operator_stack import STACK, StackModel
 from tests.sim.cluster.operator_storage import Storage, by_name
@@ -66,9 +66,9 @@ R = TypeVar("R", bound=Struct)
 CALL_DEADLINE_S = 8.0
 # Small enough that everything fits on one worker, so the cluster can always converge.
 SERVICES_LIMIT = 4
-LOOK_S = 1.0
+POLL_INTERVAL_S = 1.0
 
-UNDER_WAY = (UpdateState.UPDATING, UpdateState.ROLLBACK_STARTED)
+IN_PROGRESS = (UpdateState.UPDATING, UpdateState.ROLLBACK_STARTED)
 PAUSED = (UpdateState.PAUSED, UpdateState.ROLLBACK_PAUSED)
 
 
@@ -131,7 +131,7 @@ class Operator:
                 caller = Caller(self._addresses, env, CALL_DEADLINE_S)
                 await self._settle_all(env, caller)
                 await caller.close()
-            await env.clock.sleep(LOOK_S)
+            await env.clock.sleep(POLL_INTERVAL_S)
 
     def has_stack_work(self) -> bool:
         """Return whether the operator must react to a rolled-back or paused stack update."""
@@ -153,7 +153,7 @@ class Operator:
             with contextlib.suppress(_RemovedByRollback):
                 waiting = [name for name in waiting if not await self._settle(caller, name)]
             self.waits_for = ", ".join(waiting)
-            await env.clock.sleep(LOOK_S)
+            await env.clock.sleep(POLL_INTERVAL_S)
         self.waits_for = ""
 
     async def empty(self, env: Env) -> None:
@@ -244,7 +244,7 @@ class Operator:
             if draw < 0.5:
                 spec = replace(spec, update=draw_policy(self._rng), rollback=draw_policy(self._rng))
             bad = self._rng.choice(tuple(Bad)) if self._rng.random() < 0.4 else None
-            return released(spec, str(self._rng.randint(1, 1000)), bad)
+            return with_release(spec, str(self._rng.randint(1, 1000)), bad)
         if draw < 0.9:
             return replace(spec, task=replace(spec.task, restart=draw_restart(self._rng)))
         if draw < 0.95:
@@ -278,7 +278,7 @@ class Operator:
         )
         try:
             service = await self._call_until_definite(caller, "RollbackService", request, Service)
-        except (Conflict, Refused, NotFound) as error:
+        except (Conflict, FailedPrecondition, NotFound) as error:
             is_possible = row is not None and self._has_all(row.spec)
             if is_possible and row is not None and row.spec != view.service.spec:
                 self._expect_conflict(error, name, number)
@@ -304,11 +304,11 @@ class Operator:
         view = await self._read(caller, name)
         assert view is not None, name
         spec, status = view.service.spec, view.service.update
-        if status is not None and status.state in UNDER_WAY:
+        if status is not None and status.state in IN_PROGRESS:
             # The update fails in every slot, but continues.
             continues = status.policy.failure_action is FailureAction.CONTINUE
             if is_doomed(spec) and continues and self._rng.random() < 0.2:
-                await self._update(caller, released(spec, "good"))
+                await self._update(caller, with_release(spec, "good"))
         elif is_doomed(spec):
             await self._replace_bad_release(caller, view)
         elif status is not None and status.state in PAUSED:
@@ -327,7 +327,7 @@ class Operator:
         elif good:
             await self._roll_back(caller, name, good[0].number)
         else:
-            await self._update(caller, released(view.service.spec, "good"))
+            await self._update(caller, with_release(view.service.spec, "good"))
 
     async def _history(self, caller: Caller, name: str) -> tuple[Revision, ...]:
         request = ListRevisionsRequest(service=name)
@@ -445,7 +445,7 @@ class Operator:
             except AlreadyExists as error:
                 self._world.problem(f"violation: {method} was executed twice: {error}")
                 raise
-            except (NotFound, Refused) as error:
+            except (NotFound, FailedPrecondition) as error:
                 if any(map(self._stack.is_removed_by_rollback, _service_names(request))):
                     raise _RemovedByRollback from error
                 raise

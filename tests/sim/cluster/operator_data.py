@@ -27,7 +27,7 @@ from skep.domain.spec.service import (
 )
 from tests.sim.cluster.cluster import SimCluster
 from tests.sim.cluster.databases import Kind, make_database, make_reader
-from tests.sim.cluster.operator_services import Bad, released
+from tests.sim.cluster.operator_services import Bad, with_release
 
 STACKS = 4
 REPLICAS = (0, 1, 1, 1, 2, 3)
@@ -94,7 +94,7 @@ class DataOperator:
         for file in self._files:
             await self._refresh(file)
             task = replace(file.database.task, placement=Placement())
-            file.database = released(replace(file.database, task=task, replicas=1), "last")
+            file.database = with_release(replace(file.database, task=task, replicas=1), "last")
             await self._deploy(file)
 
     def _draw_stack(self, kind: Kind) -> _StackFile:
@@ -124,7 +124,7 @@ class DataOperator:
 
     async def _release(self, file: _StackFile) -> None:
         bad = self._rng.choice(BAD_RELEASES)
-        file.database = released(file.database, str(next(self._serials)), bad)
+        file.database = with_release(file.database, str(next(self._serials)), bad)
         await self._deploy(file)
 
     async def _rename(self, file: _StackFile) -> None:

@@ -7,7 +7,7 @@ from random import Random
 from typing import Any
 
 from skep.client.calls import Caller
-from skep.client.errors import Refused
+from skep.client.errors import FailedPrecondition
 from skep.domain.base import replace
 from skep.domain.messages.control import CreateNetworkRequest, RemoveRequest, RemoveResponse
 from skep.domain.rows.nodes import Node
@@ -55,7 +55,7 @@ class Networks:
         request = RemoveRequest(request_id=caller.ids.new_id(), ref=name)
         try:
             await self._call_until_definite(caller, "RemoveNetwork", request, RemoveResponse)
-        except Refused:
+        except FailedPrecondition:
             return
         del self.wanted[name]
 
@@ -87,7 +87,7 @@ class Networks:
         return all(use.network in self.wanted for use in spec.task.networks)
 
 
-def why_not_right(networks: Networks, tables: Tables) -> list[str]:
+def list_network_problems(networks: Networks, tables: Tables) -> list[str]:
     """Describe how the stored networks differ from the acknowledged networks."""
     problems = []
     rows = {row.name: row for row in tables.all(Network)}

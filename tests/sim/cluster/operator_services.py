@@ -62,7 +62,7 @@ class Bad(enum.Enum):
     STOP = "bad-stop"  # Tasks ignore their stop signal, but otherwise work.
 
 
-def badness(spec: ServiceSpec) -> Bad | None:
+def failure_mode(spec: ServiceSpec) -> Bad | None:
     """Return the failure mode of a spec's release, or None for a good release."""
     name = dict(spec.task.run.env).get(VARIABLE, "")
     return next((bad for bad in Bad if name.startswith(bad.value)), None)
@@ -70,13 +70,13 @@ def badness(spec: ServiceSpec) -> Bad | None:
 
 def is_doomed(spec: ServiceSpec) -> bool:
     """Return whether the spec's tasks can never stay running."""
-    bad = badness(spec)
+    bad = failure_mode(spec)
     if bad is Bad.SICK:
         return spec.task.run.health is not None
     return bad not in (None, Bad.STOP)
 
 
-def released(spec: ServiceSpec, name: str, bad: Bad | None = None) -> ServiceSpec:
+def with_release(spec: ServiceSpec, name: str, bad: Bad | None = None) -> ServiceSpec:
     """Return the spec with a different release."""
     run = replace(spec.task.run, env=pairs({VARIABLE: f"{bad.value}-{name}" if bad else name}))
     cpu_nano = spec.task.reservations.cpu_nano

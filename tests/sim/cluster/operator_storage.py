@@ -10,7 +10,7 @@ from random import Random
 from typing import Any
 
 from skep.client.calls import Caller
-from skep.client.errors import NotFound, Refused
+from skep.client.errors import FailedPrecondition, NotFound
 from skep.domain.base import replace
 from skep.domain.messages.control import (
     ListNodesRequest,
@@ -37,7 +37,7 @@ from tests.sim.cluster.operator_services import has_host_port
 from tests.sim.environment.world import World
 
 # Fraction of worlds in which the operator uses these objects.
-USED = 0.5
+STORAGE_PROBABILITY = 0.5
 # Only a few names, so that they are reused with different content.
 CONFIGS = ("c1", "c2")
 SECRETS = ("s1", "s2")
@@ -45,7 +45,7 @@ REGISTRIES = ("r1.example.com", "r2.example.com")
 # The first two are shared by all tasks that mount them. The last one is per slot.
 VOLUMES = ("v1", "v2", "own-{{.Task.Slot}}")
 # Marker contained in all data that must never be written to a worker's disk.
-SECRECY = b"for your eyes only"
+SECRET_MARKER = b"for your eyes only"
 # Mount targets of a stack's config and secret.
 STACK_CONFIG, STACK_SECRET = "/from/stack/config", "/from/stack/secret"
 
@@ -54,7 +54,7 @@ Insist = Callable[[Caller, str, Any, Any], Awaitable[Any]]
 
 def is_drawn(world: World) -> bool:
     """Return whether this world uses configs, secrets, registry credentials and volumes."""
-    return world.rng("storage").random() < USED
+    return world.rng("storage").random() < STORAGE_PROBABILITY
 
 
 class Storage:
@@ -163,7 +163,7 @@ class Storage:
         if is_secret:
             secret = CreateSecretRequest(
                 request_id=request_id,
-                spec=SecretSpec(name=name, data=SECRECY + content),
+                spec=SecretSpec(name=name, data=SECRET_MARKER + content),
                 stack=stack,
                 is_versioned=bool(stack),
             )
@@ -186,7 +186,7 @@ class Storage:
             request_id=caller.ids.new_id(),
             name=name,
             username="anna",
-            password=f"{SECRECY.decode()}{self._serial}",
+            password=f"{SECRET_MARKER.decode()}{self._serial}",
         )
         await self._call_until_definite(caller, "SetRegistry", request, RegistryView)
         self.registries.add(name)
@@ -196,7 +196,7 @@ class Storage:
         self.registries.discard(name)
 
     async def _try_to_remove(self, caller: Caller, method: str, name: str) -> bool:
-        with contextlib.suppress(Refused, NotFound):
+        with contextlib.suppress(FailedPrecondition, NotFound):
             await self._remove(caller, method, name)
             return True
         return False
@@ -308,7 +308,7 @@ def used_files(run: RunSpec) -> frozenset[str]:
     return frozenset(use.id for use in (*run.configs, *run.secrets))
 
 
-def why_not_kept(storage: Storage, tables: Tables) -> list[str]:
+def list_storage_problems(storage: Storage, tables: Tables) -> list[str]:
     """Describe how the stored configs, secrets and registries differ from the acknowledged set."""
     problems = []
     for kind, expected in (

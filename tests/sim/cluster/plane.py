@@ -27,8 +27,8 @@ from skep.netproxy.relay.core.protocol import Listener
 from skep.runtime.env import Env
 
 # Mean time to update the DNS process, and the time to restart it after a crash.
-MEAN_TELL_S = 0.001
-NAMES_RESTART_S = 0.5
+MEAN_DNS_UPDATE_S = 0.001
+DNS_RESTART_S = 0.5
 VIP_HOST = "vip"
 
 
@@ -153,7 +153,7 @@ class FakePlane:
         await asyncio.sleep(self._rng.expovariate(1.0 / self._behavior.mean_apply_s))
 
 
-class FakeNames:
+class FakeNameServer:
     """One netproxy process's DNS client. Implements `network.node.NameServer`.
 
     Like the real client, it restarts a crashed DNS process and resends the desired state.
@@ -171,7 +171,7 @@ class FakeNames:
         self, zones: Iterable[NetworkZone], scopes: Iterable[Listen]
     ) -> tuple[ScopeError, ...]:
         self._wanted = {NetworkId(zone.network_id): zone for zone in zones}, tuple(scopes)
-        await asyncio.sleep(self._rng.expovariate(1.0 / MEAN_TELL_S))
+        await asyncio.sleep(self._rng.expovariate(1.0 / MEAN_DNS_UPDATE_S))
         if self._rng.random() < self._behavior.error:
             if self._rng.random() < 0.5:
                 self._kernel.names_lost()
@@ -182,7 +182,7 @@ class FakeNames:
         return ()
 
     async def _keep(self) -> None:
-        await self._env.clock.sleep(NAMES_RESTART_S)
+        await self._env.clock.sleep(DNS_RESTART_S)
         self._tell()
 
     def _tell(self) -> None:

@@ -11,7 +11,7 @@ from tests.sim.environment.world import World
 # the drain timeout.
 LENGTHS_S = (0.0, 0.0, 0.3, 1.0, 10.0)
 # The worker starts its drain timer before it sends the first query.
-ASKING_S = 0.1
+QUERY_LATENCY_S = 0.1
 
 
 class Requests:
@@ -30,7 +30,7 @@ class Requests:
         timeout.
         """
         started_at, _ = self._look(task.id)
-        is_over = self._world.now() - started_at >= run.drain_ns / SECOND_NS - ASKING_S
+        is_over = self._world.now() - started_at >= run.drain_ns / SECOND_NS - QUERY_LATENCY_S
         return self.has_in_flight(task.id) and not is_over
 
     def _look(self, task_id: TaskId) -> tuple[float, float]:

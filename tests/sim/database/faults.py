@@ -11,7 +11,7 @@ import itertools
 import math
 
 from tests.sim.database.raft import RaftCluster
-from tests.sim.database.repeated_frames import Echo
+from tests.sim.database.repeated_frames import FrameReplayer
 from tests.sim.environment.nemesis import FAMILY_SHARE, Nemesis, boot
 
 LONGEST_STOP_S = 60.0
@@ -70,5 +70,5 @@ def make_nemesis(cluster: RaftCluster) -> Nemesis:
             process.clock_pace = rng.uniform(*PACES)
     if rng.random() < FAMILY_SHARE:
         share = math.exp(rng.uniform(math.log(0.01), math.log(0.3)))
-        world.network.echoes = Echo(world.rng("echoes"), share)
+        world.network.echoes = FrameReplayer(world.rng("echoes"), share)
     return nemesis

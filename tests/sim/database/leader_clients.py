@@ -75,27 +75,31 @@ class ManagerWriter:
             for row in rows:
                 if row.name in names:
                     tx.update(replace(row, labels=((LABEL, value),)))
-            self._history.decided(number, _registers(rows))
+            self._history.record_read(number, _registers(rows))
             return _registers(rows)
 
         writes = tuple((f"{name}/{LABEL}", value) for name in names)
-        number = self._history.called(self._env.node, writes)
+        number = self._history.record_call(self._env.node, writes)
         try:
-            self._history.answered(number, await self._store.update(write, term=self._raft.term))
+            self._history.record_response(
+                number, await self._store.update(write, term=self._raft.term)
+            )
         except OutcomeUnknown:
             pass
         except Retryable:
-            self._history.forget(number)
+            self._history.discard(number)
 
     async def _read_pair(self) -> None:
-        number = self._history.called(self._env.node)
+        number = self._history.record_call(self._env.node)
         try:
             await self._store.read_barrier(2.0)
         except Retryable:
-            self._history.forget(number)
+            self._history.discard(number)
         else:
             rows = [self._store.tables.get(Node, name) for name in PAIR]
-            self._history.answered(number, _registers([row for row in rows if row is not None]))
+            self._history.record_response(
+                number, _registers([row for row in rows if row is not None])
+            )
 
     # ----------------------------------------------------------------------------------- count
 
@@ -129,18 +133,18 @@ class ManagerWriter:
         writes, expects = (
             ((), ()) if count is None else (((key, str(count)),), ((key, str(count - 1)),))
         )
-        number = self._history.called(self._env.node, writes, expects)
+        number = self._history.record_call(self._env.node, writes, expects)
         self._waiting += 1
         try:
             result = await self._store.update(write, term=term)
         except OutcomeUnknown:
             return None
         except Retryable:
-            self._history.forget(number)
+            self._history.discard(number)
             return None
         finally:
             self._waiting -= 1
-        self._history.answered(number, expects or ((key, str(result)),))
+        self._history.record_response(number, expects or ((key, str(result)),))
         return result
 
 

@@ -18,7 +18,7 @@ from tests.sim.environment.nemesis import Nemesis
 from tests.sim.environment.world import World
 
 
-class Quiet:
+class QuietCluster:
     """Managers with a leader, and no faults other than those the test injects."""
 
     def __init__(self, world: World, founders: int, settings: Settings = SMALL) -> None:
@@ -107,7 +107,7 @@ async def two_new_members(world: World) -> None:
     If both new managers became voters before either change was committed, these three would be a
     majority of five, while the other two would still be a majority of three.
     """
-    calm = Quiet(world, 3, replace(SMALL, dial_delay_s=0.05))
+    calm = QuietCluster(world, 3, replace(SMALL, dial_delay_s=0.05))
     await calm.begin()
     leader, seats = calm.leader, calm.machines.seats[3:5]
     joining = [calm.machines.begin_joining(seat) for seat in seats]
@@ -125,7 +125,7 @@ async def a_voter_without_its_disk(world: World) -> None:
     """Wipe a voter's disk, and isolate the leader, which has the only other copy of some
     entries.
     """
-    calm = Quiet(world, 3)
+    calm = QuietCluster(world, 3)
     await calm.begin()
     leading, (wiped, lagging) = calm.leading_seat(), calm.followers()
     calm.cut(lagging)
@@ -144,7 +144,7 @@ async def one_goes_on_alone(world: World) -> None:
 
     The lost manager still has its old disk.
     """
-    calm = Quiet(world, 3)
+    calm = QuietCluster(world, 3)
     await calm.begin()
     index = await calm.write(b"before")
     await calm.until(
@@ -157,7 +157,7 @@ async def one_goes_on_alone(world: World) -> None:
         seat.raft = None
     calm.machines.empty_disk(lost)
     lost.end = returning.end = "lost"
-    await go_on_alone(calm, survivor)
+    await force_new_cluster_on(calm, survivor)
     survivor.process.boot()
     await calm.until("the survivor is the leader", lambda: calm.machines.leader() is not None)
     await calm.write(b"alone")
@@ -169,13 +169,13 @@ async def one_goes_on_alone(world: World) -> None:
     await calm.heal_and_check()
 
 
-async def one_that_lagged_goes_on_alone(world: World) -> None:
+async def recover_lagging_survivor(world: World) -> None:
     """Force a new cluster on a survivor that missed the lost managers' elections.
 
     The lost managers are then restarted, and must not overwrite what the survivor has acknowledged
     since.
     """
-    calm = Quiet(world, 3)
+    calm = QuietCluster(world, 3)
     await calm.begin()
     await calm.write(b"before")
     survivor, *lost = calm.followers()[:1] + [s for s in calm.machines.founders]
@@ -191,7 +191,7 @@ async def one_that_lagged_goes_on_alone(world: World) -> None:
     for seat in lost:
         seat.process.crash(is_power_lost=True)
         seat.raft, seat.end = None, "lost"
-    await go_on_alone(calm, survivor)
+    await force_new_cluster_on(calm, survivor)
     survivor.process.boot()
     await calm.until("the survivor is the leader", lambda: calm.machines.leader() is not None)
     assert calm.leader.term > last_term
@@ -208,7 +208,7 @@ async def one_that_lagged_goes_on_alone(world: World) -> None:
     await calm.heal_and_check()
 
 
-async def go_on_alone(calm: Quiet, seat: Seat) -> None:
+async def force_new_cluster_on(calm: QuietCluster, seat: Seat) -> None:
     """Perform the equivalent of `skep cluster recover` on a machine."""
     is_done = False
 

@@ -26,10 +26,10 @@ from tests.sim.database.faults import make_nemesis
 from tests.sim.database.raft import CLUSTER, HEALED_WITHIN_S, SMALL, ListState, Member, RaftCluster
 from tests.sim.environment.disk import SimDisk
 from tests.sim.environment.world import Violation, World
-from tests.support.members import founded_by, member
+from tests.support.members import member, voters_at
 
 MACHINES = 7
-MOST_MEMBERS = 5
+MAX_MEMBERS = 5
 STORM_S = 30.0
 REQUEST_DEADLINE_S = 3.0
 # Time for a leader to detect a lost member. See `Settings.leader_fallback_s`.
@@ -59,7 +59,7 @@ class Machines:
         self.founders = self.seats[:founders]
         for seat in self.founders:
             seat.raft_id = self.new_id()
-        initial_members = founded_by({seat.raft_id: f"{seat.name}:7000" for seat in self.founders})
+        initial_members = voters_at({seat.raft_id: f"{seat.name}:7000" for seat in self.founders})
         for seat in self.founders:
             seat.initial_members = initial_members
         self.cluster.members = list(self.seats)
@@ -169,7 +169,7 @@ class Machines:
 
 
 Request = Callable[[], Coroutine[Any, Any, object]]
-Deed = Callable[[RaftNode, Members], Coroutine[Any, Any, None]]
+Action = Callable[[RaftNode, Members], Coroutine[Any, Any, None]]
 
 
 class Operator:
@@ -192,9 +192,9 @@ class Operator:
             raft, members = view
             await self._rng.choice(self._actions(members))(raft, members)
 
-    def _actions(self, now: Members) -> list[Deed]:
-        actions: list[Deed] = [self._start_non_members]
-        if len(now.members) < MOST_MEMBERS:
+    def _actions(self, now: Members) -> list[Action]:
+        actions: list[Action] = [self._start_non_members]
+        if len(now.members) < MAX_MEMBERS:
             actions += [self._add, self._add_two, self._add]
         if len(now.voters()) > 1:
             actions += [self._remove]
@@ -229,7 +229,7 @@ class Operator:
         if seat is None or not seat.process.is_up or seat.raft is not raft:
             return False
         env = seat.process.env
-        tasks = [env.spawn("request", answered(request)) for request in requests]
+        tasks = [env.spawn("request", succeeds(request)) for request in requests]
         incarnation = seat.process.lives
         while not all(task.done() for task in tasks):
             if seat.process.lives != incarnation or not seat.process.is_up:
@@ -332,7 +332,7 @@ class Operator:
         raise Violation(f"membership did not stabilize within {HEALED_WITHIN_S} s")
 
 
-async def answered(request: Request) -> bool:
+async def succeeds(request: Request) -> bool:
     """Run a request, and return whether it succeeded."""
     try:
         await request()

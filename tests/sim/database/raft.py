@@ -21,7 +21,7 @@ from skep.manager.raft.storage.keystore import KeyFileCorrupt
 from skep.runtime.env import Env
 from tests.sim.environment.nemesis import Fault, Nemesis
 from tests.sim.environment.world import SimNode, Violation, World
-from tests.support.members import founded_by
+from tests.support.members import voters_at
 
 CLUSTER = "simulated"
 # Large and far apart, like real Raft IDs.
@@ -29,7 +29,7 @@ RAFT_IDS = (7_000_000_000_000_000_001, 12, 3_000_000_000_000, 41, 5_000_000_000_
 PROPOSE_DEADLINE_S = 3.0
 HEALED_WITHIN_S = 60.0
 # Fewer rounds than a commit takes, since a commit needs responses from followers.
-ROUNDS_BETWEEN_LOOKS = 4
+ROUNDS_PER_CHECK = 4
 
 
 class Ledger:
@@ -188,7 +188,7 @@ class RaftCluster:
             env,
             env.transport,
             member.raft_id,
-            founded_by(addresses),
+            voters_at(addresses),
             state,
             cluster=CLUSTER,
             listen=addresses[member.raft_id],
@@ -250,7 +250,7 @@ class RaftCluster:
     def check_invariants(self) -> None:
         """Check the invariants. Called after every round of callbacks."""
         self._rounds += 1
-        if self._rounds % ROUNDS_BETWEEN_LOOKS:
+        if self._rounds % ROUNDS_PER_CHECK:
             return
         for member in self.members:
             if member.raft is not None and member.process.is_up:

@@ -12,12 +12,12 @@ from skep.manager.raft.core.model import Settings
 from skep.manager.raft.node import RaftNode
 from tests.sim.database.faults import make_nemesis
 from tests.sim.database.raft import SMALL, Member, RaftCluster, storm
-from tests.sim.database.repeated_frames import Echo
+from tests.sim.database.repeated_frames import FrameReplayer
 from tests.sim.environment.nemesis import Nemesis
 from tests.sim.environment.world import Scenario, Violation, World
 
 
-async def led(
+async def start_with_leader(
     world: World, size: int = 3, settings: Settings = SMALL
 ) -> tuple[RaftCluster, Member]:
     """Start a fault-free cluster with idle clients, and return it with its leader."""
@@ -35,7 +35,7 @@ def raft_of(member: Member) -> RaftNode:
     return member.raft
 
 
-def leads(member: Member) -> bool:
+def is_leading(member: Member) -> bool:
     """Return whether a node believes it is the leader."""
     return member.raft is not None and member.raft.is_leader
 
@@ -49,7 +49,7 @@ async def propose(member: Member, command: bytes, deadline_s: float = 3.0) -> ob
     return await raft.propose(command, term=raft.term, deadline_s=deadline_s)
 
 
-def part(world: World, some: Iterable[Member], others: Iterable[Member]) -> None:
+def partition_groups(world: World, some: Iterable[Member], others: Iterable[Member]) -> None:
     """Cut all links between two groups of members."""
     for first, second in itertools.product(some, others):
         world.network.cut(first.name, second.name)
@@ -98,7 +98,7 @@ async def halves(world: World) -> None:
     cluster = RaftCluster(world, 5, SMALL)
     nemesis = Nemesis(world, cluster.processes, only=frozenset())
     rng = world.rng("halves")
-    world.network.echoes = Echo(world.rng("echoes"), 0.5, rng.choice((4, 300)))
+    world.network.echoes = FrameReplayer(world.rng("echoes"), 0.5, rng.choice((4, 300)))
     cluster.boot()
     for _ in range(5):
         await world.eventually("a leader", lambda: cluster.leader() is not None, within_s=20.0)
@@ -129,30 +129,32 @@ async def old_news(world: World) -> None:
 
     The leader is then partitioned off, and the follower loses power.
     """
-    cluster, leader = await led(world, size=5)
-    echoes = world.network.echoes = Echo(world.rng("echoes"), 0.0)
+    cluster, leader = await start_with_leader(world, size=5)
+    echoes = world.network.echoes = FrameReplayer(world.rng("echoes"), 0.0)
     follower, *others = followers(cluster, leader)
-    part(world, (leader, follower), others)
+    partition_groups(world, (leader, follower), others)
     doomed = []
     for number in range(20):
         doomed.append(asyncio.ensure_future(propose(leader, b"in vain %d" % number)))
         await asyncio.sleep(0.02)
     await asyncio.gather(*doomed, return_exceptions=True)
-    await world.eventually("another leader", lambda: any(map(leads, others)), within_s=20.0)
-    second = next(filter(leads, others))
+    await world.eventually("another leader", lambda: any(map(is_leading, others)), within_s=20.0)
+    second = next(filter(is_leading, others))
     world.network.heal_all()
     await propose(second, b"x")
     await world.eventually("equal states", cluster._are_equal, within_s=20.0)
     await raft_of(second).transfer_leadership(leader.raft_id, deadline_s=1.0)
-    await world.eventually("the first leader is reelected", lambda: leads(leader), within_s=2.0)
+    await world.eventually(
+        "the first leader is reelected", lambda: is_leading(leader), within_s=2.0
+    )
     late = [member for member in others if member is not second]
-    part(world, (leader,), late)
+    partition_groups(world, (leader,), late)
     follower.process.disk.behavior.mean_sync_s = 100.0
     echoes.share = 1.0
     cluster.are_clients_busy = True
     await asyncio.sleep(0.8)
     echoes.share = 0.0
-    part(world, (leader, second), (follower, *late))
+    partition_groups(world, (leader, second), (follower, *late))
     follower.process.crash(is_power_lost=True)
     follower.process.disk.behavior.mean_sync_s = 0.002
     follower.process.boot()
@@ -162,10 +164,10 @@ async def old_news(world: World) -> None:
 
 async def back_again(world: World) -> None:
     """Isolate a follower for a while, and reconnect it to a healthy cluster."""
-    cluster, leader = await led(world)
+    cluster, leader = await start_with_leader(world)
     isolated = followers(cluster, leader)[0]
     term = raft_of(leader).term
-    part(world, (isolated,), cluster.members)
+    partition_groups(world, (isolated,), cluster.members)
     await asyncio.sleep(15.0)
     world.network.heal_all()
     await propose(leader, b"x")
@@ -176,7 +178,7 @@ async def back_again(world: World) -> None:
 
 async def deaf(world: World) -> None:
     """Cut only the link from the leader to one follower."""
-    cluster, leader = await led(world)
+    cluster, leader = await start_with_leader(world)
     term = raft_of(leader).term
     world.network.cut(leader.name, followers(cluster, leader)[0].name)
     await asyncio.sleep(15.0)

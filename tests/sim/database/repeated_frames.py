@@ -19,7 +19,7 @@ REMEMBERED = 300
 NAME = METHOD.rpartition("/")[2]
 
 
-class Echo:
+class FrameReplayer:
     """With probability `share`, follows a frame with one of the last `remembered` frames in that
     direction.
     """

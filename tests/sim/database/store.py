@@ -38,7 +38,7 @@ from tests.sim.database.raft import HEALED_WITHIN_S, SMALL, Begin, Ledger, Membe
 from tests.sim.environment.nemesis import Nemesis
 from tests.sim.environment.world import Violation, World
 from tests.support.linearizable import anomaly
-from tests.support.registers import Clerk, History
+from tests.support.registers import History, RegisterClient
 
 CLERKS = 4
 WATCHERS = 2
@@ -114,7 +114,7 @@ class WatchChecker:
             self._place += 1
 
 
-class _Watched:
+class _RecordingStore:
     """A `StateMachine` that wraps a store and records its commands."""
 
     def __init__(self, name: str, store: Store, ledger: Ledger) -> None:
@@ -186,7 +186,7 @@ class StoreCluster:
             await env.transport.listen(f"{env.node}:7100", Service(calls=calls, streams=streams))
             self.writers[member.name] = ManagerWriter(env, store, raft, self.history)
 
-        return _Watched(member.name, store, self.raft.ledger), begin
+        return _RecordingStore(member.name, store, self.raft.ledger), begin
 
     async def found(self) -> Member:
         """Start the cluster, create the nodes that hold the registers, and return the leader."""
@@ -228,7 +228,7 @@ class StoreCluster:
     async def _write_and_read(self, env: Env, rng: Random) -> None:
         deadline_s = rng.choice((0.5, 2.0, 8.0))
         callers = [self._caller(env, rng, deadline_s) for _ in range(2)]
-        clerk = Clerk(env.node, callers, self.history, rng, REGISTERS, is_alone=True)
+        clerk = RegisterClient(env.node, callers, self.history, rng, REGISTERS, is_alone=True)
         while self.is_busy:
             await env.clock.sleep(rng.expovariate(1.0 / 0.15))
             started_at = env.now()

@@ -9,7 +9,7 @@ from skep.domain.rows.nodes import Node
 from skep.errors import CallError, Code, Retryable
 from skep.manager.store.core.transaction import Transaction
 from skep.manager.store.store import NotLeading
-from tests.sim.database.raft_scenarios import leads
+from tests.sim.database.raft_scenarios import is_leading
 from tests.sim.database.store import StoreCluster
 from tests.sim.environment.nemesis import Nemesis
 from tests.sim.environment.world import Violation, World
@@ -33,10 +33,10 @@ async def deposed(world: World) -> None:
     for other in others:
         world.network.cut(old.name, other.name)
         world.network.cut(other.name, old.name)
-    await world.eventually("a new leader", lambda: any(map(leads, others)), within_s=5.0)
-    new = next(filter(leads, others))
+    await world.eventually("a new leader", lambda: any(map(is_leading, others)), within_s=5.0)
+    new = next(filter(is_leading, others))
     await cluster.stores[new.name].update(remove)
-    if not leads(old):
+    if not is_leading(old):
         return
     world.trace.note("deposed", "asked")
     for fn in (take_name, lambda tx: tx.get(Node, "k1")):

@@ -190,10 +190,10 @@ class End:
             self._forget()
             self.wake()
 
-    def fail(self, why: str) -> None:
+    def fail(self, reason: str) -> None:
         """Break this end."""
         if not self.is_gone:
-            self._broken = f"{self._peer}: {why}"
+            self._broken = f"{self._peer}: {reason}"
             self._inbox.clear()
             self._forget()
             self.wake()

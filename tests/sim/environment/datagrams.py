@@ -28,14 +28,14 @@ class DatagramNetwork:
     repeated: float = 0.1
     sockets: dict[str, _Socket] = field(default_factory=dict)
 
-    def carry(self, source: _Socket, target: _Socket, data: bytes, answer: SendReply) -> None:
+    def carry(self, source: _Socket, target: _Socket, data: bytes, reply: SendReply) -> None:
         """Deliver a datagram to a socket zero, one or two times."""
         copies = 0 if self.rng.random() < self.loss else 1 + (self.rng.random() < self.repeated)
         for _ in range(copies):
 
             def arrive() -> None:
                 if not target.is_closed and not self.network.is_cut(source.machine, target.machine):
-                    target.receive(data, answer)
+                    target.receive(data, reply)
 
             delay_s = self.rng.expovariate(1.0 / self.network.behavior.mean_delay_s)
             self.loop.call_later(delay_s, arrive, context=target.owner.context())

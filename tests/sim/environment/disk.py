@@ -188,7 +188,7 @@ class SimDisk:
 
     def create(self, path: str) -> _Content:
         """Create a file durably. Like the real disk, this also syncs its directory."""
-        self._folder_synced(path)
+        self._mark_directory_synced(path)
         return self._files.setdefault(path, _Content())
 
     def remove(self, path: str) -> None:
@@ -240,7 +240,7 @@ class SimDisk:
             self._replacing.pop(path, None)
             if self._fails(path):
                 raise OSError(errno.EIO, f"simulated failure to replace {path}")
-            self._folder_synced(path)
+            self._mark_directory_synced(path)
             self._files[path] = _Content(bytearray(data), [], bytearray(data))
             self._trace.note("disk", f"{self.name} replaced {path} {len(data)}B")
 
@@ -289,7 +289,7 @@ class SimDisk:
         loop.call_at(self._busy_until, finish, context=contextvars.Context())
         await done
 
-    def _folder_synced(self, path: str) -> None:
+    def _mark_directory_synced(self, path: str) -> None:
         directory = path.rpartition("/")[0]
         for name in [n for n in self._removed if n.rpartition("/")[0] == directory]:
             del self._removed[name]

@@ -42,7 +42,9 @@ class SimIdentity:
             role = Role.ADMIN
         name = FIRST_ADMIN if role is Role.ADMIN else machine
         self.identity = Identity(cluster_id=CLUSTER, role=role, name=name)
-        self.metadata = IdentityMetadata(identity=self.identity, begins_ns=0, expires_ns=FAR_NS)
+        self.metadata = IdentityMetadata(
+            identity=self.identity, starts_at_ns=0, expires_at_ns=FAR_NS
+        )
         # Admins are root on a manager's machine, so they never need to renew.
         self.key = "" if role is Role.ADMIN else machine
         self.renewals = 0
@@ -55,8 +57,8 @@ class SimIdentity:
         """Replace the identity, as `write_identity` does in a directory."""
         self.metadata = IdentityMetadata(
             identity=issued.identity,
-            begins_ns=issued.starts_at_ns,
-            expires_ns=issued.expires_at_ns,
+            starts_at_ns=issued.starts_at_ns,
+            expires_at_ns=issued.expires_at_ns,
             authority_serial=issued.authority_serial,
         )
         self.renewals += 1
@@ -68,7 +70,7 @@ class SimIdentity:
         """Return the caller for a call made now. A node with an expired certificate can only renew
         it.
         """
-        identity, expires_ns = self.identity, self.metadata.expires_ns
+        identity, expires_ns = self.identity, self.metadata.expires_at_ns
         if expires_ns <= wall_ns and method == RENEW:
             identity = replace(identity, role=_RENEWING[identity.role])
             expires_ns = FAR_NS
@@ -105,26 +107,28 @@ class FakeAuthorities:
     """A fake `skep.identity.authority` that signs nothing."""
 
     @staticmethod
-    def issue(of: Authority, _public: bytes, identity: Identity, wall_ns: int) -> IssuedIdentity:
+    def issue(
+        authority: Authority, _public: bytes, identity: Identity, wall_ns: int
+    ) -> IssuedIdentity:
         return IssuedIdentity(
             uri=identity.uri,
             starts_at_ns=wall_ns - BACKDATING_S * SECOND_NS,
-            expires_at_ns=wall_ns + of.node_life_s * SECOND_NS,
+            expires_at_ns=wall_ns + authority.node_life_s * SECOND_NS,
             certificate=b"certificate",
             renewal=b"renewal",
-            roots=of.roots,
-            authority_serial=of.serial,
+            roots=authority.roots,
+            authority_serial=authority.serial,
         )
 
     @staticmethod
-    def with_new_root(of: Authority, _wall_ns: int, _ids: Ids) -> Authority:
-        root = f"root {of.serial + 1}".encode()
+    def with_new_root(authority: Authority, _wall_ns: int, _ids: Ids) -> Authority:
+        root = f"root {authority.serial + 1}".encode()
         return replace(
-            of,
+            authority,
             certificate=root,
-            roots=of.certificate + root,
+            roots=authority.certificate + root,
             cross_signed=b"crossed",
-            serial=of.serial + 1,
+            serial=authority.serial + 1,
         )
 
 

@@ -18,7 +18,7 @@ from skep.domain.identity import current_caller
 from skep.errors import CallError, Code, StreamBroken
 from skep.rpc.errors import as_call_error
 from skep.runtime.env import Channel, Listener, Service, Stream
-from tests.sim.database.repeated_frames import Echo
+from tests.sim.database.repeated_frames import FrameReplayer
 from tests.sim.environment.connection import Connection, End, Goodbye, IncarnationDead
 from tests.sim.environment.identities import SimIdentity, with_forwarder
 from tests.sim.environment.loop import Owner, SimulatedLoop
@@ -63,7 +63,7 @@ class SimNetwork:
         self.behavior = NetworkBehavior()
         self.slowness: dict[tuple[str, str], float] = {}
         self.problems: list[str] = []
-        self.echoes: Echo | None = None
+        self.echoes: FrameReplayer | None = None
         self._loop = loop
         self._rng = rng
         self._trace = trace
@@ -281,7 +281,7 @@ class SimNetwork:
             if service.authorize is not None:
                 service.authorize(method)
             if is_call:
-                await _answer(service, method, end)
+                await _handle_call(service, method, end)
             else:
                 await _find(service.streams, method)(end)
         except asyncio.CancelledError:
@@ -305,15 +305,15 @@ class SimNetwork:
         delay_s = self.delay_s(server.machine, client.machine)
         self.after(delay_s, lambda: client.fail("cancelled by the other side"))
 
-    def lost_call(self, connection: Connection | None, why: str, *, is_late: bool) -> CallError:
+    def lost_call(self, connection: Connection | None, reason: str, *, is_late: bool) -> CallError:
         """Return the error for a call that got no response.
 
         UNKNOWN is always correct, because the request may still arrive after the caller has given
         up.
         """
         if connection is None and self._rng.random() < 0.5:
-            return CallError(Code.UNAVAILABLE, why)
-        return CallError(Code.DEADLINE_EXCEEDED if is_late else Code.UNKNOWN, why)
+            return CallError(Code.UNAVAILABLE, reason)
+        return CallError(Code.DEADLINE_EXCEEDED if is_late else Code.UNKNOWN, reason)
 
 
 def _key(machine: str, address: str) -> str:
@@ -331,7 +331,7 @@ def _find(handlers: Mapping[str, T], method: str) -> T:
     return handlers[method]
 
 
-async def _answer(service: Service, method: str, end: End) -> None:
+async def _handle_call(service: Service, method: str, end: End) -> None:
     request = await end.receive()
     if request is not None:
         response = await _find(service.calls, method)(request)

@@ -347,10 +347,10 @@ def simulate(name: str, scenario: Scenario, seed: int, *, is_full_trace: bool = 
     try:
         return run(seed, main())
     except Exception as error:
-        raise SeedFailed(_story(name, seed, worlds, error)) from error
+        raise SeedFailed(_format_failure(name, seed, worlds, error)) from error
 
 
-def _story(name: str, seed: int, worlds: list[World], error: Exception) -> str:
+def _format_failure(name: str, seed: int, worlds: list[World], error: Exception) -> str:
     text = [f"{name}: seed {seed}: {type(error).__name__}: {error}"]
     for world in worlds:
         text += [f"  {line}" for line in world.trace.lines(LINES_SHOWN)]

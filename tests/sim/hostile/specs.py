@@ -32,7 +32,7 @@ from skep.domain.spec.service import (
 )
 from skep.domain.spec.stacklabel import STACK_LABEL
 from skep.domain.spec.storage import FileReference, Mount, MountKind
-from tests.sim.cluster.operator_services import Bad, released
+from tests.sim.cluster.operator_services import Bad, with_release
 
 HOSTILE_NODE = "w9"
 SHARED_NAME = "cache"
@@ -98,7 +98,7 @@ class SpecSource:
     def draw_service(self, stack: str, name: str) -> ServiceSpec:
         """Return a spec that the stack's deployer may use. Names ending in `_job` produce jobs."""
         rng = self._rng
-        spec = released(build_service(name), f"r{rng.randrange(1000)}")
+        spec = with_release(build_service(name), f"r{rng.randrange(1000)}")
         if name.endswith("_job"):
             schedule = Schedule(cron="* * * * *") if rng.random() < 0.2 else None
             spec = replace(spec, mode=ServiceMode.REPLICATED_JOB, schedule=schedule)
@@ -120,7 +120,7 @@ class SpecSource:
     def spoil(self, spec: ServiceSpec) -> ServiceSpec:
         """Return a release of the spec that fails."""
         bad = self._rng.choice((Bad.START, Bad.IMAGE, Bad.CRASH))
-        return released(spec, f"r{self._rng.randrange(1000)}", bad)
+        return with_release(spec, f"r{self._rng.randrange(1000)}", bad)
 
     def draw_stack(self, name: str, current: StackSpec | None, *, is_rollback: bool) -> StackSpec:
         """Return the next release of a stack, which keeps some of the `current` services."""

@@ -38,7 +38,7 @@ from skep.identity.adapters import renewal
 from skep.manager.control import identity as service
 from skep.manager.identity.core import rotation
 from skep.runtime.env import Env
-from tests.sim.checkers.connectivity import why_not_connected
+from tests.sim.checkers.connectivity import list_connectivity_problems
 from tests.sim.cluster.cluster import SimCluster, errors_are_problems
 from tests.sim.cluster.machine import Worker
 from tests.sim.environment.identities import (
@@ -50,14 +50,18 @@ from tests.sim.environment.identities import (
     new_authority,
 )
 from tests.sim.environment.world import Violation, World
-from tests.sim.scenarios.returning_nodes import are_well, insist, silence
+from tests.sim.scenarios.returning_nodes import (
+    all_converged,
+    call_until_definite,
+    disconnect_random_worker,
+)
 
-LASTS_S = 90.0
+DURATION_S = 90.0
 LIFE_S = 20
 CONVERGED_WITHIN_S = 60.0
 CALL_DEADLINE_S = 8.0
 RENEW_DEADLINE_S = 5.0
-REMOVED_AT_MOST = 2
+MAX_REMOVED = 2
 # Time for one commit and for a stream to close.
 SHUT_OUT_WITHIN_S = 2.0
 LAN = NetworkSpec(name="lan")
@@ -90,7 +94,7 @@ class _Scene:
         self._cluster = SimCluster(world, authority=new_authority(LIFE_S))
         self._rng = world.rng("memberships")
         self._removed: dict[NodeId, float] = {}
-        begin_renewals(world, self._cluster)
+        start_renewals(world, self._cluster)
         world.always(self._check)
 
     async def play(self) -> None:
@@ -100,31 +104,33 @@ class _Scene:
         admin = world.node("people").boot()
         caller = Caller(cluster.control_addresses, admin, CALL_DEADLINE_S)
         lan = CreateNetworkRequest(request_id="lan", spec=LAN)
-        await insist(caller, "CreateNetwork", lan, Network)
-        await insist(caller, "CreateService", CreateServiceRequest(request_id="web", spec=SPEC))
-        await world.eventually(
-            "all services converge", lambda: are_well(cluster), within_s=CONVERGED_WITHIN_S
+        await call_until_definite(caller, "CreateNetwork", lan, Network)
+        await call_until_definite(
+            caller, "CreateService", CreateServiceRequest(request_id="web", spec=SPEC)
         )
-        deadline = world.now() + LASTS_S
+        await world.eventually(
+            "all services converge", lambda: all_converged(cluster), within_s=CONVERGED_WITHIN_S
+        )
+        deadline = world.now() + DURATION_S
         while world.now() < deadline:
             await asyncio.sleep(self._rng.uniform(1.0, 8.0))
             await self._act(admin, caller, self._rng)
         await world.eventually(
-            "all services converge", lambda: are_well(cluster), within_s=CONVERGED_WITHIN_S
+            "all services converge", lambda: all_converged(cluster), within_s=CONVERGED_WITHIN_S
         )
         await world.eventually("all nodes are ready", self._is_whole, within_s=CONVERGED_WITHIN_S)
         await world.eventually("all names resolve", self._is_named, within_s=CONVERGED_WITHIN_S)
         await caller.close()
 
-    async def _act(self, people: Env, caller: Caller, rng: Random) -> None:
+    async def _act(self, admin: Env, caller: Caller, rng: Random) -> None:
         match rng.choice(("silence", "silence", "rotate", "remove")):
             case "rotate":
                 self._world.trace.fault("rotate", "another root")
-                await rotate(people, self._cluster)
-            case "remove" if len(self._removed) < REMOVED_AT_MOST:
+                await rotate(admin, self._cluster)
+            case "remove" if len(self._removed) < MAX_REMOVED:
                 await self._remove(caller, rng)
             case _:
-                await silence(self._world, self._cluster, rng)
+                await disconnect_random_worker(self._world, self._cluster, rng)
 
     async def _remove(self, caller: Caller, rng: Random) -> None:
         remaining = [w for w in self._cluster.workers if NodeId(w.name) not in self._removed]
@@ -167,7 +173,7 @@ class _Scene:
             return False
         tables = leader.store.tables
         return not any(
-            why_not_connected(tables, node, worker.kernel, worker.host.running())
+            list_connectivity_problems(tables, node, worker.kernel, worker.host.running())
             for worker in self._cluster.workers
             if (node := tables.get(Node, worker.name)) is not None
         )
@@ -183,10 +189,10 @@ class _Scene:
         return ready == expected and not rotation.is_rotating(authority)
 
 
-async def rotate(people: Env, cluster: SimCluster) -> None:
+async def rotate(admin: Env, cluster: SimCluster) -> None:
     """Start a root rotation through any manager."""
     for address in cluster.control_addresses:
-        channel = people.transport.channel(address)
+        channel = admin.transport.channel(address)
         try:
             data = codec.encode(RotateRootRequest())
             await channel.call("skep.v1.Identity/RotateRoot", data, deadline_s=CALL_DEADLINE_S)
@@ -197,7 +203,7 @@ async def rotate(people: Env, cluster: SimCluster) -> None:
             await channel.close()
 
 
-def begin_renewals(world: World, cluster: SimCluster) -> None:
+def start_renewals(world: World, cluster: SimCluster) -> None:
     """Start renewing the certificates of all nodes."""
 
     def serial_at(manager: str) -> int:
@@ -207,13 +213,13 @@ def begin_renewals(world: World, cluster: SimCluster) -> None:
 
     managers = cluster.control_addresses
     for worker in cluster.workers:
-        _begin_renewals(world, worker.name, managers, _follow(worker))
+        _start_renewer(world, worker.name, managers, _follow(worker))
     for address in managers:
         name = address.partition(":")[0]
-        _begin_renewals(world, name, managers, partial(serial_at, name))
+        _start_renewer(world, name, managers, partial(serial_at, name))
 
 
-def _begin_renewals(
+def _start_renewer(
     world: World, machine: str, managers: Sequence[str], serial: Callable[[], int]
 ) -> None:
     """Start a separate process that renews a machine's certificate on behalf of its agent or

@@ -12,8 +12,8 @@ from skep.netproxy.network.core.dead_nodes import PERIOD_S
 from skep.netproxy.network.dead_nodes import PROBE_TIMEOUT_S
 from tests.sim.cluster.cluster import SimCluster, errors_are_problems
 from tests.sim.environment.world import Violation, World
-from tests.sim.scenarios.returning_nodes import strike
-from tests.sim.scenarios.updates import started
+from tests.sim.scenarios.returning_nodes import inject_fault
+from tests.sim.scenarios.updates import start_cluster
 
 LOST_WITHIN_S = 12.0
 # One probe interval, plus the time for the probe to time out.
@@ -24,7 +24,7 @@ async def lost_machine(world: World) -> None:
     """Kill an agent, isolate its machine, and check when connections to it are reset."""
     with errors_are_problems(world):
         cluster = SimCluster(world)
-        await started(cluster)
+        await start_cluster(cluster)
         clock = world.nodes["operator"].env.clock
         lost, isolated, *_ = cluster.workers
         connections = cluster.connections
@@ -42,14 +42,14 @@ async def lost_machine(world: World) -> None:
         lost.agent.crash()
         await world.eventually("the node is marked down", is_down, within_s=LOST_WITHIN_S)
         await clock.sleep(NOTICED_WITHIN_S)
-        heal = strike(world, isolated.agent, "cut")
+        heal = inject_fault(world, isolated.agent, "cut")
         await clock.sleep(NOTICED_WITHIN_S)
         heal()
         # The isolated machine was itself considered lost in the meantime.
         if len(halves_at(False)) < len(cluster.workers) - 2:
             raise Violation(f"only {halves_at(False)} remain open, although the machine is alive")
         await clock.sleep(LOST_WITHIN_S)
-        heal = strike(world, lost.agent, "cut")
+        heal = inject_fault(world, lost.agent, "cut")
         await world.eventually(
             "clients notice the loss", lambda: not halves_at(False), within_s=NOTICED_WITHIN_S
         )

@@ -38,9 +38,9 @@ from skep.worker.storage.adapters.gluster import ReconcileResult
 from tests.sim.cluster.cluster import SimCluster, errors_are_problems
 from tests.sim.cluster.machine import Worker
 from tests.sim.environment.world import Violation, World
-from tests.sim.scenarios.returning_nodes import insist, strike
+from tests.sim.scenarios.returning_nodes import call_until_definite, inject_fault
 
-LASTS_S = 40.0
+DURATION_S = 40.0
 CONVERGED_WITHIN_S = 90.0
 CALL_DEADLINE_S = 8.0
 REPLACE_AFTER_S = 4
@@ -48,7 +48,7 @@ WRITE_S = 0.2
 HEALED_SHARE = 0.2
 
 
-class Copies:
+class GlusterModel:
     """A model of a replicated GlusterFS volume.
 
     `has` is the last write on each replica. `missed` lists the peers that each replica knows to be
@@ -106,21 +106,21 @@ class Copies:
                     self.missed[peer].discard(replica)
                 return
 
-    def change(self, coordinator: str, wanted: tuple[str, ...]) -> None:
+    def change(self, coordinator: str, desired: tuple[str, ...]) -> None:
         """Replace the volume's replicas. Raises `Retryable` if that is not currently possible."""
         if self.places and coordinator not in self.places:
             raise Retryable("this node is no peer of the others")
-        lost = set(self.places) - set(wanted)
+        lost = set(self.places) - set(desired)
         reachable = self.there(coordinator)
         if lost & set(reachable) and self.whole(reachable) != list(self.places):
             raise Retryable("the lost copy is there, and another one away or not whole")
-        self._world.trace.note("copies", f"{coordinator} replaces {self.places} with {wanted}")
-        before, self.places = self.places, wanted
-        new = set(wanted) - set(before)
+        self._world.trace.note("copies", f"{coordinator} replaces {self.places} with {desired}")
+        before, self.places = self.places, desired
+        new = set(desired) - set(before)
         for replica in new:
             self.has[replica], self.missed[replica] = 0, set()
-        for replica in set(wanted) & set(before):
-            self.missed[replica] = (self.missed[replica] & set(wanted)) | new
+        for replica in set(desired) & set(before):
+            self.missed[replica] = (self.missed[replica] & set(desired)) | new
 
     def check(self) -> None:
         """Raise `Violation` if no replica has the last acknowledged write."""
@@ -131,12 +131,12 @@ class Copies:
             )
 
 
-class Store:
+class FakeGluster:
     """One node's stand-in for `skep.worker.storage.adapters.gluster.Gluster`."""
 
     program = "glusterd"
 
-    def __init__(self, copies: Copies, name: str) -> None:
+    def __init__(self, copies: GlusterModel, name: str) -> None:
         self._copies = copies
         self._name = name
         self._saved: StorageDirective | None = None
@@ -183,10 +183,10 @@ async def copies(world: World) -> None:
 
 
 async def _play(world: World) -> None:
-    cluster, volume = SimCluster(world), Copies(world)
+    cluster, volume = SimCluster(world), GlusterModel(world)
     cluster.keeps_storage = True
     for worker in cluster.workers:
-        _equip(worker, Store(volume, worker.name))
+        _equip(worker, FakeGluster(volume, worker.name))
     # Netproxies are irrelevant to this scenario.
     proxies = [worker.proxy for worker in cluster.workers]
     for process in cluster.processes:
@@ -214,10 +214,10 @@ async def _play(world: World) -> None:
     await world.eventually("all nodes are ready", are_ready, within_s=CONVERGED_WITHIN_S)
     after_ns = REPLACE_AFTER_S * SECOND_NS
     request = EnableStorageRequest(request_id="enable", replace_after_ns=after_ns)
-    await insist(caller, "EnableStorage", request, StorageView)
+    await call_until_definite(caller, "EnableStorage", request, StorageView)
     await world.eventually("three replicas are in sync", is_whole, within_s=CONVERGED_WITHIN_S)
     writing = admin.spawn("writes", _write(world, cluster, volume))
-    rng, deadline = world.rng("losses"), world.now() + LASTS_S
+    rng, deadline = world.rng("losses"), world.now() + DURATION_S
     while world.now() < deadline:
         await asyncio.sleep(rng.uniform(1.0, 8.0))
         _lose(world, cluster, volume, rng)
@@ -226,7 +226,7 @@ async def _play(world: World) -> None:
     await caller.close()
 
 
-def _equip(worker: Worker, store: Store) -> None:
+def _equip(worker: Worker, store: FakeGluster) -> None:
     """Run a pool reconciler in each of the worker's agents."""
 
     def equip(env: Env, agent: Agent, description: NodeDescription) -> None:
@@ -242,7 +242,7 @@ def _equip(worker: Worker, store: Store) -> None:
     worker.equip = equip
 
 
-async def _write(world: World, cluster: SimCluster, stored: Copies) -> None:
+async def _write(world: World, cluster: SimCluster, stored: GlusterModel) -> None:
     """Write from random nodes while replicas heal."""
     rng = world.rng("writes")
     while True:
@@ -253,7 +253,7 @@ async def _write(world: World, cluster: SimCluster, stored: Copies) -> None:
             stored.write(rng.choice(cluster.workers).name)
 
 
-def _lose(world: World, cluster: SimCluster, stored: Copies, rng: Random) -> None:
+def _lose(world: World, cluster: SimCluster, stored: GlusterModel, rng: Random) -> None:
     """Temporarily isolate a node, cut its power, or kill only its agent."""
     worker = rng.choice(cluster.workers)
     if not worker.agent.is_up or worker.name in stored.off:
@@ -261,7 +261,7 @@ def _lose(world: World, cluster: SimCluster, stored: Copies, rng: Random) -> Non
     kind = rng.choice(("cut", "kill", "power"))
     lasts_s = rng.choice((rng.uniform(1.0, 6.0), rng.uniform(6.0, 30.0)))
     world.trace.fault(kind, f"{worker.name} {lasts_s:.1f} s")
-    undo = strike(world, worker.agent, "cut" if kind == "cut" else "kill")
+    undo = inject_fault(world, worker.agent, "cut" if kind == "cut" else "kill")
     if kind == "power":
         stored.off.add(worker.name)
 

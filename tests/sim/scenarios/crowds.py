@@ -13,12 +13,12 @@ from skep.manager.scheduler.core.usage import Usage
 from skep.manager.store.core.transaction import Transaction
 from tests.sim.cluster.cluster import SimCluster, errors_are_problems
 from tests.sim.environment.world import Violation, World
-from tests.sim.scenarios.updates import started
+from tests.sim.scenarios.updates import start_cluster
 
-CROWD = 400
+UNSCHEDULABLE_TASKS = 400
 # Scheduling cost per task on a busy machine. Processing all tasks would take a second.
-LOOK_COST_S = 0.0025
-LOOKED_AT_LIMIT = 40
+COST_PER_TASK_S = 0.0025
+TASKS_PER_PASS = 40
 ROUNDS = 20
 ROUND_S = 0.2
 EXPLAINED_WITHIN_S = 30.0
@@ -45,24 +45,26 @@ async def crowds(world: World) -> None:
         manager = world.nodes[self.env.node]
         if processed and not manager.is_paused:
             manager.pause()
-            world.after(processed * LOOK_COST_S, manager.resume)
+            world.after(processed * COST_PER_TASK_S, manager.resume)
         return written
 
     with (
         errors_are_problems(world),
         mock.patch.object(Usage, "take", take),
         mock.patch.object(scheduler.Scheduler, "_place", slow),
-        mock.patch.object(scheduler, "TASKS_PER_PASS", LOOKED_AT_LIMIT),
+        mock.patch.object(scheduler, "TASKS_PER_PASS", TASKS_PER_PASS),
     ):
         await _changing_nodes(world, SimCluster(world, is_calm=True))
 
 
 async def _changing_nodes(world: World, cluster: SimCluster) -> None:
-    client = await started(cluster)
+    client = await start_cluster(cluster)
     unschedulable = TaskSpec(
         run=RunSpec(command=("x",)), placement=Placement(constraints=("node.labels.x == y",))
     )
-    await client.services.create(ServiceSpec(name="crowd", task=unschedulable, replicas=CROWD))
+    await client.services.create(
+        ServiceSpec(name="crowd", task=unschedulable, replicas=UNSCHEDULABLE_TASKS)
+    )
 
     def tasks(service: str) -> list[Task]:
         leader = cluster.leader()
@@ -70,7 +72,7 @@ async def _changing_nodes(world: World, cluster: SimCluster) -> None:
         return [task for task in rows if task.service_name == service]
 
     def are_explained() -> bool:
-        return sum(bool(task.status.error) for task in tasks("crowd")) == CROWD
+        return sum(bool(task.status.error) for task in tasks("crowd")) == UNSCHEDULABLE_TASKS
 
     await world.eventually(
         "all tasks have a pending reason", are_explained, within_s=EXPLAINED_WITHIN_S

@@ -24,12 +24,12 @@ from skep.worker.agent.actor import AgentView
 from tests.sim.cluster.cluster import WORKERS, SimCluster, errors_are_problems
 from tests.sim.cluster.machine import Worker
 from tests.sim.environment.world import Violation, World
-from tests.sim.scenarios.attachments import settled
-from tests.sim.scenarios.updates import started
+from tests.sim.scenarios.attachments import wait_for_networks
+from tests.sim.scenarios.updates import start_cluster
 
-OF_AGENT = ("ledger", "managers")
-OF_NETPROXY = ("attachments", "endpoints")
-DAMAGES: tuple[Callable[[bytes], bytes], ...] = (
+AGENT_FILES = ("ledger", "managers")
+NETPROXY_FILES = ("attachments", "endpoints")
+CORRUPTIONS: tuple[Callable[[bytes], bytes], ...] = (
     lambda data: b"",
     lambda data: b"\0" * len(data),
     lambda data: data[len(data) // 2 :],
@@ -43,7 +43,7 @@ async def damaged_records(world: World) -> None:
     """Repeatedly corrupt every worker's state files, and check that no task is replaced."""
     with errors_are_problems(world):
         cluster = SimCluster(world)
-        client = await started(cluster)
+        client = await start_cluster(cluster)
         await client.networks.create(NetworkSpec(name="net"))
         run = RunSpec(command=("web",), stop_grace_ns=SECOND_NS)
         networks, restart = (NetworkUse(network="net"),), RestartPolicy(delay_ns=0)
@@ -52,14 +52,14 @@ async def damaged_records(world: World) -> None:
         await client.services.create(
             ServiceSpec(name="web", task=task, replicas=WORKERS, update=update)
         )
-        await settled(cluster)
+        await wait_for_networks(cluster)
         rng = world.rng("damage")
         for _ in range(ROUNDS):
             for worker in cluster.workers:
-                for process, names in ((worker.agent, OF_AGENT), (worker.proxy, OF_NETPROXY)):
+                for process, names in ((worker.agent, AGENT_FILES), (worker.proxy, NETPROXY_FILES)):
                     process.crash()
                     for name in names:
-                        process.disk.damage(name, rng.choice(DAMAGES))
+                        process.disk.damage(name, rng.choice(CORRUPTIONS))
             before = [(worker.view, worker.progress) for worker in cluster.workers]
             for worker in cluster.workers:
                 worker.proxy.boot()
@@ -69,7 +69,7 @@ async def damaged_records(world: World) -> None:
                 await world.eventually(
                     f"{worker.name} has recovered", is_back, within_s=BACK_WITHIN_S
                 )
-            await settled(cluster)
+            await wait_for_networks(cluster)
         if any(count > 1 for count in cluster.starts.values()):
             raise Violation(f"tasks were replaced: {cluster.starts}")
 

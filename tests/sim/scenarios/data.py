@@ -17,7 +17,7 @@ from skep.domain.messages.control import ResolveImage
 from skep.domain.spec.order import Condition, Dependency
 from skep.domain.spec.service import Placement, StackSpec
 from tests.sim.cluster.cluster import SimCluster, calm_plane, errors_are_problems, make_nemesis
-from tests.sim.cluster.database_stacks import AT_ONCE_S, STOP_AFTER_S
+from tests.sim.cluster.database_stacks import IMMEDIATE_S, STOP_AFTER_S
 from tests.sim.cluster.databases import Kind, make_database, make_reader
 from tests.sim.cluster.engine import TaskBehavior
 from tests.sim.cluster.lifecycle import read_tables
@@ -25,9 +25,9 @@ from tests.sim.cluster.machine import Worker
 from tests.sim.cluster.operator_data import DataOperator
 from tests.sim.environment.nemesis import Nemesis
 from tests.sim.environment.world import Violation, World
-from tests.sim.scenarios.returning_nodes import are_well
+from tests.sim.scenarios.returning_nodes import all_converged
 from tests.sim.scenarios.storms import describe_services
-from tests.sim.scenarios.updates import all_run, started
+from tests.sim.scenarios.updates import start_cluster, wait_for_services
 
 STORM_S = 60.0
 # Some outages end before a fenced task may be replaced, and some after.
@@ -53,7 +53,7 @@ async def _run_databases(world: World, *, has_faults: bool) -> None:
         for worker in cluster.workers:
             worker.volumes.connect_storage(network_mount=worker is not cluster.workers[-1])
             worker.host.behavior.ignores_signal = 0.5
-        operator = DataOperator(cluster, await started(cluster))
+        operator = DataOperator(cluster, await start_cluster(cluster))
         acting = operator.run(world.now() + STORM_S)
         if has_faults:
             nemesis = make_nemesis(cluster)
@@ -74,7 +74,7 @@ async def unrecorded_volume(world: World) -> None:
     """
     with errors_are_problems(world):
         cluster = SimCluster(world, has_storage=True)
-        client = await started(cluster)
+        client = await start_cluster(cluster)
         for worker in cluster.workers:
             worker.host.behavior.mean_call_s = 0.5
         await client.services.create(make_database("db", Kind.IMAGE, ""))
@@ -83,10 +83,10 @@ async def unrecorded_volume(world: World) -> None:
             return [worker for worker in cluster.workers if worker.kernel.attached]
 
         await world.eventually(
-            "the task is assigned", lambda: bool(list_assigned()), within_s=AT_ONCE_S
+            "the task is assigned", lambda: bool(list_assigned()), within_s=IMMEDIATE_S
         )
         cluster.isolate(list_assigned()[0].name)
-        await all_run(cluster)
+        await wait_for_services(cluster)
 
 
 async def common_files(world: World) -> None:
@@ -97,7 +97,7 @@ async def common_files(world: World) -> None:
     """
     with errors_are_problems(world):
         cluster = SimCluster(world, has_storage=True)
-        client = await started(cluster)
+        client = await start_cluster(cluster)
         for name, constraints in (("free", ()), ("bound", ("node.hostname == w5",))):
             writer = make_database(f"{name}_db", Kind.LOCAL, f"{name}_data")
             reader = make_reader(f"{name}_reader", writer)
@@ -113,9 +113,9 @@ async def common_files(world: World) -> None:
             await world.eventually(
                 "both readers run",
                 partial(cluster.starts.__contains__, f"{reader.name}.2"),
-                within_s=AT_ONCE_S,
+                within_s=IMMEDIATE_S,
             )
-            await all_run(cluster)
+            await wait_for_services(cluster)
 
 
 async def _cause_outages(cluster: SimCluster, nemesis: Nemesis) -> None:
@@ -140,11 +140,11 @@ async def _repair(cluster: SimCluster, operator: DataOperator) -> None:
         except ClientError as error:
             # For example, a service of the same name is still being removed.
             errors.append(str(error))
-            await asyncio.sleep(AT_ONCE_S)
+            await asyncio.sleep(IMMEDIATE_S)
             continue
         for _ in range(REPAIRED_WITHIN_S):
             await asyncio.sleep(1.0)
-            if are_well(cluster):
+            if all_converged(cluster):
                 return
     problems = (*errors, *describe_services(read_tables(cluster)))
     raise Violation(f"not converged: {'; '.join(problems)}")

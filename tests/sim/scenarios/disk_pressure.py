@@ -25,10 +25,10 @@ from skep.worker.agent.agent import Agent
 from skep.worker.core.diskspace import DEFAULT_DISK_PERCENT, DiskCondition, DiskUsage
 from tests.sim.cluster.cluster import SimCluster, errors_are_problems
 from tests.sim.cluster.machine import Worker
-from tests.sim.cluster.operator_services import released
+from tests.sim.cluster.operator_services import with_release
 from tests.sim.environment.world import Violation, World
-from tests.sim.scenarios.returning_nodes import strike
-from tests.sim.scenarios.updates import all_run, started
+from tests.sim.scenarios.returning_nodes import inject_fault
+from tests.sim.scenarios.updates import start_cluster, wait_for_services
 
 DISK_BYTES = 200 << 20
 TASK_BYTES = 45 << 20
@@ -94,7 +94,7 @@ async def disk_pressure(world: World) -> None:
         worker = world.rng("disk pressure").choice(cluster.workers)
         disk = SmallDisk(worker)
         worker.equip = disk.equip
-        client = await started(cluster)
+        client = await start_cluster(cluster)
         spec = ServiceSpec(
             name="web",
             task=TaskSpec(
@@ -104,25 +104,25 @@ async def disk_pressure(world: World) -> None:
             update=UpdatePolicy(monitor_ns=2 * SECOND_NS),
         )
         await client.services.create(spec)
-        await all_run(cluster)
+        await wait_for_services(cluster)
         for number in range(DEPLOYS):
-            await client.services.update("web", released(spec, str(number)))
-            await _runs_again(cluster, number + 2)
+            await client.services.update("web", with_release(spec, str(number)))
+            await _wait_for_start(cluster, number + 2)
             if disk.used_bytes == DISK_BYTES:
                 raise Violation(f"finished tasks have filled the disk of {worker.name}")
-            await all_run(cluster)
+            await wait_for_services(cluster)
     # From here on, the agent logs errors because it cannot save its state.
-    restart_agent = strike(world, worker.agent, "kill")
+    restart_agent = inject_fault(world, worker.agent, "kill")
     (task_id,) = worker.host.running()
     disk.grown[task_id] = DISK_BYTES
     worker.agent.disk.behavior.is_full = True
     worker.host.crash(task_id)
     restart_agent()
-    await _runs_again(cluster, DEPLOYS + 2)
-    await all_run(cluster)
+    await _wait_for_start(cluster, DEPLOYS + 2)
+    await wait_for_services(cluster)
 
 
-async def _runs_again(cluster: SimCluster, starts: int) -> None:
+async def _wait_for_start(cluster: SimCluster, starts: int) -> None:
     await cluster.world.eventually(
         "web starts again", lambda: cluster.starts["web.1"] >= starts, within_s=RECOVERED_WITHIN_S
     )

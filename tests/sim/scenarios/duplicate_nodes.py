@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Mapping
 
-from skep.client import Cluster, Refused
+from skep.client import Cluster, FailedPrecondition
 from skep.domain.base import SECOND_NS, NodeId
 from skep.domain.messages.session import Assignment
 from skep.domain.rows.nodes import Node, NodeState
@@ -20,8 +20,8 @@ from tests.sim.cluster.cluster import TOLERATED, SimCluster, errors_are_problems
 from tests.sim.cluster.machine import Worker
 from tests.sim.cluster.volumes import MachineVolumes
 from tests.sim.environment.world import Violation, World
-from tests.sim.scenarios.returning_nodes import strike
-from tests.sim.scenarios.updates import started
+from tests.sim.scenarios.returning_nodes import inject_fault
+from tests.sim.scenarios.updates import start_cluster
 
 W1 = NodeId("w1")
 WITHIN_S = 60.0
@@ -130,7 +130,7 @@ def _spec(name: str, stop_after_s: int | None = None) -> ServiceSpec:
 
 
 async def _start(stage: Stage) -> Cluster:
-    client = await started(stage.cluster)
+    client = await start_cluster(stage.cluster)
     await client.services.create(_spec("db", STOP_AFTER_S))
     await stage.until_db_runs_on(stage.original)
     return client
@@ -149,7 +149,7 @@ async def locked_out(world: World) -> None:
         original.host.behavior.mean_call_s = 0.02
         for copy in copies:
             power_on(copy)
-            world.after(5.0, strike(world, copy.agent, "cut"))
+            world.after(5.0, inject_fault(world, copy.agent, "cut"))
         await stage.until("both copies are recorded", lambda node: len(node.duplicates) == 2)
 
         await asyncio.sleep(KEEPALIVE_S + 1.0)
@@ -183,14 +183,14 @@ async def accepted(world: World) -> None:
         await client.services.create(_spec("web"))
         await stage.until("web runs", lambda _: len(original.host.running()) == 2)
         copy = stage.copy(is_exact=False)
-        heal = strike(world, original.agent, "cut")
+        heal = inject_fault(world, original.agent, "cut")
         power_on(copy)
         await stage.until("the copy is recorded", lambda node: node.duplicates)
         for _ in range(int(WITHIN_S)):
             try:
                 await client.nodes.accept_duplicate(W1)
                 break
-            except Refused:
+            except FailedPrecondition:
                 await asyncio.sleep(1.0)
         stage.allowed.add(copy.name)
         await stage.until_db_runs_on(copy)
@@ -210,7 +210,7 @@ async def original_returns(world: World) -> None:
         await _start(stage)
         original, copy = stage.original, stage.copy(is_exact=True)
         stage.allowed.add(copy.name)
-        heal = strike(world, original.agent, "cut")
+        heal = inject_fault(world, original.agent, "cut")
         power_on(copy)
         await stage.until_db_runs_on(copy)
         heal()

@@ -10,7 +10,7 @@ import asyncio
 from contextlib import suppress
 
 from skep.client import Cluster
-from skep.client.errors import Refused
+from skep.client.errors import FailedPrecondition
 from skep.domain.base import SECOND_NS, NodeId, replace
 from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Config, Secret, Service
@@ -26,9 +26,9 @@ from skep.domain.spec.service import (
 )
 from skep.domain.spec.storage import ConfigSpec, FileReference, Mount, MountKind, SecretSpec
 from tests.sim.cluster.cluster import SimCluster, errors_are_problems
-from tests.sim.cluster.operator_storage import SECRECY
+from tests.sim.cluster.operator_storage import SECRET_MARKER
 from tests.sim.environment.world import Violation, World
-from tests.sim.scenarios.updates import all_run, start_again, started
+from tests.sim.scenarios.updates import replace_only_task, start_cluster, wait_for_services
 
 # How long workers may hold unneeded files when there are no faults.
 HELD_S = 3.0
@@ -41,7 +41,7 @@ async def files(world: World) -> None:
     """Use configs, secrets and volumes, then remove the stack and check that nothing is left."""
     with errors_are_problems(world):
         cluster = SimCluster(world, is_calm=True, has_storage=True)
-        client = await started(cluster)
+        client = await start_cluster(cluster)
         await _stack(cluster, client)
         await _in_use(cluster, client)
         await _volumes(cluster, client)
@@ -57,13 +57,13 @@ async def files(world: World) -> None:
 async def _stack(cluster: SimCluster, client: Cluster) -> None:
     """Change a stack's config, and restart a task of the earlier deployment."""
     app = _spec("app", configs=(FileReference(name="page"),), secrets=(FileReference(name="key"),))
-    page, key = ConfigSpec(name="page", data=b"old"), SecretSpec(name="key", data=SECRECY)
+    page, key = ConfigSpec(name="page", data=b"old"), SecretSpec(name="key", data=SECRET_MARKER)
     stack = StackSpec(name=STACK, services=(app,))
     await client.stacks.deploy(stack, configs=(page,), secrets=(key,))
-    await all_run(cluster)
+    await wait_for_services(cluster)
     new = ConfigSpec(name="page", data=b"new")
     await client.configs.create(new, stack=STACK, versioned=True)
-    await start_again(cluster, client, "app")
+    await replace_only_task(cluster, client, "app")
 
 
 async def _in_use(cluster: SimCluster, client: Cluster) -> None:
@@ -73,15 +73,15 @@ async def _in_use(cluster: SimCluster, client: Cluster) -> None:
     uses = tuple(FileReference(name=view.config.name) for view in created)
     spec = replace(_spec("user", configs=uses), replicas=2)
     await client.services.create(spec)
-    await all_run(cluster)
+    await wait_for_services(cluster)
     for name in names:
-        with suppress(Refused):
+        with suppress(FailedPrecondition):
             await client.configs.remove(name)
     run = replace(spec.task.run, configs=uses[:1])
     await client.services.update("user", replace(spec, task=replace(spec.task, run=run)))
-    with suppress(Refused):
+    with suppress(FailedPrecondition):
         await client.configs.remove("second")
-    await all_run(cluster)
+    await wait_for_services(cluster)
     await client.configs.remove("second")
 
 
@@ -89,17 +89,17 @@ async def _volumes(cluster: SimCluster, client: Cluster) -> None:
     """Restart a task with a volume on a busier node, and share the volume with another service."""
     mount = Mount(kind=MountKind.VOLUME, target="/data", source="data")
     await client.services.create(_spec("database", mounts=(mount,)))
-    await all_run(cluster)
+    await wait_for_services(cluster)
     (task,) = await client.tasks.list(service="database")
     neighbor = _spec("beside")
     placement = Placement(constraints=(f"node.hostname == {task.node_id}",))
     await client.services.create(
         replace(neighbor, task=replace(neighbor.task, placement=placement))
     )
-    await all_run(cluster)
-    await start_again(cluster, client, "database")
+    await wait_for_services(cluster)
+    await replace_only_task(cluster, client, "database")
     await client.services.create(_spec("reader", mounts=(mount,)))
-    await all_run(cluster)
+    await wait_for_services(cluster)
 
 
 async def lost_volumes(world: World) -> None:
@@ -108,10 +108,10 @@ async def lost_volumes(world: World) -> None:
     """
     with errors_are_problems(world):
         cluster = SimCluster(world, is_calm=True, has_storage=True)
-        client = await started(cluster)
+        client = await start_cluster(cluster)
         mount = Mount(kind=MountKind.VOLUME, target="/data", source="data")
         await client.services.create(_spec("database", mounts=(mount,)))
-        await all_run(cluster)
+        await wait_for_services(cluster)
         worker = next(candidate for candidate in cluster.workers if candidate.host.assignments())
         worker.agent.crash()
 
@@ -121,7 +121,7 @@ async def lost_volumes(world: World) -> None:
             return row is not None and row.state is NodeState.DOWN
 
         await world.eventually("its node is down", is_down, within_s=WAITS_S)
-        with suppress(Refused):
+        with suppress(FailedPrecondition):
             await client.nodes.remove(worker.name)
             raise Violation("a node with the only copy of a volume was removed without force")
         await client.nodes.remove(worker.name, force=True)
@@ -129,7 +129,7 @@ async def lost_volumes(world: World) -> None:
         if cluster.starts["database.1"] > 1:
             raise Violation("a database started with an empty volume that no operator accepted")
         await client.volumes.renew("data")
-        await all_run(cluster)
+        await wait_for_services(cluster)
 
 
 async def removed_volumes(world: World) -> None:
@@ -138,10 +138,10 @@ async def removed_volumes(world: World) -> None:
     """
     with errors_are_problems(world):
         cluster = SimCluster(world, is_calm=True, has_storage=True)
-        client = await started(cluster)
+        client = await start_cluster(cluster)
         mount = Mount(kind=MountKind.VOLUME, target="/data", source="data")
         await client.services.create(_spec("database", mounts=(mount,)))
-        await all_run(cluster)
+        await wait_for_services(cluster)
         worker = next(candidate for candidate in cluster.workers if candidate.host.assignments())
         # Make the task slow to exit when its agent returns.
         worker.host.behavior.ignores_signal = 1.0
@@ -154,7 +154,7 @@ async def removed_volumes(world: World) -> None:
         placement = Placement(constraints=(f"node.hostname == {worker.name}",))
         await client.services.create(replace(new, task=replace(new.task, placement=placement)))
         worker.agent.boot()
-        await all_run(cluster)
+        await wait_for_services(cluster)
         if any(node.removed_volumes for node in await client.nodes.list()):
             raise Violation("a removed volume's files were not deleted")
 

@@ -36,18 +36,22 @@ from skep.domain.spec.service import (
 from skep.manager.dispatcher.core.liveness import GRACE_S
 from tests.sim.cluster.cluster import MANAGERS, SimCluster, errors_are_problems
 from tests.sim.cluster.machine import Worker, is_troubled
-from tests.sim.cluster.operator_services import released
+from tests.sim.cluster.operator_services import with_release
 from tests.sim.environment.world import Violation, World
-from tests.sim.scenarios.returning_nodes import are_well, insist, silence
+from tests.sim.scenarios.returning_nodes import (
+    all_converged,
+    call_until_definite,
+    disconnect_random_worker,
+)
 
-LASTS_S = 90.0
+DURATION_S = 90.0
 CALL_DEADLINE_S = 8.0
 CONVERGED_WITHIN_S = 60.0
 NAME = "each"
 LABEL = "pool"
 # Time until a lost node's task runs elsewhere: the grace period, a stop, and a start.
-WITHOUT_S = GRACE_S + 4.0
-LOOK_S = 0.25
+MAX_GAP_S = GRACE_S + 4.0
+CHECK_INTERVAL_S = 0.25
 
 
 def _change(**changes: Any) -> UpdateNodeRequest:
@@ -75,12 +79,14 @@ async def everywhere(world: World) -> None:
         admin = world.node("people").boot()
         caller = Caller(cluster.control_addresses, admin, CALL_DEADLINE_S)
         spec = _spec(world.rng("spec"))
-        await insist(caller, "CreateService", CreateServiceRequest(request_id="new", spec=spec))
-        await world.eventually(
-            "all services converge", lambda: are_well(cluster), within_s=CONVERGED_WITHIN_S
+        await call_until_definite(
+            caller, "CreateService", CreateServiceRequest(request_id="new", spec=spec)
         )
-        world.always(_Watch(world, cluster).check)
-        deadline = world.now() + LASTS_S
+        await world.eventually(
+            "all services converge", lambda: all_converged(cluster), within_s=CONVERGED_WITHIN_S
+        )
+        world.always(_GlobalTaskChecker(world, cluster).check)
+        deadline = world.now() + DURATION_S
         busy = [
             admin.spawn("releases", _release(world, caller, spec, deadline)),
             admin.spawn("nodes", _change_nodes(world, caller, cluster, deadline)),
@@ -88,11 +94,13 @@ async def everywhere(world: World) -> None:
         rng = world.rng("silence")
         while world.now() < deadline:
             await asyncio.sleep(rng.uniform(2.0, 10.0))
-            await silence(world, cluster, rng)
+            await disconnect_random_worker(world, cluster, rng)
         await asyncio.gather(*busy)
 
         def is_everywhere() -> bool:
-            return are_well(cluster) and all(len(_tasks(worker)) == 1 for worker in cluster.workers)
+            return all_converged(cluster) and all(
+                len(_tasks(worker)) == 1 for worker in cluster.workers
+            )
 
         await world.eventually(
             "every node has one task", is_everywhere, within_s=CONVERGED_WITHIN_S
@@ -120,9 +128,9 @@ async def _release(world: World, caller: Caller, spec: ServiceSpec, until: float
         await asyncio.sleep(rng.uniform(5.0, 30.0))
         number += 1
         request = UpdateServiceRequest(
-            request_id=f"release-{number}", ref=NAME, spec=released(spec, str(number))
+            request_id=f"release-{number}", ref=NAME, spec=with_release(spec, str(number))
         )
-        await insist(caller, "UpdateService", request)
+        await call_until_definite(caller, "UpdateService", request)
 
 
 async def _change_nodes(world: World, caller: Caller, cluster: SimCluster, until: float) -> None:
@@ -143,7 +151,7 @@ async def _change_nodes(world: World, caller: Caller, cluster: SimCluster, until
             # The node may have been removed while it was down, and rejoined as a new node.
             with suppress(ClientError):
                 request = replace(step, request_id=caller.ids.new_id(), ref=name)
-                await insist(caller, "UpdateNode", request, Node)
+                await call_until_definite(caller, "UpdateNode", request, Node)
             await asyncio.sleep(rng.uniform(0.5, 10.0))
 
 
@@ -153,7 +161,7 @@ def _tasks(worker: Worker) -> list[str]:
     return [assignment.task.name for assignment in running if assignment.task.service_name == NAME]
 
 
-class _Watch:
+class _GlobalTaskChecker:
     """Checks invariants on each machine."""
 
     def __init__(self, world: World, cluster: SimCluster) -> None:
@@ -165,7 +173,7 @@ class _Watch:
     def check(self) -> None:
         """Check all machines. Raises Violation."""
         now = self._world.now()
-        if now - self._checked_at < LOOK_S:
+        if now - self._checked_at < CHECK_INTERVAL_S:
             return
         self._checked_at = now
         for worker in self._cluster.workers:
@@ -174,9 +182,9 @@ class _Watch:
                 raise Violation(f"{worker.name} runs {tasks} concurrently")
             if tasks or not self._fits(worker):
                 self._well_at[worker.name] = now
-            elif now - self._well_at[worker.name] > WITHOUT_S:
+            elif now - self._well_at[worker.name] > MAX_GAP_S:
                 raise Violation(
-                    f"{worker.name} is eligible but has had no task for {WITHOUT_S:g} s"
+                    f"{worker.name} is eligible but has had no task for {MAX_GAP_S:g} s"
                 )
 
     def _fits(self, worker: Worker) -> bool:

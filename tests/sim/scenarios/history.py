@@ -25,8 +25,8 @@ from skep.worker.agent.agent import Agent
 from skep.worker.images.managers import ManagerClient
 from tests.sim.cluster.cluster import MANAGERS, SimCluster, errors_are_problems
 from tests.sim.environment.world import Violation, World
-from tests.sim.scenarios.returning_nodes import strike
-from tests.sim.scenarios.updates import started
+from tests.sim.scenarios.returning_nodes import inject_fault
+from tests.sim.scenarios.updates import start_cluster
 
 CUT_S, CALM_S = 45.0, 15.0
 # Points that may be lost with a killed leader: those received since the followers last polled.
@@ -81,14 +81,14 @@ def _record(managers: Sequence[str], env: Env, _: Agent, __: NodeDescription) ->
 
 async def _play(cluster: SimCluster) -> None:
     world, rng = cluster.world, cluster.world.rng("history")
-    await started(cluster)
+    await start_cluster(cluster)
     env = world.nodes["operator"].env
     started_s = env.wall() // SECOND_NS + STEP_S
-    heal = strike(world, rng.choice(cluster.workers).agent, "cut")
+    heal = inject_fault(world, rng.choice(cluster.workers).agent, "cut")
     await env.clock.sleep(rng.uniform(CUT_S, CUT_S + PERIOD_S))
     leader = cluster.leader()
     assert leader is not None
-    restart = strike(world, world.nodes[leader.config.node_id], "kill")
+    restart = inject_fault(world, world.nodes[leader.config.node_id], "kill")
     await env.clock.sleep(rng.uniform(1.0, PERIOD_S))
     heal()
     restart()

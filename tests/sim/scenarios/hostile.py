@@ -32,7 +32,7 @@ from tests.sim.environment.world import POLL_S, Violation, World
 from tests.sim.hostile.deployer import USER, HostileDeployer
 from tests.sim.hostile.specs import HOST_DIRECTORY, build_service
 from tests.sim.hostile.worker import NODE, HostileWorker
-from tests.sim.scenarios.updates import all_run, started
+from tests.sim.scenarios.updates import start_cluster, wait_for_services
 
 ATTACK_S = 30.0
 # Fewer than usual, since idle machines take most of a run's time.
@@ -52,9 +52,9 @@ async def hostile(world: World) -> None:
         for worker in cluster.workers:
             worker.host.behavior = TaskBehavior(mean_call_s=ENGINE_CALL_S)
         cluster.checker.expects_honesty = False
-        client = await started(cluster)
+        client = await start_cluster(cluster)
         await _deploy_stacks(client)
-        await all_run(cluster)
+        await wait_for_services(cluster)
         await _write_user(cluster)
         read_tables = partial(_read_newest_tables, cluster)
         before = _describe_bank(read_tables())

@@ -16,10 +16,10 @@ from skep.domain.spec.jobs import GapReason, JobStatus, Overlap, Run, RunState, 
 from skep.domain.spec.service import RestartPolicy, RunSpec, ServiceMode, ServiceSpec, TaskSpec
 from skep.manager.raft.core.model import Settings
 from tests.sim.cluster.cluster import MANAGERS, SETTINGS, WORKERS, SimCluster, errors_are_problems
-from tests.sim.cluster.operator_services import Bad, released
+from tests.sim.cluster.operator_services import Bad, with_release
 from tests.sim.environment.network import EPOCH_NS
 from tests.sim.environment.world import SimNode, World
-from tests.sim.scenarios.updates import started
+from tests.sim.scenarios.updates import start_cluster
 
 MINUTE_NS = 60 * SECOND_NS
 JOBS = 90
@@ -29,7 +29,7 @@ FEW_AHEAD_S = 90.0
 # Time for the last runs, after virtual time has caught up with every clock that was ahead.
 QUIET_S = 60.0
 OFFSETS_S = (0.0, 0.0, 0.3, -0.3, 5.0, -5.0, 90.0, -90.0, 180.0)
-RUNS_LEAST = 1000
+MIN_RUNS = 1000
 # In virtual time, which starts at 1,000 on a full minute. By then, failing jobs have had three
 # scheduled times, the last one 10 s earlier.
 REPAIRED_AT_S = 1190.0
@@ -48,7 +48,7 @@ async def jobs_on_time(world: World) -> None:
     active.
     """
     count = await _jobs_on_time(world, JOBS)
-    if count < RUNS_LEAST:
+    if count < MIN_RUNS:
         world.problem(f"only {count} runs")
 
 
@@ -65,7 +65,7 @@ async def clocks_set_back(world: World) -> None:
     """
     with errors_are_problems(world):
         cluster = SimCluster(world)
-        client = await started(cluster)
+        client = await start_cluster(cluster)
         begin_ns = EPOCH_NS + int(world.now() * SECOND_NS)
         spec = _job(tuple(Overlap).index(Overlap.FORBID))
         await client.services.create(spec)
@@ -77,7 +77,7 @@ async def clocks_set_back(world: World) -> None:
             # Changing the job makes the managers reconcile it.
             spec = replace(spec, labels=pairs({"step": str(number)}))
             await client.services.update(spec.name, spec)
-            await _idle(world, cluster)
+            await _wait_until_idle(world, cluster)
         await _check(world, client, begin_ns)
 
 
@@ -89,18 +89,18 @@ async def repaired_jobs(world: World) -> None:
     """
     with errors_are_problems(world):
         cluster = SimCluster(world, is_calm=True)
-        client = await started(cluster)
+        client = await start_cluster(cluster)
         forbid = tuple(Overlap).index(Overlap.FORBID)
         specs = []
         for number, bad in enumerate((Bad.CRASH, Bad.START, Bad.PLACE)):
             spec = replace(_job(forbid), name=f"job{number}")
-            await client.services.create(released(spec, "first", bad))
+            await client.services.create(with_release(spec, "first", bad))
             unlimited = replace(spec.task, restart=RestartPolicy(max_attempts=0))
             specs.append(replace(spec, name=f"unlimited{number}", task=unlimited))
-            await client.services.create(released(specs[-1], "first", bad))
+            await client.services.create(with_release(specs[-1], "first", bad))
         await asyncio.sleep(REPAIRED_AT_S - world.now())
         for spec in specs:
-            await client.services.update(spec.name, released(spec, "second"))
+            await client.services.update(spec.name, with_release(spec, "second"))
 
         def are_repaired() -> bool:
             leader = cluster.leader()
@@ -130,7 +130,7 @@ async def drained_jobs(world: World) -> None:
     )
     with errors_are_problems(world):
         cluster = SimCluster(world, is_calm=True)
-        client = await started(cluster)
+        client = await start_cluster(cluster)
         await client.services.create(spec)
 
         def tasks() -> list[Task]:
@@ -151,10 +151,10 @@ async def drained_jobs(world: World) -> None:
                 if task.id in running and not task.is_wanted:
                     world.problem(f"violation: the drain of {worker.name} has stopped {task.name}")
 
-        await _idle(world, cluster)
+        await _wait_until_idle(world, cluster)
 
 
-async def _idle(world: World, cluster: SimCluster) -> None:
+async def _wait_until_idle(world: World, cluster: SimCluster) -> None:
     """Wait until no run is active."""
     await asyncio.sleep(1.0)
 
@@ -176,13 +176,13 @@ async def _jobs_on_time(
     rng = world.rng("jobs on time")
     with errors_are_problems(world):
         cluster = SimCluster(world, settings)
-        client = await started(cluster)
+        client = await start_cluster(cluster)
         begin_ns = EPOCH_NS + int(world.now() * SECOND_NS)
         for number in range(jobs):
             await client.services.create(_job(number))
         deadline = world.now() + trouble_s
         while world.now() < deadline:
-            _trouble(world, cluster, rng, offsets_s)
+            _inject_fault(world, cluster, rng, offsets_s)
             await asyncio.sleep(rng.expovariate(1.0 / 20.0))
         for process in cluster.processes[:MANAGERS]:
             process.wall_offset_s = 0.0
@@ -205,7 +205,9 @@ def _job(number: int) -> ServiceSpec:
     )
 
 
-def _trouble(world: World, cluster: SimCluster, rng: Random, offsets_s: tuple[float, ...]) -> None:
+def _inject_fault(
+    world: World, cluster: SimCluster, rng: Random, offsets_s: tuple[float, ...]
+) -> None:
     """Inject a fault into a manager, usually the leader."""
     leader = cluster.leader()
     managers = cluster.processes[:MANAGERS]

@@ -15,15 +15,15 @@ from skep.domain.spec.service import Placement, Port, RunSpec, ServiceSpec, Task
 from skep.manager.raft.core.model import Settings
 from tests.sim.cluster.cluster import MANAGERS, SimCluster, errors_are_problems
 from tests.sim.environment.world import World
-from tests.sim.scenarios.returning_nodes import are_well, insist, strike
-from tests.sim.scenarios.storms import wrong_proxies
+from tests.sim.scenarios.returning_nodes import all_converged, call_until_definite, inject_fault
+from tests.sim.scenarios.storms import list_netproxy_problems
 
 CALL_DEADLINE_S = 8.0
 CONVERGED_WITHIN_S = 60.0
 HEALED_WITHIN_S = 30.0
 ROUNDS = 12
 # Most responses arrive within this time.
-ANSWER_S = 0.03
+RESPONSE_TIME_S = 0.03
 # Compact aggressively, so that restarted managers have only a snapshot instead of the changes.
 SETTINGS = Settings(snapshot_entries=5, retained_entries=1, chunk_bytes=4096)
 
@@ -40,22 +40,22 @@ async def lost_changes(world: World) -> None:
             leader = cluster.leader()
             return (
                 leader is not None
-                and are_well(cluster)
-                and not wrong_proxies(cluster, leader.store)
+                and all_converged(cluster)
+                and not list_netproxy_problems(cluster, leader.store)
             )
 
         async def create(name: str, port: int) -> None:
             request = CreateServiceRequest(request_id=name, spec=_spec(name, port))
-            await insist(caller, "CreateService", request)
+            await call_until_definite(caller, "CreateService", request)
             await world.eventually(
-                f"{name} runs", lambda: are_well(cluster), within_s=CONVERGED_WITHIN_S
+                f"{name} runs", lambda: all_converged(cluster), within_s=CONVERGED_WITHIN_S
             )
 
         await create("old", 8080)
         await world.eventually("converged", is_converged, within_s=CONVERGED_WITHIN_S)
-        heal = strike(world, cluster.workers[0].agent, "cut")
+        heal = inject_fault(world, cluster.workers[0].agent, "cut")
         removal = RemoveRequest(request_id="removal", ref="old")
-        await insist(caller, "RemoveService", removal, RemoveResponse)
+        await call_until_definite(caller, "RemoveService", removal, RemoveResponse)
         await create("new", 8081)
         managers = cluster.processes[:MANAGERS]
         for process in managers:
@@ -82,11 +82,11 @@ async def lost_answers(world: World) -> None:
             leader = cluster.leader()
             assert leader is not None
             process = world.nodes[leader.config.node_id]
-            world.after(rng.uniform(0.0, ANSWER_S), process.crash)
+            world.after(rng.uniform(0.0, RESPONSE_TIME_S), process.crash)
             spec = replace(_spec(f"s{number}", 8000 + number), replicas=0)
             # Without deduplication, this fails if an earlier attempt created the service.
             request = CreateServiceRequest(request_id=spec.name, spec=spec)
-            await insist(caller, "CreateService", request)
+            await call_until_definite(caller, "CreateService", request)
             process.boot()
         await caller.close()
 

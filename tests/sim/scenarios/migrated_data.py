@@ -27,10 +27,10 @@ from skep.domain.spec.service import (
 )
 from skep.domain.spec.storage import Mount, MountKind
 from tests.sim.cluster.cluster import SimCluster, errors_are_problems
-from tests.sim.cluster.operator_services import Bad, released
+from tests.sim.cluster.operator_services import Bad, with_release
 from tests.sim.environment.world import World
-from tests.sim.scenarios.stacks import cause_trouble, check_whole, wait_for_update
-from tests.sim.scenarios.updates import started
+from tests.sim.scenarios.stacks import check_stack_consistent, inject_random_outage, wait_for_update
+from tests.sim.scenarios.updates import start_cluster
 
 RELEASES = 5
 POLICY = UpdatePolicy(monitor_ns=SECOND_NS, healthy_deadline_ns=20 * SECOND_NS)
@@ -67,20 +67,20 @@ async def migrated_data(world: World) -> None:
         data = DataFormat(world)
         for worker in cluster.workers:
             worker.host.on_start = partial(data.start, worker.host.on_start)
-        client = await started(cluster)
+        client = await start_cluster(cluster)
         await client.stacks.deploy(_draw_release(rng, 0, None, None))
         await wait_for_update(world, cluster)
         for number in range(1, RELEASES):
             with contextlib.suppress(ClientError):
                 await client.stacks.deploy(_draw_release(rng, number, *rng.choice(FAILURES)))
             await asyncio.sleep(rng.uniform(0.0, 2.0))
-            cause_trouble(world, cluster, rng)
+            inject_random_outage(world, cluster, rng)
             if rng.random() < 0.7:
                 await wait_for_update(world, cluster)
-                check_whole(world, cluster)
+                check_stack_consistent(world, cluster)
         await client.stacks.deploy(_draw_release(rng, RELEASES, None, None))
         await wait_for_update(world, cluster)
-        check_whole(world, cluster)
+        check_stack_consistent(world, cluster)
 
 
 def _draw_release(rng: Random, number: int, db: Bad | None, web: Bad | None) -> StackSpec:
@@ -99,4 +99,4 @@ def _service(name: str, number: int, bad: Bad | None, *mounts: Mount) -> Service
         command=(name, str(number)), health=health, mounts=mounts, stop_grace_ns=2 * SECOND_NS
     )
     spec = ServiceSpec(name=name, task=TaskSpec(run=run), update=POLICY, rollback=POLICY)
-    return released(spec, f"r{number}", bad)
+    return with_release(spec, f"r{number}", bad)

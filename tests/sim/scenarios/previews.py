@@ -9,7 +9,7 @@ from __future__ import annotations
 from contextlib import suppress
 
 from skep.client import Cluster
-from skep.client.errors import Refused
+from skep.client.errors import FailedPrecondition
 from skep.domain.base import replace
 from skep.domain.rows.objects import Network, Revision, Service, Volume
 from skep.domain.spec.preview import PreviewSpec
@@ -25,7 +25,7 @@ from skep.domain.spec.service import (
 from skep.domain.spec.storage import Mount, MountKind
 from tests.sim.cluster.cluster import SimCluster, errors_are_problems
 from tests.sim.environment.world import Violation, World
-from tests.sim.scenarios.updates import all_run, started
+from tests.sim.scenarios.updates import start_cluster, wait_for_services
 
 PREVIEW = "shop-pr-7"
 LIFETIME_S = 40.0
@@ -44,12 +44,12 @@ async def previews(world: World) -> None:
     """
     with errors_are_problems(world):
         cluster = SimCluster(world, has_storage=True)
-        client = await started(cluster)
+        client = await start_cluster(cluster)
         await client.networks.create(NetworkSpec(name="proxy"))
         await client.stacks.deploy(_build_stack("shop"))
         preview = PreviewSpec(stack="shop", name="pr-7", allow=("network:proxy",))
         await client.stacks.deploy(_build_stack(PREVIEW), lifetime_s=LIFETIME_S, preview=preview)
-        await all_run(cluster)
+        await wait_for_services(cluster)
         await _try_to_share(cluster, client)
         leader = cluster.leader()
         assert leader is not None
@@ -69,11 +69,11 @@ def _build_stack(name: str) -> StackSpec:
 async def _try_to_share(cluster: SimCluster, client: Cluster) -> None:
     stack = _build_stack(PREVIEW)
     (spec,) = stack.services
-    with suppress(Refused):
+    with suppress(FailedPrecondition):
         await client.services.update(spec.name, spec)
-    with suppress(Refused):
+    with suppress(FailedPrecondition):
         await client.stacks.deploy(replace(stack, preview_allow=("all",)))
-    with suppress(Refused):
+    with suppress(FailedPrecondition):
         await client.stacks.deploy(stack, lifetime_s=LIFETIME_S)
     leader = cluster.leader()
     assert leader is not None

@@ -7,13 +7,13 @@ import contextlib
 from collections.abc import Awaitable, Callable
 from functools import partial
 
-from skep.client.errors import Refused
+from skep.client.errors import FailedPrecondition
 from skep.domain.base import replace
 from skep.domain.spec.service import Fencing, Placement, ServiceSpec
 from tests.sim.cluster import lifecycle
-from tests.sim.cluster.database_stacks import AT_ONCE_S, Databases
+from tests.sim.cluster.database_stacks import IMMEDIATE_S, Databases
 from tests.sim.cluster.databases import Kind
-from tests.sim.cluster.operator_services import Bad, released
+from tests.sim.cluster.operator_services import Bad, with_release
 
 # Longer than managers wait for a task that may overlap with its successor.
 UNKILLABLE_S = 50.0
@@ -30,7 +30,7 @@ async def _update_during_upgrade(databases: Databases) -> None:
     with lifecycle.previous_release(databases.cluster):
         await databases.create()
     databases.home.agent.pause()
-    await databases.deploy(partial(released, name="next"))
+    await databases.deploy(partial(with_release, name="next"))
     await asyncio.sleep(1.0)
     databases.home.agent.resume()
 
@@ -49,13 +49,13 @@ async def _drain_with_few_network_mounts(databases: Databases) -> None:
     for worker in databases.cluster.workers[1:-1]:
         worker.volumes.connect_storage(network_mount=False)
     await databases.create()
-    await databases.drain_home(for_s=AT_ONCE_S)
+    await databases.drain_home(for_s=IMMEDIATE_S)
 
 
 async def _rename_without_pruning(databases: Databases) -> None:
     databases.keep_only(Kind.LOCAL)
     await databases.create()
-    with contextlib.suppress(Refused):
+    with contextlib.suppress(FailedPrecondition):
         await databases.deploy(databases.rename, prune=False)
     await asyncio.sleep(1.0)
     await databases.deploy(lambda spec: spec)
@@ -64,8 +64,8 @@ async def _rename_without_pruning(databases: Databases) -> None:
 async def _rename_twice(databases: Databases) -> None:
     """Rename twice. The first new service never becomes ready, so the original is still running."""
     await databases.create()
-    await databases.deploy(lambda spec: released(databases.rename(spec), "next", Bad.IMAGE))
-    await databases.deploy(lambda spec: released(databases.rename(spec), "last"))
+    await databases.deploy(lambda spec: with_release(databases.rename(spec), "next", Bad.IMAGE))
+    await databases.deploy(lambda spec: with_release(databases.rename(spec), "last"))
 
 
 async def _abandon_rename(databases: Databases) -> None:
@@ -92,7 +92,7 @@ async def _undo_rename(databases: Databases) -> None:
         worker.agent.pause()
     await databases.deploy(databases.rename)
     databases.specs = originals
-    await databases.deploy(partial(released, name="next"))
+    await databases.deploy(partial(with_release, name="next"))
     for worker in databases.cluster.workers:
         worker.agent.resume()
 
@@ -126,7 +126,7 @@ async def _create_after_removal_on_lost_node(databases: Databases) -> None:
     databases.keep_only(Kind.LOCAL, Kind.BIND, Kind.SHARED)
     await databases.create()
     databases.cluster.isolate(databases.home.name)
-    await asyncio.sleep(AT_ONCE_S)
+    await asyncio.sleep(IMMEDIATE_S)
     await _remove_and_create_another(databases)
     await asyncio.sleep(1.0)
     databases.world.network.heal_all()

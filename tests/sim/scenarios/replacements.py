@@ -13,15 +13,15 @@ from functools import partial
 import pytest
 
 from skep.client import connect
-from skep.client.errors import Refused
+from skep.client.errors import FailedPrecondition
 from skep.domain import fencing
 from skep.domain.base import SECOND_NS, replace
 from skep.domain.spec.service import FailureAction, Placement, ServiceSpec
 from tests.sim.cluster import lifecycle
 from tests.sim.cluster.cluster import errors_are_problems
 from tests.sim.cluster.database_stacks import (
-    AT_ONCE_S,
     FENCED_S,
+    IMMEDIATE_S,
     STOP_AFTER_S,
     Cell,
     Databases,
@@ -29,14 +29,14 @@ from tests.sim.cluster.database_stacks import (
     name_stack,
 )
 from tests.sim.cluster.databases import Kind
-from tests.sim.cluster.operator_services import Bad, released
+from tests.sim.cluster.operator_services import Bad, with_release
 from tests.sim.environment.world import Violation, World
 from tests.sim.scenarios.races import RACES
 
 
 async def _update(databases: Databases) -> None:
     await databases.create()
-    await databases.deploy(partial(released, name="next"))
+    await databases.deploy(partial(with_release, name="next"))
 
 
 async def _restart(databases: Databases) -> None:
@@ -70,7 +70,7 @@ async def _roll_back_stack(databases: Databases) -> None:
 async def _roll_back_automatically(databases: Databases) -> None:
     def break_release(spec: ServiceSpec) -> ServiceSpec:
         policy = replace(spec.update, failure_action=FailureAction.ROLLBACK)
-        return released(replace(spec, update=policy), "next", Bad.CRASH)
+        return with_release(replace(spec, update=policy), "next", Bad.CRASH)
 
     await databases.create()
     await databases.deploy(break_release)
@@ -83,19 +83,19 @@ async def _rename(databases: Databases) -> None:
 
 async def _drain(databases: Databases) -> None:
     await databases.create()
-    await databases.drain_home(for_s=2 * AT_ONCE_S)
+    await databases.drain_home(for_s=2 * IMMEDIATE_S)
 
 
 async def _change_constraint(databases: Databases) -> None:
     def constrain(spec: ServiceSpec) -> ServiceSpec:
         placement = Placement(constraints=("node.labels.disk == ssd",))
-        return released(replace(spec, task=replace(spec.task, placement=placement)), "next")
+        return with_release(replace(spec, task=replace(spec.task, placement=placement)), "next")
 
     await databases.create()
     for worker in databases.cluster.workers[1:]:
         await databases.client.nodes.update(worker.name, labels_set={"disk": "ssd"})
     await databases.deploy(constrain)
-    await asyncio.sleep(AT_ONCE_S / 2)
+    await asyncio.sleep(IMMEDIATE_S / 2)
     databases.awaited = Outcome.AFTER_RETURN
     await databases.client.nodes.update(databases.home.name, labels_set={"disk": "ssd"})
 
@@ -136,7 +136,7 @@ async def _remove_node(databases: Databases) -> None:
 
     async def remove_when_allowed() -> None:
         while True:
-            with contextlib.suppress(Refused):
+            with contextlib.suppress(FailedPrecondition):
                 await databases.client.nodes.remove(databases.home.name, force=True)
                 return
             await asyncio.sleep(1.0)
@@ -153,17 +153,17 @@ async def _restore_cluster(databases: Databases) -> None:
     backup = lifecycle.back_up(cluster)
     cluster.isolate(databases.home.name)
     await lifecycle.restore(cluster, backup, survivor=databases.home)
-    await asyncio.sleep(AT_ONCE_S)
+    await asyncio.sleep(IMMEDIATE_S)
     env = databases.world.node("restorer").boot()
-    databases.client = connect(cluster.control_addresses, env=env, deadline_s=AT_ONCE_S)
+    databases.client = connect(cluster.control_addresses, env=env, deadline_s=IMMEDIATE_S)
     await databases.recover_data()
 
 
 async def _upgrade(databases: Databases) -> None:
     with lifecycle.previous_release(databases.cluster):
         await databases.create()
-    await asyncio.sleep(AT_ONCE_S)
-    await databases.deploy(partial(released, name="next"))
+    await asyncio.sleep(IMMEDIATE_S)
+    await databases.deploy(partial(with_release, name="next"))
 
 
 WAYS: dict[str, Callable[[Databases], Awaitable[None]]] = {

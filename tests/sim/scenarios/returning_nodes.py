@@ -28,11 +28,11 @@ from skep.domain.spec.service import (
 )
 from skep.manager.resources.core.status import service_view
 from tests.sim.cluster.cluster import SimCluster, errors_are_problems
-from tests.sim.cluster.operator_services import Bad, released
+from tests.sim.cluster.operator_services import Bad, with_release
 from tests.sim.environment.world import SimNode, Violation, World
-from tests.sim.scenarios.storms import wrong_machines
+from tests.sim.scenarios.storms import list_machine_problems
 
-LASTS_S = 90.0
+DURATION_S = 90.0
 CALL_DEADLINE_S = 8.0
 CONVERGED_WITHIN_S = 60.0
 STOP_AFTER_S = 8
@@ -53,22 +53,22 @@ async def returns(world: World) -> None:
         caller = Caller(cluster.control_addresses, admin, CALL_DEADLINE_S)
         specs = [_kept("w1"), _kept("w2"), _changed("w3", 0), _once()]
         for spec in specs:
-            await insist(
+            await call_until_definite(
                 caller, "CreateService", CreateServiceRequest(request_id=spec.name, spec=spec)
             )
         await world.eventually(
-            "all services converge", lambda: are_well(cluster), within_s=CONVERGED_WITHIN_S
+            "all services converge", lambda: all_converged(cluster), within_s=CONVERGED_WITHIN_S
         )
         rng = world.rng("silence")
-        deadline = world.now() + LASTS_S
+        deadline = world.now() + DURATION_S
         releasing = admin.spawn("releases", _release(world, caller, deadline))
         while world.now() < deadline:
             # Give the worker time to reconnect to a leader.
             await asyncio.sleep(rng.uniform(4.0, 12.0))
-            await silence(world, cluster, rng)
+            await disconnect_random_worker(world, cluster, rng)
         await releasing
         await world.eventually(
-            "all services converge", lambda: are_well(cluster), within_s=CONVERGED_WITHIN_S
+            "all services converge", lambda: all_converged(cluster), within_s=CONVERGED_WITHIN_S
         )
         _check_kept(cluster, specs[:2])
         await caller.close()
@@ -88,16 +88,16 @@ async def cut_off(world: World) -> None:
 
         async def create(spec: ServiceSpec) -> None:
             request = CreateServiceRequest(request_id=spec.name, spec=spec)
-            await insist(caller, "CreateService", request)
+            await call_until_definite(caller, "CreateService", request)
             await world.eventually(
-                "all services converge", lambda: are_well(cluster), within_s=CONVERGED_WITHIN_S
+                "all services converge", lambda: all_converged(cluster), within_s=CONVERGED_WITHIN_S
             )
 
         await create(_once())
         worker = next(candidate for candidate in cluster.workers if candidate.host.assignments())
         pinned = _kept(worker.name)
         await create(pinned)
-        heal = strike(world, worker.agent, "cut")
+        heal = inject_fault(world, worker.agent, "cut")
         await world.eventually(
             "a replacement starts",
             lambda: cluster.starts["once.1"] == 2,
@@ -105,7 +105,7 @@ async def cut_off(world: World) -> None:
         )
         heal()
         await world.eventually(
-            "all services converge", lambda: are_well(cluster), within_s=CONVERGED_WITHIN_S
+            "all services converge", lambda: all_converged(cluster), within_s=CONVERGED_WITHIN_S
         )
         _check_kept(cluster, [pinned])
         await caller.close()
@@ -124,11 +124,13 @@ async def outages(world: World) -> None:
         spec = replace(_spec("web", Placement()), replicas=OUTAGE_TASKS)
         run = replace(spec.task.run, health=health)
         spec = replace(spec, task=replace(spec.task, run=run))
-        await insist(caller, "CreateService", CreateServiceRequest(request_id="web", spec=spec))
+        await call_until_definite(
+            caller, "CreateService", CreateServiceRequest(request_id="web", spec=spec)
+        )
 
         def is_recovered() -> bool:
             leader = cluster.leader()
-            if leader is None or wrong_machines(cluster, leader.store.tables):
+            if leader is None or list_machine_problems(cluster, leader.store.tables):
                 return False
             # Do not wait for convergence, so that the next outage can follow immediately.
             (service,) = leader.store.tables.all(Service)
@@ -171,7 +173,7 @@ def _kept(machine: str) -> ServiceSpec:
 
 
 def _changed(machine: str, number: int) -> ServiceSpec:
-    return released(_spec("changed", _only(machine)), str(number), Bad.STOP)
+    return with_release(_spec("changed", _only(machine)), str(number), Bad.STOP)
 
 
 def _once() -> ServiceSpec:
@@ -187,28 +189,28 @@ async def _release(world: World, caller: Caller, until: float) -> None:
         request = UpdateServiceRequest(
             request_id=f"release-{number}", ref="changed", spec=_changed("w3", number)
         )
-        await insist(caller, "UpdateService", request)
+        await call_until_definite(caller, "UpdateService", request)
 
 
-async def insist(
-    caller: Caller, method: str, request: Struct, answer: type[Struct] = Service
+async def call_until_definite(
+    caller: Caller, method: str, request: Struct, response_type: type[Struct] = Service
 ) -> None:
     """Retry a request until its outcome is definite."""
     while True:
         try:
-            await caller.call(method, request, answer)
+            await caller.call(method, request, response_type)
             return
         except (Unavailable, OutcomeUnknown):
             continue
 
 
-async def silence(world: World, cluster: SimCluster, rng: Random) -> None:
+async def disconnect_random_worker(world: World, cluster: SimCluster, rng: Random) -> None:
     """Temporarily pause, kill or isolate a random agent, and sometimes kill the leader too."""
     worker = rng.choice(cluster.workers)
     kind = rng.choice(("pause", "kill", "cut"))
     silent_s = rng.uniform(*(CUT_S if kind == "cut" else SILENT_S))
     world.trace.fault(kind, f"{worker.name} {silent_s:.1f} s")
-    undo = strike(world, worker.agent, kind)
+    undo = inject_fault(world, worker.agent, kind)
     if rng.random() < 0.2 and (leader := cluster.leader()) is not None:
         process = world.nodes[leader.config.node_id]
         world.trace.fault("kill", process.name)
@@ -218,7 +220,7 @@ async def silence(world: World, cluster: SimCluster, rng: Random) -> None:
     undo()
 
 
-def strike(world: World, agent: SimNode, kind: str) -> Callable[[], None]:
+def inject_fault(world: World, agent: SimNode, kind: str) -> Callable[[], None]:
     """Pause or kill a process, or isolate its machine. Return a function that undoes the fault."""
     if kind == "pause":
         agent.pause()
@@ -246,7 +248,7 @@ def _boot(process: SimNode) -> None:
     process.boot()
 
 
-def are_well(cluster: SimCluster) -> bool:
+def all_converged(cluster: SimCluster) -> bool:
     """Return whether all services have converged."""
     leader = cluster.leader()
     if leader is None:

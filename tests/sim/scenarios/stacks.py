@@ -29,15 +29,15 @@ from skep.domain.spec.service import (
     UpdatePolicy,
 )
 from tests.sim.cluster.cluster import MANAGERS, SimCluster, errors_are_problems
-from tests.sim.cluster.operator_services import Bad, released
+from tests.sim.cluster.operator_services import Bad, with_release
 from tests.sim.environment.world import SimNode, World
-from tests.sim.scenarios.returning_nodes import strike
-from tests.sim.scenarios.updates import started
+from tests.sim.scenarios.returning_nodes import inject_fault
+from tests.sim.scenarios.updates import start_cluster
 
 RELEASES = 6
 OVER_WITHIN_S = 240.0
 STOP_AFTER_NS = 8 * SECOND_NS
-NEEDS = (
+DEPENDENCIES = (
     Dependency(service="migrate", on="db", condition=Condition.HEALTHY),
     Dependency(service="web", on="migrate", condition=Condition.COMPLETED),
     Dependency(service="worker", on="web", condition=Condition.HEALTHY, is_restarted=True),
@@ -49,7 +49,7 @@ async def releases(world: World) -> None:
     rng = world.rng("stacks")
     with errors_are_problems(world):
         cluster = SimCluster(world)
-        client = await started(cluster)
+        client = await start_cluster(cluster)
         for number in range(RELEASES):
             # The first release is good, so that there is something to roll back to.
             spec = _draw(rng, number, can_fail=number > 0)
@@ -59,14 +59,14 @@ async def releases(world: World) -> None:
                 world.trace.note("stack", f"release {number} rejected: {error}")
             if number == 0 or rng.random() < 0.6:
                 await wait_for_update(world, cluster)
-                check_whole(world, cluster)
+                check_stack_consistent(world, cluster)
             else:
                 await asyncio.sleep(rng.uniform(0.5, 20.0))
-            cause_trouble(world, cluster, rng)
+            inject_random_outage(world, cluster, rng)
         await wait_for_update(world, cluster)
         await client.stacks.deploy(_draw(rng, RELEASES, can_fail=False))
         await wait_for_update(world, cluster)
-        check_whole(world, cluster)
+        check_stack_consistent(world, cluster)
 
 
 def _draw(rng: Random, number: int, *, can_fail: bool) -> StackSpec:
@@ -100,8 +100,8 @@ def _draw(rng: Random, number: int, *, can_fail: bool) -> StackSpec:
             rollback=UpdatePolicy() if is_job else rollback,
         )
         release = f"r{number if rng.random() < 0.7 or name == bad else 0}"
-        services.append(released(spec, release, Bad.CRASH if name == bad else None))
-    return StackSpec(name="shop", services=tuple(services), dependencies=NEEDS)
+        services.append(with_release(spec, release, Bad.CRASH if name == bad else None))
+    return StackSpec(name="shop", services=tuple(services), dependencies=DEPENDENCIES)
 
 
 def _stack(cluster: SimCluster) -> Stack | None:
@@ -117,7 +117,7 @@ async def wait_for_update(world: World, cluster: SimCluster) -> None:
     await world.eventually("the update finishes", is_over, within_s=OVER_WITHIN_S)
 
 
-def check_whole(world: World, cluster: SimCluster) -> None:
+def check_stack_consistent(world: World, cluster: SimCluster) -> None:
     """Check that after a completed update or rollback, all services match the stack's spec."""
     stack, leader = _stack(cluster), cluster.leader()
     if stack is None or stack.update is None or leader is None:
@@ -134,12 +134,12 @@ def _restart(victim: SimNode) -> None:
     victim.boot()
 
 
-def cause_trouble(world: World, cluster: SimCluster, rng: Random) -> None:
+def inject_random_outage(world: World, cluster: SimCluster, rng: Random) -> None:
     """Randomly take a worker or the leader away for a few seconds."""
     match rng.choice(("nothing", "machine", "leader")):
         case "machine":
             worker = rng.choice(cluster.workers)
-            heal = strike(world, worker.agent, rng.choice(("pause", "kill", "cut")))
+            heal = inject_fault(world, worker.agent, rng.choice(("pause", "kill", "cut")))
             world.after(rng.uniform(2.0, 25.0), heal)
         case "leader":
             leader = cluster.leader()

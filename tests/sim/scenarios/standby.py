@@ -14,7 +14,7 @@ from tests.sim.cluster.cluster import SimCluster, errors_are_problems
 from tests.sim.environment import network
 from tests.sim.environment.identities import new_authority
 from tests.sim.environment.world import Violation, World
-from tests.sim.scenarios.updates import started
+from tests.sim.scenarios.updates import start_cluster
 
 BACK_WITHIN_S = 10.0
 
@@ -43,7 +43,7 @@ async def standby(world: World) -> None:
         ),
     ):
         cluster = SimCluster(world, authority=new_authority(NODE_LIFE_S))
-        await started(cluster)
+        await start_cluster(cluster)
         await asyncio.sleep(max(INITIAL_DELAY_RANGE_S) + DEADLINE_S)
         killed_at = world.now()
         await _change_leader(world, cluster)

@@ -21,7 +21,7 @@ from skep.runtime.env import Env
 from tests.sim.cluster.cluster import SimCluster, errors_are_problems
 from tests.sim.environment.identities import new_authority
 from tests.sim.environment.world import Violation, World
-from tests.sim.scenarios.certificates import begin_renewals, fake_certificates, rotate
+from tests.sim.scenarios.certificates import fake_certificates, rotate, start_renewals
 
 WITHIN_S = 60.0
 CALL_DEADLINE_S = 8.0
@@ -38,7 +38,7 @@ class _Scene:
     def __init__(self, world: World) -> None:
         self._world = world
         self._cluster = SimCluster(world, is_calm=True, authority=new_authority(NODE_LIFE_S))
-        begin_renewals(world, self._cluster)
+        start_renewals(world, self._cluster)
 
     async def play(self) -> None:
         """Run the scenario."""

@@ -13,7 +13,7 @@ from skep.domain.rows.states import DesiredState, TaskState
 from skep.manager.resources.core.status import service_view
 from skep.manager.store.core.tables import Tables
 from skep.manager.store.store import Store
-from tests.sim.checkers.connectivity import why_not_connected
+from tests.sim.checkers.connectivity import list_connectivity_problems
 from tests.sim.cluster import operator_networks, operator_storage
 from tests.sim.cluster.cluster import (
     SimCluster,
@@ -34,9 +34,9 @@ CALM_S = 40.0
 # Measured from healing. Elections and registrations take a few seconds, a node that was marked down
 # has a grace period of 6 s, and a slot with a task that never reported its exit waits for 30 s.
 CONVERGED_WITHIN_S = 100.0
-LOOK_S = 0.5
+POLL_INTERVAL_S = 0.5
 # Fraction of worlds that end by removing everything, which is slow and varies little.
-EMPTIED = 0.1
+TEARDOWN_PROBABILITY = 0.1
 
 
 async def storm(world: World) -> None:
@@ -74,15 +74,15 @@ async def _storm(world: World, authority: Authority | None, *, has_hooks: bool =
 
 async def calm(world: World) -> None:
     """Run without faults. No task may be signaled while a netproxy still routes to it."""
-    await _calm_days(world, is_restless=False)
+    await _run_without_faults(world, is_restless=False)
 
 
 async def drains(world: World) -> None:
     """Run without faults while nodes are frequently drained and reactivated."""
-    await _calm_days(world, is_restless=True)
+    await _run_without_faults(world, is_restless=True)
 
 
-async def _calm_days(world: World, *, is_restless: bool) -> None:
+async def _run_without_faults(world: World, *, is_restless: bool) -> None:
     with errors_are_problems(world):
         cluster = SimCluster(world, is_calm=True, has_storage=operator_storage.is_drawn(world))
         cluster.boot()
@@ -99,12 +99,12 @@ async def converge(cluster: SimCluster, operator: Operator) -> float:
     """Wait until the cluster matches the acknowledged state, and return the elapsed seconds."""
     world = cluster.world
     started_at = world.now()
-    while problems := why_not_converged(cluster, operator):
+    while problems := list_convergence_problems(cluster, operator):
         if world.now() - started_at > CONVERGED_WITHIN_S:
             raise Violation(
                 f"not converged after {CONVERGED_WITHIN_S} s: {'; '.join(problems[:8])}"
             )
-        await asyncio.sleep(LOOK_S)
+        await asyncio.sleep(POLL_INTERVAL_S)
         world.check()
     for node in cluster.managers.values():
         node.store.tables.check_invariants()
@@ -116,7 +116,7 @@ async def converge(cluster: SimCluster, operator: Operator) -> float:
 
 async def empty(cluster: SimCluster, operator: Operator) -> None:
     """Occasionally remove everything, and check that all resources are released."""
-    if cluster.world.rng("end").random() >= EMPTIED:
+    if cluster.world.rng("end").random() >= TEARDOWN_PROBABILITY:
         return
     await operator.empty(cluster.world.node("cleaner").boot())
     await converge(cluster, operator)
@@ -127,7 +127,7 @@ async def empty(cluster: SimCluster, operator: Operator) -> None:
         raise Violation(f"left behind: {', '.join(leftovers)}")
 
 
-def why_not_converged(cluster: SimCluster, operator: Operator) -> list[str]:
+def list_convergence_problems(cluster: SimCluster, operator: Operator) -> list[str]:
     """Describe why the cluster has not converged. An empty list means that it has."""
     if operator.waits_for:
         problems = _slots(cluster, operator)
@@ -143,10 +143,10 @@ def why_not_converged(cluster: SimCluster, operator: Operator) -> list[str]:
         if node.store.version != leader.store.version
     ]
     problems += _services(operator, leader.store.tables)
-    problems += operator_networks.why_not_right(operator.networks, leader.store.tables)
-    problems += operator_storage.why_not_kept(operator.storage, leader.store.tables)
-    problems += wrong_machines(cluster, leader.store.tables)
-    problems += wrong_proxies(cluster, leader.store)
+    problems += operator_networks.list_network_problems(operator.networks, leader.store.tables)
+    problems += operator_storage.list_storage_problems(operator.storage, leader.store.tables)
+    problems += list_machine_problems(cluster, leader.store.tables)
+    problems += list_netproxy_problems(cluster, leader.store)
     if not problems:
         states = {b"".join(node.store.snapshot()) for node in cluster.up_managers()}
         problems += ["the managers' states differ"] if len(states) > 1 else []
@@ -167,13 +167,13 @@ def _services(operator: Operator, tables: Tables) -> list[str]:
         if not is_as_acknowledged(service, spec, rows):
             raise Violation(f"{name} has lost an acknowledged spec")
         if not service_view(tables, service).is_converged:
-            problems.append(_story(service, tables))
+            problems.append(_describe_service(service, tables))
         tasks = list(tables.tasks_of_service(service.id))
         current = [task for task in tasks if is_serving(task)]
         current = [task for task in current if task.revision == service.task_revision]
         outdated = [task for task in tasks if not task.is_terminal and task not in current]
         if len(current) != service.spec.replicas or outdated:
-            text = ", ".join(_tell(task) for task in outdated)
+            text = ", ".join(_describe_task(task) for task in outdated)
             problems.append(
                 f"{name} has {len(current)} up-to-date tasks, and {text or 'no other tasks'}"
             )
@@ -187,16 +187,20 @@ def _slots(cluster: SimCluster, operator: Operator) -> list[str]:
         return []
     tables = leader.store.tables
     waiting = operator.waits_for.split(", ")
-    return [_story(service, tables) for service in tables.all(Service) if service.name in waiting]
+    return [
+        _describe_service(service, tables)
+        for service in tables.all(Service)
+        if service.name in waiting
+    ]
 
 
 def describe_services(tables: Tables) -> list[str]:
     """Describe the services that have not converged."""
     services = (row for row in tables.all(Service) if not service_view(tables, row).is_converged)
-    return [_story(service, tables) for service in services]
+    return [_describe_service(service, tables) for service in services]
 
 
-def _story(service: Service, tables: Tables) -> str:
+def _describe_service(service: Service, tables: Tables) -> str:
     status = service.update
     tasks = [task for task in tables.tasks_of_service(service.id) if task.is_wanted]
     text = "never updated"
@@ -204,18 +208,19 @@ def _story(service: Service, tables: Tables) -> str:
         text = f"{status.state.value} ({status.message}; {status.policy})"
     return (
         f"{service.name} is at {service.revision} (tasks {service.task_revision}) of "
-        f"{service.spec.replicas} replicas, {text}, with {'; '.join(_tell(task) for task in tasks)}"
+        f"{service.spec.replicas} replicas, {text}, with "
+        f"{'; '.join(_describe_task(task) for task in tasks)}"
     )
 
 
-def _tell(task: Task) -> str:
+def _describe_task(task: Task) -> str:
     return (
         f"{task.name}/{task.id[:5]} {task.status.state.value}/{task.desired_state.value} on "
         f"{task.node_id} r{task.revision} {task.status.error}"
     )
 
 
-def wrong_machines(cluster: SimCluster, tables: Tables) -> list[str]:
+def list_machine_problems(cluster: SimCluster, tables: Tables) -> list[str]:
     """Describe the machines with unexpected, missing or leftover tasks, or the wrong
     dependencies.
     """
@@ -243,7 +248,7 @@ def wrong_machines(cluster: SimCluster, tables: Tables) -> list[str]:
     return problems
 
 
-def wrong_proxies(cluster: SimCluster, store: Store) -> list[str]:
+def list_netproxy_problems(cluster: SimCluster, store: Store) -> list[str]:
     """Describe the netproxies that are behind the store or route to the wrong tasks."""
     serving: list[tuple[Task, bool]] = []
     for task in store.tables.all(Task):
@@ -264,5 +269,5 @@ def wrong_proxies(cluster: SimCluster, store: Store) -> list[str]:
         node = store.tables.get(Node, worker.name)
         if node is not None:
             running = worker.host.running()
-            problems += why_not_connected(store.tables, node, worker.kernel, running)
+            problems += list_connectivity_problems(store.tables, node, worker.kernel, running)
     return problems

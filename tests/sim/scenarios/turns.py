@@ -12,7 +12,7 @@ from contextlib import suppress
 from random import Random
 
 from skep.client.calls import Caller
-from skep.client.errors import NotFound, Refused
+from skep.client.errors import FailedPrecondition, NotFound
 from skep.domain.base import SECOND_NS, TaskId, replace
 from skep.domain.messages.control import (
     CreateServiceRequest,
@@ -29,21 +29,21 @@ from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.service import RestartPolicy, RunSpec, ServiceMode, ServiceSpec, TaskSpec
 from tests.sim.cluster.cluster import SimCluster, errors_are_problems
 from tests.sim.cluster.engine import TaskBehavior
-from tests.sim.cluster.operator_services import Bad, released
+from tests.sim.cluster.operator_services import Bad, with_release
 from tests.sim.environment.world import World
-from tests.sim.scenarios.returning_nodes import insist, silence
+from tests.sim.scenarios.returning_nodes import call_until_definite, disconnect_random_worker
 
-LASTS_S = 60.0
+DURATION_S = 60.0
 CALL_DEADLINE_S = 8.0
 # A task takes up to 20 s, and some slots run sequentially.
 DONE_WITHIN_S = 200.0
 STOP_AFTER_S = 8
 # Mean interval between job changes and manual runs.
 PAUSE_S = 2.0
-LOOK_S = 0.02
-CHANGED_AT_START = 0.2
+POLL_INTERVAL_S = 0.02
+UPDATE_PROBABILITY = 0.2
 # Per poll. A task that runs for 10 s is stopped in one of five cases.
-STOPPED_EACH_LOOK = 0.0005
+STOP_PROBABILITY = 0.0005
 
 
 async def taking_turns(world: World) -> None:
@@ -58,21 +58,21 @@ async def taking_turns(world: World) -> None:
         admin = world.node("people").boot()
         caller = Caller(cluster.control_addresses, admin, CALL_DEADLINE_S)
         for spec in SPECS:
-            request = CreateServiceRequest(request_id=spec.name, spec=released(spec, "0"))
-            await insist(caller, "CreateService", request)
-        deadline = world.now() + LASTS_S
+            request = CreateServiceRequest(request_id=spec.name, spec=with_release(spec, "0"))
+            await call_until_definite(caller, "CreateService", request)
+        deadline = world.now() + DURATION_S
         changing = admin.spawn("changes", _change(world, caller, deadline))
         stopping = admin.spawn("stops", _interfere(cluster, caller, stopped_by_users, deadline))
         while world.now() < deadline:
             await asyncio.sleep(rng.uniform(2.0, 10.0))
-            await silence(world, cluster, rng)
+            await disconnect_random_worker(world, cluster, rng)
         await changing
         await stopping
         for number, spec in enumerate(SPECS):
             last = UpdateServiceRequest(
-                request_id=f"last-{number}", ref=spec.name, spec=released(spec, "last")
+                request_id=f"last-{number}", ref=spec.name, spec=with_release(spec, "last")
             )
-            await insist(caller, "UpdateService", last)
+            await call_until_definite(caller, "UpdateService", last)
         await world.eventually("all jobs done", lambda: _are_done(cluster), within_s=DONE_WITHIN_S)
         await caller.close()
 
@@ -84,10 +84,12 @@ async def _change(world: World, caller: Caller, until: float) -> None:
         await asyncio.sleep(rng.expovariate(1.0 / PAUSE_S))
         number += 1
         # There may be no revision to roll back to.
-        with suppress(Refused):
+        with suppress(FailedPrecondition):
             await _change_one(rng, caller, rng.choice(SPECS), number)
     for node in ("w1", "w2"):
-        await insist(caller, "UpdateNode", _availability(f"end-{node}", node, drain=False), Node)
+        await call_until_definite(
+            caller, "UpdateNode", _availability(f"end-{node}", node, drain=False), Node
+        )
 
 
 async def _interfere(
@@ -97,7 +99,7 @@ async def _interfere(
     world = cluster.world
     rng, number = world.rng("interference"), 0
     while world.now() < until:
-        await asyncio.sleep(LOOK_S)
+        await asyncio.sleep(POLL_INTERVAL_S)
         leader = cluster.leader()
         for task in () if leader is None else tuple(leader.store.tables.all(Task)):
             number += 1
@@ -105,18 +107,18 @@ async def _interfere(
             is_starting = (
                 task.desired_state is DesiredState.RUNNING and task.status.state is TaskState.READY
             )
-            if is_starting and rng.random() < CHANGED_AT_START:
-                spec = released(
+            if is_starting and rng.random() < UPDATE_PROBABILITY:
+                spec = with_release(
                     next(job for job in SPECS if job.name == task.service_name), f"late-{number}"
                 )
                 update = UpdateServiceRequest(request_id=request_id, ref=spec.name, spec=spec)
-                await insist(caller, "UpdateService", update)
+                await call_until_definite(caller, "UpdateService", update)
                 break
-            if task.is_active_job_task and rng.random() < STOPPED_EACH_LOOK:
+            if task.is_active_job_task and rng.random() < STOP_PROBABILITY:
                 by_hand.add(task.id)
                 stop = RestartTaskRequest(request_id=request_id, ref=task.id)
-                with suppress(Refused, NotFound):
-                    await insist(caller, "RestartTask", stop, Task)
+                with suppress(FailedPrecondition, NotFound):
+                    await call_until_definite(caller, "RestartTask", stop, Task)
                 break
 
 
@@ -125,20 +127,20 @@ async def _change_one(rng: Random, caller: Caller, spec: ServiceSpec, number: in
     match rng.choice(("spec", "spec", "spec", "run", "back", "node")):
         case "spec":
             bad = Bad.CRASH if rng.random() < 0.3 else None
-            new = released(spec, str(rng.randrange(number + 1)), bad)
+            new = with_release(spec, str(rng.randrange(number + 1)), bad)
             update = UpdateServiceRequest(request_id=request_id, ref=spec.name, spec=new)
-            await insist(caller, "UpdateService", update)
+            await call_until_definite(caller, "UpdateService", update)
         case "run":
             run = RunJobRequest(request_id=request_id, ref=spec.name)
-            await insist(caller, "RunJob", run, RunJobResponse)
+            await call_until_definite(caller, "RunJob", run, RunJobResponse)
         case "back":
             rollback = RollbackServiceRequest(request_id=request_id, ref=spec.name)
-            await insist(caller, "RollbackService", rollback)
+            await call_until_definite(caller, "RollbackService", rollback)
         case "node":
             node = rng.choice(("w1", "w2"))
             change = _availability(request_id, node, drain=rng.random() < 0.5)
             with suppress(NotFound):  # The node may not have registered yet.
-                await insist(caller, "UpdateNode", change, Node)
+                await call_until_definite(caller, "UpdateNode", change, Node)
 
 
 def _availability(request_id: str, node: str, *, drain: bool) -> UpdateNodeRequest:

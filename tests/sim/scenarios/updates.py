@@ -26,9 +26,9 @@ from skep.domain.spec.service import (
 from tests.sim.checkers.updates import is_serving
 from tests.sim.cluster.cluster import WORKERS, SimCluster, errors_are_problems
 from tests.sim.cluster.engine import TaskBehavior
-from tests.sim.cluster.operator_services import Bad, released
+from tests.sim.cluster.operator_services import Bad, with_release
 from tests.sim.environment.world import Violation, World
-from tests.sim.scenarios.returning_nodes import are_well
+from tests.sim.scenarios.returning_nodes import all_converged
 
 READY_WITHIN_S = 20.0
 UPDATED_WITHIN_S = 30.0
@@ -64,22 +64,22 @@ async def full_house(world: World) -> None:
             spec = replace(spec, update=replace(spec.update, order=UpdateOrder.STOP_FIRST))
     with errors_are_problems(world):
         cluster = SimCluster(world, is_calm=True)
-        client = await started(cluster)
+        client = await start_cluster(cluster)
         await client.services.create(spec)
-        await _copies(cluster, WORKERS, READY_WITHIN_S)
+        await _wait_for_replicas(cluster, WORKERS, READY_WITHIN_S)
         worker, trouble = rng.choice(cluster.workers), rng.choice(("drain", "pause", "loss"))
         if trouble == "loss":
             worker.agent.pause()
-            await _copies(cluster, WORKERS - 1, LOST_AFTER_S, is_exact=True)
+            await _wait_for_replicas(cluster, WORKERS - 1, LOST_AFTER_S, is_exact=True)
         else:
             await client.nodes.update(worker.name, availability=Availability(trouble))
-        await client.services.update("web", released(spec, "second"))
-        await _released(cluster, WORKERS - 1)
+        await client.services.update("web", with_release(spec, "second"))
+        await _wait_for_release(cluster, WORKERS - 1)
         if trouble == "loss":
             worker.agent.resume()
         else:
             await client.nodes.update(worker.name, availability=Availability.ACTIVE)
-        await _released(cluster, WORKERS)
+        await _wait_for_release(cluster, WORKERS)
 
 
 async def one_is_full(world: World) -> None:
@@ -103,17 +103,17 @@ async def one_is_full(world: World) -> None:
     )
     with errors_are_problems(world):
         cluster = SimCluster(world, is_calm=True)
-        client = await started(cluster)
+        client = await start_cluster(cluster)
         placement = Placement(constraints=(f"node.hostname == {rng.choice(cluster.workers).name}",))
         filler = TaskSpec(run=run, reservations=rest, placement=placement)
         await client.services.create(ServiceSpec(name="db", task=filler))
         await client.services.create(spec)
-        await _copies(cluster, WORKERS, READY_WITHIN_S)
+        await _wait_for_replicas(cluster, WORKERS, READY_WITHIN_S)
         release = replace(spec, task=replace(spec.task, reservations=large))
         await client.services.update("web", release)
-        await _released(cluster, WORKERS - 1)
+        await _wait_for_release(cluster, WORKERS - 1)
         await client.services.remove("db")
-        await _released(cluster, WORKERS)
+        await _wait_for_release(cluster, WORKERS)
 
 
 async def one_refuses(world: World) -> None:
@@ -131,15 +131,15 @@ async def one_refuses(world: World) -> None:
     )
     with errors_are_problems(world):
         cluster = SimCluster(world, is_calm=True)
-        client = await started(cluster)
+        client = await start_cluster(cluster)
         await client.services.create(spec)
-        await _copies(cluster, WORKERS, READY_WITHIN_S)
+        await _wait_for_replicas(cluster, WORKERS, READY_WITHIN_S)
         host = rng.choice(cluster.workers).host
         host.behavior = TaskBehavior(prepare_error=1.0, is_final=1.0)
-        await client.services.update("web", released(spec, "second"))
-        await _released(cluster, WORKERS - 1)
+        await client.services.update("web", with_release(spec, "second"))
+        await _wait_for_release(cluster, WORKERS - 1)
         host.behavior = TaskBehavior()
-        await _released(cluster, WORKERS)
+        await _wait_for_release(cluster, WORKERS)
 
 
 async def misspelt(world: World) -> None:
@@ -163,11 +163,11 @@ async def misspelt(world: World) -> None:
         spec = replace(spec, ports=(Port(target=80, published=8080, mode=PortMode.HOST),))
     with errors_are_problems(world):
         cluster = SimCluster(world, is_calm=True)
-        client = await started(cluster)
+        client = await start_cluster(cluster)
         await client.services.create(spec)
-        await all_run(cluster)
+        await wait_for_services(cluster)
         before = dict(cluster.starts)
-        await client.services.update("web", released(spec, "second", Bad.IMAGE))
+        await client.services.update("web", with_release(spec, "second", Bad.IMAGE))
 
         def is_abandoned() -> bool:
             service = _service(cluster)
@@ -180,8 +180,8 @@ async def misspelt(world: World) -> None:
         await world.eventually("the update is abandoned", is_abandoned, within_s=UPDATED_WITHIN_S)
         assert len(_serving(cluster, is_right=False)) == WORKERS
         assert cluster.starts == before
-        await client.services.update("web", released(spec, "third"))
-        await _released(cluster, WORKERS)
+        await client.services.update("web", with_release(spec, "third"))
+        await _wait_for_release(cluster, WORKERS)
 
 
 async def rare_tests(world: World) -> None:
@@ -200,11 +200,11 @@ async def rare_tests(world: World) -> None:
     )
     with errors_are_problems(world):
         cluster = SimCluster(world, is_calm=True)
-        client = await started(cluster)
+        client = await start_cluster(cluster)
         await client.services.create(spec)
-        await _copies(cluster, 3, READY_WITHIN_S)
-        await client.services.update("web", released(spec, "second"))
-        await _released(cluster, 3)
+        await _wait_for_replicas(cluster, 3, READY_WITHIN_S)
+        await client.services.update("web", with_release(spec, "second"))
+        await _wait_for_release(cluster, 3)
 
 
 async def hanging(world: World) -> None:
@@ -220,12 +220,12 @@ async def hanging(world: World) -> None:
     )
     with errors_are_problems(world):
         cluster = SimCluster(world, is_calm=True)
-        client = await started(cluster)
+        client = await start_cluster(cluster)
         await client.services.create(spec)
-        await all_run(cluster)
+        await wait_for_services(cluster)
         for worker in cluster.workers:
             worker.host.behavior = TaskBehavior(hang=1.0)
-        await client.services.update("web", released(spec, "second"))
+        await client.services.update("web", with_release(spec, "second"))
 
         def is_abandoned() -> bool:
             service = _service(cluster)
@@ -253,10 +253,10 @@ async def open_order(world: World) -> None:
     spec = ServiceSpec(name="web", replicas=count, task=TaskSpec(run=run, reservations=cpu))
     with errors_are_problems(world):
         cluster = SimCluster(world, is_calm=True)
-        client = await started(cluster)
+        client = await start_cluster(cluster)
         await client.services.create(spec)
-        await _copies(cluster, count, READY_WITHIN_S)
-        await client.services.update("web", released(spec, "second", bad))
+        await _wait_for_replicas(cluster, count, READY_WITHIN_S)
+        await client.services.update("web", with_release(spec, "second", bad))
 
         def is_over() -> bool:
             if not is_full and not _serving(cluster, is_right=False):
@@ -268,7 +268,7 @@ async def open_order(world: World) -> None:
 
         what = "the update or rollback finishes"
         await world.eventually(what, is_over, within_s=UPDATED_WITHIN_S)
-        await _copies(cluster, count, READY_WITHIN_S)
+        await _wait_for_replicas(cluster, count, READY_WITHIN_S)
 
 
 async def restart_loop(world: World) -> None:
@@ -286,8 +286,8 @@ async def restart_loop(world: World) -> None:
                 placement=Placement(constraints=(f"node.hostname == {cluster.workers[0].name}",)),
             ),
         )
-        client = await started(cluster)
-        await client.services.create(released(spec, "first", Bad.LATE))
+        client = await start_cluster(cluster)
+        await client.services.create(with_release(spec, "first", Bad.LATE))
 
         def has_restarted() -> bool:
             return min(cluster.starts.values(), default=0) > LOOP_BEGINS_AT
@@ -301,13 +301,13 @@ async def restart_loop(world: World) -> None:
             if view.is_converged:
                 raise Violation("converged between two failures")
             await asyncio.sleep(0.5)
-        await client.services.update("web", released(spec, "second"))
+        await client.services.update("web", with_release(spec, "second"))
         await cluster.world.eventually(
-            "the service converges", lambda: are_well(cluster), within_s=UPDATED_WITHIN_S
+            "the service converges", lambda: all_converged(cluster), within_s=UPDATED_WITHIN_S
         )
 
 
-async def started(cluster: SimCluster) -> Cluster:
+async def start_cluster(cluster: SimCluster) -> Cluster:
     """Boot the cluster, wait for all workers to register, and return a client."""
     cluster.boot()
 
@@ -323,14 +323,14 @@ async def started(cluster: SimCluster) -> Cluster:
     return connect(cluster.control_addresses, env=env, deadline_s=READY_WITHIN_S)
 
 
-async def all_run(cluster: SimCluster) -> None:
+async def wait_for_services(cluster: SimCluster) -> None:
     """Wait until all services have converged."""
     await cluster.world.eventually(
-        "all services converge", lambda: are_well(cluster), within_s=READY_WITHIN_S
+        "all services converge", lambda: all_converged(cluster), within_s=READY_WITHIN_S
     )
 
 
-async def start_again(cluster: SimCluster, client: Cluster, service: str) -> None:
+async def replace_only_task(cluster: SimCluster, client: Cluster, service: str) -> None:
     """Remove a service's only task, and wait for its replacement."""
     before = cluster.starts[f"{service}.1"]
     (task,) = await client.tasks.list(service=service)
@@ -340,10 +340,10 @@ async def start_again(cluster: SimCluster, client: Cluster, service: str) -> Non
         lambda: cluster.starts[f"{service}.1"] > before,
         within_s=READY_WITHIN_S,
     )
-    await all_run(cluster)
+    await wait_for_services(cluster)
 
 
-async def _copies(
+async def _wait_for_replicas(
     cluster: SimCluster, count: int, within_s: float, *, is_exact: bool = False
 ) -> None:
     def has_replicas() -> bool:
@@ -353,7 +353,7 @@ async def _copies(
     await cluster.world.eventually(f"{count} replicas", has_replicas, within_s=within_s)
 
 
-async def _released(cluster: SimCluster, count: int) -> None:
+async def _wait_for_release(cluster: SimCluster, count: int) -> None:
     """Wait until the update has completed and this many replicas run the new release."""
 
     def is_released() -> bool:

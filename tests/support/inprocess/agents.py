@@ -318,16 +318,16 @@ class Agent:
             await stream.receive()
 
     def _read_log(
-        self, wanted: session.TaskLogRequest, request: session.LogStreamRequest
+        self, task_request: session.TaskLogRequest, request: session.LogStreamRequest
     ) -> session.LogPage:
-        texts = self._agents.output.get(wanted.task_id, ())
+        texts = self._agents.output.get(task_request.task_id, ())
         first = 0 if request.tail is None else max(len(texts) - request.tail, 0)
         lines = (
             LogLine(time_ns=self._env.wall(), stream=LogStream.STDOUT, text=text.encode())
-            for text in texts[int(wanted.position or first) :]
+            for text in texts[int(task_request.position or first) :]
         )
         return session.LogPage(
-            task_id=wanted.task_id, position=str(len(texts)), is_last=True, lines=tuple(lines)
+            task_id=task_request.task_id, position=str(len(texts)), is_last=True, lines=tuple(lines)
         )
 
     async def _follow_endpoints(self, stream: Stream, address: str) -> None:

@@ -26,12 +26,12 @@ class Shell:
     def __init__(
         self,
         cluster: InProcessCluster,
-        folder: Path,
+        directory: Path,
         monkeypatch: pytest.MonkeyPatch,
         capsys: pytest.CaptureFixture[str],
     ) -> None:
         self.cluster = cluster
-        self.folder = folder
+        self.directory = directory
         self.capsys = capsys
         self.out = self.err = ""
         real_connect = client.connect
@@ -43,10 +43,10 @@ class Shell:
 
         monkeypatch.setattr(client, "connect", connect)
         monkeypatch.setenv("SKEP_ADDRESS", ",".join(ADDRESSES))
-        monkeypatch.setenv("SKEP_CONFIG", str(folder / "config.json"))
+        monkeypatch.setenv("SKEP_CONFIG", str(directory / "config.json"))
         monkeypatch.delenv("SKEP_CONTEXT", raising=False)
-        monkeypatch.setenv("XDG_CACHE_HOME", str(folder / "cache"))
-        monkeypatch.setenv("SKEP_HOME", str(folder / "home"))
+        monkeypatch.setenv("XDG_CACHE_HOME", str(directory / "cache"))
+        monkeypatch.setenv("SKEP_HOME", str(directory / "home"))
 
     def skep(self, line: str, *more: str) -> int:
         """Run a command, let the cluster settle, and return the exit code."""
@@ -68,8 +68,8 @@ class Shell:
 
     def file(self, text: str, name: str = "shop.yml") -> str:
         """Write a file in the shell's directory, and return its path."""
-        (self.folder / name).write_text(text)
-        return str(self.folder / name)
+        (self.directory / name).write_text(text)
+        return str(self.directory / name)
 
 
 def columns(line: str) -> list[str]:

@@ -40,7 +40,7 @@ DEFAULT = ("serve",)
 PID = 100
 
 
-def words_of(run: RunSpec) -> tuple[str, ...]:
+def command_of(run: RunSpec) -> tuple[str, ...]:
     """Return a task's command line."""
     return (*run.command, *run.args) or DEFAULT
 
@@ -92,13 +92,13 @@ class Engines:
             changed = self._assign()
             changed |= self._report()
 
-    def set_lost_nodes(self, node: str) -> None:
+    def kill_node(self, node: str) -> None:
         """Kill a node with its tasks, and mark it as down."""
         for task_id, running in tuple(self.tasks.items()):
             if running.machine.assignment.task.node_id == node:
                 running.program = None
                 del self.tasks[task_id]
-        self.stage.set_lost_nodes(node)
+        self.stage.kill_node(node)
 
     def execute(self, service: str, words: tuple[str, ...]) -> None:
         """Run a command in each task of a service."""
@@ -107,7 +107,7 @@ class Engines:
                 running.program is not None
                 and running.machine.assignment.task.service_name == service
             ):
-                self._ended(programs.run(words, running.files))
+                self._exit_code(programs.run(words, running.files))
 
     # Agent
 
@@ -187,24 +187,24 @@ class Engines:
             case call if call in KEYS:
                 self._run_hooks(running, call, hooks_at(call, effect.assignment))
             case Call.START:
-                self._say(running, "starts")
-                running.program = programs.run(words_of(run), running.files)
+                self._record(running, "starts")
+                running.program = programs.run(command_of(run), running.files)
                 self._done(running, Call.START, Started(pid=PID, started_at_ns=at.wall_ns))
-                self._go_on(running, running.program)
+                self._resume(running, running.program)
             case Call.WAIT:
                 pass
             case Call.PROBE:
                 assert effect.health is not None, effect
-                is_unhealthy = self._ended(programs.run(effect.health.test[1:], running.files))
+                is_unhealthy = self._exit_code(programs.run(effect.health.test[1:], running.files))
                 was_starting = running.machine.status.state.value == "starting"
                 self._done(running, Call.PROBE, "exit code 1" if is_unhealthy else None)
                 if was_starting and not is_unhealthy:
-                    self._say(running, "is healthy")
+                    self._record(running, "is healthy")
             case Call.STOP if running.program is not None:
                 program, grace_s = running.program, run.stop_grace_ns / SECOND_NS
                 running.is_stopping = True
-                delay_s = programs.stop_s(words_of(run), grace_s)
-                self._say(running, "gets its stop signal")
+                delay_s = programs.stop_s(command_of(run), grace_s)
+                self._record(running, "gets its stop signal")
                 kill = partial(self._end, running, program, 143)
                 self.stage.clock.call_at(self.stage.clock.now() + delay_s, kill)
             case call:
@@ -237,7 +237,7 @@ class Engines:
 
         resume()
 
-    def _ended(self, program: Program) -> int:
+    def _exit_code(self, program: Program) -> int:
         """Return the exit code of a program that exits without sleeping."""
         try:
             next(program)
@@ -245,7 +245,7 @@ class Engines:
             return int(stop.value)
         raise AssertionError("the program did not exit immediately")
 
-    def _go_on(self, running: _Running, program: Program) -> None:
+    def _resume(self, running: _Running, program: Program) -> None:
         """Run a program until it sleeps or exits."""
         if running.program is not program:
             return
@@ -255,18 +255,18 @@ class Engines:
             self._end(running, program, stop.value)
             return
         if pause_s < math.inf:
-            resume = partial(self._go_on, running, program)
+            resume = partial(self._resume, running, program)
             self.stage.clock.call_at(self.stage.clock.now() + pause_s, resume)
 
     def _end(self, running: _Running, program: Program, exit_code: int) -> None:
         if running.program is not program:
             return
         running.program = None
-        self._say(running, f"ends {exit_code}")
+        self._record(running, f"ends {exit_code}")
         end = Exit(exit_code=exit_code, finished_at_ns=self._at().wall_ns)
         self._done(running, Call.WAIT, end)
         if running.is_stopping:
             self._done(running, Call.STOP, None)
 
-    def _say(self, running: _Running, what: str) -> None:
-        self.events.append(f"{running.machine.assignment.task.name} {what}")
+    def _record(self, running: _Running, event: str) -> None:
+        self.events.append(f"{running.machine.assignment.task.name} {event}")

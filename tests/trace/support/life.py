@@ -47,15 +47,15 @@ REPORTS = tuple(
 )
 
 
-class Life:
+class RandomCluster:
     """A cluster driven by random actions.
 
     `limit` is the number of changes that one pass may write. The services in `global_services` are
     global, regardless of their specs.
     """
 
-    def __init__(self, limit: int, everywhere: Collection[str] = ()) -> None:
-        self._everywhere = everywhere
+    def __init__(self, limit: int, global_services: Collection[str] = ()) -> None:
+        self._global_services = global_services
         self._patches = ExitStack()
         for name in ("orchestrator", "allocator", "scheduler"):
             target = f"skep.manager.{name}.actor.CHANGES_LIMIT"
@@ -77,20 +77,20 @@ class Life:
 
     # User actions
 
-    def deploy(self, of: ServiceSpec) -> None:
-        if of.name in self._everywhere:
-            of = replace(of, mode=ServiceMode.GLOBAL, replicas=1)
-        if any(port.mode is PortMode.INGRESS for port in of.ports):
+    def deploy(self, spec: ServiceSpec) -> None:
+        if spec.name in self._global_services:
+            spec = replace(spec, mode=ServiceMode.GLOBAL, replicas=1)
+        if any(port.mode is PortMode.INGRESS for port in spec.ports):
             # Ingress ports are rejected without a virtual IP.
-            of = replace(of, endpoint_mode=EndpointMode.VIP)
+            spec = replace(spec, endpoint_mode=EndpointMode.VIP)
         try:
-            (self.stage.create if self._find(of.name) is None else self.stage.update)(of)
+            (self.stage.create if self._find(spec.name) is None else self.stage.update)(spec)
         except CallError:
             return  # Port in use, network not found, or service being removed.
 
     def scale(self, name: str, replicas: int) -> None:
         service = self._find(name)
-        if service is not None and not service.is_removing and name not in self._everywhere:
+        if service is not None and not service.is_removing and name not in self._global_services:
             self.stage.update(replace(service.spec, replicas=replicas))
 
     def roll_back(self, name: str, revision: int | None) -> None:
@@ -152,9 +152,9 @@ class Life:
     def register(self, node: str) -> None:
         self.stage.register(node, memory_bytes=4 * GIB)
 
-    def set_lost_nodes(self, node: str, is_dead: bool) -> None:
+    def lose_node(self, node: str, is_dead: bool) -> None:
         if NodeId(node) in self.stage.workers:
-            (self.stage.set_lost_nodes if is_dead else self.stage.mark_down)(node)
+            (self.stage.kill_node if is_dead else self.stage.mark_down)(node)
 
     def mark_ended(self, node: str) -> None:
         """Treat a lost node as silent for long enough to have stopped its exclusive tasks."""
@@ -181,9 +181,9 @@ class Life:
                 candidates[pick % len(candidates)], state, "so it is", is_lost=is_lost
             )
 
-    def resend(self, node: str, place: int) -> None:
+    def resend(self, node: str, index: int) -> None:
         if NodeId(node) in self.stage.workers:
-            self.stage.resend(node, place)
+            self.stage.resend(node, index)
 
     # Manager actions
 
@@ -249,9 +249,9 @@ class Life:
             assert network.vni is not None, network
         for node in stage.store.tables.all(Node):
             assert node.ingress_address, node
-        self._empty()
+        self._remove_all()
 
-    def _empty(self) -> None:
+    def _remove_all(self) -> None:
         """Remove all services and networks, and check that only the ingress network remains."""
         stage = self.stage
         for service in tuple(stage.store.tables.all(Service)):
@@ -273,7 +273,7 @@ class Life:
         latest = list({task.slot: task for task in tasks}.values())
         desired = {task.slot: task for task in tasks if task.is_wanted}
         latest = [desired.get(task.slot, task) for task in latest]
-        if service.name in self._everywhere:
+        if service.name in self._global_services:
             assert {task.pinned_node_id for task in latest} == set(NODES), latest
         else:
             assert len(latest) == service.spec.replicas, latest

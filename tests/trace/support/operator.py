@@ -34,7 +34,7 @@ from skep.manager.store.core.transaction import Transaction
 from skep.stackfile import StackFileError
 from tests.order.plays import NAME, read_files
 from tests.trace.support.engines import Engines
-from tests.trace.support.stage import Stage, at_once
+from tests.trace.support.stage import Stage, run_sync
 
 T = TypeVar("T")
 
@@ -71,17 +71,17 @@ class _Caller:
         self._engines = engines
         self._store = engines.stage.store
 
-    async def call(self, method: str, request: Any, answer: type[T], **how: Any) -> T:
+    async def call(self, method: str, request: Any, response_type: type[T], **options: Any) -> T:
         name = "_" + "".join(f"_{char.lower()}" if char.isupper() else char for char in method)[1:]
         try:
             response = cast("Callable[[Any], T]", getattr(self, name))(request)
         except CallError as error:
             raise from_call(error) from None
-        assert isinstance(response, answer), method
+        assert isinstance(response, response_type), method
         self._engines.settle()
         return response
 
-    async def open(self, method: str, request: Any, **how: Any) -> Any:
+    async def open(self, method: str, request: Any, **options: Any) -> Any:
         raise Unavailable("task logs are not simulated")
 
     def _deploy_stack(self, request: control.DeployStackRequest) -> control.DeployStackResponse:
@@ -137,7 +137,7 @@ class Operator:
             self.stage.register(name)
         self.engines = Engines(self.stage)
         self.files = dict(files)
-        self.said = ""
+        self.output = ""
 
     # Commands
 
@@ -145,8 +145,8 @@ class Operator:
         self,
         *names: str,
         interrupted_after_s: float | None = None,
-        is_pruning: bool = False,
-        is_kept: bool = False,
+        prune: bool = False,
+        keep: bool = False,
         **environ: str,
     ) -> int:
         """Run `skep deploy` and return its exit code."""
@@ -154,12 +154,10 @@ class Operator:
         try:
             parsed = read_files(self.files, names, environ, warnings.append)
         except StackFileError as error:
-            self.said = "\n".join((*warnings, str(error), *error.additional_errors))
+            self.output = "\n".join((*warnings, str(error), *error.additional_errors))
             return Exit.USAGE
-        self.said = "".join(f"{line}\n" for line in warnings)
-        options = StackDeployOptions(
-            prune=is_pruning, keep=is_kept, detach=False, timeout=None, quiet=True
-        )
+        self.output = "".join(f"{line}\n" for line in warnings)
+        options = StackDeployOptions(prune=prune, keep=keep, detach=False, timeout=None, quiet=True)
         return self._run(
             lambda cluster: deploy_and_wait(cluster, parsed, options), interrupted_after_s
         )
@@ -176,14 +174,14 @@ class Operator:
         output = StringIO()
         try:
             with redirect_stderr(output):
-                at_once(command(Cluster(cast("Caller", caller))))
+                run_sync(command(Cluster(cast("Caller", caller))))
         except Failure as failure:
             output.write("\n".join((str(failure), *failure.detail_lines())))
             return failure.code
         except Interrupted:
             return Exit.INTERRUPTED
         finally:
-            self.said += output.getvalue()
+            self.output += output.getvalue()
         return Exit.OK
 
     def remove(self) -> None:

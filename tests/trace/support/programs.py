@@ -22,7 +22,7 @@ class Files:
         self._shared = shared
         self._own: set[str] = set()
 
-    def of(self, path: str) -> set[str]:
+    def containing(self, path: str) -> set[str]:
         """Return the set of files, shared or private, that a path belongs to."""
         matches = (
             files
@@ -42,15 +42,15 @@ def run(words: Sequence[str], files: Files) -> Program:
         case ["sleep", seconds]:
             yield float(seconds)
         case ["mkdir", path]:
-            if path in files.of(path):
+            if path in files.containing(path):
                 return 1
-            files.of(path).add(path)
+            files.containing(path).add(path)
         case ["touch", path]:
-            files.of(path).add(path)
+            files.containing(path).add(path)
         case ["rm", *_, path]:
-            files.of(path).discard(path)
+            files.containing(path).discard(path)
         case ["test", "-e", path]:
-            return int(path not in files.of(path))
+            return int(path not in files.containing(path))
         case ["true"] | ["echo", *_]:
             pass
         case _:

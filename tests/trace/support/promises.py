@@ -18,7 +18,7 @@ from skep.domain.rows.states import (
 from skep.domain.spec.service import PortMode
 from skep.manager.orchestrator.core.snapshot import STOP_MARGIN_NS
 from skep.manager.store.core.command import Change
-from tests.support.networks import faults, task_spec
+from tests.support.networks import task_spec, violations
 from tests.support.reservations import reserved
 from tests.trace.support.instant import InstantStore
 
@@ -64,7 +64,7 @@ def check(store: InstantStore, lost: Collection[TaskId]) -> None:
             assert may_serve, f"slot {slot} keeps an old task that never served: {tasks}"
     _check_ports(store)
     _check_reservations(store)
-    assert not (problems := faults(tables)), problems
+    assert not (problems := violations(tables)), problems
 
 
 def check_starts(store: InstantStore, changes: Sequence[Change]) -> None:
@@ -83,7 +83,7 @@ def check_starts(store: InstantStore, changes: Sequence[Change]) -> None:
             or new.desired_state is not DesiredState.RUNNING
         ):
             continue
-        _check_alone(store, new)
+        _check_exclusive(store, new)
         for other in tables.tasks_of_service(new.service_id):
             since_ns = max(new.created_at_ns, other.updated_at_ns)
             if store.database.wall_ns - since_ns >= STOP_MARGIN_NS:
@@ -95,7 +95,7 @@ def check_starts(store: InstantStore, changes: Sequence[Change]) -> None:
             assert not is_blocking, f"{new.name} was started before {other} stopped"
 
 
-def _check_alone(store: InstantStore, new: Task) -> None:
+def _check_exclusive(store: InstantStore, new: Task) -> None:
     """Check that no task starts while an exclusive task of its slot or another run may be
     running.
     """

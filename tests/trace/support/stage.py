@@ -67,7 +67,7 @@ T = TypeVar("T")
 
 # Given the state that a healthy worker would move a task to, returns the state to report instead.
 # None leaves the task unchanged.
-Behaviour = Callable[[Task, TaskState | None], TaskState | None]
+Behavior = Callable[[Task, TaskState | None], TaskState | None]
 
 # Far more than any test needs. Only reconcilers that never settle reach it.
 PASSES_LIMIT = 3_000
@@ -90,7 +90,7 @@ ACTORS: dict[str, tuple[Callable[..., Reconciler], Writer]] = {
 }
 
 
-def at_once(work: Coroutine[Any, Any, T]) -> T:
+def run_sync(work: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine that never suspends, and return its result."""
     try:
         work.send(None)
@@ -143,7 +143,7 @@ class Stage:
         self.passes = 0
         # The `start_bound_ns` that workers report for the health checks of starting tasks.
         self.start_bound_ns = 0
-        self._boxes: dict[str, Mailbox[Any]] = {}
+        self._mailboxes: dict[str, Mailbox[Any]] = {}
         self._lines: list[str] = []
         self._names: dict[TaskId, str] = {}
         self._attempts: dict[str, int] = {}
@@ -157,30 +157,30 @@ class Stage:
     def lead(self) -> None:
         """Start the reconcilers of a new leader, which has no state other than the store."""
         for actor in self.actors.values():
-            at_once(actor.stopped())
+            run_sync(actor.stopped())
         self.actors = {}
         self.term += 1
-        self._boxes = {name: key_queue(name) for name in ACTORS}
+        self._mailboxes = {name: key_queue(name) for name in ACTORS}
         for name in ACTORS:
             self.restart(name)
 
     def restart(self, name: str) -> None:
         """Replace a reconciler as if it had crashed. The new one keeps the mailbox."""
         if name in self.actors:
-            at_once(self.actors[name].stopped())
+            run_sync(self.actors[name].stopped())
         kind = ACTORS[name][0]
         store = cast("Store", self.store)
-        self.actors[name] = kind(self.env, self._boxes[name], store, self.term)
-        at_once(self.actors[name].started())
+        self.actors[name] = kind(self.env, self._mailboxes[name], store, self.term)
+        run_sync(self.actors[name].started())
 
     def step(self, name: str) -> bool:
         """Run one pass of a reconciler. Return False if no key is queued."""
-        if not len(self._boxes[name]):
+        if not len(self._mailboxes[name]):
             return False
         self.passes += 1
         self._writer = ACTORS[name][1]
         try:
-            at_once(self.actors[name].reconcile(at_once(self._boxes[name].take())))
+            run_sync(self.actors[name].reconcile(run_sync(self._mailboxes[name].take())))
         finally:
             self._writer = Writer.DISPATCHER
         return True
@@ -207,18 +207,18 @@ class Stage:
 
     # User actions
 
-    def create(self, of: ServiceSpec, stack: str = "") -> Service:
-        request = CreateServiceRequest(request_id="r", spec=of, stack=stack)
+    def create(self, service_spec: ServiceSpec, stack: str = "") -> Service:
+        request = CreateServiceRequest(request_id="r", spec=service_spec, stack=stack)
         new_id = self.env.ids.new_id
         return self.store.commit(lambda tx: services.create_service(tx, request, new_id))
 
-    def update(self, of: ServiceSpec) -> Service:
-        request = UpdateServiceRequest(request_id="r", ref=of.name, spec=of)
+    def update(self, service_spec: ServiceSpec) -> Service:
+        request = UpdateServiceRequest(request_id="r", ref=service_spec.name, spec=service_spec)
         new_id = self.env.ids.new_id
         return self.store.commit(lambda tx: services.update_service(tx, request, new_id))
 
-    def deploy(self, of: StackSpec, **how: Any) -> Stack:
-        request = DeployStackRequest(request_id="r", spec=of, **how)
+    def deploy(self, stack_spec: StackSpec, **options: Any) -> Stack:
+        request = DeployStackRequest(request_id="r", spec=stack_spec, **options)
         new_id = self.env.ids.new_id
 
         def write(tx: Transaction) -> Stack:
@@ -227,8 +227,8 @@ class Stage:
 
         return self.store.commit(write)
 
-    def plan(self, of: StackSpec, **how: Any) -> PlanStackResponse:
-        deploy = DeployStackRequest(request_id="r", spec=of, **how)
+    def plan(self, stack_spec: StackSpec, **options: Any) -> PlanStackResponse:
+        deploy = DeployStackRequest(request_id="r", spec=stack_spec, **options)
         tx = Transaction(self.store.tables, self.clock.wall())
         return plan_stack(tx, PlanStackRequest(deploy=deploy), self.env.ids.new_id)
 
@@ -256,8 +256,8 @@ class Stage:
         new_id = self.env.ids.new_id
         self.store.commit(lambda tx: services.remove_service(tx, request, new_id))
 
-    def create_network(self, of: NetworkSpec) -> Network:
-        request = CreateNetworkRequest(request_id="r", spec=of)
+    def create_network(self, network_spec: NetworkSpec) -> Network:
+        request = CreateNetworkRequest(request_id="r", spec=network_spec)
         new_id = self.env.ids.new_id
         return self.store.commit(lambda tx: networks.create_network(tx, request, new_id))
 
@@ -281,7 +281,7 @@ class Stage:
         request = UpdateNodeRequest(
             request_id="r", ref=node, availability=availability, job_deadline_ns=deadline_ns
         )
-        self._say(f"{node} is set to {availability.value}")
+        self._record(f"{node} is set to {availability.value}")
         self.store.commit(lambda tx: nodes.update_node(tx, request))
 
     def label(self, node: str, **labels: str) -> None:
@@ -289,12 +289,12 @@ class Stage:
         request = UpdateNodeRequest(
             request_id="r", ref=node, labels_set=pairs(labels), labels_removed=removed
         )
-        self._say(f"{node} is labelled {labels}")
+        self._record(f"{node} is labelled {labels}")
         self.store.commit(lambda tx: nodes.update_node(tx, request))
 
     def remove_node(self, node: str) -> None:
         request = RemoveNodeRequest(request_id="r", ref=node)
-        self._say(f"{node} is removed")
+        self._record(f"{node} is removed")
         self.store.commit(lambda tx: nodes.remove_node(tx, request))
         del self.workers[NodeId(node)]
 
@@ -307,7 +307,7 @@ class Stage:
         labels: Pairs = (),
         cpu_nano: int = 8 * SECOND_NS,
         memory_bytes: int = 8 << 30,
-        notes: Pairs = ((SUBNETS_ATTRIBUTE, "8"),),
+        attributes: Pairs = ((SUBNETS_ATTRIBUTE, "8"),),
     ) -> None:
         """Register a worker, or register it again after it was down."""
         description = NodeDescription(
@@ -316,7 +316,7 @@ class Stage:
             cpu_nano=cpu_nano,
             memory_bytes=memory_bytes,
             engines=ENGINES,
-            attributes=notes,
+            attributes=attributes,
         )
         node_id = NodeId(name)
 
@@ -345,10 +345,10 @@ class Stage:
         """Mark a node as down after missed heartbeats. Its tasks keep running."""
         node = self.node(name)
         if node.state is not NodeState.DOWN:
-            self._say(f"{name} is down")
+            self._record(f"{name} is down")
             self.store.commit(lambda tx: tx.update(replace(node, state=NodeState.DOWN)))
 
-    def set_lost_nodes(self, name: str) -> None:
+    def kill_node(self, name: str) -> None:
         """Kill a node with its tasks, and mark it as down.
 
         When the node returns, its worker reports the tasks as failed.
@@ -374,7 +374,7 @@ class Stage:
 
     # Workers
 
-    def work(self, behave: Behaviour | None = None) -> bool:
+    def work(self, behave: Behavior | None = None) -> bool:
         """Move every task to its desired state, or to the state that `behave` returns.
 
         Return whether anything was reported.
@@ -383,9 +383,9 @@ class Stage:
         for task in tuple(self.store.tables.all(Task)):
             if task.node_id is not None and self.can_report(task.node_id):
                 desired = task.desired_state
-                if desired is DesiredState.RUNNING and self._is_held_up(task):
+                if desired is DesiredState.RUNNING and self._is_blocked(task):
                     desired = DesiredState.READY
-                state = _wanted_state(self.status(task).state, desired)
+                state = _next_state(self.status(task).state, desired)
                 if behave is not None:
                     state = behave(task, state)
                 if state is not None:
@@ -397,7 +397,7 @@ class Stage:
                     )
         return reported
 
-    def _is_held_up(self, task: Task) -> bool:
+    def _is_blocked(self, task: Task) -> bool:
         """Return whether a task must wait for another task of its slot on the same node."""
         return any(
             other.id != task.id
@@ -430,11 +430,11 @@ class Stage:
         if not is_lost:
             self.send(task.node_id, report)
 
-    def resend(self, node: str, place: int) -> None:
+    def resend(self, node: str, index: int) -> None:
         """Deliver an old report, either late or as a duplicate."""
         sent = self.workers[NodeId(node)].sent
         if sent:
-            self.send(NodeId(node), sent[place % len(sent)])
+            self.send(NodeId(node), sent[index % len(sent)])
 
     def send(self, node_id: NodeId, report: TaskReport) -> bool:
         session = SessionId(f"session-{node_id}")
@@ -477,54 +477,54 @@ class Stage:
         lines, self._lines = self._lines, []
         return "\n".join(lines)
 
-    def _say(self, text: str) -> None:
+    def _record(self, text: str) -> None:
         self._lines.append(f"{self.clock.at:.1f} {text}")
 
     def _committed(self, changes: list[Change]) -> None:
         for change in changes:
             row, old = change.row, change.old
             if isinstance(row, Task):
-                self._tell(change.action, row, cast("Task | None", old))
+                self._record_task(change.action, row, cast("Task | None", old))
             elif isinstance(row, Service) and change.action is WatchAction.REMOVE:
-                self._say(f"{row.name} is gone")
+                self._record(f"{row.name} is gone")
             elif isinstance(row, Service) and row.update is not None:
                 before = old.update if isinstance(old, Service) else None
                 if before is None or before.state is not row.update.state:
                     text = row.update.message
                     for task_id, name in self._names.items():
                         text = text.replace(f"{name[:-1]} ({task_id[:12]})", name)
-                    self._say(f"{row.name} {row.update.state.value}: {text}")
+                    self._record(f"{row.name} {row.update.state.value}: {text}")
             if isinstance(row, Service) and row.job is not None:
-                self._tell_runs(row.name, row.job, old.job if isinstance(old, Service) else None)
+                self._record_runs(row.name, row.job, old.job if isinstance(old, Service) else None)
         tasks = [change.row for change in changes if isinstance(change.row, Task)]
         self._lost |= {task.id for task in tasks if task.lost_at_ns is not None}
         check(self.store, self._lost)
         check_starts(self.store, changes)
 
-    def _tell_runs(self, name: str, job: JobStatus, before: JobStatus | None) -> None:
+    def _record_runs(self, name: str, job: JobStatus, before: JobStatus | None) -> None:
         previous = before or JobStatus()
         for run in job.runs:
             if run.number not in {old_run.number for old_run in previous.runs}:
-                self._say(f"{name} run {run.number} begins")
+                self._record(f"{name} run {run.number} begins")
             if not run.is_active and run not in previous.runs:
                 counts = f"{run.completed} of {run.wanted}"
                 reason = f" ({run.message})" if run.message else ""
-                self._say(f"{name} run {run.number} {run.state.value}, {counts}{reason}")
+                self._record(f"{name} run {run.number} {run.state.value}, {counts}{reason}")
         for gap in job.gaps:
             if gap not in previous.gaps:
-                self._say(f"{name} {gap.reason.value}: {gap.message}")
+                self._record(f"{name} {gap.reason.value}: {gap.message}")
 
-    def _tell(self, action: WatchAction, task: Task, old: Task | None) -> None:
+    def _record_task(self, action: WatchAction, task: Task, old: Task | None) -> None:
         if action is WatchAction.CREATE:
             count = self._attempts[task.name] = self._attempts.get(task.name, 0) + 1
             name = self._names[task.id] = (
                 f"{task.name}{'abcdefghijklmnopqrstuvwxyz'[count % 26 - 1]}"
             )
-            self._say(f"{name} created, to be {task.desired_state.value}")
+            self._record(f"{name} created, to be {task.desired_state.value}")
             return
         name = self._names[task.id]
         if action is WatchAction.REMOVE:
-            self._say(f"{name} forgotten")
+            self._record(f"{name} forgotten")
             return
         assert old is not None
         check_move(old, task, self._writer)
@@ -537,7 +537,7 @@ class Stage:
         if task.status.error and task.status.error != old.status.error:
             parts.append(f"({task.status.error})")
         if parts:
-            self._say(f"{name} {' '.join(parts)}")
+            self._record(f"{name} {' '.join(parts)}")
 
 
 _BAD_ENDS = (TaskState.FAILED, TaskState.REJECTED)
@@ -550,7 +550,7 @@ _WANTED = {
 }
 
 
-def _wanted_state(state: TaskState, desired: DesiredState) -> TaskState | None:
+def _next_state(state: TaskState, desired: DesiredState) -> TaskState | None:
     """Return the state that a healthy worker moves a task to, or None if there is nothing to do."""
     if state in TERMINAL:
         return None

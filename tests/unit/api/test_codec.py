@@ -17,7 +17,7 @@ from skep.domain.messages.session import AssignmentSet
 from skep.domain.rows.objects import Task
 from skep.domain.spec.service import Port, RunSpec, ServiceSpec, TaskSpec
 from skep.errors import Rejected
-from tests.support.domain import all_structs, any_of, least
+from tests.support.domain import all_structs, any_of, minimal_instance
 
 # Use fewer examples than elsewhere: most types are also generated as fields of other types.
 deep = settings(
@@ -38,7 +38,7 @@ def test_every_type_round_trips_through_storage_and_wire(
     assert codec.decode(kind, codec.encode(value)) == value
 
 
-def sent(**spec: Any) -> bytes:
+def encode_request(**spec: Any) -> bytes:
     """Encode a raw request with the given spec fields, as a third-party client could."""
     fields = {"name": "web", "task": {"run": {}}} | spec
     present = {name: value for name, value in fields.items() if value is not None}
@@ -46,36 +46,39 @@ def sent(**spec: Any) -> bytes:
 
 
 @pytest.mark.parametrize(
-    ("data", "says"),
+    ("data", "message"),
     [
         (b"\x81\xaarequest_id\xa1r", "spec: required field is missing"),
-        (sent(task=None), "spec.task: required field is missing"),
-        (sent(task={}), "spec.task.run: required field is missing"),
-        (sent(replicas="3"), "spec.replicas: Expected `int`, got `str`"),
+        (encode_request(task=None), "spec.task: required field is missing"),
+        (encode_request(task={}), "spec.task.run: required field is missing"),
+        (encode_request(replicas="3"), "spec.replicas: Expected `int`, got `str`"),
         (
-            sent(ports=[{"target": 1}, {"target": 2, "protocol": "x"}]),
+            encode_request(ports=[{"target": 1}, {"target": 2, "protocol": "x"}]),
             "spec.ports[1].protocol: Invalid enum value 'x'",
         ),
-        (sent(labels=[["a", "b", "c"]]), "spec.labels[0]: Expected `array` of length 2, got 3"),
         (
-            sent(replicas=1 << 63),
+            encode_request(labels=[["a", "b", "c"]]),
+            "spec.labels[0]: Expected `array` of length 2, got 3",
+        ),
+        (
+            encode_request(replicas=1 << 63),
             f"spec.replicas: {1 << 63} does not fit in a signed 64-bit integer",
         ),
         (
-            sent(ports=[{"target": 1}, {"target": (1 << 64) - 1}]),
+            encode_request(ports=[{"target": 1}, {"target": (1 << 64) - 1}]),
             f"spec.ports[1].target: {(1 << 64) - 1} does not fit in a signed 64-bit integer",
         ),
         (
-            sent(task={"run": {"user": "???"}}).replace(b"???", b"\xed\xa0\x80"),
+            encode_request(task={"run": {"user": "???"}}).replace(b"???", b"\xed\xa0\x80"),
             "spec.task.run.user: Invalid UTF-8 encoded string",
         ),
     ],
 )
-def test_invalid_message_is_rejected_with_field_path(data: bytes, says: str) -> None:
+def test_invalid_message_is_rejected_with_field_path(data: bytes, message: str) -> None:
     with pytest.raises(Rejected) as caught:
         codec.decode(CreateServiceRequest, data)
-    assert str(caught.value) == says
-    assert caught.value.field == says.partition(":")[0]
+    assert str(caught.value) == message
+    assert caught.value.field == message.partition(":")[0]
 
 
 @pytest.mark.parametrize(
@@ -95,7 +98,7 @@ def test_malformed_data_is_rejected(data: bytes) -> None:
 
 
 def test_last_value_of_duplicate_key_wins() -> None:
-    data = sent(labels=[["b", "1"], ["a", "2"], ["b", "3"]])
+    data = encode_request(labels=[["b", "1"], ["a", "2"], ["b", "3"]])
     labels = codec.decode(CreateServiceRequest, data).spec.labels
     assert labels == (("a", "2"), ("b", "3"))
 
@@ -104,7 +107,7 @@ def test_last_value_of_duplicate_key_wins() -> None:
 def test_pairs_are_sorted_in_every_type(kind: type[Struct]) -> None:
     names = [field.name for field in msgspec.structs.fields(kind) if field.type == Pairs]
     unsorted = {name: (("b", "1"), ("a", "2"), ("b", "3")) for name in names}
-    value = base.replace(least(kind), **unsorted)
+    value = base.replace(minimal_instance(kind), **unsorted)
     assert {getattr(value, name) for name in names} <= {(("a", "2"), ("b", "3"))}
 
 

@@ -28,7 +28,7 @@ from skep.domain.rows.objects import (
 from skep.domain.rows.pool import StorageReport
 from skep.domain.spec.service import Port, RunSpec, ServiceSpec, TaskSpec
 from skep.errors import Rejected
-from tests.support.domain import all_structs, any_of, least
+from tests.support.domain import all_structs, any_of, minimal_instance
 
 # Rows that never leave the database, and types that are sent as text.
 UNSENT = {IdempotencyRecord, JoinToken, UnlockKey, Secret, Registry, StorageReport, TaskUser}
@@ -40,15 +40,17 @@ deep = settings(
 )
 
 
-def _as_sent(of: Any) -> Any:
+def _normalize(value: Any) -> Any:
     """Replace absent repeated fields with empty ones, because protobuf cannot distinguish them."""
-    if isinstance(of, Service) and of.ports is None:
-        of = base.replace(of, ports=())
-    if isinstance(of, tuple):
-        return tuple(_as_sent(item) for item in of)
-    if not isinstance(of, Struct):
-        return of
-    return base.replace(of, **{name: _as_sent(getattr(of, name)) for name in of.__struct_fields__})
+    if isinstance(value, Service) and value.ports is None:
+        value = base.replace(value, ports=())
+    if isinstance(value, tuple):
+        return tuple(_normalize(item) for item in value)
+    if not isinstance(value, Struct):
+        return value
+    return base.replace(
+        value, **{name: _normalize(getattr(value, name)) for name in value.__struct_fields__}
+    )
 
 
 @pytest.mark.parametrize("kind", SENT, ids=lambda kind: kind.__name__)
@@ -56,7 +58,7 @@ def _as_sent(of: Any) -> Any:
 @given(data=st.data())
 def test_every_type_round_trips_through_protobuf(kind: type[Struct], data: st.DataObject) -> None:
     value = data.draw(any_of(kind))
-    assert protobuf_convert.decode(kind, protobuf_convert.encode(value)) == _as_sent(value)
+    assert protobuf_convert.decode(kind, protobuf_convert.encode(value)) == _normalize(value)
 
 
 def test_every_api_type_has_a_message() -> None:
@@ -65,11 +67,11 @@ def test_every_api_type_has_a_message() -> None:
 
 @pytest.mark.parametrize("kind", SENT, ids=lambda kind: kind.__name__)
 def test_absent_fields_get_domain_defaults(kind: type[Struct]) -> None:
-    message = protobuf_convert.to_wire(least(kind))
+    message = protobuf_convert.to_wire(minimal_instance(kind))
     for field in msgspec.structs.fields(kind):
         if not field.required:
             message.ClearField(field.encode_name)
-    assert protobuf_convert.from_wire(kind, message) == _as_sent(least(kind))
+    assert protobuf_convert.from_wire(kind, message) == _normalize(minimal_instance(kind))
 
 
 SPEC = ServiceSpec(name="web", task=TaskSpec(run=RunSpec(command=("web",))))

@@ -52,12 +52,12 @@ def test_protoc_output_matches_server_descriptors(tmp_path: Path) -> None:
     )
     subprocess.run((*protoc, *protofiles.PROTO_DIR.iterdir()), check=True, timeout=60.0)
     server_descriptor = descriptors.pool().FindFileByName("skep/v1/skep.proto").serialized_pb
-    assert _described(FileDescriptorSet.FromString(output_path.read_bytes()).file) == _described(
-        [FileDescriptorProto.FromString(server_descriptor)]
-    )
+    assert _index_definitions(
+        FileDescriptorSet.FromString(output_path.read_bytes()).file
+    ) == _index_definitions([FileDescriptorProto.FromString(server_descriptor)])
 
 
-def _described(files: Iterable[FileDescriptorProto]) -> dict[str, Any]:
+def _index_definitions(files: Iterable[FileDescriptorProto]) -> dict[str, Any]:
     definitions: dict[str, Any] = {}
     for file in files:
         for message in file.message_type:
@@ -95,7 +95,7 @@ def test_compatible_changes_are_allowed(old: str, new: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("old", "new", "says"),
+    ("old", "new", "message"),
     [
         (
             "optional int64 size = 3",
@@ -117,9 +117,9 @@ def test_compatible_changes_are_allowed(old: str, new: str) -> None:
         ("COLOUR_RED", "COLOUR_BLUE", "Colour: number 1 would change from COLOUR_RED"),
     ],
 )
-def test_breaking_changes_are_detected(old: str, new: str, says: str) -> None:
+def test_breaking_changes_are_detected(old: str, new: str, message: str) -> None:
     (change,) = protofiles.find_breaking_changes(BEFORE, BEFORE.replace(old, new))
-    assert change.startswith(says)
+    assert change.startswith(message)
 
 
 def test_renamed_type_keeps_field_numbers() -> None:

@@ -30,7 +30,7 @@ MESSAGE = Message(text="abc", count=2)
 
 
 @pytest.fixture
-def described(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+def patched_api_types(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Replace the API's types with the types in this module."""
     monkeypatch.setattr(descriptors, "api_types", lambda: (Message, Color))
     monkeypatch.setattr(descriptors, "SERVICES", {})
@@ -47,7 +47,7 @@ def test_wire_name_is_not_inherited() -> None:
     assert (get_wire_name(Message), get_wire_name(Child)) == ("OldMessage", "Child")
 
 
-@pytest.mark.usefixtures("described")
+@pytest.mark.usefixtures("patched_api_types")
 def test_protobuf_uses_wire_names() -> None:
     message = protobuf_convert.to_wire(MESSAGE)
     assert message.DESCRIPTOR.full_name == "skep.v1.OldMessage"

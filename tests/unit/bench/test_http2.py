@@ -9,8 +9,8 @@ import pytest
 
 from bench.store import members
 from bench.store.etcd import EtcdApi
-from bench.store.http2 import Line, connect
-from bench.store.members import MARK, Message, Standing, ask
+from bench.store.http2 import Connection, connect
+from bench.store.members import MARK, Message, RaftState, unary_call
 from skep.errors import CallError, Code
 from skep.rpc.transport import GrpcTransport
 from skep.runtime.env import Service, Stream
@@ -20,7 +20,7 @@ SIZES = (0, 1, 16_384, 300_000)
 
 
 @pytest.fixture(autouse=True)
-def patience(monkeypatch: pytest.MonkeyPatch) -> None:
+def long_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     """Extend the load generator's one-second timeout, which a busy machine can exceed."""
     monkeypatch.setattr(members, "ASK_DEADLINE_S", 60.0)
 
@@ -29,7 +29,7 @@ async def echo(data: bytes) -> bytes:
     return data + b"!"
 
 
-async def refuse(data: bytes) -> bytes:
+async def reject(data: bytes) -> bytes:
     raise CallError(Code.NOT_FOUND, "no such thing")
 
 
@@ -38,9 +38,9 @@ async def echo_all(stream: Stream) -> None:
         await stream.send(frame + b"!")
 
 
-def with_server(test: Callable[[Line], Awaitable[None]]) -> None:
+def with_server(test: Callable[[Connection], Awaitable[None]]) -> None:
     async def go() -> None:
-        service = Service({"a/Echo": echo, "a/Refuse": refuse}, {"a/All": echo_all})
+        service = Service({"a/Echo": echo, "a/Refuse": reject}, {"a/All": echo_all})
         listener = await GrpcTransport().listen("127.0.0.1:0", service)
         line = await connect(listener.address)
         await test(line)
@@ -51,19 +51,19 @@ def with_server(test: Callable[[Line], Awaitable[None]]) -> None:
 
 
 def test_unary_call_returns_response_or_none_on_error() -> None:
-    async def test(line: Line) -> None:
+    async def test(line: Connection) -> None:
         for size in SIZES:
-            assert await ask(line, "a/Echo", b"x" * size) == b"x" * size + b"!"
-        assert await ask(line, "a/Refuse", b"x") is None
-        assert await ask(line, "a/Nothing", b"x") is None
-        calls = [ask(line, "a/Echo", b"%d" % number * 1000) for number in range(300)]
+            assert await unary_call(line, "a/Echo", b"x" * size) == b"x" * size + b"!"
+        assert await unary_call(line, "a/Refuse", b"x") is None
+        assert await unary_call(line, "a/Nothing", b"x") is None
+        calls = [unary_call(line, "a/Echo", b"%d" % number * 1000) for number in range(300)]
         assert await asyncio.gather(*calls) == [b"%d" % n * 1000 + b"!" for n in range(300)]
 
     with_server(test)
 
 
 def test_stream_carries_messages_of_any_size() -> None:
-    async def test(line: Line) -> None:
+    async def test(line: Connection) -> None:
         responses: asyncio.Queue[bytes | None] = asyncio.Queue()
         send = line.open("a/All", responses.put_nowait)
         for size in SIZES:
@@ -81,8 +81,8 @@ def test_numbered_message_replaces_every_placeholder() -> None:
 
 @pytest.mark.parametrize(
     ("leader", "standing"),
-    [(b"", Standing.LOST), (b"\x20\x96\x01", Standing.LEADS), (b"\x20\x07", Standing.FOLLOWS)],
+    [(b"", RaftState.LOST), (b"\x20\x96\x01", RaftState.LEADS), (b"\x20\x07", RaftState.FOLLOWS)],
 )
-def test_etcd_status_response_is_parsed(leader: bytes, standing: Standing) -> None:
+def test_etcd_status_response_is_parsed(leader: bytes, standing: RaftState) -> None:
     header = b"\x0a\x05\x08\x01\x10\x96\x01" + b"\x12\x053.4.2"
-    assert EtcdApi().standing("e1", header + leader) is standing
+    assert EtcdApi().raft_state("e1", header + leader) is standing

@@ -8,12 +8,12 @@ import pytest
 
 from bench.net.figures import (
     BULK,
-    KEPT,
+    KEEP_ALIVE,
     NEW,
     Aims,
     BadOutput,
     Load,
-    Reading,
+    Sample,
     compare,
     parse_iperf,
     parse_wrk,
@@ -80,7 +80,9 @@ def test_compare_uses_median_of_paired_ratios() -> None:
     """A round on a ten times slower machine skews the ratio of medians, but not paired ratios."""
     direct = [reading(1000.0, 10.0), reading(100.0, 10.0), reading(200.0, 20.0)]
     ours = [reading(900.0, 12.0), reading(80.0, 11.0), reading(190.0, 30.0)]
-    rate, cpu = compare("path", {KEPT: ours}, ("direct", {KEPT: direct}), {KEPT: Aims(0.9, 1.1)})
+    rate, cpu = compare(
+        "path", {KEEP_ALIVE: ours}, ("direct", {KEEP_ALIVE: direct}), {KEEP_ALIVE: Aims(0.9, 1.1)}
+    )
     assert (rate.metric, rate.unit) == ("path: keep-alive requests", "1/s")
     assert (rate.skep, rate.peer_name, rate.peer) == (190.0, "direct", 200.0)
     assert (rate.ratio, rate.aim, rate.is_ok) == (0.9, ">= 0.9x", True)
@@ -108,10 +110,10 @@ def test_errors_from_both_paths_are_deduplicated() -> None:
 
 
 @pytest.mark.parametrize(
-    ("load", "shown"), [(KEPT, 20.0), (NEW, 20.0), (BULK, pytest.approx(20e-6))]
+    ("load", "shown"), [(KEEP_ALIVE, 20.0), (NEW, 20.0), (BULK, pytest.approx(20e-6))]
 )
 def test_cpu_cost_uses_unit_of_load(load: Load, shown: float) -> None:
-    samples = [Reading(rate=1.0, pieces=100.0, cpu_s=0.002)]
+    samples = [Sample(rate=1.0, count=100.0, cpu_s=0.002)]
     _, cpu = compare("path", {load: samples}, ("direct", {load: samples}), {load: Aims()})
     assert cpu.skep == shown
 
@@ -156,5 +158,5 @@ def test_plan_addresses_are_unique() -> None:
     assert len(allocated) == len(set(allocated)) > 5000
 
 
-def reading(rate: float, cpu_us: float, errors: str = "") -> Reading:
-    return Reading(rate=rate, pieces=1000.0, cpu_s=cpu_us * 1000.0 / 1e6, errors=errors)
+def reading(rate: float, cpu_us: float, errors: str = "") -> Sample:
+    return Sample(rate=rate, count=1000.0, cpu_s=cpu_us * 1000.0 / 1e6, errors=errors)

@@ -30,10 +30,10 @@ SWARM = Recorded(17.9, "Docker Swarm, another day")
 def rows(effort: Effort) -> Iterable[Row]:
     yield at_most("slow", "s", 4.0, 3.0, SWARM)
     yield against("beside", "s", 3.0, ("by hand", 2.0), 2.0)
-    yield Row("trials", "", effort.of(20.0, 5.0, 1.0))
+    yield Row("trials", "", effort.select(20.0, 5.0, 1.0))
 
 
-def printed(monkeypatch: pytest.MonkeyPatch, *flags: str) -> int:
+def run_benchmark(monkeypatch: pytest.MonkeyPatch, *flags: str) -> int:
     monkeypatch.setattr(sys, "argv", ["bench", *flags])
     monkeypatch.setattr(machine, "alone", contextlib.nullcontext)
     with pytest.raises(SystemExit) as exit_info:
@@ -43,7 +43,7 @@ def printed(monkeypatch: pytest.MonkeyPatch, *flags: str) -> int:
 
 
 def test_json_output(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
-    assert printed(monkeypatch, "--json", "--quick") == MISSED
+    assert run_benchmark(monkeypatch, "--json", "--quick") == MISSED
     slow, compared, trials = map(json.loads, capsys.readouterr().out.splitlines())
     assert slow == {
         "metric": "slow",
@@ -62,13 +62,13 @@ def test_json_output(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixt
 
 
 def test_once_ignores_targets_but_not_failures(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert printed(monkeypatch, "--once") == 0
+    assert run_benchmark(monkeypatch, "--once") == 0
     unavailable, broken = skipped("a", "no wrk"), failed("b", ValueError("gone"))
     assert (unavailable.is_broken, broken.is_broken) == (False, True)
 
 
 def test_table_output(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
-    printed(monkeypatch)
+    run_benchmark(monkeypatch)
     head, *lines = capsys.readouterr().out.splitlines()
     columns = ["metric", "unit", "skep", "peer_name", "peer", "ratio", "aim", "ok", "note"]
     assert head.split() == columns

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from bench.report import Row
-from bench.tables import Measured, differences, put_in
+from bench.tables import BenchmarkRun, differences, replace_table
 
-KEPT = Measured(
+STORED = BenchmarkRun(
     date="2026-12-01",
     on="2 cores",
     rows=(
@@ -22,11 +22,11 @@ def test_differences_reports_significant_changes_and_prefers_ratios() -> None:
         Row("read | list", "1/s", 700.0),
         Row("new", "s", 1.0),
     )
-    assert [*differences(KEPT, now)] == [
+    assert [*differences(STORED, now)] == [
         "read | list: value changed from 1,000 (2026-12-01) to 700"
     ]
     slower = (Row("write", "ms", 5.0, "etcd", 1.0),)
-    assert [*differences(KEPT, slower)] == ["write: ratio changed from 2 (2026-12-01) to 5"]
+    assert [*differences(STORED, slower)] == ["write: ratio changed from 2 (2026-12-01) to 5"]
 
 
 def test_table_is_replaced_and_rest_of_page_is_preserved() -> None:
@@ -40,6 +40,6 @@ def test_table_is_replaced_and_rest_of_page_is_preserved() -> None:
 | gone | 1 s | | | |
 
 Measured on 2026-12-01 with 2 cores."""
-    changed = put_in(page, "store", KEPT)
+    changed = replace_table(page, "store", STORED)
     assert changed == f"before\n\n{begin}\n{table}\n{end}\n\nafter\n"
-    assert put_in(page, "net", KEPT) == page
+    assert replace_table(page, "net", STORED) == page

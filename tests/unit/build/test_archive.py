@@ -24,7 +24,7 @@ def digest(data: bytes) -> str:
 CONFIG = json.dumps({"rootfs": {"diff_ids": [digest(BASE), digest(CHANGE)]}}).encode()
 
 
-def saved(files: Mapping[str, bytes], links: Mapping[str, str] | None = None) -> io.BytesIO:
+def make_archive(files: Mapping[str, bytes], links: Mapping[str, str] | None = None) -> io.BytesIO:
     buffer = io.BytesIO()
     with tarfile.open(fileobj=buffer, mode="w") as tar:
         for name, data in files.items():
@@ -39,15 +39,15 @@ def saved(files: Mapping[str, bytes], links: Mapping[str, str] | None = None) ->
     return buffer
 
 
-def contents(of: SavedImage) -> dict[str, bytes]:
+def read_layers(image: SavedImage) -> dict[str, bytes]:
     layers = {}
-    for key, file in of.files.items():
+    for key, file in image.files.items():
         with file:
             layers[key] = file.read()
     return layers
 
 
-def index(config: str, *layers: str) -> bytes:
+def make_manifest(config: str, *layers: str) -> bytes:
     return json.dumps([{"Config": config, "RepoTags": None, "Layers": layers}]).encode()
 
 
@@ -56,38 +56,38 @@ OLDER = {
     "1f/layer.tar": BASE,
     "2e/layer.tar": CHANGE,
     "3d.json": CONFIG,
-    "manifest.json": index("3d.json", "1f/layer.tar", "2e/layer.tar"),
+    "manifest.json": make_manifest("3d.json", "1f/layer.tar", "2e/layer.tar"),
 }
 _PATHS = [f"blobs/sha256/{digest(data)[7:]}" for data in (BASE, CHANGE, CONFIG)]
 NEWER = {
     **dict(zip(_PATHS, (BASE, CHANGE, CONFIG), strict=True)),
     "index.json": b"{}",
-    "manifest.json": index(_PATHS[2], _PATHS[0], _PATHS[1]),
+    "manifest.json": make_manifest(_PATHS[2], _PATHS[0], _PATHS[1]),
 }
 
 
 @pytest.mark.parametrize("files", [OLDER, NEWER], ids=["older", "newer"])
 def test_read_skips_layers_the_cluster_has(files: Mapping[str, bytes]) -> None:
-    image = archive.read(saved(files), {digest(BASE)})
+    image = archive.read(make_archive(files), {digest(BASE)})
     assert image.config == CONFIG
     assert image.layers == (digest(BASE), digest(CHANGE))
-    assert contents(image) == {digest(CHANGE): CHANGE}
+    assert read_layers(image) == {digest(CHANGE): CHANGE}
 
 
 def test_duplicate_layer_is_read_through_its_symlink() -> None:
     files = {name: data for name, data in OLDER.items() if name != "2e/layer.tar"}
     config = json.dumps({"rootfs": {"diff_ids": [digest(BASE)] * 2}}).encode()
     files["3d.json"] = config
-    image = archive.read(saved(files, {"2e/layer.tar": "../1f/layer.tar"}), ())
+    image = archive.read(make_archive(files, {"2e/layer.tar": "../1f/layer.tar"}), ())
     assert image.layers == (digest(BASE),) * 2
-    assert contents(image) == {digest(BASE): BASE}
+    assert read_layers(image) == {digest(BASE): BASE}
 
 
 def test_archive_with_missing_layer_is_rejected() -> None:
     # Some engines write such an archive and still report success.
     files = {name: data for name, data in NEWER.items() if data != CHANGE}
     with pytest.raises(IncompleteArchiveError, match="is missing blobs/sha256/"):
-        archive.read(saved(files), {digest(BASE)})
+        archive.read(make_archive(files), {digest(BASE)})
     with pytest.raises(IncompleteArchiveError):
         archive.read(io.BytesIO(b""), ())
 

@@ -15,7 +15,7 @@ import pytest
 
 from skep.build import pipeline
 from skep.build.push import PushResult
-from skep.client import BuildFailed, InvalidArgument, NotFound, Refused
+from skep.client import BuildFailed, FailedPrecondition, InvalidArgument, NotFound
 from skep.client.images import Images
 from skep.client.objects import Nodes
 from skep.client.stacks import Stacks
@@ -104,8 +104,8 @@ def test_missing_dockerfile_is_an_invalid_argument(project: Project) -> None:
 
 
 def test_rejected_push_raises_the_cluster_error(project: Project) -> None:
-    project.send.side_effect = Refused("no space left")
-    with pytest.raises(Refused, match="no space left"):
+    project.send.side_effect = FailedPrecondition("no space left")
+    with pytest.raises(FailedPrecondition, match="no space left"):
         project.deploy_file()
     project.deploy.assert_not_called()
 

@@ -24,7 +24,7 @@ from skep.build.engine import CommandError, LocalImage
 from skep.build.push import SMALL_BYTES, PushResult, push_image
 from skep.client.images import NoSpace, PushedImage
 from skep.domain.rows.images import Blob
-from tests.unit.build.test_archive import index, saved
+from tests.unit.build.test_archive import make_archive, make_manifest
 
 # Larger than SMALL_BYTES, below which a layer is always sent, and incompressible.
 BASE = b"".join(hashlib.sha256(bytes([i % 251, i // 251])).digest() for i in range(9000))
@@ -52,14 +52,14 @@ class FakeCluster:
         self.breaks_at, self.node = breaks_at, ""
         self.full = ("w1", "w2", "w3")[:full_count]
         self.pushes = 0
-        self.asked_for: list[str] = []
+        self.requested_nodes: list[str] = []
 
     @contextlib.asynccontextmanager
     async def push(self, name: str, full: Sequence[str], node: str) -> AsyncIterator[FakeCluster]:
         assert name == "shop/web"
-        self.asked_for.append(node)
+        self.requested_nodes.append(node)
         if len(full) == 3:
-            raise client.Refused("no node has space left for images")
+            raise client.FailedPrecondition("no node has space left for images")
         self.node = ("w1", "w2", "w3")[len(full)]
         self.pushes += 1
         self.parts.clear()
@@ -117,15 +117,17 @@ class FakeEngine:
 
     program = "docker"
 
-    def __init__(self, *, knows: bool = True, is_local: bool = True, level: int = 6) -> None:
-        self.knows, self.is_local, self.level = knows, is_local, level
+    def __init__(
+        self, *, checks_layers: bool = True, is_local: bool = True, level: int = 6
+    ) -> None:
+        self.checks_layers, self.is_local, self.level = checks_layers, is_local, level
         self.saves = 0
 
     async def save(self, image: str, read: Callable[[IO[bytes]], Any]) -> Any:
         self.saves += 1
         files = {"a/layer.tar": BASE, "b/layer.tar": CHANGE, "c.json": CONFIG}
-        manifest = index("c.json", "a/layer.tar", "b/layer.tar")
-        return read(io.BytesIO(saved({**files, "manifest.json": manifest}).read()))
+        manifest = make_manifest("c.json", "a/layer.tar", "b/layer.tar")
+        return read(io.BytesIO(make_archive({**files, "manifest.json": manifest}).read()))
 
     async def push(self, image: str, server: str, name: str, password: str) -> None:
         repository, _, tag = name.partition(":")
@@ -138,25 +140,25 @@ class FakeEngine:
                 path = f"/v2/{repository}/blobs"
                 async with session.head(f"{path}/{digest(data)}") as response:
                     exists = response.status == 200
-                if not (self.knows and exists):
+                if not (self.checks_layers and exists):
                     async with session.post(f"{path}/uploads/") as response:
                         location = response.headers["Location"]
                     async with session.put(
                         f"{location}?digest={digest(data)}", data=data
                     ) as response:
-                        await _check(response)
+                        await _raise_for_status(response)
                 layers.append({"digest": digest(data), "size": len(data)})
             text = json.dumps({"config": layers.pop(), "layers": layers})
             async with session.put(f"/v2/{repository}/manifests/{tag}", data=text) as response:
-                await _check(response)
+                await _raise_for_status(response)
 
 
-async def _check(answer: aiohttp.ClientResponse) -> None:
-    if answer.status >= 400:
-        raise CommandError((await answer.json())["errors"][0]["message"], 1)
+async def _raise_for_status(response: aiohttp.ClientResponse) -> None:
+    if response.status >= 400:
+        raise CommandError((await response.json())["errors"][0]["message"], 1)
 
 
-def sent(cluster: FakeCluster, engine: FakeEngine) -> PushResult:
+def run_push(cluster: FakeCluster, engine: FakeEngine) -> PushResult:
     images: Any = cluster
     builder: Any = engine
     image = LocalImage("shop-web", "linux", "amd64", tuple(map(digest, CONTENT)), 1)
@@ -164,24 +166,24 @@ def sent(cluster: FakeCluster, engine: FakeEngine) -> PushResult:
 
 
 @pytest.fixture(autouse=True)
-def _no_pause(monkeypatch: pytest.MonkeyPatch) -> None:
+def _no_retry_delay(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sending, "RETRY_S", 0.0)
 
 
 def test_engine_push_sends_only_new_layers() -> None:
     cluster, engine = FakeCluster(), FakeEngine()
-    first = sent(cluster, engine)
+    first = run_push(cluster, engine)
     assert first.size_bytes == first.sent_bytes > SMALL_BYTES
-    assert sent(cluster, engine) == first._replace(sent_bytes=0)
+    assert run_push(cluster, engine) == first._replace(sent_bytes=0)
     assert engine.saves == 0
 
 
 def test_push_falls_back_to_save_if_engine_would_resend_layers() -> None:
     cluster = FakeCluster()
-    first = sent(cluster, FakeEngine())
+    first = run_push(cluster, FakeEngine())
     before = set(cluster.blobs)
-    for engine in (FakeEngine(knows=False), FakeEngine(level=1)):
-        second = sent(cluster, engine)
+    for engine in (FakeEngine(checks_layers=False), FakeEngine(level=1)):
+        second = run_push(cluster, engine)
         assert engine.saves == 1
         assert second.size_bytes == first.size_bytes
         assert second.sent_bytes < SMALL_BYTES
@@ -190,17 +192,17 @@ def test_push_falls_back_to_save_if_engine_would_resend_layers() -> None:
 
 def test_remote_engine_uses_save_instead_of_push() -> None:
     cluster, engine = FakeCluster(), FakeEngine(is_local=False)
-    first = sent(cluster, engine)
+    first = run_push(cluster, engine)
     assert engine.saves == 1
     assert first.sent_bytes == first.size_bytes
-    assert sent(cluster, FakeEngine()).sent_bytes == 0
+    assert run_push(cluster, FakeEngine()).sent_bytes == 0
 
 
 @pytest.mark.parametrize("is_local", [True, False])
 def test_push_resumes_on_the_same_node_after_disconnect(is_local: bool) -> None:
     cluster = FakeCluster(breaks_at=1)
-    result = sent(cluster, FakeEngine(is_local=is_local))
-    assert cluster.asked_for == ["", "w1"]
+    result = run_push(cluster, FakeEngine(is_local=is_local))
+    assert cluster.requested_nodes == ["", "w1"]
     assert len(cluster.blobs) == 3
     assert result.image.startswith("skep.internal/shop/web:1@sha256:")
 
@@ -208,7 +210,7 @@ def test_push_resumes_on_the_same_node_after_disconnect(is_local: bool) -> None:
 @pytest.mark.parametrize("is_local", [True, False])
 def test_push_moves_to_another_node_if_one_is_full(is_local: bool) -> None:
     cluster = FakeCluster(full_count=2)
-    sent(cluster, FakeEngine(is_local=is_local))
+    run_push(cluster, FakeEngine(is_local=is_local))
     assert (cluster.node, cluster.pushes) == ("w3", 3)
-    with pytest.raises(client.Refused, match="no node has space left"):
-        sent(FakeCluster(full_count=3), FakeEngine(is_local=is_local))
+    with pytest.raises(client.FailedPrecondition, match="no node has space left"):
+        run_push(FakeCluster(full_count=3), FakeEngine(is_local=is_local))

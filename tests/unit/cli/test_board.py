@@ -89,7 +89,7 @@ def change(number: int, what: str = "running -> failed: exit code 1") -> Change:
         kind="task",
         id="abc",
         name=f"web.{number}",
-        what=what,
+        message=what,
         node="w1",
     )
 
@@ -215,7 +215,7 @@ def test_latest_events_are_shown() -> None:
 
 
 @pytest.mark.parametrize(
-    ("of", "words"),
+    ("service", "expected"),
     [
         (view("a", 1, 1), "Converged"),
         (view("a", 0, 1), "Converging"),
@@ -242,10 +242,10 @@ def test_latest_events_are_shown() -> None:
         (view("a", 1, 1, revision=5, update=BACK_BY_HAND), "Converged"),
     ],
 )
-def test_service_status_column(of: ServiceView, words: str) -> None:
-    lines = render(replace_state(views=(of,)))
+def test_service_status_column(service: ServiceView, expected: str) -> None:
+    lines = render(replace_state(views=(service,)))
     status_column = lines[2].index("STATUS")
-    assert lines[3][status_column:] == words
+    assert lines[3][status_column:] == expected
 
 
 def test_healthy_service_is_never_red() -> None:
@@ -288,12 +288,12 @@ def test_display_width_of_wide_and_combining_characters() -> None:
 
 
 @pytest.mark.parametrize(
-    ("seconds", "words"),
+    ("seconds", "expected"),
     [(-1, "0.0 s"), (0.44, "0.4 s"), (1, "1 s"), (119, "119 s"), (120, "2 min"), (7199, "119 min"),
      (7200, "2 h"), (172800, "2 days")],
 )  # fmt: skip
-def test_format_duration(seconds: float, words: str) -> None:
-    assert text.format_duration(int(seconds * 1e9)) == words
+def test_format_duration(seconds: float, expected: str) -> None:
+    assert text.format_duration(int(seconds * 1e9)) == expected
 
 
 # ------------------------------------------------------------------------- commands
@@ -330,7 +330,7 @@ def test_up_detects_when_its_cluster_is_not_the_current_one(
     shell.skep("context create prod --managers-address h:1")
     shell.skep("context use prod")
     assert not up._is_current(Home("default"))
-    (shell.folder / "config.json").write_text("{")
+    (shell.directory / "config.json").write_text("{")
     assert not up._is_current(Home("default"))
 
 
@@ -370,10 +370,10 @@ class Terminal:
         self.master, self.slave = pty.openpty()
         self.settings = termios.tcgetattr(self.slave)
         self.monkeypatch = monkeypatch
-        self.shown = ""
+        self.output = ""
 
     @contextlib.contextmanager
-    def used(self) -> Iterator[None]:
+    def attach(self) -> Iterator[None]:
         """Redirect stdin and stdout to this terminal."""
         with (
             os.fdopen(os.dup(self.slave), "w", encoding="utf-8") as out,
@@ -396,12 +396,12 @@ class Terminal:
         os.set_blocking(self.master, False)
         try:
             while data := os.read(self.master, 65536):
-                self.shown += data.decode()
+                self.output += data.decode()
         except BlockingIOError:
             pass
-        return self.shown
+        return self.output
 
-    def check_given_back(self) -> None:
+    def assert_restored(self) -> None:
         output = self.read()
         assert output.startswith("\x1b[?1049h\x1b[?25l\x1b[?7l")
         assert output.endswith("\x1b[?7h\x1b[?25h\x1b[?1049l")
@@ -415,40 +415,40 @@ def terminal(monkeypatch: pytest.MonkeyPatch) -> Iterator[Terminal]:
     pseudo_terminal.close()
 
 
-async def sight_of(terminal: Terminal, words: str) -> None:
-    while words not in terminal.read():  # noqa: ASYNC110
+async def wait_for_output(terminal: Terminal, expected: str) -> None:
+    while expected not in terminal.read():  # noqa: ASYNC110
         await asyncio.sleep(0)
 
 
-def show(
-    terminal: Terminal, cluster: InProcessCluster, *acts: str | bytes | signal.Signals
+def run_dashboard(
+    terminal: Terminal, cluster: InProcessCluster, *actions: str | bytes | signal.Signals
 ) -> None:
     """Run the dashboard and perform each action: wait for text, type bytes or send a signal."""
 
     async def run() -> None:
         async with client.connect(ADDRESSES, env=cluster.env, deadline_s=5) as sdk:
             dashboard = asyncio.create_task(top.run_live(sdk, "lab", "press q to quit"))
-            for action in acts:
+            for action in actions:
                 if isinstance(action, str):
-                    await asyncio.wait_for(sight_of(terminal, action), 60)
+                    await asyncio.wait_for(wait_for_output(terminal, action), 60)
                 elif isinstance(action, bytes):
                     terminal.press(action)
                 else:
                     signal.raise_signal(action)
             await asyncio.wait_for(dashboard, 60)
 
-    with terminal.used():
+    with terminal.attach():
         asyncio.run(run())
 
 
 def test_q_quits_the_dashboard(cluster: InProcessCluster, terminal: Terminal) -> None:
-    show(terminal, cluster, "leader m1", b"xq")
-    terminal.check_given_back()
+    run_dashboard(terminal, cluster, "leader m1", b"xq")
+    terminal.assert_restored()
 
 
 def test_ctrl_c_quits_the_dashboard(cluster: InProcessCluster, terminal: Terminal) -> None:
-    show(terminal, cluster, "leader m1", signal.SIGINT)
-    terminal.check_given_back()
+    run_dashboard(terminal, cluster, "leader m1", signal.SIGINT)
+    terminal.assert_restored()
 
 
 def test_sigterm_restores_the_terminal_before_exiting(
@@ -462,11 +462,11 @@ def test_sigterm_restores_the_terminal_before_exiting(
 
     previous_handler = signal.getsignal(signal.SIGTERM)
     monkeypatch.setattr(os, "kill", kill)
-    show(terminal, cluster, "leader m1", signal.SIGTERM)
+    run_dashboard(terminal, cluster, "leader m1", signal.SIGTERM)
     assert signal.getsignal(signal.SIGTERM) is signal.SIG_DFL
     signal.signal(signal.SIGTERM, previous_handler)
     assert sent == [(os.getpid(), signal.SIGTERM, True)]
-    terminal.check_given_back()
+    terminal.assert_restored()
 
 
 def test_exception_restores_the_terminal(
@@ -477,8 +477,8 @@ def test_exception_restores_the_terminal(
 
     monkeypatch.setattr(top, "render", broken)
     with pytest.raises(ZeroDivisionError):
-        show(terminal, cluster)
-    terminal.check_given_back()
+        run_dashboard(terminal, cluster)
+    terminal.assert_restored()
 
 
 def test_suspend_restores_the_terminal_and_resume_redraws(
@@ -492,9 +492,11 @@ def test_suspend_restores_the_terminal_and_resume_redraws(
 
     monkeypatch.setattr(os, "kill", kill)
     reenter_screen = "\x1b[?1049l\x1b[?1049h"
-    show(terminal, cluster, "leader m1", signal.SIGTSTP, reenter_screen, signal.SIGWINCH, b"q")
+    run_dashboard(
+        terminal, cluster, "leader m1", signal.SIGTSTP, reenter_screen, signal.SIGWINCH, b"q"
+    )
     assert restored_while_stopped == [True]
-    terminal.check_given_back()
+    terminal.assert_restored()
 
 
 def test_unreachable_managers_are_reported_and_retried(
@@ -506,15 +508,15 @@ def test_unreachable_managers_are_reported_and_retried(
     async def run() -> None:
         async with client.connect(ADDRESSES, env=cluster.env, deadline_s=5) as sdk:
             dashboard = asyncio.create_task(top.run_live(sdk, "lab", ""))
-            await asyncio.wait_for(sight_of(terminal, "no manager at"), 60)
+            await asyncio.wait_for(wait_for_output(terminal, "no manager at"), 60)
             cluster.transport.down = set()
-            await asyncio.wait_for(sight_of(terminal, "3 of 3 nodes ready"), 60)
+            await asyncio.wait_for(wait_for_output(terminal, "3 of 3 nodes ready"), 60)
             terminal.press(b"q")
             await asyncio.wait_for(dashboard, 60)
 
-    with terminal.used():
+    with terminal.attach():
         asyncio.run(run())
-    terminal.check_given_back()
+    terminal.assert_restored()
 
 
 def test_events_are_shown_live(cluster: InProcessCluster, terminal: Terminal) -> None:
@@ -529,11 +531,11 @@ def test_events_are_shown_live(cluster: InProcessCluster, terminal: Terminal) ->
             cluster.agents.reset()
             cluster.settle()
             cluster.kill_node("w2")
-            await asyncio.wait_for(sight_of(terminal, "node w2: ready -> down: "), 60)
+            await asyncio.wait_for(wait_for_output(terminal, "node w2: ready -> down: "), 60)
             terminal.press(b"q")
             await asyncio.wait_for(dashboard, 60)
 
-    with terminal.used():
+    with terminal.attach():
         asyncio.run(run())
     output = terminal.read()
     assert "2 of 3 nodes ready" in output
@@ -550,14 +552,14 @@ def test_resize_redraws_immediately(
     async def run() -> None:
         async with client.connect(ADDRESSES, env=cluster.env, deadline_s=5) as sdk:
             dashboard = asyncio.create_task(top.run_live(sdk, "lab", ""))
-            await asyncio.wait_for(sight_of(terminal, "3 of 3 nodes ready"), 60)
+            await asyncio.wait_for(wait_for_output(terminal, "3 of 3 nodes ready"), 60)
             termios.tcsetwinsize(terminal.slave, (10, 30))
             signal.raise_signal(signal.SIGWINCH)
-            await asyncio.wait_for(sight_of(terminal, "skep: lab   leader m1   3 of …"), 60)
+            await asyncio.wait_for(wait_for_output(terminal, "skep: lab   leader m1   3 of …"), 60)
             terminal.press(b"q")
             await asyncio.wait_for(dashboard, 60)
 
-    with terminal.used():
+    with terminal.attach():
         asyncio.run(run())
 
 
@@ -589,5 +591,5 @@ def test_no_color_disables_colors(
     cluster: InProcessCluster, terminal: Terminal, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("NO_COLOR", "1")
-    show(terminal, cluster, "leader m1", b"q")
+    run_dashboard(terminal, cluster, "leader m1", b"q")
     assert "\x1b[1m" not in terminal.read()

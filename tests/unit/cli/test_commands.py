@@ -141,7 +141,7 @@ def test_node_rm_requires_the_node_to_be_down(shell: Shell) -> None:
 def test_service_lifecycle(shell: Shell) -> None:
     assert shell.skep("service create --name web --replicas 2 -p 8080:80 -- serve -v") == 0
     assert re.fullmatch("[0-9a-z]{25}\n", shell.out)
-    assert shell.err == ("web 2/2: running, monitoring for 5 s\nverify: service web converged\n")
+    assert shell.err == "web 2/2: running, monitoring for 5 s\nverify: service web converged\n"
     (row,) = shell.rows("service ls")
     assert (row["name"], row["mode"], row["running"], row["desired"]) == ("web", "replicated", 2, 2)
     assert row["ports"] == [
@@ -507,7 +507,7 @@ def test_stack_lifecycle(shell: Shell) -> None:
     assert shell.rows("service ls") == []
 
 
-def asked(shell: Shell) -> list[str]:
+def called_methods(shell: Shell) -> list[str]:
     """Return the method names of the calls that reached a manager."""
     return shell.cluster.transport.methods()
 
@@ -519,7 +519,7 @@ def test_invalid_stack_file_changes_nothing(shell: Shell) -> None:
         f"skep: error: engine 'process' does not support 'cap_add' ({path}:2:19): it requires a "
         "container engine; remove the key, or set 'x-engine: docker'\n"
     )
-    assert asked(shell) == ["GetCluster", "ListNodes"]
+    assert called_methods(shell) == ["GetCluster", "ListNodes"]
     assert shell.skep("stack deploy -c /nowhere/x.yml s") == 2
     assert shell.err == "skep: error: /nowhere/x.yml: No such file or directory\n"
 

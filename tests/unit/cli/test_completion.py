@@ -59,21 +59,21 @@ complete -C {line}
 """
 
 
-class Terminal:
+class CompletionShell:
     """A shell that has sourced the completion script."""
 
-    def __init__(self, name: str, folder: Path) -> None:
+    def __init__(self, name: str, directory: Path) -> None:
         self.name = name
-        self.folder = folder
-        self.script = folder / "script"
+        self.directory = directory
+        self.script = directory / "script"
         self.script.write_text(SCRIPTS[name])
-        stub = folder / "skep"
+        stub = directory / "skep"
         stub.write_text(STUB)
         stub.chmod(0o755)
 
-    def offers(self, answer: str, *words: str) -> list[str]:
+    def complete(self, response: str, *words: str) -> list[str]:
         """Return the completions for the last of the words that follow "skep"."""
-        (self.folder / "answer").write_text(answer)
+        (self.directory / "answer").write_text(response)
         line = {"bash": BASH, "zsh": ZSH, "fish": FISH}[self.name].format(
             script=shlex.quote(str(self.script)),
             words=" ".join(map(shlex.quote, words)),
@@ -88,48 +88,50 @@ class Terminal:
             capture_output=True,
             text=True,
             timeout=60,
-            cwd=self.folder,
-            env={"PATH": f"{self.folder}:{os.environ['PATH']}", "HOME": str(self.folder)},
+            cwd=self.directory,
+            env={"PATH": f"{self.directory}:{os.environ['PATH']}", "HOME": str(self.directory)},
         )
         assert result.stderr == ""
-        assert (self.folder / "asked").read_text().splitlines() == ["__complete", "--", *words]
+        assert (self.directory / "asked").read_text().splitlines() == ["__complete", "--", *words]
         return sorted(candidate for candidate in result.stdout.splitlines() if candidate)
 
 
 @pytest.fixture(params=sorted(SCRIPTS), scope="module")
-def terminal(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Terminal:
+def terminal(
+    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
+) -> CompletionShell:
     if shutil.which(request.param) is None:
         pytest.skip(f"{request.param} is not installed")
-    return Terminal(request.param, tmp_path_factory.mktemp(request.param))
+    return CompletionShell(request.param, tmp_path_factory.mktemp(request.param))
 
 
-def test_shell_offers_the_candidates_from_the_command(terminal: Terminal) -> None:
+def test_shell_offers_the_candidates_from_the_command(terminal: CompletionShell) -> None:
     help_text = {"bash": "", "zsh": "", "fish": "\tlist services"}[terminal.name]
-    assert terminal.offers("ls\tlist services\n", "service", "") == [f"ls{help_text}"]
-    assert terminal.offers("shop_db\nshop_web\n", "service", "ps", "shop_") == [
+    assert terminal.complete("ls\tlist services\n", "service", "") == [f"ls{help_text}"]
+    assert terminal.complete("shop_db\nshop_web\n", "service", "ps", "shop_") == [
         "shop_db",
         "shop_web",
     ]
-    assert terminal.offers("", "service", "ps", "x") == []
+    assert terminal.complete("", "service", "ps", "x") == []
 
 
-def test_shell_completes_file_names_itself(terminal: Terminal) -> None:
-    assert terminal.offers(":files\n", "up", "") == [FILES]
+def test_shell_completes_file_names_itself(terminal: CompletionShell) -> None:
+    assert terminal.complete(":files\n", "up", "") == [FILES]
 
 
-def test_scale_target_is_completed_without_a_trailing_space(terminal: Terminal) -> None:
-    offered = terminal.offers("shop_web=\n", "service", "scale", "shop_w")
+def test_scale_target_is_completed_without_a_trailing_space(terminal: CompletionShell) -> None:
+    offered = terminal.complete("shop_web=\n", "service", "scale", "shop_w")
     assert offered == ["shop_web="] if terminal.name == "fish" else ["(no space)", "shop_web="]
 
 
-def test_option_value_is_completed_after_equals_sign(terminal: Terminal) -> None:
+def test_option_value_is_completed_after_equals_sign(terminal: CompletionShell) -> None:
     if terminal.name == "bash":
         # Bash treats the equals sign as a separate word.
-        assert terminal.offers("json\ntable\n", "ls", "--format", "=") == ["json", "table"]
-        assert terminal.offers("json\ntable\n", "ls", "--format", "=", "t") == ["table"]
+        assert terminal.complete("json\ntable\n", "ls", "--format", "=") == ["json", "table"]
+        assert terminal.complete("json\ntable\n", "ls", "--format", "=", "t") == ["table"]
     else:
         response = "--format=json\n--format=table\n"
-        offered = terminal.offers(response, "ls", "--format=")
+        offered = terminal.complete(response, "ls", "--format=")
         prefix = "--format=" if terminal.name == "fish" else ""
         assert offered == [f"{prefix}json", f"{prefix}table"]
 
@@ -137,7 +139,7 @@ def test_option_value_is_completed_after_equals_sign(terminal: Terminal) -> None
 # -------------------------------------------------------------------------------- candidates
 
 
-def offers(line: str) -> list[str]:
+def complete(line: str) -> list[str]:
     """Return the candidates for the last word, with placeholders for resource names."""
 
     def names(kind: str, options: NameQueryOptions) -> list[str]:
@@ -151,7 +153,8 @@ def offers(line: str) -> list[str]:
 
     *_, word = words = line.split(" ")
     values = [
-        candidate.partition("\t")[0] for candidate in candidates(command_line.top(), words, names)
+        candidate.partition("\t")[0]
+        for candidate in candidates(command_line.root_parser(), words, names)
     ]
     return sorted(
         candidate for candidate in values if candidate.startswith((word.removeprefix("="), ":"))
@@ -159,16 +162,16 @@ def offers(line: str) -> list[str]:
 
 
 def test_commands_and_groups_are_offered() -> None:
-    assert {"up", "service", "node", "context", "events"} <= set(offers(""))
-    assert "__complete" not in offers("")
-    assert offers("serv") == ["service"]
+    assert {"up", "service", "node", "context", "events"} <= set(complete(""))
+    assert "__complete" not in complete("")
+    assert complete("serv") == ["service"]
     expected = ["accept-duplicate", "demote", "dismiss-duplicate", "inspect", "ls", "promote", "ps"]
     expected += ["rm", "setup-docker", "setup-podman", "update"]
-    assert offers("node ") == expected
+    assert complete("node ") == expected
 
 
 @pytest.mark.parametrize(
-    ("line", "found"),
+    ("line", "expected"),
     [
         # Aliases are recognized.
         ("service list --no-", "--no-trunc"),
@@ -214,17 +217,17 @@ def test_commands_and_groups_are_offered() -> None:
         ("service create -- ls -", ":files"),
     ],
 )
-def test_candidates(line: str, found: str) -> None:
-    assert offers(line) == found.split()
+def test_candidates(line: str, expected: str) -> None:
+    assert complete(line) == expected.split()
 
 
 def test_option_candidate_includes_its_help_text() -> None:
-    offered = candidates(command_line.top(), ["service", "ls", "--f"], lambda *_: ())
+    offered = candidates(command_line.root_parser(), ["service", "ls", "--f"], lambda *_: ())
     assert "--format\toutput format, or a template such as '{{.Name}}'" in offered
 
 
 def test_aliases_are_not_offered() -> None:
-    assert "list" not in offers("service ")
+    assert "list" not in complete("service ")
 
 
 # ------------------------------------------------------------------------------- names

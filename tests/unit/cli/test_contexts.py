@@ -44,7 +44,7 @@ def without(*names: str) -> Selectors:
 
 
 @pytest.mark.parametrize(
-    ("given", "target"),
+    ("selectors", "target"),
     [
         (FULL, Target(managers=("1.1.1.1:1",), source="--managers-address")),
         (
@@ -68,9 +68,9 @@ def without(*names: str) -> Selectors:
     ],
 )
 def test_flags_override_environment_which_overrides_config_file(
-    given: Selectors, target: Target
+    selectors: Selectors, target: Target
 ) -> None:
-    assert choose(given, lambda: CONFIG) == target
+    assert choose(selectors, lambda: CONFIG) == target
 
 
 def test_default_target_is_the_local_cluster() -> None:
@@ -101,7 +101,7 @@ def test_config_file_round_trip() -> None:
 
 
 @pytest.mark.parametrize(
-    ("data", "says"),
+    ("data", "message"),
     [
         (b"", "/c.json: invalid contexts file: "),
         (b"[]", "/c.json: invalid contexts file: "),
@@ -114,10 +114,10 @@ def test_config_file_round_trip() -> None:
         (b'{"format": 1, "current": "a"}', "current context 'a' not found"),
     ],
 )
-def test_invalid_config_file_error(data: bytes, says: str) -> None:
+def test_invalid_config_file_error(data: bytes, message: str) -> None:
     with pytest.raises(OperationError) as error:
         read(data, "/c.json")
-    assert says in str(error.value)
+    assert message in str(error.value)
     assert str(error.value).startswith("/c.json: ")
 
 
@@ -149,7 +149,7 @@ def test_suggested_commands_target_the_same_cluster(line: str, suffix: str) -> N
 
 @pytest.fixture
 def config(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> Path:
-    path = shell.folder / "conf" / "config.json"
+    path = shell.directory / "conf" / "config.json"
     monkeypatch.setenv("SKEP_CONFIG", str(path))
     monkeypatch.delenv("SKEP_ADDRESS")
     monkeypatch.delenv("SKEP_CONTEXT", raising=False)
@@ -192,7 +192,7 @@ def test_context_rm_is_atomic(shell: Shell, config: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("line", "code", "says"),
+    ("line", "code", "message"),
     [
         ("create a --managers-address h:1", 5, "context 'a' already exists"),
         ("create default --managers-address h:1", 5, "reserved for the local cluster"),
@@ -205,11 +205,11 @@ def test_context_rm_is_atomic(shell: Shell, config: Path) -> None:
     ],
 )
 def test_invalid_context_commands_are_rejected(
-    shell: Shell, config: Path, line: str, code: int, says: str
+    shell: Shell, config: Path, line: str, code: int, message: str
 ) -> None:
     shell.skep("context create a --managers-address h:1")
     assert shell.skep(f"context {line}") == code
-    assert says in shell.err
+    assert message in shell.err
 
 
 def test_unreachable_error_names_the_context(shell: Shell, config: Path) -> None:

@@ -124,40 +124,42 @@ FULL = ServiceSpec(
 )
 
 
-def others(of: msgspec.Struct, path: str = "") -> Iterator[tuple[str, Any]]:
+def mutations(struct: msgspec.Struct, path: str = "") -> Iterator[tuple[str, Any]]:
     """Yield the path of each field, at any depth, with a copy that has that field changed."""
-    for name in of.__struct_fields__:
-        value = getattr(of, name)
+    for name in struct.__struct_fields__:
+        value = getattr(struct, name)
         field_path = f"{path}.{name}"
         for changed_path, changed in changed_values(value, field_path):
-            yield changed_path, replace(of, **{name: changed})  # type: ignore[type-var]
+            yield changed_path, replace(struct, **{name: changed})  # type: ignore[type-var]
 
 
-def changed_values(value: Any, at: str) -> Iterator[tuple[str, Any]]:
+def changed_values(value: Any, path: str) -> Iterator[tuple[str, Any]]:
     if isinstance(value, msgspec.Struct):
-        yield from others(value, at)
+        yield from mutations(value, path)
     elif isinstance(value, enum.Enum):
-        yield from ((at, member) for member in type(value) if member is not value)
+        yield from ((path, member) for member in type(value) if member is not value)
     elif isinstance(value, tuple):
-        is_pair = at.endswith("]")
+        is_pair = path.endswith("]")
         if not is_pair:
-            yield at, ()
+            yield path, ()
         for index, item in enumerate(value):
-            for item_path, changed in changed_values(item, f"{at}[{index}]"):
+            for item_path, changed in changed_values(item, f"{path}[{index}]"):
                 yield item_path, (*value[:index], changed, *value[index + 1 :])
     elif isinstance(value, str):
-        yield at, value + "x"
+        yield path, value + "x"
     elif isinstance(value, int | float):
-        yield at, not value if isinstance(value, bool) else value + 1
+        yield path, not value if isinstance(value, bool) else value + 1
     else:
         assert value is None
-        yield at, Fencing.KEEP if at == ".fencing" else 1
+        yield path, Fencing.KEEP if path == ".fencing" else 1
 
 
 # Fields that a diff omits: the name is immutable, there is only one protocol so far, and fields
 # that the client left unset have their defaults.
-ALONE = (".name", "protocol", ".task.run.health.unset", ".written_defaults")
-CHANGED = [(at, spec) for at, spec in others(FULL) if at not in ALONE and "test" not in at]
+IGNORED_FIELDS = (".name", "protocol", ".task.run.health.unset", ".written_defaults")
+CHANGED = [
+    (at, spec) for at, spec in mutations(FULL) if at not in IGNORED_FIELDS and "test" not in at
+]
 
 
 def test_diff_covers_every_field() -> None:

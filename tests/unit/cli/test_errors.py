@@ -22,7 +22,7 @@ from tests.support.inprocess.shell import STACK, Shell
 
 
 @pytest.mark.parametrize(
-    ("line", "code", "says"),
+    ("line", "code", "message"),
     [
         ("service ps nope", 1, "service 'nope' not found"),
         (
@@ -61,10 +61,10 @@ from tests.support.inprocess.shell import STACK, Shell
         ("up /nowhere.yml", 2, "/nowhere.yml: No such file"),
     ],
 )
-def test_every_error_is_one_line(shell: Shell, line: str, code: int, says: str) -> None:
+def test_every_error_is_one_line(shell: Shell, line: str, code: int, message: str) -> None:
     assert shell.skep(line) == code
     assert re.fullmatch(r"skep: error: [^\n]+\n", shell.err)
-    assert says in shell.err
+    assert message in shell.err
 
 
 def test_unresolvable_manager_hostname_is_reported(
@@ -74,7 +74,7 @@ def test_unresolvable_manager_hostname_is_reported(
         raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
 
     monkeypatch.setattr(socket, "gethostbyname", resolve)
-    monkeypatch.setenv("SKEP_ROOT", str(shell.folder))
+    monkeypatch.setenv("SKEP_ROOT", str(shell.directory))
     token = JoinToken(root=b"r" * 32, secret=b"s" * 32).text
     assert shell.skep(f"join {token} m1.example") == 4
     assert (
@@ -97,18 +97,20 @@ def test_missing_revision_is_not_a_usage_error(shell: Shell) -> None:
 
 
 @pytest.mark.parametrize(
-    ("words", "is_told"),
+    ("command", "has_hint"),
     [("nginx", True), ("docker.io/my/app:1.2", True), ("nginx -g", False), ("./nginx", False)],
 )
-def test_hint_when_the_command_looks_like_an_image(shell: Shell, words: str, is_told: bool) -> None:
-    error = f'"{words}" is no program on this node in PATH (/bin)'
+def test_hint_when_the_command_looks_like_an_image(
+    shell: Shell, command: str, has_hint: bool
+) -> None:
+    error = f'"{command}" is no program on this node in PATH (/bin)'
     shell.cluster.agents.script("web", Reject(error))
-    assert shell.skep(f"service create --name web --timeout 2s -- {words}") == 3
+    assert shell.skep(f"service create --name web --timeout 2s -- {command}") == 3
     hint = (
-        f"if '{words}' is an image: the process engine runs a command on the node, not an image, "
+        f"if '{command}' is an image: the process engine runs a command on the node, not an image, "
         "as in: skep service update web -- python3 -m http.server\n"
     )
-    assert (hint in shell.err) == is_told
+    assert (hint in shell.err) == has_hint
     shell.skep("node update w1 w2 w3 --availability pause")
     assert shell.skep("service update web --env-add A=1 --timeout 2s") == 3
     assert "is an image" not in shell.err

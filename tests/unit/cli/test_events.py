@@ -60,12 +60,12 @@ def event(
     return WatchEvent(version=version, action=action, **{FIELDS[type(row)]: stamped})  # type: ignore[arg-type]
 
 
-def output(sight: ClusterSnapshot, events: Sequence[WatchEvent]) -> list[str]:
-    changes = [sight.apply(item) for item in events]
-    return [f"{item.subject}: {item.what}" for item in changes if item is not None]
+def describe(snapshot: ClusterSnapshot, events: Sequence[WatchEvent]) -> list[str]:
+    changes = [snapshot.apply(item) for item in events]
+    return [f"{item.subject}: {item.message}" for item in changes if item is not None]
 
 
-def sight() -> ClusterSnapshot:
+def make_snapshot() -> ClusterSnapshot:
     return ClusterSnapshot([W1, SHOP, WEB, TASK])
 
 
@@ -87,7 +87,7 @@ GOING_BACK = replace(
 
 
 @pytest.mark.parametrize(
-    ("row", "words"),
+    ("row", "expected"),
     [
         (
             FAILED,
@@ -169,8 +169,8 @@ GOING_BACK = replace(
         (replace(SHOP, updated_at_ns=9), None),
     ],
 )
-def test_change_description(row: Node | Service | Task | Stack, words: str | None) -> None:
-    assert output(sight(), [event(9, row)]) == ([words] if words else [])
+def test_change_description(row: Node | Service | Task | Stack, expected: str | None) -> None:
+    assert describe(make_snapshot(), [event(9, row)]) == ([expected] if expected else [])
 
 
 @pytest.mark.parametrize(
@@ -194,21 +194,21 @@ def test_change_description(row: Node | Service | Task | Stack, words: str | Non
     ],
 )
 def test_failures_are_marked_as_bad(row: Node | Service | Task, is_bad: bool) -> None:
-    snapshot = sight()
+    snapshot = make_snapshot()
     change = snapshot.apply(event(9, row))
     assert change is not None
-    assert change.is_bad is is_bad
+    assert change.is_failure is is_bad
     # Only the failure itself is marked, not later changes to the same object.
     last = snapshot.apply(event(10, row, REMOVE))
     assert last is not None
-    assert not last.is_bad
+    assert not last.is_failure
 
 
 def test_failed_slots_of_an_update_are_reported_once() -> None:
     failing = replace(UPDATING, failed_slots=(2,), reason="slot 2: exit code 1")
     events = [event(7 + n, replace(WEB, update=u)) for n, u in enumerate((UPDATING, failing))]
     repeated = event(9, replace(WEB, update=failing))
-    assert output(sight(), [*events, repeated]) == [
+    assert describe(make_snapshot(), [*events, repeated]) == [
         "service shop_web: update to revision 4 started",
         "service shop_web: slot 2 failed during the update: slot 2: exit code 1",
     ]
@@ -222,13 +222,13 @@ def test_rollback_reason_is_reported_once() -> None:
     updates = [replace(UPDATING, message="update in progress"), GOING_BACK, completed]
     events = [event(7 + index, replace(WEB, update=update)) for index, update in enumerate(updates)]
     reason = "failure or early termination of task a.1: exit 1"
-    assert output(sight(), events) == [
+    assert describe(make_snapshot(), events) == [
         "service shop_web: update to revision 4 started",
         f"service shop_web: rollback from revision 4 started: {reason}",
         "service shop_web: rollback from revision 4 completed",
     ]
     # A watcher that missed the earlier events gets the reason with the last one.
-    assert output(sight(), events[2:]) == [
+    assert describe(make_snapshot(), events[2:]) == [
         f"service shop_web: rollback from revision 4 completed: {reason}"
     ]
 
@@ -244,7 +244,7 @@ def test_slots_that_fail_during_a_rollback_are_reported() -> None:
         ),
     ]
     events = [event(7 + index, replace(WEB, update=update)) for index, update in enumerate(updates)]
-    assert output(sight(), events)[1] == (
+    assert describe(make_snapshot(), events)[1] == (
         "service shop_web: rollback from revision 4 completed: failed slots: 2"
     )
 
@@ -253,7 +253,7 @@ def test_previous_state_comes_from_the_stream_if_the_snapshot_is_newer() -> None
     newer = replace(TASK, version=9)
     snapshot = ClusterSnapshot([W1, replace(newer, status=FAILED.status)])
     events = [event(7, PENDING, CREATE), event(8, TASK), event(9, FAILED), event(10, FAILED)]
-    assert output(snapshot, events) == [
+    assert describe(snapshot, events) == [
         "task shop_web.2 (abcdefghijkl): pending",
         "task shop_web.2 (abcdefghijkl) on w1: pending -> running",
         "task shop_web.2 (abcdefghijkl) on w1: running -> failed: task: non-zero exit (1)",
@@ -262,29 +262,29 @@ def test_previous_state_comes_from_the_stream_if_the_snapshot_is_newer() -> None
 
 def test_outdated_event_does_not_revert_the_snapshot() -> None:
     snapshot = ClusterSnapshot([W1, replace(FAILED, version=9)])
-    output(snapshot, [event(8, TASK)])
+    describe(snapshot, [event(8, TASK)])
     assert [task.status.state for task in snapshot.all(Task)] == [TaskState.FAILED]
-    output(snapshot, [event(7, TASK, REMOVE)])
+    describe(snapshot, [event(7, TASK, REMOVE)])
     assert len(snapshot.all(Task)) == 1
 
 
 def test_removal_uses_the_time_of_the_previous_event() -> None:
-    snapshot = sight()
+    snapshot = make_snapshot()
     snapshot.apply(event(8, W1, CREATE))
     removal = snapshot.apply(event(9, FAILED, REMOVE))
     assert removal is not None
-    assert (removal.time, removal.what) == (8.0, "pruned")
+    assert (removal.time, removal.message) == (8.0, "pruned")
     assert snapshot.all(Task) == []
 
 
 def test_snapshot_tracks_events() -> None:
-    snapshot = sight()
-    output(
+    snapshot = make_snapshot()
+    describe(
         snapshot, [event(9, FAILED), event(10, replace(W1, id=NodeId("w2-id"), name="w2"), CREATE)]
     )
     assert [task.status.state for task in snapshot.all(Task)] == [TaskState.FAILED]
     assert [node.name for node in snapshot.all(Node)] == ["w1", "w2"]
-    assert output(snapshot, [event(11, replace(FAILED, node_id=NodeId("w2-id")), REMOVE)]) == [
+    assert describe(snapshot, [event(11, replace(FAILED, node_id=NodeId("w2-id")), REMOVE)]) == [
         "task shop_web.2 (abcdefghijkl) on w2: pruned"
     ]
 
@@ -307,7 +307,7 @@ def test_intermediate_task_states_can_be_omitted() -> None:
     ]
     snapshot = ClusterSnapshot([W1, SHOP, WEB])
     changes = [snapshot.apply(watch_event, include_steps=False) for watch_event in events]
-    assert [change.what for change in changes if change] == [
+    assert [change.message for change in changes if change] == [
         "new; waiting to start",
         "pending: no suitable node",
         "starting -> running",
@@ -319,9 +319,9 @@ def test_intermediate_task_states_can_be_omitted() -> None:
 
 
 def test_resync_is_reported_and_matches_every_filter() -> None:
-    resync = sight().apply(WatchEvent(version=90, is_resync=True))
+    resync = make_snapshot().apply(WatchEvent(version=90, is_resync=True))
     assert resync is not None
-    assert "up to version 90" in resync.what
+    assert "up to version 90" in resync.message
     assert matches(resync, {"service": ["other"]})
 
 
@@ -338,13 +338,13 @@ def test_resync_is_reported_and_matches_every_filter() -> None:
     ],
 )
 def test_filters(filters: dict[str, list[str]], is_shown: bool) -> None:
-    change = sight().apply(event(9, FAILED))
+    change = make_snapshot().apply(event(9, FAILED))
     assert change is not None
     assert matches(change, filters) is is_shown
 
 
 def test_control_characters_in_events_are_replaced() -> None:
-    change = Change(version=1, time=0.0, kind="task", id="x", name="a.1", what="bad\x1b[2J\n!")
+    change = Change(version=1, time=0.0, kind="task", id="x", name="a.1", message="bad\x1b[2J\n!")
     assert format_change(change).endswith("task a.1 (x): bad [2J !")
 
 

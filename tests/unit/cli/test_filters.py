@@ -22,7 +22,7 @@ def names(lists: Shell, line: str) -> list[object]:
 
 
 @pytest.mark.parametrize(
-    ("filters", "kept"),
+    ("filters", "expected"),
     [
         ("", "api apis shop_clock shop_web"),
         ("--filter name=api", "api apis"),
@@ -35,8 +35,8 @@ def names(lists: Shell, line: str) -> list[object]:
         ("-f name=apis -f label=team=shop", ""),
     ],
 )
-def test_service_filters(lists: Shell, filters: str, kept: str) -> None:
-    assert names(lists, f"service ls {filters}") == kept.split()
+def test_service_filters(lists: Shell, filters: str, expected: str) -> None:
+    assert names(lists, f"service ls {filters}") == expected.split()
 
 
 def test_filter_stack_services_and_filter_by_id(lists: Shell) -> None:
@@ -82,7 +82,7 @@ def test_filter_tasks_by_desired_state(lists: Shell) -> None:
 
 
 @pytest.mark.parametrize(
-    ("line", "code", "says"),
+    ("line", "code", "message"),
     [
         ("service ls -f web", 2, "invalid filter 'web': must be one of name=, id=, label="),
         ("service ps web -f label=x", 2, "must be one of name=, id=, node=, desired-state="),
@@ -91,7 +91,7 @@ def test_filter_tasks_by_desired_state(lists: Shell) -> None:
         ("service ps api -f node=nope", 1, "node 'nope' not found"),
     ],
 )
-def test_invalid_filters(lists: Shell, line: str, code: int, says: str) -> None:
+def test_invalid_filters(lists: Shell, line: str, code: int, message: str) -> None:
     assert lists.skep(line) == code
     assert re.fullmatch(r"skep: error: [^\n]+\n", lists.err)
-    assert says in lists.err
+    assert message in lists.err

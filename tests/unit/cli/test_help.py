@@ -16,15 +16,15 @@ from tests.support.inprocess.shell import STACK, Shell
 from tests.unit.cli.parsing import handler_path, parse_as
 
 
-def commands(of: argparse.ArgumentParser) -> Iterator[argparse.ArgumentParser]:
-    yield of
-    for action in of._actions:
+def walk_commands(parser: argparse.ArgumentParser) -> Iterator[argparse.ArgumentParser]:
+    yield parser
+    for action in parser._actions:
         if isinstance(action, argparse._SubParsersAction):
             for child in action.choices.values():
-                yield from commands(child)
+                yield from walk_commands(child)
 
 
-def text(shell: Shell, line: str) -> str:
+def help_text(shell: Shell, line: str) -> str:
     assert shell.skep(f"{line} --help") == 0
     return " ".join(shell.out.split())
 
@@ -32,13 +32,13 @@ def text(shell: Shell, line: str) -> str:
 @pytest.mark.parametrize("line", ["service create", "service update"])
 def test_every_service_option_has_help(line: str) -> None:
     (command,) = (
-        parser for parser in commands(command_line.build()) if parser.prog == f"skep {line}"
+        parser for parser in walk_commands(command_line.build()) if parser.prog == f"skep {line}"
     )
     assert [a.option_strings for a in command._actions if a.option_strings and not a.help] == []
 
 
 def test_defaults_are_shown_for_create_but_not_for_update(shell: Shell) -> None:
-    output = text(shell, "service create")
+    output = help_text(shell, "service create")
     for expected in (
         "--update-parallelism N maximum number of tasks replaced simultaneously (0 for all) "
         "(default: 1)",
@@ -53,7 +53,7 @@ def test_defaults_are_shown_for_create_but_not_for_update(shell: Shell) -> None:
     ):
         assert expected in output
     # An update leaves unspecified settings unchanged, so it has no defaults.
-    output = text(shell, "service update")
+    output = help_text(shell, "service update")
     assert (
         "--update-parallelism N maximum number of tasks replaced simultaneously (0 for all) --"
         in output
@@ -62,7 +62,7 @@ def test_defaults_are_shown_for_create_but_not_for_update(shell: Shell) -> None:
 
 
 @pytest.mark.parametrize(
-    ("line", "says"),
+    ("line", "message"),
     [
         ("service update web --env FOO=1", "did you mean --env-add; see"),
         ("service update web --publish=80", "did you mean --publish-add; see"),
@@ -92,17 +92,17 @@ def test_defaults_are_shown_for_create_but_not_for_update(shell: Shell) -> None:
         ("service rm web --detach=maybe", "invalid --detach value 'maybe': must be true or false"),
     ],
 )
-def test_unknown_option_error_suggests_alternatives(shell: Shell, line: str, says: str) -> None:
+def test_unknown_option_error_suggests_alternatives(shell: Shell, line: str, message: str) -> None:
     command = " ".join(line.split()[:2])
     assert shell.skep(line) == 2
-    assert says in shell.err
+    assert message in shell.err
     assert shell.err.endswith(f"; see 'skep {command} --help'\n")
     assert shell.err.count("\n") == 1
-    assert ("did you mean" in shell.err) == ("did you mean" in says)
+    assert ("did you mean" in shell.err) == ("did you mean" in message)
 
 
 @pytest.mark.parametrize(
-    ("words", "is_detached"),
+    ("flags", "is_detached"),
     [
         ("--detach", True),
         ("--detach=true", True),
@@ -112,13 +112,13 @@ def test_unknown_option_error_suggests_alternatives(shell: Shell, line: str, say
         ("-d --detach=0", False),
     ],
 )
-def test_boolean_flag_accepts_an_explicit_value(words: str, is_detached: bool) -> None:
-    options = parse_as(ServiceRemoveOptions, ["service", "rm", *words.split(), "web"])
+def test_boolean_flag_accepts_an_explicit_value(flags: str, is_detached: bool) -> None:
+    options = parse_as(ServiceRemoveOptions, ["service", "rm", *flags.split(), "web"])
     assert (options.detach, options.refs) == (is_detached, ["web"])
 
 
 @pytest.mark.parametrize(
-    ("line", "same"),
+    ("line", "canonical"),
     [
         ("service list -q", "service ls -q"),
         ("node remove w1", "node rm w1"),
@@ -126,9 +126,9 @@ def test_boolean_flag_accepts_an_explicit_value(words: str, is_detached: bool) -
         ("service create --name x -u me -w / y", "service create --name x --user me --workdir / y"),
     ],
 )
-def test_aliases_parse_to_the_same_options(line: str, same: str) -> None:
+def test_aliases_parse_to_the_same_options(line: str, canonical: str) -> None:
     (handler, options), (same_handler, same_options) = (
-        command_line.parse(words.split()) for words in (line, same)
+        command_line.parse(words.split()) for words in (line, canonical)
     )
     assert handler_path(handler) == handler_path(same_handler)
     assert (type(options), options) == (type(same_options), same_options)
@@ -137,7 +137,7 @@ def test_aliases_parse_to_the_same_options(line: str, same: str) -> None:
 def test_options_listed_as_unsupported_do_not_exist() -> None:
     """The CLI tells Docker users that these options are not supported yet."""
     parsers = {
-        parser.prog.removeprefix("skep "): parser for parser in commands(command_line.build())
+        parser.prog.removeprefix("skep "): parser for parser in walk_commands(command_line.build())
     }
     for command, names in typos.UNSUPPORTED_OPTIONS.items():
         options = {name for action in parsers[command]._actions for name in action.option_strings}
@@ -162,7 +162,7 @@ def test_common_commands_are_listed_first(shell: Shell) -> None:
 
 
 def test_examples_parse() -> None:
-    command_names = {command.prog for command in commands(command_line.build())}
+    command_names = {command.prog for command in walk_commands(command_line.build())}
     for prog, lines in examples._EXAMPLES.items():
         assert prog in command_names
         for line, _ in lines:

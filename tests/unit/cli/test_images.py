@@ -14,20 +14,20 @@ from skep.domain.spec.service import RunSpec, ServiceSpec, TaskSpec
 from skep.explain.images import warnings
 from tests.support.inprocess.shell import STACK, Shell
 
-WHY = 'image "web:1": registry docker.io has no such image'
+REGISTRY_ERROR = 'image "web:1": registry docker.io has no such image'
 WARNING = (
-    f"skep: warning: {WHY}; its digest was not recorded. Each node will access it independently, "
-    "possibly leading to different nodes running different versions of the image"
+    f"skep: warning: {REGISTRY_ERROR}; its digest was not recorded. Each node will access it "
+    "independently, possibly leading to different nodes running different versions of the image"
 )
 DIGEST = f"sha256:{'a' * 64}"
 ALWAYS, CHANGED, NEVER = ResolveImage.ALWAYS, ResolveImage.CHANGED, ResolveImage.NEVER
 
 
 @pytest.fixture
-def asked(shell: Shell) -> list[ResolveImage]:
+def resolve_modes(shell: Shell) -> list[ResolveImage]:
     """Record the resolution mode of each write, and make every registry lookup fail."""
     modes: list[ResolveImage] = []
-    shell.cluster.agents.registry_error = WHY
+    shell.cluster.agents.registry_error = REGISTRY_ERROR
 
     def on_create(request: CreateServiceRequest) -> None:
         modes.append(request.resolve_image)
@@ -44,19 +44,23 @@ def asked(shell: Shell) -> list[ResolveImage]:
     return modes
 
 
-def test_create_resolves_the_image_unless_disabled(shell: Shell, asked: list[ResolveImage]) -> None:
+def test_create_resolves_the_image_unless_disabled(
+    shell: Shell, resolve_modes: list[ResolveImage]
+) -> None:
     create = "service create -d --engine docker --image web:1"
     assert shell.skep(f"{create} --name a serve") == 0
     assert shell.err == f"{WARNING}\n"
     assert shell.skep(f"{create} --name b --no-resolve-image serve") == 0
     assert shell.err == ""
-    assert asked == [ALWAYS, NEVER]
+    assert resolve_modes == [ALWAYS, NEVER]
 
 
-def test_update_always_resolves_an_explicit_image(shell: Shell, asked: list[ResolveImage]) -> None:
+def test_update_always_resolves_an_explicit_image(
+    shell: Shell, resolve_modes: list[ResolveImage]
+) -> None:
     create = "service create -d --engine docker --update-order start-first"
     assert shell.skep(f"{create} --name web --image web:1 serve") == 0
-    asked.clear()
+    resolve_modes.clear()
     assert shell.skep("service update -d web --env-add A=1") == 0
     assert shell.err == ""
     # The same image is resolved again, because its tag may have moved.
@@ -66,11 +70,11 @@ def test_update_always_resolves_an_explicit_image(shell: Shell, asked: list[Reso
     assert shell.err == ""
     assert shell.skep("service scale -d web=5") == 0
     assert shell.err == ""
-    assert asked == [CHANGED, ALWAYS, NEVER, CHANGED]
+    assert resolve_modes == [CHANGED, ALWAYS, NEVER, CHANGED]
 
 
 def test_deploy_resolves_images_by_default_and_honors_the_flag(
-    shell: Shell, asked: list[ResolveImage]
+    shell: Shell, resolve_modes: list[ResolveImage]
 ) -> None:
     stack = STACK.replace("{command:", "{image: 'web:1', command:")
     line = f"stack deploy -d -c {shell.file(stack)}"
@@ -79,7 +83,7 @@ def test_deploy_resolves_images_by_default_and_honors_the_flag(
     assert shell.skep(f"{line} --resolve-image changed") == 0
     assert shell.skep(f"{line} --resolve-image never") == 0
     assert "warning" not in shell.err
-    assert asked == [ALWAYS, CHANGED, NEVER]
+    assert resolve_modes == [ALWAYS, CHANGED, NEVER]
     assert shell.skep(f"{line} --resolve-image often") == 2
 
 
@@ -90,9 +94,11 @@ def spec(name: str, digest: str = "") -> ServiceSpec:
 
 def test_warning_says_whether_a_previous_digest_is_used() -> None:
     specs = [spec("a"), spec("b", DIGEST), spec("c")]
-    assert warnings(specs, {"a": WHY}) == [WARNING]
-    previous_digest_warning = f"skep: warning: {WHY}; using the previously recorded digest"
-    assert warnings(specs, {"b": WHY}) == [previous_digest_warning]
+    assert warnings(specs, {"a": REGISTRY_ERROR}) == [WARNING]
+    previous_digest_warning = (
+        f"skep: warning: {REGISTRY_ERROR}; using the previously recorded digest"
+    )
+    assert warnings(specs, {"b": REGISTRY_ERROR}) == [previous_digest_warning]
 
 
 def test_digest_is_shown_by_inspect_but_not_by_lists(shell: Shell) -> None:

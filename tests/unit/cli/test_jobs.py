@@ -22,7 +22,7 @@ START_NS = 1_799_913_600 * SECOND_NS
 
 
 @pytest.fixture(autouse=True)
-def zone() -> Iterator[None]:
+def utc_time_zone() -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("TZ", "UTC")
         time.tzset()
@@ -30,8 +30,8 @@ def zone() -> Iterator[None]:
     time.tzset()
 
 
-def only(of: Shell) -> Service:
-    (service,) = of.cluster.all(Service)
+def only_service(shell: Shell) -> Service:
+    (service,) = shell.cluster.all(Service)
     return service
 
 
@@ -39,7 +39,7 @@ def test_create_waits_for_the_job_to_complete(shell: Shell) -> None:
     line = "service create --name sums --mode replicated-job --replicas 4 --max-concurrent 2 -- sum"
     assert shell.skep(line) == 0
     assert "sums run 1: 4 of 4 completed, 0 running" in shell.err
-    spec = only(shell).spec
+    spec = only_service(shell).spec
     assert (spec.mode, spec.replicas, spec.max_concurrent) == (ServiceMode.REPLICATED_JOB, 4, 2)
     assert shell.skep("service ls") == 0
     row = columns(shell.out.splitlines()[1])
@@ -95,16 +95,16 @@ def test_drain_waits_for_jobs_until_their_deadline(
 
 def test_schedule_flags(shell: Shell) -> None:
     assert shell.skep(f"{NIGHTLY.partition(' -- ')[0]} --schedule-deadline 10m -d -- backup") == 0
-    assert only(shell).spec.schedule == Schedule(
+    assert only_service(shell).spec.schedule == Schedule(
         cron="@daily", zone="Europe/Berlin", deadline_ns=600 * SECOND_NS
     )
-    assert only(shell).spec.mode is ServiceMode.REPLICATED_JOB
+    assert only_service(shell).spec.mode is ServiceMode.REPLICATED_JOB
     assert shell.skep("service update backup --schedule-overlap replace --detach") == 0
-    schedule = only(shell).spec.schedule
+    schedule = only_service(shell).spec.schedule
     assert schedule is not None
     assert (schedule.overlap, schedule.zone) == (Overlap.REPLACE, "Europe/Berlin")
     assert shell.skep("service update backup --detach --schedule", "") == 0
-    assert only(shell).spec.schedule is None
+    assert only_service(shell).spec.schedule is None
     assert shell.skep("service update backup --schedule-zone UTC") == 2
     assert "the service has no schedule to modify; add --schedule" in shell.err
     assert shell.skep("service update backup --schedule-overlap skip") == 2
@@ -195,7 +195,7 @@ HISTORY = JobStatus(
 def test_job_history_shows_runs_and_gaps(shell: Shell) -> None:
     shell.skep(NIGHTLY)
     shell.cluster.freeze()
-    shell.cluster.put(replace(only(shell), job=HISTORY))
+    shell.cluster.put(replace(only_service(shell), job=HISTORY))
     assert shell.skep("job history backup") == 0
     lines = [columns(line) for line in shell.out.splitlines()]
     assert lines[0] == ["RUN", "PLANNED", "STATE", "COMPLETED", "TOOK", "EXIT", "WHY"]
@@ -222,14 +222,14 @@ def test_why_explains_a_job(shell: Shell) -> None:
     shell.skep(NIGHTLY.replace(" -- ", " -d -- "))
     assert shell.skep("service why backup") == 0
     assert shell.out == "backup: no run is scheduled\n"
-    shell.cluster.put(replace(only(shell), job=replace(HISTORY, runs=HISTORY.runs[:1])))
+    shell.cluster.put(replace(only_service(shell), job=replace(HISTORY, runs=HISTORY.runs[:1])))
     assert shell.skep("service why backup") == 0
     assert "backup: run 1 failed, 1 of 2 completed: slot 1 failed: exit code 9" in shell.out
     assert "skipped 1970-01-01 00:02:00 to 1970-01-01 00:03:00: run 1 had not finished" in shell.out
     assert "-> to run it now: skep job run backup" in shell.out
     # `job run` would be rejected while a run is in progress.
     running = replace(HISTORY.runs[0], state=RunState.RUNNING)
-    shell.cluster.put(replace(only(shell), job=replace(HISTORY, runs=(running,))))
+    shell.cluster.put(replace(only_service(shell), job=replace(HISTORY, runs=(running,))))
     assert shell.skep("service why backup") == 0
     assert "-> to abort run 1 and start a new run: skep service update --force backup" in shell.out
 

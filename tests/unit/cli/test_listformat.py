@@ -21,7 +21,7 @@ def shop(shell: Shell) -> Shell:
 
 
 @pytest.mark.parametrize(
-    ("line", "template", "first"),
+    ("line", "template", "first_line"),
     [
         ("node ls", "{{.Hostname}} {{.ManagerStatus}}", "m1 Leader"),
         ("node ls", "{{.ID}}:{{.Status}}", "m1-id:Ready"),
@@ -36,9 +36,11 @@ def shop(shell: Shell) -> Shell:
         ("stack ps shop", "table {{.CurrentState}}", "CURRENT STATE"),
     ],
 )
-def test_template_is_applied_to_each_row(shop: Shell, line: str, template: str, first: str) -> None:
+def test_template_is_applied_to_each_row(
+    shop: Shell, line: str, template: str, first_line: str
+) -> None:
     assert shop.skep(line, "--format", template) == 0, shop.err
-    assert shop.out.splitlines()[0] == first
+    assert shop.out.splitlines()[0] == first_line
 
 
 def test_nodes_have_docker_fields(shell: Shell) -> None:
@@ -74,7 +76,7 @@ def test_self_is_the_responding_manager(shell: Shell) -> None:
 
 
 def test_tls_status_is_unknown_to_non_admins(shop: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.chdir(shop.folder)
+    monkeypatch.chdir(shop.directory)
     assert shop.skep("user create vera --role viewer") == 0, shop.err
     shop.cluster.act_as("vera")
     assert shop.skep("node ls", "--format", "{{.TLSStatus}}") == 0, shop.err

@@ -23,16 +23,16 @@ from tests.support.inprocess.shell import STACK, Shell
 NOW_NS = 1_700_000_000 * SECOND_NS
 
 
-def event(task_id: str, *lines: tuple[int, str], **more: Any) -> LogEvent:
+def event(task_id: str, *lines: tuple[int, str], **fields: Any) -> LogEvent:
     return LogEvent(
         task_id=TaskId(task_id),
-        task_name=more.pop("name", "web.1"),
-        node_name=more.pop("node", "w1"),
+        task_name=fields.pop("name", "web.1"),
+        node_name=fields.pop("node", "w1"),
         lines=tuple(
             LogLine(time_ns=time_ns, stream=LogStream.STDOUT, text=text.encode())
             for time_ns, text in lines
         ),
-        **more,
+        **fields,
     )
 
 
@@ -114,19 +114,19 @@ def test_parse_since_and_tail() -> None:
             parse_tail(text)
 
 
-class Reader:
+class FakeLogReader:
     """A fake of `Cluster.logs` that records its arguments."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.asked: dict[str, Any] = {}
-        self.named: list[str] = []
+        self.query: dict[str, Any] = {}
+        self.refs: list[str] = []
         self.events: list[LogEvent | BaseException] = []
 
         async def logs(
             cluster: Cluster, services: Any = (), tasks: Any = (), *, stacks: Any = (), **query: Any
         ) -> AsyncGenerator[LogEvent, None]:
-            self.asked = {"services": len(services), "tasks": len(tasks), **query}
-            self.named = [*services, *stacks]
+            self.query = {"services": len(services), "tasks": len(tasks), **query}
+            self.refs = [*services, *stacks]
             for item in self.events:
                 await asyncio.sleep(0)
                 if isinstance(item, BaseException):
@@ -137,24 +137,24 @@ class Reader:
 
 
 @pytest.fixture
-def reader(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> Reader:
+def reader(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> FakeLogReader:
     assert shell.skep("stack deploy -d -c", shell.file(STACK)) == 0
-    return Reader(monkeypatch)
+    return FakeLogReader(monkeypatch)
 
 
-def test_stdout_to_stdout_and_stderr_to_stderr(shell: Shell, reader: Reader) -> None:
+def test_stdout_to_stdout_and_stderr_to_stderr(shell: Shell, reader: FakeLogReader) -> None:
     err = LogLine(time_ns=2, stream=LogStream.STDERR, text=b"bad \x1b")
     reader.events = [event("t", (1, "good")), LogEvent(task_id=TaskId("t"), lines=(err,))]
     assert shell.skep("service logs --raw shop_web") == 0
     # Without a terminal, bytes are passed through unchanged.
     assert (shell.out, shell.err) == ("good\n", "bad \x1b\n")
-    assert reader.asked == {
+    assert reader.query == {
         "services": 1, "tasks": 0, "tail": None, "since_ns": None, "follow": False,
         "include_replaced": False,
     }  # fmt: skip
 
 
-def test_prefixes_are_aligned_from_the_first_line(shell: Shell, reader: Reader) -> None:
+def test_prefixes_are_aligned_from_the_first_line(shell: Shell, reader: FakeLogReader) -> None:
     tasks = sorted(shell.cluster.all(Task), key=lambda task: (task.service_name, task.slot))
     clock, web = tasks[0], tasks[1]
     reader.events = [
@@ -169,17 +169,17 @@ def test_prefixes_are_aligned_from_the_first_line(shell: Shell, reader: Reader) 
     assert f"{web.service_id}.1.{web.id}@{web.node_id}" in shell.out
 
 
-def test_logs_accepts_a_task_and_forwards_options(shell: Shell, reader: Reader) -> None:
+def test_logs_accepts_a_task_and_forwards_options(shell: Shell, reader: FakeLogReader) -> None:
     task = shell.cluster.task("shop_web.1")
     line = f"service logs -f -n 3 --since 2023-11-14T22:13:20Z shop_web {task.id}"
     assert shell.skep(line) == 0
-    assert reader.asked == {
+    assert reader.query == {
         "services": 1, "tasks": 1, "tail": 3, "since_ns": NOW_NS, "follow": True,
         "include_replaced": False,
     }  # fmt: skip
 
 
-def test_logs_accepts_a_stack_or_some_of_its_services(shell: Shell, reader: Reader) -> None:
+def test_logs_accepts_a_stack_or_some_of_its_services(shell: Shell, reader: FakeLogReader) -> None:
     cluster = shell.cluster
     shop = cluster.stack("shop")
     web, clock = cluster.service("shop_web").id, cluster.service("shop_clock").id
@@ -192,26 +192,28 @@ def test_logs_accepts_a_stack_or_some_of_its_services(shell: Shell, reader: Read
         ("stack logs shop clock shop_web", [clock, web]),
     ):
         assert shell.skep(line) == 0, shell.err
-        assert reader.named == expected, line
+        assert reader.refs == expected, line
     tasks = [cluster.task("shop_web.2"), cluster.task("shop_clock.1")]
     reader.events = [event(task.id, (1, "a"), name=task.name, node="w1") for task in tasks]
     assert shell.skep("stack logs shop -f --tail 2 --since 10s -t") == 0
-    assert (reader.asked["follow"], reader.asked["tail"]) == (True, 2)
+    assert (reader.query["follow"], reader.query["tail"]) == (True, 2)
     assert {line.split()[1].rpartition(".")[0] for line in shell.out.splitlines()} == {
         "shop_web.2",
         "shop_clock.1",
     }
 
 
-def test_stack_name_takes_precedence_over_a_service_suffix(shell: Shell, reader: Reader) -> None:
+def test_stack_name_takes_precedence_over_a_service_suffix(
+    shell: Shell, reader: FakeLogReader
+) -> None:
     file = shell.file("services: {shop: {command: x}}", "old.yml")
     assert shell.skep("stack deploy -d -c", file, "old") == 0
     assert shell.skep("logs shop") == 0
-    assert reader.named == [shell.cluster.stack("shop").id]
+    assert reader.refs == [shell.cluster.stack("shop").id]
 
 
 def test_unavailable_logs_are_reported_and_other_logs_still_shown(
-    shell: Shell, reader: Reader
+    shell: Shell, reader: FakeLogReader
 ) -> None:
     (task, *_) = shell.cluster.tasks("shop_web")
     reader.events = [event(task.id, problem="node w2 is down"), event("t", (1, "a"))]
@@ -223,20 +225,27 @@ def test_unavailable_logs_are_reported_and_other_logs_still_shown(
     ]
 
 
-def lost(task: Task, node: str = "w2") -> LogEvent:
+def node_down_event(task: Task, node: str = "w2") -> LogEvent:
     title = f"{task.name}.{task.id}"
     problem = f"node {node} is down: the output of {title} can't be had"
     return event(task.id, name=task.name, node=node, problem=problem)
 
 
-def test_down_node_produces_one_warning_for_all_its_tasks(shell: Shell, reader: Reader) -> None:
+def test_down_node_produces_one_warning_for_all_its_tasks(
+    shell: Shell, reader: FakeLogReader
+) -> None:
     cluster = shell.cluster
     cluster.freeze()
     tasks = cluster.tasks("shop_web")
     for task in tasks:
         cluster.put(task, desired_state=DesiredState.SHUTDOWN)
     removed = replace(tasks[0], id=TaskId("removed-since"))
-    reader.events = [*map(lost, tasks), lost(removed), lost(tasks[0], "w3"), event("t", (1, "a"))]
+    reader.events = [
+        *map(node_down_event, tasks),
+        node_down_event(removed),
+        node_down_event(tasks[0], "w3"),
+        event("t", (1, "a")),
+    ]
     # Missing logs of tasks that are shut down are not an error.
     assert shell.skep("service logs --raw shop_web") == 0
     assert shell.out == "a\n"
@@ -252,13 +261,13 @@ def test_down_node_produces_one_warning_for_all_its_tasks(shell: Shell, reader: 
     assert "see the warnings" in shell.err
 
 
-def test_follow_warns_once_per_node_outage(shell: Shell, reader: Reader) -> None:
+def test_follow_warns_once_per_node_outage(shell: Shell, reader: FakeLogReader) -> None:
     tasks = shell.cluster.tasks("shop_web")
     reader.events = [
-        *map(lost, tasks),
+        *map(node_down_event, tasks),
         event("t", problem="strange\nthing", node="w1"),
         event(tasks[0].id, (1, "a"), node="w2"),
-        *map(lost, tasks),
+        *map(node_down_event, tasks),
     ]
     assert shell.skep("service logs --raw -f shop_web") == 1
     down = "skep: warning: node w2 is down: logs of its tasks are unavailable"
@@ -267,7 +276,7 @@ def test_follow_warns_once_per_node_outage(shell: Shell, reader: Reader) -> None
 
 
 @pytest.mark.parametrize(
-    ("line", "words"),
+    ("line", "message"),
     [
         ("service logs nope", "service, stack or task 'nope' not found"),
         ("stack logs nope", "stack 'nope' not found"),
@@ -281,14 +290,14 @@ def test_follow_warns_once_per_node_outage(shell: Shell, reader: Reader) -> None
     ],
 )
 def test_invalid_arguments_are_reported(
-    shell: Shell, reader: Reader, line: str, words: str
+    shell: Shell, reader: FakeLogReader, line: str, message: str
 ) -> None:
     assert shell.skep(line) != 0
-    assert words in shell.err
+    assert message in shell.err
     assert shell.out == ""
 
 
-def test_interrupting_follow_exits_silently(shell: Shell, reader: Reader) -> None:
+def test_interrupting_follow_exits_silently(shell: Shell, reader: FakeLogReader) -> None:
     reader.events = [event("t", (1, "a")), KeyboardInterrupt()]
     assert shell.skep("service logs --raw -f shop_web") == 0
     assert (shell.out, shell.err) == ("a\n", "")

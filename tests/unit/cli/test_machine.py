@@ -20,22 +20,22 @@ from tests.support.inprocess.shell import Shell
 from tests.support.tlslistener import tls_listener
 
 TOKEN = JoinToken(root=b"r" * 32, secret=b"s" * 32).text
-PLACE = "--name n1 --advertise-addr 127.32.0.9"
+NODE_FLAGS = "--name n1 --advertise-addr 127.32.0.9"
 
 
 @pytest.fixture
 def data(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> Path:
     """The node data directory of a fresh machine."""
-    monkeypatch.setenv("SKEP_ROOT", str(shell.folder))
-    return shell.folder / "var/lib"
+    monkeypatch.setenv("SKEP_ROOT", str(shell.directory))
+    return shell.directory / "var/lib"
 
 
-@pytest.mark.parametrize("line", [f"init {PLACE}", f"join {PLACE} {TOKEN} 127.0.0.1:1"])
+@pytest.mark.parametrize("line", [f"init {NODE_FLAGS}", f"join {NODE_FLAGS} {TOKEN} 127.0.0.1:1"])
 def test_init_and_join_require_libnftables(
     shell: Shell, data: Path, monkeypatch: pytest.MonkeyPatch, line: str
 ) -> None:
     """Networks cannot be isolated without it."""
-    layout = Layout(str(shell.folder))
+    layout = Layout(str(shell.directory))
     layout.is_real = True
     monkeypatch.setattr(machine, "this_machine", lambda: layout)
     monkeypatch.setattr("ctypes.util.find_library", lambda name: None)
@@ -45,7 +45,7 @@ def test_init_and_join_require_libnftables(
     assert not data.exists()
 
 
-@pytest.mark.parametrize("line", [f"init {PLACE}", f"join {PLACE} {TOKEN} 127.0.0.1:1"])
+@pytest.mark.parametrize("line", [f"init {NODE_FLAGS}", f"join {NODE_FLAGS} {TOKEN} 127.0.0.1:1"])
 def test_missing_configuration_does_not_delete_the_database(
     shell: Shell, data: Path, line: str
 ) -> None:
@@ -64,14 +64,14 @@ def test_missing_configuration_does_not_delete_the_database(
 
 
 def test_node_without_configuration_can_leave(shell: Shell, data: Path) -> None:
-    identity = Identities(shell.folder / "made").make(Role.WORKER, "n1-id")
+    identity = Identities(shell.directory / "made").make(Role.WORKER, "n1-id")
     (data / "skep-agent/agent").mkdir(parents=True)
     identity.rename(data / "skep-agent/identity")
-    assert shell.skep(f"init {PLACE}") == 5
+    assert shell.skep(f"init {NODE_FLAGS}") == 5
     assert shell.skep("leave") == 4
     assert "run this on a manager: skep node rm n1-id" in shell.err
     assert shell.skep("leave --force") == 0, shell.err
-    assert shell.skep(f"init {PLACE}") == 0, shell.err
+    assert shell.skep(f"init {NODE_FLAGS}") == 0, shell.err
 
 
 def test_an_interrupted_restore_can_be_repeated(shell: Shell, data: Path) -> None:
@@ -79,7 +79,7 @@ def test_an_interrupted_restore_can_be_repeated(shell: Shell, data: Path) -> Non
     snapshot = data / "skep-manager/raft/snapshot"
     snapshot.parent.mkdir(parents=True)
     snapshot.touch()
-    assert shell.skep(f"init {PLACE}") == 0, shell.err
+    assert shell.skep(f"init {NODE_FLAGS}") == 0, shell.err
     assert not snapshot.exists()
     # The node now only needs to be started.
     assert shell.skep("init --restore old.skep") == 5
@@ -89,7 +89,7 @@ def test_an_interrupted_restore_can_be_repeated(shell: Shell, data: Path) -> Non
 
 def test_init_without_systemd_prints_the_remaining_steps(shell: Shell, data: Path) -> None:
     assert data
-    assert shell.skep(f"init {PLACE}") == 0, shell.err
+    assert shell.skep(f"init {NODE_FLAGS}") == 0, shell.err
     commands = [line for line in shell.out.splitlines() if "--config" in line]
     assert len(commands) == 3
     assert all(line.startswith(f"  {sys.executable} -P -m skep.") for line in commands)
@@ -106,11 +106,11 @@ def test_setup_docker_enables_containers_on_an_existing_node(
     shell: Shell, data: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Docker was installed after `skep init`."""
-    engine = shell.folder / "docker.sock"
+    engine = shell.directory / "docker.sock"
     monkeypatch.setattr(host, "DOCKER_SOCKET", engine)
-    etc = shell.folder / "etc"
+    etc = shell.directory / "etc"
     files = f"--folder {etc}/lib --daemon-file {etc}/daemon.json --pid-file {etc}/none"
-    assert shell.skep(f"init {PLACE}") == 0, shell.err
+    assert shell.skep(f"init {NODE_FLAGS}") == 0, shell.err
     config = etc / "skep/agent.json"
     before = json.loads(config.read_text())
     assert before["docker"] == ""
@@ -128,9 +128,9 @@ def test_setup_docker_enables_containers_on_an_existing_node(
 
 def test_join_at_the_wrong_port_suggests_the_default_port(shell: Shell, data: Path) -> None:
     """A manager's Raft port also presents the cluster's certificates."""
-    identity = Identities(shell.folder / "made").make(Role.MANAGER, "m1")
+    identity = Identities(shell.directory / "made").make(Role.MANAGER, "m1")
     with tls_listener(identity) as address:
-        assert shell.skep(f"join {PLACE} {TOKEN} {address}") == 4
+        assert shell.skep(f"join {NODE_FLAGS} {TOKEN} {address}") == 4
     assert f"cannot connect to a manager at {address}" in shell.err
     assert "managers usually listen on port 7410" in shell.err
 

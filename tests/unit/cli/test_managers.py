@@ -23,7 +23,7 @@ from skep.errors import Rejected
 from skep.runtime.env import RandomIds
 from tests.support.inprocess.shell import Shell, columns
 
-FIGURES = ManagerMetrics(
+METRICS = ManagerMetrics(
     term=7,
     last_index=120,
     commit_index=120,
@@ -51,15 +51,15 @@ def manager(number: int, role: ManagerRole = ManagerRole.VOTER) -> ManagerView:
         raft_address=f"127.32.0.{number}:4001",
         is_reachable=True,
         lag=0,
-        metrics=FIGURES,
+        metrics=METRICS,
     )
 
 
 LEADER = manager(1, ManagerRole.LEADER)
 
 
-def unreachable(of: ManagerView) -> ManagerView:
-    return replace(of, is_reachable=False, metrics=None, lag=None)
+def unreachable(view: ManagerView) -> ManagerView:
+    return replace(view, is_reachable=False, metrics=None, lag=None)
 
 
 @pytest.fixture
@@ -69,11 +69,11 @@ def shell(shell: Shell) -> Shell:
     return shell
 
 
-def set_figures(shell: Shell, figures: ManagerMetrics, *names: str) -> None:
+def set_metrics(shell: Shell, metrics: ManagerMetrics, *names: str) -> None:
     """Replace the disk and election statistics that these managers report."""
 
     def change(response: ListManagersResponse) -> ListManagersResponse:
-        views = (replace(v, metrics=figures) if v.name in names else v for v in response.managers)
+        views = (replace(v, metrics=metrics) if v.name in names else v for v in response.managers)
         return replace(response, managers=tuple(views))
 
     shell.cluster.transport.edit("ListManagers", ListManagersResponse, change)
@@ -87,7 +87,7 @@ def test_status_shows_the_leader_and_each_manager(shell: Shell) -> None:
     metrics = response.managers[0].metrics
     assert metrics is not None
     election = metrics.election
-    set_figures(shell, replace(FIGURES, election=election), "m1")
+    set_metrics(shell, replace(METRICS, election=election), "m1")
     assert shell.skep("cluster status") == 0
     headline, tolerance, _, header, *rows = shell.out.splitlines()
     assert headline.startswith("m1 is the leader since 20")
@@ -105,13 +105,13 @@ def test_status_shows_the_leader_and_each_manager(shell: Shell) -> None:
 
 def test_status_warns_about_a_full_disk(shell: Shell) -> None:
     problem = "the disk of manager m2 is nearly full: 90 MB free in /m2; free some space"
-    set_figures(shell, replace(FIGURES, disk_problem=problem), "m2")
+    set_metrics(shell, replace(METRICS, disk_problem=problem), "m2")
     assert shell.skep("cluster status") == 0
     assert shell.err == f"skep: warning: {problem}\n"
 
 
 @pytest.mark.parametrize(
-    ("managers", "says"),
+    ("managers", "expected"),
     [
         ((LEADER,), "1 of 1 voting managers are reachable: no further failures can be tolerated"),
         ((LEADER, manager(2), manager(3)), "3 of 3 voting managers are reachable: 1 more can fail"),
@@ -122,10 +122,10 @@ def test_status_warns_about_a_full_disk(shell: Shell) -> None:
         ),
     ],
 )
-def test_fault_tolerance_summary(managers: tuple[ManagerView, ...], says: str) -> None:
+def test_fault_tolerance_summary(managers: tuple[ManagerView, ...], expected: str) -> None:
     leader = next((view.node_id for view in managers if view.role is ManagerRole.LEADER), None)
     response = ListManagersResponse(managers=managers, leader_id=leader, term=7)
-    assert says in summary(response)
+    assert expected in summary(response)
 
 
 def test_dead_manager_is_unreachable_while_its_node_is_ready(shell: Shell) -> None:
@@ -224,9 +224,9 @@ def test_new_local_manager_gets_the_first_free_name_and_address() -> None:
 
 
 @pytest.mark.parametrize(
-    ("name", "says"), [("w1", "node 'w1' already exists"), ("../x", "invalid manager name")]
+    ("name", "message"), [("w1", "node 'w1' already exists"), ("../x", "invalid manager name")]
 )
-def test_invalid_local_manager_names(name: str, says: str) -> None:
+def test_invalid_local_manager_names(name: str, message: str) -> None:
     ids = RandomIds(random.Random("ids"))
-    with pytest.raises(Rejected, match=says):
+    with pytest.raises(Rejected, match=message):
         core.with_manager(core.plan_cluster("demo", core.ClusterOptions(1, 1), 64, ids), name, ids)

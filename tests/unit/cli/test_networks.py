@@ -58,7 +58,7 @@ def address(shell: Shell, name: str, network: str) -> str:
     )
 
 
-def planes(shell: Shell, **by_node: str) -> None:
+def set_planes(shell: Shell, **by_node: str) -> None:
     for name, plane in by_node.items():
         row = shell.cluster.node(name)
         description = replace(row.description, plane=plane)
@@ -116,7 +116,7 @@ def test_network_update_adds_a_subnet(shell: Shell) -> None:
 
 
 @pytest.mark.parametrize(
-    ("words", "is_encrypted"),
+    ("flags", "is_encrypted"),
     [
         ("--encrypted", True),
         ("--opt encrypted=true", True),
@@ -127,9 +127,9 @@ def test_network_update_adds_a_subnet(shell: Shell) -> None:
     ],
 )
 def test_encryption_is_enabled_by_flag_or_option(
-    shell: Shell, words: str, is_encrypted: bool
+    shell: Shell, flags: str, is_encrypted: bool
 ) -> None:
-    assert shell.skep(f"network create {words} x") == 0
+    assert shell.skep(f"network create {flags} x") == 0
     row = shell.cluster.network("x")
     assert (row.spec.is_encrypted, row.spec.options) == (is_encrypted, ())
     assert shell.skep("network create --opt encrypted=so y") == 2
@@ -206,7 +206,7 @@ def test_network_rm_waits_for_removal(shell: Shell) -> None:
 
 def test_inspect_shows_all_fields(shell: Shell) -> None:
     network = deploy(shell)["shop_back"]
-    (view,) = json.loads(out(shell, "network inspect shop_back"))
+    (view,) = json.loads(output_of(shell, "network inspect shop_back"))
     assert view["network"]["id"] == network.id
     assert view["network"]["spec"]["labels"] == {"team": "shop"}
     assert view["services"] == ["shop_db", "shop_web"]
@@ -219,15 +219,15 @@ def test_inspect_shows_all_fields(shell: Shell) -> None:
     assert shell.skep("network inspect shop_back --pretty -f", "{{.Id}}") == 2
 
 
-def out(shell: Shell, line: str) -> str:
+def output_of(shell: Shell, line: str) -> str:
     assert shell.skep(line) == 0, shell.err
     return shell.out
 
 
 def test_inspect_pretty_lists_services_and_tasks(shell: Shell) -> None:
     deploy(shell)
-    planes(shell, w1="kernel", w2="relay", w3="kernel")
-    lines = out(shell, "network inspect --pretty shop_back").splitlines()
+    set_planes(shell, w1="kernel", w2="relay", w3="kernel")
+    lines = output_of(shell, "network inspect --pretty shop_back").splitlines()
     assert [line.split(maxsplit=1) for line in lines[1:6]] == [
         ["Name:", "shop_back"],
         ["Driver:", "overlay"],
@@ -251,7 +251,7 @@ def test_inspect_pretty_lists_services_and_tasks(shell: Shell) -> None:
 
 def test_service_inspect_shows_addresses_and_aliases(shell: Shell) -> None:
     deploy(shell)
-    lines = out(shell, "service inspect --pretty shop_web").splitlines()
+    lines = output_of(shell, "service inspect --pretty shop_web").splitlines()
     start = lines.index("Endpoint Mode:           vip")
     per_node = "127.36.? on w1, 127.37.? on w2, 127.38.? on w3"
     assert lines[start + 1 : start + 4] == [
@@ -259,8 +259,8 @@ def test_service_inspect_shows_addresses_and_aliases(shell: Shell) -> None:
         f" shop_back:              {per_node.replace('?', '0.2')}; as web",
         f" shop_front:             {per_node.replace('?', '0.3')}; as web, www",
     ]
-    planes(shell, w1="kernel", w2="kernel", w3="kernel")
-    assert " shop_back:              10.0.0.3; as web" in out(
+    set_planes(shell, w1="kernel", w2="kernel", w3="kernel")
+    assert " shop_back:              10.0.0.3; as web" in output_of(
         shell, "service inspect --pretty shop_web"
     )
     line = "{{.Endpoint.Spec.Mode}} {{.Spec.TaskTemplate.Networks}}"
@@ -274,7 +274,7 @@ def test_service_inspect_reports_an_unallocated_address(shell: Shell) -> None:
     shell.skep(
         "service create -d --name a --network late --endpoint-mode dnsrr --expose 53/udp -- x"
     )
-    lines = out(shell, "service inspect --pretty a").splitlines()
+    lines = output_of(shell, "service inspect --pretty a").splitlines()
     assert "Endpoint Mode:           dnsrr" in lines
     assert " late:                   no address yet" in lines
     assert "Exposed:                 53/udp" in lines
@@ -283,11 +283,11 @@ def test_service_inspect_reports_an_unallocated_address(shell: Shell) -> None:
 def test_ps_shows_network_addresses_only_on_the_kernel_plane(shell: Shell) -> None:
     deploy(shell)
     addresses = [row.address for row in shell.cluster.tasks("shop_web")]
-    header, *lines = out(shell, "service ps shop_web").splitlines()
+    header, *lines = output_of(shell, "service ps shop_web").splitlines()
     assert "NETWORKS" not in header
     assert all(task_address in line for task_address, line in zip(addresses, lines, strict=True))
-    planes(shell, w1="kernel")
-    header, first, second = out(shell, "service ps shop_web").splitlines()
+    set_planes(shell, w1="kernel")
+    header, first, second = output_of(shell, "service ps shop_web").splitlines()
     assert columns(header)[6:8] == ["NETWORKS", "ADDRESS"]
     assert addresses[0] not in first
     assert addresses[1] in second
@@ -298,8 +298,8 @@ def test_ps_shows_network_addresses_only_on_the_kernel_plane(shell: Shell) -> No
     expected = {"shop_back": back("shop_web.2"), "shop_front": front("shop_web.2")}
     assert networks["shop_web.2"] == expected
     assert networks["shop_db.1"] == {"shop_back": back("shop_db.1")}
-    planes(shell, w1="kernel", w2="kernel", w3="kernel")
-    assert "ADDRESS" not in out(shell, "service ps shop_web")
+    set_planes(shell, w1="kernel", w2="kernel", w3="kernel")
+    assert "ADDRESS" not in output_of(shell, "service ps shop_web")
 
 
 def test_ports_show_protocol_and_proxy_settings(shell: Shell) -> None:
@@ -307,15 +307,17 @@ def test_ports_show_protocol_and_proxy_settings(shell: Shell) -> None:
         "service create --name dns -p 53:53/udp "
         "-p published=80,target=80,proxy-protocol=v2,accept-proxy-protocol=true -- serve"
     )
-    assert "*:53->53/udp, *:80->80/tcp (PROXY v2, accepts PROXY)" in out(shell, "service ls")
-    assert "*:53->53/udp, *:80->80/tcp (PROXY v2" in out(shell, "service inspect --pretty dns")
+    assert "*:53->53/udp, *:80->80/tcp (PROXY v2, accepts PROXY)" in output_of(shell, "service ls")
+    assert "*:53->53/udp, *:80->80/tcp (PROXY v2" in output_of(
+        shell, "service inspect --pretty dns"
+    )
 
 
 def test_node_inspect_shows_the_data_plane(shell: Shell) -> None:
     row = shell.cluster.node("w1")
     description = replace(row.description, plane="kernel", attributes=(("network.vip", "bpf"),))
     shell.cluster.put(row, description=description, ingress_address="10.0.0.3")
-    lines = out(shell, "node inspect --pretty w1 w2").splitlines()
+    lines = output_of(shell, "node inspect --pretty w1 w2").splitlines()
     assert "Data plane:              kernel: networks are isolated from each other" in lines
     assert (
         "Data plane:              relay: name resolution is scoped by network, but all tasks can "
@@ -323,17 +325,17 @@ def test_node_inspect_shows_the_data_plane(shell: Shell) -> None:
     )
     assert lines[lines.index("Notes:") + 1] == " network.vip:            bpf"
     assert "Ingress address:         10.0.0.3" in lines
-    assert out(shell, "node inspect --pretty m1").splitlines()[3].endswith("manager, leader")
+    assert output_of(shell, "node inspect --pretty m1").splitlines()[3].endswith("manager, leader")
 
 
 def test_ingress_network_shows_published_ports(shell: Shell) -> None:
-    assert out(shell, "network inspect --pretty ingress").endswith(
+    assert output_of(shell, "network inspect --pretty ingress").endswith(
         "Tasks:                   none\n"
     )
     shell.skep("service create --name web -p 80:8080 -p 53:53/udp -- serve")
-    lines = out(shell, "network inspect --pretty ingress").splitlines()
+    lines = output_of(shell, "network inspect --pretty ingress").splitlines()
     assert "Is:                      for published ports" in lines
-    assert "Ready (ingress)" in out(shell, "network ls")
+    assert "Ready (ingress)" in output_of(shell, "network ls")
     assert "*:80->8080/tcp, *:53->53/udp" in next(
         line for line in lines if line.startswith(" web:")
     )
@@ -360,7 +362,7 @@ def test_network_events(shell: Shell) -> None:
         snapshot.apply(c.WatchEvent(version=network.version, action=action, network=network))
         for action, network in events
     ]
-    assert [change and (change.subject, change.what) for change in changes] == [
+    assert [change and (change.subject, change.message) for change in changes] == [
         ("network front", "created, waiting for subnet allocation"),
         ("network front", "subnet 10.0.0.0/24, VXLAN ID 1000002"),
         ("network front", "no range is free"),
@@ -378,7 +380,7 @@ def test_removing_a_stack_removes_its_networks(shell: Shell) -> None:
 
 
 @pytest.mark.parametrize(
-    ("says", "output"),
+    ("message", "expected"),
     [
         (
             "spec.networks[0].subnet: 10.0.0.0/30 is a /30",
@@ -392,9 +394,9 @@ def test_removing_a_stack_removes_its_networks(shell: Shell) -> None:
         ("spec.networks[7].name: no", "spec.networks[7].name: no"),
     ],
 )
-def test_manager_network_errors_get_a_file_location(says: str, output: str) -> None:
+def test_manager_network_errors_get_a_file_location(message: str, expected: str) -> None:
     stack = read([StackText("shop.yml", SHOP)], ReadOptions({}, name="shop"))
-    assert with_file_location(says, stack) == output
+    assert with_file_location(message, stack) == expected
 
 
 def test_default_network_has_no_file_location() -> None:
@@ -406,57 +408,57 @@ def test_default_network_has_no_file_location() -> None:
 # ------------------------------------------------------------------------------- doctor
 
 
-def diagnose(shell: Shell, response: c.DiagnoseNetworkResponse) -> None:
+def inject_diagnosis(shell: Shell, response: c.DiagnoseNetworkResponse) -> None:
     """Inject a diagnosis; the scripted netproxies have no kernel state to report on."""
     shell.cluster.transport.respond("DiagnoseNetwork", response)
 
 
-def questions(shell: Shell) -> list[tuple[str, str]]:
+def diagnose_requests(shell: Shell) -> list[tuple[str, str]]:
     requests = shell.cluster.transport.requests("DiagnoseNetwork", c.DiagnoseNetworkRequest)
     return [(request.name, request.from_task) for request in requests]
 
 
-def said(node: str, applied: int = 41, **more: object) -> Diagnosis:
+def make_diagnosis(node: str, applied: int = 41, **fields: object) -> Diagnosis:
     return Diagnosis(
         question_id="q",
         node_id=NodeId(f"{node}-id"),
         plane="kernel",
         held_version=41,
         applied_version=applied,
-        **more,  # type: ignore[arg-type]
+        **fields,  # type: ignore[arg-type]
     )
 
 
 def test_doctor_reports_nodes_in_sync(shell: Shell) -> None:
-    diagnoses = (said("w1", details=("3 networks", "bpf")), said("w2"))
-    diagnose(shell, c.DiagnoseNetworkResponse(version=41, diagnoses=diagnoses))
-    lines = out(shell, "network doctor").splitlines()
+    diagnoses = (make_diagnosis("w1", details=("3 networks", "bpf")), make_diagnosis("w2"))
+    inject_diagnosis(shell, c.DiagnoseNetworkResponse(version=41, diagnoses=diagnoses))
+    lines = output_of(shell, "network doctor").splitlines()
     assert [columns(line) for line in lines] == [
         ["NODE", "PLANE", "VERSION", "STATUS", "FACTS"],
         ["w1", "kernel", "41 of 41", "in sync", "3 networks, bpf"],
         ["w2", "kernel", "41 of 41", "in sync"],
     ]
-    assert questions(shell) == [("", "")]
-    report = json.loads(out(shell, "network doctor --format json"))
+    assert diagnose_requests(shell) == [("", "")]
+    report = json.loads(output_of(shell, "network doctor --format json"))
     assert (report["is_well"], report["nodes"][0]["facts"]) == (True, ["3 networks", "bpf"])
 
 
 def test_doctor_replaces_control_characters_from_nodes(shell: Shell) -> None:
-    diagnoses = (said("w1", details=("bpf\x1b[2J",)),)
-    diagnose(shell, c.DiagnoseNetworkResponse(version=41, diagnoses=diagnoses))
-    assert "bpf [2J" in out(shell, "network doctor")
+    diagnoses = (make_diagnosis("w1", details=("bpf\x1b[2J",)),)
+    inject_diagnosis(shell, c.DiagnoseNetworkResponse(version=41, diagnoses=diagnoses))
+    assert "bpf [2J" in output_of(shell, "network doctor")
 
 
 def test_doctor_reports_problems_and_mismatches(shell: Shell) -> None:
-    diagnose(
+    inject_diagnosis(
         shell,
         c.DiagnoseNetworkResponse(
             version=41,
             diagnoses=(
-                said(
+                make_diagnosis(
                     "w1", problems=("web: port 80 is taken",), differences=("bridge br1 is gone",)
                 ),
-                said("w2"),
+                make_diagnosis("w2"),
             ),
             unresponsive=(("w3", "no answer in 2 s"),),
             differences=("w2: its address is 10.0.0.3 here and 10.0.0.4 there",),
@@ -478,10 +480,12 @@ def test_doctor_reports_problems_and_mismatches(shell: Shell) -> None:
 
 
 def test_doctor_reports_a_mismatch_between_nodes(shell: Shell) -> None:
-    diagnose(
+    inject_diagnosis(
         shell,
         c.DiagnoseNetworkResponse(
-            version=41, diagnoses=(said("w1"),), differences=("w2 is in the mesh, and not here",)
+            version=41,
+            diagnoses=(make_diagnosis("w1"),),
+            differences=("w2 is in the mesh, and not here",),
         ),
     )
     assert shell.skep("network doctor") == 1
@@ -491,10 +495,14 @@ def test_doctor_reports_a_mismatch_between_nodes(shell: Shell) -> None:
 def test_doctor_waits_briefly_for_a_lagging_node(shell: Shell) -> None:
     responses = iter(
         [
-            c.DiagnoseNetworkResponse(version=41, diagnoses=(said("w1", 39), said("w2"))),
+            c.DiagnoseNetworkResponse(
+                version=41, diagnoses=(make_diagnosis("w1", 39), make_diagnosis("w2"))
+            ),
             # The version has advanced since the first call; the command does not wait for the new
             # one.
-            c.DiagnoseNetworkResponse(version=44, diagnoses=(said("w1", 41), said("w2"))),
+            c.DiagnoseNetworkResponse(
+                version=44, diagnoses=(make_diagnosis("w1", 41), make_diagnosis("w2"))
+            ),
         ]
     )
 
@@ -502,7 +510,7 @@ def test_doctor_waits_briefly_for_a_lagging_node(shell: Shell) -> None:
         return next(responses)
 
     shell.cluster.transport.intercept("DiagnoseNetwork", respond)
-    lines = out(shell, "network doctor").splitlines()
+    lines = output_of(shell, "network doctor").splitlines()
     assert columns(lines[1])[2:] == ["41 of 44", "in sync"]
 
 
@@ -510,8 +518,8 @@ def test_doctor_stops_waiting_after_its_timeout(
     shell: Shell, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(commands, "DOCTOR_TIMEOUT_S", 0.05)
-    diagnoses = (said("w1", 39), said("w2"))
-    diagnose(shell, c.DiagnoseNetworkResponse(version=41, diagnoses=diagnoses))
+    diagnoses = (make_diagnosis("w1", 39), make_diagnosis("w2"))
+    inject_diagnosis(shell, c.DiagnoseNetworkResponse(version=41, diagnoses=diagnoses))
     assert shell.skep("network doctor") == 1
     assert columns(shell.out.splitlines()[1])[2:] == ["39 of 41 (received 41)", "behind by 2"]
 
@@ -523,29 +531,31 @@ def node_of(shell: Shell, name: str) -> str:
     return str(task(shell, name).node_id).removesuffix("-id")
 
 
-def answered(shell: Shell, answer: NameResolution, asker: str = "shop_db.1") -> None:
-    diagnose(
+def inject_resolution(
+    shell: Shell, resolution: NameResolution, from_task: str = "shop_db.1"
+) -> None:
+    inject_diagnosis(
         shell,
         c.DiagnoseNetworkResponse(
-            version=41, diagnoses=(said(node_of(shell, asker), answer=answer),)
+            version=41, diagnoses=(make_diagnosis(node_of(shell, from_task), answer=resolution),)
         ),
     )
 
 
-def probe(shell: Shell, name: str, address: str, **more: object) -> Probe:
+def probe(shell: Shell, name: str, address: str, **fields: object) -> Probe:
     row = task(shell, name)
     assert row.node_id is not None
     return Probe(
         task_id=TaskId(row.id),
         node_id=row.node_id,
         address=address,
-        **more,  # type: ignore[arg-type]
+        **fields,  # type: ignore[arg-type]
     )
 
 
 def test_why_shows_how_a_name_resolves(shell: Shell) -> None:
     deploy(shell)
-    answered(
+    inject_resolution(
         shell,
         NameResolution(
             name="web",
@@ -559,7 +569,7 @@ def test_why_shows_how_a_name_resolves(shell: Shell) -> None:
             ),
         ),
     )
-    assert out(shell, "network why web --from shop_db.1").splitlines() == [
+    assert output_of(shell, "network why web --from shop_db.1").splitlines() == [
         "web, for shop_db.1 on w3 (kernel data plane): virtual IP of service shop_web on network "
         "shop_back",
         "  addresses  10.0.1.2",
@@ -569,8 +579,8 @@ def test_why_shows_how_a_name_resolves(shell: Shell) -> None:
         "  -> no endpoint on w2 responds; check the node's network: skep network doctor",
     ]
     db = task(shell, "shop_db.1")
-    assert questions(shell) == [("web", db.id)]
-    report = json.loads(out(shell, f"network why web --from {db.id[:8]} --format json"))
+    assert diagnose_requests(shell) == [("web", db.id)]
+    report = json.loads(output_of(shell, f"network why web --from {db.id[:8]} --format json"))
     assert report["endpoints"][0]["latency_s"] == pytest.approx(0.0003)
     assert report["advice"]
 
@@ -585,8 +595,8 @@ def test_why_lists_all_services_that_share_a_name(shell: Shell) -> None:
         sharing=("shop_db",),
         reason="so",
     )
-    answered(shell, shared, "shop_web.1")
-    lines = out(shell, "network why db --from shop_web.1").splitlines()
+    inject_resolution(shell, shared, "shop_web.1")
+    lines = output_of(shell, "network why db --from shop_web.1").splitlines()
     target = "virtual IP of services blog_db, shop_db on network public"
     assert lines[0] == f"db, for shop_web.1 on w1 (kernel data plane): {target}"
     assert "  reason     so" in lines
@@ -601,25 +611,27 @@ def test_why_explains_a_name_without_working_endpoints(shell: Shell) -> None:
         service="shop_web",
         reason="no task is healthy",
     )
-    answered(shell, no_endpoints)
-    lines = out(shell, "network why web --from shop_db.1").splitlines()
+    inject_resolution(shell, no_endpoints)
+    lines = output_of(shell, "network why web --from shop_db.1").splitlines()
     assert lines[0].endswith("task addresses of service shop_web on network shop_back")
     assert lines[1:3] == ["  addresses  none", "  reason     no task is healthy"]
     assert lines[-1] == "  -> no tasks are ready to serve: skep service why shop_web"
     failing = (probe(shell, "shop_web.1", "10.0.1.5:80", error="timed out"),)
-    answered(shell, replace(no_endpoints, kind="vip", reason="", probes=failing))
-    assert "no response from 1 endpoint" in out(shell, "network why web --from shop_db.1")
+    inject_resolution(shell, replace(no_endpoints, kind="vip", reason="", probes=failing))
+    assert "no response from 1 endpoint" in output_of(shell, "network why web --from shop_db.1")
     unprobed = (probe(shell, "shop_web.1", "10.0.1.5"),)
-    answered(shell, replace(no_endpoints, kind="vip", reason="", probes=unprobed))
-    lines = out(shell, "network why web --from shop_db.1").splitlines()
+    inject_resolution(shell, replace(no_endpoints, kind="vip", reason="", probes=unprobed))
+    lines = output_of(shell, "network why web --from shop_db.1").splitlines()
     assert lines[2].endswith("10.0.1.5  not probed: the service declares no port")
     assert lines[-1].endswith("skep service update shop_web --expose-add PORT")
 
 
-def advice(shell: Shell, name: str, asker: str = "shop_db.1") -> str:
-    answered(shell, NameResolution(name=name, kind="unknown", reason="no such name"), asker)
-    source = f"{asker} on {node_of(shell, asker)}"
-    lines = out(shell, f"network why {name} --from {asker}").splitlines()
+def advice(shell: Shell, name: str, from_task: str = "shop_db.1") -> str:
+    inject_resolution(
+        shell, NameResolution(name=name, kind="unknown", reason="no such name"), from_task
+    )
+    source = f"{from_task} on {node_of(shell, from_task)}"
+    lines = output_of(shell, f"network why {name} --from {from_task}").splitlines()
     assert lines[0] == f"{name}, for {source} (kernel data plane): name not found: no such name"
     assert lines[1] == "  as of      version 41"
     (last,) = lines[2:]
@@ -665,7 +677,7 @@ def test_why_requires_a_running_task_and_a_responsive_netproxy(shell: Shell) -> 
     assert shell.err == "skep: error: task 'nope.1' not found\n"
     assert shell.skep("network why web --from shop_web") == 1
     assert "specify one of its tasks, such as shop_web." in shell.err
-    diagnose(
+    inject_diagnosis(
         shell,
         c.DiagnoseNetworkResponse(version=41, unresponsive=(("w3", "it follows no manager"),)),
     )

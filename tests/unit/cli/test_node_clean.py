@@ -15,20 +15,20 @@ from skep.discovery.local import core, home, processes, procs
 from skep.localcluster import cluster as local
 from skep.runtime.env import RandomIds
 
-Done = subprocess.CompletedProcess[str]
+CompletedProcess = subprocess.CompletedProcess[str]
 
 
-class Machine:
+class FakeMachine:
     """A local cluster in which only the processes in `running` are running."""
 
-    def __init__(self, folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-        monkeypatch.setenv("SKEP_HOME", str(folder))
+    def __init__(self, directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+        monkeypatch.setenv("SKEP_HOME", str(directory))
         options = core.ClusterOptions(1, 2)
         self.cluster = core.plan_cluster("demo", options, 64, RandomIds(random.Random("x")))
         home.Home("demo").save(self.cluster)
         self.running: set[str] = set()
-        self.left = {"w1": ["interface skep-ing"], "w2": list[str]()}
-        self.refusal = ""
+        self.leftovers = {"w1": ["interface skep-ing"], "w2": list[str]()}
+        self.error = ""
         monkeypatch.setattr(processes, "states", self._states)
         monkeypatch.setattr(local, "clean_nodes", self._clean)
 
@@ -41,23 +41,25 @@ class Machine:
 
     def _clean(
         self, _: home.Home, __: core.LocalCluster, nodes: Iterable[core.LocalNode], *flags: str
-    ) -> list[tuple[core.LocalNode, Done]]:
+    ) -> list[tuple[core.LocalNode, CompletedProcess]]:
         results = []
         for node in nodes:
-            if self.refusal and not flags:
-                results.append((node, Done([], 2, "", f"a line\nnetproxy: {self.refusal}\n")))
+            if self.error and not flags:
+                results.append(
+                    (node, CompletedProcess([], 2, "", f"a line\nnetproxy: {self.error}\n"))
+                )
                 continue
             verb = "would remove" if flags == ("--dry-run",) else "removed"
-            text = "".join(f"{verb}: {item}\n" for item in self.left[node.name])
+            text = "".join(f"{verb}: {item}\n" for item in self.leftovers[node.name])
             if verb == "removed":
-                self.left[node.name] = []
-            results.append((node, Done([], 0, text, "")))
+                self.leftovers[node.name] = []
+            results.append((node, CompletedProcess([], 0, text, "")))
         return results
 
 
 @pytest.fixture
-def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Machine:
-    return Machine(tmp_path, monkeypatch)
+def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> FakeMachine:
+    return FakeMachine(tmp_path, monkeypatch)
 
 
 def run(capsys: pytest.CaptureFixture[str], *words: str) -> tuple[int, str, str]:
@@ -70,7 +72,7 @@ def run(capsys: pytest.CaptureFixture[str], *words: str) -> tuple[int, str, str]
 
 
 def test_clean_is_a_dry_run_without_yes(
-    machine: Machine, capsys: pytest.CaptureFixture[str]
+    machine: FakeMachine, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert run(capsys, "w1") == (
         0,
@@ -78,7 +80,7 @@ def test_clean_is_a_dry_run_without_yes(
         "items\n",
         "",
     )
-    assert machine.left["w1"]
+    assert machine.leftovers["w1"]
     assert run(capsys, "--all", "--yes") == (
         0,
         "w1: removed: interface skep-ing\nw2: nothing to clean up\n",
@@ -88,7 +90,7 @@ def test_clean_is_a_dry_run_without_yes(
 
 
 def test_clean_fails_while_the_netproxy_is_running(
-    machine: Machine, capsys: pytest.CaptureFixture[str]
+    machine: FakeMachine, capsys: pytest.CaptureFixture[str]
 ) -> None:
     machine.running = {"w1.netproxy", "w1.agent"}
     code, _, err = run(capsys, "w1", "--yes")
@@ -100,16 +102,16 @@ def test_clean_fails_while_the_netproxy_is_running(
 
 
 def test_clean_fails_while_tasks_are_running(
-    machine: Machine, capsys: pytest.CaptureFixture[str]
+    machine: FakeMachine, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    machine.refusal = "tasks are still running on this node: t1 (pid 7)"
+    machine.error = "tasks are still running on this node: t1 (pid 7)"
     code, _, err = run(capsys, "w1", "--yes")
     assert code == Exit.REFUSED
     assert "w1: tasks are still running on this node: t1 (pid 7)" in err
 
 
 @pytest.mark.parametrize(
-    ("words", "output"),
+    ("args", "message"),
     [
         ((), "specify either the nodes"),
         (("w1", "--all"), "specify either the nodes"),
@@ -117,7 +119,7 @@ def test_clean_fails_while_tasks_are_running(
     ],
 )
 def test_invalid_node_selection(
-    machine: Machine, capsys: pytest.CaptureFixture[str], words: tuple[str, ...], output: str
+    machine: FakeMachine, capsys: pytest.CaptureFixture[str], args: tuple[str, ...], message: str
 ) -> None:
-    code, _, err = run(capsys, *words)
-    assert (code, output in err) == (Exit.USAGE, True), err
+    code, _, err = run(capsys, *args)
+    assert (code, message in err) == (Exit.USAGE, True), err

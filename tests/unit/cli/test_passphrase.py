@@ -24,7 +24,7 @@ except Failure as error:
 """
 
 
-def said_at_terminal(*answers: str) -> str:
+def run_prompt(*replies: str) -> str:
     """Type one reply at each prompt, and return everything that the terminal displayed."""
     master, slave = pty.openpty()
     process = subprocess.Popen(
@@ -37,7 +37,7 @@ def said_at_terminal(*answers: str) -> str:
     os.close(slave)
     output = b""
     try:
-        for reply in answers:
+        for reply in replies:
             prompt_count = output.count(b": ")
             while output.count(b": ") == prompt_count:
                 output += os.read(master, 1024)
@@ -54,14 +54,14 @@ def said_at_terminal(*answers: str) -> str:
 
 @pytest.mark.process
 def test_passphrase_is_prompted_twice_without_echo() -> None:
-    output = said_at_terminal("horse", "horse")
+    output = run_prompt("horse", "horse")
     assert output.endswith("<horse>\r\n")
     assert output.count("horse") == 1
 
 
 @pytest.mark.process
 def test_mismatched_passphrases_are_rejected() -> None:
-    assert "refused: passphrases do not match" in said_at_terminal("horse", "house")
+    assert "refused: passphrases do not match" in run_prompt("horse", "house")
 
 
 def test_passphrase_file_is_read_without_its_trailing_newline(tmp_path: Path) -> None:

@@ -21,7 +21,7 @@ from tests.support.inprocess.shell import Shell
 @pytest.fixture
 def desk(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> Shell:
     """A shell with a temporary working directory."""
-    monkeypatch.chdir(shell.folder)
+    monkeypatch.chdir(shell.directory)
     return shell
 
 
@@ -30,13 +30,13 @@ def test_credentials_file_can_be_imported_as_a_context(
 ) -> None:
     assert desk.skep("user create anna --role deployer --stacks shop* --stacks test") == 0, desk.err
     assert desk.out == "anna.skep\n"
-    path = desk.folder / "anna.skep"
+    path = desk.directory / "anna.skep"
     assert path.stat().st_mode & 0o777 == 0o600
     [_, anna] = desk.rows("user ls")
     assert (anna["name"], anna["role"], anna["stacks"]) == ("anna", "deployer", ["shop*", "test"])
     # On her laptop.
     monkeypatch.delenv("SKEP_ADDRESS")
-    monkeypatch.setenv("SKEP_CONFIG", str(desk.folder / "laptop/config.json"))
+    monkeypatch.setenv("SKEP_CONFIG", str(desk.directory / "laptop/config.json"))
     assert desk.skep("context import anna.skep") == 0, desk.err
     assert "now the current context, authenticated as deployer anna" in desk.err
     assert desk.skep("context show --format json") == 0
@@ -57,7 +57,7 @@ def test_credentials_file_can_be_imported_as_a_context(
     assert read_identity_metadata(identity_dir).identity == identity
     # The context can be exported for another machine, and removed.
     assert desk.skep("context export anna --file again.skep") == 0
-    assert (desk.folder / "again.skep").read_text() == (desk.folder / "new.skep").read_text()
+    assert (desk.directory / "again.skep").read_text() == (desk.directory / "new.skep").read_text()
     assert desk.skep("context use default") == 0
     assert desk.skep("context rm anna") == 0
     assert not identity_dir.exists()
@@ -94,7 +94,7 @@ def test_an_admin_changes_the_allowed_ports(desk: Shell) -> None:
 def test_rotate_overwrites_only_the_same_users_file(desk: Shell) -> None:
     assert desk.skep("user create anna --role viewer") == 0, desk.err
     assert desk.skep("user create bob --role viewer") == 0, desk.err
-    path = desk.folder / "anna.skep"
+    path = desk.directory / "anna.skep"
     before = path.read_text()
     assert desk.skep("user rotate anna") == 0, desk.err
     assert path.read_text() != before
@@ -111,7 +111,7 @@ def test_rotate_overwrites_only_the_same_users_file(desk: Shell) -> None:
 
 
 @pytest.mark.parametrize(
-    ("line", "code", "says"),
+    ("line", "code", "message"),
     [
         (
             "user create anna --role viewer --file there",
@@ -130,16 +130,20 @@ def test_rotate_overwrites_only_the_same_users_file(desk: Shell) -> None:
         ("audit --filter who=anna", 2, "must be one of user=, call=, subject=, refused="),
     ],
 )
-def test_invalid_user_commands_are_rejected(desk: Shell, line: str, code: int, says: str) -> None:
+def test_invalid_user_commands_are_rejected(
+    desk: Shell, line: str, code: int, message: str
+) -> None:
     desk.file("{}", "there")
     assert desk.skep(line) == code, desk.err
-    assert says in desk.err
-    assert not list(desk.folder.glob("*.skep"))
+    assert message in desk.err
+    assert not list(desk.directory.glob("*.skep"))
 
 
-def known_as(desk: Shell, monkeypatch: pytest.MonkeyPatch, days: float) -> Path:
+def use_expiring_identity(desk: Shell, monkeypatch: pytest.MonkeyPatch, days: float) -> Path:
     """Switch to a context for a user with a certificate that expires in `days` days."""
-    identity_dir = Identities(desk.folder / "made").make(Role.VIEWER, "vera", life_s=days * DAY_S)
+    identity_dir = Identities(desk.directory / "made").make(
+        Role.VIEWER, "vera", life_s=days * DAY_S
+    )
     monkeypatch.delenv("SKEP_ADDRESS")
     context = contexts.Context(managers=("127.32.0.1:4000",), identity=str(identity_dir))
     context_store.update(lambda _: contexts.Config(current="lab", contexts={"lab": context}))
@@ -149,7 +153,7 @@ def known_as(desk: Shell, monkeypatch: pytest.MonkeyPatch, days: float) -> Path:
 def test_expiring_certificate_warns_and_can_be_renewed(
     desk: Shell, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    identity_dir = known_as(desk, monkeypatch, 29)
+    identity_dir = use_expiring_identity(desk, monkeypatch, 29)
     assert desk.skep("service ls") == 0
     assert "to renew it, run: skep user renew" in desk.err
     assert desk.skep("user create vera --role viewer") == 0
@@ -165,13 +169,13 @@ def test_only_admin_cannot_rotate_the_certificate_in_use(desk: Shell) -> None:
     """The response with the new certificate would never arrive."""
     assert desk.skep("user rotate admin") == 5
     assert "ask another admin, or run the command as root on a manager" in desk.err
-    assert not (desk.folder / "admin.skep").exists()
+    assert not (desk.directory / "admin.skep").exists()
 
 
 def test_expiry_warning_applies_to_an_identity_from_the_environment(
     desk: Shell, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    identity_dir = known_as(desk, monkeypatch, 29)
+    identity_dir = use_expiring_identity(desk, monkeypatch, 29)
     monkeypatch.setenv("SKEP_ADDRESS", "127.32.0.1:4000")
     monkeypatch.setenv("SKEP_IDENTITY", str(identity_dir))
     assert desk.skep("service ls") == 0
@@ -181,7 +185,7 @@ def test_expiry_warning_applies_to_an_identity_from_the_environment(
 def test_expired_certificate_error_suggests_rotation(
     desk: Shell, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    known_as(desk, monkeypatch, -0.01)
+    use_expiring_identity(desk, monkeypatch, -0.01)
     assert desk.skep("service ls") == 5
     assert "the certificate of viewer vera expired on" in desk.err
     assert "skep user rotate vera" in desk.err

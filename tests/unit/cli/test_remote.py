@@ -28,10 +28,12 @@ def machine(shell: Shell, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> It
     (tmp_path / "machine").mkdir()
     fake_machine = Machine(tmp_path / "machine")
 
-    def token(q: j.GetJoinTokenRequest) -> j.GetJoinTokenResponse:
+    def token(request: j.GetJoinTokenRequest) -> j.GetJoinTokenResponse:
         # The SSH server's own port is the only one that is certain to accept connections.
         managers = (f"127.0.0.1:{fake_machine.port}",)
-        return j.GetJoinTokenResponse(token=f"{TOKEN[:-1]}{q.role.value[0]}", managers=managers)
+        return j.GetJoinTokenResponse(
+            token=f"{TOKEN[:-1]}{request.role.value[0]}", managers=managers
+        )
 
     def set_role(request: j.SetNodeRoleRequest) -> None:
         # The scripted agent cannot start a manager, so list one in its place.
@@ -47,17 +49,19 @@ def machine(shell: Shell, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> It
         yield fake_machine
 
 
-def add(shell: Shell, machine: Machine, *more: str, user: str = "root", by_key: bool = True) -> int:
-    key = ("--identity-file", str(machine.key)) if by_key else ()
+def add_machine(
+    shell: Shell, machine: Machine, *args: str, user: str = "root", use_key: bool = True
+) -> int:
+    key = ("--identity-file", str(machine.key)) if use_key else ()
     port = str(machine.port)
-    return shell.skep("machine add", f"{user}@127.0.0.1", "--port", port, *key, *more)
+    return shell.skep("machine add", f"{user}@127.0.0.1", "--port", port, *key, *args)
 
 
 def test_add_installs_and_joins_a_machine_and_is_idempotent(
     shell: Shell, machine: Machine, tmp_path: Path
 ) -> None:
     deb = package(tmp_path / "skep.deb")
-    assert add(shell, machine, "--package", deb, "--name", "w1", "--yes") == 0, shell.err
+    assert add_machine(shell, machine, "--package", deb, "--name", "w1", "--yes") == 0, shell.err
     assert shell.out == "w1 (127.32.0.4) is ready as a worker.\n"
     assert machine.host_key.get_fingerprint() in shell.err
     assert "Skep not installed" in shell.err
@@ -68,21 +72,21 @@ def test_add_installs_and_joins_a_machine_and_is_idempotent(
 
     # The host key is now known, and the package is installed.
     (machine.root / "skep.deb").unlink()
-    assert add(shell, machine, "--package", deb) == 0, shell.err
+    assert add_machine(shell, machine, "--package", deb) == 0, shell.err
     assert not (machine.root / "skep.deb").exists()
 
     # Existing nodes are upgraded by the cluster, in its own order.
     newer = package(tmp_path / "newer.deb", "1.0")
-    assert add(shell, machine, "--package", newer) == 0, shell.err
+    assert add_machine(shell, machine, "--package", newer) == 0, shell.err
     assert "127.0.0.1 is already a node and stays on Skep 0.9" in shell.err
     assert not (machine.root / "skep.deb").exists()
 
 
 def test_add_with_manager_role_promotes_a_worker(shell: Shell, machine: Machine) -> None:
     machine.write("release", "0.9")
-    assert add(shell, machine, "--yes") == 0, shell.err
-    assert add(shell, machine, "--role", "manager") == 0, shell.err
-    assert shell.out == ("w1 (127.32.0.4) is ready as a manager, and also runs tasks.\n")
+    assert add_machine(shell, machine, "--yes") == 0, shell.err
+    assert add_machine(shell, machine, "--role", "manager") == 0, shell.err
+    assert shell.out == "w1 (127.32.0.4) is ready as a manager, and also runs tasks.\n"
     assert shell.cluster.node("w1").desired_role is NodeRole.MANAGER
 
 
@@ -91,29 +95,29 @@ def test_passwords_go_to_ssh_and_sudo_but_not_to_command_input(
 ) -> None:
     machine.write("release", "0.9")
     machine.write("uid", "1000")
-    assert add(shell, machine, "--yes", user=USER, by_key=False) == 5
+    assert add_machine(shell, machine, "--yes", user=USER, use_key=False) == 5
     assert "rejected every key for ada, and there is no terminal to prompt" in shell.err
 
     passwords: list[str] = []
     monkeypatch.setattr(remote, "_ask_password", lambda question: passwords.pop(0))
     passwords[:] = ["wrong", "wrong", "wrong"]
-    assert add(shell, machine, "--yes", user=USER, by_key=False) == 5
+    assert add_machine(shell, machine, "--yes", user=USER, use_key=False) == 5
     assert "rejected every password for ada" in shell.err
 
     passwords[:] = ["mistyped", PASSWORD, "wrong"]
-    assert add(shell, machine, "--yes", user=USER, by_key=False) == 5
+    assert add_machine(shell, machine, "--yes", user=USER, use_key=False) == 5
     assert "127.0.0.1: sudo: 1 incorrect attempt; log in as root" in shell.err
     assert not machine.read("joined")
 
     passwords[:] = [PASSWORD, PASSWORD]
-    assert add(shell, machine, "--yes", user=USER, by_key=False) == 0, shell.err
+    assert add_machine(shell, machine, "--yes", user=USER, use_key=False) == 0, shell.err
     assert machine.read("token") == f"{TOKEN[:-1]}w\n"
 
 
 def test_unknown_host_key_needs_confirmation_and_changed_key_is_rejected(
     shell: Shell, machine: Machine, tmp_path: Path
 ) -> None:
-    assert add(shell, machine) == 5
+    assert add_machine(shell, machine) == 5
     assert machine.host_key.get_fingerprint() in shell.err
     assert "unknown host key" in shell.err
     assert not machine.commands
@@ -122,7 +126,7 @@ def test_unknown_host_key_needs_confirmation_and_changed_key_is_rejected(
     known_hosts.parent.mkdir()
     line = f"[127.0.0.1]:{machine.port} {new_key().export_public_key().decode()}"
     known_hosts.write_text(line)
-    assert add(shell, machine, "--yes") == 5
+    assert add_machine(shell, machine, "--yes") == 5
     assert "the host key of 127.0.0.1 does not match" in shell.err
     assert f"ssh-keygen -R '[127.0.0.1]:{machine.port}'" in shell.err
     assert known_hosts.read_text() == line
@@ -135,10 +139,10 @@ def test_all_preflight_failures_are_reported_before_any_change(
     (machine.root / "run/systemd/system").rmdir()
     machine.write("arch", "arm64")
     deb = package(tmp_path / "skep.deb")
-    assert add(shell, machine, "--yes", "--package", deb) == 5
+    assert add_machine(shell, machine, "--yes", "--package", deb) == 5
     assert "systemd is not running" in shell.err
     assert "the machine is arm64, but the package is for amd64" in shell.err
-    assert add(shell, machine) == 5
+    assert add_machine(shell, machine) == 5
     assert "Skep is not installed; specify a package" in shell.err
     assert not machine.read("joined")
     assert len(machine.commands) == 2
@@ -148,7 +152,7 @@ def test_node_of_another_cluster_is_not_modified(shell: Shell, machine: Machine)
     machine.write("release", "0.9")
     (machine.root / "etc/skep").mkdir(parents=True)
     machine.write("etc/skep/agent.json", '{"name": "x7", "node_id": "elsewhere"}')
-    assert add(shell, machine, "--yes") == 5
+    assert add_machine(shell, machine, "--yes") == 5
     assert "is node 'x7' of another cluster" in shell.err
     assert not machine.read("joined")
 

@@ -35,7 +35,7 @@ from tests.unit.manager.build import node
 OLD_ID = "old-cluster"
 
 
-def backup(shell: Shell) -> Path:
+def write_backup(shell: Shell) -> Path:
     database = Database()
     database.version = 9
     database.tables.put(Cluster(id=ClusterId(OLD_ID), name="old", block=32))
@@ -50,13 +50,13 @@ def backup(shell: Shell) -> Path:
         *(BackupPart(chunk=chunk) for chunk in snapshot_chunks(database)),
         BackupPart(is_last=True),
     ]
-    path = shell.folder / "old.skep"
+    path = shell.directory / "old.skep"
     path.write_bytes(b"".join(map(writer.add, parts)))
     return path
 
 
-def config(shell: Shell, cluster_id: str = "new-cluster", peers: object = None) -> Path:
-    path = shell.folder / "manager.json"
+def write_config(shell: Shell, cluster_id: str = "new-cluster", peers: object = None) -> Path:
+    path = shell.directory / "manager.json"
     fields = {
         "name": "m1",
         "node_id": "m1-id",
@@ -66,8 +66,8 @@ def config(shell: Shell, cluster_id: str = "new-cluster", peers: object = None) 
         "raft": "127.0.0.1:2",
         "metrics": "",
         "peers": peers or {},
-        "data_dir": str(shell.folder / "data"),
-        "identity": str(shell.folder / "identity"),
+        "data_dir": str(shell.directory / "data"),
+        "identity": str(shell.directory / "identity"),
         "block": 32,
     }
     path.write_text(json.dumps(fields))
@@ -75,26 +75,29 @@ def config(shell: Shell, cluster_id: str = "new-cluster", peers: object = None) 
 
 
 def test_restore_writes_the_database_and_prints_next_steps(shell: Shell) -> None:
-    file = backup(shell)
-    assert shell.skep(f"cluster restore {file} --config {config(shell)}") == 0, shell.err
+    file = write_backup(shell)
+    assert shell.skep(f"cluster restore {file} --config {write_config(shell)}") == 0, shell.err
     assert "skep join-token manager" in shell.out
     assert "skep volume restore data --existing --node w1" in shell.out
-    assert shell.skep(f"cluster restore {file} --config {config(shell)}") == 5
+    assert shell.skep(f"cluster restore {file} --config {write_config(shell)}") == 5
     assert "already contains a database" in shell.err
 
 
 def test_restore_rejects_the_old_cluster_id(shell: Shell) -> None:
-    assert shell.skep(f"cluster restore {backup(shell)} --config {config(shell, OLD_ID)}") == 5
+    assert (
+        shell.skep(f"cluster restore {write_backup(shell)} --config {write_config(shell, OLD_ID)}")
+        == 5
+    )
     assert "'cluster_id' matches the old cluster" in shell.err
-    assert not (shell.folder / "data").exists()
+    assert not (shell.directory / "data").exists()
 
 
 def test_recover_requires_a_database(shell: Shell) -> None:
-    line = f"cluster recover --yes --config {config(shell)}"
+    line = f"cluster recover --yes --config {write_config(shell)}"
     assert shell.skep(line) == 5
     assert "no database found" in shell.err
     # The failed command creates no database, so a restore still works.
-    assert shell.skep(f"cluster restore {backup(shell)} --config {config(shell)}") == 0
+    assert shell.skep(f"cluster restore {write_backup(shell)} --config {write_config(shell)}") == 0
 
 
 def start_once(path: Path) -> None:
@@ -121,7 +124,7 @@ def start_once(path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("cluster_id", "code", "says"),
+    ("cluster_id", "code", "message"),
     [
         ("new-cluster", 5, "nothing was changed: m2 is still running"),
         # The lost manager's address now belongs to a manager of another cluster.
@@ -129,16 +132,16 @@ def start_once(path: Path) -> None:
     ],
 )
 def test_recover_requires_the_other_managers_to_be_gone(
-    shell: Shell, cluster_id: str, code: int, says: str
+    shell: Shell, cluster_id: str, code: int, message: str
 ) -> None:
-    assert shell.skep(f"cluster restore {backup(shell)} --config {config(shell)}") == 0
-    identity = Identities(shell.folder / "m2", cluster_id).make(Role.MANAGER, "m2")
+    assert shell.skep(f"cluster restore {write_backup(shell)} --config {write_config(shell)}") == 0
+    identity = Identities(shell.directory / "m2", cluster_id).make(Role.MANAGER, "m2")
     with tls_listener(identity, "h2") as address:
         peer = {"raft": "127.0.0.1:3", "control": address, "node_id": "m2-id", "name": "m2"}
-        file = config(shell, peers={"2": peer})
+        file = write_config(shell, peers={"2": peer})
         start_once(file)
         assert shell.skep(f"cluster recover --yes --config {file}") == code
-    assert says in shell.out + shell.err
+    assert message in shell.out + shell.err
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can change file ownership")
@@ -146,10 +149,10 @@ def test_recover_requires_the_other_managers_to_be_gone(
 def test_only_root_or_the_owner_can_modify_a_manager_disk(
     shell: Shell, line: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    file, data_dir = backup(shell), shell.folder / "data"
+    file, data_dir = write_backup(shell), shell.directory / "data"
     data_dir.mkdir()
     os.chown(data_dir, 1, 1)
     monkeypatch.setattr(os, "geteuid", lambda: 2)
-    assert shell.skep(f"cluster {line.format(file=file)} --config {config(shell)}") == 5
+    assert shell.skep(f"cluster {line.format(file=file)} --config {write_config(shell)}") == 5
     assert "run this command as that user: sudo -u daemon" in shell.err
     assert not list(data_dir.iterdir())

@@ -14,7 +14,7 @@ from skep.client import connect
 from skep.domain.base import replace
 from skep.domain.messages import control as c
 from skep.errors import CallError, Code
-from skep.ui.changes import change
+from skep.ui.changes import plan_or_apply
 from tests.support.inprocess import ADDRESSES
 from tests.support.inprocess.shell import STACK, Shell
 
@@ -70,10 +70,10 @@ def test_command_prompts_for_confirmation(
 def test_the_web_ui_warns_before_the_user_confirms(upgraded: Shell) -> None:
     async def script() -> None:
         async with connect(ADDRESSES, env=upgraded.cluster.env) as cluster:
-            plan: Any = await change(cluster, "rollback-stack", {"ref": "shop"})
+            plan: Any = await plan_or_apply(cluster, "rollback-stack", {"ref": "shop"})
             assert plan["is_dangerous"]
             assert "earlier version of shop_clock" in plan["effects"][0]
-            await change(cluster, "rollback-stack", {"ref": "shop", "is_confirmed": True})
+            await plan_or_apply(cluster, "rollback-stack", {"ref": "shop", "is_confirmed": True})
             assert (await cluster.stacks.get("shop")).revision == 3
 
     asyncio.run(script())

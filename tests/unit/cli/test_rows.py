@@ -21,7 +21,7 @@ from skep.listing.services import ports_text
 
 
 @pytest.mark.parametrize(
-    ("seconds", "words"),
+    ("seconds", "expected"),
     [
         (-1, "0 seconds"),
         (1.9, "1 second"),
@@ -33,25 +33,25 @@ from skep.listing.services import ports_text
         (200000, "2 days"),
     ],
 )
-def test_ages(seconds: float, words: str) -> None:
-    assert text.age(seconds) == words
+def test_ages(seconds: float, expected: str) -> None:
+    assert text.age(seconds) == expected
 
 
-def task(slot: int, born: int, **status: object) -> Task:
+def task(slot: int, created_at_ns: int, **status: object) -> Task:
     return Task(
-        id=TaskId(f"{slot}-{born}"),
+        id=TaskId(f"{slot}-{created_at_ns}"),
         service_id=ServiceId("s"),
         service_name="web",
         revision=1,
         slot=slot,
-        created_at_ns=born,
+        created_at_ns=created_at_ns,
         node_id=NodeId("n1"),
         status=TaskStatus(**status),  # type: ignore[arg-type]
     )
 
 
-def rows(of: list[Task], *nodes: Node) -> list[dict[str, Any]]:
-    sorted_tasks = tasks.sort_tasks(of)
+def task_rows(task_list: list[Task], *nodes: Node) -> list[dict[str, Any]]:
+    sorted_tasks = tasks.sort_tasks(task_list)
     return fields.rows(sorted_tasks, tasks.fields(sorted_tasks, nodes))
 
 
@@ -62,7 +62,7 @@ def test_latest_task_of_each_slot_comes_first() -> None:
         role=NodeRole.WORKER,
         description=NodeDescription(hostname="w1"),
     )
-    result = rows([task(2, 5), task(1, 1), task(1, 3), task(1, 2)], node)
+    result = task_rows([task(2, 5), task(1, 1), task(1, 3), task(1, 2)], node)
     assert [(row["id"], row["is_current"]) for row in result] == [
         ("1-3", True), ("1-2", False), ("1-1", False), ("2-5", True),
     ]  # fmt: skip
@@ -77,14 +77,14 @@ def test_desired_task_comes_before_later_failed_attempts() -> None:
         replace(task(1, 3), desired_state=shutdown),
         replace(task(1, 4), desired_state=shutdown),
     ]
-    result = rows(task_list)
+    result = task_rows(task_list)
     assert [(row["id"], row["is_current"]) for row in result] == [
         ("1-2", True), ("1-4", False), ("1-3", False), ("1-1", False),
     ]  # fmt: skip
 
 
 @pytest.mark.parametrize(
-    ("status", "words"),
+    ("status", "expected"),
     [
         ({"state": TaskState.RUNNING, "since_ns": 95 * 10**9}, "Running 5 seconds ago"),
         (
@@ -98,9 +98,9 @@ def test_desired_task_comes_before_later_failed_attempts() -> None:
         ({"state": TaskState.NEW}, "New"),
     ],
 )
-def test_states(status: dict[str, object], words: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_states(status: dict[str, object], expected: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("time.time", lambda: 100.0)
-    assert tasks.state_text(task(1, 0, **status)) == words
+    assert tasks.state_text(task(1, 0, **status)) == expected
 
 
 def test_ports() -> None:

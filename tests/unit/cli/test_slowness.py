@@ -14,17 +14,17 @@ from tests.unit.manager.build import node
 FIRST_S, STEP_S = 1000, 10
 
 
-def answer(
-    *curves: tuple[str, str, Sequence[float]], marks: Sequence[Annotation] = ()
+def history(
+    *series: tuple[str, str, Sequence[float]], annotations: Sequence[Annotation] = ()
 ) -> GetHistoryResponse:
     return GetHistoryResponse(
         first_s=FIRST_S,
         step_s=STEP_S,
         series=tuple(
             Series(name=name, measure=measure, points=tuple(points))
-            for name, measure, points in curves
+            for name, measure, points in series
         ),
-        annotations=tuple(marks),
+        annotations=tuple(annotations),
     )
 
 
@@ -35,34 +35,38 @@ def release(step: int, revision: int, what: str = "release") -> Annotation:
 
 def test_latency_regression_names_the_revision() -> None:
     slow = ("shop.example.org", "p99", [0.04] * 10 + [0.9] * 10)
-    service = answer(marks=[release(0, 6), release(9, 7)])
-    [finding] = findings("web", ServiceMetrics(service=service, hosts=answer(slow)), {})
+    service = history(annotations=[release(0, 6), release(9, 7)])
+    [finding] = findings("web", ServiceMetrics(service=service, hosts=history(slow)), {})
     assert render_findings([finding], "")[0] == Finding(
-        about="shop.example.org",
-        what="p99 latency rose from 40 ms to 900 ms with revision 7",
+        subject="shop.example.org",
+        message="p99 latency rose from 40 ms to 900 ms with revision 7",
         advice="to roll back: skep service rollback web",
         actions=(Action(name="rollback", ref="web"),),
     )
     # A spike, a negligible change and a change without a release are not regressions.
     for points in ([0.04] * 10 + [0.9] * 3 + [0.04] * 7, [0.01] * 10 + [0.03] * 10):
-        unaffected = answer(("shop.example.org", "p99", points))
+        unaffected = history(("shop.example.org", "p99", points))
         assert not findings("web", ServiceMetrics(service=service, hosts=unaffected), {})
-    assert not findings("web", ServiceMetrics(service=answer(), hosts=answer(slow)), {})
+    assert not findings("web", ServiceMetrics(service=history(), hosts=history(slow)), {})
 
 
 def test_no_finding_with_too_few_samples_after_a_release() -> None:
     series = ("web", "cpu", [0.1] * 18 + [3.0] * 2)
-    assert not findings("web", ServiceMetrics(service=answer(series, marks=[release(17, 2)])), {})
+    assert not findings(
+        "web", ServiceMetrics(service=history(series, annotations=[release(17, 2)])), {}
+    )
 
 
 def test_cpu_regression_names_the_revision() -> None:
     series = ("web", "cpu", [0.2] * 10 + [1.9] * 10)
-    [finding] = findings("web", ServiceMetrics(service=answer(series, marks=[release(9, 2)])), {})
-    assert finding.what == "CPU usage rose from 0.20 to 1.90 CPUs with revision 2"
+    [finding] = findings(
+        "web", ServiceMetrics(service=history(series, annotations=[release(9, 2)])), {}
+    )
+    assert finding.message == "CPU usage rose from 0.20 to 1.90 CPUs with revision 2"
 
 
 def test_throttling_outlier_replicas_and_busy_nodes() -> None:
-    tasks = answer(
+    tasks = history(
         ("web.1", "cpu", [0.2] * 5),
         ("web.2", "cpu", [0.2] * 5),
         ("web.3", "cpu", [2.0] * 5),
@@ -71,15 +75,17 @@ def test_throttling_outlier_replicas_and_busy_nodes() -> None:
     )
     n1 = node("n1")
     four_cpu_node = replace(n1, description=replace(n1.description, cpu_nano=4_000_000_000))
-    nodes = answer(("n1", "cpu", [3.9] * 5), ("n2", "cpu", [1.0] * 5))
+    nodes = history(("n1", "cpu", [3.9] * 5), ("n2", "cpu", [1.0] * 5))
     nodes_by_task = {"web.1": four_cpu_node, "web.2": four_cpu_node, "web.3": node("n2")}
     throttled, outlier, busy = findings(
         "web", ServiceMetrics(tasks=tasks, nodes=nodes), nodes_by_task
     )
-    assert (throttled.about, throttled.what) == (
+    assert (throttled.subject, throttled.message) == (
         "web.3",
         "throttled by the CPU limit up to 60% of the time",
     )
-    assert outlier.about == "web.3"
-    assert outlier.what == "using 2.00 CPUs on node n2, compared with 0.20 for the other replicas"
-    assert (busy.about, busy.what) == ("node n1", "3.90 of 4 CPUs are in use")
+    assert outlier.subject == "web.3"
+    assert (
+        outlier.message == "using 2.00 CPUs on node n2, compared with 0.20 for the other replicas"
+    )
+    assert (busy.subject, busy.message) == ("node n1", "3.90 of 4 CPUs are in use")

@@ -45,17 +45,17 @@ S = 1_000_000_000
 PLAIN = ServiceSpec(name="web", task=TaskSpec(run=RunSpec(args=("serve", "-v"))))
 
 
-def create(*words: str) -> ServiceSpec:
-    options = ["service", "create", "--name", "web", *words, "--", "serve", "-v"]
+def create(*args: str) -> ServiceSpec:
+    options = ["service", "create", "--name", "web", *args, "--", "serve", "-v"]
     return service_flags.build_spec(parse_as(ServiceCreateOptions, options))
 
 
-def update(spec: ServiceSpec, *words: str) -> ServiceSpec:
-    options = parse_as(ServiceUpdateOptions, ["service", "update", "web", *words])
+def update(spec: ServiceSpec, *args: str) -> ServiceSpec:
+    options = parse_as(ServiceUpdateOptions, ["service", "update", "web", *args])
     return service_flags.build_edit(options)(spec)
 
 
-def missing(spec: ServiceSpec, flags: str) -> str:
+def missing_warnings(spec: ServiceSpec, flags: str) -> str:
     options = parse_as(ServiceUpdateOptions, ["service", "update", "web", *flags.split()])
     return "\n".join(service_flags.missing_item_warnings(options, spec))
 
@@ -168,7 +168,9 @@ def test_publish_rm_accepts_the_same_forms_as_publish() -> None:
     assert update(both, "--publish-rm", "8081/tcp").ports == (Port(target=80, published=8080),)
     assert update(both, "--publish-rm", "80").ports == ()
     assert update(both, "--publish-rm", "8080:81") == both
-    assert "current values: 8080:80/tcp, 8081:80/tcp" in missing(both, "--publish-rm 8080:81")
+    assert "current values: 8080:80/tcp, 8081:80/tcp" in missing_warnings(
+        both, "--publish-rm 8080:81"
+    )
 
 
 def test_ports_have_a_long_form() -> None:
@@ -284,7 +286,7 @@ def test_constraints_are_compared_ignoring_whitespace() -> None:
 
 
 @pytest.mark.parametrize(
-    ("flags", "says"),
+    ("flags", "message"),
     [
         ("--env-rm C", "--env-rm: 'C' not found; current values: A, B"),
         ("--label-rm x", "--label-rm: 'x' not found; current values: team"),
@@ -306,17 +308,17 @@ def test_constraints_are_compared_ignoring_whitespace() -> None:
     ],
 )
 def test_removing_a_missing_item_changes_nothing_and_lists_current_values(
-    flags: str, says: str
+    flags: str, message: str
 ) -> None:
     assert update(FULL, *flags.split()) == FULL
-    assert says in missing(FULL, flags)
-    assert "current values: none" in missing(PLAIN, flags)
+    assert message in missing_warnings(FULL, flags)
+    assert "current values: none" in missing_warnings(PLAIN, flags)
 
 
 def test_long_list_of_current_values_is_truncated() -> None:
     full = replace(PLAIN, labels=tuple((f"l{number:02}", "") for number in range(12)))
-    assert missing(full, "--label-rm x").endswith("l08, l09 and 2 more")
-    assert missing(full, "--label-rm l03") == ""
+    assert missing_warnings(full, "--label-rm x").endswith("l08, l09 and 2 more")
+    assert missing_warnings(full, "--label-rm l03") == ""
 
 
 def test_empty_update_is_detected() -> None:
@@ -348,7 +350,7 @@ def test_no_healthcheck_disables_the_health_check() -> None:
 
 
 @pytest.mark.parametrize(
-    ("flags", "says"),
+    ("flags", "message"),
     [
         ("--publish 0:80", "--publish: port 0 is out of range"),
         ("--publish 53/sctp", "--publish: protocol 'sctp' is not supported yet; use 'tcp' or"),
@@ -401,36 +403,38 @@ def test_no_healthcheck_disables_the_health_check() -> None:
         ("--health-cmd x --health-retries=-1", "--health-retries: -1 is out of range"),
     ],
 )
-def test_invalid_flag_error_names_the_flag(flags: str, says: str) -> None:
+def test_invalid_flag_error_names_the_flag(flags: str, message: str) -> None:
     with pytest.raises(Failure) as caught:
         create(*flags.split())
-    assert says in str(caught.value)
+    assert message in str(caught.value)
     assert caught.value.code == 2
 
 
 # ------------------------------------------------------------------------------- containers
 
 
-def containers(*words: str) -> ServiceSpec:
-    options = parse_as(ServiceCreateOptions, ["service", "create", "--name", "x", *words])
+def container_service(*args: str) -> ServiceSpec:
+    options = parse_as(ServiceCreateOptions, ["service", "create", "--name", "x", *args])
     return service_flags.build_spec(options, "docker")
 
 
-def contained(*words: str) -> RunSpec:
-    return containers(*words).task.run
+def container_run_spec(*args: str) -> RunSpec:
+    return container_service(*args).task.run
 
 
 def test_first_argument_is_the_image_for_containers() -> None:
-    run = contained("nginx:1.27", "--", "nginx", "-g", "daemon off;")
+    run = container_run_spec("nginx:1.27", "--", "nginx", "-g", "daemon off;")
     assert (run.image, run.args) == ("nginx:1.27", ("nginx", "-g", "daemon off;"))
-    with_flag = contained("--image", "nginx", "--", "sh")
+    with_flag = container_run_spec("--image", "nginx", "--", "sh")
     assert (with_flag.image, with_flag.args) == ("nginx", ("sh",))
     with pytest.raises(Failure, match="an image is required"):
-        contained()
+        container_run_spec()
 
 
 def test_flags_after_the_first_argument_belong_to_the_command() -> None:
-    run = contained("--env=A=1", "-l", "a=b", "nginx", "sh", "-c", "x", "-p", "80", "--", "--tty")
+    run = container_run_spec(
+        "--env=A=1", "-l", "a=b", "nginx", "sh", "-c", "x", "-p", "80", "--", "--tty"
+    )
     assert run.args == ("sh", "-c", "x", "-p", "80", "--", "--tty")
     assert (run.image, run.env, run.container.is_tty) == ("nginx", (("A", "1"),), False)
     options = parse_as(
@@ -459,7 +463,7 @@ def test_required_flag_after_the_command_is_an_error(
 
 
 def test_container_flags() -> None:
-    run = contained(
+    run = container_run_spec(
         *("--mount", "type=bind,src=/srv,dst=/data,ro", "--mount", "source=v,target=/v,movable"),
         *("--mount", "type=tmpfs,target=/tmp,tmpfs-size=16m,tmpfs-mode=1777"),
         *("--config", "app.json", "--secret", "source=key,target=/k,uid=5,mode=0400"),
@@ -489,7 +493,7 @@ def test_container_flags() -> None:
 
 
 @pytest.mark.parametrize(
-    ("words", "output"),
+    ("flags", "message"),
     [
         ("--mount type=bind,source=/x", "'target' is required"),
         (
@@ -502,13 +506,13 @@ def test_container_flags() -> None:
         ("--network host --network front", "cannot be combined with other networks"),
     ],
 )
-def test_invalid_container_flags(words: str, output: str) -> None:
-    with pytest.raises(Failure, match=re.escape(output)):
-        contained(*words.split(), "web:1")
+def test_invalid_container_flags(flags: str, message: str) -> None:
+    with pytest.raises(Failure, match=re.escape(message)):
+        container_run_spec(*flags.split(), "web:1")
 
 
 def test_update_adds_and_removes_mounts_configs_and_secrets() -> None:
-    spec = containers("--config", "a", "web:1")
+    spec = container_service("--config", "a", "web:1")
     changed = update(spec, "--config-rm", "a", "--secret-add", "key", "--mount-add", "target=/d")
     run = changed.task.run
     assert (run.configs, run.secrets) == ((), (FileReference(name="key"),))
@@ -570,9 +574,9 @@ CHANGES = [
 
 @pytest.mark.parametrize(("before", "flags", "after"), CHANGES)
 def test_update_edits_container_settings(before: str, flags: str, after: str) -> None:
-    old = containers(*before.split(), "web:1")
-    assert update(old, *flags.split()) == containers(*after.split(), "web:1")
-    assert missing(old, flags) == ""
+    old = container_service(*before.split(), "web:1")
+    assert update(old, *flags.split()) == container_service(*after.split(), "web:1")
+    assert missing_warnings(old, flags) == ""
 
 
 @pytest.mark.parametrize(
@@ -608,7 +612,7 @@ def test_update_edits_container_settings(before: str, flags: str, after: str) ->
     ids=lambda mount: mount.kind.value,
 )
 def test_mount_format_round_trip(mount: Mount) -> None:
-    assert contained("--mount", format_mount(mount), "web:1").mounts == (mount,)
+    assert container_run_spec("--mount", format_mount(mount), "web:1").mounts == (mount,)
 
 
 def test_file_reference_format_round_trip() -> None:
@@ -617,18 +621,23 @@ def test_file_reference_format_round_trip() -> None:
         FileReference(name="b", target="x", uid="5", gid="6", mode=0o400),
     )
     texts = [format_key_values(reference, CONFIGS.options) for reference in references]
-    assert contained("--config", texts[0], "--config", texts[1], "web:1").configs == references
+    assert (
+        container_run_spec("--config", texts[0], "--config", texts[1], "web:1").configs
+        == references
+    )
 
 
 def test_update_without_capability_flags_keeps_their_spelling() -> None:
-    spec = with_value(containers("web:1"), "task.run.container.cap_add", ("ALL", "cap_kill"))
+    spec = with_value(container_service("web:1"), "task.run.container.cap_add", ("ALL", "cap_kill"))
     assert update(spec, "--replicas", "1") == spec
 
 
 def test_log_driver_flags() -> None:
-    run = contained("--log-driver", "syslog", "--log-opt", "tag=a", "web:1")
+    run = container_run_spec("--log-driver", "syslog", "--log-opt", "tag=a", "web:1")
     assert (run.container.log_driver, run.container.log_options) == ("syslog", (("tag", "a"),))
-    spec = containers("--log-driver", "syslog", "--log-opt", "tag=a", "--log-opt", "b=c", "web:1")
+    spec = container_service(
+        "--log-driver", "syslog", "--log-opt", "tag=a", "--log-opt", "b=c", "web:1"
+    )
     updated = update(spec, "--log-opt", "tag=x").task.run.container
     assert updated.log_options == (("b", "c"), ("tag", "x"))
     assert update(spec, "--log-driver", "gelf").task.run.container.log_options == ()
@@ -638,16 +647,16 @@ def test_log_driver_flags() -> None:
 
 
 def test_container_defaults_to_the_stop_signal_and_health_check_of_its_image() -> None:
-    assert contained("web:1").stop_signal == ""
-    assert contained("--stop-signal", "QUIT", "web:1").stop_signal == "SIGQUIT"
-    spec = containers("--health-interval", "1s", "web:1")
+    assert container_run_spec("web:1").stop_signal == ""
+    assert container_run_spec("--stop-signal", "QUIT", "web:1").stop_signal == "SIGQUIT"
+    spec = container_service("--health-interval", "1s", "web:1")
     assert spec.task.run.health == HealthCheck(interval_ns=S)
     disabled = update(spec, "--no-healthcheck")
     assert update(disabled, "--health-retries", "2").task.run.health == HealthCheck(retries=2)
 
 
 @pytest.mark.parametrize(
-    ("says", "output"),
+    ("message", "expected"),
     [
         (
             "spec.task.run.mounts[1].source: 'x' must be an absolute path on the node",
@@ -663,9 +672,9 @@ def test_container_defaults_to_the_stop_signal_and_health_check_of_its_image() -
         ("no colon", "no colon"),
     ],
 )
-def test_manager_errors_name_the_flag_instead_of_the_field(says: str, output: str) -> None:
-    assert service_flags.replace_field_with_flag(says, is_new=False) == output
-    assert service_flags.replace_field_with_flag(says, is_new=True) == output.replace(
+def test_manager_errors_name_the_flag_instead_of_the_field(message: str, expected: str) -> None:
+    assert service_flags.replace_field_with_flag(message, is_new=False) == expected
+    assert service_flags.replace_field_with_flag(message, is_new=True) == expected.replace(
         "t-add", "t"
     ).replace("sysctl-add", "sysctl").replace("publish-add", "publish")
 

@@ -18,11 +18,11 @@ from tests.support.inprocess.shell import STACK, Shell
 OVER = "services: {web: {deploy: {replicas: 5}}, clock: {command: 'tick ${SPEED:-1}'}}"
 
 
-def stdin(monkeypatch: pytest.MonkeyPatch, text: str) -> None:
+def set_stdin(monkeypatch: pytest.MonkeyPatch, text: str) -> None:
     monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(text.encode())))
 
 
-def config(shell: Shell, line: str) -> Any:
+def stack_config(shell: Shell, line: str) -> Any:
     assert shell.skep(f"stack config --format json {line}") == 0, shell.err
     return json.loads(shell.out)
 
@@ -91,8 +91,8 @@ def test_config_prints_the_merged_files(shell: Shell) -> None:
         "    deploy:\n"
         "      mode: replicated\n"
     )
-    assert config(shell, line)["services"]["clock"]["command"] == ["tick", "1"]
-    uninterpolated = config(shell, f"--no-interpolate {line} other")
+    assert stack_config(shell, line)["services"]["clock"]["command"] == ["tick", "1"]
+    uninterpolated = stack_config(shell, f"--no-interpolate {line} other")
     assert uninterpolated["name"] == "other"
     assert uninterpolated["services"]["clock"] == {"command": "tick ${SPEED:-1}"}
     assert shell.cluster.transport.calls == []
@@ -115,13 +115,13 @@ def test_image_runs_in_a_container_when_the_default_engine_is_process(shell: She
 
 def test_config_treats_an_image_without_a_command_as_a_container(shell: Shell) -> None:
     image = shell.file("services: {a: {image: a, labels: {b: c}, container_name: a}}")
-    assert config(shell, f"-c {image}")["x-engine"] == "docker"
+    assert stack_config(shell, f"-c {image}")["x-engine"] == "docker"
     assert shell.err.count("container_name") == 1
-    assert config(shell, f"--engine process -c {image}")["x-engine"] == "docker"
+    assert stack_config(shell, f"--engine process -c {image}")["x-engine"] == "docker"
     process = shell.file("services: {a: {image: a, x-engine: process}}")
     assert shell.skep(f"stack config -c {process}") == 2
     assert "engine 'process' does not support 'image without command'" in shell.err
-    assert "x-engine" not in config(shell, f"-c {shell.file('services: {a: {command: a}}')}")
+    assert "x-engine" not in stack_config(shell, f"-c {shell.file('services: {a: {command: a}}')}")
     # If the file has another error, only the errors for the container engine are reported.
     assert shell.skep(f"stack config -c {shell.file('services: {a: {image: a, prts: []}}')}") == 2
     assert "prts" in shell.err
@@ -131,7 +131,7 @@ def test_config_treats_an_image_without_a_command_as_a_container(shell: Shell) -
     assert "is not a valid image name" in shell.err
 
 
-UNFIT = {
+UNDEPLOYABLE = {
     "no image": ("a: {environment: {A: b}}", "requires an image; add 'image'"),
     "network": (
         "a: {image: a, networks: [back]}",
@@ -158,11 +158,11 @@ UNFIT = {
 }
 
 
-@pytest.mark.parametrize("name", UNFIT)
+@pytest.mark.parametrize("name", UNDEPLOYABLE)
 def test_config_warns_about_errors_that_deploy_rejects(shell: Shell, name: str) -> None:
-    service, error = UNFIT[name]
+    service, error = UNDEPLOYABLE[name]
     path = shell.file(f"x-engine: docker\nservices: {{b: {{image: b}}, {service}}}")
-    assert list(config(shell, f"-c {path}")["services"]) == ["b", "a"]
+    assert list(stack_config(shell, f"-c {path}")["services"]) == ["b", "a"]
     (line,) = (line for line in shell.err.splitlines() if error in line)
     assert line.startswith(f"skep: warning: {path}:2:")
     assert line.endswith("('skep stack deploy' rejects this)")
@@ -176,10 +176,10 @@ def test_config_warns_about_errors_that_deploy_rejects(shell: Shell, name: str) 
 
 def test_config_picks_the_engine_with_fewer_errors(shell: Shell) -> None:
     duplicate_port = "services: {a: {command: a, ports: ['80:80', '80:81']}, b: {command: b}}"
-    assert "x-engine" not in config(shell, f"-c {shell.file(duplicate_port)}")
+    assert "x-engine" not in stack_config(shell, f"-c {shell.file(duplicate_port)}")
     assert shell.err.count("warning") == 1
     # An override file has neither a command nor an image, and its labels are container labels.
-    override = config(shell, f"-c {shell.file('services: {a: {labels: {a: b}}}')}")
+    override = stack_config(shell, f"-c {shell.file('services: {a: {labels: {a: b}}}')}")
     assert override["services"]["a"]["labels"] == {"a": "b"}
     assert shell.err.count("warning") == 1
 
@@ -208,8 +208,8 @@ def test_each_error_is_reported_on_its_own_line(shell: Shell) -> None:
 
 
 def test_stdin_is_read_once(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
-    stdin(monkeypatch, OVER)
-    assert config(shell, f"-c {shell.file(STACK)} -c -")["services"]["web"]["deploy"] == {
+    set_stdin(monkeypatch, OVER)
+    assert stack_config(shell, f"-c {shell.file(STACK)} -c -")["services"]["web"]["deploy"] == {
         "mode": "replicated",
         "replicas": 5,
     }
@@ -217,13 +217,13 @@ def test_stdin_is_read_once(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> No
     assert (
         shell.err == "skep: error: cannot read stdin ('-') more than once; specify a file instead\n"
     )
-    stdin(monkeypatch, STACK)
-    assert config(shell, "-c -")["name"] == "stack"
+    set_stdin(monkeypatch, STACK)
+    assert stack_config(shell, "-c -")["name"] == "stack"
 
 
 def test_deploy_does_not_guess_a_stack_name(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
     path = shell.file(STACK, "docker-compose.prod.yml")
-    assert config(shell, f"-c {path}")["name"] == "docker-compose-prod"
+    assert stack_config(shell, f"-c {path}")["name"] == "docker-compose-prod"
     assert shell.skep(f"stack deploy -d -c {path}") == 2
     line = f"skep stack deploy -c {path} docker-compose-prod"
     assert shell.err == (
@@ -231,7 +231,7 @@ def test_deploy_does_not_guess_a_stack_name(shell: Shell, monkeypatch: pytest.Mo
         f"{line}\n"
     )
     assert shell.skep(f"{line.removeprefix('skep ')} -d") == 0
-    stdin(monkeypatch, STACK)
+    set_stdin(monkeypatch, STACK)
     assert shell.skep("stack deploy -d -c -") == 2
     assert "stdin: the stack has no name" in shell.err
     named = shell.file("name: a-b\nservices: {a: {command: x}}", "a.b.yml")
@@ -239,20 +239,20 @@ def test_deploy_does_not_guess_a_stack_name(shell: Shell, monkeypatch: pytest.Mo
 
 
 def test_utf16_file_from_powershell_is_read(shell: Shell) -> None:
-    (shell.folder / "shop.yml").write_bytes(STACK.encode("utf-16"))
-    assert config(shell, f"-c {shell.folder}/shop.yml")["name"] == "shop"
+    (shell.directory / "shop.yml").write_bytes(STACK.encode("utf-16"))
+    assert stack_config(shell, f"-c {shell.directory}/shop.yml")["name"] == "shop"
 
 
 def test_dotenv_next_to_the_first_file_is_read(
     shell: Shell, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    (shell.folder / "sub").mkdir()
+    (shell.directory / "sub").mkdir()
     first = shell.file("services: {a: {command: '$A $B', environment: [C]}}")
     shell.file("A=dot\nB=dot\nC=${A}c", ".env")
     shell.file("A=sub", "sub/.env")
     second = shell.file("services: {a: {user: $A}}", "sub/over.yml")
     monkeypatch.setenv("B", "shell")
-    assert config(shell, f"-c {first} -c {second}")["services"]["a"] == {
+    assert stack_config(shell, f"-c {first} -c {second}")["services"]["a"] == {
         "command": ["dot", "shell"],
         "environment": {"C": "dotc"},
         "user": "dot",
@@ -260,7 +260,7 @@ def test_dotenv_next_to_the_first_file_is_read(
     }
     # --env-file replaces .env, and the last file takes precedence.
     env = f"--env-file {shell.file('A=one', 'one.env')} --env-file {shell.file('A=${A}2', 'two')}"
-    assert config(shell, f"-c {first} {env}")["services"]["a"]["command"] == ["one2", "shell"]
+    assert stack_config(shell, f"-c {first} {env}")["services"]["a"]["command"] == ["one2", "shell"]
 
 
 def test_unreadable_or_invalid_env_file_is_rejected(shell: Shell) -> None:
@@ -270,8 +270,8 @@ def test_unreadable_or_invalid_env_file_is_rejected(shell: Shell) -> None:
     path = shell.file("A='1", "bad.env")
     assert shell.skep(f"stack deploy -c {first} --env-file {path}") == 2
     assert shell.err == f"skep: error: {path}:1:3: unterminated quoted value; add a closing '\n"
-    assert shell.skep(f"stack deploy -c {shell.folder}") == 2
-    assert shell.err == f"skep: error: {shell.folder}: Is a directory\n"
+    assert shell.skep(f"stack deploy -c {shell.directory}") == 2
+    assert shell.err == f"skep: error: {shell.directory}: Is a directory\n"
 
 
 def test_warnings_are_printed_before_the_deploy(shell: Shell) -> None:
@@ -297,16 +297,21 @@ def test_config_output_is_valid_input(shell: Shell) -> None:
         "services: {web: {image: a, configs: [site]}}\n"
         "configs: {site: {file: site.conf}, unused: {external: true}}\n"
     )
-    merged = config(shell, f"-c {shell.file(text)}")
+    merged = stack_config(shell, f"-c {shell.file(text)}")
     assert merged["configs"] == {"site": {"file": site}}
     merged_path = shell.file(shell.out, "again.json")
-    assert config(shell, f"-c {merged_path}") == merged
+    assert stack_config(shell, f"-c {merged_path}") == merged
 
 
 def test_invalid_dotenv_line_is_skipped(shell: Shell) -> None:
     env = shell.file("A=1\nthis is odd\nB=$(x) 5$\n", ".env")
     path = shell.file("services: {web: {command: 'run $A $B'}}")
-    assert config(shell, f"-c {path}")["services"]["web"]["command"] == ["run", "1", "$$(x)", "5$$"]
+    assert stack_config(shell, f"-c {path}")["services"]["web"]["command"] == [
+        "run",
+        "1",
+        "$$(x)",
+        "5$$",
+    ]
     assert "missing '=' after 'this'; skipping this line" in shell.err
     assert shell.skep(f"stack config --env-file {env} -c {path}") == 2
 
@@ -322,9 +327,9 @@ def test_unset_variable_is_reported_before_the_error_it_causes(shell: Shell) -> 
 def test_default_files_are_discovered_like_compose(
     shell: Shell, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    app = shell.folder / "My App"
+    app = shell.directory / "My App"
     (app / "src").mkdir(parents=True)
-    shell.folder = app
+    shell.directory = app
     monkeypatch.chdir(app / "src")
     assert shell.skep("deploy -d") == 2
     assert "no compose.yaml found in this directory or any parent" in shell.err
@@ -341,7 +346,7 @@ def test_default_files_are_discovered_like_compose(
     shell.file("services: {web: {command: serve}}", "other.yaml")
     shell.file("COMPOSE_FILE=other.yaml\nCOMPOSE_PROJECT_NAME=named\n", ".env")
     monkeypatch.chdir(app)
-    merged = config(shell, "")
+    merged = stack_config(shell, "")
     assert (merged["name"], merged["services"]["web"]["command"]) == ("named", ["serve"])
 
 

@@ -19,7 +19,7 @@ from skep.explain.changes import ClusterSnapshot
 from skep.explain.services import DiagnosisInput, explain
 from skep.listing.services import FIELDS
 from skep.manager.resources.core.status import service_view, with_phase
-from skep.ui.core.viewmodels import of_service
+from skep.ui.core.viewmodels import build_service
 from tests.support.problems import cause_of, problem
 from tests.unit.manager.build import node, service, service_spec, task
 from tests.unit.manager.control.memorystore import MemoryStore
@@ -29,7 +29,7 @@ N1 = node()
 UP = TaskStatus(state=TaskState.RUNNING)
 
 # The task error for each problem code.
-OF_TASKS = {
+TASK_PROBLEMS = {
     ProblemCode.OTHER: "task: non-zero exit (3)",
     ProblemCode.NO_NODE: "no suitable node (insufficient resources on 1 node)",
     ProblemCode.NOT_STARTED: "bind source /srv does not exist on this node",
@@ -42,7 +42,7 @@ OF_TASKS = {
     ProblemCode.OUT_OF_PROCESSES: "can't fork (its limit is 20 processes)",
 }
 # Problems that a service can have while all its tasks are running.
-OF_SERVICES = {
+SERVICE_PROBLEMS = {
     ProblemCode.NO_ADDRESS: Problem(
         cause=Cause(code=ProblemCode.NO_ADDRESS, details=(("network", "back"),))
     ),
@@ -55,7 +55,7 @@ OF_SERVICES = {
 }
 
 
-def failing(code: ProblemCode, text: str, slot: int = 2) -> Task:
+def failing_task(code: ProblemCode, text: str, slot: int = 2) -> Task:
     """Return a task that has failed with this error, or is waiting for a node."""
     state = TaskState.PENDING if code is ProblemCode.NO_NODE else TaskState.FAILED
     cause = cause_of(text, is_started=code is not ProblemCode.NOT_STARTED)
@@ -64,87 +64,91 @@ def failing(code: ProblemCode, text: str, slot: int = 2) -> Task:
     return task("failing", slot=slot, status=status, created_at_ns=2, node_id=N1.id)
 
 
-def viewed(of: Service, *tasks: Task) -> ServiceView:
+def view_of(web: Service, *tasks: Task) -> ServiceView:
     """Return the view that a manager computes from these rows."""
-    return service_view(MemoryStore(N1, of, *tasks).tables, of)
+    return service_view(MemoryStore(N1, web, *tasks).tables, web)
 
 
-def listed(view: ServiceView) -> str:
+def list_status(view: ServiceView) -> str:
     """Return the service's status in `service ls`."""
     return str(next(field for field in FIELDS if field.title == "STATUS").value(view))
 
 
-def said(view: ServiceView, *tasks: Task) -> str:
+def common_status(view: ServiceView, *tasks: Task) -> str:
     """Return the status, asserting that `service ls`, the web UI and `skep top` agree."""
-    status = listed(view)
-    assert of_service(view, list(tasks), "", 0).words == status
+    status = list_status(view)
+    assert build_service(view, list(tasks), "", 0).words == status
     assert status in "\n".join(render(State(title="", now_ns=NOW, views=(view,))))
     return status
 
 
 def test_every_problem_code_is_covered() -> None:
-    assert OF_TASKS.keys() | OF_SERVICES.keys() == set(ProblemCode)
+    assert TASK_PROBLEMS.keys() | SERVICE_PROBLEMS.keys() == set(ProblemCode)
 
 
-@pytest.mark.parametrize(("code", "text"), OF_TASKS.items())
+@pytest.mark.parametrize(("code", "text"), TASK_PROBLEMS.items())
 def test_task_problem_is_reported_consistently(code: ProblemCode, text: str) -> None:
     web = service(spec=service_spec(replicas=2), ports=())
     before = task("failing", slot=2, status=UP, created_at_ns=2, node_id=N1.id)
-    tasks = task("well", slot=1, status=UP, node_id=N1.id), failing(code, text)
-    view = viewed(web, *tasks)
+    tasks = task("well", slot=1, status=UP, node_id=N1.id), failing_task(code, text)
+    view = view_of(web, *tasks)
     assert [(reported.cause.code, reported.slots) for reported in view.problems] == [
         (code, ("web.2",))
     ]
-    assert said(view, *tasks) == f"Converging: web.2: {text}"
+    assert common_status(view, *tasks) == f"Converging: web.2: {text}"
     assert f"web.2: {text}" in progress_line(view)
     waiter = ServiceWaiter(None, 0.0)
     assert not waiter.is_done((view,), 0.0)
     assert f"web.2: {text}" in str(waiter.timeout_error(9.0))
     assert (
         text
-        in explain(DiagnosisInput(view=view, tasks=tasks, nodes=(N1,), now_ns=NOW)).findings[0].what
+        in explain(DiagnosisInput(view=view, tasks=tasks, nodes=(N1,), now_ns=NOW))
+        .findings[0]
+        .message
     )
     row = replace(tasks[1], version=9)
     event = ClusterSnapshot([web, before]).apply(
         WatchEvent(version=9, action=WatchAction.UPDATE, task=row)
     )
     assert event is not None
-    assert text in event.what
-    assert event.is_bad is (code is not ProblemCode.NO_NODE)
+    assert text in event.message
+    assert event.is_failure is (code is not ProblemCode.NO_NODE)
 
 
 def test_restart_loop_is_reported_consistently_while_a_task_runs() -> None:
     web = service(spec=service_spec(replicas=1), ports=())
     text = "task: non-zero exit (3)"
-    failed = replace(failing(ProblemCode.OTHER, text), desired_state=DesiredState.SHUTDOWN)
+    failed = replace(failing_task(ProblemCode.OTHER, text), desired_state=DesiredState.SHUTDOWN)
     new = task("new", slot=2, status=UP, created_at_ns=3, node_id=N1.id)
     new = replace(new, attempt=7, steady_after_ns=8 * SECOND_NS, healthy_at_ns=NOW)
     tasks = failed, new
-    view = viewed(web, *tasks)
+    view = view_of(web, *tasks)
     assert (view.running, view.problems[0].restarts) == (1, 7)
     expected = f"web.2: {text}, restarted 7 times"
-    assert said(view, *tasks) == f"Converging: {expected}"
+    assert common_status(view, *tasks) == f"Converging: {expected}"
     assert expected in progress_line(view)
     waiter = ServiceWaiter(None, 0.0)
     assert not waiter.is_done((view,), 0.0)
     assert expected in str(waiter.timeout_error(9.0))
     [finding] = explain(DiagnosisInput(view=view, tasks=tasks, nodes=(N1,), now_ns=NOW)).findings
-    assert "restarted 7 times; task new on n1 has been running for 0.0 s" in finding.what
-    assert text in finding.what
+    assert "restarted 7 times; task new on n1 has been running for 0.0 s" in finding.message
+    assert text in finding.message
 
 
-@pytest.mark.parametrize(("code", "found"), OF_SERVICES.items())
-def test_service_problem_is_reported_consistently(code: ProblemCode, found: Problem) -> None:
+@pytest.mark.parametrize(("code", "service_problem"), SERVICE_PROBLEMS.items())
+def test_service_problem_is_reported_consistently(
+    code: ProblemCode, service_problem: Problem
+) -> None:
     web = service(spec=service_spec(replicas=1), ports=())
     tasks = (task("well", status=UP, node_id=N1.id),)
-    view = replace(viewed(web, *tasks), is_converged=False, problems=(found,))
+    view = replace(view_of(web, *tasks), is_converged=False, problems=(service_problem,))
     view = with_phase(view)
-    status, _, text = said(view, *tasks).partition(": ")
+    status, _, text = common_status(view, *tasks).partition(": ")
     assert (status, view.problems[0].cause.code) == ("Converging", code)
     assert text in progress_line(view)
     findings = explain(DiagnosisInput(view=view, tasks=tasks, nodes=(N1,), now_ns=NOW)).findings
     # A port finding has the node as its subject; the other front ends put it in the text.
-    assert text.endswith(findings[0].what)
+    assert text.endswith(findings[0].message)
 
 
 def test_service_fails_only_when_no_task_is_still_starting() -> None:
@@ -154,16 +158,16 @@ def test_service_fails_only_when_no_task_is_still_starting() -> None:
         spec, task=replace(spec.task, restart=RestartPolicy(condition=RestartCondition.NONE))
     )
     web = service(spec=spec, ports=())
-    failed = replace(failing(ProblemCode.OTHER, "exit 3"), desired_state=DesiredState.SHUTDOWN)
+    failed = replace(failing_task(ProblemCode.OTHER, "exit 3"), desired_state=DesiredState.SHUTDOWN)
     starting = task("starting", TaskState.STARTING, slot=3, node_id=N1.id)
     running = task("well", slot=1, status=UP, node_id=N1.id)
-    view = viewed(web, running, failed, starting)
+    view = view_of(web, running, failed, starting)
     assert (view.running, view.given_up, view.phase) == (1, 1, Phase.STARTING)
-    assert said(view) == "Converging: web.2: exit 3"
+    assert common_status(view) == "Converging: web.2: exit 3"
     assert outcome_of(view, 1) is None
-    view = viewed(web, running, failed, replace(starting, status=UP))
+    view = view_of(web, running, failed, replace(starting, status=UP))
     assert view.phase is Phase.GAVE_UP
-    assert said(view) == "Failed: web.2: exit 3"
+    assert common_status(view) == "Failed: web.2: exit 3"
 
 
 def updated(state: UpdateState, revision: int = 1) -> Service:
@@ -180,7 +184,7 @@ def updated(state: UpdateState, revision: int = 1) -> Service:
 
 
 @pytest.mark.parametrize(
-    ("of", "phase", "status", "code"),
+    ("web", "phase", "status", "code"),
     [
         (service(ports=()), Phase.CONVERGED, "Converged", Exit.OK),
         (updated(UpdateState.UPDATING), Phase.UPDATING, "Updating", None),
@@ -202,12 +206,12 @@ def updated(state: UpdateState, revision: int = 1) -> Service:
     ],
 )
 def test_phase_determines_the_status_and_the_exit_code(
-    of: Service, phase: Phase, status: str, code: Exit | None
+    web: Service, phase: Phase, status: str, code: Exit | None
 ) -> None:
-    view = viewed(of, task("well", status=UP, node_id=N1.id))
+    view = view_of(web, task("well", status=UP, node_id=N1.id))
     assert view.phase is phase
-    assert said(view) == status
-    outcome = outcome_of(view, of.revision)
+    assert common_status(view) == status
+    outcome = outcome_of(view, web.revision)
     if code is None or outcome is None:
         assert code is None
         assert outcome is None

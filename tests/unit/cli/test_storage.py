@@ -30,14 +30,14 @@ from skep.explain.stackerrors import with_file_location
 from skep.stackfile import ParsedStack
 from tests.support.inprocess.shell import Shell, columns
 
-HIDDEN = "xyzzy-swordfish"
+SECRET_VALUE = "xyzzy-swordfish"
 
 
-def stdin(monkeypatch: pytest.MonkeyPatch, data: bytes) -> None:
+def set_stdin(monkeypatch: pytest.MonkeyPatch, data: bytes) -> None:
     monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(data)))
 
 
-def using(
+def spec_with_files(
     name: str = "web", configs: tuple[str, ...] = (), secrets: tuple[str, ...] = ()
 ) -> ServiceSpec:
     run = RunSpec(
@@ -49,7 +49,7 @@ def using(
     return ServiceSpec(name=name, task=TaskSpec(run=run, engine=DOCKER))
 
 
-def use(shell: Shell, spec: ServiceSpec) -> None:
+def create_service(shell: Shell, spec: ServiceSpec) -> None:
     request = CreateServiceRequest(request_id=f"create {spec.name}", spec=spec)
     shell.cluster.call("CreateService", request, Service)
 
@@ -89,7 +89,12 @@ def test_config_or_secret_lifecycle(shell: Shell, kind: str) -> None:
     assert columns(listed)[-1] == "0"
     assert shell.skep(f"{kind} ls -q") == 0
     assert shell.out == f"{row.id}\n"
-    use(shell, using(configs=("hello",)) if kind == "config" else using(secrets=("hello",)))
+    create_service(
+        shell,
+        spec_with_files(configs=("hello",))
+        if kind == "config"
+        else spec_with_files(secrets=("hello",)),
+    )
     assert shell.skep(f"{kind} rm hello") == 5
     assert f"{kind} 'hello' is used by service web; remove or update that service" in shell.err
     assert shell.rows(f"{kind} ls")[0]["services"] == 1
@@ -102,7 +107,7 @@ def test_config_or_secret_lifecycle(shell: Shell, kind: str) -> None:
 
 
 def test_content_can_be_read_from_stdin(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
-    stdin(monkeypatch, b"a\x00\xff\n")
+    set_stdin(monkeypatch, b"a\x00\xff\n")
     assert shell.skep("config create x -") == 0, shell.err
     [row] = shell.cluster.all(Config)
     assert row.spec.data == b"a\x00\xff\n"
@@ -111,7 +116,7 @@ def test_content_can_be_read_from_stdin(shell: Shell, monkeypatch: pytest.Monkey
 def test_invalid_configs_and_secrets_are_rejected(
     shell: Shell, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    assert shell.skep(f"config create x {shell.folder}/nosuch") == 2
+    assert shell.skep(f"config create x {shell.directory}/nosuch") == 2
     assert "nosuch: No such file or directory" in shell.err
     assert shell.skep(f"config create .x {shell.file('1')}") == 2
     assert "error: invalid config name '.x'" in shell.err
@@ -121,7 +126,7 @@ def test_invalid_configs_and_secrets_are_rejected(
     assert shell.skep(f"secret create x {big}") == 2
     assert "big: file exceeds the limit of 512000 bytes (500 KiB)" in shell.err
     assert shell.skep(f"config create x {big}") == 0
-    stdin(monkeypatch, b"x" * (1000 * 1024 + 1))
+    set_stdin(monkeypatch, b"x" * (1000 * 1024 + 1))
     assert shell.skep("config create y -") == 2
     assert "config 'y' is too large: 1024001 bytes, the limit is 1024000" in shell.err
     assert shell.skep(f"config create --label =a z {big}") == 2
@@ -165,8 +170,8 @@ def test_config_inspect_shows_its_content(shell: Shell) -> None:
     assert "name: conf" in shell.out
     assert shell.skep("config inspect --pretty -f {{.ID}} conf") == 2
     assert shell.skep("config inspect nosuch") == 1
-    (shell.folder / "b").write_bytes(b"\xff\xfe\x00")
-    shell.skep(f"config create bytes {shell.folder}/b")
+    (shell.directory / "b").write_bytes(b"\xff\xfe\x00")
+    shell.skep(f"config create bytes {shell.directory}/b")
     shell.skep("config inspect --pretty bytes")
     assert shell.out.endswith(
         "Data:\n(3 bytes of binary data; use --format json to get them as base64)\n"
@@ -174,8 +179,8 @@ def test_config_inspect_shows_its_content(shell: Shell) -> None:
 
 
 def test_secret_content_is_never_shown(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
-    path = shell.file(HIDDEN, "key")
-    stdin(monkeypatch, HIDDEN.encode())
+    path = shell.file(SECRET_VALUE, "key")
+    set_stdin(monkeypatch, SECRET_VALUE.encode())
     output = ""
     for line in (
         f"secret create key {path}",
@@ -197,7 +202,7 @@ def test_secret_content_is_never_shown(shell: Shell, monkeypatch: pytest.MonkeyP
         output += shell.out + shell.err
     assert "unknown field .Spec.Data; .Spec has Name, Labels" in output
     assert output.count("key\n") >= 3
-    encodings = (HIDDEN, base64.b64encode(HIDDEN.encode()).decode())
+    encodings = (SECRET_VALUE, base64.b64encode(SECRET_VALUE.encode()).decode())
     assert not [encoded for encoded in encodings if encoded in output]
 
 
@@ -205,12 +210,12 @@ def test_secret_content_is_never_shown(shell: Shell, monkeypatch: pytest.MonkeyP
 
 
 def test_registry_credentials_lifecycle(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
-    stdin(monkeypatch, f"{HIDDEN}\n".encode())
+    set_stdin(monkeypatch, f"{SECRET_VALUE}\n".encode())
     assert shell.skep("registry login -u me --password-stdin https://index.docker.io/v1/") == 0
     assert shell.out == "docker.io\n"
     assert "nodes will log in to docker.io as me" in shell.err
     [row] = shell.cluster.all(Registry)
-    assert (row.username, row.password) == ("me", HIDDEN)
+    assert (row.username, row.password) == ("me", SECRET_VALUE)
     assert shell.skep("registry login -u you -p pw reg.example.com:5000") == 0
     assert "skep: warning: using --password is insecure" in shell.err
     assert shell.skep("registry ls") == 0
@@ -236,7 +241,7 @@ def test_password_is_prompted_without_echo(shell: Shell, monkeypatch: pytest.Mon
 
     def fake_getpass(prompt: str, stream: object) -> str:
         prompts.append(prompt)
-        return HIDDEN
+        return SECRET_VALUE
 
     monkeypatch.setattr(sys, "stdin", Terminal("me\n"))
     monkeypatch.setattr(getpass, "getpass", fake_getpass)
@@ -244,11 +249,11 @@ def test_password_is_prompted_without_echo(shell: Shell, monkeypatch: pytest.Mon
     assert prompts == ["Password: "]
     assert shell.err.startswith("Username: ")
     [row] = shell.cluster.all(Registry)
-    assert (row.username, row.password) == ("me", HIDDEN)
+    assert (row.username, row.password) == ("me", SECRET_VALUE)
 
 
 @pytest.mark.parametrize(
-    ("line", "says"),
+    ("line", "message"),
     [
         ("login", "cannot prompt without a terminal; use --username"),
         ("login -u me", "cannot prompt without a terminal; use --password-stdin"),
@@ -262,23 +267,23 @@ def test_password_is_prompted_without_echo(shell: Shell, monkeypatch: pytest.Mon
     ],
 )
 def test_registry_login_validates_its_arguments(
-    shell: Shell, monkeypatch: pytest.MonkeyPatch, line: str, says: str
+    shell: Shell, monkeypatch: pytest.MonkeyPatch, line: str, message: str
 ) -> None:
-    stdin(monkeypatch, b"\n")
-    assert shell.skep(f"registry {line}") == (2 if says else 0)
-    assert says in shell.err
+    set_stdin(monkeypatch, b"\n")
+    assert shell.skep(f"registry {line}") == (2 if message else 0)
+    assert message in shell.err
 
 
 # ----------------------------------------------------------------------------------- volumes
 
 
-def add_volume(shell: Shell, name: str, *places: tuple[str, int, str]) -> None:
+def add_volume(shell: Shell, name: str, *locations: tuple[str, int, str]) -> None:
     row = Volume(
         id=VolumeId(f"{name}-id"),
         name=name,
         locations=tuple(
             VolumeLocation(service_name=service, slot=slot, node_id=NodeId(node))
-            for service, slot, node in places
+            for service, slot, node in locations
         ),
     )
     shell.cluster.put(row)
@@ -294,9 +299,9 @@ def test_volume_ls_inspect_and_rm(shell: Shell) -> None:
         command=("keep",),
         mounts=(Mount(kind=MountKind.VOLUME, source="data", target="/data"),),
     )
-    use(shell, ServiceSpec(name="db", task=TaskSpec(run=run, engine=DOCKER)))
+    create_service(shell, ServiceSpec(name="db", task=TaskSpec(run=run, engine=DOCKER)))
     agent = TaskSpec(run=RunSpec(command=("keep",)))
-    use(shell, ServiceSpec(name="agent", task=agent, mode=ServiceMode.GLOBAL))
+    create_service(shell, ServiceSpec(name="agent", task=agent, mode=ServiceMode.GLOBAL))
     assert shell.skep("volume ls") == 0
     header, cache, data, old = shell.out.splitlines()
     assert columns(cache) == ["cache", "local", "w1 (agent.w1)", "0"]
@@ -325,7 +330,7 @@ def test_volume_ls_inspect_and_rm(shell: Shell) -> None:
 
 def test_a_volume_is_not_listed_under_the_former_name_of_its_service(shell: Shell) -> None:
     add_volume(shell, "data", ("old", 1, "w1-id"), ("old", 2, "w2-id"), ("db", 1, "w1-id"))
-    use(shell, ServiceSpec(name="db", task=TaskSpec(run=RunSpec(command=("keep",)))))
+    create_service(shell, ServiceSpec(name="db", task=TaskSpec(run=RunSpec(command=("keep",)))))
     assert shell.skep("volume ls") == 0
     assert columns(shell.out.splitlines()[1])[2] == "w2 (old.2), w1 (db.1)"
 
@@ -384,10 +389,10 @@ def test_deploy_warns_about_a_volume_used_by_another_stack(shell: Shell) -> None
 # ------------------------------------------------------------------------------------ stacks
 
 
-def stack_of(conf: bytes, key: bytes = b"k") -> ParsedStack:
+def parsed_stack(conf: bytes, key: bytes = b"k") -> ParsedStack:
     """Return a parsed stack with this config and secret content."""
     spec = StackSpec(
-        name="shop", services=(using("shop_web", ("shop_conf", "extra"), ("shop_key",)),)
+        name="shop", services=(spec_with_files("shop_web", ("shop_conf", "extra"), ("shop_key",)),)
     )
     return ParsedStack(
         spec,
@@ -405,18 +410,18 @@ def deploy(shell: Shell, monkeypatch: pytest.MonkeyPatch, stack: ParsedStack) ->
 def test_deploy_creates_configs_and_secrets_before_the_services_that_use_them(
     shell: Shell, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    assert deploy(shell, monkeypatch, stack_of(b"1")) == 2
+    assert deploy(shell, monkeypatch, parsed_stack(b"1")) == 2
     assert (
         "shop.yml:2:3: service 'shop_web': config 'extra' not found; create it with "
         "`skep config create extra FILE`"
     ) in shell.err
     shell.skep(f"config create extra {shell.file('x')}")
-    assert deploy(shell, monkeypatch, stack_of(b"1")) == 0, shell.err
+    assert deploy(shell, monkeypatch, parsed_stack(b"1")) == 0, shell.err
     # The first deploy had already created them before it was rejected.
     assert shell.err.startswith("created shop_web\n")
-    assert deploy(shell, monkeypatch, stack_of(b"1")) == 0
+    assert deploy(shell, monkeypatch, parsed_stack(b"1")) == 0
     assert shell.err.startswith("unchanged shop_web\n")
-    assert deploy(shell, monkeypatch, stack_of(b"2")) == 0
+    assert deploy(shell, monkeypatch, parsed_stack(b"2")) == 0
     assert shell.err.startswith("created config shop_conf-2\nupdated shop_web\n")
     [service] = shell.cluster.all(Service)
     run = service.spec.task.run
@@ -440,7 +445,7 @@ def test_deploy_creates_configs_and_secrets_before_the_services_that_use_them(
 
 def test_manager_error_about_a_secret_gets_a_file_location() -> None:
     message = "spec.services[0].task.run.secrets[0].name: secret 'x' not found; create it"
-    output = with_file_location(message, stack_of(b"1"))
+    output = with_file_location(message, parsed_stack(b"1"))
     assert output == "shop.yml:2:3: service 'shop_web': secret 'x' not found; create it"
 
 
@@ -471,7 +476,7 @@ def test_config_and_secret_events() -> None:
         snapshot.apply(WatchEvent(version=3, action=WatchAction.UPDATE, config=relabeled)),
         snapshot.apply(WatchEvent(version=4, action=WatchAction.REMOVE, secret=secret)),
     ]
-    assert [f"{change.subject}: {change.what}" for change in changes if change] == [
+    assert [f"{change.subject}: {change.message}" for change in changes if change] == [
         "config conf: created",
         "secret key: created",
         "config conf: labels changed",
@@ -517,7 +522,7 @@ def test_manager_errors_about_configs_and_secrets_name_the_stack_file_line(
 
 
 @pytest.mark.parametrize(
-    ("data", "says"),
+    ("data", "message"),
     [
         (None, "No such file or directory"),
         (b"A=\xff", "not valid UTF-8"),
@@ -526,10 +531,10 @@ def test_manager_errors_about_configs_and_secrets_name_the_stack_file_line(
     ids=["missing", "binary", "large"],
 )
 def test_env_file_error_names_the_referencing_line(
-    shell: Shell, data: bytes | None, says: str
+    shell: Shell, data: bytes | None, message: str
 ) -> None:
     if data is not None:
-        (shell.folder / "web.env").write_bytes(data)
+        (shell.directory / "web.env").write_bytes(data)
     path = shell.file("services:\n  web:\n    command: x\n    env_file: web.env\n")
     assert shell.skep(f"stack deploy -c {path}") == 2
-    assert shell.err == f"skep: error: {path}:4:15: {shell.folder}/web.env: {says}\n"
+    assert shell.err == f"skep: error: {path}:4:15: {shell.directory}/web.env: {message}\n"

@@ -29,7 +29,7 @@ NODES = [
 ]
 
 
-def named(name: str, mount: Mount, only_on: str = "", **fields: Any) -> ServiceSpec:
+def named_service(name: str, mount: Mount, only_on: str = "", **fields: Any) -> ServiceSpec:
     spec = replace(service(mount, **fields), name=name)
     placement = Placement(constraints=(f"node.id == {only_on}",) if only_on else ())
     return replace(spec, task=replace(spec.task, placement=placement))
@@ -42,10 +42,13 @@ def notes(*specs: ServiceSpec, volumes: tuple[Volume, ...] = ()) -> str:
 @pytest.mark.parametrize(
     ("specs", "reason"),
     [
-        ([named("a", volume("data"), replicas=2)], "its replicas are spread"),
-        ([named("a", bind("/srv/x"), replicas=2)], "its replicas are spread"),
-        ([named("a", volume("data"), mode=ServiceMode.GLOBAL)], "a runs on several nodes"),
-        ([named("a", bind("/srv"), "n1"), named("b", bind("/srv"), "n2")], "their constraints"),
+        ([named_service("a", volume("data"), replicas=2)], "its replicas are spread"),
+        ([named_service("a", bind("/srv/x"), replicas=2)], "its replicas are spread"),
+        ([named_service("a", volume("data"), mode=ServiceMode.GLOBAL)], "a runs on several nodes"),
+        (
+            [named_service("a", bind("/srv"), "n1"), named_service("b", bind("/srv"), "n2")],
+            "their constraints",
+        ),
     ],
 )
 def test_separate_copies_get_a_warning(specs: list[ServiceSpec], reason: str) -> None:
@@ -55,7 +58,7 @@ def test_separate_copies_get_a_warning(specs: list[ServiceSpec], reason: str) ->
 
 
 def test_copies_that_already_exist_get_a_warning() -> None:
-    specs = (named("a", volume("data")), named("b", volume("data"), replicas=2))
+    specs = (named_service("a", volume("data")), named_service("b", volume("data"), replicas=2))
     assert notes(*specs) == "note: a, b share data, so all their tasks run on one node"
     split = placed_at("data", ("a", 1, "n1"), ("b", 2, "n2"))
     assert "already have data on several nodes" in notes(*specs, volumes=(split,))
@@ -64,12 +67,12 @@ def test_copies_that_already_exist_get_a_warning() -> None:
 @pytest.mark.parametrize(
     "spec",
     [
-        named("a", volume("data")),
-        named("a", volume("data"), "n1", replicas=2),
-        named("a", volume("data-{{.Task.Slot}}"), replicas=2),
-        named("a", volume("data", driver=SHARED), replicas=2),
-        named("a", bind("/etc/ssl", is_read_only=True), replicas=2),
-        named("a", bind("/var/run/docker.sock"), replicas=2),
+        named_service("a", volume("data")),
+        named_service("a", volume("data"), "n1", replicas=2),
+        named_service("a", volume("data-{{.Task.Slot}}"), replicas=2),
+        named_service("a", volume("data", driver=SHARED), replicas=2),
+        named_service("a", bind("/etc/ssl", is_read_only=True), replicas=2),
+        named_service("a", bind("/var/run/docker.sock"), replicas=2),
     ],
 )
 def test_unproblematic_storage_gets_no_note(spec: ServiceSpec) -> None:
@@ -78,33 +81,35 @@ def test_unproblematic_storage_gets_no_note(spec: ServiceSpec) -> None:
 
 def test_a_constraint_that_excludes_the_data_gets_a_warning() -> None:
     pinned = (placed_at("data", ("a", 1, "n1")),)
-    assert "a.1 cannot move" in notes(named("a", volume("data"), "n2"), volumes=pinned)
+    assert "a.1 cannot move" in notes(named_service("a", volume("data"), "n2"), volumes=pinned)
 
 
 def test_a_reader_of_data_on_two_nodes_gets_a_warning() -> None:
-    specs = [named(name, bind(f"/srv/{name}")) for name in "ab"]
+    specs = [named_service(name, bind(f"/srv/{name}")) for name in "ab"]
     volumes = (placed_at("/srv/a", ("a", 1, "n1")), placed_at("/srv/b", ("b", 1, "n2")))
-    lines = notes(*specs, named("backup", bind("/srv", is_read_only=True)), volumes=volumes)
+    lines = notes(*specs, named_service("backup", bind("/srv", is_read_only=True)), volumes=volumes)
     assert "data on several nodes" in lines
     assert "run on one node" not in lines
 
 
 def test_a_single_writer_that_is_not_fenced_yet_gets_a_warning() -> None:
-    assert "is not fenced until its next deploy" in notes(named("a", volume("d", driver=SHARED)))
+    assert "is not fenced until its next deploy" in notes(
+        named_service("a", volume("d", driver=SHARED))
+    )
 
 
 def test_default_fencing_is_stated_with_its_cost() -> None:
-    line = notes(with_default_fencing(named("a", volume("data", driver=SHARED)), NODES))
+    line = notes(with_default_fencing(named_service("a", volume("data", driver=SHARED)), NODES))
     assert "'x-on-disconnect: stop-after 5m'" in line
     assert "stops if the cluster has no leader for that long" in line
 
 
 def test_a_stop_first_replica_that_fails_over_at_once_gets_a_note() -> None:
     stop_first = UpdatePolicy(order=UpdateOrder.STOP_FIRST)
-    stateless = named("a", bind("/etc/ssl", is_read_only=True), update=stop_first)
+    stateless = named_service("a", bind("/etc/ssl", is_read_only=True), update=stop_first)
     assert "its old task may still be running" in notes(stateless)
     assert notes(replace(stateless, fencing=Fencing.KEEP)) == ""
-    assert notes(named("a", volume("data"), update=stop_first)) == ""
+    assert notes(named_service("a", volume("data"), update=stop_first)) == ""
 
 
 def test_anonymous_volumes_are_retained_or_scratch_space() -> None:

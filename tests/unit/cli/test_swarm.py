@@ -40,22 +40,22 @@ SHOP = """\
 """
 
 
-class Swarm:
+class FakeSwarm:
     """A Swarm manager's engine. `secrets` holds file contents by container and path."""
 
     def __init__(self, host: str) -> None:
         self.host = host
         self.rows = copy.deepcopy(RECORDED)
         self.secrets: dict[str, bytes] = {}
-        self.asked: list[str] = []
+        self.requests: list[str] = []
 
     def service(self, name: str) -> Any:
         """Return the spec of a service."""
         return next(r["Spec"] for r in self.rows["services"] if r["Spec"]["Name"] == name)
 
-    def answer(self, method: str, path: str, body: Any) -> tuple[int, bytes]:
+    def respond(self, method: str, path: str, body: Any) -> tuple[int, bytes]:
         """Return the status and body of the response to a request."""
-        self.asked.append(f"{method} {path}")
+        self.requests.append(f"{method} {path}")
         kind, _, ref = urlsplit(path).path.removeprefix("/v1.41").strip("/").partition("/")
         if method == "GET" and not ref:
             return 200, json.dumps(self.rows[kind]).encode()
@@ -80,8 +80,8 @@ def _frame(stream: int, data: bytes) -> bytes:
 
 
 @pytest.fixture
-def swarm(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Swarm]:
-    fake_swarm = Swarm(f"unix://{tmp_path}/d.sock")
+def swarm(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeSwarm]:
+    fake_swarm = FakeSwarm(f"unix://{tmp_path}/d.sock")
 
     class Handler(BaseHTTPRequestHandler):
         protocol_version = "HTTP/1.1"
@@ -89,7 +89,7 @@ def swarm(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Swarm]:
         def do_GET(self) -> None:
             size = int(self.headers.get("Content-Length", 0))
             body = json.loads(self.rfile.read(size) or "null")
-            status, data = fake_swarm.answer(self.command, self.path, body)
+            status, data = fake_swarm.respond(self.command, self.path, body)
             self.send_response(status)
             if "/start" in self.path:
                 # Docker ends a stream by closing the connection.
@@ -116,8 +116,8 @@ def swarm(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Swarm]:
         thread.join()
 
 
-def test_dry_run_writes_nothing_and_reports_the_differences(shell: Shell, swarm: Swarm) -> None:
-    before = set(shell.folder.iterdir())
+def test_dry_run_writes_nothing_and_reports_the_differences(shell: Shell, swarm: FakeSwarm) -> None:
+    before = set(shell.directory.iterdir())
     assert shell.skep("import swarm") == 0, shell.err
     assert (
         shell.out
@@ -145,12 +145,12 @@ registries that may need credentials, which Docker does not expose:
 """
     )
     assert shell.err == "nothing was written; to write these files, run: skep import swarm DIR\n"
-    assert set(shell.folder.iterdir()) == before
-    assert {line.split()[0] for line in swarm.asked} == {"GET"}
+    assert set(shell.directory.iterdir()) == before
+    assert {line.split()[0] for line in swarm.requests} == {"GET"}
 
 
-def test_generated_stack_file_matches_the_swarm_services(shell: Shell, swarm: Swarm) -> None:
-    out = shell.folder / "out"
+def test_generated_stack_file_matches_the_swarm_services(shell: Shell, swarm: FakeSwarm) -> None:
+    out = shell.directory / "out"
     assert shell.skep("import swarm", str(out)) == 0, shell.err
     text = (out / "shop.yaml").read_text()
     assert text.startswith(SHOP)
@@ -177,7 +177,7 @@ def test_generated_stack_file_matches_the_swarm_services(shell: Shell, swarm: Sw
     assert host["deploy"]["placement"]["constraints"] == ["node.hostname == srv1"]
 
 
-def test_docker_specific_settings_are_translated(shell: Shell, swarm: Swarm) -> None:
+def test_docker_specific_settings_are_translated(shell: Shell, swarm: FakeSwarm) -> None:
     options = {"max-size": "1m", "max-file": "3", "tag": "web"}
     swarm.service("shop_web")["TaskTemplate"]["LogDriver"] = {
         "Name": "json-file",
@@ -186,7 +186,7 @@ def test_docker_specific_settings_are_translated(shell: Shell, swarm: Swarm) -> 
     (volume,) = swarm.service("shop_db")["TaskTemplate"]["ContainerSpec"]["Mounts"]
     volume["VolumeOptions"]["DriverConfig"] = {"Name": "local", "Options": {"size": "1"}}
     swarm.rows["networks"][0]["Options"]["encrypted"] = "yes"
-    out = shell.folder / "out"
+    out = shell.directory / "out"
     assert shell.skep("import swarm", str(out)) == 0
     assert "must be fixed before" not in shell.out
     (out / "secrets/shop_key").write_text("x")
@@ -198,8 +198,8 @@ def test_docker_specific_settings_are_translated(shell: Shell, swarm: Swarm) -> 
     assert "--encrypted front" in (out / "prepare.sh").read_text()
 
 
-def test_shared_resources_are_created_by_the_prepare_script(shell: Shell, swarm: Swarm) -> None:
-    out = shell.folder / "out"
+def test_shared_resources_are_created_by_the_prepare_script(shell: Shell, swarm: FakeSwarm) -> None:
+    out = shell.directory / "out"
     assert shell.skep("import swarm", str(out)) == 0
     commands = (out / "prepare.sh").read_text().split("\n\n")[1].splitlines()
     assert commands == [
@@ -217,8 +217,8 @@ def test_shared_resources_are_created_by_the_prepare_script(shell: Shell, swarm:
     ]
 
 
-def test_prepare_script_lists_its_failures_at_the_end(shell: Shell, swarm: Swarm) -> None:
-    out, fake_skep = shell.folder / "out", shell.folder / "bin/skep"
+def test_prepare_script_lists_its_failures_at_the_end(shell: Shell, swarm: FakeSwarm) -> None:
+    out, fake_skep = shell.directory / "out", shell.directory / "bin/skep"
     assert shell.skep("import swarm", str(out)) == 0
     fake_skep.parent.mkdir()
     fake_skep.write_text('#!/bin/sh\ncase "$1 $2" in *inspect|"network create") exit 1; esac\n')
@@ -239,15 +239,17 @@ def test_prepare_script_lists_its_failures_at_the_end(shell: Shell, swarm: Swarm
     assert (result.returncode, result.stdout, result.stderr) == (0, "", "")
 
 
-def test_service_without_networks_uses_the_default_network(shell: Shell, swarm: Swarm) -> None:
+def test_service_without_networks_uses_the_default_network(shell: Shell, swarm: FakeSwarm) -> None:
     """Such a service is created by `docker service create -p 80:80 nginx`."""
-    out = shell.folder / "out"
+    out = shell.directory / "out"
     assert shell.skep("import swarm", str(out)) == 0, shell.err
     assert "networks" not in (out / "once.yaml").read_text()
     assert shell.skep(f"stack deploy -d -c {out}/once.yaml") == 0, shell.err
 
 
-def test_missing_configs_and_secrets_are_reported_before_deploy(shell: Shell, swarm: Swarm) -> None:
+def test_missing_configs_and_secrets_are_reported_before_deploy(
+    shell: Shell, swarm: FakeSwarm
+) -> None:
     for kind in ("configs", "secrets"):
         swarm.rows[kind] = [row for row in swarm.rows[kind] if "shared" not in row["Spec"]["Name"]]
     assert shell.skep("import swarm") == 0, shell.err
@@ -258,13 +260,13 @@ def test_missing_configs_and_secrets_are_reported_before_deploy(shell: Shell, sw
     assert "shop.yaml: nothing creates the secret shared-key; create it manually" in blockers
 
 
-def test_secrets_are_copied_only_on_request_and_never_shown(shell: Shell, swarm: Swarm) -> None:
-    out = shell.folder / "out"
+def test_secrets_are_copied_only_on_request_and_never_shown(shell: Shell, swarm: FakeSwarm) -> None:
+    out = shell.directory / "out"
     swarm.secrets = {"1/run/secrets/key": b"s3cr\0t", "3/run/secrets/db.key": b"elsewhere"}
     assert shell.skep("import swarm --secrets") == 2
     assert shell.skep("import swarm", str(out)) == 0
     assert f"docker exec 000000000000 cat /run/secrets/key >{out}/secrets/shop_key" in shell.out
-    assert not any("POST" in line for line in swarm.asked)
+    assert not any("POST" in line for line in swarm.requests)
     # The first container has no `cat` to print the secret with.
     assert shell.skep("import swarm --secrets", str(out)) == 0
     assert "s3cr" not in shell.out + shell.err
@@ -283,8 +285,8 @@ def test_secrets_are_copied_only_on_request_and_never_shown(shell: Shell, swarm:
     assert not (out / "secrets/shared-key").exists()
 
 
-def test_a_repeated_import_keeps_files(shell: Shell, swarm: Swarm) -> None:
-    out = shell.folder / "out"
+def test_a_repeated_import_keeps_files(shell: Shell, swarm: FakeSwarm) -> None:
+    out = shell.directory / "out"
     assert shell.skep("import swarm", str(out)) == 0
     before = {path: path.read_text() for path in out.glob("*.*")}
     # The service was stopped because it now runs on Skep.
@@ -301,7 +303,7 @@ def test_a_repeated_import_keeps_files(shell: Shell, swarm: Swarm) -> None:
     assert "shop_web=0" in (out / "shop.yaml").read_text()
 
 
-def test_everything_unsupported_is_listed_at_once(shell: Shell, swarm: Swarm) -> None:
+def test_everything_unsupported_is_listed_at_once(shell: Shell, swarm: FakeSwarm) -> None:
     web = swarm.service("shop_web")["TaskTemplate"]
     web["ContainerSpec"]["Privileges"] = {"CredentialSpec": {"File": "x"}}
     web["ContainerSpec"]["Mounts"] = [
@@ -312,7 +314,7 @@ def test_everything_unsupported_is_listed_at_once(shell: Shell, swarm: Swarm) ->
     swarm.service("shop_web")["EndpointSpec"]["Ports"][0]["Protocol"] = "sctp"
     swarm.service("once")["TaskTemplate"] = {"Runtime": "plugin", "PluginSpec": {"Name": "x"}}
     swarm.rows["networks"][0]["EnableIPv6"] = True
-    out = shell.folder / "out"
+    out = shell.directory / "out"
     assert shell.skep("import swarm", str(out)) == 0, shell.err
     for line in (
         "shop_web: TaskTemplate.ContainerSpec.Privileges.CredentialSpec",
@@ -330,14 +332,14 @@ def test_everything_unsupported_is_listed_at_once(shell: Shell, swarm: Swarm) ->
     assert "#   shop_web: TaskTemplate.ContainerSpec.Mounts[0]" in text
 
 
-def test_conflicting_and_path_like_names(shell: Shell, swarm: Swarm) -> None:
+def test_conflicting_and_path_like_names(shell: Shell, swarm: FakeSwarm) -> None:
     swarm.service("cache")["Name"] = "shop"
     swarm.service("hostnet")["Labels"] = {"com.docker.stack.namespace": "../../x"}
     # Clients can put a stack label on a service with any name.
     swarm.service("once")["Labels"] = {"com.docker.stack.namespace": "shop"}
     swarm.rows["configs"][1]["Spec"]["Name"] = "../y"
     swarm.service("shop")["TaskTemplate"]["ContainerSpec"]["Configs"][0]["ConfigName"] = "../y"
-    out = shell.folder / "out"
+    out = shell.directory / "out"
     assert shell.skep("import swarm", str(out)) == 0, shell.err
     assert "service hostnet was skipped: '../../x_hostnet' is not a valid service name" in shell.out
     assert "config '../y': not a valid name in Skep" in shell.out
@@ -345,28 +347,28 @@ def test_conflicting_and_path_like_names(shell: Shell, swarm: Swarm) -> None:
     assert "\n  once:\n" in (out / "shop.yaml").read_text()
 
 
-def _worker(swarm: Swarm) -> None:
+def _make_worker(swarm: FakeSwarm) -> None:
     swarm.rows["info"]["Swarm"]["ControlAvailable"] = False
 
 
-def _alone(swarm: Swarm) -> None:
+def _make_standalone(swarm: FakeSwarm) -> None:
     swarm.rows["info"] = {"Swarm": {"LocalNodeState": "inactive"}}
 
 
-def _skep(swarm: Swarm) -> None:
+def _make_skep(swarm: FakeSwarm) -> None:
     swarm.rows["version"]["Platform"]["Name"] = "Skep"
 
 
 @pytest.mark.parametrize(
     ("change", "problem"),
     [
-        (_worker, "is a Swarm worker, not a manager; run this command on a manager "),
-        (_alone, "is not part of a Swarm; use --host to specify another engine"),
-        (_skep, "is a Skep cluster; use --host to specify a Swarm manager"),
+        (_make_worker, "is a Swarm worker, not a manager; run this command on a manager "),
+        (_make_standalone, "is not part of a Swarm; use --host to specify another engine"),
+        (_make_skep, "is a Skep cluster; use --host to specify a Swarm manager"),
     ],
 )
 def test_engines_other_than_a_swarm_manager_are_rejected(
-    shell: Shell, swarm: Swarm, change: Callable[[Swarm], None], problem: str
+    shell: Shell, swarm: FakeSwarm, change: Callable[[FakeSwarm], None], problem: str
 ) -> None:
     change(swarm)
     assert shell.skep("import swarm") == 5
@@ -377,7 +379,7 @@ def test_invalid_or_unreachable_host(shell: Shell) -> None:
     for host in ("npipe:////x", "tcp://host:port", "unix://", "host"):
         assert shell.skep("import swarm --host", host) == 2
         assert "must be unix:///SOCKET, tcp://HOST:PORT or ssh://USER@HOST" in shell.err
-    assert shell.skep("import swarm --host", f"unix://{shell.folder}/none") == 4
+    assert shell.skep("import swarm --host", f"unix://{shell.directory}/none") == 4
     assert "cannot connect to the Docker engine at unix://" in shell.err
 
 
@@ -394,17 +396,17 @@ with socket.socket(socket.AF_UNIX) as engine:
 
 
 def test_ssh_address_is_tunneled_through_ssh(
-    shell: Shell, swarm: Swarm, monkeypatch: pytest.MonkeyPatch
+    shell: Shell, swarm: FakeSwarm, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv("PATH", str(shell.folder))
+    monkeypatch.setenv("PATH", str(shell.directory))
     line = "import swarm --host ssh://anna@srv1:2222"
     assert shell.skep(line) == 4
     assert "ssh://anna@srv1:2222 (No such file or directory)" in shell.err
-    ssh = shell.folder / "ssh"
+    ssh = shell.directory / "ssh"
     ssh.write_text(f"#!{sys.executable}\n{FAKE_SSH}")
     ssh.chmod(0o755)
-    assert shell.skep(line, "--secrets", str(shell.folder / "out")) == 0, shell.err
-    assert (shell.folder / "out/shop.yaml").exists()
-    assert any(call.endswith("/start") for call in swarm.asked)
-    arguments = (shell.folder / "ssh.args").read_text()
+    assert shell.skep(line, "--secrets", str(shell.directory / "out")) == 0, shell.err
+    assert (shell.directory / "out/shop.yaml").exists()
+    assert any(call.endswith("/start") for call in swarm.requests)
+    arguments = (shell.directory / "ssh.args").read_text()
     assert arguments == "-p 2222 -- anna@srv1 docker system dial-stdio"

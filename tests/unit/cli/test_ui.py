@@ -18,21 +18,21 @@ ANNA = User(name="anna", role=UserRole.ADMIN)
 NOBODY = 65534
 
 
-def logged_in(door: _LocalAuthenticator, token: str, server: socket.socket) -> str | None:
+def log_in(authenticator: _LocalAuthenticator, token: str, server: socket.socket) -> str | None:
     with socket.create_connection(server.getsockname()) as client:
-        return asyncio.run(door.log_in(token, client.getsockname()[1]))
+        return asyncio.run(authenticator.log_in(token, client.getsockname()[1]))
 
 
 def test_browser_link_works_once_and_printed_link_is_reusable() -> None:
     with socket.create_server((HOST, 0)) as server:
         authenticator = _LocalAuthenticator(LINKS, server.getsockname()[1], ANNA, cast(Any, None))
-        key = logged_in(authenticator, "browser", server)
+        key = log_in(authenticator, "browser", server)
         assert key is not None
         assert authenticator.user_of(key, HOST) == ANNA
-        assert logged_in(authenticator, "browser", server) is None
+        assert log_in(authenticator, "browser", server) is None
         assert (
-            logged_in(authenticator, "printed", server)
-            == logged_in(authenticator, "printed", server)
+            log_in(authenticator, "printed", server)
+            == log_in(authenticator, "printed", server)
             == key
         )
         # The tokens in the links are not session keys.
@@ -52,4 +52,4 @@ def test_other_local_users_cannot_use_the_browser_link() -> None:
             os.seteuid(0)
         with client:
             assert asyncio.run(authenticator.log_in("browser", client.getsockname()[1])) is None
-        assert logged_in(authenticator, "browser", server) is not None
+        assert log_in(authenticator, "browser", server) is not None

@@ -20,7 +20,7 @@ HOSTS = ["127.32.0.4", "127.32.0.5"]
 
 
 @pytest.mark.parametrize(
-    ("port", "places"),
+    ("port", "expected"),
     [
         (Port(target=80, published=8080), [(host, 8080) for host in HOSTS]),
         (Port(target=80, published=8080, host_ip="127.0.0.1"), [("127.0.0.1", 8080)]),
@@ -28,8 +28,8 @@ HOSTS = ["127.32.0.4", "127.32.0.5"]
         (Port(target=80), []),
     ],
 )
-def test_published_addresses(port: Port, places: list[tuple[str, int]]) -> None:
-    assert published_addresses(port, HOSTS) == places
+def test_published_addresses(port: Port, expected: list[tuple[str, int]]) -> None:
+    assert published_addresses(port, HOSTS) == expected
 
 
 def test_unsupported_address_family_accepts_no_connections(

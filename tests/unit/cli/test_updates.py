@@ -280,13 +280,13 @@ def test_superseded_update_exits_with_5(release: Release) -> None:
 
 
 @pytest.fixture
-def rare_looks(monkeypatch: pytest.MonkeyPatch) -> None:
+def slow_polling(monkeypatch: pytest.MonkeyPatch) -> None:
     """Poll less often, so that long waits do not make thousands of calls."""
     monkeypatch.setattr(waits, "POLL_INTERVAL_S", 10.0)
     monkeypatch.setattr(stacks, "POLL_INTERVAL_S", 10.0)
 
 
-@pytest.mark.usefixtures("rare_looks")
+@pytest.mark.usefixtures("slow_polling")
 def test_default_timeout_covers_the_whole_update(release: Release) -> None:
     release.cluster.freeze()
     started = release.shell.cluster.now()
@@ -300,7 +300,7 @@ def test_default_timeout_covers_the_whole_update(release: Release) -> None:
     assert "not converged after 460 s" in release.shell.err
 
 
-@pytest.mark.usefixtures("rare_looks")
+@pytest.mark.usefixtures("slow_polling")
 def test_deploy_timeout_covers_the_slowest_update(shell: Shell) -> None:
     path = shell.file(STACK)
     shell.cluster.freeze()

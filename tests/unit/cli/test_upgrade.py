@@ -18,7 +18,7 @@ import pytest
 from skep.cli.cluster import session
 from skep.cli.commands.upgrade import Target, quorum_problem, targets, upgrade_node
 from skep.cli.errors import Failure
-from skep.client import Refused
+from skep.client import FailedPrecondition
 from skep.domain.base import NodeId
 from skep.domain.messages.managers import ManagerMetrics, ManagerRole, ManagerView
 from skep.domain.rows.nodes import RELEASE_ATTRIBUTE, Node, NodeDescription, NodeRole, NodeState
@@ -34,7 +34,11 @@ def node(name: str, release: str = "1", state: NodeState = NodeState.READY) -> N
 
 
 def manager(
-    name: str, role: ManagerRole = ManagerRole.VOTER, release: str = "1", *, is_there: bool = True
+    name: str,
+    role: ManagerRole = ManagerRole.VOTER,
+    release: str = "1",
+    *,
+    is_reachable: bool = True,
 ) -> ManagerView:
     metrics = ManagerMetrics(
         term=1,
@@ -56,8 +60,8 @@ def manager(
         role=role,
         control_address="",
         raft_address="",
-        is_reachable=is_there,
-        metrics=metrics if is_there else None,
+        is_reachable=is_reachable,
+        metrics=metrics if is_reachable else None,
     )
 
 
@@ -68,7 +72,7 @@ def test_leader_is_upgraded_last() -> None:
 
 
 @pytest.mark.parametrize(
-    ("agent", "of_manager", "state", "is_done"),
+    ("agent_release", "manager_release", "state", "is_done"),
     [
         ("2", "2", NodeState.READY, True),
         ("2", "1", NodeState.READY, False),
@@ -77,21 +81,23 @@ def test_leader_is_upgraded_last() -> None:
     ],
 )
 def test_node_is_upgraded_only_when_agent_and_manager_are(
-    agent: str, of_manager: str, state: NodeState, is_done: bool
+    agent_release: str, manager_release: str, state: NodeState, is_done: bool
 ) -> None:
-    (target,) = targets([node("m1", agent, state)], [manager("m1", release=of_manager)])
+    (target,) = targets(
+        [node("m1", agent_release, state)], [manager("m1", release=manager_release)]
+    )
     assert target.runs_release("2") is is_done
 
 
 @pytest.mark.parametrize(
-    ("there", "is_allowed"),
+    ("reachable", "is_allowed"),
     [("1", True), ("11", True), ("10", False), ("111", True), ("110", False), ("11110", True)],
 )
-def test_manager_is_restarted_only_if_quorum_remains(there: str, is_allowed: bool) -> None:
-    managers = [manager(f"m{i}", is_there=flag == "1") for i, flag in enumerate(there, 1)]
+def test_manager_is_restarted_only_if_quorum_remains(reachable: str, is_allowed: bool) -> None:
+    managers = [manager(f"m{i}", is_reachable=flag == "1") for i, flag in enumerate(reachable, 1)]
     problem = quorum_problem(managers, managers[0])
     assert (not problem) is is_allowed
-    assert is_allowed or f"m{len(there)} cannot be reached" in problem
+    assert is_allowed or f"m{len(reachable)} cannot be reached" in problem
 
 
 class RestartedManager:
@@ -99,8 +105,8 @@ class RestartedManager:
     upgrade.
     """
 
-    def __init__(self, unlock_key: str, silent: int) -> None:
-        self.left = silent
+    def __init__(self, unlock_key: str, unreachable_polls: int) -> None:
+        self.remaining_polls = unreachable_polls
         self.release = "1"
         self.nodes = SimpleNamespace(list=self.list_nodes, upgrade=self.upgrade)
         self.managers = SimpleNamespace(list=self.list_managers)
@@ -113,30 +119,30 @@ class RestartedManager:
         return [node("m1", self.release)]
 
     async def list_managers(self) -> list[ManagerView]:
-        self.left -= self.release != "1"
-        return [manager("m1", release=self.release, is_there=self.left < 0)]
+        self.remaining_polls -= self.release != "1"
+        return [manager("m1", release=self.release, is_reachable=self.remaining_polls < 0)]
 
 
-@pytest.mark.parametrize(("key", "is_told"), [("key", True), ("", False)])
+@pytest.mark.parametrize(("key", "has_advice"), [("key", True), ("", False)])
 def test_upgrade_suggests_unlocking_a_locked_manager(
-    key: str, is_told: bool, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+    key: str, has_advice: bool, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(session, "POLL_INTERVAL_S", 0.0)
     packages = {"": PackageFile("2", "", b"")}
     advice = "run 'skep unlock' on that node"
 
-    def upgrade(silent: int, timeout_s: float) -> None:
-        cluster: Any = RestartedManager(key, silent)
+    def upgrade(unreachable_polls: int, timeout_s: float) -> None:
+        cluster: Any = RestartedManager(key, unreachable_polls)
         target = Target(node("m1"), manager("m1"))
         asyncio.run(upgrade_node(cluster, target, packages, timeout_s))
 
     upgrade(2, 60.0)
     captured = capsys.readouterr()
     assert captured.out == "m1: 2\n"
-    assert (advice in captured.err) is is_told
+    assert (advice in captured.err) is has_advice
     with pytest.raises(Failure, match="m1 did not report 2 within 0 s") as caught:
         upgrade(1_000_000, 0.0)
-    assert (advice in str(caught.value)) is is_told
+    assert (advice in str(caught.value)) is has_advice
 
 
 @pytest.mark.parametrize(
@@ -152,7 +158,7 @@ def test_an_upgrade_waits_for_a_ready_node_to_reconnect(
     rejection: str, state: NodeState, timeout_s: float, is_upgraded: bool
 ) -> None:
     cluster: Any = RestartedManager("", 0)
-    rejections = [Refused(rejection)]
+    rejections = [FailedPrecondition(rejection)]
 
     async def upgrade(node_id: str, release: str, data: bytes) -> None:
         if rejections:
@@ -173,7 +179,7 @@ def test_an_upgrade_waits_for_a_ready_node_to_reconnect(
     assert cluster.release == ("2" if is_upgraded else "1")
 
 
-def package(path: Path, control: str) -> Path:
+def write_package(path: Path, control: str) -> Path:
     text, packed = control.encode(), io.BytesIO()
     with tarfile.open(fileobj=packed, mode="w:xz") as tar:
         member = tarfile.TarInfo("./control")
@@ -194,7 +200,7 @@ def package(path: Path, control: str) -> Path:
 
 def test_read_package_returns_release_and_architecture(tmp_path: Path) -> None:
     control = "Package: skep\nVersion: 0.2.0\nArchitecture: arm64\n"
-    package_file = read_package(package(tmp_path / "a.deb", control))
+    package_file = read_package(write_package(tmp_path / "a.deb", control))
     assert (package_file.release, package_file.arch) == ("0.2.0", "arm64")
 
 
@@ -203,7 +209,9 @@ def test_other_files_are_rejected(data: bytes, tmp_path: Path) -> None:
     (tmp_path / "a.deb").write_bytes(data)
     with pytest.raises(OperationError, match="is not a Skep Debian package"):
         read_package(tmp_path / "a.deb")
-    other_package = package(tmp_path / "b.deb", "Package: bash\nVersion: 1\nArchitecture: amd64\n")
+    other_package = write_package(
+        tmp_path / "b.deb", "Package: bash\nVersion: 1\nArchitecture: amd64\n"
+    )
     with pytest.raises(OperationError, match="is not a Skep Debian package"):
         read_package(other_package)
 

@@ -57,7 +57,7 @@ CRASHED = "shop_db.1: task: non-zero exit (3)"
 BROKEN_DB = view("shop_db", Phase.STARTING, CRASHED)
 
 
-def whole(
+def stack_view(
     *views: ServiceView,
     update: StackUpdate | None = None,
     depends: tuple[Dependency, ...] = (),
@@ -68,8 +68,8 @@ def whole(
     return evaluate(row, views)
 
 
-def updating(state: UpdateState, **more: Any) -> StackUpdate:
-    values = {"started_at_ns": NOW - 60 * S, "base_revision": 3, **more}
+def updating(state: UpdateState, **fields: Any) -> StackUpdate:
+    values = {"started_at_ns": NOW - 60 * S, "base_revision": 3, **fields}
     return StackUpdate(state=state, revision=4, **values)
 
 
@@ -86,25 +86,25 @@ FAILED = {
 
 
 @pytest.mark.parametrize(
-    ("of", "status"),
+    ("stack", "status"),
     [
-        (whole(WEB, DB), ("good", "Converged")),
-        (whole(), ("", "No services")),
-        (whole(WEB, BROKEN_DB), ("bad", f"Converging: {CRASHED}")),
+        (stack_view(WEB, DB), ("good", "Converged")),
+        (stack_view(), ("", "No services")),
+        (stack_view(WEB, BROKEN_DB), ("bad", f"Converging: {CRASHED}")),
         (
-            whole(view("shop_web", Phase.STARTING), BROKEN_DB, depends=(WAITS,)),
+            stack_view(view("shop_web", Phase.STARTING), BROKEN_DB, depends=(WAITS,)),
             ("bad", f"Converging: waiting for {CRASHED}"),
         ),
         (
-            whole(view("shop_web", Phase.STARTING), BROKEN_DB, WORKER),
+            stack_view(view("shop_web", Phase.STARTING), BROKEN_DB, WORKER),
             ("bad", f"Converging: {CRASHED}; also shop_web"),
         ),
         (
-            whole(WEB, view("shop_db", Phase.UPDATING)),
+            stack_view(WEB, view("shop_db", Phase.UPDATING)),
             ("busy", "Updating: shop_db"),
         ),
         (
-            whole(
+            stack_view(
                 WEB,
                 view("shop_db", Phase.UPDATING),
                 update=updating(UpdateState.UPDATING, services=LATER),
@@ -112,38 +112,40 @@ FAILED = {
             ("busy", "Updating: waiting for shop_db"),
         ),
         (
-            whole(WEB, update=updating(UpdateState.UPDATING)),
+            stack_view(WEB, update=updating(UpdateState.UPDATING)),
             ("busy", "Updating"),
         ),
         (
-            whole(WEB, update=updating(UpdateState.PAUSED, **FAILED)),
+            stack_view(WEB, update=updating(UpdateState.PAUSED, **FAILED)),
             ("bad", "Update paused: shop_web.1: task: non-zero exit (1)"),
         ),
         (
-            whole(WEB, update=updating(UpdateState.ROLLBACK_STARTED, failed="shop_db", reason="x")),
+            stack_view(
+                WEB, update=updating(UpdateState.ROLLBACK_STARTED, failed="shop_db", reason="x")
+            ),
             ("busy", "Rolling back: shop_db: x"),
         ),
         (
-            whole(WEB, update=updating(UpdateState.ROLLBACK_COMPLETED, **FAILED)),
+            stack_view(WEB, update=updating(UpdateState.ROLLBACK_COMPLETED, **FAILED)),
             ("busy", "Converged, rolled back: shop_web.1: task: non-zero exit (1)"),
         ),
         # A manual rollback.
-        (whole(WEB, update=updating(UpdateState.ROLLBACK_COMPLETED)), ("good", "Converged")),
-        (whole(WEB, update=updating(UpdateState.COMPLETED)), ("good", "Converged")),
+        (stack_view(WEB, update=updating(UpdateState.ROLLBACK_COMPLETED)), ("good", "Converged")),
+        (stack_view(WEB, update=updating(UpdateState.COMPLETED)), ("good", "Converged")),
         (
-            whole(BROKEN_DB, update=updating(UpdateState.COMPLETED)),
+            stack_view(BROKEN_DB, update=updating(UpdateState.COMPLETED)),
             ("bad", f"Converging: {CRASHED}"),
         ),
     ],
 )
-def test_stack_status_line(of: StackView, status: tuple[str, str]) -> None:
-    assert status_line(of) == status
+def test_stack_status_line(stack: StackView, status: tuple[str, str]) -> None:
+    assert status_line(stack) == status
 
 
 def test_dependencies_separate_causes_from_waiting_services() -> None:
     web, worker = view("shop_web", Phase.STARTING), view("shop_worker", Phase.STARTING)
     after_start = Dependency(service="shop_worker", on="shop_db")
-    stack = whole(web, worker, BROKEN_DB, depends=(WAITS, after_start))
+    stack = stack_view(web, worker, BROKEN_DB, depends=(WAITS, after_start))
     assert list(stack.causes) == ["shop_db"]
     assert waiting_reasons(stack) == {
         "shop_web": "waiting for shop_db to be healthy",
@@ -151,10 +153,10 @@ def test_dependencies_separate_causes_from_waiting_services() -> None:
     }
     # The database has started, so the worker is not waiting for it and is a cause itself.
     partly_running = replace(BROKEN_DB, desired=2, running=1)
-    stack = whole(web, worker, partly_running, depends=(WAITS, after_start))
+    stack = stack_view(web, worker, partly_running, depends=(WAITS, after_start))
     assert list(stack.causes) == ["shop_worker", "shop_db"]
     # A converged service is not waiting, even if its dependency is broken.
-    assert whole(WEB, BROKEN_DB, depends=(WAITS,)).waiting == ()
+    assert stack_view(WEB, BROKEN_DB, depends=(WAITS,)).waiting == ()
 
 
 def test_rolled_back_service_is_reported_only_if_it_differs_from_the_stack() -> None:
@@ -166,7 +168,7 @@ def test_rolled_back_service_is_reported_only_if_it_differs_from_the_stack() -> 
         started_at_ns=1,
     )
     rolled_back = view("shop_web", Phase.ROLLED_BACK, revision=3, update=update)
-    stack = whole(rolled_back, DB)
+    stack = stack_view(rolled_back, DB)
     assert status_line(stack) == ("good", "Converged")
     assert desired_revision(stack.stack, rolled_back) == 3
     desired_task = replace(rolled_back.service.spec.task, force_update=1)
@@ -178,27 +180,31 @@ def test_rolled_back_service_is_reported_only_if_it_differs_from_the_stack() -> 
     assert desired_revision(stack.stack, rolled_back) == 2
 
 
-def story(name: str, *, is_well: bool = True) -> Diagnosis:
-    return Diagnosis(service=name, is_healthy=is_well, summary=f"{name}: its story")
+def diagnosis(name: str, *, is_healthy: bool = True) -> Diagnosis:
+    return Diagnosis(service=name, is_healthy=is_healthy, summary=f"{name}: its story")
 
 
 def test_diagnosis_names_the_cause_and_the_waiting_services() -> None:
     web = view("shop_web", Phase.STARTING)
-    diagnoses = [story("shop_web", is_well=False), story("shop_db", is_well=False), story("shop_x")]
-    blocked = explain(whole(web, BROKEN_DB, WORKER, depends=(WAITS,)), diagnoses, NOW)
+    diagnoses = [
+        diagnosis("shop_web", is_healthy=False),
+        diagnosis("shop_db", is_healthy=False),
+        diagnosis("shop_x"),
+    ]
+    blocked = explain(stack_view(web, BROKEN_DB, WORKER, depends=(WAITS,)), diagnoses, NOW)
     assert stack_lines(blocked) == [
         "shop: revision 4, 1 of 3 services converged; blocked by shop_db",
         "  shop_web  waiting for shop_db to be healthy",
         "shop_db: its story",
     ]
     assert not blocked.is_healthy
-    healthy = explain(whole(WEB, DB), [story("shop_web"), story("shop_db")], NOW)
+    healthy = explain(stack_view(WEB, DB), [diagnosis("shop_web"), diagnosis("shop_db")], NOW)
     assert healthy.is_healthy
     assert stack_lines(healthy) == ["shop: revision 4, 2 of 2 services converged"]
 
 
 @pytest.mark.parametrize(
-    ("update", "shown"),
+    ("update", "expected"),
     [
         (
             updating(UpdateState.UPDATING),
@@ -253,14 +259,14 @@ def test_diagnosis_names_the_cause_and_the_waiting_services() -> None:
         (updating(UpdateState.ROLLBACK_COMPLETED), []),
     ],
 )
-def test_update_diagnosis_includes_advice(update: StackUpdate, shown: list[str]) -> None:
-    result = explain(whole(WEB, update=update), [story("shop_web")], NOW)
-    assert stack_lines(result)[1:] == shown
-    assert result.is_healthy == (not shown)
+def test_update_diagnosis_includes_advice(update: StackUpdate, expected: list[str]) -> None:
+    result = explain(stack_view(WEB, update=update), [diagnosis("shop_web")], NOW)
+    assert stack_lines(result)[1:] == expected
+    assert result.is_healthy == (not expected)
 
 
 def test_advice_targets_the_same_cluster() -> None:
-    paused = whole(WEB, update=updating(UpdateState.PAUSED))
+    paused = stack_view(WEB, update=updating(UpdateState.PAUSED))
     (finding,) = explain(paused, [], NOW, " --context test").findings
     assert finding.advice.endswith("skep stack rollback shop --to 3 --context test")
     rollback = Action(name="rollback-stack", ref="shop", arguments=(("revision", "3"),))
@@ -268,13 +274,13 @@ def test_advice_targets_the_same_cluster() -> None:
 
 
 def test_stack_update_events() -> None:
-    row = whole(WEB).stack
+    row = stack_view(WEB).stack
     snapshot = ClusterSnapshot([replace(row, version=1)])
 
     def event(version: int, update: StackUpdate) -> tuple[str, bool] | None:
         new = replace(row, version=version, update=update)
         change = snapshot.apply(WatchEvent(version=version, action=WatchAction.UPDATE, stack=new))
-        return None if change is None else (change.what, change.is_bad)
+        return None if change is None else (change.message, change.is_failure)
 
     started = updating(UpdateState.UPDATING)
     assert event(2, started) == ("update to revision 4 started", False)
@@ -302,7 +308,7 @@ def test_stack_ls_shows_the_status(shell: Shell) -> None:
     assert shell.rows("stack ls")[0]["is_well"] is False
 
 
-def break_down(shell: Shell, name: str) -> None:
+def crash_service(shell: Shell, name: str) -> None:
     """Make all tasks of a service crash."""
     shell.cluster.agents.script(name, Exit(3))
     shell.cluster.settle()
@@ -312,7 +318,7 @@ def test_stack_why_finds_the_cause(shell: Shell) -> None:
     assert shell.skep("stack deploy -c", shell.file(STACK)) == 0
     assert shell.skep("stack why shop") == 0
     assert shell.out == "shop: revision 1, 2 of 2 services converged\n"
-    break_down(shell, "shop_db")
+    crash_service(shell, "shop_db")
     assert shell.skep("stack why shop") == 0
     assert shell.out.startswith("shop: revision 1, 1 of 2 services converged\nshop_db: 0 of 1")
     assert "skep service logs shop_db" in shell.out
@@ -325,7 +331,7 @@ def test_stack_wait_exits_like_a_deploy(shell: Shell) -> None:
     assert shell.skep("stack deploy -c", shell.file(STACK)) == 0
     assert shell.skep("stack wait shop") == 0
     assert shell.err.endswith("verify: 2 services converged: shop_db 1/1, shop_web 2/2\n")
-    break_down(shell, "shop_db")
+    crash_service(shell, "shop_db")
     assert shell.skep("stack wait shop --timeout 5s") == 3
     assert "not converged after 5 s: shop_db 0/1" in shell.err
     shell.cluster.agents.reset()

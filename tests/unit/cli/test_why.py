@@ -103,7 +103,7 @@ def pending(reason: str) -> Task:
     return task(node_id=None, status={**PENDING, "error": reason})
 
 
-def answer(
+def diagnose(
     tasks: list[Task],
     service: Service = WEB,
     *,
@@ -126,10 +126,14 @@ def answer(
         view=view, tasks=tasks, nodes=nodes, revisions=revisions, now_ns=NOW
     )
     diagnosis = explain(diagnosis_input)
-    assert diagnosis.is_healthy == all("% full" in finding.what for finding in diagnosis.findings)
+    assert diagnosis.is_healthy == all(
+        "% full" in finding.message for finding in diagnosis.findings
+    )
     output = [diagnosis.summary]
     for item in diagnosis.findings:
-        output.append(f"{item.about}: {item.what}" + (f" -> {item.advice}" if item.advice else ""))
+        output.append(
+            f"{item.subject}: {item.message}" + (f" -> {item.advice}" if item.advice else "")
+        )
     return output
 
 
@@ -137,7 +141,7 @@ def answer(
 
 
 def test_healthy_service_is_one_line() -> None:
-    assert answer([task()]) == ["web: 1 of 1 running, revision 4; converged"]
+    assert diagnose([task()]) == ["web: 1 of 1 running, revision 4; converged"]
     completed = UpdateStatus(
         state=UpdateState.COMPLETED,
         revision=4,
@@ -146,10 +150,10 @@ def test_healthy_service_is_one_line() -> None:
         started_at_ns=NOW - 200 * S,
         finished_at_ns=NOW - 180 * S,
     )
-    assert answer([task()], replace(WEB, update=completed)) == [
+    assert diagnose([task()], replace(WEB, update=completed)) == [
         "web: 1 of 1 running, revision 4, updated 3 min ago; converged"
     ]
-    assert answer([], replace(WEB, spec=replace(SPEC, replicas=0))) == [
+    assert diagnose([], replace(WEB, spec=replace(SPEC, replicas=0))) == [
         "web: scaled to 0, revision 4; converged"
     ]
 
@@ -159,7 +163,7 @@ FORCE = f"to run it again: skep service restart web; {LOGS}"
 
 
 @pytest.mark.parametrize(
-    ("tasks", "says"),
+    ("tasks", "expected"),
     [
         pytest.param(
             [
@@ -301,21 +305,21 @@ FORCE = f"to run it again: skep service restart web; {LOGS}"
         ),
     ],
 )  # fmt: skip
-def test_unhealthy_slot(tasks: list[Task], says: str) -> None:
+def test_unhealthy_slot(tasks: list[Task], expected: str) -> None:
     # The problem marks the service as unhealthy even if its task is running.
-    _, *findings = answer(tasks, problems=("web.1: something",))
-    assert findings == [f"web.1: {says}"]
+    _, *findings = diagnose(tasks, problems=("web.1: something",))
+    assert findings == [f"web.1: {expected}"]
 
 
-EVERYWHERE = replace(WEB, spec=replace(SPEC, mode=ServiceMode.GLOBAL))
+GLOBAL_WEB = replace(WEB, spec=replace(SPEC, mode=ServiceMode.GLOBAL))
 
 
 def test_global_service_slots_are_named_after_their_nodes() -> None:
     lost = replace(task(1), pinned_node_id=W1.id, lost_at_ns=NOW)
     unschedulable = replace(pending("no suitable node (insufficient resources on 1 node)"), slot=2)
     nodes = (replace(W1, state=NodeState.DOWN), W2)
-    _, *findings = answer(
-        [lost, replace(unschedulable, pinned_node_id=W2.id)], EVERYWHERE, nodes=nodes
+    _, *findings = diagnose(
+        [lost, replace(unschedulable, pinned_node_id=W2.id)], GLOBAL_WEB, nodes=nodes
     )
     assert findings[0] == "web on w1: node w1 is down; the task resumes when the node reconnects"
     assert findings[1].startswith(
@@ -326,16 +330,16 @@ def test_global_service_slots_are_named_after_their_nodes() -> None:
 
 def test_global_service_without_eligible_nodes() -> None:
     reason = "no suitable node (scheduling constraints not satisfied on 2 nodes)"
-    view = ServiceView(service=EVERYWHERE, is_converged=True, problems=(problem(reason),))
+    view = ServiceView(service=GLOBAL_WEB, is_converged=True, problems=(problem(reason),))
     diagnosis = explain(DiagnosisInput(view=view, tasks=(), nodes=(W1, W2), now_ns=NOW))
     assert diagnosis.summary == "web: no eligible nodes, revision 4; converged, with warnings"
-    assert [(finding.about, finding.what) for finding in diagnosis.findings] == [
+    assert [(finding.subject, finding.message) for finding in diagnosis.findings] == [
         ("service", reason)
     ]
 
 
 @pytest.mark.parametrize(
-    ("state", "exit_code", "policy", "says"),
+    ("state", "exit_code", "policy", "expected"),
     [
         (
             TaskState.COMPLETE,
@@ -358,7 +362,7 @@ def test_global_service_without_eligible_nodes() -> None:
     ],
 )
 def test_reason_for_not_restarting(
-    state: TaskState, exit_code: int, policy: RestartPolicy, says: str
+    state: TaskState, exit_code: int, policy: RestartPolicy, expected: str
 ) -> None:
     service = replace(WEB, spec=replace(SPEC, task=replace(SPEC.task, restart=policy)))
     last = task(
@@ -366,7 +370,7 @@ def test_reason_for_not_restarting(
         finished_at_ns=NOW - 9 * S,
         status={"state": state, "exit_code": exit_code},
     )
-    assert answer([last], service)[1] == f"web.1: {says} -> {FORCE}"
+    assert diagnose([last], service)[1] == f"web.1: {expected} -> {FORCE}"
 
 
 def test_slot_served_by_an_older_task_is_healthy() -> None:
@@ -378,7 +382,7 @@ def test_slot_served_by_an_older_task_is_healthy() -> None:
     moving = task(age_s=3, node_id=W2.id, status={"state": TaskState.STARTING})
     assert diagnose_slot([task(age_s=90), moving], WEB, nodes, NOW) is None
     # A problem that the managers report is still shown.
-    assert answer([task(age_s=90), moving], problems=("web.1: is being moved",))[1:] == [
+    assert diagnose([task(age_s=90), moving], problems=("web.1: is being moved",))[1:] == [
         "service: web.1: is being moved"
     ]
 
@@ -417,21 +421,21 @@ def test_lost_task_of_an_older_revision_is_not_kept() -> None:
 def test_slot_is_diagnosed_by_its_current_task() -> None:
     failed_update = failed(20, revision=5)
     unhealthy = task(age_s=90, status={"is_healthy": False})
-    assert answer([unhealthy, failed_update])[1].startswith(
+    assert diagnose([unhealthy, failed_update])[1].startswith(
         "web.1: task task1-090-xy on w1 failed its health check"
     )
     exited = failed(90)
-    assert answer([exited, failed_update])[1].startswith(
+    assert diagnose([exited, failed_update])[1].startswith(
         "web.1: failed 89 s ago: exit code 3; not restarting"
     )
     rollback = replace(UPDATING, state=UpdateState.ROLLBACK_STARTED, revision=5)
-    output = answer([exited, failed_update], replace(WEB, revision=6, update=rollback))
+    output = diagnose([exited, failed_update], replace(WEB, revision=6, update=rollback))
     assert output[1].startswith("web.1: exited 89 s ago (exit code 3) and will be replaced")
 
 
 def test_slot_with_a_failed_update_is_not_reported_as_waiting() -> None:
     completed = replace(UPDATING, state=UpdateState.COMPLETED, failed_slots=(1,))
-    assert answer([task(revision=3), failed(9)], replace(WEB, update=completed))[1] == (
+    assert diagnose([task(revision=3), failed(9)], replace(WEB, update=completed))[1] == (
         f"web.1: still on revision 3: the update failed in this slot -> {LOGS}"
     )
 
@@ -492,7 +496,7 @@ PLACED = TaskSpec(
 )
 def test_every_scheduler_reason_has_advice(reason: str, advice: str) -> None:
     service = replace(WEB, spec=replace(SPEC, task=PLACED))
-    _, *findings = answer([pending(reason)], service)
+    _, *findings = diagnose([pending(reason)], service)
     assert findings == [f"web.1: pending for 100 s: {reason} -> {advice}"]
 
 
@@ -514,10 +518,10 @@ def test_unsatisfiable_constraints_are_named() -> None:
 def test_task_that_is_not_healthy_yet() -> None:
     run = replace(SPEC.task.run, health=HealthCheck(test=("CMD", "x")))
     service = replace(WEB, spec=replace(SPEC, task=replace(SPEC.task, run=run)))
-    _, finding = answer([task(age_s=3, status={"state": TaskState.STARTING})], service)
+    _, finding = diagnose([task(age_s=3, status={"state": TaskState.STARTING})], service)
     assert finding == "web.1: task task1-003-xy on w1 started 3 s ago and is not healthy yet"
     failing = {"state": TaskState.STARTING, "message": "health check failing: refused"}
-    _, with_message = answer([task(age_s=3, status=failing)], service)
+    _, with_message = diagnose([task(age_s=3, status=failing)], service)
     assert with_message == f"{finding}: health check failing: refused"
 
 
@@ -531,7 +535,7 @@ def test_task_being_removed_is_ignored() -> None:
 def test_slots_with_the_same_finding_are_grouped() -> None:
     service = replace(WEB, spec=replace(SPEC, replicas=9))
     waiting = [replace(pending("no suitable node"), slot=slot) for slot in range(1, 9)]
-    summary, slots, missing = answer(waiting, service)
+    summary, slots, missing = diagnose(waiting, service)
     assert summary == "web: 0 of 9 running, revision 4; not converged"
     assert slots.startswith("web.1, web.2, web.3, web.4, web.5, web.6 and 2 more: pending for")
     assert missing.startswith(
@@ -542,17 +546,17 @@ def test_slots_with_the_same_finding_are_grouped() -> None:
 def test_long_list_of_findings_is_truncated() -> None:
     service = replace(WEB, spec=replace(SPEC, replicas=20))
     waiting = [replace(pending(f"reason {slot}"), slot=slot) for slot in range(1, 21)]
-    output = answer(waiting, service)
+    output = diagnose(waiting, service)
     assert len(output) == 14
     assert output[-1] == "…: and 8 more -> skep service ps web"
 
 
 def test_rollback_is_suggested_for_a_revision_that_was_never_healthy() -> None:
     service = replace(WEB, previous_revision=3)
-    (_, finding) = answer([failed(9, desired_state=DesiredState.RUNNING)], service)
+    (_, finding) = diagnose([failed(9, desired_state=DesiredState.RUNNING)], service)
     assert finding.endswith("; to roll back to revision 3: skep service rollback web")
     was_healthy = failed(9, desired_state=DesiredState.RUNNING, healthy_at_ns=NOW - 8 * S)
-    assert "rollback" not in answer([was_healthy], service)[1]
+    assert "rollback" not in diagnose([was_healthy], service)[1]
 
 
 # ------------------------------------------------------------------------------- update
@@ -581,7 +585,7 @@ PAUSED = {
 
 
 @pytest.mark.parametrize(
-    ("fields", "says"),
+    ("fields", "expected"),
     [
         (
             {},
@@ -621,12 +625,12 @@ PAUSED = {
         ),
     ],
 )
-def test_update_is_explained(fields: dict[str, object], says: str) -> None:
+def test_update_is_explained(fields: dict[str, object], expected: str) -> None:
     service = replace(WEB, update=replace(UPDATING, **fields))
     if fields.get("state") is UpdateState.ROLLBACK_COMPLETED:
         service = replace(service, revision=5)
     revisions = (revision(4, "v4"), revision(3, "v3"))
-    assert answer([task()], service, revisions=revisions)[1:] == [f"update: {says}"]
+    assert diagnose([task()], service, revisions=revisions)[1:] == [f"update: {expected}"]
 
 
 def test_automatic_rollback_is_a_warning() -> None:
@@ -637,12 +641,12 @@ def test_automatic_rollback_is_a_warning() -> None:
         reason="failure of task web.1: exit 1",
     )
     service = replace(WEB, revision=5, update=rolled_back)
-    summary, finding = answer([task()], service)
+    summary, finding = diagnose([task()], service)
     assert summary == "web: 1 of 1 running, revision 5; converged, with warnings"
     # The reason appears only once.
     assert "failed 1 s ago: failure of task web.1: exit 1; rolled back to" in finding
     # A later change supersedes the rollback.
-    assert answer([task()], replace(service, revision=6)) == [
+    assert diagnose([task()], replace(service, revision=6)) == [
         "web: 1 of 1 running, revision 6; converged"
     ]
 
@@ -655,14 +659,14 @@ def test_manual_rollback_is_not_a_warning() -> None:
         finished_at_ns=NOW - 180 * S,
         is_requested=True,
     )
-    assert answer([task()], replace(WEB, revision=5, update=rolled_back)) == [
+    assert diagnose([task()], replace(WEB, revision=5, update=rolled_back)) == [
         "web: 1 of 1 running, revision 5, rolled back to revision 1 3 min ago; converged"
     ]
 
 
 def test_outdated_task_reports_the_paused_update() -> None:
     service = replace(WEB, update=replace(UPDATING, **PAUSED))
-    assert answer([task(revision=3)], service)[1] == (
+    assert diagnose([task(revision=3)], service)[1] == (
         "web.1: still on revision 3: the update is paused"
     )
 
@@ -671,7 +675,7 @@ def test_outdated_task_reports_the_paused_update() -> None:
 
 
 @pytest.mark.parametrize(
-    ("port", "says"),
+    ("port", "advice"),
     [
         (
             Port(target=80, published=8080),
@@ -685,15 +689,15 @@ def test_outdated_task_reports_the_paused_update() -> None:
         ),
     ],
 )
-def test_port_conflict_advice_is_a_complete_command(port: Port, says: str) -> None:
+def test_port_conflict_advice_is_a_complete_command(port: Port, advice: str) -> None:
     other_port = Port(target=90, published=9090)
     service = replace(WEB, spec=replace(SPEC, ports=(other_port, port)), ports=(other_port, port))
     problem = f"w1: port {port.published} is taken"
-    (_, finding) = answer([task()], service, problems=(problem,))
-    assert finding.endswith(says)
+    (_, finding) = diagnose([task()], service, problems=(problem,))
+    assert finding.endswith(advice)
 
 
-AGAIN = " -> after fixing the cause, retry immediately: skep service restart web"
+RETRY_ADVICE = " -> after fixing the cause, retry immediately: skep service restart web"
 
 
 @pytest.mark.parametrize(
@@ -702,10 +706,10 @@ AGAIN = " -> after fixing the cause, retry immediately: skep service restart web
         (
             "Skep's runtime is not registered with dockerd: run `skep node setup-docker` on this "
             "node",
-            AGAIN,
+            RETRY_ADVICE,
         ),
-        ('image "web:9": registry docker.io knows no such image', AGAIN),
-        ("bind source /srv does not exist on this node", AGAIN),
+        ('image "web:9": registry docker.io knows no such image', RETRY_ADVICE),
+        ("bind source /srv does not exist on this node", RETRY_ADVICE),
         (
             'executable "x" not found in the image (exit code 127)',
             " -> specify an executable that exists in the image: skep service update web -- "
@@ -717,7 +721,7 @@ AGAIN = " -> after fixing the cause, retry immediately: skep service restart web
 def test_logs_are_suggested_only_if_the_task_ran(error: str, advice: str) -> None:
     state = TaskState.FAILED if "non-zero exit" in error else TaskState.REJECTED
     exited = task(status={"state": state, "error": error})
-    finding = answer([replace(exited, desired_state=DesiredState.RUNNING)])[1]
+    finding = diagnose([replace(exited, desired_state=DesiredState.RUNNING)])[1]
     assert finding.endswith(f"and will be replaced; failed once{advice}")
 
 
@@ -725,7 +729,9 @@ def test_job_retry_advice_uses_detach() -> None:
     status = {"state": TaskState.REJECTED, "error": "bind source /srv does not exist on this node"}
     rejected = replace(task(status=status), desired_state=DesiredState.RUNNING)
     service = replace(WEB, spec=replace(SPEC, mode=ServiceMode.REPLICATED_JOB))
-    assert answer([rejected], service)[1].endswith("retry immediately: skep service restart -d web")
+    assert diagnose([rejected], service)[1].endswith(
+        "retry immediately: skep service restart -d web"
+    )
 
 
 NO_PROGRAM = 'executable "nope" not found on this node in PATH (/bin)'
@@ -735,20 +741,20 @@ def test_task_that_never_started_gets_a_fix_instead_of_logs() -> None:
     fix = "specify an executable that exists on the nodes: skep service update web -- COMMAND"
     status = {"state": TaskState.REJECTED, "error": NO_PROGRAM}
     retrying = task(status=status, desired_state=DesiredState.RUNNING)
-    assert answer([retrying])[1].endswith(f"-> {fix}")
+    assert diagnose([retrying])[1].endswith(f"-> {fix}")
     stopped = replace(retrying, desired_state=DesiredState.SHUTDOWN)
-    assert answer([stopped])[1].endswith(f"-> {fix}")
+    assert diagnose([stopped])[1].endswith(f"-> {fix}")
     rolled_back = replace(
         UPDATING, state=UpdateState.ROLLBACK_COMPLETED, cause=cause_of(NO_PROGRAM)
     )
-    (_, finding) = answer([task()], replace(WEB, revision=5, update=rolled_back))
+    (_, finding) = diagnose([task()], replace(WEB, revision=5, update=rolled_back))
     assert finding.endswith(f"-> {fix}; list the revisions: skep service history web")
     paused = replace(rolled_back, state=UpdateState.PAUSED)
-    assert answer([task()], replace(WEB, update=paused))[1].endswith(f"or {fix}")
+    assert diagnose([task()], replace(WEB, update=paused))[1].endswith(f"or {fix}")
 
 
 @pytest.mark.parametrize(
-    ("error", "mend"),
+    ("error", "fix"),
     [
         (
             'unhealthy: OCI runtime exec failed: exec: "curl": executable file not found in $PATH',
@@ -779,31 +785,31 @@ def test_task_that_never_started_gets_a_fix_instead_of_logs() -> None:
         ("task: non-zero exit (1)", "check the logs: skep service logs web"),
     ],
 )
-def test_advice_matches_the_error(error: str, mend: str) -> None:
+def test_advice_matches_the_error(error: str, fix: str) -> None:
     retrying = task(status={"state": TaskState.FAILED, "error": error})
-    assert answer([retrying])[1].endswith(mend.format("skep service update web"))
+    assert diagnose([retrying])[1].endswith(fix.format("skep service update web"))
 
 
 def test_dns_server_gets_advice_about_port_53() -> None:
     port = Port(target=53, published=53, protocol=Protocol.UDP)
     service = replace(WEB, spec=replace(SPEC, ports=(port,)))
-    finding = answer([failed(9, desired_state=DesiredState.RUNNING)], service)[1]
+    finding = diagnose([failed(9, desired_state=DesiredState.RUNNING)], service)[1]
     assert finding.endswith("listen on a different port and publish that, such as 53:5353/udp")
 
 
 def test_ports_that_cannot_be_served() -> None:
     service = replace(WEB, ports=None, spec=replace(SPEC, ports=(Port(target=80),)))
-    assert answer([task()], service, problems=("w1: port 8080 is taken", "web.1: x"))[1:] == [
+    assert diagnose([task()], service, problems=("w1: port 8080 is taken", "web.1: x"))[1:] == [
         "port on w1: port 8080 is taken -> if another process is using the port, stop it, or "
         "publish a different port",
         "port 80: no published port has been allocated yet",
     ]
 
 
-@pytest.mark.parametrize("why", [PORT_IN_USE, PORT_KEPT])
-def test_advice_assigns_a_host_process_port_to_services(why: str) -> None:
-    assert answer([task()], WEB, problems=(f"w1: port 22: {why}",))[1:] == [
-        f"port on w1: port 22: {why} -> if that process no longer needs the port, assign it to "
+@pytest.mark.parametrize("reason", [PORT_IN_USE, PORT_KEPT])
+def test_advice_assigns_a_host_process_port_to_services(reason: str) -> None:
+    assert diagnose([task()], WEB, problems=(f"w1: port 22: {reason}",))[1:] == [
+        f"port on w1: port 22: {reason} -> if that process no longer needs the port, assign it to "
         "services: skep node update w1 --label-add skep.service-ports=22; or publish a different "
         "port"
     ]
@@ -819,7 +825,7 @@ def test_advice_assigns_the_ingress_router_ports_to_services(state: TaskState) -
     }
     router = replace(WEB, spec=replace(SPEC, mode=ServiceMode.GLOBAL))
     w1 = replace(W1, labels=(("skep.service-ports", "22"),))
-    finding = answer([task(pinned_node_id=w1.id, status=status)], router, nodes=(w1,))[1]
+    finding = diagnose([task(pinned_node_id=w1.id, status=status)], router, nodes=(w1,))[1]
     what, _, advice = finding.partition(" -> ")
     assert what.startswith("web on w1: ")
     assert reason in what
@@ -835,14 +841,14 @@ DOWN = node("w2", state=NodeState.DOWN, message="silent for 6.1 s")
 def test_nodes_are_reported_only_if_they_affect_the_service() -> None:
     drained = node("w1", availability=Availability.DRAIN)
     waiting = pending("no suitable node (2 nodes not available for new tasks)")
-    assert answer([waiting], nodes=(drained, DOWN, node("m1", runs_tasks=False)))[2:] == [
+    assert diagnose([waiting], nodes=(drained, DOWN, node("m1", runs_tasks=False)))[2:] == [
         "node w1: drained; no tasks can be scheduled on it -> to reactivate it: skep node update "
         "w1 --availability active",
         "node w2: down for 5 min: silent for 6.1 s; no tasks can be scheduled on it -> start the "
         "node, or remove it: skep node rm w2",
     ]
-    assert len(answer([failed(9)], nodes=(drained, DOWN))) == 2
-    assert answer([task()], nodes=(W1, DOWN)) == ["web: 1 of 1 running, revision 4; converged"]
+    assert len(diagnose([failed(9)], nodes=(drained, DOWN))) == 2
+    assert diagnose([task()], nodes=(W1, DOWN)) == ["web: 1 of 1 running, revision 4; converged"]
 
 
 def test_recovered_service_shows_its_last_failure() -> None:
@@ -857,7 +863,7 @@ def test_recovered_service_shows_its_last_failure() -> None:
 
 
 @pytest.mark.parametrize(
-    ("kills", "limits", "says"),
+    ("kills", "limits", "expected"),
     [
         (
             3,
@@ -873,12 +879,12 @@ def test_recovered_service_shows_its_last_failure() -> None:
         ),
     ],
 )
-def test_task_that_survived_oom_kills(kills: int, limits: Resources, says: str) -> None:
+def test_task_that_survived_oom_kills(kills: int, limits: Resources, expected: str) -> None:
     status = {"memory_kills": kills, "memory_killed_at_ns": NOW - 70 * S}
     limited = replace(WEB, spec=replace(SPEC, task=replace(SPEC.task, limits=limits)))
-    summary, *findings = answer([task(status=status)], limited)
+    summary, *findings = diagnose([task(status=status)], limited)
     assert summary == "web: 1 of 1 running, revision 4; converged, with warnings"
-    assert findings == [says]
+    assert findings == [expected]
 
 
 def test_node_with_an_unresponsive_engine() -> None:
@@ -888,11 +894,11 @@ def test_node_with_an_unresponsive_engine() -> None:
     stopping = task(desired_state=DesiredState.SHUTDOWN)
     ready = {"state": TaskState.READY}
     new = task(age_s=5, node_id=W2.id, desired_state=DesiredState.READY, status=ready)
-    assert answer([stopping, new], nodes=nodes)[1] == (
+    assert diagnose([stopping, new], nodes=nodes)[1] == (
         f"web.1: waiting for task task1-100-xy on w1 to stop; {reason}"
     )
     preparing = task(age_s=5, status={"state": TaskState.PREPARING, "message": "preparing"})
-    assert answer([preparing], nodes=nodes)[1] == (
+    assert diagnose([preparing], nodes=nodes)[1] == (
         f"web.1: task task1-005-xy on w1 has been preparing for 5 s; {reason}"
     )
 
@@ -900,9 +906,9 @@ def test_node_with_an_unresponsive_engine() -> None:
 def test_a_nearly_full_disk_is_named_only_for_services_on_its_node() -> None:
     low = replace(W1.description, disk_warning="the disk of /var/lib/docker is over 80% full")
     nodes = (replace(W1, description=low), W2)
-    (finding,) = answer([task()], nodes=nodes)[1:]
+    (finding,) = diagnose([task()], nodes=nodes)[1:]
     assert finding.startswith("node w1: the disk of /var/lib/docker is over 80% full -> free up")
-    assert answer([task(node_id=W2.id)], nodes=nodes)[1:] == []
+    assert diagnose([task(node_id=W2.id)], nodes=nodes)[1:] == []
 
 
 def test_a_node_with_a_full_disk() -> None:
@@ -910,10 +916,10 @@ def test_a_node_with_a_full_disk() -> None:
     stopping = task(desired_state=DesiredState.SHUTDOWN)
     ready = {"state": TaskState.READY}
     new = task(age_s=5, node_id=W2.id, desired_state=DesiredState.READY, status=ready)
-    assert answer([stopping, new], nodes=(replace(W1, description=full), W2))[1] == (
+    assert diagnose([stopping, new], nodes=(replace(W1, description=full), W2))[1] == (
         "web.1: waiting for task task1-100-xy on w1 to stop: the node's disk is full"
     )
-    [finding] = answer([task()], nodes=(replace(W1, description=full), W2))[1:]
+    [finding] = diagnose([task()], nodes=(replace(W1, description=full), W2))[1:]
     assert finding == (
         "node w1: the disk of /var/lib/skep is full; 1 task affected -> free up disk space; until "
         "then, tasks on this node cannot start or stop"
@@ -922,20 +928,20 @@ def test_a_node_with_a_full_disk() -> None:
 
 def test_a_task_on_a_lost_or_drained_node() -> None:
     lost = task(node_id=DOWN.id)
-    assert answer([lost], nodes=(W1, DOWN))[1:] == [
+    assert diagnose([lost], nodes=(W1, DOWN))[1:] == [
         "web.1: node w2 is down; the task is being replaced",
         "node w2: down for 5 min: silent for 6.1 s; 1 task affected -> start the node, or remove "
         "it: skep node rm w2",
     ]
     drained = node("w1", availability=Availability.DRAIN)
-    assert answer([task()], nodes=(drained, W2))[1] == (
+    assert diagnose([task()], nodes=(drained, W2))[1] == (
         "web.1: node w1 is drained; the task is being moved"
     )
     waits = [
         replace(lost, desired_state=DesiredState.SHUTDOWN),
         task(age_s=5, desired_state=DesiredState.READY, status={"state": TaskState.READY}),
     ]
-    assert answer(waits, nodes=(W1, DOWN))[1] == (
+    assert diagnose(waits, nodes=(W1, DOWN))[1] == (
         "web.1: waiting briefly for task task1-100-xy on w2: the node is down"
     )
 
@@ -943,7 +949,7 @@ def test_a_task_on_a_lost_or_drained_node() -> None:
 def test_replacement_of_a_lost_task() -> None:
     lost = task(node_id=DOWN.id, lost_at_ns=NOW - 20 * S)
     unschedulable = {"state": TaskState.PENDING, "error": "no suitable node (...)"}
-    assert answer([lost, task(age_s=5, node_id=None, status=unschedulable)], nodes=(W1, DOWN))[
+    assert diagnose([lost, task(age_s=5, node_id=None, status=unschedulable)], nodes=(W1, DOWN))[
         1
     ] == (
         "web.1: pending for 5 s: no suitable node (...); task task1-100-xy on w2 is kept if its "
@@ -952,7 +958,7 @@ def test_replacement_of_a_lost_task() -> None:
     fenced = replace(WEB.spec.task, stop_after_disconnect_ns=30 * S)
     service = replace(WEB, spec=replace(WEB.spec, task=fenced))
     ready = task(age_s=5, desired_state=DesiredState.READY, status={"state": TaskState.READY})
-    assert answer([lost, ready], service, nodes=(W1, DOWN))[1] == (
+    assert diagnose([lost, ready], service, nodes=(W1, DOWN))[1] == (
         "web.1: waiting for task task1-100-xy on w2 to be fenced, because it must never run "
         "twice: the node was lost 20 s ago and stops the task 30 s after losing contact with the "
         "leader, plus a stop grace period of 10 s -> if the node reconnects before then, the task "
@@ -961,7 +967,7 @@ def test_replacement_of_a_lost_task() -> None:
 
 
 def test_service_being_removed() -> None:
-    assert answer([task()], replace(WEB, is_removing=True)) == [
+    assert diagnose([task()], replace(WEB, is_removing=True)) == [
         "web: being removed",
         "removal: waiting for 1 task to stop on w1 -> no action needed: the service is removed "
         "once its tasks have stopped",

@@ -25,55 +25,55 @@ def _cheap_keys(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(backupfile, "SCRYPT_COST", 2)
 
 
-def written(passphrase: str = "") -> bytes:
+def write_backup(passphrase: str = "") -> bytes:
     writer = BackupWriter(passphrase=passphrase, salt=b"salt" if passphrase else b"")
     data = b"".join(map(writer.add, PARTS))
     assert writer.is_complete
     return data
 
 
-def parts(data: bytes, passphrase: str = "") -> tuple[BackupPart, ...]:
+def read_parts(data: bytes, passphrase: str = "") -> tuple[BackupPart, ...]:
     return tuple(read_backup(io.BytesIO(data).read, lambda: passphrase))
 
 
 @pytest.mark.parametrize("passphrase", ["", "a word"])
 def test_backup_round_trips(passphrase: str) -> None:
-    assert parts(written(passphrase), passphrase) == PARTS
+    assert read_parts(write_backup(passphrase), passphrase) == PARTS
 
 
 def test_encrypted_backup_hides_rows() -> None:
-    assert b"rows" in written()
-    assert b"rows" not in written("a word")
+    assert b"rows" in write_backup()
+    assert b"rows" not in write_backup("a word")
 
 
 def test_wrong_passphrase_is_distinguished_from_corruption() -> None:
-    data = written("a word")
+    data = write_backup("a word")
     with pytest.raises(WrongPassphrase):
-        parts(data, "another")
+        read_parts(data, "another")
     with pytest.raises(BackupCorrupt):
-        parts(data[:-1], "a word")
+        read_parts(data[:-1], "a word")
 
 
 @pytest.mark.parametrize("passphrase", ["", "a word"])
 def test_truncated_file_is_rejected(passphrase: str) -> None:
-    data = written(passphrase)
+    data = write_backup(passphrase)
     for size in range(len(data)):
         with pytest.raises(BackupCorrupt):
-            parts(data[:size], passphrase)
+            read_parts(data[:size], passphrase)
 
 
 @given(st.data())
 def test_any_flipped_bit_is_detected(data: st.DataObject) -> None:
-    backup = bytearray(written())
+    backup = bytearray(write_backup())
     offset = data.draw(st.integers(0, len(backup) - 1))
     backup[offset] ^= 1 << data.draw(st.integers(0, 7))
     with pytest.raises(BackupCorrupt):
-        parts(bytes(backup))
+        read_parts(bytes(backup))
 
 
 def test_trailing_data_is_rejected() -> None:
     with pytest.raises(BackupCorrupt, match="after the last block"):
-        parts(written() + b"x")
+        read_parts(write_backup() + b"x")
 
 
 def test_encrypted_blocks_are_bound_to_their_header() -> None:
@@ -81,14 +81,14 @@ def test_encrypted_blocks_are_bound_to_their_header() -> None:
     writer = BackupWriter(passphrase="a word", salt=b"salt")
     head = writer.add(BackupPart(head=replace(HEAD, version=8)))
     del writer
-    original = written("a word")
+    original = write_backup("a word")
     forged = _with_new_digests(head, original)
     with pytest.raises(WrongPassphrase):
-        parts(forged, "a word")
+        read_parts(forged, "a word")
 
 
-def _with_new_digests(head: bytes, of: bytes) -> bytes:
-    blocks = backupfile._BlockReader(io.BytesIO(of[8:]).read)
+def _with_new_digests(head: bytes, backup: bytes) -> bytes:
+    blocks = backupfile._BlockReader(io.BytesIO(backup[8:]).read)
     result, digest = head, head[-16:]
     blocks.next()
     for _ in PARTS[1:]:
@@ -101,12 +101,12 @@ def _with_new_digests(head: bytes, of: bytes) -> bytes:
 
 def test_unrelated_file_is_rejected() -> None:
     with pytest.raises(BackupCorrupt, match="not a backup"):
-        parts(b"services:\n  web:\n    image: web\n")
+        read_parts(b"services:\n  web:\n    image: web\n")
 
 
 def test_newer_format_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(backupfile, "FORMAT", 2)
-    newer = written()
+    newer = write_backup()
     monkeypatch.setattr(backupfile, "FORMAT", 1)
     with pytest.raises(BackupCorrupt, match="format 2"):
-        parts(newer)
+        read_parts(newer)

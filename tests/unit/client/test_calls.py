@@ -11,11 +11,11 @@ from skep.client import (
     AlreadyExists,
     Cluster,
     Conflict,
+    FailedPrecondition,
     InvalidArgument,
     NotFound,
     OutcomeUnknown,
     PermissionDenied,
-    Refused,
     Unavailable,
     connect,
 )
@@ -114,7 +114,7 @@ NO_LEADER = "the cluster currently has no leader; try again"
 
 
 @pytest.mark.parametrize(
-    ("down", "words", "says"),
+    ("down", "response", "expected"),
     [
         (
             {M1, M2},
@@ -132,15 +132,15 @@ NO_LEADER = "the cluster currently has no leader; try again"
     ],
 )
 def test_manager_response_takes_precedence_over_connection_error(
-    cluster: InProcessCluster, down: set[str], words: str, says: str
+    cluster: InProcessCluster, down: set[str], response: str, expected: str
 ) -> None:
     cluster.transport.down = down
-    cluster.transport.leaderless = dict.fromkeys(ADDRESSES, words)
+    cluster.transport.leaderless = dict.fromkeys(ADDRESSES, response)
 
     async def script(sdk: Cluster) -> None:
         with pytest.raises(Unavailable) as caught:
             await sdk.nodes.list()
-        assert str(caught.value) == says
+        assert str(caught.value) == expected
 
     run(cluster, script)
 
@@ -211,7 +211,7 @@ def test_hung_manager_does_not_consume_entire_deadline(cluster: InProcessCluster
         (Code.INVALID_ARGUMENT, InvalidArgument),
         (Code.NOT_FOUND, NotFound),
         (Code.ALREADY_EXISTS, AlreadyExists),
-        (Code.FAILED_PRECONDITION, Refused),
+        (Code.FAILED_PRECONDITION, FailedPrecondition),
         (Code.ABORTED, Conflict),
         (Code.RESOURCE_EXHAUSTED, Unavailable),
     ],
@@ -275,7 +275,7 @@ def test_update_node(cluster: InProcessCluster) -> None:
         )
         assert (node.availability, node.labels) == (Availability.DRAIN, (("disk", "ssd"),))
         assert (await sdk.nodes.update("w1", labels_removed=("disk",))).labels == ()
-        with pytest.raises(Refused, match="wait until it is down"):
+        with pytest.raises(FailedPrecondition, match="wait until it is down"):
             await sdk.nodes.remove("w1")
         assert (await sdk.info()).leader_id == "m1-id"
 

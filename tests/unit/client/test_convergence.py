@@ -12,10 +12,10 @@ import pytest
 from skep.client import (
     ClientError,
     Cluster,
-    GivenUp,
     NotConverged,
     RolledBack,
     Superseded,
+    TasksFailed,
     UpdatePaused,
     connect,
     convergence,
@@ -49,13 +49,13 @@ V2 = replace(SPEC, task=TaskSpec(run=RunSpec(image="v2", args=("serve",))))
 V2_WITH_ROLLBACK = replace(V2, update=UpdatePolicy(failure_action=FailureAction.ROLLBACK))
 
 
-class World:
+class Harness:
     """A running service, `web`, at revision 1, and a client that waits for it."""
 
     def __init__(self, cluster: InProcessCluster) -> None:
         self.cluster, self.agents = cluster, cluster.agents
-        self.sights: list[ServiceView] = []
-        self.later: dict[int, Callable[[], object]] = {}
+        self.views: list[ServiceView] = []
+        self.actions_by_poll: dict[int, Callable[[], object]] = {}
 
     def run(self, script: Callable[[Cluster], Awaitable[None]], spec: ServiceSpec = SPEC) -> None:
         async def main() -> None:
@@ -67,8 +67,8 @@ class World:
 
     def progress(self, views: tuple[ServiceView, ...]) -> None:
         """Record the views, and run the action that is scheduled for this poll."""
-        self.sights += views
-        if (action := self.later.pop(len(self.sights), None)) is not None:
+        self.views += views
+        if (action := self.actions_by_poll.pop(len(self.views), None)) is not None:
             action()
             self.cluster.settle()
 
@@ -94,7 +94,7 @@ class World:
             {service.id: service.revision}, timeout_s=timeout_s, progress=self.progress
         )
 
-    async def ends(
+    async def expect_failure(
         self, sdk: Cluster, service: Service, kind: type[ClientError], timeout_s: float = 60.0
     ) -> str:
         with pytest.raises(kind) as caught:
@@ -105,8 +105,8 @@ class World:
 
 
 @pytest.fixture
-def world(cluster: InProcessCluster) -> World:
-    return World(cluster)
+def harness(cluster: InProcessCluster) -> Harness:
+    return Harness(cluster)
 
 
 def report_problem(cluster: InProcessCluster, text: str) -> None:
@@ -122,136 +122,140 @@ def with_restart(spec: ServiceSpec, **policy: Any) -> ServiceSpec:
     return replace(spec, task=replace(spec.task, restart=RestartPolicy(**policy)))
 
 
-def test_wait_lasts_until_update_completes_even_if_all_tasks_run(world: World) -> None:
+def test_wait_lasts_until_update_completes_even_if_all_tasks_run(harness: Harness) -> None:
     async def script(sdk: Cluster) -> None:
-        await world.wait(sdk, await sdk.services.update("web", V2))
+        await harness.wait(sdk, await sdk.services.update("web", V2))
 
-    world.run(script)
+    harness.run(script)
     # The counts are the same throughout the monitor period.
-    assert {view.running for view in world.sights} == {2}
-    *earlier, last = (view.service.update and view.service.update.state for view in world.sights)
+    assert {view.running for view in harness.views} == {2}
+    *earlier, last = (view.service.update and view.service.update.state for view in harness.views)
     assert (set(earlier), last) == ({UpdateState.UPDATING}, UpdateState.COMPLETED)
 
 
-def test_automatic_rollback_raises_when_it_completes(world: World) -> None:
-    world.agents.script("web", Hold(), revision=2)
-    world.later = {2: lambda: world.agents.script("web", Exit(1), revision=2)}
+def test_automatic_rollback_raises_when_it_completes(harness: Harness) -> None:
+    harness.agents.script("web", Hold(), revision=2)
+    harness.actions_by_poll = {2: lambda: harness.agents.script("web", Exit(1), revision=2)}
 
     async def script(sdk: Cluster) -> None:
         service = await sdk.services.update("web", V2_WITH_ROLLBACK)
-        message = await world.ends(sdk, service, RolledBack)
-        reason = world.wait_for(UpdateState.ROLLBACK_COMPLETED).message
+        message = await harness.expect_failure(sdk, service, RolledBack)
+        reason = harness.wait_for(UpdateState.ROLLBACK_COMPLETED).message
         assert "web.1" in reason
         assert message == f"web: {reason}; rolled back from revision 2 to revision 1"
 
-    world.run(script)
-    states = [view.service.update and view.service.update.state for view in world.sights]
+    harness.run(script)
+    states = [view.service.update and view.service.update.state for view in harness.views]
     assert states[-2:] == [UpdateState.ROLLBACK_STARTED, UpdateState.ROLLBACK_COMPLETED]
 
 
-def test_paused_or_slow_rollback_is_reported(world: World) -> None:
+def test_paused_or_slow_rollback_is_reported(harness: Harness) -> None:
     async def script(sdk: Cluster) -> None:
-        world.agents.script("web", Exit(1), revision=2)
-        world.agents.script("web", Hold(), revision=1)
+        harness.agents.script("web", Exit(1), revision=2)
+        harness.agents.script("web", Hold(), revision=1)
         service = await sdk.services.update("web", V2_WITH_ROLLBACK)
-        reason = world.wait_for(UpdateState.ROLLBACK_STARTED).message
-        assert await world.ends(sdk, service, RolledBack, 3.0) == (
+        reason = harness.wait_for(UpdateState.ROLLBACK_STARTED).message
+        assert await harness.expect_failure(sdk, service, RolledBack, 3.0) == (
             f"web: {reason}; rolling back from revision 2 to revision 1; still in progress after "
             "3 s"
         )
-        world.agents.script("web", Exit(1), revision=1, slot=1)
-        reason = world.wait_for(UpdateState.ROLLBACK_PAUSED).message
-        assert await world.ends(sdk, service, RolledBack) == (
+        harness.agents.script("web", Exit(1), revision=1, slot=1)
+        reason = harness.wait_for(UpdateState.ROLLBACK_PAUSED).message
+        assert await harness.expect_failure(sdk, service, RolledBack) == (
             f"web: {reason}; the rollback from revision 2 to revision 1 is paused"
         )
 
-    world.run(script)
+    harness.run(script)
 
 
-def test_requested_rollback_succeeds_when_it_completes(world: World) -> None:
+def test_requested_rollback_succeeds_when_it_completes(harness: Harness) -> None:
     async def script(sdk: Cluster) -> None:
         await sdk.services.update("web", V2)
-        world.wait_for(UpdateState.COMPLETED)
+        harness.wait_for(UpdateState.COMPLETED)
         service = await sdk.services.rollback("web")
         assert service.revision == 3
-        await world.wait(sdk, service)
-        world.agents.script("web", Exit(1), revision=2)
+        await harness.wait(sdk, service)
+        harness.agents.script("web", Exit(1), revision=2)
         second_rollback = await sdk.services.rollback("web", revision=2)
-        reason = world.wait_for(UpdateState.ROLLBACK_PAUSED).message
-        assert await world.ends(sdk, second_rollback, UpdatePaused) == (
+        reason = harness.wait_for(UpdateState.ROLLBACK_PAUSED).message
+        assert await harness.expect_failure(sdk, second_rollback, UpdatePaused) == (
             f"web: {reason}; 1 of 2 tasks running across both revisions"
         )
 
-    world.run(script)
+    harness.run(script)
 
 
-def test_pause_is_reported_unless_the_write_resumed_it(world: World) -> None:
-    world.agents.script("web", Exit(1), revision=2)
+def test_pause_is_reported_unless_the_write_resumed_it(harness: Harness) -> None:
+    harness.agents.script("web", Exit(1), revision=2)
 
     async def script(sdk: Cluster) -> None:
         service = await sdk.services.update("web", V2)
-        reason = world.wait_for(UpdateState.PAUSED).message
-        assert await world.ends(sdk, service, UpdatePaused) == (
+        reason = harness.wait_for(UpdateState.PAUSED).message
+        assert await harness.expect_failure(sdk, service, UpdatePaused) == (
             f"web: {reason}; 1 of 2 tasks running across both revisions"
         )
         # An old pause is reported only after the managers have had time to process the write.
-        world.agents.reset()
-        world.sights = []
+        harness.agents.reset()
+        harness.views = []
         resume = UpdateServiceRequest(request_id="resume", ref="web", spec=V2)
-        world.later = {2: lambda: world.cluster.call("UpdateService", resume, Service)}
-        await world.wait(sdk, service)
+        harness.actions_by_poll = {
+            2: lambda: harness.cluster.call("UpdateService", resume, Service)
+        }
+        await harness.wait(sdk, service)
 
-    world.run(script)
+    harness.run(script)
 
 
-def test_wait_fails_when_revision_is_superseded(world: World) -> None:
+def test_wait_fails_when_revision_is_superseded(harness: Harness) -> None:
 
     async def script(sdk: Cluster) -> None:
         service = await sdk.services.update("web", V2)
         await sdk.services.scale("web", 5)
-        world.wait_for(UpdateState.COMPLETED)
-        assert await world.ends(sdk, service, Superseded) == (
+        harness.wait_for(UpdateState.COMPLETED)
+        assert await harness.expect_failure(sdk, service, Superseded) == (
             "web: revision 2 was superseded by revision 3"
         )
         scaled = await sdk.services.scale("web", 6)
-        world.agents.holds_shutdown = True
+        harness.agents.holds_shutdown = True
         await sdk.services.remove("web")
-        assert await world.ends(sdk, scaled, Superseded) == "web: service is being removed"
+        assert (
+            await harness.expect_failure(sdk, scaled, Superseded) == "web: service is being removed"
+        )
 
-    world.run(script)
+    harness.run(script)
 
 
-def test_scaling_ignores_earlier_rollback(world: World) -> None:
+def test_scaling_ignores_earlier_rollback(harness: Harness) -> None:
 
     async def script(sdk: Cluster) -> None:
-        world.agents.script("web", Exit(1), revision=2)
+        harness.agents.script("web", Exit(1), revision=2)
         await sdk.services.update("web", V2_WITH_ROLLBACK)
-        world.wait_for(UpdateState.ROLLBACK_COMPLETED)
+        harness.wait_for(UpdateState.ROLLBACK_COMPLETED)
         scaled = await sdk.services.scale("web", 3)
-        await world.wait(sdk, scaled)
+        await harness.wait(sdk, scaled)
 
-    world.run(script)
+    harness.run(script)
 
 
 def test_abandoned_slot_does_not_fail_wait_during_update(
-    world: World,
+    harness: Harness,
 ) -> None:
-    world.later = {30: world.cluster.thaw}
+    harness.actions_by_poll = {30: harness.cluster.thaw}
     policy = UpdatePolicy(parallelism=0, failure_action=FailureAction.ROLLBACK)
     spec = with_restart(replace(V2, update=policy), condition=RestartCondition.NONE)
 
     async def script(sdk: Cluster) -> None:
         service = await sdk.services.update("web", spec)
         # Both tasks fail during the monitor period, and the orchestrator is slow to react.
-        world.cluster.freeze()
-        world.crash()
-        for task in world.cluster.tasks("web"):
-            world.cluster.put(task, desired_state=DesiredState.SHUTDOWN)
-        world.agents.reset()
-        await world.ends(sdk, service, RolledBack)
+        harness.cluster.freeze()
+        harness.crash()
+        for task in harness.cluster.tasks("web"):
+            harness.cluster.put(task, desired_state=DesiredState.SHUTDOWN)
+        harness.agents.reset()
+        await harness.expect_failure(sdk, service, RolledBack)
 
-    world.run(script)
-    assert world.sights[28].given_up == 2
+    harness.run(script)
+    assert harness.views[28].given_up == 2
 
 
 @pytest.mark.parametrize(
@@ -260,14 +264,14 @@ def test_abandoned_slot_does_not_fail_wait_during_update(
         (RestartCondition.NONE, (TaskState.COMPLETE, TaskState.COMPLETE), None),
         (RestartCondition.ON_FAILURE, (TaskState.COMPLETE, TaskState.COMPLETE), None),
         (RestartCondition.NONE, (TaskState.COMPLETE, TaskState.RUNNING), None),
-        (RestartCondition.NONE, (TaskState.COMPLETE, TaskState.FAILED), GivenUp),
-        (RestartCondition.ON_FAILURE, (TaskState.COMPLETE, TaskState.SHUTDOWN), GivenUp),
+        (RestartCondition.NONE, (TaskState.COMPLETE, TaskState.FAILED), TasksFailed),
+        (RestartCondition.ON_FAILURE, (TaskState.COMPLETE, TaskState.SHUTDOWN), TasksFailed),
         (RestartCondition.ON_FAILURE, (TaskState.COMPLETE, None), NotConverged),
-        (RestartCondition.ANY, (TaskState.COMPLETE, TaskState.COMPLETE), GivenUp),
+        (RestartCondition.ANY, (TaskState.COMPLETE, TaskState.COMPLETE), TasksFailed),
     ],
 )
 def test_outcome_of_exited_tasks_depends_on_restart_policy(
-    world: World,
+    harness: Harness,
     condition: RestartCondition,
     states: tuple[TaskState | None, ...],
     kind: type[ClientError] | None,
@@ -275,14 +279,14 @@ def test_outcome_of_exited_tasks_depends_on_restart_policy(
     spec = with_restart(V2, condition=condition, delay_ns=0, max_attempts=1)
 
     async def script(sdk: Cluster) -> None:
-        cluster = world.cluster
+        cluster = harness.cluster
         service = await sdk.services.update("web", spec)
-        world.wait_for(UpdateState.COMPLETED)
+        harness.wait_for(UpdateState.COMPLETED)
         for slot, state in enumerate(states, 1):
             if state is TaskState.RUNNING:
                 continue
             if state is None:
-                world.agents.script("web", Hold(), slot=slot)
+                harness.agents.script("web", Hold(), slot=slot)
             if condition is not RestartCondition.NONE:
                 # An earlier failed attempt does not determine the slot's outcome.
                 cluster.report(cluster.task(f"web.{slot}"), TaskState.FAILED)
@@ -294,76 +298,82 @@ def test_outcome_of_exited_tasks_depends_on_restart_policy(
             if state is not None:
                 cluster.report(cluster.task(f"web.{slot}"), state)
         if kind is None:
-            await world.wait(sdk, service)
+            await harness.wait(sdk, service)
         else:
-            await world.ends(sdk, service, kind, 5.0)
+            await harness.expect_failure(sdk, service, kind, 5.0)
 
-    world.run(script)
+    harness.run(script)
 
 
-def test_stability_period_restarts_after_disruption(world: World) -> None:
+def test_stability_period_restarts_after_disruption(harness: Harness) -> None:
     async def script(sdk: Cluster) -> None:
-        cluster = world.cluster
+        cluster = harness.cluster
         cluster.freeze()
         tasks = cluster.tasks("web")
-        world.later = {
+        harness.actions_by_poll = {
             11: lambda: list(map(cluster.delete, tasks)),
             21: lambda: list(map(cluster.put, tasks)),
         }
         started_at = cluster.now()
-        await sdk.wait_converged(["web"], timeout_s=60, stable_s=3.0, progress=world.progress)
+        await sdk.wait_converged(["web"], timeout_s=60, stable_s=3.0, progress=harness.progress)
         assert cluster.now() - started_at == pytest.approx(7.4, abs=0.3)
 
-    world.run(script)
+    harness.run(script)
     # Two seconds converged, two without tasks, and three converged.
-    assert [view.running for view in world.sights[10:23]] == [2] + 10 * [0] + 2 * [2]
+    assert [view.running for view in harness.views[10:23]] == [2] + 10 * [0] + 2 * [2]
 
 
-def test_task_that_crashed_during_wait_must_run_for_monitor_period(world: World) -> None:
+def test_task_that_crashed_during_wait_must_run_for_monitor_period(harness: Harness) -> None:
     """A process that crashes after two seconds appears to be running after every restart."""
 
     async def script(sdk: Cluster) -> None:
-        world.later = {10: world.agents.reset, 20: world.crash, 30: world.agents.reset}
-        world.crash()
-        await sdk.wait_converged(["web"], timeout_s=60, progress=world.progress)
+        harness.actions_by_poll = {
+            10: harness.agents.reset,
+            20: harness.crash,
+            30: harness.agents.reset,
+        }
+        harness.crash()
+        await sdk.wait_converged(["web"], timeout_s=60, progress=harness.progress)
 
-    world.run(script, with_restart(SPEC, delay_ns=0))
+    harness.run(script, with_restart(SPEC, delay_ns=0))
     # The monitor period is 5 s, and the client polls every 0.2 s.
-    assert len(world.sights) == pytest.approx(30 + 25, abs=2)
+    assert len(harness.views) == pytest.approx(30 + 25, abs=2)
 
 
-def test_flapping_service_does_not_converge(world: World) -> None:
+def test_flapping_service_does_not_converge(harness: Harness) -> None:
     async def script(sdk: Cluster) -> None:
-        world.later = {
-            1: world.crash,
-            8: world.agents.reset,
-            12: world.crash,
-            18: world.agents.reset,
+        harness.actions_by_poll = {
+            1: harness.crash,
+            8: harness.agents.reset,
+            12: harness.crash,
+            18: harness.agents.reset,
         }
         with pytest.raises(NotConverged) as caught:
-            await sdk.wait_converged(["web"], timeout_s=5.4, stable_s=2.0, progress=world.progress)
+            await sdk.wait_converged(
+                ["web"], timeout_s=5.4, stable_s=2.0, progress=harness.progress
+            )
         assert str(caught.value) == "not converged after 5.4 s: web 0/2 (web.1: exit code 2)"
         assert [view.running for view in caught.value.views] == [2]
 
-    world.run(script, with_restart(SPEC, delay_ns=0))
+    harness.run(script, with_restart(SPEC, delay_ns=0))
 
 
 @pytest.mark.parametrize(
     "why", ["no suitable node (1 node not available for new tasks)", "exit code 7"]
 )
 def test_stall_after_update_fails_before_update_timeout(
-    world: World, monkeypatch: pytest.MonkeyPatch, why: str
+    harness: Harness, monkeypatch: pytest.MonkeyPatch, why: str
 ) -> None:
     """The stall timeout starts when the update completes."""
     monkeypatch.setattr(waits, "POLL_INTERVAL_S", 2.0)
-    cluster = world.cluster
+    cluster = harness.cluster
 
     def complete() -> None:
         row = cluster.service("web")
         assert row.update is not None
         cluster.put(row, update=replace(row.update, state=UpdateState.COMPLETED))
 
-    world.later = {10: complete}
+    harness.actions_by_poll = {10: complete}
     report_problem(cluster, f"web.2: {why}")
 
     async def script(sdk: Cluster) -> None:
@@ -372,7 +382,7 @@ def test_stall_after_update_fails_before_update_timeout(
         detector = StallDetector(60.0, sdk.clock)
 
         def progress(views: tuple[ServiceView, ...]) -> None:
-            world.progress(views)
+            harness.progress(views)
             detector.check(views)
 
         with pytest.raises(NotConverged, match=f"after 80 s: web .*{re.escape(why)}"):
@@ -380,41 +390,41 @@ def test_stall_after_update_fails_before_update_timeout(
                 {service.id: service.revision}, timeout_s=4000, progress=progress
             )
 
-    world.run(script)
+    harness.run(script)
 
 
 def test_port_conflict_fails_before_update_timeout(
-    world: World,
+    harness: Harness,
 ) -> None:
-    report_problem(world.cluster, f"w1: port 80: {PORT_KEPT}")
-    world.agents.script("web", Hold())
+    report_problem(harness.cluster, f"w1: port 80: {PORT_KEPT}")
+    harness.agents.script("web", Hold())
 
     async def script(sdk: Cluster) -> None:
         detector = StallDetector(60.0, sdk.clock)
         with pytest.raises(NotConverged, match=f"after 60 s: web .*{PORT_KEPT}"):
             await sdk.wait_converged(["web"], timeout_s=4000, progress=detector.check)
 
-    world.run(script)
+    harness.run(script)
 
 
-def test_stability_period_longer_than_timeout_is_reported(world: World) -> None:
+def test_stability_period_longer_than_timeout_is_reported(harness: Harness) -> None:
     async def script(sdk: Cluster) -> None:
         with pytest.raises(NotConverged, match="not stable for 3 s within the 2 s timeout"):
             await sdk.wait_converged(["web"], timeout_s=2, stable_s=3)
 
-    world.run(script)
+    harness.run(script)
 
 
-def test_multiple_failures_raise_most_severe_error_and_list_all(world: World) -> None:
-    world.agents.script("web", Exit(1), revision=2)
+def test_multiple_failures_raise_most_severe_error_and_list_all(harness: Harness) -> None:
+    harness.agents.script("web", Exit(1), revision=2)
 
     async def script(sdk: Cluster) -> None:
         first = await sdk.services.update("web", V2)
-        reason = world.wait_for(UpdateState.PAUSED).message
+        reason = harness.wait_for(UpdateState.PAUSED).message
         api = with_restart(replace(SPEC, name="api"), condition=RestartCondition.NONE)
         await sdk.services.create(api)
-        for task in world.cluster.tasks("api"):
-            world.cluster.report(task, TaskState.FAILED)
+        for task in harness.cluster.tasks("api"):
+            harness.cluster.report(task, TaskState.FAILED)
         with pytest.raises(UpdatePaused) as caught:
             await sdk.wait_converged({"api": None, "web": first.revision}, timeout_s=60)
         assert str(caught.value) == (
@@ -422,7 +432,7 @@ def test_multiple_failures_raise_most_severe_error_and_list_all(world: World) ->
             "running across both revisions"
         )
 
-    world.run(script)
+    harness.run(script)
 
 
 # --------------------------------------------------------------------------- timeouts
@@ -458,15 +468,15 @@ def test_default_timeout_adds_start_period_and_honors_policy_override() -> None:
 # ---------------------------------------------------------------------------- drained nodes
 
 
-def test_wait_drained_returns_when_no_tasks_remain(world: World) -> None:
-    world.agents.holds_shutdown = True
+def test_wait_drained_returns_when_no_tasks_remain(harness: Harness) -> None:
+    harness.agents.holds_shutdown = True
     seen: list[list[str]] = []
 
     def progress(tasks: tuple[object, ...]) -> None:
-        remaining = world.cluster.tables.tasks_of_node("w1-id")
+        remaining = harness.cluster.tables.tasks_of_node("w1-id")
         seen.append([task.status.state.value for task in remaining])
         if len(seen) == 3:
-            world.agents.reset()
+            harness.agents.reset()
 
     async def script(sdk: Cluster) -> None:
         await sdk.nodes.update("w3", availability=Availability.DRAIN)
@@ -474,12 +484,12 @@ def test_wait_drained_returns_when_no_tasks_remain(world: World) -> None:
         await sdk.wait_drained(["w1", "w3"], timeout_s=60, progress=progress)
         await sdk.wait_drained(["w3"], timeout_s=1)
 
-    world.run(script)
+    harness.run(script)
     assert seen == [["running"]] * 3 + [["shutdown"]]
 
 
-def test_drain_timeout_reports_remaining_tasks_and_reasons(world: World) -> None:
-    cluster = world.cluster
+def test_drain_timeout_reports_remaining_tasks_and_reasons(harness: Harness) -> None:
+    cluster = harness.cluster
 
     async def timeout_message(sdk: Cluster) -> str:
         with pytest.raises(NotConverged) as caught:
@@ -494,15 +504,15 @@ def test_drain_timeout_reports_remaining_tasks_and_reasons(world: World) -> None
         await sdk.nodes.update("w1", availability=Availability.DRAIN)
         reason = "pending: waiting for a node"
         assert await timeout_message(sdk) == f"{prefix} is waiting for its replacement ({reason})"
-        world.agents.script("web", Hold())
+        harness.agents.script("web", Hold())
         await sdk.nodes.update("w3", availability=Availability.ACTIVE)
         assert await timeout_message(sdk) == f"{prefix} is waiting for its replacement (starting)"
-        world.agents.reset()
-        world.agents.holds_shutdown = True
+        harness.agents.reset()
+        harness.agents.holds_shutdown = True
         cluster.settle()
         assert await timeout_message(sdk) == f"{prefix} is stopping"
 
-    world.run(script, replace(SPEC, update=UpdatePolicy(order=UpdateOrder.START_FIRST)))
+    harness.run(script, replace(SPEC, update=UpdatePolicy(order=UpdateOrder.START_FIRST)))
 
 
 def test_recovered_slots_must_run_for_monitor_period() -> None:
@@ -528,15 +538,15 @@ def test_recovered_slots_must_run_for_monitor_period() -> None:
 
 
 def test_wait_continues_until_hold_period_elapses(
-    world: World,
+    harness: Harness,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(convergence, "outcome_of", lambda view, asked: Outcome(None, hold_s=3.0))
 
     async def script(sdk: Cluster) -> None:
-        started_at = world.cluster.now()
+        started_at = harness.cluster.now()
         service = await sdk.services.update("web", SPEC)
-        await world.wait(sdk, service)
-        assert 3.0 <= world.cluster.now() - started_at < 4.0
+        await harness.wait(sdk, service)
+        assert 3.0 <= harness.cluster.now() - started_at < 4.0
 
-    world.run(script)
+    harness.run(script)

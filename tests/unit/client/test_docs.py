@@ -33,14 +33,14 @@ ADDRESSES = '["127.32.0.1:7410", "127.32.0.2:7410", "127.32.0.3:7410"]'
 MANAGERS = os.environ.get("SKEP_DOCS_MANAGERS", "")
 
 
-def blocks(language: str) -> list[tuple[int, str]]:
+def code_blocks(language: str) -> list[tuple[int, str]]:
     """Return the first line number and the text of each code block in a language."""
     text = PAGE.read_text()
     matches = re.finditer(rf"^```{language}\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)
     return [(text.count("\n", 0, match.start(1)) + 1, match.group(1)) for match in matches]
 
 
-@pytest.mark.parametrize(("line", "code"), blocks("python"))
+@pytest.mark.parametrize(("line", "code"), code_blocks("python"))
 def test_code_block_can_be_pasted_into_repl(line: int, code: str) -> None:
     """In the REPL, only a blank line ends an indented block."""
     for chunk in re.split(r"\n\s*\n", code.strip()):
@@ -62,11 +62,11 @@ def managers(cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch) -> None
 # ------------------------------------------------------------------------------------ python
 
 
-def session(namespace: dict[str, Any], after: Callable[[int], None]) -> None:
+def run_session(namespace: dict[str, Any], after: Callable[[int], None]) -> None:
     """Run all Python blocks like `python -m asyncio`, calling `after` with each block's index."""
 
     async def main() -> None:
-        for index, (line, text) in enumerate(blocks("python")):
+        for index, (line, text) in enumerate(code_blocks("python")):
             if MANAGERS:
                 text = text.replace(ADDRESSES, repr(MANAGERS.split(",")))
             source = "\n" * (line - 1) + text
@@ -82,7 +82,7 @@ def session(namespace: dict[str, Any], after: Callable[[int], None]) -> None:
 @pytest.mark.usefixtures("managers")
 def test_documented_session_runs(capsys: pytest.CaptureFixture[str]) -> None:
     outputs: list[str] = []
-    session({}, lambda place: outputs.append(capsys.readouterr().out))
+    run_session({}, lambda place: outputs.append(capsys.readouterr().out))
     output = "".join(outputs)
     assert re.search(r"^guide\.1 running 127\.\S+ \d+$", output, re.MULTILINE)
     assert "has been modified" in output
@@ -103,7 +103,7 @@ def test_page_mentions_all_errors() -> None:
 
 
 def test_all_addresses_are_replaced_for_a_real_cluster() -> None:
-    for _, text in blocks("python"):
+    for _, text in code_blocks("python"):
         assert "127." not in text.replace(ADDRESSES, "")
 
 
@@ -111,7 +111,7 @@ def test_all_addresses_are_replaced_for_a_real_cluster() -> None:
 
 
 def commands() -> list[list[str]]:
-    lines = "".join(text for _, text in blocks("sh")).replace("\\\n", " ").splitlines()
+    lines = "".join(text for _, text in code_blocks("sh")).replace("\\\n", " ").splitlines()
     return [shlex.split(line) for line in lines]
 
 

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 import pytest
 
 from skep.api import codec
-from skep.client.errors import OutcomeUnknown, Refused
+from skep.client.errors import FailedPrecondition, OutcomeUnknown
 from skep.client.execution import Execution
 from skep.client.images import PART_BYTES, ImagePush, NoSpace
 from skep.domain.messages.execution import ExecMessage, ExecOutput
@@ -19,14 +19,14 @@ from skep.errors import StreamBroken
 DEADLINE_S = 30.0
 
 
-class Node:
+class FakeNode:
     """The receiving node, which sends only the responses that the test queues."""
 
     peer, certificate = "m1", b""
 
     def __init__(self) -> None:
         self.requests: list[PushInput] = []
-        self.answers: asyncio.Queue[PushOutput | None] = asyncio.Queue()
+        self.responses: asyncio.Queue[PushOutput | None] = asyncio.Queue()
 
     async def send(self, frame: bytes) -> None:
         exec_input = codec.decode(ExecMessage, frame).input
@@ -35,7 +35,7 @@ class Node:
         self.requests.append(exec_input.push)
 
     async def receive(self) -> bytes | None:
-        output = await self.answers.get()
+        output = await self.responses.get()
         if output is None:
             raise StreamBroken("reset")
         return codec.encode(ExecOutput(push=output))
@@ -43,9 +43,9 @@ class Node:
     async def close(self) -> None: ...
 
 
-def run(test: Callable[[ImagePush, Node], Awaitable[None]]) -> None:
+def run(test: Callable[[ImagePush, FakeNode], Awaitable[None]]) -> None:
     async def main() -> None:
-        node = Node()
+        node = FakeNode()
         push = ImagePush(Execution(node))
         receiving = asyncio.create_task(push.receive())
         async with asyncio.timeout(DEADLINE_S):
@@ -56,20 +56,20 @@ def run(test: Callable[[ImagePush, Node], Awaitable[None]]) -> None:
 
 
 def test_responses_may_arrive_out_of_order() -> None:
-    async def test(push: ImagePush, node: Node) -> None:
+    async def test(push: ImagePush, node: FakeNode) -> None:
         lookups = [asyncio.create_task(push.find([digest])) for digest in ("a", "b", "c")]
         await asyncio.sleep(0)
         numbers = {request.find[0]: request.number for request in node.requests}
         for size, digest in enumerate(("b", "a", "c")):
             blob = Blob(digest=digest, size_bytes=size)
-            node.answers.put_nowait(PushOutput(number=numbers[digest], blobs=(blob,)))
+            node.responses.put_nowait(PushOutput(number=numbers[digest], blobs=(blob,)))
         assert [await lookup for lookup in lookups] == [{"a": 1}, {"b": 0}, {"c": 2}]
 
     run(test)
 
 
 def test_blob_is_sent_in_parts_and_rejected_part_aborts_push() -> None:
-    async def test(push: ImagePush, node: Node) -> None:
+    async def test(push: ImagePush, node: FakeNode) -> None:
         await push.write("u", b"x" * (PART_BYTES + 1))
         assert [len(request.part.data) for request in node.requests if request.part] == [
             PART_BYTES,
@@ -77,7 +77,7 @@ def test_blob_is_sent_in_parts_and_rejected_part_aborts_push() -> None:
         ]
         finishing = asyncio.create_task(push.finish("u", "sha256:0"))
         await asyncio.sleep(0)
-        node.answers.put_nowait(PushOutput(problem="node w1 has no space left", is_full=True))
+        node.responses.put_nowait(PushOutput(problem="node w1 has no space left", is_full=True))
         with pytest.raises(NoSpace, match="w1"):
             await finishing
         with pytest.raises(NoSpace):
@@ -87,19 +87,19 @@ def test_blob_is_sent_in_parts_and_rejected_part_aborts_push() -> None:
 
 
 def test_rejected_request_does_not_affect_later_requests() -> None:
-    async def test(push: ImagePush, node: Node) -> None:
-        node.answers.put_nowait(PushOutput(number=1, problem="a blob should be another"))
-        with pytest.raises(Refused, match="should be another"):
+    async def test(push: ImagePush, node: FakeNode) -> None:
+        node.responses.put_nowait(PushOutput(number=1, problem="a blob should be another"))
+        with pytest.raises(FailedPrecondition, match="should be another"):
             await push.finish("u", "sha256:0")
-        node.answers.put_nowait(PushOutput(number=2))
+        node.responses.put_nowait(PushOutput(number=2))
         assert await push.find(["a"]) == {}
 
     run(test)
 
 
 def test_lost_connection_fails_all_requests() -> None:
-    async def test(push: ImagePush, node: Node) -> None:
-        node.answers.put_nowait(None)
+    async def test(push: ImagePush, node: FakeNode) -> None:
+        node.responses.put_nowait(None)
         with pytest.raises(OutcomeUnknown, match="interrupted: reset"):
             await push.find(["a"])
         with pytest.raises(OutcomeUnknown):

@@ -32,35 +32,35 @@ def event(text: str, position: str = "", task_id: str = "t1") -> LogEvent:
     return LogEvent(task_id=TaskId(task_id), lines=lines, position=position)
 
 
-def say(stream: ClientStream, *events: LogEvent | Exception | None) -> None:
+def inject(stream: ClientStream, *events: LogEvent | Exception | None) -> None:
     for item in events:
         stream.inject(item)
 
 
-def asked(stream: ClientStream) -> LogsRequest:
+def sent_request(stream: ClientStream) -> LogsRequest:
     return codec.decode(LogsRequest, stream.sent[0])
 
 
-async def collect(sdk: Cluster, into: list[str], *, is_follow: bool) -> None:
-    async for log_event in sdk.logs(["web"], tail=5, follow=is_follow):
-        into += [line.text.decode() for line in log_event.lines]
+async def collect(sdk: Cluster, lines: list[str], *, follow: bool) -> None:
+    async for log_event in sdk.logs(["web"], tail=5, follow=follow):
+        lines += [line.text.decode() for line in log_event.lines]
 
 
 def test_broken_stream_resumes_at_last_position(cluster: InProcessCluster) -> None:
 
     async def script(sdk: Cluster) -> None:
         seen: list[str] = []
-        reading = asyncio.ensure_future(collect(sdk, seen, is_follow=True))
+        reading = asyncio.ensure_future(collect(sdk, seen, follow=True))
         first = await cluster.transport.stream(0)
-        assert asked(first) == LogsRequest(services=("web",), tail=5, follow=True)
+        assert sent_request(first) == LogsRequest(services=("web",), tail=5, follow=True)
         unavailable = CallError(Code.UNAVAILABLE, "leadership has changed")
-        say(first, event("", "0", "t2"), event("a", "1"), event("b", "2"), unavailable)
+        inject(first, event("", "0", "t2"), event("a", "1"), event("b", "2"), unavailable)
         second = await cluster.transport.stream(1)
-        assert asked(second).positions == (("t1", "2"), ("t2", "0"))
-        say(second, event("c", "3"), StreamBroken("cut"))
+        assert sent_request(second).positions == (("t1", "2"), ("t2", "0"))
+        inject(second, event("c", "3"), StreamBroken("cut"))
         third = await cluster.transport.stream(2)
-        assert asked(third).positions == (("t1", "3"), ("t2", "0"))
-        say(third, event("d", "4"), None)
+        assert sent_request(third).positions == (("t1", "3"), ("t2", "0"))
+        inject(third, event("d", "4"), None)
         await reading
         assert seen == ["a", "b", "c", "d"]
 
@@ -74,18 +74,18 @@ def test_permanent_errors_raise_and_retries_are_bounded(
     started_at = cluster.now()
 
     async def script(sdk: Cluster) -> None:
-        reading = asyncio.ensure_future(collect(sdk, [], is_follow=False))
-        say(
+        reading = asyncio.ensure_future(collect(sdk, [], follow=False))
+        inject(
             await cluster.transport.stream(0),
             CallError(Code.NOT_FOUND, "there is no service 'web'"),
         )
         with pytest.raises(NotFound):
             await reading
-        reading = asyncio.ensure_future(collect(sdk, [], is_follow=False))
+        reading = asyncio.ensure_future(collect(sdk, [], follow=False))
         number = 1
         while not reading.done():
             stream = await asyncio.wait_for(cluster.transport.stream(number), 60)
-            say(stream, CallError(Code.UNAVAILABLE, "no manager leads"))
+            inject(stream, CallError(Code.UNAVAILABLE, "no manager leads"))
             number += 1
             for _ in range(20):
                 await asyncio.sleep(0)
@@ -101,11 +101,11 @@ def test_long_lived_stream_resets_retry_deadline(
 ) -> None:
 
     async def script(sdk: Cluster) -> None:
-        reading = asyncio.ensure_future(collect(sdk, [], is_follow=True))
+        reading = asyncio.ensure_future(collect(sdk, [], follow=True))
         for number in range(5):
             stream = await cluster.transport.stream(number)
             cluster.advance(100)
-            say(stream, StreamBroken("cut"))
+            inject(stream, StreamBroken("cut"))
         await cluster.transport.stream(5)
         assert not reading.done()
         reading.cancel()
@@ -119,16 +119,16 @@ def test_tail_task_logs_returns_last_lines_or_problem(cluster: InProcessCluster)
     async def script(sdk: Cluster) -> None:
         reading = asyncio.ensure_future(tail_task_logs(sdk, TaskId("t1"), 2))
         stream = await cluster.transport.stream(0)
-        assert asked(stream) == LogsRequest(tasks=("t1",), tail=2)
-        say(stream, event("a"), event("b"), event("c"), None)
+        assert sent_request(stream) == LogsRequest(tasks=("t1",), tail=2)
+        inject(stream, event("a"), event("b"), event("c"), None)
         lines, problem = await reading
         assert ([line.text for line in lines], problem) == ([b"b", b"c"], "")
         reading = asyncio.ensure_future(tail_task_logs(sdk, TaskId("t1"), 2))
-        say(await cluster.transport.stream(1), CallError(Code.NOT_FOUND, "no such task"))
+        inject(await cluster.transport.stream(1), CallError(Code.NOT_FOUND, "no such task"))
         assert await reading == ([], "no such task")
         reading = asyncio.ensure_future(tail_task_logs(sdk, TaskId("t1"), 2))
         stream = await cluster.transport.stream(2)
-        say(stream, LogEvent(problem="node w1 does not answer"), None)
+        inject(stream, LogEvent(problem="node w1 does not answer"), None)
         assert await reading == ([], "node w1 does not answer")
 
     run(cluster, script)

@@ -48,8 +48,8 @@ def test_task_crash_produces_one_event(cluster: InProcessCluster) -> None:
         await cluster.transport.stream(0)
         cluster.report(cluster.task("tick.1"), TaskState.FAILED, error="exit (3)")
         change = await asyncio.wait_for(first, 10)
-        assert (change.service, change.is_bad) == ("tick", True)
-        assert "exit (3)" in change.what
+        assert (change.service, change.is_failure) == ("tick", True)
+        assert "exit (3)" in change.message
         await events.aclose()
 
     asyncio.run(script())

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from skep.client import AlreadyExists, Cluster, InvalidArgument, NotFound, Refused, sync
+from skep.client import AlreadyExists, Cluster, FailedPrecondition, InvalidArgument, NotFound, sync
 from skep.domain.rows.objects import Registry, Volume
 from skep.domain.spec.service import DOCKER, RunSpec, ServiceSpec, StackSpec, TaskSpec
 from skep.domain.spec.storage import ConfigSpec, FileReference, SecretSpec
@@ -15,7 +15,7 @@ CONF = ConfigSpec(name="conf", data=b"some")
 KEY = SecretSpec(name="key", data=b"hidden")
 
 
-def using(
+def spec_with_files(
     configs: tuple[FileReference, ...], secrets: tuple[FileReference, ...] = ()
 ) -> ServiceSpec:
     run = RunSpec(image="app", command=("serve",), configs=configs, secrets=secrets)
@@ -34,13 +34,13 @@ def test_config_and_secret_lifecycle(cluster: InProcessCluster) -> None:
         assert [item.config.spec.data for item in await sdk.configs.list()] == [b""]
         assert [item.id for item in await sdk.secrets.list()] == [secret.id]
         service = await sdk.services.create(
-            using((FileReference(name="conf"),), (FileReference(name="key"),))
+            spec_with_files((FileReference(name="conf"),), (FileReference(name="key"),))
         )
         assert service.spec.task.run.configs == (FileReference(name="conf", id=config.id),)
         assert (await sdk.secrets.get("key")).services == ("web",)
-        with pytest.raises(Refused, match="is used by service web"):
+        with pytest.raises(FailedPrecondition, match="is used by service web"):
             await sdk.secrets.remove("key")
-        await sdk.services.update("web", using(()))
+        await sdk.services.update("web", spec_with_files(()))
         await sdk.wait_converged(["web"], timeout_s=60)
         assert (await sdk.configs.remove(config.id)).name == "conf"
         assert (await sdk.secrets.remove("key")).id == secret.id
@@ -66,7 +66,7 @@ def test_deploy_writes_configs_and_secrets_first(cluster: InProcessCluster) -> N
     async def script(sdk: Cluster) -> None:
         uses = (FileReference(name="conf"), FileReference(name="conf", target="/etc/again"))
         spec = StackSpec(
-            name="shop", services=(using(uses, (FileReference(name="key", target="k"),)),)
+            name="shop", services=(spec_with_files(uses, (FileReference(name="key", target="k"),)),)
         )
         names = []
         for data in (b"1", b"2", b"2", b"1"):

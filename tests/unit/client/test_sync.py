@@ -43,7 +43,7 @@ from tests.support.inprocess import ADDRESSES, Hold, InProcessCluster
 from tests.support.inprocess.transport import ClientStream
 
 SPEC = ServiceSpec(name="web", task=TaskSpec(run=RunSpec(command=("serve",))), replicas=2)
-LIMIT_S = 20.0
+TIMEOUT_S = 20.0
 
 PAIRS = [
     (async_client.Cluster, sync.Cluster),
@@ -73,7 +73,7 @@ def connected(cluster: InProcessCluster) -> Iterator[sync.Cluster]:
         yield sdk
 
 
-def in_thread(work: Callable[[], object]) -> Callable[[], list[object]]:
+def start_thread(work: Callable[[], object]) -> Callable[[], list[object]]:
     """Start `work` in a thread, and return a function that joins it and returns its outcome."""
     results: list[object] = []
 
@@ -87,22 +87,22 @@ def in_thread(work: Callable[[], object]) -> Callable[[], list[object]]:
     thread.start()
 
     def join() -> list[object]:
-        thread.join(LIMIT_S)
+        thread.join(TIMEOUT_S)
         assert not thread.is_alive()
         return results
 
     return join
 
 
-class Gauge:
+class HangProbe:
     """A coroutine that blocks forever and records when it starts and is canceled."""
 
     def __init__(self) -> None:
-        self.began = threading.Event()
+        self.started = threading.Event()
         self.cancelled = threading.Event()
 
     async def hang(self) -> None:
-        self.began.set()
+        self.started.set()
         try:
             await asyncio.Event().wait()
         finally:
@@ -123,30 +123,33 @@ def loop() -> Iterator[LoopThread]:
 
 
 # Only useful to coroutines. During a push, the engine calls a server in this process.
-ONLY_THERE = {"clock", "push"}
+ASYNC_ONLY = {"clock", "push"}
 # Handwritten, because their results or the objects that they close have blocking variants.
-OWN = {"start_exec", "close"}
+HANDWRITTEN = {"start_exec", "close"}
 
 
-def public(kind: type) -> dict[str, Callable[..., object]]:
-    names = [name for name in vars(kind) if name[0] != "_" and name not in ONLY_THERE]
+def public_methods(kind: type) -> dict[str, Callable[..., object]]:
+    names = [name for name in vars(kind) if name[0] != "_" and name not in ASYNC_ONLY]
     names = [name for name in names if callable(vars(kind)[name])]
     return {name: vars(kind)[name] for name in names}
 
 
-def differences(there: type, here: type) -> list[str]:
+def differences(async_class: type, blocking_class: type) -> list[str]:
     """Return the methods that are missing, extra or different in the blocking class."""
-    async_methods, blocking_methods = public(there), public(here)
+    async_methods, blocking_methods = public_methods(async_class), public_methods(blocking_class)
     problems = [
-        f"{here.__name__}: only one client has {n}"
+        f"{blocking_class.__name__}: only one client has {n}"
         for n in async_methods.keys() ^ blocking_methods.keys()
     ]
     for name in async_methods.keys() & blocking_methods.keys():
         async_method, blocking_method = async_methods[name], blocking_methods[name]
-        where = f"{here.__name__}.{name}"
+        where = f"{blocking_class.__name__}.{name}"
         if inspect.iscoroutinefunction(blocking_method):
             problems.append(f"{where} doesn't block")
-        if getattr(blocking_method, "__wrapped__", None) is not async_method and name not in OWN:
+        if (
+            getattr(blocking_method, "__wrapped__", None) is not async_method
+            and name not in HANDWRITTEN
+        ):
             problems.append(f"{where} calls something else")
         if (
             inspect.signature(async_method).parameters
@@ -158,10 +161,10 @@ def differences(there: type, here: type) -> list[str]:
     return problems
 
 
-@pytest.mark.parametrize(("there", "here"), PAIRS)
-def test_both_clients_have_the_same_methods(there: type, here: type) -> None:
-    assert differences(there, here) == []
-    assert inspect.getdoc(there) == inspect.getdoc(here)
+@pytest.mark.parametrize(("async_class", "blocking_class"), PAIRS)
+def test_both_clients_have_the_same_methods(async_class: type, blocking_class: type) -> None:
+    assert differences(async_class, blocking_class) == []
+    assert inspect.getdoc(async_class) == inspect.getdoc(blocking_class)
 
 
 def test_blocking_client_exposes_manager_address(cluster: InProcessCluster) -> None:
@@ -301,11 +304,11 @@ def change(version: int) -> WatchEvent:
     return WatchEvent(version=version, action=WatchAction.UPDATE, service=row)
 
 
-def opened(it: sync.Cluster, cluster: InProcessCluster, number: int) -> ClientStream:
+def wait_for_stream(sdk: sync.Cluster, cluster: InProcessCluster, number: int) -> ClientStream:
     """Wait until stream `number` has sent its request, and return it."""
     streams = cluster.transport.streams
     while len(streams) <= number or not streams[number].sent:
-        it.info()
+        sdk.info()
     return streams[number]
 
 
@@ -321,8 +324,8 @@ def test_breaking_out_of_loop_closes_stream(cluster: InProcessCluster) -> None:
                     break
             return versions
 
-        join = in_thread(read)
-        stream = opened(sdk, cluster, 0)
+        join = start_thread(read)
+        stream = wait_for_stream(sdk, cluster, 0)
         for version in (11, 12, 13):
             stream.inject(change(version))
         assert join() == [[11, 12]]
@@ -359,7 +362,7 @@ def test_slow_reader_applies_backpressure(loop: LoopThread) -> None:
     assert [next(reader), next(reader)] == [0, 1]
     loop.run(turn())
     reader.close()
-    assert closed.wait(LIMIT_S)
+    assert closed.wait(TIMEOUT_S)
     assert list(reader) == []
 
 
@@ -387,7 +390,7 @@ def test_many_threads_share_one_connection(cluster: InProcessCluster) -> None:
             for _ in range(5):
                 sdk.services.change("web", lambda spec: replace(spec, replicas=spec.replicas + 1))
 
-        joins = [in_thread(grow) for _ in range(4)]
+        joins = [start_thread(grow) for _ in range(4)]
         results = [join() for join in joins]
         added = sdk.services.get("web").service.spec.replicas - SPEC.replicas
     failures = [result for result in results if result != [None]]
@@ -405,56 +408,56 @@ def test_works_inside_a_running_event_loop(cluster: InProcessCluster) -> None:
         assert asyncio.run(get_version()) == sdk.info().version
 
 
-@pytest.mark.parametrize("is_overlooked", [False, True])
-@pytest.mark.parametrize("way", ["run", "iterate", "calling"])
+@pytest.mark.parametrize("signal_other_thread", [False, True])
+@pytest.mark.parametrize("method", ["run", "iterate", "calling"])
 def test_ctrl_c_interrupts_and_cancels_wait(
-    loop: LoopThread, way: str, is_overlooked: bool
+    loop: LoopThread, method: str, signal_other_thread: bool
 ) -> None:
     """With `signal_other_thread`, the signal does not interrupt a system call in the main thread.
 
     The same happens when a signal arrives just before such a call.
     """
-    probe = Gauge()
+    probe = HangProbe()
 
     async def source() -> AsyncIterator[int]:
         await probe.hang()
         yield 1
 
     def interrupt() -> None:
-        probe.began.wait(LIMIT_S)
-        if is_overlooked:
+        probe.started.wait(TIMEOUT_S)
+        if signal_other_thread:
             signal.pthread_kill(threading.get_ident(), signal.SIGINT)
         else:
             os.kill(os.getpid(), signal.SIGINT)
 
-    join = in_thread(interrupt)
+    join = start_thread(interrupt)
     with pytest.raises(KeyboardInterrupt):  # noqa: PT012
-        if way == "run":
+        if method == "run":
             loop.run(probe.hang())
-        elif way == "iterate":
+        elif method == "iterate":
             next(loop.iterate(source()))
         else:
             loop.run_with_callback(lambda ask: probe.hang(), print)
     join()
-    assert probe.cancelled.wait(LIMIT_S)
+    assert probe.cancelled.wait(TIMEOUT_S)
 
 
 # ------------------------------------------------------------------------------- shutdown
 
 
 def test_close_cancels_calls_from_other_threads(loop: LoopThread) -> None:
-    probe, source_probe = Gauge(), Gauge()
+    probe, source_probe = HangProbe(), HangProbe()
 
     async def source() -> AsyncIterator[int]:
         await source_probe.hang()
         yield 1
 
     joins = [
-        in_thread(lambda: loop.run(probe.hang())),
-        in_thread(lambda: next(loop.iterate(source()))),
+        start_thread(lambda: loop.run(probe.hang())),
+        start_thread(lambda: next(loop.iterate(source()))),
     ]
-    assert probe.began.wait(LIMIT_S)
-    assert source_probe.began.wait(LIMIT_S)
+    assert probe.started.wait(TIMEOUT_S)
+    assert source_probe.started.wait(TIMEOUT_S)
     loop.close()
     assert probe.cancelled.is_set()
     assert source_probe.cancelled.is_set()
@@ -469,7 +472,7 @@ def test_close_cancels_calls_from_other_threads(loop: LoopThread) -> None:
 
 def test_iterator_can_be_closed_while_lock_is_held(loop: LoopThread) -> None:
     # The garbage collector can do this, because it runs at any point in any thread.
-    probe = Gauge()
+    probe = HangProbe()
 
     async def source() -> AsyncIterator[int]:
         yield 1
@@ -477,49 +480,49 @@ def test_iterator_can_be_closed_while_lock_is_held(loop: LoopThread) -> None:
 
     reader = loop.iterate(source())
     assert next(reader) == 1
-    assert probe.began.wait(LIMIT_S)
+    assert probe.started.wait(TIMEOUT_S)
 
     def drop() -> None:
         with loop._shared.lock:
             reader.close()
 
-    in_thread(drop)()
-    assert probe.cancelled.wait(LIMIT_S)
+    start_thread(drop)()
+    assert probe.cancelled.wait(TIMEOUT_S)
 
 
-def threads() -> list[threading.Thread]:
+def client_threads() -> list[threading.Thread]:
     return [thread for thread in threading.enumerate() if thread.name == "skep-client"]
 
 
 def test_close_runs_callback_last_and_stops_thread() -> None:
-    probe = Gauge()
+    probe = HangProbe()
     canceled_on_close: list[bool] = []
 
     async def on_close() -> None:
         canceled_on_close.append(probe.cancelled.is_set())
 
     loop = LoopThread(on_close)
-    join = in_thread(lambda: loop.run(probe.hang()))
-    assert probe.began.wait(LIMIT_S)
+    join = start_thread(lambda: loop.run(probe.hang()))
+    assert probe.started.wait(TIMEOUT_S)
     loop.close()
     join()
     assert canceled_on_close == [True]
-    assert threads() == []
+    assert client_threads() == []
 
 
 def test_garbage_collected_connection_stops_its_thread(cluster: InProcessCluster) -> None:
     sdk = sync.connect(ADDRESSES, env=cluster.env)
     sdk.info()
-    (thread,) = threads()
+    (thread,) = client_threads()
     del sdk
-    thread.join(LIMIT_S)
+    thread.join(TIMEOUT_S)
     assert not thread.is_alive()
 
 
 def test_missing_address_raises_before_thread_starts() -> None:
     with pytest.raises(ValueError, match="at least one manager"):
         sync.connect([])
-    assert threads() == []
+    assert client_threads() == []
 
 
 def test_only_spurious_grpc_wakeups_are_suppressed() -> None:

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 import pytest
 
 from skep.api import codec
-from skep.client import Cluster, GivenUp, NotConverged, NotFound, connect
+from skep.client import Cluster, NotConverged, NotFound, TasksFailed, connect
 from skep.domain.base import ServiceId, replace
 from skep.domain.messages.control import (
     ServiceView,
@@ -50,7 +50,7 @@ def change(version: int, name: str) -> WatchEvent:
     return WatchEvent(version=version, action=WatchAction.UPDATE, service=row)
 
 
-def asked(stream: ClientStream) -> WatchRequest:
+def sent_request(stream: ClientStream) -> WatchRequest:
     return codec.decode(WatchRequest, stream.sent[0])
 
 
@@ -59,11 +59,11 @@ def names(events: list[WatchEvent]) -> list[str]:
 
 
 async def collect(
-    sdk: Cluster, into: list[WatchEvent], count: int, from_version: int | None = 10
+    sdk: Cluster, events: list[WatchEvent], count: int, from_version: int | None = 10
 ) -> None:
     async for event in sdk.watch(from_version=from_version, kinds=["service"]):
-        into.append(event)
-        if len(into) == count:
+        events.append(event)
+        if len(events) == count:
             return
 
 
@@ -73,7 +73,7 @@ def test_watch_without_version_starts_at_current_version(cluster: InProcessClust
         received: list[WatchEvent] = []
         watching = asyncio.create_task(collect(sdk, received, 2, from_version=None))
         stream = await cluster.transport.stream(0)
-        assert asked(stream) == WatchRequest(
+        assert sent_request(stream) == WatchRequest(
             from_version=cluster.version, kinds=("service",), is_batched=True
         )
         await sdk.services.create(replace(SPEC, name="a"))
@@ -97,7 +97,7 @@ def test_disconnect_within_commit_neither_loses_nor_repeats_events(
             stream.inject(event)
         stream.cut()
         stream = await cluster.transport.stream(1)
-        assert asked(stream).from_version == 11
+        assert sent_request(stream).from_version == 11
         for event in (change(12, "b"), change(12, "c"), change(12, "d"), change(13, "e")):
             stream.inject(event)
         await watching
@@ -139,7 +139,7 @@ def test_initial_version_event_does_not_cause_duplicates(cluster: InProcessClust
             stream.inject(event)
         stream.cut()
         stream = await cluster.transport.stream(1)
-        assert asked(stream).from_version == 11
+        assert sent_request(stream).from_version == 11
         for event in (WatchEvent(version=11), change(12, "b"), change(12, "c")):
             stream.inject(event)
         await watching
@@ -160,7 +160,7 @@ def test_watch_resumes_from_last_bookmark(cluster: InProcessCluster) -> None:
         stream.inject(WatchEvent(version=15))
         stream.cut()
         stream = await cluster.transport.stream(1)
-        assert asked(stream).from_version == 15
+        assert sent_request(stream).from_version == 15
         stream.inject(change(16, "b"))
         await watching
         assert names(received) == ["a", "b"]
@@ -179,7 +179,7 @@ def test_resync_is_reported_and_watch_continues(cluster: InProcessCluster) -> No
         stream.inject(WatchEvent(version=90, is_resync=True))
         stream.inject(None)
         stream = await cluster.transport.stream(1)
-        assert asked(stream).from_version == 90
+        assert sent_request(stream).from_version == 90
         stream.inject(change(91, "a"))
         await watching
         assert [event.is_resync for event in received] == [True, False]
@@ -256,7 +256,7 @@ def test_wait_fails_when_restart_policy_gives_up(cluster: InProcessCluster) -> N
         with pytest.raises(NotConverged):
             await sdk.wait_converged(["web"], timeout_s=5)
         cluster.agents.script("web", Exit(2, error="exit 2"), slot=2)
-        with pytest.raises(GivenUp) as caught:
+        with pytest.raises(TasksFailed) as caught:
             await sdk.wait_converged(["web"], timeout_s=60)
         expected = "web: failed and will not be restarted: web.1: exit 1; web.2: exit 2"
         assert str(caught.value) == expected
@@ -265,7 +265,7 @@ def test_wait_fails_when_restart_policy_gives_up(cluster: InProcessCluster) -> N
         for task in cluster.tasks("api"):
             cluster.report(task, TaskState.FAILED)
         with pytest.raises(
-            GivenUp, match="api: exited, and its restart policy does not restart it"
+            TasksFailed, match="api: exited, and its restart policy does not restart it"
         ):
             await sdk.wait_converged(["api"], timeout_s=60)
 

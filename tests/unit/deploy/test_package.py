@@ -124,16 +124,16 @@ def test_scripts_are_executable_and_valid(name: str) -> None:
 
 
 @pytest.mark.parametrize(
-    "others", [{}, {"live-restore": True, "runtimes": {"kata": {"path": "k"}}}]
+    "other_settings", [{}, {"live-restore": True, "runtimes": {"kata": {"path": "k"}}}]
 )
 def test_purge_removes_only_the_skep_runtime_from_daemon_json(
-    tmp_path: Path, others: dict[str, object]
+    tmp_path: Path, other_settings: dict[str, object]
 ) -> None:
     file = tmp_path / "daemon.json"
-    if others:
-        file.write_text(json.dumps(others, indent=2) + "\n")
+    if other_settings:
+        file.write_text(json.dumps(other_settings, indent=2) + "\n")
         file.chmod(0o600)
-    before = file.read_text() if others else None
+    before = file.read_text() if other_settings else None
     assert setup.configure(file, setup.INSTALL_DIR / setup.PROGRAM)
     script = (PACKAGE / "debian/postrm").read_text()
     function = re.search(r"^remove_runtime\(\) \{$.*?^\}$", script, re.MULTILINE | re.DOTALL)
@@ -141,6 +141,6 @@ def test_purge_removes_only_the_skep_runtime_from_daemon_json(
     line = f"{function[0]}\nremove_runtime {file}"
     subprocess.run(("sh", "-ec", line), check=True, timeout=60.0)
     assert (file.read_text() if file.exists() else None) == before
-    if others:
+    if other_settings:
         assert file.stat().st_mode & 0o777 == 0o600
-    assert sorted(tmp_path.iterdir()) == ([file] if others else [])
+    assert sorted(tmp_path.iterdir()) == ([file] if other_settings else [])

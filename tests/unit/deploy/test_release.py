@@ -27,7 +27,7 @@ def release() -> ModuleType:
 
 
 @pytest.fixture
-def folder(tmp_path: Path) -> Path:
+def release_dir(tmp_path: Path) -> Path:
     """A release directory that contains one package."""
     control = tmp_path / "tree/DEBIAN/control"
     control.parent.mkdir(parents=True)
@@ -72,22 +72,22 @@ def test_earlier_releases_must_name_their_commits(
     ]
 
 
-def test_index_is_reproducible(release: ModuleType, folder: Path) -> None:
+def test_index_is_reproducible(release: ModuleType, release_dir: Path) -> None:
     def build_index() -> dict[str, bytes]:
-        release.index(folder, EPOCH)
-        return {path.name: path.read_bytes() for path in folder.iterdir()}
+        release.index(release_dir, EPOCH)
+        return {path.name: path.read_bytes() for path in release_dir.iterdir()}
 
     first = build_index()
     assert b"Date: Fri, 15 Jan 2027 08:00:00 GMT\n" in first["Release"]
     assert build_index() == first
 
 
-def test_checksums_cover_all_files(release: ModuleType, folder: Path) -> None:
-    (folder / "site").mkdir()
-    (folder / "site/index.html").write_text("a page")
-    release.add_sums(folder)
+def test_checksums_cover_all_files(release: ModuleType, release_dir: Path) -> None:
+    (release_dir / "site").mkdir()
+    (release_dir / "site/index.html").write_text("a page")
+    release.add_sums(release_dir)
     check = ("sha256sum", "--check", "--strict", release.SUMS)
-    result = subprocess.run(check, cwd=folder, check=True, capture_output=True, text=True)
+    result = subprocess.run(check, cwd=release_dir, check=True, capture_output=True, text=True)
     assert result.stdout == "site/index.html: OK\nskep_0.1.0_all.deb: OK\n"
 
 
@@ -95,7 +95,7 @@ def test_checksums_cover_all_files(release: ModuleType, folder: Path) -> None:
     not (shutil.which("gpg") and shutil.which("apt-get")), reason="needs gpg and apt-get"
 )
 def test_apt_accepts_the_signed_repository_and_rejects_a_modified_one(
-    release: ModuleType, folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    release: ModuleType, release_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     home = tmp_path / "gpg"
     home.mkdir(mode=0o700)
@@ -104,20 +104,20 @@ def test_apt_accepts_the_signed_repository_and_rejects_a_modified_one(
     subprocess.run(
         (*generate_key, "release-test", "ed25519", "sign"), check=True, capture_output=True
     )
-    release.index(folder, EPOCH)
-    release.add_sums(folder)
-    release.sign(folder, "release-test")
+    release.index(release_dir, EPOCH)
+    release.add_sums(release_dir)
+    release.sign(release_dir, "release-test")
     subprocess.run(("gpgconf", "--kill", "all"), check=True)
 
-    assert "Candidate: 0.1.0" in apt(folder, tmp_path / "first")
-    packages = folder / "Packages"
+    assert "Candidate: 0.1.0" in apt_policy(release_dir, tmp_path / "first")
+    packages = release_dir / "Packages"
     packages.write_text(packages.read_text().replace("0.1.0", "0.1.1"))
-    (folder / "Packages.gz").unlink()
+    (release_dir / "Packages.gz").unlink()
     with pytest.raises(subprocess.CalledProcessError):
-        apt(folder, tmp_path / "second")
+        apt_policy(release_dir, tmp_path / "second")
 
 
-def apt(source: Path, state: Path) -> str:
+def apt_policy(source: Path, state: Path) -> str:
     """Return the output of `apt-cache policy skep` with `source` as the only repository."""
     for name in ("lists/partial", "cache/archives/partial", "etc"):
         (state / name).mkdir(parents=True)

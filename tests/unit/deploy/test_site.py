@@ -23,7 +23,7 @@ ROOT = Path(__file__).resolve().parents[3]
 SITE = ROOT / "deploy/site"
 
 
-def loaded(name: str) -> ModuleType:
+def load_module(name: str) -> ModuleType:
     """Import a module from the site directory, which is not a package."""
     spec = importlib.util.spec_from_file_location(f"skep_{name}", SITE / f"{name}.py")
     assert spec is not None
@@ -35,7 +35,7 @@ def loaded(name: str) -> ModuleType:
 
 @pytest.fixture(scope="module")
 def references() -> ModuleType:
-    return loaded("references")
+    return load_module("references")
 
 
 def test_navigation_lists_every_page_once() -> None:

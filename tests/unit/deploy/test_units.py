@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-FOLDER = Path(__file__).resolve().parents[3] / "deploy/systemd"
+UNITS_DIR = Path(__file__).resolve().parents[3] / "deploy/systemd"
 UNITS = {
     "skep-manager": "skep.manager.main",
     "skep-agent": "skep.worker.main",
@@ -19,7 +19,7 @@ UNITS = {
 }
 # Each of these gives a service its own mount namespace (systemd.exec(5)). The netproxy mounts the
 # network namespaces of tasks, and those must be visible to the agent and to Docker.
-OWN_MOUNTS = (
+MOUNT_NAMESPACE_SETTINGS = (
     "BindPaths", "InaccessiblePaths", "MountAPIVFS", "PrivateDevices", "PrivateMounts",
     "PrivateTmp", "ProtectControlGroups", "ProtectHome", "ProtectHostname", "ProtectKernelLogs",
     "ProtectKernelModules", "ProtectKernelTunables", "ProtectProc", "ProtectSystem",
@@ -27,19 +27,24 @@ OWN_MOUNTS = (
 )  # fmt: skip
 # Maximum exposure score from `systemd-analyze security`, from 0 to 10. Scores vary between systemd
 # versions.
-LIMITS = {"skep-manager": 2.5, "skep-netproxy": 4.8, "skep-agent": 5.4, "skep-launcher": 9.0}
+EXPOSURE_LIMITS = {
+    "skep-manager": 2.5,
+    "skep-netproxy": 4.8,
+    "skep-agent": 5.4,
+    "skep-launcher": 9.0,
+}
 
 
 def read(name: str, kind: str = "service") -> configparser.ConfigParser:
     # Not strict, because SystemCallFilter can appear on several lines.
     parser = configparser.ConfigParser(interpolation=None, strict=False)
     parser.optionxform = str  # type: ignore[assignment, method-assign]
-    parser.read_string((FOLDER / f"{name}.{kind}").read_text())
+    parser.read_string((UNITS_DIR / f"{name}.{kind}").read_text())
     return parser
 
 
 def test_every_unit_is_covered() -> None:
-    assert {path.stem for path in FOLDER.iterdir()} == set(UNITS)
+    assert {path.stem for path in UNITS_DIR.iterdir()} == set(UNITS)
 
 
 @pytest.mark.parametrize("name", UNITS)
@@ -58,14 +63,20 @@ def test_stopping_a_unit_does_not_affect_tasks(name: str) -> None:
     service = read(name)["Service"]
     assert service["KillMode"] == "process"
     assert service["OOMPolicy"] == "continue"
-    assert not set(OWN_MOUNTS) & set(service)
+    assert not set(MOUNT_NAMESPACE_SETTINGS) & set(service)
 
 
-@pytest.mark.parametrize(("name", "limit"), LIMITS.items())
+@pytest.mark.parametrize(("name", "limit"), EXPOSURE_LIMITS.items())
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="systemd is not installed")
 def test_unit_exposure_is_within_its_limit(name: str, limit: float) -> None:
     result = subprocess.run(
-        ("systemd-analyze", "security", "--offline=true", "--no-pager", FOLDER / f"{name}.service"),
+        (
+            "systemd-analyze",
+            "security",
+            "--offline=true",
+            "--no-pager",
+            UNITS_DIR / f"{name}.service",
+        ),
         capture_output=True,
         text=True,
         timeout=60,
@@ -99,9 +110,9 @@ def test_tasks_inherit_no_harmful_restrictions() -> None:
 @pytest.mark.parametrize("name", UNITS)
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="systemd is not installed")
 def test_systemd_verifies_the_unit(name: str, tmp_path: Path) -> None:
-    copies = [tmp_path / unit.name for unit in FOLDER.glob(f"{name}.*")]
+    copies = [tmp_path / unit.name for unit in UNITS_DIR.glob(f"{name}.*")]
     for copy in copies:
-        text = (FOLDER / copy.name).read_text()
+        text = (UNITS_DIR / copy.name).read_text()
         # Skep is not installed on this machine, and the manager's user does not exist.
         text = text.replace("/opt/skep/bin/python3", "/bin/sh").replace("User=skep\n", "")
         copy.write_text(text)

@@ -18,7 +18,7 @@ from skep.discovery.local.core import Ports
 
 ROOT = Path(__file__).resolve().parents[3]
 DEPLOY = ROOT / "deploy"
-SHOWN_BY = (
+METRIC_SOURCES = (
     "manager/adapters/metrics.py",
     "worker/adapters/metrics.py",
     "netproxy/adapters/metrics.py",
@@ -34,7 +34,7 @@ SUFFIXES = {
 NAMES = re.compile(r"\b(?:skep|process)_[a-z0-9_]+\b")
 
 
-def made_in(path: str) -> Iterator[str]:
+def series_in(path: str) -> Iterator[str]:
     """Yield the names of all series that a source file defines."""
     for call in ast.walk(ast.parse((ROOT / path).read_text())):
         if not isinstance(call, ast.Call) or not isinstance(call.func, ast.Name) or not call.args:
@@ -53,11 +53,11 @@ def made_in(path: str) -> Iterator[str]:
 
 
 @pytest.fixture(scope="module")
-def shown() -> set[str]:
+def exported() -> set[str]:
     registry = CollectorRegistry()
     ProcessCollector(registry=registry)
     process_metrics = {sample.name for metric in registry.collect() for sample in metric.samples}
-    return process_metrics.union(*map(made_in, SHOWN_BY))
+    return process_metrics.union(*map(series_in, METRIC_SOURCES))
 
 
 def dashboard() -> Any:
@@ -69,7 +69,7 @@ def rules() -> list[dict[str, Any]]:
     return [rule for group in groups for rule in group["rules"]]
 
 
-def test_metric_names_are_discovered(shown: set[str]) -> None:
+def test_metric_names_are_discovered(exported: set[str]) -> None:
     assert {
         "skep_raft_is_leader",
         "skep_raft_commit_seconds_bucket",
@@ -78,19 +78,19 @@ def test_metric_names_are_discovered(shown: set[str]) -> None:
         "skep_netproxy_strays_total",
         "skep_netproxy_vip_round_trip_seconds_sum",
         "skep_loop_stall_seconds_total",
-    } <= shown
-    assert "skep_loop_stall_seconds" not in shown
+    } <= exported
+    assert "skep_loop_stall_seconds" not in exported
 
 
-def test_every_panel_queries_exported_metrics(shown: set[str]) -> None:
+def test_every_panel_queries_exported_metrics(exported: set[str]) -> None:
     queried = NAMES.findall(json.dumps(dashboard()))
     assert len(set(queried)) > 30
-    assert set(queried) <= shown
+    assert set(queried) <= exported
 
 
-def test_every_alert_queries_exported_metrics(shown: set[str]) -> None:
+def test_every_alert_queries_exported_metrics(exported: set[str]) -> None:
     for rule in rules():
-        assert set(NAMES.findall(json.dumps(rule))) <= shown, rule["alert"]
+        assert set(NAMES.findall(json.dumps(rule))) <= exported, rule["alert"]
         assert rule["annotations"].keys() == {"summary", "action"}, rule["alert"]
 
 

@@ -56,15 +56,15 @@ def test_cluster_file_round_trip() -> None:
 
 
 @pytest.mark.parametrize(
-    ("data", "says"),
+    ("data", "message"),
     [
         (b"{", "invalid cluster file"),
         (b"[]", "invalid cluster file"),
         (b"\xff", "invalid cluster file"),
     ],
 )
-def test_invalid_cluster_file_is_rejected(data: bytes, says: str) -> None:
-    with pytest.raises(Rejected, match=says):
+def test_invalid_cluster_file_is_rejected(data: bytes, message: str) -> None:
+    with pytest.raises(Rejected, match=message):
         core.read_cluster(data)
 
 
@@ -75,11 +75,11 @@ def test_cluster_file_from_a_newer_version_is_rejected() -> None:
 
 
 @pytest.mark.parametrize(
-    ("managers", "workers", "says"),
+    ("managers", "workers", "message"),
     [(0, 3, "at least one manager"), (3, 29, "at most 31 nodes"), (1, -1, "cannot create")],
 )
-def test_invalid_cluster_sizes(managers: int, workers: int, says: str) -> None:
-    with pytest.raises(Rejected, match=says):
+def test_invalid_cluster_sizes(managers: int, workers: int, message: str) -> None:
+    with pytest.raises(Rejected, match=message):
         plan(managers, workers)
 
 

@@ -28,11 +28,16 @@ def spec(name: str, *routes: HttpRoute, **labels: str) -> ServiceSpec:
     return ServiceSpec(name=name, task=task, routes=routes, labels=pairs(router_labels))
 
 
-def service(of: ServiceSpec, created_ns: int) -> Service:
-    return Service(id=ServiceId(of.name), name=of.name, spec=of, created_at_ns=created_ns)
+def service(service_spec: ServiceSpec, created_at_ns: int) -> Service:
+    return Service(
+        id=ServiceId(service_spec.name),
+        name=service_spec.name,
+        spec=service_spec,
+        created_at_ns=created_at_ns,
+    )
 
 
-def won(*specs: ServiceSpec) -> set[tuple[str, str, str]]:
+def conflicts_of(*specs: ServiceSpec) -> set[tuple[str, str, str]]:
     """Return (requests, winner, loser) for each conflict among services created in this order."""
     claimants = [to_claimant(service(item, index)) for index, item in enumerate(specs)]
     conflicts = find_conflicts(claimants)
@@ -57,7 +62,7 @@ def won(*specs: ServiceSpec) -> set[tuple[str, str, str]]:
     ids=lambda case: dict(case.labels).get(f"{R}.web.rule", "route"),
 )
 def test_first_service_keeps_host_regardless_of_rule_syntax(second: ServiceSpec) -> None:
-    assert won(spec("z", SHOP), second) == {("shop.org", "z", "a")}
+    assert conflicts_of(spec("z", SHOP), second) == {("shop.org", "z", "a")}
 
 
 @pytest.mark.parametrize(
@@ -75,19 +80,19 @@ def test_first_service_keeps_host_regardless_of_rule_syntax(second: ServiceSpec)
     ids=lambda case: dict(case.labels).get(f"{R}.web.rule", case.routes and case.routes[0].host),
 )
 def test_different_requests_do_not_conflict(second: ServiceSpec) -> None:
-    assert won(spec("z", SHOP), second) == set()
+    assert conflicts_of(spec("z", SHOP), second) == set()
 
 
 def test_redirect_router_does_not_conflict_with_https_router() -> None:
     redirects = spec("r", rule="Host(`shop.org`)", entrypoints="web", middlewares="https-redirect")
     secured = spec("a", rule="Host(`shop.org`)", entrypoints="websecure", tls="true")
-    assert won(redirects, secured) == won(secured, redirects) == set()
+    assert conflicts_of(redirects, secured) == conflicts_of(secured, redirects) == set()
 
 
 def test_priority_applies_only_within_a_stack() -> None:
     fallback = spec("f", rule="Host(`shop.org`)", priority="1")
-    assert won(fallback, spec("a", SHOP)) == {("shop.org", "f", "a")}
-    assert won(spec("a", SHOP), spec("b", rule="Host(`shop.org`)", priority="99")) == {
+    assert conflicts_of(fallback, spec("a", SHOP)) == {("shop.org", "f", "a")}
+    assert conflicts_of(spec("a", SHOP), spec("b", rule="Host(`shop.org`)", priority="99")) == {
         ("shop.org", "a", "b")
     }
     label = ((STACK_LABEL, "shop"),)
@@ -95,7 +100,7 @@ def test_priority_applies_only_within_a_stack() -> None:
         replace(service_spec, labels=(*service_spec.labels, *label))
         for service_spec in (fallback, spec("a", SHOP))
     )
-    assert won(first, second) == {("shop.org", "a", "f")}
+    assert conflicts_of(first, second) == {("shop.org", "a", "f")}
 
 
 def test_claim_dates_from_when_service_first_requests_host() -> None:
@@ -121,7 +126,7 @@ def test_claim_dates_from_when_service_first_requests_host() -> None:
     assert find_conflicts([to_claimant(replace(old, is_removing=True)), to_claimant(new)]) == []
 
 
-def of_traefik(*specs: ServiceSpec) -> dict[str, dict[str, str]]:
+def router_labels_of(*specs: ServiceSpec) -> dict[str, dict[str, str]]:
     """Return the labels that the router receives for services created in this order."""
     claimants = [
         Claimant(ServiceId(f"id{n}"), s.name, labeled_stack(s.labels), routing_of(s).labels, n)
@@ -132,10 +137,12 @@ def of_traefik(*specs: ServiceSpec) -> dict[str, dict[str, str]]:
 
 def test_router_receives_only_rules_that_won() -> None:
     both = spec("both", rule="(Host(`shop.org`) || Host(`b.org`)) && PathPrefix(`/a/`)")
-    labels = of_traefik(spec("z", HttpRoute(host="shop.org", path="/a")), both, spec("a", SHOP))
+    labels = router_labels_of(
+        spec("z", HttpRoute(host="shop.org", path="/a")), both, spec("a", SHOP)
+    )
     assert labels["both"][f"{R}.web-id1.rule"] == "Host(`b.org`) && PathPrefix(`/a/`)"
     assert labels["a"][f"{R}.a-0-id2.rule"] == "Host(`shop.org`)"
-    labels = of_traefik(spec("z", SHOP), spec("a", SHOP))
+    labels = router_labels_of(spec("z", SHOP), spec("a", SHOP))
     assert not any(label.startswith(R) for label in labels["a"])
 
 
@@ -151,7 +158,7 @@ def test_router_object_names_are_scoped_per_service() -> None:
         }
         return replace(spec(name), labels=pairs(labels))
 
-    first, second = of_traefik(stack("z", "z.org"), stack("a", "a.org")).values()
+    first, second = router_labels_of(stack("z", "z.org"), stack("a", "a.org")).values()
     assert first[f"{M}.auth-id0.basicauth.users"] == "z"
     assert second == {
         f"{R}.web-id1.rule": "Host(`a.org`)",
@@ -177,7 +184,7 @@ def test_references_resolve_only_to_same_stack_or_stackless_services() -> None:
         f"{R}.web.middlewares": "mine,theirs,common,https-redirect",
         f"{R}.web.service": "admin",
     }
-    resolved = of_traefik(
+    resolved = router_labels_of(
         stack_service("a", "bank", **middleware("mine"), **middleware("theirs")),
         stack_service("b", "", **middleware("common"), **port),
         stack_service("c", "shop", **middleware("mine")),
@@ -188,35 +195,37 @@ def test_references_resolve_only_to_same_stack_or_stackless_services() -> None:
     assert resolved[f"{R}.web-id3.service"] == "admin"
 
 
-Holds = Callable[[Collection[str]], bool]
+Predicate = Callable[[Collection[str]], bool]
 CONDITIONS = ("Host(`a`)", "Host(`B`)", 'PathPrefix("/x")', "Method(`GET`)")
 
 
-def _condition(text: str) -> tuple[str, Holds]:
+def _condition(text: str) -> tuple[str, Predicate]:
     return text, lambda true: text in true
 
 
-def _joined(parts: tuple[tuple[str, Holds], str, tuple[str, Holds]]) -> tuple[str, Holds]:
+def _combine(
+    parts: tuple[tuple[str, Predicate], str, tuple[str, Predicate]],
+) -> tuple[str, Predicate]:
     (left, first), operator, (right, second) = parts
     combine = all if operator == "&&" else any
     return f"({left} {operator} {right})", lambda true: combine((first(true), second(true)))
 
 
-def _opposite(of: tuple[str, Holds]) -> tuple[str, Holds]:
-    return f"!{of[0]}", lambda true: not of[1](true)
+def _negate(rule: tuple[str, Predicate]) -> tuple[str, Predicate]:
+    return f"!{rule[0]}", lambda true: not rule[1](true)
 
 
 RULES = st.recursive(
     st.sampled_from(CONDITIONS).map(_condition),
     lambda inner: st.one_of(
-        st.tuples(inner, st.sampled_from(("&&", "||")), inner).map(_joined), inner.map(_opposite)
+        st.tuples(inner, st.sampled_from(("&&", "||")), inner).map(_combine), inner.map(_negate)
     ),
     max_leaves=6,
 )
 
 
 @given(RULES)
-def test_rule_is_equivalent_to_its_alternatives(made: tuple[str, Holds]) -> None:
+def test_rule_is_equivalent_to_its_alternatives(made: tuple[str, Predicate]) -> None:
     rule, holds = made
     expanded = alternatives(rule)
     for count in range(len(CONDITIONS) + 1):

@@ -12,7 +12,7 @@ from skep.domain.spec.service import ServiceSpec
 from tests.unit.manager.build import node, service_spec, task
 
 
-def calling(hostname: str) -> ServiceSpec:
+def spec_with_hostname(hostname: str) -> ServiceSpec:
     spec = service_spec()
     run = replace(spec.task.run, container=ContainerSpec(hostname=hostname))
     return replace(spec, task=replace(spec.task, run=run))
@@ -31,12 +31,12 @@ def calling(hostname: str) -> ServiceSpec:
 )
 def test_templates_expand_as_on_the_node(hostname: str, expected: str) -> None:
     placed = task(slot=3, node_id=NodeId("n1"))
-    assert task_hostname(calling(hostname), placed, node(), "shop") == expected
+    assert task_hostname(spec_with_hostname(hostname), placed, node(), "shop") == expected
 
 
 def test_hostname_without_templates_needs_no_node() -> None:
-    assert task_hostname(calling("db"), task(), None, "") == "db"
-    assert task_hostname(calling("{{.Task.Slot}}"), task(), None, "") == ""
+    assert task_hostname(spec_with_hostname("db"), task(), None, "") == "db"
+    assert task_hostname(spec_with_hostname("{{.Task.Slot}}"), task(), None, "") == ""
 
 
 def test_default_hostname_has_same_length_as_in_docker() -> None:

@@ -50,7 +50,7 @@ def test_parse_image_splits_server_repository_tag_and_digest(
 
 
 @pytest.mark.parametrize(
-    ("text", "familiar", "whole"),
+    ("text", "familiar", "qualified"),
     [
         ("nginx", "nginx:latest", "docker.io/library/nginx:latest"),
         ("team/app:2", "team/app:2", "docker.io/team/app:2"),
@@ -58,13 +58,13 @@ def test_parse_image_splits_server_repository_tag_and_digest(
         (f"a:1@{DIGEST}", f"a:1@{DIGEST}", f"docker.io/library/a:1@{DIGEST}"),
     ],
 )
-def test_familiar_and_fully_qualified_forms(text: str, familiar: str, whole: str) -> None:
+def test_familiar_and_fully_qualified_forms(text: str, familiar: str, qualified: str) -> None:
     assert parse_image(text).familiar == familiar
-    assert parse_image(text).text == whole
+    assert parse_image(text).text == qualified
 
 
 @pytest.mark.parametrize(
-    ("text", "why"),
+    ("text", "message"),
     [
         ("", "lowercase"),
         ("Nginx", "lowercase"),
@@ -82,8 +82,8 @@ def test_familiar_and_fully_qualified_forms(text: str, familiar: str, whole: str
         ("r.io/" + "a" * 251, "must be at most 255"),
     ],
 )
-def test_invalid_reference_is_rejected(text: str, why: str) -> None:
-    with pytest.raises(Rejected, match=why):
+def test_invalid_reference_is_rejected(text: str, message: str) -> None:
+    with pytest.raises(Rejected, match=message):
         parse_image(text)
     assert registry_of(text) == ""
 
@@ -95,12 +95,12 @@ def test_with_digest_matches_docker_format() -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "shown"),
+    ("text", "expected"),
     [
         ("nginx", "nginx"),
         (f"reg:5000/web:1@{DIGEST}", "reg:5000/web:1"),
         (f"reg:5000/web@{DIGEST}", f"reg:5000/web@{DIGEST}"),
     ],
 )
-def test_without_digest_strips_digest_only_if_tagged(text: str, shown: str) -> None:
-    assert without_digest(text) == shown
+def test_without_digest_strips_digest_only_if_tagged(text: str, expected: str) -> None:
+    assert without_digest(text) == expected

@@ -22,12 +22,12 @@ from tests.support.shared import shared
 R, S = "traefik.http.routers", "traefik.http.services"
 
 
-def service(labels: dict[str, str] | None = None, **more: object) -> ServiceSpec:
+def service(labels: dict[str, str] | None = None, **fields: object) -> ServiceSpec:
     task = TaskSpec(run=RunSpec(args=("web",)))
-    return ServiceSpec(name="shop_web", task=task, labels=pairs(labels or {}), **more)  # type: ignore[arg-type]
+    return ServiceSpec(name="shop_web", task=task, labels=pairs(labels or {}), **fields)  # type: ignore[arg-type]
 
 
-def labelled(**fields: str) -> Routing:
+def routing_for(**fields: str) -> Routing:
     """Return the routing of a service with one router, `a`, that targets port 8080."""
     labels = {f"{R}.a.{name.replace('__', '.')}": value for name, value in fields.items()}
     return routing_of(service({**labels, f"{S}.a.loadbalancer.server.port": "8080"}))
@@ -39,7 +39,7 @@ def test_service_without_labels_or_routes_has_no_routing() -> None:
 
 
 def test_entry_points_and_resolvers_are_normalized() -> None:
-    routing = labelled(rule="Host(`a.org`)", entryPoints="https", tls__certResolver="le")
+    routing = routing_for(rule="Host(`a.org`)", entryPoints="https", tls__certResolver="le")
     assert dict(routing.labels) == {
         f"{R}.a.rule": "Host(`a.org`)",
         f"{R}.a.entrypoints": "websecure",
@@ -62,13 +62,13 @@ def test_entry_points_and_resolvers_are_normalized() -> None:
 )
 def test_entry_points(names: str, tls: str, expected: str) -> None:
     fields = {"rule": "Host(`a.org`)", "entrypoints": names, "tls": tls}
-    routing = labelled(**{name: value for name, value in fields.items() if value})
+    routing = routing_for(**{name: value for name, value in fields.items() if value})
     assert dict(routing.labels)[f"{R}.a.entrypoints"] == expected
     assert routing.secured == (("a.org",) if "websecure" in expected else ())
 
 
 @pytest.mark.parametrize(
-    ("rule", "hosts", "is_old"),
+    ("rule", "hosts", "is_v2"),
     [
         ("Host(`a.org`) || Host(`B.org`)", ("a.org", "b.org"), False),
         ("Host(`a.org`, `b.org`)", ("a.org", "b.org"), True),
@@ -77,10 +77,10 @@ def test_entry_points(names: str, tls: str, expected: str) -> None:
         ("Host(`a.org`) && Headers(`X`, `1`)", ("a.org",), True),
     ],
 )
-def test_traefik_v2_rules_are_marked(rule: str, hosts: tuple[str, ...], is_old: bool) -> None:
-    routing = labelled(rule=rule)
+def test_traefik_v2_rules_are_marked(rule: str, hosts: tuple[str, ...], is_v2: bool) -> None:
+    routing = routing_for(rule=rule)
     assert routing.hosts == hosts
-    assert dict(routing.labels).get(f"{R}.a.rulesyntax") == ("v2" if is_old else None)
+    assert dict(routing.labels).get(f"{R}.a.rulesyntax") == ("v2" if is_v2 else None)
 
 
 def test_tls_domains_override_rule_hosts() -> None:
@@ -89,11 +89,11 @@ def test_tls_domains_override_rule_hosts() -> None:
         "tls__domains[0]__sans": "www.a.org,b.org",
         "rule": "Host(`c.org`)",
     }
-    assert labelled(**listed).secured == ("a.org", "b.org", "www.a.org")
+    assert routing_for(**listed).secured == ("a.org", "b.org", "www.a.org")
 
 
 def test_docker_provider_references_become_swarm_references() -> None:
-    routing = labelled(rule="Host(`a.org`)", middlewares="auth@docker,to@file")
+    routing = routing_for(rule="Host(`a.org`)", middlewares="auth@docker,to@file")
     assert dict(routing.labels)[f"{R}.a.middlewares"] == "auth@swarm,to@file"
 
 

@@ -20,28 +20,28 @@ from tests.support.shared import shared
 
 CASES = shared("reference/cron-cases.jsonl")
 LINES = CASES.read_text().splitlines() if CASES.is_file() else []
-ANSWERS: list[dict[str, Any]] = [json.loads(line) for line in LINES]
-DUE = [case for case in ANSWERS if "runs" in case]
-REFUSED = [case for case in ANSWERS if "refuse" in case]
+REFERENCE_CASES: list[dict[str, Any]] = [json.loads(line) for line in LINES]
+DUE = [case for case in REFERENCE_CASES if "runs" in case]
+REJECTED = [case for case in REFERENCE_CASES if "refuse" in case]
 
 
 def name_of(case: dict[str, Any]) -> str:
     return str(case["name"])
 
 
-def check_both(cron: str, zone: str) -> None:
+def validate(cron: str, zone: str) -> None:
     check_schedule(cron)
     check_zone(zone)
 
 
 @pytest.mark.skipif(not LINES, reason=f"no reference cases in {CASES}")
 def test_all_reference_cases_are_loaded() -> None:
-    assert (len(DUE), len(REFUSED)) == (84, 35)
+    assert (len(DUE), len(REJECTED)) == (84, 35)
 
 
 @pytest.mark.parametrize("case", DUE, ids=name_of)
 def test_next_runs_match_reference(case: dict[str, Any]) -> None:
-    check_both(case["cron"], case["zone"])
+    validate(case["cron"], case["zone"])
     for time in (case["after"], *case["runs"]):
         written = datetime.fromisoformat(time)
         if written.astimezone(ZoneInfo(case["zone"])).utcoffset() != written.utcoffset():
@@ -60,15 +60,15 @@ def test_next_runs_match_reference(case: dict[str, Any]) -> None:
         at_ns = run_ns
 
 
-@pytest.mark.parametrize("case", REFUSED, ids=name_of)
+@pytest.mark.parametrize("case", REJECTED, ids=name_of)
 def test_invalid_reference_case_is_rejected(case: dict[str, Any]) -> None:
     with pytest.raises(Rejected) as caught:
-        check_both(case["cron"], case["zone"])
+        validate(case["cron"], case["zone"])
     print(f"{case['cron']!r} {case['zone']}: {caught.value}  | {case['refuse']}")
 
 
 @pytest.mark.parametrize(
-    ("cron", "sentence"),
+    ("cron", "message"),
     [
         ("0 22-2 * * *", "range 22-2 is reversed; use 22-23,0-2"),
         ("0 0 * * fri-mon", "range fri-mon is reversed; use 5-7,1"),
@@ -88,10 +88,10 @@ def test_invalid_reference_case_is_rejected(case: dict[str, Any]) -> None:
         ),
     ],
 )
-def test_error_suggests_valid_syntax(cron: str, sentence: str) -> None:
+def test_error_suggests_valid_syntax(cron: str, message: str) -> None:
     with pytest.raises(Rejected) as caught:
         check_schedule(cron)
-    assert str(caught.value) == sentence
+    assert str(caught.value) == message
 
 
 @pytest.mark.parametrize("zone", ["Europe", "right/UTC", "posix/UTC", "zone.tab", "+01:00", "/etc"])
@@ -117,7 +117,7 @@ MINUTES = st.sampled_from(["*", "*/7", "*/30", "0", "15", "45", "0,40", "10-50/2
 HOURS = st.sampled_from(["*", "*/2", "0", "1", "2", "3", "1-4", "23,2"])
 
 
-def by_the_rules(cron: str, zone: str, after: datetime) -> datetime:
+def reference_next_run(cron: str, zone: str, after: datetime) -> datetime:
     """Find the next run by checking every minute. Slow, but simple."""
     zone_info = ZoneInfo(zone)
 
@@ -148,7 +148,7 @@ def test_dst_transitions_match_reference(
     zone, change_at = change
     cron = f"{minute} {hour} * * *"
     after = datetime.fromisoformat(change_at) + timedelta(minutes=start)
-    assert next_run(cron, zone, after) == by_the_rules(cron, zone, after)
+    assert next_run(cron, zone, after) == reference_next_run(cron, zone, after)
 
 
 WORDS = st.text("0123456789*/,-#LWHh?@ sunmojajfri", max_size=24)

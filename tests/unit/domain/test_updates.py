@@ -54,38 +54,38 @@ def running(revision: int = 1, **status: Any) -> Task:
     )
 
 
-def mounted(**changes: Any) -> ServiceSpec:
+def with_mount(**changes: Any) -> ServiceSpec:
     mount = {"kind": MountKind.VOLUME, "source": "data", "target": "/data", **changes}
     return web(mounts=(Mount(**mount),))
 
 
-def contained(**changes: Any) -> ServiceSpec:
+def with_container(**changes: Any) -> ServiceSpec:
     return web(container=ContainerSpec(**changes))
 
 
 @pytest.mark.parametrize(
-    ("spec", "what"),
+    ("spec", "expected"),
     [
-        (mounted(), "the volume data"),
-        (mounted(driver="shared", is_movable=True), "the volume data"),
-        (mounted(kind=MountKind.BIND, source="/srv"), "write access to /srv"),
-        (mounted(source="data-{{.Task.Slot}}"), "the volume data-{{.Task.Slot}}"),
+        (with_mount(), "the volume data"),
+        (with_mount(driver="shared", is_movable=True), "the volume data"),
+        (with_mount(kind=MountKind.BIND, source="/srv"), "write access to /srv"),
+        (with_mount(source="data-{{.Task.Slot}}"), "the volume data-{{.Task.Slot}}"),
         (web(ports=(Port(target=80, mode=PortMode.HOST),)), "a port published in host mode"),
         (web(stop_after_disconnect_ns=1), "must never run twice"),
-        (mounted(source=""), "an anonymous volume at /data"),
-        (contained(network_mode="host"), "host networking"),
-        (contained(hostname="web"), "the hostname web"),
-        (contained(devices=(Device(source="/dev/ttyUSB0"),)), "access to host devices"),
+        (with_mount(source=""), "an anonymous volume at /data"),
+        (with_container(network_mode="host"), "host networking"),
+        (with_container(hostname="web"), "the hostname web"),
+        (with_container(devices=(Device(source="/dev/ttyUSB0"),)), "access to host devices"),
         (web(env=(("ID", "{{.Task.Slot}}"),)), "its slot number"),
         (web(health=None), "no health check"),
         (web(health=HealthCheck()), "no health check"),
         (web(health=HealthCheck(test=("NONE",))), "its health check disabled"),
     ],
 )
-def test_exclusive_resources_prevent_start_first(spec: ServiceSpec, what: str) -> None:
+def test_exclusive_resources_prevent_start_first(spec: ServiceSpec, expected: str) -> None:
     obstacle = find_obstacle(spec, (), ())
     assert obstacle is not None
-    assert what in obstacle.what
+    assert expected in obstacle.what
 
 
 @pytest.mark.parametrize(
@@ -93,12 +93,12 @@ def test_exclusive_resources_prevent_start_first(spec: ServiceSpec, what: str) -
     [
         web(),
         web(ports=(Port(target=80, published=80),)),
-        mounted(is_read_only=True),
-        mounted(kind=MountKind.BIND, source="/etc/site", is_read_only=True),
-        mounted(kind=MountKind.TMPFS, source=""),
-        replace(mounted(source=""), replicas=2),
-        mounted(source="cache-{{.Task.ID}}"),
-        contained(hostname="web-{{.Task.ID}}"),
+        with_mount(is_read_only=True),
+        with_mount(kind=MountKind.BIND, source="/etc/site", is_read_only=True),
+        with_mount(kind=MountKind.TMPFS, source=""),
+        replace(with_mount(source=""), replicas=2),
+        with_mount(source="cache-{{.Task.ID}}"),
+        with_container(hostname="web-{{.Task.ID}}"),
     ],
 )
 def test_services_without_exclusive_resources_allow_start_first(spec: ServiceSpec) -> None:

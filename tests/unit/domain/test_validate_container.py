@@ -73,7 +73,7 @@ ACCEPTED = [
 
 C = "spec.task.run.container"
 M = "spec.task.run.mounts[0]"
-REFUSED: list[tuple[ServiceSpec, str, str]] = [
+REJECTED: list[tuple[ServiceSpec, str, str]] = [
     (run(image=""), "spec.task.run.image", "an image is required"),
     (run(image="Nginx"), "spec.task.run.image", "is not a valid image name"),
     (run(command=("", "a")), "spec.task.run.command", "executable name must not be empty"),
@@ -260,7 +260,7 @@ def test_valid_spec_is_accepted(spec: ServiceSpec) -> None:
     check_service(replace(spec, endpoint_mode=EndpointMode.DNSRR))
 
 
-@pytest.mark.parametrize(("spec", "field", "text"), REFUSED)
+@pytest.mark.parametrize(("spec", "field", "text"), REJECTED)
 def test_invalid_spec_is_rejected_with_field_path(spec: ServiceSpec, field: str, text: str) -> None:
     with pytest.raises(Rejected) as caught:
         check_service(spec)
@@ -269,7 +269,7 @@ def test_invalid_spec_is_rejected_with_field_path(spec: ServiceSpec, field: str,
 
 
 @pytest.mark.parametrize(
-    ("target", "is_secret", "found"),
+    ("target", "is_secret", "expected"),
     [
         ("", True, "/run/secrets/n"),
         ("", False, "/n"),
@@ -278,5 +278,5 @@ def test_invalid_spec_is_rejected_with_field_path(spec: ServiceSpec, field: str,
         ("etc/x", False, "/etc/x"),
     ],
 )
-def test_file_target_resolves_default_paths(target: str, is_secret: bool, found: str) -> None:
-    assert file_target(FileReference(name="n", target=target), is_secret=is_secret) == found
+def test_file_target_resolves_default_paths(target: str, is_secret: bool, expected: str) -> None:
+    assert file_target(FileReference(name="n", target=target), is_secret=is_secret) == expected

@@ -28,7 +28,7 @@ def identity(role: Role, name: str = "x") -> Identity:
     return Identity(cluster_id=CLUSTER, role=role, name=name)
 
 
-def names(certificate: bytes) -> tuple[list[str], list[str]]:
+def subject_alt_names(certificate: bytes) -> tuple[list[str], list[str]]:
     parsed = x509.load_pem_x509_certificate(certificate)
     alt_names = parsed.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     return (
@@ -41,7 +41,7 @@ def names(certificate: bytes) -> tuple[list[str], list[str]]:
 def test_certificate_has_identity_uri_and_only_managers_have_dns_name(role: Role) -> None:
     ca = authority.create_authority(CLUSTER, NOW_NS, IDS)
     issued = authority.issue(ca, PUBLIC, identity(role), NOW_NS)
-    uris, hosts = names(issued.certificate)
+    uris, hosts = subject_alt_names(issued.certificate)
     assert uris == [f"spiffe://c1/{role.value}/x"]
     assert hosts == ([manager_host(CLUSTER)] if role is Role.MANAGER else [])
     caller = certificates.read_caller(issued.certificate)

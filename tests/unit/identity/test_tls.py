@@ -22,13 +22,13 @@ from tests.support.identities import Identities
 LIMIT_S = 20.0
 
 
-class Served:
+class IdentityServer:
     """A listener that responds with the client's identity."""
 
     def __init__(self, port: int) -> None:
         self.port = port
 
-    async def ask(self, contexts: TlsContexts, host: str | None) -> tuple[str, Caller]:
+    async def request(self, contexts: TlsContexts, host: str | None) -> tuple[str, Caller]:
         """Return the server's response and the server's identity."""
         context = contexts.client()
         context.check_hostname = host is not None
@@ -46,7 +46,7 @@ class Served:
 
 
 @asynccontextmanager
-async def served(contexts: TlsContexts) -> AsyncIterator[Served]:
+async def serve(contexts: TlsContexts) -> AsyncIterator[IdentityServer]:
     async def greet(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         caller = identify_peer(writer.get_extra_info("ssl_object").getpeercert(True))
         writer.write(caller.identity.uri.encode())
@@ -54,20 +54,20 @@ async def served(contexts: TlsContexts) -> AsyncIterator[Served]:
 
     server = await asyncio.start_server(greet, "127.0.0.1", 0, ssl=contexts.server())
     async with server:
-        yield Served(server.sockets[0].getsockname()[1])
+        yield IdentityServer(server.sockets[0].getsockname()[1])
 
 
-def pair(made: Identities) -> tuple[Credentials, Credentials]:
-    return made.credentials(Role.MANAGER, "m1"), made.credentials(Role.WORKER, "w1")
+def manager_and_worker(identities: Identities) -> tuple[Credentials, Credentials]:
+    return identities.credentials(Role.MANAGER, "m1"), identities.credentials(Role.WORKER, "w1")
 
 
 def test_peers_authenticate_each_other(tmp_path: Path) -> None:
     identities = Identities(tmp_path)
-    manager, worker = pair(identities)
+    manager, worker = manager_and_worker(identities)
 
     async def test() -> None:
-        async with asyncio.timeout(LIMIT_S), served(TlsContexts(manager)) as server:
-            output, peer = await server.ask(
+        async with asyncio.timeout(LIMIT_S), serve(TlsContexts(manager)) as server:
+            output, peer = await server.request(
                 TlsContexts(worker), manager_host(identities.cluster_id)
             )
             assert output == "spiffe://c1/worker/w1"
@@ -75,47 +75,47 @@ def test_peers_authenticate_each_other(tmp_path: Path) -> None:
             # The serial number matches the one that gRPC reports.
             expected = certificates.read_caller((manager.directory / "cert.pem").read_bytes())
             assert (peer.serial, peer.expires_at_ns) == (expected.serial, expected.expires_at_ns)
-        async with asyncio.timeout(LIMIT_S), served(TlsContexts(worker)) as server:
+        async with asyncio.timeout(LIMIT_S), serve(TlsContexts(worker)) as server:
             with pytest.raises(ssl.SSLCertVerificationError):
-                await server.ask(TlsContexts(manager), manager_host(identities.cluster_id))
+                await server.request(TlsContexts(manager), manager_host(identities.cluster_id))
 
     asyncio.run(test())
 
 
 def test_certificate_from_another_ca_is_rejected(tmp_path: Path) -> None:
     identities, other_identities = Identities(tmp_path / "a"), Identities(tmp_path / "b")
-    manager, _ = pair(identities)
+    manager, _ = manager_and_worker(identities)
     stranger = other_identities.credentials(Role.MANAGER, "m1")
     (stranger.directory / "ca.pem").write_bytes(identities.authority.roots)
     assert stranger.refresh()
 
     async def test() -> None:
-        async with asyncio.timeout(LIMIT_S), served(TlsContexts(manager)) as server:
+        async with asyncio.timeout(LIMIT_S), serve(TlsContexts(manager)) as server:
             with pytest.raises(OSError):
-                await server.ask(TlsContexts(stranger), None)
+                await server.request(TlsContexts(stranger), None)
 
     asyncio.run(test())
 
 
 def test_listener_picks_up_renewed_certificate_and_new_roots(tmp_path: Path) -> None:
     identities, rotated = Identities(tmp_path / "a"), Identities(tmp_path / "b")
-    manager, worker = pair(identities)
+    manager, worker = manager_and_worker(identities)
     new_worker = rotated.credentials(Role.WORKER, "w2")
     host = manager_host(identities.cluster_id)
 
     async def test() -> None:
         contexts = TlsContexts(manager)
-        async with asyncio.timeout(LIMIT_S), served(contexts) as server:
-            _, before = await server.ask(TlsContexts(worker), host)
+        async with asyncio.timeout(LIMIT_S), serve(contexts) as server:
+            _, before = await server.request(TlsContexts(worker), host)
             directory = rotated.make(Role.MANAGER, "m1")
             for name in ("key.pem", "cert.pem", "ca.pem"):
                 (manager.directory / name).write_bytes((directory / name).read_bytes())
             assert manager.refresh()
-            _, after = await server.ask(TlsContexts(new_worker), host)
+            _, after = await server.request(TlsContexts(new_worker), host)
             assert after.serial != before.serial
             # Neither side trusts the removed root any longer.
             with pytest.raises(OSError):
-                await server.ask(TlsContexts(worker), host)
+                await server.request(TlsContexts(worker), host)
 
     asyncio.run(test())
 
@@ -132,8 +132,10 @@ def test_cross_signed_root_is_trusted_via_old_root(tmp_path: Path) -> None:
     )
 
     async def test() -> None:
-        async with asyncio.timeout(LIMIT_S), served(TlsContexts(manager)) as server:
-            output, _ = await server.ask(TlsContexts(worker), manager_host(identities.cluster_id))
+        async with asyncio.timeout(LIMIT_S), serve(TlsContexts(manager)) as server:
+            output, _ = await server.request(
+                TlsContexts(worker), manager_host(identities.cluster_id)
+            )
             assert output == "spiffe://c1/worker/w1"
 
     asyncio.run(test())
@@ -166,15 +168,15 @@ def test_renewal_keeps_private_key(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["key.pem", "cert.pem", "ca.pem", "identity.json"])
-@pytest.mark.parametrize("damage", ["missing", "empty", "garbage", "folder"])
+@pytest.mark.parametrize("corruption", ["missing", "empty", "garbage", "folder"])
 def test_corrupt_identity_error_explains_how_to_rejoin(
-    tmp_path: Path, name: str, damage: str
+    tmp_path: Path, name: str, corruption: str
 ) -> None:
     directory = Identities(tmp_path).make(Role.WORKER, "w1")
     assert open_identity(directory).identity.name == "w1"
     path = directory / name
     path.unlink()
-    match damage:
+    match corruption:
         case "empty":
             path.write_bytes(b"")
         case "garbage":

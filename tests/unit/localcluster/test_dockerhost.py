@@ -14,7 +14,7 @@ PODMAN = {"Components": [{"Name": "Podman Engine"}], "Version": "5.8.6"}
 
 
 @pytest.mark.parametrize(
-    ("there", "found"),
+    ("sockets", "expected"),
     [
         ((), "docker"),
         (("docker",), "docker"),
@@ -23,19 +23,19 @@ PODMAN = {"Components": [{"Name": "Podman Engine"}], "Version": "5.8.6"}
     ],
 )
 def test_podman_is_used_if_docker_is_missing(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, there: tuple[str, ...], found: str
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, sockets: tuple[str, ...], expected: str
 ) -> None:
     monkeypatch.delenv("DOCKER_HOST", raising=False)
     monkeypatch.setattr(dockerhost, "DEFAULT", f"unix://{tmp_path}/docker")
     monkeypatch.setattr(dockerhost, "PODMAN", f"unix://{tmp_path}/podman")
-    for name in there:
+    for name in sockets:
         (tmp_path / name).touch()
-    assert dockerhost.select_host(None) == f"unix://{tmp_path}/{found}"
+    assert dockerhost.select_host(None) == f"unix://{tmp_path}/{expected}"
     assert dockerhost.select_host("unix:///own.sock") == "unix:///own.sock"
 
 
 @pytest.mark.parametrize(
-    ("version", "info", "said"),
+    ("version", "info", "expected"),
     [
         (PODMAN, {"CgroupDriver": "cgroupfs"}, ""),
         (PODMAN, {"CgroupDriver": "systemd"}, "run: skep node setup-podman"),
@@ -47,15 +47,15 @@ def test_missing_engine_setup_produces_a_warning(
     monkeypatch: pytest.MonkeyPatch,
     version: dict[str, Any],
     info: dict[str, Any],
-    said: str,
+    expected: str,
 ) -> None:
     responses = {"/version": version, "/info": info}
     monkeypatch.setattr(dockerhost, "_get_json", lambda _, path: responses[path])
     warnings: list[str] = []
     dockerhost.check_engine("unix:///run/engine.sock", warnings.append, is_kernel=True)
     output = "".join(warnings)
-    assert said in output
-    assert bool(output) is bool(said)
+    assert expected in output
+    assert bool(output) is bool(expected)
 
 
 def test_rootless_podman_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -19,9 +19,9 @@ from skep.localcluster import cluster as local
 from skep.localcluster import orphans
 
 
-def start(folder: Path, *arguments: str) -> procs.ProcessInfo:
+def start(directory: Path, *arguments: str) -> procs.ProcessInfo:
     pid = procs.start_detached(
-        arguments, log=folder / "logs" / "x.log", cwd=folder, environ={"LANG": "C"}
+        arguments, log=directory / "logs" / "x.log", cwd=directory, environ={"LANG": "C"}
     )
     process = procs.look_up(pid)
     assert process is not None
@@ -43,7 +43,7 @@ def test_stopped_process_gets_sigterm_and_one_that_ignores_it_is_killed(tmp_path
     paused = start(tmp_path, "/bin/sleep", "1234.6")
     procs.send_signal(paused, signal.SIGSTOP)
     assert procs.terminate([paused], grace_s=5) == []
-    stubborn = start(tmp_path, sys.executable, "-c", DEAF)
+    stubborn = start(tmp_path, sys.executable, "-c", IGNORES_SIGTERM)
     deadline = time.monotonic() + 10
     while "ready" not in (tmp_path / "logs" / "x.log").read_text():
         assert time.monotonic() < deadline
@@ -55,7 +55,7 @@ def test_stopped_process_gets_sigterm_and_one_that_ignores_it_is_killed(tmp_path
 @pytest.mark.process
 def test_process_exits_only_with_its_last_thread(tmp_path: Path) -> None:
     """Until then, it may still hold a port that the next process needs."""
-    process = start(tmp_path, sys.executable, "-c", HEADLESS)
+    process = start(tmp_path, sys.executable, "-c", EXITS_MAIN_THREAD)
     (tmp_path / "found").touch()
     stat = Path(f"/proc/{process.pid}/stat")
     deadline = time.monotonic() + 10
@@ -69,14 +69,14 @@ def test_process_exits_only_with_its_last_thread(tmp_path: Path) -> None:
 
 
 # The main thread exits once the test has looked up the process; another thread keeps running.
-HEADLESS = """
+EXITS_MAIN_THREAD = """
 import ctypes, os, threading, time
 threading.Thread(target=time.sleep, args=(100,)).start()
 while not os.path.exists("found"):
     time.sleep(0.01)
 ctypes.CDLL(None).pthread_exit(None)
 """
-DEAF = """
+IGNORES_SIGTERM = """
 import signal, time
 signal.signal(signal.SIGTERM, signal.SIG_IGN)
 print("ready", flush=True)
@@ -95,36 +95,36 @@ def test_reused_pid_is_not_signaled(tmp_path: Path) -> None:
 
 
 @pytest.fixture
-def of(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> home.Home:
+def cluster_home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> home.Home:
     monkeypatch.setenv("SKEP_HOME", str(tmp_path))
     return home.Home("demo")
 
 
-def test_a_cluster_is_planned_once(of: home.Home) -> None:
-    with local.open_cluster(of, core.ClusterOptions(1, 2)) as first:
+def test_a_cluster_is_planned_once(cluster_home: home.Home) -> None:
+    with local.open_cluster(cluster_home, core.ClusterOptions(1, 2)) as first:
         pass
-    with local.open_cluster(of, core.ClusterOptions(None, 2)) as second:
+    with local.open_cluster(cluster_home, core.ClusterOptions(None, 2)) as second:
         pass
-    assert first == second == of.require()
-    assert [state.running for state in processes.states(of, first)] == [None] * 5
-    assert (of.directory / "nodes/w2/agent.json").stat().st_mode & 0o777 == 0o600
+    assert first == second == cluster_home.require()
+    assert [state.running for state in processes.states(cluster_home, first)] == [None] * 5
+    assert (cluster_home.directory / "nodes/w2/agent.json").stat().st_mode & 0o777 == 0o600
     with (
         pytest.raises(OperationError, match=r"was created with --managers 1; omit --managers"),
-        local.open_cluster(of, core.ClusterOptions(3, None)),
+        local.open_cluster(cluster_home, core.ClusterOptions(3, None)),
     ):
         pass
 
 
-def test_two_clusters_get_two_blocks(of: home.Home) -> None:
+def test_two_clusters_get_two_blocks(cluster_home: home.Home) -> None:
     with (
-        local.open_cluster(of, core.ClusterOptions(1, 0)) as first,
+        local.open_cluster(cluster_home, core.ClusterOptions(1, 0)) as first,
         local.open_cluster(home.Home("other"), core.ClusterOptions(1, 0)) as second,
     ):
         assert first.block != second.block
 
 
-def test_block_reserved_by_another_command_cannot_be_used(of: home.Home) -> None:
-    with local.open_cluster(of, core.ClusterOptions(1, 0)) as cluster:
+def test_block_reserved_by_another_command_cannot_be_used(cluster_home: home.Home) -> None:
+    with local.open_cluster(cluster_home, core.ClusterOptions(1, 0)) as cluster:
         pass
     with home.reserve_block(cluster.block) as is_free:
         assert is_free
@@ -132,31 +132,39 @@ def test_block_reserved_by_another_command_cannot_be_used(of: home.Home) -> None
             assert not is_free_too
         with (
             pytest.raises(OperationError, match=r"are in use by another cluster"),
-            local.open_cluster(of, core.ClusterOptions(1, 0)),
+            local.open_cluster(cluster_home, core.ClusterOptions(1, 0)),
         ):
             pass
 
 
-def test_one_command_at_a_time(of: home.Home) -> None:
-    with of.locked(), pytest.raises(OperationError, match="another skep command"), of.locked():
+def test_one_command_at_a_time(cluster_home: home.Home) -> None:
+    with (
+        cluster_home.locked(),
+        pytest.raises(OperationError, match="another skep command"),
+        cluster_home.locked(),
+    ):
         pass
 
 
-def test_lock_file_is_removed_on_release(of: home.Home, tmp_path: Path) -> None:
-    with of.locked():
+def test_lock_file_is_removed_on_release(cluster_home: home.Home, tmp_path: Path) -> None:
+    with cluster_home.locked():
         assert [path.name for path in tmp_path.iterdir()] == [".demo.lock"]
-        with pytest.raises(OperationError, match="another skep command"), of.locked():
+        with pytest.raises(OperationError, match="another skep command"), cluster_home.locked():
             pass
         # A failed attempt to lock does not remove the file.
         assert (tmp_path / ".demo.lock").exists()
     assert list(tmp_path.iterdir()) == []
-    with pytest.raises(Rejected), of.locked(), local.open_cluster(of, core.ClusterOptions(0, 0)):
+    with (
+        pytest.raises(Rejected),
+        cluster_home.locked(),
+        local.open_cluster(cluster_home, core.ClusterOptions(0, 0)),
+    ):
         pass
     assert list(tmp_path.iterdir()) == []
 
 
 def test_lock_is_retried_if_its_file_was_replaced(
-    of: home.Home, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    cluster_home: home.Home, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     real_flock = fcntl.flock
     raced: list[int] = []
@@ -170,41 +178,45 @@ def test_lock_is_retried_if_its_file_was_replaced(
         real_flock(fd, how)
 
     monkeypatch.setattr(fcntl, "flock", flock)
-    with of.locked(), pytest.raises(OperationError, match="another skep command"), of.locked():
+    with (
+        cluster_home.locked(),
+        pytest.raises(OperationError, match="another skep command"),
+        cluster_home.locked(),
+    ):
         pass
     assert raced
 
 
-def test_missing_or_invalid_cluster(of: home.Home) -> None:
+def test_missing_or_invalid_cluster(cluster_home: home.Home) -> None:
     with pytest.raises(OperationError, match="cluster 'demo' not found"):
-        of.require()
-    of.directory.mkdir()
-    (of.directory / "cluster.json").write_text("{}")
+        cluster_home.require()
+    cluster_home.directory.mkdir()
+    (cluster_home.directory / "cluster.json").write_text("{}")
     with pytest.raises(OperationError, match=r"cluster\.json: invalid cluster file"):
-        of.require()
+        cluster_home.require()
     with pytest.raises(OperationError, match="invalid cluster name"):
         home.Home("../x")
 
 
-def test_last_log_line_of_an_exited_process(of: home.Home) -> None:
-    with local.open_cluster(of, core.ClusterOptions(1, 0)) as cluster:
+def test_last_log_line_of_an_exited_process(cluster_home: home.Home) -> None:
+    with local.open_cluster(cluster_home, core.ClusterOptions(1, 0)) as cluster:
         process = core.processes(cluster)[0]
-    assert processes.last_log_line(of, process) == ""
-    of.logs.mkdir()
-    of.log_path(process).write_text("x" * 9000 + "\nlast one \n\n")
-    assert processes.last_log_line(of, process) == "last one"
+    assert processes.last_log_line(cluster_home, process) == ""
+    cluster_home.logs.mkdir()
+    cluster_home.log_path(process).write_text("x" * 9000 + "\nlast one \n\n")
+    assert processes.last_log_line(cluster_home, process) == "last one"
     with pytest.raises(OperationError, match=r"m1 has exited: last one; see .*m1\.log"):
-        processes.check_alive(of, cluster)
+        processes.check_alive(cluster_home, cluster)
 
 
 @pytest.mark.process
 def test_tear_down_reports_nodes_with_slow_tasks(
-    of: home.Home, monkeypatch: pytest.MonkeyPatch
+    cluster_home: home.Home, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    with local.open_cluster(of, core.ClusterOptions(1, 3)) as cluster:
+    with local.open_cluster(cluster_home, core.ClusterOptions(1, 3)) as cluster:
         pass
     for name in ("w1", "w2"):
-        (of.directory / "nodes" / name / "tasks").mkdir()
+        (cluster_home.directory / "nodes" / name / "tasks").mkdir()
     real_popen = subprocess.Popen
 
     def purge(arguments: tuple[str, ...], **options: Any) -> subprocess.Popen[str]:
@@ -214,9 +226,9 @@ def test_tear_down_reports_nodes_with_slow_tasks(
     monkeypatch.setattr(subprocess, "Popen", purge)
     monkeypatch.setattr(procs, "SLOW_S", 0.4)
     output: list[str] = []
-    local.tear_down(of, cluster, output.append)
+    local.tear_down(cluster_home, cluster, output.append)
     assert output == ["waiting for tasks on w2 to stop (up to their stop grace period)"]
-    assert not of.directory.exists()
+    assert not cluster_home.directory.exists()
 
 
 @pytest.mark.process

@@ -55,7 +55,7 @@ def node(name: str = "n1", **changes: Any) -> Node:
     return replace(row, **changes)
 
 
-def storing(name: str, report: StorageReport | None = None, **changes: Any) -> Node:
+def storage_node(name: str, report: StorageReport | None = None, **changes: Any) -> Node:
     """Return a node that has the storage daemon installed."""
     attributes = {PROGRAM_ATTRIBUTE: "glusterd"}
     if report is not None:

@@ -21,9 +21,9 @@ class FakeRaft:
         self.is_leader = True
         self.term = 1
         self.commands: list[bytes] = []
-        self.pause_s = 0.001
+        self.delay_s = 0.001
         self.proposed = 0
-        self.fates: list[Callable[[bytes], None]] = []
+        self.commit_hooks: list[Callable[[bytes], None]] = []
         self._index = 0
         self._store = store
         store.attach(cast(Any, self))
@@ -32,11 +32,11 @@ class FakeRaft:
         self, command: bytes, *, term: int, deadline_s: float, is_shared: bool = False
     ) -> object:
         self.proposed += 1
-        await asyncio.sleep(self.pause_s)
+        await asyncio.sleep(self.delay_s)
         if not self.is_leader or term != self.term:
             raise NotLeader(None)
-        if self.fates:
-            self.fates.pop(0)(command)
+        if self.commit_hooks:
+            self.commit_hooks.pop(0)(command)
         return self.commit(command)
 
     def commit(self, command: bytes) -> int:

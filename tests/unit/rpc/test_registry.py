@@ -28,7 +28,7 @@ def digest_of(data: bytes) -> str:
     return f"sha256:{hashlib.sha256(data).hexdigest()}"
 
 
-class Images:
+class FakeImages:
     """An in-memory image store. It rejects all writes while `is_full` is set."""
 
     def __init__(self) -> None:
@@ -60,11 +60,11 @@ class Images:
         return digest_of(data)
 
 
-def serve(test: Callable[[int], Any], images: Images | None = None) -> Any:
+def serve(test: Callable[[int], Any], images: FakeImages | None = None) -> Any:
     """Serve a registry, run `test` with its port in a thread, and return the result."""
 
     async def run() -> Any:
-        endpoint = RegistryEndpoint(RandomIds(Random(1)), images or Images(), PASSWORD)
+        endpoint = RegistryEndpoint(RandomIds(Random(1)), images or FakeImages(), PASSWORD)
         port = await endpoint.listen(socket.create_server(("127.0.0.1", 0)))
         try:
             async with asyncio.timeout(DEADLINE_S):
@@ -134,21 +134,21 @@ def test_blobs_support_head_and_range_requests() -> None:
     serve(client)
 
 
-@pytest.mark.parametrize("is_whole", [False, True], ids=["chunked", "monolithic"])
-def test_push_image(*, is_whole: bool) -> None:
-    images, data = Images(), b"new" * 200_000
+@pytest.mark.parametrize("monolithic", [False, True], ids=["chunked", "monolithic"])
+def test_push_image(*, monolithic: bool) -> None:
+    images, data = FakeImages(), b"new" * 200_000
 
     def client(port: int) -> None:
         engine, digest = Engine(port), digest_of(data)
         status, _, headers = engine("POST", "/v2/shop/web/blobs/uploads/")
         assert status == 202
         location = headers["Location"]
-        if not is_whole:
+        if not monolithic:
             # A body of unknown length uses chunked encoding.
             status, _, headers = engine("PATCH", location, iter((data[:100], data[100:])))
             assert (status, headers["Range"]) == (202, f"0-{len(data) - 1}")
         status, _, headers = engine(
-            "PUT", f"{location}?digest={digest}", data if is_whole else None
+            "PUT", f"{location}?digest={digest}", data if monolithic else None
         )
         assert (status, headers["Docker-Content-Digest"]) == (201, digest)
         manifest = json.dumps({"mediaType": "application/x", "layers": []}).encode()
@@ -162,7 +162,7 @@ def test_push_image(*, is_whole: bool) -> None:
 
 
 def test_full_disk_is_reported() -> None:
-    images = Images()
+    images = FakeImages()
     images.is_full = True
 
     def client(port: int) -> tuple[int, str]:
@@ -176,7 +176,7 @@ def test_full_disk_is_reported() -> None:
 
 def test_truncated_blob_closes_the_connection() -> None:
     """The engine then requests the rest, instead of waiting for it."""
-    images = Images()
+    images = FakeImages()
 
     async def read(name: str, digest: str, offset: int) -> AsyncIterator[bytes]:
         yield LAYER[:1000]

@@ -37,11 +37,11 @@ async def echo(stream: Stream) -> None:
         await stream.send(frame)
 
 
-async def refuse(_stream: Stream) -> None:
+async def reject(_stream: Stream) -> None:
     raise CallError(Code.FAILED_PRECONDITION, "not now", {"leader": "m2"})
 
 
-SERVICE = Service(streams={"echo": echo, "refuse": refuse})
+SERVICE = Service(streams={"echo": echo, "refuse": reject})
 
 
 @pytest.mark.parametrize("kind", ["tcp", "unix", "ipv6"])

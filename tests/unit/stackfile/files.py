@@ -16,14 +16,14 @@ from skep.stackfile import ParsedStack, ReadOptions, StackFileError, StackText, 
 whole_files = settings(max_examples=settings().max_examples // 3)
 
 
-class Beside(dict[str, bytes]):
+class FakeFiles(dict[str, bytes]):
     """Contents of the files that a stack file refers to, by path."""
 
     def __missing__(self, path: str) -> bytes:
         raise FileNotFoundError(errno.ENOENT, "No such file or directory", path)
 
 
-BESIDE = Beside(
+REFERENCED_FILES = FakeFiles(
     {
         "/srv/site.conf": b"listen 80;\n",
         "/srv/web.env": b"A=1\nB=$A-2 # two\n",
@@ -40,7 +40,7 @@ BESIDE = Beside(
 
 
 @dataclass(frozen=True)
-class Loaded:
+class LoadedStack:
     """A loaded stack and the warnings about its files."""
 
     spec: StackSpec
@@ -62,17 +62,21 @@ def texts(*files: str) -> list[StackText]:
     ]
 
 
-def load(*files: str, **environ: str) -> Loaded:
+def load(*files: str, **environ: str) -> LoadedStack:
     """Merge the files and return the resulting stack."""
     warnings: list[str] = []
     options = ReadOptions(
-        environ, name="shop", directory="/srv", warn=warnings.append, open=BESIDE.__getitem__
+        environ,
+        name="shop",
+        directory="/srv",
+        warn=warnings.append,
+        open=REFERENCED_FILES.__getitem__,
     )
     parsed = read(texts(*files), options)
-    return Loaded(parsed.spec, tuple(warnings), parsed)
+    return LoadedStack(parsed.spec, tuple(warnings), parsed)
 
 
-def refused(*files: str, **environ: str) -> list[str]:
+def load_errors(*files: str, **environ: str) -> list[str]:
     """Load files that are expected to be invalid, and return all error messages."""
     with pytest.raises(StackFileError) as caught:
         load(*files, **environ)

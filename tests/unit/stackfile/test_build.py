@@ -14,7 +14,7 @@ from skep.stackfile import (
     stack_values,
     with_builds,
 )
-from tests.unit.stackfile.files import BESIDE, texts
+from tests.unit.stackfile.files import REFERENCED_FILES, texts
 
 ENVIRON = {"RELEASE": "7", "TOKEN": "honey"}
 
@@ -24,7 +24,7 @@ def load(*files: str, name: str = "shop", engine: str = "process") -> ParsedStac
         ENVIRON,
         name=name,
         directory="/srv",
-        open=BESIDE.__getitem__,
+        open=REFERENCED_FILES.__getitem__,
         default_engine=engine,
         can_build=True,
     )
@@ -36,7 +36,7 @@ def build_of(*files: str) -> ImageBuild:
     return build
 
 
-def refusal(text: str, name: str = "shop") -> str:
+def load_error(text: str, name: str = "shop") -> str:
     with pytest.raises(StackFileError) as caught:
         load(text, name=name)
     assert not caught.value.additional_errors
@@ -127,7 +127,7 @@ def test_rendered_stack_keeps_build_section() -> None:
 def test_image_names_are_lowercase() -> None:
     assert load("services: {Web_-1: {build: .}}").builds[0].repository == "shop/web-1"
     text = "services: {web: {build: .}}"
-    assert "cannot build images for stack 'Shop'" in refusal(text, name="Shop")
+    assert "cannot build images for stack 'Shop'" in load_error(text, name="Shop")
 
 
 @pytest.mark.parametrize(
@@ -144,7 +144,7 @@ def test_image_names_are_lowercase() -> None:
     ],
 )
 def test_error_includes_source_location(lines: str, expected: str) -> None:
-    error = refusal(f"services: {{web: {{{lines}}}}}")
+    error = load_error(f"services: {{web: {{{lines}}}}}")
     assert expected in error
     assert error.startswith("a.yml:1:")
 

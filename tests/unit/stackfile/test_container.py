@@ -24,7 +24,7 @@ from skep.domain.spec.service import (
     RunSpec,
 )
 from skep.stackfile import keys
-from tests.unit.stackfile.files import container, load, refused, service
+from tests.unit.stackfile.files import container, load, load_errors, service
 
 
 def run_of(*lines: str, **environ: str) -> RunSpec:
@@ -190,7 +190,7 @@ def test_every_container_key_is_covered() -> None:
 # `build` is excluded because it makes the service a container.
 @pytest.mark.parametrize("key", sorted(keys.SERVICE.container - {"build"}))
 def test_process_engine_rejects_container_key(key: str) -> None:
-    (line,) = refused(service(f"{key}: x"))
+    (line,) = load_errors(service(f"{key}: x"))
     assert line == (
         f"engine 'process' does not support '{key}' (a.yml:4:5): it requires a container engine; "
         "remove the key, or set 'x-engine: docker'"
@@ -200,7 +200,7 @@ def test_process_engine_rejects_container_key(key: str) -> None:
 @pytest.mark.parametrize("key", sorted(keys.SERVICE.container - {"build"}))
 @pytest.mark.parametrize("value", ["{a: {b: {c: d}}}", "[[[a]]]", "[{a: {b: c}}]"])
 def test_wrong_value_shape_is_rejected(key: str, value: str) -> None:
-    for line in refused(container(f"{key}: {value}")):
+    for line in load_errors(container(f"{key}: {value}")):
         assert line.startswith("a.yml:5:"), line
 
 
@@ -260,7 +260,7 @@ def test_wrong_value_shape_is_rejected(key: str, value: str) -> None:
     ],
 )
 def test_invalid_container_setting_is_rejected(line: str, expected: str) -> None:
-    (error,) = refused(container(line))
+    (error,) = load_errors(container(line))
     assert expected in error
     assert error.startswith("a.yml:5:")
 
@@ -286,7 +286,7 @@ def test_health_check_can_inherit_test_from_image() -> None:
 
 def test_working_dir_is_an_absolute_container_path() -> None:
     assert run_of("working_dir: /app").working_dir == "/app"
-    assert "must start with /" in refused(container("working_dir: app"))[0]
+    assert "must start with /" in load_errors(container("working_dir: app"))[0]
 
 
 @pytest.mark.parametrize(
@@ -309,7 +309,7 @@ def test_working_dir_is_an_absolute_container_path() -> None:
     ],
 )
 def test_container_requires_a_valid_image(text: str, expected: str) -> None:
-    assert expected in refused(text)[0]
+    assert expected in load_errors(text)[0]
 
 
 def test_service_can_override_file_engine() -> None:
@@ -331,14 +331,14 @@ def test_legacy_resource_keys() -> None:
     assert spec.task.reservations == Resources(memory_bytes=50 * 2**20)
     assert spec.replicas == 3
     assert load(container("cpus: 0.5", "deploy: {resources: {limits: {cpus: '0.50'}}}"))
-    (line,) = refused(container("cpus: 1", "deploy: {resources: {limits: {cpus: '0.5'}}}"))
+    (line,) = load_errors(container("cpus: 1", "deploy: {resources: {limits: {cpus: '0.5'}}}"))
     assert line == (
         "a.yml:5:11: conflicts with deploy.resources.limits.cpus, which has "
         "a different value; remove one of them"
     )
     assert (
         "conflicts with deploy.replicas"
-        in refused(container("scale: 1", "deploy: {replicas: 2}"))[0]
+        in load_errors(container("scale: 1", "deploy: {replicas: 2}"))[0]
     )
 
 
@@ -360,7 +360,7 @@ def test_restart_is_ignored_when_restart_policy_is_set() -> None:
     stack = load(container("restart: always", "deploy: {restart_policy: {condition: none}}"))
     assert stack.only.task.restart.condition is RestartCondition.NONE
     assert "is ignored because deploy.restart_policy is set" in stack.warnings[0]
-    assert "restart must be" in refused(container("restart: sometimes"))[0]
+    assert "restart must be" in load_errors(container("restart: sometimes"))[0]
 
 
 def test_json_file_logging_options_set_log_policy() -> None:
@@ -392,7 +392,7 @@ def test_env_file() -> None:
     ],
 )
 def test_invalid_env_file_is_rejected(value: str, expected: str) -> None:
-    assert expected in refused(container(f"env_file: {value}"))[0]
+    assert expected in load_errors(container(f"env_file: {value}"))[0]
 
 
 # ------------------------------------------------------------------------------- networks
@@ -414,12 +414,12 @@ def test_node_local_network_by_mode_or_by_name() -> None:
 
 def test_node_local_network_excludes_cluster_networking() -> None:
     top = "networks: {host: {external: true}, a: }"
-    assert "a node-local network" in refused(container("networks: [host, a]", top=top))[0]
-    (line,) = refused(container("network_mode: host", "networks: [a]", top=top))
+    assert "a node-local network" in load_errors(container("networks: [host, a]", top=top))[0]
+    (line,) = load_errors(container("network_mode: host", "networks: [a]", top=top))
     assert line.startswith("a.yml:6:15: network_mode 'host' is a node-local network")
-    (line,) = refused(container("network_mode: none", "ports: ['80:80']"))
+    (line,) = load_errors(container("network_mode: none", "ports: ['80:80']"))
     assert "cannot be combined with published ports" in line
-    line = refused(container("network_mode: host", "sysctls: {net.core.somaxconn: 5}"))[0]
+    line = load_errors(container("network_mode: host", "sysctls: {net.core.somaxconn: 5}"))[0]
     assert line.startswith("a.yml:6:14: sysctls: 'net.' sysctls are not allowed")
 
 

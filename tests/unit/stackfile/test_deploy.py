@@ -15,16 +15,16 @@ from skep.domain.spec.service import (
     UpdatePolicy,
 )
 from skep.stackfile import stack_values
-from tests.unit.stackfile.files import load, refused, service
+from tests.unit.stackfile.files import load, load_errors, service
 
 S = 1_000_000_000
-PROBED = "healthcheck: {test: probe}"
+HEALTHCHECK = "healthcheck: {test: probe}"
 
 
 def test_update_config_with_every_key() -> None:
     stack = load(
         service(
-            PROBED,
+            HEALTHCHECK,
             "deploy:",
             "  endpoint_mode: vip",
             "  update_config:",
@@ -115,7 +115,7 @@ def test_on_disconnect() -> None:
     ],
 )
 def test_invalid_on_disconnect_is_rejected(lines: list[str], expected: str) -> None:
-    assert expected in refused(service(*lines))[0]
+    assert expected in load_errors(service(*lines))[0]
 
 
 def test_zero_max_replicas_per_node_means_unlimited() -> None:
@@ -156,7 +156,7 @@ def test_services_can_share_host_port_but_not_ingress_port() -> None:
     host = "{command: x, ports: [{target: 80, published: 80, mode: host}]}"
     ingress = "{command: x, ports: [80:80]}"
     assert len(load(f"services:\n  a: {host}\n  b: {host}").spec.services) == 2
-    assert refused(f"services:\n  a: {host}\n  b: {ingress}") == [
+    assert load_errors(f"services:\n  a: {host}\n  b: {ingress}") == [
         "a.yml:3:27: port 80 is already published at a.yml:2:27; use a different port for one of "
         "them"
     ]
@@ -166,7 +166,7 @@ def test_services_can_publish_same_port_on_different_addresses() -> None:
     first, second = (f"{{command: x, ports: ['127.0.0.{number}:80:80']}}" for number in (1, 2))
     assert len(load(f"services:\n  a: {first}\n  b: {second}").spec.services) == 2
     for conflicting in (first, "{command: x, ports: ['80:80']}"):
-        (error,) = refused(f"services:\n  a: {first}\n  b: {conflicting}")
+        (error,) = load_errors(f"services:\n  a: {first}\n  b: {conflicting}")
         assert "port 80 is already published at a.yml:2:27" in error
 
 
@@ -174,7 +174,7 @@ def test_service_cannot_publish_host_port_twice() -> None:
     twice = (
         "ports: [{target: 80, published: 80, mode: host}, {target: 81, published: 80, mode: host}]"
     )
-    assert refused(service(twice)) == [
+    assert load_errors(service(twice)) == [
         "a.yml:4:54: port 80 is already published at a.yml:4:13; use a different port for one of "
         "them"
     ]
@@ -217,7 +217,7 @@ def test_service_cannot_publish_host_port_twice() -> None:
     ],
 )
 def test_invalid_deploy_setting_is_rejected(deploy: str, expected: str) -> None:
-    assert expected in refused(service(f"deploy: {deploy}"))[0]
+    assert expected in load_errors(service(f"deploy: {deploy}"))[0]
 
 
 @pytest.mark.parametrize(
@@ -229,7 +229,7 @@ def test_invalid_deploy_setting_is_rejected(deploy: str, expected: str) -> None:
     ],
 )
 def test_invalid_platform_is_rejected(platform: str, expected: str) -> None:
-    assert expected in refused(service(f"platform: {platform}"))[0]
+    assert expected in load_errors(service(f"platform: {platform}"))[0]
 
 
 # ------------------------------------------------------------------------------- warnings
@@ -244,7 +244,7 @@ def test_start_first_without_healthcheck_warns() -> None:
     )
     assert line.endswith("; add 'healthcheck'")
     assert load(service(START_FIRST, "healthcheck: {disable: true}")).warnings == (line,)
-    assert load(service(START_FIRST, PROBED)).warnings == ()
+    assert load(service(START_FIRST, HEALTHCHECK)).warnings == ()
 
 
 def test_monitor_without_healthcheck_warns() -> None:
@@ -255,12 +255,12 @@ def test_monitor_without_healthcheck_warns() -> None:
 
 def test_start_first_with_host_port_warns() -> None:
     port = "ports: [{target: 80, published: 80, mode: host}]"
-    assert load(service(PROBED, START_FIRST, port)).warnings == (
+    assert load(service(HEALTHCHECK, START_FIRST, port)).warnings == (
         "a.yml:6:13: start-first is not possible with a host-mode port: the old task holds the "
         "port, so it is stopped first",
     )
-    assert load(service(PROBED, START_FIRST, "ports: [{target: 80, mode: host}]")).warnings
-    assert load(service(PROBED, START_FIRST, "ports: ['80:80']")).warnings == ()
+    assert load(service(HEALTHCHECK, START_FIRST, "ports: [{target: 80, mode: host}]")).warnings
+    assert load(service(HEALTHCHECK, START_FIRST, "ports: ['80:80']")).warnings == ()
 
 
 def test_start_interval_without_start_period_warns() -> None:
@@ -281,7 +281,7 @@ def test_container_labels_on_process_warn() -> None:
         "a.yml:4:13: 'labels' applies to containers, and this service runs as a process; use "
         "deploy.labels to label the service",
     )
-    assert "labels must be a map, got 'x'" in refused(service("labels: x"))[0]
+    assert "labels must be a map, got 'x'" in load_errors(service("labels: x"))[0]
 
 
 def test_global_mode() -> None:
@@ -293,7 +293,9 @@ def test_global_mode() -> None:
 
 @pytest.mark.parametrize("line", ["deploy: {mode: global, replicas: 1}", "scale: 2"])
 def test_global_mode_rejects_replicas(line: str) -> None:
-    (problem,) = refused(service(line, *([] if "global" in line else ["deploy: {mode: global}"])))
+    (problem,) = load_errors(
+        service(line, *([] if "global" in line else ["deploy: {mode: global}"]))
+    )
     assert problem.endswith(
         "not supported in a global mode, which runs one task on each eligible node; remove it"
     )

@@ -9,7 +9,7 @@ import pytest
 from skep.domain.options.templates import TemplateValues, expand_run
 from skep.domain.spec.service import FailureAction, HealthCheck, PortMode, RestartCondition
 from skep.stackfile import stack_values
-from tests.unit.stackfile.files import container, load, refused
+from tests.unit.stackfile.files import container, load, load_errors
 
 
 def command(*lines: str) -> tuple[str, ...]:
@@ -110,7 +110,7 @@ def test_keys_next_to_external_are_reported() -> None:
         "key or 'external'",
     )
     text = container("volumes: ['v:/v']", top="volumes: {v: {external: true, driver: local}}")
-    assert "cannot be set on an external volume" in refused(text)[0]
+    assert "cannot be set on an external volume" in load_errors(text)[0]
 
 
 # ------------------------------------------------------------------ input that Docker accepts
@@ -228,7 +228,7 @@ def test_single_letter_volume_name_is_not_a_windows_drive() -> None:
 
 # ------------------------------------------------------------------------------- templates
 
-MEANT_FOR_OTHERS = """\
+FOREIGN_TEMPLATES = """\
 x-engine: docker
 services:
   a:
@@ -243,7 +243,7 @@ services:
 
 
 def test_templates_for_other_tools_are_kept_literally() -> None:
-    stack = load(MEANT_FOR_OTHERS)
+    stack = load(FOREIGN_TEMPLATES)
     run = expand_run(stack.only.task.run, TemplateValues(task_slot="3"))
     assert run.command == ("report", "{{")
     assert run.args == ("docker", "ps", "--format", "{{.Names}}")
@@ -264,7 +264,7 @@ def test_x_template_enables_templates_in_container_command() -> None:
     (service,) = stack_values(stack.spec)["services"].values()
     assert service["x-template"] is True
     assert load(json.dumps(stack_values(stack.spec))).spec == stack.spec
-    assert "unknown template" in refused(container("x-template: true", "command: a {{.x}}"))[0]
+    assert "unknown template" in load_errors(container("x-template: true", "command: a {{.x}}"))[0]
 
 
 def test_process_command_expands_templates_by_default() -> None:
@@ -315,4 +315,4 @@ def test_same_port_on_two_addresses() -> None:
     assert [port.host_ip for port in load(text).only.ports] == ["127.0.0.1", "10.0.0.5"]
     override = "services: {a: {ports: ['127.0.0.1:80:80']}}"
     assert [port.host_ip for port in load(text, override).only.ports] == ["127.0.0.1", "10.0.0.5"]
-    assert "already published" in refused(container("ports: ['127.0.0.1:80:80', '80:80']"))[0]
+    assert "already published" in load_errors(container("ports: ['127.0.0.1:80:80', '80:80']"))[0]

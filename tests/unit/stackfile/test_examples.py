@@ -44,14 +44,14 @@ def test_every_example_is_covered() -> None:
     assert covered == {path.name for path in (ROOT / "examples").glob("*.y*ml")}
 
 
-def documented() -> str:
+def documentation() -> str:
     """Return the text of the stack file guide and the key reference."""
     names = ("stack-files.md", "stack-file-keys.md")
     return "".join((ROOT / "docs" / name).read_text("utf-8") for name in names)
 
 
 def test_every_key_is_documented() -> None:
-    text = documented()
+    text = documentation()
     mentioned = set(re.findall(r"[\w-]+", " ".join(re.findall(r"`([^`]+)`", text))))
     # The keys in these sections are not listed individually, because they work as in Compose.
     compose_sections = {
@@ -75,5 +75,5 @@ def test_every_key_is_documented() -> None:
 
 
 def test_every_container_key_is_documented() -> None:
-    text = documented()
+    text = documentation()
     assert {key for key in keys.SERVICE.container if f"`{key}" not in text} == set()

@@ -22,12 +22,12 @@ from skep.stackfile import (
     stack_values,
 )
 from skep.stackfile.interpolate import InterpolationError, interpolate
-from tests.unit.stackfile.files import refused, whole_files
+from tests.unit.stackfile.files import load_errors, whole_files
 
 SECTIONS = [value for value in vars(keys).values() if isinstance(value, keys.Section)]
-KNOWN = sorted({key for section in SECTIONS for key in section.known_keys()})
+KNOWN_KEYS = sorted({key for section in SECTIONS for key in section.known_keys()})
 WORDS = [
-    *KNOWN, "8080:80", "1m30s", "100M", "0.5", "any", "tcp", "CMD", "NONE", "true", "null", "",
+    *KNOWN_KEYS, "8080:80", "1m30s", "100M", "0.5", "any", "tcp", "CMD", "NONE", "true", "null", "",
     "${A}", "${B:-x}", "$", "{{.Task.Slot}}", "a == b", "A=1", "65536", "-1", "1-9:1-9", "<<",
     "start-first", "rollback", "host", "node.labels.zone", "linux/amd64", "default", "$B",
     "overlay", "10.1.2.0/24", "10.1.2.1", "udp", "dnsrr", "v2", "a:/b:ro", "/a:/b", "./a:/b", "/a",
@@ -35,7 +35,7 @@ WORDS = [
 ]  # fmt: skip
 
 scalars = st.sampled_from(WORDS) | st.text(max_size=8) | st.integers() | st.none() | st.booleans()
-words = st.sampled_from(KNOWN) | st.text(max_size=6)
+words = st.sampled_from(KNOWN_KEYS) | st.text(max_size=6)
 trees = st.recursive(
     scalars,
     lambda inner: st.lists(inner, max_size=4) | st.dictionaries(words, inner, max_size=6),
@@ -96,14 +96,14 @@ def check(*files: str) -> None:
             assert len(result.additional_errors) <= 10
         elif not isinstance(result, dict):
             hash(result.spec)
-    check_shown(texts)
+    check_rendered(texts)
     assert all(line.startswith("f") for line in warnings)
     assert len({line.partition(" ")[2] for line in warnings if "is not set" in line}) == len(
         [line for line in warnings if "is not set" in line]
     )
 
 
-def check_shown(texts: list[StackText]) -> None:
+def check_rendered(texts: list[StackText]) -> None:
     """Check that a stack that can be rendered also parses after rendering."""
     options = ReadOptions({"A": "1"}, name="s", for_deploy=False)
     stack = outcome(lambda: read(texts, options))
@@ -200,4 +200,4 @@ def test_pathological_input_is_rejected_quickly(files: tuple[str, ...], expected
 
 def test_additional_errors_are_limited_to_ten() -> None:
     text = "services:\n" + "".join(f"  a{n}: {{command: x, frob{n}: 1}}\n" for n in range(200))
-    assert len(refused(text)) == 11
+    assert len(load_errors(text)) == 11

@@ -10,7 +10,7 @@ from skep.domain.spec.service import RestartCondition, RunSpec, ServiceMode
 from skep.explain.yamltext import to_yaml
 from skep.manager.services.revisions import needs_new_tasks
 from skep.stackfile import stack_values
-from tests.unit.stackfile.files import container, load, refused, service
+from tests.unit.stackfile.files import container, load, load_errors, service
 
 
 def run_of(*lines: str, **environ: str) -> RunSpec:
@@ -110,7 +110,7 @@ def test_pre_start_steps_become_sequential_jobs() -> None:
 
 
 @pytest.mark.parametrize(
-    ("old", "new", "runs"),
+    ("old", "new", "reruns"),
     [
         ("app:1", "app:2", True),
         ("command: serve", "command: serve more", True),
@@ -119,12 +119,12 @@ def test_pre_start_steps_become_sequential_jobs() -> None:
         ("period: 20s", "period: 30s", False),
     ],
 )
-def test_which_changes_rerun_steps(old: str, new: str, *, runs: bool) -> None:
+def test_which_changes_rerun_steps(old: str, new: str, *, reruns: bool) -> None:
     """The managers start a new run whenever a job's spec changes."""
     assert old in APP
     before, after = load(APP).spec, load(APP.replace(old, new)).spec
     changed = [needs_new_tasks(*pair) for pair in zip(before.services, after.services, strict=True)]
-    assert changed == [False, runs, runs, runs]
+    assert changed == [False, reruns, reruns, reruns]
 
 
 def test_jobs_are_rendered_as_steps() -> None:
@@ -140,7 +140,7 @@ def test_jobs_are_rendered_as_steps() -> None:
 
 
 def test_service_name_conflicting_with_step_is_rejected() -> None:
-    (error,) = refused(f"{APP}  web-pre-start-2: {{image: a}}")
+    (error,) = load_errors(f"{APP}  web-pre-start-2: {{image: a}}")
     assert (
         "runs as the job 'shop_web-pre-start-2', but a service with that name already exists"
         in error
@@ -148,7 +148,7 @@ def test_service_name_conflicting_with_step_is_rejected() -> None:
 
 
 def test_service_name_too_long_for_step_is_rejected() -> None:
-    error, _ = refused(APP.replace("  web:", f"  {'w' * 50}:"))
+    error, _ = load_errors(APP.replace("  web:", f"  {'w' * 50}:"))
     assert "but the limit is 63" in error
 
 
@@ -165,7 +165,7 @@ def test_process_hook_supports_relative_working_dir_and_templates() -> None:
 
 
 @pytest.mark.parametrize(
-    ("make", "line", "why"),
+    ("make", "line", "message"),
     [
         (container, "post_start: [{user: bob}]", "'command' is required"),
         (container, "post_start: [{command: []}]", "'command' is required"),
@@ -184,12 +184,12 @@ def test_process_hook_supports_relative_working_dir_and_templates() -> None:
         ),
     ],
 )
-def test_invalid_hook_is_rejected(make: type, line: str, why: str) -> None:
-    (error,) = refused(make(line))
-    assert why in error
+def test_invalid_hook_is_rejected(make: type, line: str, message: str) -> None:
+    (error,) = load_errors(make(line))
+    assert message in error
     assert error.startswith("a.yml:")
 
 
 def test_too_many_hooks_are_rejected() -> None:
-    (error,) = refused(container(f"post_start: [{', '.join(['{command: a}'] * 21)}]"))
+    (error,) = load_errors(container(f"post_start: [{', '.join(['{command: a}'] * 21)}]"))
     assert "too many hooks: 21, the limit is 20" in error

@@ -6,9 +6,9 @@ import pytest
 
 from skep.domain.options.routes import format_route
 from skep.domain.spec.service import HttpRoute, RouteTls
-from tests.unit.stackfile.files import load, refused
+from tests.unit.stackfile.files import load, load_errors
 
-AT = "services:\n  a:\n    command: x\n    x-http: "
+PREFIX = "services:\n  a:\n    command: x\n    x-http: "
 
 
 @pytest.mark.parametrize(
@@ -28,7 +28,7 @@ AT = "services:\n  a:\n    command: x\n    x-http: "
     ],
 )
 def test_routes(text: str, expected: tuple[HttpRoute, ...]) -> None:
-    assert load(AT + text).spec.services[0].routes == expected
+    assert load(PREFIX + text).spec.services[0].routes == expected
 
 
 @pytest.mark.parametrize(
@@ -43,7 +43,7 @@ def test_routes(text: str, expected: tuple[HttpRoute, ...]) -> None:
     ],
 )
 def test_invalid_routes(text: str, problem: str) -> None:
-    (line,) = refused(AT + text)
+    (line,) = load_errors(PREFIX + text)
     assert line.startswith("a.yml:4:")
     assert problem in line
 
@@ -70,8 +70,8 @@ RULE = "traefik.http.routers.a.rule"
         (f"labels: {{{RULE}: x}}\n    deploy: {{labels: {{{RULE}: y}}}}", {RULE: "y"}),
     ],
 )
-@pytest.mark.parametrize("what", ["image: i", "command: x"])
+@pytest.mark.parametrize("workload", ["image: i", "command: x"])
 def test_traefik_container_labels_become_service_labels(
-    what: str, lines: str, labels: dict[str, str]
+    workload: str, lines: str, labels: dict[str, str]
 ) -> None:
-    assert dict(load(f"services:\n  a:\n    {what}\n    {lines}").only.labels) == labels
+    assert dict(load(f"services:\n  a:\n    {workload}\n    {lines}").only.labels) == labels

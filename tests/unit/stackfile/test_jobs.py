@@ -7,7 +7,7 @@ import pytest
 from skep.domain.spec.jobs import Overlap, Schedule
 from skep.domain.spec.service import ServiceMode
 from skep.stackfile import stack_values
-from tests.unit.stackfile.files import load, refused, service
+from tests.unit.stackfile.files import load, load_errors, service
 
 EVERY_NIGHT = (
     "x-schedule: {cron: '0 3 * * *', zone: Europe/Berlin, overlap: replace, deadline: 10m, "
@@ -59,7 +59,7 @@ def test_schedule_implies_replicated_job(lines: list[str]) -> None:
     ],
 )
 def test_invalid_schedule_is_rejected(line: str, problem: str) -> None:
-    [error] = refused(service(line))
+    [error] = load_errors(service(line))
     assert problem in error
 
 
@@ -84,5 +84,5 @@ def test_invalid_schedule_is_rejected(line: str, problem: str) -> None:
     ],
 )
 def test_setting_incompatible_with_mode_is_rejected(lines: list[str], problem: str) -> None:
-    [error] = refused(service(*lines))
+    [error] = load_errors(service(*lines))
     assert problem in error

@@ -11,7 +11,7 @@ from skep.domain.spec.service import DOCKER
 from skep.stackfile import ParsedStack, ReadOptions, StackFileError, StackText, raw_values, read
 
 
-def reading(files: Mapping[str, str], **environ: str) -> ReadOptions:
+def read_options(files: Mapping[str, str], **environ: str) -> ReadOptions:
     """Return options for reading a stack file in /srv that can refer to `files`."""
 
     def open_file(path: str) -> bytes:
@@ -27,14 +27,14 @@ def reading(files: Mapping[str, str], **environ: str) -> ReadOptions:
 
 def load(files: Mapping[str, str], *names: str, **environ: str) -> ParsedStack:
     texts = [StackText(f"shop/{name}", files[name]) for name in names or ("a.yml",)]
-    return read(texts, reading(files, **environ))
+    return read(texts, read_options(files, **environ))
 
 
-def images(found: ParsedStack) -> dict[str, str]:
-    return {spec.name.removeprefix("shop_"): spec.task.run.image for spec in found.spec.services}
+def images(stack: ParsedStack) -> dict[str, str]:
+    return {spec.name.removeprefix("shop_"): spec.task.run.image for spec in stack.spec.services}
 
 
-def refused(files: Mapping[str, str]) -> list[str]:
+def load_errors(files: Mapping[str, str]) -> list[str]:
     with pytest.raises(StackFileError) as caught:
         load(files)
     return [str(caught.value), *caught.value.additional_errors]
@@ -113,7 +113,7 @@ def test_service_is_merged_over_the_service_it_extends() -> None:
 
 
 def test_includes_are_resolved_without_interpolation() -> None:
-    values = raw_values([StackText("a.yml", INCLUDED["a.yml"])], reading(INCLUDED))
+    values = raw_values([StackText("a.yml", INCLUDED["a.yml"])], read_options(INCLUDED))
     assert values["services"]["b"]["image"] == "b:${V}"
 
 
@@ -155,7 +155,7 @@ def test_includes_are_resolved_without_interpolation() -> None:
     ],
 )
 def test_invalid_include_or_extends_is_rejected(files: Mapping[str, str], error: str) -> None:
-    assert refused(files)[0] == error
+    assert load_errors(files)[0] == error
 
 
 def test_exponential_includes_are_rejected() -> None:
@@ -163,5 +163,5 @@ def test_exponential_includes_are_rejected() -> None:
     files["20.yml"] = "services: {a: {image: a}}"
     assert (
         "too many included files: the limit is 500"
-        in refused(files | {"a.yml": "include: [0.yml]"})[0]
+        in load_errors(files | {"a.yml": "include: [0.yml]"})[0]
     )

@@ -14,7 +14,7 @@ from skep.stackfile import (
     stack_values,
 )
 from skep.stackfile.nodes import NODE_LIMIT
-from tests.unit.stackfile.files import load, refused, service, texts
+from tests.unit.stackfile.files import load, load_errors, service, texts
 
 
 def test_maps_are_deep_merged_and_scalars_replaced() -> None:
@@ -90,7 +90,7 @@ def test_ports_are_merged_by_published_port() -> None:
 
 
 def test_port_conflict_between_files_names_both_locations() -> None:
-    assert refused(service("ports: ['80:80']"), service("ports: ['80:81']")) == [
+    assert load_errors(service("ports: ['80:80']"), service("ports: ['80:81']")) == [
         "b.yml:4:13: port 80 is already published at a.yml:4:13; use a different port for one of "
         "them"
     ]
@@ -164,7 +164,7 @@ def test_unspecified_replicas_keep_the_current_count(
 def test_errors_name_the_file_that_the_value_came_from() -> None:
     base = service("deploy: {replicas: x}", "stop_grace_period: 10")
     override = service("deploy: {update_config: {order: x}}", "environment: ['A=${A:?why}']")
-    assert refused(base, override) == [
+    assert load_errors(base, override) == [
         "a.yml:4:24: replicas: 'x' is not an integer",
         "a.yml:5:24: stop_grace_period: missing unit in duration '10'; use '10s' for seconds",
         "b.yml:4:37: order must be 'stop-first' or 'start-first', got 'x'",
@@ -175,17 +175,17 @@ def test_errors_name_the_file_that_the_value_came_from() -> None:
 def test_error_found_after_merging_has_original_location() -> None:
     base = service("environment: {A: '{{.Nope}}'}")
     override = service("deploy: {labels: {A: b}}")
-    (line,) = refused(base, override)
+    (line,) = load_errors(base, override)
     assert line.startswith("a.yml:4:22: environment: unknown template {{.Nope}}; supported")
 
 
 def test_incompatible_types_are_rejected_with_both_locations() -> None:
-    assert refused(service("deploy: {replicas: 1}"), service("deploy: [a]"))[0] == (
+    assert load_errors(service("deploy: {replicas: 1}"), service("deploy: [a]"))[0] == (
         "b.yml:4:13: cannot merge deploy: it is a list here, but a map at a.yml:4:13; use the "
         "same form in both files, or tag it with '!override' to replace it"
     )
     # No merge error is reported for unsupported keys or for extension fields.
-    assert refused(service("volumes: [a:/b]"), service("volumes: {a: b}")) == [
+    assert load_errors(service("volumes: [a:/b]"), service("volumes: {a: b}")) == [
         "engine 'process' does not support 'volumes' (b.yml:4:5): it requires a container engine; "
         "remove the key, or set 'x-engine: docker'"
     ]
@@ -215,7 +215,7 @@ def test_networks_in_both_forms_are_merged() -> None:
         NetworkUse(network="shop_back", aliases=("a", "x", "y")),
         NetworkUse(network="shop_default", aliases=("a",)),
     )
-    (line,) = refused(service("networks: [default]"), service("networks: {back: }"))
+    (line,) = load_errors(service("networks: [default]"), service("networks: {back: }"))
     assert line == (
         "b.yml:4:16: network 'back' is not defined in the top-level 'networks:' section; add "
         "it there"
@@ -250,7 +250,7 @@ def test_network_definitions_are_merged() -> None:
         ),
     )
     third = "networks: {default: {ipam: {config: [{subnet: 10.8.0.0/24}]}}}"
-    assert refused(first, third, service()) == [
+    assert load_errors(first, third, service()) == [
         "b.yml:1:38: only one IPv4 subnet per network is supported; remove the others"
     ]
 
@@ -268,7 +268,7 @@ def test_merged_files_share_one_node_limit() -> None:
     count = NODE_LIMIT // 1000 // 2 + 1
     big = f"x-b: &b [{', '.join('a' * 1000)}]\nx-c: [{', '.join(['*b'] * count)}]\n"
     other = big.replace("x-", "x-other-")
-    assert refused(big + service(), other)[0].startswith(
+    assert load_errors(big + service(), other)[0].startswith(
         "a.yml:1:1: the merged files exceed the limit"
     )
 
@@ -278,10 +278,10 @@ def test_merged_files_share_one_node_limit() -> None:
 
 def test_at_most_ten_errors_are_reported() -> None:
     lines = [f"cap_{number}: x" for number in range(12)]
-    errors = refused(service("frob: 1", "cap_add: [x]", "deploy: {replicas: x, mode: all}"))
+    errors = load_errors(service("frob: 1", "cap_add: [x]", "deploy: {replicas: x, mode: all}"))
     assert [line.partition(":")[2].split(" ")[0] for line in errors[:1]] == ["4:5:"]
     assert len(errors) == 4
-    errors = refused(service(*lines))
+    errors = load_errors(service(*lines))
     assert len(errors) == 11
     assert errors[-1] == "2 more not shown; fix the errors above first"
 
@@ -298,7 +298,7 @@ def test_error_repeated_by_alias_is_reported_once() -> None:
         x-a: &a {command: x, frobnicate: 1}
         services: {a: *a, b: *a}
         """
-    assert refused(text) == ["a.yml:1:22: unknown key 'frobnicate' in a service; remove it"]
+    assert load_errors(text) == ["a.yml:1:22: unknown key 'frobnicate' in a service; remove it"]
 
 
 def test_output_of_compose_config_is_accepted() -> None:

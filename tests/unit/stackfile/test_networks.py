@@ -14,10 +14,10 @@ from skep.domain.spec.service import (
     ProxyProtocol,
 )
 from skep.stackfile import ReadOptions, read, stack_values
-from tests.unit.stackfile.files import load, refused, service, texts
+from tests.unit.stackfile.files import load, load_errors, service, texts
 
 
-def used(*files: str) -> dict[str, dict[str, tuple[str, ...]]]:
+def aliases_by_service(*files: str) -> dict[str, dict[str, tuple[str, ...]]]:
     """Return each service's aliases per network, keyed by the service's short name."""
     return {
         spec.name.removeprefix("shop_"): {use.network: use.aliases for use in spec.task.networks}
@@ -33,7 +33,7 @@ def test_service_without_networks_joins_default_network() -> None:
           c: {command: x, networks: []}
           d: {command: x, networks: {}}
         """
-    assert used(text) == {name: {"shop_default": (name,)} for name in "abcd"}
+    assert aliases_by_service(text) == {name: {"shop_default": (name,)} for name in "abcd"}
     assert load(text).spec.networks == (NetworkSpec(name="shop_default"),)
 
 
@@ -56,7 +56,7 @@ def test_aliases_include_the_short_service_name() -> None:
         services:
           web: {command: x, networks: {front: {aliases: [www, web, www]}, back: , default: {}}}
         """
-    assert used(text) == {
+    assert aliases_by_service(text) == {
         "web": {"shop_back": ("web",), "shop_default": ("web",), "shop_front": ("web", "www")}
     }
 
@@ -66,12 +66,14 @@ def test_network_order_is_irrelevant() -> None:
         f"networks: {{front: , back: }}\n{service(f'networks: {order}')}"
         for order in ("[front, back]", "[back, front]", "{front: {aliases: []}, back: }")
     ]
-    assert used(files[0]) == used(files[1]) == used(files[2])
+    assert (
+        aliases_by_service(files[0]) == aliases_by_service(files[1]) == aliases_by_service(files[2])
+    )
     assert load(files[0]).spec == load(files[1]).spec
 
 
 @pytest.mark.parametrize(
-    ("says", "name", "is_made"),
+    ("definition", "name", "is_created"),
     [
         ("", "shop_net", True),
         ("{}", "shop_net", True),
@@ -84,21 +86,21 @@ def test_network_order_is_irrelevant() -> None:
         ("{name: '${N}bone'}", "backbone", True),
     ],
 )
-def test_network_names(says: str, name: str, is_made: bool) -> None:
-    text = f"networks: {{net: {says}}}\n{service('networks: [net]')}"
+def test_network_names(definition: str, name: str, is_created: bool) -> None:
+    text = f"networks: {{net: {definition}}}\n{service('networks: [net]')}"
     spec = load(text, N="back").spec
     assert spec.services[0].task.networks == (NetworkUse(network=name, aliases=("a",)),)
-    assert [network.name for network in spec.networks] == ([name] if is_made else [])
+    assert [network.name for network in spec.networks] == ([name] if is_created else [])
 
 
 def test_default_network_can_be_external() -> None:
     text = f"networks: {{default: {{external: true, name: public}}}}\n{service()}"
-    assert used(text) == {"a": {"public": ("a",)}}
+    assert aliases_by_service(text) == {"a": {"public": ("a",)}}
     assert load(text).spec.networks == ()
 
 
 @pytest.mark.parametrize(
-    ("says", "options", "is_encrypted"),
+    ("driver_opts", "options", "is_encrypted"),
     [
         ("{encrypted: }", (), True),
         ("{encrypted: ''}", (), True),
@@ -107,8 +109,10 @@ def test_default_network_can_be_external() -> None:
         ("{com.docker.network.driver.mtu: 1450}", (("com.docker.network.driver.mtu", "1450"),), 0),
     ],
 )
-def test_driver_options(says: str, options: object, is_encrypted: bool) -> None:
-    (network,) = load(f"networks: {{default: {{driver_opts: {says}}}}}\n{service()}").spec.networks
+def test_driver_options(driver_opts: str, options: object, is_encrypted: bool) -> None:
+    (network,) = load(
+        f"networks: {{default: {{driver_opts: {driver_opts}}}}}\n{service()}"
+    ).spec.networks
     assert (network.options, network.is_encrypted) == (options, bool(is_encrypted))
 
 
@@ -171,21 +175,21 @@ def test_invalid_network_is_rejected(network: str, expected: str) -> None:
     if not expected:
         assert load(text).spec.networks == (NetworkSpec(name="shop_default"),)
         return
-    (line, *rest) = refused(text)
+    (line, *rest) = load_errors(text)
     assert expected in line
     assert rest == []
 
 
 def test_duplicate_network_name_is_rejected_with_both_locations() -> None:
     text = f"networks: {{a: {{name: shop_b}}, b: }}\n{service('networks: [a, b]')}"
-    assert refused(text) == [
+    assert load_errors(text) == [
         "a.yml:1:31: network 'shop_b' is already defined at a.yml:1:12; remove one, or give it a "
         "different 'name'"
     ]
 
 
 @pytest.mark.parametrize(
-    ("says", "expected"),
+    ("networks", "expected"),
     [
         (
             "[bakc]",
@@ -208,15 +212,15 @@ def test_duplicate_network_name_is_rejected_with_both_locations() -> None:
         ("{back: {priority: 5}}", "'priority' is not supported"),
     ],
 )
-def test_invalid_network_attachment_is_rejected(says: str, expected: str) -> None:
-    (line, *rest) = refused(f"networks: {{back: }}\n{service(f'networks: {says}')}")
+def test_invalid_network_attachment_is_rejected(networks: str, expected: str) -> None:
+    (line, *rest) = load_errors(f"networks: {{back: }}\n{service(f'networks: {networks}')}")
     assert expected in line
     assert rest == []
 
 
 def test_network_error_is_reported_once() -> None:
     text = f"networks: {{back: {{driver: macvlan}}}}\n{service('networks: [back]')}"
-    assert len(refused(text)) == 1
+    assert len(load_errors(text)) == 1
 
 
 def test_network_locations_are_recorded_for_manager_errors() -> None:
@@ -239,7 +243,7 @@ def test_dnsrr_endpoint_mode() -> None:
     )
     ports = "ports: [{target: 80, published: 80, mode: host}]"
     assert load(service("deploy: {endpoint_mode: dnsrr}", ports)).only.ports
-    assert refused(service("ports: ['80:80']", "deploy: {endpoint_mode: dnsrr}")) == [
+    assert load_errors(service("ports: ['80:80']", "deploy: {endpoint_mode: dnsrr}")) == [
         "a.yml:5:29: deploy.endpoint_mode: 'dnsrr' cannot be used with ports published in ingress "
         "mode; use 'vip', or publish them in 'host' mode"
     ]
@@ -254,12 +258,12 @@ def test_tcp_and_udp_ports_do_not_conflict() -> None:
     )
     assert (
         "already published at a.yml:4:13"
-        in refused(service("ports: ['53:53/udp', '53:54/udp']"))[0]
+        in load_errors(service("ports: ['53:53/udp', '53:54/udp']"))[0]
     )
 
 
 @pytest.mark.parametrize(
-    ("says", "sends", "accepts"),
+    ("setting", "sends", "accepts"),
     [
         ("v1", ProxyProtocol.V1, False),
         ("none", ProxyProtocol.NONE, False),
@@ -268,8 +272,8 @@ def test_tcp_and_udp_ports_do_not_conflict() -> None:
         ("{send: '${V}'}", ProxyProtocol.V1, False),
     ],
 )
-def test_proxy_protocol(says: str, sends: ProxyProtocol, accepts: bool) -> None:
-    spec = load(service(f"ports: [{{target: 80, x-proxy-protocol: {says}}}]"), V="v1").only
+def test_proxy_protocol(setting: str, sends: ProxyProtocol, accepts: bool) -> None:
+    spec = load(service(f"ports: [{{target: 80, x-proxy-protocol: {setting}}}]"), V="v1").only
     (port,) = spec.ports
     assert (port.proxy_protocol, port.accepts_proxy_protocol) == (sends, accepts)
 
@@ -283,5 +287,5 @@ def test_attachment_driver_options_are_parsed_but_rejected_on_deploy() -> None:
     assert stack_values(stack.spec)["services"]["a"]["networks"] == {
         "back": {"driver_opts": {"mtu": "1400"}}
     }
-    (line,) = refused(text)
+    (line,) = load_errors(text)
     assert line.endswith("the 'overlay' driver has no per-service option 'mtu'; remove it")

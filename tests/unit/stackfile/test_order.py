@@ -9,22 +9,22 @@ from skep.domain.spec.order import Condition, Dependency
 from skep.domain.spec.service import RestartCondition, ServiceMode, ServiceSpec, UpdatePolicy
 from skep.explain.yamltext import to_yaml
 from skep.stackfile import stack_values
-from tests.unit.stackfile.files import Loaded, load, refused
+from tests.unit.stackfile.files import LoadedStack, load, load_errors
 
 COMPLETED = "depends_on: {job: {condition: service_completed_successfully}}"
 
 
-def file(app: str = "depends_on: [db]", **others: str) -> str:
+def file(app: str = "depends_on: [db]", **other_services: str) -> str:
     """Return a stack file with the service `app` and other services, each with the given keys."""
-    services = {"app": app, **(others or {"db": "init: true"})}
+    services = {"app": app, **(other_services or {"db": "init: true"})}
     lines = [f"  {name}: {{image: box, {line}}}" for name, line in services.items()]
     return "\n".join(["services:", *lines])
 
 
-def order(found: Loaded) -> list[str]:
+def dependencies_of(stack: LoadedStack) -> list[str]:
     """Return one line per dependency, including its non-default options."""
     lines = []
-    for dependency in found.spec.dependencies:
+    for dependency in stack.spec.dependencies:
         flags = [
             "" if dependency.is_required else " if there",
             " restart" if dependency.is_restarted else "",
@@ -35,10 +35,10 @@ def order(found: Loaded) -> list[str]:
     return lines
 
 
-def job_of(found: Loaded) -> ServiceSpec:
+def job_of(stack: LoadedStack) -> ServiceSpec:
     """Check that the stack round-trips, and return the service named `job`."""
-    assert load(to_yaml(stack_values(found.spec), allow_unicode=False)).spec == found.spec
-    return next(spec for spec in found.spec.services if spec.name == "shop_job")
+    assert load(to_yaml(stack_values(stack.spec), allow_unicode=False)).spec == stack.spec
+    return next(spec for spec in stack.spec.services if spec.name == "shop_job")
 
 
 def test_short_and_long_syntax() -> None:
@@ -57,7 +57,7 @@ def test_short_and_long_syntax() -> None:
             cache="",
         )
     )
-    assert order(long) == [
+    assert dependencies_of(long) == [
         "shop_app STARTED shop_cache if there",
         "shop_app HEALTHY shop_db restart",
     ]
@@ -92,13 +92,13 @@ def test_empty_depends_on(line: str) -> None:
     ],
 )
 def test_invalid_depends_on_is_rejected(line: str, problem: str) -> None:
-    [error] = refused(file(line))
+    [error] = load_errors(file(line))
     assert problem in error
 
 
 def test_circular_dependency_error_lists_the_full_cycle() -> None:
     text = file("depends_on: [b]", b="depends_on: [c, d]", c="depends_on: [app]", d="")
-    [error] = refused(text)
+    [error] = load_errors(text)
     first, *rest = error.partition("circular dependency: ")[2].partition(";")[0].split(" -> ")
     assert rest[-1] == first
     # The cycle may start at any service.
@@ -108,10 +108,12 @@ def test_circular_dependency_error_lists_the_full_cycle() -> None:
 
 def test_dependency_on_service_disabled_by_profile() -> None:
     db = "profiles: [data, all]"
-    [error] = refused(file(db=db))
+    [error] = load_errors(file(db=db))
     assert "'db', which is disabled because none of its profiles is in COMPOSE_PROFILES" in error
     assert "data, all" in error
-    assert order(load(file(db=db), COMPOSE_PROFILES="data")) == ["shop_app STARTED shop_db"]
+    assert dependencies_of(load(file(db=db), COMPOSE_PROFILES="data")) == [
+        "shop_app STARTED shop_db"
+    ]
     optional = "depends_on: {db: {condition: service_started, required: false}}"
     assert load(file(optional, db=db)).spec.dependencies == ()
     # Compose prints such a file without the service, but with the dependency.
@@ -138,7 +140,7 @@ def test_dependencies_are_merged_by_service(first: str, second: str, expected: s
     stack = load(
         file(f"depends_on: {first}", db=db), f"services: {{app: {{depends_on: {second}}}}}"
     )
-    assert order(stack) == [f"shop_app {expected} shop_db restart"]
+    assert dependencies_of(stack) == [f"shop_app {expected} shop_db restart"]
 
 
 def test_later_file_adds_and_removes_dependencies() -> None:
@@ -146,7 +148,7 @@ def test_later_file_adds_and_removes_dependencies() -> None:
     assert len(load(base, "services: {app: {depends_on: [cache]}}").spec.dependencies) == 2
     for override in ("!override [cache]", "{db: !reset null, cache: {condition: service_started}}"):
         stack = load(base, f"services: {{app: {{depends_on: {override}}}}}")
-        assert order(stack) == ["shop_app STARTED shop_cache"]
+        assert dependencies_of(stack) == ["shop_app STARTED shop_cache"]
     assert load(base, "services: {app: {depends_on: !reset []}}").spec.dependencies == ()
 
 
@@ -154,7 +156,7 @@ def test_extends_inherits_dependencies() -> None:
     stack = load(
         file("extends: base, depends_on: [db]", base="depends_on: [cache]", db="", cache="")
     )
-    assert order(stack)[:2] == ["shop_app STARTED shop_cache", "shop_app STARTED shop_db"]
+    assert dependencies_of(stack)[:2] == ["shop_app STARTED shop_cache", "shop_app STARTED shop_db"]
 
 
 # --------------------------------------------------------------------------------- completed jobs
@@ -209,14 +211,14 @@ def test_implicit_job_honors_on_disconnect() -> None:
 
 @pytest.mark.parametrize("word", ["always", "unless-stopped"])
 def test_waiting_for_completion_of_always_restarting_service_is_rejected(word: str) -> None:
-    [error] = refused(file(COMPLETED, job=f"restart: {word}"))
+    [error] = load_errors(file(COMPLETED, job=f"restart: {word}"))
     assert (
         "a.yml:3:30: other services wait for this service to complete, but a service that" in error
     )
 
 
 def test_waiting_for_completion_of_scheduled_job_is_rejected() -> None:
-    [error] = refused(file(COMPLETED, job="x-schedule: {cron: '@daily'}"))
+    [error] = load_errors(file(COMPLETED, job="x-schedule: {cron: '@daily'}"))
     assert "a scheduled job does not run on deploy" in error
 
 
@@ -248,6 +250,6 @@ def test_update_config_of_implicit_job_is_ignored() -> None:
 )
 def test_service_healthy_without_healthcheck_warns(line: str, warnings: list[str]) -> None:
     stack = load(file("depends_on: {db: {condition: service_healthy}}", db=line))
-    assert order(stack) == [f"shop_app {Condition.HEALTHY.name} shop_db"]
+    assert dependencies_of(stack) == [f"shop_app {Condition.HEALTHY.name} shop_db"]
     assert len(stack.warnings) == len(warnings)
     assert all(text in warning for text, warning in zip(warnings, stack.warnings, strict=True))

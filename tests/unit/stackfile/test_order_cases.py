@@ -14,7 +14,7 @@ from tests.support.shared import shared
 PATH = shared("reference") / "order-cases.jsonl"
 LINES = PATH.read_text("utf-8").splitlines() if PATH.is_file() else []
 CASES = {case["id"]: case for case in map(json.loads, LINES)}
-REFUSED = {
+REJECTED = {
     "g13": "a service that always restarts never completes",
     "g17": "service 'app' depends on undefined service 'db'",
     "g18": "none of its profiles is in COMPOSE_PROFILES: data",
@@ -44,8 +44,8 @@ def problems(case: dict[str, Any], **environ: str) -> list[str]:
 @pytest.mark.parametrize("name", CASES)
 def test_reference_case(name: str) -> None:
     errors = problems(CASES[name])
-    assert len(errors) == (name in REFUSED), errors
-    assert REFUSED.get(name, "") in "".join(errors)
+    assert len(errors) == (name in REJECTED), errors
+    assert REJECTED.get(name, "") in "".join(errors)
 
 
 def test_reference_cases_with_other_profiles() -> None:

@@ -42,7 +42,7 @@ configs:
 secrets:
   password: {external: true}
 """
-READING = ReadOptions(environ={}, default_engine="docker")
+READ_OPTIONS = ReadOptions(environ={}, default_engine="docker")
 PROXIED = """\
 name: shop
 services:
@@ -59,7 +59,7 @@ services:
 
 
 def test_preview_shares_only_external_resources() -> None:
-    stack = read_preview([StackText("a.yml", FILE)], READING, "pr-1")
+    stack = read_preview([StackText("a.yml", FILE)], READ_OPTIONS, "pr-1")
     web, db = stack.spec.services
     assert stack.spec.name == "shop-pr-1"
     assert (web.name, db.name) == ("shop-pr-1_web", "shop-pr-1_db")
@@ -95,13 +95,13 @@ def test_preview_shares_only_external_resources() -> None:
 def test_preview_of_simple_stack_differs_only_by_name() -> None:
     plain = "name: shop\nservices: {web: {image: web, deploy: {replicas: 3}}}\n"
     files = [StackText("a.yml", plain)]
-    expected = read(files, dataclasses.replace(READING, name="shop-x")).spec
-    assert read_preview(files, READING, "x").spec == expected
+    expected = read(files, dataclasses.replace(READ_OPTIONS, name="shop-x")).spec
+    assert read_preview(files, READ_OPTIONS, "x").spec == expected
     assert isolate_preview(expected, "x") == expected
 
 
 def test_traefik_label_hosts_are_prefixed_with_preview_name() -> None:
-    stack = read_preview([StackText("a.yml", PROXIED)], READING, "x")
+    stack = read_preview([StackText("a.yml", PROXIED)], READ_OPTIONS, "x")
     assert dict(stack.spec.services[0].labels) == {
         "traefik.http.routers.web.rule": "Host(`x.a.org`, `x.www.a.org`) && PathPrefix(`/a`)",
         "traefik.http.routers.web.tls": "true",
@@ -122,7 +122,7 @@ services:
     secrets: [tls]
 secrets: {tls: {content: x, labels: {skep.ingress.host: shop.org, team: a}}}
 """
-    options = dataclasses.replace(READING, name="shop", directory="/src", can_build=True)
+    options = dataclasses.replace(READ_OPTIONS, name="shop", directory="/src", can_build=True)
     stack = read_preview([StackText("a.yml", text)], options, "x")
     (build,) = stack.builds
     assert (build.repository, local_name(build, "shop-x")) == ("shop-x/web", "shop-x-web")
@@ -132,28 +132,28 @@ secrets: {tls: {content: x, labels: {skep.ingress.host: shop.org, team: a}}}
 
 def test_preview_allowances_are_parsed_validated_and_rendered() -> None:
     text = "name: shop\nservices: {web: {image: web}}\nx-previews: {allow: ['network:proxy']}"
-    spec = read([StackText("a.yml", text)], READING).spec
+    spec = read([StackText("a.yml", text)], READ_OPTIONS).spec
     assert spec.preview_allow == ("network:proxy",)
     assert stack_values(spec)["x-previews"] == {"allow": ["network:proxy"]}
     with pytest.raises(StackFileError, match=r"a\.yml:3:.*'proxy' is not an allowance"):
-        read([StackText("a.yml", text.replace("network:", ""))], READING)
+        read([StackText("a.yml", text.replace("network:", ""))], READ_OPTIONS)
 
 
 def test_unnamed_stack_uses_fallback_name() -> None:
     files = [StackText("a.yml", "services: {web: {image: web, x-http: a.org}}")]
-    options = dataclasses.replace(READING, fallback_name="blog")
+    options = dataclasses.replace(READ_OPTIONS, fallback_name="blog")
     spec = read_preview(files, options, "x").spec
     assert spec.name == "blog-x"
     assert spec.services[0].routes == (HttpRoute(host="x.a.org"),)
 
 
 @pytest.mark.parametrize(
-    ("name", "better"),
+    ("name", "suggestion"),
     [("Feature/Login_2", "'feature-login-2'"), ("-a", "'a'"), ("é", ""), ("a" * 40, "a" * 32)],
 )
-def test_preview_name_must_be_a_valid_dns_label(name: str, better: str) -> None:
+def test_preview_name_must_be_a_valid_dns_label(name: str, suggestion: str) -> None:
     problem = name_problem(name)
     assert "invalid preview name" in problem
-    assert better in problem
-    assert (", such as" in problem) == bool(better)
+    assert suggestion in problem
+    assert (", such as" in problem) == bool(suggestion)
     assert name_problem("pr-12") == name_problem("7") == ""

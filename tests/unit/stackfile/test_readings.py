@@ -21,19 +21,19 @@ from skep.domain.spec.service import DOCKER, StackSpec
 from skep.domain.spec.storage import ConfigSpec, SecretSpec
 from tests.support.shared import shared
 
-READINGS = shared("stacks/readings.jsonl")
+CASES_PATH = shared("stacks/readings.jsonl")
 CASES: dict[str, Any] = (
-    {case["id"]: case for case in map(json.loads, READINGS.read_text("utf-8").splitlines())}
-    if READINGS.is_file()
+    {case["id"]: case for case in map(json.loads, CASES_PATH.read_text("utf-8").splitlines())}
+    if CASES_PATH.is_file()
     else {}
 )
-pytestmark = pytest.mark.skipif(not CASES, reason=f"no conformance cases in {READINGS}")
+pytestmark = pytest.mark.skipif(not CASES, reason=f"no conformance cases in {CASES_PATH}")
 COMPOSE, SWARM = "compose", "stack"
 HOME = "/home/user"
 
 # Both tools rewrite unquoted numbers (1.10 becomes 1.1, 022 becomes 18). One also rewrites booleans
 # and dates, which the other rejects. Skep keeps the original text.
-AS_WRITTEN = {
+KEPT_VERBATIM = {
     "Y04": "1_000",
     "Y05": "1.10",
     "Y07": "0.0000001",
@@ -60,7 +60,7 @@ AS_SWARM = {
 }
 
 # Cases that the Docker tools print but Skep rejects: the expected message, and the reason.
-REFUSED = {
+REJECTED = {
     "Y36": ("has a leading zero and could be read as octal", "the number is ambiguous"),
     "Y46": (
         "multiple YAML documents are not supported",
@@ -83,7 +83,7 @@ REFUSED = {
 }
 
 # Cases that Compose (and usually Swarm) rejects, but Skep accepts because they are unambiguous.
-TAKEN = {
+ACCEPTED = {
     "E19": "an invalid line in .env is skipped",
     "E45": "an invalid line in .env is skipped",
     "A11": "a key without a value is ignored",
@@ -104,10 +104,10 @@ TAKEN = {
 
 # A volume named "v". Both tools mistake it for a Windows drive, so the container fails to start.
 ONE_LETTER = "V20"
-APART = {ONE_LETTER, *AS_WRITTEN, *AS_SWARM, *REFUSED, *TAKEN}
+EXCEPTIONS = {ONE_LETTER, *KEPT_VERBATIM, *AS_SWARM, *REJECTED, *ACCEPTED}
 
 
-class Read(NamedTuple):
+class StackResult(NamedTuple):
     """A stack with its configs and secrets."""
 
     spec: StackSpec
@@ -115,14 +115,14 @@ class Read(NamedTuple):
     secrets: tuple[SecretSpec, ...]
 
 
-class Folder:
+class Workspace:
     """The working directory and environment in which a case's files are read."""
 
     def __init__(self, path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         self.path = path
         self._monkeypatch = monkeypatch
 
-    def read(self, *names: str, **environ: str) -> Read | str:
+    def read(self, *names: str, **environ: str) -> StackResult | str:
         """Return the stack in these files, or the error message if they are rejected."""
         self._monkeypatch.chdir(self.path)
         self._monkeypatch.setattr(os, "environ", {"HOME": HOME, **environ})
@@ -130,9 +130,9 @@ class Folder:
             stack = read_stack(Sources(names, "p"), DOCKER)
         except Failure as error:
             return str(error)
-        return Read(stack.spec, stack.configs, stack.secrets)
+        return StackResult(stack.spec, stack.configs, stack.secrets)
 
-    def answer(self, case: Any, tool: str) -> Read | str:
+    def read_tool_output(self, case: Any, tool: str) -> StackResult | str:
         """Parse the output that a Docker tool produced for a case's files."""
         if "refused" in case[tool]:
             return "refused"
@@ -161,23 +161,23 @@ class Folder:
 
 
 @pytest.fixture
-def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Folder:
-    return Folder(tmp_path, monkeypatch)
+def workspace(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Workspace:
+    return Workspace(tmp_path, monkeypatch)
 
 
-def read_case(case: Any, folder: Folder) -> Read | str:
+def read_case(case: Any, workspace: Workspace) -> StackResult | str:
     for name, text in case["files"].items():
-        path = folder.path / name
+        path = workspace.path / name
         path.parent.mkdir(exist_ok=True)
         path.write_bytes(text.encode())
-    return folder.read(*case["args"], **case["env"])
+    return workspace.read(*case["args"], **case["env"])
 
 
-@pytest.mark.parametrize("name", [name for name in CASES if name not in APART])
-def test_result_matches_compose(name: str, folder: Folder) -> None:
+@pytest.mark.parametrize("name", [name for name in CASES if name not in EXCEPTIONS])
+def test_result_matches_compose(name: str, workspace: Workspace) -> None:
     case = CASES[name]
-    actual = read_case(case, folder)
-    expected = folder.answer(case, COMPOSE)
+    actual = read_case(case, workspace)
+    expected = workspace.read_tool_output(case, COMPOSE)
     if isinstance(expected, str):
         assert expected == "refused", "Skep cannot parse Compose's output"
         assert isinstance(actual, str)
@@ -186,36 +186,36 @@ def test_result_matches_compose(name: str, folder: Folder) -> None:
 
 
 @pytest.mark.parametrize("name", AS_SWARM)
-def test_result_matches_swarm(name: str, folder: Folder) -> None:
-    actual = read_case(CASES[name], folder)
-    assert isinstance(actual, Read)
-    assert actual == folder.answer(CASES[name], SWARM)
+def test_result_matches_swarm(name: str, workspace: Workspace) -> None:
+    actual = read_case(CASES[name], workspace)
+    assert isinstance(actual, StackResult)
+    assert actual == workspace.read_tool_output(CASES[name], SWARM)
 
 
-@pytest.mark.parametrize("name", AS_WRITTEN)
-def test_unquoted_scalar_is_kept_verbatim(name: str, folder: Folder) -> None:
-    actual = read_case(CASES[name], folder)
-    assert isinstance(actual, Read)
+@pytest.mark.parametrize("name", KEPT_VERBATIM)
+def test_unquoted_scalar_is_kept_verbatim(name: str, workspace: Workspace) -> None:
+    actual = read_case(CASES[name], workspace)
+    assert isinstance(actual, StackResult)
     run = actual.spec.services[0].task.run
     values = [value for _, value in (*run.env, *run.container.labels)]
-    assert " ".join(values) == AS_WRITTEN[name]
+    assert " ".join(values) == KEPT_VERBATIM[name]
 
 
-@pytest.mark.parametrize("name", REFUSED)
-def test_undeployable_file_is_rejected(name: str, folder: Folder) -> None:
-    actual = read_case(CASES[name], folder)
+@pytest.mark.parametrize("name", REJECTED)
+def test_undeployable_file_is_rejected(name: str, workspace: Workspace) -> None:
+    actual = read_case(CASES[name], workspace)
     assert isinstance(actual, str)
-    assert REFUSED[name][0] in actual
+    assert REJECTED[name][0] in actual
 
 
-@pytest.mark.parametrize("name", TAKEN)
-def test_unambiguous_file_is_accepted(name: str, folder: Folder) -> None:
+@pytest.mark.parametrize("name", ACCEPTED)
+def test_unambiguous_file_is_accepted(name: str, workspace: Workspace) -> None:
     assert "refused" in CASES[name][COMPOSE]
-    assert isinstance(read_case(CASES[name], folder), Read)
+    assert isinstance(read_case(CASES[name], workspace), StackResult)
 
 
-def test_single_letter_volume_name_is_a_volume(folder: Folder) -> None:
-    actual = read_case(CASES[ONE_LETTER], folder)
-    assert isinstance(actual, Read)
+def test_single_letter_volume_name_is_a_volume(workspace: Workspace) -> None:
+    actual = read_case(CASES[ONE_LETTER], workspace)
+    assert isinstance(actual, StackResult)
     (mount,) = actual.spec.services[0].task.run.mounts
     assert (mount.source, mount.target) == ("w", "/y")

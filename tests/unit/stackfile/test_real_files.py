@@ -49,7 +49,7 @@ def problems(*paths: Path, engine: str = "process") -> list[str]:
     return []
 
 
-def check(line: str, lines: dict[str, list[str]]) -> None:
+def check_location(line: str, lines: dict[str, list[str]]) -> None:
     """Check that the key or variable in an error message appears at the reported location."""
     if re.fullmatch(r"[0-9]+ more not shown; fix the errors above first", line):
         return
@@ -71,11 +71,11 @@ def check(line: str, lines: dict[str, list[str]]) -> None:
 def test_error_locations_in_real_file(path: Path) -> None:
     lines = lines_of(path)
     for line in problems(path):
-        check(line, lines)
+        check_location(line, lines)
 
 
 # The remaining network errors: override files that need a base file.
-LEFT = re.compile(r"network '(elk|app-net)' is not defined")
+EXPECTED_NETWORK_ERRORS = re.compile(r"network '(elk|app-net)' is not defined")
 
 
 @pytest.mark.parametrize("path", FILES, ids=lambda path: path.name)
@@ -84,19 +84,21 @@ def test_networks_and_protocols_in_real_file_are_supported(
 ) -> None:
     monkeypatch.setattr(errors, "MAX_REPORTED_ERRORS", errors.MAX_STORED_ERRORS)
     for line in problems(path):
-        assert LEFT.search(line) or not re.search(r"network|udp|endpoint_mode|expose", line), line
+        assert EXPECTED_NETWORK_ERRORS.search(line) or not re.search(
+            r"network|udp|endpoint_mode|expose", line
+        ), line
 
 
 # Reasons why a file cannot be deployed by itself: Docker rejects it too, it is an override file, it
 # needs a build, or it uses a feature that Skep does not support yet.
-NO_STACK = re.compile(
+INCOMPLETE_STACK = re.compile(
     r"engine 'docker' requires an image|"
     r"is not defined in the top-level '(networks|secrets):'|"
     r"depends on undefined service '[\w-]+'"
 )
-NOT_HERE = re.compile(r"images are built locally by 'skep deploy'|a Windows path")
+UNSUPPORTED = re.compile(r"images are built locally by 'skep deploy'|a Windows path")
 # The number of files that have none of these errors. A lower count is a regression.
-LEAST_WHOLE = 62
+MIN_VALID_FILES = 62
 
 
 @pytest.mark.parametrize("path", FILES, ids=lambda path: path.name)
@@ -106,13 +108,13 @@ def test_container_settings_in_real_file_are_supported(
     monkeypatch.setattr(errors, "MAX_REPORTED_ERRORS", errors.MAX_STORED_ERRORS)
     lines = lines_of(path)
     for line in problems(path, engine="docker"):
-        check(line, lines)
-        assert NO_STACK.search(line) or NOT_HERE.search(line), line
+        check_location(line, lines)
+        assert INCOMPLETE_STACK.search(line) or UNSUPPORTED.search(line), line
 
 
 def test_many_real_files_load_unmodified() -> None:
     valid = [path for path in FILES if not problems(path, engine="docker")]
-    assert len(valid) >= LEAST_WHOLE, f"{len(valid)} of {len(FILES)}"
+    assert len(valid) >= MIN_VALID_FILES, f"{len(valid)} of {len(FILES)}"
 
 
 @pytest.mark.parametrize("names", SETS, ids=lambda names: Path(names[-1]).name)
@@ -120,4 +122,4 @@ def test_error_locations_in_merged_real_files(names: tuple[str, ...]) -> None:
     paths = [STACKS / name for name in names]
     lines = lines_of(*paths)
     for line in problems(*paths):
-        check(line, lines)
+        check_location(line, lines)

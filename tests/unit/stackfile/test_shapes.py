@@ -6,7 +6,7 @@ import pytest
 
 from skep.domain.options.ports import PORTS
 from skep.stackfile import keys
-from tests.unit.stackfile.files import container, load, refused
+from tests.unit.stackfile.files import container, load, load_errors
 
 # A valid value for each key. Dots separate the levels of nesting.
 SCALARS = {
@@ -86,7 +86,7 @@ MAPS = (
     "deploy.rollback_config",
 )
 # Keys that accept two types, each with a value of a third type.
-BOTH = {
+MULTI_TYPE = {
     "command": "{a: b}",
     "entrypoint": "{a: b}",
     "environment": "a",
@@ -97,7 +97,19 @@ BOTH = {
 }
 PORT_KEYS = keys.item_section("ports", PORTS).supported
 # Scalars that YAML 1.1 treats as booleans or non-decimal numbers, and empty strings.
-ODD = ("yes", "True", "0o17", "0x1F", "1_000", "22:22", "1e2", "-1", ".inf", "''", "' '")
+AMBIGUOUS_SCALARS = (
+    "yes",
+    "True",
+    "0o17",
+    "0x1F",
+    "1_000",
+    "22:22",
+    "1e2",
+    "-1",
+    ".inf",
+    "''",
+    "' '",
+)
 
 
 def with_value(path: str, value: str) -> tuple[str, str]:
@@ -111,7 +123,7 @@ def with_value(path: str, value: str) -> tuple[str, str]:
 
 
 def test_every_key_is_covered() -> None:
-    covered = {path.rpartition(".")[2] for path in (*SCALARS, *LISTS, *MAPS, *BOTH)}
+    covered = {path.rpartition(".")[2] for path in (*SCALARS, *LISTS, *MAPS, *MULTI_TYPE)}
     covered |= PORT_KEYS | {"spread"}
     # Networks, containers, jobs, routes, hooks, backups, dependencies and env files have separate
     # tests.
@@ -128,19 +140,19 @@ def test_scalar_key(path: str) -> None:
     assert load(with_value(path, "null")[0]) == load(with_value(path, "~")[0])
     for value, kind in (("[a]", "a list"), ("{a: b}", "a map"), ("[]", "a list")):
         text, location = with_value(path, value)
-        errors = refused(text)
+        errors = load_errors(text)
         name = path.rpartition(".")[2]
         assert errors == [f"{location}{name} must be a string, got {kind}"]
 
 
-@pytest.mark.parametrize("value", ODD)
+@pytest.mark.parametrize("value", AMBIGUOUS_SCALARS)
 @pytest.mark.parametrize("path", [path for path in SCALARS if path.startswith("deploy.")])
 def test_deploy_key_rejects_ambiguous_scalar(path: str, value: str) -> None:
     text, location = with_value(path, value)
     if value == "''" and path.rpartition(".")[2] in keys.UNSET_IF_EMPTY:
         assert load(text)
         return
-    (line,) = refused(text)
+    (line,) = load_errors(text)
     assert line.startswith(location)
 
 
@@ -164,7 +176,7 @@ def test_empty_variable_leaves_key_unset_as_in_compose(line: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("port", "same"),
+    ("port", "equivalent"),
     [
         ("${BIND:-}:80:80", "80:80"),
         ("127.0.0.1:${PORT:-}:80", "127.0.0.1::80"),
@@ -173,9 +185,11 @@ def test_empty_variable_leaves_key_unset_as_in_compose(line: str) -> None:
         ("{target: 80, published: '', protocol: '', mode: ''}", "80"),
     ],
 )
-def test_port_with_empty_variable(port: str, same: str) -> None:
+def test_port_with_empty_variable(port: str, equivalent: str) -> None:
     port = port if port.startswith("{") else f'"{port}"'
-    assert load(container(f"ports: [{port}]")).spec == load(container(f'ports: ["{same}"]')).spec
+    assert (
+        load(container(f"ports: [{port}]")).spec == load(container(f'ports: ["{equivalent}"]')).spec
+    )
 
 
 @pytest.mark.parametrize("path", LISTS)
@@ -183,34 +197,34 @@ def test_list_key(path: str) -> None:
     assert load(with_value(path, "[]")[0])
     for value in ("a", "{a: b}", "yes", "1"):
         text, location = with_value(path, value)
-        assert refused(text)[0].startswith(
+        assert load_errors(text)[0].startswith(
             f"{location}{path.rpartition('.')[2]} must be a list, got"
         )
     for value in ("[null]", "[[a]]"):
         text, location = with_value(path, value)
         line = location.replace(location.split(":")[2], str(int(location.split(":")[2]) + 1))
-        assert refused(text)[0].startswith(line)
+        assert load_errors(text)[0].startswith(line)
 
 
 @pytest.mark.parametrize("path", MAPS)
 def test_map_key(path: str) -> None:
     for value in ("a", "[a]", "yes", "1", "[]"):
         text, location = with_value(path, value)
-        (line,) = refused(text)
+        (line,) = load_errors(text)
         assert line.startswith(f"{location}{path.rpartition('.')[2]} must be a map, got ")
 
 
-@pytest.mark.parametrize("path", BOTH)
+@pytest.mark.parametrize("path", MULTI_TYPE)
 def test_key_with_two_types(path: str) -> None:
-    text, location = with_value(path, BOTH[path])
-    assert refused(text)[0].startswith(f"{location}{path.rpartition('.')[2]} must be a ")
+    text, location = with_value(path, MULTI_TYPE[path])
+    assert load_errors(text)[0].startswith(f"{location}{path.rpartition('.')[2]} must be a ")
 
 
 @pytest.mark.parametrize("key", sorted(PORT_KEYS))
 def test_port_key(key: str) -> None:
     target = "" if key == "target" else "target: 80, "
     text, _ = with_value("ports", f"[{{{target}{key}: [a]}}]")
-    (line,) = refused(text)
+    (line,) = load_errors(text)
     column = text.splitlines()[2].index("[a]") + 1
     shape = "a map" if key == "x-proxy-protocol" else "a string"
     assert line == f"a.yml:3:{column}: {key} must be {shape}, got a list"

@@ -8,22 +8,22 @@ from typing import Any, NamedTuple
 import pytest
 
 from skep.stackfile import ReadOptions, StackFileError, StackText, read, stack_values
-from tests.unit.stackfile.files import BESIDE, container, refused, texts
+from tests.unit.stackfile.files import REFERENCED_FILES, container, load_errors, texts
 
 
-class Shown(NamedTuple):
+class Rendered(NamedTuple):
     """An equivalent stack file, and the reasons why it cannot be deployed."""
 
     values: dict[str, Any]
     errors: tuple[str, ...]
 
 
-def shown(*files: StackText) -> Shown:
+def render(*files: StackText) -> Rendered:
     options = ReadOptions(
-        {}, name="shop", directory="/srv", open=BESIDE.__getitem__, for_deploy=False
+        {}, name="shop", directory="/srv", open=REFERENCED_FILES.__getitem__, for_deploy=False
     )
     stack = read(files, options)
-    return Shown(stack_values(stack.spec, stack.origins, stack.undefined), stack.deploy_errors)
+    return Rendered(stack_values(stack.spec, stack.origins, stack.undefined), stack.deploy_errors)
 
 
 IMAGE = "image: nginx:1"
@@ -112,7 +112,7 @@ CASES: dict[str, tuple[list[str], str, dict[str, Any], str]] = {
 def test_undeployable_stack_can_be_rendered(name: str) -> None:
     lines, top, service, error = CASES[name]
     text = container(*lines[1:], top=top).replace(IMAGE, lines[0])
-    rendered = shown(*texts(text))
+    rendered = render(*texts(text))
     assert rendered.values["services"]["a"] == {
         **({"image": "nginx:1"} if lines[0] == IMAGE else {}),
         "deploy": {"mode": "replicated"},
@@ -122,8 +122,8 @@ def test_undeployable_stack_can_be_rendered(name: str) -> None:
     assert line.startswith("a.yml:")
     assert error in line
     # A deploy fails with the same message, and the rendered file has the same problem.
-    assert refused(text) == [line]
-    rerendered = shown(StackText("again.yml", json.dumps(rendered.values)))
+    assert load_errors(text) == [line]
+    rerendered = render(StackText("again.yml", json.dumps(rendered.values)))
     assert rerendered.values == rendered.values
     assert len(rerendered.errors) == 1
 
@@ -135,7 +135,7 @@ def test_conflicting_ports_can_be_rendered() -> None:
           a: {image: a, ports: ["80:80", "80:81"]}
           b.c: {image: b, ports: ["80:82"]}
         """
-    rendered = shown(*texts(text))
+    rendered = render(*texts(text))
     services = rendered.values["services"]
     assert [port["target"] for port in services["a"]["ports"]] == [80, 81]
     assert [port["target"] for port in services["b.c"]["ports"]] == [82]
@@ -144,12 +144,12 @@ def test_conflicting_ports_can_be_rendered() -> None:
         "a.yml:5:3",
         "a.yml:5:27",
     ]
-    assert refused(text) == list(rendered.errors)
+    assert load_errors(text) == list(rendered.errors)
 
 
 def test_unparsable_file_is_not_rendered() -> None:
     with pytest.raises(StackFileError) as caught:
-        shown(*texts(container("prts: []", "networks: [back]")))
+        render(*texts(container("prts: []", "networks: [back]")))
     assert "unknown key 'prts'" in str(caught.value)
     # Deploy-only errors are not reported here.
     assert caught.value.additional_errors == ()

@@ -98,16 +98,16 @@ networks:
 """
 
 
-def parse(text: str, environ: dict[str, str], name: str = "shop", folder: str = "") -> StackSpec:
+def parse(text: str, environ: dict[str, str], name: str = "shop", directory: str = "") -> StackSpec:
     files = [StackText("s.yml", textwrap.dedent(text))]
-    return stackfile.read(files, ReadOptions(environ, name=name, directory=folder)).spec
+    return stackfile.read(files, ReadOptions(environ, name=name, directory=directory)).spec
 
 
 def read(text: str, **environ: str) -> StackSpec:
     return parse(text, environ)
 
 
-def refusal(text: str, **environ: str) -> str:
+def load_error(text: str, **environ: str) -> str:
     with pytest.raises(StackFileError) as caught:
         read(text, **environ)
     error = caught.value
@@ -117,7 +117,7 @@ def refusal(text: str, **environ: str) -> str:
 
 
 def test_every_supported_key() -> None:
-    stack = parse(FULL, {"TZ": "UTC"}, folder="/srv")
+    stack = parse(FULL, {"TZ": "UTC"}, directory="/srv")
     web = ServiceSpec(
         name="shop_web",
         labels=(("empty", ""), ("team", "shop")),
@@ -334,7 +334,7 @@ def with_service(*lines: str) -> str:
     ],
 )
 def test_invalid_service_is_rejected(line: str, expected: str) -> None:
-    assert expected in refusal(with_service(line))
+    assert expected in load_error(with_service(line))
 
 
 @pytest.mark.parametrize(
@@ -384,7 +384,7 @@ def test_invalid_service_is_rejected(line: str, expected: str) -> None:
     ],
 )
 def test_invalid_file_is_rejected(text: str, expected: str) -> None:
-    assert expected in refusal(text)
+    assert expected in load_error(text)
 
 
 def test_port_conflict_names_both_locations() -> None:
@@ -396,7 +396,7 @@ def test_port_conflict_names_both_locations() -> None:
             ports:
               - "8079-8080:79-80"
         """
-    assert refusal(text) == (
+    assert load_error(text) == (
         "s.yml:6:9: port 8080 is already published at s.yml:2:27; use a different port for one of "
         "them"
     )
@@ -405,7 +405,7 @@ def test_port_conflict_names_both_locations() -> None:
 def test_alias_expansion_is_bounded() -> None:
     lines = ["x0: &x0 [" + ", ".join(["a"] * 10) + "]"]
     lines += [f"x{n}: &x{n} [" + ", ".join([f"*x{n - 1}"] * 10) + "]" for n in range(1, 10)]
-    assert "aliases expand this" in refusal("\n".join(lines))
+    assert "aliases expand this" in load_error("\n".join(lines))
 
 
 def test_merge_key_prefers_explicit_keys_then_first_map() -> None:

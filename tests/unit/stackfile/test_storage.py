@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from skep.domain.spec.storage import ConfigSpec, FileReference, Mount, MountKind, SecretSpec
-from tests.unit.stackfile.files import container, load, refused
+from tests.unit.stackfile.files import container, load, load_errors
 
 TOP = """\
 volumes:
@@ -21,16 +21,16 @@ def mounts(*lines: str) -> tuple[Mount, ...]:
     return load(container(*lines, top=TOP), HOME="/home/me").only.task.run.mounts
 
 
-def volume(source: str, target: str, **more: object) -> Mount:
-    return Mount(kind=MountKind.VOLUME, source=source, target=target, **more)  # type: ignore[arg-type]
+def volume(source: str, target: str, **fields: object) -> Mount:
+    return Mount(kind=MountKind.VOLUME, source=source, target=target, **fields)  # type: ignore[arg-type]
 
 
-def bind(source: str, target: str, **more: object) -> Mount:
-    return Mount(kind=MountKind.BIND, source=source, target=target, **more)  # type: ignore[arg-type]
+def bind(source: str, target: str, **fields: object) -> Mount:
+    return Mount(kind=MountKind.BIND, source=source, target=target, **fields)  # type: ignore[arg-type]
 
 
-def memory(target: str, **more: object) -> Mount:
-    return Mount(kind=MountKind.TMPFS, target=target, **more)  # type: ignore[arg-type]
+def tmpfs(target: str, **fields: object) -> Mount:
+    return Mount(kind=MountKind.TMPFS, target=target, **fields)  # type: ignore[arg-type]
 
 
 NAMED = volume(
@@ -67,7 +67,7 @@ MOUNTS = [
     ("{source: data, target: /c, x-movable: true}", volume("shop_data", "/c", is_movable=True)),
     (
         "{type: tmpfs, target: /c, tmpfs: {size: 10485760, mode: 1770}}",
-        memory("/c", size_bytes=10 * 2**20, mode=0o1770),
+        tmpfs("/c", size_bytes=10 * 2**20, mode=0o1770),
     ),
 ]
 
@@ -117,11 +117,11 @@ def test_volume_names_support_templates_and_unused_volumes_warn() -> None:
 @pytest.mark.parametrize(
     ("text", "expected"),
     [
-        ("/c", memory("/c")),
-        ("/c:size=64m,mode=1777", memory("/c", size_bytes=2**26, mode=0o1777)),
+        ("/c", tmpfs("/c")),
+        ("/c:size=64m,mode=1777", tmpfs("/c", size_bytes=2**26, mode=0o1777)),
         (
             "/c:ro,exec,uid=5",
-            memory("/c", is_read_only=True, driver_options=(("exec", ""), ("uid", "5"))),
+            tmpfs("/c", is_read_only=True, driver_options=(("exec", ""), ("uid", "5"))),
         ),
     ],
 )
@@ -180,7 +180,7 @@ def test_tmpfs(text: str, expected: Mount) -> None:
     ],
 )
 def test_invalid_mount_is_rejected(line: str, expected: str) -> None:
-    (error,) = refused(container(line, top=TOP))
+    (error,) = load_errors(container(line, top=TOP))
     assert expected in error
 
 
@@ -198,7 +198,7 @@ def test_invalid_mount_is_rejected(line: str, expected: str) -> None:
     ],
 )
 def test_invalid_volume_is_rejected(top: str, expected: str) -> None:
-    assert expected in refused(container(top=f"volumes: {top}"))[0]
+    assert expected in load_errors(container(top=f"volumes: {top}"))[0]
 
 
 # --------------------------------------------------------------------------- configs, secrets
@@ -295,7 +295,7 @@ def test_modes_are_octal(mode: str) -> None:
     ],
 )
 def test_invalid_config_or_secret_reference_is_rejected(line: str, expected: str) -> None:
-    errors = refused(container(line, top=FILES), WHO="you", KEY="k")
+    errors = load_errors(container(line, top=FILES), WHO="you", KEY="k")
     assert expected in errors[0]
     assert len(errors) == 1
 
@@ -316,12 +316,12 @@ def test_invalid_config_or_secret_reference_is_rejected(line: str, expected: str
     ],
 )
 def test_invalid_config_is_rejected(config: str, expected: str) -> None:
-    (error,) = refused(container(top=f"configs: {{c: {config}}}"))
+    (error,) = load_errors(container(top=f"configs: {{c: {config}}}"))
     assert expected in error
 
 
 def test_secret_size_limit_is_lower_than_config_limit() -> None:
-    (error,) = refused(container(top="secrets: {c: {environment: KEY}}"), KEY="x" * 512001)
+    (error,) = load_errors(container(top="secrets: {c: {environment: KEY}}"), KEY="x" * 512001)
     assert "'c' is 512001 bytes, but a secret is limited to 512000 bytes (500 KiB)" in error
 
 

@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.unit.stackfile.files import load, refused, service
+from tests.unit.stackfile.files import load, load_errors, service
 
 SCRIPT = """\
 services:
@@ -40,7 +40,7 @@ def test_one_warning_per_variable_with_exact_location() -> None:
 
 
 def test_errors_point_at_the_dollar_sign() -> None:
-    assert refused(SCRIPT % ("A:?}", "B!}", "C")) == [
+    assert load_errors(SCRIPT % ("A:?}", "B!}", "C")) == [
         "a.yml:6:21: variable 'A' must be set; set it in the environment or with --env-file",
         "a.yml:10:13: unexpected '!' after '${B'; use '${NAME}', '${NAME:-default}' or "
         "'${NAME:?message}'",
@@ -65,7 +65,7 @@ def test_crlf_line_endings_do_not_shift_locations() -> None:
 def test_keys_are_not_interpolated() -> None:
     spec = load(service("environment: {$A: $A}"), A="a").only
     assert spec.task.run.env == (("$A", "a"),)
-    assert "unknown key '$A'" in refused(service("$A: 1"), A="user")[0]
+    assert "unknown key '$A'" in load_errors(service("$A: 1"), A="user")[0]
 
 
 def test_extension_fields_are_interpolated_only_where_used() -> None:
@@ -100,7 +100,7 @@ def test_ambiguous_dollar_sign_location_falls_back_to_the_scalar() -> None:
 def test_empty_variable_is_a_value() -> None:
     assert load(service("environment: {A: $E}"), E="", A="env").only.task.run.env == (("A", ""),)
     assert load(service("user: $E"), E="null").only.task.run.user == "null"
-    assert refused(service("deploy: {replicas: $E}"), E="") == [
+    assert load_errors(service("deploy: {replicas: $E}"), E="") == [
         "a.yml:4:24: replicas: '' is not an integer"
     ]
 
@@ -120,7 +120,7 @@ def test_empty_variable_is_a_value() -> None:
 def test_invalid_utf8_and_nul_are_rejected(
     line: str, environ: dict[str, str], expected: str
 ) -> None:
-    assert expected in refused(service(line), **environ)[0]
+    assert expected in load_errors(service(line), **environ)[0]
 
 
 @pytest.mark.parametrize(

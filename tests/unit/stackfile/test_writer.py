@@ -157,7 +157,9 @@ def stacks(draw: st.DrawFn) -> StackSpec:
         if services:
             ports = ()
         mode = draw(st.sampled_from(spec.ServiceMode))
-        task = replace(draw(tasks), networks=draw(uses(name, sorted([*created, *external]))))
+        task = replace(
+            draw(tasks), networks=draw(network_attachments(name, sorted([*created, *external])))
+        )
         schedule = draw(st.none() | schedules) if mode.is_job else None
         if schedule and schedule.overlap is Overlap.ALLOW:
             # Validation rejects overlapping runs of a job that stops on disconnect.
@@ -189,7 +191,9 @@ def stacks(draw: st.DrawFn) -> StackSpec:
 
 
 @st.composite
-def uses(draw: st.DrawFn, short_name: str, names: list[str]) -> tuple[spec.NetworkUse, ...]:
+def network_attachments(
+    draw: st.DrawFn, short_name: str, names: list[str]
+) -> tuple[spec.NetworkUse, ...]:
     chosen = draw(st.lists(st.sampled_from(names), min_size=1, max_size=3, unique=True))
     aliases = st.lists(st.sampled_from(["x", "y.z", "W-1"]), max_size=2, unique=True)
     return tuple(
@@ -213,11 +217,11 @@ def network(draw: st.DrawFn, name: str) -> spec.NetworkSpec:
     )
 
 
-def again(text: str) -> StackSpec:
+def reparse(text: str) -> StackSpec:
     return read([StackText("again.yml", text)], ReadOptions({}, directory="/elsewhere")).spec
 
 
-def written(values: Any) -> list[str]:
+def serialize(values: Any) -> list[str]:
     return [
         to_yaml(values, allow_unicode=False),
         to_yaml(values, allow_unicode=True),
@@ -234,15 +238,15 @@ def test_unicode_line_separators_round_trip() -> None:
 @whole_files
 @given(stacks())
 def test_any_stack_round_trips(stack: StackSpec) -> None:
-    yaml_text, unicode_text, _ = written(stack_values(stack))
-    assert again(yaml_text) == stack
-    assert again(unicode_text) == stack
+    yaml_text, unicode_text, _ = serialize(stack_values(stack))
+    assert reparse(yaml_text) == stack
+    assert reparse(unicode_text) == stack
 
 
 def test_file_with_every_key_round_trips() -> None:
     stack = load(FULL, TZ="UTC").spec
-    for text in written(stack_values(stack)):
-        assert again(text) == stack
+    for text in serialize(stack_values(stack)):
+        assert reparse(text) == stack
 
 
 def test_output_is_canonical_and_omits_defaults() -> None:
@@ -296,7 +300,7 @@ def test_networks_are_rendered_under_unique_keys() -> None:
     assert services["a"]["networks"] == {"front": None, "backbone": None, "front_": None}
     assert services["b"]["networks"] == {"front": {"aliases": ["bee"]}}
     assert services["c"]["networks"] == {"shop_default": None}
-    for text in written(values):
+    for text in serialize(values):
         assert read([StackText("again.yml", text)], ReadOptions({})).spec == stack
 
 
@@ -315,7 +319,7 @@ def test_uninterpolated_output_is_equivalent() -> None:
     options = ReadOptions({"A": "a"}, name="shop", directory="/srv")
     values = raw_values(texts(*files), options)
     assert values["services"]["web"]["user"] == "${U:-me}"
-    for text in written(values):
+    for text in serialize(values):
         stack = read([StackText("again.yml", text)], options).spec
         assert stack == read(texts(*files), options).spec
 

@@ -14,7 +14,7 @@ from skep.domain.spec.service import ServiceSpec, StackSpec
 from skep.domain.spec.storage import MountKind
 from skep.explain.yamltext import to_yaml
 from skep.stackfile import ParsedStack, ReadOptions, StackText, read, stack_values
-from tests.unit.stackfile.files import BESIDE, load, whole_files
+from tests.unit.stackfile.files import REFERENCED_FILES, load, whole_files
 from tests.unit.stackfile.files import container as a_container
 from tests.unit.stackfile.test_storage import FILES, TOP
 from tests.unit.stackfile.test_writer import FULL_TEXT, LABELS, WORDS, health, tasks
@@ -24,15 +24,15 @@ WORD = st.sampled_from(["a", "b-1", "no", "null", "5", "a.b", "~"])
 NUMBERS = st.none() | st.integers(1, 1000)
 
 
-def each(*words: Any) -> st.SearchStrategy[Any]:
-    return st.sampled_from(words)
+def choice(*values: Any) -> st.SearchStrategy[Any]:
+    return st.sampled_from(values)
 
 
-def several(of: st.SearchStrategy[Any]) -> st.SearchStrategy[tuple[Any, ...]]:
-    return st.lists(of, max_size=3, unique=True).map(tuple)
+def short_tuple(strategy: st.SearchStrategy[Any]) -> st.SearchStrategy[tuple[Any, ...]]:
+    return st.lists(strategy, max_size=3, unique=True).map(tuple)
 
 
-ulimits = st.dictionaries(each("core", "nofile", "nproc"), st.integers(0, 9), max_size=2).map(
+ulimits = st.dictionaries(choice("core", "nofile", "nproc"), st.integers(0, 9), max_size=2).map(
     lambda limits: tuple(
         container.Ulimit(name=name, soft=number, hard=hard)
         for name, number in limits.items()
@@ -42,9 +42,9 @@ ulimits = st.dictionaries(each("core", "nofile", "nproc"), st.integers(0, 9), ma
 devices = st.lists(
     st.builds(
         container.Device,
-        source=each("/dev/a", "/dev/b:c"),
-        target=each("", "/dev/x"),
-        permissions=each("rwm", "r"),
+        source=choice("/dev/a", "/dev/b:c"),
+        target=choice("", "/dev/x"),
+        permissions=choice("rwm", "r"),
     )
     | st.just(container.Device(source="nvidia.com/gpu=all")),
     max_size=2,
@@ -52,64 +52,66 @@ devices = st.lists(
 ).map(tuple)
 requests = st.builds(
     container.DeviceRequest,
-    driver=each("", "nvidia"),
+    driver=choice("", "nvidia"),
     count=st.integers(-1, 5),
-    capabilities=each(("gpu",), ("gpu", "compute"), ("tpu",)),
+    capabilities=choice(("gpu",), ("gpu", "compute"), ("tpu",)),
     options=LABELS,
 ) | st.builds(
     container.DeviceRequest,
-    device_ids=each(("0",), ("a", "b")),
+    device_ids=choice(("0",), ("a", "b")),
     capabilities=st.just(("gpu",)),
 )
 block_limits = st.builds(
     container.BlockLimit,
-    kind=each("weight_device", "device_read_bps", "device_write_iops"),
-    path=each("/dev/a", "/dev/$b"),
+    kind=choice("weight_device", "device_read_bps", "device_write_iops"),
+    path=choice("/dev/a", "/dev/$b"),
     rate=st.integers(10, 1000),
 )
 plain = st.builds(
     container.ContainerSpec,
-    hostname=each("", "web", "{{.Task.Slot}}.a"),
-    domainname=each("", "example.com"),
+    hostname=choice("", "web", "{{.Task.Slot}}.a"),
+    domainname=choice("", "example.com"),
     labels=LABELS,
     annotations=LABELS,
-    dns=each((), ("1.1.1.1", "::1")),
-    dns_search=each((), ("a.b",)),
-    dns_options=each((), ("ndots:2",)),
-    extra_hosts=several(each("a:1.2.3.4", "a:::1", "b:host-gateway")),
-    init=each(None, True, False),
+    dns=choice((), ("1.1.1.1", "::1")),
+    dns_search=choice((), ("a.b",)),
+    dns_options=choice((), ("ndots:2",)),
+    extra_hosts=short_tuple(choice("a:1.2.3.4", "a:::1", "b:host-gateway")),
+    init=choice(None, True, False),
     is_read_only=st.booleans(),
     is_privileged=st.booleans(),
     is_tty=st.booleans(),
     is_stdin_open=st.booleans(),
-    cap_add=several(each("ALL", "CHOWN", "CAP_KILL")),
-    cap_drop=several(each("ALL", "CHOWN")),
-    group_add=several(WORD),
-    security_opt=several(each("label=user:$a", "seccomp=unconfined", "no-new-privileges=true")),
-    sysctls=each((), (("net.core.somaxconn", "5"), ("net.ipv4.ip_local_port_range", "1 2"))),
+    cap_add=short_tuple(choice("ALL", "CHOWN", "CAP_KILL")),
+    cap_drop=short_tuple(choice("ALL", "CHOWN")),
+    group_add=short_tuple(WORD),
+    security_opt=short_tuple(
+        choice("label=user:$a", "seccomp=unconfined", "no-new-privileges=true")
+    ),
+    sysctls=choice((), (("net.core.somaxconn", "5"), ("net.ipv4.ip_local_port_range", "1 2"))),
     ulimits=ulimits,
     devices=devices,
     device_requests=st.lists(requests, max_size=2).map(tuple),
-    device_cgroup_rules=each((), ("c 1:* rwm",)),
-    shm_bytes=each(None, 64 * 2**20, 12345),
-    memory_swap_bytes=each(None, -1),
-    memory_swappiness=each(None, 0, 60),
-    oom_score_adj=each(None, -5, 0, 5),
+    device_cgroup_rules=choice((), ("c 1:* rwm",)),
+    shm_bytes=choice(None, 64 * 2**20, 12345),
+    memory_swap_bytes=choice(None, -1),
+    memory_swappiness=choice(None, 0, 60),
+    oom_score_adj=choice(None, -5, 0, 5),
     is_oom_kill_disabled=st.booleans(),
-    cpu_shares=each(None, 2, 512),
+    cpu_shares=choice(None, 2, 512),
     cpu_realtime_period=NUMBERS,
     cpu_realtime_runtime=NUMBERS,
-    cpuset=each("", "0-2,5"),
-    block_weight=each(None, 10, 500),
+    cpuset=choice("", "0-2,5"),
+    block_weight=choice(None, 10, 500),
     # At most one, because the writer groups limits by kind.
     block_limits=st.lists(block_limits, max_size=1).map(tuple),
-    cgroup_parent=each("", "/a$b"),
-    cgroupns_mode=each("", "host", "private"),
-    ipc=each("", "host", "shareable", "none"),
-    pid=each("", "host"),
-    userns_mode=each("", "host"),
-    isolation=each("", "default"),
-    runtime=each("", "runsc"),
+    cgroup_parent=choice("", "/a$b"),
+    cgroupns_mode=choice("", "host", "private"),
+    ipc=choice("", "host", "shareable", "none"),
+    pid=choice("", "host"),
+    userns_mode=choice("", "host"),
+    isolation=choice("", "default"),
+    runtime=choice("", "runsc"),
     storage_options=LABELS,
     pull_policy=st.sampled_from(container.PullPolicy),
 )
@@ -121,7 +123,7 @@ VOLUMES: list[dict[str, Any]] = [
 ]
 volume_mounts = st.builds(
     lambda more, **fields: storage.Mount(kind=MountKind.VOLUME, **fields, **more),
-    each(*VOLUMES),
+    choice(*VOLUMES),
     target=PATHS,
     is_read_only=st.booleans(),
     is_no_copy=st.booleans(),
@@ -133,17 +135,17 @@ bind_mounts = st.builds(
     target=PATHS,
     is_read_only=st.booleans(),
     is_movable=st.booleans(),
-    propagation=each("", "rslave"),
+    propagation=choice("", "rslave"),
     creates_host_path=st.booleans(),
 )
 memory_mounts = st.builds(
     storage.Mount,
     kind=st.just(MountKind.TMPFS),
-    target=each("/t", "/t/u"),
+    target=choice("/t", "/t/u"),
     is_read_only=st.booleans(),
-    size_bytes=each(None, 64 * 2**20, 5),
-    mode=each(None, 0, 0o1777),
-    driver_options=each((), pairs({"exec": "", "uid": "5"})),
+    size_bytes=choice(None, 64 * 2**20, 5),
+    mode=choice(None, 0, 0o1777),
+    driver_options=choice((), pairs({"exec": "", "uid": "5"})),
 )
 mounts = st.lists(
     volume_mounts | bind_mounts | memory_mounts, max_size=4, unique_by=lambda mount: mount.target
@@ -154,16 +156,16 @@ def _is_short(mount: storage.Mount) -> bool:
     return mount.kind is MountKind.TMPFS and bool(mount.driver_options)
 
 
-def uses(*names: str) -> st.SearchStrategy[tuple[storage.FileReference, ...]]:
+def file_references(*names: str) -> st.SearchStrategy[tuple[storage.FileReference, ...]]:
     use = st.builds(
         lambda name, target, **fields: storage.FileReference(
             name=name, target=f"/{name}{target}", **fields
         ),
-        each(*names),
-        each("", "/x"),
-        uid=each("0", "5"),
-        gid=each("0", "6"),
-        mode=each(0o444, 0o400, 0),
+        choice(*names),
+        choice("", "/x"),
+        uid=choice("0", "5"),
+        gid=choice("0", "6"),
+        mode=choice(0o444, 0o400, 0),
     )
     return st.lists(use, max_size=2, unique_by=lambda reference: reference.name).map(tuple)
 
@@ -175,22 +177,22 @@ def services(draw: st.DrawFn) -> ServiceSpec:
     log = draw(st.booleans())
     if log:
         settings_ = replace(settings_, log_driver="syslog", log_options=draw(LABELS))
-    mode = draw(each("", "host", "none"))
+    mode = draw(choice("", "host", "none"))
     if mode:
         settings_ = replace(settings_, network_mode=mode, sysctls=())
     run = replace(
         task.run,
-        image=draw(each("nginx", "a.b:5/c@sha256:" + "0" * 64)),
+        image=draw(choice("nginx", "a.b:5/c@sha256:" + "0" * 64)),
         command=draw(WORDS | st.just(("",))),
         args=draw(WORDS),
-        working_dir=draw(each("", "/$a")),
-        stop_signal=draw(each("", "SIGTERM", "SIGQUIT")),
+        working_dir=draw(choice("", "/$a")),
+        stop_signal=draw(choice("", "SIGTERM", "SIGQUIT")),
         health=draw(st.none() | health | health.map(lambda check: replace(check, test=()))),
         log=spec.LogPolicy() if log else task.run.log,
         container=settings_,
         mounts=draw(mounts),
-        configs=draw(uses("s_site", "site", "s_s_site")),
-        secrets=draw(uses("s_key", "key")),
+        configs=draw(file_references("s_site", "site", "s_s_site")),
+        secrets=draw(file_references("s_key", "key")),
     )
     if (*run.command, *run.args)[:1] == ("",) and run.command != ("",):
         run = replace(run, args=())
@@ -202,8 +204,8 @@ def services(draw: st.DrawFn) -> ServiceSpec:
     )
 
 
-def again(values: Any) -> ParsedStack:
-    options = ReadOptions({"KEY": "k"}, directory="/elsewhere", open=BESIDE.__getitem__)
+def reparse(values: Any) -> ParsedStack:
+    options = ReadOptions({"KEY": "k"}, directory="/elsewhere", open=REFERENCED_FILES.__getitem__)
     return read([StackText("again.yml", to_yaml(values, allow_unicode=False))], options)
 
 
@@ -213,19 +215,19 @@ def test_any_container_service_round_trips(service: ServiceSpec) -> None:
     used = bool(service.task.networks)
     networks = (spec.NetworkSpec(name="s_default"),) if used else ()
     stack = StackSpec(name="s", services=(service,), networks=networks)
-    assert again(stack_values(stack)).spec == stack
+    assert reparse(stack_values(stack)).spec == stack
 
 
 @given(FULL_TEXT)
 def test_any_user_round_trips(user: str) -> None:
     run = spec.RunSpec(image="a", stop_signal="", user=user)
     task = spec.TaskSpec(run=run, engine="docker", networks=(spec.NetworkUse(network="n"),))
-    service = ServiceSpec(name="s_a", task=replace(task, networks=_named("n", "a")))
+    service = ServiceSpec(name="s_a", task=replace(task, networks=_attachment("n", "a")))
     stack = StackSpec(name="s", services=(service,))
-    assert again(stack_values(stack)).spec == stack
+    assert reparse(stack_values(stack)).spec == stack
 
 
-def _named(network: str, alias: str) -> tuple[spec.NetworkUse, ...]:
+def _attachment(network: str, alias: str) -> tuple[spec.NetworkUse, ...]:
     return (spec.NetworkUse(network=network, aliases=(alias,)),)
 
 
@@ -242,7 +244,7 @@ def test_configs_and_secrets_are_rendered_with_their_source() -> None:
         "file": {"file": "/srv/site.conf"},
         "outer-key": {"external": True},
     }
-    second = again(values)
+    second = reparse(values)
     assert (second.configs, second.secrets, second.spec) == (
         stack.configs,
         stack.secrets,
@@ -265,7 +267,7 @@ def test_volumes_are_rendered_under_their_keys() -> None:
         },
     }
     assert values["x-engine"] == "docker"
-    assert again(values).spec == stack.spec
+    assert reparse(values).spec == stack.spec
 
 
 def test_mixed_engines_are_rendered_per_service() -> None:
@@ -278,7 +280,7 @@ def test_mixed_engines_are_rendered_per_service() -> None:
     ).spec
     values = stack_values(stack)
     assert [entry["x-engine"] for entry in values["services"].values()] == ["docker", "process"]
-    assert again(values).spec == stack
+    assert reparse(values).spec == stack
 
 
 def test_devices_are_rendered_in_docker_compatible_form() -> None:

@@ -31,7 +31,7 @@ def swap(called: float, returned: float, old: str | None, new: str, outcome: Out
     return Operation("c", called, returned, (("k", old),), (("k", new),), outcome)
 
 
-RIGHT = {
+LINEARIZABLE = {
     "nothing": [],
     "sequential operations": [put(0, 1, "x"), get(2, 3, "x"), put(4, 5, None), get(6, 7, None)],
     "a read concurrent with a write sees either value": [
@@ -62,7 +62,7 @@ RIGHT = {
     ],
 }
 
-WRONG = {
+NOT_LINEARIZABLE = {
     "stale read": [put(0, 1, "x"), put(2, 3, "y"), get(4, 5, "x")],
     "non-monotonic read": [put(0, 9, "x"), get(1, 2, "x"), get(3, 4, None)],
     "lost update: both swaps succeed": [
@@ -92,24 +92,24 @@ WRONG = {
 }
 
 
-@pytest.mark.parametrize("history", RIGHT.values(), ids=RIGHT)
+@pytest.mark.parametrize("history", LINEARIZABLE.values(), ids=LINEARIZABLE)
 def test_linearizable_history_is_accepted(history: list[Operation]) -> None:
     assert anomaly(history) is None
 
 
-@pytest.mark.parametrize("history", WRONG.values(), ids=WRONG)
+@pytest.mark.parametrize("history", NOT_LINEARIZABLE.values(), ids=NOT_LINEARIZABLE)
 def test_violation_is_detected(history: list[Operation]) -> None:
     assert anomaly(history) is not None
 
 
-def both(called: float, returned: float, a: str, b: str) -> Operation:
+def put_both(called: float, returned: float, a: str, b: str) -> Operation:
     return Operation("t", called, returned, writes=(("a", a), ("b", b)))
 
 
 def test_multi_key_write_must_be_atomic() -> None:
     torn = [
-        both(0, 1, "1", "1"),
-        both(2, 9, "2", "2"),
+        put_both(0, 1, "1", "1"),
+        put_both(2, 9, "2", "2"),
         get(3, 4, "2", key="a"),
         get(5, 6, "1", key="b"),
     ]
@@ -127,7 +127,7 @@ def test_multi_key_read_must_be_atomic() -> None:
     def snapshot(a: str, b: str) -> Operation:
         return Operation("s", 3, 4, expects=(("a", a), ("b", b)))
 
-    writes = [both(0, 1, "1", "1"), both(2, 9, "2", "2")]
+    writes = [put_both(0, 1, "1", "1"), put_both(2, 9, "2", "2")]
     assert anomaly([*writes, snapshot("1", "1")]) is None
     assert anomaly([*writes, snapshot("2", "2")]) is None
     assert anomaly([*writes, snapshot("2", "1")]) is not None
@@ -145,7 +145,7 @@ def holds(state: dict[str, str | None], expects: Pairs) -> bool:
     return all(state.get(key) == value for key, value in expects)
 
 
-def explains(order: tuple[Operation, ...]) -> bool:
+def is_valid_order(order: tuple[Operation, ...]) -> bool:
     """Return whether this order respects real time and produces every observed response."""
     state: dict[str, str | None] = {}
     latest_call = 0.0
@@ -187,13 +187,13 @@ def operations(draw: st.DrawFn) -> Operation:
 @given(st.lists(operations(), max_size=5))
 @example([lost_put(0, "1"), lost_put(0, "2"), get(1, 2, "2"), get(3, 4, "1")])
 def test_checker_agrees_with_brute_force(history: list[Operation]) -> None:
-    assert (anomaly(history) is None) is any(explains(order) for order in orders(history))
+    assert (anomaly(history) is None) is any(is_valid_order(order) for order in orders(history))
 
 
 # ------------------------------------------------------------------------------------- speed
 
 
-def made(seed: int, count: int, clients: int) -> list[Operation]:
+def generate_history(seed: int, count: int, clients: int) -> list[Operation]:
     """Generate a linearizable history.
 
     Each operation takes effect at one instant between its call and its response. About one
@@ -225,7 +225,7 @@ def made(seed: int, count: int, clients: int) -> list[Operation]:
 
 
 def test_single_wrong_response_is_found_in_long_history() -> None:
-    history = made(1, 2000, 8)
+    history = generate_history(1, 2000, 8)
     assert anomaly(history) is None
     reads = [index for index, operation in enumerate(history) if operation.expects]
     first, last = history[reads[0]], history[reads[-1]]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from skep.ui.core.access import Asked, refusal
+from skep.ui.core.access import RequestInfo, rejection_reason
 
 OURS = frozenset(("http://127.0.0.1:7417", "http://localhost:7417"))
 
@@ -12,33 +12,41 @@ OURS = frozenset(("http://127.0.0.1:7417", "http://localhost:7417"))
 @pytest.mark.parametrize(
     "asked",
     [
-        Asked(method="GET", host="127.0.0.1:7417"),
-        Asked(method="POST", host="127.0.0.1:7417", origin="http://127.0.0.1:7417"),
-        Asked(method="GET", host="localhost:7417", origin="http://localhost:7417", is_socket=True),
+        RequestInfo(method="GET", host="127.0.0.1:7417"),
+        RequestInfo(method="POST", host="127.0.0.1:7417", origin="http://127.0.0.1:7417"),
+        RequestInfo(
+            method="GET", host="localhost:7417", origin="http://localhost:7417", is_websocket=True
+        ),
     ],
 )
-def test_same_origin_requests_are_allowed(asked: Asked) -> None:
-    assert refusal(asked, OURS) == ""
+def test_same_origin_requests_are_allowed(asked: RequestInfo) -> None:
+    assert rejection_reason(asked, OURS) == ""
 
 
 @pytest.mark.parametrize(
     ("asked", "why"),
     [
         # DNS rebinding: another site's hostname resolves to this machine.
-        (Asked(method="GET", host="evil.example:7417"), "invalid Host header"),
-        (Asked(method="GET", host="127.0.0.1:8080"), "invalid Host header"),
+        (RequestInfo(method="GET", host="evil.example:7417"), "invalid Host header"),
+        (RequestInfo(method="GET", host="127.0.0.1:8080"), "invalid Host header"),
         (
-            Asked(method="POST", host="127.0.0.1:7417", origin="https://evil.example"),
+            RequestInfo(method="POST", host="127.0.0.1:7417", origin="https://evil.example"),
             "cross-origin",
         ),
-        (Asked(method="POST", host="127.0.0.1:7417", origin="null"), "cross-origin"),
-        (Asked(method="POST", host="127.0.0.1:7417", origin="http://127.0.0.1:1"), "cross-origin"),
-        (Asked(method="POST", host="127.0.0.1:7417"), "missing Origin header"),
-        (Asked(method="GET", host="127.0.0.1:7417", is_socket=True), "missing Origin header"),
+        (RequestInfo(method="POST", host="127.0.0.1:7417", origin="null"), "cross-origin"),
+        (
+            RequestInfo(method="POST", host="127.0.0.1:7417", origin="http://127.0.0.1:1"),
+            "cross-origin",
+        ),
+        (RequestInfo(method="POST", host="127.0.0.1:7417"), "missing Origin header"),
+        (
+            RequestInfo(method="GET", host="127.0.0.1:7417", is_websocket=True),
+            "missing Origin header",
+        ),
     ],
 )
-def test_foreign_requests_are_rejected(asked: Asked, why: str) -> None:
-    assert why in refusal(asked, OURS)
+def test_foreign_requests_are_rejected(asked: RequestInfo, why: str) -> None:
+    assert why in rejection_reason(asked, OURS)
 
 
 @pytest.mark.parametrize(
@@ -54,5 +62,5 @@ def test_foreign_requests_are_rejected(asked: Asked, why: str) -> None:
 def test_origin_must_match_host_when_any_host_is_allowed(
     host: str, origin: str, *, is_ours: bool
 ) -> None:
-    asked = Asked(method="POST", host=host, origin=origin)
-    assert (refusal(asked, None) == "") is is_ours
+    asked = RequestInfo(method="POST", host=host, origin=origin)
+    assert (rejection_reason(asked, None) == "") is is_ours

@@ -12,7 +12,7 @@ from skep.domain.messages.control import WatchEvent
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.service import RunSpec, ServiceSpec, TaskSpec
 from skep.ui import backfill
-from skep.ui.backfill import past
+from skep.ui.backfill import read_steps
 from tests.support.inprocess import ADDRESSES, InProcessCluster
 
 SPEC = ServiceSpec(name="web", task=TaskSpec(run=RunSpec(command=("x",))))
@@ -32,7 +32,7 @@ def test_steps_show_replaced_task_and_then_its_replacement(
         cluster.delete(stopping)
         cluster.advance(2.0)
         new = cluster.put(old, id=TaskId("new"))
-        first, *later = await past(sdk, {})
+        first, *later = await read_steps(sdk, {})
         assert old.status.state is TaskState.RUNNING
         documents = {document.id: document for document in first.put}
         assert documents[old.id].look == "running"  # type: ignore[attr-defined]
@@ -50,6 +50,6 @@ def test_compacted_history_yields_no_steps(cluster: InProcessCluster) -> None:
         sdk = client.connect(ADDRESSES, env=cluster.env)
         await sdk.services.create(SPEC)
         cluster.transport.stub("Watch", WatchEvent(version=cluster.version, is_resync=True))
-        assert await past(sdk, {}) == []
+        assert await read_steps(sdk, {}) == []
 
     asyncio.run(go())

@@ -16,9 +16,9 @@ from skep.domain.rows.users import Permissions, UserRole
 from skep.domain.spec.service import RunSpec, ServiceMode, ServiceSpec, TaskSpec
 from skep.manager.identity.permissions import PERMISSIONS
 from skep.ui import reads
-from skep.ui.calls import Wrong
-from skep.ui.changes import PLANNERS, change
-from skep.ui.users import LEAST_ROLES, OF_SERVICES
+from skep.ui.calls import BadRequest
+from skep.ui.changes import PLANNERS, plan_or_apply
+from skep.ui.users import MINIMUM_ROLES, SERVICE_ACTIONS
 from tests.support.inprocess import ADDRESSES, InProcessCluster, Run
 
 RUN = RunSpec(command=("x",), image="shop:1", env=pairs({"LEVEL": "info", "OLD": "1"}))
@@ -36,28 +36,28 @@ def run(cluster: InProcessCluster, script: Callable[[Cluster], Awaitable[None]])
     asyncio.run(go())
 
 
-async def both(sdk: Cluster, name: str, /, **given: object) -> dict[str, Any]:
+async def plan_and_apply(sdk: Cluster, name: str, /, **params: object) -> dict[str, Any]:
     """Plan a change, apply it, and return the plan."""
-    plan = await change(sdk, name, given)
+    plan = await plan_or_apply(sdk, name, params)
     assert isinstance(plan, dict)
-    await change(sdk, name, {**given, "is_confirmed": True})
+    await plan_or_apply(sdk, name, {**params, "is_confirmed": True})
     return plan
 
 
 def test_edit_changes_image_and_environment(cluster: InProcessCluster) -> None:
     async def script(sdk: Cluster) -> None:
         env = "LEVEL=debug\nNEW=a=b\n"
-        plan = await both(sdk, "edit", ref="web", image="shop:2", env=env)
+        plan = await plan_and_apply(sdk, "edit", ref="web", image="shop:2", env=env)
         options = "--image shop:2", "--env-add LEVEL=debug", "--env-add NEW=a=b", "--env-rm OLD"
         assert all(text in plan["command"] for text in options)
         assert any("shop:2" in text for text in plan["effects"])
         spec = (await sdk.services.get("web")).service.spec
         assert spec.task.run.image == "shop:2"
         assert dict(spec.task.run.env) == {"LEVEL": "debug", "NEW": "a=b"}
-        with pytest.raises(Wrong, match="no changes to apply"):
-            await change(sdk, "edit", {"ref": "web", "image": "shop:2", "env": env})
-        with pytest.raises(Wrong, match="KEY=VALUE"):
-            await change(sdk, "edit", {"ref": "web", "image": "shop:2", "env": "nothing"})
+        with pytest.raises(BadRequest, match="no changes to apply"):
+            await plan_or_apply(sdk, "edit", {"ref": "web", "image": "shop:2", "env": env})
+        with pytest.raises(BadRequest, match="KEY=VALUE"):
+            await plan_or_apply(sdk, "edit", {"ref": "web", "image": "shop:2", "env": "nothing"})
 
     run(cluster, script)
 
@@ -65,9 +65,9 @@ def test_edit_changes_image_and_environment(cluster: InProcessCluster) -> None:
 def test_edit_runs_pre_start_steps(cluster: InProcessCluster) -> None:
     async def script(sdk: Cluster) -> None:
         file = "name: bank\nservices: {web: {command: sleep 9, pre_start: [{command: migrate}]}}"
-        await both(sdk, "deploy", file=file)
+        await plan_and_apply(sdk, "deploy", file=file)
         await sdk.stacks.wait("bank", timeout_s=60)
-        plan = await both(sdk, "edit", ref="bank_web", image="", env="RELEASE=2")
+        plan = await plan_and_apply(sdk, "edit", ref="bank_web", image="", env="RELEASE=2")
         assert "pre_start steps will run first" in plan["effects"][-2]
         specs = {spec.name: spec for spec in (await sdk.stacks.get("bank")).spec.services}
         assert dict(specs["bank_web-pre-start-1"].task.run.env)["RELEASE"] == "2"
@@ -77,13 +77,13 @@ def test_edit_runs_pre_start_steps(cluster: InProcessCluster) -> None:
 
 def test_drain_and_label_node(cluster: InProcessCluster) -> None:
     async def script(sdk: Cluster) -> None:
-        plan = await both(sdk, "availability", ref="w1", availability="drain")
+        plan = await plan_and_apply(sdk, "availability", ref="w1", availability="drain")
         assert plan["effects"] == ("1 task on w1 will be rescheduled to other nodes",)
         assert plan["command"] == "skep node update w1 --availability drain"
-        await both(sdk, "label", ref="w1", key="disk", value="ssd")
+        await plan_and_apply(sdk, "label", ref="w1", key="disk", value="ssd")
         node = await sdk.nodes.get("w1")
         assert (node.availability, dict(node.labels)) == (Availability.DRAIN, {"disk": "ssd"})
-        plan = await both(sdk, "label", ref="w1", key="disk", value="")
+        plan = await plan_and_apply(sdk, "label", ref="w1", key="disk", value="")
         assert plan["command"] == "skep node update w1 --label-rm disk"
         assert not (await sdk.nodes.get("w1")).labels
 
@@ -96,7 +96,7 @@ def test_drain_plan_lists_global_services_separately(cluster: InProcessCluster) 
         await sdk.services.create(SPEC)
         agent = replace(SPEC, name="agent", replicas=1, mode=ServiceMode.GLOBAL)
         await sdk.services.create(agent)
-        plan = await change(sdk, "availability", {"ref": "w1", "availability": "drain"})
+        plan = await plan_or_apply(sdk, "availability", {"ref": "w1", "availability": "drain"})
         assert isinstance(plan, dict)
         moved, bound = plan["effects"]
         assert moved == "1 task on w1 will be rescheduled to other nodes"
@@ -107,10 +107,10 @@ def test_drain_plan_lists_global_services_separately(cluster: InProcessCluster) 
 
 def test_restart_and_remove_service(cluster: InProcessCluster) -> None:
     async def script(sdk: Cluster) -> None:
-        plan = await both(sdk, "restart-service", ref="web", at=" --context lab")
+        plan = await plan_and_apply(sdk, "restart-service", ref="web", at=" --context lab")
         assert plan["command"] == "skep service restart web --context lab"
         assert (await sdk.services.get("web")).service.spec.task.force_update == 1
-        plan = await both(sdk, "remove", ref="web")
+        plan = await plan_and_apply(sdk, "remove", ref="web")
         assert (plan["command"], plan["is_dangerous"]) == ("skep service rm web", True)
         assert not await sdk.services.list()
 
@@ -124,12 +124,12 @@ def test_configs_and_secrets_are_created_and_removed(
     async def script(sdk: Cluster) -> None:
         kind = "secret" if is_secret else "config"
         params = {"is_secret": is_secret}
-        plan = await both(sdk, "create-file", name="key", data="open sesame", **params)
+        plan = await plan_and_apply(sdk, "create-file", name="key", data="open sesame", **params)
         assert plan["command"] == f"skep {kind} create key -"
         assert "sesame" not in str(plan)
         resources = sdk.secrets if is_secret else sdk.configs
         assert len(await resources.list()) == 1
-        plan = await both(sdk, "remove-file", ref="key", **params)
+        plan = await plan_and_apply(sdk, "remove-file", ref="key", **params)
         assert plan["command"] == f"skep {kind} rm key"
         assert not await resources.list()
 
@@ -139,8 +139,8 @@ def test_configs_and_secrets_are_created_and_removed(
 def test_remove_stack_removes_its_services(cluster: InProcessCluster) -> None:
     async def script(sdk: Cluster) -> None:
         file = "name: bank\nservices: {web: {command: sleep 9}}"
-        await both(sdk, "deploy", file=file)
-        plan = await both(sdk, "remove-stack", ref="bank")
+        await plan_and_apply(sdk, "deploy", file=file)
+        plan = await plan_and_apply(sdk, "remove-stack", ref="bank")
         assert plan["effects"][1] == "tasks will be stopped for bank_web"
         assert [view.service.name for view in await sdk.services.list()] == ["web"]
 
@@ -155,11 +155,11 @@ def test_drain_plan_lists_running_jobs_and_can_stop_them(cluster: InProcessClust
         cluster.agents.script("sums", Run())
         sdk = client.connect(ADDRESSES, env=cluster.env)
         await sdk.services.create(replace(SPEC, name="sums", mode=ServiceMode.REPLICATED_JOB))
-        plan = await both(sdk, "availability", ref="w1", availability="drain")
+        plan = await plan_and_apply(sdk, "availability", ref="w1", availability="drain")
         assert plan["effects"][1] == "running jobs have up to 60 min to finish: sums.0"
         assert left_s() == pytest.approx(3600, abs=1)
         now = {"availability": "drain", "job_deadline": 0}
-        plan = await both(sdk, "availability", ref="w1", **now)
+        plan = await plan_and_apply(sdk, "availability", ref="w1", **now)
         assert plan["effects"][1] == "running jobs will be stopped now and restarted: sums.0"
         assert plan["command"] == "skep node update w1 --availability drain --job-deadline 0"
         assert left_s() == pytest.approx(0, abs=1)
@@ -169,8 +169,8 @@ def test_drain_plan_lists_running_jobs_and_can_stop_them(cluster: InProcessClust
 
 def test_rollback_plan_names_target_revision(cluster: InProcessCluster) -> None:
     async def script(sdk: Cluster) -> None:
-        await both(sdk, "edit", ref="web", image="shop:2", env="")
-        plan = await both(sdk, "rollback", ref="web", revision=1)
+        await plan_and_apply(sdk, "edit", ref="web", image="shop:2", env="")
+        plan = await plan_and_apply(sdk, "rollback", ref="web", revision=1)
         assert "revision 1 (shop:1)" in plan["effects"][0]
         assert plan["command"] == "skep service rollback web --to 1"
         assert (await sdk.services.get("web")).service.spec.task.run.image == "shop:1"
@@ -180,8 +180,8 @@ def test_rollback_plan_names_target_revision(cluster: InProcessCluster) -> None:
 
 def test_resume_requires_paused_update(cluster: InProcessCluster) -> None:
     async def script(sdk: Cluster) -> None:
-        with pytest.raises(Wrong, match="is not paused"):
-            await change(sdk, "resume", {"ref": "web"})
+        with pytest.raises(BadRequest, match="is not paused"):
+            await plan_or_apply(sdk, "resume", {"ref": "web"})
 
     run(cluster, script)
 
@@ -197,17 +197,17 @@ def test_minimum_roles_match_api_permissions() -> None:
         "label": "Control/UpdateNode",
         "role": "Identity/SetNodeRole",
     }
-    service_actions = {*OF_SERVICES, "edit", "rollback"}
-    assert PLANNERS.keys() - service_actions == LEAST_ROLES.keys() == calls.keys()
+    service_actions = {*SERVICE_ACTIONS, "edit", "rollback"}
+    assert PLANNERS.keys() - service_actions == MINIMUM_ROLES.keys() == calls.keys()
     for name, call in calls.items():
         allowed = PERMISSIONS[f"skep.v1.{call}"]
         minimum = next(role for role in UserRole if role.certificate_role in allowed)
-        assert LEAST_ROLES[name] is minimum, name
+        assert MINIMUM_ROLES[name] is minimum, name
 
 
 def test_available_actions_follow_manager_permissions(cluster: InProcessCluster) -> None:
     async def script(sdk: Cluster) -> None:
-        await both(sdk, "edit", ref="web", image="shop:2", env="")
+        await plan_and_apply(sdk, "edit", ref="web", image="shop:2", env="")
         details = await reads.service(sdk, {"ref": "web"})
         all_actions = "output scale resume pause start restart restart-service remove edit rollback"
         assert details.may == tuple(all_actions.split())
@@ -222,7 +222,7 @@ def test_available_actions_follow_manager_permissions(cluster: InProcessCluster)
         )
         assert (await reads.service(sdk, {"ref": "web"})).may == ()
         file = "name: bank\nservices: {web: {command: sleep 9}}"
-        with pytest.raises(Wrong, match="anna is limited"):
-            await change(sdk, "deploy", {"file": file})
+        with pytest.raises(BadRequest, match="anna is limited"):
+            await plan_or_apply(sdk, "deploy", {"file": file})
 
     run(cluster, script)

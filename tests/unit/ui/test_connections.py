@@ -8,7 +8,11 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 from skep.runtime.env import Clock, Monotonic, Timer
-from skep.ui.adapters.connections import CONNECTIONS_LIMIT, STRANGERS_S, Connections
+from skep.ui.adapters.connections import (
+    CONNECTIONS_LIMIT,
+    UNAUTHENTICATED_TIMEOUT_S,
+    ConnectionLimiter,
+)
 
 
 class Transport:
@@ -30,9 +34,9 @@ class Server:
 
 
 class Handler:
-    def __init__(self, transport: Transport, among: list[Any]) -> None:
+    def __init__(self, transport: Transport, connections: list[Any]) -> None:
         self.transport = transport
-        among.append(self)
+        connections.append(self)
 
 
 class StoppedClock(Clock):
@@ -49,20 +53,20 @@ class StoppedClock(Clock):
 
 def test_unauthenticated_connection_times_out() -> None:
     clock = StoppedClock()
-    connections = Connections(Server(), clock)
+    connections = ConnectionLimiter(Server(), clock)
     authenticated, anonymous = connections.accept(), connections.accept()
     assert isinstance(authenticated, Handler)
     assert isinstance(anonymous, Handler)
-    connections.is_of_user(cast("Any", authenticated))
+    connections.mark_authenticated(cast("Any", authenticated))
     for when, callback in clock.due:
-        assert when == 100.0 + STRANGERS_S
+        assert when == 100.0 + UNAUTHENTICATED_TIMEOUT_S
         callback()
     assert authenticated.transport.is_open
     assert not anonymous.transport.is_open
 
 
 def test_connections_above_limit_are_aborted() -> None:
-    connections = Connections(Server(), StoppedClock())
+    connections = ConnectionLimiter(Server(), StoppedClock())
     for _ in range(CONNECTIONS_LIMIT):
         assert isinstance(connections.accept(), Handler)
     rejected = connections.accept()

@@ -13,7 +13,7 @@ from skep.domain.base import replace
 from skep.domain.messages.control import WatchEvent
 from skep.domain.messages.history import GetHistoryRequest, GetHistoryResponse
 from skep.domain.spec.service import RunSpec, ServiceSpec, TaskSpec
-from skep.ui.follower import BATCHES_WAITING, Follower, Viewer
+from skep.ui.follower import MAX_QUEUED_BATCHES, Follower, Viewer
 from tests.support.inprocess import ADDRESSES, InProcessCluster
 from tests.support.inprocess.usage import constant_usage
 
@@ -36,7 +36,7 @@ def run(cluster: InProcessCluster, script: Callable[[Cluster, Viewer], Awaitable
     asyncio.run(go())
 
 
-async def batch_with(viewer: Viewer, document_id: str) -> dict[str, Any]:
+async def wait_for_document(viewer: Viewer, document_id: str) -> dict[str, Any]:
     """Wait for the document with this ID and return it."""
     while True:
         for candidate in json.loads(await viewer.next()).get("put", ()):
@@ -51,7 +51,7 @@ def test_updates_follow_initial_snapshot(cluster: InProcessCluster) -> None:
         assert snapshot["is_whole"]
         assert {"web", "w1", "m1"} <= {document.get("name") for document in snapshot["put"]}
         task = cluster.report(cluster.task("web.1"), is_healthy=False)
-        assert (await batch_with(viewer, task.id))["look"] == "unhealthy"
+        assert (await wait_for_document(viewer, task.id))["look"] == "unhealthy"
 
     run(cluster, script)
 
@@ -64,7 +64,7 @@ def test_resync_reloads_state(cluster: InProcessCluster) -> None:
         late = await sdk.services.create(replace(SPEC, name="late"))
         stream = await cluster.transport.stream(0)
         stream.inject(WatchEvent(version=cluster.version, is_resync=True))
-        assert (await batch_with(viewer, late.id))["name"] == "late"
+        assert (await wait_for_document(viewer, late.id))["name"] == "late"
 
     run(cluster, script)
 
@@ -72,11 +72,11 @@ def test_resync_reloads_state(cluster: InProcessCluster) -> None:
 def test_slow_viewer_gets_new_snapshot() -> None:
     async def go() -> None:
         viewer = Viewer(lambda: b"whole")
-        viewer.begin()
+        viewer.notify_ready()
         assert await viewer.next() == b"whole"
         viewer.put(b"1")
         assert await viewer.next() == b"1"
-        for _ in range(BATCHES_WAITING + 1):
+        for _ in range(MAX_QUEUED_BATCHES + 1):
             viewer.put(b"2")
         assert await viewer.next() == b"whole"
 
@@ -91,6 +91,6 @@ def test_usage_is_read_from_the_time_series(cluster: InProcessCluster) -> None:
 
     async def script(sdk: Cluster, viewer: Viewer) -> None:
         service = cluster.service("web")
-        assert (await batch_with(viewer, f"{service.id}/figures"))["cpu"] == 1.5
+        assert (await wait_for_document(viewer, f"{service.id}/figures"))["cpu"] == 1.5
 
     run(cluster, script)

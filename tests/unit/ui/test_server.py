@@ -26,7 +26,7 @@ TOKEN, KEY = "a-token", "a-key"
 SPEC = ServiceSpec(name="web", replicas=2, task=TaskSpec(run=RunSpec(command=("x",))))
 
 
-class Door:
+class FakeAuthenticator:
     """An authenticator with a single user and a single login token."""
 
     command = "skep ui"
@@ -68,9 +68,9 @@ class Page:
         async with self.http.get(self.base + path, headers=headers) as response:
             return response.status, await response.text()
 
-    async def post(self, path: str, given: object, origin: str = "") -> tuple[int, str]:
+    async def post(self, path: str, payload: object, origin: str = "") -> tuple[int, str]:
         headers = {"Origin": origin or self.base, "Authorization": f"Bearer {self.key}"}
-        async with self.http.post(self.base + path, json=given, headers=headers) as response:
+        async with self.http.post(self.base + path, json=payload, headers=headers) as response:
             return response.status, await response.text()
 
 
@@ -86,7 +86,7 @@ def run(
         sdk = client.connect(ADDRESSES, env=env)
         await sdk.services.create(SPEC)
         follower = Follower(sdk, env, "test")
-        server = Server(env, lambda _: nullcontext(follower), Door(sdk, role))
+        server = Server(env, lambda _: nullcontext(follower), FakeAuthenticator(sdk, role))
         sock = socket.socket()
         sock.bind(("127.0.0.1", 0))
         base = f"http://127.0.0.1:{sock.getsockname()[1]}"
@@ -205,4 +205,4 @@ def test_invalid_requests_get_error_responses(cluster: InProcessCluster) -> None
 
 
 def test_xterm_files_are_installed() -> None:
-    assert all(terminals.library(name) for name in terminals.FILES)
+    assert all(terminals.find_library_file(name) for name in terminals.FILES)

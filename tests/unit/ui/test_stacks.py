@@ -16,9 +16,9 @@ from skep.domain.base import replace
 from skep.domain.rows.nodes import Node
 from skep.domain.spec.service import DOCKER, PROCESS
 from skep.ui import reads
-from skep.ui.adapters.server import PAGE
-from skep.ui.calls import Problem, Wrong
-from skep.ui.changes import change
+from skep.ui.adapters.server import STATIC_DIR
+from skep.ui.calls import BadRequest, Problem
+from skep.ui.changes import plan_or_apply
 from skep.ui.stacks import read, write
 from tests.support.inprocess import ADDRESSES, InProcessCluster
 
@@ -36,17 +36,17 @@ configs:
 """
 
 
-def given(text: str = WEB, rules: str = "a", **more: object) -> dict[str, object]:
-    return {"file": text, "files": {"rules.conf": b64encode(rules.encode()).decode()}, **more}
+def deploy_params(text: str = WEB, rules: str = "a", **extra: object) -> dict[str, object]:
+    return {"file": text, "files": {"rules.conf": b64encode(rules.encode()).decode()}, **extra}
 
 
-def problems_of(of: dict[str, object]) -> tuple[Problem, ...]:
-    with pytest.raises(Wrong) as caught:
-        read(of, PROCESS)
+def problems_of(params: dict[str, object]) -> tuple[Problem, ...]:
+    with pytest.raises(BadRequest) as caught:
+        read(params, PROCESS)
     return caught.value.problems
 
 
-@pytest.mark.parametrize("path", sorted(PAGE.glob("*.yaml")), ids=lambda path: path.stem)
+@pytest.mark.parametrize("path", sorted(STATIC_DIR.glob("*.yaml")), ids=lambda path: path.stem)
 def test_example_files_are_valid(path: Path) -> None:
     stack, warnings = read({"file": path.read_text()}, DOCKER)
     assert not warnings
@@ -75,7 +75,7 @@ def test_referenced_files_come_only_from_uploads() -> None:
     assert missing.line == 10
     assert './rules.conf: file not uploaded; add it with "Open files"' in missing.text
     text = WEB.replace("./rules.conf", "/etc/passwd")
-    [outside] = problems_of(given(text))
+    [outside] = problems_of(deploy_params(text))
     assert "file not uploaded" in outside.text
 
 
@@ -113,8 +113,8 @@ def run(cluster: InProcessCluster, script: Callable[[Cluster], Awaitable[None]])
     asyncio.run(go())
 
 
-async def plan(sdk: Cluster, of: dict[str, object]) -> tuple[Any, list[tuple[str, str, Any]]]:
-    result: Any = await change(sdk, "deploy", of)
+async def plan(sdk: Cluster, params: dict[str, object]) -> tuple[Any, list[tuple[str, str, Any]]]:
+    result: Any = await plan_or_apply(sdk, "deploy", params)
     services = [
         (service.name, service.what, service.lines) for service in result["details"]["services"]
     ]
@@ -123,15 +123,15 @@ async def plan(sdk: Cluster, of: dict[str, object]) -> tuple[Any, list[tuple[str
 
 def test_deploy_plan_compares_with_running_stack(cluster: InProcessCluster) -> None:
     async def script(sdk: Cluster) -> None:
-        result, services = await plan(sdk, given())
+        result, services = await plan(sdk, deploy_params())
         assert services == [("shop_web", "new", ())]
         assert result["command"] == "skep stack deploy -c stack.yml shop"
-        await change(sdk, "deploy", given(is_confirmed=True))
-        result, services = await plan(sdk, given())
+        await plan_or_apply(sdk, "deploy", deploy_params(is_confirmed=True))
+        result, services = await plan(sdk, deploy_params())
         assert services == [("shop_web", "unchanged", ())]
         assert result["effects"] == ("no service will change",)
         changed = WEB.replace("80", "81").replace("replicas: 2", "replicas: 3")
-        _, services = await plan(sdk, given(changed, rules="b"))
+        _, services = await plan(sdk, deploy_params(changed, rules="b"))
         [(_, what, lines)] = services
         assert what == "changed"
         assert "- command: serve --port 80" in lines
@@ -147,7 +147,7 @@ def test_images_need_a_node_that_runs_containers(cluster: InProcessCluster) -> N
 
     async def script(sdk: Cluster) -> None:
         text = "name: a\nservices: {b: {image: busybox, command: id}}\n"
-        with pytest.raises(Wrong) as caught:
+        with pytest.raises(BadRequest) as caught:
             await plan(sdk, {"file": text})
         (problem,) = caught.value.problems
         assert (problem.line, problem.column) == (2, 23)
@@ -158,7 +158,7 @@ def test_images_need_a_node_that_runs_containers(cluster: InProcessCluster) -> N
 
 def test_plan_lists_services_missing_from_file(cluster: InProcessCluster) -> None:
     async def script(sdk: Cluster) -> None:
-        await change(sdk, "deploy", given(is_confirmed=True))
+        await plan_or_apply(sdk, "deploy", deploy_params(is_confirmed=True))
         new_file = "name: shop\nservices: {api: {command: x}}\n"
         result, services = await plan(sdk, {"file": new_file})
         assert [service[:2] for service in services] == [("shop_api", "new"), ("shop_web", "kept")]
@@ -180,9 +180,9 @@ configs: {note: {content: a}}
 """
 
     async def script(sdk: Cluster) -> None:
-        await change(sdk, "deploy", {"file": text, "is_confirmed": True})
+        await plan_or_apply(sdk, "deploy", {"file": text, "is_confirmed": True})
         later = text.replace("serve", "crash").replace("db", "api")
-        await change(sdk, "deploy", {"file": later, "is_prune": True, "is_confirmed": True})
+        await plan_or_apply(sdk, "deploy", {"file": later, "is_prune": True, "is_confirmed": True})
         await sdk.stacks.wait("shop", timeout_s=60)
         page = await reads.stack(sdk, {"ref": "shop"})
         assert (page.revision, page.can_deploy, page.story.is_healthy) == (2, True, True)
@@ -192,7 +192,7 @@ configs: {note: {content: a}}
             (2, "shop_web: command; shop_api added; shop_db removed", False),
             (1, "", True),
         ]
-        result: Any = await change(sdk, "rollback-stack", {"ref": "shop", "revision": 1})
+        result: Any = await plan_or_apply(sdk, "rollback-stack", {"ref": "shop", "revision": 1})
         assert result["command"] == "skep stack rollback shop --to 1"
         assert result["is_dangerous"]
         assert result["effects"] == (
@@ -204,11 +204,11 @@ configs: {note: {content: a}}
             "- command: crash",
             "+ command: serve",
         )
-        await change(sdk, "rollback-stack", {"ref": "shop", "is_confirmed": True})
+        await plan_or_apply(sdk, "rollback-stack", {"ref": "shop", "is_confirmed": True})
         await sdk.stacks.wait("shop", timeout_s=60)
         names = [view.service.name for view in await sdk.services.list()]
         assert names == ["shop_db", "shop_web"]
-        with pytest.raises(Wrong, match="revision 9 not found; available revisions: 3, 2, 1"):
-            await change(sdk, "rollback-stack", {"ref": "shop", "revision": 9})
+        with pytest.raises(BadRequest, match="revision 9 not found; available revisions: 3, 2, 1"):
+            await plan_or_apply(sdk, "rollback-stack", {"ref": "shop", "revision": 9})
 
     run(cluster, script)

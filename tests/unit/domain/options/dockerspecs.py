@@ -17,12 +17,12 @@ WORD = st.text(st.characters(codec="utf-8", exclude_characters="\0"), min_size=1
 WORDS = st.lists(WORD, max_size=3)
 LABELS = st.dictionaries(st.sampled_from(["a", "A", "com.example.b"]), WORD | st.just(""))
 COUNT = st.integers(0, 9)
-TRUTH = st.booleans()
+BOOLEAN = st.booleans()
 DIGEST = "sha256:" + "0" * 64
 PROFILE = base64.b64encode(b'{"defaultAction": "SCMP_ACT_ALLOW"}').decode()
 
 
-def each(*values: Any) -> st.SearchStrategy[Any]:
+def choice(*values: Any) -> st.SearchStrategy[Any]:
     return st.sampled_from(values)
 
 
@@ -33,62 +33,65 @@ def record(**keys: st.SearchStrategy[Any]) -> st.SearchStrategy[dict[str, Any]]:
     )
 
 
-def item(_needed: dict[str, Any], **keys: st.SearchStrategy[Any]) -> st.SearchStrategy[Any]:
+def item(_required: dict[str, Any], **keys: st.SearchStrategy[Any]) -> st.SearchStrategy[Any]:
     """Generate list items, which always have the required keys."""
     required = {
-        name: st.just(value) if isinstance(value, str) else value for name, value in _needed.items()
+        name: st.just(value) if isinstance(value, str) else value
+        for name, value in _required.items()
     }
     return st.fixed_dictionaries(required, optional=keys)
 
 
-def several(of: st.SearchStrategy[Any]) -> st.SearchStrategy[list[Any]]:
-    return st.lists(of, max_size=3)
+def short_list(strategy: st.SearchStrategy[Any]) -> st.SearchStrategy[list[Any]]:
+    return st.lists(strategy, max_size=3)
 
 
 def files(kind: str) -> st.SearchStrategy[Any]:
-    file = item({"Name": WORD}, UID=each("0", "5"), GID=each("0", "6"), Mode=each(0, 0o444, 0o400))
-    return several(item({f"{kind}Name": WORD, f"{kind}ID": WORD}, File=file))
+    file = item(
+        {"Name": WORD}, UID=choice("0", "5"), GID=choice("0", "6"), Mode=choice(0, 0o444, 0o400)
+    )
+    return short_list(item({f"{kind}Name": WORD, f"{kind}ID": WORD}, File=file))
 
 
 def policy(*actions: str) -> st.SearchStrategy[Any]:
     return record(
         Parallelism=COUNT,
         Delay=NS,
-        FailureAction=each("", *actions),
+        FailureAction=choice("", *actions),
         Monitor=NS,
         MaxFailureRatio=st.floats(0, 1),
-        Order=each("", "stop-first", "start-first"),
+        Order=choice("", "stop-first", "start-first"),
     )
 
 
-TARGET = each("/a", "/b/c")
+TARGET = choice("/a", "/b/c")
 MOUNTS = st.one_of(
     item(
         {"Type": "volume", "Target": TARGET},
-        Source=each("", "data", "data-{{.Task.Slot}}"),
-        ReadOnly=TRUTH,
+        Source=choice("", "data", "data-{{.Task.Slot}}"),
+        ReadOnly=BOOLEAN,
         VolumeOptions=record(
-            NoCopy=TRUTH,
+            NoCopy=BOOLEAN,
             Labels=LABELS,
-            DriverConfig=record(Name=each("", "local", "nfs"), Options=LABELS),
+            DriverConfig=record(Name=choice("", "local", "nfs"), Options=LABELS),
         ),
     ),
     item(
         {"Type": "volume", "Target": TARGET, "Source": "data"},
-        VolumeOptions=record(Subpath=each("", "a/b")),
+        VolumeOptions=record(Subpath=choice("", "a/b")),
     ),
     item(
         {"Type": "bind", "Target": TARGET, "Source": "/srv"},
-        ReadOnly=TRUTH,
-        Consistency=each("", "default", "cached"),
-        BindOptions=record(Propagation=each("", "rprivate", "rslave"), CreateMountpoint=TRUTH),
+        ReadOnly=BOOLEAN,
+        Consistency=choice("", "default", "cached"),
+        BindOptions=record(Propagation=choice("", "rprivate", "rslave"), CreateMountpoint=BOOLEAN),
     ),
     item(
         {"Type": "tmpfs", "Target": TARGET},
         TmpfsOptions=record(
-            SizeBytes=each(0, 2**20),
-            Mode=each(0, 0o1770),
-            Options=each([], [["exec"], ["uid", "5"]]),
+            SizeBytes=choice(0, 2**20),
+            Mode=choice(0, 0o1770),
+            Options=choice([], [["exec"], ["uid", "5"]]),
         ),
     ),
     item({"Type": "image", "Target": TARGET, "Source": "a:1"}, ImageOptions=record(Subpath=WORD)),
@@ -97,48 +100,48 @@ CONTAINER = record(
     Labels=LABELS,
     Command=WORDS,
     Args=WORDS,
-    Hostname=each("", "h-{{.Task.Slot}}"),
-    Env=st.dictionaries(each("A", "B", "C"), WORD).map(
+    Hostname=choice("", "h-{{.Task.Slot}}"),
+    Env=st.dictionaries(choice("A", "B", "C"), WORD).map(
         lambda env: [f"{name}={value}" for name, value in sorted(env.items())]
     ),
-    Dir=each("", "/srv"),
-    User=each("", "0", "a:b"),
+    Dir=choice("", "/srv"),
+    User=choice("", "0", "a:b"),
     Groups=WORDS,
     Privileges=record(
         CredentialSpec=record(Config=st.just("")),
-        SELinuxContext=record(Disable=TRUTH, User=WORD, Role=WORD, Type=WORD, Level=WORD),
-        Seccomp=each({"Mode": "default"}, {"Mode": "unconfined"})
+        SELinuxContext=record(Disable=BOOLEAN, User=WORD, Role=WORD, Type=WORD, Level=WORD),
+        Seccomp=choice({"Mode": "default"}, {"Mode": "unconfined"})
         | st.just({"Mode": "custom", "Profile": PROFILE}),
-        AppArmor=record(Mode=each("", "default", "disabled")),
-        NoNewPrivileges=TRUTH,
+        AppArmor=record(Mode=choice("", "default", "disabled")),
+        NoNewPrivileges=BOOLEAN,
     ),
-    Init=TRUTH,
-    StopSignal=each("", "SIGINT", "15"),
-    TTY=TRUTH,
-    OpenStdin=TRUTH,
-    ReadOnly=TRUTH,
-    Mounts=several(MOUNTS),
+    Init=BOOLEAN,
+    StopSignal=choice("", "SIGINT", "15"),
+    TTY=BOOLEAN,
+    OpenStdin=BOOLEAN,
+    ReadOnly=BOOLEAN,
+    Mounts=short_list(MOUNTS),
     StopGracePeriod=NS,
     Healthcheck=record(
-        Test=each([], ["NONE"], ["CMD", "a"], ["CMD-SHELL", "a b"]),
+        Test=choice([], ["NONE"], ["CMD", "a"], ["CMD-SHELL", "a b"]),
         Interval=NS,
         Timeout=NS,
         StartPeriod=NS,
         StartInterval=NS,
         Retries=COUNT,
     ),
-    Hosts=several(each("10.1.2.3 db", "::1 db", "host-gateway me")),
+    Hosts=short_list(choice("10.1.2.3 db", "::1 db", "host-gateway me")),
     DNSConfig=record(Nameservers=WORDS, Search=WORDS, Options=WORDS),
     Secrets=files("Secret"),
     Configs=files("Config"),
-    Isolation=each("", "default"),
+    Isolation=choice("", "default"),
     Sysctls=LABELS,
-    CapabilityAdd=several(each("CAP_CHOWN", "ALL")),
-    CapabilityDrop=several(each("CAP_CHOWN", "ALL")),
-    Ulimits=several(item({"Name": "core", "Hard": COUNT, "Soft": st.just(0)})),
-    OomScoreAdj=each(-5, 0, 5),
+    CapabilityAdd=short_list(choice("CAP_CHOWN", "ALL")),
+    CapabilityDrop=short_list(choice("CAP_CHOWN", "ALL")),
+    Ulimits=short_list(item({"Name": "core", "Hard": COUNT, "Soft": st.just(0)})),
+    OomScoreAdj=choice(-5, 0, 5),
 )
-MODES = each(
+MODES = choice(
     None,
     {},
     {"Global": {}},
@@ -150,45 +153,45 @@ MODES = each(
     {"Replicated": {"Replicas": 0}},
     {"replicated": {"Replicas": 5}},
 )
-AMOUNTS = {"NanoCPUs": each(0, 5 * 10**8), "MemoryBytes": each(0, 2**26 + 1)}
+AMOUNTS = {"NanoCPUs": choice(0, 5 * 10**8), "MemoryBytes": choice(0, 2**26 + 1)}
 TASK = record(
     ContainerSpec=st.builds(
         lambda image, more: {"Image": image, **more},
-        each("a", "a:1", f"a.b:5/c:1@{DIGEST}", f"docker.io/library/a@{DIGEST}"),
+        choice("a", "a:1", f"a.b:5/c:1@{DIGEST}", f"docker.io/library/a@{DIGEST}"),
         CONTAINER,
     ),
     Resources=record(Limits=record(**AMOUNTS, Pids=COUNT), Reservations=record(**AMOUNTS)),
     RestartPolicy=record(
-        Condition=each("", "none", "on-failure", "any"), Delay=NS, MaxAttempts=COUNT, Window=NS
+        Condition=choice("", "none", "on-failure", "any"), Delay=NS, MaxAttempts=COUNT, Window=NS
     ),
     Placement=record(
-        Constraints=several(each("node.role==manager", "node.role == manager")),
-        Preferences=several(st.just({"Spread": {"SpreadDescriptor": "node.labels.zone"}})),
+        Constraints=short_list(choice("node.role==manager", "node.role == manager")),
+        Preferences=short_list(st.just({"Spread": {"SpreadDescriptor": "node.labels.zone"}})),
         MaxReplicas=COUNT,
-        Platforms=several(record(Architecture=each("", "amd64"), OS=each("", "linux"))),
+        Platforms=short_list(record(Architecture=choice("", "amd64"), OS=choice("", "linux"))),
     ),
-    Networks=several(item({"Target": WORD}, Aliases=WORDS, DriverOpts=LABELS)),
-    LogDriver=record(Name=each("", "json-file", "syslog"), Options=LABELS),
+    Networks=short_list(item({"Target": WORD}, Aliases=WORDS, DriverOpts=LABELS)),
+    LogDriver=record(Name=choice("", "json-file", "syslog"), Options=LABELS),
     ForceUpdate=COUNT,
-    Runtime=each("", "container"),
+    Runtime=choice("", "container"),
 )
 PORT = item(
-    {"TargetPort": each(80, 81)},
-    Name=each("", "http"),
-    Protocol=each("", "tcp", "udp"),
-    PublishedPort=each(0, 8080),
-    PublishMode=each("", "ingress", "host"),
+    {"TargetPort": choice(80, 81)},
+    Name=choice("", "http"),
+    Protocol=choice("", "tcp", "udp"),
+    PublishedPort=choice(0, 8080),
+    PublishMode=choice("", "ingress", "host"),
 )
 POSTED = st.builds(
     lambda name, more: {"Name": name, **more},
-    each("a", "b"),
+    choice("a", "b"),
     record(
         Labels=LABELS,
         TaskTemplate=TASK,
         Mode=MODES,
         UpdateConfig=policy("pause", "continue", "rollback"),
         RollbackConfig=policy("pause", "continue"),
-        EndpointSpec=record(Mode=each("", "vip", "dnsrr"), Ports=several(PORT)),
+        EndpointSpec=record(Mode=choice("", "vip", "dnsrr"), Ports=short_list(PORT)),
     ),
 )
 # Keys that Docker's Go clients send even if the value is empty.
@@ -201,33 +204,33 @@ GID Mode Hard Soft SecretID SecretName ConfigID ConfigName
 _MAPS = ("Labels", "DriverOpts", "Options", "Sysctls")
 
 
-def missing(sent: Any, kept: Any, path: str = "") -> list[str]:
+def lost_paths(sent: Any, stored: Any, path: str = "") -> list[str]:
     """Return the paths of non-empty values in `sent` that differ in `stored`."""
     if is_empty(sent) or path.endswith("Consistency"):
         return []
-    if isinstance(sent, Mapping) and isinstance(kept, Mapping):
+    if isinstance(sent, Mapping) and isinstance(stored, Mapping):
         return [
             lost
             for name, value in sent.items()
-            for lost in missing(value, kept.get(name, find(kept, name)), f"{path}.{name}")
+            for lost in lost_paths(value, stored.get(name, find(stored, name)), f"{path}.{name}")
         ]
-    if isinstance(sent, list) and isinstance(kept, list) and len(sent) == len(kept):
-        pairs = enumerate(zip(sent, kept, strict=True))
-        return [lost for index, pair in pairs for lost in missing(*pair, f"{path}[{index}]")]
-    return [] if sent == kept else [path]
+    if isinstance(sent, list) and isinstance(stored, list) and len(sent) == len(stored):
+        pairs = enumerate(zip(sent, stored, strict=True))
+        return [lost for index, pair in pairs for lost in lost_paths(*pair, f"{path}[{index}]")]
+    return [] if sent == stored else [path]
 
 
-def by_go(value: Any, unknown: tuple[str, ...] = (), parent: str = "") -> Any:
+def through_go_client(value: Any, unknown: tuple[str, ...] = (), parent: str = "") -> Any:
     """Return what a Go client posts after reading `value`.
 
     It omits most empty values, and keys that it does not know, such as "Healthcheck.StartInterval".
     """
     if isinstance(value, list):
-        return [by_go(element, unknown, parent) for element in value]
+        return [through_go_client(element, unknown, parent) for element in value]
     if not isinstance(value, Mapping):
         return value
     return {
-        name: child if name in _MAPS else by_go(child, unknown, name)
+        name: child if name in _MAPS else through_go_client(child, unknown, name)
         for name, child in value.items()
         if f"{parent}.{name}" not in unknown
         and child is not None
@@ -243,7 +246,7 @@ JSON = st.recursive(
 
 
 @st.composite
-def spoiled(draw: st.DrawFn) -> Any:
+def corrupted_specs(draw: st.DrawFn) -> Any:
     """Generate a spec in which one value is replaced with arbitrary JSON."""
     spec = draw(POSTED)
     path = draw(st.sampled_from(list(_paths(spec))))

@@ -31,15 +31,15 @@ from skep.domain.spec.service import (
 from skep.domain.spec.storage import FileReference, Mount, MountKind
 
 # Fields that users do not set.
-APART = {
+INTERNAL_FIELDS = {
     *("name", "task.engine", "task.run.image_digest", "task.run.health.unset"),
     *("written_defaults", "fencing"),
 }
 
 
-def fields(of: msgspec.Struct, path: str = "") -> Iterator[str]:
-    for name in of.__struct_fields__:
-        value = getattr(of, name)
+def fields(struct: msgspec.Struct, path: str = "") -> Iterator[str]:
+    for name in struct.__struct_fields__:
+        value = getattr(struct, name)
         if isinstance(value, msgspec.Struct):
             yield from fields(value, f"{path}{name}.")
         else:
@@ -47,7 +47,7 @@ def fields(of: msgspec.Struct, path: str = "") -> Iterator[str]:
 
 
 def test_every_field_has_an_option() -> None:
-    assert {option.field for option in SERVICE} == set(fields(DEFAULT_SPEC)) - APART
+    assert {option.field for option in SERVICE} == set(fields(DEFAULT_SPEC)) - INTERNAL_FIELDS
 
 
 def test_every_item_field_has_an_option() -> None:

@@ -31,7 +31,13 @@ from skep.domain.spec.service import (
 )
 from skep.domain.spec.storage import Mount, MountKind
 from tests.support.shared import shared
-from tests.unit.domain.options.dockerspecs import DIGEST, POSTED, by_go, missing, spoiled
+from tests.unit.domain.options.dockerspecs import (
+    DIGEST,
+    POSTED,
+    corrupted_specs,
+    lost_paths,
+    through_go_client,
+)
 from tests.unit.stackfile.files import whole_files
 from tests.unit.stackfile.test_writer import stacks
 from tests.unit.stackfile.test_writer_container import services
@@ -68,14 +74,14 @@ def body(path: str, value: Any) -> dict[str, Any]:
 @given(POSTED)
 def test_created_spec_reads_back_as_posted(posted: Any) -> None:
     stored = read_back(service_from_docker(posted))
-    assert missing(posted, stored) == []
+    assert lost_paths(posted, stored) == []
     assert read_back(service_from_docker(stored)) == stored
 
 
 @whole_files
 @given(POSTED, SPECS)
 def test_updated_spec_reads_back_as_posted(posted: Any, present: ServiceSpec) -> None:
-    assert missing(posted, read_back(service_from_docker(posted, present))) == []
+    assert lost_paths(posted, read_back(service_from_docker(posted, present))) == []
 
 
 @whole_files
@@ -83,14 +89,14 @@ def test_updated_spec_reads_back_as_posted(posted: Any, present: ServiceSpec) ->
 def test_posting_unmodified_spec_changes_nothing(spec: ServiceSpec) -> None:
     posted = read_back(spec)
     assert service_from_docker(posted, spec) == spec
-    assert service_from_docker(by_go(posted), spec) == spec
+    assert service_from_docker(through_go_client(posted), spec) == spec
     # `docker service update --force`
     posted["TaskTemplate"]["ForceUpdate"] += 1
     changed = with_value(spec, "task.force_update", spec.task.force_update + 1)
-    assert service_from_docker(by_go(posted, NEW_KEYS), spec, api=OLD_API) == changed
+    assert service_from_docker(through_go_client(posted, NEW_KEYS), spec, api=OLD_API) == changed
 
 
-@given(spoiled())
+@given(corrupted_specs())
 def test_arbitrary_json_is_parsed_or_rejected(posted: Any) -> None:
     try:
         spec = service_from_docker(posted)
@@ -100,18 +106,18 @@ def test_arbitrary_json_is_parsed_or_rejected(posted: Any) -> None:
     # Some clients send extra top-level keys alongside the spec.
     stored = read_back(spec)
     posted = {name: value for name, value in posted.items() if find(stored, name) is not None}
-    assert missing(posted, stored) == []
+    assert lost_paths(posted, stored) == []
 
 
-def _recorded() -> list[Path]:
+def _recorded_requests() -> list[Path]:
     names = ("docker-fixtures/*/*-request.json", "docker-client-exchanges/*.json")
     return sorted(path for name in names for path in REFERENCE.glob(name))
 
 
-@pytest.mark.skipif(not _recorded(), reason=f"no recorded requests in {REFERENCE}")
+@pytest.mark.skipif(not _recorded_requests(), reason=f"no recorded requests in {REFERENCE}")
 def test_recorded_client_requests_read_back_as_posted() -> None:
     count = 0
-    for path in _recorded():
+    for path in _recorded_requests():
         request = json.loads(path.read_text("utf-8"))
         request = request.get("request", request)
         posted = request.get("body")
@@ -121,7 +127,7 @@ def test_recorded_client_requests_read_back_as_posted() -> None:
         reserved = posted["TaskTemplate"].get("Resources", {}).get("Reservations", {})
         if reserved.pop("GenericResources", None):
             assert path.parent.name.startswith("service-create-full")
-        assert missing(posted, read_back(service_from_docker(posted))) == [], path
+        assert lost_paths(posted, read_back(service_from_docker(posted))) == [], path
     assert count > 40
 
 
@@ -295,14 +301,14 @@ def test_update_without_replicas_keeps_replica_count(mode: Any, expected: Any) -
 
 
 @pytest.mark.parametrize(
-    ("numbers", "expected"),
+    ("counts", "expected"),
     [({}, (4, None)), ({"MaxConcurrent": 2}, (2, 2)), ({"TotalCompletions": 5}, (5, 1))],
 )
-def test_update_without_job_counts_keeps_them(numbers: Any, expected: Any) -> None:
+def test_update_without_job_counts_keeps_them(counts: Any, expected: Any) -> None:
     job = ServiceSpec(
         name="a", mode=ServiceMode.REPLICATED_JOB, replicas=4, task=TaskSpec(run=RunSpec())
     )
-    updated = service_from_docker({"Name": "a", "Mode": {"ReplicatedJob": numbers}}, job)
+    updated = service_from_docker({"Name": "a", "Mode": {"ReplicatedJob": counts}}, job)
     assert (updated.replicas, updated.max_concurrent) == expected
 
 

@@ -109,7 +109,7 @@ def test_malformed_integers_are_rejected(text: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("span_ns", "text"),
+    ("duration_ns", "text"),
     [
         (0, "0s"),
         (90 * S, "1m30s"),
@@ -123,9 +123,9 @@ def test_malformed_integers_are_rejected(text: str) -> None:
         (59 * S + 999_999_999, "59.999999999s"),
     ],
 )
-def test_format_duration(span_ns: int, text: str) -> None:
-    assert values.duration_text(span_ns) == text
-    assert values.duration_ns(text) == span_ns
+def test_format_duration(duration_ns: int, text: str) -> None:
+    assert values.duration_text(duration_ns) == text
+    assert values.duration_ns(text) == duration_ns
 
 
 def test_format_size() -> None:

@@ -8,7 +8,7 @@ from skep.manager.adapters.metrics import service_task_metrics
 from tests.unit.manager.build import service, service_spec, task
 
 
-def counted(mode: ServiceMode, *states: TaskState) -> tuple[float, float]:
+def count_tasks(mode: ServiceMode, *states: TaskState) -> tuple[float, float]:
     """Return the desired and running task counts of a service with two replicas.
 
     The tasks occupy slots 1, 2, and so on. Failed tasks have the desired state SHUTDOWN.
@@ -32,12 +32,12 @@ def counted(mode: ServiceMode, *states: TaskState) -> tuple[float, float]:
 
 def test_failing_service_runs_fewer_tasks_than_desired() -> None:
     up, failed = TaskState.RUNNING, TaskState.FAILED
-    assert counted(ServiceMode.REPLICATED) == (2, 0)
-    assert counted(ServiceMode.REPLICATED, up, up) == (2, 2)
-    assert counted(ServiceMode.REPLICATED, up, failed) == (2, 1)
-    assert counted(ServiceMode.REPLICATED, up, TaskState.COMPLETE) == (2, 2)
-    assert counted(ServiceMode.GLOBAL, up, up, TaskState.READY) == (3, 2)
-    assert counted(ServiceMode.GLOBAL, up, failed) == (2, 1)
+    assert count_tasks(ServiceMode.REPLICATED) == (2, 0)
+    assert count_tasks(ServiceMode.REPLICATED, up, up) == (2, 2)
+    assert count_tasks(ServiceMode.REPLICATED, up, failed) == (2, 1)
+    assert count_tasks(ServiceMode.REPLICATED, up, TaskState.COMPLETE) == (2, 2)
+    assert count_tasks(ServiceMode.GLOBAL, up, up, TaskState.READY) == (3, 2)
+    assert count_tasks(ServiceMode.GLOBAL, up, failed) == (2, 1)
 
 
 def test_slot_with_overlapping_tasks_counts_once_and_jobs_are_skipped() -> None:

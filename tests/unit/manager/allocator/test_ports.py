@@ -47,16 +47,18 @@ def test_only_new_tasks_get_addresses() -> None:
 # ----------------------------------------------------------------------------------- ports
 
 
-def web(*asked: Port, has: tuple[Port, ...] | None = None, id_: str = "s1") -> Service:
-    return service(id_, id_, spec=service_spec(id_, ports=asked), ports=has)
+def web(*requested: Port, allocated: tuple[Port, ...] | None = None, id_: str = "s1") -> Service:
+    return service(id_, id_, spec=service_spec(id_, ports=requested), ports=allocated)
 
 
-def numbers(of: Service, *others: Service) -> list[int | None]:
-    return [port.published for port in allocate_ports(of, [of, *others])]
+def published_ports(subject: Service, *others: Service) -> list[int | None]:
+    return [port.published for port in allocate_ports(subject, [subject, *others])]
 
 
 def test_explicit_ports_are_kept_and_dynamic_ports_get_lowest_free() -> None:
-    assert numbers(web(Port(target=80, published=8080), Port(target=81), Port(target=82))) == [
+    assert published_ports(
+        web(Port(target=80, published=8080), Port(target=81), Port(target=82))
+    ) == [
         8080,
         DYNAMIC_PORT_FIRST,
         DYNAMIC_PORT_FIRST + 1,
@@ -65,7 +67,7 @@ def test_explicit_ports_are_kept_and_dynamic_ports_get_lowest_free() -> None:
 
 def test_dynamic_port_is_stable_when_ports_are_added() -> None:
     allocated = (Port(target=81, published=30007),)
-    assert numbers(web(Port(target=80), Port(target=81), has=allocated)) == [
+    assert published_ports(web(Port(target=80), Port(target=81), allocated=allocated)) == [
         DYNAMIC_PORT_FIRST,
         30007,
     ]
@@ -73,16 +75,16 @@ def test_dynamic_port_is_stable_when_ports_are_added() -> None:
 
 def test_dynamic_port_yields_to_explicit_port() -> None:
     allocated = (Port(target=81, published=30000),)
-    conflicting = web(Port(target=80, published=30000), Port(target=81), has=allocated)
-    assert numbers(conflicting) == [30000, 30001]
+    conflicting = web(Port(target=80, published=30000), Port(target=81), allocated=allocated)
+    assert published_ports(conflicting) == [30000, 30001]
     other = web(Port(target=80, published=30000), id_="s2")
-    assert numbers(web(Port(target=81), has=allocated), other) == [30001]
+    assert published_ports(web(Port(target=81), allocated=allocated), other) == [30001]
 
 
 def test_ports_requested_by_or_allocated_to_other_services_are_skipped() -> None:
     explicit = web(Port(target=1, published=30000), id_="s2")
-    dynamic = web(Port(target=1), has=(Port(target=1, published=30001),), id_="s3")
-    assert numbers(web(Port(target=80)), explicit, dynamic) == [30002]
+    dynamic = web(Port(target=1), allocated=(Port(target=1, published=30001),), id_="s3")
+    assert published_ports(web(Port(target=80)), explicit, dynamic) == [30002]
 
 
 def test_exhausted_port_range_raises() -> None:
@@ -91,7 +93,7 @@ def test_exhausted_port_range_raises() -> None:
         Port(target=1, published=DYNAMIC_PORT_FIRST + n, name=str(n)) for n in range(count)
     )
     with pytest.raises(LookupError, match="no port available in the range 30000-32767"):
-        numbers(web(Port(target=80)), web(*many, id_="s2"))
+        published_ports(web(Port(target=80)), web(*many, id_="s2"))
 
 
 def test_port_allocation_is_idempotent() -> None:
@@ -104,7 +106,7 @@ def test_port_allocation_is_idempotent() -> None:
 def test_identical_dynamic_ports_each_keep_their_number(fixed: tuple[Port, ...]) -> None:
     identical = web(*fixed, Port(target=80), Port(target=80))
     filled = replace(identical, ports=allocate_ports(identical, [identical]))
-    assert numbers(filled)[len(fixed) :] == [30_000, 30_001]
+    assert published_ports(filled)[len(fixed) :] == [30_000, 30_001]
     assert allocate_ports(filled, [filled]) == filled.ports
 
 
@@ -114,27 +116,30 @@ def host(published: int | None = None) -> Port:
 
 def test_services_may_share_explicit_host_port() -> None:
     first, second = web(host(8080)), web(host(8080), id_="s2")
-    assert numbers(first, second) == numbers(second, first) == [8080]
+    assert published_ports(first, second) == published_ports(second, first) == [8080]
 
 
 def test_a_dynamic_host_port_gets_an_unused_number() -> None:
     fixed = web(host(30_000), id_="s2")
-    dynamic = web(host(), has=(host(30_001),), id_="s3")
-    assert numbers(web(host()), fixed, dynamic) == [30_002]
-    assert numbers(web(Port(target=80)), fixed, dynamic) == [30_002]
+    dynamic = web(host(), allocated=(host(30_001),), id_="s3")
+    assert published_ports(web(host()), fixed, dynamic) == [30_002]
+    assert published_ports(web(Port(target=80)), fixed, dynamic) == [30_002]
 
 
 def test_dynamic_host_and_ingress_ports_with_same_target_keep_their_numbers() -> None:
     both = web(host(), Port(target=80))
     filled = replace(both, ports=allocate_ports(both, [both]))
-    assert numbers(filled) == [30_000, 30_001]
-    assert numbers(replace(filled, spec=web(Port(target=80), host()).spec)) == [30_001, 30_000]
+    assert published_ports(filled) == [30_000, 30_001]
+    assert published_ports(replace(filled, spec=web(Port(target=80), host()).spec)) == [
+        30_001,
+        30_000,
+    ]
 
 
 def test_tcp_and_udp_ports_are_allocated_independently() -> None:
     udp = Port(target=53, protocol=Protocol.UDP)
-    assert numbers(web(udp, Port(target=53))) == [30_000, 30_000]
-    other = web(Port(target=53), has=(Port(target=53, published=30_000),), id_="s2")
-    assert numbers(web(udp, replace(udp, target=54)), other) == [30_000, 30_001]
+    assert published_ports(web(udp, Port(target=53))) == [30_000, 30_000]
+    other = web(Port(target=53), allocated=(Port(target=53, published=30_000),), id_="s2")
+    assert published_ports(web(udp, replace(udp, target=54)), other) == [30_000, 30_001]
     both = web(Port(target=53, published=30_000), replace(udp, published=30_000), id_="s2")
-    assert numbers(web(udp), both) == [30_001]
+    assert published_ports(web(udp), both) == [30_001]

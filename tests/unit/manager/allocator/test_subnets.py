@@ -9,7 +9,7 @@ from skep.manager.allocator.core.subnets import expand_network
 from skep.manager.store.core.tables import Tables
 
 
-def grown(name: str, owner: str, *subnets: str) -> Network:
+def network_with_subnets(name: str, owner: str, *subnets: str) -> Network:
     first, *more = subnets
     spec = NetworkSpec(name=name)
     row = Network(id=NetworkId(name), name=name, spec=spec, vni=1, subnet=first, owner=owner)
@@ -22,14 +22,14 @@ def test_network_expansion_is_limited_per_owner() -> None:
     tables.put(Cluster(id="c1", block=32, address_pools=("10.0.0.0/16",)))
     for number in range(3):
         wide = f"10.0.{(number + 1) * 16}.0/20"
-        tables.put(grown(f"old{number}", "dora", f"10.0.{number}.0/24", wide))
-    full = grown("full", "dora", "10.0.3.0/24")
+        tables.put(network_with_subnets(f"old{number}", "dora", f"10.0.{number}.0/24", wide))
+    full = network_with_subnets("full", "dora", "10.0.3.0/24")
     tables.put(full)
     expanded, _ = expand_network(tables, full, None)
     assert isinstance(expanded, Network)
     assert expanded.more_subnets == ("10.0.64.0/20",)
     tables.put(expanded)
-    last = grown("last", "dora", "10.0.4.0/24")
+    last = network_with_subnets("last", "dora", "10.0.4.0/24")
     tables.put(last)
     error, _ = expand_network(tables, last, None)
     assert isinstance(error, str)

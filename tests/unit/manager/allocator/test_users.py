@@ -36,11 +36,11 @@ from tests.unit.manager.build import task as new_task
 from tests.unit.manager.fake_raft import FakeRaft
 
 
-class World:
+class Harness:
     def __init__(self) -> None:
         self.tables = Tables()
 
-    def uid(
+    def allocate_uid(
         self,
         service: str,
         stack: str = "",
@@ -93,31 +93,31 @@ class World:
 
 
 def test_each_stack_gets_a_distinct_uid() -> None:
-    harness = World()
-    assert harness.uid("shop_web", "shop") == TASK_UIDS[0]
-    assert harness.uid("shop_db", "shop") == TASK_UIDS[0]
-    assert harness.uid("bank_web", "bank") == TASK_UIDS[1]
+    harness = Harness()
+    assert harness.allocate_uid("shop_web", "shop") == TASK_UIDS[0]
+    assert harness.allocate_uid("shop_db", "shop") == TASK_UIDS[0]
+    assert harness.allocate_uid("bank_web", "bank") == TASK_UIDS[1]
     # Docker clients identify the stack with a label.
-    assert harness.uid("bank_db", label="bank") == TASK_UIDS[1]
+    assert harness.allocate_uid("bank_db", label="bank") == TASK_UIDS[1]
     # A standalone service shares its ID with neither a stack of the same name nor other services.
-    assert harness.uid("shop") == TASK_UIDS[2]
-    assert harness.uid("bank") == TASK_UIDS[3]
+    assert harness.allocate_uid("shop") == TASK_UIDS[2]
+    assert harness.allocate_uid("bank") == TASK_UIDS[3]
     assert len(harness.users()) == 4
 
 
 def test_container_task_gets_no_uid() -> None:
-    harness = World()
-    assert harness.uid("shop_web", "shop", DOCKER) == 0
+    harness = Harness()
+    assert harness.allocate_uid("shop_web", "shop", DOCKER) == 0
     assert harness.tables.count(TaskUser) == 0
 
 
 def test_deployer_uid_is_released_with_last_service_and_volume() -> None:
     """Otherwise, every new stack would add a permanent row."""
-    harness = World()
+    harness = Harness()
     data = Volume(id=VolumeId("v"), name="shop_data", stack="shop", owner="dora")
     harness.tables.put(data)
-    first = harness.uid("shop_web", "shop", owner="dora")
-    harness.uid("shop_db", "shop", owner="dora")
+    first = harness.allocate_uid("shop_web", "shop", owner="dora")
+    harness.allocate_uid("shop_db", "shop", owner="dora")
     assert harness.sweep() == {"stack/shop"}
     harness.tables.remove(Service, "shop_web")
     harness.tables.remove(Service, "shop_db")
@@ -125,15 +125,15 @@ def test_deployer_uid_is_released_with_last_service_and_volume() -> None:
     harness.tables.remove(Volume, "v")
     assert harness.sweep() == set()
     # A node that was offline may still have files owned by the previous ID.
-    assert harness.uid("shop_web", "shop", owner="dora") == first + 1
+    assert harness.allocate_uid("shop_web", "shop", owner="dora") == first + 1
 
 
 def test_services_without_a_stack_keep_their_user_id_while_their_volumes_exist() -> None:
-    harness = World()
+    harness = Harness()
     location = VolumeLocation(service_name="web", slot=1, node_id=NodeId("n1"))
     harness.tables.put(Volume(id=VolumeId("v"), name="data", locations=(location,)))
     for name in ("web", "db"):
-        harness.uid(name, owner="dora")
+        harness.allocate_uid(name, owner="dora")
         harness.tables.remove(Service, name)
     assert harness.sweep() == {"service/web"}
     harness.tables.put(Volume(id=VolumeId("v"), name="data", driver=SHARED, owner="dora"))
@@ -144,24 +144,24 @@ def test_services_without_a_stack_keep_their_user_id_while_their_volumes_exist()
 
 def test_admin_stack_keeps_its_uid() -> None:
     """An administrator's stack may own files anywhere on the nodes."""
-    harness = World()
-    harness.uid("shop_web", "shop")
+    harness = Harness()
+    harness.allocate_uid("shop_web", "shop")
     harness.tables.remove(Service, "shop_web")
     assert harness.sweep() == {"stack/shop"}
 
 
 def test_uids_wrap_around_and_skip_ids_in_use() -> None:
-    harness = World()
-    harness.uid("a")
+    harness = Harness()
+    harness.allocate_uid("a")
     harness.tables.put(TaskUser(id="last", uid=TASK_UIDS[-1]))
-    assert harness.uid("b") == TASK_UIDS[1]
+    assert harness.allocate_uid("b") == TASK_UIDS[1]
 
 
 def test_uid_allocated_by_earlier_release_is_not_reused() -> None:
     """Earlier releases did not record the last allocated ID."""
-    harness = World()
+    harness = Harness()
     harness.tables.put(TaskUser(id="stack/bank", uid=TASK_UIDS[0]))
-    assert harness.uid("shop_web", "shop") == TASK_UIDS[1]
+    assert harness.allocate_uid("shop_web", "shop") == TASK_UIDS[1]
 
 
 def test_leader_allocates_uid_with_first_task_and_releases_it() -> None:

@@ -22,7 +22,7 @@ from skep.manager.allocator.core.numbers import DYNAMIC_PORT_FIRST, DYNAMIC_PORT
 from skep.manager.authorization.core.allowed_ports import change_allowed_ports
 from skep.manager.control.core.services import rollback_service, update_service
 from skep.manager.control.core.stacks import deploy_stack
-from tests.unit.manager.control.deployers import ANNA, World, deployment, spec, updated
+from tests.unit.manager.control.deployers import ANNA, World, deployment, spec, update_request
 
 
 def publish(*numbers: int | None, name: str = "shop_web", **options: Any) -> ServiceSpec:
@@ -37,7 +37,7 @@ def pruning(*services: ServiceSpec, **options: Any) -> DeployStackRequest:
 def delete_removed_services(world: World) -> None:
     for service in list(world.tables.all(Service)):
         if service.is_removing:
-            world.do(lambda tx, row=service: tx.remove(Service, row.id))
+            world.transact(lambda tx, row=service: tx.remove(Service, row.id))
 
 
 @pytest.mark.parametrize("mode", PortMode)
@@ -50,10 +50,10 @@ def test_privileged_ports_need_an_admins_permission(mode: PortMode, protocol: Pr
         "deployer anna may publish only ports 1024-65535; an admin can change that: skep user "
         "limit anna --ports-add 80,443,1023"
     )
-    assert world.refused(update_service, updated(service)) == message
-    assert world.refused(deploy_stack, pruning(service)) == message
-    world.refused(deploy_stack, pruning(service, is_rollback=True))
-    world.refused(deploy_stack, pruning(replace(service, name="shop_new")))
+    assert world.expect_denied(update_service, update_request(service)) == message
+    assert world.expect_denied(deploy_stack, pruning(service)) == message
+    world.expect_denied(deploy_stack, pruning(service, is_rollback=True))
+    world.expect_denied(deploy_stack, pruning(replace(service, name="shop_new")))
     user = change_allowed_ports(ANNA, message.split()[-1], "")
     world.as_user(deploy_stack, pruning(service), user)
 
@@ -64,7 +64,7 @@ def test_privileged_ports_need_an_admins_permission(mode: PortMode, protocol: Pr
 )
 def test_no_range_allows_a_reserved_port(number: int, protocol: Protocol) -> None:
     world, service = World(), publish(number, protocol=protocol)
-    message = world.refused(deploy_stack, pruning(service), replace(ANNA, ports="1-65535"))
+    message = world.expect_denied(deploy_stack, pruning(service), replace(ANNA, ports="1-65535"))
     assert "Skep reserves" in message
     assert "user limit" not in message
     world.deploy(service, name="shop")  # Admins may publish reserved ports.
@@ -73,11 +73,11 @@ def test_no_range_allows_a_reserved_port(number: int, protocol: Protocol) -> Non
 
 def test_a_service_keeps_its_ports_through_updates_and_rollbacks() -> None:
     world = World()
-    world.do(lambda tx: world.call(update_service, tx, updated(publish(80))))
-    world.as_user(update_service, updated(replace(publish(80), labels=(("a", "b"),))))
-    world.refused(update_service, updated(publish(80, 22)))
-    world.refused(update_service, updated(publish(80, protocol=Protocol.UDP)))
-    world.as_user(update_service, updated(publish(8080)))
+    world.transact(lambda tx: world.call(update_service, tx, update_request(publish(80))))
+    world.as_user(update_service, update_request(replace(publish(80), labels=(("a", "b"),))))
+    world.expect_denied(update_service, update_request(publish(80, 22)))
+    world.expect_denied(update_service, update_request(publish(80, protocol=Protocol.UDP)))
+    world.as_user(update_service, update_request(publish(8080)))
     request = RollbackServiceRequest(request_id="r", ref="shop_web", revision=2)
     world.as_user(rollback_service, request)
     assert world.service("shop_web").spec.ports == publish(80).ports
@@ -86,8 +86,8 @@ def test_a_service_keeps_its_ports_through_updates_and_rollbacks() -> None:
 def test_a_port_on_one_address_does_not_extend_to_others() -> None:
     world = World()
     world.deploy(publish(22, host_ip="10.0.0.1"), name="shop")
-    world.refused(deploy_stack, pruning(publish(22)))
-    world.refused(deploy_stack, pruning(publish(22, host_ip="10.0.0.2")))
+    world.expect_denied(deploy_stack, pruning(publish(22)))
+    world.expect_denied(deploy_stack, pruning(publish(22, host_ip="10.0.0.2")))
 
 
 def test_a_port_follows_a_rename_and_the_rollback_of_a_pruned_service() -> None:
@@ -103,19 +103,19 @@ def test_a_port_follows_a_rename_and_the_rollback_of_a_pruned_service() -> None:
 def test_a_port_does_not_spread_to_other_services_or_stacks() -> None:
     world, holder = World(), publish(80, mode=PortMode.HOST)
     world.deploy(holder, name="shop")
-    world.refused(deploy_stack, pruning(holder, replace(holder, name="shop_second")))
+    world.expect_denied(deploy_stack, pruning(holder, replace(holder, name="shop_second")))
     world.as_user(deploy_stack, pruning(spec("shop_other")))
-    world.refused(deploy_stack, deployment("shop2", replace(holder, name="shop2_web")))
+    world.expect_denied(deploy_stack, deployment("shop2", replace(holder, name="shop2_web")))
 
 
 def test_stored_job_does_not_grant_a_port() -> None:
     world, job = World(), replace(publish(22, name="shop_job"), mode=ServiceMode.REPLICATED_JOB)
-    assert "22/tcp" in world.refused(deploy_stack, pruning(job, is_rollback=True))
+    assert "22/tcp" in world.expect_denied(deploy_stack, pruning(job, is_rollback=True))
     # Skep 0.2.0 stored such a job without a check.
     revision = next(row for row in world.tables.all(StackRevision) if row.spec.name == "shop")
     unchecked = replace(revision, spec=pruning(job).spec, is_checked=False)
-    world.do(lambda tx: tx.update(unchecked))
-    assert "22/tcp" in world.refused(deploy_stack, pruning(publish(22)))
+    world.transact(lambda tx: tx.update(unchecked))
+    assert "22/tcp" in world.expect_denied(deploy_stack, pruning(publish(22)))
 
 
 def test_ranges_are_merged_and_split() -> None:
@@ -123,7 +123,9 @@ def test_ranges_are_merged_and_split() -> None:
         "80-81,443,1000-8999,10000-65535"
     )
     without_ports = change_allowed_ports(ANNA, "", "1-65535")
-    assert "no fixed ports" in World().refused(deploy_stack, pruning(publish(8080)), without_ports)
+    assert "no fixed ports" in World().expect_denied(
+        deploy_stack, pruning(publish(8080)), without_ports
+    )
     World().as_user(deploy_stack, pruning(publish(None)), without_ports)
 
 

@@ -77,7 +77,7 @@ from tests.unit.manager.control.whole_api import (
 from tests.unit.manager.dockerapi.test_service import CONFIG
 from tests.unit.manager.fake_raft import FakeRaft
 from tests.unit.manager.images.test_digests import Nodes
-from tests.unit.manager.server.test_deployers import CREATED, IMAGE, attempts, numbered, refs
+from tests.unit.manager.server.test_deployers import CREATED, IMAGE, attempts, refs, with_request_id
 
 CONTROL = "skep.v1.Control/"
 GUESS, OTHER_VALUE = "1234", "another canary"
@@ -106,12 +106,12 @@ class Manager:
         FakeRaft(self.store)
         self.dispatcher, self.history = Dispatcher(self.nodes.query_image), HistoryInMemory()
         leader = LeaderClient(env, is_leader=True, dispatcher=cast(Any, self.dispatcher))
-        served = serve_all(env, self.store, leader, self._note, self.history)
+        served = serve_all(env, self.store, leader, self._record_denial, self.history)
         self.handlers, self.streams = served.calls, served.streams
         context = create_context(env, self.store, leader, CONFIG, served)
-        self.gateway = DockerApiRouter(Context(**{**vars(context), "note": self._note}))
+        self.gateway = DockerApiRouter(Context(**{**vars(context), "note": self._record_denial}))
 
-    def _note(self, method: str, subject: str, refusal: str) -> None:
+    def _record_denial(self, method: str, subject: str, reason: str) -> None:
         self.denials.append((method.removeprefix(CONTROL), subject))
 
     async def create(self, *rows: Object) -> None:
@@ -141,7 +141,7 @@ class Manager:
             Annotation(at_s=at_s, what=CRASH, text=value, service=service.name)
         )
         self.dispatcher.canary = value
-        self.nodes.asked.clear()
+        self.nodes.queries.clear()
         act_as(Role.DEPLOYER, "anna")
 
     async def call(self, name: str, request: Struct) -> bytes:
@@ -159,7 +159,9 @@ class Manager:
         except Rejected as error:
             return Code.INVALID_ARGUMENT, str(error)
 
-    async def ask_gateway(self, method: str, path: str, body: object = None) -> tuple[int, bytes]:
+    async def call_docker_api(
+        self, method: str, path: str, body: object = None
+    ) -> tuple[int, bytes]:
         data = b"" if body is None else json.dumps(body).encode()
         query = {"all": "1", "insertDefaults": "1", "since": "0", "stdout": "1", "path": "/"}
         response = await self.gateway.serve(
@@ -230,7 +232,7 @@ def every_call(role: Role) -> Iterator[tuple[str, Struct]]:
             continue
         kind = METHODS[method].request
         if method in changes:
-            yield method, numbered(method.rpartition("/")[2], changes[method])
+            yield method, with_request_id(method.rpartition("/")[2], changes[method])
         elif kind is GetRequest:
             yield method, GetRequest(ref=refs(TASK_ID).get(method.partition("/Get")[2], "n1"))
         else:
@@ -245,7 +247,7 @@ def record_responses(value: str, user: User = ANNA) -> list[tuple[str, object]]:
         for route in routes:
             method, pattern = route.split()
             for path in dict.fromkeys(map(pattern.format, names)):
-                responses.append((route, await manager.ask_gateway(method, path)))
+                responses.append((route, await manager.call_docker_api(method, path)))
 
     async def body(manager: Manager) -> None:
         await manager.store.update(lambda tx: tx.update(user))
@@ -256,7 +258,7 @@ def record_responses(value: str, user: User = ANNA) -> list[tuple[str, object]]:
         await manager.call("CreateNetwork", CreateNetworkRequest(request_id="net", spec=network))
         await manager.call("Watch", WatchRequest(from_version=0))
         for path in ("/tasks", "/services"):
-            await manager.ask_gateway("GET", path)
+            await manager.call_docker_api("GET", path)
         act_as(user.role.certificate_role, user.id)
         # Reads come first, because the bank's own user succeeds in removing things.
         routes = list(manager.gateway._handlers)
@@ -268,7 +270,7 @@ def record_responses(value: str, user: User = ANNA) -> list[tuple[str, object]]:
         update = {"Name": "bank_key", "Labels": {STACK_LABEL: "bank"}}
         update["Data"] = base64.b64encode(GUESS.encode()).decode()
         path = "/secrets/bank_key/update"
-        responses.append((path, await manager.ask_gateway("POST", path, update)))
+        responses.append((path, await manager.call_docker_api("POST", path, update)))
 
     with_manager(body, value)
     return responses
@@ -324,7 +326,7 @@ def test_denials_are_audited_and_missing_objects_are_not_found() -> None:
         deploy = DeployStackRequest(request_id="same", spec=BANK)
         await manager.respond("PlanStack", PlanStackRequest(deploy=deploy))
         await manager.respond("DeployStack", deploy)
-        await manager.ask_gateway("POST", "/secrets/bank_key/update", {})
+        await manager.call_docker_api("POST", "/secrets/bank_key/update", {})
         missing = await manager.respond("RemoveSecret", RemoveRequest(request_id="r", ref="none"))
         assert missing == (Code.NOT_FOUND, "secret 'none' not found")
         assert manager.denials == [
@@ -343,8 +345,8 @@ def test_image_is_not_resolved_with_credentials_of_another_stack() -> None:
         )
         own = CreateServiceRequest(request_id="own", spec=spec("shop_web"), stack="shop")
         await manager.call("CreateService", own)
-        assert [login for _, _, login in manager.nodes.asked] == [None]
-        manager.nodes.asked.clear()
+        assert [login for _, _, login in manager.nodes.queries] == [None]
+        manager.nodes.queries.clear()
         bank_web = spec("bank_web")
         bank_web = replace(
             bank_web, task=replace(bank_web.task, run=replace(bank_web.task.run, image="private"))
@@ -361,7 +363,7 @@ def test_image_is_not_resolved_with_credentials_of_another_stack() -> None:
             ("UpdateService", replace(update, spec=labeled)),
         ):
             assert (await manager.respond(name, request))[0] is Code.PERMISSION_DENIED
-        assert manager.nodes.asked == []
+        assert manager.nodes.queries == []
 
     with_manager(body)
 

@@ -47,15 +47,15 @@ from tests.unit.manager.control.deployers import (
     World,
     deployment,
     spec,
-    updated,
+    update_request,
 )
 
 
-def by_name(driver: str, name: str) -> DeviceRequest:
+def device_request(driver: str, name: str) -> DeviceRequest:
     return DeviceRequest(driver=driver, device_ids=(name,), capabilities=("gpu",))
 
 
-BREACHES: list[tuple[dict[str, Any], str]] = [
+ADMIN_ONLY_CASES: list[tuple[dict[str, Any], str]] = [
     ({"mounts": (Mount(kind=MountKind.BIND, source="/", target="/host"),)}, "the host path /"),
     (
         {"mounts": (Mount(kind=MountKind.BIND, source="/var/run/docker.sock", target="/s"),)},
@@ -137,8 +137,8 @@ BREACHES: list[tuple[dict[str, Any], str]] = [
             ({"security_opt": ("apparmor=unconfined",)}, "apparmor"),
             ({"devices": (Device(source="/dev/sda"),)}, "the option 'devices'"),
             ({"device_cgroup_rules": ("a *:* rwm",)}, "the option 'device_cgroup_rules'"),
-            ({"device_requests": (by_name("cdi", "a/b=c"),)}, "host devices"),
-            ({"device_requests": (by_name("", "a/b=c"),)}, "host devices"),
+            ({"device_requests": (device_request("cdi", "a/b=c"),)}, "host devices"),
+            ({"device_requests": (device_request("", "a/b=c"),)}, "host devices"),
             ({"ulimits": (Ulimit(name="rtprio", soft=99, hard=99),)}, "the ulimit 'rtprio'"),
             ({"oom_score_adj": -1}, "a negative OOM score adjustment"),
             ({"is_oom_kill_disabled": True}, "the option 'oom_kill_disable'"),
@@ -187,7 +187,7 @@ LABELS = {
 def test_labels_that_redirect_the_ingress_router_are_admin_only(label: str) -> None:
     world = World()
     service = replace(spec("shop_web"), labels=((f"traefik.{label}", LABELS[label]),))
-    assert f"the label 'traefik.{label}'" in world.refused(
+    assert f"the label 'traefik.{label}'" in world.expect_denied(
         deploy_stack, deployment("shop", service)
     )
 
@@ -213,7 +213,7 @@ def test_deployer_cannot_claim_host_of_another_stack() -> None:
             **{"rule": "Host(`shop.org`)", "tls.domains[0].main": "bank.org"},
         ),
     ):
-        message = world.refused(deploy_stack, deployment("shop", conflicting))
+        message = world.expect_denied(deploy_stack, deployment("shop", conflicting))
         assert "the host bank.org, which is in use by service 'bank_web' of stack 'bank'" in message
         world.as_user(deploy_stack, deployment("shop", conflicting), EVERYWHERE)
         # A host that a more privileged user shared with the service can be kept.
@@ -229,14 +229,14 @@ def test_deployer_cannot_claim_host_of_another_stack() -> None:
         request = deployment(
             "shop", routed_service("shop_web", "shop.org", rule=rule, priority="9")
         )
-        assert "matches all hosts" in world.refused(deploy_stack, request)
+        assert "matches all hosts" in world.expect_denied(deploy_stack, request)
 
 
 def test_ingress_certificate_requires_access_to_all_stacks() -> None:
     world = World()
     secret = SecretSpec(name="shop_tls", data=b"x", labels=(("skep.ingress.host", "bank.org"),))
     request = CreateSecretRequest(request_id="r", spec=secret, stack="shop")
-    assert "has the label 'skep.ingress.host'" in world.refused(create_secret, request)
+    assert "has the label 'skep.ingress.host'" in world.expect_denied(create_secret, request)
     world.as_user(create_secret, request, EVERYWHERE)
 
 
@@ -260,29 +260,33 @@ def test_every_restricted_option_has_a_test_case() -> None:
     """Guards against oversights: a new option is either admin-only or known to these tests."""
     harmless = Option("", TEXT).allow_deployers()
     restricted = {item.field for item in SERVICE if item.reserved != harmless.reserved}
-    specs = [spec("web", **run) for run, _ in BREACHES]
+    specs = [spec("web", **run) for run, _ in ADMIN_ONLY_CASES]
     specs += [replace(spec("web"), labels=((f"traefik.{key}", LABELS[key]),)) for key in LABELS]
     covered = [path for item in specs for path, _ in iter_admin_only_settings(item)]
     assert [name for name in restricted if not any(path.startswith(name) for path in covered)] == []
 
 
-@pytest.mark.parametrize(("run", "expected"), BREACHES, ids=[expected for _, expected in BREACHES])
+@pytest.mark.parametrize(
+    ("run", "expected"), ADMIN_ONLY_CASES, ids=[expected for _, expected in ADMIN_ONLY_CASES]
+)
 def test_options_that_grant_node_access_are_admin_only(run: dict[str, Any], expected: str) -> None:
     world = World()
     request = deployment("shop", spec("shop_web", **run))
-    message = world.refused(deploy_stack, request, EVERYWHERE)
+    message = world.expect_denied(deploy_stack, request, EVERYWHERE)
     assert expected in message
     assert "spec.task.run." in message
-    world.do(lambda tx: deploy_stack(tx, request, world.new_id))
+    world.transact(lambda tx: deploy_stack(tx, request, world.new_id))
     # A deployer can scale and restart the service, but cannot change anything else.
     current = world.service("shop_web").spec
     restarted = replace(current, replicas=3, task=replace(current.task, force_update=1))
-    world.as_user(update_service, updated(restarted))
+    world.as_user(update_service, update_request(restarted))
     changed = replace(
         restarted, task=replace(restarted.task, run=replace(restarted.task.run, args=("sh",)))
     )
-    world.refused(update_service, updated(changed))
-    world.refused(update_service, updated(replace(restarted, labels=(("folder", "etc"),))))
+    world.expect_denied(update_service, update_request(changed))
+    world.expect_denied(
+        update_service, update_request(replace(restarted, labels=(("folder", "etc"),)))
+    )
     row = replace(task(), service_id=world.service("shop_web").id, revision=1)
     row = replace(row, revision=world.service("shop_web").task_revision)
     with pytest.raises(CallError, match="only admins may execute commands in task"):
@@ -329,7 +333,7 @@ def test_options_interpreted_by_mount_are_admin_only(option: str) -> None:
     options = (("device", "/etc"), ("o", f"rw, {option}"), ("type", "nfs"))
     mount = Mount(kind=MountKind.VOLUME, source="v", target="/v", driver_options=options)
     request = deployment("shop", spec("shop_web", mounts=(mount,)))
-    assert "a host directory or disk" in World().refused(deploy_stack, request)
+    assert "a host directory or disk" in World().expect_denied(deploy_stack, request)
 
 
 def test_deployer_process_must_run_as_nobody() -> None:
@@ -341,8 +345,8 @@ def test_deployer_process_must_run_as_nobody() -> None:
         return deployment("shop", ServiceSpec(name="shop_job", task=TaskSpec(run=run)))
 
     for user in ("", "root", "0", "skep", "nobody:root"):
-        assert "a process without a container" in world.refused(deploy_stack, process(user))
-    assert "a host namespace" in world.refused(deploy_stack, process("nobody", "host"))
+        assert "a process without a container" in world.expect_denied(deploy_stack, process(user))
+    assert "a host namespace" in world.expect_denied(deploy_stack, process("nobody", "host"))
     world.as_user(deploy_stack, process("nobody"))
 
 
@@ -355,11 +359,15 @@ def test_process_volume_outside_data_directories_is_admin_only(target: str) -> N
 
     world = World()
     request = deployment("shop", process(target))
-    assert "outside /srv, /mnt and /data" in world.refused(deploy_stack, request)
+    assert "outside /srv, /mnt and /data" in world.expect_denied(deploy_stack, request)
     world.deploy(process(target))
-    world.as_user(update_service, updated(replace(world.service("shop_job").spec, replicas=2)))
+    world.as_user(
+        update_service, update_request(replace(world.service("shop_job").spec, replicas=2))
+    )
     world.as_user(deploy_stack, deployment("shop", process("/srv/data")))
-    assert "outside /srv" in world.refused(deploy_stack, deployment("shop", process("/var/new")))
+    assert "outside /srv" in world.expect_denied(
+        deploy_stack, deployment("shop", process("/var/new"))
+    )
     rollback = RollbackServiceRequest(request_id="r", ref="shop_job", revision=1)
     world.as_user(rollback_service, rollback)
     assert world.service("shop_job").spec.task.run.mounts[0].target == target
@@ -368,17 +376,19 @@ def test_process_volume_outside_data_directories_is_admin_only(target: str) -> N
 def test_cluster_setting_controls_who_may_run_processes() -> None:
     world = World()
     job = ServiceSpec(name="shop_job", task=TaskSpec(run=RunSpec(command=("x",), user="nobody")))
-    world.do(lambda tx: tx.create(Cluster(id="c")))
+    world.transact(lambda tx: tx.create(Cluster(id="c")))
     world.as_user(deploy_stack, deployment("shop", job))
 
     def allow(use: ProcessUse) -> None:
         request = UpdateClusterRequest(request_id="r", processes=use)
-        assert world.do(lambda tx: update_cluster(tx, request)).processes is use
+        assert world.transact(lambda tx: update_cluster(tx, request)).processes is use
 
     allow(ProcessUse.ADMINS)
     changed = replace(job, task=replace(job.task, run=replace(job.task.run, args=("y",))))
-    assert "a process without a container" in world.refused(update_service, updated(changed))
-    world.as_user(update_service, updated(replace(job, replicas=2)))
+    assert "a process without a container" in world.expect_denied(
+        update_service, update_request(changed)
+    )
+    world.as_user(update_service, update_request(replace(job, replicas=2)))
     row = replace(task(), service_id=world.service("shop_job").id, revision=1)
     with pytest.raises(CallError, match="only admins may execute commands in task"):
         permissions.check_exec(world.tables, ANNA, row)
@@ -386,12 +396,12 @@ def test_cluster_setting_controls_who_may_run_processes() -> None:
     allow(ProcessUse.OFF)
 
     def update_as_admin(tx: Transaction, spec: ServiceSpec) -> None:
-        update_service(tx, updated(spec), world.new_id)
+        update_service(tx, update_request(spec), world.new_id)
         permissions.check_processes(tx)
 
-    world.do(lambda tx: update_as_admin(tx, replace(job, replicas=3)))
+    world.transact(lambda tx: update_as_admin(tx, replace(job, replicas=3)))
     with pytest.raises(CallError, match="the process engine is disabled in this cluster"):
-        world.do(lambda tx: update_as_admin(tx, changed))
+        world.transact(lambda tx: update_as_admin(tx, changed))
 
 
 def test_volume_backed_by_host_directory_is_admin_only() -> None:
@@ -402,7 +412,7 @@ def test_volume_backed_by_host_directory_is_admin_only() -> None:
         options = pairs({"type": kind, "o": "bind" if kind == "none" else "rw", "device": device})
         return CreateVolumeRequest(request_id="r", name="shop_x", driver_options=options)
 
-    message = world.refused(create_volume, create("/", "none"), EVERYWHERE)
+    message = world.expect_denied(create_volume, create("/", "none"), EVERYWHERE)
     assert "only admins may use a volume backed by a host directory or disk" in message
     # Deployers also cannot back up such a volume if an admin created it.
     options = pairs({"type": "none", "o": "bind", "device": "/"})
@@ -420,4 +430,4 @@ def test_rollback_to_privileged_spec_is_denied() -> None:
     world.update(spec("shop_web"))
     world.settle_update("shop_web")
     request = RollbackServiceRequest(request_id="r", ref="shop_web", revision=2)
-    assert "privileged" in world.refused(rollback_service, request)
+    assert "privileged" in world.expect_denied(rollback_service, request)

@@ -44,9 +44,9 @@ from tests.unit.manager.control.deployers import (
     EVERYWHERE,
     World,
     deployment,
-    named,
+    remove_request,
     spec,
-    updated,
+    update_request,
 )
 
 # ------------------------------------------------------------------------------- ownership
@@ -56,46 +56,50 @@ def test_deployer_can_change_only_own_stacks() -> None:
     world = World()
     world.as_user(deploy_stack, deployment("shop-test", spec("shop-test_web")))
     world.as_user(deploy_stack, deployment("shop", replace(spec("shop_web"), replicas=4)))
-    world.as_user(update_service, updated(replace(spec("shop_web"), replicas=5)))
-    message = world.refused(deploy_stack, deployment("bank", replace(spec("bank_web"), replicas=4)))
+    world.as_user(update_service, update_request(replace(spec("shop_web"), replicas=5)))
+    message = world.expect_denied(
+        deploy_stack, deployment("bank", replace(spec("bank_web"), replicas=4))
+    )
     assert message == "deployer anna is limited to the stacks shop* and cannot access stack 'bank'"
-    assert "bank" in world.refused(deploy_stack, deployment("bank2", spec("bank2_web")))
-    world.refused(update_service, updated(replace(spec("bank_web"), replicas=5)))
-    world.refused(remove_service, named("bank_web"))
-    world.refused(remove_stack, named("bank"))
-    world.as_user(remove_stack, named("shop"))
+    assert "bank" in world.expect_denied(deploy_stack, deployment("bank2", spec("bank2_web")))
+    world.expect_denied(update_service, update_request(replace(spec("bank_web"), replicas=5)))
+    world.expect_denied(remove_service, remove_request("bank_web"))
+    world.expect_denied(remove_stack, remove_request("bank"))
+    world.as_user(remove_stack, remove_request("shop"))
     assert [row.name for row in world.tables.all(Stack)] == ["bank", "shop-test"]
 
 
 def test_objects_without_stack_require_access_to_all_stacks() -> None:
     world = World()
     request = CreateServiceRequest(request_id="r", spec=spec("web"))
-    assert "not in a stack" in world.refused(create_service, request)
+    assert "not in a stack" in world.expect_denied(create_service, request)
     world.as_user(create_service, request, EVERYWHERE)
-    world.refused(remove_service, named("web"))
+    world.expect_denied(remove_service, remove_request("web"))
     network = CreateNetworkRequest(request_id="r", spec=NetworkSpec(name="n"))
-    assert "not in a stack" in world.refused(create_network, network)
+    assert "not in a stack" in world.expect_denied(create_network, network)
     world.as_user(create_network, network, EVERYWHERE)
 
 
 def test_configs_secrets_and_volumes_belong_to_their_stack() -> None:
     world = World()
-    world.do(lambda tx: tx.create(node()))
+    world.transact(lambda tx: tx.create(node()))
     config = CreateConfigRequest(request_id="r", spec=ConfigSpec(name="c", data=b"x"), stack="shop")
     secret = CreateSecretRequest(request_id="r", spec=SecretSpec(name="s", data=b"x"), stack="shop")
     world.as_user(create_config, config)
     world.as_user(create_secret, secret)
-    world.refused(
+    world.expect_denied(
         create_config, replace(config, spec=ConfigSpec(name="d", data=b"x"), stack="bank")
     )
-    world.refused(create_secret, replace(secret, spec=SecretSpec(name="t", data=b"x"), stack=""))
+    world.expect_denied(
+        create_secret, replace(secret, spec=SecretSpec(name="t", data=b"x"), stack="")
+    )
     for id_, stack in (("v1", "shop"), ("v2", "bank")):
         location = VolumeLocation(service_name=f"{stack}_db", slot=1, node_id=node().id)
         volume = Volume(id=VolumeId(id_), name=f"{stack}_data", stack=stack, locations=(location,))
-        world.do(lambda tx, row=volume: tx.create(row))
+        world.transact(lambda tx, row=volume: tx.create(row))
     # The node deletes the files.
-    assert world.as_user(remove_volume, named("shop_data")).nodes == ("n1",)
-    world.refused(remove_volume, named("bank_data"))
+    assert world.as_user(remove_volume, remove_request("shop_data")).nodes == ("n1",)
+    world.expect_denied(remove_volume, remove_request("bank_data"))
 
 
 def test_name_with_prefix_of_another_stack_is_denied() -> None:
@@ -114,7 +118,7 @@ def test_name_with_prefix_of_another_stack_is_denied() -> None:
         (deploy_stack, DeployStackRequest(request_id="r", spec=networks)),
         (deploy_stack, deployment("shop", spec("bank_api"))),
     ):
-        assert "has the prefix of stack 'bank'" in world.refused(mutation, request)
+        assert "has the prefix of stack 'bank'" in world.expect_denied(mutation, request)
     world.as_user(create_config, replace(config, spec=ConfigSpec(name="conf", data=b"x")))
     # A stack's own name may start with the name of another stack.
     longer = replace(ANNA, stacks=("bank_eu",))
@@ -126,9 +130,11 @@ def test_tasks_belong_to_stack_of_their_service() -> None:
     for name in ("shop_web", "bank_web"):
         service = world.service(name)
         row = replace(task(f"{name}-task"), service_id=service.id, service_name=name)
-        world.do(lambda tx, row=row: tx.create(row))
-    world.as_user(remove_task, named("shop_web-task"))
-    assert "task 'bank_web.1' of stack 'bank'" in world.refused(remove_task, named("bank_web-task"))
+        world.transact(lambda tx, row=row: tx.create(row))
+    world.as_user(remove_task, remove_request("shop_web-task"))
+    assert "task 'bank_web.1' of stack 'bank'" in world.expect_denied(
+        remove_task, remove_request("bank_web-task")
+    )
     own_task, foreign_task = (
         world.tables.get(Task, f"{name}_web-task") for name in ("shop", "bank")
     )
@@ -170,26 +176,26 @@ def test_docker_stack_label_determines_ownership() -> None:
         return CreateServiceRequest(request_id="r", spec=replace(service, task=joined))
 
     world.as_user(create_network, network("shop2"))
-    world.refused(create_network, network("bank2"))
-    world.do(lambda tx: create_network(tx, network("bank2"), world.new_id))
-    world.do(
+    world.expect_denied(create_network, network("bank2"))
+    world.transact(lambda tx: create_network(tx, network("bank2"), world.new_id))
+    world.transact(
         lambda tx: create_service(tx, service_request("bank2", "bank2_default", "x"), world.new_id)
     )
     world.as_user(create_service, service_request("shop2", "shop2_default", "shop2_data"))
-    world.refused(create_service, service_request("bank3", "shop2_default", "bank3_data"))
-    assert "network 'bank2_default' of stack 'bank2'" in world.refused(
+    world.expect_denied(create_service, service_request("bank3", "shop2_default", "bank3_data"))
+    assert "network 'bank2_default' of stack 'bank2'" in world.expect_denied(
         create_service, service_request("shop3", "bank2_default", "shop3_data")
     )
-    assert "may belong to stack 'bank2'" in world.refused(
+    assert "may belong to stack 'bank2'" in world.expect_denied(
         create_service, service_request("shop3", "shop2_default", "bank2_data")
     )
     # Changing the label cannot move a service into or out of a stack.
     own_spec = world.service("shop2_api").spec
     for labels in ((), stack_label("bank2")):
-        world.refused(update_service, updated(replace(own_spec, labels=labels)))
+        world.expect_denied(update_service, update_request(replace(own_spec, labels=labels)))
     relabeled = replace(world.service("bank2_api").spec, labels=stack_label("shop2"))
-    world.refused(update_service, updated(relabeled))
-    world.as_user(remove_service, named("shop2_api"))
+    world.expect_denied(update_service, update_request(relabeled))
+    world.as_user(remove_service, remove_request("shop2_api"))
 
 
 # ------------------------------------------------------------------------------- references
@@ -203,13 +209,13 @@ def test_service_cannot_use_objects_of_another_stack() -> None:
             request_id="r", spec=ConfigSpec(name=name, data=b"x"), stack=stack
         )
         secret = SecretSpec(name=name, data=b"x")
-        world.do(lambda tx, request=config: create_config(tx, request, world.new_id))
+        world.transact(lambda tx, request=config: create_config(tx, request, world.new_id))
         request = CreateSecretRequest(request_id="r", spec=secret, stack=stack)
-        world.do(lambda tx, request=request: create_secret(tx, request, world.new_id))
+        world.transact(lambda tx, request=request: create_secret(tx, request, world.new_id))
     volume: Any = Volume(id="v", name="bank_data", stack="bank")  # type: ignore[arg-type]
-    world.do(lambda tx: tx.create(volume))
+    world.transact(lambda tx: tx.create(volume))
     shared = CreateNetworkRequest(request_id="r", spec=NetworkSpec(name="public"))
-    world.do(lambda tx: create_network(tx, shared, world.new_id))
+    world.transact(lambda tx: create_network(tx, shared, world.new_id))
 
     def use(**run: Any) -> DeployStackRequest:
         return deployment("shop", spec("shop_web", **run))
@@ -218,15 +224,17 @@ def test_service_cannot_use_objects_of_another_stack() -> None:
         deploy_stack, use(configs=(FileReference(name="shop"), FileReference(name="all")))
     )
     world.as_user(deploy_stack, use(secrets=(FileReference(name="shop"),)))
-    assert "config 'bank'" in world.refused(
+    assert "config 'bank'" in world.expect_denied(
         deploy_stack, use(configs=(FileReference(name="bank"),))
     )
-    assert "secret 'bank'" in world.refused(
+    assert "secret 'bank'" in world.expect_denied(
         deploy_stack, use(secrets=(FileReference(name="bank"),))
     )
-    assert "secret 'all'" in world.refused(deploy_stack, use(secrets=(FileReference(name="all"),)))
+    assert "secret 'all'" in world.expect_denied(
+        deploy_stack, use(secrets=(FileReference(name="all"),))
+    )
     mount = Mount(kind=MountKind.VOLUME, source="bank_data", target="/data")
-    assert "volume 'bank_data'" in world.refused(deploy_stack, use(mounts=(mount,)))
+    assert "volume 'bank_data'" in world.expect_denied(deploy_stack, use(mounts=(mount,)))
     web = spec("shop_web")
     joined = replace(web, task=replace(web.task, networks=(NetworkUse(network="public"),)))
     world.as_user(deploy_stack, deployment("shop", joined))
@@ -249,10 +257,10 @@ def test_templates_and_unrecorded_volumes_do_not_expose_other_stacks(
     world = World()
     if is_on_record:
         volume: Any = Volume(id="v", name="bank_data", stack="bank")  # type: ignore[arg-type]
-        world.do(lambda tx: tx.create(volume))
+        world.transact(lambda tx: tx.create(volume))
     mount = Mount(kind=MountKind.VOLUME, source=source, target="/data")
     request = deployment("shop", spec("shop_web", mounts=(mount,)))
-    assert "bank" in world.refused(deploy_stack, request)
+    assert "bank" in world.expect_denied(deploy_stack, request)
     for own_source in ("shop_{{.Service.Labels.name}}", "{{.Stack.Name}}_{{.Task.Slot}}", ""):
         own_mount = replace(mount, source=own_source)
         world.as_user(deploy_stack, deployment("shop", spec("shop_web", mounts=(own_mount,))))
@@ -267,16 +275,20 @@ def test_deployer_cannot_claim_unrecorded_volume() -> None:
         return deployment("shop", spec("shop_web", mounts=(mount,)))
 
     for source in ("gone_data", "data"):
-        assert "use a name that starts with 'shop_'" in world.refused(deploy_stack, using(source))
+        assert "use a name that starts with 'shop_'" in world.expect_denied(
+            deploy_stack, using(source)
+        )
     recorded: Any = Volume(id="v", name="data", stack="shop")  # type: ignore[arg-type]
-    world.do(lambda tx: tx.create(recorded))
+    world.transact(lambda tx: tx.create(recorded))
     world.as_user(deploy_stack, using("data"))
     # If another stack's name starts with hers, volumes with the longer prefix belong to that stack.
     world.as_user(deploy_stack, using("shop_bank_data"))
     world.deploy(spec("shop_bank_web"), name="shop_bank")
     shop_only = replace(ANNA, stacks=("shop",))
     world.as_user(deploy_stack, using("shop_data"), shop_only)
-    assert "to stack 'shop_bank'" in world.refused(deploy_stack, using("shop_bank_data"), shop_only)
+    assert "to stack 'shop_bank'" in world.expect_denied(
+        deploy_stack, using("shop_bank_data"), shop_only
+    )
 
 
 def test_deployer_can_set_registry_credentials_only_for_own_stacks() -> None:
@@ -295,12 +307,12 @@ def test_deployer_can_set_registry_credentials_only_for_own_stacks() -> None:
         ("*@r.io", ANNA),
         ("shop*@q.io", single_char_user),
     ):
-        assert "limited to the stacks" in world.refused(set_registry, login(name), user)
+        assert "limited to the stacks" in world.expect_denied(set_registry, login(name), user)
     # Cluster-wide credentials are admin-only, regardless of the deployer's stacks.
-    world.refused(set_registry, login("r.io"), EVERYWHERE)
-    world.do(lambda tx: set_registry(tx, login("r.io"), world.new_id))
-    world.refused(remove_registry, named("r.io"))
-    world.as_user(remove_registry, named("shop@r.io"))
+    world.expect_denied(set_registry, login("r.io"), EVERYWHERE)
+    world.transact(lambda tx: set_registry(tx, login("r.io"), world.new_id))
+    world.expect_denied(remove_registry, remove_request("r.io"))
+    world.as_user(remove_registry, remove_request("shop@r.io"))
 
 
 # ------------------------------------------------------------------------------- limited users
@@ -314,7 +326,7 @@ def caller(role: Role, name: str) -> Caller:
 def test_users_can_query_their_permissions() -> None:
     world = World()
     for user in (ANNA, replace(ANNA, id="vera", role=UserRole.VIEWER)):
-        world.do(lambda tx, user=user: tx.create(user))
+        world.transact(lambda tx, user=user: tx.create(user))
     world.update(spec("shop_web", container=ContainerSpec(is_privileged=True)))
     world.settle_update("shop_web")
     anna, vera = caller(Role.DEPLOYER, "anna"), caller(Role.VIEWER, "vera")
@@ -348,7 +360,7 @@ def test_users_can_query_their_permissions() -> None:
 
 def test_admins_managers_and_internal_calls_are_not_limited() -> None:
     world = World()
-    world.do(lambda tx: tx.create(ANNA))
+    world.transact(lambda tx: tx.create(ANNA))
     assert permissions.limited_user(world.tables, None) is None
     assert permissions.limited_user(world.tables, caller(Role.ADMIN, "root")) is None
     assert permissions.limited_user(world.tables, caller(Role.MANAGER, "n1")) is None

@@ -39,7 +39,7 @@ def deploy(store: MemoryStore, request: DeployStackRequest, user: User | None = 
         store.call(deploy_stack, tx, request)
         writes.check_writes(tx, user, usage)
 
-    store.do(run)
+    store.transact(run)
 
 
 def build_production(name: str, *offers: str) -> DeployStackRequest:
@@ -62,7 +62,7 @@ def shop() -> Shop:
         secret = SecretSpec(name=f"{name}_key", data=b"canary")
         shop.write(create_secret, CreateSecretRequest(request_id="r", spec=secret, stack=name))
         volume = Volume(id=VolumeId(name), name=f"{name}_db", stack=name)
-        shop.do(lambda tx, row=volume: tx.create(row))
+        shop.transact(lambda tx, row=volume: tx.create(row))
     return shop
 
 
@@ -143,6 +143,6 @@ def test_a_preview_can_name_an_offered_image_by_digest(shop: Shop) -> None:
         permissions.check_rows(tx, CI, targets.TARGETS["skep.v1.Control/DeployStack"](tx, request))
 
     with pytest.raises(CallError, match="is limited to"):
-        shop.do(check)
+        shop.transact(check)
     deploy(shop, build_production("shop", "image:shop/web"))
-    shop.do(check)
+    shop.transact(check)

@@ -87,7 +87,7 @@ async def read_everything(manager: Manager) -> dict[str, str]:
     return responses
 
 
-def revealing(responses: dict[str, str]) -> set[str]:
+def find_leaks(responses: dict[str, str]) -> set[str]:
     prefixes = [digest[7:19] for digest in FOREIGN]
     return {name for name, text in responses.items() if any(map(text.__contains__, prefixes))}
 
@@ -96,15 +96,15 @@ def test_reads_do_not_reveal_digests_of_another_stack() -> None:
     async def body(manager: Manager) -> None:
         await deploy_images(manager)
         # The admin's reads come first and last: they share caches with Anna's.
-        shown_to_admins = revealing(await read_everything(manager))
+        shown_to_admins = find_leaks(await read_everything(manager))
         assert len(shown_to_admins) >= 22, sorted(shown_to_admins)
         act_as(Role.DEPLOYER, "anna")
-        assert revealing(await read_everything(manager)) == set()
-        assert (await manager.ask_gateway("GET", f"/images/{PUSHED[7:19]}/json"))[0] == 404
+        assert find_leaks(await read_everything(manager)) == set()
+        assert (await manager.call_docker_api("GET", f"/images/{PUSHED[7:19]}/json"))[0] == 404
         for name, request in every_call(Role.DEPLOYER):
-            assert not revealing({name: repr(await manager.respond(name, request))})
+            assert not find_leaks({name: repr(await manager.respond(name, request))})
         act_as(Role.ADMIN, "root")
-        assert revealing(await read_everything(manager)) == shown_to_admins
+        assert find_leaks(await read_everything(manager)) == shown_to_admins
 
     with_manager(body)
 
@@ -124,7 +124,7 @@ def test_own_rows_are_not_redacted_and_can_be_written_back() -> None:
         assert PUSHED.encode() in await manager.call(
             "ListServices", ListServicesRequest(stack="shop")
         )
-        assert OWN.encode() in (await manager.ask_gateway("GET", "/services"))[1]
+        assert OWN.encode() in (await manager.call_docker_api("GET", "/services"))[1]
         data = await manager.call("ListImages", ListImagesRequest())
         images = codec.decode(ListImagesResponse, data).images
         assert [image.name for image in images] == ["shop/web", "tools"]

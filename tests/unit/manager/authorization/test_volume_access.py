@@ -38,7 +38,14 @@ from skep.worker.engine.docker.core.mounts import (
 )
 from skep.worker.storage.core.driver import MountSource
 from tests.unit.manager.build import node, task
-from tests.unit.manager.control.deployers import ANNA, World, deployment, named, spec, updated
+from tests.unit.manager.control.deployers import (
+    ANNA,
+    World,
+    deployment,
+    remove_request,
+    spec,
+    update_request,
+)
 
 BIND = pairs({"type": "none", "o": "bind", "device": "/srv/canary"})
 MEMORY = pairs({"type": "tmpfs", "device": "tmpfs"})
@@ -72,13 +79,15 @@ def test_deployer_cannot_mount_volume_defined_by_admin_service(mount: Mount) -> 
     added = (world.service("shop_agent").spec, spec("shop_new", mounts=(mount,)))
     for services in (added, (spec("shop_agent", mounts=(mount,)),)):
         request = deployment("shop", *services)
-        assert "was defined with a volume backed by a host directory" in world.refused(
+        assert "was defined with a volume backed by a host directory" in world.expect_denied(
             deploy_stack, request
         )
     row = Volume(id=VolumeId("v"), name="shop_host", stack="shop")
     with pytest.raises(CallError, match="only admins"):
         permissions.check_volume(world.tables, ANNA, row)
-    world.as_user(update_service, updated(replace(world.service("shop_agent").spec, replicas=2)))
+    world.as_user(
+        update_service, update_request(replace(world.service("shop_agent").spec, replicas=2))
+    )
 
 
 def test_assignment_is_confined_if_deployer_chose_what_runs() -> None:
@@ -91,9 +100,9 @@ def test_assignment_is_confined_if_deployer_chose_what_runs() -> None:
                 rollback = RollbackServiceRequest(request_id="r", ref="shop_web", revision=change)
                 world.call(rollback_service, tx, rollback)
             else:
-                world.call(update_service, tx, updated(change))
+                world.call(update_service, tx, update_request(change))
 
-        world.do(write)
+        world.transact(write)
         service = world.service("shop_web")
         row = replace(task(), service_id=service.id, revision=service.task_revision)
         assignment = Dependencies(world.tables).assignment(row)
@@ -142,7 +151,7 @@ def test_volume_options_come_from_an_allowlist(driver_options: Pairs, is_allowed
 def test_tmpfs_option_cannot_contain_another_option(option: tuple[str, str]) -> None:
     mount = Mount(kind=MountKind.TMPFS, target="/t", driver_options=(option,))
     request = deployment("shop", spec("shop_web", mounts=(mount,)))
-    assert f"the mount options {option[0]}" in World().refused(deploy_stack, request)
+    assert f"the mount options {option[0]}" in World().expect_denied(deploy_stack, request)
 
 
 @pytest.mark.parametrize("device", [":/a,b", ":/{{a,b}}", "-a"])
@@ -175,11 +184,11 @@ def test_a_stored_volume_with_an_invalid_name_can_only_be_removed() -> None:
     host = node("n9")
     location = VolumeLocation(service_name="shop_web", slot=1, node_id=host.id)
     row = Volume(id=VolumeId("v"), name="shop_x/../bank_data", stack="shop", locations=(location,))
-    world.do(lambda tx: tx.create(host))
-    world.do(lambda tx: tx.create(row))
+    world.transact(lambda tx: tx.create(host))
+    world.transact(lambda tx: tx.create(row))
     for action in VolumeAction:
         assert "not a valid volume name" in rejection_reason(world.tables, row, action)
-    assert world.as_user(remove_volume, named(row.id)).nodes == ()
+    assert world.as_user(remove_volume, remove_request(row.id)).nodes == ()
     assert world.tables.get(Volume, row.id) is None
 
 
@@ -212,13 +221,13 @@ def test_a_pruned_service_is_recreated_as_confined_as_it_was(author: str) -> Non
             act_for(tx, author)
             world.call(deploy_stack, tx, deployment("shop", *services))
 
-        world.do(write)
+        world.transact(write)
 
     deploy(author, web, job)
     # Repeat until the first revision has been pruned.
     for _ in range(REVISION_HISTORY_LIMIT):
         deploy(ADMIN, web)
-        world.do(lambda tx: remove_with_revisions(tx, "shop_job"))
+        world.transact(lambda tx: remove_with_revisions(tx, "shop_job"))
         deploy(ADMIN, web, job)
         [revision] = world.tables.revisions_of(world.service("shop_job").id)
         assert revision.is_confined is (author == DEPLOYER)

@@ -15,7 +15,7 @@ from skep.manager.certificates.adapters.authority import AcmeAuthority
 from skep.manager.certificates.core.plan import Settings
 
 
-class _Authority(BaseHTTPRequestHandler):
+class _AcmeHandler(BaseHTTPRequestHandler):
     """A CA that creates accounts after rejecting a number of nonces."""
 
     rejections = 0
@@ -23,23 +23,23 @@ class _Authority(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         host = self.headers["Host"]
         paths = {"newNonce": "nonce", "newAccount": "account", "newOrder": "order"}
-        self._answer(200, {name: f"http://{host}/{path}" for name, path in paths.items()})
+        self._respond(200, {name: f"http://{host}/{path}" for name, path in paths.items()})
 
     def do_HEAD(self) -> None:
-        self._answer(200)
+        self._respond(200)
 
     def do_POST(self) -> None:
         self.rfile.read(int(self.headers["Content-Length"]))
         if type(self).rejections:
             type(self).rejections -= 1
-            self._answer(400, {"type": "urn:ietf:params:acme:error:badNonce", "detail": "old"})
+            self._respond(400, {"type": "urn:ietf:params:acme:error:badNonce", "detail": "old"})
         else:
-            self._answer(201, {"status": "valid"})
+            self._respond(201, {"status": "valid"})
 
     def log_message(self, format: str, *args: object) -> None:
         pass
 
-    def _answer(self, code: int, content: object = None) -> None:
+    def _respond(self, code: int, content: object = None) -> None:
         body = b"" if content is None else json.dumps(content).encode()
         self.send_response(code)
         self.send_header("Replay-Nonce", "bm9uY2U")
@@ -54,7 +54,7 @@ class _Authority(BaseHTTPRequestHandler):
 
 @pytest.fixture
 def authority() -> Iterator[Settings]:
-    server = ThreadingHTTPServer(("127.0.0.1", 0), _Authority)
+    server = ThreadingHTTPServer(("127.0.0.1", 0), _AcmeHandler)
     thread = threading.Thread(target=server.serve_forever, args=(0.01,))
     thread.start()
     try:
@@ -68,11 +68,11 @@ def authority() -> Iterator[Settings]:
 def test_rejected_nonces_are_retried_immediately(
     authority: Settings, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(_Authority, "rejections", 5)
+    monkeypatch.setattr(_AcmeHandler, "rejections", 5)
     account = json.loads(asyncio.run(AcmeAuthority().register(authority)))
     assert account["uri"] == "http://127.0.0.1/account/1"
     # The client gives up on a CA that rejects every nonce.
-    monkeypatch.setattr(_Authority, "rejections", 1000)
+    monkeypatch.setattr(_AcmeHandler, "rejections", 1000)
     with pytest.raises(Retryable, match="badNonce"):
         asyncio.run(AcmeAuthority().register(authority))
-    assert _Authority.rejections > 980
+    assert _AcmeHandler.rejections > 980

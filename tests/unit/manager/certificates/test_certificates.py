@@ -48,7 +48,7 @@ class FakeAuthority:
         self.issued: list[str] = []
         self.problems: list[str] = []
         self.suggested_s: float | None = None
-        self.hindrance = ""
+        self.diagnosis = ""
 
     async def register(self, settings: Settings) -> bytes:
         await asyncio.sleep(0.1)
@@ -81,16 +81,18 @@ class FakeAuthority:
         assert routers == (("127.0.0.1", 80),)
 
     async def diagnose_host(self, host: str, order: Challenge) -> str:
-        return self.hindrance
+        return self.diagnosis
 
-    def _certificate(self, chain: str, begins_ns: int) -> Certificate:
+    def _certificate(self, chain: str, valid_from_at_ns: int) -> Certificate:
         suggested = self.suggested_s
         return Certificate(
             chain=chain,
             key=KEY,
-            valid_from_at_ns=begins_ns,
-            expires_at_ns=begins_ns + 90 * DAY_S * SECOND_NS,
-            renew_at_ns=None if suggested is None else begins_ns + int(suggested * SECOND_NS),
+            valid_from_at_ns=valid_from_at_ns,
+            expires_at_ns=valid_from_at_ns + 90 * DAY_S * SECOND_NS,
+            renew_at_ns=None
+            if suggested is None
+            else valid_from_at_ns + int(suggested * SECOND_NS),
         )
 
 
@@ -106,7 +108,7 @@ def router(server: str = SERVER) -> Service:
     return service("router", "ingress", spec=spec)
 
 
-def of_router(*, is_running: bool) -> Task:
+def router_task(*, is_running: bool) -> Task:
     row = task("r", TaskState.RUNNING if is_running else TaskState.STARTING, node_id=WITH_ROUTER)
     return replace(row, service_id=ServiceId("router"), service_name="ingress")
 
@@ -116,7 +118,7 @@ def shop(*hosts: str) -> Service:
     return service(spec=service_spec(routes=routes))
 
 
-class Scene:
+class Harness:
     """The certificate reconciler with a store and a fake CA."""
 
     def __init__(self, env: Env) -> None:
@@ -128,9 +130,9 @@ class Scene:
             env, key_queue("certificates"), self.store, 1, self.authority
         )
 
-    async def begin(self, *services: Service, has_router: bool = True) -> None:
+    async def start(self, *services: Service, has_router: bool = True) -> None:
         router_node = node("n1", description=NodeDescription(hostname="n1", address="127.0.0.1"))
-        await self.create(*services, router_node, of_router(is_running=has_router))
+        await self.create(*services, router_node, router_task(is_running=has_router))
         self._env.spawn("certificates", self._actor.run())
         await asyncio.sleep(10.0)
 
@@ -156,32 +158,32 @@ class Scene:
         return lookup(self.secret(host).spec.labels, ingress.PROBLEM)
 
 
-def play(body: Callable[[Scene], Coroutine[Any, Any, None]]) -> None:
+def run_scenario(body: Callable[[Harness], Coroutine[Any, Any, None]]) -> None:
     async def run(env: Env) -> None:
-        await body(Scene(env))
+        await body(Harness(env))
 
     in_simulation(run)
 
 
 def test_each_host_gets_a_certificate_from_one_account() -> None:
-    async def body(harness: Scene) -> None:
-        await harness.begin(router(), shop("a.org", "b.org"))
+    async def body(harness: Harness) -> None:
+        await harness.start(router(), shop("a.org", "b.org"))
         assert sorted(harness.authority.issued) == ["a.org", "b.org"]
         assert harness.authority.accounts == 1
         assert harness.secret("a.org").spec.data.startswith(KEY.encode())
         assert not any(map(is_challenge, harness.store.tables.all(Secret)))
 
-    play(body)
+    run_scenario(body)
 
 
 def test_one_deployer_cannot_exhaust_the_order_rate_limit() -> None:
     """CAs limit orders per account, and the whole cluster shares one account."""
 
     async def body(env: Env) -> None:
-        harness = Scene(env)
+        harness = Harness(env)
         many = replace(shop(*(f"a{n:03}.example.org" for n in range(200))), owner="dora")
         own = replace(shop("z.example.org"), id=ServiceId("s2"), name="own")
-        await harness.begin(router(), many)
+        await harness.start(router(), many)
         await asyncio.sleep(600.0)
         first = len(harness.authority.issued)
         assert plan.ORDER_BURST <= first <= plan.ORDER_BURST + 6
@@ -195,32 +197,32 @@ def test_one_deployer_cannot_exhaust_the_order_rate_limit() -> None:
 
 
 def test_nothing_is_ordered_without_a_ca() -> None:
-    async def body(harness: Scene) -> None:
-        await harness.begin(shop("a.org"))
+    async def body(harness: Harness) -> None:
+        await harness.start(shop("a.org"))
         assert list(harness.store.tables.all(Secret)) == []
 
-    play(body)
+    run_scenario(body)
 
 
 @pytest.mark.parametrize(("suggested_days", "renewed_day"), [(None, 60), (30, 30)])
 def test_a_certificate_is_renewed_in_time(suggested_days: int | None, renewed_day: int) -> None:
-    async def body(harness: Scene) -> None:
+    async def body(harness: Harness) -> None:
         if suggested_days is not None:
             harness.authority.suggested_s = suggested_days * DAY_S
-        await harness.begin(router(), shop("a.org"))
+        await harness.start(router(), shop("a.org"))
         await asyncio.sleep((renewed_day - 1) * DAY_S)
         assert len(harness.authority.issued) == 1
         await asyncio.sleep(DAY_S)
         assert len(harness.authority.issued) == 2
 
-    play(body)
+    run_scenario(body)
 
 
 def test_failed_order_is_retried_with_backoff() -> None:
-    async def body(harness: Scene) -> None:
+    async def body(harness: Harness) -> None:
         harness.authority.problems = ["no such name"] * 3
-        harness.authority.hindrance = "no address is known"
-        await harness.begin(router(), shop("a.org"))
+        harness.authority.diagnosis = "no address is known"
+        await harness.start(router(), shop("a.org"))
         assert harness.problem("a.org") == "no such name; no address is known"
         # Retries are delayed by 1, 5 and 10 minutes.
         await asyncio.sleep(15 * 60)
@@ -229,13 +231,13 @@ def test_failed_order_is_retried_with_backoff() -> None:
         assert harness.authority.issued == ["a.org"]
         assert harness.problem("a.org") is None
 
-    play(body)
+    run_scenario(body)
 
 
 def test_hosts_without_a_valid_certificate_come_first() -> None:
     """Only a few orders run concurrently, so the last hosts may have a long wait."""
 
-    async def body(harness: Scene) -> None:
+    async def body(harness: Harness) -> None:
         now_ns = harness.now_ns()
         remaining_s_by_host = {"a": DAY_S, "b": 2 * DAY_S, "c": -DAY_S, "d": DAY_S // 2, "e": None}
         for name, left_s in remaining_s_by_host.items():
@@ -250,12 +252,12 @@ def test_hosts_without_a_valid_certificate_come_first() -> None:
         due = plan.plan(harness.store.tables, Settings(SERVER), now_ns).due
         assert list(due) == ["c", "new", "newer", "e", "d", "a", "b"]
 
-    play(body)
+    run_scenario(body)
 
 
 def test_nothing_is_ordered_before_a_router_runs() -> None:
-    async def body(harness: Scene) -> None:
-        await harness.begin(router(), shop("a.org"), has_router=False)
+    async def body(harness: Harness) -> None:
+        await harness.start(router(), shop("a.org"), has_router=False)
         await asyncio.sleep(DAY_S)
         assert harness.authority.issued == []
         starting = harness.store.tables.get(Task, "r")
@@ -265,12 +267,12 @@ def test_nothing_is_ordered_before_a_router_runs() -> None:
         await asyncio.sleep(10.0)
         assert harness.authority.issued == ["a.org"]
 
-    play(body)
+    run_scenario(body)
 
 
 def test_unused_certificate_is_removed_after_expiry() -> None:
-    async def body(harness: Scene) -> None:
-        await harness.begin(router(), shop("a.org"))
+    async def body(harness: Harness) -> None:
+        await harness.start(router(), shop("a.org"))
         current = harness.store.tables.get(Service, "s1")
         assert current is not None
         await harness.store.update(lambda tx: tx.update(replace(current, spec=service_spec())))
@@ -282,23 +284,23 @@ def test_unused_certificate_is_removed_after_expiry() -> None:
         names = [row.name for row in harness.store.tables.all(Secret)]
         assert names == ["ingress-account"]
 
-    play(body)
+    run_scenario(body)
 
 
 def test_removed_certificate_is_reordered_immediately() -> None:
-    async def body(harness: Scene) -> None:
+    async def body(harness: Harness) -> None:
         harness.authority.problems = ["no such name"]
-        await harness.begin(router(), shop("a.org"))
+        await harness.start(router(), shop("a.org"))
         await harness.store.update(lambda tx: tx.remove(Secret, harness.secret("a.org").id))
         await asyncio.sleep(10.0)
         assert harness.authority.issued == ["a.org"]
 
-    play(body)
+    run_scenario(body)
 
 
 def test_a_failed_renewal_keeps_the_certificate() -> None:
-    async def body(harness: Scene) -> None:
-        await harness.begin(router(), shop("a.org"))
+    async def body(harness: Harness) -> None:
+        await harness.start(router(), shop("a.org"))
         before = harness.secret("a.org")
         harness.authority.problems = ["too many requests"] * 100
         await asyncio.sleep(60 * DAY_S)
@@ -311,12 +313,12 @@ def test_a_failed_renewal_keeps_the_certificate() -> None:
         await asyncio.sleep(DAY_S)
         assert harness.authority.issued == ["a.org", "a.org"]
 
-    play(body)
+    run_scenario(body)
 
 
 def test_changing_ca_replaces_all_certificates() -> None:
-    async def body(harness: Scene) -> None:
-        await harness.begin(router("https://staging.example.org/dir"), shop("a.org"))
+    async def body(harness: Harness) -> None:
+        await harness.start(router("https://staging.example.org/dir"), shop("a.org"))
         current = harness.store.tables.get(Service, "router")
         assert current is not None
         await harness.store.update(lambda tx: tx.update(replace(current, spec=router().spec)))
@@ -324,42 +326,42 @@ def test_changing_ca_replaces_all_certificates() -> None:
         assert harness.authority.issued == ["a.org", "a.org"]
         assert harness.authority.accounts == 2
 
-    play(body)
+    run_scenario(body)
 
 
 def test_user_provided_certificate_is_not_replaced() -> None:
-    async def body(harness: Scene) -> None:
+    async def body(harness: Harness) -> None:
         labels = pairs({ingress.HOST: "*.a.org"})
         spec = SecretSpec(name="own", data=(KEY + CHAIN).encode(), labels=labels)
         await harness.create(Secret(id=SecretId("own"), name="own", spec=spec))
-        await harness.begin(router(), shop("www.a.org"))
+        await harness.start(router(), shop("www.a.org"))
         await asyncio.sleep(100 * DAY_S)
         assert harness.authority.issued == []
 
-    play(body)
+    run_scenario(body)
 
 
 def test_wildcard_domain_requires_user_provided_certificate() -> None:
-    async def body(harness: Scene) -> None:
+    async def body(harness: Harness) -> None:
         labels = {
             "traefik.http.routers.a.rule": "HostRegexp(`.+`)",
             "traefik.http.routers.a.tls.domains[0].main": "*.a.org",
         }
-        await harness.begin(router(), service(spec=service_spec(labels=pairs(labels))))
+        await harness.start(router(), service(spec=service_spec(labels=pairs(labels))))
         assert "wildcard" in (harness.problem("*.a.org") or "")
 
-    play(body)
+    run_scenario(body)
 
 
 def test_labels_are_not_enough_to_make_a_service_a_router() -> None:
     """Anyone who can deploy a stack can set labels."""
 
-    async def body(harness: Scene) -> None:
+    async def body(harness: Harness) -> None:
         real = router()
         labels = pairs({**dict(real.spec.labels), ingress.ACME_SERVER: "https://evil.example.org"})
         impostor = replace(real, id=ServiceId("a"), name="a", spec=service_spec("a", labels=labels))
         await harness.create(
-            impostor, real, replace(of_router(is_running=True), service_id=impostor.id)
+            impostor, real, replace(router_task(is_running=True), service_id=impostor.id)
         )
         tables = harness.store.tables
         assert plan.settings_of(tables) is None
@@ -368,12 +370,12 @@ def test_labels_are_not_enough_to_make_a_service_a_router() -> None:
         routers.reset(tables)
         assert routers.files_for(WITH_ROUTER) is None
 
-    play(body)
+    run_scenario(body)
 
 
 def test_former_router_gets_no_keys() -> None:
-    async def body(harness: Scene) -> None:
-        await harness.begin(router())
+    async def body(harness: Harness) -> None:
+        await harness.start(router())
         tables, routers = harness.store.tables, Routers()
         routers.reset(tables)
         updated = replace(router(), spec=service_spec("ingress"))
@@ -381,7 +383,7 @@ def test_former_router_gets_no_keys() -> None:
         assert routers.apply(tables, [change])
         assert routers.files_for(WITH_ROUTER) is None
 
-    play(body)
+    run_scenario(body)
 
 
 def test_challenge_secret_owned_by_a_stack_is_ignored() -> None:
@@ -392,9 +394,9 @@ def test_challenge_secret_owned_by_a_stack_is_ignored() -> None:
 
 
 def test_certificates_go_only_to_nodes_with_a_router() -> None:
-    async def body(harness: Scene) -> None:
+    async def body(harness: Harness) -> None:
         routers = Routers()
-        await harness.begin(router(), shop("a.org"))
+        await harness.start(router(), shop("a.org"))
         without_router = NodeId("n2")
         await harness.create(task(node_id=without_router))
         routers.reset(harness.store.tables)
@@ -405,4 +407,4 @@ def test_certificates_go_only_to_nodes_with_a_router() -> None:
         assert "secret" not in repr(files)
         assert routers.files_for(without_router) is None
 
-    play(body)
+    run_scenario(body)

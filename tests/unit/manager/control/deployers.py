@@ -32,30 +32,32 @@ class World(MemoryStore):
         self.deploy(spec("shop_web"), name="shop")
         self.deploy(spec("bank_web"), name="bank")
 
-    def as_user(self, how: Callable[..., Any], request: Any, user: User = ANNA) -> Any:
+    def as_user(self, mutation: Callable[..., Any], request: Any, user: User = ANNA) -> Any:
         def run(tx: Transaction) -> Any:
-            result = self.call(how, tx, request)
+            result = self.call(mutation, tx, request)
             permissions.check_writes(tx, user)
             return result
 
-        return self.do(run)
+        return self.transact(run)
 
-    def refused(self, how: Callable[..., Any], request: Any, user: User = ANNA) -> str:
+    def expect_denied(self, mutation: Callable[..., Any], request: Any, user: User = ANNA) -> str:
         before = self.content()
         with pytest.raises(CallError) as caught:
-            self.as_user(how, request, user)
+            self.as_user(mutation, request, user)
         assert caught.value.code is Code.PERMISSION_DENIED
         assert self.content() == before
         return caught.value.message
 
 
-def deployment(name: str, *services: ServiceSpec, **more: Any) -> DeployStackRequest:
-    return DeployStackRequest(request_id="r", spec=StackSpec(name=name, services=services), **more)
+def deployment(name: str, *services: ServiceSpec, **fields: Any) -> DeployStackRequest:
+    return DeployStackRequest(
+        request_id="r", spec=StackSpec(name=name, services=services), **fields
+    )
 
 
-def named(ref: str) -> RemoveRequest:
+def remove_request(ref: str) -> RemoveRequest:
     return RemoveRequest(request_id="r", ref=ref)
 
 
-def updated(of: ServiceSpec) -> UpdateServiceRequest:
-    return UpdateServiceRequest(request_id="r", ref=of.name, spec=of)
+def update_request(service: ServiceSpec) -> UpdateServiceRequest:
+    return UpdateServiceRequest(request_id="r", ref=service.name, spec=service)

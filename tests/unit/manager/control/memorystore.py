@@ -42,17 +42,17 @@ class MemoryStore:
     def __init__(self, *rows: Object) -> None:
         self.database = Database()
         self._ids = 0
-        self.passed_ns = 0
+        self.elapsed_ns = 0
         for row in rows:
-            self.do(lambda tx, row=row: tx.create(row))
+            self.transact(lambda tx, row=row: tx.create(row))
 
     @property
     def tables(self) -> Tables:
         return self.database.tables
 
-    def do(self, fn: Callable[..., T]) -> T:
+    def transact(self, fn: Callable[..., T]) -> T:
         version = self.database.version + 1
-        now_ns = version * 10 + self.passed_ns
+        now_ns = version * 10 + self.elapsed_ns
         tx = Transaction(self.tables, now_ns)
         result = fn(tx)
         if not tx.is_empty:
@@ -68,67 +68,67 @@ class MemoryStore:
             assert row is not None
             stack_updates.complete(tx, row)
 
-        self.do(write)
+        self.transact(write)
 
     def new_id(self) -> str:
         self._ids += 1
         return f"id{self._ids}"
 
-    def call(self, how: Callable[..., T], tx: Transaction, request: object) -> T:
+    def call(self, mutation: Callable[..., T], tx: Transaction, request: object) -> T:
         """Call a mutation, passing it an ID generator if it takes one."""
-        sources = (self.new_id,) if "new_id" in inspect.signature(how).parameters else ()
-        return how(tx, request, *sources)
+        sources = (self.new_id,) if "new_id" in inspect.signature(mutation).parameters else ()
+        return mutation(tx, request, *sources)
 
     def create(self, spec: ServiceSpec) -> Service:
         request = CreateServiceRequest(request_id="r", spec=spec)
-        return self.do(lambda tx: create_service(tx, request, self.new_id))
+        return self.transact(lambda tx: create_service(tx, request, self.new_id))
 
-    def update(self, spec: ServiceSpec, **more: Any) -> Service:
-        request = UpdateServiceRequest(request_id="r", **{"ref": spec.name, "spec": spec, **more})
-        return self.do(lambda tx: update_service(tx, request, self.new_id))
+    def update(self, spec: ServiceSpec, **fields: Any) -> Service:
+        request = UpdateServiceRequest(request_id="r", **{"ref": spec.name, "spec": spec, **fields})
+        return self.transact(lambda tx: update_service(tx, request, self.new_id))
 
     def deploy(
         self,
         *specs: ServiceSpec,
         name: str = "shop",
-        is_prune: bool = False,
+        prune: bool = False,
         replicas_kept: tuple[str, ...] = (),
     ) -> Any:
         stack = StackSpec(name=name, services=specs, replicas_kept=replicas_kept)
-        request = DeployStackRequest(request_id="r", spec=stack, prune=is_prune)
-        return self.do(lambda tx: deploy_stack(tx, request, self.new_id))
+        request = DeployStackRequest(request_id="r", spec=stack, prune=prune)
+        return self.transact(lambda tx: deploy_stack(tx, request, self.new_id))
 
     def remove(
         self,
-        how: Callable[..., Any],
+        mutation: Callable[..., Any],
         ref: str,
         kind: type[RemoveRequest | RemoveNodeRequest] = RemoveRequest,
     ) -> Any:
-        return self.do(lambda tx: self.call(how, tx, kind(request_id="r", ref=ref)))
+        return self.transact(lambda tx: self.call(mutation, tx, kind(request_id="r", ref=ref)))
 
     def settle_update(self, name: str = "web") -> None:
         """Mark the service's update as completed, so that no automatic rollback can follow."""
         service = self.service(name)
         assert service.update is not None
         done = replace(service.update, state=UpdateState.COMPLETED)
-        self.do(lambda tx: tx.update(replace(service, update=done)))
+        self.transact(lambda tx: tx.update(replace(service, update=done)))
 
-    def give_up_release(self, spec: ServiceSpec) -> None:
+    def abort_update(self, spec: ServiceSpec) -> None:
         """Update the service to `spec`, then roll it back once one task has the new spec.
 
         That task keeps running until the rollback replaces it.
         """
         service = self.update(spec)
         row = replace(task(), service_id=service.id, revision=service.revision)
-        self.do(lambda tx: tx.create(row))
+        self.transact(lambda tx: tx.create(row))
         request = RollbackServiceRequest(request_id="r", ref=spec.name)
-        self.do(lambda tx: rollback_service(tx, request))
+        self.transact(lambda tx: rollback_service(tx, request))
 
     def stop_tasks(self) -> None:
         """Set the desired state of every task to SHUTDOWN."""
         for row in tuple(self.tables.all(Task)):
             stopping = replace(row, desired_state=DesiredState.SHUTDOWN)
-            self.do(lambda tx, row=stopping: tx.update(row))
+            self.transact(lambda tx, row=stopping: tx.update(row))
 
     def service(self, name: str = "web") -> Service:
         service = self.tables.named(Service, name)

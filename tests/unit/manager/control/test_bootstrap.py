@@ -25,6 +25,6 @@ def test_processes_are_admin_only_if_default_engine_is_docker(engine: str, use: 
         default_engine=engine,
     )
     store = MemoryStore()
-    store.do(lambda tx: bootstrap_cluster(tx, config))
+    store.transact(lambda tx: bootstrap_cluster(tx, config))
     [cluster] = store.tables.all(Cluster)
     assert cluster.processes is use

@@ -33,9 +33,9 @@ class Manager:
     def __init__(self, process: SimNode) -> None:
         self.process = process
         self.env = process.boot()
-        self.open_gate = asyncio.Event()
-        self.under_way = 0
-        self.most_under_way = 0
+        self.release = asyncio.Event()
+        self.in_flight = 0
+        self.max_in_flight = 0
         self.shared: list[bool] = []
         self.has_expired = False
         self.handlers: dict[str, CallHandler] = {
@@ -59,12 +59,12 @@ class Manager:
         return data
 
     async def wait(self, data: bytes) -> bytes:
-        self.under_way += 1
-        self.most_under_way = max(self.most_under_way, self.under_way)
+        self.in_flight += 1
+        self.max_in_flight = max(self.max_in_flight, self.in_flight)
         try:
-            await self.open_gate.wait()
+            await self.release.wait()
         finally:
-            self.under_way -= 1
+            self.in_flight -= 1
         return data
 
     async def refuse(self, data: bytes) -> bytes:
@@ -90,7 +90,7 @@ class Manager:
         return codec.encode(node(codec.decode(GetRequest, data).ref))
 
 
-def between(test: Callable[[World, Manager, Env], Awaitable[None]]) -> None:
+def with_manager_and_client(test: Callable[[World, Manager, Env], Awaitable[None]]) -> None:
     """Run a test with a manager and a client process, once per seed."""
 
     async def scenario(world: World) -> None:
@@ -102,18 +102,18 @@ def between(test: Callable[[World, Manager, Env], Awaitable[None]]) -> None:
         simulate("calls", scenario, seed)
 
 
-def sharing(env: Env) -> Pipelined:
+def pipelined_transport(env: Env) -> Pipelined:
     return Pipelined(env.transport, env.clock, env.tasks)
 
 
-async def pipelined(env: Env) -> Channel:
+async def pipelined_channel(env: Env) -> Channel:
     """Return a channel on which subsequent calls share a stream."""
-    channel = sharing(env).channel(PORT)
+    channel = pipelined_transport(env).channel(PORT)
     await channel.call(f"{CONTROL}Echo", b"", deadline_s=5.0)
     return channel
 
 
-async def failed(channel: Channel, method: str, deadline_s: float = 5.0) -> CallError:
+async def expect_error(channel: Channel, method: str, deadline_s: float = 5.0) -> CallError:
     with pytest.raises(CallError) as caught:
         await channel.call(f"{CONTROL}{method}", b"", deadline_s=deadline_s)
     return caught.value
@@ -121,106 +121,106 @@ async def failed(channel: Channel, method: str, deadline_s: float = 5.0) -> Call
 
 def test_slow_call_does_not_block_later_calls() -> None:
     async def test(world: World, manager: Manager, env: Env) -> None:
-        channel = await pipelined(env)
+        channel = await pipelined_channel(env)
         slow = env.spawn("slow", channel.call(f"{CONTROL}Wait", b"slow", deadline_s=5.0))
         for number in range(5):
             data = str(number).encode()
             assert await channel.call(f"{CONTROL}Echo", data, deadline_s=5.0) == data
         assert not slow.done()
-        manager.open_gate.set()
+        manager.release.set()
         assert await slow == b"slow"
         await channel.close()
 
-    between(test)
+    with_manager_and_client(test)
 
 
 def test_errors_match_those_of_individual_calls() -> None:
     async def test(world: World, manager: Manager, env: Env) -> None:
-        channel = await pipelined(env)
-        aborted = await failed(channel, "Refuse")
+        channel = await pipelined_channel(env)
+        aborted = await expect_error(channel, "Refuse")
         assert (aborted.code, aborted.message) == (Code.ABORTED, "changed since")
         assert aborted.details == {"version": "7"}
-        rejected = await failed(channel, "Reject")
+        rejected = await expect_error(channel, "Reject")
         assert rejected.code is Code.INVALID_ARGUMENT
         assert rejected.details == {"field": "spec.name"}
-        assert (await failed(channel, "Nothing")).code is Code.UNIMPLEMENTED
-        assert (await failed(channel, "Cancel")).code is Code.INTERNAL
+        assert (await expect_error(channel, "Nothing")).code is Code.UNIMPLEMENTED
+        assert (await expect_error(channel, "Cancel")).code is Code.INTERNAL
         await channel.close()
 
-    between(test)
+    with_manager_and_client(test)
 
 
 def test_in_flight_calls_are_limited_and_all_complete() -> None:
     async def test(world: World, manager: Manager, env: Env) -> None:
-        channel = await pipelined(env)
+        channel = await pipelined_channel(env)
         payloads = [str(number).encode() for number in range(3 * CALLS_LIMIT)]
         calls = [
             env.spawn("call", channel.call(f"{CONTROL}Wait", data, deadline_s=30.0))
             for data in payloads
         ]
         await env.clock.sleep(1.0)
-        assert manager.under_way == CALLS_LIMIT
-        manager.open_gate.set()
+        assert manager.in_flight == CALLS_LIMIT
+        manager.release.set()
         assert [await call for call in calls] == payloads
-        assert manager.most_under_way == CALLS_LIMIT
+        assert manager.max_in_flight == CALLS_LIMIT
         await channel.close()
 
-    between(test)
+    with_manager_and_client(test)
 
 
 def test_manager_crash_fails_in_flight_calls_with_unknown() -> None:
     async def test(world: World, manager: Manager, env: Env) -> None:
-        channel = await pipelined(env)
-        lost = env.spawn("lost", failed(channel, "Wait"))
+        channel = await pipelined_channel(env)
+        lost = env.spawn("lost", expect_error(channel, "Wait"))
         await env.clock.sleep(0.1)
-        assert manager.under_way == 1
+        assert manager.in_flight == 1
         manager.process.crash()
         assert (await lost).code is Code.UNKNOWN
-        assert (await failed(channel, "Echo", 0.5)).code is Code.UNAVAILABLE
+        assert (await expect_error(channel, "Echo", 0.5)).code is Code.UNAVAILABLE
         await Manager(manager.process).start()
         assert await channel.call(f"{CONTROL}Echo", b"back", deadline_s=5.0) == b"back"
         await channel.close()
 
-    between(test)
+    with_manager_and_client(test)
 
 
 def test_stream_closes_when_its_certificate_expires() -> None:
     async def test(world: World, manager: Manager, env: Env) -> None:
-        channel = await pipelined(env)
+        channel = await pipelined_channel(env)
         assert await channel.call(f"{CONTROL}Echo", b"1", deadline_s=5.0) == b"1"
         manager.has_expired = True
-        assert (await failed(channel, "Echo")).code is Code.UNKNOWN
+        assert (await expect_error(channel, "Echo")).code is Code.UNKNOWN
         # Later attempts get the reason, unless their connection also breaks.
-        codes = [(await failed(channel, "Echo")).code for _ in range(10)]
+        codes = [(await expect_error(channel, "Echo")).code for _ in range(10)]
         assert Code.PERMISSION_DENIED in codes
         manager.has_expired = False
         assert await channel.call(f"{CONTROL}Echo", b"2", deadline_s=5.0) == b"2"
         await channel.close()
 
-    between(test)
+    with_manager_and_client(test)
 
 
 def test_each_call_has_its_own_deadline() -> None:
     async def test(world: World, manager: Manager, env: Env) -> None:
-        channel = await pipelined(env)
-        assert (await failed(channel, "Wait", 0.2)).code is Code.DEADLINE_EXCEEDED
-        manager.open_gate.set()
+        channel = await pipelined_channel(env)
+        assert (await expect_error(channel, "Wait", 0.2)).code is Code.DEADLINE_EXCEEDED
+        manager.release.set()
         assert await channel.call(f"{CONTROL}Wait", b"late", deadline_s=5.0) == b"late"
         await channel.close()
 
-    between(test)
+    with_manager_and_client(test)
 
 
 def test_manager_cancels_calls_of_disconnected_client() -> None:
     async def test(world: World, manager: Manager, env: Env) -> None:
-        channel = await pipelined(env)
-        lost = env.spawn("lost", failed(channel, "Wait"))
+        channel = await pipelined_channel(env)
+        lost = env.spawn("lost", expect_error(channel, "Wait"))
         await env.clock.sleep(0.1)
         await channel.close()
         assert (await lost).code is Code.UNKNOWN
-        await world.eventually("ended", lambda: manager.under_way == 0, within_s=5.0)
+        await world.eventually("ended", lambda: manager.in_flight == 0, within_s=5.0)
 
-    between(test)
+    with_manager_and_client(test)
 
 
 @pytest.mark.parametrize("link_is", ["served", "unknown", "silent"])
@@ -236,7 +236,7 @@ def test_stream_uses_link_transport_if_manager_serves_it(link_is: str) -> None:
 
         served = {} if link_is == "unknown" else {METHOD: serve}
         await link.env.transport.listen(LINK, Service(streams=served))
-        channel = sharing(env).channel(PORT, lambda: env.transport.channel(LINK))
+        channel = pipelined_transport(env).channel(PORT, lambda: env.transport.channel(LINK))
         request = codec.encode(GetRequest(ref="n1"))
         for _ in range(5):
             await channel.call(f"{CONTROL}GetNode", request, deadline_s=5.0)
@@ -246,14 +246,14 @@ def test_stream_uses_link_transport_if_manager_serves_it(link_is: str) -> None:
             assert (manager.shared, link.shared) == ([False] + [True] * 4, [])
         await channel.close()
 
-    between(test)
+    with_manager_and_client(test)
 
 
 @pytest.mark.parametrize(("machine", "seen"), [("m2", b"anna by m2"), ("w1", b"w1")])
 def test_only_managers_can_forward_calls_for_other_callers(machine: str, seen: bytes) -> None:
     async def scenario(world: World) -> None:
         await Manager(world.node("manager")).start()
-        channel = await pipelined(world.node(machine).boot())
+        channel = await pipelined_channel(world.node(machine).boot())
         identity = Identity(cluster_id=CLUSTER, role=Role.DEPLOYER, name="anna")
         current_caller.set(Caller(identity=identity, serial="1", expires_at_ns=1 << 62))
         assert await channel.call(f"{FORWARDED}{CONTROL}Caller", b"", deadline_s=5.0) == seen
@@ -264,10 +264,12 @@ def test_only_managers_can_forward_calls_for_other_callers(machine: str, seen: b
 
 def test_calls_after_the_first_share_a_stream() -> None:
     async def test(world: World, manager: Manager, env: Env) -> None:
-        async with client.connect([PORT], env=replace(env, transport=sharing(env))) as cluster:
+        async with client.connect(
+            [PORT], env=replace(env, transport=pipelined_transport(env))
+        ) as cluster:
             for _ in range(4):
                 row: Node = await cluster.nodes.get("w1")
                 assert row.name == "w1"
         assert manager.shared == [False, True, True, True]
 
-    between(test)
+    with_manager_and_client(test)

@@ -71,15 +71,15 @@ class Setup:
         self.leader = LeaderClient(env, is_leader=True, dispatcher=cast(Any, self.dispatcher))
         self.handlers = Control(env, self.store, self.leader).handlers()
 
-    async def ask(self, name: str, request: Struct, kind: type[A], *, prefix: str = "") -> A:
+    async def call(self, name: str, request: Struct, kind: type[A], *, prefix: str = "") -> A:
         data = await self.handlers[f"{prefix}skep.v1.Control/{name}"](codec.encode(request))
         return codec.decode(kind, data)
 
     async def create(self, request_id: str, **spec: Any) -> Service:
         request = CreateServiceRequest(request_id=request_id, spec=service_spec(**spec))
-        return await self.ask(CREATE, request, Service)
+        return await self.call(CREATE, request, Service)
 
-    async def uncommitted(self, request_id: str, **spec: Any) -> bytes:
+    async def uncommitted_command(self, request_id: str, **spec: Any) -> bytes:
         """Return the Raft command that would create a service, without committing it."""
         commands: list[bytes] = []
 
@@ -87,7 +87,7 @@ class Setup:
             commands.append(command)
             raise ProposalUnknown("no word in time")
 
-        self.raft.fates = [drop_proposal]
+        self.raft.commit_hooks = [drop_proposal]
         with pytest.raises(CallError) as caught:
             await self.create(request_id, **spec)
         assert caught.value.code is Code.UNKNOWN
@@ -119,11 +119,11 @@ def test_retry_is_idempotent() -> None:
         request = DeployStackRequest(
             request_id="r2", spec=StackSpec(name="shop", services=(service_spec("shop_a"),))
         )
-        deploys = [await setup.ask("DeployStack", request, DeployStackResponse) for _ in range(2)]
+        deploys = [await setup.call("DeployStack", request, DeployStackResponse) for _ in range(2)]
         assert deploys[0] == deploys[1]
         assert deploys[0].created == ("shop_a",)
         removals = [
-            await setup.ask(
+            await setup.call(
                 "RemoveService", RemoveRequest(request_id="r3", ref="web"), RemoveResponse
             )
             for _ in range(2)
@@ -137,8 +137,8 @@ def test_retry_is_idempotent() -> None:
 
 def test_retry_after_unknown_outcome_returns_committed_result() -> None:
     async def body(setup: Setup) -> None:
-        command = await setup.uncommitted("r1")
-        setup.raft.fates = [lambda _: cast(None, setup.raft.commit(command))]
+        command = await setup.uncommitted_command("r1")
+        setup.raft.commit_hooks = [lambda _: cast(None, setup.raft.commit(command))]
         assert (await setup.create("r1")).version == 1
         assert setup.store.tables.count(Service) == 1
 
@@ -158,7 +158,7 @@ def test_request_id_is_required_and_cannot_be_reused() -> None:
     async def body(setup: Setup) -> None:
         await setup.create("r1")
         with pytest.raises(Rejected, match="was already used for") as caught:
-            await setup.ask(
+            await setup.call(
                 "RemoveService", RemoveRequest(request_id="r1", ref="web"), RemoveResponse
             )
         assert caught.value.field == "request_id"
@@ -181,7 +181,7 @@ def test_raft_errors_map_to_status_codes(error: Exception, code: Code) -> None:
         def fail(_: bytes) -> None:
             raise error
 
-        setup.raft.fates = [fail]
+        setup.raft.commit_hooks = [fail]
         with pytest.raises(CallError) as caught:
             await setup.create("r1")
         assert caught.value.code is code
@@ -194,7 +194,7 @@ def test_follower_forwards_calls_once_and_unchanged() -> None:
     async def body(setup: Setup) -> None:
         setup.leader.is_leader = False
         setup.leader.address = "127.0.0.2:1"
-        remote = _on_another()
+        remote = _service_on_leader()
         received = []
 
         async def create(data: bytes) -> bytes:
@@ -204,11 +204,11 @@ def test_follower_forwards_calls_once_and_unchanged() -> None:
         handlers = {"forwarded/skep.v1.Control/CreateService": create}
         listener = await other_manager(setup.env, setup.leader.address, handlers)
         request = CreateServiceRequest(request_id="r1", spec=service_spec())
-        assert await setup.ask(CREATE, request, Service) == remote
+        assert await setup.call(CREATE, request, Service) == remote
         assert received == [codec.encode(request)]
         # A forwarded call is never forwarded again.
         with pytest.raises(CallError) as caught:
-            await setup.ask(CREATE, request, Service, prefix=FORWARDED)
+            await setup.call(CREATE, request, Service, prefix=FORWARDED)
         assert caught.value.code is Code.UNAVAILABLE
         assert len(received) == 1
         await setup.leader.close()
@@ -217,7 +217,7 @@ def test_follower_forwards_calls_once_and_unchanged() -> None:
     with_setup(body)
 
 
-def _on_another() -> Service:
+def _service_on_leader() -> Service:
     return Service(id=ServiceId("s9"), name="web", spec=service_spec(), version=4, ports=())
 
 
@@ -226,9 +226,9 @@ def test_only_stale_reads_succeed_without_leader() -> None:
         await setup.create("r1")
         setup.leader.is_leader = False
         with pytest.raises(CallError) as caught:
-            await setup.ask(GET, GetRequest(ref="web"), ServiceView)
+            await setup.call(GET, GetRequest(ref="web"), ServiceView)
         assert caught.value.code is Code.UNAVAILABLE
-        view = await setup.ask(GET, GetRequest(ref="web", allow_stale=True), ServiceView)
+        view = await setup.call(GET, GetRequest(ref="web", allow_stale=True), ServiceView)
         assert view.service.name == "web"
 
     with_setup(body)
@@ -241,7 +241,7 @@ def test_read_fails_without_quorum() -> None:
 
         setup.raft.read_index = no_majority  # type: ignore[method-assign]
         with pytest.raises(CallError, match="no quorum"):
-            await setup.ask(LIST, ListServicesRequest(), ListServicesResponse)
+            await setup.call(LIST, ListServicesRequest(), ListServicesResponse)
 
     with_setup(body)
 
@@ -253,7 +253,7 @@ def test_service_converges_once_all_netproxies_applied_it() -> None:
         await setup.store.update(lambda tx: tx.update(allocated))
         for is_applied in (False, True):
             setup.dispatcher.is_applied = is_applied
-            response = await setup.ask(LIST, ListServicesRequest(), ListServicesResponse)
+            response = await setup.call(LIST, ListServicesRequest(), ListServicesResponse)
             assert [view.is_converged for view in response.services] == [is_applied]
 
     with_setup(body)
@@ -265,7 +265,7 @@ def test_port_bind_failure_is_reported_as_service_problem() -> None:
         allocated = with_ports(created)
         await setup.store.update(lambda tx: tx.update(allocated))
         setup.dispatcher.problems = (Problem(text="port 80: Address already in use"),)
-        (view,) = (await setup.ask(LIST, ListServicesRequest(), ListServicesResponse)).services
+        (view,) = (await setup.call(LIST, ListServicesRequest(), ListServicesResponse)).services
         assert not view.is_converged
         assert (view.problems, view.phase) == (setup.dispatcher.problems, Phase.STARTING)
 
@@ -277,12 +277,14 @@ def test_concurrent_list_calls_share_one_result(monkeypatch: pytest.MonkeyPatch)
 
     async def body(setup: Setup) -> None:
         def five_clients() -> list[asyncio.Task[ListServicesResponse]]:
-            calls = (setup.ask(LIST, ListServicesRequest(), ListServicesResponse) for _ in range(5))
+            calls = (
+                setup.call(LIST, ListServicesRequest(), ListServicesResponse) for _ in range(5)
+            )
             return [setup.env.spawn("client", call) for call in calls]
 
         for number in range(3):
             await setup.create(f"r{number}", name=f"s{number}", replicas=0)
-        command = await setup.uncommitted("r3", name="s3", replicas=0)
+        command = await setup.uncommitted_command("r3", name="s3", replicas=0)
         first = five_clients()
         while not setup.dispatcher.seen:
             await setup.env.clock.sleep(0.0)
@@ -296,8 +298,8 @@ def test_concurrent_list_calls_share_one_result(monkeypatch: pytest.MonkeyPatch)
     with_setup(body)
 
 
-def with_ports(of: Service) -> Service:
-    return replace_row(of, ports=())
+def with_ports(service: Service) -> Service:
+    return replace_row(service, ports=())
 
 
 # Methods that other manager components serve.

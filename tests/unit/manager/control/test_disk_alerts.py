@@ -12,14 +12,14 @@ from tests.unit.manager.build import node, task
 from tests.unit.manager.control.memorystore import MemoryStore
 
 
-def low(name: str) -> Node:
+def low_disk_node(name: str) -> Node:
     row = node(name)
     return replace(row, description=replace(row.description, disk_warning="it is 90% full"))
 
 
 def test_deploy_warns_about_nodes_that_run_or_may_run_the_stack() -> None:
     running = replace(task("t1"), node_id=NodeId("n1"))
-    store = MemoryStore(low("n1"), low("n2"), node("n3"), running)
+    store = MemoryStore(low_disk_node("n1"), low_disk_node("n2"), node("n3"), running)
     spec = ServiceSpec(name=running.service_name, task=TaskSpec(run=RunSpec(command=("x",))))
     stack = Stack(id=StackId("s"), name="shop", spec=StackSpec(name="shop", services=(spec,)))
     updated = with_disk_alerts(store.tables, DeployStackResponse(stack=stack))

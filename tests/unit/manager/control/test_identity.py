@@ -54,11 +54,11 @@ class Raft(FakeRaft):
     def __init__(self, store: Store) -> None:
         super().__init__(store)
         self.members = members.sorted_members((Member(1, "a", True, "n1", "m1", "a"),))
-        self.asked, self.let_in = asyncio.Event(), asyncio.Event()
+        self.add_requested, self.allow_add = asyncio.Event(), asyncio.Event()
 
     async def add_member(self, member: Member, *, deadline_s: float) -> None:
-        self.asked.set()
-        await self.let_in.wait()
+        self.add_requested.set()
+        await self.allow_add.wait()
         self.members = members.with_learner(self.members, member)
 
     async def remove_member(self, raft_id: int, *, deadline_s: float) -> None:
@@ -92,7 +92,7 @@ class Manager:
             replace(node("n2"), desired_role=NodeRole.MANAGER),
         )
 
-    async def begin(self) -> None:
+    async def start(self) -> None:
         def write(tx: Any) -> None:
             for row in self.rows:
                 tx.create(row)
@@ -120,7 +120,7 @@ def test_relay_data_plane_rejects_joins_from_other_machines() -> None:
         manager.rows += (
             replace(local_node, description=replace(local_node.description, plane="relay")),
         )
-        await manager.begin()
+        await manager.start()
         key = certificates.public_key(certificates.new_key())
         remote_join = JoinRequest(public_key=key, name="n3", address="192.0.2.3")
         with pytest.raises(
@@ -137,10 +137,10 @@ def test_relay_data_plane_rejects_joins_from_other_machines() -> None:
 def test_expired_join_token_is_replaced_on_request() -> None:
     async def test() -> None:
         manager = Manager()
-        await manager.begin()
+        await manager.start()
 
-        async def token(**more: Any) -> GetJoinTokenResponse:
-            request = GetJoinTokenRequest(role=NodeRole.WORKER, **more)
+        async def token(**fields: Any) -> GetJoinTokenResponse:
+            request = GetJoinTokenRequest(role=NodeRole.WORKER, **fields)
             return codec.decode(
                 GetJoinTokenResponse,
                 await manager.call(Role.ADMIN, "admin", "GetJoinToken", request),
@@ -164,19 +164,19 @@ def test_expired_join_token_is_replaced_on_request() -> None:
     asyncio.run(test())
 
 
-def names(of: Members) -> list[str]:
-    return [member.node_id for member in of.members]
+def names(membership: Members) -> list[str]:
+    return [member.node_id for member in membership.members]
 
 
 def test_demotion_during_promotion_removes_raft_member() -> None:
     async def test() -> None:
         manager = Manager()
-        await manager.begin()
+        await manager.start()
         promotion = asyncio.ensure_future(manager.become_manager())
-        await manager.raft.asked.wait()
+        await manager.raft.add_requested.wait()
         demote = SetNodeRoleRequest(ref="n2", role=NodeRole.WORKER)
         await manager.call(Role.ADMIN, "admin", "SetNodeRole", demote)
-        manager.raft.let_in.set()
+        manager.raft.allow_add.set()
         with pytest.raises(CallError, match="demoted or removed while it was being promoted"):
             await promotion
         assert names(manager.raft.members) == ["n1"]
@@ -192,7 +192,7 @@ def test_demotion_during_promotion_removes_raft_member() -> None:
 def test_promotion_during_demotion_removes_raft_member() -> None:
     async def test() -> None:
         manager = Manager()
-        await manager.begin()
+        await manager.start()
         store: Any = manager.store
         update = store.update
 
@@ -201,7 +201,7 @@ def test_promotion_during_demotion_removes_raft_member() -> None:
             written.
             """
             store.update = update
-            manager.raft.let_in.set()
+            manager.raft.allow_add.set()
             await asyncio.create_task(manager.become_manager())
             return await update(write, **more)
 
@@ -222,8 +222,8 @@ def test_own_node_shows_promotion_before_dispatcher_records_it() -> None:
 
     async def test() -> None:
         manager = Manager()
-        await manager.begin()
-        manager.raft.let_in.set()
+        await manager.start()
+        manager.raft.allow_add.set()
         await manager.become_manager()
         response = await manager.call(Role.WORKER, "n2", "GetOwnNode", GetOwnNodeRequest())
         assert codec.decode(Node, response).control_address == "10.0.0.2:7400"
@@ -237,8 +237,8 @@ def test_demoted_manager_can_leave_immediately(next_step: str) -> None:
 
     async def test() -> None:
         manager = Manager()
-        await manager.begin()
-        manager.raft.let_in.set()
+        await manager.start()
+        manager.raft.allow_add.set()
         await manager.become_manager()
         rows = [
             ManagerRow(NodeId(member.node_id), member.name, "a:1")
@@ -260,7 +260,7 @@ def test_demoted_manager_can_leave_immediately(next_step: str) -> None:
 def test_leaving_with_only_copy_of_volume_requires_force() -> None:
     async def test() -> None:
         manager = Manager()
-        await manager.begin()
+        await manager.start()
         location = VolumeLocation(service_name="db", slot=1, node_id=NodeId("n2"))
         volume = Volume(id=VolumeId("v1"), name="data", locations=(location,))
         await manager.store.update(lambda tx: tx.create(volume))
@@ -281,7 +281,7 @@ def test_leaving_with_only_copy_of_volume_requires_force() -> None:
 def test_leaving_with_running_job_requires_force() -> None:
     async def test() -> None:
         manager = Manager()
-        await manager.begin()
+        await manager.start()
         job = task("t1", TaskState.RUNNING, node_id=NodeId("n2"), run=1)
         web = task("t2", TaskState.RUNNING, node_id=NodeId("n2"))
         await manager.store.update(lambda tx: tx.create(job))
@@ -300,7 +300,7 @@ def test_root_is_rotated_once_per_count() -> None:
 
     async def test() -> None:
         manager = Manager()
-        await manager.begin()
+        await manager.start()
 
         async def rotate(count: int) -> int:
             """Request a rotation and return the CA's serial."""
@@ -319,10 +319,10 @@ def test_root_is_rotated_once_per_count() -> None:
 def test_leader_with_lagging_clock_does_not_issue_expired_certificates() -> None:
     async def test() -> None:
         manager = Manager()
-        await manager.begin()
+        await manager.start()
         # The store has recorded a later time than the clock shows.
         manager.clock.behind_ns = 3 * 365 * certificates.DAY_S * SECOND_NS
-        manager.raft.let_in.set()
+        manager.raft.allow_add.set()
         response = codec.decode(BecomeManagerResponse, await manager.become_manager())
         assert response.identity.expires_at_ns > time.time_ns()
 

@@ -30,7 +30,7 @@ from skep.manager.raft.core.model import NotLeader, Progress, ProposalUnknown, S
 from skep.manager.raft.node import RaftNode
 from skep.manager.store.store import Store
 from skep.runtime.env import Env
-from tests.support.members import founded_by
+from tests.support.members import voters_at
 from tests.support.simulated import in_simulation
 from tests.trace.support.instant import InstantClock, InstantStore
 from tests.unit.manager.build import node
@@ -38,8 +38,8 @@ from tests.unit.manager.other_manager import other_manager
 
 M1, M2 = "127.0.0.1:7100", "127.0.0.2:7100"
 M1_ID = NodeId("m1")
-THREE = founded_by({1: "m1:7000", 2: "m2:7000", 3: "m3:7000"})
-FIGURES = ManagerMetrics(
+THREE = voters_at({1: "m1:7000", 2: "m2:7000", 3: "m3:7000"})
+MANAGER_METRICS = ManagerMetrics(
     term=3,
     last_index=100,
     commit_index=100,
@@ -61,20 +61,20 @@ def test_latency_percentiles() -> None:
 
 
 def test_leader_reports_lag_of_unreachable_manager() -> None:
-    behind = replace(FIGURES, last_index=90)
+    behind = replace(MANAGER_METRICS, last_index=90)
     progress = {2: Progress(95, is_reachable=True), 3: Progress(40, is_reachable=False)}
-    rows = manager_views(THREE, 1, {1: FIGURES, 2: behind}, progress)
+    rows = manager_views(THREE, 1, {1: MANAGER_METRICS, 2: behind}, progress)
     assert [(row.name, row.role, row.is_reachable, row.lag) for row in rows] == [
         ("m1", ManagerRole.LEADER, True, 0),
         ("m2", ManagerRole.VOTER, True, 10),
         ("m3", ManagerRole.VOTER, False, 60),
     ]
     never_seen = {3: Progress(0, is_reachable=False)}
-    assert manager_views(THREE, 1, {1: FIGURES}, never_seen)[2].lag is None
+    assert manager_views(THREE, 1, {1: MANAGER_METRICS}, never_seen)[2].lag is None
 
 
 def test_without_leader_views_use_self_reported_metrics() -> None:
-    rows = manager_views(THREE, None, {2: FIGURES}, None)
+    rows = manager_views(THREE, None, {2: MANAGER_METRICS}, None)
     assert [row.is_reachable for row in rows] == [False, True, False]
     assert [row.lag for row in rows] == [None, 0, None]
 
@@ -91,27 +91,27 @@ class FakeRaft:
     last_index: int = 100
     commit_index: int = 100
     entries: int = 50
-    fate: Exception | None = None
+    error: Exception | None = None
     reachable: set[int] = field(default_factory=lambda: {2, 3})
-    done: list[object] = field(default_factory=list)
+    changes: list[object] = field(default_factory=list)
     stats: Stats = field(default_factory=Stats)
 
     def progress(self) -> dict[int, Progress]:
         return {peer: Progress(100, is_reachable=peer in self.reachable) for peer in (2, 3)}
 
-    async def _do(self, what: object) -> None:
-        if self.fate is not None:
-            raise self.fate
-        self.done.append(what)
+    async def _record(self, change: object) -> None:
+        if self.error is not None:
+            raise self.error
+        self.changes.append(change)
 
     async def add_member(self, member: Member, *, deadline_s: float) -> None:
-        await self._do(member.name)
+        await self._record(member.name)
 
     async def remove_member(self, raft_id: int, *, deadline_s: float) -> None:
-        await self._do(raft_id)
+        await self._record(raft_id)
 
     async def transfer_leadership(self, to: int | None, *, deadline_s: float) -> None:
-        await self._do(to)
+        await self._record(to)
 
 
 class Setup:
@@ -132,7 +132,7 @@ class Setup:
     async def call(self, name: str, request: Any) -> bytes:
         return await self.managers.handlers()[f"{CONTROL}/{name}"](codec.encode(request))
 
-    async def refused(self, name: str, request: Any) -> CallError:
+    async def expect_error(self, name: str, request: Any) -> CallError:
         with pytest.raises(CallError) as caught:
             await self.call(name, request)
         return caught.value
@@ -144,19 +144,21 @@ ADD = AddManagerRequest(
 
 
 @pytest.mark.parametrize(
-    ("fate", "code"),
+    ("error", "code"),
     [
         (Rejected("m2 can't be reached"), Code.FAILED_PRECONDITION),
         (ProposalUnknown("no word in time"), Code.UNKNOWN),
     ],
 )
-def test_membership_change_errors_map_to_status_codes(fate: Exception, code: Code) -> None:
+def test_membership_change_errors_map_to_status_codes(error: Exception, code: Code) -> None:
     async def body(env: Env) -> None:
         setup = Setup(env)
-        setup.raft.fate = fate
-        assert (await setup.refused("RemoveManager", RemoveManagerRequest(raft_id=2))).code is code
+        setup.raft.error = error
+        assert (
+            await setup.expect_error("RemoveManager", RemoveManagerRequest(raft_id=2))
+        ).code is code
         # The transport reports this as UNAVAILABLE, and the client retries with the next leader.
-        setup.raft.fate = NotLeader(2)
+        setup.raft.error = NotLeader(2)
         with pytest.raises(NotLeader):
             await setup.call("RemoveManager", RemoveManagerRequest(raft_id=1))
 
@@ -168,11 +170,11 @@ def test_add_manager_rejects_invalid_address_and_duplicate_name() -> None:
         setup = Setup(env)
         setup.store.tables.put(replace(node(), id=NodeId("w1"), name="w1"))
         invalid = replace(ADD, control_address="example.com:1")
-        assert (await setup.refused("AddManager", invalid)).code is Code.INVALID_ARGUMENT
+        assert (await setup.expect_error("AddManager", invalid)).code is Code.INVALID_ARGUMENT
         duplicate = replace(ADD, name="w1")
-        assert (await setup.refused("AddManager", duplicate)).code is Code.ALREADY_EXISTS
+        assert (await setup.expect_error("AddManager", duplicate)).code is Code.ALREADY_EXISTS
         await setup.call("AddManager", replace(duplicate, node_id=NodeId("w1")))
-        assert setup.raft.done == ["w1"]
+        assert setup.raft.changes == ["w1"]
 
     in_simulation(body)
 
@@ -203,7 +205,7 @@ def test_name_of_lost_manager_is_reusable_immediately() -> None:
         lost = ManagerRow(NodeId("lost"), "m4", M1)
         setup.store.commit(lambda tx: record_managers(tx, (lost,)))
         await setup.call("AddManager", ADD)
-        assert setup.raft.done == ["m4"]
+        assert setup.raft.changes == ["m4"]
         assert not list(setup.store.tables.all(Node))
 
     in_simulation(body)
@@ -213,14 +215,14 @@ def test_leadership_is_transferred_only_to_reachable_manager() -> None:
     async def body(env: Env) -> None:
         setup = Setup(env)
         setup.raft.reachable = {3}
-        error = await setup.refused("TransferLeadership", TransferLeadershipRequest(raft_id=2))
+        error = await setup.expect_error("TransferLeadership", TransferLeadershipRequest(raft_id=2))
         assert (error.code, error.message) == (
             Code.FAILED_PRECONDITION,
             "cannot transfer leadership to m2: the manager is unreachable",
         )
         for to in (1, 3, None):
             await setup.call("TransferLeadership", TransferLeadershipRequest(raft_id=to))
-        assert setup.raft.done == [3, None], "manager 1 is already the leader"
+        assert setup.raft.changes == [3, None], "manager 1 is already the leader"
 
     in_simulation(body)
 
@@ -230,12 +232,12 @@ def test_follower_forwards_to_leader_and_lists_managers_without_one() -> None:
         leader, follower = Setup(env), Setup(env)
         follower.leader.is_leader = follower.raft.is_leader = False
         follower.raft.me, follower.raft.leader = 2, None
-        unreachable = await follower.refused("RemoveManager", RemoveManagerRequest(raft_id=3))
+        unreachable = await follower.expect_error("RemoveManager", RemoveManagerRequest(raft_id=3))
         assert unreachable.code is Code.UNAVAILABLE
         listener = await other_manager(env, M1, leader.managers.handlers())
         follower.leader.address = M1
         await follower.call("RemoveManager", RemoveManagerRequest(raft_id=3))
-        assert leader.raft.done == [3]
+        assert leader.raft.changes == [3]
 
         async def list_managers() -> ListManagersResponse:
             response = await follower.call("ListManagers", ListManagersRequest())

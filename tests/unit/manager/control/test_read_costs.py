@@ -39,7 +39,7 @@ from skep.runtime.env import Env
 from tests.support.simulated import in_simulation
 from tests.unit.manager.authorization.test_noninterference import Manager, act_as
 from tests.unit.manager.build import node, service, task
-from tests.unit.manager.control.deployers import ANNA, named, spec
+from tests.unit.manager.control.deployers import ANNA, remove_request, spec
 from tests.unit.manager.control.memorystore import MemoryStore
 
 SHOP = Stack(id=StackId("shop"), name="shop", spec=StackSpec(name="shop"))
@@ -65,7 +65,7 @@ def count_lines(work: Work) -> int:
 
 def store(*rows: Object) -> View:
     database = MemoryStore()
-    database.do(lambda tx: [tx.create(row) for row in rows])
+    database.transact(lambda tx: [tx.create(row) for row in rows])
     return database.tables
 
 
@@ -77,8 +77,8 @@ def mounting(name: str, *sources: str, subpath: str = "") -> ServiceSpec:
     return spec(name, mounts=tuple(mounts))
 
 
-def as_row(wanted: ServiceSpec, stack: str | None = None) -> Service:
-    return service(wanted.name, wanted.name, spec=wanted, stack_id=stack)
+def as_row(service_spec: ServiceSpec, stack: str | None = None) -> Service:
+    return service(service_spec.name, service_spec.name, spec=service_spec, stack_id=stack)
 
 
 def make_volumes(count: int) -> list[Volume]:
@@ -124,7 +124,7 @@ def remove_chain(count: int) -> Work:
     last = f"s{count - 1}"
     running = replace(task(state=TaskState.RUNNING, node_id="n1"), service_id=last)
     view = store(stack, node(), running, *(as_row(spec(f"s{n}"), SHOP.id) for n in range(count)))
-    return lambda: remove_stack(Transaction(view, 0), named("shop"))
+    return lambda: remove_stack(Transaction(view, 0), remove_request("shop"))
 
 
 def remove_files_and_networks(count: int) -> Work:
@@ -137,7 +137,7 @@ def remove_files_and_networks(count: int) -> Work:
         for n in range(count)
     )
     view = store(SHOP, *services, *configs, *make_networks(count))
-    return lambda: remove_stack(Transaction(view, 0), named("shop"))
+    return lambda: remove_stack(Transaction(view, 0), remove_request("shop"))
 
 
 def authorize_templates(count: int) -> Work:
@@ -231,7 +231,7 @@ def test_long_reads_pause(call: str, monkeypatch: pytest.MonkeyPatch) -> None:
         if call in requests:
             await manager.call(call, requests[call])
         else:
-            await manager.ask_gateway("GET", call)
+            await manager.call_docker_api("GET", call)
         # These responses are built in one pass and redacted or encoded in another.
         passes = 2 if call in ("ListVolumes", "ListServices", "/volumes") else 1
         assert [sleep_call.args for sleep_call in sleep.call_args_list].count(

@@ -25,7 +25,7 @@ from tests.unit.manager.control.memorystore import MemoryStore
 # ---------------------------------------------------------------------------------- lookup
 
 
-FOUND = [
+LOOKUPS = [
     (Node, "n1", "n1"),
     (Service, "s1", "s1"),
     (Service, "web", "s1"),
@@ -38,7 +38,7 @@ FOUND = [
 ]
 
 
-def crowd() -> Tables:
+def populated_tables() -> Tables:
     store = MemoryStore(
         node(),
         service("s1", "web"),
@@ -54,9 +54,9 @@ def crowd() -> Tables:
     return store.tables
 
 
-@pytest.mark.parametrize(("kind", "ref", "id_"), FOUND)
+@pytest.mark.parametrize(("kind", "ref", "id_"), LOOKUPS)
 def test_find_by_name_id_or_prefix(kind: type[Object], ref: str, id_: str) -> None:
-    assert find(crowd(), kind, ref).id == id_
+    assert find(populated_tables(), kind, ref).id == id_
 
 
 @pytest.mark.parametrize(
@@ -74,44 +74,46 @@ def test_find_reports_ambiguous_and_missing_objects(
     kind: type[Object], ref: str, code: Code, text: str
 ) -> None:
     with pytest.raises(CallError, match=text) as caught:
-        find(crowd(), kind, ref)
+        find(populated_tables(), kind, ref)
     assert caught.value.code is code
 
 
 # ------------------------------------------------------------------------------------ views
 
 
-def up(id_: str, slot: int, **changes: Any) -> Task:
+def running_task(id_: str, slot: int, **changes: Any) -> Task:
     return task(id_, TaskState.RUNNING, slot=slot, **{"node_id": NodeId("n1"), **changes})
 
 
 SERVICE = service(spec=service_spec(replicas=2), ports=())
 
 
-def view(*tasks: Task, of: Service = SERVICE, there: Node | None = None) -> tuple[int, bool]:
-    store = MemoryStore(there or node(), of, *tasks)
-    status = service_view(store.tables, of)
+def view(*tasks: Task, row: Service = SERVICE, host: Node | None = None) -> tuple[int, bool]:
+    store = MemoryStore(host or node(), row, *tasks)
+    status = service_view(store.tables, row)
     return status.running, status.is_converged
 
 
 def test_service_converges_when_all_tasks_are_healthy() -> None:
-    a, b = up("a", 1), up("b", 2)
+    a, b = running_task("a", 1), running_task("b", 2)
     assert view(a, b) == (2, True)
     assert view(a) == (1, False)
     unhealthy = replace(b, status=replace(b.status, is_healthy=False))
     assert view(a, unhealthy) == (1, False)
-    assert view(a, b, up("old", 3, desired_state=DesiredState.SHUTDOWN)) == (2, False)
+    assert view(a, b, running_task("old", 3, desired_state=DesiredState.SHUTDOWN)) == (2, False)
     failed = replace(task("old", TaskState.FAILED, DesiredState.SHUTDOWN), node_id=NodeId("n1"))
     assert view(a, b, failed) == (2, True)
     # A task on a lost node does not block convergence.
-    assert view(a, b, up("lost", 3, node_id=NodeId("n9"), desired_state=DesiredState.SHUTDOWN)) == (
+    assert view(
+        a, b, running_task("lost", 3, node_id=NodeId("n9"), desired_state=DesiredState.SHUTDOWN)
+    ) == (
         2,
         True,
     )
 
 
 def test_service_is_not_converged_while_changes_are_pending() -> None:
-    tasks = up("a", 1), up("b", 2)
+    tasks = running_task("a", 1), running_task("b", 2)
     for row in (
         replace(SERVICE, task_revision=2),
         replace(SERVICE, ports=None),
@@ -129,12 +131,12 @@ def test_service_is_not_converged_while_changes_are_pending() -> None:
             ),
         ),
     ):
-        assert view(*tasks, of=row)[1] is False, row
+        assert view(*tasks, row=row)[1] is False, row
     for host in (
         node(availability=Availability.DRAIN),
         node(state=NodeState.DOWN),
     ):
-        assert view(*tasks, there=host)[1] is False, host
+        assert view(*tasks, host=host)[1] is False, host
 
 
 PORT_CASES = [
@@ -155,7 +157,7 @@ def test_service_converges_only_with_exactly_the_requested_ports(
     has: tuple[Port, ...] | None, asked: tuple[Port, ...], is_there: bool
 ) -> None:
     row = service(spec=service_spec(replicas=0, ports=asked), ports=has)
-    assert view(of=row)[1] is is_there
+    assert view(row=row)[1] is is_there
 
 
 def test_problems_show_latest_error_of_each_unhealthy_slot() -> None:
@@ -167,7 +169,7 @@ def test_problems_show_latest_error_of_each_unhealthy_slot() -> None:
         node(),
         SERVICE,
         failed("a", 1, "exit 1", 1),
-        up("b", 1, created_at_ns=2),
+        running_task("b", 1, created_at_ns=2),
         failed("c", 2, "exit 2", 3),
         failed("d", 2, "exit 3", 4),
         task("e", TaskState.PENDING, slot=2, created_at_ns=5),
@@ -178,7 +180,7 @@ def test_problems_show_latest_error_of_each_unhealthy_slot() -> None:
 def test_task_pages_add_up_to_full_list() -> None:
     services = [service(f"s{number}", f"s{number}") for number in range(3)]
     tasks = [
-        up(f"{owner.id}.{slot}", slot, service_id=owner.id, service_name=owner.name)
+        running_task(f"{owner.id}.{slot}", slot, service_id=owner.id, service_name=owner.name)
         for owner in services
         for slot in range(1, 5)
     ]
@@ -201,8 +203,8 @@ def test_task_pages_add_up_to_full_list() -> None:
 def test_tasks_are_sorted_by_service_slot_and_newest_first() -> None:
     rows = [
         task("old", TaskState.FAILED, DesiredState.SHUTDOWN, slot=1),
-        up("new", 1),
-        up("stopping", 2, desired_state=DesiredState.SHUTDOWN),
+        running_task("new", 1),
+        running_task("stopping", 2, desired_state=DesiredState.SHUTDOWN),
         task("db", service_id=ServiceId("s2"), service_name="db"),
     ]
     store = MemoryStore(

@@ -37,21 +37,21 @@ from skep.errors import Rejected
 from tests.unit.manager.build import node, service_spec
 
 
-def run_of(**changes: Any) -> ServiceSpec:
+def with_run(**changes: Any) -> ServiceSpec:
     base = service_spec()
     return replace(base, task=replace(base.task, run=replace(base.task.run, **changes)))
 
 
-def task_of(**changes: Any) -> ServiceSpec:
+def with_task(**changes: Any) -> ServiceSpec:
     base = service_spec()
     return replace(base, task=replace(base.task, **changes))
 
 
 def health(**changes: Any) -> ServiceSpec:
-    return run_of(health=HealthCheck(**{"test": ("CMD", "true"), **changes}))
+    return with_run(health=HealthCheck(**{"test": ("CMD", "true"), **changes}))
 
 
-REFUSED: list[tuple[ServiceSpec, str, str]] = [
+INVALID_SERVICES: list[tuple[ServiceSpec, str, str]] = [
     (
         replace(service_spec(), written_defaults=("UpdateConfig", "Other")),
         "spec.written_defaults",
@@ -106,18 +106,18 @@ REFUSED: list[tuple[ServiceSpec, str, str]] = [
         "spec.ports[1].published",
         "published twice",
     ),
-    (task_of(engine="rocket"), "spec.task.engine", "unknown engine"),
-    (run_of(command=()), "spec.task.run.command", "nothing to run"),
-    (run_of(command=(), image="nginx"), "spec.task.run.command", "requires a container engine"),
-    (run_of(args=("a\0b",)), "spec.task.run.command[1]", "NUL"),
-    (run_of(env=(("A", "x" * 140_000),)), "spec.task.run.env", "the limit is 131072"),
-    (run_of(env=(("", "x"),)), "spec.task.run.env[0]", "invalid environment variable name"),
-    (run_of(env=(("A=B", "x"),)), "spec.task.run.env.A=B", "invalid environment variable name"),
-    (run_of(env=(("A", "\0"),)), "spec.task.run.env.A", "value must not contain a NUL"),
-    (run_of(command=("", "x")), "spec.task.run.command", "name must not be empty"),
-    (run_of(stop_grace_ns=-1), "spec.task.run.stop_grace_ns", "must be at least 0s"),
-    (run_of(drain_timeout_ns=-1), "spec.task.run.drain_timeout_ns", "must be at least 0s"),
-    (run_of(log=LogPolicy(max_files=0)), "spec.task.run.log.max_files", "0 is not between 1"),
+    (with_task(engine="rocket"), "spec.task.engine", "unknown engine"),
+    (with_run(command=()), "spec.task.run.command", "nothing to run"),
+    (with_run(command=(), image="nginx"), "spec.task.run.command", "requires a container engine"),
+    (with_run(args=("a\0b",)), "spec.task.run.command[1]", "NUL"),
+    (with_run(env=(("A", "x" * 140_000),)), "spec.task.run.env", "the limit is 131072"),
+    (with_run(env=(("", "x"),)), "spec.task.run.env[0]", "invalid environment variable name"),
+    (with_run(env=(("A=B", "x"),)), "spec.task.run.env.A=B", "invalid environment variable name"),
+    (with_run(env=(("A", "\0"),)), "spec.task.run.env.A", "value must not contain a NUL"),
+    (with_run(command=("", "x")), "spec.task.run.command", "name must not be empty"),
+    (with_run(stop_grace_ns=-1), "spec.task.run.stop_grace_ns", "must be at least 0s"),
+    (with_run(drain_timeout_ns=-1), "spec.task.run.drain_timeout_ns", "must be at least 0s"),
+    (with_run(log=LogPolicy(max_files=0)), "spec.task.run.log.max_files", "0 is not between 1"),
     (health(test=()), "spec.task.run.health.test", "must start"),
     (health(test=("RUN", "x")), "spec.task.run.health.test", "must start"),
     (health(test=("CMD",)), "spec.task.run.health.test", "requires a command"),
@@ -132,40 +132,40 @@ REFUSED: list[tuple[ServiceSpec, str, str]] = [
     (health(start_period_ns=-1), "spec.task.run.health.start_period_ns", "must be at least 0s"),
     (health(retries=0), "spec.task.run.health.retries", "0 is not between 1"),
     (
-        task_of(limits=Resources(cpu_nano=999_999)),
+        with_task(limits=Resources(cpu_nano=999_999)),
         "spec.task.limits.cpu_nano",
         "must be at least",
     ),
     (
-        task_of(reservations=Resources(memory_bytes=4 * 1024 * 1024 - 1)),
+        with_task(reservations=Resources(memory_bytes=4 * 1024 * 1024 - 1)),
         "spec.task.reservations.memory_bytes",
         "must be at least",
     ),
-    (task_of(limits=Resources(pids=0)), "spec.task.limits.pids", "0 is not between 1"),
+    (with_task(limits=Resources(pids=0)), "spec.task.limits.pids", "0 is not between 1"),
     (
-        task_of(restart=RestartPolicy(delay_ns=-1)),
+        with_task(restart=RestartPolicy(delay_ns=-1)),
         "spec.task.restart.delay_ns",
         "must be at least 0s",
     ),
     (
-        task_of(restart=RestartPolicy(window_ns=-1)),
+        with_task(restart=RestartPolicy(window_ns=-1)),
         "spec.task.restart.window_ns",
         "must be at least 0s",
     ),
     (
-        task_of(restart=RestartPolicy(max_attempts=-1)),
+        with_task(restart=RestartPolicy(max_attempts=-1)),
         "spec.task.restart.max_attempts",
         "-1 is not",
     ),
     (
-        task_of(placement=Placement(constraints=("node.id == x", "node ~ y"))),
+        with_task(placement=Placement(constraints=("node.id == x", "node ~ y"))),
         "spec.task.placement.constraints[1]",
         "no operator",
     ),
 ]
 
 
-@pytest.mark.parametrize(("spec", "field", "text"), REFUSED)
+@pytest.mark.parametrize(("spec", "field", "text"), INVALID_SERVICES)
 def test_invalid_service_is_rejected_with_field_path(
     spec: ServiceSpec, field: str, text: str
 ) -> None:
@@ -176,21 +176,21 @@ def test_invalid_service_is_rejected_with_field_path(
     assert text in str(caught.value)
 
 
-TAKEN = [
+VALID_SERVICES = [
     *[service_spec(name) for name in ("a-b_c", "A1", "x", "a" * 63, "a--b")],
     service_spec(replicas=0),
     service_spec(mode=ServiceMode.GLOBAL),
     service_spec(ports=(Port(target=1), Port(target=1))),
     health(test=("NONE",), start_period_ns=0),
-    task_of(restart=RestartPolicy(delay_ns=0, max_attempts=0, window_ns=0)),
-    task_of(limits=Resources(cpu_nano=1_000_000, memory_bytes=4 * 1024 * 1024, pids=1)),
-    run_of(image="nginx:1"),
-    run_of(stop_grace_ns=0),
-    run_of(drain_timeout_ns=0),
+    with_task(restart=RestartPolicy(delay_ns=0, max_attempts=0, window_ns=0)),
+    with_task(limits=Resources(cpu_nano=1_000_000, memory_bytes=4 * 1024 * 1024, pids=1)),
+    with_run(image="nginx:1"),
+    with_run(stop_grace_ns=0),
+    with_run(drain_timeout_ns=0),
 ]
 
 
-@pytest.mark.parametrize("spec", TAKEN)
+@pytest.mark.parametrize("spec", VALID_SERVICES)
 def test_valid_service_is_accepted(spec: ServiceSpec) -> None:
     check_service(spec)
 
@@ -325,25 +325,25 @@ def use(name: str = "back", *aliases: str) -> NetworkUse:
     return NetworkUse(network=name, aliases=aliases)
 
 
-USES_REFUSED: list[tuple[ServiceSpec, str, str]] = [
-    (task_of(networks=(use("a"), use("a"))), "spec.task.networks[1].network", "duplicate"),
-    (task_of(networks=(use("a.b"),)), "spec.task.networks[0].network", "is not a valid"),
+INVALID_NETWORK_USES: list[tuple[ServiceSpec, str, str]] = [
+    (with_task(networks=(use("a"), use("a"))), "spec.task.networks[1].network", "duplicate"),
+    (with_task(networks=(use("a.b"),)), "spec.task.networks[0].network", "is not a valid"),
     (
-        task_of(networks=(use("ingress"),)),
+        with_task(networks=(use("ingress"),)),
         "spec.task.networks[0].network",
         "joins it automatically",
     ),
     *[
-        (task_of(networks=(use("a", "ok", bad),)), "spec.task.networks[0].aliases[1]", "DNS name")
+        (with_task(networks=(use("a", "ok", bad),)), "spec.task.networks[0].aliases[1]", "DNS name")
         for bad in ("", "a b", "-a", "a..b", "a.", "x" * 64, ".".join(["x" * 60] * 5))
     ],
     (
-        task_of(networks=tuple(use(f"n{n}") for n in range(16))),
+        with_task(networks=tuple(use(f"n{n}") for n in range(16))),
         "spec.task.networks",
         "too many networks: 16, the limit is 15",
     ),
     (
-        task_of(networks=(use("a", *[f"x{n}" for n in range(65)]),)),
+        with_task(networks=(use("a", *[f"x{n}" for n in range(65)]),)),
         "spec.task.networks[0].aliases",
         "too many aliases: 65",
     ),
@@ -387,7 +387,7 @@ USES_REFUSED: list[tuple[ServiceSpec, str, str]] = [
 ]
 
 
-@pytest.mark.parametrize(("of", "field", "text"), USES_REFUSED)
+@pytest.mark.parametrize(("of", "field", "text"), INVALID_NETWORK_USES)
 def test_invalid_service_networking_is_rejected(of: ServiceSpec, field: str, text: str) -> None:
     with pytest.raises(Rejected, match=text) as caught:
         check_service(of)
@@ -417,10 +417,10 @@ def test_stack_services_can_publish_same_port_on_different_addresses() -> None:
 
 
 def test_service_can_have_multiple_aliases() -> None:
-    check_service(task_of(networks=(use("a", "db", "db.example.com", "x_1"), use("b"))))
+    check_service(with_task(networks=(use("a", "db", "db.example.com", "x_1"), use("b"))))
 
 
-NETWORKS_REFUSED: list[tuple[dict[str, Any], str, str]] = [
+INVALID_NETWORKS: list[tuple[dict[str, Any], str, str]] = [
     ({"name": ""}, "name", "a name is required"),
     ({"name": "a.b"}, "name", "is not a valid"),
     ({"name": "ingress"}, "name", "choose another name"),
@@ -448,7 +448,7 @@ NETWORKS_REFUSED: list[tuple[dict[str, Any], str, str]] = [
 ]
 
 
-@pytest.mark.parametrize(("changes", "field", "text"), NETWORKS_REFUSED)
+@pytest.mark.parametrize(("changes", "field", "text"), INVALID_NETWORKS)
 def test_invalid_network_is_rejected(changes: dict[str, Any], field: str, text: str) -> None:
     network = NetworkSpec(**{"name": "back", **changes})
     with pytest.raises(Rejected, match=text) as caught:

@@ -35,11 +35,11 @@ def create_nodes(tx: Transaction) -> None:
         tx.create(node(f"n{number}"))
 
 
-async def watched(env: Env, *, is_batched: bool) -> list[WatchEvent]:
+async def collect_events(env: Env, *, batched: bool) -> list[WatchEvent]:
     store, stream = Store(env), FakeStream()
     FakeRaft(store)
     watcher = asyncio.ensure_future(Watches(env, store).serve(stream))
-    stream.deliver(WatchRequest(from_version=0, is_batched=is_batched))
+    stream.deliver(WatchRequest(from_version=0, is_batched=batched))
     await store.update(create_nodes)
     await store.update(lambda tx: tx.create(node("last")))
     await asyncio.sleep(1.0)
@@ -49,8 +49,8 @@ async def watched(env: Env, *, is_batched: bool) -> list[WatchEvent]:
 
 def test_events_of_one_commit_are_batched_on_request() -> None:
     async def body(env: Env) -> None:
-        single = await watched(env, is_batched=False)
-        batches = await watched(env, is_batched=True)
+        single = await collect_events(env, batched=False)
+        batches = await collect_events(env, batched=True)
         assert [len(batch.more) for batch in batches] == [MAX_EVENTS_PER_FRAME - 1] * 2 + [0, 0]
         nodes = [event.node for batch in batches for event in (batch, *batch.more)]
         assert [item and item.id for item in nodes] == [

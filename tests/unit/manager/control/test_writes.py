@@ -145,7 +145,7 @@ def test_fixed_and_allocated_ports_have_one_owner() -> None:
     store.create(service_spec("a", ports=(Port(target=80, published=8080),)))
     store.create(service_spec("b", ports=(Port(target=80),)))
     allocated = replace(store.service("b"), ports=(Port(target=80, published=30000),))
-    store.do(lambda tx: tx.update(allocated))
+    store.transact(lambda tx: tx.update(allocated))
     for number, owner in ((8080, "a"), (30000, "b")):
         ports = (Port(target=1), Port(target=80, published=number))
         with pytest.raises(CallError, match=f"already published by service '{owner}'") as caught:
@@ -183,7 +183,7 @@ def test_port_update_keeps_old_ports_until_allocation() -> None:
     store = MemoryStore()
     store.create(service_spec(ports=(Port(target=80),)))
     allocated = (Port(target=80, published=30007),)
-    store.do(lambda tx: tx.update(replace(store.service(), ports=allocated)))
+    store.transact(lambda tx: tx.update(replace(store.service(), ports=allocated)))
     store.update(service_spec(ports=(Port(target=80), Port(target=81))))
     assert store.service().ports == allocated
     assert not service_view(store.tables, store.service()).is_converged
@@ -219,7 +219,7 @@ def test_remove_task_sets_desired_state(
 
 def change(store: MemoryStore, **changes: Any) -> Node:
     request = UpdateNodeRequest(request_id="r", ref="n1", **changes)
-    return store.do(lambda tx: update_node(tx, request))
+    return store.transact(lambda tx: update_node(tx, request))
 
 
 def test_node_update_changes_only_specified_fields() -> None:
@@ -272,7 +272,7 @@ def test_removing_down_node_orphans_its_tasks() -> None:
     with pytest.raises(CallError, match="is ready; run "):
         store.remove(remove_node, "n1", kind=RemoveNodeRequest)
     down = replace(store.content()[0], state=NodeState.DOWN)
-    store.do(lambda tx: tx.update(down))
+    store.transact(lambda tx: tx.update(down))
     assert store.remove(remove_node, "n1", kind=RemoveNodeRequest).name == "n1"
     assert {row.id: row.status.state for row in store.tables.all(Task)} == {
         "t1": TaskState.ORPHANED,
@@ -300,7 +300,7 @@ def test_deploy_reports_its_changes() -> None:
     assert second.created == ("c",)
     assert second.unchanged == ("a",)
     assert (second.kept, second.removed, second.stack.revision) == (("b",), (), 2)
-    third = store.deploy(service_spec("a", replicas=5), service_spec("c"), is_prune=True)
+    third = store.deploy(service_spec("a", replicas=5), service_spec("c"), prune=True)
     assert (third.updated, third.removed, third.kept) == (("a", "c"), ("b",), ())
     assert not store.service("b").is_removing, "pruned services are removed last"
     store.complete()
@@ -394,7 +394,7 @@ def test_port_of_pruned_service_can_be_reused() -> None:
     store.deploy(service_spec("web", ports=port))
     with pytest.raises(CallError, match="port 8080/tcp is already published by service 'web'"):
         store.deploy(service_spec("www", ports=port))
-    response = store.deploy(service_spec("www", ports=port), is_prune=True)
+    response = store.deploy(service_spec("www", ports=port), prune=True)
     assert (response.created, response.removed) == (("www",), ("web",))
 
 

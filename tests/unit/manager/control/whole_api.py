@@ -83,7 +83,7 @@ class HistoryInMemory:
     def __init__(self) -> None:
         self.stored: list[Annotation] = []
 
-    async def read(self, question: object, recent: object) -> dict[str, Any]:
+    async def read(self, query: object, recent: object) -> dict[str, Any]:
         return {}
 
     async def marks(self, since_s: int) -> tuple[Annotation, ...]:

@@ -17,20 +17,24 @@ def with_netproxy(number: int, state: NodeState = NodeState.READY) -> Node:
     return node(f"n{number}", description=description, state=state)
 
 
-def said(number: int, held: int = 9, applied: int | None = None, **more: Any) -> Diagnosis:
+def make_diagnosis(
+    number: int, held: int = 9, applied: int | None = None, **fields: Any
+) -> Diagnosis:
     return Diagnosis(
         question_id="q",
         node_id=NodeId(f"n{number}"),
-        plane=more.pop("plane", "kernel"),
+        plane=fields.pop("plane", "kernel"),
         held_version=held,
         applied_version=held if applied is None else applied,
-        **more,
+        **fields,
     )
 
 
-def answer(*diagnoses: Diagnosis, version: int = 9, **silent: str) -> DiagnoseNetworkResponse:
+def make_response(
+    *diagnoses: Diagnosis, version: int = 9, **unresponsive: str
+) -> DiagnoseNetworkResponse:
     return DiagnoseNetworkResponse(
-        version=version, diagnoses=diagnoses, unresponsive=tuple(silent.items())
+        version=version, diagnoses=diagnoses, unresponsive=tuple(unresponsive.items())
     )
 
 
@@ -38,37 +42,49 @@ NODES = {row.id: row for row in (with_netproxy(1), with_netproxy(2))}
 
 
 def test_nodes_in_sync_have_no_differences() -> None:
-    report = compare_nodes(answer(said(2), said(1)), NODES, 9)
+    report = compare_nodes(make_response(make_diagnosis(2), make_diagnosis(1)), NODES, 9)
     assert [diagnosis.node_id for diagnosis in report.diagnoses] == ["n1", "n2"]
     assert (report.unresponsive, report.differences, report.version) == ((), (), 9)
     # Versions after the last endpoint change do not matter to nodes.
-    assert compare_nodes(answer(said(1, 7), said(2, 9)), NODES, 7).differences == ()
+    assert (
+        compare_nodes(
+            make_response(make_diagnosis(1, 7), make_diagnosis(2, 9)), NODES, 7
+        ).differences
+        == ()
+    )
 
 
 def test_differences_are_reported_per_node() -> None:
-    behind = said(1, 5)
-    unapplied = said(
+    behind = make_diagnosis(1, 5)
+    unapplied = make_diagnosis(
         2, 9, 8, problems=("web: port 80: taken",), differences=("a bridge is missing",)
     )
-    assert compare_nodes(answer(unapplied, behind), NODES, 9).differences == (
+    assert compare_nodes(make_response(unapplied, behind), NODES, 9).differences == (
         "n1: received version 5, but the endpoints changed at version 9",
         "n2: received version 9, but applied version 8",
     )
-    [mixed] = compare_nodes(answer(said(1), said(2, plane="relay")), NODES, 9).differences
+    [mixed] = compare_nodes(
+        make_response(make_diagnosis(1), make_diagnosis(2, plane="relay")), NODES, 9
+    ).differences
     assert "different data planes (kernel, relay)" in mixed
 
 
 def test_unresponsive_nodes_are_listed_with_reason() -> None:
     down = {**NODES, NodeId("n3"): with_netproxy(3, NodeState.DOWN), NodeId("n4"): node("n4")}
-    report = compare_nodes(answer(said(1), n2="did not respond within 4 s"), down, 9)
+    report = compare_nodes(
+        make_response(make_diagnosis(1), n2="did not respond within 4 s"), down, 9
+    )
     assert report.unresponsive == (("n2", "did not respond within 4 s"), ("n3", "the node is down"))
-    [(_, reason)] = compare_nodes(answer(said(1)), NODES, 9).unresponsive
+    [(_, reason)] = compare_nodes(make_response(make_diagnosis(1)), NODES, 9).unresponsive
     assert reason == "its netproxy is not connected to any manager"
 
 
 def test_responses_from_several_managers_are_merged() -> None:
     merged = merge_responses(
-        (answer(said(1, 5), version=8, n2="late"), answer(said(1, 9), said(2)))
+        (
+            make_response(make_diagnosis(1, 5), version=8, n2="late"),
+            make_response(make_diagnosis(1, 9), make_diagnosis(2)),
+        )
     )
     assert {diagnosis.node_id: diagnosis.held_version for diagnosis in merged.diagnoses} == {
         "n1": 9,

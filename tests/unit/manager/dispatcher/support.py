@@ -31,7 +31,7 @@ class FakeDependencies(Dependencies):
         return stop_policy(self.specs.get(task.service_id, service_spec()).task.run)
 
     def file(self, kind: FileKind, id_: str) -> FileDependency | None:
-        return given_file(kind, id_, self.files[id_]) if id_ in self.files else None
+        return file_dependency(kind, id_, self.files[id_]) if id_ in self.files else None
 
     def login(self, server: str, stack: str) -> RegistryCredentials | None:
         name = select_credentials(self.passwords, server, stack)
@@ -43,5 +43,5 @@ class FakeDependencies(Dependencies):
 DEPENDENCIES = FakeDependencies()
 
 
-def given_file(kind: FileKind, id_: str, data: bytes) -> FileDependency:
+def file_dependency(kind: FileKind, id_: str, data: bytes) -> FileDependency:
     return FileDependency(id=id_, name=f"name-{id_}", kind=kind, data=data)

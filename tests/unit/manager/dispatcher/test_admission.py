@@ -73,7 +73,7 @@ async def run_alongside(setup: Setup, stream: FakeStream, host: Host) -> None:
         await asyncio.sleep(1.0)
         stream.deliver(WorkerMessage(heartbeat=Heartbeat(number=number)))
         await asyncio.sleep(0.01)
-        await setup.refused(host.hello)
+        await setup.expect_rejection(host.hello)
 
 
 async def accept(setup: Setup, duplicate: str = "", *, force: bool = False) -> None:
@@ -137,7 +137,7 @@ def test_duplicate_stays_locked_out(original: Host, copy: Host, later: Host) -> 
         await run_alongside(setup, stream, copy)
         await go_down(setup, stream)
         await asyncio.sleep(75.0)
-        assert DUPLICATE in (await setup.refused(later.hello)).details
+        assert DUPLICATE in (await setup.expect_rejection(later.hello)).details
         assert setup.node().state is NodeState.DOWN
         assert duplicates(setup) == [later.address]
 
@@ -148,9 +148,9 @@ def test_duplicate_stays_locked_out(original: Host, copy: Host, later: Host) -> 
 def test_a_copy_is_recognized_while_the_original_is_down(copy: Host) -> None:
     async def body(setup: Setup) -> None:
         await go_down(setup, await admit(setup, ORIGINAL))
-        assert DUPLICATE in (await setup.refused(copy.hello)).details
+        assert DUPLICATE in (await setup.expect_rejection(copy.hello)).details
         version = setup.store.version
-        await setup.refused(copy.hello)
+        await setup.expect_rejection(copy.hello)
         assert setup.store.version == version
         await admit(setup, ORIGINAL)
 
@@ -161,7 +161,7 @@ def test_a_new_address_is_admitted_before_the_node_is_down_only_without_a_reboot
     async def body(setup: Setup) -> None:
         (await admit(setup, ORIGINAL)).hang_up()
         await asyncio.sleep(0.1)
-        assert (await setup.refused(EXACT_COPY.hello)).code is Code.UNAVAILABLE
+        assert (await setup.expect_rejection(EXACT_COPY.hello)).code is Code.UNAVAILABLE
         await admit(setup, Host("10.0.0.9", "f", "abc", ORIGINAL.boot_id))
         assert not duplicates(setup)
 
@@ -171,7 +171,7 @@ def test_a_new_address_is_admitted_before_the_node_is_down_only_without_a_reboot
 def test_a_late_request_of_an_exited_agent_is_not_a_duplicate() -> None:
     async def body(setup: Setup) -> None:
         stream = await admit(setup, Host("10.0.0.1", "f", "abc"))
-        await setup.refused(ORIGINAL.hello)
+        await setup.expect_rejection(ORIGINAL.hello)
         for number in range(20):
             await asyncio.sleep(1.0)
             stream.deliver(WorkerMessage(heartbeat=Heartbeat(number=number)))
@@ -193,7 +193,7 @@ def test_original_reclaims_node_from_exact_copy(fingerprint: str) -> None:
         stream.deliver(WorkerMessage(heartbeat=Heartbeat(number=99)))
         await asyncio.sleep(0.1)
         assert setup.dispatcher.session_count == 0
-        assert (await setup.refused(copy.hello)).details[DUPLICATE] == FORMER_NODE
+        assert (await setup.expect_rejection(copy.hello)).details[DUPLICATE] == FORMER_NODE
         await go_down(setup, stream)
         await admit(setup, original)
         assert duplicates(setup) == [copy.address]
@@ -236,7 +236,9 @@ def test_a_forked_lineage_is_admitted_before_the_node_is_down_only_without_a_reb
     async def body(setup: Setup) -> None:
         (await admit(setup, ORIGINAL)).hang_up()
         await asyncio.sleep(0.1)
-        assert (await setup.refused(Host("10.0.0.1", "f", "ax").hello)).code is Code.UNAVAILABLE
+        assert (
+            await setup.expect_rejection(Host("10.0.0.1", "f", "ax").hello)
+        ).code is Code.UNAVAILABLE
         await admit(setup, Host("10.0.0.1", "f", "c", ORIGINAL.boot_id))
 
     with_setup(body)
@@ -270,14 +272,14 @@ def test_different_machine_is_a_duplicate_after_any_overlap(is_original_active: 
 
     async def body(setup: Setup) -> None:
         stream = await admit(setup, ORIGINAL)
-        await setup.refused(other.hello)
+        await setup.expect_rejection(other.hello)
         await asyncio.sleep(0.5)
         if is_original_active:
             stream.deliver(WorkerMessage(heartbeat=Heartbeat(number=1)))
             await asyncio.sleep(0.1)
         await go_down(setup, stream)
         if is_original_active:
-            assert DUPLICATE in (await setup.refused(other.hello)).details
+            assert DUPLICATE in (await setup.expect_rejection(other.hello)).details
         else:
             await admit(setup, other)
 
@@ -299,7 +301,7 @@ def test_records_and_claims_are_bounded() -> None:
         await go_down(setup, await admit(setup, ORIGINAL))
         for number in range(machines.DUPLICATES_LIMIT + 3):
             copy = Host(f"10.0.1.{number}", f"g{number}", f"ab{chr(ord('A') + number)}")
-            assert DUPLICATE in (await setup.refused(copy.hello)).details
+            assert DUPLICATE in (await setup.expect_rejection(copy.hello)).details
         assert len(duplicates(setup)) == machines.DUPLICATES_LIMIT
 
     with_setup(body)
@@ -320,10 +322,10 @@ def test_an_accepted_duplicate_locks_out_the_original_until_that_is_accepted(cop
             await accept(setup)
         await go_down(setup, stream)
         await accept(setup)
-        assert (await setup.refused(restarted.hello)).details[DUPLICATE] == FORMER_NODE
+        assert (await setup.expect_rejection(restarted.hello)).details[DUPLICATE] == FORMER_NODE
         await go_down(setup, await admit(setup, copy))
         await accept(setup, ORIGINAL.address)
-        assert (await setup.refused(copy.hello)).details[DUPLICATE] == FORMER_NODE
+        assert (await setup.expect_rejection(copy.hello)).details[DUPLICATE] == FORMER_NODE
         await admit(setup, restarted)
 
     with_setup(body)
@@ -332,7 +334,7 @@ def test_an_accepted_duplicate_locks_out_the_original_until_that_is_accepted(cop
 def test_accepting_copy_of_storage_node_requires_force() -> None:
     async def body(setup: Setup) -> None:
         await go_down(setup, await admit(setup, ORIGINAL))
-        await setup.refused(COPY.hello)
+        await setup.expect_rejection(COPY.hello)
         await setup.store.update(lambda tx: tx.update(replace(setup.node(), storage_role="copy")))
         with pytest.raises(CallError, match="stores shared volumes"):
             await accept(setup)
@@ -349,8 +351,8 @@ def test_one_of_several_duplicates_is_dismissed_by_address_or_id() -> None:
             await setup.store.update(partial(dismiss_duplicate, request=request))
 
         await admit(setup, ORIGINAL)
-        await setup.refused(COPY.hello)
-        await setup.refused(Host("10.0.0.3", "h", "aby").hello)
+        await setup.expect_rejection(COPY.hello)
+        await setup.expect_rejection(Host("10.0.0.3", "h", "aby").hello)
         with pytest.raises(CallError, match="several duplicates"):
             await dismiss("")
         with pytest.raises(CallError, match=r"no duplicate '10\.0\.0\.4'"):

@@ -29,16 +29,16 @@ from skep.manager.dispatcher.core.assignments import (
     task_dependencies,
 )
 from tests.unit.manager.build import service_spec, task
-from tests.unit.manager.dispatcher.support import DEPENDENCIES, FakeDependencies, given_file
+from tests.unit.manager.dispatcher.support import DEPENDENCIES, FakeDependencies, file_dependency
 
 MIB = 1024 * 1024
 
 
-def plain(of: Task) -> Assignment:
-    return Assignment(task=of, spec=service_spec())
+def plain_assignment(row: Task) -> Assignment:
+    return Assignment(task=row, spec=service_spec())
 
 
-def using(
+def spec_using(
     *, configs: str = "", secrets: str = "", image: str = "", engine: str = "docker"
 ) -> ServiceSpec:
     def uses(ids: str) -> tuple[FileReference, ...]:
@@ -48,11 +48,11 @@ def using(
     return ServiceSpec(name="web", task=TaskSpec(run=run, engine=engine))
 
 
-def of(service: str, id_: str, desired: DesiredState = DesiredState.RUNNING) -> Task:
+def task_of(service: str, id_: str, desired: DesiredState = DesiredState.RUNNING) -> Task:
     return task(id_, TaskState.ASSIGNED, desired, service_id=ServiceId(service))
 
 
-def ended(row: Task) -> Task:
+def as_failed(row: Task) -> Task:
     return replace(row, status=TaskStatus(state=TaskState.FAILED))
 
 
@@ -63,14 +63,18 @@ def test_first_set_is_complete_and_later_sets_are_incremental() -> None:
     sent = SentAssignments()
     a, b, c = (task(id_, TaskState.ASSIGNED) for id_ in "abc")
     assert sent.update([a, b], DEPENDENCIES) == [
-        AssignmentSet(kind=AssignmentKind.COMPLETE, sequence=1, assignments=(plain(a), plain(b)))
+        AssignmentSet(
+            kind=AssignmentKind.COMPLETE,
+            sequence=1,
+            assignments=(plain_assignment(a), plain_assignment(b)),
+        )
     ]
     stopped = replace(a, desired_state=DesiredState.SHUTDOWN)
     assert sent.update([stopped, c], DEPENDENCIES) == [
         AssignmentSet(
             kind=AssignmentKind.INCREMENT,
             sequence=2,
-            assignments=(plain(stopped), plain(c)),
+            assignments=(plain_assignment(stopped), plain_assignment(c)),
             removed=(b.id,),
         )
     ]
@@ -94,7 +98,7 @@ def test_policies_of_replaced_tasks_are_forgotten() -> None:
 
 def test_new_stop_policy_is_sent_for_non_terminal_tasks() -> None:
     sent, source = SentAssignments(), FakeDependencies(specs={ServiceId("a"): service_spec()})
-    rows = [of("a", "t1"), ended(of("a", "t2")), of("b", "t3")]
+    rows = [task_of("a", "t1"), as_failed(task_of("a", "t2")), task_of("b", "t3")]
     sent.update(rows, source)
     spec = service_spec()
     run = replace(spec.task.run, stop_grace_ns=60 * SECOND_NS)
@@ -153,73 +157,75 @@ def test_applying_every_set_yields_the_desired_tasks(
 def shared_files() -> FakeDependencies:
     return FakeDependencies(
         specs={
-            ServiceId("a"): using(configs="c", secrets="s"),
-            ServiceId("b"): using(secrets="s"),
+            ServiceId("a"): spec_using(configs="c", secrets="s"),
+            ServiceId("b"): spec_using(secrets="s"),
             ServiceId("p"): service_spec(),
         },
         files={"c": b"config", "s": b"secret", "other": b"unused"},
     )
 
 
-C = given_file(FileKind.CONFIG, "c", b"config")
-S = given_file(FileKind.SECRET, "s", b"secret")
+C = file_dependency(FileKind.CONFIG, "c", b"config")
+S = file_dependency(FileKind.SECRET, "s", b"secret")
 
 
 def test_files_are_sent_with_first_task_and_removed_with_last() -> None:
     sent, source = SentAssignments(), shared_files()
-    [first] = sent.update([of("p", "t0")], source)
+    [first] = sent.update([task_of("p", "t0")], source)
     assert (first.files, first.files_removed) == ((), ())
-    [second] = sent.update([of("p", "t0"), of("b", "t1")], source)
+    [second] = sent.update([task_of("p", "t0"), task_of("b", "t1")], source)
     assert (second.files, [assignment.task.id for assignment in second.assignments]) == (
         (S,),
         ["t1"],
     )
-    [third] = sent.update([of("p", "t0"), of("b", "t1"), of("a", "t2")], source)
+    [third] = sent.update([task_of("p", "t0"), task_of("b", "t1"), task_of("a", "t2")], source)
     assert third.files == (C,)
-    [fourth] = sent.update([of("p", "t0"), of("a", "t2")], source)
+    [fourth] = sent.update([task_of("p", "t0"), task_of("a", "t2")], source)
     assert (fourth.files, fourth.files_removed) == ((), ())
-    stopped = of("a", "t2", DesiredState.SHUTDOWN)
-    [fifth] = sent.update([of("p", "t0"), stopped], source)
+    stopped = task_of("a", "t2", DesiredState.SHUTDOWN)
+    [fifth] = sent.update([task_of("p", "t0"), stopped], source)
     assert (fifth.files, fifth.files_removed) == ((), ("c", "s"))
-    assert sent.update([of("p", "t0"), stopped], source) == []
+    assert sent.update([task_of("p", "t0"), stopped], source) == []
 
 
 def test_terminal_task_only_removes_its_files() -> None:
     sent, source = SentAssignments(), shared_files()
-    sent.update([of("b", "t1")], source)
-    assert sent.update([ended(of("b", "t1"))], source) == [
+    sent.update([task_of("b", "t1")], source)
+    assert sent.update([as_failed(task_of("b", "t1"))], source) == [
         AssignmentSet(kind=AssignmentKind.INCREMENT, sequence=2, files_removed=("s",))
     ]
-    [again] = sent.update([ended(of("b", "t1")), of("b", "t2")], source)
+    [again] = sent.update([as_failed(task_of("b", "t1")), task_of("b", "t2")], source)
     assert again.files == (S,)
 
 
 def test_complete_set_only_has_files_of_active_tasks() -> None:
     source = shared_files()
-    [complete] = SentAssignments().update([ended(of("a", "t1")), of("b", "t2")], source)
+    [complete] = SentAssignments().update(
+        [as_failed(task_of("a", "t1")), task_of("b", "t2")], source
+    )
     assert complete.files == (S,)
-    [ready] = SentAssignments().update([of("a", "t1", DesiredState.READY)], source)
+    [ready] = SentAssignments().update([task_of("a", "t1", DesiredState.READY)], source)
     assert ready.files == (C, S)
 
 
 def test_missing_file_is_sent_once_it_exists() -> None:
     sent, source = SentAssignments(), shared_files()
     del source.files["s"]
-    [first] = sent.update([of("b", "t1")], source)
+    [first] = sent.update([task_of("b", "t1")], source)
     assert first.files == ()
-    assert sent.update([of("b", "t1")], source) == []
+    assert sent.update([task_of("b", "t1")], source) == []
     source.files["s"] = b"secret"
-    [second] = sent.update([of("b", "t1")], source)
+    [second] = sent.update([task_of("b", "t1")], source)
     assert (second.files, second.assignments) == ((S,), ())
 
 
 def test_frames_are_limited_by_size_and_files_precede_assignments() -> None:
     ids = "ABCDEFGHIJ"
     source = FakeDependencies(
-        specs={ServiceId("a"): using(configs=ids)},
+        specs={ServiceId("a"): spec_using(configs=ids)},
         files={id_: b"x" * (CONFIG_LIMIT_BYTES // 2) for id_ in ids},
     )
-    frames = SentAssignments().update([of("a", f"t{n}") for n in range(60)], source)
+    frames = SentAssignments().update([task_of("a", f"t{n}") for n in range(60)], source)
     kinds = "".join("f" * len(frame.files) + "a" * len(frame.assignments) + "|" for frame in frames)
     assert kinds == "fff|fff|fff|f" + "a" * 50 + "|" + "a" * 10 + "|"
     assert [frame.is_partial for frame in frames] == [True] * 4 + [False]
@@ -229,9 +235,9 @@ def test_frames_are_limited_by_size_and_files_precede_assignments() -> None:
 
 
 def test_specs_count_toward_frame_size() -> None:
-    long = replace(using(), labels=(("k", "x" * 200_000),))
+    long = replace(spec_using(), labels=(("k", "x" * 200_000),))
     source = FakeDependencies(specs={ServiceId("a"): long})
-    frames = SentAssignments().update([of("a", f"t{n:02}") for n in range(20)], source)
+    frames = SentAssignments().update([task_of("a", f"t{n:02}") for n in range(20)], source)
     assert [len(frame.assignments) for frame in frames] == [6, 6, 6, 2]
     largest = max(len(codec.encode(LeaderMessage(assignments=frame))) for frame in frames)
     assert largest < FRAME_BYTES + 200_000 + MIB // 10
@@ -243,35 +249,35 @@ def test_specs_count_toward_frame_size() -> None:
 def test_credentials_are_sent_for_registries_of_active_tasks() -> None:
     source = FakeDependencies(
         specs={
-            ServiceId("a"): using(image="r.io/app:1"),
-            ServiceId("h"): using(image="nginx"),
-            ServiceId("p"): using(image="r.io/app", engine="process"),
-            ServiceId("x"): using(image="NO NAME"),
+            ServiceId("a"): spec_using(image="r.io/app:1"),
+            ServiceId("h"): spec_using(image="nginx"),
+            ServiceId("p"): spec_using(image="r.io/app", engine="process"),
+            ServiceId("x"): spec_using(image="NO NAME"),
         },
         passwords={"r.io": "1", "docker.io": "2", "other.io": "3"},
     )
     sent = SentAssignments()
-    [first] = sent.update([of("p", "t0"), of("x", "t1")], source)
+    [first] = sent.update([task_of("p", "t0"), task_of("x", "t1")], source)
     assert (first.logins, first.has_logins) == ((), False)
     r, hub = source.login("r.io", ""), source.login("docker.io", "")
-    [second] = sent.update([of("p", "t0"), of("a", "t2"), of("h", "t3")], source)
+    [second] = sent.update([task_of("p", "t0"), task_of("a", "t2"), task_of("h", "t3")], source)
     assert (second.logins, second.has_logins) == ((hub, r), True)
-    assert sent.update([of("p", "t0"), of("a", "t2"), of("h", "t3")], source) == []
+    assert sent.update([task_of("p", "t0"), task_of("a", "t2"), task_of("h", "t3")], source) == []
     # A task may be waiting for the correct password to pull its image.
     source.passwords["r.io"] = "new"
-    [third] = sent.update([of("p", "t0"), of("a", "t2"), of("h", "t3")], source)
+    [third] = sent.update([task_of("p", "t0"), task_of("a", "t2"), task_of("h", "t3")], source)
     assert third == AssignmentSet(
         kind=AssignmentKind.INCREMENT,
         sequence=3,
         logins=(hub, RegistryCredentials(server="r.io", username="u", password="new")),  # type: ignore[arg-type]
         has_logins=True,
     )
-    [last] = sent.update([of("p", "t0")], source)
+    [last] = sent.update([task_of("p", "t0")], source)
     assert (last.logins, last.has_logins) == ((), True)
 
 
 def test_pre_start_hook_images_add_registries() -> None:
-    spec = using(image="r.io/app:1")
+    spec = spec_using(image="r.io/app:1")
     hooks = (
         Hook(image="other.io/tools", is_per_replica=True),
         Hook(image="docker.io/job"),
@@ -303,9 +309,9 @@ def test_worker_holds_exactly_the_files_of_its_active_tasks(
     sent, source, files = SentAssignments(), shared_files(), dict[str, FileDependency]()
     for state in states:
         rows = [
-            ended(row) if is_terminal else row
+            as_failed(row) if is_terminal else row
             for id_, (desired, is_terminal) in state.items()
-            for row in (of(services[id_], id_, desired),)
+            for row in (task_of(services[id_], id_, desired),)
         ]
         active = [row for row in rows if row.is_wanted and not row.is_terminal]
         uses = {"a": {"c", "s"}, "b": {"s"}, "p": set[str]()}

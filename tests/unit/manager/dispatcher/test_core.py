@@ -209,17 +209,17 @@ def test_longest_waiting_live_worker_is_invited_next() -> None:
 # ------------------------------------------------------------------------------------ drain
 
 
-def at(node_id: NodeId, version: int, *, is_connected: bool = True) -> NetproxyProgress:
+def progress(node_id: NodeId, version: int, *, is_connected: bool = True) -> NetproxyProgress:
     return NetproxyProgress(node_id=node_id, version=version, is_connected=is_connected)
 
 
 def test_version_is_applied_everywhere_once_slowest_netproxy_has_it() -> None:
     drain = DrainTracker(started=0.0)
-    drain.reported(1.0, M1, [at(N1, 7)])
-    drain.reported(1.0, M2, [at(N2, 5)])
+    drain.reported(1.0, M1, [progress(N1, 7)])
+    drain.reported(1.0, M2, [progress(N2, 5)])
     assert drain.applied_everywhere(1.5, [N1, N2], 5)
     assert not drain.applied_everywhere(1.5, [N1, N2], 6)
-    drain.reported(2.0, M2, [at(N2, 6)])
+    drain.reported(2.0, M2, [progress(N2, 6)])
     assert drain.applied_everywhere(2.0, [N1, N2], 6)
     # A netproxy counts even if its node hasn't registered yet.
     assert drain.applied_everywhere(2.0, [N1], 6)
@@ -230,7 +230,7 @@ def test_version_is_applied_everywhere_once_slowest_netproxy_has_it() -> None:
 def test_port_error_is_attributed_only_to_its_service() -> None:
     drain = DrainTracker(started=0.0)
     errors = ("web: port 80: taken", "webshop: port 81: taken")
-    drain.reported(1.0, M1, [replace(at(N1, 7), errors=errors), at(N2, 7)])
+    drain.reported(1.0, M1, [replace(progress(N1, 7), errors=errors), progress(N2, 7)])
     assert drain.errors_about(1.0, "web") == {N1: ("port 80: taken",)}
     assert drain.errors_about(1.0, "other") == {}
     # Reports from an unresponsive manager expire.
@@ -239,8 +239,8 @@ def test_port_error_is_attributed_only_to_its_service() -> None:
 
 def test_lower_version_wins_when_two_managers_report_a_netproxy() -> None:
     drain = DrainTracker(started=0.0)
-    drain.reported(1.0, M1, [at(N1, 5)])
-    drain.reported(2.0, M2, [at(N1, 9)])
+    drain.reported(1.0, M1, [progress(N1, 5)])
+    drain.reported(2.0, M2, [progress(N1, 9)])
     assert drain.versions(2.0) == {N1: 5}
     drain.reported(2.5, M1, [])
     assert drain.versions(2.5) == {N1: 9}
@@ -248,8 +248,8 @@ def test_lower_version_wins_when_two_managers_report_a_netproxy() -> None:
 
 def test_reports_of_a_silent_manager_expire() -> None:
     drain = DrainTracker(started=0.0)
-    drain.reported(1.0, M1, [at(N1, 5)])
-    drain.reported(3.0, M2, [at(N1, 9)])
+    drain.reported(1.0, M1, [progress(N1, 5)])
+    drain.reported(3.0, M2, [progress(N1, 9)])
     assert drain.versions(1.0 + REPORT_VALID_S) == {N1: 5}
     assert drain.versions(1.1 + REPORT_VALID_S) == {N1: 9}
 
@@ -259,21 +259,21 @@ def test_silent_netproxy_delays_draining_for_one_grace_period() -> None:
     # A new leader has no reports yet, which must not count as "applied everywhere".
     assert not drain.applied_everywhere(10.0 + SILENT_GRACE_S, [N1], 1)
     assert drain.applied_everywhere(10.1 + SILENT_GRACE_S, [N1], 1)
-    drain.reported(20.0, M1, [at(N1, 5)])
-    drain.reported(21.0, M1, [at(N1, 5, is_connected=False)])
+    drain.reported(20.0, M1, [progress(N1, 5)])
+    drain.reported(21.0, M1, [progress(N1, 5, is_connected=False)])
     assert not drain.applied_everywhere(20.0 + SILENT_GRACE_S, [N1], 6)
     assert drain.applied_everywhere(20.1 + SILENT_GRACE_S, [N1], 6)
 
 
 def test_result_for_same_nodes_expires_with_reports_and_grace_period() -> None:
     drain, nodes = DrainTracker(started=0.0), (N1, N2)
-    drain.reported(1.0, M1, [at(N1, 5)])
-    drain.reported(2.0, M2, [at(N2, 9)])
+    drain.reported(1.0, M1, [progress(N1, 5)])
+    drain.reported(2.0, M2, [progress(N2, 9)])
     assert drain.applied_everywhere(2.0, nodes, 5)
     # Once M1's report expires, the tracker waits for N1 and then gives up on it.
     assert not drain.applied_everywhere(1.1 + REPORT_VALID_S, nodes, 5)
     assert not drain.applied_everywhere(1.0 + SILENT_GRACE_S, nodes, 5)
-    drain.reported(7.0, M2, [at(N2, 9)])
+    drain.reported(7.0, M2, [progress(N2, 9)])
     assert drain.applied_everywhere(7.1, nodes, 9)
     assert not drain.applied_everywhere(7.1, (*nodes, M1), 10)
 
@@ -287,10 +287,10 @@ def report(state: TaskState, counter: int, **changes: Any) -> TaskReport:
     )
 
 
-def stored(row: Task, *reports: TaskReport, by: NodeId = N1) -> Task:
+def after_reports(row: Task, *reports: TaskReport, reporter: NodeId = N1) -> Task:
     tx = Transaction(Database().tables, 1)
     tx.create(row)
-    store_reports(tx, by, SESSION, reports)
+    store_reports(tx, reporter, SESSION, reports)
     updated = tx.get(Task, row.id)
     assert updated is not None
     return replace(updated, version=0, created_at_ns=0, updated_at_ns=0)
@@ -301,7 +301,7 @@ HELD = replace(HELD, status=replace(HELD.status, counter=5))
 
 
 def test_a_newer_status_is_stored_with_its_session() -> None:
-    new = stored(HELD, report(TaskState.RUNNING, 6, pid=77))
+    new = after_reports(HELD, report(TaskState.RUNNING, 6, pid=77))
     assert new == replace(
         HELD,
         status=TaskStatus(state=TaskState.RUNNING, counter=6, pid=77, session_id=SESSION),
@@ -311,24 +311,24 @@ def test_a_newer_status_is_stored_with_its_session() -> None:
 
 def test_current_report_clears_lost_mark() -> None:
     lost = replace(HELD, lost_at_ns=7)
-    assert stored(lost, report(TaskState.STARTING, 5)).lost_at_ns is None
-    assert stored(lost, report(TaskState.RUNNING, 6)).lost_at_ns is None
-    assert stored(lost, report(TaskState.STARTING, 4)) == lost
-    assert stored(lost, report(TaskState.STARTING, 5), by=N2) == lost
-    assert stored(HELD, report(TaskState.STARTING, 5)) == HELD
+    assert after_reports(lost, report(TaskState.STARTING, 5)).lost_at_ns is None
+    assert after_reports(lost, report(TaskState.RUNNING, 6)).lost_at_ns is None
+    assert after_reports(lost, report(TaskState.STARTING, 4)) == lost
+    assert after_reports(lost, report(TaskState.STARTING, 5), reporter=N2) == lost
+    assert after_reports(HELD, report(TaskState.STARTING, 5)) == HELD
 
 
 def test_task_that_terminated_while_its_node_was_lost_stays_lost() -> None:
     """This tells its successor that the task did not exit on its own."""
-    assert stored(replace(HELD, lost_at_ns=7), report(TaskState.FAILED, 6)).lost_at_ns == 7
+    assert after_reports(replace(HELD, lost_at_ns=7), report(TaskState.FAILED, 6)).lost_at_ns == 7
 
 
 def test_healthy_and_finished_times_are_set_once() -> None:
-    unhealthy = stored(HELD, report(TaskState.RUNNING, 6, is_healthy=False))
+    unhealthy = after_reports(HELD, report(TaskState.RUNNING, 6, is_healthy=False))
     assert (unhealthy.healthy_at_ns, unhealthy.finished_at_ns) == (None, None)
     healthy = replace(HELD, healthy_at_ns=7)
-    assert stored(healthy, report(TaskState.RUNNING, 6)).healthy_at_ns == 7
-    failed = stored(healthy, report(TaskState.FAILED, 6))
+    assert after_reports(healthy, report(TaskState.RUNNING, 6)).healthy_at_ns == 7
+    failed = after_reports(healthy, report(TaskState.FAILED, 6))
     assert (failed.healthy_at_ns, failed.finished_at_ns) == (7, 1)
 
 
@@ -344,41 +344,43 @@ def test_healthy_and_finished_times_are_set_once() -> None:
     ids=["doubled", "same counter", "lower counter", "lower state", "unknown task"],
 )
 def test_stale_reports_are_ignored(stale: TaskReport) -> None:
-    assert stored(HELD, stale) == HELD
+    assert after_reports(HELD, stale) == HELD
 
 
 def test_only_the_node_of_a_task_can_report_its_status() -> None:
-    assert stored(HELD, report(TaskState.RUNNING, 6), by=N2) == HELD
+    assert after_reports(HELD, report(TaskState.RUNNING, 6), reporter=N2) == HELD
     nowhere = replace(HELD, node_id=None)
-    assert stored(nowhere, report(TaskState.RUNNING, 6)) == nowhere
+    assert after_reports(nowhere, report(TaskState.RUNNING, 6)) == nowhere
 
 
 @pytest.mark.parametrize("state", [state for state in TaskState if state in TERMINAL])
 def test_reports_for_terminal_task_are_ignored(state: TaskState) -> None:
     terminal = replace(HELD, status=replace(HELD.status, state=state))
-    assert stored(terminal, report(TaskState.ORPHANED, 99)) == terminal
+    assert after_reports(terminal, report(TaskState.ORPHANED, 99)) == terminal
 
 
 def test_health_change_is_stored_without_state_change() -> None:
-    unhealthy = stored(HELD, report(TaskState.STARTING, 6, is_healthy=False))
+    unhealthy = after_reports(HELD, report(TaskState.STARTING, 6, is_healthy=False))
     assert not unhealthy.status.is_healthy
 
 
 def test_reports_for_one_task_in_a_batch_are_applied_in_order() -> None:
-    new = stored(HELD, report(TaskState.RUNNING, 6), report(TaskState.FAILED, 7, exit_code=2))
+    new = after_reports(
+        HELD, report(TaskState.RUNNING, 6), report(TaskState.FAILED, 7, exit_code=2)
+    )
     assert (new.status.state, new.status.counter) == (TaskState.FAILED, 7)
 
 
 def test_long_messages_are_truncated() -> None:
-    new = stored(HELD, report(TaskState.FAILED, 6, error="e" * 5000, message="m" * 5000))
+    new = after_reports(HELD, report(TaskState.FAILED, 6, error="e" * 5000, message="m" * 5000))
     assert (len(new.status.error), len(new.status.message)) == (TEXT_LIMIT, TEXT_LIMIT)
 
 
 def test_statuses_of_a_task_share_one_container_id_object() -> None:
     """Managers retain previous statuses for a while, for tens of thousands of tasks."""
-    first = stored(HELD, report(TaskState.RUNNING, 6, container_id=bytes(range(40))))
+    first = after_reports(HELD, report(TaskState.RUNNING, 6, container_id=bytes(range(40))))
     assert first.status.container_id == bytes(range(32))
-    second = stored(first, report(TaskState.FAILED, 7, container_id=bytes(range(32))))
+    second = after_reports(first, report(TaskState.FAILED, 7, container_id=bytes(range(32))))
     assert second.status.container_id is first.status.container_id
 
 
@@ -392,4 +394,4 @@ def test_latest_report_wins_in_any_order(seed: int) -> None:
     ]
     assigned = task("t1", TaskState.ASSIGNED, node_id=N1)
     for shuffled in itertools.permutations((*reports, reports[seed])):
-        assert stored(assigned, *shuffled).status.counter == 4
+        assert after_reports(assigned, *shuffled).status.counter == 4

@@ -90,7 +90,7 @@ class Setup:
             managers=(M1,),
         )
 
-    def take_datagrams(self) -> HeartbeatServer:
+    def enable_datagrams(self) -> HeartbeatServer:
         """Set up the heartbeat server, as a leader does when its database has a CA."""
         server = self.dispatcher._datagrams = self.dispatcher._heartbeat_server(b"secret")
         return server
@@ -101,7 +101,7 @@ class Setup:
         self.served.append(self.env.spawn("serve", self.dispatcher.serve(stream)))
         return stream, self.served[-1]
 
-    async def refused(self, message: WorkerMessage) -> CallError:
+    async def expect_rejection(self, message: WorkerMessage) -> CallError:
         _, served = self.open(message)
         with pytest.raises(CallError) as caught:
             await served
@@ -223,11 +223,11 @@ def test_invalid_registrations_get_no_session() -> None:
             (hello(highest_term=4), Code.UNAVAILABLE),
             (WorkerMessage(heartbeat=Heartbeat(number=1)), Code.FAILED_PRECONDITION),
         ):
-            assert (await setup.refused(message)).code is code
+            assert (await setup.expect_rejection(message)).code is code
         assert setup.store.tables.get(Node, "w1") is None
         setup.open(hello("w1"))
         await asyncio.sleep(0.1)
-        name_conflict = await setup.refused(hello("w1", node_id=NodeId("w2")))
+        name_conflict = await setup.expect_rejection(hello("w1", node_id=NodeId("w2")))
         assert name_conflict.code is Code.ALREADY_EXISTS
 
     with_setup(body)
@@ -237,10 +237,10 @@ def test_copied_node_is_rejected_but_disconnected_node_can_reconnect() -> None:
     async def body(setup: Setup) -> None:
         first, served = setup.open(hello())
         await asyncio.sleep(1.0)
-        assert (await setup.refused(hello())).code is Code.ALREADY_EXISTS
+        assert (await setup.expect_rejection(hello())).code is Code.ALREADY_EXISTS
         first.deliver(WorkerMessage(heartbeat=Heartbeat(number=1)))
         await asyncio.sleep(2.0)
-        assert (await setup.refused(hello())).code is Code.ALREADY_EXISTS
+        assert (await setup.expect_rejection(hello())).code is Code.ALREADY_EXISTS
         await asyncio.sleep(2.0)
         second, _ = setup.open(hello())
         await asyncio.sleep(0.1)
@@ -278,9 +278,9 @@ def test_failed_node_state_write_is_retried() -> None:
         def lost(_: bytes) -> None:
             raise ProposalUnknown("no word in time")
 
-        setup.raft.fates = [lost]
+        setup.raft.commit_hooks = [lost]
         await asyncio.sleep(3.0)
-        assert setup.raft.fates == []
+        assert setup.raft.commit_hooks == []
         assert setup.node().state is NodeState.DOWN
 
     with_setup(body)
@@ -290,7 +290,7 @@ def test_a_node_that_becomes_active_while_others_are_recorded_as_down_is_ready()
     async def body(setup: Setup) -> None:
         streams = [setup.open(hello(name))[0] for name in ("w1", "w2", "w3")]
         await asyncio.sleep(1.0)
-        setup.raft.pause_s = 0.2
+        setup.raft.delay_s = 0.2
         # The first tick after the grace period finds all nodes silent and writes them one at a
         # time.
         await asyncio.sleep(GRACE_S - 1.0 + 0.5)
@@ -425,7 +425,7 @@ def test_tasks_of_lost_node_are_rechecked_infrequently(monkeypatch: pytest.Monke
 # ---------------------------------------------------------------------------- lost workers
 
 
-def seeking(session_id: SessionId, number: int) -> bytes:
+def seeker_heartbeat(session_id: SessionId, number: int) -> bytes:
     """Return a heartbeat datagram from w1 after it has lost the given session."""
     heartbeat = HeartbeatDatagram(
         sender=Sender.SEEKER, session_id=session_id, node_id=NodeId("w1"), number=number
@@ -454,7 +454,7 @@ def test_worker_that_is_always_rejected_is_marked_down() -> None:
         revocation = Revocation(id=id_, expires_at_ns=1 << 62, reason="a test")
         await setup.store.update(lambda tx: tx.create(revocation))
         for _ in range(int(GRACE_S) + 1):
-            await setup.refused(hello("w1"))
+            await setup.expect_rejection(hello("w1"))
             await asyncio.sleep(1.0)
         assert setup.node("w1").state is NodeState.DOWN
 
@@ -483,14 +483,16 @@ def test_a_worker_keeps_the_name_that_it_joined_with() -> None:
 
 def test_replayed_heartbeats_do_not_keep_dead_node_alive() -> None:
     async def body(setup: Setup) -> None:
-        setup.take_datagrams()
+        setup.enable_datagrams()
         stream, _ = setup.open(hello("w1"))
         await asyncio.sleep(0.1)
         stream.deliver(WorkerMessage(heartbeat=Heartbeat(number=1)))
         await asyncio.sleep(0.1)
         stream.hang_up()
         for number in range(int(GRACE_S) + 1):
-            setup.dispatcher.receive_datagram(seeking(SessionId("old"), number), lambda _: None)
+            setup.dispatcher.receive_datagram(
+                seeker_heartbeat(SessionId("old"), number), lambda _: None
+            )
             await asyncio.sleep(1.0)
         assert setup.node("w1").state is NodeState.DOWN
 
@@ -499,11 +501,11 @@ def test_replayed_heartbeats_do_not_keep_dead_node_alive() -> None:
 
 def test_waiting_worker_is_invited_without_another_heartbeat() -> None:
     async def body(setup: Setup) -> None:
-        invitations = setup.take_datagrams()._invitations
+        invitations = setup.enable_datagrams()._invitations
         for number in range(MAX_INVITATIONS):
             assert invitations.invite(setup.env.now(), NodeId(f"w{2 + number}"))
         responses: list[bytes] = []
-        setup.dispatcher.receive_datagram(seeking(SessionId("old"), 1), responses.append)
+        setup.dispatcher.receive_datagram(seeker_heartbeat(SessionId("old"), 1), responses.append)
         setup.open(hello("w2"))
         await asyncio.sleep(0.1)
         assert [response[:1] for response in responses] == [
@@ -516,13 +518,13 @@ def test_waiting_worker_is_invited_without_another_heartbeat() -> None:
 
 def test_late_heartbeat_from_registered_worker_gets_no_invitation() -> None:
     async def body(setup: Setup) -> None:
-        setup.take_datagrams()
+        setup.enable_datagrams()
         responses: list[bytes] = []
-        setup.dispatcher.receive_datagram(seeking(SessionId("old"), 1), responses.append)
+        setup.dispatcher.receive_datagram(seeker_heartbeat(SessionId("old"), 1), responses.append)
         assert len(responses) == 1
         setup.open(hello("w1"))
         await asyncio.sleep(0.1)
-        setup.dispatcher.receive_datagram(seeking(SessionId("old"), 2), responses.append)
+        setup.dispatcher.receive_datagram(seeker_heartbeat(SessionId("old"), 2), responses.append)
         assert len(responses) == 1
 
     with_setup(body)

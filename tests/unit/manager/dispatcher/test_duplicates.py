@@ -16,7 +16,7 @@ N1, M1, M2 = NodeId("n1"), NodeId("m1"), NodeId("m2")
 NOTHING = CopyVerdict()
 
 
-def answer(
+def report_instances(
     netproxies: NetproxyDuplicates, now: float, manager: NodeId, *instances: str
 ) -> CopyVerdict:
     """Report the given instances on n1 from a manager, and return the verdict."""
@@ -26,65 +26,67 @@ def answer(
     return netproxies.reported(now, manager, tuple(progress))
 
 
-def later(netproxies: NetproxyDuplicates, start: int, end: float, m1: str, m2: str) -> CopyVerdict:
+def report_every_second(
+    netproxies: NetproxyDuplicates, start: int, end: float, m1: str, m2: str
+) -> CopyVerdict:
     """Report from both managers every second and return the last verdict ("" is no netproxy)."""
     now = float(start)
     while now <= end:
-        answer(netproxies, now, M1, *filter(None, [m1]))
-        last = answer(netproxies, now + CHECK_PERIOD_S, M2, *filter(None, [m2]))
+        report_instances(netproxies, now, M1, *filter(None, [m1]))
+        last = report_instances(netproxies, now + CHECK_PERIOD_S, M2, *filter(None, [m2]))
         now += 1.0
     return last
 
 
 def test_copy_is_rejected_after_overlap_and_stays_rejected() -> None:
     netproxies = NetproxyDuplicates()
-    assert later(netproxies, 0, 5, "own", "") == NOTHING
+    assert report_every_second(netproxies, 0, 5, "own", "") == NOTHING
     contested = CopyVerdict(contested=(N1,))
-    assert later(netproxies, 6, 6 + OVERLAP_S, "own", "copy") == contested
-    assert later(netproxies, 15, 15, "own", "copy").refused == ("copy",)
+    assert report_every_second(netproxies, 6, 6 + OVERLAP_S, "own", "copy") == contested
+    assert report_every_second(netproxies, 15, 15, "own", "copy").refused == ("copy",)
     # The copy keeps retrying, even while the original restarts.
-    assert later(netproxies, 16, 60, "own", "").refused == ("copy",)
-    assert later(netproxies, 61, 64, "", "").refused == ("copy",)
-    assert later(netproxies, 65, 100, "again", "").refused == ("copy",)
+    assert report_every_second(netproxies, 16, 60, "own", "").refused == ("copy",)
+    assert report_every_second(netproxies, 61, 64, "", "").refused == ("copy",)
+    assert report_every_second(netproxies, 65, 100, "again", "").refused == ("copy",)
 
 
 def test_duplicates_on_the_same_manager_are_detected() -> None:
     netproxies = NetproxyDuplicates()
-    answer(netproxies, 0.0, M1, "own")
+    report_instances(netproxies, 0.0, M1, "own")
     for now in range(1, 11):
-        last = answer(netproxies, float(now), M1, "copy", "own")
+        last = report_instances(netproxies, float(now), M1, "copy", "own")
     assert last == CopyVerdict(contested=(N1,), refused=("copy",))
 
 
 def test_a_restarted_netproxy_is_not_a_copy() -> None:
     netproxies = NetproxyDuplicates()
-    later(netproxies, 0, 5, "own", "")
+    report_every_second(netproxies, 0, 5, "own", "")
     # The old stream appears open until the manager pings it.
-    assert later(netproxies, 6, 11, "own", "again").contested == (N1,)
-    assert later(netproxies, 12, 12 + 2 * TAKEOVER_AFTER_S, "", "again") == NOTHING
+    assert report_every_second(netproxies, 6, 11, "own", "again").contested == (N1,)
+    assert report_every_second(netproxies, 12, 12 + 2 * TAKEOVER_AFTER_S, "", "again") == NOTHING
     # From then on, the restarted netproxy owns the node ID.
-    assert later(netproxies, 30, 45, "copy", "again").refused == ("copy",)
+    assert report_every_second(netproxies, 30, 45, "copy", "again").refused == ("copy",)
 
 
 def test_copy_is_admitted_after_original_is_gone() -> None:
     netproxies = NetproxyDuplicates()
-    later(netproxies, 0, 5, "own", "")
-    assert later(netproxies, 6, 16, "own", "copy").refused == ("copy",)
-    assert later(netproxies, 17, 16 + READMIT_AFTER_S, "", "").refused == ("copy",)
-    assert later(netproxies, 80, 90, "", "copy") == NOTHING
+    report_every_second(netproxies, 0, 5, "own", "")
+    assert report_every_second(netproxies, 6, 16, "own", "copy").refused == ("copy",)
+    assert report_every_second(netproxies, 17, 16 + READMIT_AFTER_S, "", "").refused == ("copy",)
+    assert report_every_second(netproxies, 80, 90, "", "copy") == NOTHING
 
 
 def test_netproxy_without_instance_id_is_not_a_duplicate() -> None:
     netproxies = NetproxyDuplicates()
-    assert later(netproxies, 0, 30, "", "new") == NOTHING
-    assert answer(netproxies, 31.0, M1, "") == NOTHING
+    assert report_every_second(netproxies, 0, 30, "", "new") == NOTHING
+    assert report_instances(netproxies, 31.0, M1, "") == NOTHING
 
 
 def test_the_netproxy_at_the_address_of_the_node_wins_even_if_it_comes_second() -> None:
     netproxies = NetproxyDuplicates()
-    later(netproxies, 0, 5, "copy", "")
+    report_every_second(netproxies, 0, 5, "copy", "")
     own = NetproxyProgress(node_id=N1, version=7, instance_id="own", is_at_node_address=True)
     for now in range(6, 20):
         netproxies.reported(float(now), M2, (own,))
-        verdict = answer(netproxies, float(now), M1, "copy")
+        verdict = report_instances(netproxies, float(now), M1, "copy")
     assert verdict.refused == ("copy",)

@@ -45,7 +45,7 @@ VALID = NodeDescription(
 )
 
 
-def registered(description: NodeDescription) -> NodeDescription:
+def register_and_get(description: NodeDescription) -> NodeDescription:
     store = MemoryStore()
     request = RegisterRequest(
         format=2,
@@ -55,12 +55,12 @@ def registered(description: NodeDescription) -> NodeDescription:
         role=NodeRole.WORKER,
         description=description,
     )
-    store.do(lambda tx: register(tx, request))
+    store.transact(lambda tx: register(tx, request))
     return next(iter(store.tables.all(Node))).description
 
 
 def test_a_valid_description_is_stored_unchanged() -> None:
-    assert registered(VALID) == VALID
+    assert register_and_get(VALID) == VALID
 
 
 @pytest.mark.parametrize(
@@ -75,7 +75,7 @@ def test_a_valid_description_is_stored_unchanged() -> None:
     ],
 )
 def test_invalid_field_is_dropped_and_reported(field: str, value: Any) -> None:
-    stored = registered(replace(VALID, **{field: value}))
+    stored = register_and_get(replace(VALID, **{field: value}))
     assert getattr(stored, field) != value
     assert "canary" not in repr(stored)
     assert (PORT_ATTRIBUTE if field == "attributes" else field) in (
@@ -109,7 +109,7 @@ def test_a_stored_invalid_brick_address_reaches_no_node(address: str) -> None:
 
 def test_oversized_attributes_are_dropped_on_registration() -> None:
     large = tuple((f"large.{number}", "x" * 40_000) for number in range(3))
-    stored = registered(replace(VALID, attributes=(*VALID.attributes, *large)))
+    stored = register_and_get(replace(VALID, attributes=(*VALID.attributes, *large)))
     assert len(encode(stored)) <= DESCRIPTION_LIMIT_BYTES
     assert set(VALID.attributes) < set(stored.attributes)
     assert "2 oversized notes" in (lookup(stored.attributes, IGNORED_NOTE) or "")
@@ -137,7 +137,7 @@ def test_status_is_stored_without_invalid_fields(cause: Cause, expected: Cause |
     store = MemoryStore(row)
     status = TaskStatus(state=TaskState.RUNNING, counter=99, cause=cause, start_bound_ns=2**63 - 1)
     reports = [TaskReport(task_id=row.id, status=status)]
-    store.do(lambda tx: store_reports(tx, N1, SessionId("s1"), reports))
+    store.transact(lambda tx: store_reports(tx, N1, SessionId("s1"), reports))
     stored = next(iter(store.tables.all(Task))).status
     assert (stored.cause, stored.start_bound_ns) == (expected, START_BOUND_LIMIT_NS)
 

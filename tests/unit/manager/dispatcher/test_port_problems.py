@@ -24,7 +24,7 @@ PLAIN = service("s3", "plain")
 
 
 def problems(
-    of: Service, errors: Mapping[NodeId, tuple[str, ...]], now: float = 1.0
+    subject: Service, errors: Mapping[NodeId, tuple[str, ...]], now: float = 1.0
 ) -> tuple[str, ...]:
     """Return a service's problems after netproxies have reported `errors` at time 1.0."""
     tx = Transaction(Database().tables, 1)
@@ -37,7 +37,7 @@ def problems(
         for node_id, messages in errors.items()
     ]
     drain.reported(1.0, M1, reports)
-    reported = port_problems(tx, drain, now, of.name, [N1, N2])
+    reported = port_problems(tx, drain, now, subject.name, [N1, N2])
     return tuple(map(problem_text, reported))
 
 

@@ -46,16 +46,16 @@ class Setup:
     drained: set[TaskId] = field(default_factory=set)
     batches: list[StatusBatch] = field(default_factory=list)
     volumes: list[VolumeDeleted] = field(default_factory=list)
-    signs_of_life: int = 0
-    is_storing: asyncio.Event = field(default_factory=asyncio.Event)
+    activity_count: int = 0
+    store_gate: asyncio.Event = field(default_factory=asyncio.Event)
 
     def __post_init__(self) -> None:
-        self.is_storing.set()
+        self.store_gate.set()
         hooks = SessionHooks(
             active=self._active,
             store=self._store,
             volume_deleted=self._volume_deleted,
-            pending_assignments=self._lacking,
+            pending_assignments=self._pending_assignments,
             drained=lambda known: DrainedTasks(tuple(sorted(self.drained - known))),
         )
         self.session = Session(
@@ -63,27 +63,29 @@ class Setup:
         )
 
     def _active(self) -> None:
-        self.signs_of_life += 1
+        self.activity_count += 1
 
     async def _store(self, batch: StatusBatch) -> None:
-        await self.is_storing.wait()
+        await self.store_gate.wait()
         self.batches.append(batch)
 
     async def _volume_deleted(self, deleted: VolumeDeleted) -> None:
         self.volumes.append(deleted)
 
-    def _lacking(self, sent: SentAssignments, has_new_policies: bool) -> list[AssignmentSet]:
+    def _pending_assignments(
+        self, sent: SentAssignments, has_new_policies: bool
+    ) -> list[AssignmentSet]:
         return sent.update(self.tasks, DEPENDENCIES, has_new_policies=has_new_policies)
 
-    def changed(self, *tasks: Task) -> None:
+    def set_tasks(self, *tasks: Task) -> None:
         self.tasks = list(tasks)
         self.session.changed()
 
     def sent(self) -> list[str]:
-        return [_words(message) for message in self.stream.messages(LeaderMessage)]
+        return [_summarize(message) for message in self.stream.messages(LeaderMessage)]
 
 
-def _words(message: LeaderMessage) -> str:
+def _summarize(message: LeaderMessage) -> str:
     if message.heartbeat is not None:
         return f"heartbeat {message.heartbeat.number}"
     if message.stored is not None:
@@ -123,13 +125,13 @@ def batch(number: int) -> StatusBatch:
 
 def test_worker_gets_complete_set_and_then_increments() -> None:
     async def body(setup: Setup, session: asyncio.Task[None]) -> None:
-        setup.changed(A)
+        setup.set_tasks(A)
         await asyncio.sleep(0.1)
-        setup.changed(STOPPED, B)
+        setup.set_tasks(STOPPED, B)
         await asyncio.sleep(0.1)
-        setup.changed(B)
+        setup.set_tasks(B)
         await asyncio.sleep(0.1)
-        setup.changed(B)
+        setup.set_tasks(B)
         await asyncio.sleep(0.1)
         assert setup.sent() == [
             "complete 1 a=running",
@@ -142,10 +144,10 @@ def test_worker_gets_complete_set_and_then_increments() -> None:
 
 def test_burst_of_changes_is_coalesced_into_one_set() -> None:
     async def body(setup: Setup, session: asyncio.Task[None]) -> None:
-        setup.changed()
+        setup.set_tasks()
         await asyncio.sleep(0.1)
         for tasks in ((A,), (A, B), (STOPPED, B), (B,)):
-            setup.changed(*tasks)
+            setup.set_tasks(*tasks)
         await asyncio.sleep(0.1)
         assert setup.sent() == ["complete 1", "increment 2 b=running"]
 
@@ -156,19 +158,19 @@ def test_heartbeat_counts_as_activity_and_is_echoed() -> None:
     async def body(setup: Setup, session: asyncio.Task[None]) -> None:
         setup.stream.deliver(WorkerMessage(heartbeat=Heartbeat(number=7)))
         await asyncio.sleep(0.1)
-        assert (setup.sent(), setup.signs_of_life) == (["heartbeat 7"], 1)
+        assert (setup.sent(), setup.activity_count) == (["heartbeat 7"], 1)
 
     with_setup(body)
 
 
 def test_statuses_are_acknowledged_only_after_they_are_stored() -> None:
     async def body(setup: Setup, session: asyncio.Task[None]) -> None:
-        setup.is_storing.clear()
+        setup.store_gate.clear()
         setup.stream.deliver(WorkerMessage(statuses=batch(1)))
         setup.stream.deliver(WorkerMessage(statuses=batch(2)))
         await asyncio.sleep(1.0)
         assert (setup.sent(), setup.batches) == ([], [])
-        setup.is_storing.set()
+        setup.store_gate.set()
         await asyncio.sleep(0.1)
         assert setup.sent() == ["stored 1", "stored 2"]
         assert setup.batches == [batch(1), batch(2)]
@@ -176,18 +178,19 @@ def test_statuses_are_acknowledged_only_after_they_are_stored() -> None:
     with_setup(body)
 
 
-def question(number: int) -> ImageRequest:
+def image_request(number: int) -> ImageRequest:
     return ImageRequest(request_id=f"q{number}", image="web:1")
 
 
 def test_image_response_is_matched_to_its_request() -> None:
     async def body(setup: Setup, session: asyncio.Task[None]) -> None:
         queries = [
-            setup.env.spawn("ask", setup.session.query_image(question(number))) for number in (1, 2)
+            setup.env.spawn("ask", setup.session.query_image(image_request(number)))
+            for number in (1, 2)
         ]
         await asyncio.sleep(0.1)
         sent = {message.image for message in setup.stream.messages(LeaderMessage)}
-        assert sent == {question(1), question(2)}
+        assert sent == {image_request(1), image_request(2)}
         responses = [ImageResponse(request_id=f"q{number}", digest=DIGEST) for number in (3, 2)]
         for response in responses:
             setup.stream.deliver(WorkerMessage(image=response))
@@ -203,7 +206,7 @@ def test_image_response_is_matched_to_its_request() -> None:
 
 def test_each_drained_task_is_sent_once() -> None:
     async def body(setup: Setup, session: asyncio.Task[None]) -> None:
-        setup.changed(STOPPED)
+        setup.set_tasks(STOPPED)
         await asyncio.sleep(0.1)
         setup.drained = {A.id}
         for _ in range(3):
@@ -255,7 +258,7 @@ def test_worker_that_never_reads_has_bounded_queue_and_counts_as_silent() -> Non
         assert setup.stream.sent == []
         assert len(setup.session._messages) <= MESSAGES_LIMIT
         # A worker that does not read responses also counts as silent.
-        assert setup.signs_of_life <= MESSAGES_LIMIT + 2
+        assert setup.activity_count <= MESSAGES_LIMIT + 2
 
     with_setup(body)
 

@@ -207,10 +207,10 @@ def list_dimensions(annotation: Any) -> set[str]:
     return set()
 
 
-def list_paths(kind: type[Struct], above: Path = ()) -> Iterator[tuple[Path, Any]]:
+def list_paths(kind: type[Struct], prefix: Path = ()) -> Iterator[tuple[Path, Any]]:
     """Yield every field below a message, with its type."""
     for field in msgspec.structs.fields(kind):
-        path, annotation = (*above, (kind, field.name)), unwrap_type(field.type)
+        path, annotation = (*prefix, (kind, field.name)), unwrap_type(field.type)
         yield path, annotation
         for inner in filter(is_message, (annotation, *typing.get_args(annotation))):
             yield from list_paths(inner, path)

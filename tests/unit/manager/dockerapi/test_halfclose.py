@@ -18,25 +18,25 @@ from tests.support.identities import Identities
 from tests.unit.worker.engine.process.adapters.harness import DEADLINE_S
 
 
-class Shouting(asyncio.Protocol):
+class UppercaseEcho(asyncio.Protocol):
     """A protocol that echoes its input in uppercase after the client closes its write side."""
 
     def connection_made(self, transport: Any) -> None:
         self.transport = transport
-        self.heard = b""
+        self.received = b""
 
     def data_received(self, data: bytes) -> None:
-        self.heard += data
+        self.received += data
 
     def eof_received(self) -> bool:
-        self.transport.write(self.heard.upper())
+        self.transport.write(self.received.upper())
         self.transport.close()
         return True
 
 
 def test_half_closed_client_receives_output(tmp_path: Path) -> None:
     identities = Identities(tmp_path)
-    manager = Credentials(Path(identities.founder("n1")))
+    manager = Credentials(Path(identities.bootstrap_manager("n1")))
     directory = Path(identities.make(Role.ADMIN, "ann"))
 
     def run_client(port: int) -> bytes:
@@ -74,7 +74,9 @@ def test_half_closed_client_receives_output(tmp_path: Path) -> None:
     async def run() -> bytes:
         loop = asyncio.get_running_loop()
         context = server_context(manager.tls_material)
-        server = await loop.create_server(lambda: HalfClosingTls(context, Shouting), "127.0.0.1", 0)
+        server = await loop.create_server(
+            lambda: HalfClosingTls(context, UppercaseEcho), "127.0.0.1", 0
+        )
         port = server.sockets[0].getsockname()[1]
         try:
             return await asyncio.wait_for(asyncio.to_thread(run_client, port), DEADLINE_S)

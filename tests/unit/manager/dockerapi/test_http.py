@@ -33,14 +33,16 @@ class Client:
         self.reader = reader
         self.writer = writer
 
-    async def ask(self, *lines: str, body: bytes = b"") -> bytes:
+    async def request(self, *lines: str, body: bytes = b"") -> bytes:
         """Send a request and return the response headers."""
         head = "\r\n".join((*lines, "Host: docker", "", ""))
         self.writer.write(head.encode() + body)
         return await self.reader.readuntil(b"\r\n\r\n")
 
 
-def served(tmp_path: Path, handler: Handler, visit: Callable[[Client], Awaitable[None]]) -> None:
+def run_with_server(
+    tmp_path: Path, handler: Handler, visit: Callable[[Client], Awaitable[None]]
+) -> None:
     async def run() -> None:
         server = HttpServer(new_env(), handler, MANAGER)
         path = tmp_path / "docker.sock"
@@ -68,7 +70,7 @@ def test_handler_receives_complete_request(tmp_path: Path) -> None:
         return json_response({"ID": "s1"}, 201)
 
     async def visit(client: Client) -> None:
-        head = await client.ask(
+        head = await client.request(
             "POST /v1.41/services/a%20b/update?version=7&x=%C3%BC HTTP/1.1",
             "Content-Length: 2",
             body=b"{}",
@@ -78,9 +80,9 @@ def test_handler_receives_complete_request(tmp_path: Path) -> None:
         assert await client.reader.readexactly(11) == b'{"ID":"s1"}'
         # Some clients do not send Content-Length.
         lines = ("POST /x HTTP/1.1", "Transfer-Encoding: chunked")
-        await client.ask(*lines, body=b"2\r\n[]\r\n0\r\n\r\n")
+        await client.request(*lines, body=b"2\r\n[]\r\n0\r\n\r\n")
 
-    served(tmp_path, handler, visit)
+    run_with_server(tmp_path, handler, visit)
     first, second = seen
     assert (first.method, first.path) == ("POST", "/v1.41/services/a b/update")
     assert (first.query, first.body) == ({"version": "7", "x": "ü"}, b"{}")
@@ -96,17 +98,17 @@ def test_body_size_is_limited(tmp_path: Path) -> None:
 
     async def visit(client: Client) -> None:
         size = BODY_LIMIT_BYTES
-        head = await client.ask("POST /a HTTP/1.1", f"Content-Length: {size}", body=bytes(size))
+        head = await client.request("POST /a HTTP/1.1", f"Content-Length: {size}", body=bytes(size))
         assert head.startswith(b"HTTP/1.1 200 ")
         # dockerd also omits Content-Type for an empty body.
         assert b"Content-Type" not in head
         # A chunked body does not declare its total size.
         chunk = f"{size + 1:x}\r\n".encode() + bytes(size + 1)
-        head = await client.ask("POST /b HTTP/1.1", "Transfer-Encoding: chunked", body=chunk)
+        head = await client.request("POST /b HTTP/1.1", "Transfer-Encoding: chunked", body=chunk)
         assert head.startswith(b"HTTP/1.1 413 ")
         assert b"exceeds the limit" in await client.reader.readuntil(b"}")
 
-    served(tmp_path, handler, visit)
+    run_with_server(tmp_path, handler, visit)
     assert sizes == [BODY_LIMIT_BYTES]
 
 
@@ -115,13 +117,13 @@ def test_expect_100_continue(tmp_path: Path) -> None:
         return Response(body=request.body)
 
     async def visit(client: Client) -> None:
-        head = await client.ask("POST /a HTTP/1.1", "Expect: 100-continue", "Content-Length: 2")
+        head = await client.request("POST /a HTTP/1.1", "Expect: 100-continue", "Content-Length: 2")
         assert head == b"HTTP/1.1 100 Continue\r\n\r\n"
         client.writer.write(b"{}")
         assert (await client.reader.readuntil(b"\r\n\r\n")).startswith(b"HTTP/1.1 200 ")
         assert await client.reader.readexactly(2) == b"{}"
 
-    served(tmp_path, handler, visit)
+    run_with_server(tmp_path, handler, visit)
 
 
 def test_malformed_request_is_not_logged(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
@@ -129,13 +131,13 @@ def test_malformed_request_is_not_logged(tmp_path: Path, caplog: pytest.LogCaptu
         return Response()
 
     async def visit(client: Client) -> None:
-        await client.ask("GET /_ping HTTP/1.1")
+        await client.request("GET /_ping HTTP/1.1")
         # The body is longer than its Content-Length.
         sent = b"{}c2VjcmV0 =\r\n\r\n"
-        head = await client.ask("POST /secrets/create HTTP/1.1", "Content-Length: 2", body=sent)
+        head = await client.request("POST /secrets/create HTTP/1.1", "Content-Length: 2", body=sent)
         assert b" 400 " in head + await client.reader.read()
 
-    served(tmp_path, handler, visit)
+    run_with_server(tmp_path, handler, visit)
     assert "c2VjcmV0" not in caplog.text
 
 
@@ -150,11 +152,11 @@ def test_headers_are_sent_before_first_event(tmp_path: Path) -> None:
         return Response(chunks=events())
 
     async def visit(client: Client) -> None:
-        assert b"chunked" in await client.ask("GET /events HTTP/1.1")
+        assert b"chunked" in await client.request("GET /events HTTP/1.1")
         arrived.set()
         assert await client.reader.readuntil(b"0\r\n\r\n") == b"3\r\n{}\n\r\n0\r\n\r\n"
 
-    served(tmp_path, handler, visit)
+    run_with_server(tmp_path, handler, visit)
 
 
 def test_half_closed_client_receives_remaining_output(tmp_path: Path) -> None:
@@ -170,13 +172,13 @@ def test_half_closed_client_receives_remaining_output(tmp_path: Path) -> None:
 
     async def visit(client: Client) -> None:
         upgrade = ("Connection: Upgrade", "Upgrade: tcp", "Content-Length: 13")
-        head = await client.ask("POST /exec/e1/start HTTP/1.1", *upgrade, body=b'{"Tty":false}')
+        head = await client.request("POST /exec/e1/start HTTP/1.1", *upgrade, body=b'{"Tty":false}')
         assert head.startswith(b"HTTP/1.1 101 ")
         client.writer.write(b"hello")
         client.writer.write_eof()
         assert await client.reader.read() == b"HELLO"
 
-    served(tmp_path, handler, visit)
+    run_with_server(tmp_path, handler, visit)
 
 
 def test_stream_is_closed_when_client_disconnects(tmp_path: Path) -> None:
@@ -193,16 +195,16 @@ def test_stream_is_closed_when_client_disconnects(tmp_path: Path) -> None:
         return Response(chunks=silence())
 
     async def visit(client: Client) -> None:
-        await client.ask("GET /events HTTP/1.1")
+        await client.request("GET /events HTTP/1.1")
         client.writer.close()
         await closed.wait()
 
-    served(tmp_path, handler, visit)
+    run_with_server(tmp_path, handler, visit)
 
 
 def test_browser_request_cannot_use_client_certificate(tmp_path: Path) -> None:
     identities = Identities(tmp_path)
-    manager = Credentials(Path(identities.founder("n1")))
+    manager = Credentials(Path(identities.bootstrap_manager("n1")))
     directory = Path(identities.make(Role.ADMIN, "ann"))
     context = ssl.create_default_context(cafile=str(directory / "ca.pem"))
     context.check_hostname = False
@@ -220,9 +222,9 @@ def test_browser_request_cannot_use_client_certificate(tmp_path: Path) -> None:
         try:
             client = Client(*await asyncio.open_connection("127.0.0.1", port, ssl=context))
             with closing(client.writer):
-                assert (await client.ask(*lines)).startswith(b"HTTP/1.1 403 ")
+                assert (await client.request(*lines)).startswith(b"HTTP/1.1 403 ")
                 await client.reader.readuntil(b"}")
-                assert (await client.ask("GET /program HTTP/1.1")).startswith(b"HTTP/1.1 200 ")
+                assert (await client.request("GET /program HTTP/1.1")).startswith(b"HTTP/1.1 200 ")
         finally:
             await server.close()
 
@@ -236,9 +238,9 @@ def test_origin_forwarded_by_portainer_is_accepted_on_unix_socket(tmp_path: Path
 
     async def visit(client: Client) -> None:
         lines = ("POST /a HTTP/1.1", "Origin: https://portainer.example.org", "Content-Length: 0")
-        assert (await client.ask(*lines)).startswith(b"HTTP/1.1 200 ")
+        assert (await client.request(*lines)).startswith(b"HTTP/1.1 200 ")
 
-    served(tmp_path, handler, visit)
+    run_with_server(tmp_path, handler, visit)
 
 
 def test_long_query_and_headers_are_accepted(tmp_path: Path) -> None:
@@ -252,8 +254,8 @@ def test_long_query_and_headers_are_accepted(tmp_path: Path) -> None:
     async def visit(client: Client) -> None:
         long = 100_000 * "x"
         line = f"POST /services/x/update?TaskTemplate={long} HTTP/1.1"
-        head = await client.ask(line, f"X-Registry-Auth: {long}", "Content-Length: 0")
+        head = await client.request(line, f"X-Registry-Auth: {long}", "Content-Length: 0")
         assert head.startswith(b"HTTP/1.1 200 ")
 
-    served(tmp_path, handler, visit)
+    run_with_server(tmp_path, handler, visit)
     assert seen == [(100_000, 100_000)]

@@ -24,7 +24,7 @@ from skep.manager.dockerapi.core.registries import (
 from skep.manager.dockerapi.logins import ATTEMPTS_LIMIT, REJECTION_DELAY_S
 from skep.manager.store.core.transaction import Transaction
 from tests.support.registry import Registry, serving
-from tests.unit.manager.dockerapi.test_service import Bench, on_bench
+from tests.unit.manager.dockerapi.test_service import Harness, with_harness
 
 LOGIN = {"username": "anna", "password": "pw", "serveraddress": "registry.example.com"}
 
@@ -84,20 +84,22 @@ def test_only_admins_see_why_login_failed() -> None:
     }
     attempts: list[bool] = []
 
-    async def attempt(login: RegistryCredentials, is_anywhere: bool) -> LoginResult:
-        attempts.append(is_anywhere)
+    async def attempt(login: RegistryCredentials, allow_any_address: bool) -> LoginResult:
+        attempts.append(allow_any_address)
         return outcomes[login.password]
 
-    async def body(bench: Bench) -> None:
+    async def body(bench: Harness) -> None:
         attempts.clear()
-        bench.gateway.enable_logins(attempt)
+        bench.router.enable_logins(attempt)
         current_caller.set(None)
 
         async def try_logins() -> list[tuple[int, Any, float]]:
             results = []
             for password in outcomes:
                 started_at = bench.env.now()
-                status, response = await bench.ask("POST", "/auth", {**LOGIN, "password": password})
+                status, response = await bench.request(
+                    "POST", "/auth", {**LOGIN, "password": password}
+                )
                 results.append((status, response.get("message", ""), bench.env.now() - started_at))
             return results
 
@@ -117,7 +119,7 @@ def test_only_admins_see_why_login_failed() -> None:
         assert rejected[2] == pytest.approx(REJECTION_DELAY_S)
         assert set(attempts) == {False}
 
-    on_bench(body)
+    with_harness(body)
 
 
 def test_one_deployer_cannot_block_logins_of_others() -> None:
@@ -126,13 +128,13 @@ def test_one_deployer_cannot_block_logins_of_others() -> None:
             await asyncio.Event().wait()
         return LoginResult(is_accepted=True)
 
-    async def body(bench: Bench) -> None:
-        bench.gateway.enable_logins(attempt)
+    async def body(bench: Harness) -> None:
+        bench.router.enable_logins(attempt)
 
         async def log_in(name: str, password: str) -> int:
             identity = Identity(cluster_id=ClusterId("c1"), role=Role.DEPLOYER, name=name)
             current_caller.set(Caller(identity=identity, serial="1", expires_at_ns=1 << 62))
-            return (await bench.ask("POST", "/auth", {**LOGIN, "password": password}))[0]
+            return (await bench.request("POST", "/auth", {**LOGIN, "password": password}))[0]
 
         for name in ("anna", "ben"):
             row = User(id=name, role=UserRole.DEPLOYER)
@@ -144,7 +146,7 @@ def test_one_deployer_cannot_block_logins_of_others() -> None:
         assert await log_in("ben", "pw") == 200
         assert set(await asyncio.gather(*slow_logins)) == {401, 503}
 
-    on_bench(body)
+    with_harness(body)
 
 
 @pytest.mark.parametrize("auth", ["", "basic", "token"])
@@ -156,9 +158,9 @@ def test_login_against_registry(auth: str) -> None:
             )
             assert await attempt_login(right, True) == LoginResult(is_accepted=True)
             assert (await attempt_login(wrong, True)).is_accepted == (auth == "")
-            registry.asked.clear()
+            registry.requests.clear()
             assert not (await attempt_login(right, False)).is_accepted
-            assert registry.asked == []
+            assert registry.requests == []
 
     asyncio.run(script())
 
@@ -194,6 +196,6 @@ def test_registry_cannot_redirect_deployer_to_loopback(
             finally:
                 await runner.cleanup()
             assert not result.is_accepted
-            assert inner.asked == []
+            assert inner.requests == []
 
     asyncio.run(script())

@@ -45,9 +45,9 @@ class Client:
     peer = "client"
     certificate = b""
 
-    def __init__(self, *inputs: bytes, is_lost: bool = False) -> None:
+    def __init__(self, *inputs: bytes, disconnect: bool = False) -> None:
         self._inputs = list(inputs)
-        self._is_lost = is_lost
+        self._is_lost = disconnect
         self.received = b""
 
     async def receive(self) -> bytes | None:
@@ -76,7 +76,7 @@ async def echo(stream: Stream) -> None:
         )
 
 
-def exit_code_after(client: Client, others: int = 0) -> int | None:
+def exit_code_after(client: Client, other_execs: int = 0) -> int | None:
     """Run `echo` for a client and return its exit code.
 
     Between creating and starting the exec, another user creates `other_execs` execs.
@@ -102,7 +102,7 @@ def exit_code_after(client: Client, others: int = 0) -> int | None:
         exec_id = json.loads(created.body)["Id"]
         identity = Identity(cluster_id=ClusterId("c1"), role=Role.ADMIN, name="eve")
         token = current_caller.set(Caller(identity=identity, serial="1", expires_at_ns=1 << 62))
-        for _ in range(others):
+        for _ in range(other_execs):
             await call("POST /containers/{}/exec", "web.1", {"Cmd": ["cat"]})
         current_caller.reset(token)
         upgrade = await call("POST /exec/{}/start", exec_id)
@@ -123,8 +123,8 @@ def test_connected_client_gets_exit_code() -> None:
 
 
 def test_execs_of_one_user_do_not_evict_those_of_another() -> None:
-    assert exit_code_after(Client(b"exit"), others=MAX_EXECS_PER_USER) == 3
+    assert exit_code_after(Client(b"exit"), other_execs=MAX_EXECS_PER_USER) == 3
 
 
 def test_command_is_killed_when_client_disconnects() -> None:
-    assert exit_code_after(Client(b"a", is_lost=True)) == KILLED_EXIT_CODE
+    assert exit_code_after(Client(b"a", disconnect=True)) == KILLED_EXIT_CODE

@@ -38,15 +38,15 @@ S_NS = 1_000_000_000
 LIMIT = 5
 
 
-class Node:
+class FakeNode:
     """A node with four CPUs, on which the task uses half a CPU."""
 
     def __init__(self) -> None:
-        self.jobs: list[TaskJob] = []
+        self.operations: list[TaskJob] = []
         self.received = b""
 
     async def observe(self, stream: Stream) -> None:
-        await self._begin(stream)
+        await self._accept(stream)
         for second in range(1, LIMIT):
             usage = TaskUsage(
                 cpu_ns=second * S_NS // 2,
@@ -60,7 +60,7 @@ class Node:
         await stream.send(codec.encode(ExecOutput(exit_code=0)))
 
     async def copy(self, stream: Stream) -> None:
-        operation = await self._begin(stream)
+        operation = await self._accept(stream)
         if operation.path == "/nope":
             await stream.send(codec.encode(ExecOutput(data=b"no such file", exit_code=404)))
             return
@@ -76,26 +76,26 @@ class Node:
                     break
         await stream.send(codec.encode(ExecOutput(exit_code=0)))
 
-    async def _begin(self, stream: Stream) -> TaskJob:
+    async def _accept(self, stream: Stream) -> TaskJob:
         operation = codec.decode(ExecMessage, await stream.receive() or b"").job
         assert operation is not None
-        self.jobs.append(operation)
+        self.operations.append(operation)
         await stream.send(codec.encode(ExecOutput()))
         return operation
 
 
-def asked(
+def send_request(
     method: str,
     path: str,
     query: Mapping[str, str],
     *,
-    pieces: Callable[[], AsyncIterator[bytes]] | None = None,
-) -> tuple[Response, bytes, Node]:
+    chunks: Callable[[], AsyncIterator[bytes]] | None = None,
+) -> tuple[Response, bytes, FakeNode]:
     """Send a request and return the response, its full body, and the node that served it."""
     results = []
 
     async def run(env: Env) -> None:
-        node = Node()
+        node = FakeNode()
         store = Store(env)
         FakeRaft(store)
         leader = LeaderClient(env, is_leader=True)
@@ -111,7 +111,7 @@ def asked(
         for id_, state in (("t1", TaskState.RUNNING), ("t2", TaskState.FAILED)):
             row = task(id_, state, node_id="w1", slot=int(id_[1]))
             await store.update(partial(Transaction.create, row=row))
-        request = Request(method, f"/containers/{path}", query, body_chunks=pieces and pieces())
+        request = Request(method, f"/containers/{path}", query, body_chunks=chunks and chunks())
         response = await router.serve(request)
         assert not isinstance(response, Upgrade)
         body = response.body
@@ -124,7 +124,7 @@ def asked(
     return results[-1]
 
 
-def share(report: Any) -> float:
+def cpu_fraction(report: Any) -> float:
     """Return the usage as a fraction of one CPU, computed the way the Docker CLI does."""
     now, before = report["cpu_stats"], report["precpu_stats"]
     used_ns = now["cpu_usage"]["total_usage"] - before["cpu_usage"]["total_usage"]
@@ -137,11 +137,11 @@ def share(report: Any) -> float:
     [({}, LIMIT - 1), ({"stream": "1"}, LIMIT - 1), ({"stream": "0"}, 1)],
 )
 def test_stats_report_task_usage(query: dict[str, str], count: int) -> None:
-    _, body, _ = asked("GET", "web.1/stats", query)
+    _, body, _ = send_request("GET", "web.1/stats", query)
     reports = [json.loads(line) for line in body.splitlines()]
     assert len(reports) == count
     for report in reports:
-        assert share(report) == 0.5
+        assert cpu_fraction(report) == 0.5
         memory = report["memory_stats"]
         assert memory["usage"] - memory["stats"]["inactive_file"] == GIB
         assert memory["limit"] == 4 * GIB
@@ -149,21 +149,21 @@ def test_stats_report_task_usage(query: dict[str, str], count: int) -> None:
 
 
 def test_one_shot_stats_have_no_previous_sample() -> None:
-    _, body, _ = asked("GET", "web.1/stats", {"stream": "false", "one-shot": "true"})
+    _, body, _ = send_request("GET", "web.1/stats", {"stream": "false", "one-shot": "true"})
     assert json.loads(body)["preread"].startswith("0001-")
 
 
 def test_exited_container_has_empty_stats() -> None:
-    response, body, node = asked("GET", "web.2.t2/stats", {})
-    assert (response.status, node.jobs) == (200, [])
+    response, body, node = send_request("GET", "web.2.t2/stats", {})
+    assert (response.status, node.operations) == (200, [])
     assert json.loads(body)["memory_stats"] == {}
 
 
 def test_archive_response_includes_file_stat_header() -> None:
     for method, expected in (("HEAD", b""), ("GET", b"archive")):
-        response, body, node = asked(method, "web.1/archive", {"path": "/srv"})
+        response, body, node = send_request(method, "web.1/archive", {"path": "/srv"})
         assert (response.headers[FILE_HEADER], body) == ("about", expected)
-        assert node.jobs == [TaskJob(task="t1", action=TaskAction.READ, path="/srv")]
+        assert node.operations == [TaskJob(task="t1", action=TaskAction.READ, path="/srv")]
 
 
 def test_uploaded_archive_reaches_the_node() -> None:
@@ -172,9 +172,9 @@ def test_uploaded_archive_reaches_the_node() -> None:
             yield bytes(200_000)
 
     query = {"path": "/srv", "copyUIDGID": "1", "other": "2"}
-    response, _, node = asked("PUT", "web.1/archive", query, pieces=upload)
+    response, _, node = send_request("PUT", "web.1/archive", query, chunks=upload)
     assert (response.status, len(node.received)) == (200, 600_000)
-    assert node.jobs[0].options == (("copyUIDGID", "1"),)
+    assert node.operations[0].options == (("copyUIDGID", "1"),)
 
 
 def test_error_is_returned_without_reading_whole_archive() -> None:
@@ -183,6 +183,6 @@ def test_error_is_returned_without_reading_whole_archive() -> None:
             yield bytes(1 << 20)
 
     for method in ("PUT", "GET", "HEAD"):
-        response, body, _ = asked(method, "web.1/archive", {"path": "/nope"}, pieces=endless)
+        response, body, _ = send_request(method, "web.1/archive", {"path": "/nope"}, chunks=endless)
         assert (response.status, json.loads(body)) == (404, {"message": "no such file"})
-    assert asked("PUT", "web.1/archive", {}, pieces=endless)[0].status == 400
+    assert send_request("PUT", "web.1/archive", {}, chunks=endless)[0].status == 400

@@ -65,18 +65,18 @@ def on_networks(row: Service, *names: str) -> Service:
     return replace(row, spec=replace(row.spec, task=replace(row.spec.task, networks=uses)))
 
 
-def at(name: str, address: str) -> Node:
+def node_at(name: str, address: str) -> Node:
     """Return a node that has a netproxy if `address` is not empty."""
     plane = "kernel" if address else ""
     return node(name, description=NodeDescription(hostname=name, address=address, plane=plane))
 
 
-def serving(id_: str, of: str = "s1", **changes: Any) -> Object:
+def serving_task(id_: str, service_id: str = "s1", **changes: Any) -> Object:
     return task(
         id_,
         TaskState.RUNNING,
         **{
-            "service_id": ServiceId(of),
+            "service_id": ServiceId(service_id),
             "node_id": NodeId("n1"),
             "address": f"addr-{id_}",
             **changes,
@@ -84,7 +84,7 @@ def serving(id_: str, of: str = "s1", **changes: Any) -> Object:
     )
 
 
-Held = tuple[
+EndpointState = tuple[
     dict[ServiceId, ServiceEndpoints], dict[NodeId, NodeEntry], dict[NetworkId, NetworkEntry]
 ]
 
@@ -99,10 +99,10 @@ class Follower:
     networks: dict[NetworkId, NetworkEntry] = field(default_factory=dict)
 
     @property
-    def held(self) -> Held:
+    def state(self) -> EndpointState:
         return self.services, self.nodes, self.networks
 
-    def take(self, frames: list[EndpointUpdate]) -> None:
+    def apply(self, frames: list[EndpointUpdate]) -> None:
         assert [frame.is_partial for frame in frames] == [True] * (len(frames) - 1) + [False]
         assert len({(f.version, f.from_version, f.is_complete) for f in frames}) == 1
         if frames[0].is_complete:
@@ -122,13 +122,17 @@ class Follower:
         self.version = frames[0].version
 
 
-def as_seen(service: ServiceEndpoints, here: set[NetworkId]) -> ServiceEndpoints | None:
+def visible_part(
+    service: ServiceEndpoints, local_networks: set[NetworkId]
+) -> ServiceEndpoints | None:
     """Return the part of a service that is visible to a node with tasks on `local_networks`."""
-    attachments = tuple(item for item in service.networks if item.network_id in here)
+    attachments = tuple(item for item in service.networks if item.network_id in local_networks)
 
     def filter_attachments(endpoints: tuple[Endpoint, ...]) -> tuple[Endpoint, ...]:
         return tuple(
-            replace(e, attachments=tuple(a for a in e.attachments if a.network_id in here))
+            replace(
+                e, attachments=tuple(a for a in e.attachments if a.network_id in local_networks)
+            )
             for e in endpoints
         )
 
@@ -162,7 +166,7 @@ class Manager:
         frames = self.feed.update_since(version, NodeId(node), has_router=False)
         return [codec.decode(EndpointUpdate, frame) for frame in frames]
 
-    def boolean(self) -> Held:
+    def expected_state(self) -> EndpointState:
         """Return the state that node n1 should have."""
         tables = self.database.tables
         local_networks = {
@@ -177,7 +181,7 @@ class Manager:
                 if use.network in ids
             ]
             projected = project_service(row, tables.tasks_of_service(row.id), attachments)
-            if projected and (visible := as_seen(projected, local_networks)):
+            if projected and (visible := visible_part(projected, local_networks)):
                 services[row.id] = visible
         nodes = {row.id: entry for row in tables.all(Node) if (entry := project_node(row))}
         networks = {
@@ -198,7 +202,7 @@ def changes(draw: st.DrawFn) -> Object | WireChange:
     if kind == "network":
         return network(number, draw(st.sampled_from((None, 4097, 4098))))
     if kind == "node":
-        return at(f"n{number}", draw(st.sampled_from(("", "a", "b"))))
+        return node_at(f"n{number}", draw(st.sampled_from(("", "a", "b"))))
     if kind == "service":
         ports = draw(st.sampled_from((None, (), PORTS)))
         row = service(
@@ -207,7 +211,7 @@ def changes(draw: st.DrawFn) -> Object | WireChange:
         uses = draw(st.lists(st.sampled_from(("net1", "net2")), unique=True))
         return on_networks(row, *uses)
     state = draw(st.sampled_from((TaskState.STARTING, TaskState.RUNNING, TaskState.FAILED)))
-    return serving(
+    return serving_task(
         f"t{draw(st.integers(1, 6))}",
         f"s{number}",
         node_id=NodeId(draw(st.sampled_from(("n1", "n2")))),
@@ -238,10 +242,10 @@ def test_follower_converges_from_any_version(
             for follower in followers:
                 # Some followers keep up, while others fall behind and catch up in one step.
                 if data.draw(st.booleans()):
-                    follower.take(manager.since(follower.version))
+                    follower.apply(manager.since(follower.version))
         for follower in [*followers, Follower(version=10_000)]:
-            follower.take(manager.since(follower.version))
-            assert follower.held == manager.boolean()
+            follower.apply(manager.since(follower.version))
+            assert follower.state == manager.expected_state()
             assert follower.version == manager.database.version
 
 
@@ -258,17 +262,19 @@ def test_follower_can_switch_managers_at_any_version(
             manager.commit(*commit)
             if data.draw(st.integers(0, 5)) == 0:
                 manager.restart()
-        follower.take(managers[data.draw(st.integers(0, 1))].since(follower.version))
-        assert follower.held == managers[0].boolean()
+        follower.apply(managers[data.draw(st.integers(0, 1))].since(follower.version))
+        assert follower.state == managers[0].expected_state()
 
 
 def test_feed_reports_only_commits_that_change_endpoints() -> None:
     manager = Manager()
     assert manager.commit(WEB)
-    assert manager.commit(serving("t1"))
-    assert not manager.commit(serving("t1", status=TaskStatus(state=TaskState.RUNNING, counter=5)))
+    assert manager.commit(serving_task("t1"))
+    assert not manager.commit(
+        serving_task("t1", status=TaskStatus(state=TaskState.RUNNING, counter=5))
+    )
     assert not manager.commit(node("n1"))
-    assert manager.commit(at("n1", "a"))
+    assert manager.commit(node_at("n1", "a"))
     assert manager.feed.changed_at(ServiceId("s1")) == 2
     assert manager.feed.version == 5
 
@@ -284,7 +290,7 @@ def test_empty_update_advances_the_version() -> None:
 def test_follower_with_unknown_version_gets_complete_update(version: int) -> None:
     manager = Manager()
     manager.commit(WEB)
-    manager.commit(serving("t1"))
+    manager.commit(serving_task("t1"))
     manager.restart()
     [frame] = manager.since(version)
     assert (frame.is_complete, frame.from_version, frame.version) == (True, 0, 2)
@@ -305,26 +311,26 @@ def test_large_update_is_split_into_frames_between_services() -> None:
     with mock.patch.object(module, "FRAME_ENDPOINTS", 10):
         for number in range(3):
             manager.commit(service(f"s{number}", f"web{number}", ports=PORTS))
-            manager.commit(*(serving(f"t{number}-{n}", f"s{number}") for n in range(7)))
-        manager.commit(at("n1", "a"))
+            manager.commit(*(serving_task(f"t{number}-{n}", f"s{number}") for n in range(7)))
+        manager.commit(node_at("n1", "a"))
         frames = manager.since(0)
     assert [len(frame.services) for frame in frames] == [1, 1, 1]
     assert [len(frame.nodes) for frame in frames] == [1, 0, 0]
     follower = Follower()
-    follower.take(frames)
-    assert follower.held == manager.boolean()
+    follower.apply(frames)
+    assert follower.state == manager.expected_state()
 
 
 def test_endpoints_include_task_ids() -> None:
     manager = Manager()
-    manager.commit(WEB, serving("t1"))
+    manager.commit(WEB, serving_task("t1"))
     [frame] = manager.since(0)
     assert [endpoint.task_id for endpoint in frame.services[0].endpoints] == [TaskId("t1")]
 
 
 def test_service_is_resent_when_its_network_is_allocated_or_removed() -> None:
     manager = Manager()
-    manager.commit(on_networks(WEB, "net1"), serving("t1", attachments=ON_NET1))
+    manager.commit(on_networks(WEB, "net1"), serving_task("t1", attachments=ON_NET1))
     assert manager.since(0)[0].services[0].networks == ()
     manager.commit(network(1, None))
     attachment = NetworkAttachment(network_id=NetworkId("net1"))
@@ -342,7 +348,7 @@ def test_service_is_resent_when_its_network_is_allocated_or_removed() -> None:
 
 def test_attached_tasks_are_sent_from_startup_until_termination() -> None:
     manager = Manager()
-    starting = serving("t1", status=TaskStatus(state=TaskState.STARTING), attachments=ON_NET1)
+    starting = serving_task("t1", status=TaskStatus(state=TaskState.STARTING), attachments=ON_NET1)
     manager.commit(WEB, starting)
 
     def task_ids() -> tuple[list[str], list[str]]:
@@ -351,14 +357,16 @@ def test_attached_tasks_are_sent_from_startup_until_termination() -> None:
         return [e.task_id for e in web.endpoints], [e.task_id for e in web.others]
 
     assert task_ids() == ([], ["t1"])
-    running = serving("t1", attachments=ON_NET1)
+    running = serving_task("t1", attachments=ON_NET1)
     manager.commit(running)
     assert task_ids() == (["t1"], [])
-    manager.commit(serving("t1", attachments=ON_NET1, desired_state=DesiredState.SHUTDOWN))
+    manager.commit(serving_task("t1", attachments=ON_NET1, desired_state=DesiredState.SHUTDOWN))
     assert task_ids() == ([], ["t1"])
     manager.commit(replace(WEB, is_removing=True))
     assert task_ids() == ([], ["t1"])
-    manager.commit(serving("t1", attachments=ON_NET1, status=TaskStatus(state=TaskState.SHUTDOWN)))
+    manager.commit(
+        serving_task("t1", attachments=ON_NET1, status=TaskStatus(state=TaskState.SHUTDOWN))
+    )
     assert manager.since(0)[0].services == ()
 
 
@@ -367,28 +375,32 @@ def test_node_sees_network_only_while_it_has_tasks_on_it() -> None:
     manager = Manager()
     bare = replace(WEB, ports=None)
     other_service = replace(bare, id=ServiceId("s2"), name="other")
-    manager.commit(network(1, 4097), network(2, 4098), at("n1", "a"))
+    manager.commit(network(1, 4097), network(2, 4098), node_at("n1", "a"))
     manager.commit(on_networks(bare, "net1"), on_networks(other_service, "net2"))
-    manager.commit(serving("t1", node_id=NodeId("n2"), attachments=ON_NET1))
+    manager.commit(serving_task("t1", node_id=NodeId("n2"), attachments=ON_NET1))
 
     def visible_to(node: str) -> tuple[set[str], set[str]]:
         follower = Follower()
-        follower.take(manager.since(0, node))
+        follower.apply(manager.since(0, node))
         return set(follower.services), set(follower.networks)
 
     assert visible_to("n1") == (set(), set())
     assert visible_to("n2") == ({"s1"}, {"net1"})
     follower = Follower()
-    follower.take(manager.since(0))
+    follower.apply(manager.since(0))
     # The worker gets the task in the same commit.
-    manager.commit(serving("t2", attachments=ON_NET1, status=TaskStatus(state=TaskState.PENDING)))
-    follower.take(manager.since(follower.version))
+    manager.commit(
+        serving_task("t2", attachments=ON_NET1, status=TaskStatus(state=TaskState.PENDING))
+    )
+    follower.apply(manager.since(follower.version))
     assert (set(follower.services), set(follower.networks)) == ({"s1"}, {"net1"})
     # The slot's next task may also run on this node.
-    manager.commit(serving("t2", attachments=ON_NET1, status=TaskStatus(state=TaskState.FAILED)))
+    manager.commit(
+        serving_task("t2", attachments=ON_NET1, status=TaskStatus(state=TaskState.FAILED))
+    )
     assert visible_to("n1") == ({"s1"}, {"net1"})
     manager.commit(WireChange(kind="task", id="t2"))
-    follower.take(manager.since(follower.version))
+    follower.apply(manager.since(follower.version))
     assert (follower.services, follower.networks) == ({}, {})
     assert visible_to("n2") == ({"s1"}, {"net1"})
 
@@ -397,23 +409,23 @@ def test_published_service_exposes_only_ingress_addresses_to_other_networks() ->
     manager = Manager()
     ingress = replace(network(3, 4099), is_ingress=True)
     entry = Attachment(network_id=ingress.id, address="10.255.0.7")
-    manager.commit(network(1, 4097), ingress, at("n1", "a"))
-    web = serving("t1", node_id=NodeId("n2"), attachments=(*ON_NET1, entry))
+    manager.commit(network(1, 4097), ingress, node_at("n1", "a"))
+    web = serving_task("t1", node_id=NodeId("n2"), attachments=(*ON_NET1, entry))
     manager.commit(on_networks(WEB, "net1"), web)
     follower = Follower()
-    follower.take(manager.since(0))
+    follower.apply(manager.since(0))
     assert set(follower.networks) == {ingress.id}
     (visible,) = follower.services.values()
     assert (visible.networks, visible.ports) == ((), PORTS)
     assert [endpoint.attachments for endpoint in visible.endpoints] == [(entry,)]
     # The port is removed, but clients may still be connected.
     manager.commit(replace(on_networks(WEB, "net1"), ports=None))
-    follower.take(manager.since(follower.version))
+    follower.apply(manager.since(follower.version))
     (visible,) = follower.services.values()
     assert [endpoint.attachments for endpoint in visible.endpoints] == [(entry,)]
     routed = replace(WEB.spec, labels=(("traefik.http.routers.a.rule", "Host(`a`)"),))
     manager.commit(replace(WEB, ports=None, spec=routed))
-    follower.take(manager.since(follower.version))
+    follower.apply(manager.since(follower.version))
     assert follower.services == {}, "only nodes with a router need it"
 
 
@@ -429,7 +441,7 @@ def test_services_include_their_stack_name() -> None:
     manager.commit(replace(web, id=ServiceId("s2"), spec=replace(web.spec, labels=labels)))
     manager.commit(replace(web, id=ServiceId("s3")))
     follower = Follower()
-    follower.take(manager.since(0))
+    follower.apply(manager.since(0))
     assert {key: entry.stack for key, entry in follower.services.items()} == {
         "s1": "shop",
         "s2": "blog",
@@ -455,10 +467,12 @@ def test_hostnames_are_rendered_from_task_revision_and_node() -> None:
     )
     new = replace(WEB, spec=spec_with_hostname("{{.Node.Hostname}}"), revision=2, task_revision=2)
     manager = Manager()
-    manager.commit(old, new, at("n1", "10.0.0.1"), serving("t1"), serving("t2", revision=2))
+    manager.commit(
+        old, new, node_at("n1", "10.0.0.1"), serving_task("t1"), serving_task("t2", revision=2)
+    )
     assert hostnames() == ["old-1", "n1"]
     # The result matches what a newly started manager would send.
-    renamed = at("n1", "10.0.0.2")
+    renamed = node_at("n1", "10.0.0.2")
     description = replace(renamed.description, hostname="other")
     manager.commit(replace(renamed, description=description))
     assert hostnames() == ["old-1", "other"]

@@ -41,18 +41,18 @@ from tests.unit.manager.streams import FakeStream
 CLUSTER = ClusterId("c1")
 
 
-class Rows:
+class FakeStore:
     """A fake store with tables and one subscriber."""
 
     def __init__(self) -> None:
         self.tables, self.version = Tables(), 1
         self._row = service()
         self.tables.put(self._row)
-        self._follower: Callable[[list[Change]], None] = lambda _: None
+        self._subscriber: Callable[[list[Change]], None] = lambda _: None
         self.has_caught_up = True
 
-    def subscribe(self, follower: Callable[[list[Change]], None]) -> None:
-        self._follower = follower
+    def subscribe(self, subscriber: Callable[[list[Change]], None]) -> None:
+        self._subscriber = subscriber
 
     def commit(self) -> None:
         """Commit a change to the service's published port."""
@@ -62,7 +62,7 @@ class Rows:
 
     def put(self, row: Object, old: Object) -> None:
         self.tables.put(row)
-        self._follower([Change(self.version, WatchAction.UPDATE, row, old)])
+        self._subscriber([Change(self.version, WatchAction.UPDATE, row, old)])
 
 
 def versions_sent(stream: FakeStream) -> list[int]:
@@ -76,7 +76,7 @@ def follow(env: Env, server: EndpointServer, node: str) -> FakeStream:
 
 
 def open_stream(
-    env: Env, server: EndpointServer, instance: str, node: str = "n1", **more: Any
+    env: Env, server: EndpointServer, instance: str, node: str = "n1", **fields: Any
 ) -> tuple[FakeStream, asyncio.Task[None]]:
     """Open a netproxy stream, and return it with the task that serves it."""
     stream = FakeStream()
@@ -85,7 +85,7 @@ def open_stream(
         cluster_id=CLUSTER,
         node_id=NodeId(node),
         instance_id=instance,
-        **more,
+        **fields,
     )
     stream.deliver(NetproxyMessage(follow=hello))
     return stream, env.spawn(node, server.serve(stream))
@@ -93,7 +93,7 @@ def open_stream(
 
 def test_first_change_is_sent_immediately_and_later_changes_are_coalesced() -> None:
     async def run(env: Env) -> None:
-        store = Rows()
+        store = FakeStore()
         server = EndpointServer(env, store, CLUSTER)
         server.start()
         stream = follow(env, server, "w1")
@@ -116,7 +116,7 @@ def test_service_is_encoded_once_for_nodes_with_the_same_view(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def run(env: Env) -> None:
-        store = Rows()
+        store = FakeStore()
         server = EndpointServer(env, store, CLUSTER)
         server.start()
         streams = [follow(env, server, node) for node in ("w1", "w2", "w3")]
@@ -140,7 +140,7 @@ def test_service_is_encoded_once_for_nodes_with_the_same_view(
 
 def test_router_labels_are_sent_only_to_nodes_with_a_router() -> None:
     async def run(env: Env) -> None:
-        store = Rows()
+        store = FakeStore()
         labels = (("traefik.http.routers.a.rule", "Host(`a`)"),)
         routed = service(
             "s2",
@@ -183,7 +183,7 @@ def test_router_labels_are_sent_only_to_nodes_with_a_router() -> None:
 
 def test_manager_addresses_are_sent_initially_and_on_change() -> None:
     async def run(env: Env) -> None:
-        server = EndpointServer(env, Rows(), CLUSTER)
+        server = EndpointServer(env, FakeStore(), CLUSTER)
         server.start()
         server.set_managers(("m1:1",))
         stream = follow(env, server, "w1")
@@ -198,7 +198,7 @@ def test_manager_addresses_are_sent_initially_and_on_change() -> None:
 
 def test_lost_nodes_are_sent_initially_and_on_change() -> None:
     async def run(env: Env) -> None:
-        store = Rows()
+        store = FakeStore()
         up, down = node("n1", state=NodeState.READY), node("n2", state=NodeState.DOWN)
         store.tables.put(up)
         store.tables.put(down)
@@ -220,7 +220,7 @@ def test_manager_that_starts_without_quorum_sends_no_endpoints() -> None:
     """Its store is still empty, so netproxies would close all published ports."""
 
     async def run(env: Env) -> None:
-        store = Rows()
+        store = FakeStore()
         server = EndpointServer(env, store, CLUSTER)
         server.start()
         store.has_caught_up = False
@@ -242,7 +242,7 @@ def test_manager_that_starts_without_quorum_sends_no_endpoints() -> None:
 
 def test_duplicate_is_rejected_and_original_keeps_streaming() -> None:
     async def run(env: Env) -> None:
-        store = Rows()
+        store = FakeStore()
         server = EndpointServer(env, store, CLUSTER)
         server.start()
         own, own_served = open_stream(env, server, "own")
@@ -265,7 +265,7 @@ def test_duplicate_is_rejected_and_original_keeps_streaming() -> None:
 
 def test_contested_netproxy_that_does_not_respond_is_disconnected() -> None:
     async def run(env: Env) -> None:
-        server = EndpointServer(env, Rows(), CLUSTER)
+        server = EndpointServer(env, FakeStore(), CLUSTER)
         server.start()
         _, dead_served = open_stream(env, server, "dead")
         alive, _ = open_stream(env, server, "alive")
@@ -291,7 +291,7 @@ def test_contested_netproxy_that_does_not_respond_is_disconnected() -> None:
 
 def test_stored_and_logged_netproxy_errors_are_limited(caplog: pytest.LogCaptureFixture) -> None:
     async def run(env: Env) -> None:
-        server = EndpointServer(env, Rows(), CLUSTER)
+        server = EndpointServer(env, FakeStore(), CLUSTER)
         server.start()
         stream, served = open_stream(env, server, "own")
         errors = (*(f"published ports: {number}" for number in range(5000)), "web: port 80")
@@ -308,7 +308,7 @@ def test_stored_and_logged_netproxy_errors_are_limited(caplog: pytest.LogCapture
 
 def test_a_node_has_a_limited_number_of_streams() -> None:
     async def run(env: Env) -> None:
-        server = EndpointServer(env, Rows(), CLUSTER)
+        server = EndpointServer(env, FakeStore(), CLUSTER)
         server.start()
         served = [open_stream(env, server, str(n))[1] for n in range(NODE_STREAMS_LIMIT)]
         await asyncio.sleep(1.0)

@@ -14,27 +14,27 @@ from skep.domain.rows.users import Quota
 from skep.errors import CallError
 from skep.manager.identity import authorizer
 from skep.manager.identity.fairness import ConcurrencyLimiter, RateLimiter
-from tests.unit.manager.identity.test_permissions import LET_IN, ROWS, USERS, Manager, caller
+from tests.unit.manager.identity.test_permissions import ROWS, USERS, VALID_CALLERS, Manager, caller
 
 
-def taken(shares: ConcurrencyLimiter, open_places: ExitStack, role: Role, name: str) -> int:
+def acquire_all(limiter: ConcurrencyLimiter, held: ExitStack, role: Role, name: str) -> int:
     """Acquire slots as a user until the limiter rejects one, and return their count."""
     current_caller.set(caller(role, name))
-    before = shares.in_use
+    before = limiter.in_use
     try:
         while True:
-            open_places.enter_context(shares.acquire())
+            held.enter_context(limiter.acquire())
     except CallError:
-        return shares.in_use - before
+        return limiter.in_use - before
 
 
 def test_greedy_user_leaves_slots_for_others() -> None:
     limiter = ConcurrencyLimiter("readers of logs", 64)
     with ExitStack() as held:
-        assert taken(limiter, held, Role.DEPLOYER, "dora") == 28
-        assert taken(limiter, held, Role.DEPLOYER, "eve") == 14
-        assert taken(limiter, held, Role.VIEWER, "vera") == 7
-        assert taken(limiter, held, Role.ADMIN, "adam") == 64 - 28 - 14 - 7
+        assert acquire_all(limiter, held, Role.DEPLOYER, "dora") == 28
+        assert acquire_all(limiter, held, Role.DEPLOYER, "eve") == 14
+        assert acquire_all(limiter, held, Role.VIEWER, "vera") == 7
+        assert acquire_all(limiter, held, Role.ADMIN, "adam") == 64 - 28 - 14 - 7
     assert limiter.in_use == 0
 
 
@@ -60,7 +60,7 @@ def test_open_streams_are_limited_per_user(monkeypatch: pytest.MonkeyPatch) -> N
         done = asyncio.Event()
 
         async def stream(who: str) -> None:
-            current_caller.set(LET_IN[who])
+            current_caller.set(VALID_CALLERS[who])
             await manager.authorizer.guard(lambda _: cast(Any, done.wait()))(cast(Any, None))
 
         held = [asyncio.ensure_future(stream("deployer")) for _ in range(2)]

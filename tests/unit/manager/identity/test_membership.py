@@ -42,7 +42,7 @@ def issued(role: Role, name: str, serial: int = 1) -> IssuedIdentity:
     )
 
 
-def founded(*rows: Object) -> MemoryStore:
+def bootstrapped_store(*rows: Object) -> MemoryStore:
     return MemoryStore(authority.create_authority(CLUSTER, WALL_NS, IDS), *rows)
 
 
@@ -51,7 +51,7 @@ def join(store: MemoryStore, key: str, name: str) -> Node:
         public_key=b"", name=name, address="10.0.0.9", availability=Availability.DRAIN
     )
     identity = issued(Role.WORKER, joining.node_id_of(key))
-    return store.do(lambda tx: joining.join(tx, request, identity, key))
+    return store.transact(lambda tx: joining.join(tx, request, identity, key))
 
 
 def test_ids_are_derived_from_keys() -> None:
@@ -63,7 +63,7 @@ def test_ids_are_derived_from_keys() -> None:
 
 
 def test_join_is_idempotent() -> None:
-    store = founded()
+    store = bootstrapped_store()
     first = join(store, KEY, "w1")
     assert (first.availability, first.role) == (Availability.DRAIN, NodeRole.WORKER)
     assert join(store, KEY, "w1").id == first.id
@@ -71,7 +71,7 @@ def test_join_is_idempotent() -> None:
 
 
 def test_join_rejects_duplicate_node_name() -> None:
-    store = founded(node("w1", state=NodeState.DOWN))
+    store = bootstrapped_store(node("w1", state=NodeState.DOWN))
     with pytest.raises(CallError, match="join with --name OTHER, or run 'skep node rm") as caught:
         join(store, KEY, "w1")
     assert caught.value.code is Code.ALREADY_EXISTS
@@ -79,10 +79,10 @@ def test_join_rejects_duplicate_node_name() -> None:
 
 
 def test_removed_node_cannot_rejoin_with_same_key() -> None:
-    store = founded()
+    store = bootstrapped_store()
     row = join(store, KEY, "w1")
     request = RemoveNodeRequest(request_id="r", ref="w1", force=True)
-    store.do(lambda tx: remove_node(tx, request))
+    store.transact(lambda tx: remove_node(tx, request))
     revocation = store.tables.get(Revocation, identity_id(Role.WORKER, row.id))
     assert revocation is not None
     assert revocation.expires_at_ns == WALL_NS
@@ -93,12 +93,12 @@ def test_removed_node_cannot_rejoin_with_same_key() -> None:
 
 
 def test_demoted_manager_can_return_with_new_key() -> None:
-    store = founded(node("n1"))
+    store = bootstrapped_store(node("n1"))
     node_id = NodeId("n1")
-    store.do(lambda tx: joining.admit_manager(tx, issued(Role.MANAGER, "n1"), KEY))
-    store.do(lambda tx: joining.revoke(tx, node_id, (Role.MANAGER,), "demoted"))
+    store.transact(lambda tx: joining.admit_manager(tx, issued(Role.MANAGER, "n1"), KEY))
+    store.transact(lambda tx: joining.revoke(tx, node_id, (Role.MANAGER,), "demoted"))
     assert store.tables.get(Revocation, "manager/n1") is not None
-    store.do(lambda tx: joining.admit_manager(tx, issued(Role.MANAGER, "n1"), OTHER_KEY))
+    store.transact(lambda tx: joining.admit_manager(tx, issued(Role.MANAGER, "n1"), OTHER_KEY))
     assert store.tables.get(Revocation, "manager/n1") is None
     latest = store.tables.get(Certificate, "manager/n1")
     assert latest is not None
@@ -107,10 +107,10 @@ def test_demoted_manager_can_return_with_new_key() -> None:
 
 def test_certificate_expired_only_by_store_time_is_still_revoked() -> None:
     """The store's time stays ahead after a leader's clock was ahead."""
-    store = founded(node("n1"))
+    store = bootstrapped_store(node("n1"))
     expired = replace(issued(Role.MANAGER, "n1"), expires_at_ns=0)
-    store.do(lambda tx: joining.admit_manager(tx, expired, KEY))
-    store.do(lambda tx: joining.revoke(tx, NodeId("n1"), (Role.MANAGER,), "demoted"))
+    store.transact(lambda tx: joining.admit_manager(tx, expired, KEY))
+    store.transact(lambda tx: joining.revoke(tx, NodeId("n1"), (Role.MANAGER,), "demoted"))
     revocation = store.tables.get(Revocation, "manager/n1")
     assert revocation is not None
     assert revocation.expires_at_ns > joining.MAX_LIFETIME_NS
@@ -118,8 +118,10 @@ def test_certificate_expired_only_by_store_time_is_still_revoked() -> None:
 
 def test_revocations_are_pruned_after_certificates_expire() -> None:
     # In these tests, the store's clock is only a few nanoseconds past zero.
-    store = founded(node("n1"), Revocation(id="worker/old", expires_at_ns=1, reason="gone"))
-    store.do(lambda tx: joining.revoke(tx, NodeId("n1"), (Role.WORKER,), "gone"))
+    store = bootstrapped_store(
+        node("n1"), Revocation(id="worker/old", expires_at_ns=1, reason="gone")
+    )
+    store.transact(lambda tx: joining.revoke(tx, NodeId("n1"), (Role.WORKER,), "gone"))
     assert [row.id for row in store.tables.all(Revocation)] == ["worker/n1"]
 
 
@@ -134,7 +136,7 @@ def test_old_root_is_dropped_once_all_nodes_have_renewed() -> None:
 
     def renew(role: Role, name: str) -> None:
         identity = issued(role, name, current_ca().serial)
-        store.do(lambda tx: joining.record_certificate(tx, identity, KEY))
+        store.transact(lambda tx: joining.record_certificate(tx, identity, KEY))
 
     directive = directive_for(store.tables, NodeId("n1"))
     assert directive is not None
@@ -163,23 +165,23 @@ def test_admin_can_force_rotation_to_finish_without_down_node() -> None:
     ca = authority.create_authority(CLUSTER, WALL_NS, IDS)
     store = MemoryStore(ca, node("n1", state=NodeState.DOWN), node("n2"))
     with pytest.raises(CallError, match="no root CA rotation is in progress"):
-        store.do(rotation.force_finish)
+        store.transact(rotation.force_finish)
     rotating = authority.with_new_root(ca, WALL_NS, IDS)
-    store.do(lambda tx: tx.update(rotating))
+    store.transact(lambda tx: tx.update(rotating))
     with pytest.raises(CallError, match="n2 would have to rejoin"):
-        store.do(rotation.force_finish)
+        store.transact(rotation.force_finish)
     identity = issued(Role.WORKER, "n2", rotating.serial)
-    store.do(lambda tx: joining.record_certificate(tx, identity, KEY))
+    store.transact(lambda tx: joining.record_certificate(tx, identity, KEY))
     (current,) = store.tables.all(Authority)
     assert rotation.outdated_node_names(store.tables, current) == ("n1",)
-    store.do(rotation.force_finish)
+    store.transact(rotation.force_finish)
     (current,) = store.tables.all(Authority)
     assert current.roots == rotating.certificate
 
 
 @pytest.mark.parametrize("name", ["", "a b", "w1\n", "\x1b[31mw1", "-w", "w" * 254])
 def test_invalid_node_name_is_rejected(name: str) -> None:
-    store = founded()
+    store = bootstrapped_store()
     with pytest.raises(Rejected, match="invalid node name"):
         join(store, KEY, name)
     hello = RegisterRequest(
@@ -191,11 +193,11 @@ def test_invalid_node_name_is_rejected(name: str) -> None:
         description=NodeDescription(hostname="n1", address="10.0.0.9"),
     )
     with pytest.raises(Rejected, match="invalid node name"):
-        store.do(lambda tx: register(tx, hello))
+        store.transact(lambda tx: register(tx, hello))
 
 
 def test_in_flight_requests_do_not_resurrect_removed_node() -> None:
-    store = founded()
+    store = bootstrapped_store()
     row = join(store, KEY, "w1")
     hello = RegisterRequest(
         format=1,
@@ -206,20 +208,20 @@ def test_in_flight_requests_do_not_resurrect_removed_node() -> None:
         description=row.description,
     )
     request = RemoveNodeRequest(request_id="r", ref="w1", force=True)
-    store.do(lambda tx: remove_node(tx, request))
+    store.transact(lambda tx: remove_node(tx, request))
     with pytest.raises(CallError, match="was removed"):
-        store.do(lambda tx: joining.renew(tx, issued(Role.WORKER, row.id), KEY))
+        store.transact(lambda tx: joining.renew(tx, issued(Role.WORKER, row.id), KEY))
     with pytest.raises(CallError, match="was removed"):
-        store.do(lambda tx: register(tx, hello))
+        store.transact(lambda tx: register(tx, hello))
     assert not list(store.tables.all(Node))
     assert not list(store.tables.all(Certificate))
 
 
 def test_removed_manager_is_not_promoted_again_automatically() -> None:
-    store = founded()
+    store = bootstrapped_store()
     node_id = join(store, KEY, "w1").id
-    store.do(lambda tx: joining.set_desired_role(tx, node_id, NodeRole.MANAGER))
-    store.do(lambda tx: joining.demote(tx, node_id, "it was removed"))
+    store.transact(lambda tx: joining.set_desired_role(tx, node_id, NodeRole.MANAGER))
+    store.transact(lambda tx: joining.demote(tx, node_id, "it was removed"))
     row = store.tables.get(Node, node_id)
     assert row is not None
     assert row.desired_role is NodeRole.WORKER
@@ -228,9 +230,9 @@ def test_removed_manager_is_not_promoted_again_automatically() -> None:
 
 def test_node_limit_stops_join_token_from_filling_store(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(joining, "NODES_LIMIT", 2)
-    store = founded(node("n1"))
+    store = bootstrapped_store(node("n1"))
     joining.check_node_limit(store.tables)
-    store.do(lambda tx: joining.revoke(tx, NodeId("n2"), (Role.WORKER,), "it has left"))
+    store.transact(lambda tx: joining.revoke(tx, NodeId("n2"), (Role.WORKER,), "it has left"))
     with pytest.raises(CallError, match="join-token worker --rotate") as caught:
         joining.check_node_limit(store.tables)
     assert caught.value.code is Code.RESOURCE_EXHAUSTED

@@ -132,7 +132,7 @@ class Pipe:
     peer, certificate = "client", b""
 
     def __init__(self, calls: Iterable[Call]) -> None:
-        self.answers: list[CallResponse] = []
+        self.responses: list[CallResponse] = []
         self.is_read = asyncio.Event()
         self._frames: asyncio.Queue[bytes] = asyncio.Queue()
         self._frames.put_nowait(codec.encode(CallBatch(calls=tuple(calls))))
@@ -142,7 +142,7 @@ class Pipe:
 
     async def send(self, frame: bytes) -> None:
         await self.is_read.wait()
-        self.answers += codec.decode(ResponseBatch, frame).responses
+        self.responses += codec.decode(ResponseBatch, frame).responses
 
     async def close(self) -> None:
         pass
@@ -172,7 +172,9 @@ def test_unread_responses_are_limited(monkeypatch: pytest.MonkeyPatch, is_abando
             accounts.hold_response(100_000)
         (serving.cancel if is_abandoned else pipe.is_read.set)()
         await clock.sleep(1)
-        assert sum(bool(response.data) for response in pipe.answers) == (0 if is_abandoned else 10)
+        assert sum(bool(response.data) for response in pipe.responses) == (
+            0 if is_abandoned else 10
+        )
         assert accounts.hold_response(999_999)
         assert accounts.hold_response(100_000)
 
@@ -188,7 +190,7 @@ def test_waiting_calls_do_not_block_the_link_from_a_follower() -> None:
         pipe.is_read.set()
         serve(env, accounts, pipe, caller(Role.MANAGER, "m2"))
         await clock.sleep(1)
-        assert [response.id for response in pipe.answers] == [2]
+        assert [response.id for response in pipe.responses] == [2]
 
     with_meter(body)
 

@@ -32,18 +32,18 @@ CLUSTER = ClusterId("c1")
 # Services that agents serve, or that netproxies serve only on node-local sockets.
 ELSEWHERE = ("skep.v1.Attach/", "skep.v1.ImageNodes/")
 # Prefix of gRPC's built-in services.
-LENT = "grpc."
+GRPC_PREFIX = "grpc."
 
 
 METHODS = sorted(PERMISSIONS)
 
 
-def caller(role: Role, name: str, **more: Any) -> Caller:
-    cluster_id = more.pop("cluster_id", CLUSTER)
+def caller(role: Role, name: str, **fields: Any) -> Caller:
+    cluster_id = fields.pop("cluster_id", CLUSTER)
     identity = Identity(cluster_id=cluster_id, role=role, name=name)
     in_an_hour = time.time_ns() + 3600 * SECOND_NS
     default = Caller(identity=identity, serial="a1", expires_at_ns=in_an_hour, key=f"{name}'s")
-    return replace(default, **more)
+    return replace(default, **fields)
 
 
 def recorded(role: Role, name: str, serial: int = 1) -> Certificate:
@@ -79,7 +79,7 @@ ROWS: tuple[Object, ...] = (
     Revocation(id=identity_id(Role.WORKER, "w9"), expires_at_ns=1 << 62, reason="it was removed"),
 )
 
-LET_IN: dict[str, Caller] = {
+VALID_CALLERS: dict[str, Caller] = {
     "worker": caller(Role.WORKER, "w1"),
     "manager": MANAGER,
     "viewer": caller(Role.VIEWER, "vera"),
@@ -89,7 +89,7 @@ LET_IN: dict[str, Caller] = {
     "manager's token": read_caller(AUTHORITY.manager_join.certificate),
     "a worker's renewal": caller(Role.RENEW_WORKER, "w1"),
 }
-SHUT_OUT: dict[str, tuple[Caller | None, str]] = {
+INVALID_CALLERS: dict[str, tuple[Caller | None, str]] = {
     "no certificate": (None, "a certificate issued by this cluster is required"),
     "expired": (caller(Role.ADMIN, "adam", expires_at_ns=1), "has expired"),
     "of another cluster": (caller(Role.ADMIN, "adam", cluster_id=ClusterId("c2")), "cluster c2"),
@@ -137,8 +137,8 @@ class Manager:
         env = real_env("m1", cast(Any, None), cast(Any, None))
         self.store = Store(env)
         self.authorizer = Authorizer(env, self.store, CLUSTER)
-        self.refused: list[tuple[str, str]] = []
-        self.authorizer.on_denied = lambda denied_caller, method, _, reason: self.refused.append(
+        self.denials: list[tuple[str, str]] = []
+        self.authorizer.on_denied = lambda denied_caller, method, _, reason: self.denials.append(
             (method, reason)
         )
         self.write(*rows)
@@ -149,7 +149,7 @@ class Manager:
         command = encode_command(time.time_ns(), changes)
         self.store.apply(self.store.version + 1, command)
 
-    def lets(self, who: Caller | None, method: str) -> str:
+    def denial_reason(self, who: Caller | None, method: str) -> str:
         """Return why the call is denied, or an empty string if it is allowed."""
         token = current_caller.set(who)
         try:
@@ -173,7 +173,7 @@ def run(test: Callable[[], Awaitable[None]]) -> None:
 
 
 def test_permission_table_matches_api_methods() -> None:
-    assert {name for name in PERMISSIONS if not name.startswith(LENT)} == {
+    assert {name for name in PERMISSIONS if not name.startswith(GRPC_PREFIX)} == {
         name for name in methods.METHODS if not name.startswith(ELSEWHERE)
     }
 
@@ -185,7 +185,7 @@ def test_permission_table_matches_purpose_of_roles() -> None:
     changes = {
         name
         for name in methods_of(Role.VIEWER)
-        if not name.startswith(LENT)
+        if not name.startswith(GRPC_PREFIX)
         and not name.rpartition("/")[2].startswith(("Get", "List", "Diagnose"))
     }
     # Each call on a shared stream is authorized separately.
@@ -199,7 +199,7 @@ def test_permission_table_matches_purpose_of_roles() -> None:
         name.startswith(("skep.v1.Control", "skep.v1.P")) for name in methods_of(Role.WORKER)
     )
     assert not methods_of(Role.ADMIN) & methods_of(Role.WORKER) - {
-        name for name in methods_of(Role.ADMIN) if LENT in name
+        name for name in methods_of(Role.ADMIN) if GRPC_PREFIX in name
     }
     for role in Role:
         if not role.is_node and not role.is_user:
@@ -212,17 +212,19 @@ def test_permission_table_matches_purpose_of_roles() -> None:
 def test_caller_may_call_exactly_the_methods_of_its_role() -> None:
     async def test() -> None:
         manager = Manager(*ROWS)
-        for who in LET_IN.values():
+        for who in VALID_CALLERS.values():
             for method in METHODS:
                 is_allowed = who.identity.role in PERMISSIONS[method]
-                assert (manager.lets(who, method) == "") is is_allowed, (who, method)
+                assert (manager.denial_reason(who, method) == "") is is_allowed, (who, method)
                 # Forwarding by a follower makes no difference. A worker cannot forward anything.
                 forwarded = replace(who, forwarder=MANAGER)
-                assert (manager.lets(forwarded, FORWARDED + method) == "") is is_allowed
+                assert (manager.denial_reason(forwarded, FORWARDED + method) == "") is is_allowed
                 posing = replace(who, forwarder=caller(Role.WORKER, "w1"))
-                assert "only managers can forward" in manager.lets(posing, FORWARDED + method)
-                assert "only managers can forward" in manager.lets(who, FORWARDED + method)
-            assert "unknown method" in manager.lets(who, "skep.v1.Control/Unheard")
+                assert "only managers can forward" in manager.denial_reason(
+                    posing, FORWARDED + method
+                )
+                assert "only managers can forward" in manager.denial_reason(who, FORWARDED + method)
+            assert "unknown method" in manager.denial_reason(who, "skep.v1.Control/Unheard")
 
     run(test)
 
@@ -240,30 +242,30 @@ def test_caller_may_call_exactly_the_methods_of_its_role() -> None:
 )
 def test_denial_names_the_allowed_roles(method: str, says: str) -> None:
     async def test() -> None:
-        assert says in Manager(*ROWS).lets(LET_IN["viewer"], f"skep.v1.{method}")
+        assert says in Manager(*ROWS).denial_reason(VALID_CALLERS["viewer"], f"skep.v1.{method}")
 
     run(test)
 
 
 def test_denial_lists_three_roles_with_commas() -> None:
     async def test() -> None:
-        denial = Manager(*ROWS).lets(LET_IN["worker"], "skep.v1.People/GetRights")
+        denial = Manager(*ROWS).denial_reason(VALID_CALLERS["worker"], "skep.v1.People/GetRights")
         assert denial.endswith("GetRights is restricted to admins, deployers and viewers")
 
     run(test)
 
 
-@pytest.mark.parametrize("kind", SHUT_OUT)
+@pytest.mark.parametrize("kind", INVALID_CALLERS)
 def test_invalid_caller_is_denied_every_method(kind: str) -> None:
-    who, reason = SHUT_OUT[kind]
+    who, reason = INVALID_CALLERS[kind]
 
     async def test() -> None:
         manager = Manager(*ROWS)
         for method in METHODS:
-            assert reason in manager.lets(who, method)
+            assert reason in manager.denial_reason(who, method)
             forwarded = None if who is None else replace(who, forwarder=who.forwarder or MANAGER)
-            assert reason in manager.lets(forwarded, FORWARDED + method)
-        assert len(manager.refused) == (0 if who is None else 2 * len(METHODS))
+            assert reason in manager.denial_reason(forwarded, FORWARDED + method)
+        assert len(manager.denials) == (0 if who is None else 2 * len(METHODS))
 
     run(test)
 
@@ -271,7 +273,7 @@ def test_invalid_caller_is_denied_every_method(kind: str) -> None:
 # ------------------------------------------------------------------------------------- streams
 
 
-class Held:
+class OpenStream:
     """A stream that a handler keeps open until it is canceled."""
 
     def __init__(self, manager: Manager, who: Caller) -> None:
@@ -284,7 +286,7 @@ class Held:
 
         self.task = asyncio.ensure_future(serve())
 
-    async def ended(self) -> str:
+    async def wait_for_denial(self) -> str:
         with pytest.raises(CallError) as caught:
             await self.task
         assert caught.value.code is Code.PERMISSION_DENIED
@@ -304,10 +306,10 @@ def test_open_streams_close_when_user_loses_access(
 ) -> None:
     async def test() -> None:
         manager = Manager(*ROWS)
-        adam, vera = (Held(manager, LET_IN[role]) for role in ("admin", "viewer"))
+        adam, vera = (OpenStream(manager, VALID_CALLERS[role]) for role in ("admin", "viewer"))
         await asyncio.sleep(0)
         change(manager)
-        assert why in await adam.ended()
+        assert why in await adam.wait_for_denial()
         assert not vera.task.done()
         vera.task.cancel()
         with pytest.raises(asyncio.CancelledError):
@@ -321,22 +323,22 @@ def test_calls_are_denied_once_user_loses_access(
     change: Callable[[Manager], None], why: str
 ) -> None:
     async def test() -> None:
-        manager, adam = Manager(*ROWS), LET_IN["admin"]
-        assert manager.lets(adam, "skep.v1.Control/GetCluster") == ""
+        manager, adam = Manager(*ROWS), VALID_CALLERS["admin"]
+        assert manager.denial_reason(adam, "skep.v1.Control/GetCluster") == ""
         change(manager)
-        assert why in manager.lets(adam, "skep.v1.Control/GetCluster")
+        assert why in manager.denial_reason(adam, "skep.v1.Control/GetCluster")
 
     run(test)
 
 
 def test_certificate_can_expire_between_calls() -> None:
     async def test() -> None:
-        manager, adam = Manager(*ROWS), LET_IN["admin"]
+        manager, adam = Manager(*ROWS), VALID_CALLERS["admin"]
         env: Any = SimpleNamespace(wall=lambda: adam.expires_at_ns - 1)
         manager.authorizer._env = env
-        assert manager.lets(adam, "skep.v1.Control/GetCluster") == ""
+        assert manager.denial_reason(adam, "skep.v1.Control/GetCluster") == ""
         env.wall = lambda: adam.expires_at_ns
-        assert "has expired" in manager.lets(adam, "skep.v1.Control/GetCluster")
+        assert "has expired" in manager.denial_reason(adam, "skep.v1.Control/GetCluster")
 
     run(test)
 
@@ -345,12 +347,12 @@ def test_streams_close_on_node_removal_but_survive_renewal() -> None:
     async def test() -> None:
         manager = Manager(*ROWS)
         # Its certificate has expired since the stream was opened, but it has a newer one.
-        renewed = Held(manager, caller(Role.WORKER, "w1", expires_at_ns=1))
-        removed = Held(manager, caller(Role.WORKER, "w2"))
+        renewed = OpenStream(manager, caller(Role.WORKER, "w1", expires_at_ns=1))
+        removed = OpenStream(manager, caller(Role.WORKER, "w2"))
         await asyncio.sleep(0)
         id_ = identity_id(Role.WORKER, "w2")
         manager.write(Revocation(id=id_, expires_at_ns=1 << 62, reason="it was removed"))
-        assert "it was removed" in await removed.ended()
+        assert "it was removed" in await removed.wait_for_denial()
         assert not renewed.task.done()
         renewed.task.cancel()
 
@@ -360,13 +362,13 @@ def test_streams_close_on_node_removal_but_survive_renewal() -> None:
 def test_manager_with_empty_store_admits_users_until_it_syncs() -> None:
     async def test() -> None:
         manager = Manager()
-        adam = LET_IN["admin"]
-        assert manager.lets(adam, "skep.v1.Control/GetCluster") == ""
-        held = Held(manager, caller(Role.ADMIN, "eve"))
+        adam = VALID_CALLERS["admin"]
+        assert manager.denial_reason(adam, "skep.v1.Control/GetCluster") == ""
+        held = OpenStream(manager, caller(Role.ADMIN, "eve"))
         await asyncio.sleep(0)
         manager.write(*ROWS)
-        assert "admin eve not found" in await held.ended()
-        assert manager.lets(adam, "skep.v1.Control/GetCluster") == ""
+        assert "admin eve not found" in await held.wait_for_denial()
+        assert manager.denial_reason(adam, "skep.v1.Control/GetCluster") == ""
 
     run(test)
 
@@ -380,10 +382,10 @@ def test_lagging_manager_syncs_before_denying_node() -> None:
             manager.write(recorded(Role.WORKER, "w3"))
 
         manager.authorizer.sync_with_leader = sync
-        assert "worker w3 not found" in manager.lets(new, "skep.v1.Workers/Session")
+        assert "worker w3 not found" in manager.denial_reason(new, "skep.v1.Workers/Session")
         current_caller.set(new)
         await manager.authorizer.recognize()
-        assert manager.lets(new, "skep.v1.Workers/Session") == ""
+        assert manager.denial_reason(new, "skep.v1.Workers/Session") == ""
 
     run(test)
 
@@ -391,17 +393,20 @@ def test_lagging_manager_syncs_before_denying_node() -> None:
 def test_dropping_old_root_closes_streams_of_unrenewed_callers() -> None:
     async def test() -> None:
         manager = Manager(*ROWS)
-        held = {role: Held(manager, LET_IN[role]) for role in ("admin", "worker", "manager")}
+        held = {
+            role: OpenStream(manager, VALID_CALLERS[role])
+            for role in ("admin", "worker", "manager")
+        }
         await asyncio.sleep(0)
         rotating = replace(AUTHORITY, cross_signed=b"by the old root", serial=2)
         manager.write(rotating)
         # Both roots are trusted, so that all callers have time to renew.
-        assert manager.lets(LET_IN["admin"], "skep.v1.Control/GetCluster") == ""
+        assert manager.denial_reason(VALID_CALLERS["admin"], "skep.v1.Control/GetCluster") == ""
         manager.write(recorded(Role.MANAGER, "m1", serial=2))
         manager.write(replace(rotating, cross_signed=b"", serial=3))
         for role in ("admin", "worker"):
-            assert "a root CA that is no longer trusted" in await held[role].ended()
-            reason = manager.lets(LET_IN[role], "grpc.health.v1.Health/Check")
+            assert "a root CA that is no longer trusted" in await held[role].wait_for_denial()
+            reason = manager.denial_reason(VALID_CALLERS[role], "grpc.health.v1.Health/Check")
             assert "a root CA that is no longer trusted" in reason
         # The stream that the manager opened with its previous certificate stays open.
         assert not held["manager"].task.done()
@@ -413,11 +418,13 @@ def test_dropping_old_root_closes_streams_of_unrenewed_callers() -> None:
 def test_forwarded_streams_close_when_forwarder_is_removed() -> None:
     async def test() -> None:
         manager = Manager(*ROWS)
-        held = Held(manager, replace(LET_IN["admin"], forwarder=caller(Role.MANAGER, "m2")))
+        held = OpenStream(
+            manager, replace(VALID_CALLERS["admin"], forwarder=caller(Role.MANAGER, "m2"))
+        )
         await asyncio.sleep(0)
         id_ = identity_id(Role.MANAGER, "m2")
         manager.write(Revocation(id=id_, expires_at_ns=1 << 62, reason="it was removed"))
-        assert "it was removed" in await held.ended()
+        assert "it was removed" in await held.wait_for_denial()
 
     run(test)
 
@@ -474,8 +481,8 @@ def test_a_worker_may_only_register_from_the_address_of_a_duplicate() -> None:
         original = caller(Role.WORKER, "w1", address="ipv4:10.0.0.1:4000")
         copy = replace(original, address="ipv4:10.0.0.2:4000")
         for method in (name for name in METHODS if Role.WORKER in PERMISSIONS[name]):
-            assert manager.lets(original, method) == ""
-            is_rejected = "is a duplicate" in manager.lets(copy, method)
+            assert manager.denial_reason(original, method) == ""
+            is_rejected = "is a duplicate" in manager.denial_reason(copy, method)
             assert is_rejected is (method != "skep.v1.Workers/Session"), method
 
     run(test)

@@ -20,7 +20,7 @@ from tests.unit.manager.build import node
 DIGEST = f"sha256:{'a' * 64}"
 
 
-def keeping(name: str, **changes: Any) -> Node:
+def image_node(name: str, **changes: Any) -> Node:
     row = node(name, **changes)
     return replace(
         row, description=replace(row.description, attributes=pairs({PORT_ATTRIBUTE: "7418"}))
@@ -39,15 +39,15 @@ def image(name: str = "shop/web", *on: str, digest: str = DIGEST, **changes: Any
     return replace(row, **changes)
 
 
-def planned(of: Image, *nodes: Node, now_ns: int = 0) -> list[str]:
+def planned(row: Image, *nodes: Node, now_ns: int = 0) -> list[str]:
     """Return the nodes that should store an image, marking incomplete copies with "?"."""
     by_id = {host.id: host for host in nodes}
-    after = place_replicas(of, rank_nodes(of.name, [of], nodes), by_id, now_ns)
+    after = place_replicas(row, rank_nodes(row.name, [row], nodes), by_id, now_ns)
     return [copy.node_id + ("" if copy.is_complete else "?") for copy in after.copies]
 
 
 def test_image_is_replicated_to_two_nodes() -> None:
-    nodes = [keeping(name) for name in ("n1", "n2", "n3")]
+    nodes = [image_node(name) for name in ("n1", "n2", "n3")]
     first, second = planned(image("shop/web", "n1"), *nodes)
     assert first == "n1"
     assert second in ("n2?", "n3?")
@@ -56,15 +56,15 @@ def test_image_is_replicated_to_two_nodes() -> None:
 
 
 def test_drained_node_keeps_its_copy_until_replaced() -> None:
-    drained = keeping("n1", availability=Availability.DRAIN)
-    nodes = (drained, keeping("n2"), keeping("n3"))
+    drained = image_node("n1", availability=Availability.DRAIN)
+    nodes = (drained, image_node("n2"), image_node("n3"))
     assert planned(image("shop/web", "n1", "n2"), *nodes) == ["n1", "n2", "n3?"]
     assert planned(image("shop/web", "n1", "n2", "n3"), *nodes) == ["n2", "n3"]
 
 
 def test_down_node_is_replaced_after_delay_and_removed_node_immediately() -> None:
-    lost = keeping("n1", state=NodeState.DOWN, updated_at_ns=10)
-    nodes = (lost, keeping("n2"), keeping("n3"))
+    lost = image_node("n1", state=NodeState.DOWN, updated_at_ns=10)
+    nodes = (lost, image_node("n2"), image_node("n3"))
     row = image("shop/web", "n1", "n2")
     assert planned(row, *nodes, now_ns=20) == ["n1", "n2"]
     due = replacement_due_at_ns(row, {host.id: host for host in nodes})
@@ -77,11 +77,11 @@ def test_full_node_is_replaced_by_another() -> None:
     full = ImageCopy(node_id=NodeId("n2"), problem="full")
     row = image("shop/web", "n1")
     row = replace(row, copies=(*row.copies, full))
-    assert planned(row, *(keeping(name) for name in ("n1", "n2", "n3"))) == ["n1", "n2?", "n3?"]
+    assert planned(row, *(image_node(name) for name in ("n1", "n2", "n3"))) == ["n1", "n2?", "n3?"]
 
 
 def test_images_of_a_stack_prefer_the_same_nodes() -> None:
-    nodes = [keeping(name) for name in ("n1", "n2", "n3", "n4")]
+    nodes = [image_node(name) for name in ("n1", "n2", "n3", "n4")]
     for name in ("n1", "n2", "n3", "n4"):
         images = [image("shop/web", name), image("bank/web", "n1")]
         assert rank_nodes("shop/db", images, nodes)[0].id == name

@@ -38,7 +38,7 @@ from tests.unit.manager.build import node
 from tests.unit.manager.fake_raft import FakeRaft
 
 ALWAYS, CHANGED, NEVER = ResolveImage.ALWAYS, ResolveImage.CHANGED, ResolveImage.NEVER
-GONE = 'image "web:1": registry docker.io has no such image'
+NOT_FOUND_ERROR = 'image "web:1": registry docker.io has no such image'
 
 
 def web(image: str = "web:1", name: str = "web", engine: str = DOCKER, **run: Any) -> ServiceSpec:
@@ -52,20 +52,20 @@ class Nodes:
     env: Env
     connected: set[str] = field(default_factory=lambda: {"n1", "n2"})
     digests: dict[str, str] = field(default_factory=lambda: {"web:1": "sha256:a"})
-    silent: set[str] = field(default_factory=set)
-    asked: list[tuple[str, str, RegistryCredentials | None]] = field(default_factory=list)
-    takes_s: float = 0.0
+    unresponsive: set[str] = field(default_factory=set)
+    queries: list[tuple[str, str, RegistryCredentials | None]] = field(default_factory=list)
+    latency_s: float = 0.0
 
-    async def query_image(self, node_id: NodeId, question: ImageRequest) -> ImageResponse:
-        self.asked.append((node_id, question.image, question.login))
+    async def query_image(self, node_id: NodeId, request: ImageRequest) -> ImageResponse:
+        self.queries.append((node_id, request.image, request.login))
         if node_id not in self.connected:
             raise Retryable("not connected")
-        if node_id in self.silent:
+        if node_id in self.unresponsive:
             await asyncio.Event().wait()
-        await self.env.clock.sleep(self.takes_s)
-        digest = self.digests.get(question.image, "")
-        error = "" if digest else GONE
-        return ImageResponse(request_id=question.request_id, digest=digest, error=error)
+        await self.env.clock.sleep(self.latency_s)
+        digest = self.digests.get(request.image, "")
+        error = "" if digest else NOT_FOUND_ERROR
+        return ImageResponse(request_id=request.request_id, digest=digest, error=error)
 
 
 class Setup:
@@ -80,7 +80,7 @@ class Setup:
         self.handlers = Control(env, self.store, leader).handlers()
         self._ids = 0
 
-    async def begin(self) -> None:
+    async def start(self) -> None:
         with_docker = replace(node().description, engines=(PROCESS, DOCKER))
         for row in (
             node("n1", description=with_docker),
@@ -95,43 +95,43 @@ class Setup:
 
         await self.store.update(write)
 
-    async def ask(self, name: str, kind: Any, answer: Any, **fields: Any) -> Any:
+    async def call(self, name: str, request_type: Any, response_type: Any, **fields: Any) -> Any:
         self._ids += 1
-        request = kind(**{"request_id": f"r{self._ids}", **fields})
+        request = request_type(**{"request_id": f"r{self._ids}", **fields})
         return codec.decode(
-            answer, await self.handlers[f"skep.v1.Control/{name}"](codec.encode(request))
+            response_type, await self.handlers[f"skep.v1.Control/{name}"](codec.encode(request))
         )
 
     async def create(self, spec: ServiceSpec, **fields: Any) -> Service:
-        service: Service = await self.ask(
+        service: Service = await self.call(
             "CreateService", CreateServiceRequest, Service, spec=spec, **fields
         )
         return service
 
     async def update(self, spec: ServiceSpec, **fields: Any) -> Service:
-        service: Service = await self.ask(
+        service: Service = await self.call(
             "UpdateService", UpdateServiceRequest, Service, ref=spec.name, spec=spec, **fields
         )
         return service
 
     async def deploy(self, *specs: ServiceSpec, **fields: Any) -> DeployStackResponse:
         stack = StackSpec(name="shop", services=specs)
-        response: DeployStackResponse = await self.ask(
+        response: DeployStackResponse = await self.call(
             "DeployStack", DeployStackRequest, DeployStackResponse, spec=stack, **fields
         )
         return response
 
     def images(self) -> list[str]:
         """Return the images that were queried since the last call."""
-        queried = [image for _, image, _ in self.nodes.asked]
-        self.nodes.asked.clear()
+        queried = [image for _, image, _ in self.nodes.queries]
+        self.nodes.queries.clear()
         return queried
 
 
 def with_setup(body: Callable[[Setup], Awaitable[None]]) -> None:
     async def run(env: Env) -> None:
         setup = Setup(env)
-        await setup.begin()
+        await setup.start()
         await body(setup)
 
     in_simulation(run)
@@ -195,9 +195,11 @@ def test_rollback_restores_old_digest() -> None:
         await setup.create(web())
         setup.nodes.digests = {"web:1": "sha256:b"}
         failed = await setup.update(web("web:2"))
-        assert (digest(failed), failed.image_problem) == ("", GONE)
+        assert (digest(failed), failed.image_problem) == ("", NOT_FOUND_ERROR)
         setup.images()
-        rolled_back = await setup.ask("RollbackService", RollbackServiceRequest, Service, ref="web")
+        rolled_back = await setup.call(
+            "RollbackService", RollbackServiceRequest, Service, ref="web"
+        )
         assert (digest(rolled_back), rolled_back.image_problem, setup.images()) == (
             "sha256:a",
             "",
@@ -209,14 +211,14 @@ def test_rollback_restores_old_digest() -> None:
 
 def test_deploy_resolves_each_image_once_and_concurrently() -> None:
     async def body(setup: Setup) -> None:
-        setup.nodes.takes_s = 1.0
+        setup.nodes.latency_s = 1.0
         setup.nodes.digests["db:1"] = "sha256:d"
         specs = (web(name="a"), web(name="b"), web("db:1", name="c"), web("no:1", name="d"))
         started_at = setup.env.now()
         response = await setup.deploy(*specs)
         assert setup.env.now() - started_at < 1.5
         assert sorted(setup.images()) == ["db:1", "no:1", "web:1"]
-        assert response.image_problems == (("d", GONE),)
+        assert response.image_problems == (("d", NOT_FOUND_ERROR),)
         digests = [spec.task.run.image_digest for spec in response.stack.spec.services]
         assert digests == ["sha256:a", "sha256:a", "sha256:d", ""]
         rows = setup.store.tables.all(Service)
@@ -224,7 +226,7 @@ def test_deploy_resolves_each_image_once_and_concurrently() -> None:
             ("a", "sha256:a", ""),
             ("b", "sha256:a", ""),
             ("c", "sha256:d", ""),
-            ("d", "", GONE),
+            ("d", "", NOT_FOUND_ERROR),
         ]
 
     with_setup(body)
@@ -251,9 +253,12 @@ def test_digest_is_kept_if_resolution_fails() -> None:
         await setup.deploy(web())
         setup.nodes.digests.clear()
         response = await setup.deploy(web())
-        assert (response.unchanged, response.image_problems) == (("web",), (("web", GONE),))
+        assert (response.unchanged, response.image_problems) == (
+            ("web",),
+            (("web", NOT_FOUND_ERROR),),
+        )
         [service] = setup.store.tables.all(Service)
-        assert (digest(service), service.image_problem) == ("sha256:a", GONE)
+        assert (digest(service), service.image_problem) == ("sha256:a", NOT_FOUND_ERROR)
         setup.nodes.digests["web:1"] = "sha256:a"
         assert (await setup.deploy(web())).image_problems == ()
         [service] = setup.store.tables.all(Service)
@@ -302,7 +307,7 @@ def test_new_leader_catches_up_before_comparing_images() -> None:
         async def read_index(*, deadline_s: float) -> int:
             return setup.raft.commit(late.pop()) if late else await read(deadline_s=deadline_s)
 
-        setup.raft.fates = [drop_proposal]
+        setup.raft.commit_hooks = [drop_proposal]
         with pytest.raises(CallError):
             await setup.create(web())
         read = setup.raft.read_index
@@ -319,7 +324,7 @@ def test_query_includes_registry_credentials() -> None:
         await setup.put(row)
         await setup.deploy(web(), web("reg:5000/web:1", name="b"))
         login = RegistryCredentials(server="reg:5000", username="keeper", password="honey")
-        assert {image: credentials for _, image, credentials in setup.nodes.asked} == {
+        assert {image: credentials for _, image, credentials in setup.nodes.queries} == {
             "web:1": None,
             "reg:5000/web:1": login,
         }
@@ -329,7 +334,7 @@ def test_query_includes_registry_credentials() -> None:
 
 def test_unresponsive_node_delays_only_its_own_queries() -> None:
     async def body(setup: Setup) -> None:
-        setup.nodes.silent = {"n1"}
+        setup.nodes.unresponsive = {"n1"}
         results = []
         for name in "abcd":
             started_at = setup.env.now()
@@ -355,7 +360,7 @@ def test_resolution_fails_fast_without_docker_engine() -> None:
         service = await setup.create(web())
         assert setup.env.now() - started_at < 0.5
         assert "no node with a Docker engine" in service.image_problem
-        assert setup.nodes.asked == []
+        assert setup.nodes.queries == []
 
     with_setup(body)
 
@@ -375,12 +380,12 @@ def test_resolution_waits_for_nodes_to_reconnect_to_new_leader() -> None:
 def test_manager_nodes_are_preferred_for_resolution() -> None:
     async def test(env: Env) -> None:
         setup = Setup(env)
-        await setup.begin()
+        await setup.start()
         row = setup.store.tables.get(Node, "n2")
         assert row is not None
         await setup.put(replace(row, control_address="10.0.0.2:7410"))
         for number in range(4):
             await setup.create(web(name=f"web{number}"))
-        assert {node_id for node_id, _, _ in setup.nodes.asked} == {"n2"}
+        assert {node_id for node_id, _, _ in setup.nodes.queries} == {"n2"}
 
     in_simulation(test)

@@ -17,7 +17,7 @@ DIGEST = f"sha256:{'a' * 64}"
 REPOSITORY = "ghcr.io/acme/web"
 
 
-def keeping(number: int) -> Node:
+def image_node(number: int) -> Node:
     row = node(f"n{number}")
     description = replace(
         row.description, address=f"10.0.0.{number}", attributes=pairs({PORT_ATTRIBUTE: "7"})
@@ -33,16 +33,16 @@ def web(name: str = "web") -> ServiceSpec:
 
 def cluster(*on: int, nodes: int = 12) -> MemoryStore:
     """Return a cluster in which the given nodes run the image."""
-    store = MemoryStore(*(keeping(number) for number in range(nodes)))
+    store = MemoryStore(*(image_node(number) for number in range(nodes)))
     service = store.create(web())
     for number in on:
         row = task(f"t{number}", service_id=service.id, node_id=NodeId(f"n{number}"), slot=number)
-        store.do(lambda tx, row=row: tx.create(row))
+        store.transact(lambda tx, row=row: tx.create(row))
     return store
 
 
-def address(of: Node) -> str:
-    return f"{of.description.address}:7"
+def address(row: Node) -> str:
+    return f"{row.description.address}:7"
 
 
 def sources(store: MemoryStore) -> dict[str, PulledSources]:
@@ -96,11 +96,11 @@ def test_node_can_read_only_with_credentials_of_its_tasks_stack() -> None:
     store = MemoryStore(node("n1"), node("n2"))
     for number, name in enumerate(("ghcr.io", "shop@ghcr.io", "bank@ghcr.io")):
         login = Registry(id=RegistryId(f"r{number}"), name=name, username="u", password="p")
-        store.do(lambda tx, row=login: tx.create(row))
+        store.transact(lambda tx, row=login: tx.create(row))
     store.deploy(web("shop_web"), name="shop")
     service = store.service("shop_web")
     row = task(service_id=service.id, node_id=NodeId("n1"), state=TaskState.PREPARING)
-    store.do(lambda tx: tx.create(row))
+    store.transact(lambda tx: tx.create(row))
 
     def can_read(login: str, node_id: str = "n1", digest: str = DIGEST) -> bool:
         return may_read_pulled(store.tables, node_id, REPOSITORY, digest, login)

@@ -24,16 +24,16 @@ from skep.manager.images.core.copies import UNUSED_GRACE_NS
 from skep.manager.store.core.transaction import Transaction
 from tests.unit.manager.build import node, task
 from tests.unit.manager.control.memorystore import MemoryStore
-from tests.unit.manager.images.test_copies import DIGEST, image, keeping
+from tests.unit.manager.images.test_copies import DIGEST, image, image_node
 
 DORA = User(id="dora", role=UserRole.DEPLOYER, stacks=("shop*",))
 
 
-def pushed(store: MemoryStore, name: str, user: User | None = DORA, **changes: Any) -> Image:
+def push(store: MemoryStore, name: str, user: User | None = DORA, **changes: Any) -> Image:
     """Record a push that node n1 received."""
     blobs = (Blob(digest=DIGEST, size_bytes=10),)
     row = replace(Image(id="", name=name, digest=DIGEST, tag="1", blobs=blobs), **changes)
-    store.do(lambda tx: registry.record_push(tx, user, row, NodeId("n1")))
+    store.transact(lambda tx: registry.record_push(tx, user, row, NodeId("n1")))
     return next(stored for stored in store.tables.all(Image) if stored.name == name)
 
 
@@ -53,19 +53,19 @@ def test_image_name_must_start_with_accessible_stack() -> None:
 
 
 def test_push_creates_image_and_second_push_moves_tag() -> None:
-    store = MemoryStore(keeping("n1"), keeping("n2"))
-    first = pushed(store, "shop/web")
+    store = MemoryStore(image_node("n1"), image_node("n2"))
+    first = push(store, "shop/web")
     assert first.reference == f"skep.internal/shop/web:1@{DIGEST}"
     assert [copy.node_id for copy in first.copies if copy.is_complete] == ["n1"]
-    again = pushed(store, "shop/web", tag="2")
+    again = push(store, "shop/web", tag="2")
     assert (again.id, again.tag) == (first.id, "2")
     limited = replace(DORA, quota=Quota(objects=1))
     with pytest.raises(CallError, match="has 1 images, and the limit is 1"):
-        pushed(store, "shop/db", limited)
+        push(store, "shop/db", limited)
 
 
 def test_push_prefers_origin_node_then_nodes_with_images_of_the_stack() -> None:
-    store = MemoryStore(keeping("n1"), keeping("n2"), node("n3"), image("shop/web", "n2"))
+    store = MemoryStore(image_node("n1"), image_node("n2"), node("n3"), image("shop/web", "n2"))
 
     def candidates(**fields: Any) -> list[str]:
         request = PushRequest(name="shop/db", **fields)
@@ -87,7 +87,7 @@ def test_push_reuses_only_blobs_that_user_may_read() -> None:
     names = ("shop/web", "bank/web", "tools", "shop/db")
     rows = [image(name, "n1", digest=f"sha256:{index:064}") for index, name in enumerate(names)]
     rows[3] = replace(rows[3], copies=())
-    store = MemoryStore(keeping("n1"), *rows)
+    store = MemoryStore(image_node("n1"), *rows)
     digests = registry.reusable_digests(store.tables, DORA, NodeId("n1"))
     assert set(digests) == {rows[0].digest, rows[2].digest}
     assert len(registry.reusable_digests(store.tables, None, NodeId("n1"))) == 3
@@ -96,17 +96,19 @@ def test_push_reuses_only_blobs_that_user_may_read() -> None:
 def test_nodes_can_read_images_that_they_store_or_run() -> None:
     reference = image("shop/web").reference
     spec = ServiceSpec(name="web", task=TaskSpec(engine="docker", run=RunSpec(image=reference)))
-    store = MemoryStore(keeping("n1"), keeping("n2"), keeping("n3"), image("shop/web", "n1"))
+    store = MemoryStore(
+        image_node("n1"), image_node("n2"), image_node("n3"), image("shop/web", "n1")
+    )
     service = store.create(spec)
     row = task(service_id=service.id, revision=service.revision, node_id=NodeId("n2"))
-    store.do(lambda tx: tx.create(row))
+    store.transact(lambda tx: tx.create(row))
     for name, is_allowed in (("n1", True), ("n2", True), ("n3", False)):
         assert registry.may_read(store.tables, name, DIGEST) is is_allowed, name
     assert not registry.may_read(store.tables, "n1", f"sha256:{'0' * 64}")
 
 
 def test_sources_are_other_nodes_with_the_image() -> None:
-    nodes = [keeping(name) for name in ("n1", "n2", "n3")]
+    nodes = [image_node(name) for name in ("n1", "n2", "n3")]
     for index, host in enumerate(nodes):
         address = replace(host.description, address=f"10.0.0.{index + 1}")
         nodes[index] = replace(host, description=address)
@@ -120,10 +122,10 @@ def test_sources_are_other_nodes_with_the_image() -> None:
 def test_reports_are_stored_and_full_node_drops_unused_images() -> None:
     old = image("shop/web", "n1", digest=f"sha256:{'1' * 64}")
     new = image("shop/web", "n1")
-    store = MemoryStore(keeping("n1"), old, new)
+    store = MemoryStore(image_node("n1"), old, new)
 
-    def report(**given: Any) -> dict[str, Any]:
-        store.do(lambda tx: registry.apply_report(tx, NodeId("n1"), ImageReport(**given)))
+    def report(**fields: Any) -> dict[str, Any]:
+        store.transact(lambda tx: registry.apply_report(tx, NodeId("n1"), ImageReport(**fields)))
         return {row.digest: row.copies[0] for row in store.tables.all(Image)}
 
     assert report(digest=old.digest, problem="no room")[old.digest].problem == "no room"
@@ -132,7 +134,7 @@ def test_reports_are_stored_and_full_node_drops_unused_images() -> None:
     aged = [
         replace(row, pushed_at_ns=-UNUSED_GRACE_NS - index) for index, row in enumerate((old, new))
     ]
-    store.do(lambda tx: [tx.update(row) for row in aged])
+    store.transact(lambda tx: [tx.update(row) for row in aged])
     assert list(report(needs_space=True)) == [old.digest]
 
 
@@ -140,12 +142,12 @@ def test_image_can_be_removed_only_if_unused() -> None:
     row = image("shop/web", "n1")
     run = RunSpec(image=row.reference)
     spec = ServiceSpec(name="shop_web", task=TaskSpec(engine="docker", run=run))
-    store = MemoryStore(keeping("n1"), row, image("shop/db", "n1"))
+    store = MemoryStore(image_node("n1"), row, image("shop/db", "n1"))
     store.create(spec)
 
     def remove(name: str) -> None:
         request = RemoveRequest(request_id="r", ref=f"{name}@{DIGEST}")
-        store.do(lambda tx: registry.remove_image(tx, request))
+        store.transact(lambda tx: registry.remove_image(tx, request))
 
     with pytest.raises(CallError, match="in use by shop_web, either now or for a rollback"):
         remove("shop/web")
@@ -165,7 +167,7 @@ def using(text: str, name: str = "web", **run: Any) -> ServiceSpec:
 def test_service_resolves_to_latest_push_and_never_to_other_registries() -> None:
     newer = f"sha256:{'b' * 64}"
     store = MemoryStore(
-        keeping("n1"),
+        image_node("n1"),
         image("shop/web", tag="latest", pushed_at_ns=1),
         image("shop/web", tag="latest", pushed_at_ns=2, digest=newer),
     )
@@ -193,7 +195,7 @@ def test_service_resolves_to_latest_push_and_never_to_other_registries() -> None
 def test_service_keeps_reference_to_lost_image() -> None:
     """For example, a service that was restored from a backup can still be scaled."""
     text = image("shop/web").reference
-    store = MemoryStore(keeping("n1"))
+    store = MemoryStore(image_node("n1"))
     service = store.create(using(text))
     assert registry.with_digest(store.tables, using(text), "spec") == using(text)
     (problem,) = registry.images_at_risk(store.tables, service)
@@ -202,11 +204,11 @@ def test_service_keeps_reference_to_lost_image() -> None:
 
 def test_users_are_warned_before_last_copy_is_lost() -> None:
     row = image("shop/web", "n1")
-    drained = keeping("n1", availability=Availability.DRAIN)
-    store = MemoryStore(keeping("n1"), row)
+    drained = image_node("n1", availability=Availability.DRAIN)
+    store = MemoryStore(image_node("n1"), row)
     service = store.create(using(row.reference))
     assert registry.images_at_risk(store.tables, service) == ()
-    store.do(lambda tx: tx.update(drained))
+    store.transact(lambda tx: tx.update(drained))
     (problem,) = registry.images_at_risk(store.tables, service)
     assert problem.text.endswith("is on n1, which is drained")
     with pytest.raises(CallError, match="has the last copy of image"):
@@ -216,7 +218,7 @@ def test_users_are_warned_before_last_copy_is_lost() -> None:
 
 def test_deployer_can_run_and_mount_only_images_of_own_stacks() -> None:
     images = [image(name, "n1") for name in ("bank/web", "shop/web", "tools")]
-    store = MemoryStore(keeping("n1"), *images, DORA)
+    store = MemoryStore(image_node("n1"), *images, DORA)
     bank, shop, tools = (row.reference for row in images)
 
     def deploy(text: str, **run: Any) -> None:
@@ -230,7 +232,7 @@ def test_deployer_can_run_and_mount_only_images_of_own_stacks() -> None:
             raise InterruptedError
 
         with pytest.raises(InterruptedError):
-            store.do(write)
+            store.transact(write)
 
     deploy(shop)
     deploy(tools)

@@ -66,32 +66,32 @@ class Sessions:
             publisher.running.cancel(message.logs_cancelled.stream_id)
 
 
-class Stage:
+class Harness:
     """Managers m1 (the leader) and m2, and workers w1 and w2 that each run one task."""
 
     def __init__(self, world: World) -> None:
         self.world = world
         self.sessions = Sessions()
         self.leaders: list[LeaderClient] = []
-        self.readers: list[LogBroker] = []
+        self.brokers: list[LogBroker] = []
         self.stores: list[Store] = []
         self.machines = {NodeId(name): FakeMachine() for name in ("w1", "w2")}
         self.publishers: dict[NodeId, LogPublisher] = {}
         self.env = world.node("client").boot()
         self.nodes: dict[NodeId, Env] = {}
 
-    async def begin(self) -> None:
+    async def start(self) -> None:
         for number, address in enumerate((M1, M2), 1):
             env = self.world.node(f"m{number}").boot()
             store = Store(env)
             FakeRaft(store)
-            await store.update(self._rows)
+            await store.update(self._create_rows)
             leader = LeaderClient(env)
             leader.address = M1
             self.leaders.append(leader)
             broker = LogBroker(env, store, leader, CLUSTER)
             await env.transport.listen(address, Served(streams=broker.streams()))
-            self.readers.append(broker)
+            self.brokers.append(broker)
             self.stores.append(store)
         self.elect(0)
         for node_id, machine in self.machines.items():
@@ -105,7 +105,7 @@ class Stage:
             leader.is_leader = index == new
             leader.dispatcher = cast(Any, self.sessions) if leader.is_leader else None
 
-    def _rows(self, tx: Transaction) -> None:
+    def _create_rows(self, tx: Transaction) -> None:
         tx.create(service("s1", "web"))
         for number, node_id in enumerate(self.machines):
             tx.create(node(node_id))
@@ -140,21 +140,23 @@ class Stage:
     def follow(self, into: list[str], **query: Any) -> asyncio.Task[None]:
         return self.env.spawn("reader", self.read(into, follow=True, **query))
 
-    async def until(self, what: str, holds: Callable[[], bool], within_s: float = 20.0) -> float:
-        return await self.world.eventually(what, holds, within_s=within_s)
+    async def until(
+        self, description: str, condition: Callable[[], bool], within_s: float = 20.0
+    ) -> float:
+        return await self.world.eventually(description, condition, within_s=within_s)
 
     def is_idle(self) -> bool:
         """Return whether all readers and requests have finished."""
-        counts = [broker._readers.in_use + len(broker._streams) for broker in self.readers]
+        counts = [broker._readers.in_use + len(broker._streams) for broker in self.brokers]
         counts += [len(publisher.running) for publisher in self.publishers.values()]
         counts += [len(machine.readers) for machine in self.machines.values()]
         return not any(counts)
 
 
-def on_stage(body: Callable[[Stage], Awaitable[None]], seeds: range = SEEDS) -> None:
+def run_scenario(body: Callable[[Harness], Awaitable[None]], seeds: range = SEEDS) -> None:
     async def scenario(world: World) -> None:
-        harness = Stage(world)
-        await harness.begin()
+        harness = Harness(world)
+        await harness.start()
         await body(harness)
         await harness.until("nothing leaks", harness.is_idle)
 
@@ -164,7 +166,7 @@ def on_stage(body: Callable[[Stage], Awaitable[None]], seeds: range = SEEDS) -> 
 
 @pytest.mark.parametrize("address", [M1, M2])
 def test_any_manager_returns_all_lines_from_all_nodes(address: str) -> None:
-    async def body(harness: Stage) -> None:
+    async def body(harness: Harness) -> None:
         for number in range(2, 42):
             name = "w1" if number % 2 else "w2"
             harness.machines[NodeId(name)].write(f"t-{name}", number * 10, str(number))
@@ -179,11 +181,11 @@ def test_any_manager_returns_all_lines_from_all_nodes(address: str) -> None:
         await harness.read(lines, addresses=(address,), tail=1)
         assert lines == ["40", "41"]
 
-    on_stage(body)
+    run_scenario(body)
 
 
 def test_follow_streams_new_lines_and_new_tasks_until_canceled() -> None:
-    async def body(harness: Stage) -> None:
+    async def body(harness: Harness) -> None:
         lines: list[str] = []
         reading = harness.follow(lines, addresses=(M2,))
         await harness.until("history", lambda: len(lines) == 2)
@@ -202,11 +204,11 @@ def test_follow_streams_new_lines_and_new_tasks_until_canceled() -> None:
             message.logs_cancelled.stream_id for message in sent if message.logs_cancelled
         }
 
-    on_stage(body)
+    run_scenario(body)
 
 
 def test_a_node_with_several_tasks_sends_them_in_order() -> None:
-    async def body(harness: Stage) -> None:
+    async def body(harness: Harness) -> None:
         machine = harness.machines[NodeId("w1")]
         for number in range(10, 40):
             machine.write("t-w1" if number % 3 else "more", number, str(number))
@@ -218,11 +220,11 @@ def test_a_node_with_several_tasks_sends_them_in_order() -> None:
         assert sorted(numbers) == list(range(10, 40))
         assert all(abs(number - index) < 8 for index, number in enumerate(numbers, 10))
 
-    on_stage(body, range(2))
+    run_scenario(body, range(2))
 
 
 def test_reconnected_node_resumes_at_last_position() -> None:
-    async def body(harness: Stage) -> None:
+    async def body(harness: Harness) -> None:
         lines: list[str] = []
         reading = harness.follow(lines)
         await harness.until("history", lambda: len(lines) == 2)
@@ -233,11 +235,11 @@ def test_reconnected_node_resumes_at_last_position() -> None:
         await harness.until("the rest", lambda: lines[2:] == ["meanwhile"], within_s=3)
         reading.cancel()
 
-    on_stage(body)
+    run_scenario(body)
 
 
 def test_new_leader_resumes_at_last_position() -> None:
-    async def body(harness: Stage) -> None:
+    async def body(harness: Harness) -> None:
         lines: list[str] = []
         reading = harness.follow(lines, addresses=(M1, M2), tail=1)
         await harness.until("history", lambda: len(lines) == 2)
@@ -251,20 +253,20 @@ def test_new_leader_resumes_at_last_position() -> None:
             harness.machines[NodeId("w2")].write("t-w2", 6 + number, f"{number}")
         await harness.until("the rest", lambda: len(lines) == 8, within_s=5)
         assert lines[2:] == ["before", "0", "1", "2", "3", "4"]
-        await harness.until("the old leader stops", lambda: harness.readers[0]._readers.in_use == 0)
-        await harness.until("the new leader reads", lambda: harness.readers[1]._readers.in_use == 1)
+        await harness.until("the old leader stops", lambda: harness.brokers[0]._readers.in_use == 0)
+        await harness.until("the new leader reads", lambda: harness.brokers[1]._readers.in_use == 1)
         harness.machines[NodeId("w2")].write("t-w2", 20, "after")
         await harness.until(
             "a line from the new leader", lambda: lines[8:] == ["after"], within_s=2
         )
         reading.cancel()
 
-    on_stage(body)
+    run_scenario(body)
 
 
 def test_unresponsive_node_is_reported_and_other_nodes_are_read() -> None:
-    async def body(harness: Stage) -> None:
-        harness.publishers[NodeId("w2")]._engines = {"process": Stuck()}  # type: ignore[dict-item]
+    async def body(harness: Harness) -> None:
+        harness.publishers[NodeId("w2")]._engines = {"process": StuckEngine()}  # type: ignore[dict-item]
         lines: list[str] = []
         await asyncio.wait_for(harness.read(lines), 60)
         assert lines == [
@@ -272,10 +274,10 @@ def test_unresponsive_node_is_reported_and_other_nodes_are_read() -> None:
             "first of w1",
         ]
 
-    on_stage(body)
+    run_scenario(body)
 
 
-class Stuck:
+class StuckEngine:
     """An engine that never responds."""
 
     async def logs(self, *_: object) -> None:
@@ -283,7 +285,7 @@ class Stuck:
 
 
 def test_slow_reader_applies_backpressure_to_publishers() -> None:
-    async def body(harness: Stage) -> None:
+    async def body(harness: Harness) -> None:
         machine = harness.machines[NodeId("w1")]
         for number in range(3000):
             machine.write("t-w1", number + 2, str(number))
@@ -303,13 +305,13 @@ def test_slow_reader_applies_backpressure_to_publishers() -> None:
                 problems += [event.problem] if event.problem else []
         assert (count, problems) == (3002, [])
 
-    on_stage(body, range(2))
+    run_scenario(body, range(2))
 
 
-def stream_of(harness: Stage) -> str:
+def stream_of(harness: Harness) -> str:
     [stream_id] = [
         stream_id
-        for stream_id, opened in harness.readers[0]._streams.items()
+        for stream_id, opened in harness.brokers[0]._streams.items()
         if opened.request.node_id == "w1"
     ]
     return stream_id
@@ -326,13 +328,13 @@ def stream_of(harness: Stage) -> str:
     ],
 )
 def test_unrequested_lines_are_rejected(changes: dict[str, Any], code: Code) -> None:
-    async def body(harness: Stage) -> None:
+    async def body(harness: Harness) -> None:
         # The real publisher is silent. The test poses as another node, or sends another node's
         # task.
         harness.publishers[NodeId("w1")].start = lambda address, request: None  # type: ignore[method-assign]
         lines: list[str] = []
         reading = harness.follow(lines)
-        await harness.until("requests", lambda: len(harness.readers[0]._streams) == 2)
+        await harness.until("requests", lambda: len(harness.brokers[0]._streams) == 2)
         parts = {
             "format": LOGS_FORMAT,
             "cluster_id": CLUSTER,
@@ -352,38 +354,38 @@ def test_unrequested_lines_are_rejected(changes: dict[str, Any], code: Code) -> 
         assert lines == ["first of w2"]
         reading.cancel()
 
-    on_stage(body, range(2))
+    run_scenario(body, range(2))
 
 
 def test_number_of_readers_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(readers, "READERS_LIMIT", 2)
 
-    async def body(harness: Stage) -> None:
+    async def body(harness: Harness) -> None:
         reading = [harness.follow([]) for _ in range(2)]
-        await harness.until("two", lambda: harness.readers[0]._readers.in_use == 2)
+        await harness.until("two", lambda: harness.brokers[0]._readers.in_use == 2)
         with pytest.raises(Unavailable, match="all 2 log readers are already in use"):
             await harness.read([])
         for reader in reading:
             reader.cancel()
 
-    on_stage(body, range(2))
+    run_scenario(body, range(2))
 
 
 def test_streams_per_node_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(readers, "REQUESTS_PER_NODE_LIMIT", 1)
 
-    async def body(harness: Stage) -> None:
+    async def body(harness: Harness) -> None:
         reading = harness.follow([])
-        await harness.until("one each", lambda: len(harness.readers[0]._streams) == 2)
+        await harness.until("one each", lambda: len(harness.brokers[0]._streams) == 2)
         with pytest.raises(Unavailable, match="too many log streams from node w1"):
             await harness.read([])
         reading.cancel()
 
-    on_stage(body, range(2))
+    run_scenario(body, range(2))
 
 
 def test_worker_limits_concurrent_log_requests() -> None:
-    async def body(harness: Stage) -> None:
+    async def body(harness: Harness) -> None:
         publisher = harness.publishers[NodeId("w1")]
         for number in range(REQUESTS_LIMIT + 10):
             task_requests = (TaskLogRequest(task_id=TaskId("t-w1")),)
@@ -393,11 +395,11 @@ def test_worker_limits_concurrent_log_requests() -> None:
         assert len(publisher.running) == REQUESTS_LIMIT
         publisher.running.cancel_all()
 
-    on_stage(body, range(1))
+    run_scenario(body, range(1))
 
 
 def test_non_leader_forwards_request_only_once() -> None:
-    async def body(harness: Stage) -> None:
+    async def body(harness: Harness) -> None:
         # Each manager believes that the other is the leader.
         harness.elect()
         harness.leaders[0].address = M2
@@ -407,7 +409,7 @@ def test_non_leader_forwards_request_only_once() -> None:
             await stream.receive()
         assert caught.value.code is Code.UNAVAILABLE
 
-    on_stage(body)
+    run_scenario(body)
 
 
 def test_poll_interval_limits_time_spent_on_readers() -> None:

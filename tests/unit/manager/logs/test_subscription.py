@@ -56,19 +56,21 @@ class Case:
         selection = select(self.tables, self.request)
         self.subscription = LogSubscription(self.request, selection, RandomIds(Random(1)))
 
-    def look(self, passed_s: float = 0.0) -> list[NodeRequest]:
-        self.now += passed_s
+    def poll(self, elapsed_s: float = 0.0) -> list[NodeRequest]:
+        self.now += elapsed_s
         requests = self.subscription.poll(self.now, self.tables, self.sessions.get)
         self.subscription.check_invariants()
         return requests
 
-    def page(self, request: NodeRequest, task_id: str, first_ns: int = 0, **more: Any) -> None:
+    def deliver_page(
+        self, request: NodeRequest, task_id: str, first_ns: int = 0, **fields: Any
+    ) -> None:
         line = LogLine(time_ns=first_ns, stream=LogStream.STDOUT, text=b"%d" % first_ns)
-        page = LogPage(task_id=TaskId(task_id), lines=(line,), **more)
+        page = LogPage(task_id=TaskId(task_id), lines=(line,), **fields)
         self.subscription.on_page(self.now, request, page)
         self.subscription.check_invariants()
 
-    def taken(self) -> list[str]:
+    def drain_events(self) -> list[str]:
         """Consume and summarize all events that are ready."""
         summaries = []
         while (event := self.subscription.next_event(self.now)) is not None:
@@ -77,11 +79,11 @@ class Case:
         return summaries
 
     @property
-    def is_over(self) -> bool:
+    def is_finished(self) -> bool:
         return self.subscription.is_finished(self.tables)
 
 
-def opened(follow: bool = False, **request: Any) -> Case:
+def open_case(follow: bool = False, **request: Any) -> Case:
     case = Case(LogsRequest(services=("web",), follow=follow, **request))
     case.task("a", "n1")
     case.task("b", "n2")
@@ -90,139 +92,139 @@ def opened(follow: bool = False, **request: Any) -> Case:
 
 
 def test_pages_are_ordered_by_their_first_line() -> None:
-    case = opened(tail=7)
-    request1, request2 = case.look()
+    case = open_case(tail=7)
+    request1, request2 = case.poll()
     assert [request.message.tail for request in (request1, request2)] == [7, 7]
     assert request1.message.stream_id != request2.message.stream_id
-    case.page(request1, "a", 10)
-    case.page(request1, "a", 30)
+    case.deliver_page(request1, "a", 10)
+    case.deliver_page(request1, "a", 30)
     assert not request1.has_capacity
     # The other node may still have older lines.
-    assert case.taken() == []
-    case.page(request2, "b", 20)
-    case.page(request2, "b", 40, is_last=True)
-    assert case.taken() == ["a 10", "b 20", "a 30"]
-    assert not case.is_over
-    case.page(request1, "a", 50, is_last=True)
-    assert case.taken() == ["b 40", "a 50"]
-    assert case.is_over
+    assert case.drain_events() == []
+    case.deliver_page(request2, "b", 20)
+    case.deliver_page(request2, "b", 40, is_last=True)
+    assert case.drain_events() == ["a 10", "b 20", "a 30"]
+    assert not case.is_finished
+    case.deliver_page(request1, "a", 50, is_last=True)
+    assert case.drain_events() == ["b 40", "a 50"]
+    assert case.is_finished
 
 
 def test_followed_pages_are_emitted_immediately_in_round_robin() -> None:
-    case = opened(follow=True)
-    request1, request2 = case.look()
+    case = open_case(follow=True)
+    request1, request2 = case.poll()
     for first in range(MAX_BUFFERED_PAGES):
-        case.page(request1, "a", first)
+        case.deliver_page(request1, "a", first)
     assert case.subscription.next_event(case.now) is not None
-    case.page(request2, "b", 5)
-    assert case.taken() == ["b 5", "a 1"]
-    assert not case.is_over
+    case.deliver_page(request2, "b", 5)
+    assert case.drain_events() == ["b 5", "a 1"]
+    assert not case.is_finished
 
 
 def test_down_node_is_reported_and_does_not_block_other_nodes() -> None:
-    case = opened()
+    case = open_case()
     case.put(Node, node("n2", state=NodeState.DOWN))
     del case.sessions[NodeId("n2")]
-    [request1] = case.look()
-    case.page(request1, "a", 1, is_last=True)
-    assert case.taken() == ["node n2 is down: the logs of web.1.b are unavailable", "a 1"]
-    assert case.is_over
+    [request1] = case.poll()
+    case.deliver_page(request1, "a", 1, is_last=True)
+    assert case.drain_events() == ["node n2 is down: the logs of web.1.b are unavailable", "a 1"]
+    assert case.is_finished
 
 
 def test_node_without_session_times_out() -> None:
-    case = opened()
+    case = open_case()
     del case.sessions[NodeId("n2")]
-    [request1] = case.look()
-    case.page(request1, "a", 1, is_last=True)
-    assert case.taken() == ["a 1"]
-    assert case.look(NODE_TIMEOUT_S - 0.1) == []
-    assert case.taken() == []
-    case.look(0.1)
-    assert case.taken() == ["node n2 is not responding: the logs of web.1.b are unavailable"]
-    assert case.is_over
+    [request1] = case.poll()
+    case.deliver_page(request1, "a", 1, is_last=True)
+    assert case.drain_events() == ["a 1"]
+    assert case.poll(NODE_TIMEOUT_S - 0.1) == []
+    assert case.drain_events() == []
+    case.poll(0.1)
+    assert case.drain_events() == ["node n2 is not responding: the logs of web.1.b are unavailable"]
+    assert case.is_finished
 
 
 @pytest.mark.parametrize("is_opened", [False, True])
 def test_silent_node_times_out(is_opened: bool) -> None:
-    case = opened()
-    request1, request2 = case.look()
-    case.page(request1, "a", 1, is_last=True)
+    case = open_case()
+    request1, request2 = case.poll()
+    case.deliver_page(request1, "a", 1, is_last=True)
     if is_opened:
         case.subscription.on_opened(case.now, request2)
-    case.look(NODE_TIMEOUT_S)
+    case.poll(NODE_TIMEOUT_S)
     reason = "closed the log stream" if is_opened else "is not responding"
-    assert case.taken() == [f"node n2 {reason}: the logs of web.1.b are unavailable", "a 1"]
-    assert case.is_over
+    assert case.drain_events() == [f"node n2 {reason}: the logs of web.1.b are unavailable", "a 1"]
+    assert case.is_finished
     assert request2.is_closed
 
 
 def test_slow_reader_does_not_count_toward_node_timeout() -> None:
-    case = opened()
-    request1, request2 = case.look()
+    case = open_case()
+    request1, request2 = case.poll()
     for request, task_id in ((request1, "a"), (request2, "b")):
         case.subscription.on_opened(case.now, request)
-        case.page(request, task_id, 1)
+        case.deliver_page(request, task_id, 1)
     case.now += 60
-    assert case.taken() == ["a 1"]
-    case.look()
+    assert case.drain_events() == ["a 1"]
+    case.poll()
     assert not request1.is_closed
     assert not request2.is_closed
-    case.page(request1, "a", 2)
-    assert case.taken() == ["b 1"]
-    case.look(NODE_TIMEOUT_S - 0.1)
+    case.deliver_page(request1, "a", 2)
+    assert case.drain_events() == ["b 1"]
+    case.poll(NODE_TIMEOUT_S - 0.1)
     assert not request2.is_closed
-    case.look(0.1)
+    case.poll(0.1)
     assert request2.is_closed
 
 
 def test_reconnected_node_resumes_at_last_position() -> None:
-    case = opened(follow=True, tail=3, since_ns=5)
-    request1, request2 = case.look()
-    case.page(request1, "a", 1, position="p1")
-    case.page(request2, "b", 2, position="q1")
-    assert case.taken() == ["a 1", "b 2"]
+    case = open_case(follow=True, tail=3, since_ns=5)
+    request1, request2 = case.poll()
+    case.deliver_page(request1, "a", 1, position="p1")
+    case.deliver_page(request2, "b", 2, position="q1")
+    assert case.drain_events() == ["a 1", "b 2"]
     case.sessions[NodeId("n2")] = SessionId("another")
-    assert case.look() == []
-    [resumed] = case.look(RETRY_S)
+    assert case.poll() == []
+    [resumed] = case.poll(RETRY_S)
     assert [(entry.task_id, entry.position) for entry in resumed.message.tasks] == [("b", "q1")]
-    assert case.taken() == []
+    assert case.drain_events() == []
 
 
 def test_outage_is_reported_once_when_following() -> None:
-    case = opened(follow=True)
-    _, request2 = case.look()
-    case.page(request2, "b", 2, position="q1")
-    case.taken()
+    case = open_case(follow=True)
+    _, request2 = case.poll()
+    case.deliver_page(request2, "b", 2, position="q1")
+    case.drain_events()
     session = case.sessions.pop(NodeId("n2"))
-    case.look(1)
-    case.look(NODE_TIMEOUT_S)
+    case.poll(1)
+    case.poll(NODE_TIMEOUT_S)
     problem = "node n2 is not responding: the remaining logs of web.1.b are unavailable"
-    assert case.taken() == [problem]
+    assert case.drain_events() == [problem]
     case.put(Node, node("n2", state=NodeState.DOWN))
-    case.look(NODE_TIMEOUT_S)
-    assert case.taken() == []
+    case.poll(NODE_TIMEOUT_S)
+    assert case.drain_events() == []
     case.put(Node, node("n2"))
     case.sessions[NodeId("n2")] = session
-    [resumed] = case.look(1)
+    [resumed] = case.poll(1)
     assert resumed.message.tasks[0].position == "q1"
-    case.page(resumed, "b", 3)
-    assert case.taken() == ["b 3"]
+    case.deliver_page(resumed, "b", 3)
+    assert case.drain_events() == ["b 3"]
 
 
 def test_new_tasks_are_followed_from_the_start_once_ready() -> None:
-    case = opened(follow=True, tail=1)
-    case.look()
+    case = open_case(follow=True, tail=1)
+    case.poll()
     case.task("ccc", "n1", TaskState.ASSIGNED)
-    assert case.look(1) == []
+    assert case.poll(1) == []
     case.task("ccc", "n1", TaskState.READY)
-    [request] = case.look(1)
+    [request] = case.poll(1)
     assert request.message.tail is None
     assert [entry.task_id for entry in request.message.tasks] == ["ccc"]
 
 
 def test_resumed_request_continues_from_each_task_position() -> None:
-    case = opened(follow=True, tail=1, positions=(("a", "p"),))
-    requests = case.look()
+    case = open_case(follow=True, tail=1, positions=(("a", "p"),))
+    requests = case.poll()
     positions = {
         entry.task_id: entry.position for request in requests for entry in request.message.tasks
     }
@@ -235,11 +237,11 @@ def test_following_individual_tasks_ends_when_they_terminate() -> None:
     case = Case(LogsRequest(tasks=("a",), follow=True))
     case.task("a", "n1")
     case.open()
-    [request] = case.look()
+    [request] = case.poll()
     case.task("a", "n1", TaskState.FAILED)
-    case.page(request, "a", 1, is_last=True)
-    assert case.taken() == ["a 1"]
-    assert case.is_over
+    case.deliver_page(request, "a", 1, is_last=True)
+    assert case.drain_events() == ["a 1"]
+    assert case.is_finished
 
 
 def test_stack_selects_all_its_services_including_new_ones() -> None:
@@ -251,15 +253,15 @@ def test_stack_selects_all_its_services_including_new_ones() -> None:
     case.task("a", "n1")
     case.put(Task, task("b", TaskState.RUNNING, service_id="s2", node_id=NodeId("n1")))
     case.open()
-    assert asked(case) == {"a"}
+    assert requested_tasks(case) == {"a"}
     case.put(Service, service("s3", "shop_db", stack_id=shop.id))
     case.put(Task, task("c", TaskState.RUNNING, service_id="s3", node_id=NodeId("n1")))
-    assert asked(case) == {"c"}
+    assert requested_tasks(case) == {"c"}
     case.tables.remove(Stack, shop.id)
     assert {type(row) for row in case.subscription._selection.rows(case.tables)} == {Service}
 
 
-def ended_and_running(**request: Any) -> Case:
+def open_case_with_history(**request: Any) -> Case:
     """Open a subscription to a service with three slots.
 
     Slot 1 has a running task and two failed predecessors. Slot 2 has a failed task and a waiting
@@ -280,25 +282,25 @@ def ended_and_running(**request: Any) -> Case:
     return case
 
 
-def asked(case: Case) -> set[str]:
-    return {entry.task_id for request in case.look() for entry in request.message.tasks}
+def requested_tasks(case: Case) -> set[str]:
+    return {entry.task_id for request in case.poll() for entry in request.message.tasks}
 
 
 def test_tail_excludes_replaced_tasks() -> None:
     current = {"ccc", "dddd", "eeeee"}
-    assert asked(ended_and_running(tail=2)) == current
-    assert asked(ended_and_running(tail=2, tasks=("a",))) == {"a", *current}
-    assert len(asked(ended_and_running(tail=2, has_replaced=True))) == 6
-    assert len(asked(ended_and_running())) == 6
+    assert requested_tasks(open_case_with_history(tail=2)) == current
+    assert requested_tasks(open_case_with_history(tail=2, tasks=("a",))) == {"a", *current}
+    assert len(requested_tasks(open_case_with_history(tail=2, has_replaced=True))) == 6
+    assert len(requested_tasks(open_case_with_history())) == 6
     # A resumed request also excludes the replaced tasks.
-    case = ended_and_running(tail=2, follow=True)
-    assert asked(case) == current
+    case = open_case_with_history(tail=2, follow=True)
+    assert requested_tasks(case) == current
     skipped = []
     while (event := case.subscription.next_event(case.now)) is not None:
         skipped.append((event.task_id or "", event.position))
     assert {task_id for task_id, _ in skipped} == {"a", "bb", "ffffff"}
-    resumed = ended_and_running(tail=2, follow=True, positions=tuple(skipped))
-    assert asked(resumed) == current
+    resumed = open_case_with_history(tail=2, follow=True, positions=tuple(skipped))
+    assert requested_tasks(resumed) == current
 
 
 def test_tail_uses_latest_terminal_task_when_none_is_running() -> None:
@@ -306,7 +308,7 @@ def test_tail_uses_latest_terminal_task_when_none_is_running() -> None:
     for id_ in ("a", "bb"):
         case.task(id_, "n1", TaskState.COMPLETE)
     case.open()
-    assert asked(case) == {"bb"}
+    assert requested_tasks(case) == {"bb"}
 
 
 def test_missing_logs_of_tasks_that_never_ran_are_not_a_problem() -> None:
@@ -317,10 +319,10 @@ def test_missing_logs_of_tasks_that_never_ran_are_not_a_problem() -> None:
     case.put(Task, task("dddd", TaskState.SHUTDOWN))
     case.task("eeeee", "n1", TaskState.SHUTDOWN)
     case.open()
-    [request] = case.look()
-    case.page(request, "eeeee", problem="never prepared", is_last=True)
-    assert case.taken() == ["eeeee 0"]
-    assert case.is_over
+    [request] = case.poll()
+    case.deliver_page(request, "eeeee", problem="never prepared", is_last=True)
+    assert case.drain_events() == ["eeeee 0"]
+    assert case.is_finished
 
 
 def test_missing_logs_of_tasks_that_ran_are_a_problem() -> None:
@@ -329,9 +331,9 @@ def test_missing_logs_of_tasks_that_ran_are_a_problem() -> None:
     case.put(Task, task("a", node_id=NodeId("n1"), status=status))
     case.put(Task, task("b", TaskState.FAILED, node_id=NodeId("gone")))
     case.open()
-    [request] = case.look()
-    case.page(request, "a", problem="no such task", is_last=True)
-    assert case.taken() == [
+    [request] = case.poll()
+    case.deliver_page(request, "a", problem="no such task", is_last=True)
+    assert case.drain_events() == [
         "node gone was removed: the logs of web.1.b are unavailable",
         "node n1: web.1.a: no such task",
     ]

@@ -11,7 +11,13 @@ import pytest
 
 from skep.api import codec
 from skep.client import connect
-from skep.client.errors import ClientError, NotFound, OutcomeUnknown, Refused, Unavailable
+from skep.client.errors import (
+    ClientError,
+    FailedPrecondition,
+    NotFound,
+    OutcomeUnknown,
+    Unavailable,
+)
 from skep.domain.base import ClusterId, NodeId, SessionId, TaskId, VolumeId, replace
 from skep.domain.messages.execution import (
     EXEC_FORMAT,
@@ -60,21 +66,21 @@ class Echo:
 
     def __init__(self, exit_code: int = 3) -> None:
         self._exit_code = exit_code
-        self._said: asyncio.Queue[ExecOutput] = asyncio.Queue()
+        self._outputs: asyncio.Queue[ExecOutput] = asyncio.Queue()
         self.sizes: list[TerminalSize] = []
         self.is_closed = False
 
     async def send(self, data: bytes) -> None:
-        await self._said.put(ExecOutput(stream=LogStream.STDERR, data=data))
+        await self._outputs.put(ExecOutput(stream=LogStream.STDERR, data=data))
 
     async def end_input(self) -> None:
-        await self._said.put(ExecOutput(exit_code=self._exit_code))
+        await self._outputs.put(ExecOutput(exit_code=self._exit_code))
 
     async def resize(self, size: TerminalSize) -> None:
         self.sizes.append(size)
 
     async def receive(self) -> ExecOutput:
-        return await self._said.get()
+        return await self._outputs.get()
 
     async def close(self) -> None:
         self.is_closed = True
@@ -85,7 +91,7 @@ class Installation(Echo):
 
     def __init__(self, package: ReleasePackage) -> None:
         super().__init__()
-        self._said.put_nowait(ExecOutput())
+        self._outputs.put_nowait(ExecOutput())
         self.package = package
         self.data = b""
 
@@ -93,7 +99,7 @@ class Installation(Echo):
         self.data += data
 
     async def end_input(self) -> None:
-        await self._said.put(ExecOutput(exit_code=0))
+        await self._outputs.put(ExecOutput(exit_code=0))
 
 
 class Engine(FakeEngine):
@@ -110,7 +116,7 @@ class Engine(FakeEngine):
         return self.echoes[-1]
 
 
-class Stage:
+class Harness:
     """Managers m1 (the leader) and m2, and a worker w1 with a running and a completed task."""
 
     def __init__(self, world: World) -> None:
@@ -118,7 +124,7 @@ class Stage:
         self.execs: list[ExecProxy] = []
         self.volumes: list[VolumeOperations] = []
         self.requests: list[ExecStreamRequest] = []
-        self.is_deaf = False
+        self.drops_requests = False
         self.env = world.node("client").boot()
         self.worker = world.node("w1").boot()
         self.engine = Engine(self.worker)
@@ -128,12 +134,12 @@ class Stage:
             CLUSTER,
             NodeId("w1"),
             {"process": self.engine},
-            OperationHandlers(self.install, self.work_on, self.start_operation),
+            OperationHandlers(self.install, self.start_volume_operation, self.start_operation),
         )
         self.jobs: list[VolumeJob] = []
         self.task_jobs: list[TaskJob] = []
 
-    async def work_on(self, job: VolumeJob) -> Echo:
+    async def start_volume_operation(self, job: VolumeJob) -> Echo:
         self.jobs.append(job)
         echo = Echo(exit_code=0)
         if job.action is VolumeAction.DELETE:
@@ -158,15 +164,15 @@ class Stage:
     def send(self, node_id: NodeId, message: LeaderMessage) -> None:
         assert message.exec is not None
         self.requests.append(message.exec)
-        if not self.is_deaf:
+        if not self.drops_requests:
             self.runner.start(M1, message.exec)
 
-    async def begin(self) -> None:
+    async def start(self) -> None:
         for number, address in enumerate((M1, M2), 1):
             env = self.world.node(f"m{number}").boot()
             store = Store(env)
             FakeRaft(store)
-            await store.update(_rows)
+            await store.update(_create_rows)
             leader = LeaderClient(env)
             leader.address = M1
             if address == M1:
@@ -189,7 +195,7 @@ class Stage:
         return not any(counts) and all(echo.is_closed for echo in self.engine.echoes)
 
 
-def _rows(tx: Transaction) -> None:
+def _create_rows(tx: Transaction) -> None:
     tx.create(service("s1", "web"))
     for name in ("w1", "w2"):
         tx.create(node(name))
@@ -211,10 +217,10 @@ def _rows(tx: Transaction) -> None:
     tx.create(task("t3", TaskState.RUNNING, node_id="w2", slot=3))
 
 
-def on_stage(body: Callable[[Stage], Awaitable[None]]) -> None:
+def run_scenario(body: Callable[[Harness], Awaitable[None]]) -> None:
     async def scenario(world: World) -> None:
-        harness = Stage(world)
-        await harness.begin()
+        harness = Harness(world)
+        await harness.start()
         await body(harness)
         await world.eventually("nothing leaks", harness.is_idle, within_s=20.0)
 
@@ -224,7 +230,7 @@ def on_stage(body: Callable[[Stage], Awaitable[None]]) -> None:
 
 @pytest.mark.parametrize("address", [M1, M2])
 def test_exec_streams_output_in_order_followed_by_exit_code(address: str) -> None:
-    async def body(harness: Stage) -> None:
+    async def body(harness: Harness) -> None:
         async with connect([address], env=harness.env) as cluster:
             running = await cluster.tasks.start_exec("t1", ExecSpec(argv=("echo",), has_input=True))
             words = [str(number).encode() for number in range(50)]
@@ -240,11 +246,11 @@ def test_exec_streams_output_in_order_followed_by_exit_code(address: str) -> Non
             assert harness.engine.echoes[0].sizes == [TerminalSize(rows=4, columns=5)]
             await running.close()
 
-    on_stage(body)
+    run_scenario(body)
 
 
 def test_client_disconnect_terminates_the_process() -> None:
-    async def body(harness: Stage) -> None:
+    async def body(harness: Harness) -> None:
         async with connect([M2], env=harness.env) as cluster:
             running = await cluster.tasks.start_exec("t1", ExecSpec(argv=("echo",), has_input=True))
             await running.send(b"here")
@@ -253,45 +259,45 @@ def test_client_disconnect_terminates_the_process() -> None:
             (echo,) = harness.engine.echoes
             await harness.world.eventually("closed", lambda: echo.is_closed, within_s=5.0)
 
-    on_stage(body)
+    run_scenario(body)
 
 
 @pytest.mark.parametrize(
     ("ref", "argv", "kind", "expected"),
     [
         ("t9", "echo", NotFound, "task 't9' not found"),
-        ("t2", "echo", Refused, "is complete"),
-        ("t3", "echo", Refused, "node w2 is not connected"),
-        ("t1", "vi", Refused, "vi can't be run"),
+        ("t2", "echo", FailedPrecondition, "is complete"),
+        ("t3", "echo", FailedPrecondition, "node w2 is not connected"),
+        ("t1", "vi", FailedPrecondition, "vi can't be run"),
     ],
 )
 def test_failed_exec_raises_client_error(
     ref: str, argv: str, kind: type[ClientError], expected: str
 ) -> None:
-    async def body(harness: Stage) -> None:
+    async def body(harness: Harness) -> None:
         async with connect([M2], env=harness.env) as cluster:
             with pytest.raises(kind, match=expected):
                 await cluster.tasks.exec(ref, ExecSpec(argv=(argv,)))
 
-    on_stage(body)
+    run_scenario(body)
 
 
 def test_input_in_flight_does_not_mask_error() -> None:
-    async def body(harness: Stage) -> None:
+    async def body(harness: Harness) -> None:
         async with connect([M2], env=harness.env) as cluster:
             running = await cluster.tasks.start_exec("t1", ExecSpec(argv=("vi",), has_input=True))
             for _ in range(3):
                 await running.send(b"here")
-            with pytest.raises(Refused, match="vi can't be run"):
+            with pytest.raises(FailedPrecondition, match="vi can't be run"):
                 await running.receive()
             await running.close()
 
-    on_stage(body)
+    run_scenario(body)
 
 
 def test_exec_on_unresponsive_node_fails_and_does_not_run_later() -> None:
-    async def body(harness: Stage) -> None:
-        harness.is_deaf = True
+    async def body(harness: Harness) -> None:
+        harness.drops_requests = True
         async with connect([M1], env=harness.env, deadline_s=3.0) as cluster:
             with pytest.raises(Unavailable, match="is not responding"):
                 await cluster.tasks.exec("t1", ExecSpec(argv=("echo",)))
@@ -300,12 +306,12 @@ def test_exec_on_unresponsive_node_fails_and_does_not_run_later() -> None:
         await harness.world.eventually("requests are dropped", harness.is_idle, within_s=20.0)
         assert harness.engine.echoes == []
 
-    on_stage(body)
+    run_scenario(body)
 
 
 def test_other_node_cannot_claim_exec_stream() -> None:
-    async def body(harness: Stage) -> None:
-        harness.is_deaf = True
+    async def body(harness: Harness) -> None:
+        harness.drops_requests = True
         client = connect([M1], env=harness.env)
         waiting = harness.env.spawn("run", client.tasks.exec("t1", ExecSpec(argv=("echo",))))
         await harness.world.eventually("requested", lambda: bool(harness.requests), within_s=5.0)
@@ -326,11 +332,11 @@ def test_other_node_cannot_claim_exec_stream() -> None:
         await client.close()
         await channel.close()
 
-    on_stage(body)
+    run_scenario(body)
 
 
 def test_outcome_is_unknown_when_node_dies_during_exec() -> None:
-    async def body(harness: Stage) -> None:
+    async def body(harness: Harness) -> None:
         async with connect([M1], env=harness.env) as cluster:
             running = await cluster.tasks.start_exec("t1", ExecSpec(argv=("echo",), has_input=True))
             harness.runner.running.cancel_all()
@@ -338,14 +344,14 @@ def test_outcome_is_unknown_when_node_dies_during_exec() -> None:
                 await running.receive()
             await running.close()
 
-    on_stage(body)
+    run_scenario(body)
 
 
 @pytest.mark.parametrize("address", [M1, M2])
 def test_upgrade_package_arrives_intact(address: str) -> None:
     data = bytes(range(256)) * 4096
 
-    async def body(harness: Stage) -> None:
+    async def body(harness: Harness) -> None:
         async with connect([address], env=harness.env) as cluster:
             await cluster.nodes.upgrade("w1", "2", data)
         (installation,) = harness.installations
@@ -354,30 +360,30 @@ def test_upgrade_package_arrives_intact(address: str) -> None:
             release="2", size_bytes=len(data), sha256=hashlib.sha256(data).hexdigest()
         )
 
-    on_stage(body)
+    run_scenario(body)
 
 
 @pytest.mark.parametrize(
     ("node_name", "release", "kind", "expected"),
     [
         ("w9", "2", NotFound, "node 'w9' not found"),
-        ("w2", "2", Refused, "node w2 is not connected"),
-        ("w1", "0", Refused, "there is no dpkg"),
+        ("w2", "2", FailedPrecondition, "node w2 is not connected"),
+        ("w1", "0", FailedPrecondition, "there is no dpkg"),
     ],
 )
 def test_failed_upgrade_reports_reason(
     node_name: str, release: str, kind: type[ClientError], expected: str
 ) -> None:
-    async def body(harness: Stage) -> None:
+    async def body(harness: Harness) -> None:
         async with connect([M2], env=harness.env) as cluster:
             with pytest.raises(kind, match=expected):
                 await cluster.nodes.upgrade(node_name, release, bytes(1 << 20))
 
-    on_stage(body)
+    run_scenario(body)
 
 
 def test_exec_method_rejects_upgrade_requests() -> None:
-    async def body(harness: Stage) -> None:
+    async def body(harness: Harness) -> None:
         package = ReleasePackage(release="2", size_bytes=1, sha256="")
         request = ExecMessage(upgrade=UpgradeRequest(node="w1", package=package))
         channel = harness.env.transport.channel(M1)
@@ -388,30 +394,34 @@ def test_exec_method_rejects_upgrade_requests() -> None:
         assert caught.value.code is Code.INVALID_ARGUMENT
         await channel.close()
 
-    on_stage(body)
+    run_scenario(body)
 
 
 @pytest.mark.parametrize("address", [M1, M2])
 def test_volume_operation_runs_on_node_that_has_the_files(address: str) -> None:
-    async def body(harness: Stage) -> None:
+    async def body(harness: Harness) -> None:
         async with connect([address], env=harness.env) as cluster:
             await cluster.volumes.restore("media", [b"a", b"b"])
             await cluster.volumes.restore("data", (), node="w1")
-            with pytest.raises(Refused, match=r"nodes w1, w2 each have separate data.*--node"):
+            with pytest.raises(
+                FailedPrecondition, match=r"nodes w1, w2 each have separate data.*--node"
+            ):
                 await cluster.volumes.measure("data")
-            with pytest.raises(Refused, match="node w2 is not ready or does not have the files"):
+            with pytest.raises(
+                FailedPrecondition, match="node w2 is not ready or does not have the files"
+            ):
                 await cluster.volumes.measure("media", node="w2")
         assert harness.jobs == [
             VolumeJob(action=VolumeAction.RESTORE, name="media", driver="shared"),
             VolumeJob(action=VolumeAction.RESTORE, name="data"),
         ]
 
-    on_stage(body)
+    run_scenario(body)
 
 
 @pytest.mark.parametrize("is_cancelled", [False, True])
 def test_a_volume_is_locked_while_it_is_being_restored(is_cancelled: bool) -> None:
-    async def body(harness: Stage) -> None:
+    async def body(harness: Harness) -> None:
         def is_locked() -> bool:
             return any(row.restore_id for row in harness.execs[0].store.tables.all(Volume))
 
@@ -424,7 +434,7 @@ def test_a_volume_is_locked_while_it_is_being_restored(is_cancelled: bool) -> No
             restore = harness.env.spawn("restore", cluster.volumes.restore("media", archive()))
             await asyncio.sleep(1.0)
             assert is_locked()
-            with pytest.raises(Refused, match="volume media is being restored"):
+            with pytest.raises(FailedPrecondition, match="volume media is being restored"):
                 await cluster.volumes.restore("media", [b"b"])
             assert is_locked()
             if is_cancelled:
@@ -435,11 +445,11 @@ def test_a_volume_is_locked_while_it_is_being_restored(is_cancelled: bool) -> No
                 await restore
             assert not is_locked()
 
-    on_stage(body)
+    run_scenario(body)
 
 
 def test_leader_deletes_shared_volume_files() -> None:
-    async def body(harness: Stage) -> None:
+    async def body(harness: Harness) -> None:
         leader, follower = harness.volumes
         volume = leader.store.tables.named(Volume, "media")
         assert volume is not None
@@ -453,12 +463,12 @@ def test_leader_deletes_shared_volume_files() -> None:
             await leader.delete(replace(volume, name="data", driver=""))
         assert len(harness.jobs) == 1
 
-    on_stage(body)
+    run_scenario(body)
 
 
 @pytest.mark.parametrize("address", [M1, M2])
 def test_a_lost_volume_is_restored_where_its_task_can_run(address: str) -> None:
-    async def body(harness: Stage) -> None:
+    async def body(harness: Harness) -> None:
         async with connect([address], env=harness.env) as cluster:
             await cluster.volumes.restore("lost", [b"a"])
         # The store is updated before the client gets the response.
@@ -469,4 +479,4 @@ def test_a_lost_volume_is_restored_where_its_task_can_run(address: str) -> None:
         [job] = harness.jobs
         assert (job.name, job.engine) == ("lost", "process")
 
-    on_stage(body)
+    run_scenario(body)

@@ -7,9 +7,9 @@ import pytest
 from skep.errors import CallError, Code
 from skep.manager.nodeproxy.images import RECONNECT_S, first_connected
 from tests.sim.environment.world import World, simulate
-from tests.unit.manager.images.test_copies import keeping
+from tests.unit.manager.images.test_copies import image_node
 
-NODES = (keeping("n1"), keeping("n2"))
+NODES = (image_node("n1"), image_node("n2"))
 
 
 @pytest.mark.parametrize(("late_s", "chosen"), [(RECONNECT_S / 2, "n1"), (2 * RECONNECT_S, "n2")])

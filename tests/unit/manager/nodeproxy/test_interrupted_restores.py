@@ -20,10 +20,10 @@ from skep.manager.services import restores
 from skep.manager.store.core.tables import Tables
 from skep.manager.store.core.transaction import Transaction
 from tests.unit.manager.build import node
-from tests.unit.manager.nodeproxy.test_exec import M1, Echo, Stage, on_stage
+from tests.unit.manager.nodeproxy.test_exec import M1, Echo, Harness, run_scenario
 
 
-def why_unusable(harness: Stage, name: str) -> str:
+def unusable_reason(harness: Harness, name: str) -> str:
     volume = harness.execs[0].store.tables.named(Volume, name)
     assert volume is not None
     return restores.unusable_reason(volume)
@@ -34,7 +34,7 @@ def why_unusable(harness: Stage, name: str) -> str:
 def test_restore_that_fails_while_replacing_files_blocks_the_volume(
     name: str, failure: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def body(harness: Stage) -> None:
+    async def body(harness: Harness) -> None:
         store, replacing = harness.execs[0].store, asyncio.Event()
 
         async def replace_slowly(echo: Echo) -> None:
@@ -45,12 +45,12 @@ def test_restore_that_fails_while_replacing_files_blocks_the_volume(
                 patch.setattr(Echo, "end_input", replace_slowly)
                 restore = harness.env.spawn("restore", cluster.volumes.restore(name, [b"a"]))
                 await replacing.wait()
-            outputs = harness.engine.echoes[-1]._said
+            outputs = harness.engine.echoes[-1]._outputs
             if failure == "client":
                 restore.cancel()
             elif failure == "leader":
                 await store.update(restores.unlock_all)
-                assert "was interrupted" in why_unusable(harness, name)
+                assert "was interrupted" in unusable_reason(harness, name)
                 outputs.put_nowait(ExecOutput(exit_code=0))
             elif failure == "node":
                 harness.runner.running.cancel_all()
@@ -59,7 +59,7 @@ def test_restore_that_fails_while_replacing_files_blocks_the_volume(
             with pytest.raises((asyncio.CancelledError, OutcomeUnknown)):
                 await restore
             await asyncio.sleep(1.0)
-            assert "was interrupted" in why_unusable(harness, name)
+            assert "was interrupted" in unusable_reason(harness, name)
             accept = RenewVolumeRequest(request_id="r1", ref=name)
             with pytest.raises(CallError, match="was interrupted"):
                 await store.update(lambda tx: renew_volume(tx, accept))
@@ -68,11 +68,11 @@ def test_restore_that_fails_while_replacing_files_blocks_the_volume(
                 patch.setattr(Echo, "end_input", reject_archive)
                 with pytest.raises(ClientError, match="not an archive"):
                     await cluster.volumes.restore(name, [b"a"])
-            assert "was interrupted" in why_unusable(harness, name)
+            assert "was interrupted" in unusable_reason(harness, name)
             await cluster.volumes.restore(name, [b"a"])
-            assert not why_unusable(harness, name)
+            assert not unusable_reason(harness, name)
 
-    on_stage(body)
+    run_scenario(body)
 
 
 @pytest.mark.parametrize("name", ["media", "data", "lost"])
@@ -80,9 +80,9 @@ def test_a_partly_restored_volume_is_backed_up_only_after_its_files_are_accepted
     name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def fail_halfway(echo: Echo) -> None:
-        echo._said.put_nowait(ExecOutput(problem="I/O error", is_partial=True))
+        echo._outputs.put_nowait(ExecOutput(problem="I/O error", is_partial=True))
 
-    async def body(harness: Stage) -> None:
+    async def body(harness: Harness) -> None:
         async with connect([M1], env=harness.env) as cluster:
             monkeypatch.setattr(Echo, "end_input", fail_halfway)
             with pytest.raises(OutcomeUnknown):
@@ -96,23 +96,23 @@ def test_a_partly_restored_volume_is_backed_up_only_after_its_files_are_accepted
         view = await harness.execs[0].store.update(lambda tx: renew_volume(tx, accept))
         assert (view.volume.partly_restored_on, view.volume.lost) == ((), ())
 
-    on_stage(body)
+    run_scenario(body)
 
 
 async def reject_archive(echo: Echo) -> None:
-    echo._said.put_nowait(ExecOutput(problem="not an archive"))
+    echo._outputs.put_nowait(ExecOutput(problem="not an archive"))
 
 
 def test_a_rejected_archive_leaves_the_volume_usable(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Echo, "end_input", reject_archive)
 
-    async def body(harness: Stage) -> None:
+    async def body(harness: Harness) -> None:
         async with connect([M1], env=harness.env) as cluster:
             with pytest.raises(ClientError, match="not an archive"):
                 await cluster.volumes.restore("media", [b"a"])
-        assert not why_unusable(harness, "media")
+        assert not unusable_reason(harness, "media")
 
-    on_stage(body)
+    run_scenario(body)
 
 
 def test_an_upload_cannot_finish_after_a_new_leader_released_its_lock(
@@ -122,11 +122,11 @@ def test_an_upload_cannot_finish_after_a_new_leader_released_its_lock(
 
     async def replace_files(echo: Echo) -> None:
         replaced.append(echo)
-        echo._said.put_nowait(ExecOutput(exit_code=0))
+        echo._outputs.put_nowait(ExecOutput(exit_code=0))
 
     monkeypatch.setattr(Echo, "end_input", replace_files)
 
-    async def body(harness: Stage) -> None:
+    async def body(harness: Harness) -> None:
         async def archive() -> AsyncIterator[bytes]:
             yield b"a"
             await harness.execs[0].store.update(restores.unlock_all)
@@ -135,9 +135,9 @@ def test_an_upload_cannot_finish_after_a_new_leader_released_its_lock(
             with pytest.raises(OutcomeUnknown, match="the leader changed"):
                 await cluster.volumes.restore("media", archive())
         assert not replaced
-        assert not why_unusable(harness, "media")
+        assert not unusable_reason(harness, "media")
 
-    on_stage(body)
+    run_scenario(body)
 
 
 def test_each_copy_of_local_volume_is_blocked_until_restored_or_node_removed() -> None:

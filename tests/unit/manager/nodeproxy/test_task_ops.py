@@ -14,10 +14,12 @@ from skep.domain.messages.execution import (
 )
 from skep.errors import CallError
 from skep.manager.nodeproxy import exec, task_ops
-from tests.unit.manager.nodeproxy.test_exec import M1, M2, Stage, on_stage
+from tests.unit.manager.nodeproxy.test_exec import M1, M2, Harness, run_scenario
 
 
-async def work(harness: Stage, address: str, method: str, job: TaskJob | None) -> list[ExecOutput]:
+async def run_operation(
+    harness: Harness, address: str, method: str, job: TaskJob | None
+) -> list[ExecOutput]:
     """Start an operation, send two chunks of input, and return the outputs."""
     outputs: list[ExecOutput] = []
     channel = harness.env.transport.channel(address)
@@ -37,14 +39,14 @@ async def work(harness: Stage, address: str, method: str, job: TaskJob | None) -
 
 @pytest.mark.parametrize("address", [M1, M2])
 def test_operation_reaches_the_node_of_its_task(address: str) -> None:
-    async def body(harness: Stage) -> None:
+    async def body(harness: Harness) -> None:
         job = TaskJob(task="web.1", action=TaskAction.WRITE, path="/srv", options=(("a", "b"),))
-        outputs = await work(harness, address, task_ops.COPY, job)
+        outputs = await run_operation(harness, address, task_ops.COPY, job)
         assert [output.data for output in outputs] == [b"a", b"b", b""]
         (started,) = harness.task_jobs
         assert started == TaskJob(task="t1", action=job.action, path="/srv", options=job.options)
 
-    on_stage(body)
+    run_scenario(body)
 
 
 @pytest.mark.parametrize(
@@ -64,23 +66,23 @@ def test_invalid_operation_is_rejected(
     files.
     """
 
-    async def body(harness: Stage) -> None:
+    async def body(harness: Harness) -> None:
         with pytest.raises(CallError, match=expected):
-            await work(harness, M2, method, TaskJob(task=task, action=action))
+            await run_operation(harness, M2, method, TaskJob(task=task, action=action))
         assert harness.task_jobs == []
 
-    on_stage(body)
+    run_scenario(body)
 
 
 def test_observers_have_separate_stream_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     """`docker stats` observes all tasks at once."""
     monkeypatch.setattr(exec, "OBSERVERS_LIMIT", 0)
 
-    async def body(harness: Stage) -> None:
+    async def body(harness: Harness) -> None:
         job = TaskJob(task="t1", action=TaskAction.USAGE)
         with pytest.raises(CallError, match="all 0 task stats streams are already in use"):
-            await work(harness, M1, task_ops.OBSERVE, job)
+            await run_operation(harness, M1, task_ops.OBSERVE, job)
         job = TaskJob(task="t1", action=TaskAction.READ, path="/")
-        assert await work(harness, M1, task_ops.COPY, job)
+        assert await run_operation(harness, M1, task_ops.COPY, job)
 
-    on_stage(body)
+    run_scenario(body)

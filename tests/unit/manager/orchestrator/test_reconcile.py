@@ -63,7 +63,7 @@ def running(id_: str, slot: int = 1, on: NodeId | None = N1, **changes: Any) -> 
     return task(id_, TaskState.RUNNING, **{"slot": slot, "node_id": on, **changes})
 
 
-def ended(id_: str, state: TaskState = TaskState.FAILED, **changes: Any) -> Task:
+def terminated(id_: str, state: TaskState = TaskState.FAILED, **changes: Any) -> Task:
     return running(id_, status=TaskStatus(state=state), **changes)
 
 
@@ -105,7 +105,7 @@ def test_scale_down_prefers_crowded_nodes_then_high_slots() -> None:
 
 
 def test_scale_down_removes_abandoned_slots_before_running_ones() -> None:
-    tasks = [ended("dead", desired_state=SHUTDOWN), running("a", 2), running("b", 3, N2)]
+    tasks = [terminated("dead", desired_state=SHUTDOWN), running("a", 2), running("b", 3, N2)]
     policy = RestartPolicy(condition=RestartCondition.NONE)
     assert summary(plan(web(2, restart=policy), tasks)) == ["dead remove"]
 
@@ -113,7 +113,7 @@ def test_scale_down_removes_abandoned_slots_before_running_ones() -> None:
 def test_slot_is_removed_with_its_history_oldest_first() -> None:
     tasks = [
         running("new", 2, created_at_ns=9),
-        ended("old", slot=2, created_at_ns=1, desired_state=SHUTDOWN),
+        terminated("old", slot=2, created_at_ns=1, desired_state=SHUTDOWN),
         running("a"),
     ]
     assert summary(plan(web(1), tasks)) == ["old remove", "new remove"]
@@ -123,7 +123,7 @@ def test_slot_is_removed_with_its_history_oldest_first() -> None:
 
 
 def test_all_tasks_of_a_removed_service_are_removed() -> None:
-    tasks = [running("a"), task("b", slot=2), ended("c", slot=3, desired_state=SHUTDOWN)]
+    tasks = [running("a"), task("b", slot=2), terminated("c", slot=3, desired_state=SHUTDOWN)]
     result = plan(web(3, is_removing=True), [*tasks, running("d", 4, desired_state=REMOVE)])
     assert summary(result) == ["a remove", "b remove", "c remove"]
     assert result.updated["b"].status.state is TaskState.SHUTDOWN
@@ -151,16 +151,16 @@ def test_all_tasks_of_a_removed_service_are_removed() -> None:
 def test_the_restart_condition_determines_which_tasks_are_replaced(
     condition: RestartCondition, state: TaskState, is_replaced: bool
 ) -> None:
-    result = plan(web(restart=RestartPolicy(condition=condition)), [ended("a", state)])
+    result = plan(web(restart=RestartPolicy(condition=condition)), [terminated("a", state)])
     assert result.updated["a"].desired_state is SHUTDOWN
     assert len(result.created) == is_replaced
 
 
 def test_restart_increments_attempt_and_waits_for_delay() -> None:
     policy = RestartPolicy(delay_ns=7 * SECOND_NS)
-    [decision] = plan(web(restart=policy), [ended("a", attempt=3)]).decisions
+    [decision] = plan(web(restart=policy), [terminated("a", attempt=3)]).decisions
     assert decision == Decision(
-        updated={TaskId("a"): ended("a", attempt=3, desired_state=SHUTDOWN)},
+        updated={TaskId("a"): terminated("a", attempt=3, desired_state=SHUTDOWN)},
         created=[
             task("new1", desired=READY, attempt=4, start_at_ns=NOW_NS + 7 * SECOND_NS),
         ],
@@ -173,18 +173,18 @@ def test_restart_increments_attempt_and_waits_for_delay() -> None:
 
 def test_huge_delay_is_clamped_to_maximum_timestamp() -> None:
     policy = RestartPolicy(delay_ns=2**63 - 1)
-    assert plan(web(restart=policy), [ended("a")]).created[0].start_at_ns == 2**63 - 1
+    assert plan(web(restart=policy), [terminated("a")]).created[0].start_at_ns == 2**63 - 1
 
 
 def test_restart_without_delay_starts_immediately() -> None:
-    result = plan(web(restart=RestartPolicy(delay_ns=0)), [ended("a")])
+    result = plan(web(restart=RestartPolicy(delay_ns=0)), [terminated("a")])
     assert summary(result) == ["a shutdown", "+1 running"]
 
 
 @pytest.mark.parametrize(("attempt", "is_replaced"), [(0, True), (1, True), (2, False)])
 def test_restarts_stop_after_max_attempts(attempt: int, is_replaced: bool) -> None:
     policy = RestartPolicy(max_attempts=2, delay_ns=0)
-    result = plan(web(restart=policy), [ended("a", attempt=attempt)])
+    result = plan(web(restart=policy), [terminated("a", attempt=attempt)])
     assert len(result.created) == is_replaced
 
 
@@ -192,10 +192,10 @@ def test_an_evicted_attempt_is_counted_once_within_a_window() -> None:
     policy = RestartPolicy(max_attempts=2, delay_ns=0, window_ns=100 * SECOND_NS)
     start_ns = NOW_NS - 10 * SECOND_NS
     history = [
-        ended("a", created_at_ns=start_ns, desired_state=SHUTDOWN),
-        ended("b", created_at_ns=start_ns + 1, attempt=1, desired_state=SHUTDOWN),
-        ended("c", created_at_ns=start_ns + 2, attempt=1, desired_state=SHUTDOWN),
-        ended("d", created_at_ns=start_ns + 3, attempt=1),
+        terminated("a", created_at_ns=start_ns, desired_state=SHUTDOWN),
+        terminated("b", created_at_ns=start_ns + 1, attempt=1, desired_state=SHUTDOWN),
+        terminated("c", created_at_ns=start_ns + 2, attempt=1, desired_state=SHUTDOWN),
+        terminated("d", created_at_ns=start_ns + 3, attempt=1),
     ]
     assert [t.attempt for t in plan(web(restart=policy), history).created] == [2]
     history[-1] = replace(history[-1], attempt=2)
@@ -204,7 +204,7 @@ def test_an_evicted_attempt_is_counted_once_within_a_window() -> None:
 
 def test_failure_on_drained_node_does_not_use_an_attempt() -> None:
     drained = node("n1", availability=Availability.DRAIN)
-    [created] = plan(web(), [ended("a", attempt=3)], drained).created
+    [created] = plan(web(), [terminated("a", attempt=3)], drained).created
     assert (created.attempt, created.desired_state, created.start_at_ns) == (3, RUNNING, None)
 
 
@@ -212,7 +212,7 @@ def test_pending_restart_delay_carries_over_to_another_node() -> None:
     waiting = task(
         "b", TaskState.READY, READY, node_id=N1, attempt=2, start_at_ns=NOW_NS + 5, created_at_ns=5
     )
-    history = [ended("a", desired_state=SHUTDOWN), waiting]
+    history = [terminated("a", desired_state=SHUTDOWN), waiting]
     [created] = plan(web(), history, node("n1", state=NodeState.DOWN)).created
     assert (created.attempt, created.desired_state) == (2, READY)
     assert created.start_at_ns == NOW_NS + 5
@@ -273,8 +273,8 @@ def test_older_of_two_desired_tasks_in_a_slot_is_shut_down() -> None:
 def test_slot_without_replacement_is_refilled() -> None:
     for previous, desired in (
         (running("a", desired_state=SHUTDOWN), READY),
-        (ended("a", TaskState.SHUTDOWN, desired_state=SHUTDOWN), RUNNING),
-        (ended("a", TaskState.ORPHANED, desired_state=SHUTDOWN), RUNNING),
+        (terminated("a", TaskState.SHUTDOWN, desired_state=SHUTDOWN), RUNNING),
+        (terminated("a", TaskState.ORPHANED, desired_state=SHUTDOWN), RUNNING),
     ):
         assert summary(plan(web(), [previous])) == [f"+1 {desired.value}"]
 
@@ -310,7 +310,7 @@ def test_slot_in_any_state_converges_to_one_desired_task(
 
 
 def test_decision_is_never_split_across_batches() -> None:
-    result = plan(web(3), [ended(f"t{slot}", slot=slot) for slot in (1, 2, 3)])
+    result = plan(web(3), [terminated(f"t{slot}", slot=slot) for slot in (1, 2, 3)])
     assert [decision.size for decision in result.decisions] == [2, 2, 2]
     assert [sum(d.size for d in result.first(limit)) for limit in (1, 2, 3, 4, 5, 6, 99)] == [
         2, 2, 2, 4, 4, 6, 6,
@@ -326,7 +326,7 @@ def test_only_tasks_that_cannot_be_running_are_reaped(
 ) -> None:
     placed = N1 if order(state) >= order(TaskState.ASSIGNED) else None
     row = task("old", state, desired, node_id=placed, created_at_ns=1)
-    newer = [ended(f"t{n}", created_at_ns=2 + n, desired_state=SHUTDOWN) for n in range(5)]
+    newer = [terminated(f"t{n}", created_at_ns=2 + n, desired_state=SHUTDOWN) for n in range(5)]
     is_terminal = state in TERMINAL
     is_inactive = is_terminal or placed is None
     up, down = node("n1"), node("n1", state=NodeState.DOWN)
@@ -342,7 +342,7 @@ def test_only_tasks_that_cannot_be_running_are_reaped(
 
 
 def test_history_retains_enough_tasks_for_restart_policy() -> None:
-    tasks = [ended(f"t{n}", created_at_ns=n, desired_state=SHUTDOWN) for n in range(12)]
+    tasks = [terminated(f"t{n}", created_at_ns=n, desired_state=SHUTDOWN) for n in range(12)]
     for policy, limit, retained in (
         (RestartPolicy(), 5, 5),
         (RestartPolicy(max_attempts=8), 5, 9),
@@ -395,9 +395,9 @@ def test_slot_that_lost_its_node_counts_as_updating_until_scheduler_retries(
     new: dict[str, Any] = {"revision": 2, "created_at_ns": NOW_NS - 1}
     waiting = TaskStatus(state=TaskState.PENDING, error="no suitable node (port in use)")
     tasks = [
-        ended("old1", state, on=N1, desired_state=SHUTDOWN, updated_at_ns=NOW_NS - left_ns),
+        terminated("old1", state, on=N1, desired_state=SHUTDOWN, updated_at_ns=NOW_NS - left_ns),
         task("new1", TaskState.ASSIGNED, READY, slot=1, node_id=N2, **new),
-        ended("old2", TaskState.SHUTDOWN, slot=2, on=N2, desired_state=SHUTDOWN),
+        terminated("old2", TaskState.SHUTDOWN, slot=2, on=N2, desired_state=SHUTDOWN),
         task("new2", desired=READY, slot=2, **new, status=waiting, updated_at_ns=NOW_NS - seen_ns),
         running("old3", 3, N3, healthy_at_ns=1),
         task("new3", TaskState.READY, READY, slot=3, node_id=N3, **new),

@@ -35,12 +35,12 @@ REPORTED = {
 }
 
 
-def of(name: str, gibs: int) -> ServiceSpec:
+def spec_reserving(name: str, gibs: int) -> ServiceSpec:
     reservations = Resources(memory_bytes=gibs * GIB)
     return spec(name, replicas=1, image=f"{gibs}", reservations=reservations)
 
 
-def work(tx: Transaction) -> None:
+def simulate_workers(tx: Transaction) -> None:
     """Move each assigned task to its desired state, as a worker would."""
     for task in tuple(tx.all(Task)):
         state = REPORTED.get(task.desired_state)
@@ -61,7 +61,7 @@ def test_update_does_not_stop_task_for_capacity_that_another_update_takes() -> N
     async def body(env: Env) -> None:
         async def wait(times: int) -> None:
             for _ in range(times):
-                await store.update(work)
+                await store.update(simulate_workers)
                 await env.clock.sleep(0.2)
 
         def create(tx: Transaction) -> None:
@@ -70,12 +70,14 @@ def test_update_does_not_stop_task_for_capacity_that_another_update_takes() -> N
             description = replace(host.description, memory_bytes=8 * GIB)
             tx.create(replace(host, id=NodeId("n1"), description=description))
             for name in NAMES:
-                request = CreateServiceRequest(request_id="r", spec=of(name, 1))
+                request = CreateServiceRequest(request_id="r", spec=spec_reserving(name, 1))
                 services.create_service(tx, request, env.ids.new_id)
 
         def update(tx: Transaction) -> None:
             for name in NAMES:
-                request = UpdateServiceRequest(request_id="r", ref=name, spec=of(name, 5))
+                request = UpdateServiceRequest(
+                    request_id="r", ref=name, spec=spec_reserving(name, 5)
+                )
                 services.update_service(tx, request, env.ids.new_id)
 
         store = Store(env)

@@ -23,7 +23,7 @@ class SlowFile:
         await self._disk.may_sync.wait()
 
     async def write(self, parts: Iterable[bytes], *, low_latency: bool = False) -> None:
-        self._disk.were_alone.append(low_latency)
+        self._disk.low_latency_flags.append(low_latency)
         self.append(b"".join(parts))
         self._disk.syncs += 1
         await self._disk.gate.acquire()
@@ -66,7 +66,7 @@ class SlowDisk:
         self.may_sync = asyncio.Event()
         self.may_sync.set()
         self.syncs = 0
-        self.were_alone: list[bool] = []
+        self.low_latency_flags: list[bool] = []
         self.unpadded: list[str] = []
         self.error: OSError | None = None
 

@@ -27,11 +27,11 @@ MASKS = (0x01, 0x10, 0x80, 0xFF, 0x02)
 IS_LONG = os.environ.get("SKEP_FUZZ") == "long"
 
 
-class Text:
+class FakeStateMachine:
     """A state machine with a byte string as its state."""
 
     def __init__(self) -> None:
-        self.pieces: list[bytes] = []
+        self.chunks: list[bytes] = []
         self.loaded = b""
 
     def apply(self, index: int, command: bytes) -> object:
@@ -40,39 +40,39 @@ class Text:
     def snapshot(self) -> Iterator[bytes]:
         return iter([b"all up to ", b"here"])
 
-    def start_loading(self) -> Text:
+    def start_loading(self) -> FakeStateMachine:
         return self
 
     def add(self, chunk: bytes) -> None:
-        self.pieces.append(chunk)
+        self.chunks.append(chunk)
 
     def finish(self, index: int) -> None:
-        self.loaded = b"%d:" % index + b"".join(self.pieces)
+        self.loaded = b"%d:" % index + b"".join(self.chunks)
 
 
-async def opened(disk: SlowDisk) -> tuple[Journal, Text]:
+async def open_node(disk: SlowDisk) -> tuple[Journal, FakeStateMachine]:
     """Open and recover a node's journal and state. Raises `Fatal` if the files are unusable."""
     env: Any = FakeEnv(disk)
     tasks: Any = None
     keys = KeyStore(env.disk, env.rng)
     context = Context(env, "c", 7, members(7), SETTINGS, Stats(), tasks)
     journal = Journal(context, keys)
-    state = Text()
+    state = FakeStateMachine()
     await journal.open()
     await SnapshotStore(env, state, keys).recover(journal)
     return journal, state
 
 
-def said(journal: Journal, state: Text) -> tuple[object, ...]:
+def durable_state(journal: Journal, state: FakeStateMachine) -> tuple[object, ...]:
     """Return the state that other nodes rely on."""
     entries = journal.log.entries[5 - journal.log.first_index :]
     return journal.term, journal.voted_for, state.loaded, entries
 
 
-async def folder() -> dict[str, bytes]:
+async def build_data_directory() -> dict[str, bytes]:
     """Return the files of a cleanly stopped node: several segments and a snapshot."""
     disk = SlowDisk()
-    journal, state = await opened(disk)
+    journal, state = await open_node(disk)
     writing = asyncio.create_task(journal.run())
     for index in range(2, 9):
         journal.set_hard_state(index, 7)
@@ -93,8 +93,8 @@ async def folder() -> dict[str, bytes]:
 @pytest.mark.parametrize("shift", range(len(MASKS) if IS_LONG else 1))
 def test_any_corrupt_byte_is_harmless_or_detected(shift: int) -> None:
     async def body() -> None:
-        files = await folder()
-        expected = said(*await opened(SlowDisk(files)))
+        files = await build_data_directory()
+        expected = durable_state(*await open_node(SlowDisk(files)))
         assert expected[:3] == (8, 7, b"4:all up to here")
         assert len(files) == 6, "keys, a label, three segments, a snapshot"
         harmless = 0
@@ -103,7 +103,9 @@ def test_any_corrupt_byte_is_harmless_or_detected(shift: int) -> None:
                 corrupt = bytearray(data)
                 corrupt[offset] ^= MASKS[(offset + shift) % len(MASKS)]
                 try:
-                    recovered = said(*await opened(SlowDisk({**files, path: bytes(corrupt)})))
+                    recovered = durable_state(
+                        *await open_node(SlowDisk({**files, path: bytes(corrupt)}))
+                    )
                 except Fatal as error:
                     assert "join it again" in str(error)  # noqa: PT017 - both outcomes are right
                     continue
@@ -117,13 +119,13 @@ def test_any_corrupt_byte_is_harmless_or_detected(shift: int) -> None:
 
 def test_missing_segment_is_fatal_unless_snapshot_covers_it() -> None:
     async def body() -> None:
-        files = await folder()
-        expected = said(*await opened(SlowDisk(files)))
+        files = await build_data_directory()
+        expected = durable_state(*await open_node(SlowDisk(files)))
         first, second, _ = sorted(path for path in files if path.startswith(DIRECTORY))
         remaining = {path: data for path, data in files.items() if path != first}
-        assert said(*await opened(SlowDisk(remaining))) == expected
+        assert durable_state(*await open_node(SlowDisk(remaining))) == expected
         remaining = {path: data for path, data in files.items() if path != second}
         with pytest.raises(SnapshotMissing, match="ends at entry 4, but the journal starts at 7"):
-            await opened(SlowDisk(remaining))
+            await open_node(SlowDisk(remaining))
 
     asyncio.run(body())

@@ -18,7 +18,7 @@ ME = 2
 TERM = 5
 
 
-class Booth:
+class Harness:
     """One node's `Elections` with a mock engine and a record of sent frames."""
 
     def __init__(
@@ -37,7 +37,7 @@ class Booth:
 
 
 def test_voter_requests_pre_votes_before_campaigning() -> None:
-    harness = Booth(members(1, ME, 3, learners=[4]))
+    harness = Harness(members(1, ME, 3, learners=[4]))
     assert not harness.elections.may_campaign()
     pre_vote = codec.VoteRequest(TERM + 1, 9, 4, pre=True)
     assert harness.sent == [(1, pre_vote), (3, pre_vote)]
@@ -49,31 +49,31 @@ def test_voter_requests_pre_votes_before_campaigning() -> None:
 
 
 def test_transfer_target_skips_pre_vote() -> None:
-    harness = Booth(members(1, ME, 3), is_target=True)
+    harness = Harness(members(1, ME, 3), is_target=True)
     assert harness.elections.may_campaign()
     assert not harness.sent
 
 
 def test_no_campaign_before_election_timeout() -> None:
-    harness = Booth(members(1, ME, 3), is_due=False)
+    harness = Harness(members(1, ME, 3), is_due=False)
     assert not harness.elections.may_campaign()
     assert not harness.engine.postpone_election.called
 
 
 @pytest.mark.parametrize("membership", [members(1, 3, learners=[ME]), members(1, 3)])
 def test_a_learner_is_never_a_candidate(membership: Members) -> None:
-    harness = Booth(membership, is_target=True)
+    harness = Harness(membership, is_target=True)
     assert not harness.elections.may_campaign()
     assert harness.engine.postpone_election.called
     assert not harness.sent
 
 
 def test_sole_voter_campaigns_immediately() -> None:
-    assert Booth(members(ME, learners=[3])).elections.may_campaign()
+    assert Harness(members(ME, learners=[3])).elections.may_campaign()
 
 
 def test_only_votes_of_voters_are_counted() -> None:
-    harness = Booth(members(1, ME, 3, learners=[4]))
+    harness = Harness(members(1, ME, 3, learners=[4]))
     harness.elections.on_candidate(TERM)
     for peer in (4, 9):
         harness.elections.receive_vote(peer, codec.VoteResponse(TERM, pre=False))

@@ -20,27 +20,27 @@ from skep.manager.raft.storage.keystore import PATH, KeyFileCorrupt, KeyStore, W
 from skep.manager.raft.storage.snapshot_store import PATH as SNAPSHOT
 from tests.support.members import members
 from tests.unit.manager.raft.support import MemoryReader, SlowDisk, settle
-from tests.unit.manager.raft.test_damage import opened
-from tests.unit.manager.raft.test_journal import Desk
+from tests.unit.manager.raft.test_damage import open_node
+from tests.unit.manager.raft.test_journal import JournalHarness
 
 PLAIN = b"a secret that must not be readable"
 OLD, NEW = (format_unlock_key(bytes((number,)) * 32) for number in (1, 2))
 
 
-class Finder:
+class LeakChecker:
     """A checker for plaintext and nonce reuse across successive states of a journal's files."""
 
     def __init__(self) -> None:
         self._seen: dict[tuple[bytes, bytes], bytes] = {}
 
-    def look(self, files: dict[str, bytes]) -> None:
+    def check(self, files: dict[str, bytes]) -> None:
         """Raise AssertionError if a secret is readable or two records share a nonce."""
         for path, data in files.items():
             assert PLAIN not in data, f"{path} is readable"
             if path.startswith(DIRECTORY):
-                self._look_at_segment(data)
+                self._check_segment(data)
 
-    def _look_at_segment(self, data: bytes) -> None:
+    def _check_segment(self, data: bytes) -> None:
         offset, salt = 0, b""
         while record := records._record_at(data, offset):
             body, _, end = record
@@ -52,7 +52,7 @@ class Finder:
             offset = end
 
 
-async def live(checker: Finder, runs: list[tuple[int, int, bool]]) -> None:
+async def simulate_crashes(checker: LeakChecker, runs: list[tuple[int, int, bool]]) -> None:
     """Run a node repeatedly.
 
     Each run writes some entries and loses the tail of its last segment. The next run may start from
@@ -62,15 +62,15 @@ async def live(checker: Finder, runs: list[tuple[int, int, bool]]) -> None:
     copy: dict[str, bytes] = {}
     for writes, lost, is_copied in runs:
         disk.gate = asyncio.Semaphore(1_000)
-        harness = await Desk(disk, 2_000).open()
+        harness = await JournalHarness(disk, 2_000).open()
         initial_sizes = {path: len(data) for path, data in disk.files.items()}
-        checker.look(disk.files)
+        checker.check(disk.files)
         for _ in range(writes):
             index = harness.journal.log.last_index + 1
             harness.journal.add(LogEntry(PLAIN + b"%d" % index, index, 1))
             harness.journal.kick()
             await settle()
-            checker.look(disk.files)
+            checker.check(disk.files)
             initial_sizes = {path: len(data) for path, data in disk.files.items()} | initial_sizes
         assert harness.writer is not None
         harness.writer.cancel()
@@ -82,12 +82,12 @@ async def live(checker: Finder, runs: list[tuple[int, int, bool]]) -> None:
         disk = SlowDisk(copy if is_copied else disk.files)
 
 
-LIVES = st.lists(st.tuples(st.integers(0, 12), st.integers(0, 30), st.booleans()), max_size=6)
+RUNS = st.lists(st.tuples(st.integers(0, 12), st.integers(0, 30), st.booleans()), max_size=6)
 
 
-@given(LIVES)
+@given(RUNS)
 def test_nothing_is_readable_and_no_nonce_is_used_twice(runs: list[tuple[int, int, bool]]) -> None:
-    asyncio.run(live(Finder(), runs))
+    asyncio.run(simulate_crashes(LeakChecker(), runs))
 
 
 @pytest.mark.parametrize("fault", ["readable", "used twice"])
@@ -98,13 +98,13 @@ def test_checker_detects_plaintext_and_nonce_reuse(
     if fault == "readable":
         monkeypatch.setattr(Cipher, "encrypt", lambda _self, data, nonce, _place: nonce + data)
     else:
-        monkeypatch.setattr(KeyStore, "new_cipher", repeated)
+        monkeypatch.setattr(KeyStore, "new_cipher", new_cipher_with_fixed_salt)
         monkeypatch.setattr(Cipher, "nonces", lambda _: (n.to_bytes(12, "big") for n in range(99)))
     with pytest.raises(AssertionError, match=fault):
-        asyncio.run(live(Finder(), [(3, 0, False), (3, 0, True), (3, 0, False)]))
+        asyncio.run(simulate_crashes(LeakChecker(), [(3, 0, False), (3, 0, True), (3, 0, False)]))
 
 
-def repeated(keys: KeyStore) -> tuple[str, bytes, Cipher]:
+def new_cipher_with_fixed_salt(keys: KeyStore) -> tuple[str, bytes, Cipher]:
     salt, key = bytes(32), keys._open_ring.keys[0]
     return key.id, salt, Cipher(key.secret, salt, random.Random())
 
@@ -112,7 +112,7 @@ def repeated(keys: KeyStore) -> tuple[str, bytes, Cipher]:
 # ------------------------------------------------------------------------------------ upgrade
 
 
-def plain_folder() -> dict[str, bytes]:
+def unencrypted_files() -> dict[str, bytes]:
     """Return three segments and a snapshot, as written by a release without encryption."""
     owner = records.Opened(2, "c", 7, "its id")
     initial_members = members(7)
@@ -134,13 +134,13 @@ def plain_folder() -> dict[str, bytes]:
 
 def test_unencrypted_directory_is_encrypted_on_first_start() -> None:
     async def body() -> None:
-        disk = SlowDisk(plain_folder())
+        disk = SlowDisk(unencrypted_files())
         for _life in range(2):
-            journal, state = await opened(disk)
+            journal, state = await open_node(disk)
             assert (journal.term, journal.voted_for, journal.identity) == (3, 7, "its id")
             assert [entry.index for entry in journal.log.entries] == list(range(1, 11))
             assert state.loaded == b"4:" + PLAIN
-            Finder().look(disk.files)
+            LeakChecker().check(disk.files)
 
     asyncio.run(body())
 
@@ -148,7 +148,7 @@ def test_unencrypted_directory_is_encrypted_on_first_start() -> None:
 def test_encrypted_journal_uses_format_unknown_to_older_releases() -> None:
     async def body() -> None:
         disk = SlowDisk()
-        await opened(disk)
+        await open_node(disk)
         for path, data in disk.files.items():
             if path == LABEL or path.startswith(DIRECTORY):
                 record = records._record_at(data, 0)
@@ -161,7 +161,7 @@ def test_encrypted_journal_uses_format_unknown_to_older_releases() -> None:
 # --------------------------------------------------------------------------------------- keys
 
 
-async def keys_of(disk: SlowDisk) -> KeyStore:
+async def open_keys(disk: SlowDisk) -> KeyStore:
     keys = KeyStore(disk, random.Random())
     await keys.open()
     return keys
@@ -170,7 +170,7 @@ async def keys_of(disk: SlowDisk) -> KeyStore:
 def test_locked_keys_are_encrypted_and_need_the_unlock_key() -> None:
     async def body() -> None:
         disk = SlowDisk()
-        journal, _ = await opened(disk)
+        journal, _ = await open_node(disk)
         keys = journal._keys
         secret = keys.identity_secret
         assert secret in disk.files[PATH]
@@ -187,7 +187,7 @@ def test_locked_keys_are_encrypted_and_need_the_unlock_key() -> None:
         locked.unlock(NEW)
         assert (locked.identity_secret, locked.lock_version) == (secret, 6)
         await locked.set_lock("", 7)
-        assert (await keys_of(disk)).identity_secret == secret
+        assert (await open_keys(disk)).identity_secret == secret
 
     asyncio.run(body())
 
@@ -196,7 +196,7 @@ def test_new_lock_rotates_data_key_and_restart_drops_old_key() -> None:
     async def body() -> None:
         disk = SlowDisk()
         disk.gate = asyncio.Semaphore(1_000)
-        harness = await Desk(disk).open()
+        harness = await JournalHarness(disk).open()
         before = harness.keys.latest_key_id
         await harness.keys.set_lock("", 1)
         await harness.write(2, 3)
@@ -206,11 +206,11 @@ def test_new_lock_rotates_data_key_and_restart_drops_old_key() -> None:
             for path in harness.segments
             if (record := records._record_at(disk.files[path], 0))
         ] == [before, harness.keys.latest_key_id]
-        await opened(disk)
-        reopened = await keys_of(disk)
+        await open_node(disk)
+        reopened = await open_keys(disk)
         with pytest.raises(WrongKey, match="join it again"):
             reopened.cipher(before, bytes(32))
-        journal, _ = await opened(disk)
+        journal, _ = await open_node(disk)
         assert journal.log.last_index == 3
 
     asyncio.run(body())
@@ -219,7 +219,7 @@ def test_new_lock_rotates_data_key_and_restart_drops_old_key() -> None:
 def test_corrupt_key_file_is_not_reported_as_wrong_unlock_key() -> None:
     async def body() -> None:
         disk = SlowDisk()
-        journal, _ = await opened(disk)
+        journal, _ = await open_node(disk)
         await journal._keys.set_lock(OLD, 5)
         data = disk.files[PATH]
         for offset in range(len(data)):
@@ -227,7 +227,7 @@ def test_corrupt_key_file_is_not_reported_as_wrong_unlock_key() -> None:
             corrupt[offset] ^= 0x20
             for changed in (bytes(corrupt), data[:offset]):
                 with pytest.raises(KeyFileCorrupt, match=r"cannot use /data/raft/keys"):
-                    await keys_of(SlowDisk({**disk.files, PATH: changed}))
+                    await open_keys(SlowDisk({**disk.files, PATH: changed}))
 
     asyncio.run(body())
 
@@ -237,8 +237,8 @@ def test_leftover_key_file_does_not_prevent_fresh_start() -> None:
 
     async def body() -> None:
         disk = SlowDisk()
-        await (await keys_of(disk)).set_lock(OLD, 5)
-        journal, _ = await opened(SlowDisk({PATH: disk.files[PATH]}))
+        await (await open_keys(disk)).set_lock(OLD, 5)
+        journal, _ = await open_node(SlowDisk({PATH: disk.files[PATH]}))
         assert journal._keys.lock == ""
 
     asyncio.run(body())

@@ -75,13 +75,13 @@ def test_conflict_with_committed_entry_is_fatal(message: Append) -> None:
         guard.check_append(log_of(1, 1, 1), 4, message)
 
 
-def cut(log: Log, index: int) -> Log:
+def compacted(log: Log, index: int) -> Log:
     log.drop_before(index)
     return log
 
 
 def test_compacted_entries_count_as_present() -> None:
-    log = cut(log_of(1, 1, 1, 2), 4)
+    log = compacted(log_of(1, 1, 1, 2), 4)
     assert guard.check_append(log, 5, append((1, 0), 1)) == Present(5, 0)
     assert guard.check_append(log, 5, append((1, 0), 1, 1, 1)) == Present(4, 0)
     assert guard.check_append(log, 5, append((1, 0), 1, 1, 1, 2, 2, commit=6)) == Accept(
@@ -91,7 +91,7 @@ def test_compacted_entries_count_as_present() -> None:
 
 def test_conflict_with_compacted_entry_is_fatal() -> None:
     with pytest.raises(guard.LogBroken):
-        guard.check_append(cut(log_of(1, 1, 1, 2), 4), 5, append((1, 0), 1, 1, 2))
+        guard.check_append(compacted(log_of(1, 1, 1, 2), 4), 5, append((1, 0), 1, 1, 2))
 
 
 def test_later_response_does_not_raise_conflict_hint() -> None:
@@ -106,7 +106,7 @@ def test_later_response_does_not_raise_conflict_hint() -> None:
 
 # ------------------------------------------------------------------------------------- responses
 
-SIGN_OF_LIFE = 0, False, False
+KEEPALIVE = 0, False, False
 
 
 @pytest.mark.parametrize(
@@ -114,11 +114,11 @@ SIGN_OF_LIFE = 0, False, False
     [
         (AppendResponse(1, 5, matched=True, reset=False), (5, True, False)),
         (AppendResponse(1, 6, matched=True, reset=True), (6, True, True)),
-        (AppendResponse(1, 7, matched=True, reset=False), SIGN_OF_LIFE),
+        (AppendResponse(1, 7, matched=True, reset=False), KEEPALIVE),
         (AppendResponse(1, 3, matched=False, reset=True), (3, False, True)),
         (AppendResponse(1, 99, matched=False, reset=True), (6, False, True)),
         (AppendResponse(1, 0, matched=False, reset=True), (1, False, True)),
-        (AppendResponse(1, 3, matched=False, reset=False), SIGN_OF_LIFE),
+        (AppendResponse(1, 3, matched=False, reset=False), KEEPALIVE),
     ],
 )
 def test_leader_validates_append_response_against_last_index(

@@ -22,10 +22,10 @@ from skep.manager.raft.storage.keystore import KeyStore
 from tests.support.members import members
 from tests.unit.manager.raft.support import FakeEnv, SlowDisk, settle
 
-FOUNDING = members(7, 8, 9)
+INITIAL_MEMBERS = members(7, 8, 9)
 
 
-class Desk:
+class JournalHarness:
     """A journal, its writer task, and the acknowledgments sent once entries were durable."""
 
     def __init__(self, disk: SlowDisk, segment_bytes: int = 1_000_000) -> None:
@@ -35,15 +35,15 @@ class Desk:
         tasks: Any = None
         settings = Settings(segment_bytes=segment_bytes)
         self.keys = KeyStore(env.disk, env.rng)
-        context = Context(env, "c", 7, FOUNDING, settings, Stats(), tasks)
+        context = Context(env, "c", 7, INITIAL_MEMBERS, settings, Stats(), tasks)
         self.journal = Journal(context, self.keys)
         self.writer: asyncio.Task[None] | None = None
 
-    def promise(self, index: int) -> None:
+    def acknowledge(self, index: int) -> None:
         """Acknowledge the entry at `index` to another node once it is durable."""
         self.journal.when_durable(lambda: self.sent.append(index))
 
-    async def open(self) -> Desk:
+    async def open(self) -> JournalHarness:
         await self.journal.open()
         self.writer = asyncio.create_task(self.journal.run())
         return self
@@ -73,11 +73,11 @@ class Desk:
             await settle()
 
 
-def with_desk(
-    test: Callable[[Desk], Coroutine[Any, Any, None]], segment_bytes: int = 1_000_000
+def with_journal(
+    test: Callable[[JournalHarness], Coroutine[Any, Any, None]], segment_bytes: int = 1_000_000
 ) -> None:
     async def main() -> None:
-        harness = await Desk(SlowDisk(), segment_bytes).open()
+        harness = await JournalHarness(SlowDisk(), segment_bytes).open()
         await test(harness)
         assert harness.writer is not None
         harness.writer.cancel()
@@ -86,9 +86,9 @@ def with_desk(
 
 
 def test_nothing_is_acknowledged_before_it_is_durable() -> None:
-    async def test(harness: Desk) -> None:
+    async def test(harness: JournalHarness) -> None:
         harness.add(2, 1)
-        harness.promise(2)
+        harness.acknowledge(2)
         await settle()
         assert harness.sent == []
         assert harness.journal.durable_index == 1
@@ -96,19 +96,19 @@ def test_nothing_is_acknowledged_before_it_is_durable() -> None:
         await settle()
         assert harness.sent == [2]
         assert harness.journal.durable_index == 2
-        harness.promise(2)
+        harness.acknowledge(2)
         assert harness.sent == [2, 2]
 
-    with_desk(test)
+    with_journal(test)
 
 
 def test_records_added_during_a_sync_are_batched() -> None:
-    async def test(harness: Desk) -> None:
+    async def test(harness: JournalHarness) -> None:
         harness.add(2, 1)
         await settle()
         for index in range(3, 50):
             harness.add(index, 1)
-            harness.promise(index)
+            harness.acknowledge(index)
         await settle()
         assert harness.disk.syncs == 1
         harness.disk.gate.release()
@@ -119,11 +119,11 @@ def test_records_added_during_a_sync_are_batched() -> None:
         assert (harness.disk.syncs, harness.journal.durable_index) == (2, 49)
         assert harness.sent == list(range(3, 50))
 
-    with_desk(test)
+    with_journal(test)
 
 
 def test_entry_replaced_during_write_is_not_durable() -> None:
-    async def test(harness: Desk) -> None:
+    async def test(harness: JournalHarness) -> None:
         harness.add(2, 1)
         harness.add(3, 1)
         await settle()
@@ -137,11 +137,11 @@ def test_entry_replaced_during_write_is_not_durable() -> None:
         assert harness.journal.durable_index == 3
         assert [entry.term for entry in harness.replayed().log.entries] == [0, 1, 2]
 
-    with_desk(test)
+    with_journal(test)
 
 
 def test_compaction_removes_only_segments_covered_by_snapshot() -> None:
-    async def test(harness: Desk) -> None:
+    async def test(harness: JournalHarness) -> None:
         harness.journal.set_hard_state(3, 7)
         await harness.write(*range(2, 20))
         before = harness.segments
@@ -161,24 +161,24 @@ def test_compaction_removes_only_segments_covered_by_snapshot() -> None:
         assert (replayed.term, replayed.voted_for) == (3, 7)
         assert harness.journal.durable_index == 20
 
-    with_desk(test, segment_bytes=300)
+    with_journal(test, segment_bytes=300)
 
 
 def test_restart_replays_all_segments_and_appends_to_the_last() -> None:
-    async def test(harness: Desk) -> None:
+    async def test(harness: JournalHarness) -> None:
         await harness.write(*range(2, 20))
-        reopened = await Desk(harness.disk, 300).open()
+        reopened = await JournalHarness(harness.disk, 300).open()
         assert [entry.index for entry in reopened.journal.log.entries] == list(range(1, 20))
         before = reopened.segments
         await reopened.write(20)
         assert reopened.segments[: len(before)] == before
         assert reopened.replayed().log.last_index == 20
 
-    with_desk(test, segment_bytes=300)
+    with_journal(test, segment_bytes=300)
 
 
 def test_removed_segments_that_reappear_are_harmless() -> None:
-    async def test(harness: Desk) -> None:
+    async def test(harness: JournalHarness) -> None:
         await harness.write(*range(2, 20))
         original = dict(harness.disk.files)
         harness.journal.compact(15)
@@ -187,16 +187,16 @@ def test_removed_segments_that_reappear_are_harmless() -> None:
         deleted = sorted(original.keys() - harness.disk.files.keys())
         for restored in (deleted[:1], deleted[-1:], deleted[:-1], deleted):
             files = {**harness.disk.files, **{path: original[path] for path in restored}}
-            reopened = await Desk(SlowDisk(files)).open()
+            reopened = await JournalHarness(SlowDisk(files)).open()
             assert reopened.journal.log.last_index == 19
             assert reopened.segments[-len(retained) :] == retained
             assert reopened.journal.log.first_index <= 15
 
-    with_desk(test, segment_bytes=300)
+    with_journal(test, segment_bytes=300)
 
 
 def test_installed_snapshot_supersedes_all_earlier_segments() -> None:
-    async def test(harness: Desk) -> None:
+    async def test(harness: JournalHarness) -> None:
         await harness.write(*range(2, 20))
         base = Base(100, 2, members(7, 8))
         harness.journal.reset(base)
@@ -205,14 +205,14 @@ def test_installed_snapshot_supersedes_all_earlier_segments() -> None:
         harness.disk.gate.release()
         await settle()
         assert len(harness.segments) <= 2
-        log = (await Desk(harness.disk).open()).journal.log
+        log = (await JournalHarness(harness.disk).open()).journal.log
         assert (log.base_at(100), log.last_index) == (base, 101)
 
-    with_desk(test, segment_bytes=300)
+    with_journal(test, segment_bytes=300)
 
 
 def test_membership_survives_removal_of_its_segment() -> None:
-    async def test(harness: Desk) -> None:
+    async def test(harness: JournalHarness) -> None:
         async def change(*voters: int) -> None:
             index = harness.journal.log.last_index + 1
             harness.journal.add(LogEntry(MEMBERS + encode(members(*voters)), index, 1))
@@ -226,10 +226,10 @@ def test_membership_survives_removal_of_its_segment() -> None:
         harness.journal.compact(25)
         await settle()
         assert harness.replayed().log.first_index > 3
-        reopened = await Desk(harness.disk).open()
+        reopened = await JournalHarness(harness.disk).open()
         assert reopened.journal.log.members == members(7, 8)
 
-    with_desk(test, segment_bytes=300)
+    with_journal(test, segment_bytes=300)
 
 
 def test_idle_journal_is_sealed(
@@ -237,7 +237,7 @@ def test_idle_journal_is_sealed(
 ) -> None:
     monkeypatch.setattr(journal_module, "SEAL_AFTER_S", 0.0)
 
-    async def test(harness: Desk) -> None:
+    async def test(harness: JournalHarness) -> None:
         await harness.write(2)
         harness.disk.gate.release()
         await settle()
@@ -247,13 +247,13 @@ def test_idle_journal_is_sealed(
         corrupt = bytearray(data)
         corrupt[-synced - 1] ^= 1
         with pytest.raises(JournalCorrupt, match=f"cannot use journal /data/{path}.*join it again"):
-            await Desk(SlowDisk({path: bytes(corrupt)})).open()
+            await JournalHarness(SlowDisk({path: bytes(corrupt)})).open()
 
-    with_desk(test)
+    with_journal(test)
 
 
 def test_a_clean_stop_seals_the_journal() -> None:
-    async def test(harness: Desk) -> None:
+    async def test(harness: JournalHarness) -> None:
         harness.add(2, 1)
         harness.disk.gate.release()
         harness.disk.gate.release()
@@ -264,11 +264,11 @@ def test_a_clean_stop_seals_the_journal() -> None:
         # The entry is followed by a separate batch with the size of a `Synced` record.
         assert data.rindex(b"\xf5SKj") == len(data) - synced
 
-    with_desk(test)
+    with_journal(test)
 
 
 def test_format_1_journal_is_migrated_to_segments() -> None:
-    async def test(_: Desk) -> None:
+    async def test(_: JournalHarness) -> None:
         old = records.Opened(1, "c", 7), records.Reset(1, 0), records.Appended(2, 1, b"2")
         data = b"".join(records.encode_batch([records.encode_body(record) for record in old], 0))
         data += b"".join(
@@ -277,7 +277,7 @@ def test_format_1_journal_is_migrated_to_segments() -> None:
         disk = SlowDisk({LABEL: data})
         identities = set()
         for _life in range(2):
-            harness = await Desk(disk).open()
+            harness = await JournalHarness(disk).open()
             journal = harness.journal
             assert (journal.term, journal.voted_for, journal.log.last_index) == (3, 9, 2)
             assert len(harness.segments) == 2
@@ -288,75 +288,75 @@ def test_format_1_journal_is_migrated_to_segments() -> None:
             disk.files[LABEL] = data
         assert len(identities) == 1
 
-    with_desk(test)
+    with_journal(test)
 
 
 def test_journal_with_missing_segments_is_rejected() -> None:
-    async def test(harness: Desk) -> None:
+    async def test(harness: JournalHarness) -> None:
         [path] = harness.segments
         harness.disk.remove(path)
         with pytest.raises(JournalCorrupt, match=r"/data/raft/log is gone.*join it again"):
-            await Desk(harness.disk).open()
+            await JournalHarness(harness.disk).open()
 
-    with_desk(test)
+    with_journal(test)
 
 
 def test_restart_recovers_hard_state_and_entries() -> None:
-    async def test(harness: Desk) -> None:
+    async def test(harness: JournalHarness) -> None:
         harness.journal.set_hard_state(4, None)
         harness.add(2, 4)
         harness.disk.gate.release()
         await settle()
-        reopened = (await Desk(harness.disk).open()).journal
+        reopened = (await JournalHarness(harness.disk).open()).journal
         assert (reopened.term, reopened.voted_for, reopened.log.last_index) == (4, None, 2)
         assert reopened.durable_index == 2
 
-    with_desk(test)
+    with_journal(test)
 
 
 def test_journal_id_is_stable_and_differs_on_an_empty_disk() -> None:
-    async def test(harness: Desk) -> None:
-        assert harness.journal.log.members == FOUNDING
+    async def test(harness: JournalHarness) -> None:
+        assert harness.journal.log.members == INITIAL_MEMBERS
         await harness.write(*range(2, 20))
         harness.journal.compact(15)
         await settle()
-        reopened = await Desk(harness.disk).open()
+        reopened = await JournalHarness(harness.disk).open()
         assert reopened.journal.identity == harness.journal.identity
-        other = await Desk(SlowDisk()).open()
+        other = await JournalHarness(SlowDisk()).open()
         assert other.journal.identity not in ("", harness.journal.identity)
 
-    with_desk(test, segment_bytes=300)
+    with_journal(test, segment_bytes=300)
 
 
 def test_torn_write_is_truncated_on_restart() -> None:
-    async def test(harness: Desk) -> None:
+    async def test(harness: JournalHarness) -> None:
         await harness.write(2)
         [path] = harness.segments
         harness.disk.files[path] += b"\xf5SKj and then the lights went out"
-        reopened = await Desk(harness.disk).open()
+        reopened = await JournalHarness(harness.disk).open()
         assert b"lights" not in harness.disk.files[path]
         await reopened.write(3)
         assert reopened.replayed().log.last_index == 3
 
-    with_desk(test)
+    with_journal(test)
 
 
 def test_failed_sync_is_fatal_and_not_retried() -> None:
-    async def test(harness: Desk) -> None:
+    async def test(harness: JournalHarness) -> None:
         harness.disk.error = OSError(errno.EIO, "Input/output error")
         harness.add(2, 1)
-        harness.promise(2)
+        harness.acknowledge(2)
         harness.disk.gate.release()
         assert harness.writer is not None
         with pytest.raises(DiskFailed, match=r"disk error in /data .*Input/output error"):
             await harness.writer
         assert (harness.sent, harness.disk.syncs) == ([], 1)
 
-    with_desk(test)
+    with_journal(test)
 
 
 def test_full_disk_is_fatal_and_error_suggests_a_fix() -> None:
-    async def test(harness: Desk) -> None:
+    async def test(harness: JournalHarness) -> None:
         harness.disk.error = OSError(errno.ENOSPC, "No space left on device")
         harness.add(2, 1)
         harness.disk.gate.release()
@@ -366,15 +366,15 @@ def test_full_disk_is_fatal_and_error_suggests_a_fix() -> None:
         ):
             await harness.writer
 
-    with_desk(test)
+    with_journal(test)
 
 
 @pytest.mark.parametrize("by", ["several records", "a large one", "several writers"])
 def test_consecutive_small_writes_use_low_latency_mode_until_load_increases(by: str) -> None:
-    async def test(harness: Desk) -> None:
+    async def test(harness: JournalHarness) -> None:
         count = journal_module.LONE_BATCHES
         await harness.write(*range(2, count + 3))
-        assert harness.disk.were_alone == [False] * count + [True]
+        assert harness.disk.low_latency_flags == [False] * count + [True]
         index = count + 3
         if by == "several writers":
             harness.journal.expect_more()
@@ -387,13 +387,13 @@ def test_consecutive_small_writes_use_low_latency_mode_until_load_increases(by: 
         harness.disk.gate.release()
         await settle()
         await harness.write(index + 1)
-        assert harness.disk.were_alone[count + 1 :] == [False, False]
+        assert harness.disk.low_latency_flags[count + 1 :] == [False, False]
 
-    with_desk(test)
+    with_journal(test)
 
 
 def test_next_segment_waits_until_padding_removal_is_durable() -> None:
-    async def test(harness: Desk) -> None:
+    async def test(harness: JournalHarness) -> None:
         harness.disk.may_sync.clear()
         index = 2
         while not harness.disk.unpadded:
@@ -405,20 +405,20 @@ def test_next_segment_waits_until_padding_removal_is_durable() -> None:
         await settle()
         assert len(harness.segments) == 2
 
-    with_desk(test, segment_bytes=2_000)
+    with_journal(test, segment_bytes=2_000)
 
 
 @pytest.mark.parametrize("torn", [b"", b"torn"])
 def test_padding_is_not_a_torn_write(torn: bytes, caplog: pytest.LogCaptureFixture) -> None:
-    async def test(harness: Desk) -> None:
+    async def test(harness: JournalHarness) -> None:
         await harness.write(2, 3)
         disk = SlowDisk(harness.disk.files)
         disk.files[harness.segments[-1]] += torn + bytes(1000)
-        reopened = Desk(disk).journal
+        reopened = JournalHarness(disk).journal
         await reopened.open()
         assert reopened.log.last_index == 3
         assert ("cut=4 why=unfinished write" in caplog.text, len(caplog.records)) == (
             (True, 1) if torn else (False, 0)
         )
 
-    with_desk(test)
+    with_journal(test)

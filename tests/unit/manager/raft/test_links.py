@@ -29,12 +29,12 @@ DEADLINE_S = 60.0
 FRAME = VoteResponse(1, pre=False)
 
 
-class Desk:
+class Harness:
     """Manager 1's link to manager 2, with a journal where the test controls durability."""
 
     def __init__(self) -> None:
         self.received: asyncio.Queue[AnyFrame] = asyncio.Queue()
-        self.promises: list[Callable[[], None]] = []
+        self.deferred_sends: list[Callable[[], None]] = []
         self.stream = FakeStream()
         self.errors: list[BaseException] = []
         env = real_env("m1", cast(Any, None), cast(Any, None))
@@ -42,7 +42,9 @@ class Desk:
         context: Any = SimpleNamespace(env=env, cluster="c", me=1, settings=Settings(), tasks=tasks)
         members = sorted_members(Member(n, "a", True, f"n{n}", f"m{n}", "c") for n in (1, 2))
         journal: Any = SimpleNamespace(
-            identity="j", log=SimpleNamespace(members=members), when_durable=self.promises.append
+            identity="j",
+            log=SimpleNamespace(members=members),
+            when_durable=self.deferred_sends.append,
         )
         hooks = LinkHooks(
             ready=lambda peer: None,
@@ -67,10 +69,10 @@ class Desk:
         assert self.errors == []
 
 
-def with_link(test: Callable[[Desk], Coroutine[Any, Any, None]]) -> None:
+def with_link(test: Callable[[Harness], Coroutine[Any, Any, None]]) -> None:
     async def main() -> None:
         async with asyncio.timeout(DEADLINE_S):
-            harness = Desk()
+            harness = Harness()
             await harness.connect()
             await test(harness)
 
@@ -78,7 +80,7 @@ def with_link(test: Callable[[Desk], Coroutine[Any, Any, None]]) -> None:
 
 
 def test_frames_of_a_removed_manager_are_ignored() -> None:
-    async def test(harness: Desk) -> None:
+    async def test(harness: Harness) -> None:
         harness.links.evict((2,))
         harness.stream.deliver_bytes(encode(FRAME))
         await harness.close()
@@ -90,13 +92,13 @@ def test_frames_of_a_removed_manager_are_ignored() -> None:
 
 
 def test_only_frames_that_require_durability_wait_for_the_disk() -> None:
-    async def test(harness: Desk) -> None:
+    async def test(harness: Harness) -> None:
         response = AppendResponse(1, 3, matched=True, reset=False)
         harness.links.send(2, response)
         harness.links.send(2, Heartbeat(1))
         await settle()
         assert harness.stream.sent[1:] == [encode(Heartbeat(1))]
-        [send] = harness.promises
+        [send] = harness.deferred_sends
         send()
         await settle()
         assert harness.stream.sent[2:] == [encode(response)]
@@ -106,7 +108,7 @@ def test_only_frames_that_require_durability_wait_for_the_disk() -> None:
 
 
 def test_frame_is_sent_immediately_unless_others_are_queued() -> None:
-    async def test(harness: Desk) -> None:
+    async def test(harness: Harness) -> None:
         harness.links.send(2, Heartbeat(1))
         assert harness.stream.sent[1:] == [encode(Heartbeat(1))]
         harness.stream.is_stuck = True

@@ -54,7 +54,7 @@ def test_a_gap_or_a_lower_term_is_a_programming_error() -> None:
         log.add(LogEntry(b"", 3, 1))
 
 
-def configured(log: Log, members: Members) -> None:
+def append_members(log: Log, members: Members) -> None:
     """Append a membership entry."""
     log.add(LogEntry(MEMBERS + encode(members), log.last_index + 1, log.last_term))
 
@@ -64,9 +64,9 @@ def test_latest_membership_entry_takes_effect() -> None:
     log = log_of(1)
     log.set_initial_members(one)
     assert (log.members, log.members_index) == (one, 1)
-    configured(log, two)
+    append_members(log, two)
     log.add(LogEntry(b"x", 4, 1))
-    configured(log, three)
+    append_members(log, three)
     assert (log.members, log.members_index) == (three, 5)
     assert [log.members_at(index) for index in range(1, 6)] == [one, one, two, two, three]
     log.truncate(5)
@@ -78,9 +78,9 @@ def test_latest_membership_entry_takes_effect() -> None:
 def test_members_survive_compaction() -> None:
     log = log_of(1)
     log.set_initial_members(members(1))
-    configured(log, members(1, 2))
+    append_members(log, members(1, 2))
     log.add(LogEntry(b"x", 4, 1))
-    configured(log, members(1, 2, 3))
+    append_members(log, members(1, 2, 3))
     log.drop_before(4)
     assert log.members_at(4) == members(1, 2)
     assert (log.members, log.members_index) == (members(1, 2, 3), 5)

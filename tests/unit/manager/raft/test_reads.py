@@ -19,7 +19,7 @@ ME = 9
 TERM = 5
 
 
-class Desk:
+class Harness:
     """A leader's `Reads` with a record of sent probes."""
 
     def __init__(self, *peers: int) -> None:
@@ -32,9 +32,9 @@ class Desk:
         self.reads = Reads(
             context, self.engine, self.journal, lambda peer, frame: self.sent.append((peer, frame))
         )
-        self.vote(*peers)
+        self.set_voters(*peers)
 
-    def vote(self, *peers: int) -> None:
+    def set_voters(self, *peers: int) -> None:
         """Set the other voters in the cluster."""
         self.journal.log = Log(Base(1, 0, members(ME, *peers)))
 
@@ -42,15 +42,15 @@ class Desk:
         self.reads.receive_response(peer, ReadResponse(TERM, round_))
 
 
-def with_reads(test: Callable[[Desk], Coroutine[Any, Any, None]], *peers: int) -> None:
+def with_reads(test: Callable[[Harness], Coroutine[Any, Any, None]], *peers: int) -> None:
     async def main() -> None:
-        await test(Desk(*peers))
+        await test(Harness(*peers))
 
     asyncio.run(main())
 
 
 def test_a_read_waits_for_a_majority() -> None:
-    async def test(harness: Desk) -> None:
+    async def test(harness: Harness) -> None:
         read = harness.reads.add()
         harness.reads.pump()
         assert harness.sent == [(peer, ReadProbe(TERM, 1)) for peer in (1, 2, 3, 4)]
@@ -64,7 +64,7 @@ def test_a_read_waits_for_a_majority() -> None:
 
 
 def test_sole_voter_sends_no_probes() -> None:
-    async def test(harness: Desk) -> None:
+    async def test(harness: Harness) -> None:
         read = harness.reads.add()
         harness.reads.pump()
         assert read.result() == 7
@@ -74,7 +74,7 @@ def test_sole_voter_sends_no_probes() -> None:
 
 
 def test_read_added_during_a_round_waits_for_the_next() -> None:
-    async def test(harness: Desk) -> None:
+    async def test(harness: Harness) -> None:
         first = harness.reads.add()
         harness.reads.pump()
         second = harness.reads.add()
@@ -98,7 +98,7 @@ def test_read_added_during_a_round_waits_for_the_next() -> None:
 
 
 def test_round_without_response_is_retried() -> None:
-    async def test(harness: Desk) -> None:
+    async def test(harness: Harness) -> None:
         harness.reads.add()
         harness.reads.pump()
         harness.reads.pump()
@@ -111,7 +111,7 @@ def test_round_without_response_is_retried() -> None:
 
 
 def test_all_reads_fail_when_leadership_is_lost() -> None:
-    async def test(harness: Desk) -> None:
+    async def test(harness: Harness) -> None:
         reads = [harness.reads.add()]
         harness.reads.pump()
         reads.append(harness.reads.add())
@@ -126,17 +126,17 @@ def test_all_reads_fail_when_leadership_is_lost() -> None:
 
 
 def test_only_current_voters_count() -> None:
-    async def test(harness: Desk) -> None:
+    async def test(harness: Harness) -> None:
         read = harness.reads.add()
         harness.reads.pump()
-        harness.vote(2, 3)
+        harness.set_voters(2, 3)
         harness.confirm(1, 1)
         harness.confirm(8, 1)
         assert not read.done()
-        harness.vote(1, 2, 3)
+        harness.set_voters(1, 2, 3)
         harness.confirm(1, 1)
         assert not read.done()
-        harness.vote(1, 2)
+        harness.set_voters(1, 2)
         harness.confirm(1, 1)
         assert read.result() == 7
 

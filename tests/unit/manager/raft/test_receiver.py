@@ -26,32 +26,32 @@ def leader(*, is_leader: bool = True) -> Any:
     return mock.Mock(term=TERM, is_leader=is_leader, commit_index=0)
 
 
-def answer(term: int) -> codec.AnyFrame:
+def append_response(term: int) -> codec.AnyFrame:
     return codec.AppendResponse(term, 8, matched=True, reset=False)
 
 
 @pytest.mark.parametrize("term", [TERM - 1, TERM + 1])
 def test_append_response_from_another_term_is_ignored(term: int) -> None:
     engine = leader()
-    receiver(engine)[0].receive(PEER, answer(term))
+    receiver(engine)[0].receive(PEER, append_response(term))
     assert not engine.receive_append_response.called
 
 
 def test_append_response_from_current_term_is_accepted() -> None:
     engine = leader()
-    receiver(engine)[0].receive(PEER, answer(TERM))
+    receiver(engine)[0].receive(PEER, append_response(TERM))
     engine.receive_append_response.assert_called_once_with(PEER, 8, matched=True, reset=False)
 
 
 def test_response_from_later_term_makes_leader_step_down() -> None:
     engine = leader()
-    receiver(engine)[0].receive(PEER, answer(TERM + 1))
+    receiver(engine)[0].receive(PEER, append_response(TERM + 1))
     engine.receive_term.assert_called_once_with(PEER, TERM + 1)
 
 
 def test_follower_ignores_responses() -> None:
     engine = leader(is_leader=False)
-    receiver(engine)[0].receive(PEER, answer(TERM))
+    receiver(engine)[0].receive(PEER, append_response(TERM))
     assert not engine.receive_append_response.called
 
 

@@ -18,38 +18,38 @@ from skep.manager.raft.core.records import (
 )
 
 OPENED = Opened(records.FORMAT, "c", 7)
-Story = list[list[records.AnyRecord]]
-BATCHES: Story = [
+Batches = list[list[records.AnyRecord]]
+BATCHES: Batches = [
     [HardState(2, 7), Appended(3, 2, b"third")],
     [Appended(4, 2, b"fourth"), Appended(5, 2, b"fifth")],
     [Reset(4, 2), HardState(3, None), Appended(5, 3, b"another fifth")],
 ]
 
 
-def written(batches: Story, data: bytes = b"") -> bytes:
+def append_batches(batches: Batches, data: bytes = b"") -> bytes:
     """Return `data` with the batches appended."""
     for batch in batches:
         data += b"".join(records.encode_batch(map(records.encode_body, batch), len(data)))
     return data
 
 
-def begun(base: Base | None = None) -> bytes:
-    return opening(HardState(1, None), base or Base(2, 1))
+def default_segment(base: Base | None = None) -> bytes:
+    return empty_segment(HardState(1, None), base or Base(2, 1))
 
 
-def opening(hard_state: HardState, base: Base) -> bytes:
+def empty_segment(hard_state: HardState, base: Base) -> bytes:
     """Return a segment without entries."""
     return records.encode_segment(
         OPENED, map(records.encode_body, (hard_state, records.reset(base)))
     )
 
 
-def whole() -> tuple[bytes, list[int]]:
+def sample_segment() -> tuple[bytes, list[int]]:
     """Return a segment with three batches, and the offset of each batch."""
-    data, starts = begun(), []
+    data, starts = default_segment(), []
     for batch in BATCHES:
         starts.append(len(data))
-        data = written([batch], data)
+        data = append_batches([batch], data)
     return data, starts
 
 
@@ -70,8 +70,8 @@ def read(*segments: bytes) -> tuple[Replay, int]:
 
 def prefixes() -> list[tuple[object, ...]]:
     """Return a summary of the log at each record boundary, starting with the empty segment."""
-    data, _ = whole()
-    size = len(begun())
+    data, _ = sample_segment()
+    size = len(default_segment())
     summaries = [summary(read(data[:size])[0])]
     while size < len(data):
         record = records._record_at(data, size)
@@ -82,7 +82,7 @@ def prefixes() -> list[tuple[object, ...]]:
 
 
 def test_replay_returns_recorded_state() -> None:
-    data, _ = whole()
+    data, _ = sample_segment()
     replay, size = read(data)
     assert size == len(data)
     assert replay.opened == OPENED
@@ -96,23 +96,23 @@ def test_replay_returns_recorded_state() -> None:
 
 
 def test_truncation_at_any_byte_yields_the_complete_records() -> None:
-    data, _ = whole()
+    data, _ = sample_segment()
     allowed = prefixes()
-    for cut in range(len(begun()), len(data)):
+    for cut in range(len(default_segment()), len(data)):
         replay, size = read(data[:cut])
         assert size <= cut
         assert summary(replay) in allowed
 
 
 def test_truncated_segment_header_is_corruption() -> None:
-    data, _ = whole()
-    for cut in range(len(begun())):
+    data, _ = sample_segment()
+    for cut in range(len(default_segment())):
         with pytest.raises(JournalCorrupt):
             read(data[:cut])
 
 
 def test_zeroed_tail_of_last_batch_is_truncated() -> None:
-    data, starts = whole()
+    data, starts = sample_segment()
     allowed = prefixes()
     for cut in range(starts[-1], len(data)):
         torn = data[:cut] + bytes(len(data) - cut)
@@ -124,7 +124,7 @@ def test_zeroed_tail_of_last_batch_is_truncated() -> None:
 
 @pytest.mark.parametrize("flip", [0x01, 0x80, 0xFF])
 def test_corruption_is_truncated_in_last_batch_and_rejected_before_it(flip: int) -> None:
-    data, starts = whole()
+    data, starts = sample_segment()
     allowed = prefixes()
     for offset in range(len(data)):
         corrupt = bytearray(data)
@@ -139,7 +139,7 @@ def test_corruption_is_truncated_in_last_batch_and_rejected_before_it(flip: int)
 
 
 def test_corruption_of_sealed_data_is_rejected() -> None:
-    data, _ = whole()
+    data, _ = sample_segment()
     sealed = records.seal(data)
     for offset in range(len(data)):
         corrupt = bytearray(sealed)
@@ -155,7 +155,7 @@ def test_corruption_of_sealed_data_is_rejected() -> None:
 
 def test_zeros_in_the_middle_are_rejected() -> None:
     """A lost page reads as zeros."""
-    data, starts = whole()
+    data, starts = sample_segment()
     for start in range(starts[-1]):
         end = min(start + 64, starts[-1])
         with pytest.raises(JournalCorrupt):
@@ -164,9 +164,9 @@ def test_zeros_in_the_middle_are_rejected() -> None:
 
 def test_journal_embedded_in_an_entry_is_treated_as_data() -> None:
     """A torn entry that contains a journal must not look like corruption before valid records."""
-    inner, _ = whole()
-    data = begun(Base())
-    torn = written([[Appended(2, 1, inner), Appended(3, 1, b"x")]], data)[:-200]
+    inner, _ = sample_segment()
+    data = default_segment(Base())
+    torn = append_batches([[Appended(2, 1, inner), Appended(3, 1, b"x")]], data)[:-200]
     replay, size = read(torn)
     assert (replay.log.last_index, size) == (1, len(data))
 
@@ -181,9 +181,9 @@ def test_journal_embedded_in_an_entry_is_treated_as_data() -> None:
         [[OPENED, HardState(3, None), HardState(2, None)]],
     ],
 )
-def test_inconsistent_records_are_rejected(batches: Story) -> None:
+def test_inconsistent_records_are_rejected(batches: Batches) -> None:
     with pytest.raises(JournalCorrupt, match="invalid record"):
-        read(written(batches))
+        read(append_batches(batches))
 
 
 @pytest.mark.parametrize(
@@ -196,7 +196,7 @@ def test_inconsistent_records_are_rejected(batches: Story) -> None:
 )
 def test_journal_of_another_node_is_rejected(opened: Opened, reason: str) -> None:
     with pytest.raises(JournalCorrupt, match=reason):
-        read(written([[opened], [Synced()]]))
+        read(append_batches([[opened], [Synced()]]))
 
 
 # ----------------------------------------------------------------------------------- segments
@@ -204,12 +204,12 @@ def test_journal_of_another_node_is_rejected(opened: Opened, reason: str) -> Non
 
 def segments() -> list[bytes]:
     """Return three consecutive segments. The last one truncates entries from the second."""
-    second = opening(HardState(3, None), Base(5, 3))
-    third = opening(HardState(3, None), Base(7, 3))
+    second = empty_segment(HardState(3, None), Base(5, 3))
+    third = empty_segment(HardState(3, None), Base(7, 3))
     return [
-        whole()[0],
-        written([[Appended(6, 3, b"sixth")], [Appended(7, 3, b"seventh")]], second),
-        written([[HardState(4, 7), Reset(5, 3), Appended(6, 4, b"another sixth")]], third),
+        sample_segment()[0],
+        append_batches([[Appended(6, 3, b"sixth")], [Appended(7, 3, b"seventh")]], second),
+        append_batches([[HardState(4, 7), Reset(5, 3), Appended(6, 4, b"another sixth")]], third),
     ]
 
 
@@ -242,8 +242,8 @@ def test_corruption_before_the_last_segment_is_always_rejected() -> None:
 def test_format_1_journal_is_read_as_first_segment() -> None:
     """Read a rewritten format 1 file with one additional batch."""
     old = Opened(1, "c", 7)
-    rewritten: Story = [[old, Reset(2, 1), Appended(3, 1, b"third")], [HardState(2, 7)]]
-    data = written([*rewritten, [Truncated(3), Appended(3, 2, b"another third")]])
+    rewritten: Batches = [[old, Reset(2, 1), Appended(3, 1, b"third")], [HardState(2, 7)]]
+    data = append_batches([*rewritten, [Truncated(3), Appended(3, 2, b"another third")]])
     replay, size = read(records.seal(data))
     assert size == len(records.seal(data))
     assert summary(replay) == (2, 7, ((2, 1, b"\x01"), (3, 2, b"another third")))

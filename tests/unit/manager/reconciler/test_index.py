@@ -24,7 +24,7 @@ from tests.trace.support.instant import InstantClock, InstantStore
 from tests.unit.manager.build import node
 
 
-class Names:
+class NameIndex:
     """An index of unique node names. `changes` counts the changes applied to it."""
 
     kinds: tuple[type[Object], ...] = (Node,)
@@ -50,15 +50,15 @@ class Names:
         assert self.names == {row.id: row.name for row in view.all(Node)}
 
 
-def followed(*rows: Node) -> tuple[InstantStore, LiveIndex[Names]]:
+def indexed_store(*rows: Node) -> tuple[InstantStore, LiveIndex[NameIndex]]:
     store = InstantStore(InstantClock())
     for row in rows:
         store.commit(lambda tx, row=row: tx.create(row))  # type: ignore[misc]
-    return store, LiveIndex(cast("Store", store), Names)
+    return store, LiveIndex(cast("Store", store), NameIndex)
 
 
 def test_each_change_is_applied_once() -> None:
-    store, index = followed(*(node(f"n{number}") for number in range(100)))
+    store, index = indexed_store(*(node(f"n{number}") for number in range(100)))
     assert index.now().changes == 100
     store.commit(lambda tx: tx.create(node("n100")))
     store.commit(lambda tx: tx.remove(Node, "n7"))
@@ -67,7 +67,7 @@ def test_each_change_is_applied_once() -> None:
 
 
 def test_in_flight_writes_are_visible_and_rolled_back() -> None:
-    store, index = followed(node("n1"))
+    store, index = indexed_store(node("n1"))
     earlier = Transaction(store.tables, 1)
     earlier.create(node("n2"))
     earlier.remove(Node, "n1")
@@ -77,7 +77,7 @@ def test_in_flight_writes_are_visible_and_rolled_back() -> None:
 
 
 def test_value_moved_between_rows_is_rolled_back_in_order() -> None:
-    store, index = followed(replace(node("n1"), name="a"))
+    store, index = indexed_store(replace(node("n1"), name="a"))
     earlier = Transaction(store.tables, 1)
     earlier.create(replace(node("n2"), name="b"))
     earlier.update(replace(node("n1"), name="c"))
@@ -90,7 +90,7 @@ def test_value_moved_between_rows_is_rolled_back_in_order() -> None:
 def test_unread_index_keeps_up_with_commits(monkeypatch: pytest.MonkeyPatch) -> None:
     """Rebuilding the index would block everything else."""
     monkeypatch.setattr(module, "UNREAD_LIMIT", 20)
-    store, index = followed(node("n1"))
+    store, index = indexed_store(node("n1"))
     store.window = ChangeWindow(limit=30)
     before = index.now()
     for number in range(100):
@@ -101,7 +101,7 @@ def test_unread_index_keeps_up_with_commits(monkeypatch: pytest.MonkeyPatch) -> 
 
 
 def test_writes_through_the_index_apply_immediately_and_only_once() -> None:
-    store, index = followed(node("n1"))
+    store, index = indexed_store(node("n1"))
 
     def rename(tx: Transaction) -> None:
         names = index.at(tx)
@@ -118,7 +118,7 @@ def test_writes_through_the_index_apply_immediately_and_only_once() -> None:
 
 @pytest.mark.parametrize("is_error", [False, True], ids=("evicted changes", "an error"))
 def test_index_is_rebuilt_after_error_or_evicted_changes(is_error: bool) -> None:
-    store, index = followed(node("n1"))
+    store, index = indexed_store(node("n1"))
     first = index.now()
     if is_error:
         with pytest.raises(ValueError, match="no"), index.invalidate_on_error():
@@ -136,10 +136,10 @@ def test_index_is_built_in_batches_while_store_evicts_changes(
     per_pause: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(module, "ROW_BATCH_SIZE", 10)
-    store, _ = followed(*(node(f"n{number}") for number in range(100)))
+    store, _ = indexed_store(*(node(f"n{number}") for number in range(100)))
     store.window = ChangeWindow(limit=5)
-    instances: list[Names] = []
-    index = LiveIndex(cast("Store", store), lambda: instances.append(Names()) or instances[-1])  # type: ignore[func-returns-value]
+    instances: list[NameIndex] = []
+    index = LiveIndex(cast("Store", store), lambda: instances.append(NameIndex()) or instances[-1])  # type: ignore[func-returns-value]
     applied, removed = [0], iter(range(40))
 
     async def pause() -> None:

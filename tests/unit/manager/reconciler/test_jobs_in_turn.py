@@ -19,7 +19,7 @@ from skep.domain.spec.jobs import RunState
 from skep.domain.spec.service import RestartCondition, RestartPolicy, ServiceMode, ServiceSpec
 from skep.manager.services.runs import retry_job
 from skep.manager.store.core.command import Change
-from tests.trace.support.life import GIB, NODES, REPORTS, Life
+from tests.trace.support.life import GIB, NODES, REPORTS, RandomCluster
 from tests.trace.support.stage import ACTORS, Stage, spec
 
 MODES = (ServiceMode.REPLICATED_JOB, ServiceMode.GLOBAL_JOB)
@@ -28,11 +28,11 @@ STATES = tuple(state for state in REPORTS if state is not TaskState.COMPLETE)
 SECONDS = (0.5, 5.0, 45.0, 700.0)
 
 
-class Watch:
+class StopChecker:
     """A checker that managers never stop a possibly running task unless a user requested it."""
 
     def __init__(self, stage: Stage) -> None:
-        self.by_hand: set[TaskId] = set()
+        self.stopped_by_user: set[TaskId] = set()
         self._stage = stage
         self._committed = stage.store.on_commit
         stage.store.on_commit = self._check
@@ -44,10 +44,12 @@ class Watch:
             if isinstance(new, Task) and isinstance(old, Task):
                 was_running = old.desired_state is DesiredState.RUNNING and old.node_id is not None
                 is_stopped = was_running and not new.is_wanted and not new.is_terminal
-                assert not is_stopped or new.id in self.by_hand, f"{new} was stopped while running"
+                assert not is_stopped or new.id in self.stopped_by_user, (
+                    f"{new} was stopped while running"
+                )
 
 
-def any_job(rng: Random, mode: ServiceMode) -> ServiceSpec:
+def random_job(rng: Random, mode: ServiceMode) -> ServiceSpec:
     is_counted = mode is ServiceMode.REPLICATED_JOB
     return spec(
         mode=mode,
@@ -63,7 +65,9 @@ def any_job(rng: Random, mode: ServiceMode) -> ServiceSpec:
     )
 
 
-def act(life: Life, rng: Random, mode: ServiceMode, checker: Watch) -> None:
+def apply_random_event(
+    life: RandomCluster, rng: Random, mode: ServiceMode, checker: StopChecker
+) -> None:
     """Apply one random event, weighted toward the common ones."""
     stage, node, pick = life.stage, rng.choice(NODES), rng.randrange(50)
     actor = rng.choice(tuple(ACTORS))
@@ -72,7 +76,7 @@ def act(life: Life, rng: Random, mode: ServiceMode, checker: Watch) -> None:
         tasks = stage.tasks()
         if tasks:
             task = tasks[pick % len(tasks)]
-            checker.by_hand.add(task.id)
+            checker.stopped_by_user.add(task.id)
             stage.restart_task(task.id)
 
     actions: tuple[tuple[int, Callable[[], object]], ...] = (
@@ -82,14 +86,14 @@ def act(life: Life, rng: Random, mode: ServiceMode, checker: Watch) -> None:
         (6, lambda: complete(stage, rng)),
         (4, lambda: life.report(pick, rng.choice(STATES), rng.random() < 0.2)),
         (3, lambda: life.advance(rng.choice(SECONDS))),
-        (4, lambda: life.deploy(any_job(rng, mode))),
+        (4, lambda: life.deploy(random_job(rng, mode))),
         (2, stage.run_job),
         (1, lambda: life.roll_back("web", None)),
         (1, stop_task),
         (2, lambda: life.set_availability(node, rng.choice(list(Availability)))),
         (1, lambda: life.remove_node(node)),
         (3, lambda: life.register(node)),
-        (3, lambda: life.set_lost_nodes(node, rng.random() < 0.5)),
+        (3, lambda: life.lose_node(node, rng.random() < 0.5)),
         (2, lambda: life.mark_ended(node)),
         (1, lambda: life.restart(actor)),
         (1, life.change_leader),
@@ -111,7 +115,7 @@ def complete(stage: Stage, rng: Random) -> None:
         stage.report(task, TaskState.COMPLETE, is_lost=is_lost)
 
 
-def finish(life: Life) -> Service:
+def finish(life: RandomCluster) -> Service:
     """Restore all nodes and complete tasks until no work is left."""
     stage = life.stage
     for node in NODES:
@@ -129,13 +133,13 @@ def finish(life: Life) -> Service:
 @pytest.mark.parametrize("seed", range(40))
 def test_runs_never_overlap_and_latest_spec_runs_last(seed: int, mode: ServiceMode) -> None:
     rng = Random(seed)
-    with closing(Life(rng.choice((1, 3, 400)))) as life:
-        checker = Watch(life.stage)
-        life.deploy(any_job(rng, mode))
+    with closing(RandomCluster(rng.choice((1, 3, 400)))) as life:
+        checker = StopChecker(life.stage)
+        life.deploy(random_job(rng, mode))
         for _ in range(100):
-            act(life, rng, mode, checker)
+            apply_random_event(life, rng, mode, checker)
             life.show()
-        life.deploy(replace(any_job(rng, mode), labels=(("the", "last"),)))
+        life.deploy(replace(random_job(rng, mode), labels=(("the", "last"),)))
         service = finish(life)
         assert service.job is not None
         assert not service.job.active, service.job

@@ -22,20 +22,20 @@ from skep.runtime.env import Env
 from tests.support.simulated import in_simulation
 from tests.unit.manager.build import node
 from tests.unit.manager.fake_raft import FakeRaft
-from tests.unit.manager.reconciler.test_index import Names
+from tests.unit.manager.reconciler.test_index import NameIndex
 
 
-class Looking(Reconciler):
+class RecordingReconciler(Reconciler):
     """A reconciler that records when each key is reconciled."""
 
     kinds = frozenset((Node,))
 
     def __init__(self, env: Env, store: Store) -> None:
         super().__init__(env, key_queue("looking"), store, 1)
-        self.looks: list[tuple[float, Hashable]] = []
+        self.calls: list[tuple[float, Hashable]] = []
         self.errors: list[Exception] = []
-        self.begin = env.now()
-        self.running = self.most_running = 0
+        self.started_at = env.now()
+        self.running = self.max_running = 0
 
     def all_keys(self) -> tuple[Hashable, ...]:
         return ("all",)
@@ -44,24 +44,26 @@ class Looking(Reconciler):
         return (change.row.id,)
 
     async def reconcile(self, key: Hashable) -> None:
-        self.looks.append((round(self.env.now() - self.begin, 2), key))
+        self.calls.append((round(self.env.now() - self.started_at, 2), key))
         self.running += 1
-        self.most_running = max(self.most_running, self.running)
+        self.max_running = max(self.max_running, self.running)
         await asyncio.sleep(0.001)
         self.running -= 1
         if self.errors:
             raise self.errors.pop(0)
 
 
-def with_pass(body: Callable[[Looking, asyncio.Task[None], FakeRaft], Any]) -> None:
+def with_reconciler(
+    body: Callable[[RecordingReconciler, asyncio.Task[None], FakeRaft], Any],
+) -> None:
     async def run(env: Env) -> None:
         store = Store(env)
         raft = FakeRaft(store)
-        reconciler = Looking(env, store)
+        reconciler = RecordingReconciler(env, store)
         actor = env.spawn("looking", reconciler.run())
         await asyncio.sleep(0.5)
-        assert reconciler.looks == [(0.0, "all")]
-        reconciler.looks.clear()
+        assert reconciler.calls == [(0.0, "all")]
+        reconciler.calls.clear()
         await body(reconciler, actor, raft)
         actor.cancel()
         await asyncio.wait((actor,))
@@ -83,65 +85,75 @@ def write(*names: str) -> Callable[[Transaction], None]:
 
 
 def test_notifications_for_one_key_are_coalesced() -> None:
-    async def body(reconciler: Looking, actor: asyncio.Task[None], raft: FakeRaft) -> None:
+    async def body(
+        reconciler: RecordingReconciler, actor: asyncio.Task[None], raft: FakeRaft
+    ) -> None:
         await reconciler.store.update(write("a", "b"))
         for _ in range(5):
             reconciler.mailbox.send("a")
         await asyncio.sleep(0.1)
-        keys = [key for _, key in reconciler.looks]
+        keys = [key for _, key in reconciler.calls]
         assert keys.count("b") == 1
         assert 1 <= keys.count("a") <= 2
 
-    with_pass(body)
+    with_reconciler(body)
 
 
 def test_keys_are_reconciled_concurrently_without_duplicates(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(Looking, "max_concurrent_keys", 3)
+    monkeypatch.setattr(RecordingReconciler, "max_concurrent_keys", 3)
 
-    async def body(reconciler: Looking, actor: asyncio.Task[None], raft: FakeRaft) -> None:
+    async def body(
+        reconciler: RecordingReconciler, actor: asyncio.Task[None], raft: FakeRaft
+    ) -> None:
         reconciler.errors = [NotLeader(None), ValueError("a bug for one key")]
         for key in "abcdefga":
             reconciler.mailbox.send(key)
         await asyncio.sleep(0.05)
-        assert reconciler.most_running == 3
-        assert sorted(str(key) for _, key in reconciler.looks) == list("abcdefg")
+        assert reconciler.max_running == 3
+        assert sorted(str(key) for _, key in reconciler.calls) == list("abcdefg")
         await asyncio.sleep(5.0)
-        assert len(reconciler.looks) == len("abcdefg") + 2, "two keys failed and were retried"
+        assert len(reconciler.calls) == len("abcdefg") + 2, "two keys failed and were retried"
 
-    with_pass(body)
+    with_reconciler(body)
 
 
 def test_earliest_requeue_time_wins() -> None:
-    async def body(reconciler: Looking, actor: asyncio.Task[None], raft: FakeRaft) -> None:
+    async def body(
+        reconciler: RecordingReconciler, actor: asyncio.Task[None], raft: FakeRaft
+    ) -> None:
         reconciler.requeue_after("a", 5.0)
         reconciler.requeue_after("a", 2.0)
         reconciler.requeue_after("a", 9.0)
         reconciler.requeue_after("b", 3.0)
         reconciler.requeue_after("c", -1.0)
         await asyncio.sleep(20.0)
-        assert reconciler.looks == [(0.5, "c"), (2.5, "a"), (3.5, "b")]
+        assert reconciler.calls == [(0.5, "c"), (2.5, "a"), (3.5, "b")]
         reconciler.requeue_after("a", 1.0)
         await asyncio.sleep(2.0)
-        assert reconciler.looks[-1] == (21.5, "a")
+        assert reconciler.calls[-1] == (21.5, "a")
 
-    with_pass(body)
+    with_reconciler(body)
 
 
 def test_pass_is_retried_after_transient_error() -> None:
-    async def body(reconciler: Looking, actor: asyncio.Task[None], raft: FakeRaft) -> None:
+    async def body(
+        reconciler: RecordingReconciler, actor: asyncio.Task[None], raft: FakeRaft
+    ) -> None:
         reconciler.errors = [NotLeader(None), OutcomeUnknown("?")]
         reconciler.mailbox.send("a")
         await asyncio.sleep(1.0)
-        assert [key for _, key in reconciler.looks] == ["a", "a", "a"]
-        assert round(reconciler.looks[2][0] - reconciler.looks[0][0], 2) >= 2 * RETRY_S
+        assert [key for _, key in reconciler.calls] == ["a", "a", "a"]
+        assert round(reconciler.calls[2][0] - reconciler.calls[0][0], 2) >= 2 * RETRY_S
 
-    with_pass(body)
+    with_reconciler(body)
 
 
 def test_failing_key_backs_off_without_blocking_other_keys() -> None:
-    async def body(reconciler: Looking, actor: asyncio.Task[None], raft: FakeRaft) -> None:
+    async def body(
+        reconciler: RecordingReconciler, actor: asyncio.Task[None], raft: FakeRaft
+    ) -> None:
         reconciler.errors = [AssertionError("a bug"), AssertionError("a bug")]
         reconciler.mailbox.send("a")
         await asyncio.sleep(0.5)
@@ -150,22 +162,24 @@ def test_failing_key_backs_off_without_blocking_other_keys() -> None:
         await asyncio.sleep(0.3)
         reconciler.errors = bug
         await asyncio.sleep(5.0)
-        assert [key for _, key in reconciler.looks] == ["a", "b", "a", "a"]
-        first, _, second, third = [time_s for time_s, _ in reconciler.looks]
+        assert [key for _, key in reconciler.calls] == ["a", "b", "a", "a"]
+        first, _, second, third = [time_s for time_s, _ in reconciler.calls]
         assert (round(second - first, 1), round(third - second, 1)) == (1.0, 2.0)
         assert not actor.done()
 
-    with_pass(body)
+    with_reconciler(body)
 
 
 def test_fatal_error_stops_the_actor() -> None:
-    async def body(reconciler: Looking, actor: asyncio.Task[None], raft: FakeRaft) -> None:
+    async def body(
+        reconciler: RecordingReconciler, actor: asyncio.Task[None], raft: FakeRaft
+    ) -> None:
         reconciler.errors = [Fatal("cannot continue")]
         reconciler.mailbox.send("a")
         await asyncio.sleep(1.0)
         assert isinstance(actor.exception(), Fatal)
 
-    with_pass(body)
+    with_reconciler(body)
 
 
 def test_invalidated_index_is_rebuilt_only_before_the_next_key(
@@ -174,7 +188,7 @@ def test_invalidated_index_is_rebuilt_only_before_the_next_key(
     """Any other caller would rebuild it in one step, which takes seconds in a large cluster."""
     monkeypatch.setattr(index_module, "UNREAD_LIMIT", 1)
 
-    class Indexed(Looking):
+    class Indexed(RecordingReconciler):
         has_trigger = True
 
         def keys_for(self, change: Change) -> tuple[Hashable, ...]:
@@ -186,7 +200,7 @@ def test_invalidated_index_is_rebuilt_only_before_the_next_key(
     async def run(env: Env) -> None:
         store = Store(env)
         FakeRaft(store)
-        indexed, index = Indexed(env, store), LiveIndex(store, Names)
+        indexed, index = Indexed(env, store), LiveIndex(store, NameIndex)
         indexed.indexes = (index,)
         actor = env.spawn("indexed", indexed.run())
         await asyncio.sleep(0.5)

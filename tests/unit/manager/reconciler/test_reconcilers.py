@@ -37,7 +37,7 @@ from skep.domain.spec.service import (
     UpdateOrder,
     UpdatePolicy,
 )
-from tests.trace.support.life import GIB, NAMES, NETWORKS, NODES, REPORTS, Life
+from tests.trace.support.life import GIB, NAMES, NETWORKS, NODES, REPORTS, RandomCluster
 from tests.trace.support.stage import ACTORS, spec
 
 CONSTRAINTS: tuple[tuple[str, ...], ...] = ((), ("node.labels.disk == ssd",))
@@ -80,7 +80,7 @@ POLICIES = tuple(
     )
 )
 # High enough for all replicas of these specs to fit on the nodes that exist at the end.
-MOST_PER_NODE = (None, None, 2, 3)
+MAX_PER_NODE = (None, None, 2, 3)
 LIMITS = (1, 3, 400)
 DISKS = ("ssd", "spinning")
 SECONDS = (0.5, 5.0, 45.0)
@@ -98,7 +98,7 @@ SPECS = st.builds(
     image=st.sampled_from(("v1", "v2", "v3")),
     replicas=st.integers(0, 4),
     constraints=st.sampled_from(CONSTRAINTS),
-    max_replicas=st.sampled_from(MOST_PER_NODE),
+    max_replicas=st.sampled_from(MAX_PER_NODE),
     memory=st.sampled_from(MEMORY),
     networks=st.sampled_from(USES),
     endpoint_mode=st.sampled_from(EndpointMode),
@@ -119,7 +119,7 @@ SPECS = st.builds(
 class Reconcilers(RuleBasedStateMachine):
     """A state machine in which Hypothesis chooses the events."""
 
-    life: Life | None = None
+    life: RandomCluster | None = None
 
     @initialize(
         limit=st.sampled_from(LIMITS),
@@ -127,108 +127,108 @@ class Reconcilers(RuleBasedStateMachine):
         first=SPECS,
         is_settled=st.booleans(),
     )
-    def begin(
+    def start(
         self, limit: int, global_services: set[str], first: ServiceSpec, is_settled: bool
     ) -> None:
-        self.life = Life(limit, global_services)
+        self.life = RandomCluster(limit, global_services)
         self.life.deploy(replace(first, replicas=first.replicas + 1))
         if is_settled:
             self.life.stage.run()
 
     @rule(service_spec=SPECS)
     def deploy(self, service_spec: ServiceSpec) -> None:
-        self.alive.deploy(service_spec)
+        self.active_life.deploy(service_spec)
 
     @rule(name=st.sampled_from(NAMES), replicas=st.integers(0, 4))
     def scale(self, name: str, replicas: int) -> None:
-        self.alive.scale(name, replicas)
+        self.active_life.scale(name, replicas)
 
     @rule(name=st.sampled_from(NAMES), revision=st.one_of(st.none(), st.integers(1, 8)))
     def roll_back(self, name: str, revision: int | None) -> None:
-        self.alive.roll_back(name, revision)
+        self.active_life.roll_back(name, revision)
 
     @rule(name=st.sampled_from(NAMES))
     def remove(self, name: str) -> None:
-        self.alive.remove(name)
+        self.active_life.remove(name)
 
     @rule(name=st.sampled_from(tuple(NETWORKS)))
     def create_network(self, name: str) -> None:
-        self.alive.create_network(name)
+        self.active_life.create_network(name)
 
     @rule(name=st.sampled_from(tuple(NETWORKS)))
     def remove_network(self, name: str) -> None:
-        self.alive.remove_network(name)
+        self.active_life.remove_network(name)
 
     @rule(pick=st.integers(0, 50))
     def remove_task(self, pick: int) -> None:
-        self.alive.remove_task(pick)
+        self.active_life.remove_task(pick)
 
     @rule(pick=st.integers(0, 50))
     def restart_task(self, pick: int) -> None:
-        self.alive.restart_task(pick)
+        self.active_life.restart_task(pick)
 
     @rule(node=st.sampled_from(NODES), availability=st.sampled_from(Availability))
     def set_availability(self, node: str, availability: Availability) -> None:
-        self.alive.set_availability(node, availability)
+        self.active_life.set_availability(node, availability)
 
     @rule(node=st.sampled_from(NODES), disk=st.sampled_from(DISKS))
     def label(self, node: str, disk: str) -> None:
-        self.alive.label(node, disk)
+        self.active_life.label(node, disk)
 
     @rule(node=st.sampled_from(NODES))
     def remove_node(self, node: str) -> None:
-        self.alive.remove_node(node)
+        self.active_life.remove_node(node)
 
     @rule(node=st.sampled_from(NODES))
     def register(self, node: str) -> None:
-        self.alive.register(node)
+        self.active_life.register(node)
 
     @rule(node=st.sampled_from(NODES), is_dead=st.booleans())
-    def set_lost_nodes(self, node: str, is_dead: bool) -> None:
-        self.alive.set_lost_nodes(node, is_dead)
+    def lose_node(self, node: str, is_dead: bool) -> None:
+        self.active_life.lose_node(node, is_dead)
 
     @rule(node=st.sampled_from(NODES))
     def mark_ended(self, node: str) -> None:
-        self.alive.mark_ended(node)
+        self.active_life.mark_ended(node)
 
     @rule()
     def work(self) -> None:
-        self.alive.work()
+        self.active_life.work()
 
     @rule(pick=st.integers(0, 50), state=st.sampled_from(REPORTS), is_lost=st.booleans())
     def report(self, pick: int, state: TaskState, is_lost: bool) -> None:
-        self.alive.report(pick, state, is_lost)
+        self.active_life.report(pick, state, is_lost)
 
     @rule(node=st.sampled_from(NODES), index=st.integers(0, 100))
     def resend(self, node: str, index: int) -> None:
-        self.alive.resend(node, index)
+        self.active_life.resend(node, index)
 
     @rule(name=st.sampled_from(tuple(ACTORS)))
     def step(self, name: str) -> None:
-        self.alive.step(name)
+        self.active_life.step(name)
 
     @rule()
     def settle(self) -> None:
-        self.alive.settle()
+        self.active_life.settle()
 
     @rule(seconds=st.sampled_from(SECONDS))
     def advance(self, seconds: float) -> None:
-        self.alive.advance(seconds)
+        self.active_life.advance(seconds)
 
     @rule(seconds=st.sampled_from(JUMPS_S))
     def jump_wall(self, seconds: float) -> None:
-        self.alive.jump_wall(seconds)
+        self.active_life.jump_wall(seconds)
 
     @rule(name=st.sampled_from(tuple(ACTORS)))
     def restart(self, name: str) -> None:
-        self.alive.restart(name)
+        self.active_life.restart(name)
 
     @rule()
     def change_leader(self) -> None:
-        self.alive.change_leader()
+        self.active_life.change_leader()
 
     @property
-    def alive(self) -> Life:
+    def active_life(self) -> RandomCluster:
         assert self.life is not None
         return self.life
 
@@ -247,7 +247,7 @@ def test_invariants_hold_and_cluster_converges_for_any_events() -> None:
     run_state_machine_as_test(Reconcilers, settings=options)
 
 
-def any_spec(rng: Random) -> ServiceSpec:
+def random_spec(rng: Random) -> ServiceSpec:
     """Return a random spec. Most always restart, since only those must never have an empty slot."""
     is_steady = rng.random() < 0.7
     restart = RestartPolicy(
@@ -262,7 +262,7 @@ def any_spec(rng: Random) -> ServiceSpec:
         replicas=rng.randrange(5),
         placement=Placement(
             constraints=rng.choice((*CONSTRAINTS, ())),
-            max_replicas_per_node=rng.choice(MOST_PER_NODE),
+            max_replicas_per_node=rng.choice(MAX_PER_NODE),
         ),
         reservations=Resources(memory_bytes=rng.choice(MEMORY)),
         restart=restart,
@@ -275,7 +275,7 @@ def any_spec(rng: Random) -> ServiceSpec:
     )
 
 
-def act(life: Life, rng: Random) -> None:
+def apply_random_event(life: RandomCluster, rng: Random) -> None:
     """Apply one random event, weighted toward the common ones."""
     node, name, pick = rng.choice(NODES), rng.choice(NAMES), rng.randrange(50)
     actor, network = rng.choice(tuple(ACTORS)), rng.choice(tuple(NETWORKS))
@@ -286,7 +286,7 @@ def act(life: Life, rng: Random) -> None:
         (4, lambda: life.report(pick, rng.choice(REPORTS), rng.random() < 0.2)),
         (4, lambda: life.report(pick, TaskState.FAILED, rng.random() < 0.2)),
         (3, lambda: life.advance(rng.choice(SECONDS))),
-        (2, lambda: life.deploy(any_spec(rng))),
+        (2, lambda: life.deploy(random_spec(rng))),
         (2, lambda: life.scale(name, rng.randrange(5))),
         (1, lambda: life.roll_back(name, rng.choice((None, None, 1, 2, 3)))),
         (1, lambda: life.remove(name)),
@@ -296,7 +296,7 @@ def act(life: Life, rng: Random) -> None:
         (1, lambda: life.label(node, rng.choice(DISKS))),
         (1, lambda: life.remove_node(node)),
         (3, lambda: life.register(node)),
-        (2, lambda: life.set_lost_nodes(node, rng.random() < 0.7)),
+        (2, lambda: life.lose_node(node, rng.random() < 0.7)),
         (1, lambda: life.mark_ended(node)),
         (1, lambda: life.resend(node, pick)),
         (1, lambda: life.jump_wall(rng.choice(JUMPS_S))),
@@ -312,8 +312,8 @@ def act(life: Life, rng: Random) -> None:
 @pytest.mark.parametrize("seed", range(40))
 def test_invariants_hold_in_long_random_runs(seed: int, global_services: tuple[str, ...]) -> None:
     rng = Random(seed)
-    life = Life(rng.choice(LIMITS), global_services)
+    life = RandomCluster(rng.choice(LIMITS), global_services)
     for _ in range(100):
-        act(life, rng)
+        apply_random_event(life, rng)
         life.show()
     life.end()

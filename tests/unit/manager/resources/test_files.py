@@ -42,16 +42,16 @@ SHOP: dict[str, Any] = {"stack": "shop", "is_versioned": True}
 
 
 def config(
-    store: MemoryStore, name: str = "conf", data: bytes = b"1", labels: Any = (), **of: Any
+    store: MemoryStore, name: str = "conf", data: bytes = b"1", labels: Any = (), **fields: Any
 ) -> ConfigView:
     spec = ConfigSpec(name=name, data=data, labels=labels)
-    request = CreateConfigRequest(request_id="r", spec=spec, **of)
-    return store.do(lambda tx: create_config(tx, request, store.new_id))
+    request = CreateConfigRequest(request_id="r", spec=spec, **fields)
+    return store.transact(lambda tx: create_config(tx, request, store.new_id))
 
 
-def secret(store: MemoryStore, name: str = "key", data: bytes = b"1", **of: Any) -> SecretView:
-    request = CreateSecretRequest(request_id="r", spec=SecretSpec(name=name, data=data), **of)
-    return store.do(lambda tx: create_secret(tx, request, store.new_id))
+def secret(store: MemoryStore, name: str = "key", data: bytes = b"1", **fields: Any) -> SecretView:
+    request = CreateSecretRequest(request_id="r", spec=SecretSpec(name=name, data=data), **fields)
+    return store.transact(lambda tx: create_secret(tx, request, store.new_id))
 
 
 def using(
@@ -70,25 +70,25 @@ def using(
 
 def deploy(store: MemoryStore, *services: ServiceSpec) -> DeployStackResponse:
     request = DeployStackRequest(request_id="r", spec=StackSpec(name="shop", services=services))
-    return store.do(lambda tx: deploy_stack(tx, request, store.new_id))
+    return store.transact(lambda tx: deploy_stack(tx, request, store.new_id))
 
 
-def forget_revisions(store: MemoryStore, name: str = "web") -> None:
+def prune_revisions(store: MemoryStore, name: str = "web") -> None:
     """Remove all service and stack revisions before the current one."""
     service = store.service(name)
     for row in tuple(store.tables.revisions_of(service.id)):
         if row.number < service.revision:
-            store.do(lambda tx, row=row: tx.remove(Revision, row.id))
+            store.transact(lambda tx, row=row: tx.remove(Revision, row.id))
     for old in tuple(store.tables.all(StackRevision))[:-1]:
-        store.do(lambda tx, old=old: tx.remove(StackRevision, old.id))
+        store.transact(lambda tx, old=old: tx.remove(StackRevision, old.id))
 
 
 def config_names(store: MemoryStore) -> list[str]:
     return sorted(row.name for row in store.tables.all(Config))
 
 
-def ids(of: Service) -> list[str]:
-    return [use.id for use in of.spec.task.run.configs]
+def ids(service: Service) -> list[str]:
+    return [use.id for use in service.spec.task.run.configs]
 
 
 # ---------------------------------------------------------------------------------- creating
@@ -113,8 +113,8 @@ def test_config_data_is_returned_only_on_request() -> None:
     assert config_view(store.tables, row, include_data=True).config.spec.data == b"some"
 
 
-NAMES = ["a" * 64, "a", "A1", "my-app_conf.v2", "0"]
-NO_NAMES = {
+VALID_NAMES = ["a" * 64, "a", "A1", "my-app_conf.v2", "0"]
+INVALID_NAMES = {
     "": "a name is required",
     "a" * 65: "is longer than 64 characters",
     "-a": "invalid config name '-a': must consist of letters",
@@ -126,16 +126,16 @@ NO_NAMES = {
 }
 
 
-@pytest.mark.parametrize("name", NAMES)
+@pytest.mark.parametrize("name", VALID_NAMES)
 def test_names_that_swarm_allows_are_accepted(name: str) -> None:
     store = MemoryStore()
     assert config(store, name).config.name == name
     assert secret(store, name).name == name
 
 
-@pytest.mark.parametrize("name", NO_NAMES)
+@pytest.mark.parametrize("name", INVALID_NAMES)
 def test_invalid_names_are_rejected(name: str) -> None:
-    with pytest.raises(Rejected, match=NO_NAMES[name]) as caught:
+    with pytest.raises(Rejected, match=INVALID_NAMES[name]) as caught:
         config(MemoryStore(), name)
     assert caught.value.field == "spec.name"
 
@@ -312,7 +312,7 @@ def test_config_needed_for_rollback_cannot_be_removed() -> None:
     with pytest.raises(
         CallError, match=r"^revision: config 'conf' of that revision was removed; "
     ) as e:
-        store.do(lambda tx: rollback_service(tx, request))
+        store.transact(lambda tx: rollback_service(tx, request))
     assert e.value.code is Code.FAILED_PRECONDITION
     [base] = [row for row in store.tables.all(Revision) if row.number == 1]
     assert missing_file(store.tables, base.spec) == "config 'conf' of that revision was removed"
@@ -326,7 +326,7 @@ def test_files_of_tasks_from_aborted_update_cannot_be_removed(kind: str) -> None
     remove = remove_config if kind == "config" else remove_secret
     store.create(using())
     uses: dict[str, Any] = {f"{kind}s": ("it",)}
-    store.give_up_release(using(**uses))
+    store.abort_update(using(**uses))
     with pytest.raises(CallError, match=rf"{kind} 'it' is still needed by an earlier spec"):
         store.remove(remove, "it")
     store.stop_tasks()
@@ -340,7 +340,7 @@ def test_rollback_restores_original_references() -> None:
     store.create(using(configs=("conf",)))
     store.update(using(configs=("new",)))
     [base] = [row for row in store.tables.all(Revision) if row.number == 1]
-    rolled_back = store.do(
+    rolled_back = store.transact(
         lambda tx: roll_back(tx, store.service(), base, "it failed", automatic=True)
     )
     assert (ids(rolled_back), rolled_back.task_revision) == ([first.id], 1)
@@ -384,13 +384,13 @@ def test_deploy_collects_unreferenced_files() -> None:
     deploy(store, using("web", ("shop_conf-2",), ("shop_key",)))
     assert "shop_conf" in config_names(store), "a retained revision uses it"
     store.settle_update()
-    forget_revisions(store)
+    prune_revisions(store)
     deploy(store, using("web", ("shop_conf-2",)))
     store.complete()
     assert config_names(store) == ["by_hand", "else", "shop_conf-2", "shop_hand"]
     assert [row.name for row in store.tables.all(Secret)] == ["shop_key"]
     store.settle_update()
-    forget_revisions(store)
+    prune_revisions(store)
     deploy(store, using("web", ("shop_conf-2",)))
     store.complete()
     assert not list(store.tables.all(Secret))

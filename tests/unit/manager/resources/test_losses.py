@@ -16,16 +16,16 @@ from skep.manager.store.core.tables import Tables
 from skep.manager.store.core.transaction import Transaction
 from tests.unit.manager.scheduler.test_volumes import (
     NODES,
-    Pass,
-    mounting,
+    SchedulerPass,
     placed_at,
-    storing,
+    storage_node,
+    volume_mount,
     waiting,
     web,
 )
 
 BIND = Mount(kind=MountKind.BIND, source="/srv/pg", target="/data")
-NFS = mounting(driver_options=(("type", "nfs"),))
+NFS = volume_mount(driver_options=(("type", "nfs"),))
 SHARED_ROW = Volume(id=VolumeId("data"), name="data", driver=SHARED)
 
 
@@ -44,23 +44,23 @@ def running_on(node: str) -> Object:
 @pytest.mark.parametrize(
     ("rows", "reason"),
     [
-        ((web(mounting()), placed_at("data", ("web", 1, "n2"))), "was lost with node n2"),
+        ((web(volume_mount()), placed_at("data", ("web", 1, "n2"))), "was lost with node n2"),
         ((web(BIND), running_on("n2")), "bind mount /srv/pg was on node n2"),
-        ((web(mounting(driver=SHARED)), SHARED_ROW), "predates the cluster restore"),
+        ((web(volume_mount(driver=SHARED)), SHARED_ROW), "predates the cluster restore"),
         ((web(NFS, stop_after_disconnect_ns=10**10),), "predates the cluster restore"),
     ],
 )
 def test_task_waits_until_its_data_is_restored(rows: tuple[Object, ...], reason: str) -> None:
-    [volume], node = restored(*rows), storing("n1", "ready")
-    blocked = Pass(node, rows[0], volume, waiting("a"))
-    assert reason in blocked.decided["a"]
+    [volume], node = restored(*rows), storage_node("n1", "ready")
+    blocked = SchedulerPass(node, rows[0], volume, waiting("a"))
+    assert reason in blocked.placements["a"]
     assert describe_usage(blocked.tables, volume) == ""
     resolved = resolve_loss(Transaction(blocked.tables, 1), volume, node)
-    assert Pass(node, rows[0], resolved, waiting("a")).decided == {"a": "n1"}
+    assert SchedulerPass(node, rows[0], resolved, waiting("a")).placements == {"a": "n1"}
 
 
 @pytest.mark.parametrize(
-    "service", [web(mounting(is_movable=True)), web(mounting(), mode=ServiceMode.GLOBAL)]
+    "service", [web(volume_mount(is_movable=True)), web(volume_mount(), mode=ServiceMode.GLOBAL)]
 )
 def test_volumes_that_may_start_empty_need_no_decision(service: Object) -> None:
     [volume] = restored(service, placed_at("data", ("web", 1, "n2")))
@@ -68,7 +68,7 @@ def test_volumes_that_may_start_empty_need_no_decision(service: Object) -> None:
 
 
 def test_slots_with_separate_copies_are_restored_separately() -> None:
-    [volume] = restored(web(mounting()), placed_at("data", ("web", 1, "n1"), ("web", 2, "n2")))
+    [volume] = restored(web(volume_mount()), placed_at("data", ("web", 1, "n1"), ("web", 2, "n2")))
     tables = Tables()
     tables.put(volume)
     volume = resolve_loss(Transaction(tables, 1), volume, NODES[1])

@@ -26,21 +26,24 @@ from tests.unit.manager.control.memorystore import MemoryStore
 
 def make(store: MemoryStore, name: str = "back", **changes: Any) -> Network:
     request = CreateNetworkRequest(request_id="r", spec=NetworkSpec(name=name, **changes))
-    return store.do(lambda tx: create_network(tx, request, store.new_id))
+    return store.transact(lambda tx: create_network(tx, request, store.new_id))
 
 
-def on(*names: str, **changes: Any) -> ServiceSpec:
+def service_on(*names: str, **changes: Any) -> ServiceSpec:
     base = service_spec(**changes)
     uses = tuple(NetworkUse(network=name) for name in names)
     return replace(base, task=replace(base.task, networks=uses))
 
 
 def deploy(
-    store: MemoryStore, *networks: NetworkSpec, services: tuple[ServiceSpec, ...] = (), **more: Any
+    store: MemoryStore,
+    *networks: NetworkSpec,
+    services: tuple[ServiceSpec, ...] = (),
+    **fields: Any,
 ) -> DeployStackResponse:
     spec = StackSpec(name="shop", services=services, networks=networks)
-    request = DeployStackRequest(request_id="r", spec=spec, **more)
-    return store.do(lambda tx: deploy_stack(tx, request, store.new_id))
+    request = DeployStackRequest(request_id="r", spec=spec, **fields)
+    return store.transact(lambda tx: deploy_stack(tx, request, store.new_id))
 
 
 def names(store: MemoryStore, *, is_removing: bool) -> list[str]:
@@ -58,7 +61,7 @@ def add_ingress(store: MemoryStore) -> None:
         subnet="10.255.0.0/16",
         gateway="10.255.0.1",
     )
-    store.do(lambda tx: tx.create(row))
+    store.transact(lambda tx: tx.create(row))
 
 
 # ---------------------------------------------------------------------------------- creating
@@ -90,15 +93,17 @@ ENCRYPTION: list[tuple[list[str | None], str]] = [
 ]
 
 
-@pytest.mark.parametrize(("notes", "refusal"), ENCRYPTION)
-def test_encryption_requires_a_node_that_supports_it(notes: list[str | None], refusal: str) -> None:
+@pytest.mark.parametrize(("reports", "refusal"), ENCRYPTION)
+def test_encryption_requires_a_node_that_supports_it(
+    reports: list[str | None], refusal: str
+) -> None:
     store = MemoryStore()
-    for number, report in enumerate(notes):
+    for number, report in enumerate(reports):
         base = node(f"n{number}")
         attributes = {} if report is None else {"network.encryption": report}
         described = replace(base.description, attributes=pairs(attributes))
         host = replace(base, description=described)
-        store.do(lambda tx, row=host: tx.create(row))
+        store.transact(lambda tx, row=host: tx.create(row))
     if not refusal:
         assert make(store, is_encrypted=True).spec.is_encrypted
         return
@@ -115,22 +120,22 @@ def test_service_networks_must_exist() -> None:
     store = MemoryStore()
     make(store, "front")
     with pytest.raises(CallError, match="network 'back' not found; create it first") as caught:
-        store.create(on("front", "back"))
+        store.create(service_on("front", "back"))
     assert caught.value.code is Code.FAILED_PRECONDITION
     assert caught.value.details == {"field": "spec.task.networks[1].network"}
     make(store, "back")
-    store.create(on("front", "back"))
+    store.create(service_on("front", "back"))
     with pytest.raises(
         CallError, match=r"spec\.task\.networks\[0\]\.network: network .* not found"
     ):
-        store.update(on("far"))
+        store.update(service_on("far"))
 
 
 def test_service_cannot_attach_to_ingress_network() -> None:
     store = MemoryStore()
     add_ingress(store)
     with pytest.raises(Rejected, match="cannot attach to the built-in 'ingress' network"):
-        store.create(on("ingress"))
+        store.create(service_on("ingress"))
 
 
 def test_networks_of_a_task_must_not_overlap() -> None:
@@ -141,13 +146,13 @@ def test_networks_of_a_task_must_not_overlap() -> None:
     make(store, "c", subnet="10.2.0.0/16")
     make(store, "d", subnet="10.255.3.0/24")
     make(store, "e")
-    store.create(on("a", "c", "e"))
+    store.create(service_on("a", "c", "e"))
     with pytest.raises(CallError, match=r"'b' \(10\.1\.7\.0/24\) overlaps with 'a'") as caught:
-        store.update(on("a", "b"))
+        store.update(service_on("a", "b"))
     assert caught.value.details == {"field": "spec.task.networks[1].network"}
-    store.update(on("b", "d"))
+    store.update(service_on("b", "d"))
     with pytest.raises(CallError, match=r"'d' .* overlaps with 'ingress'"):
-        store.update(on("d", ports=(Port(target=80),)))
+        store.update(service_on("d", ports=(Port(target=80),)))
 
 
 # -------------------------------------------------------------------------------------- views
@@ -157,12 +162,12 @@ def test_view_counts_tasks_that_have_an_address() -> None:
     store = MemoryStore()
     add_ingress(store)
     back = make(store)
-    store.create(on("back"))
-    store.create(replace(on("back", ports=(Port(target=80),)), name="shop"))
+    store.create(service_on("back"))
+    store.create(replace(service_on("back", ports=(Port(target=80),)), name="shop"))
     attachments = (Attachment(network_id=back.id, address="10.0.0.2"),)
     for id_, state in (("t1", TaskState.RUNNING), ("t2", TaskState.FAILED), ("t3", TaskState.NEW)):
         row = task(id_, state, attachments=attachments)
-        store.do(lambda tx, row=row: tx.create(row))
+        store.transact(lambda tx, row=row: tx.create(row))
     views = network_views(store.tables, store.tables.all(Network))
     assert [(view.network.name, view.services, view.tasks) for view in views] == [
         ("ingress", ("shop",), 0),
@@ -177,7 +182,7 @@ def test_removing_network_in_use_fails_and_lists_services() -> None:
     store = MemoryStore()
     make(store)
     for name in ("a", "b", "c", "d", "e", "f"):
-        store.create(replace(on("back"), name=name))
+        store.create(replace(service_on("back"), name=name))
     with pytest.raises(
         CallError, match=r"is used by services a, b, c, d, e, \.\.\.; remove"
     ) as caught:
@@ -202,7 +207,7 @@ def test_ingress_network_cannot_be_removed() -> None:
 def test_network_needed_for_rollback_is_protected_until_update_completes() -> None:
     store = MemoryStore()
     make(store)
-    store.create(on("back"))
+    store.create(service_on("back"))
     store.update(service_spec())
     with pytest.raises(CallError, match="needed by an earlier spec of service web; wait"):
         store.remove(remove_network, "back")
@@ -211,14 +216,14 @@ def test_network_needed_for_rollback_is_protected_until_update_completes() -> No
     # A manual rollback is an explicit request, so it can be rejected.
     request = RollbackServiceRequest(request_id="r", ref="web")
     with pytest.raises(CallError, match="network 'back' is being removed"):
-        store.do(lambda tx: rollback_service(tx, request))
+        store.transact(lambda tx: rollback_service(tx, request))
 
 
 def test_network_of_tasks_from_aborted_update_cannot_be_removed() -> None:
     store = MemoryStore()
     make(store)
     store.create(service_spec())
-    store.give_up_release(on("back"))
+    store.abort_update(service_on("back"))
     with pytest.raises(CallError, match="needed by an earlier spec of service web; wait"):
         store.remove(remove_network, "back")
     store.stop_tasks()
@@ -231,15 +236,15 @@ def test_network_of_tasks_from_aborted_update_cannot_be_removed() -> None:
 def test_deploy_creates_and_owns_stack_networks() -> None:
     store = MemoryStore()
     back = NetworkSpec(name="shop_back")
-    response = deploy(store, back, services=(on("shop_back"),))
+    response = deploy(store, back, services=(service_on("shop_back"),))
     assert response.networks_created == ("shop_back",)
     row = store.tables.named(Network, "shop_back")
     assert row is not None
     assert row.stack_id == response.stack.id
-    assert deploy(store, back, services=(on("shop_back"),)).networks_created == ()
+    assert deploy(store, back, services=(service_on("shop_back"),)).networks_created == ()
     assert store.tables.named(Network, "shop_back") == row
     labeled = replace(back, labels=pairs({"a": "b"}))
-    deploy(store, labeled, services=(on("shop_back"),))
+    deploy(store, labeled, services=(service_on("shop_back"),))
     row = store.tables.named(Network, "shop_back")
     assert row is not None
     assert row.spec == labeled
@@ -248,7 +253,7 @@ def test_deploy_creates_and_owns_stack_networks() -> None:
 def test_deploy_with_missing_network_changes_nothing() -> None:
     store = MemoryStore()
     with pytest.raises(CallError, match="network 'far' not found") as caught:
-        deploy(store, NetworkSpec(name="shop_back"), services=(on("shop_back", "far"),))
+        deploy(store, NetworkSpec(name="shop_back"), services=(service_on("shop_back", "far"),))
     assert caught.value.details == {"field": "spec.services[0].task.networks[1].network"}
     assert not store.content()
     assert not tuple(store.tables.all(Network))
@@ -275,7 +280,7 @@ def test_deploy_cannot_change_or_adopt_existing_network() -> None:
 def test_prune_removes_unused_networks() -> None:
     store = MemoryStore()
     one, two, three = (NetworkSpec(name=f"shop_{n}") for n in ("one", "two", "three"))
-    deploy(store, one, two, three, services=(on("shop_one"),))
+    deploy(store, one, two, three, services=(service_on("shop_one"),))
     deploy(store, services=(service_spec(),))
     assert names(store, is_removing=True) == []
     deploy(store, three, services=(service_spec(),), prune=True)
@@ -290,8 +295,8 @@ def test_prune_removes_unused_networks() -> None:
 
 def test_stack_and_its_networks_are_removed_atomically() -> None:
     store = MemoryStore()
-    deploy(store, NetworkSpec(name="shop_back"), services=(on("shop_back"),))
-    store.create(replace(on("shop_back"), name="guest"))
+    deploy(store, NetworkSpec(name="shop_back"), services=(service_on("shop_back"),))
+    store.create(replace(service_on("shop_back"), name="guest"))
     with pytest.raises(CallError, match="stack 'shop': network 'shop_back' is used by service gu"):
         store.remove(remove_stack, "shop")
     assert not store.service("web").is_removing
@@ -311,4 +316,4 @@ def test_transaction_sees_its_own_network_writes() -> None:
         tx.remove(Network, "x")
         assert tx.named(Network, "x") is None
 
-    store.do(write)
+    store.transact(write)

@@ -15,17 +15,17 @@ from skep.manager.dispatcher.core.nodes import changes_members, directive_for
 from skep.manager.resources.core.storage import enable_storage, find_storage_blocker, view_of
 from skep.manager.storage.actor import reconcile_pool
 from skep.manager.store.core.command import Change
-from tests.unit.manager.build import node, storing
+from tests.unit.manager.build import node, storage_node
 from tests.unit.manager.control.memorystore import MemoryStore
 
 
 def enable(store: MemoryStore, *nodes: str) -> StorageView:
     request = EnableStorageRequest(request_id="r", nodes=nodes)
-    return store.do(lambda tx: enable_storage(tx, request))
+    return store.transact(lambda tx: enable_storage(tx, request))
 
 
 def test_enable_requires_storage_node_and_rejects_exactly_two() -> None:
-    store = MemoryStore(node("n1"), storing("n2"), storing("n3"))
+    store = MemoryStore(node("n1"), storage_node("n2"), storage_node("n3"))
     with pytest.raises(CallError, match="enable it with: skep storage enable"):
         view_of(store.tables)
     with pytest.raises(CallError, match="is not installed on any node"):
@@ -40,10 +40,10 @@ def test_enable_requires_storage_node_and_rejects_exactly_two() -> None:
 
 
 def test_only_storage_nodes_receive_member_list() -> None:
-    store = MemoryStore(storing("n1"), storing("n2"))
+    store = MemoryStore(storage_node("n1"), storage_node("n2"))
     assert directive_for(store.tables, NodeId("n1")) is None
     enable(store)
-    store.do(reconcile_pool)
+    store.transact(reconcile_pool)
     first, second = (directive_for(store.tables, NodeId(name)) for name in ("n1", "n2"))
     assert first is not None
     assert second is not None
@@ -55,9 +55,11 @@ def test_only_storage_nodes_receive_member_list() -> None:
 
 
 def test_new_node_is_not_coordinator() -> None:
-    store = MemoryStore(storing("n1"), storing("n2"), storing("n3"), storing("n4"))
+    store = MemoryStore(
+        storage_node("n1"), storage_node("n2"), storage_node("n3"), storage_node("n4")
+    )
     pool = enable(store).pool
-    store.do(lambda tx: tx.update(replace(pool, new=(NodeId("n1"),))))
+    store.transact(lambda tx: tx.update(replace(pool, new=(NodeId("n1"),))))
     directive = directive_for(store.tables, NodeId("n2"))
     assert directive is not None
     assert directive.storage is not None
@@ -66,25 +68,27 @@ def test_new_node_is_not_coordinator() -> None:
 
 
 def test_removing_node_with_only_copy_requires_force() -> None:
-    store = MemoryStore(storing("n1"), storing("n2"))
+    store = MemoryStore(storage_node("n1"), storage_node("n2"))
     enable(store)
-    store.do(reconcile_pool)
+    store.transact(reconcile_pool)
     row = store.tables.get(Node, "n1")
     assert row is not None
     assert row.storage_role == "copy"
-    store.do(lambda tx: tx.update(replace(row, state=NodeState.DOWN)))
+    store.transact(lambda tx: tx.update(replace(row, state=NodeState.DOWN)))
     with pytest.raises(CallError, match="has the only copy of the shared volumes"):
         store.remove(remove_node, "n1", RemoveNodeRequest)
 
 
 def test_removing_node_with_one_of_two_copies_requires_force() -> None:
-    store = MemoryStore(*map(storing, ("n1", "n2", "n3", "n4")))
+    store = MemoryStore(*map(storage_node, ("n1", "n2", "n3", "n4")))
     enable(store)
 
     def blocker(ref: str, **changes: NodeState) -> str:
         nodes = {row.name: row for row in store.tables.all(Node)}
         for name, state in changes.items():
-            store.do(lambda tx, row=nodes[name], state=state: tx.update(replace(row, state=state)))
+            store.transact(
+                lambda tx, row=nodes[name], state=state: tx.update(replace(row, state=state))
+            )
         target = store.tables.get(Node, ref)
         assert target is not None
         return find_storage_blocker(store.tables, target)
@@ -105,7 +109,7 @@ def test_removing_node_with_one_of_two_copies_requires_force() -> None:
 
 
 def test_new_or_moved_node_changes_members() -> None:
-    before, report = storing("n1"), storing("n1", StorageReport(applied=1))
+    before, report = storage_node("n1"), storage_node("n1", StorageReport(applied=1))
     moved = replace(before, description=replace(before.description, address="10.0.0.9"))
 
     def is_member_change(row: Object, old: Object | None) -> bool:

@@ -17,7 +17,7 @@ from tests.unit.manager.build import service_spec
 from tests.unit.manager.control.memorystore import MemoryStore
 
 
-def kept(store: MemoryStore) -> list[StackRevision]:
+def retained_revisions(store: MemoryStore) -> list[StackRevision]:
     [stack] = store.tables.all(Stack)
     return revisions_of(store.tables, stack)
 
@@ -32,7 +32,7 @@ def test_each_change_creates_revision_and_latest_are_retained() -> None:
     for number in range(REVISION_HISTORY_LIMIT + 3):
         for _ in range(2):
             store.deploy(with_command("a", f"run-{number}"))
-    numbers = [row.number for row in kept(store)]
+    numbers = [row.number for row in retained_revisions(store)]
     assert numbers == [*range(REVISION_HISTORY_LIMIT + 3, 3, -1)]
     assert store.tables.count(StackRevision) == REVISION_HISTORY_LIMIT
     store.remove(remove_stack, "shop")
@@ -44,20 +44,20 @@ def test_earlier_revision_can_be_redeployed_with_its_services_and_files() -> Non
 
     spec = ConfigSpec(name="conf", data=b"x")
     conf = Config(id=ConfigId("conf"), name="conf", spec=spec, stack="shop", family="conf")
-    store.do(lambda tx: tx.create(conf))
+    store.transact(lambda tx: tx.create(conf))
     web = service_spec("web")
     run = replace(web.task.run, image="web:1", configs=(FileReference(name="conf"),))
     task = replace(web.task, run=run, engine=DOCKER)
     store.deploy(replace(web, task=task), service_spec("old"))
-    store.deploy(with_command("web", "next"), service_spec("new"), is_prune=True)
+    store.deploy(with_command("web", "next"), service_spec("new"), prune=True)
     # No service uses the config now, but the first revision does.
     assert store.tables.get(Config, "conf") is not None
-    first = kept(store)[-1]
+    first = retained_revisions(store)[-1]
     request = DeployStackRequest(request_id="back", spec=first.spec, prune=True)
     assert first.spec.services[0].task.run.configs == (FileReference(name="conf", id="conf"),)
     # Its last task has stopped.
-    store.do(lambda tx: tx.remove(Service, store.service("old").id))
-    response = store.do(lambda tx: deploy_stack(tx, request, store.new_id))
+    store.transact(lambda tx: tx.remove(Service, store.service("old").id))
+    response = store.transact(lambda tx: deploy_stack(tx, request, store.new_id))
     assert (response.created, response.updated, response.removed) == (("old",), ("web",), ("new",))
     assert response.stack.revision == 3
     assert store.service("web").spec == first.spec.services[0]

@@ -52,25 +52,25 @@ class Cluster:
         return views
 
 
-def _drained(tx: Transaction) -> None:
+def _drain(tx: Transaction) -> None:
     row = tx.get(Node, "n1")
     assert row is not None
     tx.update(replace(row, availability=Availability.DRAIN))
 
 
-def _failed(tx: Transaction) -> None:
+def _fail(tx: Transaction) -> None:
     row = tx.get(Task, "t1")
     assert row is not None
     tx.update(replace(row, status=replace(row.status, state=TaskState.FAILED)))
 
 
-def _scaled(tx: Transaction) -> None:
+def _scale(tx: Transaction) -> None:
     row = tx.get(Service, "s1")
     assert row is not None
     tx.update(replace(row, spec=replace(row.spec, replicas=3)))
 
 
-@pytest.mark.parametrize("change", [_drained, _failed, _scaled])
+@pytest.mark.parametrize("change", [_drain, _fail, _scale])
 def test_change_invalidates_only_affected_service(change: Callable[[Transaction], None]) -> None:
     cluster = Cluster()
     first, second = cluster.views()

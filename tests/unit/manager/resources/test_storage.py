@@ -73,7 +73,7 @@ from tests.unit.manager.control.test_control import Setup, with_setup
 from tests.unit.manager.streams import FakeStream
 
 A = TypeVar("A", bound=Struct)
-HIDDEN = "xyzzy-swordfish"
+CANARY = "xyzzy-swordfish"
 
 
 # ------------------------------------------------------------------------------------- handlers
@@ -83,19 +83,19 @@ def test_create_config_returns_committed_row() -> None:
     async def body(setup: Setup) -> None:
         spec = ConfigSpec(name="conf", data=b"x" * CONFIG_LIMIT_BYTES, labels=pairs({"a": "b"}))
         request = CreateConfigRequest(request_id="r1", spec=spec)
-        created = [await setup.ask("CreateConfig", request, ConfigView) for _ in range(2)]
+        created = [await setup.call("CreateConfig", request, ConfigView) for _ in range(2)]
         assert created[0] == created[1]
         assert created[0].config.version == 1
         assert created[0].config.spec == replace(spec, data=b"")
         [row] = setup.store.tables.all(Config)
-        with_data = await setup.ask("GetConfig", GetRequest(ref="conf"), ConfigView)
+        with_data = await setup.call("GetConfig", GetRequest(ref="conf"), ConfigView)
         assert (with_data.config, with_data.config.spec) == (row, spec)
-        listed = await setup.ask("ListConfigs", ListConfigsRequest(), ListConfigsResponse)
+        listed = await setup.call("ListConfigs", ListConfigsRequest(), ListConfigsResponse)
         assert listed.configs == (created[0],)
         request_to_remove = RemoveRequest(request_id="r2", ref="conf")
-        removed = await setup.ask("RemoveConfig", request_to_remove, RemoveResponse)
+        removed = await setup.call("RemoveConfig", request_to_remove, RemoveResponse)
         assert (removed.id, removed.name) == (row.id, "conf")
-        again = await setup.ask("CreateConfig", request, ConfigView)
+        again = await setup.call("CreateConfig", request, ConfigView)
         assert again.config.id == row.id
         assert not list(setup.store.tables.all(Config))
 
@@ -105,7 +105,7 @@ def test_create_config_returns_committed_row() -> None:
 def test_secret_of_maximum_size_is_accepted() -> None:
     async def body(setup: Setup) -> None:
         spec = SecretSpec(name="key", data=b"x" * SECRET_LIMIT_BYTES)
-        created = await setup.ask(
+        created = await setup.call(
             "CreateSecret", CreateSecretRequest(request_id="r", spec=spec), SecretView
         )
         assert (created.name, created.version) == ("key", 1)
@@ -118,8 +118,8 @@ def test_secrets_and_passwords_never_leak(caplog: pytest.LogCaptureFixture) -> N
 
     async def body(setup: Setup) -> None:
         out: list[Any] = []
-        secret = SecretSpec(name="key", data=HIDDEN.encode())
-        login = {"name": "docker.io", "username": "me", "password": HIDDEN}
+        secret = SecretSpec(name="key", data=CANARY.encode())
+        login = {"name": "docker.io", "username": "me", "password": CANARY}
         calls: list[tuple[str, Struct, type[Struct]]] = [
             ("CreateSecret", CreateSecretRequest(request_id="r1", spec=secret), SecretView),
             ("SetRegistry", SetRegistryRequest(request_id="r2", **login), RegistryView),
@@ -155,7 +155,7 @@ def test_secrets_and_passwords_never_leak(caplog: pytest.LogCaptureFixture) -> N
         for name, request, kind in calls:
             logging.getLogger("skep").debug("%s %r", name, request)
             try:
-                out.append(repr(await setup.ask(name, request, kind)))
+                out.append(repr(await setup.call(name, request, kind)))
                 handler = setup.handlers[f"skep.v1.Control/{name}"]
                 out.append(await handler(codec.encode(request)))
             except (Rejected, CallError) as error:
@@ -165,20 +165,20 @@ def test_secrets_and_passwords_never_leak(caplog: pytest.LogCaptureFixture) -> N
         out += setup.store.window.since(0) or ()
         assert len(out) > 25
         for item in out:
-            assert HIDDEN.encode() not in (item if isinstance(item, bytes) else b"")
-            assert HIDDEN not in repr(item)
+            assert CANARY.encode() not in (item if isinstance(item, bytes) else b"")
+            assert CANARY not in repr(item)
 
     with_setup(body)
     assert "SetRegistry" in caplog.text
-    assert HIDDEN not in caplog.text
+    assert CANARY not in caplog.text
 
 
 def test_repr_of_node_payloads_hides_secrets() -> None:
-    file = FileDependency(id="i", name="key", kind=FileKind.SECRET, data=HIDDEN.encode())
-    login = RegistryCredentials(server="docker.io", username="me", password=HIDDEN)
-    registry = Registry(id=RegistryId("r"), name="docker.io", username="me", password=HIDDEN)
+    file = FileDependency(id="i", name="key", kind=FileKind.SECRET, data=CANARY.encode())
+    login = RegistryCredentials(server="docker.io", username="me", password=CANARY)
+    registry = Registry(id=RegistryId("r"), name="docker.io", username="me", password=CANARY)
     for payload in (file, login, registry):
-        assert HIDDEN not in repr(payload)
+        assert CANARY not in repr(payload)
         assert "..." in repr(payload)
 
 
@@ -187,11 +187,11 @@ def test_watchers_get_configs_and_secrets_without_their_data() -> None:
         setup, stream = Setup(env), FakeStream()
         watcher = asyncio.ensure_future(Watches(env, setup.store).serve(stream))
         stream.deliver(WatchRequest(from_version=0, kinds=("config", "secret")))
-        conf = ConfigSpec(name="conf", data=HIDDEN.encode())
-        key = SecretSpec(name="key", data=HIDDEN.encode())
-        await setup.ask("CreateConfig", CreateConfigRequest(request_id="1", spec=conf), ConfigView)
-        await setup.ask("CreateSecret", CreateSecretRequest(request_id="2", spec=key), SecretView)
-        await setup.ask("RemoveSecret", RemoveRequest(request_id="3", ref="key"), RemoveResponse)
+        conf = ConfigSpec(name="conf", data=CANARY.encode())
+        key = SecretSpec(name="key", data=CANARY.encode())
+        await setup.call("CreateConfig", CreateConfigRequest(request_id="1", spec=conf), ConfigView)
+        await setup.call("CreateSecret", CreateSecretRequest(request_id="2", spec=key), SecretView)
+        await setup.call("RemoveSecret", RemoveRequest(request_id="3", ref="key"), RemoveResponse)
         await asyncio.sleep(1.0)
         watcher.cancel()
         events = [event for event in stream.messages(WatchEvent) if event.action is not None]
@@ -204,7 +204,7 @@ def test_watchers_get_configs_and_secrets_without_their_data() -> None:
         assert events[0].config == replace(config_row, spec=ConfigSpec(name="conf"))
         assert events[1].secret is not None
         assert (events[1].secret.name, events[1].secret.version) == ("key", 2)
-        assert HIDDEN.encode() not in b"".join(stream.sent)
+        assert CANARY.encode() not in b"".join(stream.sent)
 
     in_simulation(body)
 
@@ -212,7 +212,7 @@ def test_watchers_get_configs_and_secrets_without_their_data() -> None:
 def test_change_window_does_not_retain_secret_data() -> None:
     async def body(setup: Setup) -> None:
         spec = SecretSpec(name="key", data=b"x")
-        await setup.ask("CreateSecret", CreateSecretRequest(request_id="r", spec=spec), SecretView)
+        await setup.call("CreateSecret", CreateSecretRequest(request_id="r", spec=spec), SecretView)
         [row] = setup.store.tables.all(Secret)
         assert row.spec.data == b"x"
         rows = [item.row for item in setup.store.window.since(0) or ()]
@@ -225,7 +225,7 @@ def test_change_window_does_not_retain_secret_data() -> None:
 
 
 HUB = ["", "docker.io", "index.docker.io", "https://index.docker.io/v1/", "registry-1.docker.io"]
-OTHERS = {
+CANONICAL_NAMES = {
     "Registry.Example.COM:5000": "registry.example.com:5000",
     "https://reg.example.com/": "reg.example.com",
     "http://localhost:5000/v2/": "localhost:5000",
@@ -238,16 +238,16 @@ def test_docker_hub_aliases_are_normalized(text: str) -> None:
     assert registry_name(text) == "docker.io"
 
 
-@pytest.mark.parametrize("text", OTHERS)
+@pytest.mark.parametrize("text", CANONICAL_NAMES)
 def test_registry_name_is_normalized(text: str) -> None:
-    assert registry_name(text) == OTHERS[text]
+    assert registry_name(text) == CANONICAL_NAMES[text]
 
 
 def login(
     store: MemoryStore, name: str, username: str = "me", password: str = "pw"
 ) -> RegistryView:
     request = SetRegistryRequest(request_id="r", name=name, username=username, password=password)
-    return store.do(lambda tx: set_registry(tx, request, store.new_id))
+    return store.transact(lambda tx: set_registry(tx, request, store.new_id))
 
 
 def test_new_credentials_replace_old_ones() -> None:
@@ -360,14 +360,14 @@ def test_all_nodes_with_files_of_removed_volume_delete_them() -> None:
         "n4": [],
     }
     deleted = VolumeDeleted(id=VolumeId("v1"), engine=DOCKER)
-    store.do(
+    store.transact(
         lambda tx: record_volume_deletion(tx, NodeId("n1"), replace(deleted, problem="in use"))
     )
     row = store.tables.get(Node, "n1")
     assert row is not None
     assert [removed.problem for removed in row.removed_volumes] == ["in use", ""]
-    store.do(lambda tx: record_volume_deletion(tx, NodeId("n1"), deleted))
-    store.do(lambda tx: record_volume_deletion(tx, NodeId("n3"), deleted))
+    store.transact(lambda tx: record_volume_deletion(tx, NodeId("n1"), deleted))
+    store.transact(lambda tx: record_volume_deletion(tx, NodeId("n3"), deleted))
     assert pending_deletions() == {"n1": [PROCESS], "n2": [], "n3": [], "n4": []}
 
 
@@ -396,7 +396,7 @@ def test_pending_volume_deletions_are_limited_per_deployer() -> None:
 def test_volume_of_tasks_from_aborted_update_cannot_be_removed() -> None:
     store = MemoryStore(Volume(id=VolumeId("v1"), name="data"))
     store.create(mounting())
-    store.give_up_release(mounting("data"))
+    store.abort_update(mounting("data"))
     with pytest.raises(CallError, match=r"volume 'data' is still needed by an earlier spec"):
         store.remove(remove_volume, "data")
     store.stop_tasks()
@@ -411,7 +411,7 @@ def test_mount_inherits_driver_of_existing_volume() -> None:
             request_id="r", name=name, driver=driver, driver_options=driver_options
         )
         for _ in range(2):
-            view = store.do(lambda tx, r=request: create_volume(tx, r, store.new_id))
+            view = store.transact(lambda tx, r=request: create_volume(tx, r, store.new_id))
             assert (view.volume.name, view.services) == (name, ())
     created = store.create(mounting("media", "old", "new"))
     drivers = [(mount.driver, mount.driver_options) for mount in created.spec.task.run.mounts]
@@ -419,7 +419,7 @@ def test_mount_inherits_driver_of_existing_volume() -> None:
     # Updating with the same spec is a no-op.
     assert store.update(mounting("media", "old", "new")).revision == 1
     with pytest.raises(CallError, match="already exists with the driver 'shared'; choose"):
-        store.do(
+        store.transact(
             lambda tx: create_volume(
                 tx, CreateVolumeRequest(request_id="r", name="media"), store.new_id
             )
@@ -450,10 +450,10 @@ def test_volumes_are_listed_by_name() -> None:
         for number, name in enumerate(("b", "a")):
             row = Volume(id=VolumeId(f"v{number}"), name=name)
             await setup.store.update(lambda tx, row=row: tx.create(row))  # type: ignore[misc]
-        listed = await setup.ask("ListVolumes", ListVolumesRequest(), ListVolumesResponse)
+        listed = await setup.call("ListVolumes", ListVolumesRequest(), ListVolumesResponse)
         assert [view.volume.name for view in listed.volumes] == ["a", "b"]
-        assert (await setup.ask("GetVolume", GetRequest(ref="v1"), VolumeView)).volume.name == "a"
+        assert (await setup.call("GetVolume", GetRequest(ref="v1"), VolumeView)).volume.name == "a"
         removal = RemoveRequest(request_id="r", ref="a")
-        assert (await setup.ask("RemoveVolume", removal, RemoveResponse)).id == "v1"
+        assert (await setup.call("RemoveVolume", removal, RemoveResponse)).id == "v1"
 
     with_setup(body)

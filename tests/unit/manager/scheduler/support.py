@@ -24,7 +24,7 @@ PLAIN = TaskSpec(run=RunSpec(command=("serve",)))
 NOW_NS = 10_000 * SECOND_NS
 
 
-def wants(**reservations: Any) -> TaskSpec:
+def reserving(**reservations: Any) -> TaskSpec:
     return replace(PLAIN, reservations=Resources(**reservations))
 
 
@@ -32,40 +32,44 @@ def placed_by(**placement: Any) -> TaskSpec:
     return replace(PLAIN, placement=Placement(**placement))
 
 
-def limited(most: int, *constraints: str) -> TaskSpec:
-    return placed_by(max_replicas_per_node=most, constraints=constraints)
+def limited(max_replicas: int, *constraints: str) -> TaskSpec:
+    return placed_by(max_replicas_per_node=max_replicas, constraints=constraints)
 
 
 def spread_over(*labels: str, **reservations: Any) -> TaskSpec:
     placement = Placement(preferences=tuple(f"node.labels.{label}" for label in labels))
-    return replace(wants(**reservations), placement=placement)
+    return replace(reserving(**reservations), placement=placement)
 
 
-def labelled(name: str, **labels: str) -> Node:
+def labeled(name: str, **labels: str) -> Node:
     return node(name, labels=pairs(labels))
 
 
-def waiting(*ids: str, of: str = "s1", first_slot: int = 1, **changes: Any) -> list[Task]:
+def waiting(*ids: str, service_id: str = "s1", first_slot: int = 1, **changes: Any) -> list[Task]:
     return [
-        task(id_, TaskState.PENDING, **{"service_id": ServiceId(of), "slot": n, **changes})
+        task(id_, TaskState.PENDING, **{"service_id": ServiceId(service_id), "slot": n, **changes})
         for n, id_ in enumerate(ids, start=first_slot)
     ]
 
 
-def crowd(count: int, of: str = "s1", prefix: str = "new") -> list[Task]:
+def pending_batch(count: int, service_id: str = "s1", prefix: str = "new") -> list[Task]:
     """Return `count` pending tasks in separate slots."""
-    return waiting(*(f"{prefix}-{of}-{n:04}" for n in range(count)), of=of, first_slot=10_001)
+    return waiting(
+        *(f"{prefix}-{service_id}-{n:04}" for n in range(count)),
+        service_id=service_id,
+        first_slot=10_001,
+    )
 
 
-def on(node_id: str, count: int, of: str = "s1", **changes: Any) -> list[Task]:
+def running_on(node_id: str, count: int, service_id: str = "s1", **changes: Any) -> list[Task]:
     """Return `count` running tasks on a node, in separate slots."""
     base = 100 * int("".join(char for char in node_id if char.isdigit()) or "0")
     return [
         task(
-            f"{of}-{node_id}-{n}",
+            f"{service_id}-{node_id}-{n}",
             TaskState.RUNNING,
             **{
-                "service_id": ServiceId(of),
+                "service_id": ServiceId(service_id),
                 "node_id": NodeId(node_id),
                 "slot": base + n,
                 **changes,
@@ -76,20 +80,24 @@ def on(node_id: str, count: int, of: str = "s1", **changes: Any) -> list[Task]:
 
 
 def in_slot(slot: int, node_id: str, **changes: Any) -> Task:
-    [running] = on(node_id, 1, slot=slot, **changes)
+    [running] = running_on(node_id, 1, slot=slot, **changes)
     return running
 
 
-def fails(
-    count: int, node_id: str, of: str = "s1", state: TaskState = TaskState.FAILED, **changes: Any
+def failed_on(
+    count: int,
+    node_id: str,
+    service_id: str = "s1",
+    state: TaskState = TaskState.FAILED,
+    **changes: Any,
 ) -> list[Task]:
     """Return `count` tasks that have just failed on a node."""
     return [
         task(
-            f"{of}-{node_id}-failed-{n}",
+            f"{service_id}-{node_id}-failed-{n}",
             state,
             **{
-                "service_id": ServiceId(of),
+                "service_id": ServiceId(service_id),
                 "node_id": NodeId(node_id),
                 "finished_at_ns": NOW_NS - SECOND_NS,
                 **changes,
@@ -99,10 +107,10 @@ def fails(
     ]
 
 
-def scheduled(
+def schedule(
     pending: list[Task],
     nodes: list[Node],
-    there: list[Task],
+    existing: list[Task],
     spec: TaskSpec = PLAIN,
     ports: tuple[HostPort, ...] = (),
 ) -> dict[str, str]:
@@ -112,14 +120,14 @@ def scheduled(
     def requirements_of(task: Task) -> TaskRequirements:
         return TaskRequirements(task, spec, ports)
 
-    count_loads(loads, there, requirements_of, NOW_NS)
+    count_loads(loads, existing, requirements_of, NOW_NS)
     return {
         placed.task.id: placed.node_id or placed.explanation
         for placed in place(pending, loads, requirements_of, VolumeLocations((), loads))
     }
 
 
-def placed_under(
+def schedule_with_ports(
     pending: list[Task], nodes: list[Node], ports: dict[str, tuple[HostPort, ...]]
 ) -> dict[str, str]:
     """Like `schedule`, but with different host-mode ports for each service."""

@@ -18,19 +18,19 @@ from skep.manager.scheduler.core.filters import (
 from tests.unit.manager.build import GIB, node
 from tests.unit.manager.scheduler.support import (
     PLAIN,
-    scheduled,
+    reserving,
+    schedule,
     waiting,
-    wants,
 )
 
 
 @pytest.mark.parametrize(
     ("spec", "fits"),
     [
-        (wants(memory_bytes=4 * GIB), True),
-        (wants(memory_bytes=4 * GIB + 1), False),
-        (wants(cpu_nano=4_000_000_000), True),
-        (wants(cpu_nano=4_000_000_001), False),
+        (reserving(memory_bytes=4 * GIB), True),
+        (reserving(memory_bytes=4 * GIB + 1), False),
+        (reserving(cpu_nano=4_000_000_000), True),
+        (reserving(cpu_nano=4_000_000_001), False),
         (replace(PLAIN, limits=Resources(memory_bytes=99 * GIB)), True),
     ],
 )
@@ -56,14 +56,14 @@ _ENGINE_FULL = replace(
         _ENGINE_FULL.description, engines=("process", "docker"), is_engine_disk_full=True
     ),
 )
-REFUSALS: list[tuple[Node, TaskSpec, str]] = [
+REJECTIONS: list[tuple[Node, TaskSpec, str]] = [
     (node(state=NodeState.DOWN), PLAIN, "1 node not available for new tasks"),
     (node(state=NodeState.UNKNOWN), PLAIN, "1 node not available for new tasks"),
     (node(availability=Availability.PAUSE), PLAIN, "1 node not available for new tasks"),
     (node(availability=Availability.DRAIN), PLAIN, "1 node not available for new tasks"),
     (_FULL, PLAIN, "disk full on 1 node"),
     (_ENGINE_FULL, replace(PLAIN, engine="docker"), "disk full on 1 node"),
-    (node(), wants(memory_bytes=9 * GIB), "insufficient resources on 1 node"),
+    (node(), reserving(memory_bytes=9 * GIB), "insufficient resources on 1 node"),
     (node(), replace(PLAIN, engine="docker"), "engine missing on 1 node"),
     (replace(node(), labels=((PROCESSES_LABEL, "off"),)), PLAIN, "engine missing on 1 node"),
     (
@@ -79,9 +79,9 @@ REFUSALS: list[tuple[Node, TaskSpec, str]] = [
 ]
 
 
-@pytest.mark.parametrize(("candidate", "spec", "text"), REFUSALS)
+@pytest.mark.parametrize(("candidate", "spec", "text"), REJECTIONS)
 def test_each_filter_reports_its_reason(candidate: Node, spec: TaskSpec, text: str) -> None:
-    assert scheduled(waiting("a"), [candidate], [], spec) == {"a": f"no suitable node ({text})"}
+    assert schedule(waiting("a"), [candidate], [], spec) == {"a": f"no suitable node ({text})"}
 
 
 def test_each_node_counts_for_one_filter_and_the_most_frequent_comes_first() -> None:
@@ -91,7 +91,7 @@ def test_each_node_counts_for_one_filter_and_the_most_frequent_comes_first() -> 
         node("away1", state=NodeState.DOWN),
         node("away2", availability=Availability.PAUSE),
     ]
-    assert scheduled(waiting("a"), nodes, [], wants(memory_bytes=9 * GIB)) == {
+    assert schedule(waiting("a"), nodes, [], reserving(memory_bytes=9 * GIB)) == {
         "a": "no suitable node (2 nodes not available for new tasks; "
         "insufficient resources on 1 node)"
     }
@@ -126,18 +126,18 @@ def test_a_task_on_an_encrypted_network_needs_a_node_that_supports_it(
 
 
 def test_a_cluster_without_nodes_has_no_reasons() -> None:
-    assert scheduled(waiting("a"), [], []) == {"a": "no suitable node"}
+    assert schedule(waiting("a"), [], []) == {"a": "no suitable node"}
     assert explain({}) == "no suitable node"
 
 
 def test_managers_that_run_no_tasks_are_not_counted() -> None:
-    assert scheduled(waiting("a"), [node(runs_tasks=False)], []) == {"a": "no suitable node"}
+    assert schedule(waiting("a"), [node(runs_tasks=False)], []) == {"a": "no suitable node"}
 
 
 COMPATIBLE = ("not available", "disk full", "insufficient resources")
 
 
-@pytest.mark.parametrize(("candidate", "spec", "text"), REFUSALS)
+@pytest.mark.parametrize(("candidate", "spec", "text"), REJECTIONS)
 def test_only_permanent_node_properties_make_it_incompatible(
     candidate: Node, spec: TaskSpec, text: str
 ) -> None:

@@ -13,19 +13,19 @@ from skep.manager.scheduler.core.loadindex import LeastLoadedFirst, LoadIndex
 from skep.manager.scheduler.core.place import count_loads, place
 from skep.manager.scheduler.core.volumes import VolumeLocations
 from tests.unit.manager.build import node
-from tests.unit.manager.scheduler.support import NOW_NS, PLAIN, on, waiting
+from tests.unit.manager.scheduler.support import NOW_NS, PLAIN, running_on, waiting
 
 S1 = ServiceId("s1")
 
 
-def demand_of(task: Task) -> TaskRequirements:
+def requirements_of(task: Task) -> TaskRequirements:
     return TaskRequirements(task, PLAIN)
 
 
-def loaded(**tasks: int) -> dict[NodeId, NodeLoad]:
+def make_loads(**tasks: int) -> dict[NodeId, NodeLoad]:
     loads = loads_by_node({NodeId(name): node(name) for name in tasks})
-    existing = [task for name, count in tasks.items() for task in on(name, count)]
-    count_loads(loads, existing, demand_of, NOW_NS)
+    existing = [task for name, count in tasks.items() for task in running_on(name, count)]
+    count_loads(loads, existing, requirements_of, NOW_NS)
     return loads
 
 
@@ -34,7 +34,7 @@ def names(loads: Iterable[NodeLoad]) -> list[str]:
 
 
 def test_order_detects_added_tasks_and_is_notified_of_removed_tasks() -> None:
-    n1, n2, n3 = loaded(n1=0, n2=1, n3=1).values()
+    n1, n2, n3 = make_loads(n1=0, n2=1, n3=1).values()
     order = LeastLoadedFirst((n3, n2, n1))
     assert names(order) == ["n1", "n2", "n3"]
     n1.tasks = 2
@@ -45,7 +45,7 @@ def test_order_detects_added_tasks_and_is_notified_of_removed_tasks() -> None:
 
 
 def test_a_removed_node_is_in_no_index() -> None:
-    n1, n2 = loaded(n1=1, n2=2).values()
+    n1, n2 = make_loads(n1=1, n2=2).values()
     index = LoadIndex((n1, n2))
     assert names(index.least_loaded) == ["n1", "n2"]
     index.refresh(n1, S1)
@@ -54,10 +54,10 @@ def test_a_removed_node_is_in_no_index() -> None:
 
 
 def test_node_leaves_service_index_with_its_last_task() -> None:
-    [n1] = loaded(n1=2).values()
+    [n1] = make_loads(n1=2).values()
     index = LoadIndex((n1,))
-    for task, remaining in zip(on("n1", 2), (["n1"], []), strict=True):
-        n1.count(demand_of(task), task, -1)
+    for task, remaining in zip(running_on("n1", 2), (["n1"], []), strict=True):
+        n1.count(requirements_of(task), task, -1)
         index.refresh(n1, S1)
         assert names(index.with_service(S1)) == remaining
 
@@ -70,18 +70,18 @@ def test_placement_does_not_inspect_busier_nodes() -> None:
             inspected.add(id(self))
             return super().__getattribute__(name)
 
-    plain = loaded(n0=0, **{f"n{number}": 1 for number in range(1, 100)})
+    plain = make_loads(n0=0, **{f"n{number}": 1 for number in range(1, 100)})
     loads: dict[NodeId, NodeLoad] = {id_: Watched(**vars(load)) for id_, load in plain.items()}
     index, locations = LoadIndex(loads.values()), VolumeLocations((), loads)
     index.check(loads.values())
     inspected.clear()
-    [placed] = place(waiting("a", of="s2"), loads, demand_of, locations, index)
+    [placed] = place(waiting("a", service_id="s2"), loads, requirements_of, locations, index)
     assert placed.node_id == "n0"
     assert len(inspected) == 1
 
 
 def test_down_nodes_are_skipped_until_they_return() -> None:
-    loads = loaded(n1=0, n2=0, n3=1)
+    loads = make_loads(n1=0, n2=0, n3=1)
     lost = loads[NodeId("n1")]
     ready, lost.node = lost.node, replace(lost.node, state=NodeState.DOWN)
     index = LoadIndex(loads.values())

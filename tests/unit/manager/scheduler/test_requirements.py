@@ -38,14 +38,14 @@ INGRESS = Port(target=82, published=8082)
 TCP = Protocol.TCP
 
 
-def asked(of: Task, *rows: Object) -> tuple[tuple[HostPort, ...], bool] | None:
+def port_requirements(subject: Task, *rows: Object) -> tuple[tuple[HostPort, ...], bool] | None:
     tables = Tables()
     for row in rows:
         tables.put(row)
-    requirements = RequirementsReader(tables).read(of)
+    requirements = RequirementsReader(tables).read(subject)
     if requirements is None:
         return None
-    assert requirements.task is of
+    assert requirements.task is subject
     return requirements.host_ports, requirements.awaits_port
 
 
@@ -62,7 +62,7 @@ def test_task_on_encrypted_network_requires_encryption() -> None:
         assert requirements.is_encrypted is is_encrypted
 
 
-def past(number: int, *ports: Port) -> Revision:
+def make_revision(number: int, *ports: Port) -> Revision:
     return Revision(
         id=revision_id(ServiceId("s1"), number),
         service_id=ServiceId("s1"),
@@ -73,25 +73,31 @@ def past(number: int, *ports: Port) -> Revision:
 
 def test_host_ports_are_required_but_ingress_ports_are_not() -> None:
     web = service(spec=service_spec(ports=(HOST, INGRESS)))
-    assert asked(task(), web) == (((8080, TCP),), False)
+    assert port_requirements(task(), web) == (((8080, TCP),), False)
 
 
 def test_dynamic_host_port_uses_number_allocated_to_service() -> None:
     web = service(spec=service_spec(ports=(HOST, DYNAMIC)))
-    assert asked(task(), web) == (((8080, TCP),), True)
+    assert port_requirements(task(), web) == (((8080, TCP),), True)
     filled = replace(web, ports=(HOST, replace(DYNAMIC, published=30_007)))
-    assert asked(task(), filled) == (((8080, TCP), (30_007, TCP)), False)
+    assert port_requirements(task(), filled) == (((8080, TCP), (30_007, TCP)), False)
     other = replace(web, ports=(HOST, replace(DYNAMIC, published=30_007, mode=PortMode.INGRESS)))
-    assert asked(task(), other) == (((8080, TCP),), True)
+    assert port_requirements(task(), other) == (((8080, TCP),), True)
 
 
 def test_older_task_uses_its_own_revision() -> None:
     web = service(spec=service_spec(ports=(HOST,)), revision=3, task_revision=3)
     moved = replace(HOST, published=9090)
-    assert asked(task(revision=2), web, past(2, moved)) == (((9090, TCP),), False)
-    assert asked(task(revision=3), web, past(3, moved)) == (((8080, TCP),), False)
-    assert asked(task(revision=2), web) is None
-    assert asked(task(revision=2), past(2, moved)) == (((9090, TCP),), False)
+    assert port_requirements(task(revision=2), web, make_revision(2, moved)) == (
+        ((9090, TCP),),
+        False,
+    )
+    assert port_requirements(task(revision=3), web, make_revision(3, moved)) == (
+        ((8080, TCP),),
+        False,
+    )
+    assert port_requirements(task(revision=2), web) is None
+    assert port_requirements(task(revision=2), make_revision(2, moved)) == (((9090, TCP),), False)
 
 
 def test_tasks_of_one_revision_are_looked_up_once() -> None:
@@ -107,7 +113,7 @@ def test_tasks_of_one_revision_are_looked_up_once() -> None:
     assert (second.task.id, second.host_ports) == ("b", first.host_ports)
 
 
-def decided(*rows: Object, suspicious: Collection[str] = ()) -> dict[str, str]:
+def run_pass(*rows: Object, suspicious: Collection[str] = ()) -> dict[str, str]:
     """Run one scheduler pass, and return each pending task's node or explanation."""
     tables = Tables()
     for row in rows:
@@ -120,9 +126,9 @@ def decided(*rows: Object, suspicious: Collection[str] = ()) -> dict[str, str]:
 def test_a_node_that_may_be_lost_is_used_only_if_no_other_is_suitable() -> None:
     rows = service(), task("a", TaskState.PENDING), node("n1")
     used = task("b", TaskState.RUNNING, slot=2, node_id=NodeId("n2"))
-    assert decided(*rows, node("n2"), used) == {"a": "n1"}
-    assert decided(*rows, node("n2"), used, suspicious=["n1"]) == {"a": "n2"}
-    assert decided(*rows, suspicious=["n1"]) == {"a": "n1"}
+    assert run_pass(*rows, node("n2"), used) == {"a": "n1"}
+    assert run_pass(*rows, node("n2"), used, suspicious=["n1"]) == {"a": "n2"}
+    assert run_pass(*rows, suspicious=["n1"]) == {"a": "n1"}
 
 
 def test_placed_task_awaiting_a_port_still_holds_its_resources() -> None:
@@ -134,7 +140,7 @@ def test_placed_task_awaiting_a_port_still_holds_its_resources() -> None:
     )
     running = task("a", TaskState.RUNNING, node_id=NodeId("n1"))
     pending = task("b", TaskState.PENDING, service_id=ServiceId("s2"))
-    assert decided(first, second, running, pending, node()) == {
+    assert run_pass(first, second, running, pending, node()) == {
         "b": "no suitable node (insufficient resources on 1 node)"
     }
 
@@ -142,7 +148,7 @@ def test_placed_task_awaiting_a_port_still_holds_its_resources() -> None:
 def test_pending_task_with_desired_state_shutdown_is_skipped() -> None:
     unwanted = task("a", TaskState.PENDING, DesiredState.SHUTDOWN)
     wanted = task("b", TaskState.PENDING, slot=2)
-    assert decided(service(), unwanted, wanted, node()) == {"b": "n1"}
+    assert run_pass(service(), unwanted, wanted, node()) == {"b": "n1"}
 
 
 def test_services_with_same_host_port_never_share_a_node() -> None:
@@ -153,7 +159,7 @@ def test_services_with_same_host_port_never_share_a_node() -> None:
         task(id_, TaskState.PENDING, service_id=ServiceId("s2"), slot=slot)
         for slot, id_ in enumerate("bc", start=1)
     ]
-    assert decided(*services, running, *pending, node("n1"), node("n2")) == {
+    assert run_pass(*services, running, *pending, node("n1"), node("n2")) == {
         "b": "n2",
         "c": "no suitable node (host-mode port already in use on 2 nodes)",
     }
@@ -170,7 +176,7 @@ def test_services_with_same_host_port_never_share_a_node() -> None:
         (task(state=TaskState.FAILED), True),
         (service(), True),
         (node(), True),
-        (past(1), False),
+        (make_revision(1), False),
     ],
     ids=("new", "waits", "runs", "is stopped", "has ended", "service", "node", "revision"),
 )

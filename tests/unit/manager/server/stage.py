@@ -32,7 +32,7 @@ from tests.support.identities import Identities
 
 DEADLINE_S = 60.0
 GET = "skep.v1.Control/GetCluster"
-PEOPLE = "skep.v1.People"
+USERS_SERVICE = "skep.v1.People"
 
 
 def free_addresses(count: int) -> list[str]:
@@ -47,11 +47,11 @@ def free_addresses(count: int) -> list[str]:
 class Stage:
     """An in-process manager, with helpers that call it as different identities."""
 
-    def __init__(self, node: ManagerNode, made: Identities, control: str) -> None:
+    def __init__(self, node: ManagerNode, identities: Identities, control: str) -> None:
         self.node = node
-        self.made = made
+        self.identities = identities
         self.control = control
-        self.admin = made.credentials(Role.ADMIN, "admin")
+        self.admin = identities.credentials(Role.ADMIN, "admin")
 
     async def call(self, who: Credentials | None, method: str, request: Struct) -> bytes:
         while True:
@@ -65,7 +65,7 @@ class Stage:
             finally:
                 await channel.close()
 
-    async def said(self, who: Credentials | None, method: str, request: Struct) -> str:
+    async def try_call(self, who: Credentials | None, method: str, request: Struct) -> str:
         """Return the call's error code and message, or "done" if it succeeded."""
         try:
             await self.call(who, method, request)
@@ -73,11 +73,11 @@ class Stage:
             return f"{error.code.name}: {error.message}"
         return "done"
 
-    async def base(self) -> None:
+    async def wait_until_ready(self) -> None:
         """Wait until the manager is the leader and has bootstrapped the cluster."""
         store, bootstrapped = self.node.store, asyncio.Event()
         store.subscribe(lambda _: bootstrapped.set(), (Cluster,))
-        if store.tables.get(Cluster, self.made.cluster_id) is None:
+        if store.tables.get(Cluster, self.identities.cluster_id) is None:
             await asyncio.wait_for(bootstrapped.wait(), DEADLINE_S)
         await self.record(self.admin)
 
@@ -105,18 +105,18 @@ class Stage:
             stacks=stacks,
             public_key=certificates.public_key(key),
         )
-        data = await self.call(self.admin, f"{PEOPLE}/CreateUser", request)
-        directory = self.made.folder / f"user-{name}"
+        data = await self.call(self.admin, f"{USERS_SERVICE}/CreateUser", request)
+        directory = self.identities.directory / f"user-{name}"
         write_identity(directory, codec.decode(UserCertificate, data).to_issued_identity(), key)
         return Credentials(directory)
 
 
 @asynccontextmanager
-async def staged(folder: Path, sandbox: Sandbox | None = None) -> AsyncIterator[Stage]:
-    identities = Identities(folder / "identities")
+async def running_manager(directory: Path, sandbox: Sandbox | None = None) -> AsyncIterator[Stage]:
+    identities = Identities(directory / "identities")
     control, raft = free_addresses(2)
     credentials = identities.credentials(Role.MANAGER, "n1")
-    disk = RealDisk(folder / "raft")
+    disk = RealDisk(directory / "raft")
     problems: list[BaseException] = []
     initial_members = sorted_members((Member(1, raft, True, "n1", "m1", control),))
     env = real_env("m1", GrpcTransport(SERVICES, credentials), disk)
@@ -137,7 +137,7 @@ async def staged(folder: Path, sandbox: Sandbox | None = None) -> AsyncIterator[
     await node.start()
     stage = Stage(node, identities, control)
     try:
-        await stage.base()
+        await stage.wait_until_ready()
         yield stage
     finally:
         await node.stop()

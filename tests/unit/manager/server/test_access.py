@@ -51,15 +51,15 @@ from skep.rpc.transport import GrpcTransport
 from skep.runtime.env import Stream
 from tests.support.identities import Identities
 from tests.unit.manager.build import service_spec
-from tests.unit.manager.server.stage import DEADLINE_S, GET, PEOPLE, Stage, staged
+from tests.unit.manager.server.stage import DEADLINE_S, GET, USERS_SERVICE, Stage, running_manager
 
 CREATE = "skep.v1.Control/CreateService"
 
 
 def test_access_of_each_kind_of_caller(tmp_path: Path) -> None:
     async def test() -> None:
-        async with staged(tmp_path) as stage:
-            identities = stage.made
+        async with running_manager(tmp_path) as stage:
+            identities = stage.identities
             other_ca = Identities(tmp_path / "others", identities.cluster_id)
             forged = other_ca.credentials(Role.ADMIN, "admin")
             (forged.directory / "ca.pem").write_bytes(identities.authority.roots)
@@ -113,15 +113,15 @@ def test_access_of_each_kind_of_caller(tmp_path: Path) -> None:
                 ),
                 (stage.admin, "done", "done"),
             ):
-                assert reads in await stage.said(who, GET, get)
-                assert writes in await stage.said(who, CREATE, create)
+                assert reads in await stage.try_call(who, GET, get)
+                assert writes in await stage.try_call(who, CREATE, create)
 
     asyncio.run(test())
 
 
 def test_cluster_and_backup_report_release(tmp_path: Path) -> None:
     async def test() -> None:
-        async with staged(tmp_path) as stage:
+        async with running_manager(tmp_path) as stage:
             response = await stage.call(stage.admin, GET, GetClusterRequest())
             assert codec.decode(GetClusterResponse, response).release == "7.8"
             channel = GrpcTransport((), stage.admin).channel(stage.control)
@@ -140,8 +140,8 @@ def test_cluster_and_backup_report_release(tmp_path: Path) -> None:
 
 def test_client_without_certificate_cannot_connect(tmp_path: Path) -> None:
     async def test() -> None:
-        async with staged(tmp_path) as stage:
-            identities = stage.made
+        async with running_manager(tmp_path) as stage:
+            identities = stage.identities
             host = manager_host(identities.cluster_id)
             async with grpc.aio.secure_channel(
                 stage.control,
@@ -158,27 +158,29 @@ def test_client_without_certificate_cannot_connect(tmp_path: Path) -> None:
 
 def test_user_lifecycle_is_enforced_and_audited(tmp_path: Path) -> None:
     async def test() -> None:
-        async with staged(tmp_path) as stage:
+        async with running_manager(tmp_path) as stage:
             get = GetClusterRequest()
             vera = await stage.user("vera", UserRole.VIEWER)
             public = certificates.public_key(vera.tls_material.key)
             other_key = certificates.public_key(certificates.new_key())
             renew = RenewUserRequest(request_id="1", public_key=other_key)
-            assert "does not match the client certificate" in await stage.said(
-                vera, f"{PEOPLE}/RenewUser", renew
+            assert "does not match the client certificate" in await stage.try_call(
+                vera, f"{USERS_SERVICE}/RenewUser", renew
             )
             # After she renews it herself, both certificates are valid.
             data = await stage.call(
-                vera, f"{PEOPLE}/RenewUser", RenewUserRequest(request_id="2", public_key=public)
+                vera,
+                f"{USERS_SERVICE}/RenewUser",
+                RenewUserRequest(request_id="2", public_key=public),
             )
-            assert await stage.said(vera, GET, get) == "done"
+            assert await stage.try_call(vera, GET, get) == "done"
             write_identity(vera.directory, codec.decode(UserCertificate, data).to_issued_identity())
             assert vera.refresh()
-            assert await stage.said(vera, GET, get) == "done"
+            assert await stage.try_call(vera, GET, get) == "done"
             # After an admin rotates it, neither is valid.
             rotate = RotateUserRequest(request_id="3", ref="vera", public_key=public)
-            data = await stage.call(stage.admin, f"{PEOPLE}/RotateUser", rotate)
-            assert "newer certificate" in await stage.said(vera, GET, get)
+            data = await stage.call(stage.admin, f"{USERS_SERVICE}/RotateUser", rotate)
+            assert "newer certificate" in await stage.try_call(vera, GET, get)
             write_identity(vera.directory, codec.decode(UserCertificate, data).to_issued_identity())
             assert vera.refresh()
             channel = GrpcTransport((), vera).channel(stage.control)
@@ -186,16 +188,16 @@ def test_user_lifecycle_is_enforced_and_audited(tmp_path: Path) -> None:
             await watch.send(codec.encode(WatchRequest()))
             assert await watch.receive() is not None
             remove = RemoveRequest(request_id="4", ref="vera")
-            await stage.call(stage.admin, f"{PEOPLE}/RemoveUser", remove)
+            await stage.call(stage.admin, f"{USERS_SERVICE}/RemoveUser", remove)
             with pytest.raises(CallError, match="viewer vera not found") as caught:
-                await _to_its_end(watch)
+                await _drain(watch)
             assert caught.value.code is Code.PERMISSION_DENIED
             await channel.close()
             remove_admin = RemoveRequest(request_id="5", ref="admin")
-            assert "the only admin" in await stage.said(
-                stage.admin, f"{PEOPLE}/RemoveUser", remove_admin
+            assert "the only admin" in await stage.try_call(
+                stage.admin, f"{USERS_SERVICE}/RemoveUser", remove_admin
             )
-            allowed, denied = await _log(stage)
+            allowed, denied = await _read_audit_log(stage)
             assert allowed == [
                 "admin admin: CreateUser vera from 127.0.0.1",
                 "viewer vera: RenewUser  from 127.0.0.1",
@@ -210,19 +212,19 @@ def test_user_lifecycle_is_enforced_and_audited(tmp_path: Path) -> None:
     asyncio.run(test())
 
 
-async def _to_its_end(stream: Stream) -> None:
+async def _drain(stream: Stream) -> None:
     while await stream.receive() is not None:
         pass
 
 
-async def _log(stage: Stage) -> tuple[list[str], str]:
+async def _read_audit_log(stage: Stage) -> tuple[list[str], str]:
     """Wait for the denied read to be logged, then return the allowed calls and that denial.
 
     Other denials may be logged first.
     """
     async with asyncio.timeout(DEADLINE_S):
         while True:
-            data = await stage.call(stage.admin, f"{PEOPLE}/ListAudit", ListAuditRequest())
+            data = await stage.call(stage.admin, f"{USERS_SERVICE}/ListAudit", ListAuditRequest())
             entries = codec.decode(ListAuditResponse, data).entries
             texts = {
                 entry: f"{entry.caller}: {entry.call.rpartition('/')[2]} {entry.subject} "
@@ -238,8 +240,8 @@ async def _log(stage: Stage) -> tuple[list[str], str]:
 
 def test_removed_manager_cannot_open_raft_link(tmp_path: Path) -> None:
     async def test() -> None:
-        async with staged(tmp_path) as stage:
-            identities = stage.made
+        async with running_manager(tmp_path) as stage:
+            identities = stage.identities
 
             async def handshake(who: Credentials) -> AnyFrame:
                 """Return the first frame after a handshake with an unknown Raft ID."""
@@ -273,8 +275,8 @@ def test_calls_forwarded_on_raft_port_use_permissions_of_original_caller(
     tmp_path: Path,
 ) -> None:
     async def test() -> None:
-        async with staged(tmp_path) as stage:
-            identities = stage.made
+        async with running_manager(tmp_path) as stage:
+            identities = stage.identities
             vera = await stage.user("vera", UserRole.VIEWER)
             spec = codec.encode(CreateServiceRequest(request_id="r", spec=service_spec()))
             calls = [

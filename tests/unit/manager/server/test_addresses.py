@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
-from tests.unit.manager.server.stage import DEADLINE_S, staged
+from tests.unit.manager.server.stage import DEADLINE_S, running_manager
 
 
 def test_single_manager_updates_its_address_after_restart(tmp_path: Path) -> None:
     async def start_and_get_addresses() -> tuple[str, str]:
         """Start the manager and return its control and Raft addresses from the membership."""
-        async with staged(tmp_path) as stage, asyncio.timeout(DEADLINE_S):
+        async with running_manager(tmp_path) as stage, asyncio.timeout(DEADLINE_S):
             while True:
                 [member] = stage.node.raft.members.members
                 if member.control_address == stage.control:

@@ -51,8 +51,8 @@ from skep.ui import changes, reads
 from skep.ui.actions import ACTIONS
 from tests.unit.manager.control.deployers import spec
 from tests.unit.manager.server import test_foreign as foreign
-from tests.unit.manager.server.stage import GET, Stage, staged
-from tests.unit.manager.server.test_deployers import answer
+from tests.unit.manager.server.stage import GET, Stage, running_manager
+from tests.unit.manager.server.test_deployers import first_response
 from tests.unit.manager.webui.test_page import Browser, visit
 
 T = TypeVar("T")
@@ -102,12 +102,12 @@ def test_oversized_requests_are_rejected_in_every_encoding(tmp_path: Path) -> No
     async def test(stage: Stage) -> None:
         dora = await stage.user("dora", UserRole.DEPLOYER, "dora*")
         long = GetRequest(ref="x" * budgets.SMALL.size_bytes)
-        assert "limit: 131072" in await stage.said(dora, f"{CONTROL}GetNode", long)
-        assert "NOT_FOUND" in await stage.said(stage.admin, f"{CONTROL}GetNode", long)
+        assert "limit: 131072" in await stage.try_call(dora, f"{CONTROL}GetNode", long)
+        assert "NOT_FOUND" in await stage.try_call(stage.admin, f"{CONTROL}GetNode", long)
         many = replace(deployment("1"), spec=StackSpec(name="dora", omitted=("",) * 200_000))
-        assert "150000 values" in await stage.said(dora, f"{CONTROL}DeployStack", many)
+        assert "150000 values" in await stage.try_call(dora, f"{CONTROL}DeployStack", many)
         with pytest.raises(CallError, match="the Watch request is too large"):
-            await answer(stage, dora, f"{CONTROL}Watch", WatchRequest(kinds=(long.ref,)))
+            await first_response(stage, dora, f"{CONTROL}Watch", WatchRequest(kinds=(long.ref,)))
         async with foreign.channel(stage, dora) as channel:
             for request, problem in (
                 (long, "the GetNode request is too large"),
@@ -153,7 +153,7 @@ def test_responses_count_only_until_they_are_read(
         for limit_bytes, is_served in ((150_000, True), (0, False)):
             monkeypatch.setattr(meter, "UNSENT_LIMIT_BYTES", limit_bytes)
             for _ in range(4):
-                outcome = await stage.said(vera, f"{CONTROL}GetConfig", GetRequest(ref="big"))
+                outcome = await stage.try_call(vera, f"{CONTROL}GetConfig", GetRequest(ref="big"))
                 assert (outcome == "done") is is_served
                 assert ((await browser.get("/ask/file?ref=big"))[0] == 200) is is_served
 
@@ -169,9 +169,9 @@ def test_quotas_are_checked_before_the_work(
         dora = await stage.user("dora", UserRole.DEPLOYER, "dora*")
         # These services are invalid, so validating them would give a different error.
         crowd = deployment("1", services=1001, replicas=-1)
-        assert "--objects" in await stage.said(dora, f"{CONTROL}DeployStack", crowd)
+        assert "--objects" in await stage.try_call(dora, f"{CONTROL}DeployStack", crowd)
         plan = PlanStackRequest(deploy=deployment("", replicas=10_000))
-        assert "--tasks" in await stage.said(dora, f"{CONTROL}PlanStack", plan)
+        assert "--tasks" in await stage.try_call(dora, f"{CONTROL}PlanStack", plan)
 
     foreign.run(tmp_path, test)
 
@@ -188,18 +188,18 @@ class SlowTransactions(Sandbox):
 
 def test_the_time_limit_applies_to_new_specs_only(tmp_path: Path) -> None:
     async def test() -> None:
-        async with staged(tmp_path, SlowTransactions()) as stage:
+        async with running_manager(tmp_path, SlowTransactions()) as stage:
             dora = await stage.user("dora", UserRole.DEPLOYER, "dora*")
             tables, deploy = stage.node.store.tables, f"{CONTROL}DeployStack"
-            assert "nothing was changed" in await stage.said(dora, deploy, deployment("1"))
+            assert "nothing was changed" in await stage.try_call(dora, deploy, deployment("1"))
             plan = PlanStackRequest(deploy=deployment(""))
-            assert "too much time" in await stage.said(dora, f"{CONTROL}PlanStack", plan)
+            assert "too much time" in await stage.try_call(dora, f"{CONTROL}PlanStack", plan)
             assert not tables.all(Stack)
             await stage.call(stage.admin, deploy, deployment("2"))
             (stored,) = tables.all(Stack)
             await stage.call(stage.admin, deploy, deployment("3", replicas=2))
             rollback = replace(deployment("4", replicas=3), is_rollback=True)
-            assert "too much time" in await stage.said(dora, deploy, rollback)
+            assert "too much time" in await stage.try_call(dora, deploy, rollback)
             await stage.call(dora, deploy, replace(rollback, spec=stored.spec))
             (service,) = tables.all(Service)
             scaled = replace(service.spec, replicas=0)
@@ -227,7 +227,7 @@ def test_every_entry_point_waits_for_a_user_in_debt(
         await browser.log_in(await browser.link(vera))
         monkeypatch.setattr(UserMeter, "wait", wait)
         # Also for requests that would be denied, or that make no call.
-        assert "in debt" in await stage.said(vera, f"{CONTROL}DeployStack", deployment("1"))
+        assert "in debt" in await stage.try_call(vera, f"{CONTROL}DeployStack", deployment("1"))
         assert "in debt" in (await browser.get("/me"))[1]
         async with foreign.channel(stage, vera) as channel:
             with pytest.raises(grpc.aio.AioRpcError, match="in debt"):

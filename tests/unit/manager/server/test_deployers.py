@@ -65,11 +65,11 @@ from skep.errors import CallError
 from skep.identity.adapters.credentials import Credentials
 from skep.manager.identity.permissions import PERMISSIONS
 from skep.rpc.transport import GrpcTransport
-from tests.unit.manager.server.stage import DEADLINE_S, Stage, staged
+from tests.unit.manager.server.stage import DEADLINE_S, Stage, running_manager
 
 CONTROL = "skep.v1.Control/"
 # Calls that affect only the caller, or that carry other calls.
-APART = {f"{CONTROL}Calls", "skep.v1.People/CreatePageLink", "skep.v1.People/RenewUser"}
+EXEMPT = {f"{CONTROL}Calls", "skep.v1.People/CreatePageLink", "skep.v1.People/RenewUser"}
 MARKER = b"only the bank knows"
 RUN = RunSpec(command=("true",), user="nobody")
 WEB = ServiceSpec(name="bank_web", task=TaskSpec(run=RUN))
@@ -83,7 +83,7 @@ IMAGE = Image(id=f"bank/web@sha256:{'0' * 64}", name="bank/web", digest=f"sha256
 BANK = StackSpec(name="bank", services=(WEB, JOB), networks=(NetworkSpec(name="bank_net"),))
 
 
-def numbered(name: str, request: Struct) -> Struct:
+def with_request_id(name: str, request: Struct) -> Struct:
     """Return the request with `name` as its request ID, if it has that field."""
     return replace(request, request_id=name) if hasattr(request, "request_id") else request
 
@@ -173,7 +173,7 @@ def attempts(task: str, version: int) -> dict[str, Struct]:
     }
 
 
-async def answer(stage: Stage, who: Credentials, method: str, request: Struct) -> bytes:
+async def first_response(stage: Stage, who: Credentials, method: str, request: Struct) -> bytes:
     """Return a call's response, or the first message of its stream.
 
     Raises:
@@ -192,9 +192,9 @@ async def answer(stage: Stage, who: Credentials, method: str, request: Struct) -
 
 def test_deployer_cannot_copy_files_even_of_own_task(tmp_path: Path) -> None:
     async def test() -> None:
-        async with staged(tmp_path) as stage:
+        async with running_manager(tmp_path) as stage:
             for name, request in CREATED.items():
-                await stage.call(stage.admin, f"{CONTROL}{name}", numbered(name, request))
+                await stage.call(stage.admin, f"{CONTROL}{name}", with_request_id(name, request))
             owner = await stage.user("owner", UserRole.DEPLOYER, "bank")
             tables = stage.node.store.tables
             service = next(row for row in tables.all(Service) if row.name == "bank_web")
@@ -202,16 +202,16 @@ def test_deployer_cannot_copy_files_even_of_own_task(tmp_path: Path) -> None:
             for action in (TaskAction.READ, TaskAction.WRITE):
                 message = ExecMessage(job=TaskJob(task=task.id, action=action, path="/"))
                 with pytest.raises(CallError, match="only admins may use `docker cp`"):
-                    await answer(stage, owner, "skep.v1.Execution/Copy", message)
+                    await first_response(stage, owner, "skep.v1.Execution/Copy", message)
 
     asyncio.run(test())
 
 
 def test_no_call_changes_another_stack_or_reveals_its_secrets(tmp_path: Path) -> None:
     async def test() -> None:
-        async with staged(tmp_path) as stage:
+        async with running_manager(tmp_path) as stage:
             for name, request in CREATED.items():
-                await stage.call(stage.admin, f"{CONTROL}{name}", numbered(name, request))
+                await stage.call(stage.admin, f"{CONTROL}{name}", with_request_id(name, request))
             newer = replace(WEB, task=replace(WEB.task, run=replace(RUN, env=(("A", "b"),))))
             again = DeployStackRequest(request_id="2", spec=replace(BANK, services=(newer, JOB)))
             await stage.call(stage.admin, f"{CONTROL}DeployStack", again)
@@ -227,7 +227,9 @@ def test_no_call_changes_another_stack_or_reveals_its_secrets(tmp_path: Path) ->
             outcomes = {}
             for name, request in requests.items():
                 try:
-                    await answer(stage, dora, name, numbered(f"dora {name}", request))
+                    await first_response(
+                        stage, dora, name, with_request_id(f"dora {name}", request)
+                    )
                     outcomes[name] = "done"
                 except CallError as error:
                     outcomes[name] = f"{error.code.name}: {error.message}"
@@ -242,7 +244,7 @@ def test_no_call_changes_another_stack_or_reveals_its_secrets(tmp_path: Path) ->
                 for name, roles in PERMISSIONS.items()
                 if Role.DEPLOYER in roles
                 and name in METHODS
-                and name not in requests.keys() | APART
+                and name not in requests.keys() | EXEMPT
             }
             failed = set()
             for name in reads:
@@ -261,7 +263,7 @@ def test_no_call_changes_another_stack_or_reveals_its_secrets(tmp_path: Path) ->
                     fields = {"deploy": CREATED["DeployStack"]}
                 request = kind(**fields)
                 try:
-                    assert MARKER not in await answer(stage, dora, name, request), name
+                    assert MARKER not in await first_response(stage, dora, name, request), name
                 except CallError:
                     failed.add(name.rpartition("/")[2])
             assert failed == {"GetHistory", "GetNode", "GetStorage", "PlanStack"}

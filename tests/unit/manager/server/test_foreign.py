@@ -28,7 +28,7 @@ from skep.domain.rows.users import ListAuditRequest, UserRole
 from skep.identity.adapters.credentials import Credentials
 from skep.rpc.errors import grpc
 from tests.unit.manager.build import service_spec
-from tests.unit.manager.server.stage import DEADLINE_S, GET, PEOPLE, Stage, staged
+from tests.unit.manager.server.stage import DEADLINE_S, GET, USERS_SERVICE, Stage, running_manager
 
 CREATE = "skep.v1.Control/CreateService"
 WATCH = "skep.v1.Control/Watch"
@@ -39,30 +39,32 @@ async def channel(stage: Stage, who: Credentials) -> AsyncIterator[Any]:
     """Open a plain gRPC channel with an identity's files, as a client in any language would."""
     key, chain, roots = who.tls_material
     credentials = grpc.ssl_channel_credentials(roots, key, chain)
-    host = ("grpc.ssl_target_name_override", manager_host(stage.made.cluster_id))
+    host = ("grpc.ssl_target_name_override", manager_host(stage.identities.cluster_id))
     async with grpc.aio.secure_channel(stage.control, credentials, options=[host]) as grpc_channel:
         yield grpc_channel
 
 
-async def call(on: Any, method: str, request: Struct) -> Any:
-    data = await on.unary_unary(f"/{method}")(protobuf_convert.encode(request), timeout=DEADLINE_S)
+async def call(grpc_channel: Any, method: str, request: Struct) -> Any:
+    data = await grpc_channel.unary_unary(f"/{method}")(
+        protobuf_convert.encode(request), timeout=DEADLINE_S
+    )
     return protobuf_convert.decode(METHODS[method].response, data)
 
 
 def run(tmp_path: Path, test: Callable[[Stage], Awaitable[None]]) -> None:
     async def body() -> None:
-        async with asyncio.timeout(DEADLINE_S), staged(tmp_path) as stage:
+        async with asyncio.timeout(DEADLINE_S), running_manager(tmp_path) as stage:
             await test(stage)
 
     asyncio.run(body())
 
 
-def created(id_: str) -> CreateServiceRequest:
+def create_request(id_: str) -> CreateServiceRequest:
     return CreateServiceRequest(request_id=id_, spec=service_spec(name=id_))
 
 
 def without_task(id_: str) -> bytes:
-    message: Any = protobuf_convert.to_wire(created(id_))
+    message: Any = protobuf_convert.to_wire(create_request(id_))
     message.spec.ClearField("task")
     return bytes(message.SerializeToString())
 
@@ -73,7 +75,7 @@ def test_calls_respond_in_protobuf(tmp_path: Path) -> None:
             cluster = await call(admin, GET, GetClusterRequest())
             assert isinstance(cluster, GetClusterResponse)
             assert cluster.release == "7.8"
-            service = await call(admin, CREATE, created("web"))
+            service = await call(admin, CREATE, create_request("web"))
             assert isinstance(service, Service)
             assert service.spec == service_spec(name="web")
             with pytest.raises(grpc.aio.AioRpcError) as caught:
@@ -88,14 +90,14 @@ def test_authorization_precedes_decoding_and_denials_are_audited(tmp_path: Path)
     async def test(stage: Stage) -> None:
         vera = await stage.user("vera", UserRole.VIEWER)
         async with channel(stage, vera) as viewer:
-            for data in (protobuf_convert.encode(created("web")), without_task("db")):
+            for data in (protobuf_convert.encode(create_request("web")), without_task("db")):
                 with pytest.raises(
                     grpc.aio.AioRpcError, match="is restricted to admins and deployers"
                 ):
                     await viewer.unary_unary(f"/{CREATE}")(data, timeout=DEADLINE_S)
         async with channel(stage, stage.admin) as admin:
             while True:
-                response = await call(admin, f"{PEOPLE}/ListAudit", ListAuditRequest())
+                response = await call(admin, f"{USERS_SERVICE}/ListAudit", ListAuditRequest())
                 denied = [entry for entry in response.entries if entry.refusal]
                 if denied:
                     break
@@ -112,7 +114,7 @@ def test_streams_carry_protobuf(tmp_path: Path) -> None:
         async with channel(stage, stage.admin) as admin:
             watch = admin.stream_stream(f"/{WATCH}")()
             await watch.write(protobuf_convert.encode(WatchRequest(kinds=("service",))))
-            await call(admin, CREATE, created("web"))
+            await call(admin, CREATE, create_request("web"))
             names: list[str] = []
             while not names:
                 event = protobuf_convert.decode(WatchEvent, await watch.read())
@@ -127,7 +129,7 @@ def test_calls_on_shared_stream_use_protobuf(tmp_path: Path) -> None:
     async def test(stage: Stage) -> None:
         calls = (
             Call(id=1, method="GetCluster", data=protobuf_convert.encode(GetClusterRequest())),
-            Call(id=2, method=CREATE, data=protobuf_convert.encode(created("web"))),
+            Call(id=2, method=CREATE, data=protobuf_convert.encode(create_request("web"))),
             Call(id=3, method="CreateService", data=without_task("db")),
             Call(id=4, method="Nothing", data=b"\xff"),
         )

@@ -37,17 +37,17 @@ def release(image: str, **changes: Any) -> ServiceSpec:
     return replace(base, task=replace(base.task, run=replace(base.task.run, image=image)))
 
 
-def placed(base: ServiceSpec, **placement: Any) -> ServiceSpec:
+def with_placement(base: ServiceSpec, **placement: Any) -> ServiceSpec:
     return replace(base, task=replace(base.task, placement=Placement(**placement)))
 
 
-def stopping(base: ServiceSpec, **run: Any) -> ServiceSpec:
+def with_run(base: ServiceSpec, **run: Any) -> ServiceSpec:
     return replace(base, task=replace(base.task, run=replace(base.task.run, **run)))
 
 
 def roll_back(store: MemoryStore, revision: int | None = None, **fields: Any) -> Service:
     request = RollbackServiceRequest(request_id="r", ref="web", revision=revision, **fields)
-    return store.do(lambda tx: rollback_service(tx, request))
+    return store.transact(lambda tx: rollback_service(tx, request))
 
 
 def set_state(store: MemoryStore, state: UpdateState) -> UpdateStatus:
@@ -55,7 +55,7 @@ def set_state(store: MemoryStore, state: UpdateState) -> UpdateStatus:
     service = store.service()
     assert service.update is not None
     status = replace(service.update, state=state)
-    store.do(lambda tx: tx.update(replace(store.service(), update=status)))
+    store.transact(lambda tx: tx.update(replace(store.service(), update=status)))
     return status
 
 
@@ -79,14 +79,14 @@ V1 = release("v1")
         (release("v1", ports=(Port(target=80, published=8080),)), True),
         (release("v1", ports=(HOST_PORT,)), True),
         (replace(V1, task=replace(V1.task, restart=RestartPolicy(delay_ns=1))), False),
-        (stopping(V1, stop_grace_ns=1), False),
-        (stopping(V1, stop_signal="SIGINT"), False),
-        (stopping(V1, drain_timeout_ns=0), False),
+        (with_run(V1, stop_grace_ns=1), False),
+        (with_run(V1, stop_signal="SIGINT"), False),
+        (with_run(V1, drain_timeout_ns=0), False),
         (replace(V1, task=replace(V1.task, force_update=1)), True),
-        (placed(V1, constraints=("node.role == worker",)), False),
-        (placed(V1, max_replicas_per_node=2), False),
-        (placed(V1, preferences=("node.labels.zone",)), True),
-        (placed(V1, platforms=(Platform(os="linux"),)), True),
+        (with_placement(V1, constraints=("node.role == worker",)), False),
+        (with_placement(V1, max_replicas_per_node=2), False),
+        (with_placement(V1, preferences=("node.labels.zone",)), True),
+        (with_placement(V1, platforms=(Platform(os="linux"),)), True),
     ],
 )
 def test_only_changes_that_need_new_tasks_start_an_update(
@@ -128,13 +128,13 @@ def test_base_revision_is_last_spec_that_finished_rolling_out() -> None:
 def test_no_rollback_target_when_task_spec_is_unchanged() -> None:
     store = MemoryStore()
     store.create(V1)
-    assert store.do(lambda tx: rollback_target(tx, store.service())) is None
+    assert store.transact(lambda tx: rollback_target(tx, store.service())) is None
     store.update(release("v2"))
-    base = store.do(lambda tx: rollback_target(tx, store.service()))
+    base = store.transact(lambda tx: rollback_target(tx, store.service()))
     assert base is not None
     assert base.number == 1
     store.update(V1)
-    assert store.do(lambda tx: rollback_target(tx, store.service())) is None
+    assert store.transact(lambda tx: rollback_target(tx, store.service())) is None
 
 
 def test_scaling_does_not_change_update_state() -> None:
@@ -173,7 +173,7 @@ def test_changing_stop_or_restart_policy_does_not_resume_a_paused_update(
     store.create(V1)
     store.update(release("v2"))
     set_state(store, state)
-    longer = stopping(release("v2"), stop_grace_ns=60 * SECOND_NS)
+    longer = with_run(release("v2"), stop_grace_ns=60 * SECOND_NS)
     for spec in (
         longer,
         replace(longer, task=replace(longer.task, restart=RestartPolicy(delay_ns=1))),
@@ -194,10 +194,10 @@ def policy_of(store: MemoryStore, task_revision: int) -> tuple[str, int]:
 
 def test_latest_stop_policy_applies_to_all_tasks() -> None:
     store = MemoryStore()
-    store.create(stopping(V1, stop_grace_ns=SECOND_NS))
-    store.update(stopping(V1, stop_grace_ns=20 * SECOND_NS))
+    store.create(with_run(V1, stop_grace_ns=SECOND_NS))
+    store.update(with_run(V1, stop_grace_ns=20 * SECOND_NS))
     assert policy_of(store, 1) == ("SIGTERM", 20)
-    store.update(stopping(release("v2"), stop_grace_ns=30 * SECOND_NS, stop_signal="SIGINT"))
+    store.update(with_run(release("v2"), stop_grace_ns=30 * SECOND_NS, stop_signal="SIGINT"))
     assert [policy_of(store, number) for number in (1, 3)] == [("SIGINT", 30)] * 2
 
 
@@ -211,9 +211,9 @@ def test_pre_stop_hook_is_per_revision_and_does_not_replace_tasks() -> None:
 
     store = MemoryStore()
     store.create(V1)
-    store.update(stopping(V1, pre_stop=(Hook(command=("leave",)),)))
+    store.update(with_run(V1, pre_stop=(Hook(command=("leave",)),)))
     assert (store.service().task_revision, commands(store, 1)) == (1, ["leave"])
-    store.update(stopping(release("v2"), pre_stop=(Hook(command=("part",)),)))
+    store.update(with_run(release("v2"), pre_stop=(Hook(command=("part",)),)))
     assert store.service().task_revision == 3
     assert [commands(store, number) for number in (1, 3)] == [["leave"], ["part"]]
 
@@ -222,36 +222,38 @@ def test_changing_a_start_hook_replaces_tasks() -> None:
     store = MemoryStore()
     store.create(V1)
     for number, name in enumerate(("pre_start", "post_start"), 2):
-        store.update(stopping(V1, **{name: (Hook(command=("x",)),)}))
+        store.update(with_run(V1, **{name: (Hook(command=("x",)),)}))
         assert store.service().task_revision == number
 
 
 def test_rollback_keeps_stop_policy_of_abandoned_revision() -> None:
     store = MemoryStore()
-    store.create(stopping(V1, stop_grace_ns=SECOND_NS))
-    store.update(stopping(release("v2"), stop_grace_ns=60 * SECOND_NS, stop_signal="SIGINT"))
+    store.create(with_run(V1, stop_grace_ns=SECOND_NS))
+    store.update(with_run(release("v2"), stop_grace_ns=60 * SECOND_NS, stop_signal="SIGINT"))
     roll_back(store)
     assert [policy_of(store, number) for number in (1, 2)] == [("SIGTERM", 1), ("SIGINT", 60)]
     store.update(replace(store.service().spec, replicas=2))
     assert policy_of(store, 2) == ("SIGINT", 60)
     # A later change to the stop policy applies to all tasks again.
-    store.update(stopping(store.service().spec, stop_grace_ns=5 * SECOND_NS))
+    store.update(with_run(store.service().spec, stop_grace_ns=5 * SECOND_NS))
     assert [policy_of(store, number) for number in (1, 2)] == [("SIGTERM", 5)] * 2
 
 
 def test_automatic_rollback_keeps_grace_period_set_during_the_update() -> None:
     def abort_update(store: MemoryStore) -> Service:
-        base = store.do(lambda tx: rollback_target(tx, store.service()))
+        base = store.transact(lambda tx: rollback_target(tx, store.service()))
         assert base is not None
-        return store.do(lambda tx: go_back(tx, store.service(), base, "it failed", automatic=True))
+        return store.transact(
+            lambda tx: go_back(tx, store.service(), base, "it failed", automatic=True)
+        )
 
     store = MemoryStore()
-    store.create(stopping(V1, stop_grace_ns=SECOND_NS))
-    store.update(stopping(release("v2"), stop_grace_ns=2 * SECOND_NS))
-    assert abort_update(store).spec == stopping(V1, stop_grace_ns=SECOND_NS)
-    store.update(stopping(release("v3"), stop_grace_ns=2 * SECOND_NS))
-    store.update(stopping(release("v3"), stop_grace_ns=60 * SECOND_NS))
-    assert abort_update(store).spec == stopping(V1, stop_grace_ns=60 * SECOND_NS)
+    store.create(with_run(V1, stop_grace_ns=SECOND_NS))
+    store.update(with_run(release("v2"), stop_grace_ns=2 * SECOND_NS))
+    assert abort_update(store).spec == with_run(V1, stop_grace_ns=SECOND_NS)
+    store.update(with_run(release("v3"), stop_grace_ns=2 * SECOND_NS))
+    store.update(with_run(release("v3"), stop_grace_ns=60 * SECOND_NS))
+    assert abort_update(store).spec == with_run(V1, stop_grace_ns=60 * SECOND_NS)
 
 
 def test_manual_rollback_swaps_current_and_previous_spec() -> None:
@@ -335,7 +337,7 @@ def test_specs_needed_lists_specs_that_can_still_produce_tasks() -> None:
     assert needed() == [("v2", False), ("v1", True)], "the update may roll back"
     store.settle_update()
     assert needed() == [("v2", False)]
-    store.give_up_release(release("v3"))
+    store.abort_update(release("v3"))
     assert needed() == [("v2", False), ("v3", True)], (
         "a lost task of that revision would be replaced"
     )

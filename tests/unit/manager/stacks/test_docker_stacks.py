@@ -42,7 +42,7 @@ class Client:
             old = self.store.tables.named(Service, service.name)
             if old is None:
                 new = CreateServiceRequest(request_id="r", spec=service, stack="shop")
-                self.store.do(
+                self.store.transact(
                     lambda tx, request=new: create_service(tx, request, self.store.new_id)
                 )
             elif old.spec != service:
@@ -50,11 +50,11 @@ class Client:
 
     def remove(self, name: str) -> None:
         request = RemoveRequest(request_id="r", ref=f"shop_{name}", stack="shop")
-        self.store.do(lambda tx: remove_service(tx, request, self.store.new_id))
+        self.store.transact(lambda tx: remove_service(tx, request, self.store.new_id))
 
     def pause(self) -> None:
         """Advance time so that the next call belongs to a new deploy."""
-        self.store.passed_ns += docker_stacks.SAME_DEPLOY_NS
+        self.store.elapsed_ns += docker_stacks.SAME_DEPLOY_NS
 
     @property
     def stack(self) -> Stack:
@@ -74,7 +74,7 @@ def test_requests_of_one_deploy_form_one_revision() -> None:
     client = Client()
     front = NetworkSpec(name="shop_front", labels=LABELS)
     request = CreateNetworkRequest(request_id="r", spec=front)
-    client.store.do(lambda tx: create_network(tx, request, client.store.new_id))
+    client.store.transact(lambda tx: create_network(tx, request, client.store.new_id))
     client.send(spec("web"), spec("db"))
     assert client.history == {1: ["db:1", "web:1"]}
     assert client.stack.spec.networks == (front,)
@@ -104,7 +104,7 @@ def test_scaling_creates_no_revision_and_rollback_keeps_replicas() -> None:
     client.send(spec("web", "2", replicas=5))
     first_spec = revisions_of(client.store.tables, client.stack)[-1].spec
     request = DeployStackRequest(request_id="r", spec=first_spec, is_rollback=True)
-    client.store.do(lambda tx: deploy_stack(tx, request, client.store.new_id))
+    client.store.transact(lambda tx: deploy_stack(tx, request, client.store.new_id))
     current = client.store.service("shop_web").spec
     assert (current.task.run.image, current.replicas) == ("web:1", 5)
 
@@ -116,7 +116,7 @@ def test_stack_is_removed_with_last_service_but_networks_remain() -> None:
     services = (spec("web"), spec("db"))
     stack = StackSpec(name="shop", services=services, networks=(front,))
     deploy = DeployStackRequest(request_id="r", spec=stack)
-    client.store.do(lambda tx: deploy_stack(tx, deploy, client.store.new_id))
+    client.store.transact(lambda tx: deploy_stack(tx, deploy, client.store.new_id))
     client.store.complete()
     client.remove("web")
     assert client.history == {2: ["db:1"], 1: ["db:1", "web:1"]}

@@ -31,7 +31,7 @@ from skep.manager.resources.core.files import create_config, create_secret
 from skep.manager.resources.core.networks import create_network
 from skep.manager.store.core.transaction import Transaction
 from skep.stackfile import ReadOptions, StackText, read, read_preview
-from tests.unit.manager.control.deployers import named, spec, updated
+from tests.unit.manager.control.deployers import remove_request, spec, update_request
 from tests.unit.manager.control.memorystore import MemoryStore
 
 WEB = "shop-pr-7_web"
@@ -74,7 +74,7 @@ class Shop(MemoryStore):
             admission.check_writes(tx)
             return response
 
-        return self.do(run)
+        return self.transact(run)
 
     def deploy_production(self, text: str) -> None:
         stack = read([StackText("a.yml", text)], READING).spec
@@ -284,7 +284,7 @@ def test_outside_access_needs_an_allowance(option: str, allowance: str) -> None:
 def test_only_the_literal_path_of_a_time_zone_file_is_harmless(source: str) -> None:
     shop = Shop()
     shop.deploy_preview(stack_file())
-    boundary = Boundary(shop.do(lambda tx: tx), "shop-pr-7", None)
+    boundary = Boundary(shop.transact(lambda tx: tx), "shop-pr-7", None)
     mount = replace(BIND, source=source, is_read_only=True)
     assert boundary.find_mount_allowance(shop.service(WEB).spec, mount) == f"bind:{source}:ro"
 
@@ -358,7 +358,7 @@ def test_a_service_update_is_checked(path: str, value: object, allowance: str) -
     shop = Shop()
     shop.deploy_preview(stack_file())
     with pytest.raises(CallError, match=f"--allow {allowance}"):
-        shop.write(update_service, updated(with_value(shop.service(WEB).spec, path, value)))
+        shop.write(update_service, update_request(with_value(shop.service(WEB).spec, path, value)))
 
 
 @pytest.mark.parametrize("stack", ["", "shop-pr-7"])
@@ -390,9 +390,11 @@ def test_a_preview_from_the_previous_release_keeps_running() -> None:
     shop, text = Shop(), stack_file("volumes: ['/srv/pg:/data'], networks: [proxy]")
     old_request = replace(request_for(text), preview=None)
     # Skep 0.2.0 did not check it.
-    shop.do(lambda tx: deploy_stack(tx, old_request, shop.new_id))
-    shop.write(update_service, updated(replace(shop.service(WEB).spec, replicas=2)))
-    shop.write(update_service, updated(with_value(shop.service(WEB).spec, "task.run.image", "b")))
+    shop.transact(lambda tx: deploy_stack(tx, old_request, shop.new_id))
+    shop.write(update_service, update_request(replace(shop.service(WEB).spec, replicas=2)))
+    shop.write(
+        update_service, update_request(with_value(shop.service(WEB).spec, "task.run.image", "b"))
+    )
     rollback = RollbackServiceRequest(request_id="r", ref=WEB)
     shop.write(rollback_service, rollback)
     stack_rollback = replace(old_request, lifetime_ns=None, is_rollback=True)
@@ -430,8 +432,8 @@ def test_a_preview_reuses_only_the_volumes_that_a_preview_left_behind() -> None:
     shop.deploy_preview(stack_file())
     for stack in ("shop-pr-7", "shop-staging"):
         volume = Volume(id=VolumeId(stack), name=f"{stack}_data", stack=stack)
-        shop.do(lambda tx, row=volume: tx.create(row))
-    shop.write(remove_stack, named("shop-pr-7"))
+        shop.transact(lambda tx, row=volume: tx.create(row))
+    shop.write(remove_stack, remove_request("shop-pr-7"))
     shop.deploy_preview("services: {other: {image: app, network_mode: none}}")
     with pytest.raises(CallError, match="'shop-staging_data' holds the data of a removed stack"):
         shop.deploy_preview(stack_file(), name="staging")

@@ -49,7 +49,7 @@ def content(database: Database) -> list[Object]:
     return [row for kind in KINDS for row in database.tables.all(kind)]
 
 
-def stampless(row: Object) -> Object:
+def without_stamps(row: Object) -> Object:
     return replace(row, version=0, created_at_ns=0, updated_at_ns=0)
 
 
@@ -98,7 +98,7 @@ def test_commit_at_or_below_current_version_is_a_programming_error() -> None:
 def test_every_row_round_trips_through_a_command(row: Object) -> None:
     database = Database()
     [change] = database.apply(7, write(row))
-    assert stampless(change.row) == stampless(row)
+    assert without_stamps(change.row) == without_stamps(row)
     assert database.tables.get(type(row), row.id) == change.row
 
 
@@ -170,7 +170,7 @@ def test_indexes_follow_every_write_and_a_snapshot_holds_everything(
     for index, command in enumerate(log, start=1):
         database.apply(index, encode_command(index * 10, command))
         database.tables.check_invariants()
-    copy = copied(database)
+    copy = copy_via_snapshot(database)
     copy.tables.check_invariants()
     assert (copy.version, copy.wall_ns) == (database.version, database.wall_ns)
     assert reads(copy.tables) == reads(database.tables)
@@ -181,7 +181,7 @@ def test_indexes_follow_every_write_and_a_snapshot_holds_everything(
     assert list(snapshot_chunks(copy)) == list(snapshot_chunks(database))
 
 
-def copied(database: Database) -> Database:
+def copy_via_snapshot(database: Database) -> Database:
     """Return a new database loaded from a snapshot of `database`."""
     loader = Loader()
     for chunk in snapshot_chunks(database):
@@ -313,7 +313,7 @@ def test_unknown_fields_of_a_newer_release_are_ignored() -> None:
     raw = msgspec.Raw(msgspec.msgpack.encode({**row, "invented_later": 1}))
     database = Database()
     database.apply(1, encode_command(1, [WireChange(kind="node", id="n1", data=raw)]))
-    assert [stampless(row) for row in content(database)] == [node()]
+    assert [without_stamps(row) for row in content(database)] == [node()]
 
 
 def test_rows_are_listed_in_creation_order() -> None:
@@ -322,6 +322,6 @@ def test_rows_are_listed_in_creation_order() -> None:
     database.apply(2, write(task("t2", slot=5)))
     revision = Revision(id="s1.1", service_id=ServiceId("s1"), number=1, spec=service("s1").spec)
     database.apply(3, write(revision, task("t0")))
-    copy = copied(database)
+    copy = copy_via_snapshot(database)
     for instance in (database, copy):
         assert [row.id for row in instance.tables.all(Task)] == ["t2", "t1", "t0"]

@@ -27,7 +27,7 @@ from skep.errors import Rejected
 from skep.manager.raft.core.model import RECOVERY_BUMP
 from skep.manager.raft.offline import bootstrap
 from skep.manager.store.core.command import Database
-from skep.manager.store.core.restore import renewed
+from skep.manager.store.core.restore import build_restored_database
 from skep.manager.store.core.snapshot import snapshot_chunks
 from skep.runtime.disk import RealDisk
 from tests.unit.manager.build import node
@@ -35,7 +35,7 @@ from tests.unit.manager.build import node
 SPEC = ServiceSpec(name="web", task=TaskSpec(run=RunSpec(command=("serve",))))
 
 
-def old() -> Database:
+def backup_database() -> Database:
     database = Database()
     database.version, database.wall_ns = 40, 7
     location = VolumeLocation(service_name="web", slot=1, node_id=NodeId("n1"))
@@ -53,7 +53,7 @@ def old() -> Database:
 
 
 def test_objects_tied_to_old_machines_are_dropped() -> None:
-    new = renewed(old(), ClusterId("new"), 64, 9)
+    new = build_restored_database(backup_database(), ClusterId("new"), 64, 9)
     assert (new.version, new.wall_ns) == (40 + RECOVERY_BUMP, 7)
     assert [*new.tables.all(Cluster)] == [
         Cluster(id=ClusterId("new"), block=64, task_history_limit=2)
@@ -68,10 +68,10 @@ def test_new_stacks_do_not_reuse_uids_allocated_after_the_backup() -> None:
     """Files owned by those user IDs may still be on the machines."""
     bank = TaskUser(id="stack/bank", uid=TASK_UIDS[0])
     for last in (None, TaskUser(id=LAST_TASK_USER, uid=TASK_UIDS[1])):
-        database = old()
+        database = backup_database()
         for row in filter(None, (bank, last)):
             database.tables.put(row)
-        new = renewed(database, ClusterId("new"), 64, 9).tables
+        new = build_restored_database(database, ClusterId("new"), 64, 9).tables
         last_user = new.get(TaskUser, LAST_TASK_USER)
         assert last_user is not None
         assert last_user.uid > TASK_UIDS[100_000]
@@ -81,8 +81,8 @@ def test_new_stacks_do_not_reuse_uids_allocated_after_the_backup() -> None:
 def test_only_a_new_manager_can_be_bootstrapped(tmp_path: Path) -> None:
     disk = RealDisk(tmp_path)
     try:
-        asyncio.run(bootstrap(disk, random.Random(), 40, snapshot_chunks(old())))
+        asyncio.run(bootstrap(disk, random.Random(), 40, snapshot_chunks(backup_database())))
         with pytest.raises(Rejected, match=f"{tmp_path} already contains a database"):
-            asyncio.run(bootstrap(disk, random.Random(), 41, snapshot_chunks(old())))
+            asyncio.run(bootstrap(disk, random.Random(), 41, snapshot_chunks(backup_database())))
     finally:
         disk.close()

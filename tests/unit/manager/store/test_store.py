@@ -65,14 +65,18 @@ def fails(error: BaseException) -> Callable[[Any], Any]:
     return raising
 
 
-async def all_of(env: Env, store: Store, *fns: Callable[[Transaction], Any]) -> list[Any]:
+async def update_concurrently(
+    env: Env, store: Store, *fns: Callable[[Transaction], Any]
+) -> list[Any]:
     tasks = [env.spawn("writer", store.update(fn)) for fn in fns]
     return await asyncio.gather(*tasks, return_exceptions=True)
 
 
 def test_concurrent_writes_share_one_command() -> None:
     async def body(env: Env, store: Store, raft: FakeRaft) -> None:
-        ids = await all_of(env, store, *(add(node(f"n{number}")) for number in range(50)))
+        ids = await update_concurrently(
+            env, store, *(add(node(f"n{number}")) for number in range(50))
+        )
         assert sorted(ids) == sorted(f"n{number}" for number in range(50))
         assert len(raft.commands) == 1
         assert store.version == 1
@@ -84,7 +88,11 @@ def test_slow_functions_are_not_batched(monkeypatch: pytest.MonkeyPatch) -> None
     monkeypatch.setattr(module, "RUN_LIMIT_S", 0.0)
 
     async def body(env: Env, store: Store, raft: FakeRaft) -> None:
-        assert await all_of(env, store, *(add(node(name)) for name in "abc")) == ["a", "b", "c"]
+        assert await update_concurrently(env, store, *(add(node(name)) for name in "abc")) == [
+            "a",
+            "b",
+            "c",
+        ]
         assert len(raft.commands) == 3
 
     with_store(body)
@@ -97,7 +105,7 @@ def test_writes_arriving_together_share_a_command() -> None:
             await env.clock.sleep(0)
             await store.update(add(node(name)))
 
-        await all_of(env, store, add(node("a")), add(node("b")))
+        await update_concurrently(env, store, add(node("a")), add(node("b")))
         follower = env.spawn("late", late("d"))
         await store.update(add(node("c")))
         await follower
@@ -114,7 +122,7 @@ def test_deferrable_writes_are_batched_under_load() -> None:
             await store.update(add(node(name)), can_wait=True)
             return env.now() - started_at
 
-        raft.pause_s = 0.1
+        raft.delay_s = 0.1
         assert await write("first", 0.0) < 0.2
         assert await write("second", 0.0) < 0.2, "a few writes are not deferred"
         some = [env.spawn("waiting", write(f"s{number}", 0.0)) for number in range(LARGE_BATCH)]
@@ -143,7 +151,7 @@ def test_deferred_writes_that_did_not_fit_are_not_deferred_again() -> None:
 
             return fn
 
-        raft.pause_s = 0.1
+        raft.delay_s = 0.1
         started_at = env.now()
         writes = (store.update(many(number), can_wait=True) for number in range(5))
         waiting = [env.spawn("waiting", write) for write in writes]
@@ -164,8 +172,8 @@ def test_stopping_store_proposes_no_further_commands() -> None:
         env = real_env("n", cast("Any", None), cast("Any", None))
         store = Store(env)
         raft = FakeRaft(store)
-        raft.fates = [fails(AssertionError("it was never committed"))] * 2
-        raft.pause_s = 600.0
+        raft.commit_hooks = [fails(AssertionError("it was never committed"))] * 2
+        raft.delay_s = 600.0
         for name in "ab":
             env.spawn(name, store.update(add(node(name))))
             for _ in range(10):
@@ -182,7 +190,7 @@ def test_each_function_sees_earlier_writes() -> None:
             tx.create(node(f"n{count}"))
             return count
 
-        assert sorted(await all_of(env, store, *[one_more] * 20)) == list(range(20))
+        assert sorted(await update_concurrently(env, store, *[one_more] * 20)) == list(range(20))
 
     with_store(body)
 
@@ -194,7 +202,7 @@ def test_failed_function_writes_nothing_and_does_not_affect_others() -> None:
             raise CallError(Code.ALREADY_EXISTS, "taken")
 
         bad = [half, fails(Rejected("no")), fails(AssertionError("a bug"))]
-        results = await all_of(env, store, add(node("a")), *bad, add(node("b")))
+        results = await update_concurrently(env, store, add(node("a")), *bad, add(node("b")))
         kinds = [type(result) for result in results if not isinstance(result, str)]
         assert sorted(kind.__name__ for kind in kinds) == [
             "AssertionError",
@@ -250,10 +258,10 @@ def test_call_is_not_rejected_because_of_an_uncommitted_write() -> None:
                 raise CallError(Code.ALREADY_EXISTS, "taken")
             tx.create(node())
 
-        raft.fates = [fails(NotLeader(None))]
-        results = await all_of(env, store, create_if_absent, create_if_absent)
+        raft.commit_hooks = [fails(NotLeader(None))]
+        results = await update_concurrently(env, store, create_if_absent, create_if_absent)
         assert [type(result) for result in results] == [NotLeading, NotLeading]
-        results = await all_of(env, store, create_if_absent, create_if_absent)
+        results = await update_concurrently(env, store, create_if_absent, create_if_absent)
         assert {type(result) for result in results} == {type(None), CallError}
 
     with_store(body)
@@ -261,7 +269,7 @@ def test_call_is_not_rejected_because_of_an_uncommitted_write() -> None:
 
 def test_full_raft_queue_is_reported_and_next_write_succeeds() -> None:
     async def body(env: Env, store: Store, raft: FakeRaft) -> None:
-        raft.fates = [fails(ProposalsFull("full"))]
+        raft.commit_hooks = [fails(ProposalsFull("full"))]
         with pytest.raises(ProposalsFull):
             await store.update(add(node()))
         await store.update(add(node()))
@@ -288,7 +296,7 @@ def test_next_write_waits_until_unknown_outcome_is_resolved() -> None:
             tx.create(node())
             return True
 
-        raft.fates = [time_out, commit_before_barrier]
+        raft.commit_hooks = [time_out, commit_before_barrier]
         with pytest.raises(OutcomeUnknown):
             await store.update(create_if_absent)
         assert store.tables.count(Node) == 0
@@ -302,7 +310,7 @@ def test_next_write_waits_until_unknown_outcome_is_resolved() -> None:
 def test_writes_are_rejected_while_an_outcome_is_unknown() -> None:
     async def body(env: Env, store: Store, raft: FakeRaft) -> None:
         unknown = fails(ProposalUnknown("no word in time"))
-        raft.fates = [unknown, unknown]
+        raft.commit_hooks = [unknown, unknown]
         with pytest.raises(OutcomeUnknown):
             await store.update(add(node("a")))
         with pytest.raises(Unsettled):
@@ -315,7 +323,7 @@ def test_writes_are_rejected_while_an_outcome_is_unknown() -> None:
 
 def test_new_term_resolves_unknown_outcome() -> None:
     async def body(env: Env, store: Store, raft: FakeRaft) -> None:
-        raft.fates = [fails(ProposalUnknown("leadership lost"))]
+        raft.commit_hooks = [fails(ProposalUnknown("leadership lost"))]
         with pytest.raises(OutcomeUnknown):
             await store.update(add(node("a")))
         raft.term = 2
@@ -329,7 +337,7 @@ def test_unexpected_error_fails_every_writer_but_store_keeps_working() -> None:
     async def run(env: Env) -> None:
         store = Store(env)
         raft = FakeRaft(store)
-        raft.fates = [fails(ValueError("a bug in Raft"))]
+        raft.commit_hooks = [fails(ValueError("a bug in Raft"))]
         first = env.spawn("first", store.update(add(node("a"))))
         await asyncio.sleep(0.0005)
         second = env.spawn("second", store.update(add(node("b"))))
@@ -354,7 +362,7 @@ def test_oversized_write_is_rejected_and_large_batches_are_split() -> None:
         with pytest.raises(Rejected, match="too large"):
             await store.update(many(0, COMMAND_CHANGES_LIMIT + 1))
         parts = [many(start, 400) for start in range(0, 2000, 400)]
-        assert await all_of(env, store, *parts) == [400] * 5
+        assert await update_concurrently(env, store, *parts) == [400] * 5
         assert len(raft.commands) == 3
         assert store.tables.count(Task) == 2000
 
@@ -364,10 +372,10 @@ def test_oversized_write_is_rejected_and_large_batches_are_split() -> None:
 def test_commands_stay_within_raft_size_limit() -> None:
     async def body(env: Env, store: Store, raft: FakeRaft) -> None:
         big = [add(node(f"n{number}", message="x" * 500_000)) for number in range(7)]
-        await all_of(env, store, *big)
+        await update_concurrently(env, store, *big)
         small = [add(task(f"t{number:06}")) for number in range(1000)]
         for start in range(0, 1000, 500):
-            await all_of(env, store, *small[start : start + 500])
+            await update_concurrently(env, store, *small[start : start + 500])
         assert max(len(command) for command in raft.commands) <= 1536 * 1024
         with pytest.raises(Rejected, match="too large"):
             await store.update(add(node("huge", message="x" * COMMAND_BYTES_LIMIT)))
@@ -416,7 +424,7 @@ def test_time_continues_from_last_timestamp_when_clock_is_behind() -> None:
 def test_excess_writers_are_rejected() -> None:
     async def body(env: Env, store: Store, raft: FakeRaft) -> None:
         fns = [lambda tx: None] * (WRITERS_LIMIT + 5)
-        results = await all_of(env, store, *fns)
+        results = await update_concurrently(env, store, *fns)
         assert sum(isinstance(result, WriterQueueFull) for result in results) <= 5
         assert await store.update(lambda tx: "still here") == "still here"
 
@@ -519,7 +527,7 @@ def _with_node(tx: Transaction) -> None:
 def test_a_trigger_continues_in_the_same_command_until_it_is_removed() -> None:
     async def body(env: Env, store: Store, raft: FakeRaft) -> None:
         remove = store.add_trigger(_with_node, (Service,), term=1)
-        await all_of(env, store, add(service("s1", "a")), add(service("s2", "b")))
+        await update_concurrently(env, store, add(service("s1", "a")), add(service("s2", "b")))
         assert {row.id for row in store.tables.all(Node)} == {"for-s1", "for-s2"}
         assert len(raft.commands) == 1
         remove()
@@ -545,14 +553,14 @@ def test_trigger_sees_writes_of_earlier_triggers() -> None:
     with_store(body)
 
 
-def _too_much(tx: Transaction) -> None:
+def _write_too_much(tx: Transaction) -> None:
     for number in range(COMMAND_CHANGES_LIMIT):
         tx.create(node(f"n{number}"))
 
 
 @pytest.mark.parametrize(
     ("trigger", "term"),
-    [(_with_node, 2), (fails(ValueError("no")), 1), (_too_much, 1)],
+    [(_with_node, 2), (fails(ValueError("no")), 1), (_write_too_much, 1)],
     ids=("other term", "raises an error", "too many writes"),
 )
 def test_trigger_never_blocks_a_write(trigger: Callable[[Any], Any], term: int) -> None:

@@ -33,7 +33,7 @@ def hosts(at_s: int, count: int, prefix: str = "") -> SampleBatch:
     return SampleBatch(at_s=at_s, samples=tuple(samples))
 
 
-def count_readings(batches: tuple[SampleBatch, ...]) -> int:
+def count_samples(batches: tuple[SampleBatch, ...]) -> int:
     return sum(len(batch.samples) for batch in batches)
 
 
@@ -44,18 +44,18 @@ def test_long_report_is_truncated_and_agents_stay_below_the_limit() -> None:
         data = codec.encode(HistoryReport(now_s=0, batches=sent))
         return codec.decode(HistoryReport, data).batches
 
-    assert count_readings(receive(batches)) == REPORT_SAMPLES_LIMIT
+    assert count_samples(receive(batches)) == REPORT_SAMPLES_LIMIT
     assert receive(select_batch(batches)) == batches[:3]
 
 
 def test_a_node_has_a_limited_number_of_series_per_period() -> None:
     buffer, limit = MinuteBuffer(), SERIES_LIMITS[Subject.HOST]
-    assert count_readings(buffer.ingest("n1", [hosts(0, limit + 1)])) == limit
+    assert count_samples(buffer.ingest("n1", [hosts(0, limit + 1)])) == limit
     assert len(buffer.pop_complete(2 * MINUTE_S)) == limit
-    assert count_readings(buffer.ingest("n1", [hosts(120, 5, "new"), hosts(120, 3)])) == 3
-    assert count_readings(buffer.ingest("n2", [hosts(120, 5, "new")])) == 5
+    assert count_samples(buffer.ingest("n1", [hosts(120, 5, "new"), hosts(120, 3)])) == 3
+    assert count_samples(buffer.ingest("n2", [hosts(120, 5, "new")])) == 5
     buffer.pop_complete(SERIES_PERIOD_S)
-    assert count_readings(buffer.ingest("n1", [hosts(SERIES_PERIOD_S, 5, "new")])) == 5
+    assert count_samples(buffer.ingest("n1", [hosts(SERIES_PERIOD_S, 5, "new")])) == 5
 
 
 def test_a_node_has_a_limited_number_of_minutes_in_memory(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -60,23 +60,23 @@ class Manager:
         self.history = TimeSeriesService(env, self.store, self.leader, "m1", disk)
         self.calls = self.history.handlers()
 
-    async def report(self, node_id: str, *readings: Sample, ahead_s: int = 0) -> None:
+    async def report(self, node_id: str, *samples: Sample, ahead_s: int = 0) -> None:
         """Send a node's report for the last complete sampling step."""
         now_s = self.env.wall() // SECOND_NS + ahead_s
         at_s = (now_s - LAG_S) // STEP_S * STEP_S - STEP_S
         identity = Identity(cluster_id=ClusterId("c1"), role=Role.WORKER, name=node_id)
         current_caller.set(Caller(identity=identity, serial="1", expires_at_ns=1 << 62))
-        batch = SampleBatch(at_s=at_s, samples=readings)
+        batch = SampleBatch(at_s=at_s, samples=samples)
         await self.calls[REPORT](codec.encode(HistoryReport(now_s=now_s, batches=(batch,))))
 
-    async def ask(self, of: HistoryOf, *names: str, **more: Any) -> GetHistoryResponse:
-        more = {"since_s": 60, "step_s": 5} | more
-        request = GetHistoryRequest(of=of, names=names, **more)
+    async def query(self, scope: HistoryOf, *names: str, **fields: Any) -> GetHistoryResponse:
+        fields = {"since_s": 60, "step_s": 5} | fields
+        request = GetHistoryRequest(of=scope, names=names, **fields)
         return codec.decode(GetHistoryResponse, await self.calls[GET](codec.encode(request)))
 
-    async def highest(self, of: HistoryOf, measure: str) -> dict[str, float]:
+    async def highest(self, scope: HistoryOf, measure: str) -> dict[str, float]:
         """Return the maximum of each series for a measure."""
-        response = await self.ask(of)
+        response = await self.query(scope)
         return {
             series.name: max(point for point in series.points if point == point)
             for series in response.series
@@ -99,7 +99,7 @@ def run(directory: Path, *bodies: Callable[[Manager], Coroutine[Any, Any, None]]
         asyncio.run(run_one(body))
 
 
-def used(name: str, slot: str, cpu: float) -> Sample:
+def task_sample(name: str, slot: str, cpu: float) -> Sample:
     rest = (0.0,) * (len(MEASURES[Subject.TASK]) - 1)
     return Sample(subject=Subject.TASK, service=name, name=slot, values=(cpu, *rest))
 
@@ -120,20 +120,21 @@ def test_queries_for_services_stacks_tasks_and_nodes(tmp_path: Path) -> None:
         machine = (4.0,) + (0.0,) * (len(MEASURES[Subject.NODE]) - 1)
         node_sample = Sample(subject=Subject.NODE, values=machine)
         await manager.report(
-            "n1", used("shop_web", "1", 1.0), used("shop_db", "1", 0.5), node_sample
+            "n1", task_sample("shop_web", "1", 1.0), task_sample("shop_db", "1", 0.5), node_sample
         )
         # This node's clock is an hour ahead.
         await manager.report(
-            "n2", used("shop_web", "2", 2.0), used("alone", "1", 0.1), ahead_s=3600
+            "n2", task_sample("shop_web", "2", 2.0), task_sample("alone", "1", 0.1), ahead_s=3600
         )
         assert await manager.highest(HistoryOf.STACKS, "cpu") == pytest.approx({"shop": 3.5})
         assert await manager.highest(HistoryOf.NODES, "cpu") == pytest.approx({"w1": 4.0})
-        tasks = await manager.ask(HistoryOf.TASKS, "shop_web.2")
+        tasks = await manager.query(HistoryOf.TASKS, "shop_web.2")
         assert {series.name for series in tasks.series} == {"shop_web.2"}
         assert {
-            annotation.service for annotation in (await manager.ask(HistoryOf.SERVICES)).annotations
+            annotation.service
+            for annotation in (await manager.query(HistoryOf.SERVICES)).annotations
         } == {*("shop_web", "shop_db", "alone")}
-        [annotation] = (await manager.ask(HistoryOf.SERVICES, "alone")).annotations
+        [annotation] = (await manager.query(HistoryOf.SERVICES, "alone")).annotations
         assert (annotation.what, annotation.text) == ("release", "revision 1")
 
     async def after(manager: Manager) -> None:
@@ -148,7 +149,7 @@ def test_manager_replicates_from_all_reachable_peers(tmp_path: Path) -> None:
     async def body(manager: Manager) -> None:
         peers = {name: Manager(manager.env, tmp_path / f"{name}.db") for name in ("m3", "m4")}
         for name, peer in peers.items():
-            await peer.report("n1", used(f"at_{name}", "1", 1.0))
+            await peer.report("n1", task_sample(f"at_{name}", "1", 1.0))
         manager.leader.managers = ("m1", "m2", *peers)
 
         async def call(address: str, method: str, data: bytes, *, deadline_s: float) -> bytes:
@@ -169,7 +170,7 @@ def test_releases_in_quick_succession_each_get_an_annotation(tmp_path: Path) -> 
         await manager.store.update(lambda tx: tx.create(service()))
         [web] = manager.store.tables.all(Service)
         await manager.store.update(lambda tx: tx.update(replace(web, revision=2, task_revision=2)))
-        annotations = (await manager.ask(HistoryOf.SERVICES)).annotations
+        annotations = (await manager.query(HistoryOf.SERVICES)).annotations
         assert [annotation.text for annotation in annotations] == ["revision 1", "revision 2"]
 
     run(tmp_path, body)
@@ -184,11 +185,11 @@ def test_invalid_or_unavailable_query_reports_the_reason(tmp_path: Path) -> None
             ({"since_s": 15 * 86400, "step_s": 900}, "14 days"),
         ):
             with pytest.raises(Rejected, match=message):
-                await manager.ask(HistoryOf.SERVICES, **arguments)
+                await manager.query(HistoryOf.SERVICES, **arguments)
         no_history = Manager(manager.env, None)
-        await no_history.report("n1", used("web", "1", 1.0))
+        await no_history.report("n1", task_sample("web", "1", 1.0))
         with pytest.raises(CallError, match="history is not available"):
-            await no_history.ask(HistoryOf.SERVICES)
+            await no_history.query(HistoryOf.SERVICES)
 
     run(tmp_path, body)
 

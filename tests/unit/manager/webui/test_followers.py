@@ -18,7 +18,7 @@ from skep.manager.store.core.transaction import Transaction
 from skep.ui.adapters.server import SUBPROTOCOL
 from tests.unit.manager.build import task
 from tests.unit.manager.control.deployers import spec
-from tests.unit.manager.server.stage import DEADLINE_S, PEOPLE
+from tests.unit.manager.server.stage import DEADLINE_S, USERS_SERVICE
 from tests.unit.manager.webui.test_page import Browser, visit
 
 DIGEST = "1" * 64
@@ -58,9 +58,9 @@ async def open_page(browser: Browser, who: Credentials) -> aiohttp.ClientWebSock
     )
 
 
-async def read_until(page: aiohttp.ClientWebSocketResponse, wanted: str) -> str:
+async def read_until(page: aiohttp.ClientWebSocketResponse, expected: str) -> str:
     text = ""
-    while wanted not in text:
+    while expected not in text:
         text += await page.receive_str(timeout=DEADLINE_S)
     return text
 
@@ -101,7 +101,7 @@ def test_watch_ends_with_its_user_while_other_users_keep_watching(tmp_path: Path
         other = await open_page(browser, await stage.user("otto", UserRole.VIEWER, "shop*"))
         await read_until(other, "is_whole")
         removal = RemoveRequest(request_id="remove", ref="vera")
-        await stage.call(stage.admin, f"{PEOPLE}/RemoveUser", removal)
+        await stage.call(stage.admin, f"{USERS_SERVICE}/RemoveUser", removal)
         await asyncio.wait([veras_watch], timeout=10)
         assert veras_watch.cancelled()
         await fail_task(browser, "shop", "own-error")

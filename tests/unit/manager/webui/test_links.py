@@ -37,7 +37,7 @@ class Links:
         response = await self._calls[USE](codec.encode(UseLoginLinkRequest(token=token)))
         return codec.decode(WebLogin, response)
 
-    async def refuses(self, token: str) -> bool:
+    async def is_rejected(self, token: str) -> bool:
         with pytest.raises(CallError) as caught:
             await self.use(token)
         return caught.value.code is Code.NOT_FOUND
@@ -50,8 +50,8 @@ def test_link_logs_in_its_creator_once() -> None:
         assert await links.use(token) == WebLogin(
             uri="spiffe://c1/viewer/vera", serial="a1", key="b2", expires_at_ns=7
         )
-        assert await links.refuses(token)
-        assert await links.refuses("")
+        assert await links.is_rejected(token)
+        assert await links.is_rejected("")
 
     in_simulation(run, range(1))
 
@@ -64,7 +64,7 @@ def test_link_expires() -> None:
         await env.clock.sleep(TTL_S - 1)
         await links.use(first.token)
         await env.clock.sleep(1)
-        assert await links.refuses(second.token)
+        assert await links.is_rejected(second.token)
 
     in_simulation(run, range(1))
 
@@ -76,8 +76,8 @@ def test_links_are_limited_per_user() -> None:
         other = await links.create(replace(VERA, identity=admin))
         first = await links.create()
         tokens = [(await links.create()).token for _ in range(1_000)]
-        assert await links.refuses(first.token)
-        assert await links.refuses(tokens[-LINKS_LIMIT - 1])
+        assert await links.is_rejected(first.token)
+        assert await links.is_rejected(tokens[-LINKS_LIMIT - 1])
         await links.use(tokens[-LINKS_LIMIT])
         await links.use(other.token)
 

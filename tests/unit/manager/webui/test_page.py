@@ -40,7 +40,7 @@ from skep.ui.adapters.server import LOGGED_OUT, SUBPROTOCOL
 from tests.support.identities import Identities
 from tests.support.local_cluster import ROOT
 from tests.unit.manager.build import service_spec
-from tests.unit.manager.server.stage import PEOPLE, Stage, staged
+from tests.unit.manager.server.stage import USERS_SERVICE, Stage, running_manager
 from tests.unit.worker.engine.process.adapters.harness import new_env
 
 HOST = "127.0.0.1"
@@ -53,7 +53,9 @@ class Browser:
         self.stage, self.http, self.base, self.key = stage, http, base, ""
 
     async def link(self, who: Credentials) -> str:
-        data = await self.stage.call(who, f"{PEOPLE}/CreatePageLink", CreateLoginLinkRequest())
+        data = await self.stage.call(
+            who, f"{USERS_SERVICE}/CreatePageLink", CreateLoginLinkRequest()
+        )
         return codec.decode(LoginLink, data).token
 
     async def log_in(self, token: str) -> int:
@@ -66,9 +68,9 @@ class Browser:
         async with self.http.get(self.base + path, headers=headers) as response:
             return response.status, await response.text()
 
-    async def post(self, path: str, given: object, origin: str = "") -> tuple[int, str]:
+    async def post(self, path: str, payload: object, origin: str = "") -> tuple[int, str]:
         headers = {"Authorization": f"Bearer {self.key}", "Origin": origin or self.base}
-        async with self.http.post(self.base + path, json=given, headers=headers) as response:
+        async with self.http.post(self.base + path, json=payload, headers=headers) as response:
             return response.status, await response.text()
 
     @asynccontextmanager
@@ -84,15 +86,15 @@ class Browser:
 
 
 def visit(
-    folder: Path, script: Callable[[Browser], Awaitable[None]], sandbox: Sandbox | None = None
+    directory: Path, script: Callable[[Browser], Awaitable[None]], sandbox: Sandbox | None = None
 ) -> None:
     """Run a script with a browser and a manager that has one service, "web"."""
 
     async def run() -> None:
-        async with staged(folder, sandbox) as stage:
+        async with running_manager(directory, sandbox) as stage:
             create = CreateServiceRequest(request_id="1", spec=service_spec(name="web"))
             await stage.call(stage.admin, "skep.v1.Control/CreateService", create)
-            credentials = stage.made.credentials(Role.MANAGER, "n1")
+            credentials = stage.identities.credentials(Role.MANAGER, "n1")
             listener = WebUiListener(stage.node.web_ui_context(credentials.identity), credentials)
             port = listener.listen((HOST, 0), None)
             try:
@@ -136,7 +138,7 @@ def test_link_logs_in_once_and_session_is_limited_to_role(
         assert (await browser.post("/do/scale", scaled, "http://evil.example"))[0] == 403
         assert (await browser.post("/do/scale", scaled))[0] == 200
         stage = browser.stage
-        data = await stage.call(stage.admin, f"{PEOPLE}/ListAudit", ListAuditRequest())
+        data = await stage.call(stage.admin, f"{USERS_SERVICE}/ListAudit", ListAuditRequest())
         entries = codec.decode(ListAuditResponse, data).entries
         assert "127.0.0.1 (web page)" in {
             entry.address for entry in entries if entry.call.endswith("/UpdateService")
@@ -157,7 +159,7 @@ def test_sessions_of_removed_or_rotated_user_end_immediately(tmp_path: Path) -> 
             vera = await browser.stage.user(f"vera{number}", UserRole.VIEWER)
             await browser.log_in(await browser.link(vera))
             async with browser.live() as live:
-                await browser.stage.call(browser.stage.admin, f"{PEOPLE}/{method}", request)
+                await browser.stage.call(browser.stage.admin, f"{USERS_SERVICE}/{method}", request)
                 while (await live.receive()).type is aiohttp.WSMsgType.TEXT:
                     pass
                 assert live.close_code == LOGGED_OUT
@@ -181,16 +183,16 @@ def test_root_rotation_ends_sessions(tmp_path: Path) -> None:
 
 def test_listener_serves_cluster_or_custom_certificate(tmp_path: Path) -> None:
     async def run() -> None:
-        async with staged(tmp_path) as stage:
+        async with running_manager(tmp_path) as stage:
             env, store = new_env(), stage.node.store
-            credentials = stage.made.credentials(Role.MANAGER, "n1")
+            credentials = stage.identities.credentials(Role.MANAGER, "n1")
             find = CustomCertificates(store, credentials).find
             certificate = ServerCertificate(
                 env, store, credentials, (HOST,), make=browser_context, find=find
             )
             listener = WebUiListener(stage.node.web_ui_context(credentials.identity), credentials)
             port = listener.listen((HOST, 0), certificate.context())
-            roots = stage.made.authority.roots.decode()
+            roots = stage.identities.authority.roots.decode()
             other = Identities(tmp_path / "other")
             await _add_certificate(stage, env, other, "*.example.org")
             try:
@@ -209,11 +211,11 @@ def test_listener_serves_cluster_or_custom_certificate(tmp_path: Path) -> None:
     uvloop.run(run())
 
 
-async def _add_certificate(stage: Stage, env: Env, by: Identities, host: str) -> None:
+async def _add_certificate(stage: Stage, env: Env, issuer: Identities, host: str) -> None:
     """Store a custom certificate and its key in a secret, as a user would."""
     key = certificates.new_key()
     public = certificates.public_key(key)
-    chain = authority.issue_server(by.authority, public, (host,), env.wall(), 3600)
+    chain = authority.issue_server(issuer.authority, public, (host,), env.wall(), 3600)
     spec = SecretSpec(name="own", data=key + chain, labels=((ingress.HOST, host),))
     request = CreateSecretRequest(request_id="9", spec=spec)
     await stage.call(stage.admin, "skep.v1.Control/CreateSecret", request)

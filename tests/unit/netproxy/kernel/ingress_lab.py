@@ -20,7 +20,7 @@ from pathlib import Path
 
 from skep.netproxy.kernel.ingress.core.return_routes import IngressLink, SourceRoute
 from skep.netproxy.kernel.links.core.names import mac_of
-from tests.support.netns import FOLDER, Lab, lab, run_in
+from tests.support.netns import NETNS_DIR, Lab, lab, run_in
 
 NODES = ("n1", "n2", "n3")
 CLIENT = "n4"
@@ -110,7 +110,7 @@ class IngressLab:
         self._ip("netns", "add", self._overlay)
         self._ip("-n", self._overlay, "link", "add", "br0", "type", "bridge")
         self.lab.command(
-            FOLDER / self._overlay,
+            NETNS_DIR / self._overlay,
             "sh",
             "-c",
             "echo 0 >/proc/sys/net/bridge/bridge-nf-call-iptables; :",
@@ -131,7 +131,7 @@ class IngressLab:
 
     def path(self, task: str) -> Path:
         """Return the path of a task's network namespace."""
-        return FOLDER / f"{self.lab.name}-{task}"
+        return NETNS_DIR / f"{self.lab.name}-{task}"
 
     def tasks(self, *tasks: str) -> dict[str, IngressLink]:
         """Return the tasks' ingress links by namespace path, in the form that `Ingress` expects."""

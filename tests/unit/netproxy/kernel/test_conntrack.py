@@ -15,7 +15,7 @@ from skep.netproxy.kernel.nft.adapters import conntrack
 from skep.netproxy.kernel.vips.adapters.nft_vips import NftVips, unsupported_reason
 from skep.netproxy.kernel.vips.core.scopes import TaskScope
 from skep.netproxy.linux.netlink import Message, message
-from tests.support.netns import needs_namespaces, run_in, why_not
+from tests.support.netns import needs_namespaces, run_in, unavailable_reason
 from tests.unit.netproxy.kernel.ingress_lab import (
     CLIENT,
     DEADLINE_S,
@@ -27,7 +27,7 @@ from tests.unit.netproxy.kernel.ingress_lab import (
     ingress_lab,
 )
 
-SKIP_REASON = why_not() or unsupported_reason() or ""
+SKIP_REASON = unavailable_reason() or unsupported_reason() or ""
 pytestmark = [
     needs_namespaces(),
     pytest.mark.skipif(bool(SKIP_REASON), reason=SKIP_REASON),

@@ -18,7 +18,7 @@ from skep.netproxy.kernel.ingress.core.table import Egress, IngressPort
 from skep.netproxy.kernel.nft.adapters.nft import Nft
 from skep.netproxy.kernel.vips.adapters.nft_vips import unsupported_reason
 from skep.netproxy.linux import netns
-from tests.support.netns import needs_namespaces, run_in, why_not
+from tests.support.netns import needs_namespaces, run_in, unavailable_reason
 from tests.unit.netproxy.kernel.ingress_cluster import PORT, Cluster
 from tests.unit.netproxy.kernel.ingress_lab import (
     CLIENT,
@@ -34,7 +34,7 @@ from tests.unit.netproxy.kernel.ingress_lab import (
     fetch_response,
 )
 
-SKIP_REASON = why_not() or unsupported_reason() or ""
+SKIP_REASON = unavailable_reason() or unsupported_reason() or ""
 pytestmark = [
     needs_namespaces(),
     pytest.mark.skipif(bool(SKIP_REASON), reason=SKIP_REASON),

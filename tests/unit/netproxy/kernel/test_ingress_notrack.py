@@ -13,7 +13,7 @@ from skep.netproxy.kernel.ingress.core import notrack
 from skep.netproxy.kernel.ingress.core.table import IngressPort, table_of
 from skep.netproxy.kernel.nft.adapters import conntrack
 from skep.netproxy.kernel.vips.adapters.nft_vips import unsupported_reason
-from tests.support.netns import needs_namespaces, run_in, why_not
+from tests.support.netns import needs_namespaces, run_in, unavailable_reason
 from tests.unit.netproxy.kernel.ingress_cluster import PORT, Cluster
 from tests.unit.netproxy.kernel.ingress_echo import (
     ECHO_PORT,
@@ -30,7 +30,7 @@ from tests.unit.netproxy.kernel.ingress_lab import (
     fetch_response,
 )
 
-SKIP_REASON = why_not() or unsupported_reason() or ""
+SKIP_REASON = unavailable_reason() or unsupported_reason() or ""
 pytestmark = [
     needs_namespaces(),
     pytest.mark.skipif(bool(SKIP_REASON), reason=SKIP_REASON),

@@ -12,7 +12,7 @@ from skep.netproxy.kernel.ingress.adapters import fastpath
 from skep.netproxy.kernel.ingress.adapters.ingress import Ingress
 from skep.netproxy.kernel.ingress.core.table import IngressPort
 from skep.netproxy.kernel.vips.adapters.nft_vips import unsupported_reason
-from tests.support.netns import needs_namespaces, run_in, why_not
+from tests.support.netns import needs_namespaces, run_in, unavailable_reason
 from tests.unit.netproxy.kernel.ingress_cluster import PORT, Cluster
 from tests.unit.netproxy.kernel.ingress_echo import (
     ECHO_PORT,
@@ -33,7 +33,7 @@ from tests.unit.netproxy.kernel.ingress_lab import (
 )
 from tests.unit.netproxy.kernel.support import checksum
 
-SKIP_REASON = why_not() or unsupported_reason() or ""
+SKIP_REASON = unavailable_reason() or unsupported_reason() or ""
 pytestmark = [
     needs_namespaces(),
     pytest.mark.skipif(bool(SKIP_REASON), reason=SKIP_REASON),

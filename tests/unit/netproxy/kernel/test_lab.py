@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import socket
 
-from tests.support.netns import FOLDER, lab, needs_namespaces
+from tests.support.netns import NETNS_DIR, lab, needs_namespaces
 
 pytestmark = needs_namespaces()
 
@@ -20,4 +20,4 @@ def test_nodes_reach_each_other_and_lab_is_cleaned_up() -> None:
         sleeper = machine.start(machine.path("n1"), "sleep", "100")
         assert sleeper.poll() is None
     assert sleeper.poll() is not None
-    assert not list(FOLDER.glob(f"{machine.name}-*"))
+    assert not list(NETNS_DIR.glob(f"{machine.name}-*"))

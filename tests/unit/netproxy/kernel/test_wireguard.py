@@ -34,7 +34,7 @@ from skep.rpc.transport import GrpcTransport
 from skep.runtime.disk import RealDisk
 from skep.runtime.env import real_env
 from tests.support.netns import Lab, lab, needs_namespaces, run_in
-from tests.support.packets import VNI, Wire, packet_socket
+from tests.support.packets import VNI, PacketCapture, packet_socket
 from tests.support.suspended import suspend
 from tests.unit.netproxy.kernel.support import (
     NO_RESPONSE_TIMEOUT_S,
@@ -126,7 +126,7 @@ class NodePair:
             for name, key in zip(machine.nodes[:2], self.keys, strict=True)
         ]
         self.paths: list[Path] = []
-        self.wire = Wire(machine.path("n1"), "eth0")
+        self.wire = PacketCapture(machine.path("n1"), "eth0")
 
     def start(self) -> None:
         secret = network("secret", 5001, encrypted=True)
@@ -222,7 +222,7 @@ def test_nothing_is_sent_without_the_peers_key(pair: NodePair) -> None:
     eventually(pair.can_ping)
     pair.nodes[0].tunnel = pair.tunnel(0, with_peer=False)
     assert pair.nodes[0].apply() == ()
-    pair.wire.forget()
+    pair.wire.clear()
     assert not pair.can_ping()
     assert pair.wire.udp(4789) == pair.wire.udp(51820) == []
     pair.nodes[0].tunnel = pair.tunnel(0)
@@ -233,12 +233,12 @@ def test_nothing_is_sent_without_the_peers_key(pair: NodePair) -> None:
 def test_plaintext_packets_for_encrypted_network_are_dropped(pair: NodePair) -> None:
     """A machine that can reach a node's VXLAN port can reach only its unencrypted networks."""
     eventually(pair.can_ping)
-    pair.wire.forget()
+    pair.wire.clear()
     paths = pair.add_plaintext_network()
     assert ping(paths[0], "10.0.2.3") is not None
     sent = next(f for f in pair.wire.udp(4789) if f[VNI] == CLEAR.to_bytes(3, "big"))
     # Send the same packet with the VNI of each network, and capture what arrives.
-    with Wire(pair.nodes[1].config.sandbox) as captured:
+    with PacketCapture(pair.nodes[1].config.sandbox) as captured:
         for number in (CLEAR, 5001):
             forged = sent[42:46] + number.to_bytes(3, "big") + sent[49:50]
             forged += _broadcast(number.to_bytes(4, "big"))
@@ -257,7 +257,7 @@ def test_packets_from_task_to_local_tunnel_address_are_dropped(pair: NodePair) -
         marker = socket.inet_aton(source)
         packet = _udp(source, "10.255.0.2", _in_vxlan(5001, _broadcast(marker)))
         frame = mac + task_mac + b"\x08\0" + packet
-        with Wire(pair.nodes[0].config.sandbox) as captured:
+        with PacketCapture(pair.nodes[0].config.sandbox) as captured:
             sender = run_in(pair.paths[0], packet_socket, "eth0")
             with sender:
                 sender.send(frame)
@@ -295,7 +295,10 @@ def test_broadcast_on_another_network_does_not_reach_encrypted_network(
         else:
             node.lab.run("n3", _send, node.address, _in_vxlan(CLEAR, data))
 
-    with Wire(pair.paths[0], "eth0") as captured, Wire(node.config.sandbox) as sandbox:
+    with (
+        PacketCapture(pair.paths[0], "eth0") as captured,
+        PacketCapture(node.config.sandbox) as sandbox,
+    ):
         send(frame)
         eventually(functools.partial(sandbox.has, frame))
         # Wait for a later frame on the same path and for a legitimate frame, as barriers.
@@ -332,7 +335,7 @@ def test_encrypted_device_with_wrong_underlay_is_replaced(pair: NodePair, locati
         run_in(underlay, _make_device, name, wrong, fd)
     in_sandbox(pair, "ip", "link", "set", name, "alias", tag(node.config.node, net="secret"))
     in_sandbox(pair, "ip", "link", "set", name, "master", interface_name(BRIDGE, "secret"), "up")
-    pair.wire.forget()
+    pair.wire.clear()
     assert not pair.can_ping()
     assert pair.wire.udp(4789) == []
     assert "network secret: conflicting VXLAN device" in node.differences()
@@ -359,7 +362,7 @@ def test_dead_wireguard_go_is_detected_and_restarted(pair: NodePair) -> None:
     eventually(pair.can_ping)
     os.kill(pair.pid(0), signal.SIGKILL)
     eventually(lambda: pair.nodes[0].differences() == ("WireGuard: device is missing",))
-    pair.wire.forget()
+    pair.wire.clear()
     assert not pair.can_ping()
     assert pair.wire.udp(4789) == []
     assert pair.nodes[0].apply() == ()

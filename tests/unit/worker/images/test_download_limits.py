@@ -48,11 +48,11 @@ class ScriptedRegistry(Registry):
 
     handlers: dict[str, Handler] = field(default_factory=dict)
 
-    async def answer(self, request: web.Request) -> web.StreamResponse:
+    async def handle(self, request: web.Request) -> web.StreamResponse:
         for text, handler in self.handlers.items():
             if text in request.path:
                 return await handler(request)
-        return await super().answer(request)
+        return await super().handle(request)
 
 
 def send_chunked(body: bytes, *, is_complete: bool = True) -> Handler:

@@ -27,7 +27,7 @@ from skep.worker.images.adapters.node import ImageSettings, NodeImages
 from tests.support.images import make_image
 from tests.support.registry import Registry, serving
 from tests.unit.manager.control.memorystore import MemoryStore
-from tests.unit.manager.images.test_copies import DIGEST, image, keeping
+from tests.unit.manager.images.test_copies import DIGEST, image, image_node
 
 IMAGE, NEWER = make_image({"v": b"1"}), make_image({"v": b"2"})
 
@@ -56,7 +56,7 @@ class Managers:
         container = replace(run.container, pull_policy=policy)
         run = replace(run, image=name, image_digest=digest, container=container)
         spec = replace(spec, task=replace(spec.task, run=run))
-        self.store.do(lambda tx: tx.update(replace(revision, spec=spec)))
+        self.store.transact(lambda tx: tx.update(replace(revision, spec=spec)))
 
 
 @contextlib.asynccontextmanager
@@ -137,7 +137,7 @@ def test_a_pushed_image_is_deleted_only_while_a_reachable_node_stores_it(
     tmp_path: Path, state: NodeState
 ) -> None:
     async def body() -> None:
-        row, node = image("shop/web", "n1"), keeping("n1", state=state)
+        row, node = image("shop/web", "n1"), image_node("n1", state=state)
         node = replace(node, description=replace(node.description, address="10.0.0.1"))
         managers = Managers(MemoryStore(node, row))
         managers.retain(row.reference)

@@ -168,7 +168,7 @@ def test_concurrent_pulls_download_image_from_registry_once(tmp_path: Path) -> N
         name = cluster.put(image := large_image())
         sizes = await asyncio.gather(*(node.pull(name) for node in cluster.nodes))
         assert min(sizes) > 3_000_000
-        requests = cluster.registry.asked
+        requests = cluster.registry.requests
         assert sorted(requests) == sorted({*requests}), "each path must be requested only once"
         assert len(requests) == 1 + len(parse_references(image.manifest).blobs)
         # No node serves the image to more than two peers.
@@ -226,7 +226,7 @@ def test_the_agent_finds_the_digest_of_a_tag_without_a_pull(tmp_path: Path) -> N
         assert await images.digest(by_tag, None) == ""
         assert await images.digest(replace(by_tag, tag="2"), cluster.login()) == ""
         assert not [
-            request for request in cluster.registry.asked if request.startswith("GET /v2/team")
+            request for request in cluster.registry.requests if request.startswith("GET /v2/team")
         ]
 
     run(tmp_path, Registry(auth="token", users=dict([LOGIN])), 1, test)

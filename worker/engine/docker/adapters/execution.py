@@ -101,7 +101,7 @@ class ContainerExecution:
             stream = LogStream.STDERR if chunk.stream == STDERR else LogStream.STDOUT
             return ExecOutput(stream=stream, data=chunk.data)
         try:
-            code = await probe.exit_code(self._api, self._env, self._id)
+            code = await probe.wait_for_exit_code(self._api, self._env, self._id)
         except (ApiError, Retryable) as error:
             return ExecOutput(problem=f"failed to get the exit code: {error}")
         self._has_exited = True

@@ -64,10 +64,10 @@ async def _run_exec(api: DockerApi, env: Env, exec_id: str, output: bytearray) -
         while (chunk := await api.call(stream.read_out(), NO_DEADLINE_S)) is not None:
             output.extend(chunk.data)
             del output[:-OUTPUT_LIMIT_BYTES]
-    return await exit_code(api, env, exec_id)
+    return await wait_for_exit_code(api, env, exec_id)
 
 
-async def exit_code(api: DockerApi, env: Env, exec_id: str) -> int:
+async def wait_for_exit_code(api: DockerApi, env: Env, exec_id: str) -> int:
     """Return the exit code of an exec after its output closes. Raises ApiError or Retryable."""
     while True:
         state = await api.get(ApiPath("exec", exec_id, "json"))

@@ -84,7 +84,7 @@ _PERMANENT = {
         rf'"\1" {causes.IN_IMAGE} is not executable (exit code 126)'
     ),
     'exec: "([^"]*)": is a directory': rf'"\1" {causes.IN_IMAGE} is a directory (exit code 126)',
-    "exec format error": (f"the image is built {causes.OTHER_ARCHITECTURE}: exec format error"),
+    "exec format error": f"the image is built {causes.OTHER_ARCHITECTURE}: exec format error",
     r"namespace path: lstat \S+: no such file|network namespace path: faccessat": (
         "the container's network namespace no longer exists"
     ),

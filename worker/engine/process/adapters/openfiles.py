@@ -38,13 +38,13 @@ async def scan_once(task: TrackedTask, work: BackgroundWork, clock: Clock) -> He
     task.is_scanned = True
     # This must never fail a healthy task. TimeoutError is a subclass of OSError.
     with contextlib.suppress(OSError):
-        searching = work.in_thread(written_file, task.record, task.main)
+        searching = work.in_thread(find_written_file, task.record, task.main)
         if path := await clock.within(DEADLINE_S, searching):
             return Healthy(written_file=path)
     return None
 
 
-def written_file(record: TaskRecord, main: MainProcess) -> str:
+def find_written_file(record: TaskRecord, main: MainProcess) -> str:
     """Return a file or data directory that a task's processes write to, or "" if there is none.
 
     Files opened for appending (such as logs), volumes, and paths containing the task ID are

@@ -104,7 +104,7 @@ class SmallCluster(MemoryStore):
         self.change(self.service(), ports=PORTS, vips=(vip,))
         for number, id_ in enumerate(("t1", "t2"), 1):
             row = running(id_, number, number + 2, service_id=self.service().id)
-            self.do(lambda tx, row=row: tx.create(row))
+            self.transact(lambda tx, row=row: tx.create(row))
 
     def task(self, id_: str = "t1") -> Task:
         """Return the task with the given ID."""
@@ -114,9 +114,9 @@ class SmallCluster(MemoryStore):
 
     def change(self, row: Any, **changes: Any) -> None:
         """Update the given fields of a row."""
-        self.do(lambda tx: tx.update(replace(row, **changes)))
+        self.transact(lambda tx: tx.update(replace(row, **changes)))
 
 
-def plain(found: Any) -> Any:
+def as_json(value: Any) -> Any:
     """Return a value as a client sees it after decoding the JSON."""
-    return msgspec.json.decode(msgspec.json.encode(found))
+    return msgspec.json.decode(msgspec.json.encode(value))

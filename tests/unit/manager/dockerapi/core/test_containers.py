@@ -17,16 +17,25 @@ from tests.unit.manager.dockerapi.core.cluster import SmallCluster, running
 NOW_NS = 180 * SECOND_NS
 
 
-def containers(of: SmallCluster, *, is_all: bool, **filters: tuple[str, ...]) -> list[Any]:
+def containers(
+    cluster: SmallCluster, *, include_stopped: bool, **filters: tuple[str, ...]
+) -> list[Any]:
     return [
         container
-        for container in container_list(of.tables, filters, NOW_NS, include_stopped=is_all)
+        for container in container_list(
+            cluster.tables, filters, NOW_NS, include_stopped=include_stopped
+        )
         if container
     ]
 
 
-def names(of: SmallCluster, *, is_all: bool = False, **filters: tuple[str, ...]) -> list[str]:
-    return [container["Names"][0] for container in containers(of, is_all=is_all, **filters)]
+def names(
+    cluster: SmallCluster, *, include_stopped: bool = False, **filters: tuple[str, ...]
+) -> list[str]:
+    return [
+        container["Names"][0]
+        for container in containers(cluster, include_stopped=include_stopped, **filters)
+    ]
 
 
 def test_running_tasks_are_listed_as_containers() -> None:
@@ -34,11 +43,11 @@ def test_running_tasks_are_listed_as_containers() -> None:
     failed = TaskStatus(state=TaskState.FAILED, since_ns=60 * SECOND_NS, exit_code=3)
     cluster.change(cluster.task("t2"), status=failed)
     assert names(cluster) == ["/web.1.t1"]
-    assert sorted(names(cluster, is_all=True)) == ["/web.1.t1", "/web.2.t2"]
+    assert sorted(names(cluster, include_stopped=True)) == ["/web.1.t1", "/web.2.t2"]
     assert names(cluster, status=("exited",)) == ["/web.2.t2"]
     assert names(cluster, label=("com.docker.swarm.service.name=web",)) == ["/web.1.t1"]
     assert names(cluster, name=("db",)) == names(cluster, label=("other",)) == []
-    listed = containers(cluster, is_all=True)
+    listed = containers(cluster, include_stopped=True)
     by_task = {
         str(find_task_by_container(cluster.tables, container["Id"]).id): container
         for container in listed
@@ -69,7 +78,7 @@ def test_container_uses_id_reported_by_engine() -> None:
     cluster.change(cluster.task(), status=replace(cluster.task().status, container_id=engine_id))
     placeholder = placeholder_id(cluster.task())
     first, second = sorted(
-        containers(cluster, is_all=False), key=lambda container: container["Names"][0]
+        containers(cluster, include_stopped=False), key=lambda container: container["Names"][0]
     )
     assert first["Id"] == container_id(cluster.task()) == engine_id.hex()
     assert second["Id"] == placeholder_id(cluster.task("t2"))
@@ -86,7 +95,7 @@ def test_container_is_found_by_hostname() -> None:
     """The Docker CLI truncates task IDs to the same length, and must still find those tasks."""
     cluster = SmallCluster()
     row = running("0123456789abcdefghijklmno", 3, 9, service_id=cluster.service().id)
-    cluster.do(lambda tx: tx.create(row))
+    cluster.transact(lambda tx: tx.create(row))
     assert find_task_by_container(cluster.tables, "0123456789ab").id == row.id
     for ref, match_hostname in (("0123456789ab", False), ("0123456789abc", True), (row.id, True)):
         with pytest.raises(CallError, match="No such container"):
@@ -101,7 +110,7 @@ def test_unknown_filter_is_rejected() -> None:
 
 
 @pytest.mark.parametrize(
-    ("name", "fitting", "other"),
+    ("name", "matching", "non_matching"),
     [
         ("network", "front", "back"),
         ("network", "id-front", "fro"),
@@ -109,15 +118,15 @@ def test_unknown_filter_is_rejected() -> None:
         ("is-task", "true", "false"),
     ],
 )
-def test_filters_used_by_web_dashboards(name: str, fitting: str, other: str) -> None:
+def test_filters_used_by_web_dashboards(name: str, matching: str, non_matching: str) -> None:
     cluster = SmallCluster()
-    assert len(names(cluster, is_all=False, **{name: (fitting, other)})) == 2
-    assert names(cluster, is_all=False, **{name: (other,)}) == []
+    assert len(names(cluster, include_stopped=False, **{name: (matching, non_matching)})) == 2
+    assert names(cluster, include_stopped=False, **{name: (non_matching,)}) == []
 
 
 def test_container_addresses_are_network_addresses() -> None:
-    first, *_ = containers(SmallCluster(), is_all=False)
+    first, *_ = containers(SmallCluster(), include_stopped=False)
     address = first["NetworkSettings"]["Networks"]["front"]["IPAddress"]
     assert address.startswith("10.0.1.")
-    first, *_ = containers(SmallCluster("relay"), is_all=False)
+    first, *_ = containers(SmallCluster("relay"), include_stopped=False)
     assert first["NetworkSettings"]["Networks"]["front"]["IPAddress"] == ""

@@ -8,8 +8,8 @@ from tests.swarm.accepted import accepted
 def test_table_accepts_only_listed_differences() -> None:
     rows = accepted()
 
-    def is_accepted(call: str, place: str) -> bool:
-        return any(row.has(call, place) for row in rows)
+    def is_accepted(call: str, field: str) -> bool:
+        return any(row.covers(call, field) for row in rows)
 
     assert is_accepted("DELETE /nodes/{}", "message")
     assert is_accepted("GET /nodes/{}", "Description.Engine.Labels")

@@ -22,7 +22,7 @@ from tests.unit.manager.build import service_spec
 from tests.unit.manager.dockerapi.core.cluster import SmallCluster, running, spec
 
 
-class Watched(SmallCluster):
+class RecordingCluster(SmallCluster):
     """A cluster that records the changes to its store."""
 
     def __init__(self) -> None:
@@ -30,7 +30,7 @@ class Watched(SmallCluster):
         super().__init__()
         self.changes.clear()
 
-    def do(self, fn: Callable[..., Any]) -> Any:
+    def transact(self, fn: Callable[..., Any]) -> Any:
         version = self.database.version + 1
         tx = Transaction(self.tables, version * 10)
         result = fn(tx)
@@ -46,11 +46,11 @@ class Watched(SmallCluster):
 
 
 @pytest.fixture
-def cluster() -> Watched:
-    return Watched()
+def cluster() -> RecordingCluster:
+    return RecordingCluster()
 
 
-def test_service_lifecycle_events(cluster: Watched) -> None:
+def test_service_lifecycle_events(cluster: RecordingCluster) -> None:
     cluster.create(service_spec("ev"))
     assert cluster.events() == [("service", "create", {"name": "ev"})]
     cluster.update(service_spec("ev", replicas=3))
@@ -63,11 +63,11 @@ def test_service_lifecycle_events(cluster: Watched) -> None:
     # Its tasks are still stopping, but Docker clients already see it as removed.
     cluster.remove(remove_service, "ev")
     assert ("service", "remove", {"name": "ev"}) in cluster.events()
-    cluster.do(lambda tx: tx.remove(type(cluster.service("ev")), cluster.service("ev").id))
+    cluster.transact(lambda tx: tx.remove(type(cluster.service("ev")), cluster.service("ev").id))
     assert cluster.events() == []
 
 
-def test_new_image(cluster: Watched) -> None:
+def test_new_image(cluster: RecordingCluster) -> None:
     with_image = replace(spec(), task=replace(spec().task, engine="docker"))
     run = replace(with_image.task.run, image="demo:v2")
     cluster.update(replace(with_image, task=replace(with_image.task, run=run)))
@@ -75,7 +75,7 @@ def test_new_image(cluster: Watched) -> None:
     assert (attributes["image.old"], attributes["image.new"]) == ("", "demo:v2")
 
 
-def test_nodes(cluster: Watched) -> None:
+def test_nodes(cluster: RecordingCluster) -> None:
     cluster.change(cluster.tables.get(Node, "n1"), availability=Availability.DRAIN)
     cluster.change(cluster.tables.get(Node, "n1"), state=NodeState.DOWN)
     cluster.change(cluster.tables.get(Node, "n1"), labels=pairs({"a": "b"}))
@@ -86,12 +86,12 @@ def test_nodes(cluster: Watched) -> None:
     ]
 
 
-def test_containers(cluster: Watched) -> None:
+def test_containers(cluster: RecordingCluster) -> None:
     task = running("t3", 3, 9, service_id=cluster.service().id)
-    cluster.do(lambda tx: tx.create(task))
+    cluster.transact(lambda tx: tx.create(task))
     cluster.change(task, status=replace(task.status, message="still runs"))
     cluster.change(task, status=replace(task.status, state=TaskState.FAILED, exit_code=3))
-    cluster.do(lambda tx: tx.remove(Task, "t3"))
+    cluster.transact(lambda tx: tx.remove(Task, "t3"))
     changes = tuple(cluster.changes)
     events = cluster.events(
         '{"type": ["container"], "label": ["com.docker.swarm.service.name=web"]}'
@@ -116,8 +116,8 @@ def test_containers(cluster: Watched) -> None:
         ('{"label": ["x"]}', 0),
     ],
 )
-def test_filters(cluster: Watched, filters: str, count: int) -> None:
-    cluster.do(lambda tx: tx.remove(Secret, "sec"))
+def test_filters(cluster: RecordingCluster, filters: str, count: int) -> None:
+    cluster.transact(lambda tx: tx.remove(Secret, "sec"))
     cluster.change(cluster.tables.get(Network, "id-front"), message="x")
     assert len(cluster.events(filters)) == count
 
@@ -127,10 +127,10 @@ def test_unknown_filter() -> None:
         EventFeed({"bogus": ("x",)})
 
 
-def test_event_timestamps(cluster: Watched) -> None:
+def test_event_timestamps(cluster: RecordingCluster) -> None:
     cluster.change(cluster.tables.get(Node, "n1"), state=NodeState.DOWN)
     at_ns = cluster.database.wall_ns
-    cluster.do(lambda tx: tx.remove(Secret, "sec"))
+    cluster.transact(lambda tx: tx.remove(Secret, "sec"))
     # The second commit has no row with a timestamp.
     assert [event["timeNano"] for event in EventFeed({}).convert(cluster.changes)] == [at_ns, at_ns]
     assert len(list(EventFeed({}).replay(cluster.changes, at_ns, at_ns))) == 2

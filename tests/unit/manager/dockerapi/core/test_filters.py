@@ -44,7 +44,7 @@ def test_malformed_filters(text: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("kind", "text", "found"),
+    ("kind", "text", "expected"),
     [
         (Service, "", ["each", "web", "website"]),
         (Service, '{"name": ["web"]}', ["web", "website"]),
@@ -87,9 +87,9 @@ def test_malformed_filters(text: str) -> None:
         (Volume, '{"driver": ["nfs"]}', []),
     ],
 )
-def test_select(cluster: SmallCluster, kind: type[Object], text: str, found: list[str]) -> None:
+def test_select(cluster: SmallCluster, kind: type[Object], text: str, expected: list[str]) -> None:
     cluster.change(cluster.task("t2"), desired_state=DesiredState.SHUTDOWN)
-    assert ids(cluster, kind, text) == found
+    assert ids(cluster, kind, text) == expected
 
 
 def test_up_to_date_filter(cluster: SmallCluster) -> None:
@@ -100,20 +100,22 @@ def test_up_to_date_filter(cluster: SmallCluster) -> None:
 
 
 def test_tasks_of_a_removed_node(cluster: SmallCluster) -> None:
-    cluster.do(lambda tx: tx.remove(Node, "n1"))
+    cluster.transact(lambda tx: tx.remove(Node, "n1"))
     assert ids(cluster, Task, '{"node": ["n1"]}') == ["t1", "t2"]
 
 
 @pytest.mark.parametrize(
-    ("kind", "text", "why"),
+    ("kind", "text", "message"),
     [
         (Service, '{"bogus": ["x"]}', "invalid filter 'bogus'"),
         (Node, '{"role": ["boss"]}', "invalid role filter: 'boss'"),
         (Task, '{"desired-state": ["happy"]}', "invalid desired-state filter: 'happy'"),
     ],
 )
-def test_invalid_filters(cluster: SmallCluster, kind: type[Object], text: str, why: str) -> None:
-    with pytest.raises(Rejected, match=why):
+def test_invalid_filters(
+    cluster: SmallCluster, kind: type[Object], text: str, message: str
+) -> None:
+    with pytest.raises(Rejected, match=message):
         ids(cluster, kind, text)
 
 

@@ -14,21 +14,21 @@ LINES = (
 EVENT = LogEvent(task_id=TaskId("t1"), lines=LINES)
 
 
-def chunk(event: LogEvent = EVENT, form: LogFormat | None = None) -> bytes:
-    return log_chunk(SmallCluster().tables, event, form or LogFormat())
+def chunk(event: LogEvent = EVENT, log_format: LogFormat | None = None) -> bytes:
+    return log_chunk(SmallCluster().tables, event, log_format or LogFormat())
 
 
 def test_frames() -> None:
     assert frame(b"x" * 300) == b"\x01\0\0\0\0\0\x01\x2c" + b"x" * 300
     assert chunk() == frame(b"hello\n") + frame(b"oh\n", is_error=True)
-    assert chunk(form=LogFormat(is_raw=True)) == b"hello\noh\n"
+    assert chunk(log_format=LogFormat(is_raw=True)) == b"hello\noh\n"
     only = LogFormat(streams=frozenset((LogStream.STDERR,)))
-    assert chunk(form=only) == frame(b"oh\n", is_error=True)
-    assert chunk(form=LogFormat(until_ns=1_500_000_000)) == frame(b"hello\n")
+    assert chunk(log_format=only) == frame(b"oh\n", is_error=True)
+    assert chunk(log_format=LogFormat(until_ns=1_500_000_000)) == frame(b"hello\n")
 
 
 def test_timestamps_and_details() -> None:
-    data = chunk(form=LogFormat(timestamps=True, details=True, is_raw=True))
+    data = chunk(log_format=LogFormat(timestamps=True, details=True, is_raw=True))
     first = data.splitlines()[0].decode()
     service_id = SmallCluster().service().id
     assert first == (

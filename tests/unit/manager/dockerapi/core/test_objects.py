@@ -29,9 +29,9 @@ from skep.manager.dockerapi.core.services import service_object, service_status,
 from skep.manager.dockerapi.core.tasks import task_object
 from skep.manager.store.core.tables import KINDS
 from tests.unit.manager.build import service_spec, task
-from tests.unit.manager.dockerapi.core.cluster import FACTS, SmallCluster, plain, spec
+from tests.unit.manager.dockerapi.core.cluster import FACTS, SmallCluster, as_json, spec
 
-FORMS = objects.converters(lambda: FACTS)
+CONVERTERS = objects.converters(lambda: FACTS)
 
 
 @pytest.fixture
@@ -40,7 +40,7 @@ def cluster() -> SmallCluster:
 
 
 def test_service(cluster: SmallCluster) -> None:
-    obj = plain(service_object(cluster.tables, cluster.service()))
+    obj = as_json(service_object(cluster.tables, cluster.service()))
     assert obj["Spec"]["TaskTemplate"]["Networks"] == [{"Target": "id-front", "Aliases": ["www"]}]
     assert obj["Spec"]["TaskTemplate"]["ContainerSpec"]["Image"]
     assert obj["Spec"]["Mode"] == {"Replicated": {"Replicas": 2}}
@@ -55,19 +55,21 @@ def test_service(cluster: SmallCluster) -> None:
 
 def test_virtual_ips_are_omitted_in_relay_plane() -> None:
     cluster = SmallCluster(plane="relay")
-    assert "VirtualIPs" not in plain(service_object(cluster.tables, cluster.service()))["Endpoint"]
+    assert (
+        "VirtualIPs" not in as_json(service_object(cluster.tables, cluster.service()))["Endpoint"]
+    )
 
 
 def test_service_without_virtual_address(cluster: SmallCluster) -> None:
     cluster.update(spec(endpoint_mode=EndpointMode.DNSRR, ports=()))
-    obj = plain(service_object(cluster.tables, cluster.service()))
+    obj = as_json(service_object(cluster.tables, cluster.service()))
     assert "VirtualIPs" not in obj["Endpoint"]
     assert obj["Spec"]["EndpointSpec"]["Mode"] == "dnsrr"
 
 
 def test_updated_service_has_its_previous_spec(cluster: SmallCluster) -> None:
     cluster.update(replace(spec(), task=replace(spec().task, force_update=1)))
-    obj = plain(service_object(cluster.tables, cluster.service()))
+    obj = as_json(service_object(cluster.tables, cluster.service()))
     assert obj["PreviousSpec"]["TaskTemplate"]["ForceUpdate"] == 0
     assert obj["Spec"]["TaskTemplate"]["ForceUpdate"] == 1
     assert obj["UpdateStatus"]["State"] == "updating"
@@ -81,13 +83,13 @@ def test_update_status_is_shown_until_next_change(cluster: SmallCluster) -> None
         service.update, state=UpdateState.ROLLBACK_COMPLETED, finished_at_ns=service.updated_at_ns
     )
     cluster.change(service, update=done)
-    obj = plain(service_object(cluster.tables, cluster.service()))
+    obj = as_json(service_object(cluster.tables, cluster.service()))
     assert obj["UpdateStatus"]["State"] == "rollback_completed"
     cluster.update(replace(cluster.service().spec, replicas=3))
-    assert "UpdateStatus" not in plain(service_object(cluster.tables, cluster.service()))
+    assert "UpdateStatus" not in as_json(service_object(cluster.tables, cluster.service()))
     # A paused update still needs the operator's attention.
     cluster.change(cluster.service(), update=replace(done, state=UpdateState.PAUSED))
-    assert "UpdateStatus" in plain(service_object(cluster.tables, cluster.service()))
+    assert "UpdateStatus" in as_json(service_object(cluster.tables, cluster.service()))
 
 
 def test_service_version_changes_only_with_spec(cluster: SmallCluster) -> None:
@@ -109,11 +111,11 @@ def test_job(cluster: SmallCluster) -> None:
     cluster.create(service_spec("sum", mode=ServiceMode.REPLICATED_JOB, replicas=3))
     job = cluster.service("sum")
     row = task("j1", TaskState.COMPLETE, service_id=job.id, slot=0, run=1)
-    cluster.do(lambda tx: tx.create(row))
-    obj = plain(service_object(cluster.tables, job))
+    cluster.transact(lambda tx: tx.create(row))
+    obj = as_json(service_object(cluster.tables, job))
     assert obj["JobStatus"]["JobIteration"] == {"Index": 1}
     assert obj["Spec"]["Mode"]["ReplicatedJob"]["TotalCompletions"] == 3
-    task_obj = plain(task_object(cluster.tables, cluster.task("j1")))
+    task_obj = as_json(task_object(cluster.tables, cluster.task("j1")))
     assert task_obj["JobIteration"] == {"Index": 1}
     assert task_obj["DesiredState"] == "complete"
     assert "Slot" not in task_obj
@@ -128,12 +130,12 @@ def test_job(cluster: SmallCluster) -> None:
 def test_scheduled_job_has_no_iteration_before_first_run(cluster: SmallCluster) -> None:
     schedule = Schedule(cron="0 3 * * *")
     cluster.create(service_spec("night", mode=ServiceMode.REPLICATED_JOB, schedule=schedule))
-    obj = plain(service_object(cluster.tables, cluster.service("night")))
+    obj = as_json(service_object(cluster.tables, cluster.service("night")))
     assert obj["JobStatus"] == {"JobIteration": {}}
 
 
 def test_task(cluster: SmallCluster) -> None:
-    obj = plain(task_object(cluster.tables, cluster.task()))
+    obj = as_json(task_object(cluster.tables, cluster.task()))
     assert (obj["Slot"], obj["NodeID"], obj["DesiredState"]) == (1, "n1", "running")
     assert obj["Status"]["State"] == "running"
     assert obj["Status"]["PortStatus"]["Ports"][0]["PublishedPort"] == 8081
@@ -147,13 +149,13 @@ def test_task(cluster: SmallCluster) -> None:
 
 def test_task_in_relay_plane_has_loopback_address() -> None:
     cluster = SmallCluster(plane="relay")
-    attachment = plain(task_object(cluster.tables, cluster.task()))["NetworksAttachments"][0]
+    attachment = as_json(task_object(cluster.tables, cluster.task()))["NetworksAttachments"][0]
     assert attachment["Addresses"] == ["127.1.16.3/8"]
 
 
 def test_task_shows_spec_of_its_own_revision(cluster: SmallCluster) -> None:
     cluster.update(replace(spec(), task=replace(spec().task, force_update=1)))
-    assert plain(task_object(cluster.tables, cluster.task()))["Spec"]["ForceUpdate"] == 0
+    assert as_json(task_object(cluster.tables, cluster.task()))["Spec"]["ForceUpdate"] == 0
 
 
 @pytest.mark.parametrize(
@@ -167,14 +169,14 @@ def test_task_shows_spec_of_its_own_revision(cluster: SmallCluster) -> None:
 def test_task_state(cluster: SmallCluster, changes: dict[str, Any], state: str) -> None:
     row = cluster.task()
     status = replace(row.status, **changes.pop("status", {}))
-    obj = plain(task_object(cluster.tables, replace(row, status=status, **changes)))
+    obj = as_json(task_object(cluster.tables, replace(row, status=status, **changes)))
     assert obj["Status"]["State"] == state
 
 
 def test_pending_task(cluster: SmallCluster) -> None:
     row = task("t9", TaskState.PENDING, DesiredState.READY, service_id=cluster.service().id)
     row = replace(row, status=replace(row.status, error="no suitable node"), slot=4)
-    obj = plain(task_object(cluster.tables, row))
+    obj = as_json(task_object(cluster.tables, row))
     assert "NodeID" not in obj
     assert "NetworksAttachments" not in obj
     assert obj["Status"]["Err"] == "no suitable node"
@@ -183,14 +185,14 @@ def test_pending_task(cluster: SmallCluster) -> None:
 
 def test_task_of_a_global_service_has_no_slot(cluster: SmallCluster) -> None:
     row = replace(cluster.task(), pinned_node_id=NodeId("n1"))
-    assert "Slot" not in plain(task_object(cluster.tables, row))
+    assert "Slot" not in as_json(task_object(cluster.tables, row))
     # The Docker CLI waits for the nodes of the first tasks that it sees.
     waiting = replace(row, node_id=None)
-    assert plain(task_object(cluster.tables, waiting))["NodeID"] == "n1"
+    assert as_json(task_object(cluster.tables, waiting))["NodeID"] == "n1"
 
 
 def test_task_outlives_its_service(cluster: SmallCluster) -> None:
-    obj = plain(task_object(cluster.tables, task("t9", service_id="gone")))
+    obj = as_json(task_object(cluster.tables, task("t9", service_id="gone")))
     assert obj["Spec"]["ContainerSpec"]["Image"]
 
 
@@ -225,7 +227,7 @@ def test_root_certificate(cluster: SmallCluster) -> None:
         worker_join=key,
         manager_join=key,
     )
-    cluster.do(lambda tx: tx.create(row))
+    cluster.transact(lambda tx: tx.create(row))
     info = swarm_object(cluster.tables, FACTS)["TLSInfo"]
     parsed = x509.load_pem_x509_certificate(info["TrustRoot"].encode())
     subject = base64.b64decode(info["CertIssuerSubject"])
@@ -252,7 +254,7 @@ def test_node_version_changes_only_with_operator_settings(cluster: SmallCluster)
 
 
 def test_removed_node_is_shown_while_tasks_reference_it(cluster: SmallCluster) -> None:
-    cluster.do(lambda tx: tx.remove(Node, "n1"))
+    cluster.transact(lambda tx: tx.remove(Node, "n1"))
     obj = removed_node_object(cluster.tables, "n1")
     assert obj is not None
     assert obj["Status"]["State"] == "down"
@@ -291,7 +293,7 @@ def test_config_includes_data_and_secret_does_not(cluster: SmallCluster) -> None
 
 def test_stack_objects_have_docker_stack_label(cluster: SmallCluster) -> None:
     cluster.deploy(service_spec("shop_web"))
-    obj = plain(service_object(cluster.tables, cluster.service("shop_web")))
+    obj = as_json(service_object(cluster.tables, cluster.service("shop_web")))
     assert obj["Spec"]["Labels"] == {"com.docker.stack.namespace": "shop"}
 
 
@@ -350,7 +352,7 @@ def test_equal_keys_mean_equal_objects(cluster: SmallCluster, change: str) -> No
                 converter.key(cluster.tables, row),
                 msgspec.json.encode(converter.to_object(cluster.tables, row)),
             )
-            for kind, converter in FORMS.items()
+            for kind, converter in CONVERTERS.items()
             for row in cluster.tables.all(kind)
         }
 
@@ -367,4 +369,4 @@ def _is_stale(before: tuple[Any, bytes], after: tuple[Any, bytes]) -> bool:
 
 
 def test_every_kind_has_a_converter() -> None:
-    assert set(FORMS) == {Service, Task, Node, Network, Config, Secret, Volume}
+    assert set(CONVERTERS) == {Service, Task, Node, Network, Config, Secret, Volume}

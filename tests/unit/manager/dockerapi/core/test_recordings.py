@@ -20,25 +20,25 @@ from skep.manager.dockerapi.core.networks import network_object
 from skep.manager.dockerapi.core.nodes import node_object
 from skep.manager.dockerapi.core.services import service_object, service_status
 from skep.manager.dockerapi.core.tasks import task_object
-from tests.unit.manager.dockerapi.core.cluster import FACTS, SmallCluster, plain, spec
+from tests.unit.manager.dockerapi.core.cluster import FACTS, SmallCluster, as_json, spec
 
-FOLDER = Path(__file__).parents[6] / "shared" / "reference" / "docker-fixtures"
+RECORDINGS_DIR = Path(__file__).parents[6] / "shared" / "reference" / "docker-fixtures"
 # Keys that only a daemon with its own containers, images and plugins can report, or that are
 # omitted when empty.
-FOREIGN = {
+IGNORED_KEYS = {
     *("BuildTime", "GitCommit", "GoVersion", "Init", "Isolation", "DNSConfig", "Window", "Monitor"),
     *("Delay", "Expected", "DriverState"),
 }
 
 
 def recorded(name: str, number: int = 2) -> Any:
-    path = FOLDER / name / f"{number:02}-response.json"
+    path = RECORDINGS_DIR / name / f"{number:02}-response.json"
     if not path.exists():
-        pytest.skip(f"no recordings found in {FOLDER}")
+        pytest.skip(f"no recordings found in {RECORDINGS_DIR}")
     return json.loads(path.read_text())["body"]
 
 
-def lacking(theirs: Any, ours: Any, path: str = "") -> list[str]:
+def missing_keys(theirs: Any, ours: Any, path: str = "") -> list[str]:
     """Return the keys of a recorded object that are missing from ours or have a different type."""
     if isinstance(theirs, dict):
         if not isinstance(ours, dict):
@@ -46,15 +46,17 @@ def lacking(theirs: Any, ours: Any, path: str = "") -> list[str]:
         return [
             problem
             for key, value in theirs.items()
-            if key not in FOREIGN
+            if key not in IGNORED_KEYS
             for problem in (
-                lacking(value, ours[key], f"{path}.{key}") if key in ours else [f"{path}.{key}"]
+                missing_keys(value, ours[key], f"{path}.{key}")
+                if key in ours
+                else [f"{path}.{key}"]
             )
         ]
     if isinstance(theirs, list):
         if not isinstance(ours, list):
             return [f"{path}: {type(ours).__name__}"]
-        return lacking(theirs[0], ours[0], f"{path}[0]") if theirs and ours else []
+        return missing_keys(theirs[0], ours[0], f"{path}[0]") if theirs and ours else []
     is_same = theirs is None or ours is None or type(ours) is type(theirs)
     is_number = isinstance(theirs, int | float) and isinstance(ours, int | float)
     return [] if is_same or is_number else [f"{path}: {type(ours).__name__}"]
@@ -73,14 +75,14 @@ def test_service(cluster: SmallCluster, name: str) -> None:
     theirs.get("PreviousSpec", {"TaskTemplate": {}})["TaskTemplate"]["ContainerSpec"] = {}
     # The Docker CLI requests the defaults.
     ours = service_object(cluster.tables, cluster.service(), insert_defaults=True)
-    assert lacking(theirs, plain(ours)) == []
+    assert missing_keys(theirs, as_json(ours)) == []
 
 
 def test_task(cluster: SmallCluster) -> None:
     tasks = recorded("node-ps-all", 3)
     theirs = next(task for task in tasks if task["Status"]["PortStatus"])
     theirs["Spec"] |= {"ContainerSpec": {"Image": ""}, "Resources": {}, "Placement": {}}
-    assert lacking(theirs, plain(task_object(cluster.tables, cluster.task()))) == []
+    assert missing_keys(theirs, as_json(task_object(cluster.tables, cluster.task()))) == []
 
 
 def test_node(cluster: SmallCluster) -> None:
@@ -88,7 +90,7 @@ def test_node(cluster: SmallCluster) -> None:
     # This cluster has no CA.
     del theirs["Description"]["TLSInfo"]
     [manager] = [row for row in cluster.tables.all(Node) if row.id == FACTS.leader_id]
-    assert lacking(theirs, node_object(cluster.tables, manager, FACTS)) == []
+    assert missing_keys(theirs, node_object(cluster.tables, manager, FACTS)) == []
 
 
 def test_network(cluster: SmallCluster) -> None:
@@ -96,7 +98,7 @@ def test_network(cluster: SmallCluster) -> None:
         for row in cluster.tables.all(Network):
             theirs["Options"].pop("encrypted", None)
             theirs["Labels"] = None
-            assert lacking(theirs, network_object(cluster.tables, row)) == []
+            assert missing_keys(theirs, network_object(cluster.tables, row)) == []
 
 
 def test_configs_and_secrets(cluster: SmallCluster) -> None:
@@ -105,18 +107,18 @@ def test_configs_and_secrets(cluster: SmallCluster) -> None:
         theirs["Spec"]["Labels"] = {}
         for stored in cluster.tables.all(kind):
             ours = objects.converters(lambda: FACTS)[kind].to_object(cluster.tables, stored)
-            assert lacking(theirs, ours) == []
+            assert missing_keys(theirs, ours) == []
 
 
 def test_cluster(cluster: SmallCluster) -> None:
     theirs = recorded("swarm-join-token-worker")
     theirs["TLSInfo"] = {}
     tokens = {"Worker": "", "Manager": ""}
-    assert lacking(theirs, swarm_object(cluster.tables, FACTS, tokens)) == []
+    assert missing_keys(theirs, swarm_object(cluster.tables, FACTS, tokens)) == []
     swarm = recorded("info-swarm")["Swarm"]
     swarm["Cluster"]["TLSInfo"] = {}
-    assert lacking(swarm, info_object(cluster.tables, FACTS)["Swarm"]) == []
-    assert lacking(recorded("version"), version_object(SmallCluster().tables, FACTS)) == []
+    assert missing_keys(swarm, info_object(cluster.tables, FACTS)["Swarm"]) == []
+    assert missing_keys(recorded("version"), version_object(SmallCluster().tables, FACTS)) == []
 
 
 def test_info_has_same_list_fields_as_dockerd(cluster: SmallCluster) -> None:
@@ -128,4 +130,4 @@ def test_info_has_same_list_fields_as_dockerd(cluster: SmallCluster) -> None:
 
 def test_service_status(cluster: SmallCluster) -> None:
     theirs = recorded("service-ls")[0]["ServiceStatus"]
-    assert lacking(theirs, service_status(cluster.tables, cluster.service())) == []
+    assert missing_keys(theirs, service_status(cluster.tables, cluster.service())) == []

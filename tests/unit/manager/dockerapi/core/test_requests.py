@@ -189,7 +189,7 @@ def test_cluster() -> None:
     assert requests.swarm_change(cluster.tables, {"Raft": partial}) == SwarmChange()
     locked = {"AutoLockManagers": True}
     assert change(EncryptionConfig=locked) == SwarmChange(autolock=True)
-    cluster.do(lambda tx: tx.create(UnlockKey(id="unlock-key", key="k")))
+    cluster.transact(lambda tx: tx.create(UnlockKey(id="unlock-key", key="k")))
     assert change(EncryptionConfig=locked) == SwarmChange()
     assert change(EncryptionConfig={"AutoLockManagers": False}).autolock is False
     with pytest.raises(Rejected, match="AutoLockManagers: must be true or false"):

@@ -6,12 +6,12 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.support.dockerd import Dockerd, dockerd, why_not
+from tests.support.dockerd import Dockerd, dockerd, unavailable_reason
 
 
 @pytest.fixture(scope="session")
 def engine() -> Iterator[Dockerd]:
-    if reason := why_not():
+    if reason := unavailable_reason():
         pytest.skip(reason)
     with dockerd() as daemon:
         yield daemon

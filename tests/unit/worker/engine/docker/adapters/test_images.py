@@ -128,10 +128,10 @@ def test_present_image_is_not_pulled_again(engine: Dockerd) -> None:
     async def body(images: Images, registry: Registry) -> None:
         name = registry.put("web", "1", make_image())
         await images.ensure(name, "", MISSING, None)
-        registry.asked.clear()
+        registry.requests.clear()
         await images.ensure(name, "", MISSING, None)
         await images.ensure(name, "", NEVER, None)
-        assert registry.asked == []
+        assert registry.requests == []
 
     with_registry(engine, Registry(), body)
 
@@ -141,13 +141,13 @@ def test_locally_built_image_is_found_by_tag(engine: Dockerd) -> None:
         facts = await images.ensure(BUSYBOX, "", NEVER, None)
         assert (facts.reference, facts.command) == (BUSYBOX, ("sh",))
         # Podman has a digest for local images as well.
-        assert podman.IS_WANTED or facts.digest == ""
+        assert podman.IS_ENABLED or facts.digest == ""
 
     with_registry(engine, Registry(), body)
 
 
 @pytest.mark.skipif(
-    not podman.IS_WANTED, reason="only Podman adds a localhost prefix to local images"
+    not podman.IS_ENABLED, reason="only Podman adds a localhost prefix to local images"
 )
 def test_podman_names_local_images_localhost(engine: Dockerd) -> None:
     async def body(images: Images, _registry: Registry) -> None:
@@ -200,11 +200,11 @@ def test_a_pinned_local_image_needs_no_registry_even_with_always(
     async def body(images: Images, registry: Registry) -> None:
         name = registry.put("web", "1", image)
         await images.ensure(name, image.digest, MISSING, None)
-        registry.asked.clear()
+        registry.requests.clear()
         registry.fail_status = 503
         await images.ensure(name, image.digest, ALWAYS, None)
         await images.ensure(f"{name}@{image.digest}", "", NEVER, None)
-        assert registry.asked == []
+        assert registry.requests == []
 
     with_registry(engine, Registry(), body)
 
@@ -305,7 +305,7 @@ def test_engine_crash_and_outage_during_pull_are_temporary_errors() -> None:
     async def body(images: Images, registry: Registry) -> None:
         name = registry.put("web", "1", make_image(large_file(4_000_000)))
         pull = asyncio.create_task(images.ensure(name, "", MISSING, None))
-        await eventually(lambda: registry.record_message > 0)
+        await eventually(lambda: registry.blobs_in_flight > 0)
         daemon.kill(signal.SIGKILL)
         with pytest.raises(Retryable, match="the Docker engine"):
             await pull
@@ -344,7 +344,7 @@ def test_shared_pull_continues_when_one_waiter_is_canceled(engine: Dockerd) -> N
     async def body(images: Images, registry: Registry) -> None:
         name = registry.put("web", "1", make_image(large_file(2_000_000)))
         first = asyncio.create_task(images.ensure(name, "", MISSING, None))
-        await eventually(lambda: registry.record_message > 0)
+        await eventually(lambda: registry.blobs_in_flight > 0)
         second = asyncio.create_task(images.ensure(name, "", MISSING, None))
         await asyncio.sleep(0)
         first.cancel()
@@ -358,10 +358,10 @@ def test_pull_is_canceled_with_its_last_waiter(engine: Dockerd) -> None:
     async def body(images: Images, registry: Registry) -> None:
         name = registry.put("web", "1", make_image(large_file(20_000_000)))
         pull = asyncio.create_task(images.ensure(name, "", MISSING, None))
-        await eventually(lambda: registry.record_message > 0)
+        await eventually(lambda: registry.blobs_in_flight > 0)
         pull.cancel()
         # The engine closes its connection to the registry, which stops the download.
-        await eventually(lambda: registry.record_message == 0)
+        await eventually(lambda: registry.blobs_in_flight == 0)
         with pytest.raises(ApiError, match="404"):
             engine.get(f"/images/{name}/json")
         registry.bytes_per_s = None
@@ -387,7 +387,7 @@ def test_the_progress_of_a_pull_is_reported(
         assert first[0] == f"pulling {name}"
         suffix = f"% of {size / 1e6:.1f} MB"
         # Podman reports less often, and not for all layers at first.
-        if podman.IS_WANTED:
+        if podman.IS_ENABLED:
             return
         percentages = [int(message.split()[2]) for message in first if message.endswith(suffix)]
         assert len(percentages) > 2
@@ -409,7 +409,7 @@ def test_a_digest_is_resolved_without_a_pull(engine: Dockerd, auth: str) -> None
         name = registry.put("web", "1", image)
         assert await images.resolve(name, login(registry)) == image.digest
         # Docker fetches only the image configuration, to read its platform. Podman pulls the image.
-        is_pulled = podman.IS_WANTED
+        is_pulled = podman.IS_ENABLED
         assert is_pulled or registry.count("/blobs/") == registry.count(f"/blobs/{image.id}")
         assert await images.resolve(f"{name}@{image.digest}", None) == image.digest
 
@@ -520,6 +520,6 @@ def test_engine_does_not_pull_image_that_exceeds_agent_limits(engine: Dockerd) -
             images.offers = mock.Mock(share=mock.AsyncMock(return_value=offer))
             with pytest.raises(Rejected, match=error["message"]):
                 await images.ensure(name, image.digest, MISSING, None)
-        assert not registry.asked
+        assert not registry.requests
 
     with_registry(engine, Registry(), body)

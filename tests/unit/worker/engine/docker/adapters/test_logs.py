@@ -119,7 +119,7 @@ def run_with_harness(engine: Dockerd, body: Callable[[Harness], Coroutine[Any, A
 
 
 # Podman can only read logs from the json-file driver.
-DRIVERS = ["json-file"] if podman.IS_WANTED else ["json-file", "local"]
+DRIVERS = ["json-file"] if podman.IS_ENABLED else ["json-file", "local"]
 
 
 @pytest.mark.parametrize("driver", DRIVERS)
@@ -270,7 +270,7 @@ def test_a_reader_of_an_empty_log_gets_its_first_lines(engine: Dockerd) -> None:
 
 @pytest.mark.parametrize("driver", DRIVERS)
 # Podman inserts timestamps in the middle of long lines from a TTY.
-@pytest.mark.parametrize("tty", [False] if podman.IS_WANTED else [False, True])
+@pytest.mark.parametrize("tty", [False] if podman.IS_ENABLED else [False, True])
 def test_long_lines_are_split_into_chunks(engine: Dockerd, driver: str, *, tty: bool) -> None:
     size = 2 * PIECE_BYTES + 1000
 
