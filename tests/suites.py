@@ -229,7 +229,7 @@ SUITES: Mapping[str, Suite] = {
     "net-long": Suite(
         "networks on all data planes: 200 changes under load, 20 idle minutes, 1 GiB",
         command=(*PYTEST, "-s"),
-        paths=("e2e/test_networks*.py", "e2e/test_chapter1*.py"),
+        paths=("e2e/test_networks*.py", "e2e/test_tutorial_*.py"),
         environment={"SKEP_NET_LONG": "1"},
     ),
 }

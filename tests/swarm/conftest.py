@@ -11,7 +11,7 @@ from tests.clients import servers
 from tests.support.dockerd import unavailable_reason
 from tests.support.netns import unavailable_reason as no_namespaces
 from tests.swarm.accepted import Accepted, accepted
-from tests.swarm.answers import Difference, ServerPair
+from tests.swarm.comparison import Difference, ServerPair
 
 
 def pytest_ignore_collect() -> bool | None:

@@ -6,8 +6,8 @@ import base64
 
 import pytest
 
-from tests.swarm.answers import ServerPair
 from tests.swarm.bodies import STACK, TASKS_OF_WEB, service
+from tests.swarm.comparison import ServerPair
 
 
 def test_cluster(both: ServerPair) -> None:

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from tests.support.dockerd import BUSYBOX
-from tests.swarm.answers import ServerPair
 from tests.swarm.bodies import SERVICES, TASKS_OF_WEB, Body, service
+from tests.swarm.comparison import ServerPair
 
 
 def test_basic_service(both: ServerPair) -> None:

@@ -6,7 +6,7 @@ import pytest
 
 from tests.clients.servers import Server
 from tests.swarm.accepted import Accepted
-from tests.swarm.answers import Difference, ServerPair
+from tests.swarm.comparison import Difference, ServerPair
 
 
 def test_accepted_differences_still_occur(
