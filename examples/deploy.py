@@ -21,7 +21,7 @@ def deploy(cluster: sync.Cluster, path: str, timeout_s: float = 300) -> bool:
         for service in cluster.stacks.why(stack.name).services:
             print(service.summary)
             for finding in service.findings:
-                print("; ".join(filter(None, (f"  {finding.what}", finding.advice))))
+                print("; ".join(filter(None, (f"  {finding.message}", finding.advice))))
         if stack.revision > 1 and not isinstance(error, client.RolledBack):
             try:
                 restored = cluster.stacks.rollback(stack.name, stack.revision - 1).stack

@@ -104,14 +104,14 @@ class Node:
     def init_or_join(self) -> None:
         """Initialize or join the cluster. Both operations are idempotent."""
         node_flags = ("--name", self.name, "--advertise-addr", self.address)
-        if self.address == self.founder:
+        if self.address == self.bootstrap_manager:
             skep("init", *node_flags)
             return
         token = SHARED / self.role
         availability = ("--availability", "drain" if self.role == MANAGER else "active")
         while not (ETC / "agent.json").exists():
             if token.exists() and skep(
-                "join", *node_flags, *availability, token.read_text(), self.founder
+                "join", *node_flags, *availability, token.read_text(), self.bootstrap_manager
             ):
                 return
             time.sleep(POLL_INTERVAL_S)
@@ -297,7 +297,7 @@ def main() -> None:
     engine = node.engine()
     start_engine(engine)
     node.init_or_join()
-    if node.address == node.founder and os.fork() == 0:
+    if node.address == node.bootstrap_manager and os.fork() == 0:
         node.publish_credentials()
         os._exit(0)
     supervise([*engine, *node.processes()])

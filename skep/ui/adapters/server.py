@@ -325,7 +325,7 @@ class Server:
         params = {**_decode(await request.read()), "at": self._authenticator.at}
         cluster = self._authenticator.cluster_for(request[USER])
         changes = await _import_module("changes")
-        return await _respond(changes.change(cluster, request.match_info["what"], params))
+        return await _respond(changes.plan_or_apply(cluster, request.match_info["what"], params))
 
 
 _STATUS: dict[type[Exception], int] = {

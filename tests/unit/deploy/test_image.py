@@ -57,7 +57,7 @@ def test_compose_and_tests_agree_on_addresses() -> None:
 
 
 def test_all_nodes_agree_on_the_bootstrap_manager(monkeypatch: pytest.MonkeyPatch) -> None:
-    bootstrap_addresses = {node(name, monkeypatch).founder for name in ADDRESSES}
+    bootstrap_addresses = {node(name, monkeypatch).bootstrap_manager for name in ADDRESSES}
     assert bootstrap_addresses == {MANAGERS["m1"]}
 
 
