@@ -335,7 +335,7 @@ CHANGES: dict[str, Any] = {
         for row in list(c.tables.all(Node))
     ],
     "node": lambda c: c.change(c.tables.get(Node, "n1"), state=NodeState.DOWN),
-    "recreated network": lambda c: c.do(
+    "recreated network": lambda c: c.transact(
         lambda tx: (
             tx.remove(Network, "id-front"),
             tx.create(Network(id=NetworkId("new"), name="front", spec=NetworkSpec(name="front"))),
