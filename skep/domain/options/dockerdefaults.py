@@ -21,8 +21,13 @@ _COMPANIONS = {
     "UpdateConfig": _POLICY,
     "RollbackConfig": _POLICY,
 }
+_SECURITY_MODES = (
+    "TaskTemplate.ContainerSpec.Privileges.AppArmor.Mode",
+    "TaskTemplate.ContainerSpec.Privileges.Seccomp.Mode",
+)
 REMEMBERED = (
     *_COMPANIONS,
+    *_SECURITY_MODES,
     "TaskTemplate.ContainerSpec.DNSConfig",
     "TaskTemplate.ContainerSpec.StopGracePeriod",
     "TaskTemplate.RestartPolicy.Delay",
@@ -32,7 +37,9 @@ REMEMBERED = (
 )
 """Objects and settings for which Swarm remembers whether the client sent them."""
 
-INSERTED = tuple(path for path in REMEMBERED if not path.endswith(("Privileges", "Window")))
+INSERTED = tuple(
+    path for path in REMEMBERED if "Privileges" not in path and not path.endswith("Window")
+)
 """The settings that Swarm inserts for clients that request defaults."""
 
 # The Docker CLI always sends these, so clients expect them.

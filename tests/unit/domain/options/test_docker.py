@@ -71,6 +71,13 @@ def body(path: str, value: Any) -> dict[str, Any]:
 # ----------------------------------------------------------------------------------- any spec
 
 
+@pytest.mark.parametrize("module", ["Seccomp", "AppArmor"])
+def test_explicit_default_security_mode_reads_back(module: str) -> None:
+    container = {"Image": "a", "Privileges": {module: {"Mode": "default"}}}
+    posted = {"Name": "a", "TaskTemplate": {"ContainerSpec": container}}
+    assert lost_paths(posted, read_back(service_from_docker(posted))) == []
+
+
 @given(POSTED)
 def test_created_spec_reads_back_as_posted(posted: Any) -> None:
     stored = read_back(service_from_docker(posted))
