@@ -45,7 +45,7 @@ class Outcome(enum.Enum):
     ANY_NODE = "any node"
     AFTER_FENCING = "waits for fencing"
     AFTER_RETURN = "waits for the node"
-    AFTER_DECISION = "waits for a decision"
+    AFTER_DECISION = "requires manual recovery"
 
 
 @dataclass
