@@ -136,7 +136,7 @@ ONE_MACHINE = {
         first=CONTAINERS,
         # Docker 20.10 rejects a file without a version.
         files={"shop.yml": SHOP.replace("name: shop", 'version: "3.8"')},
-        names={"192.0.2.10": MANAGER, "FOLDER": "/root/.local/share/skep/default/identity"},
+        names={"192.0.2.10": MANAGER, "DIR": "/root/.local/share/skep/default/identity"},
         before={"skep user create *": "unset DOCKER_HOST DOCKER_TLS_VERIFY DOCKER_CERT_PATH"},
     ),
     "images.md": Scene(
