@@ -1,6 +1,4 @@
-"""The allocator, which assigns addresses to networks, services, nodes and new tasks, and dynamic
-ports to services.
-"""
+"""The allocator, which assigns network addresses and dynamic ports."""
 
 from __future__ import annotations
 
@@ -227,7 +225,7 @@ def _remove_users(tx: Transaction) -> None:
 
 
 def _is_holding_ports_for(old: Service, new: Service) -> bool:
-    """Return whether a renamed service still publishes a port that its successor needs."""
+    """Return whether a renamed service has yet to release a port to its successor."""
     is_predecessor = new.name in old.successors and not old.is_removing
     return is_predecessor and any(
         ports_collide(old_port, new_port)

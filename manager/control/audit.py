@@ -1,9 +1,9 @@
-"""Buffers and writes the audit entries that are not part of a transaction.
+"""Buffers and writes audit entries that are not part of a transaction.
 
-These cover denied calls and calls that do not modify the database, such as executing a command in a
-task. Entries are written in batches, and similar entries are merged into one with a count, so that
-denials can neither cause many writes nor evict other calls from the log. Followers send their
-entries to the leader.
+These cover denied calls and calls that do not modify the database, such as exec. Entries are
+written in batches, and similar entries are aggregated with a count. A flood of denials therefore
+cannot cause excessive writes or evict other entries from the log. Followers send their entries to
+the leader.
 """
 
 from __future__ import annotations

@@ -15,7 +15,8 @@ from skep.manager.leader.client import LeaderClient
 from skep.runtime.env import CallHandler, Env
 
 CREATE, USE = "skep.v1.People/CreatePageLink", "skep.v1.People/UsePageLink"
-# Long enough to copy the link to another device, but too short for later reuse from a history list.
+# Long enough to copy the link to another device, but short enough to limit reuse from a history
+# list.
 TTL_S = 5 * 60
 # Per user. Above this limit, the oldest link is invalidated.
 LINKS_LIMIT = 100

@@ -99,9 +99,7 @@ class Reads:
         }
 
     async def redact(self, response: S) -> S:
-        """Redact a response for the current caller, yielding to the event loop during long
-        lists.
-        """
+        """Redact a response for the current caller, periodically yielding to the event loop."""
         redactor = Redactor(self._tables, current_caller.get())
         if redactor.scope is None or not get_wire_name(type(response)).startswith("List"):
             return redactor.apply(response)

@@ -101,9 +101,7 @@ an ID or unlock key generator.
 
 
 class _MustWait(Exception):
-    """The transaction was not run, because the user exceeded their time budget while it was
-    queued.
-    """
+    """A queued transaction was skipped because its user exceeded their time budget."""
 
 
 class Control:

@@ -1,7 +1,7 @@
-"""Serves the watch stream: changes in commit order, from any manager, resumable by version.
+"""Serves the watch stream, which delivers changes in commit order from any manager.
 
-Nothing is queued for a slow watcher. Its position is a version, and the changes are read from the
-store's window. A watcher that falls out of the window must resync.
+Watches can be resumed from a version. There is no per-watcher queue: each watcher tracks a version
+and reads from the store's change window. A watcher that falls behind the window must resync.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ class _Watcher:
     wake: asyncio.Event
     user: str
     rank: int
-    """Number of watchers that the same user had open when this watcher started."""
+    """Number of watchers that the user already had open when this one started."""
 
 
 class Watches:

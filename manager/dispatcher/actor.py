@@ -151,7 +151,7 @@ class Dispatcher(Actor[Tick]):
         return len(self._sessions)
 
     async def handle(self, message: Tick) -> None:
-        """Record the state changes that are caused by elapsed time."""
+        """Apply time-based state transitions."""
         self._nodes.manager_active(self._node_id)
         await self._nodes.record_all()
         if self._recorded != self._managers:
@@ -174,9 +174,7 @@ class Dispatcher(Actor[Tick]):
     # --------------------------------------------------------------------- manager reports
 
     async def manager_reported(self, report: ManagerReport) -> CopyVerdict:
-        """Process another manager's status report, and return how to handle duplicate
-        netproxies.
-        """
+        """Process a manager's status report, and return the duplicate netproxy verdict."""
         verdict = self.netproxies_reported(report.node_id, report.netproxies)
         self._nodes.manager_active(report.node_id)
         await self._nodes.record(report.node_id)
@@ -195,7 +193,7 @@ class Dispatcher(Actor[Tick]):
         return self._netproxies.reported(self.env.now(), manager_id, netproxies)
 
     def _drain(self) -> None:
-        """Wake the sessions that have draining tasks, so that they can report completed drains."""
+        """Wake sessions with draining tasks, so that they can report completed drains."""
         for session in self._sessions.values():
             if session.is_draining:
                 session.changed()

@@ -87,8 +87,10 @@ class Admission:
         return node
 
     def admit(self, tx: Transaction, request: RegisterRequest, checked: Node | None) -> None:
-        """Store the registration. Raises CallError if the node's machine records changed since
-        `check`.
+        """Store the registration.
+
+        Raises:
+            CallError: The node's machine records have changed since `check`.
         """
         claim = machines.claim_of(request)
         if checked is None:
@@ -99,9 +101,7 @@ class Admission:
         register(tx, request)
 
     async def _record_duplicate(self, node: Node, claim: MachineClaim) -> CallError:
-        """Create or refresh the record of a duplicate machine, and return the error to send to
-        it.
-        """
+        """Create or refresh a duplicate machine's record, and return its rejection error."""
         changed = machines.with_duplicate(node, claim, self._store.wall_ns, self._env.ids.new_id)
 
         def write(tx: Transaction) -> None:

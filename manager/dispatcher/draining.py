@@ -1,4 +1,4 @@
-"""Decides which tasks may be stopped, based on the endpoints that the netproxies have applied."""
+"""Decides which tasks can be stopped, based on the netproxies' applied endpoint versions."""
 
 from __future__ import annotations
 

@@ -76,7 +76,7 @@ class NodeStates:
             self.liveness.active(self._env.now(), node_id)
 
     async def record_all(self) -> None:
-        """Record the state changes that are caused by elapsed time."""
+        """Apply time-based node state transitions."""
         # Skip the nodes that are up and recorded as up, which is nearly all of them.
         now = self._env.now()
         silent = dict.fromkeys(self.liveness.down(now))

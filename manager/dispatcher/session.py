@@ -130,9 +130,7 @@ class Session:
         self._wake.set()
 
     async def run(self) -> None:
-        """Serve the worker until it disconnects, and raise the error that closed the session, if
-        any.
-        """
+        """Serve the worker until it disconnects. Re-raise the session's error, if any."""
         reader = self.env.spawn(f"session/read/{self.node_id}", self._read())
         reader.add_done_callback(lambda _: self._wake.set())
         try:
@@ -192,7 +190,7 @@ class Session:
 
 
 def _validated(response: ImageResponse) -> ImageResponse:
-    """Treat an invalid digest as a failure of this node, so that another node is queried.
+    """Convert an invalid digest into a node failure, so that another node is queried.
 
     The digest must be validated because it becomes part of a spec that all nodes use.
     """

@@ -91,7 +91,7 @@ class Context:
         await self.channel.meter.wait()
 
     def check_owner(self, method: str, target: Config | Secret) -> None:
-        """Authorize a request that is served directly, without calling the Skep API's `method`.
+        """Authorize a locally served request as if it were the Skep API call `method`.
 
         Raises:
             CallError: The target is not in one of the caller's stacks. The denial is logged.

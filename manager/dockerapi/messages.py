@@ -41,9 +41,7 @@ class Request:
 
     @property
     def api(self) -> int:
-        """The client's minor API version. Defaults to the latest if the path has no version
-        prefix.
-        """
+        """The client's minor API version, or the latest if the path has no version prefix."""
         match = VERSION.match(self.path)
         return int(match[1]) if match else LATEST_API
 

@@ -122,9 +122,7 @@ class VolumeHandlers:
         return json_response({"NetworksDeleted": await self._prune("RemoveNetwork", unused)})
 
     async def _prune(self, method: str, rows: Iterable[Any]) -> list[str]:
-        """Remove the given rows, skipping any that cannot be removed, and return the removed
-        names.
-        """
+        """Remove as many of the given rows as possible, and return the removed names."""
         names = []
         for row in rows:
             try:

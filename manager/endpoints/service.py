@@ -93,8 +93,9 @@ class _Subscriber:
 
 
 class CommittedRows(Protocol):
-    """The subset of `Store` used by the endpoint server. Tests and benchmarks implement it without
-    Raft.
+    """The subset of `Store` used by the endpoint server.
+
+    Tests and benchmarks implement it without Raft.
     """
 
     @property

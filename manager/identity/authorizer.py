@@ -115,9 +115,7 @@ class Authorizer:
             self._reject_duplicate(caller, method)
 
     def _reject_duplicate(self, caller: Caller, method: str) -> None:
-        """Raise CallError if a worker calls from an address recorded for a duplicate of its
-        node.
-        """
+        """Raise CallError if a worker calls from a known duplicate's address."""
         node = self._store.tables.get(Node, caller.identity.name)
         if node is None or not node.duplicates or method == SESSION:
             return
@@ -125,9 +123,7 @@ class Authorizer:
             raise duplicate_error(node)
 
     def guard(self, handler: StreamHandler) -> StreamHandler:
-        """Wrap a handler so that it enforces the user's stream quota and stops when the caller
-        loses access.
-        """
+        """Wrap a handler to enforce the stream quota and stop when access is revoked."""
 
         async def guarded(stream: Stream) -> None:
             try:
@@ -216,9 +212,7 @@ class Authorizer:
         return caller.expires_at_ns
 
     def _stream_denial_reason(self, caller: Caller) -> str:
-        """Return why the caller or the forwarding manager has lost access, or "" if both have
-        access.
-        """
+        """Return why the caller or forwarding manager has lost access, or "" if neither has."""
         forwarder = caller.forwarder
         reason = "" if forwarder is None else self._denial_reason(forwarder)
         return reason or self._denial_reason(caller)
@@ -307,8 +301,9 @@ def _describe_identity(identity: Identity) -> str:
 
 
 def _row_id(identity: Identity) -> str:
-    """Return the row ID of an identity. Renewal-only certificates use the ID of the role they
-    renew.
+    """Return the row ID of an identity.
+
+    Renewal-only certificates use the ID of the role they renew.
     """
     return identity_id(identity.role.renews or identity.role, identity.name)
 

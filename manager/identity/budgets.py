@@ -76,8 +76,9 @@ def _too_large(problem: str) -> CallError:
 
 
 def has_more_values(data: bytes, limit: int) -> bool:
-    """Return whether MessagePack data has more than `limit` values, counting keys, arrays, and
-    maps.
+    """Return whether MessagePack data has more than `limit` values.
+
+    Keys, arrays, and maps each count as a value.
     """
     if len(data) <= limit:
         return False

@@ -72,9 +72,7 @@ class UserMeter(Meter):
         return lambda request: self.charge(handler(request), len(request))
 
     def meter_stream(self, method: str, handler: StreamHandler) -> StreamHandler:
-        """Wrap a stream handler to charge its run time to the caller and enforce message size
-        limits.
-        """
+        """Wrap a stream handler to meter its run time and enforce message size limits."""
 
         async def serve(stream: Stream) -> None:
             if limited_name(current_caller.get()):
@@ -117,9 +115,7 @@ class UserMeter(Meter):
                 raise _exhausted(f"{user} is using more than 20% of this manager's time") from None
 
     async def wait_indefinitely(self) -> None:
-        """Wait without a timeout until the current caller is back within budget. Used for
-        streams.
-        """
+        """Like `wait`, but without a timeout. Used for streams."""
         user = limited_name(current_caller.get())
         if self._delay_s(user) > 0:
             # Only the first waiter has a timer, regardless of how many requests are queued.
@@ -160,8 +156,7 @@ class UserMeter(Meter):
             return await self._env.sandbox.run_isolated(function, *arguments)
 
     def must_wait(self, caller: Caller | None) -> bool:
-        """Return whether a caller must be throttled again because of time used since its last
-        `wait`.
+        """Return whether a caller has gone over budget since its last `wait`.
 
         Requests that are queued elsewhere, such as transactions, check this when they are dequeued.
         """
@@ -170,9 +165,7 @@ class UserMeter(Meter):
         return is_paused or self._delay_s(user) > TIME_FACTOR * LONG_STEP_S
 
     def time(self, caller: Caller | None) -> contextlib.AbstractContextManager[None]:
-        """Charge a caller for the time spent in a block that runs in another task, such as a
-        transaction.
-        """
+        """Charge a caller for a block that runs in another task, such as a transaction."""
         user = limited_name(caller)
         return self._time(user) if user else contextlib.nullcontext()
 

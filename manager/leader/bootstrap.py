@@ -61,8 +61,9 @@ def bootstrap_cluster(tx: Transaction, config: ManagerConfig) -> None:
 
 
 def bootstrap_users(tx: Transaction) -> None:
-    """Create the first admin if there is none. A new cluster starts with this user's
-    certificate.
+    """Create the first admin if there is none.
+
+    A new cluster starts with this user's certificate.
     """
     if not any(user.role is UserRole.ADMIN for user in tx.all(User)):
         tx.create(User(id=FIRST_ADMIN, role=UserRole.ADMIN))

@@ -118,8 +118,9 @@ class LeaderClient:
         serve: Callable[[Stream, bytes, Dispatcher], Awaitable[None]],
         relay: Relay | None = None,
     ) -> dict[str, StreamHandler]:
-        """Return the handlers for a leader-only stream. `serve` receives the client's first
-        frame.
+        """Return the handlers for a leader-only stream.
+
+        `serve` receives the client's first frame.
         """
 
         async def handle_forwarded(stream: Stream) -> None:
@@ -140,9 +141,7 @@ class LeaderClient:
 
     @asynccontextmanager
     async def _open(self, method: str) -> AsyncIterator[Stream]:
-        """Open a stream to the leader on a dedicated connection, since it may carry a lot of
-        data.
-        """
+        """Open a stream to the leader on a dedicated connection, for bulk transfers."""
         if self.address is None or self.is_leader:
             raise no_leader_error()
         channel = self._env.transport.channel(self.address)

@@ -134,9 +134,7 @@ class LeaderComponents(Actor[Leadership]):
     # -------------------------------------------------------------------------- lifecycle
 
     async def handle(self, message: Leadership) -> None:
-        """Stop the components of a previous term, and start new ones if this manager is the
-        leader.
-        """
+        """Stop the previous term's components, and restart them if this is the leader."""
         if self._term is not None and (not message.is_leader or message.term != self._term):
             await self.stopped()
         if message.is_leader and self._term is None:

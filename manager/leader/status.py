@@ -29,9 +29,7 @@ CALL_DEADLINE_S = 1.0
 
 
 class StatusReporter(Actor[Hashable]):
-    """Actor that sends status reports to the leader, or receives them if this manager is the
-    leader.
-    """
+    """Actor that sends status reports to the leader, or receives them on the leader."""
 
     def __init__(
         self, env: Env, store: Store, leader: LeaderClient, endpoints: EndpointServer, me: NodeId

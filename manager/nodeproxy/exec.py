@@ -59,7 +59,7 @@ NODE_TIMEOUT_S = 5.0
 
 @dataclass(eq=False)
 class _PendingStream:
-    """A request that is waiting for the node to open a stream, and that stream once it is open."""
+    """A pending request for a node to open a stream. Holds the stream once it is open."""
 
     node_id: NodeId
     worker: Stream | None = None

@@ -302,9 +302,7 @@ def _nodes_with_data(view: View, volume: Volume) -> set[NodeId]:
 
 
 def _tasks_for_lost_slots(view: View, volume: Volume) -> Iterator[Task]:
-    """Yield a placeholder task for each slot that lost the volume, even if the slot is not
-    running.
-    """
+    """Yield a placeholder task for each slot that lost the volume, running or not."""
     for lost in volume.lost:
         if (service := view.named(Service, lost.service_name)) is not None:
             yield Task(

@@ -1,3 +1,1 @@
-"""The orchestrator, which creates tasks for services, replaces failed tasks and removes excess
-tasks.
-"""
+"""The orchestrator, which creates, replaces and removes the tasks of services."""

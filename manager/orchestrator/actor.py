@@ -70,9 +70,7 @@ class ServiceReconciler(Reconciler):
         return tuple(ids)
 
     def keys_for(self, change: Change) -> tuple[Hashable, ...]:
-        """Return the ID of the changed row's service or, for a node, of all services with tasks on
-        it.
-        """
+        """Return the changed row's service ID, or for a node, the IDs of its services."""
         # This runs for every change to the store, and `match` would be several times slower.
         row = change.row
         if type(row) is Task:
@@ -86,9 +84,7 @@ class ServiceReconciler(Reconciler):
 
 
 class Orchestrator(ServiceReconciler):
-    """Reconciler that keeps services at their desired state and starts job runs when they are
-    due.
-    """
+    """Reconciler that keeps services in their desired state and starts due job runs."""
 
     def __init__(self, env: Env, mailbox: Mailbox[Hashable], store: Store, term: int) -> None:
         super().__init__(env, mailbox, store, term)
@@ -159,8 +155,9 @@ class Orchestrator(ServiceReconciler):
             self.requeue_after(key, (plan.recheck_at_ns - self.store.wall_ns) / 1e9)
 
     async def _apply_plan(self, key: Hashable, service_id: ServiceId) -> Plan:
-        """Write the latest plan. If the service is then settled, the write does not trigger another
-        pass.
+        """Write the latest plan.
+
+        If the service is then settled, the write does not trigger another pass.
         """
         self._settled.add(service_id)
         try:
@@ -214,9 +211,7 @@ class Reaper(ServiceReconciler):
     """Reconciler that deletes old tasks, unused revisions, and removed services with no tasks."""
 
     def keys_for(self, change: Change) -> tuple[Hashable, ...]:
-        """Return the services that a change affects, ignoring tasks that are desired and not
-        terminal.
-        """
+        """Return the services affected by a change, ignoring desired, non-terminal tasks."""
         row = change.row
         if type(row) is Task and change.action is not WatchAction.REMOVE:
             return () if row.is_wanted and not row.is_terminal else (row.service_id,)

@@ -113,9 +113,7 @@ class RaftNode:
         self._journal.close()
 
     def _halt(self, error: BaseException) -> None:
-        """Halt the node immediately. After an error, it must not acknowledge anything to its
-        peers.
-        """
+        """Halt the node immediately, so that it acknowledges nothing after an error."""
         if not self._is_terminated and not self._is_stopping:
             logger.error("raft halt node=%s why=%s", self._env.node, error)
             self._terminate(f"this manager has failed: {error}")
@@ -190,9 +188,7 @@ class RaftNode:
         return self._journal.log.members
 
     def progress(self) -> Mapping[int, Progress]:
-        """Return the progress of each peer by Raft ID. Only the leader knows their matched
-        indexes.
-        """
+        """Return each peer's progress by Raft ID. Only the leader knows matched indexes."""
         return self._running.membership.progress()
 
     # -------------------------------------------------------------------------------- requests
@@ -221,8 +217,7 @@ class RaftNode:
         return await self._running.leader.propose(command, term, deadline_s)
 
     async def read_index(self, *, deadline_s: float) -> int:
-        """Wait until all previously acknowledged writes are applied locally, and return the read
-        index.
+        """Wait until all acknowledged writes are applied locally, and return the read index.
 
         Raises:
             NotLeader: This node is not the leader, or no majority responded within `deadline_s`.
@@ -259,8 +254,7 @@ class RaftNode:
         await self._running.membership.add(member, deadline_s)
 
     async def remove_member(self, raft_id: int, *, deadline_s: float) -> None:
-        """Remove a manager permanently. It is rejected from then on, and its Raft ID is never
-        reused.
+        """Remove a manager permanently. Its Raft ID is never accepted or reused again.
 
         Raises:
             NotLeader: This node is not the leader. A leader that is asked to remove itself

@@ -99,9 +99,7 @@ class OfflineNode:
                 self._state.apply(entry.index, entry.command[1:])
 
     async def force_new_cluster(self) -> None:
-        """Durably make this manager the only member, so that it becomes the leader when it
-        starts.
-        """
+        """Durably make this manager the only member, so that it starts as the leader."""
         log = self._journal.log
         term = max(self._journal.term, log.last_term) + RECOVERY_BUMP
         base = Base(

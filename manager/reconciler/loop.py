@@ -46,9 +46,7 @@ def key_queue(name: str) -> Mailbox[Hashable]:
 
 
 def log_first(logger: logging.Logger, lines: Iterable[str], count: int) -> None:
-    """Log only the first few of `count` decisions, since logging thousands would be too
-    expensive.
-    """
+    """Log only the first few of `count` decisions, to limit the cost of logging."""
     for line in itertools.islice(lines, LOGGED_LIMIT):
         logger.info("%s", line)
     if count > LOGGED_LIMIT:
@@ -176,9 +174,7 @@ class Reconciler(Actor[Hashable]):
         self.mailbox.send(key)
 
     async def _build_indexes(self) -> None:
-        """Build any unbuilt indexes in batches, so that their first use does not block the event
-        loop.
-        """
+        """Build any unbuilt indexes in batches, to avoid blocking the event loop later."""
         for index in self.indexes:
             await index.build(lambda: self.env.clock.sleep(0.0))
 

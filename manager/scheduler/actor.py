@@ -42,8 +42,8 @@ log = logging.getLogger(__name__)
 
 _EVERYTHING = ("everything",)
 # The leader must never block, so unschedulable tasks are retried in batches with a delay in
-# between. These limit, per pass, the tasks examined, the node rejections evaluated for error
-# messages, and the error messages updated. Every message changes whenever a node joins or leaves.
+# between. These are per-pass limits on tasks examined, node rejections evaluated for error
+# messages, and error message updates. Every message changes whenever a node joins or leaves.
 TASKS_PER_PASS = 2_000
 REJECTIONS_PER_PASS = 20_000
 MESSAGE_UPDATES_PER_PASS = 100
@@ -196,7 +196,7 @@ def _weigh_volumes(placement: Placement, written: Container[str]) -> int:
 def _known_unschedulable(
     pending: list[Task], usage: Usage, reader: RequirementsReader
 ) -> dict[TaskId, Placement]:
-    """Return placements for the tasks that are known to be unschedulable from equivalent tasks.
+    """Return placements for tasks that are equivalent to a known unschedulable task.
 
     This avoids repeated work when thousands of services are waiting for the same node.
     """

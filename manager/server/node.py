@@ -170,8 +170,9 @@ class ManagerNode:
         return self._gateway
 
     def web_ui_context(self, identity: Identity) -> WebUiContext:
-        """Return the web UI's context. `identity` is this manager's identity. Call `start`
-        first.
+        """Return the web UI's context. Call `start` first.
+
+        `identity` is this manager's identity.
         """
         attend = self._authorizer.run_while_authorized
         return WebUiContext(self._env, self.store, self._served, attend, identity)

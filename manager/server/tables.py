@@ -60,9 +60,7 @@ class TableHandler:
     """Serves the `Show` call. Its internal calls are authorized as the original caller."""
 
     def __init__(self, env: Env, store: Store, served: Callable[[], Served], address: str) -> None:
-        """Initialize the handler. `served` returns the service that this manager serves at
-        `address`.
-        """
+        """Initialize the handler. `served` returns the RPC service served at `address`."""
         self._env = env
         self._store = store
         self._served = served

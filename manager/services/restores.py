@@ -22,9 +22,7 @@ def locked_reason(volume: Volume) -> str:
 
 
 def unusable_reason(volume: Volume) -> str:
-    """Return why a running or interrupted restore makes a volume unusable, or "" if it is
-    usable.
-    """
+    """Return why a running or interrupted restore makes a volume unusable, or ""."""
     if volume.restore_id or not volume.partly_restored_on:
         return locked_reason(volume)
     return incomplete_reason(volume, volume.partly_restored_on[0])
@@ -64,9 +62,7 @@ def release(tx: Transaction, volume: Volume, node_id: NodeId) -> Volume:
 
 
 def without_node(volume: Volume, node_id: NodeId) -> tuple[NodeId, ...]:
-    """Return `partly_restored_on` with a node removed, if the volume has a separate copy per
-    node.
-    """
+    """Return `partly_restored_on` without this node, if the volume has per-node copies."""
     is_per_node = _is_per_node(volume)
     return tuple(
         other_id for other_id in volume.partly_restored_on if other_id != node_id or not is_per_node

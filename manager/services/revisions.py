@@ -202,9 +202,7 @@ def roll_back(  # noqa: PLR0913 - independent options
 
 
 def _with_changes(initial: Revision | None, service: Service, spec: ServiceSpec) -> ServiceSpec:
-    """Return `spec` updated with any replica or stop policy changes made since revision
-    `initial`.
-    """
+    """Return `spec` with the replica and stop policy changes made since revision `initial`."""
     if initial is None:
         return spec
     if initial.spec.replicas != service.spec.replicas:
@@ -305,10 +303,10 @@ def missing_network(view: View, spec: ServiceSpec) -> tuple[int, str] | None:
 
 
 def specs_needed(view: View, service: Service) -> Iterator[tuple[ServiceSpec, bool]]:
-    """Yield the specs that a service may still create tasks from without user action.
+    """Yield the specs from which a service may still create tasks without user action.
 
-    Each is paired with a flag that is true for earlier specs. Earlier specs are the target of an
-    automatic rollback and the specs of tasks that have not been updated yet.
+    Each spec is paired with a flag that is true for earlier specs, meaning the automatic rollback
+    target and the specs of tasks that have not been updated yet.
     """
     yield service.spec, False
     numbers = {task.revision for task in view.tasks_of_service(service.id) if task.is_wanted}
@@ -500,8 +498,9 @@ def is_confined(tx: Transaction, service: Service | None, spec: ServiceSpec) -> 
 
 
 def is_confined_in(revision: StackRevision, spec: ServiceSpec) -> bool:
-    """Return whether a stack revision has a deployer-authored service with this name and these
-    mounts.
+    """Return whether a stack revision has a matching deployer-authored service.
+
+    Services are matched by name and mounts.
     """
     return spec.name in revision.confined_services and any(
         old.name == spec.name and old.task.run.mounts == spec.task.run.mounts

@@ -1,6 +1,4 @@
-"""The storage reconciler, which applies the rules in `core.pool` when a node or the pool
-changes.
-"""
+"""The storage reconciler, which applies the rules in `core.pool` on node and pool changes."""
 
 from __future__ import annotations
 
@@ -32,8 +30,9 @@ class StorageReconciler(Reconciler):
         return (POOL_ID,)
 
     async def reconcile(self, key: Hashable) -> None:
-        """Advance the storage pool by one step, and requeue when a lost node is due for
-        replacement.
+        """Advance the storage pool by one step.
+
+        Requeue the key for when a lost node is due for replacement.
         """
         before = self.store.tables.get(StoragePool, POOL_ID)
         if before is None:

@@ -1,6 +1,4 @@
-"""Provides each browser tab with a cluster watcher (`Follower`) limited to its user's
-permissions.
-"""
+"""Provides each browser tab with a cluster watcher (`Follower`) scoped to its user."""
 
 from __future__ import annotations
 

@@ -44,11 +44,11 @@ class AllocationIndex:
     """Index of allocated addresses and virtual IP indexes, and of pending allocations.
 
     Attributes:
-        relay: Owner of each address in the relay plane.
+        relay: Owner of each address in the relay data plane.
         hosts: Owner of each address, by network.
         vip_indexes: Owner of each virtual IP index.
         new: Tasks that are waiting for addresses.
-        blocked: Tasks that already report why their allocation failed.
+        blocked: Tasks that already have an allocation error.
         nodes_without_address: Nodes that are waiting for an ingress address.
         unchecked_services: Services that may need different virtual IPs.
     """
@@ -133,9 +133,7 @@ class AllocationIndex:
             self._ingress = new.id
 
     def check(self, view: View) -> None:
-        """Assert that the index matches one rebuilt from all rows. Used by tests and the
-        simulator.
-        """
+        """Verify the index against a full rebuild. Used by tests and the simulator."""
         rebuilt = AllocationIndex()
         for kind in self.kinds:
             for row in view.all(kind):

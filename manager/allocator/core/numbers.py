@@ -209,9 +209,7 @@ class SubnetPool:
             self.cursor = max(self.cursor, span[1] + 1)
 
     def take(self, prefix: int) -> str | None:
-        """Allocate the next free subnet with this prefix length, or return None if there is
-        none.
-        """
+        """Allocate the next free subnet with this prefix length, or return None."""
         size = 1 << 32 - prefix
         for begin in (self.cursor, 0):
             for first, last in self._pools:

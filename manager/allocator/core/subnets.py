@@ -34,7 +34,7 @@ def pools_of(cluster: Cluster) -> tuple[str, ...]:
 
 
 def min_share_prefix(cluster: Cluster) -> int:
-    """Return the prefix length of the largest subnet that one network may take from a pool."""
+    """Return the minimum prefix length that a network may allocate from a pool."""
     return min(int(pool.partition("/")[2]) for pool in pools_of(cluster)) + SHARE_BITS
 
 

@@ -100,10 +100,10 @@ def blocks_for(nodes: Iterable[Node]) -> int:
 
 
 def next_number(block: int, tasks: Iterable[Task]) -> int:
-    """Return the number that follows the loopback address of the most recent task.
+    """Return the initial cursor for the loopback address pool.
 
-    A new leader resumes from there, so that the addresses of recently terminated tasks are not
-    reused right away.
+    A new leader resumes allocation after the most recent task's address, so that the addresses of
+    recently terminated tasks are not reused right away.
     """
     with_address = [task for task in tasks if task.address]
     latest_at_ns = max((task.created_at_ns for task in with_address), default=0)

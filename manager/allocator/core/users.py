@@ -76,7 +76,7 @@ def _next_uid(view: View) -> int:
 
 
 def unused_users(view: View) -> list[TaskUser]:
-    """Return the unused stack users: those of deployer stacks with no services or volumes left."""
+    """Return the users of deployer-owned stacks that have no services or volumes left."""
     candidates = {user.id: user for user in view.all(TaskUser) if user.owner}
     if not candidates:
         return []

@@ -95,9 +95,9 @@ def _list_held_ports(view: View, before: Object | None, after: Service) -> Itera
 def _list_inherited_ports(view: View, stack: Stack, name: str) -> Iterator[Port]:
     """Yield the ports that service `name` inherits from its stack.
 
-    These are its ports in earlier stack revisions, and the ports that other services of the stack
-    have released. The history is needed because the previous holder may be gone: a renamed service
-    can wait for a dependency, and a rollback can restore a pruned service.
+    These are its ports in earlier stack revisions, and ports released by other services in the
+    stack. The history is needed because the previous owner may no longer exist: a renamed service
+    can be waiting for a dependency, and a rollback can restore a pruned service.
     """
     ports: list[Port] = []
     for revision in revisions_of(view, stack):

@@ -45,9 +45,7 @@ class Owners:
                     self._names[row.id] = row.name
 
     def stack_of(self, row: Object) -> str | None:
-        """Return the owning stack's name, "" if the row has no stack, or None if it is
-        cluster-wide.
-        """
+        """Return the owning stack's name, "" if there is none, or None for cluster-wide rows."""
         match row:
             case Stack():
                 return row.name
@@ -138,7 +136,7 @@ def named_volumes(service: Service, stack: str | None) -> Iterator[tuple[str, Mo
 
 
 def engine_volumes(service: Service, stack: str | None) -> Iterator[tuple[str, Mount]]:
-    """Yield the subset of `named_volumes` that the container engine resolves by name."""
+    """Yield the named volumes that are managed by the container engine."""
     if service.spec.task.engine != PROCESS:
         yield from (use for use in named_volumes(service, stack) if use[1].driver != SHARED)
 

@@ -117,10 +117,9 @@ def stack_deployer(stack: str) -> User:
 
 
 def _find_stored_specs(tx: Transaction) -> Iterator[tuple[Service | None, Service]]:
-    """Yield the specs that a transaction stores in a stack without applying them to a service.
+    """Yield the specs that a transaction stores in a stack but does not apply yet.
 
-    Each item is a pair of the existing service, if any, and the service that the spec would
-    produce.
+    Each item is a pair of the existing service, if any, and the service with that spec applied.
     """
     stored: dict[ServiceSpec, StackId] = {}
     for before, after in tx.rows():

@@ -1,12 +1,13 @@
-"""Redacts information about other stacks from the responses to limited users.
+"""Redacts information about other stacks from responses to limited users.
 
 A task's error can quote the output of a health check, hook or process, and the status messages of
 services, jobs and stacks repeat it. These messages therefore require the same permission as logs.
-They are replaced entirely, because nothing marks where a quote starts.
+They are replaced entirely, because quoted output is not delimited.
 
-An image's digests give access to it in an engine's layer cache, so they are stripped from all text
-that the caller does not own. This depends only on who owns a row, never on which digests exist: a
-response cannot confirm a guess, and the caller's own specs can be written back unchanged.
+An image's digests grant access to it in an engine's layer cache, so they are stripped from all text
+that the caller does not own. Redaction depends only on row ownership, never on which digests exist.
+A response therefore cannot confirm a guessed digest, and callers can write their own specs back
+unchanged.
 """
 
 from __future__ import annotations

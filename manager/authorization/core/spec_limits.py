@@ -297,9 +297,7 @@ def _weigh(total: Total, node_count: int, spec: ServiceSpec) -> int:
 def _is_within_earlier_usage(
     view: View, total: Total, before: Service | None, after: Service
 ) -> bool:
-    """Return whether the per-replica usage is no higher than in one of the service's earlier
-    specs.
-    """
+    """Return whether an earlier spec of the service had at least this per-replica usage."""
     amount = total.measure(replace(after.spec, replicas=1))
     earlier = _list_earlier_specs(view, before, after.name, None)
     return any(amount <= total.measure(replace(spec, replicas=1)) for spec in earlier)

@@ -151,10 +151,10 @@ def _is_offered(view: View, service: Service, owner: str, kind: str, name: str) 
 
 
 def _used_objects(view: View, user: User, service: Service, owners: Owners) -> Iterator[Object]:
-    """Yield the configs, secrets, networks, images and volumes that a service's tasks use.
+    """Yield the configs, secrets, networks, images and volumes used by a service's tasks.
 
-    A templated volume name is matched only against other users' volumes, few of which share its
-    prefix.
+    To limit the cost, templated volume names are matched only against other users' volumes with the
+    same prefix.
     """
     spec = service.spec
     for kind, use in revisions.files_of(spec):
@@ -211,7 +211,7 @@ def _check_reused_volumes(
 
 
 def _check_volume_names(view: View, user: User, service: Service, owners: Owners) -> None:
-    """Reject volumes of unknown ownership, which have neither the stack's prefix nor a row.
+    """Reject volumes of unknown ownership: unregistered volumes without the stack's prefix.
 
     Nodes keep the data of removed stacks, and may have volumes that the cluster does not manage.
     """

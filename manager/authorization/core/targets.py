@@ -1,11 +1,10 @@
-"""Identifies the target objects of each mutation or plan, and authorizes access before the call
-runs.
+"""Authorizes access to the target objects of a mutation or plan before it runs.
 
-`permissions.check_writes` sees only what a call writes. Whether a call writes, and how it fails,
-can leak information: for example, storing a password that is already stored writes nothing. A
-limited user must therefore own a call's targets before the call reads anything else.
+`permissions.check_writes` inspects only a call's writes. However, whether a call writes and how it
+fails can also leak information: for example, storing an unchanged password writes nothing.
+Ownership of the targets is therefore verified before the call reads anything else.
 
-A target is a row. For an object that may not exist yet, it is a placeholder that is never stored.
+A target is a row, or an in-memory placeholder for an object that may not exist yet.
 """
 
 from __future__ import annotations
@@ -101,9 +100,7 @@ def _deployed_stack(view: View, request: DeployStackRequest) -> Iterator[Object]
 
 
 def _is_offered(view: View, request: DeployStackRequest, image: Image) -> bool:
-    """Return whether the request deploys a preview of a stack that shares this image with
-    previews.
-    """
+    """Return whether the request deploys a preview that is allowed to use this image."""
     stack = view.named(Stack, request.spec.name)
     preview = request.preview or (None if stack is None else stack.preview)
     return (

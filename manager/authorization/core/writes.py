@@ -1,8 +1,8 @@
-"""Authorizes writes made by API calls, and deferred writes that the leader makes for a caller.
+"""Authorizes writes made by API calls, and deferred writes made on a caller's behalf.
 
 Both go through `check_writes`. A deferred write is checked against the state at that time, so it
 fails if its author has since been removed or has run out of quota. Two kinds are exempt because
-they must always succeed: returning to a spec that has already run, and finishing a removal.
+they must always succeed: restoring a previously deployed spec, and finishing a removal.
 """
 
 from __future__ import annotations
@@ -22,8 +22,7 @@ from skep.manager.store.core.transaction import Transaction
 
 
 def check_writes(tx: Transaction, user: User | None, usage: quotas.Count | None) -> None:
-    """Reject a transaction that exceeds its author's permissions or quota, or violates cluster
-    policy.
+    """Reject a transaction that violates its author's permissions, quota, or cluster policy.
 
     Args:
         tx: The transaction, after all of its writes.

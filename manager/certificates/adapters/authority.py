@@ -67,9 +67,7 @@ class AcmeAuthority:
 
 @contextlib.contextmanager
 def _client(settings: Settings, account: bytes | None) -> Iterator[ClientV2]:
-    """Yield a client for the CA, converting all its errors to Retryable with a user-facing
-    message.
-    """
+    """Yield an ACME client, converting its errors to user-facing Retryable errors."""
     import requests
     from acme import client, errors, messages
     from cryptography.hazmat.primitives.asymmetric import ec

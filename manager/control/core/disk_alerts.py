@@ -16,7 +16,7 @@ NODES_LIMIT = 5
 
 
 def with_disk_alerts(view: View, response: R) -> R:
-    """Add the disk alerts of nodes that run the deployed stack or could run its new services.
+    """Add disk alerts for the deployed stack's current and candidate nodes.
 
     Responses to other requests are returned unchanged.
     """

@@ -17,7 +17,7 @@ from skep.manager.store.core.transaction import Transaction
 def accept_duplicate(
     tx: Transaction, request: AcceptDuplicateRequest, new_id: Callable[[], str]
 ) -> Node:
-    """Make a duplicate machine the node's current machine, and lock out the previous one.
+    """Accept a duplicate as the node's machine, and lock out the previous machine.
 
     Raises:
         CallError: The node or the duplicate does not exist, the node is not down, an exclusive task

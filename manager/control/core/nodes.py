@@ -77,8 +77,8 @@ def remove_node(tx: Transaction, request: RemoveNodeRequest) -> RemoveResponse:
     """Remove a worker and revoke its identity. Its tasks become orphaned.
 
     Raises:
-        CallError: The node is a manager or may still be running an exclusive task. Unless the
-            request is forced, also if the node is not down or data would be lost.
+        CallError: The node is a manager or may still be running an exclusive task, or `force` is
+            not set and the node is not down or has data that would be lost.
     """
     node = find(tx, Node, request.ref)
     if node.role is NodeRole.MANAGER:

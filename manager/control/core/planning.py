@@ -175,7 +175,7 @@ def _sort_by_dependencies(spec: StackSpec, planned: dict[str, PlannedService]) -
 def _simulate_placement(
     tx: Transaction, names: Sequence[str]
 ) -> Mapping[str, dict[str, int | str]]:
-    """Count each service's tasks, and the tasks that remain unschedulable after old tasks stop."""
+    """Count each service's total and unschedulable tasks, assuming that old tasks have stopped."""
     services = [row for name in names if (row := tx.named(Service, name)) is not None]
     changing = {service.id: service for service in services}
     loads = loads_by_node({node.id: node for node in tx.all(Node)})

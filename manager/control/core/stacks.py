@@ -117,7 +117,7 @@ def deploy_stack(
 def _find_unchecked_specs(
     tx: Transaction, old: Stack | None, request: DeployStackRequest
 ) -> list[StackSpec]:
-    """Return the stored specs restored by a rollback that may never have been authorized."""
+    """Return the specs in a rollback that may never have been authorized."""
     if old is None or not request.is_rollback:
         return []
     target = _without_digests(request.spec)
@@ -134,11 +134,11 @@ def _without_digests(stack: StackSpec) -> StackSpec:
 def _check_unchecked_jobs(tx: Transaction, stack: StackSpec) -> None:
     """Reject a job spec that has never run and requires admin permissions.
 
-    An admin who rolls back to such a spec did not write it, so the admin's permissions do not
+    An admin who rolls back to such a spec is not its author, so the admin's permissions do not
     apply.
 
     Raises:
-        CallError: A deployer of the stack may not use the spec.
+        CallError: The spec is not allowed for a deployer of the stack.
     """
     deployer = permissions.stack_deployer(stack.name)
     for spec in stack.services:

@@ -1,8 +1,8 @@
-"""Computes the difference between a worker's desired assignments and what it has been sent.
+"""Computes the difference between a worker's desired and already sent assignments.
 
 A worker retains each task until the task's row is deleted, so that the logs of terminated tasks
-remain available. Configs, secrets and registry credentials are sent only to nodes that have a
-desired, non-terminal task that needs them.
+remain available. Configs, secrets and registry credentials are sent only to nodes with a desired,
+non-terminal task that needs them.
 """
 
 from __future__ import annotations

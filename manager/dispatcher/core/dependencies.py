@@ -26,7 +26,7 @@ class Dependencies:
     _by_revision: dict[tuple[ServiceId, int], Assignment | None] = field(default_factory=dict)
 
     def assignment(self, task: Task) -> Assignment | None:
-        """Return a task's assignment, with the spec of its revision and the latest stop policy."""
+        """Return a task's assignment: its revision's spec with the latest stop policy."""
         key = task.service_id, task.revision
         if key not in self._by_revision:
             self._by_revision[key] = self._read_assignment(task)

@@ -136,7 +136,7 @@ class DrainTracker:
         return versions
 
     def silent_nodes(self, now: float, nodes: Sequence[NodeId]) -> frozenset[NodeId]:
-        """Return the nodes with no netproxy reported by any manager within the grace period."""
+        """Return the nodes whose netproxy has not been reported within the grace period."""
         return self._applied_by(now, nodes).silent
 
     def errors_about(self, now: float, subject: str) -> dict[NodeId, tuple[str, ...]]:

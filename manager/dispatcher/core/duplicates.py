@@ -29,8 +29,9 @@ RIVALS_LIMIT = 32
 
 @dataclass(slots=True)
 class WorkerDuplicates:
-    """Tracks the agent processes that were denied a session in this term, by node and instance
-    ID.
+    """Tracks agent processes that were denied a session in this term.
+
+    Entries are keyed by node and instance ID.
     """
 
     _rejected_at: dict[NodeId, dict[str, float]] = field(default_factory=dict)
@@ -59,21 +60,16 @@ class WorkerDuplicates:
         self._rejected_at.get(node_id, {}).pop(instance_id, None)
 
     def has_persisted(self, now: float, node_id: NodeId, instance_id: str) -> bool:
-        """Return whether a rejected process has kept retrying for long enough to rule out a delayed
-        request.
-        """
+        """Return whether a rejected process has retried too long to be a delayed request."""
         return now - self._rejected_at.get(node_id, {}).get(instance_id, now) > OVERLAP_S
 
     def has_overlapped(self, node_id: NodeId, instance_id: str) -> bool:
-        """Return whether the node's session was active at any time after this process was
-        rejected.
-        """
+        """Return whether the node's session has been active since this process was rejected."""
         rejected_at = self._rejected_at.get(node_id, {}).get(instance_id, math.inf)
         return self._active_at.get(node_id, -math.inf) > rejected_at
 
     def has_run_alongside(self, node_id: NodeId, instance_id: str) -> bool:
-        """Return whether the node's session remained active well after this process was first
-        rejected.
+        """Return whether the node's session stayed active well past this process's rejection.
 
         The margin is needed because messages from a dead agent may arrive after the first message
         from its successor.

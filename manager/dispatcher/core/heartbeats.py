@@ -45,8 +45,9 @@ def heartbeat_secret(view: View) -> bytes | None:
 
 @dataclass(slots=True)
 class _Session:
-    """Heartbeat state of a session: its node, key, last sequence number, and whether the worker was
-    told to wait.
+    """Per-session heartbeat state.
+
+    Holds the node, key, last sequence number, and whether the worker was told to wait.
     """
 
     node_id: NodeId

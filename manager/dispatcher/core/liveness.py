@@ -48,9 +48,7 @@ class ObservedState:
 
 @dataclass(slots=True)
 class _Activity:
-    """The time of a node's last activity, and the time at which it last had (or was expected to
-    have) a session.
-    """
+    """A node's last activity time and last (or expected) session time."""
 
     at: float
     session_at: float
@@ -66,7 +64,7 @@ class Liveness:
         self._paused_s = 0.0
 
     def paused(self, pause_s: float) -> None:
-        """Record that this leader was unable to receive messages for `pause_s` seconds."""
+        """Record that the leader could not receive messages for `pause_s` seconds."""
         self._paused_s += pause_s
 
     def expect(self, now: float, node_id: NodeId) -> None:
@@ -172,9 +170,7 @@ def fencing_delay_s(task: TaskSpec) -> float | None:
 
 
 def fenced_tasks(view: View, node_id: NodeId, silent_s: float) -> list[Task]:
-    """Return the tasks that are guaranteed to have stopped after `silent_s` seconds without
-    contact.
-    """
+    """Return the tasks that are guaranteed to have stopped after `silent_s` without contact."""
     return [
         task
         for task in view.tasks_of_node(node_id)

@@ -144,9 +144,7 @@ def _is_previous(node: Node, claim: MachineClaim, now_ns: int) -> bool:
 
 
 def find_duplicate(node: Node, claim: MachineClaim) -> Duplicate | None:
-    """Return the duplicate record that matches a machine or the machine it was copied from, if
-    any.
-    """
+    """Return the duplicate record for a machine or its copy source, if any."""
     current, machine = node.current_machine, claim.machine
     for duplicate in node.duplicates:
         if duplicate.machine == machine != current:
@@ -174,9 +172,9 @@ def _resembles(claim: MachineClaim, duplicate: Machine, current: Machine) -> boo
 def wait_reason(view: View, node: Node, claim: MachineClaim, verdict: Verdict) -> str:
     """Return why a machine cannot register as the node yet, or "" if it can.
 
-    If the machine is not the one that last ran the node's tasks, it would report them as lost, and
-    they would be replaced while still running. It must therefore wait, just like a replacement task
-    on another node.
+    A machine other than the one that last ran the node's tasks would report them as lost, and they
+    would be replaced while still running. It must therefore wait as long as a replacement task on
+    another node would.
     """
     is_same_kernel = _is_same_kernel(claim, node.current_machine)
     if not node.is_changing_machine and (verdict is Verdict.SAME or is_same_kernel):
@@ -257,7 +255,7 @@ def with_machine(node: Node, machine: Machine, now_ns: int, duplicate_id: str) -
 
 
 def check_is_node(node: Node, claim: MachineClaim | None, now_ns: int) -> None:
-    """Raise CallError if a call made outside a session does not come from the node's machine."""
+    """Raise CallError if a sessionless call does not come from the node's recorded machine."""
     if claim is None:
         return
     if classify(node, claim, now_ns) is not Verdict.SAME:

@@ -128,7 +128,7 @@ def storage_directive(view: View, node_id: NodeId) -> StorageDirective | None:
     pool = view.get(StoragePool, POOL_ID)
     if pool is None or not pool.bricks:
         return None
-    # A new node cannot coordinate, because it does not know its peers yet.
+    # A new node cannot be the coordinator, because it does not know its peers yet.
     ineligible = {*(lost.node_id for lost in pool.lost), *pool.new}
     storage_nodes = [brick.node_id for brick in pool.bricks]
     members: tuple[Brick, ...] = ()
@@ -174,8 +174,9 @@ def _nodes_of(image: Any) -> set[NodeId]:
 
 
 def changes_members(changes: Sequence[Change]) -> bool:
-    """Return whether a node joined, left or changed its address. Storage nodes must then be
-    notified.
+    """Return whether a node joined, left or changed its address.
+
+    Storage nodes must be notified of these changes.
     """
     return any(
         isinstance(change.row, Node)

@@ -99,7 +99,7 @@ def as_orphaned(task: Task, reason: str, now_ns: int) -> Task:
 
 
 def _with_timestamps(task: Task, now_ns: int) -> Task:
-    """Set the times at which a task first became healthy, first became unhealthy, and finished.
+    """Set a task's first-healthy, first-unhealthy and finish timestamps.
 
     A task that is first reported healthy in its terminal status counts as never having been
     healthy.

@@ -1,7 +1,7 @@
 """The server certificate that a manager presents to Docker clients and browsers.
 
-Skep clients verify a name that all managers share. Other clients verify the host they connect to,
-so each manager signs a separate certificate for its own hosts.
+Skep clients verify a name shared by all managers. Other clients verify the hostname they connect
+to, so each manager signs a separate certificate for its hostnames.
 """
 
 from __future__ import annotations

@@ -122,9 +122,7 @@ def _architecture(view: View) -> str:
 
 
 def info_object(view: View, facts: Facts) -> dict[str, Any]:
-    """Return the response body for `/info`, with CPU, memory and container totals for all
-    workers.
-    """
+    """Return the response body for `/info`, with CPU, memory and container totals."""
     nodes = tuple(view.all(Node))
     local_node = view.get(Node, facts.node_id)
     workers = [node.description for node in nodes if node.runs_tasks]

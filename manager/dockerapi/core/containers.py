@@ -1,4 +1,4 @@
-"""Tasks as entries in the container list, like `docker ps` on a Swarm node."""
+"""Lists tasks as containers, like `docker ps` on a Swarm node."""
 
 from __future__ import annotations
 

@@ -268,8 +268,9 @@ def _is_up_to_date(view: View, row: Task, values: tuple[str, ...]) -> bool:
 
 
 def _has_type(view: View, row: Network, values: tuple[str, ...]) -> bool:
-    """Return whether a network matches a `type` filter. As in Swarm, predefined networks are
-    "builtin".
+    """Return whether a network matches a `type` filter.
+
+    As in Swarm, predefined networks are "builtin".
     """
     return ("builtin" if is_predefined(row) else "custom") in values
 

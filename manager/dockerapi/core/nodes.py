@@ -1,5 +1,6 @@
-"""Nodes in Docker's format. Each machine appears as one node, even if it is both a manager and a
-worker.
+"""Nodes in Docker's format.
+
+Each machine appears as one node, even if it is both a manager and a worker.
 """
 
 from __future__ import annotations
@@ -128,8 +129,9 @@ def tls_info(view: View) -> dict[str, str] | None:
 
 
 def _state(node: Node, facts: Facts) -> NodeState:
-    """Return a node's state. Manager-only nodes send no heartbeats, so their reachability is
-    used.
+    """Return a node's state.
+
+    Manager-only nodes send no heartbeats, so their state is based on reachability.
     """
     if node.runs_tasks:
         return node.state

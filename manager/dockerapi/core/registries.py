@@ -61,10 +61,10 @@ def parse_credentials(body: Mapping[str, Any]) -> RegistryCredentials:
 
 
 def is_unrestricted(address: str) -> bool:
-    """Return whether any user may make the manager connect to this address.
+    """Return whether an address is safe to connect to on behalf of any user.
 
     Restricted addresses include loopback, where services may trust every local client, and
-    link-local addresses, where metadata services hand out secrets.
+    link-local addresses, where metadata services expose secrets.
     """
     ip = ipaddress.ip_address(address.partition("%")[0])
     if isinstance(ip, ipaddress.IPv6Address):

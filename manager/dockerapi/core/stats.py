@@ -1,7 +1,7 @@
-"""Task resource usage in the format that `docker stats` and web UIs read.
+"""Task resource usage in Docker's stats format.
 
-Clients compute CPU usage from two samples, by comparing the growth of the container's CPU time with
-that of the total time of all CPUs, busy or idle.
+Clients compute CPU usage from two samples, by dividing the container's CPU time delta by the system
+CPU time delta, which includes idle time.
 """
 
 from __future__ import annotations

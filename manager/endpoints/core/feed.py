@@ -69,8 +69,9 @@ class _Entries(Generic[K, V]):
         return True
 
     def since(self, version: int | None) -> list[K]:
-        """Return the keys changed or removed after `version`, oldest first, or all current keys if
-        it is None.
+        """Return the keys changed or removed after `version`, oldest first.
+
+        If `version` is None, return all current keys.
         """
         if version is None:
             return list(self.present)
@@ -97,9 +98,7 @@ class EndpointFeed:
         self._node_networks = NodeNetworks()
 
     def reset(self, view: View, version: int) -> None:
-        """Rebuild the feed from `view`. Subscribers at earlier versions will receive the full
-        state.
-        """
+        """Rebuild the feed from `view`. Existing subscribers will receive the full state."""
         self.version = self.last_change = self._floor = version
         self._services = _Entries((row.id, _project(view, row)) for row in view.all(Service))
         self._nodes = _Entries((row.id, project_node(row)) for row in view.all(Node))
@@ -163,8 +162,9 @@ class EndpointFeed:
         return is_changed
 
     def changed_at(self, service_id: ServiceId) -> int:
-        """Return the version at which a service's endpoints last changed, or the oldest tracked
-        version.
+        """Return the version of a service's last endpoint change.
+
+        Defaults to the oldest tracked version.
         """
         return self._services.changed.get(service_id, self._floor)
 

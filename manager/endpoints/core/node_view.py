@@ -18,11 +18,10 @@ from skep.domain.rows.objects import Attachment, Task
 
 
 class NodeNetworks:
-    """Tracks the networks used by each node's tasks, and the version at which each was added or
-    removed.
+    """Tracks the networks used by each node's tasks.
 
-    Terminated tasks are counted until their row is deleted, so restarting a service's tasks does
-    not change the set.
+    Each addition and removal is recorded with its version. Terminated tasks are counted until their
+    row is deleted, so restarting a service's tasks does not change the set.
 
     Attributes:
         tombstone_count: Number of networks that were removed from a node but are still tracked for
@@ -70,8 +69,9 @@ class NodeNetworks:
                 del self._changed_at[node_id]
 
     def _count(self, task: Task, step: int, version: int) -> bool:
-        """Add (`step` 1) or remove (`step` -1) a task, and return whether its node's networks
-        changed.
+        """Add or remove a task, and return whether its node's networks changed.
+
+        `step` is 1 to add the task and -1 to remove it.
         """
         if task.node_id is None or not task.attachments:
             return False

@@ -71,7 +71,7 @@ def _has_current_token(caller: Caller, key: JoinKey | None) -> bool:
 
 
 def _is_bootstrap_node(view: View, caller: Caller, members: Members, *, is_local: bool) -> bool:
-    """Return whether the caller is a bootstrap node, with a certificate that predates the database.
+    """Return whether the caller is a bootstrap node, whose certificate predates the database.
 
     A worker's key is recorded when it first registers.
     """

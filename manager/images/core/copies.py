@@ -30,7 +30,7 @@ def stack_of(name: str) -> str:
 
 
 def _family(name: str) -> str:
-    """Return the first word of the image's stack name."""
+    """Return the first word of the image's stack name, which groups related stacks."""
     return re.split("[-_.]", stack_of(name), maxsplit=1)[0]
 
 

@@ -1,8 +1,8 @@
 """Peer-to-peer distribution of registry images: source selection and authorization.
 
-The nodes that use an image are put in an order that depends only on the image. Each node fetches
-from an earlier one, forming a tree in which only the root pulls from the registry. Even if managers
-briefly disagree about the set of nodes, no two nodes ever wait for each other.
+The nodes that use an image are ordered deterministically per image. Each node fetches from an
+earlier one, forming a tree in which only the root pulls from the registry. This cannot deadlock,
+even if managers briefly disagree about the set of nodes.
 """
 
 from __future__ import annotations

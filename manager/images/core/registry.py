@@ -97,7 +97,7 @@ def push_candidates(view: View, request: PushRequest) -> list[Node]:
 
 
 def reusable_digests(view: View, user: User | None, node_id: NodeId) -> tuple[str, ...]:
-    """Return the digests of the images on a node that a user's push may reuse layers from."""
+    """Return the digests of a node's images whose layers a user's push may reuse."""
     images = [
         image
         for image in view.all(Image)
@@ -212,7 +212,10 @@ def _find(view: View, name: ImageName) -> Image | None:
 
 
 def images_at_risk(view: View, service: Service) -> tuple[Problem, ...]:
-    """Report a service's images that are missing, invalid, or only on a lost or drained node."""
+    """Report a service's images that are missing, invalid, or at risk of being lost.
+
+    An image is at risk if its only copy is on a lost or drained node.
+    """
     problems = []
     for name in builtin_images(service.spec):
         image = view.get(Image, image_id(name.repository, name.digest))

@@ -28,7 +28,7 @@ def images_of(row: Object | None) -> Iterator[str]:
 
 
 class UsedImages:
-    """Reference counts of images, by the number of revisions that use each."""
+    """Image reference counts, with one reference per revision."""
 
     kinds: tuple[type[Object], ...] = (Revision, StackRevision)
 

@@ -85,8 +85,8 @@ def selected_tasks(view: View, selection: Selection) -> list[Task]:
 def replaced_task_ids(tasks: Iterable[Task]) -> frozenset[TaskId]:
     """Return the IDs of terminated tasks that have been superseded.
 
-    The last task that started in a slot is not superseded if the slot is still desired, because its
-    replacement may be pending, or if the service has no live tasks.
+    A slot's last started task is excluded if the slot is still desired (its replacement may be
+    pending) or if the service has no live tasks.
     """
     last_started: dict[tuple[ServiceId, str], Task] = {}
     desired_slots: set[tuple[ServiceId, str]] = set()

@@ -42,8 +42,9 @@ SKIPPED = "-"
 
 @dataclass(eq=False)
 class NodeRequest:
-    """A request to one node for the logs of a set of tasks. Once closed, it accepts no more
-    pages.
+    """A request to one node for the logs of a set of tasks.
+
+    Once closed, it accepts no more pages.
     """
 
     message: LogStreamRequest
@@ -284,9 +285,7 @@ class LogSubscription:
         self._release(now, request)
 
     def _release(self, now: float, request: NodeRequest) -> None:
-        """Remove a drained request, so that logs for its unfinished tasks can be requested
-        again.
-        """
+        """Remove a drained request, so that its unfinished tasks can be requested again."""
         if not request.is_drained:
             return
         self._requests.pop(request.message.stream_id, None)

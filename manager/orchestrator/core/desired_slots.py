@@ -49,8 +49,8 @@ def desired_slots(snapshot: Snapshot, slots: Mapping[int, Slot]) -> DesiredSlots
 def revision_for_new_slots(snapshot: Snapshot) -> int:
     """Return the task revision for new slots.
 
-    While an update is paused, this is the pre-update revision, unless a later revision has already
-    had access to the service's data.
+    While an update is paused, this is the pre-update revision, unless a later revision may already
+    have modified the service's data.
     """
     status = snapshot.service.update
     if status is not None and status.state is UpdateState.PAUSED:

@@ -128,10 +128,10 @@ def move_slot(snapshot: Snapshot, slot: Slot, reason: str, plan: Plan, moving: i
 
 
 def is_moving(snapshot: Snapshot, slot: Slot) -> bool:
-    """Return whether a slot is moving: its old task runs until a successor on another node is
-    healthy.
+    """Return whether a slot is moving to another node.
 
-    A slot does not count as moving if its successor cannot be scheduled.
+    During a move, the old task runs until its successor is healthy. A slot does not count as moving
+    if its successor cannot be scheduled.
     """
     if len(slot.tasks) == 1:
         return False
@@ -182,8 +182,8 @@ def _move_successors(snapshot: Snapshot, slot: Slot, old: Task) -> list[Task]:
 def move_deadline_ns(snapshot: Snapshot, slot: Slot, old: Task) -> int:
     """Return the deadline for an evicted task's successor to become healthy.
 
-    An update may have created the successor before the move started. If the node is not drained,
-    each attempt gets the full timeout.
+    The successor may have been created by an update before the move started. Unless the node is
+    drained, each attempt gets the full timeout.
     """
     first_or_last = min if snapshot.is_draining(old) else max
     created = [task.created_at_ns for task in _move_successors(snapshot, slot, old)]

@@ -246,7 +246,7 @@ class _RunReconciler:
     def _may_start(self, task: Task) -> bool:
         """Return whether a task may be started.
 
-        A task of an exclusive run must be ready first, so that managers know whether it may be
+        Tasks of an exclusive run must report READY first, so that managers know whether they may be
         running.
         """
         return not self.run.is_exclusive or task.status.state is TaskState.READY

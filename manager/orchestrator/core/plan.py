@@ -77,7 +77,7 @@ class Plan:
 
     decisions: list[Decision] = field(default_factory=list)
     is_settled: bool = False
-    """Whether normal task progress can be ignored once all decisions are written."""
+    """Whether routine task status changes can be ignored once all decisions are written."""
     recheck_at_ns: int | None = None
     """Store time at which to run another pass even if nothing changes."""
     update: UpdateStatus | None = None

@@ -134,7 +134,7 @@ def slot_update(snapshot: Snapshot, slot: Slot, status: UpdateStatus) -> SlotUpd
 def _hand_over_update(snapshot: Snapshot, slot: Slot, status: UpdateStatus) -> SlotUpdate | None:
     """Return the update state of a slot that is waiting for its old task to be stopped.
 
-    This covers slots in which the new task is prepared, or fits only after the old task stops.
+    This applies if the new task is prepared, or can be scheduled only after the old task stops.
     Return None for any other slot.
     """
     if _may_take_over(snapshot, slot):
@@ -149,10 +149,10 @@ def _hand_over_update(snapshot: Snapshot, slot: Slot, status: UpdateStatus) -> S
 
 
 def _unplaced_update(snapshot: Snapshot, slot: Slot) -> SlotUpdate:
-    """Return the update state of a slot when its current task is unschedulable.
+    """Return the update state of a slot whose current task is unschedulable.
 
-    Another slot may have taken its node while freeing a different node. The slot counts as busy
-    until the scheduler has reassigned the freed capacity.
+    Another slot may have taken this slot's node and freed a different one. The slot therefore
+    counts as busy until the scheduler has reassigned the freed capacity.
     """
     if slot.current.pinned_node_id is not None:
         return SlotUpdate(slot, Phase.UNPLACED)
@@ -189,9 +189,9 @@ def is_held_back(snapshot: Snapshot, slot: Slot) -> bool:
 
 
 def is_crowded(snapshot: Snapshot, slot: Slot) -> bool:
-    """Return whether the current task can be scheduled only by stopping its predecessor first.
+    """Return whether the current task can be scheduled only after its predecessor stops.
 
-    The update policy must allow stop-first for this to be true.
+    Always False unless the update policy allows stop-first.
     """
     status, current = snapshot.service.update, slot.current
     return (
@@ -249,9 +249,7 @@ def is_kept_until_proven(snapshot: Snapshot, slot: Slot, old: Task) -> bool:
 
 
 def can_place(snapshot: Snapshot, slot: Slot, revision: int) -> bool:
-    """Return whether a task of this revision is scheduled in the slot, or would fit on its last
-    node.
-    """
+    """Return whether a revision is scheduled in the slot or would fit on its last node."""
     if slot.current.node_id is not None and slot.current.revision == revision:
         return True
     last = next((task.node_id for task in reversed(slot.tasks) if task.node_id), None)
@@ -264,8 +262,8 @@ def can_place(snapshot: Snapshot, slot: Slot, revision: int) -> bool:
 def _is_unplaceable(snapshot: Snapshot, slot: Slot) -> bool:
     """Return whether the current task is unschedulable for reasons unrelated to its revision.
 
-    That is the case if the previously scheduled revision would not fit either, or if the slot is
-    pinned to a node that is lost, or that is full while other nodes are not.
+    This is the case if the previously scheduled revision would not fit either. It is also the case
+    for a pinned slot if its node is lost, or is full while other nodes have capacity.
     """
     current, revision = slot.current, slot.current.revision
     if current.pinned_node_id is not None and snapshot.loss_reason(current) is not None:

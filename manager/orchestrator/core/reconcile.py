@@ -115,11 +115,11 @@ def _is_converged(snapshot: Snapshot, slot: Slot) -> bool:
 def _is_settled(
     snapshot: Snapshot, retained: Mapping[int, Slot], unconverged: Iterable[Slot], plan: Plan
 ) -> bool:
-    """Return whether normal task progress can be ignored after this plan is written.
+    """Return whether routine task status changes can be ignored after this plan is written.
 
-    That requires that no task depends on other tasks or on an update, and that the plan only
-    creates initial tasks that may run immediately. `unconverged` are the retained slots that have
-    not converged.
+    This requires that no task is waiting for another task or for an update, and that the plan only
+    creates initial tasks that can start immediately. `unconverged` lists the retained slots that
+    have not converged.
     """
     if plan.update is not None or plan.recheck_at_ns is not None:
         return False

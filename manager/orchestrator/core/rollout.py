@@ -142,8 +142,7 @@ def _has_failed(status: UpdateStatus, updates: list[SlotUpdate], count: int) -> 
 
 
 def _excused_slots(updates: list[SlotUpdate]) -> set[int]:
-    """Return the slots of a global service that failed because of a node problem, not a bad
-    revision.
+    """Return a global service's slots whose failure is caused by the node, not the revision.
 
     These are slots on nodes that cannot prepare the new revision while other nodes can. A single
     rejection is tolerated until the result on a second node shows whether the revision is at fault.

@@ -91,7 +91,10 @@ def _adjust_for_clock(schedule: Schedule, job: JobStatus, clock_ns: int) -> JobS
 
 
 def _has_full_history_since(job: JobStatus, gap: Gap) -> bool:
-    """Return whether the run history is complete since a gap, so that no run can be repeated."""
+    """Return whether no runs have been pruned from the history since a gap.
+
+    This guarantees that no run is repeated.
+    """
     since = [run for run in job.runs if run.number > gap.after_run]
     return not since or len(since) == since[-1].number - gap.after_run
 
@@ -183,8 +186,9 @@ def _first_within_deadline(schedule: Schedule, due_ns: int, clock_ns: int) -> in
 
 
 def _last_before(schedule: Schedule, earlier_ns: int, end_ns: int) -> int:
-    """Return the last scheduled time before `end_ns`. `earlier_ns` is a known earlier scheduled
-    time.
+    """Return the last scheduled time before `end_ns`.
+
+    `earlier_ns` is a known earlier scheduled time.
     """
     while end_ns - earlier_ns > MINUTE_NS:
         middle_ns = (earlier_ns + end_ns) // 2

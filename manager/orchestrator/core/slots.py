@@ -72,9 +72,7 @@ class Slot(Struct, frozen=True, dict=True, gc=True):
 
     @property
     def chain(self) -> tuple[Task, ...]:
-        """The current task and the consecutive tasks of the same revision before it, oldest
-        first.
-        """
+        """The current task and its consecutive same-revision attempts, oldest first."""
         tasks: list[Task] = []
         current = self.current
         for task in reversed(self.tasks[: self.tasks.index(current) + 1]):
@@ -140,8 +138,9 @@ def is_running(task: Task) -> bool:
 
 
 def is_up_to_date(snapshot: Snapshot, task: Task) -> bool:
-    """Return whether a task runs the current revision on an eligible node and is not in a restart
-    loop.
+    """Return whether a task runs the current revision on an eligible node.
+
+    A task in a restart loop is never up to date.
     """
     is_current = task.revision == snapshot.service.task_revision
     is_steady = is_running(task) and not task.steady_after_ns

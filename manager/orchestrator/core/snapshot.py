@@ -77,7 +77,7 @@ class Snapshot:
         return self.service.spec
 
     def start_bound_ns(self, task: Task) -> int:
-        """Return the extra time that a task's health check allows for it to become healthy.
+        """Return the startup time allowed by a task's health check.
 
         Once the task has started, its worker reports this value, which also covers a health check
         defined by the image.
@@ -106,9 +106,7 @@ class Snapshot:
         return spec.run.stop_ns + (spec.stop_after_disconnect_ns or 0) + STOP_MARGIN_NS
 
     def is_exclusive(self, task: Task) -> bool:
-        """Return whether a task must be confirmed stopped before another task starts in its
-        slot.
-        """
+        """Return whether a task must be confirmed stopped before its replacement starts."""
         return self.spec_for(task).task.is_exclusive
 
     def forbids_overlap(self, task: Task) -> bool:
@@ -126,9 +124,7 @@ class Snapshot:
 
     @functools.cached_property
     def has_single_writers(self) -> bool:
-        """Whether any live task of the service forbids overlap, including tasks of earlier
-        specs.
-        """
+        """Whether any live task, of any revision, forbids overlap."""
         live = (task for task in self.tasks if not task.is_terminal)
         kinds = {(task.revision, bool(task.volumes)): task for task in live}
         return self.spec.task.is_exclusive or any(map(self.forbids_overlap, kinds.values()))
@@ -156,7 +152,7 @@ class Snapshot:
 
     @functools.cached_property
     def _removed_writers(self) -> Sequence[Task]:
-        """Tasks in removed slots that have data which another slot may take over."""
+        """Tasks in removed slots whose data may be taken over by another slot."""
         is_single = is_single_replica(self.spec)
         removed = (task for task in self.tasks if task.desired_state is DesiredState.REMOVE)
         return [task for task in removed if is_single or task.volumes]
@@ -177,7 +173,7 @@ class Snapshot:
 
     @functools.cached_property
     def last_finished_at_ns(self) -> int:
-        """The time of the last change to a terminated task, or 0 if there is none."""
+        """The latest update time of any terminated task, or 0 if there is none."""
         return max((task.updated_at_ns for task in self.tasks if task.is_terminal), default=0)
 
     def is_alive(self, task: Task) -> bool:
@@ -295,9 +291,7 @@ class Snapshot:
 
     @functools.cached_property
     def _crowded(self) -> frozenset[tuple[NodeId, int]]:
-        """The slots that exceed their node's replica limit. The highest-numbered slots are the
-        excess.
-        """
+        """The slots that exceed their node's replica limit, chosen by highest slot number."""
         task_by_revision = {task.revision: task for task in self.tasks}
         if not any(
             self.spec_for(task).task.placement.max_replicas_per_node

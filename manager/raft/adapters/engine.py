@@ -162,9 +162,7 @@ class Engine:
         )
 
     def _reset_follower_progress(self) -> None:
-        """Discard the progress of a previous term, because followers may have truncated their
-        logs.
-        """
+        """Reset follower progress, since logs may have been truncated in an earlier term."""
         raft, journal = self._raft, self._journal
         raft._SyncObj__raftNextIndex = defaultdict(lambda: journal.log.last_index + 1)
         raft._SyncObj__raftMatchIndex = defaultdict(int)
@@ -246,9 +244,7 @@ class Engine:
     # --------------------------------------------------------------------------------- actions
 
     def tick(self, *, may_campaign: bool) -> None:
-        """Run all pending work: an election (if `may_campaign`), commits, applies, and
-        heartbeats.
-        """
+        """Run pending elections (if `may_campaign`), commits, applies, and heartbeats."""
         deadline = self._raft._SyncObj__raftElectionDeadline
         if not may_campaign:
             self._raft._SyncObj__raftElectionDeadline = float("inf")

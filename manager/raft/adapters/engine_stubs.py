@@ -63,9 +63,7 @@ class JournalStub:
         return self._journal.voted_for
 
     def setRaftCommitIndex(self, index: int) -> None:
-        """Do nothing: a restarted node learns the commit index from the leader or by being
-        elected.
-        """
+        """Do nothing. After a restart, the commit index is recovered through Raft."""
 
     def getRaftCommitIndex(self) -> int:
         return self._commit_index

@@ -56,9 +56,7 @@ class EngineTransport(Transport):  # type: ignore[misc]
         self._onNodeDisconnected(node)
 
     def finish_sending(self) -> None:
-        """Resume the nodes that `_send_append` paused. Call this after the engine has finished
-        sending.
-        """
+        """Resume the nodes paused by `_send_append`, once the engine has finished sending."""
         while self._paused:
             node = self._paused.pop()
             if node in self._connected:

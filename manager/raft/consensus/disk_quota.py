@@ -52,9 +52,7 @@ class DiskQuota:
             await self._env.clock.sleep(CHECK_S)
 
     def _transfer(self) -> bool:
-        """Transfer leadership to the next voter in round-robin order, if all entries are
-        applied.
-        """
+        """Transfer leadership to the next voter (round-robin) if all entries are applied."""
         engine, log = self._engine, self._journal.log
         voters = log.members.other_voters(self._me)
         is_idle = engine.applied_index == log.last_index

@@ -36,9 +36,7 @@ class Elections:
         self._election_reason = ""
 
     def may_campaign(self) -> bool:
-        """Return whether the engine may become a candidate now, starting a pre-vote if
-        necessary.
-        """
+        """Return whether the engine may become a candidate, starting a pre-vote if needed."""
         engine = self._engine
         if engine.is_leader:
             self._led_at = self._env.now()

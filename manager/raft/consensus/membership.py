@@ -106,8 +106,9 @@ class Membership:
         return [member.raft_id for member in all_members if member.raft_id != self._me]
 
     def _reachable(self) -> frozenset[int]:
-        """Return this node and its connected peers. On the leader, peers must also have responded
-        recently.
+        """Return this node and its connected peers.
+
+        On the leader, peers must also have responded recently.
         """
         cutoff, engine = self._env.now() - self._settings.leader_fallback_s, self._engine
         return frozenset(
@@ -133,9 +134,7 @@ class Membership:
         return members.may_change(self._journal.log.members_index, self._engine.commit_index)
 
     async def _change(self, transform: Callable[[Members], Members], deadline_s: float) -> None:
-        """Wait for any pending change, then apply `transform` to the current members and commit the
-        result.
-        """
+        """Wait for any pending change, then commit `transform` applied to the members."""
         deadline, term = self._env.now() + deadline_s, self._engine.term
         self._leader.check(term)
         while not self._may_change():

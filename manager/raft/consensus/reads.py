@@ -96,8 +96,6 @@ class Reads:
                     read.set_result(current.index)
 
     def _is_confirmed(self, current: _Round) -> bool:
-        """Return whether this node and the confirming peers form a majority of the current
-        voters.
-        """
+        """Return whether this node and the confirming peers form a quorum."""
         voters = self._other_voters()
         return is_majority(len(current.confirmed_by.intersection(voters)), len(voters))

@@ -83,9 +83,7 @@ class Snapshots:
             self._size_at_last = self._journal.log.size_bytes
 
     async def _write(self, index: int, parts: Iterator[bytes]) -> bool:
-        """Write a snapshot. Return False if the disk is full; the previous snapshot then remains
-        valid.
-        """
+        """Write a snapshot, or return False and keep the previous one if the disk is full."""
         with disk_errors_are_fatal(self._env.disk.directory, "writing a snapshot"):
             try:
                 await self._store.replace(index, parts)
@@ -97,9 +95,7 @@ class Snapshots:
         return True
 
     def _compaction_index(self, index: int) -> int:
-        """Return the log compaction index, which retains some of the entries covered by the
-        snapshot.
-        """
+        """Return the log compaction index, which leaves some trailing entries in the log."""
         log, retained_bytes = self._journal.log, 0
         lowest = max(log.first_index, index - self._settings.retained_entries)
         while index > lowest:
@@ -219,8 +215,9 @@ class Snapshots:
             self._is_installing = False
 
     async def _install_if_new(self, received: snapshot.ReceivedSnapshot) -> bool:
-        """Install a snapshot unless the log already covers it. Return False if it must be
-        resent.
+        """Install a snapshot unless the log already covers it.
+
+        Return False if it must be resent.
         """
         index, term = received.index, received.term
         if self._is_covered(index, term):

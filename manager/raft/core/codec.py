@@ -34,9 +34,7 @@ class Frame(msgspec.Struct, frozen=True, tag_field="kind", forbid_unknown_fields
 
 
 class Hello(Frame, frozen=True, tag="hello"):
-    """The first frame in each direction of a link, with the sender's cluster, Raft ID, and journal
-    ID.
-    """
+    """The first frame in each direction, with the sender's cluster, Raft and journal IDs."""
 
     version: Number
     cluster: str

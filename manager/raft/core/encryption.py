@@ -98,9 +98,7 @@ def is_encrypted(data: bytes) -> bool:
 
 
 def parse_header(data: bytes) -> tuple[str, bytes]:
-    """Return the data key ID and the salt. Raises SnapshotCorrupt if the checksum does not
-    match.
-    """
+    """Return the data key ID and salt. Raises SnapshotCorrupt on a checksum mismatch."""
     header = data[: _HEADER.size]
     if data[_HEADER.size : HEADER_BYTES] != _CHECKSUM.pack(zlib.crc32(header)):
         raise corrupt("checksum mismatch")

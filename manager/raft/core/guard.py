@@ -16,9 +16,7 @@ from skep.manager.raft.core.members import NO_MEMBERS, Members
 
 
 class LogBroken(Fatal):
-    """A Raft invariant was violated: committed entries would be lost or diverge. The node must
-    stop.
-    """
+    """A fatal Raft invariant violation: committed entries would be lost or diverge."""
 
 
 # -------------------------------------------------------------------------------- AppendEntries
@@ -39,8 +37,9 @@ class Accept:
 
 @dataclass(frozen=True, slots=True)
 class Present:
-    """The log already contains all entries. The engine gets only a heartbeat, so it truncates
-    nothing.
+    """The log already contains all entries.
+
+    The engine receives only a heartbeat, so that it does not truncate the log.
     """
 
     matched: int
@@ -240,7 +239,8 @@ def durable_commit_index(log: Log, *, proposed: int, current: int, durable: int,
 
 
 def is_covered(log: Log, commit: int, index: int, term: int) -> bool:
-    """Return whether the log already covers the snapshot (index, term), which must then be ignored
-    (section 7).
+    """Return whether the log already covers the snapshot (index, term).
+
+    Such a snapshot must be ignored (section 7).
     """
     return index <= commit or log.term_at(index) == term

@@ -40,8 +40,9 @@ class NotLeader(Retryable):
 
 
 class ProposalUnknown(Retryable):
-    """Leadership was lost or the deadline passed before the commit. The command may still be
-    applied.
+    """Leadership was lost or the deadline passed before the commit.
+
+    The command may still be applied.
     """
 
 
@@ -62,9 +63,7 @@ class DiskFailed(Fatal):
 
 
 class RemovedFromCluster(Fatal):
-    """This manager was permanently rejected by the cluster, and cannot rejoin with its current
-    disk.
-    """
+    """The cluster permanently rejected this manager, which cannot rejoin with its current disk."""
 
 
 def is_full(error: OSError) -> bool:
@@ -112,9 +111,7 @@ class Election:
 
 @dataclass(frozen=True, slots=True)
 class Progress:
-    """The replication state of a peer. `matched_index` is the last entry known to be durable
-    there.
-    """
+    """The replication state of a peer. `matched_index` is its last known durable entry."""
 
     matched_index: int
     is_reachable: bool
@@ -200,9 +197,7 @@ class Settings:
 
 @dataclass(slots=True)
 class Stats:
-    """Statistics of a node since startup. The callbacks run on the event loop and must not
-    raise.
-    """
+    """Node statistics since startup. Callbacks run on the event loop and must not raise."""
 
     commits: int = 0
     elections: int = 0

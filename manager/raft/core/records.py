@@ -54,9 +54,7 @@ Ciphers = Callable[["Opened"], Cipher | None]
 
 
 class JournalCorrupt(Fatal):
-    """Durable journal data is corrupt, or the journal belongs to another node. Nothing was
-    modified.
-    """
+    """The journal is corrupt or belongs to another node. Nothing was modified."""
 
 
 class Record(msgspec.Struct, frozen=True, tag_field="kind", gc=False):
@@ -160,9 +158,7 @@ def encode_segment(opened: Opened, bodies: Iterable[bytes], cipher: Cipher | Non
 
 
 def label(opened: Opened) -> bytes:
-    """Return a stub journal that contains only the format number, for Skep versions limited to
-    format 1.
-    """
+    """Return a stub journal with only the format number, for releases limited to format 1."""
     return b"".join(encode_batch((encode_body(opened),), 0))
 
 
@@ -268,9 +264,7 @@ def _checksum(offset: int, body: bytes, start: int) -> int:
 
 
 def _record_at(data: bytes, offset: int) -> tuple[bytes, int, int] | None:
-    """Return the body, batch offset, and end of the record at `offset`, or None if it is
-    invalid.
-    """
+    """Return the body, batch offset, and end of the record at `offset`, or None if invalid."""
     if offset + _HEADER.size > len(data):
         return None
     magic, checksum, length, start = _HEADER.unpack_from(data, offset)

@@ -92,9 +92,7 @@ class Decoder:
         del self._buffer[:offset]
 
     def base(self) -> Base:
-        """Return the snapshot's last entry. Raises SnapshotCorrupt if it has not been decoded
-        yet.
-        """
+        """Return the snapshot's last entry. Raises SnapshotCorrupt if not yet decoded."""
         if self._base is None:
             raise corrupt("the file is truncated")
         return self._base
@@ -191,8 +189,10 @@ class ChunkAssembler:
     _received: int = 0
 
     def add(self, sender: int, chunk: SnapshotChunk) -> ReceivedSnapshot | str | None:
-        """Add a chunk. Return the complete snapshot, an error message, or None if more chunks are
-        needed.
+        """Add a chunk.
+
+        Returns:
+            The complete snapshot, an error message, or None if more chunks are needed.
         """
         head = (sender, chunk.index, chunk.index_term, chunk.size, chunk.crc)
         if chunk.offset == 0:

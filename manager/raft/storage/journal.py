@@ -241,9 +241,7 @@ class Journal:
     # --------------------------------------------------------------------------------- writing
 
     def expect_more(self) -> None:
-        """Signal that the event loop is busy, so that the next batches are not treated as isolated
-        writes.
-        """
+        """Signal that the event loop is busy, so that upcoming writes skip low-latency mode."""
         self._lone_batches = 0
 
     def kick(self) -> None:

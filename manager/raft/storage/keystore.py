@@ -214,8 +214,9 @@ class KeyStore:
         return self._open_ring.identity_secret
 
     def new_cipher(self) -> tuple[str, bytes, Cipher]:
-        """Return the key ID, salt, and cipher for a new file. The file must store the key ID and
-        salt.
+        """Return the key ID, salt, and cipher for a new file.
+
+        The file must store the key ID and salt.
         """
         key, salt = self._open_ring.keys[0], self._rng.randbytes(SALT_BYTES)
         return key.id, salt, Cipher(key.secret, salt, self._rng)

@@ -125,9 +125,7 @@ class SnapshotStore:
         return decoder.base()
 
     async def replace(self, index: int, parts: Iterable[bytes]) -> None:
-        """Durably replace the snapshot with a newer one. Errors from the disk or `parts` are
-        propagated.
-        """
+        """Durably replace the snapshot. Errors from the disk or `parts` propagate."""
         assert index >= self.index, (index, self.index)
         await write(self._disk, self._keys, parts)
         self.index = index
@@ -159,9 +157,7 @@ class SnapshotStore:
 
 
 async def write(disk: Disk, keys: KeyStore, parts: Iterable[bytes]) -> None:
-    """Encrypt a snapshot and write it atomically. Errors from the disk or `parts` are
-    propagated.
-    """
+    """Encrypt a snapshot and write it atomically. Errors from the disk or `parts` propagate."""
     await disk.write(PATH, encryption.encrypt_file(parts, *keys.new_cipher()))
 
 

@@ -87,9 +87,7 @@ def find_removal_blocker(
 
 
 def list_needed_specs(view: View) -> list[ServiceSpec]:
-    """Return all specs that `find_removal_blocker` considers. Use this to check many objects at
-    once.
-    """
+    """Return all specs considered by `find_removal_blocker`, for checking objects in bulk."""
     services = (service for service in view.all(Service) if not service.is_removing)
     return [spec for service in services for spec, _ in specs_needed(view, service)]
 

@@ -112,7 +112,7 @@ def resolve_loss(tx: Transaction, volume: Volume, node: Node | None) -> Volume:
 
     If `node` is given, the slots from one lost node are assigned to the files on `node`. The lost
     node with the same name is preferred; otherwise the first one is used. Slots that had separate
-    copies never get the same files. Without a node, all slots can be scheduled anywhere.
+    copies are never assigned the same files. Without a node, all slots can be scheduled anywhere.
     """
     if node is None or volume.lost == _LOST_ENTIRELY:
         volume = replace(volume, lost=())

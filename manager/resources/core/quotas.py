@@ -174,8 +174,9 @@ def _max_concurrent_runs(service: Service) -> int:
 
 
 def _replicas_after_rollback(view: View, service: Service) -> int:
-    """Return the replica count that an automatic rollback would restore, bypassing the quota
-    check.
+    """Return the replica count that an automatic rollback would restore.
+
+    Automatic rollbacks bypass the quota check.
     """
     update = service.update
     if update is None or not update.state.is_on_trial:

@@ -45,7 +45,7 @@ def add_revision(  # noqa: PLR0913 - the fields of the row
 
 
 def _find_confined(tx: Transaction, stack: Stack) -> tuple[str, ...]:
-    """Return the names of the services in a stack's spec that were written by a deployer."""
+    """Return the names of a stack's deployer-authored services."""
     earlier = revisions_of(tx, stack)
     return tuple(
         spec.name

@@ -170,7 +170,7 @@ def _is_unavailable(snapshot: Snapshot, slot: Slot) -> bool:
 def _unavailable_slot_problems(
     snapshot: Snapshot, unavailable: Iterable[Slot]
 ) -> tuple[Problem, ...]:
-    """Explain why some nodes are not running a global service, or not its latest revision."""
+    """Explain why a global service is missing or outdated on some nodes."""
     return _group_errors_by_node(
         (
             snapshot.nodes.get(slot.current.pinned_node_id or NodeId("")),
@@ -330,8 +330,8 @@ def _restarts(task: Task) -> int:
 def _current_by_slot(tasks: Iterable[Task]) -> dict[int, Task]:
     """Return the latest task of each slot, ignoring tasks that are marked for removal.
 
-    If that task was abandoned in favor of an older task of the same revision whose node has
-    recovered, the older task is returned instead.
+    If the latest task was abandoned because an older task's node recovered, and both have the same
+    revision, return the older task instead.
     """
     remaining = [task for task in tasks if task.desired_state is not DesiredState.REMOVE]
     latest = _latest_by_slot(remaining)
@@ -393,9 +393,7 @@ def _job_view(view: View, service: Service, tasks: tuple[Task, ...]) -> ServiceV
 
 
 def _waiting_for_capacity(run: Run | None, tasks: tuple[Task, ...]) -> list[Task]:
-    """Return a run's tasks that are waiting for node capacity, if all its other tasks have
-    completed.
-    """
+    """Return a run's tasks that are waiting for capacity, if all others have completed."""
     if run is None or not run.is_active:
         return []
     live = [task for task in tasks if task.run == run.number and task.is_wanted]

@@ -66,7 +66,7 @@ def view_of(view: View) -> StorageView:
 
 
 def find_storage_blocker(view: View, node: Node) -> str:
-    """Explain why a node's replica of shared volumes prevents its removal, or return ""."""
+    """Explain why a node cannot be removed because of its shared volume replica, or return ""."""
     pool = view.get(StoragePool, POOL_ID)
     if pool is None or role_of(pool, node.id) != "copy":
         return ""

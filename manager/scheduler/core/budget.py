@@ -106,9 +106,7 @@ def _count_steps(requirements: TaskRequirements) -> int:
 
 
 def _count_group_steps(requirements: TaskRequirements | None) -> int:
-    """Return the cost, in steps, of finding the services that share storage with a task's
-    service.
-    """
+    """Return the cost, in steps, of finding the services that share a task's storage."""
     services = (
         () if requirements is None or requirements.group is None else requirements.group.services
     )

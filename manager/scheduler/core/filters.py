@@ -52,9 +52,7 @@ class VolumeUse(Struct, frozen=True):
 
 
 class StorageGroup(Struct, frozen=True):
-    """A group of services in a stack that must run on the same node, and their local storage
-    names.
-    """
+    """Services in a stack that must be colocated, and the names of their local storage."""
 
     services: tuple[ServiceSpec, ...]
     volumes: tuple[str, ...]
@@ -86,9 +84,7 @@ class TaskRequirements(Struct, frozen=True):
 
 
 Held = tuple[str, Hashable]
-"""A resource that only one task on a node can hold at a time, as a filter name and a resource
-key.
-"""
+"""An exclusive per-node resource, as a filter name and a resource key."""
 
 RunSlot = tuple[int, int]
 """A slot of a service; see `skep.domain.rows.objects.Task.run_slot`."""
@@ -238,7 +234,7 @@ def _has_resources(load: NodeLoad, requirements: TaskRequirements) -> bool:
 
 
 def _has_removed_volume(load: NodeLoad, requirements: TaskRequirements) -> bool:
-    """Return whether the task uses the name of a removed volume that the node has yet to delete.
+    """Return whether the task uses a volume name that is pending deletion on the node.
 
     The task would either see the old files, or lose its data when they are deleted.
     """
@@ -389,9 +385,7 @@ def first_failed_filter(
 
 
 def incompatibility(node: Node, requirements: TaskRequirements) -> str | None:
-    """Return why a node is incompatible with a task regardless of its load, or None if it is
-    compatible.
-    """
+    """Return why a node is incompatible with a task regardless of load, or None."""
     load = NodeLoad(node, 0, 0)
     failures = (
         node_filter

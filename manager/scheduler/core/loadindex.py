@@ -100,9 +100,7 @@ class LoadIndex:
             del self._by_service[service_id]
 
     def check(self, loads: Collection[NodeLoad]) -> None:
-        """Assert that the index matches one rebuilt from `loads`. Used by tests and the
-        simulator.
-        """
+        """Verify the index against a full rebuild. Used by tests and the simulator."""
         built = LoadIndex(loads)
         assert [*self.least_loaded] == [*built.least_loaded]
         assert self._by_service == built._by_service

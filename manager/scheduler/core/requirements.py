@@ -139,9 +139,7 @@ def has_capacity(
 
 
 class CapacityChecker:
-    """Evaluates `has_capacity` for many tasks against a fixed view, computing each node's load
-    once.
-    """
+    """Evaluates `has_capacity` for many tasks against a fixed view, caching node loads."""
 
     def __init__(
         self, view: View, reader: RequirementsReader, instead_of: ServiceId | None = None

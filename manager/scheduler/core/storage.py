@@ -184,8 +184,8 @@ def _affects_placement(
 ) -> bool:
     """Return whether storage affects a task's placement.
 
-    Volumes always do. A bind mount does unless the service is global, or only reads a path that no
-    peer writes.
+    Volumes always affect placement. Bind mounts do too, unless the service is global or the path is
+    read-only and has no writer among the peer services.
     """
     if storage.kind is not StorageKind.BIND:
         return True

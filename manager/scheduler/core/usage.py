@@ -97,8 +97,9 @@ class Usage:
         self._suspicious = suspicious
 
     def assigned(self, view: View, task: Task) -> None:
-        """Record that a pending task was assigned to a node. The node's load already includes
-        it.
+        """Record that a pending task was assigned to a node.
+
+        The node's load already includes the task.
         """
         assert task.node_id is not None
         self.index.refresh(self.loads[task.node_id], task.service_id)
@@ -220,9 +221,7 @@ class Usage:
         return not self._new_nodes
 
     def _refresh_requirements(self, view: View, service_id: ServiceId) -> None:
-        """Reread a changed service's requirements, and recount its nodes if its resources
-        changed.
-        """
+        """Reload a service's requirements, and recount its nodes if its resources changed."""
         cached = self._requirements.pop(service_id)
         renewed = {
             revision: RequirementsReader(view).without_storage(old.task)

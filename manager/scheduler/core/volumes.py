@@ -165,9 +165,7 @@ class VolumeLocations:
         return encoded_size(largest)
 
     def _pin(self, use: VolumeUse, requirements: TaskRequirements) -> Pin | None:
-        """Return the restriction that one volume or bind mount imposes, or None if there is
-        none.
-        """
+        """Return the placement restriction of one volume or bind mount, if any."""
         if use.name in self._locked:
             return frozenset(), self._locked[use.name]
         is_shared = use.kind is StorageKind.SHARED
@@ -249,9 +247,7 @@ class VolumeLocations:
     def _places_to_follow(
         self, use: VolumeUse, requirements: TaskRequirements
     ) -> list[VolumeLocation]:
-        """Return the existing locations that constrain a slot's placement when it first uses the
-        storage.
-        """
+        """Return the existing locations that constrain a slot's first use of the storage."""
         places, name = self._live_places(use.name), requirements.task.service_name
         other_places = [place for place in places if place.service_name != name]
         has_own = len(other_places) < len(places)

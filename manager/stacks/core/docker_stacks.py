@@ -59,8 +59,9 @@ def adopt_stack(tx: Transaction, name: str, new_id: NewId) -> Stack | None:
 
 
 def with_completion(view: View, stack: Stack) -> Stack:
-    """Return the stack with its latest Docker-deployed revision marked complete, if the rollout
-    succeeded.
+    """Mark the stack's latest Docker-deployed revision complete if its rollout succeeded.
+
+    Return the resulting stack.
     """
     if stack.update is not None or stack.complete_revision == stack.revision:
         return stack

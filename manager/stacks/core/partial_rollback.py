@@ -135,9 +135,7 @@ def with_rollback_notes(view: View, old: Stack | None, planned: PlannedService) 
 
 
 def downgraded_services(view: View, stack: Stack | None, spec: StackSpec) -> tuple[str, ...]:
-    """Return the services that a manual rollback to `spec` would start on another version's
-    data.
-    """
+    """Return the services whose data would be downgraded by a manual rollback to `spec`."""
     if stack is None:
         return ()
     history = [row.spec for row in revisions_of(view, stack)]
@@ -241,9 +239,7 @@ def _is_superseded(
 
 
 def _taken_over(old: ServiceSpec, owner: ServiceSpec, previous: Mapping[str, ServiceSpec]) -> str:
-    """Return the kind of resource that `owner` has taken over from the `old` spec, or "" if
-    none.
-    """
+    """Return the kind of resource that `owner` has taken over from `old`, or "" if none."""
     if any(ports_collide(ours, theirs) for ours in old.ports for theirs in owner.ports):
         return "published port"
     was_shared = owner.name in previous and write_same_storage(old, previous[owner.name])
@@ -251,9 +247,7 @@ def _taken_over(old: ServiceSpec, owner: ServiceSpec, previous: Mapping[str, Ser
 
 
 def _is_handed_over(view: View, first: ServiceSpec, second: ServiceSpec) -> bool:
-    """Return whether two services write to the same storage or share an inherited anonymous
-    volume.
-    """
+    """Return whether two services share writable storage or an inherited anonymous volume."""
     names = {first.name, second.name}
     mounts = (volume.anonymous for volume in view.all(Volume) if volume.anonymous is not None)
     return write_same_storage(first, second) or any(

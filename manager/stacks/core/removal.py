@@ -58,9 +58,7 @@ def _hold_back(tx: Transaction, stack: Stack) -> None:
 
 
 def continue_removal(tx: Transaction, stack: Stack) -> None:
-    """Remove the services that are no longer needed. Remove the stack along with its last
-    service.
-    """
+    """Remove services that are no longer needed, and the stack after its last service."""
     remaining = [
         service
         for service in tx.all(Service)

@@ -1,9 +1,9 @@
-"""Handles renamed services, where a deploy drops one service and gives its storage to another.
+"""Handles service renames: deploys that drop a service and reuse its storage in another.
 
-Both would write to that storage, so the deploy is rejected unless it prunes the old service. The
-new service is then its successor, as in a stop-first update: it inherits the location of the data,
-the old service runs until the new one is prepared, and the new one starts when the old one has
-exited (`skep.manager.services.writers`).
+Both services would write to that storage, so the deploy is rejected unless it prunes the old
+service. The new service then becomes its successor, as in a stop-first update: it inherits the
+data's location, the old service runs until the new one is prepared, and the new one starts when the
+old one has exited (`skep.manager.services.writers`).
 """
 
 from __future__ import annotations
@@ -207,7 +207,7 @@ def _dependencies_of(stack: StackSpec, name: str) -> set[str]:
 
 
 def _takes_over(view: View, new: ServiceSpec, old: ServiceSpec) -> bool:
-    """Return whether this deploy makes a service start writing to the old spec's storage."""
+    """Return whether this deploy makes a service a new writer of the old spec's storage."""
     current = view.named(Service, new.name)
     is_shared = current is not None and write_same_storage(current.spec, old)
     return write_same_storage(new, old) and not is_shared

@@ -33,9 +33,7 @@ class StackTransaction(Transaction):
         self._stack_id = stack_id
 
     def named(self, kind: type[R], name: str, namespace: str = NAMESPACE) -> R | None:
-        """Return the row with this name, or None if it is missing or is a service of another
-        stack.
-        """
+        """Return the row with this name, or None. Services of other stacks are hidden."""
         row = super().named(kind, name, namespace)
         return None if isinstance(row, Service) and row.stack_id != self._stack_id else row
 

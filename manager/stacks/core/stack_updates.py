@@ -89,10 +89,10 @@ def start_update(
 def _find_restorable(
     view: View, stack: Stack, removed: Iterable[str], writers: Iterable[ServiceSpec]
 ) -> tuple[str, ...]:
-    """Return the removed services that a rollback may restore, which requires that their spec has
-    run.
+    """Return the removed services that a rollback may restore.
 
-    This must be decided now, because a service's revisions are deleted with it.
+    Only specs that have already run are eligible. This must be decided now, because a service's
+    revisions are deleted with it.
     """
     base = view.get(StackRevision, stack_revision_id(stack.id, stack.complete_revision))
     specs = {spec.name: spec for spec in (*(base.spec.services if base else ()), *writers)}
@@ -131,8 +131,7 @@ def _restarts(
 
 
 def restart_dependents(tx: Transaction, old: Service) -> None:
-    """Schedule restarts for the dependents of an updated service, if they are configured to
-    restart.
+    """Schedule restarts for an updated service's dependents, where configured.
 
     This covers updates made outside a stack deploy. `old` is the service before its update.
     """

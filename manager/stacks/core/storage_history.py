@@ -45,7 +45,7 @@ class StorageHistory:
 
     @cached_property
     def _heirs(self) -> dict[str, set[str]]:
-        """For each service name, the names that share an anonymous volume with it."""
+        """Service names mapped to the services that share an anonymous volume with them."""
         heirs: dict[str, set[str]] = {}
         for volume in self._view.all(Volume):
             if volume.anonymous is not None:

@@ -1,5 +1,4 @@
-"""Chooses the storage nodes: the initial pool with one or two copies, and replacements for lost
-nodes.
+"""Selects the initial storage nodes (for one or two copies) and replaces lost nodes.
 
 Only one change is made at a time, and the next starts only after the nodes have applied it. A lost
 node is replaced only if the remaining copies are in sync, because otherwise it may hold the only
@@ -107,9 +106,7 @@ def _next_round(pool: StoragePool, **changes: object) -> StoragePool:
 
 
 def _grow(pool: StoragePool, nodes: Nodes) -> StoragePool:
-    """Add a second copy and an arbiter together, so that two copies never exist without an
-    arbiter.
-    """
+    """Add a second copy and an arbiter in one step, since two copies require an arbiter."""
     added = candidates(pool, nodes)[: COPIES - 1]
     if len(added) < COPIES - 1:
         return pool

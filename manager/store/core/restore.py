@@ -36,10 +36,9 @@ _UIDS_SKIPPED = 1 << 20
 def build_restored_database(
     old: Database, cluster_id: ClusterId, block: int, now_ns: int
 ) -> Database:
-    """Return the new cluster's database, with a version higher than any that the old cluster
-    reached.
+    """Build the new cluster's database.
 
-    `now_ns` is the current wall time.
+    Its version is higher than any that the old cluster reached. `now_ns` is the current wall time.
     """
     new = Database()
     new.version, new.wall_ns = old.version + RECOVERY_BUMP, old.wall_ns

@@ -1,7 +1,7 @@
-"""Restrictions on system writes, which the leader's components make without a caller.
+"""Restrictions on system writes, which leader components make with no authenticated user.
 
 These components write tasks, allocations, and status. A spec determines what runs and with which
-privileges, so writing one requires a caller; see `skep.manager.services.authors`.
+privileges, so writing one requires an authenticated caller; see `skep.manager.services.authors`.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ _WITH_SPECS = (Service, Revision, Stack, StackRevision)
 
 
 def check_system_writes(tx: Transaction) -> None:
-    """Raise AssertionError if a component's transaction writes a spec without a caller."""
+    """Raise AssertionError if a system transaction writes a spec without an author."""
     if tx.caller is not None or not any(kind in tx.kinds for kind in _WITH_SPECS):
         return
     for before, after in tx.rows():

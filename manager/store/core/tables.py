@@ -158,8 +158,9 @@ class Tables:
         self._index(row)
 
     def log(self, entry: AuditEntry) -> None:
-        """Add an audit log entry. This is a fast path for every write, since the table has no
-        indexes.
+        """Add an audit log entry.
+
+        This runs on every write, and is fast because the table has no indexes.
         """
         self._objects[AuditEntry][entry.id] = entry
 

@@ -137,8 +137,9 @@ class Transaction:
 
     @property
     def base_writes(self) -> Mapping[tuple[type[Object], str], Any]:
-        """The writes of earlier functions in the same command, by kind and ID. Removed rows are
-        None.
+        """The writes of earlier functions in the same command, by kind and ID.
+
+        Removed rows are None.
         """
         if not isinstance(self._base, Transaction):
             return {}

@@ -1,11 +1,11 @@
 """The time-series database, stored in SQLite.
 
 Tables:
-    series: One row per measured object and node.
+    series: One row per metrics source and node.
     points: Raw samples of the last hour.
-    minutes: Their per-minute averages, plus totals over each service's tasks.
+    minutes: Per-minute averages, plus per-service totals.
     quarters: 15-minute averages of the last 14 days.
-    marks: Annotations such as releases and crashes.
+    marks: Annotations such as rollouts and crashes.
 """
 
 from __future__ import annotations

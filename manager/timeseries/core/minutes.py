@@ -33,7 +33,7 @@ MINUTES_LIMIT = 20_000
 
 
 class SeriesKey(NamedTuple):
-    """Identifies one measured object on one node. `node` is the node ID. See `Sample`."""
+    """Identifies a metrics source on a node. `node` is the node ID. See `Sample`."""
 
     subject: Subject | str
     node: str
@@ -122,9 +122,7 @@ def empty_points(width: int) -> array[float]:
 
 
 def merge_points(old: Sequence[float], new: array[float]) -> array[float]:
-    """Merge two sets of points for the same minute. `old` was written before the manager
-    restarted.
-    """
+    """Merge two sets of points for the same minute. `old` predates a manager restart."""
     if len(old) != len(new):
         return new
     return array("f", [was if now != now else now for was, now in zip(old, new, strict=True)])

@@ -137,9 +137,7 @@ def _find_access(boundary: Boundary, row: Object | None) -> Iterator[Access]:
 
 
 def _find_service_access(boundary: Boundary, spec: ServiceSpec) -> Iterator[Access]:
-    """Yield every access that a service makes to external resources, whether or not it is
-    allowed.
-    """
+    """Yield all of a service's accesses to external resources, allowed or not."""
     for find in (_find_in_networks, _find_in_storage, _find_in_routing, _find_in_options):
         for allowance, description in find(boundary, spec):
             yield Access(allowance, f"service {spec.name!r} {description}")

@@ -63,9 +63,7 @@ class Boundary:
         return not hostname or hostname.startswith(prefixes)
 
     def owns_host(self, host: str) -> bool:
-        """Return whether an HTTP host starts with the preview's name and no other stack serves
-        it.
-        """
+        """Return whether an HTTP host is prefixed with, and exclusive to, this preview."""
         first = host.partition(".")[0]
         if self.preview is None:
             is_prefixed = self.name.endswith(f"-{first}")
@@ -74,9 +72,7 @@ class Boundary:
         return is_prefixed and host not in self._hosts_of_others
 
     def owns_volume(self, service: ServiceSpec, source: str) -> bool:
-        """Return whether the preview exclusively owns every volume name that `source` can expand
-        to.
-        """
+        """Return whether all possible expansions of `source` are exclusive to the preview."""
         source = source.replace("{{.Stack.Name}}", self.name)
         source = source.replace("{{.Service.Name}}", service.name)
         if not source.startswith(self.prefix):
@@ -110,7 +106,10 @@ class Boundary:
         return ""
 
     def _is_defined_by_others(self, mount: Mount) -> bool:
-        """Return whether the volume or another stack's mount has the same driver and options."""
+        """Return whether the mount's driver and options are already defined elsewhere.
+
+        They may be defined by the existing volume or by a mount in another stack.
+        """
         definitions: list[Volume | Mount] = [
             definition
             for service in self._other_services
@@ -136,7 +135,7 @@ class Boundary:
 
     @cached_property
     def _used_by_others(self) -> set[str]:
-        """Mount sources in other stacks that have the preview's name prefix."""
+        """Other stacks' mount sources that start with the preview's name prefix."""
         return {
             mount.source
             for service in self._other_services
@@ -176,7 +175,7 @@ def _is_time_zone_file(source: str) -> bool:
 
 
 def _has_external_storage(mount: Mount) -> bool:
-    """Return whether a volume's data location depends on its driver or options, not on its name."""
+    """Return whether a volume's storage location is set by its driver or options."""
     if mount.driver not in ("", LOCAL, SHARED):
         return True
     options = dict(mount.driver_options)

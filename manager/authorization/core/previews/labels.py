@@ -41,7 +41,7 @@ def is_traefik(key: str) -> bool:
 
 
 def is_unscoped(key: str) -> bool:
-    """Return whether a Traefik label cannot be scoped to a preview, such as a TCP router's."""
+    """Return whether a Traefik label, such as a TCP router label, cannot be scoped to a preview."""
     is_local = key.lower().startswith(_LOCAL_SETTINGS)
     return is_traefik(key) and not is_local and not _DEFINITION.fullmatch(key)
 
@@ -74,9 +74,7 @@ def find_definitions(keys: Iterable[str]) -> Definitions:
 
 
 def prefix_names(labels: Pairs, prefix: str, definitions: Definitions) -> Pairs:
-    """Add `prefix` to the names of the Traefik objects in `definitions`, and update references to
-    them.
-    """
+    """Add `prefix` to the Traefik object names in `definitions` and to their references."""
 
     def rename(kind: str, reference: str) -> str:
         name, _, provider = reference.partition("@")

@@ -23,7 +23,7 @@ from skep.manager.store.core.tables import View
 
 
 def find_denying_owner(boundary: Boundary, needed: str, *, is_admin: bool) -> str:
-    """Return the name of a stack that owns the `needed` resource and has not shared it, or "".
+    """Return the stack that owns the `needed` resource if it has not shared it, or "".
 
     An allowance granted by an admin does not require the owner's consent.
     """
@@ -58,7 +58,7 @@ def _find_owners(view: View, needed: str) -> set[str]:
 
 
 def check_offers(user: User, before: Object | None, after: Stack) -> None:
-    """Prevent a limited user from sharing a resource with previews unless that user may use it.
+    """Prevent limited users from granting previews more access than they have themselves.
 
     Otherwise, the allowance would take effect as soon as an admin deployed a preview.
 

@@ -86,9 +86,7 @@ class _Isolator:
         }
 
     def isolate_service(self, spec: ServiceSpec) -> ServiceSpec:
-        """Return a service spec with external resources replaced by private resources where
-        possible.
-        """
+        """Return a service spec with external resources made private where possible."""
         mounts = tuple(self._isolate_mount(spec, mount) for mount in spec.task.run.mounts)
         spec = with_value(spec, "task.run.mounts", mounts)
         spec = self._isolate_labels(self._isolate_hostname(self._isolate_networks(spec)))
