@@ -27,7 +27,7 @@ KIB, MIB = 1 << 10, 1 << 20
 
 
 class Budget(NamedTuple):
-    """The size limits of one field."""
+    """Size limits for a single field."""
 
     length: int = 0
     """Maximum length of a string (in characters) or of bytes, including those in a collection."""
@@ -192,7 +192,7 @@ _log = create_rejection_log(__name__)
 
 @dataclass(slots=True)
 class _Usage:
-    """Budget usage of one message: its truncated fields, and item counts for fields with a
+    """Tracks a message's budget usage: truncated fields, and item counts for fields with a
     `total`.
     """
 

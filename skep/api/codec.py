@@ -132,7 +132,7 @@ def _validate_encodable(value: Any) -> None:
 
 
 def _locate_error(annotation: Any, data: bytes | msgspec.Raw, error: Exception) -> Rejected:
-    """Return an error that names the innermost invalid field of `data`, given msgspec's `error`."""
+    """Refine a msgspec `error` so that it names the innermost invalid field of `data`."""
     for name, kind, part in _iter_parts(annotation, data):
         if part is None:
             return Rejected(f"{name}: required field is missing", field=name)

@@ -46,7 +46,7 @@ SCALARS = {int: "int64", bool: "bool", float: "double", str: "string", bytes: "b
 
 
 class Label(enum.Enum):
-    """The cardinality of a field. A field without a label always has a value, possibly zero."""
+    """Field cardinality. An unlabeled field always has a value, which may be zero."""
 
     NONE = ""
     OPTIONAL = "optional"

@@ -202,9 +202,7 @@ def _read_field_docstrings(module: str) -> dict[tuple[str, str], str]:
 
 
 def _with_wire_names(text: str, kind: type) -> str:
-    """Replace quoted Python names of API types and of the fields of `kind` with their wire
-    names.
-    """
+    """Replace quoted Python type names, and field names of `kind`, with their wire names."""
     names = {api_type.__name__: get_wire_name(api_type) for api_type in api_types()}
     if issubclass(kind, Struct):
         names.update(get_wire_fields(kind))
@@ -234,9 +232,9 @@ def _comment(text: str, width: int = 100) -> str:
 
 
 def parse_field_numbers(text: str) -> dict[tuple[str, int], str]:
-    """Return the definition of each field and enum number in the given .proto source.
+    """Parse .proto source into a map from field and enum numbers to their definitions.
 
-    The request and response types of each method are included as numbers 2 and 3.
+    Method request and response types are included as numbers 2 and 3.
     """
     definitions = {}
     kind = ""
@@ -253,7 +251,7 @@ def parse_field_numbers(text: str) -> dict[tuple[str, int], str]:
 
 
 def find_breaking_changes(before: str, after: str) -> list[str]:
-    """Return a description of each field number whose definition would change."""
+    """Return the incompatible field number changes between two .proto sources."""
     old, new = parse_field_numbers(before), parse_field_numbers(after)
     names = {kind: kind for kind, _ in new}
     # Type names are not sent over the wire, so match renamed types by where they are used.

@@ -80,7 +80,7 @@ def _unpack(
     with tarfile.open(fileobj=stream, mode="r|") as tar:
         for member in tar:
             if member.issym():
-                # A layer that occurs twice in the image.
+                # The same layer appears twice in the image.
                 directory = posixpath.dirname(member.name)
                 links[member.name] = posixpath.normpath(f"{directory}/{member.linkname}")
             elif member.isreg() and _digest_from_path(member.name) not in skip:
@@ -95,7 +95,7 @@ def _unpack(
 
 
 def build_manifest(config: Blob, layers: Sequence[Blob]) -> bytes:
-    """Return an image manifest that is byte for byte what Docker writes.
+    """Return an image manifest that is byte-identical to Docker's.
 
     This gives an image the same digest regardless of how it is pushed.
     """
@@ -110,7 +110,7 @@ def build_manifest(config: Blob, layers: Sequence[Blob]) -> bytes:
 
 
 def _digest_from_path(path: str) -> str:
-    """Return the digest in a file's name, or "" if there is none."""
+    """Extract the digest from a file name, or return "" if there is none."""
     return f"sha256:{path.removeprefix(_BLOBS)}" if path.startswith(_BLOBS) else ""
 
 

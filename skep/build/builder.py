@@ -1,4 +1,4 @@
-"""Build a stack's images with Docker Compose, or directly with the engine if it is missing."""
+"""Build a stack's images with Docker Compose, falling back to the engine's CLI."""
 
 from __future__ import annotations
 
@@ -178,7 +178,9 @@ def _write_secrets(builds: Sequence[ImageBuild], directory: Path) -> Mapping[str
 def _compose_file(
     stack: str, builds: Sequence[ImageBuild], secrets: Mapping[str, str]
 ) -> Mapping[str, Any]:
-    """Return a Compose file with only the build sections, so Compose never parses the rest."""
+    """Return a Compose file containing only the build sections, so that Compose parses nothing
+    else.
+    """
     values = build_values(builds)
     for build in builds:
         values["services"][build.key]["image"] = local_name(build, stack)

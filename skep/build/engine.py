@@ -153,7 +153,7 @@ def _read_all(file: IO[bytes], read: Callable[[IO[bytes]], T]) -> T:
 def _environ_with_credentials(
     environ: Mapping[str, str], directory: Path, server: str, secret: str
 ) -> Mapping[str, str]:
-    """Return an environment that gives the Docker CLI only these credentials.
+    """Return an environment that restricts the Docker CLI to the given credentials.
 
     The user's contexts remain available.
     """

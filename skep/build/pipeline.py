@@ -36,7 +36,7 @@ _GO_NAMES = {"x86_64": "amd64", "aarch64": "arm64"}
 
 
 class ImageName(NamedTuple):
-    """The names of an image that is being pushed."""
+    """The target name and display name of an image being pushed."""
 
     target: str
     """The repository and tag in the cluster, such as "shop/web:1"."""
@@ -45,11 +45,11 @@ class ImageName(NamedTuple):
 
 
 class PushError(OperationError):
-    """The cluster rejected an image or became unreachable during the push."""
+    """An image push failed because it was rejected or the cluster became unreachable."""
 
     def __init__(self, image: str, cause: client.ClientError) -> None:
         self.summary = f"failed to push the image for {image}"
-        """The message without its cause."""
+        """The error message, excluding the cause."""
         self.cause = cause
         super().__init__(f"{self.summary}: {cause}")
 
@@ -57,10 +57,10 @@ class PushError(OperationError):
 async def resolve_built_images(
     images: Images, stack: ParsedStack, reporter: Reporter
 ) -> ParsedStack:
-    """Return the stack with references to previously built images, without building.
+    """Resolve the stack's images to previously built images, without building.
 
     Raises:
-        OperationError: A service has no image in the cluster and none in the stack file.
+        OperationError: A service has no image in either the cluster or the stack file.
     """
     stored = await images.list() if stack.builds else ()
     return _with_images(

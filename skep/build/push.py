@@ -254,7 +254,7 @@ async def _serve_registry(target: PushTarget, password: str) -> AsyncIterator[in
 
 
 def _size_of(manifest: bytes) -> int:
-    """Return the total compressed size of the blobs that a manifest references."""
+    """Return the total compressed size of a manifest's blobs."""
     document = json.loads(manifest)
     descriptors = (document.get("config"), *document.get("layers", ()))
     return sum(int(descriptor["size"]) for descriptor in descriptors if descriptor)

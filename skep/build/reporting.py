@@ -12,8 +12,9 @@ class Reporter:
     """Receives the progress of a build and logs it. Front ends subclass it to display progress."""
 
     builder_output: IO[str] | None = None
-    """The file that the builder writes to directly. If None, the builder's output is captured
-    and passed to `build_failed` if the build fails."""
+    """The file that receives the builder's output. If None, the output is captured and passed to
+    `build_failed` if the build fails.
+    """
 
     def info(self, message: str) -> None:
         """Report a completed step or a decision."""
@@ -28,4 +29,4 @@ class Reporter:
         log.debug("%s", message)
 
     def push_finished(self) -> None:
-        """Report that a push is over, whether or not it succeeded."""
+        """Report that a push has finished, successfully or not."""

@@ -52,7 +52,7 @@ class Failure(Exception):
         self.steps: tuple[tuple[str, str], ...] = ()
 
     def detail_lines(self) -> list[str]:
-        """Return the evidence and next steps to print after the error messages."""
+        """Return the diagnostic details and next steps to print after the error messages."""
         width = max((len(command) for command, _ in self.steps), default=0)
         steps = [f"  {command.ljust(width)}   {description}" for command, description in self.steps]
         return [*self.evidence, *(["next steps:"] if steps else []), *steps]

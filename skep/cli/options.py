@@ -1,6 +1,6 @@
-"""The base class of typed command options, and the groups of fields that commands share.
+"""Base classes and shared field groups for typed command options.
 
-Each command's own options class is defined next to its flags, in `skep.cli.parser`.
+Each command's options class is defined next to its flags, in `skep.cli.parser`.
 """
 
 from __future__ import annotations
@@ -31,14 +31,14 @@ class ClusterOptions(Options):
 
 
 class NameQueryOptions(ClusterOptions):
-    """Selects the cluster in which shell completion looks up names."""
+    """Options for name lookups during shell completion."""
 
     of: str | None = None
     """The command's first argument, such as the service whose revisions are completed."""
 
 
 class ListOptions(Options):
-    """Controls how a list of objects is printed."""
+    """Output options for list commands."""
 
     format: str
     quiet: bool
@@ -46,13 +46,13 @@ class ListOptions(Options):
 
 
 class FilterOptions(Options):
-    """Holds the values of --filter, by key."""
+    """Filter options: the values of --filter, by key."""
 
     filter: dict[str, list[str]]
 
 
 class LogOptions(ClusterOptions):
-    """Selects which logs are printed, and how."""
+    """Options for selecting and formatting logs."""
 
     refs: list[str]
     follow: bool
@@ -66,7 +66,7 @@ class LogOptions(ClusterOptions):
 
 
 class StaleOptions(Options):
-    """Allows a read from a manager that has no quorum."""
+    """Options for stale reads, which do not require quorum."""
 
     stale: bool
 
@@ -85,13 +85,13 @@ class TimedWaitOptions(WaitOptions):
 
 
 class RolloutOptions(WaitOptions):
-    """Controls waiting for a rollout, and whether its progress is printed."""
+    """Options for waiting on a rollout and printing its progress."""
 
     quiet: bool
 
 
 class InspectOptions(ClusterOptions):
-    """Selects the objects to inspect and their output format."""
+    """Options for `inspect` commands: object references and output format."""
 
     refs: list[str]
     pretty: bool
@@ -99,6 +99,6 @@ class InspectOptions(ClusterOptions):
 
 
 class LocalClusterOptions(Options):
-    """Selects a local cluster by name."""
+    """Options for selecting a local cluster by name."""
 
     cluster: str

@@ -1,4 +1,4 @@
-"""Autolock, which requires an unlock key to restart a manager."""
+"""Client for autolock settings and the unlock key."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from skep.domain.messages.autolock import (
 
 
 class Autolock(ResourceClient):
-    """Autolock, which encrypts the managers' data with an unlock key."""
+    """Operations on autolock, which encrypts the managers' data with an unlock key."""
 
     async def unlock_key(self) -> str:
         """Return the key that is required to restart a manager.

@@ -32,7 +32,7 @@ _SCRYPT_OVERHEAD = 1024
 _MAGIC = b"SKEPBAK1"
 _HEADER = struct.Struct(">BI")
 _DIGEST_BYTES = 16
-# A chunk is tens of KiB or a single object, and no command can carry an object larger than this.
+# A chunk is either tens of KiB or a single object, and no object can exceed this size.
 _CONTENT_LIMIT_BYTES = 4 * 1024 * 1024
 
 

@@ -56,7 +56,7 @@ R = TypeVar("R", bound=Struct)
 
 
 class Caller:
-    """Sends calls to the managers, staying with one manager for as long as it responds."""
+    """Sends calls to the managers, failing over when the current manager stops responding."""
 
     def __init__(
         self,
@@ -261,7 +261,7 @@ def _encode_request(request: Struct) -> bytes:
 def explain_unavailability(
     managers: Sequence[str], failures: Mapping[str, CallError]
 ) -> tuple[str, str]:
-    """Return the address of a manager that responded, and why it could not serve the call.
+    """Return the address of a responding manager and the reason it could not serve the call.
 
     `failures` maps each address to its last error. An error from a manager is preferred over a
     connection error, even if it is older. Both strings are empty if no manager responded.
@@ -290,7 +290,7 @@ def explain_unavailability(
 
 
 def _unreachable(managers: Sequence[str], failures: Mapping[str, CallError]) -> list[str]:
-    """Return the managers for which the last failure was a transport error."""
+    """Return the managers that last failed with a transport error."""
     return [
         address
         for address in managers

@@ -16,9 +16,7 @@ from skep.stackfile import ParsedStack
 
 
 def find_shadowed_routes(services: Iterable[Service]) -> dict[str, dict[str, str]]:
-    """Return the shadowed routes of each service, with the service that takes precedence for
-    each.
-    """
+    """Return each service's shadowed routes, along with the services that shadow them."""
     shadowed: dict[str, dict[str, str]] = {}
     for conflict in find_conflicts(map(to_claimant, services)):
         shadowed.setdefault(conflict.loser, {})[format_requests(conflict.requests)] = (
@@ -31,7 +29,7 @@ ShadowedRoutes = Mapping[str, Mapping[str, str]]
 
 
 async def fetch_shadowed_routes(services: Services, specs: Iterable[ServiceSpec]) -> ShadowedRoutes:
-    """Return the shadowed routes of the deployed services that have these specs."""
+    """Fetch the shadowed routes of the deployed services matching `specs`."""
     names = {spec.name for spec in specs if routing_of(spec).labels}
     if not names:
         return {}
@@ -62,7 +60,7 @@ def route_findings(shadowed: ShadowedRoutes, name: str) -> list[Observation]:
 
 
 async def shared_volume_warnings(cluster: Cluster, stack: ParsedStack) -> list[str]:
-    """Return a warning for each volume that a stack defines but other services also use."""
+    """Return a warning for each stack volume that is also used by services outside the stack."""
     locations = {name: place for (kind, name), place in stack.locations.items() if kind == "volume"}
     lines = []
     for view in await cluster.volumes.list() if locations else ():

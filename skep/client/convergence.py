@@ -99,7 +99,7 @@ def is_unschedulable(view: ServiceView) -> bool:
 
 
 def is_stalled(view: ServiceView) -> bool:
-    """Return whether an unconverged service has no update in progress that could fix it.
+    """Return whether a service is unconverged and has no update in progress.
 
     This happens if no node is suitable, another process holds a port, or the update policy
     tolerated failed slots.
@@ -288,7 +288,7 @@ def _not_converged_error(
 
 
 def counts_text(view: ServiceView) -> str:
-    """Describe how many tasks of a service are running and why the rest are not."""
+    """Summarize a service's running task count and any problems."""
     update = view.service.update
     update_message = update.message if update is not None and update.state.is_active else ""
     reasons = "; ".join(filter(None, (update_message, *state.problems(view))))
@@ -297,7 +297,7 @@ def counts_text(view: ServiceView) -> str:
 
 
 def drain_text(node: Node, tasks: Sequence[Task], remaining: Sequence[Task]) -> str:
-    """Describe what each remaining task on a drained node is waiting for.
+    """Describe why each remaining task on a drained node has not stopped yet.
 
     `tasks` must contain all unfinished tasks in the cluster.
     """

@@ -1,4 +1,4 @@
-"""Client errors. Each type corresponds to a different way for the caller to react."""
+"""Client errors, classified by how the caller should handle them."""
 
 from __future__ import annotations
 
@@ -105,8 +105,9 @@ class NotConverged(WaitError):
 
 
 class TasksFailed(WaitError):
-    """Tasks failed and the restart policy does not restart them. Fix the spec or force an
-    update.
+    """Tasks failed and will not be restarted under the restart policy.
+
+    Fix the spec or force an update.
     """
 
 
@@ -115,7 +116,7 @@ class RolledBack(WaitError):
 
 
 class UpdatePaused(WaitError):
-    """The update failed and is paused. Update again, even with the same spec, or roll back."""
+    """The update failed and is paused. Resubmit the update to resume it, or roll back."""
 
 
 class Superseded(WaitError):

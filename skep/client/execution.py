@@ -117,7 +117,8 @@ class Execution:
 async def send_all(execution: Execution, chunks: AsyncIterable[bytes] | Iterable[bytes]) -> None:
     """Send all chunks to a command's stdin, then close it.
 
-    This stops silently if the command exits first. The command's output then has the reason.
+    If the command exits first, this returns without an error. The exit status is reported in the
+    command's output.
     """
     async for data in chunks if isinstance(chunks, AsyncIterable) else _as_async(chunks):
         try:

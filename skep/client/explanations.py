@@ -1,4 +1,4 @@
-"""Fetches the objects that are needed to diagnose a service or a stack."""
+"""Fetches the objects needed to diagnose a service or a stack."""
 
 from __future__ import annotations
 

@@ -36,7 +36,7 @@ PART_BYTES = 256 * 1024
 
 
 class NoSpace(FailedPrecondition):
-    """The node that receives the push is out of disk space. Another node may have space."""
+    """The receiving node is out of disk space. The push may succeed on another node."""
 
     @property
     def node(self) -> str:
@@ -52,7 +52,7 @@ class PushedImage(Struct, frozen=True, kw_only=True):
 
 
 class ImagePush:
-    """A push session for images with one name. Its methods can be called concurrently.
+    """A push session for a single image repository. Its methods can be called concurrently.
 
     `node` is the ID of the receiving node, or empty before its first response. After a lost
     connection, open a new push to the same node, which retains the completed blobs.

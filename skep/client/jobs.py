@@ -1,4 +1,4 @@
-"""Jobs, which are services with tasks that run to completion."""
+"""Operations on jobs, which are services that run to completion."""
 
 from __future__ import annotations
 

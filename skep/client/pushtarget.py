@@ -22,10 +22,10 @@ from skep.rpc.registry import RegistryError
 
 
 class PushTarget:
-    """A registry backend that forwards images with one name to the cluster.
+    """A registry backend that forwards pushes for a single repository to the cluster.
 
     `pushed` maps tags to the pushed images, `error` is the error that aborted the push, and
-    `sent_bytes` counts the bytes that were uploaded.
+    `sent_bytes` counts the uploaded bytes.
     """
 
     def __init__(self, push: ImagePush) -> None:

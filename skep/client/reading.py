@@ -1,4 +1,4 @@
-"""Lists all objects of the kinds that can be watched."""
+"""Lists all watchable objects."""
 
 from __future__ import annotations
 
@@ -11,7 +11,9 @@ from skep.explain.changes import AnyRow
 
 
 async def read_all(cluster: Cluster) -> tuple[int, list[AnyRow]]:
-    """Return a version and all watchable objects, which are at least as recent as that version."""
+    """Return all watchable objects and a version. The objects are at least as recent as that
+    version.
+    """
     nodes = await cluster.nodes.snapshot()
     rows: list[AnyRow] = [*nodes.nodes, *await cluster.stacks.list()]
     rows += [view.service for view in await cluster.services.list()]

@@ -1,4 +1,4 @@
-"""Fetches the metrics that explain why a service is slow."""
+"""Fetches metrics for diagnosing slow services."""
 
 from __future__ import annotations
 

@@ -471,7 +471,7 @@ class Stacks(ResourceClient):
                     request_id=self._caller.ids.new_id(),
                     spec=row.spec,
                     prune=True,
-                    # The stored spec already has the digests that its tags resolved to.
+                    # The stored spec is already pinned to digests.
                     resolve_image=ResolveImage.NEVER,
                     keep_on_failure=True,
                     is_rollback=True,
@@ -484,7 +484,7 @@ class Stacks(ResourceClient):
         )
 
     async def list_downgrades(self, ref: str, revision: int) -> tuple[str, ...]:
-        """List the services for which a rollback needs `force`.
+        """List the services that would require `force` to roll back.
 
         Args:
             ref: Name, ID, or unique ID prefix of the stack.

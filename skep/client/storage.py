@@ -49,7 +49,7 @@ from skep.domain.spec.storage import SHARED, ConfigSpec, FileReference, SecretSp
 
 
 class Configs(ResourceClient):
-    """Operations on configs, which hold immutable data that every user can read."""
+    """Operations on configs, which hold immutable, non-sensitive data."""
 
     async def get(self, ref: str, *, allow_stale: bool = False) -> ConfigView:
         """Get a config.
@@ -131,7 +131,7 @@ class Configs(ResourceClient):
 
 
 class Secrets(ResourceClient):
-    """Operations on secrets, which hold immutable data that only the tasks using them can read."""
+    """Operations on secrets, which hold immutable data that is exposed only to tasks."""
 
     async def get(self, ref: str, *, allow_stale: bool = False) -> SecretView:
         """Get a secret's metadata.
@@ -216,7 +216,7 @@ class Secrets(ResourceClient):
 
 
 class Registries(ResourceClient):
-    """Operations on the credentials that nodes use for image registries."""
+    """Operations on image registry credentials."""
 
     async def list(self, *, allow_stale: bool = False) -> tuple[RegistryView, ...]:
         """List the registries that have stored credentials.

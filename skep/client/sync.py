@@ -210,7 +210,7 @@ class Networks(Blocking[objects.Networks]):
 
 
 class Configs(Blocking[files.Configs]):
-    """Operations on configs, which hold immutable data that every user can read."""
+    """Operations on configs, which hold immutable, non-sensitive data."""
 
     get = blocking(files.Configs.get)
     list = blocking(files.Configs.list)
@@ -219,7 +219,7 @@ class Configs(Blocking[files.Configs]):
 
 
 class Secrets(Blocking[files.Secrets]):
-    """Operations on secrets, which hold immutable data that only the tasks using them can read."""
+    """Operations on secrets, which hold immutable data that is exposed only to tasks."""
 
     get = blocking(files.Secrets.get)
     list = blocking(files.Secrets.list)
@@ -228,7 +228,7 @@ class Secrets(Blocking[files.Secrets]):
 
 
 class Registries(Blocking[files.Registries]):
-    """Operations on the credentials that nodes use for image registries."""
+    """Operations on image registry credentials."""
 
     list = blocking(files.Registries.list)
     login = blocking(files.Registries.login)
@@ -280,7 +280,7 @@ class Users(Blocking[users.Users]):
 
 
 class Autolock(Blocking[autolock.Autolock]):
-    """Autolock, which encrypts the managers' data with an unlock key."""
+    """Operations on autolock, which encrypts the managers' data with an unlock key."""
 
     unlock_key = blocking(autolock.Autolock.unlock_key)
     enable = blocking(autolock.Autolock.enable)

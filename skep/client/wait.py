@@ -130,9 +130,7 @@ def timeout_error(view: StackView, timeout_s: float) -> NotConverged:
 
 
 def _service_failure(view: StackView) -> WaitError:
-    """Return the error for a failure of individual services, as opposed to a failed stack
-    update.
-    """
+    """Return the error for a service-level failure, as opposed to a failed stack update."""
     tolerated = {warning.service for warning in view.warnings}
     failed, messages = [], []
     for service in view.services:
@@ -162,7 +160,7 @@ def default_timeout_s(stack: Stack, services_s: float) -> float:
 
 
 def health_deadline_s(spec: ServiceSpec) -> float:
-    """Return how many seconds a new service has to become healthy."""
+    """Return a new service's health deadline in seconds."""
     health = spec.task.run.health
     start_ns = 0 if health is None else health.start_bound_ns
     return (start_ns + spec.update.healthy_deadline_ns) / SECOND_NS

@@ -1,4 +1,4 @@
-"""Contexts, which give names to clusters, and the rules for selecting one.
+"""Contexts (named cluster connections) and the rules for selecting one.
 
 The contexts file is JSON with a format version, so that an older release rejects a newer file
 instead of silently dropping part of it.
@@ -60,7 +60,7 @@ class Target(msgspec.Struct, frozen=True, kw_only=True):
     cluster: str = LOCAL
     context: str | None = None
     source: str = msgspec.field(default="", name="why")
-    """What selected the cluster, such as "--context"."""
+    """The origin of the selection, such as "--context"."""
 
 
 def choose(selectors: Selectors, load: Callable[[], Config]) -> Target:
@@ -214,7 +214,7 @@ def _check_removable(config: Config, name: str) -> None:
 
 
 def remove(config: Config, names: Collection[str]) -> Config:
-    """Remove the named contexts. Raise OperationError and remove none if any is not removable."""
+    """Remove the named contexts atomically. Raise OperationError if any cannot be removed."""
     for name in names:
         _check_removable(config, name)
     contexts = {key: value for key, value in config.contexts.items() if key not in names}

@@ -26,16 +26,16 @@ BLOCK = 32
 
 
 def block_of(address: str) -> int:
-    """Return the address block for a cluster that is initialized at this address.
+    """Return the address block for a new cluster, given its first node's address.
 
-    In tests, nodes share the loopback interface, so the block is taken from the address.
+    In tests, nodes share the loopback interface, so the block is derived from the address.
     """
     first, second, *_ = (*address.split("."), "")
     return int(second) if first == "127" else BLOCK
 
 
 class Layout:
-    """The directories of a node under `root`, which is "/" except in tests."""
+    """A node's directory layout under `root`, which is "/" except in tests."""
 
     def __init__(self, root: str = "") -> None:
         self.root = Path(root or "/")
@@ -190,8 +190,8 @@ def read(path: Path) -> dict[str, Any] | None:
 
 
 def managers(paths: Layout) -> tuple[str, ...]:
-    """Return the known manager addresses: first those reported by the cluster, then those
-    configured.
+    """Return the known manager addresses, with cluster-reported addresses before configured
+    ones.
     """
     configured = (read(paths.config_file(AGENT)) or {}).get("managers", ())
     received: tuple[str, ...] = ()

@@ -142,7 +142,7 @@ MANAGERS_FILE = "managers"
 
 
 class SavedManagers(Struct, frozen=True, kw_only=True):
-    """The manager addresses that a node stores on disk. They are valid only for `cluster_id`."""
+    """A node's persisted manager addresses, which are valid only for `cluster_id`."""
 
     format: int
     cluster_id: ClusterId

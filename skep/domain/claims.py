@@ -50,7 +50,7 @@ class Claimant(NamedTuple):
 
 
 class Conflict(NamedTuple):
-    """A routing conflict: `router` of service `loser` matches requests that `winner` owns."""
+    """A routing conflict, in which `router` of service `loser` is shadowed by service `winner`."""
 
     requests: str
     winner: str
@@ -74,7 +74,7 @@ def to_claimant(service: Service) -> Claimant:
 
 
 def claims_after(service: Service, spec: ServiceSpec, now_ns: int) -> tuple[Claim, ...]:
-    """Return a service's claims after its spec is replaced by `spec` at `now_ns`."""
+    """Return a service's route claims after updating it to `spec` at `now_ns`."""
     before = _keys(routing_of(service.spec).labels)
     existing = {claim.requests: claim for claim in service.claims}
     return tuple(
@@ -85,7 +85,7 @@ def claims_after(service: Service, spec: ServiceSpec, now_ns: int) -> tuple[Clai
 
 
 def hosts_of(spec: ServiceSpec) -> frozenset[str]:
-    """Return the hosts for which a service claims requests or certificates.
+    """Return the hosts that a service routes or requests certificates for.
 
     The result includes `ALL_HOSTS` if a rule is not limited to a host.
     """
@@ -112,7 +112,7 @@ def _hosts_of(routing: Routing) -> frozenset[str]:
 
 
 def find_conflicts(claimants: Iterable[Claimant]) -> list[Conflict]:
-    """Return the conflicts over requests that several services claim."""
+    """Return the routing conflicts between services."""
     routers_by_key: defaultdict[str, list[tuple[Claimant, _Router]]] = defaultdict(list)
     for candidate in claimants:
         for router in _routers(candidate.labels):
@@ -255,7 +255,7 @@ def resolve_claims(claimants: Collection[Claimant]) -> Mapping[str, Pairs]:
 def _qualify_names(
     source: Claimant, labels: Pairs, defined: Mapping[tuple[str, str], ServiceId]
 ) -> Pairs:
-    """Return the labels with every defined or referenced name suffixed by its owner's ID."""
+    """Qualify every defined or referenced name in the labels with its owner's ID."""
     subjects = _label_subjects(labels)
 
     def qualify(kind: str, name: str) -> str:
@@ -277,5 +277,5 @@ def _qualify_names(
 
 
 def _label_subjects(labels: Pairs) -> set[str]:
-    """Return the objects that the labels configure, such as "traefik.http.routers.web"."""
+    """Return the Traefik objects configured by the labels, such as "traefik.http.routers.web"."""
     return {".".join(label.split(".")[:4]) for label, _ in labels}

@@ -32,7 +32,7 @@ def _is_on_network(storage: Storage, nodes: Sequence[Node]) -> bool:
 
 
 def shares_files(first: Storage, second: Storage) -> bool:
-    """Return whether two mounts are expected to show the same files.
+    """Return whether two mounts are expected to share the same files.
 
     Read-only host paths, such as a certificate bundle, are expected to exist on every node.
     """
@@ -54,10 +54,10 @@ def must_spread(spec: ServiceSpec) -> bool:
 def colocated_with(
     spec: ServiceSpec, stack: Iterable[ServiceSpec], nodes: Sequence[Node]
 ) -> list[ServiceSpec]:
-    """Return the other services of the stack that should run on the same node as this one.
+    """Return the services in the stack that should be colocated with this one.
 
-    These share local storage with it, directly or transitively. Services that `must_spread` belong
-    to no group.
+    These share local storage with it, directly or transitively. Services for which `must_spread` is
+    true are excluded.
     """
     if must_spread(spec) or not (own := local_storage_of(spec, nodes)):
         return []
@@ -103,7 +103,7 @@ class _StorageIndex:
         self._lengths = {len(path) for path in self._paths}
 
     def find_nested(self, path: str) -> list[tuple[int, Storage]]:
-        """Return the storage at, above and below a path, in the order of the stack's services."""
+        """Return the storage at a path, its ancestors and its descendants, in service order."""
         above = [path[:n] for n in self._lengths if n < len(path) and path[n - 1] == "/"]
         # "0" is the character after "/".
         below = self._paths[

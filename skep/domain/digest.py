@@ -54,7 +54,7 @@ def compute_digest(data: bytes) -> str:
 
 
 def mentions_digest(data: bytes) -> bool:
-    """Return whether encoded data may contain text that `strip_digests` would change."""
+    """Return whether encoded data may contain a digest. See `strip_digests`."""
     return _ALGORITHM.search(data) is not None
 
 

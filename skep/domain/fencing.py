@@ -23,9 +23,9 @@ reboot or upgrade of a single manager. Kubernetes tolerates an unreachable node 
 
 
 def storage_to_fence(spec: ServiceSpec, nodes: Iterable[Node]) -> list[Storage]:
-    """Return the single-writer storage that a replacement task on another node would also write to.
+    """Return the single-writer storage that requires fencing on failover.
 
-    This is the shared storage of a single replica, or shared storage that is named per slot.
+    This is the shared storage of a single-replica service, or per-slot shared storage.
     """
     if spec.mode is not ServiceMode.REPLICATED:
         return []
@@ -54,7 +54,7 @@ def with_default_fencing(spec: ServiceSpec, nodes: Iterable[Node]) -> ServiceSpe
 
 
 def with_fencing_of(spec: ServiceSpec, current: ServiceSpec) -> ServiceSpec:
-    """Return the spec with the same default fencing as `current`, unless it opts out.
+    """Copy the default fencing setting from `current` to the spec, unless the spec opts out.
 
     Scaling and restarts use this, because changing the fencing replaces all tasks.
     """

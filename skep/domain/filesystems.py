@@ -31,7 +31,7 @@ class Filesystem(enum.Enum):
     LOCAL = "local"
     NETWORK = "network"
     AUTOMOUNT = "automount"
-    """Mounted on first access; until then its kind is unknown."""
+    """An automount point. Its file system type is unknown until first access."""
 
 
 def describe_mounts(mountinfo: str) -> str:

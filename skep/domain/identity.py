@@ -39,7 +39,7 @@ class Role(enum.Enum):
 
     @property
     def renews(self) -> Role | None:
-        """The role whose certificates this role may renew, or None if it is not a renewal role."""
+        """The role that this renewal role can renew, or None for other roles."""
         return {Role.RENEW_WORKER: Role.WORKER, Role.RENEW_MANAGER: Role.MANAGER}.get(self)
 
     @property
@@ -80,10 +80,10 @@ def parse_uri(text: str) -> Identity:
 
 
 def manager_host(cluster_id: ClusterId) -> str:
-    """Return the DNS name that only manager certificates contain.
+    """Return the DNS name that is reserved for manager certificates.
 
-    Every call to a manager verifies this name, so a worker cannot impersonate a manager, whatever
-    its address.
+    Every call to a manager verifies this name, so a worker cannot impersonate a manager, regardless
+    of its address.
     """
     return f"manager.{cluster_id}"
 
@@ -142,7 +142,7 @@ _decode_caller = decoder(Caller)
 
 
 def original_caller(method: str) -> bytes:
-    """Return the encoded caller on whose behalf a manager forwards a call.
+    """Return the encoded original caller of a forwarded call.
 
     The result is empty if the call is not forwarded or originates from the manager itself.
     """

@@ -63,7 +63,7 @@ def ports_of(spec: ServiceSpec) -> tuple[int, ...]:
 
 
 def challenge_of(secret: Secret) -> str | None:
-    """Return the token of the ACME challenge that a secret responds to, or None.
+    """Return the token of an ACME challenge secret, or None for any other secret.
 
     Secrets in a stack are ignored: restricted users can create them, while managers create
     challenge secrets outside any stack.

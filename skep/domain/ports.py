@@ -22,7 +22,7 @@ RANGES_LIMIT = 64
 
 @dataclass(frozen=True)
 class Reservation:
-    """Ports that Skep or one of its components uses. Deployers can never publish them."""
+    """A port range reserved for Skep or one of its components. Deployers can never publish it."""
 
     numbers: range
     protocols: tuple[Protocol, ...]
@@ -85,7 +85,7 @@ def parse_numbers(text: str) -> set[int]:
 
 
 def format_ranges(numbers: Iterable[int]) -> str:
-    """Return the shortest text that `parse_numbers` reads as these ports."""
+    """Format port numbers as a compact list of ranges. This is the inverse of `parse_numbers`."""
     parts = []
     for _, run in groupby(enumerate(sorted(set(numbers))), lambda pair: pair[1] - pair[0]):
         first, *rest = (number for _, number in run)

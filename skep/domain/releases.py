@@ -1,8 +1,9 @@
-"""Determines which service changes require a rollout, and the steps that run once before it.
+"""Determines which service changes require a rollout, and derives their pre-start steps.
 
-A step is a `pre_start` hook that does not run per replica. It becomes a job in the stack, and the
-service depends on it. The job is named after the service and the step's number, such as
-"shop_web-pre-start-1". These jobs are derived from the service and do not appear in stack files.
+A step is a `pre_start` hook that runs once per rollout rather than per replica. It becomes a job in
+the stack, and the service depends on it. The job is named after the service and the step's number,
+such as "shop_web-pre-start-1". These jobs are derived from the service and do not appear in stack
+files.
 """
 
 from __future__ import annotations
@@ -42,11 +43,11 @@ _DIGITS = 12
 
 
 def release_identity(spec: ServiceSpec) -> tuple[TaskSpec, tuple[Port, ...], bool]:
-    """Return the part of a spec that requires new tasks when it changes.
+    """Return the spec fields that trigger task replacement when they change.
 
-    Constraints, the restart and stop policies, and aliases do not require new tasks. Preferences,
-    networks and host ports do. So does the first published port or route, because it attaches tasks
-    to the ingress network.
+    Changes to constraints, the restart and stop policies, and aliases do not replace tasks. Changes
+    to preferences, networks and host ports do. So does adding the first published port or route,
+    because it attaches tasks to the ingress network.
     """
     placement = Placement(
         preferences=spec.task.placement.preferences, platforms=spec.task.placement.platforms
@@ -139,7 +140,7 @@ def without_steps(stack: StackSpec) -> StackSpec:
 def needs_steps(old: ServiceSpec, new: ServiceSpec) -> bool:
     """Return whether a spec change requires the service's pre-start steps to run.
 
-    A restart alone does not.
+    A restart with no other changes does not run them.
     """
     return bool(step_jobs(new)) and release_identity(
         with_preserved_fields(old, new)
@@ -220,7 +221,7 @@ def _job(spec: ServiceSpec, step: Hook, number: int, release: str) -> ServiceSpe
 
 
 def _first_replica_run(spec: ServiceSpec) -> RunSpec:
-    """Return the run spec of the first replica, whose volume names may depend on its slot."""
+    """Return the first replica's run spec. Volume names may depend on the slot."""
     substitutions = (("{{.Task.Slot}}", "1"), ("{{.Service.Name}}", spec.name))
 
     def substitute(text: str, _: str) -> str:

@@ -88,7 +88,9 @@ def group_by_stack(services: Iterable[ServiceView]) -> dict[str | None, list[Ser
 
 
 def is_settled(view: ServiceView) -> bool:
-    """Return whether a service is being removed, or has converged without giving up on any task."""
+    """Return whether a service is being removed, or has converged with no permanently failed
+    tasks.
+    """
     return view.phase is Phase.REMOVING or (view.is_converged and view.phase is not Phase.GAVE_UP)
 
 
@@ -114,7 +116,7 @@ def is_superseded(stack: Stack, revision: int) -> bool:
 
 
 def desired_revision(stack: Stack, view: ServiceView) -> int:
-    """Return the revision of a service that its stack's spec calls for.
+    """Return a service's desired revision according to its stack's spec.
 
     This is the current revision, unless the service was rolled back and the stack was not.
     """
@@ -126,7 +128,7 @@ def desired_revision(stack: Stack, view: ServiceView) -> int:
 
 
 def service_verdict(stack: Stack, view: ServiceView) -> StackVerdict:
-    """Return the verdict that a stack would have if this were its only service."""
+    """Return the stack verdict for a single service, ignoring all other services."""
     if view.phase is Phase.REMOVING:
         return StackVerdict.SUCCEEDED
     if view.phase in (Phase.UPDATING, Phase.ROLLING_BACK):
@@ -189,14 +191,14 @@ def _find_warnings(stack: Stack, services: Sequence[ServiceView]) -> Iterable[St
 
 
 def _is_failing(view: ServiceView) -> bool:
-    """Return whether a service that has not succeeded yet is failing rather than progressing."""
+    """Return whether an unconverged service is failing rather than progressing."""
     if view.phase is Phase.STARTING:
         return bool(view.problems) or view.running < view.desired
     return view.phase not in (Phase.UPDATING, Phase.RUNNING, Phase.WAITING)
 
 
 def _find_tolerated_problem(view: ServiceView, *, is_complete: bool) -> StackWarningCode | None:
-    """Return a warning code if a required service has a problem that the updater tolerates."""
+    """Return the warning code for a required service's non-fatal problem, if it has one."""
     service, update = view.service, view.service.update
     if service.spec.mode.is_job:
         # If a deploy started the run, its failure is recorded in the stack's update instead.

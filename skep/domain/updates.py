@@ -28,18 +28,18 @@ from skep.domain.storage import StorageKind, writable_storage_of
 
 KERNEL = "kernel"
 UNLESS_IMAGES = " unless its image has one"
-# Templates whose values differ between two tasks of one slot.
+# Templates that expand differently for each task in a slot.
 _PER_TASK_TEMPLATES = (".Task.ID", ".Task.Name", ".Task.Address")
 _OWN_ADDRESS = (".Task.Address", "SKEP_TASK_ADDRESS")
 
 
 class Obstacle(Struct, frozen=True):
-    """A reason why the old and new task of a slot cannot run at the same time."""
+    """A condition that prevents a start-first update."""
 
     what: str
     """A noun phrase that completes the sentence "it has ..."."""
     remedy: str = ""
-    """How to remove the obstacle, or "" if there is no way."""
+    """The suggested fix, or "" if there is none."""
 
 
 def find_obstacle(
@@ -159,9 +159,9 @@ def _written_file_obstacles(spec: ServiceSpec, tasks: Iterable[Task]) -> Iterato
 def _unknown_write_obstacles(
     spec: ServiceSpec, running: Iterable[ServiceSpec]
 ) -> Iterator[Obstacle]:
-    """Yield an obstacle if it is unknown which files the running process tasks write to.
+    """Yield an obstacle if file write detection is unavailable for the running process tasks.
 
-    Workers detect these files after a health check, so they are unknown for tasks without one.
+    Workers detect written files after a health check, so tasks without one are never inspected.
     """
     checks = [old.task.run.health for old in running if old.task.engine == PROCESS]
     if spec.task.engine == PROCESS and not all(check and check.has_test for check in checks):
@@ -169,10 +169,10 @@ def _unknown_write_obstacles(
 
 
 def _port_obstacles(running: Iterable[ServiceSpec], nodes: Iterable[Node]) -> Iterator[Obstacle]:
-    """Yield an obstacle if the old task may hold the port that the new task needs.
+    """Yield an obstacle if the old and new tasks may conflict over a port.
 
     In the relay data plane, processes share the node's network, and most applications listen on all
-    addresses unless they are given one.
+    addresses by default.
     """
     if all(
         spec.task.engine != PROCESS or _mentions_any(_OWN_ADDRESS, *_texts(spec))

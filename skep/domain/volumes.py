@@ -33,7 +33,7 @@ NETWORK_FILESYSTEMS = frozenset(
         *("fuse.juicefs", "fuse.seaweedfs", "fuse.rclone", "fuse.s3fs", "fuse.gcsfuse"),
     )
 )
-"""File system types that have the same files on every machine that mounts them."""
+"""Network file system types, which expose the same files on every machine."""
 
 
 def volume_name_problem(name: str) -> str:
@@ -46,7 +46,7 @@ def volume_name_problem(name: str) -> str:
 
 
 def is_node_local(mount: Mount) -> bool:
-    """Return whether a mount is a named volume whose data is on a single node."""
+    """Return whether a mount is a node-local named volume."""
     if mount.kind is not MountKind.VOLUME or not mount.source:
         return False
     return mount.driver in _NODE_DRIVERS and not _is_shared(mount.driver_options)
@@ -94,9 +94,10 @@ def is_templated_shared_volume(mount: Mount) -> bool:
 def slot_volumes(
     spec: ServiceSpec, task: Task, stack: str, predicate: Callable[[Mount], bool] = is_node_local
 ) -> Iterator[tuple[str, Mount]]:
-    """Yield the name and mount of each volume of a task's slot that matches `predicate`.
+    """Yield the name and mount of each volume in a task's slot that matches `predicate`.
 
-    Volumes whose names depend on the task or node are omitted, as they do not belong to the slot.
+    Volumes with task-specific or node-specific names are omitted, as they do not belong to the
+    slot.
     """
     for mount in spec.task.run.mounts:
         if not predicate(mount):

@@ -12,7 +12,7 @@ import re
 # Task status messages.
 
 NEVER_STARTED_MESSAGE = "never started"
-"""Status message of a SHUTDOWN task that its worker stopped before starting it."""
+"""Status message of a task that was shut down before it started."""
 
 PREPARED_MESSAGE = "prepared"
 STARTED_MESSAGE = "started"
@@ -143,7 +143,7 @@ def legacy_log_problem_reason(problem: str) -> str:
 
 
 def revision_annotation(revision: int, reason: str | None = None) -> str:
-    """Return the stored text of the annotation for a rollout or a rollback."""
+    """Return the stored annotation text for a rollout or a rollback."""
     return f"revision {revision}" if reason is None else f"revision {revision}: {reason}"
 
 

@@ -9,7 +9,7 @@ import msgspec
 
 
 class Action(msgspec.Struct, frozen=True, kw_only=True):
-    """A suggested command in structured form, for which the web UI offers a button or a link."""
+    """A structured command suggestion, which the web UI renders as a button or a link."""
 
     name: str
     """The name of a change in `skep.ui.changes`, or of a link: "logs" or "usage"."""

@@ -158,7 +158,7 @@ class ClusterSnapshot:
         )
 
     def _owners(self, row: AnyRow) -> tuple[str | None, str | None, str | None]:
-        """Return the names of the service, node and stack that an object belongs to."""
+        """Return the names of an object's service, node and stack."""
         if isinstance(row, Node):
             return None, row.name, None
         if isinstance(row, Stack):

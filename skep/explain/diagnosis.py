@@ -70,7 +70,7 @@ def build_report(
 
 
 def is_behind(response: DiagnoseNetworkResponse, version: int) -> bool:
-    """Return whether any node has yet to apply `version`."""
+    """Return whether any node has not yet applied `version`."""
     return any(entry.applied_version < version for entry in response.diagnoses)
 
 
@@ -93,7 +93,7 @@ def status(node: NodeReport, version: int) -> str:
 
 
 def versions(node: NodeReport, version: int) -> str:
-    """Format the version that a node has applied, and the version it has received if newer."""
+    """Format a node's applied version, and its received version if that is newer."""
     if node.applied_version is None or node.held_version is None:
         return "-"
     received = (

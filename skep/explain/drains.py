@@ -1,4 +1,4 @@
-"""Describes the jobs that a drained node is waiting for."""
+"""Describes the jobs that are blocking a node drain."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Warns about services for which the default update order causes downtime."""
+"""Warns about services that incur downtime with the default update order."""
 
 from __future__ import annotations
 

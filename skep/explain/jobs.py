@@ -97,7 +97,7 @@ def _run_text(inputs: DiagnosisInput, run: Run) -> str:
 
 
 def _blocking_runs(inputs: DiagnosisInput, job: JobStatus) -> list[Observation]:
-    """Return findings for the runs that block the next run of a job that must not overlap."""
+    """Return findings for the active runs that block an exclusive job's next run."""
     started = [run for run in job.active if not run.is_waiting]
     findings = []
     for run in started:
@@ -142,7 +142,7 @@ def _slot_findings(inputs: DiagnosisInput, run: Run) -> list[Observation]:
 
 
 def _missed_runs(inputs: DiagnosisInput, job: JobStatus) -> list[Observation]:
-    """Return findings for scheduled runs that did not start since the latest run."""
+    """Return findings for missed or skipped schedule times since the latest run."""
     latest = job.runs[-1].number if job.runs else 0
     advice = "to run it now: " + command(f"skep job run {inputs.name}", "start", inputs.name)
     if job.active:

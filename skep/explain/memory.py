@@ -1,4 +1,4 @@
-"""Describes processes of a running task that were killed by the OOM killer."""
+"""Describes OOM kills in running tasks."""
 
 from __future__ import annotations
 

@@ -28,7 +28,7 @@ class Remedy(NamedTuple):
     advice: str
     """The fix as an instruction, such as "raise the memory limit"."""
     effect: str
-    """The fix as a description of the command, such as "raises the memory limit"."""
+    """A description of the command's effect, such as "raises the memory limit"."""
 
 
 _REMEDIES = {
@@ -115,7 +115,7 @@ def causes(view: ServiceView) -> list[Cause]:
 
 
 def port_conflict_advice(node: Node, cause: Cause) -> Advice:
-    """Return the first part of the advice for a port conflict with a host process.
+    """Return the advice prefix for a port conflict with a host process.
 
     netproxy never takes over such a port automatically, even after the process has released it.
     """

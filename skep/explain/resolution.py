@@ -217,7 +217,7 @@ def _unresolved_advice(inputs: ResolutionInput) -> Iterable[str]:
 def _unreachable_advice(
     inputs: ResolutionInput, service: Service, source_networks: set[str], query: str
 ) -> str:
-    """Explain why a service that has this name does not resolve from the task's networks."""
+    """Explain why an existing service is not resolvable from the task's networks."""
     target_networks = [use.network for use in service.spec.task.networks]
     source = inputs.task.service_name
     if not target_networks:

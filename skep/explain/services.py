@@ -37,7 +37,7 @@ FINDINGS_LIMIT = 12
 
 @dataclass(frozen=True)
 class Observation:
-    """A `Finding` with advice that has not been rendered as text yet."""
+    """A `Finding` with unrendered advice."""
 
     subject: str
     message: str

@@ -84,7 +84,7 @@ def diagnose_slot(
 def _diagnose_crash_loop(
     history: Sequence[Task], service: Service, nodes: Mapping[NodeId, Node], now_ns: int
 ) -> SlotProblem | None:
-    """Diagnose a running task that follows repeated restarts. Return None for other tasks."""
+    """Diagnose a running task that is in a crash loop. Return None for other tasks."""
     task = history[-1]
     if not task.steady_after_ns:
         return None
@@ -224,7 +224,7 @@ def _engine_problem(task: Task, service: Service, nodes: Mapping[NodeId, Node]) 
 def _diagnose_fencing(
     previous: Task, service: Service, nodes: Mapping[NodeId, Node], now_ns: int
 ) -> SlotProblem:
-    """Diagnose a replacement that cannot start until a lost task is guaranteed to have stopped."""
+    """Diagnose a replacement task that is waiting for a lost task to be fenced."""
     since = format_duration(now_ns - (previous.lost_at_ns or now_ns))
     fencing_timeout = format_duration(service.spec.task.stop_after_disconnect_ns or 0)
     grace = format_duration(service.spec.task.run.stop_grace_ns)
@@ -316,7 +316,7 @@ def _diagnose_terminated(
 def _with_failure_count(
     message: str, history: Sequence[Task], service: Service, now_ns: int
 ) -> SlotProblem:
-    """Append the slot's failure count under the current spec to `message`, and suggest a fix."""
+    """Append the slot's failure count for the current revision to `message`, and suggest a fix."""
     revision = history[-1].revision
     failed = [t for t in history if t.status.state in FAILURES and t.revision == revision]
     if not failed:

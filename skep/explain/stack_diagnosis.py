@@ -25,7 +25,7 @@ class StackDiagnosis(msgspec.Struct, frozen=True, kw_only=True):
     findings: tuple[Finding, ...] = ()
     """Findings about the stack's update and about services that are waiting for other services."""
     services: tuple[Diagnosis, ...] = ()
-    """Diagnoses of the services that cause the problem."""
+    """Diagnoses of the root-cause services."""
 
 
 def explain(

@@ -45,9 +45,9 @@ _WARNINGS = {
 
 
 def status_line(view: StackView) -> tuple[str, str]:
-    """Return a stack's color class ("good", "busy", "bad" or "") and its one-line status.
+    """Return a stack's severity class ("good", "busy", "bad" or "") and its one-line status.
 
-    An example of the status is "Update paused: shop_web: 2 of 3 slots failed".
+    An example status is "Update paused: shop_web: 2 of 3 slots failed".
     """
     severity, title = _STATUSES[view.status]
     update = view.stack.update

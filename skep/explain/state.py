@@ -58,7 +58,7 @@ class Description(NamedTuple):
 
 
 def describe_service(view: ServiceView) -> Description:
-    """Return the color class, the title and the reason of a service's status."""
+    """Return the severity class, title and reason of a service's status."""
     severity, title, _ = PHASES[view.phase]
     if view.phase is Phase.REMOVING:
         return Description(severity, title, "")
@@ -77,7 +77,9 @@ def is_failing(view: ServiceView) -> bool:
 
 
 def status_line(view: ServiceView) -> tuple[str, str]:
-    """Return a service's color class and status, such as "Update paused: 2 of 3 slots failed"."""
+    """Return a service's severity class and status, such as "Update paused: 2 of 3 slots
+    failed".
+    """
     severity, title, reason = describe_service(view)
     return severity, f"{title}: {reason}" if reason else title
 
@@ -92,7 +94,7 @@ def problem_text(problem: Problem) -> str:
     code, facts = problem.cause.code, dict(problem.cause.details)
     if code is ProblemCode.NO_ADDRESS:
         return f"no virtual IP allocated on network {facts.get('network', '?')} yet"
-    # Release 0.2.0 stored whatever cause a worker reported.
+    # Skep 0.2.0 stored worker-reported causes without validation.
     has_count = re.fullmatch("[0-9]{1,19}", facts.get("processes", "")) is not None
     if code is ProblemCode.PROCESSES_KILLED and problem.slots and has_count:
         return f"{problem.slots[0]}: {killed_text(int(facts['processes']))}"

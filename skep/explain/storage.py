@@ -79,7 +79,7 @@ def anonymous_volume_notes(specs: Sequence[ServiceSpec], tasks: Sequence[Task]) 
 def unmounted_volume_notes(
     specs: Sequence[ServiceSpec], tasks: Sequence[Task], volumes: Iterable[Volume]
 ) -> list[str]:
-    """Warn about retained anonymous volumes that no task mounts after a deploy.
+    """Warn about retained anonymous volumes that are no longer mounted after a deploy.
 
     For example, a named volume may have replaced them.
     """
@@ -100,7 +100,7 @@ def unmounted_volume_notes(
 def drain_notes(
     node: Node, specs: Iterable[ServiceSpec], tasks: Iterable[Task], volumes: Sequence[Volume]
 ) -> list[str]:
-    """Warn about slots that stay down during a drain because their data is only on that node."""
+    """Warn about slots that remain down during a drain because they use node-local data."""
     slots = {(task.service_name, task.slot) for task in tasks if task.is_wanted}
     pinned = {
         f"{spec.name}.{place.slot}": volume.name
@@ -240,7 +240,7 @@ def _split_reason(
     volumes: Sequence[Volume],
     nodes: Sequence[Node],
 ) -> str:
-    """Return why tasks that share storage can run on several nodes, or "" if they cannot."""
+    """Return why tasks that share storage may be split across nodes, or "" if they cannot be."""
     usable = {node.id for user in users for node in nodes if _can_run(user, node)}
     used = {place.node_id for spec in (*group, *users) for _, place in _pins(spec, volumes)}
     if len(usable | used) <= 1:

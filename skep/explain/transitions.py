@@ -37,7 +37,7 @@ _BAD_UPDATES = (UpdateState.PAUSED, UpdateState.ROLLBACK_STARTED, UpdateState.RO
 
 
 def has_new_failure(old: object, new: object) -> bool:
-    """Return whether an object has a failure that its old version did not have."""
+    """Return whether an object has a new failure compared with its old version."""
     return bool(_failures(new) - _failures(old))
 
 

@@ -48,7 +48,9 @@ class KeyPair(NamedTuple):
 
 
 class Lifetime(NamedTuple):
-    """A validity period, from one hour before `wall_ns` until `life_s` seconds after it."""
+    """A certificate validity period, from one hour before `wall_ns` until `life_s` seconds after
+    it.
+    """
 
     wall_ns: int
     life_s: float
@@ -324,7 +326,7 @@ class Issuer(NamedTuple):
 
 @lru_cache(16)
 def issuer_of(certificate: bytes) -> Issuer:
-    """Return the issuer that appears in certificates signed by this PEM certificate."""
+    """Return the `Issuer` fields of a PEM CA certificate."""
     from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
     parsed = _load_certificate(certificate)

@@ -1,1 +1,1 @@
-"""Tables and documents for CLI output, rendered by the CLI or by a manager on its behalf."""
+"""Tables and documents for CLI output, rendered on either the client or the server."""

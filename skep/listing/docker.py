@@ -40,7 +40,7 @@ def _format_seconds(seconds: int) -> str:
 
 
 def metadata(row: Object | SecretView, *, index: int | None = None) -> dict[str, Any]:
-    """Return the fields that all Swarm objects start with. `index` overrides the row's version."""
+    """Return the common metadata fields of a Swarm object. `index` overrides the row's version."""
     return {
         "ID": row.id,
         "Version": {"Index": row.version if index is None else index},

@@ -20,7 +20,7 @@ T = TypeVar("T")
 
 
 class Field(NamedTuple, Generic[T]):
-    """One field of every row in a list."""
+    """A column definition for an object list."""
 
     key: str
     """Key in JSON and YAML output, or "" to omit the field there."""

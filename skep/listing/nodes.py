@@ -15,7 +15,7 @@ def _severity(node: Node) -> str:
 
 
 def duplicate_warning(node: Node) -> str:
-    """Return the warning about a node that has duplicates, with the commands that resolve it."""
+    """Return the duplicate-node warning, including the commands to resolve it."""
     labels = ", ".join(duplicate.label for duplicate in node.duplicates)
     return (
         f"skep: warning: {node.name}: duplicate locked out: {labels}. Shut the duplicate down and "

@@ -84,8 +84,9 @@ async def _tasks_of_services(cluster: Cluster, request: ShowRequest) -> Listing:
 
 
 async def _tasks_anywhere(cluster: Cluster, request: ShowRequest) -> Listing:
-    """List all tasks of the given services and stacks. By default, list all tasks that should
-    run.
+    """List all tasks of the given services and stacks.
+
+    With no references, list all tasks in the cluster that should be running.
     """
     allow_stale = request.allow_stale
     if not request.refs:

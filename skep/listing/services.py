@@ -55,7 +55,7 @@ def _replicas(view: ServiceView) -> str:
 
 
 def _completions(view: ServiceView) -> int | None:
-    """Return the completions that a job needs, as Docker counts them, or None for non-jobs."""
+    """Return a job's required completions as Docker counts them, or None for other services."""
     if view.service.job is None:
         return None
     is_counted = view.service.spec.mode.is_counted

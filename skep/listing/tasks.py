@@ -114,7 +114,7 @@ def fields(
 
 @dataclass(frozen=True, kw_only=True)
 class _TaskContext:
-    """The objects that tasks refer to: nodes by ID, specs, and network names by ID.
+    """Lookup tables for rendering tasks: nodes by ID, specs, and network names by ID.
 
     `current` holds the IDs of the tasks that have not been replaced.
     """

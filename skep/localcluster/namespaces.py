@@ -101,7 +101,10 @@ def is_taken(block: int) -> bool:
 
 
 def can_enter(cluster: core.LocalCluster, node: core.LocalNode) -> bool:
-    """Return whether commands can run on this node, which may require its namespace."""
+    """Return whether commands can run on this node.
+
+    With the kernel data plane, this requires the node's namespace to exist.
+    """
     path = NETNS_DIR / cluster.namespace(node)
     return cluster.plane is not core.Plane.KERNEL or path.exists()
 

@@ -30,7 +30,8 @@ def terminate(directory: Path, grace_s: float) -> int:
 
 
 def _find_processes(directory: Path) -> list[procs.ProcessInfo]:
-    """Return the processes with a node's file on their command line, and their descendants.
+    """Return the processes that reference a node's file on their command line, and their
+    descendants.
 
     Only session leaders match, which excludes an editor that has such a file open.
     """

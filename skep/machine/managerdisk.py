@@ -61,7 +61,7 @@ def _as_owner(directory: Path) -> Iterator[None]:
 
 
 def write_initial_database(directory: Path, database: Database) -> None:
-    """Write the database that a new manager starts from. Raise OperationError on failure."""
+    """Write a new manager's initial database. Raise OperationError on failure."""
     try:
         with manager_disk(directory) as disk:
             asyncio.run(

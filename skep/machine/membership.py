@@ -341,7 +341,9 @@ def leave(paths: Layout, *, force: bool) -> None:
 
 
 def _read_claim(machine: Layout) -> MachineClaim | None:
-    """Return this machine's identity, which keeps a cloned node from removing the original."""
+    """Return this machine's identity claim, which prevents a clone from removing the original
+    node.
+    """
     agent = layout.read(machine.config_file(AGENT))
     return None if agent is None else read_claim(Path(agent["data_dir"]), agent["address"])
 

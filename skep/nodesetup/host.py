@@ -38,7 +38,7 @@ def require_root(paths: Layout, command: str) -> None:
 
 @contextlib.contextmanager
 def locked(paths: Layout) -> Iterator[None]:
-    """Hold a lock that keeps other commands and the agent from changing this node's setup."""
+    """Hold an exclusive lock on this node's configuration, against other commands and the agent."""
     paths.config.mkdir(parents=True, exist_ok=True, mode=0o755)
     with open(paths.config / ".lock", "w") as file:
         # Any process that can open the file, such as a task, could hold the lock indefinitely.
@@ -77,7 +77,7 @@ def create_manager_directories(paths: Layout) -> None:
 
 @contextlib.contextmanager
 def manager_files(paths: Layout) -> Iterator[Path]:
-    """Yield the manager's directory for root to write to, then restore its ownership."""
+    """Yield the manager's directory for writing as root, then restore its ownership."""
     directory = paths.manager_state
     if paths.is_real:
         shutil.chown(directory, "root", "root")

@@ -36,7 +36,7 @@ ERROR_LIMIT = 300
 
 
 class HttpFailed(Retryable):
-    """A request did not receive a complete, valid response in time."""
+    """A request failed to receive a complete, valid response before its deadline."""
 
 
 class NotConnected(HttpFailed):

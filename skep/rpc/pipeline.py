@@ -150,7 +150,7 @@ async def _open_link_stream(link: Channel, deadline_s: float) -> Stream | None:
 
 
 class _CallStream:
-    """A pipelined stream, with its unsent calls and the calls that await a response."""
+    """A pipelined stream that tracks queued and in-flight calls."""
 
     def __init__(self, tasks: Spawn, stream: Stream, address: str) -> None:
         self.is_closed = False

@@ -38,7 +38,7 @@ class StandardServices(grpc.GenericRpcHandler):
 
 
 class _Registry:
-    """A stand-in for a server that collects the handlers added by generated code."""
+    """A stub server that collects the handlers registered by generated code."""
 
     def __init__(self) -> None:
         self.handlers: list[grpc.GenericRpcHandler] = []

@@ -48,7 +48,7 @@ logger = logging.getLogger(__name__)
 
 
 class _Error(msgspec.Struct, frozen=True):
-    """The error with which a handler ended a stream."""
+    """A handler error, sent in a stream's final frame."""
 
     code: Code
     message: str

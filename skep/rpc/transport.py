@@ -244,7 +244,7 @@ class _ClientStream:
         return StreamBroken(f"{self.peer}: {error.details()}")
 
     async def _final_error(self) -> CallError | StreamBroken:
-        """Return the error that explains why a finished stream can no longer be written to."""
+        """Return the error to raise when writing to a finished stream."""
         if self._rpc.cancelled():
             return StreamBroken(f"{self.peer}: connection closed locally")
         code, text = await self._rpc.code(), await self._rpc.details()

@@ -32,7 +32,7 @@ class InboxFull(Retryable):
 
 
 class Overflow(enum.Enum):
-    """What a mailbox does when it is full."""
+    """The overflow policy of a full mailbox."""
 
     REFUSE = "refuse"  # `send` raises InboxFull
     WAIT = "wait"  # `put` waits for space; `send` raises InboxFull
@@ -147,7 +147,7 @@ async def run_concurrently(
 
 
 class Reply(Generic[T]):
-    """The reply to an `ask`. Only the first result or error counts."""
+    """The reply to an `ask`. Only the first result or error is recorded."""
 
     def __init__(self) -> None:
         self._future: asyncio.Future[T] = asyncio.Future()

@@ -1,4 +1,4 @@
-"""Coalesces byte streams into large chunks, because a manager's cost is per chunk, not per byte."""
+"""Coalesces byte streams into large chunks to reduce the per-chunk overhead on managers."""
 
 from __future__ import annotations
 

@@ -174,7 +174,7 @@ class Meter(Protocol):
         return await work
 
     async def wait(self) -> None:
-        """Wait until the caller is back within its budget.
+        """Wait until the caller is no longer throttled.
 
         Call this before expensive work that follows an `await`, and never while holding a lock that
         other callers need.
@@ -457,7 +457,7 @@ def _uptime() -> float:
 
 
 async def _no_turn() -> None:
-    """Return immediately. Actors are only delayed in the simulator."""
+    """Do nothing. This is the production default, since only the simulator delays actors."""
 
 
 @dataclass(frozen=True)

@@ -1,4 +1,4 @@
-"""Opens pidfds for PIDs that come from possibly stale records and listings."""
+"""Safely opens pidfds for PIDs that may be stale."""
 
 from __future__ import annotations
 

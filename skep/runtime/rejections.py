@@ -45,7 +45,9 @@ class RejectionFilter(logging.Filter):
 
 
 def create_rejection_log(name: str, *malformed: type[BaseException]) -> logging.Logger:
-    """Return a logger with a separate `RejectionFilter` that writes to the logger `name`."""
+    """Return a rate-limited logger, with its own `RejectionFilter`, that writes to the logger
+    `name`.
+    """
     logger = logging.Logger(name)
     logger.parent = logging.getLogger(name)
     logger.addFilter(RejectionFilter(malformed))

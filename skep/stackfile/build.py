@@ -120,7 +120,7 @@ def read_build(cursor: Cursor, service: str, stack: str, secrets: Files) -> Imag
 
 
 def build_values(builds: Iterable[ImageBuild]) -> dict[str, Any]:
-    """Return the `services` and `secrets` sections of a stack file that describe these builds."""
+    """Return the stack file's `services` and `secrets` sections for these builds."""
     services: dict[str, Any] = {}
     secrets: dict[str, Any] = {}
     for build in builds:

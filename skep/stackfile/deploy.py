@@ -1,4 +1,4 @@
-"""Parses a service's `deploy:` section and the legacy keys that are equivalent to it."""
+"""Parses a service's `deploy:` section and the equivalent legacy keys."""
 
 from __future__ import annotations
 

@@ -200,7 +200,7 @@ def _read(cursor: Cursor, name: str, earlier: dict[str, str], *, raw: bool) -> d
         scope = {**earlier, **cursor.source.environ}
         return read_dotenv(text, file=name, environ=scope, warn=cursor.source.warn)
     except StackFileError as error:
-        # Report the location in the stack file first. The message has the one in the env file.
+        # Prefix the stack file location. The message already includes the env file location.
         raise cursor.error(str(error)) from None
 
 

@@ -79,9 +79,7 @@ class ErrorCollector:
             self._errors.append(error)
 
     def first_since(self, count: int) -> StackFileError | None:
-        """Return the first error recorded after the first `count` errors, ignoring deploy-only
-        errors.
-        """
+        """Return the first error after index `count`, ignoring deploy-only errors."""
         return next((error for error in self._errors[count:] if not error.is_deploy_only), None)
 
     def attempt(self, function: Callable[[], T], default: T) -> T:

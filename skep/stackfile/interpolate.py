@@ -44,7 +44,7 @@ class Interpolated(NamedTuple):
 
 @dataclass
 class Budget:
-    """The remaining number of characters that a file's variables can expand to."""
+    """The remaining character budget for variable expansion in a file."""
 
     remaining: int = EXPANSION_LIMIT
 

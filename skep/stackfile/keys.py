@@ -52,7 +52,7 @@ def _unsupported(text: str) -> dict[str, str]:
 def _options(
     path: str, extra_keys: str = "", container: str = "", **kwargs: Mapping[str, str]
 ) -> Section:
-    """Build the section of a service at `path` from its options, plus `extra_keys`."""
+    """Build the section at `path` in a service from the option table, plus `extra_keys`."""
     prefix = f"{path}." if path else ""
     supported, container_only = set(extra_keys.split()), set(container.split())
     for option in OPTIONS:

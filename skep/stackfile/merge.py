@@ -314,7 +314,7 @@ def _kind(node: Node) -> str:
 
 
 def _is_read(path: Path) -> bool:
-    """Return whether Skep supports the key. Unsupported keys get a more specific error."""
+    """Return whether Skep supports the key. Unsupported keys are reported separately."""
     if path[:1] == ("services",):
         return len(path) < 3 or path[2] in keys.SERVICE.supported
     return not path or path[0] in keys.TOP.supported

@@ -45,7 +45,9 @@ def read_mounts(fields: Fields, volumes: Volumes, uploads: UploadedFiles) -> tup
 
 
 def has_only_named_volumes(cursor: Cursor) -> bool:
-    """Return whether `volumes:` lists only named volumes, which process services support too."""
+    """Return whether `volumes:` lists only named volumes, the only type that process services
+    support.
+    """
     return cursor.is_list and all(map(_is_volume, cursor.items()))
 
 

@@ -291,7 +291,8 @@ class _Composer:
         return Mark(position.line + 1, position.column + 1, self._file)
 
     def _dollars(self, event: yaml.ScalarEvent) -> tuple[Mark, ...]:
-        """Return the position of each dollar sign in a scalar, or () if they are ambiguous.
+        """Return the position of each dollar sign in a scalar, or () if the positions are
+        ambiguous.
 
         Folding and escapes shift offsets, so the positions are taken from the source text.
         """

@@ -1,4 +1,4 @@
-"""Parses `depends_on` and adjusts the services that other services depend on.
+"""Parses `depends_on` and applies its implied settings to the dependencies.
 
 As in Compose 5.5, undefined services and circular dependencies are rejected. An optional dependency
 on a service with no active profile is dropped.
@@ -77,7 +77,7 @@ def read_dependencies(
 
 
 def _dependency_entries(service: Cursor) -> dict[str, Cursor]:
-    """Return a service's dependencies in the long syntax, keyed by the service depended on."""
+    """Return a service's dependencies in the long syntax, keyed by dependency name."""
     is_map = isinstance(service.node, nodes.Mapping)
     by_key = {key.text: cursor for key, cursor in service.entries()} if is_map else {}
     cursor = by_key.get(KEY)
@@ -209,7 +209,7 @@ def warn_missing_healthchecks(order: Order, services: Iterable[ServiceSpec]) -> 
 
 
 def write_job(values: dict[str, Any], service: ServiceSpec) -> None:
-    """Write out the settings that `job_values` would otherwise infer for a service."""
+    """Explicitly write the settings that `job_values` would otherwise infer for a service."""
     policy = values["deploy"].setdefault("restart_policy", {})
     policy["condition"] = word(service.task.restart.condition)
     values.setdefault("x-on-disconnect", "keep")

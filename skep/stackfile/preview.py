@@ -78,9 +78,7 @@ def read_preview(files: Sequence[StackText], options: ReadOptions, name: str) ->
 
 
 def _without_ingress_labels(secret: SecretSpec) -> SecretSpec:
-    """Drop a secret's ingress labels, so that the router does not use it as a production
-    certificate.
-    """
+    """Drop a secret's ingress labels, so that it is not used as a production certificate."""
     labels = tuple(label for label in secret.labels if not label[0].startswith(INGRESS_LABELS))
     return replace(secret, labels=labels)
 

@@ -91,7 +91,7 @@ class Cursor:
 
     @property
     def name(self) -> str:
-        """The key of this value, or of the list that it belongs to."""
+        """The key of this value or, for a list item, of its parent list."""
         return self.path.rpartition(".")[2].partition("[")[0] or "the file"
 
     def describe(self, problem: str) -> str:
@@ -165,7 +165,7 @@ class Cursor:
         ]
 
     def fields(self, section: keys.Section, ignored: frozenset[str] = frozenset()) -> Fields:
-        """Return the fields of a section that are set.
+        """Return the populated fields of a section.
 
         An error is recorded for each unsupported key that is not in `ignored`.
         """
@@ -278,7 +278,7 @@ class Cursor:
     def read_struct_fields(
         self, value_type: Type, readers: Readers = NO_READERS
     ) -> tuple[Fields, dict[str, Any]]:
-        """Read an item in the long syntax. Return its fields, and its values by struct field.
+        """Read an item in the long syntax. Return its YAML fields and its parsed struct values.
 
         `readers` overrides the default readers for specific fields.
         """
@@ -366,7 +366,7 @@ def _format_choices(choices: tuple[str, ...]) -> str:
 
 @dataclass(frozen=True)
 class Fields:
-    """The fields of a section that are set, by key."""
+    """The populated fields of a section, by key."""
 
     by_key: Mapping[str, Cursor]
 

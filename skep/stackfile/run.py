@@ -22,7 +22,9 @@ NO_TEST = ("NONE",)
 
 
 def check_command(cursor: Cursor, fields: Fields, settings: Mapping[str, Any]) -> None:
-    """Raise an error if a service has nothing to run. `settings` holds the values read so far."""
+    """Raise an error if a service has no command to run. `settings` holds the values read so
+    far.
+    """
     words: tuple[str, ...] = ()
     for key, field in (("entrypoint", "task.run.command"), ("command", "task.run.args")):
         if key in fields and field not in settings:

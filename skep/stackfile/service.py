@@ -385,7 +385,7 @@ _KEYS = _keys()
 
 
 def _error_for_field(cursor: Cursor, field: str, text: str) -> StackFileError:
-    """Return an error located at the key that a spec field was read from."""
+    """Return an error located at the stack file key for a spec field."""
     candidates = [
         candidate for candidate in _KEYS if re.match(rf"{re.escape(candidate)}(?![a-z_])", field)
     ]

@@ -11,7 +11,7 @@ from skep.stackfile.errors import ErrorCollector
 
 @dataclass(frozen=True)
 class Source:
-    """The inputs of one parse, and the destinations of its warnings and errors.
+    """The parsing context: its inputs, and the sinks for warnings and errors.
 
     `directory` is the base for relative paths, and `directories_by_file` overrides it for included
     files. See `ReadOptions` for `open`, `mode` and `can_build`.

@@ -240,7 +240,7 @@ def _read(top: Cursor, options: ReadOptions) -> ParsedStack:
             services.append(parsed)
             locations["service", parsed.spec.name] = cursor.location(key.mark)
     if images and not options.has_containers:
-        # They all have the same problem, so report it only once.
+        # Every image has the same problem, so report it only once.
         images[0].add_deploy_error(
             "this image requires a container engine, but no node has one; install Docker on a "
             "node and run 'skep node setup-docker' there (for a local cluster, use 'skep up "

@@ -103,11 +103,10 @@ def convert(swarm: Swarm) -> Conversion:
 
 
 def _labels(swarm: Swarm, services: Mapping[str, list[ImportedService]]) -> dict[str, Pairs]:
-    """Return each node's labels, adding a label that lets Skep services take over the Swarm's
-    ports.
+    """Return each node's labels, plus the label that reassigns the Swarm's ports to Skep services.
 
-    Without that label, netproxy treats Docker like any other host process and leaves its ports
-    alone.
+    Without that label, netproxy treats Docker like any other host process and does not take over
+    its ports.
     """
     published = {
         port.published

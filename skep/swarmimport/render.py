@@ -119,7 +119,7 @@ def hints(stack: ImportedStack) -> list[str]:
 
 
 def verify_stack_file(conversion: Conversion, stack: ImportedStack, text: str) -> list[str]:
-    """Parse a rendered stack file and return any reasons it would not reproduce the stack."""
+    """Parse a rendered stack file and return any problems that prevent it from round-tripping."""
     name = f"{stack.spec.name}.yaml"
     reading = ReadOptions(
         environ={}, directory="/", open=lambda _: b"content", default_engine=DOCKER

@@ -16,7 +16,7 @@ _SECRETS_DIR = "/run/secrets/"
 
 
 class SecretLocation(NamedTuple):
-    """A running container that has a secret, and the secret's path inside it."""
+    """The location of a secret: a running container and a path inside it."""
 
     node_id: str
     container: str

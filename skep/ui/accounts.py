@@ -1,4 +1,4 @@
-"""Per-user accounting for web UI requests, so that no user can block a manager's event loop."""
+"""Per-user accounting for web UI requests, which prevents any user from blocking a manager."""
 
 from __future__ import annotations
 

@@ -9,7 +9,7 @@ from skep.client import Cluster
 from skep.domain.base import Struct
 
 Params = Mapping[str, object]
-"""The parameters of a request, plus `at` (see `skep.ui.users.Authenticator`)."""
+"""Request parameters, including the server-supplied `at` (see `skep.ui.users.Authenticator`)."""
 
 Calls = Mapping[str, Callable[[Cluster, Params], Awaitable[object]]]
 """Request handlers by name. Their results are encoded as JSON."""
@@ -63,7 +63,7 @@ def optional_int(params: Params, name: str) -> int | None:
 
 @dataclass(frozen=True)
 class Plan:
-    """A pending change, shown to the user for confirmation."""
+    """A planned change that is awaiting user confirmation."""
 
     effects: tuple[str, ...]
     """Sentences that describe what the change will do."""

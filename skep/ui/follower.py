@@ -89,8 +89,8 @@ class Viewer:
 class Follower:
     """Watches one cluster on behalf of a group of viewers.
 
-    All viewers receive the same data, so each must be allowed to read everything that `cluster`
-    can. The work is charged to `account`.
+    All viewers receive the same data, so each must have at least the read permissions of `cluster`.
+    The work is charged to `account`.
     """
 
     def __init__(

@@ -14,7 +14,7 @@ from skep.ui.calls import BadRequest, Params, Plan, optional_int, require_str
 
 
 async def availability(cluster: Cluster, params: Params) -> Plan:
-    """Plan draining, pausing or activating a node."""
+    """Plan a node availability change: drain, pause or activate."""
     node = await cluster.nodes.get(require_str(params, "ref"))
     try:
         target = Availability(require_str(params, "availability"))
@@ -60,7 +60,7 @@ async def availability(cluster: Cluster, params: Params) -> Plan:
 
 
 async def label(cluster: Cluster, params: Params) -> Plan:
-    """Plan setting a node label, or removing it if no value is given."""
+    """Plan a node label update. If no value is given, the label is removed."""
     node = await cluster.nodes.get(require_str(params, "ref"))
     key, value = require_str(params, "key"), str(params.get("value") or "")
     if not value and key not in dict(node.labels):
@@ -84,7 +84,7 @@ async def label(cluster: Cluster, params: Params) -> Plan:
 
 
 async def role(cluster: Cluster, params: Params) -> Plan:
-    """Plan promoting a node to manager or demoting it to worker."""
+    """Plan a node promotion or demotion."""
     node = await cluster.nodes.get(require_str(params, "ref"))
     is_manager = require_str(params, "role") == NodeRole.MANAGER.value
     if _is_local(node):

@@ -1,4 +1,4 @@
-"""On-demand reads for detail pages, which need more than the live state provides."""
+"""On-demand reads for detail pages, which need data beyond the live state."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ MAX_CONTENT_BYTES = 64 * 1024
 
 
 class TaskDetails(Struct, frozen=True, kw_only=True):
-    """A current or past task of a service."""
+    """A current or past task, as shown on a service's detail page."""
 
     id: str
     name: str
@@ -53,7 +53,7 @@ class TaskDetails(Struct, frozen=True, kw_only=True):
 
 
 class RevisionDetails(Struct, frozen=True, kw_only=True):
-    """A revision of a service or stack."""
+    """A service or stack revision, as shown on a detail page."""
 
     number: int
     created: float

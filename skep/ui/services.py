@@ -16,7 +16,7 @@ from skep.ui.calls import BadRequest, Params, Plan, optional_int, require_str
 
 
 async def scale(cluster: Cluster, params: Params) -> Plan:
-    """Plan scaling a service."""
+    """Plan a change to a service's replica count."""
     view = await cluster.services.get(require_str(params, "ref"))
     name, replicas = view.service.name, optional_int(params, "replicas")
     if replicas is None or replicas < 0:
@@ -38,7 +38,7 @@ def _describe_scaling(delta: int) -> str:
 
 
 async def rollback(cluster: Cluster, params: Params) -> Plan:
-    """Plan rolling a service back to an earlier revision."""
+    """Plan a service rollback to an earlier revision."""
     service = (await cluster.services.get(require_str(params, "ref"))).service
     revision = optional_int(params, "revision")
     target = revision or service.previous_revision
@@ -61,7 +61,7 @@ async def rollback(cluster: Cluster, params: Params) -> Plan:
 
 
 async def restart(cluster: Cluster, params: Params) -> Plan:
-    """Plan replacing one task."""
+    """Plan a restart of one task."""
     task = await cluster.tasks.get(require_str(params, "ref"))
     return Plan(
         effects=(f"{task.name} will be stopped as soon as its replacement is ready",),
@@ -70,7 +70,7 @@ async def restart(cluster: Cluster, params: Params) -> Plan:
 
 
 async def restart_all(cluster: Cluster, params: Params) -> Plan:
-    """Plan replacing all tasks of a service."""
+    """Plan a restart of all of a service's tasks."""
     service = (await cluster.services.get(require_str(params, "ref"))).service
     return Plan(
         effects=(f"all tasks of {service.name} will be replaced according to its update policy",),
@@ -80,7 +80,7 @@ async def restart_all(cluster: Cluster, params: Params) -> Plan:
 
 
 async def remove(cluster: Cluster, params: Params) -> Plan:
-    """Plan removing a service."""
+    """Plan the removal of a service."""
     service = (await cluster.services.get(require_str(params, "ref"))).service
     effects = [f"{service.name} and its revisions will be removed, and its tasks will be stopped"]
     if service.stack_id:
@@ -97,7 +97,7 @@ async def remove(cluster: Cluster, params: Params) -> Plan:
 
 
 async def edit(cluster: Cluster, params: Params) -> Plan:
-    """Plan changing a service's image or environment. `env` has one KEY=VALUE per line."""
+    """Plan an update to a service's image or environment. `env` has one KEY=VALUE per line."""
     service = (await cluster.services.get(require_str(params, "ref"))).service
     run = service.spec.task.run
     image, env = str(params.get("image") or ""), _parse_env(str(params.get("env") or ""))
@@ -147,7 +147,7 @@ def _parse_env(lines: str) -> dict[str, str]:
 
 
 async def resume(cluster: Cluster, params: Params) -> Plan:
-    """Plan resuming a paused update or a job's schedule."""
+    """Plan the resumption of a paused update or job schedule."""
     service = (await cluster.services.get(require_str(params, "ref"))).service
     name = service.name
     if service.job is not None:
@@ -166,7 +166,7 @@ async def resume(cluster: Cluster, params: Params) -> Plan:
 
 
 async def pause(cluster: Cluster, params: Params) -> Plan:
-    """Plan pausing a job's schedule."""
+    """Plan the suspension of a job's schedule."""
     service = (await cluster.services.get(require_str(params, "ref"))).service
     return Plan(
         effects=(
@@ -178,7 +178,7 @@ async def pause(cluster: Cluster, params: Params) -> Plan:
 
 
 async def start(cluster: Cluster, params: Params) -> Plan:
-    """Plan running a job immediately."""
+    """Plan an immediate job run."""
     service = (await cluster.services.get(require_str(params, "ref"))).service
     return Plan(
         effects=(f"{service.name} will run now, regardless of its schedule",),

@@ -270,7 +270,7 @@ async def _check_permission(cluster: Cluster, stack: str) -> None:
 
 
 async def deploy(cluster: Cluster, params: Params) -> Plan:
-    """Plan deploying a stack file."""
+    """Plan the deployment of a stack file."""
     engine = (await cluster.info()).cluster.default_engine
     has_containers = engine == DOCKER or DOCKER in await cluster.nodes.engines()
     # Without this parameter, the stack's name comes from the file.
@@ -301,7 +301,7 @@ async def deploy(cluster: Cluster, params: Params) -> Plan:
 
 
 async def rollback(cluster: Cluster, params: Params) -> Plan:
-    """Plan rolling a whole stack back to an earlier revision."""
+    """Plan a stack rollback to an earlier revision."""
     stack = await cluster.stacks.get(require_str(params, "ref"))
     await _check_permission(cluster, stack.name)
     history = await cluster.stacks.history(stack.id)
@@ -339,7 +339,7 @@ async def rollback(cluster: Cluster, params: Params) -> Plan:
 
 
 async def remove(cluster: Cluster, params: Params) -> Plan:
-    """Plan removing a stack."""
+    """Plan the removal of a stack."""
     stack = await cluster.stacks.get(require_str(params, "ref"))
     services = [view.service.name for view in await cluster.services.list(stack=stack.id)]
     return Plan(

@@ -36,7 +36,7 @@ class Authenticator(Protocol):
     def at(self) -> str:
         """The CLI option that selects this cluster, with a leading space.
 
-        Empty if no option is needed or it is unknown.
+        Empty if the option is unnecessary or unknown.
         """
 
     async def log_in(self, token: str, port: int) -> str | None:

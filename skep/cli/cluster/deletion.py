@@ -33,7 +33,7 @@ def confirm(question: str, declined: str = "nothing was deleted") -> None:
 
 
 async def describe_volume_data(cluster: Cluster, views: Sequence[VolumeView]) -> list[str]:
-    """Describe the volumes that have data to delete, such as "data on w1, w2"."""
+    """Describe the volume data to be deleted, such as "data on w1, w2"."""
     names = {node.id: node.name for node in await cluster.nodes.list()}
     descriptions = []
     for volume in (view.volume for view in views):

@@ -1,8 +1,8 @@
-"""Fast path for read-only commands: a manager renders the output, fetched in one libcurl request.
+"""Fast path for read-only commands, which fetches server-rendered output in one libcurl request.
 
-This takes a third of the usual time, because importing the client, gRPC and the domain classes
-takes ten times as long as starting Python. The first command against a cluster, errors and long
-lists fall back to the full client, which repeats the request.
+It takes a third of the usual time, because importing the client, gRPC and the domain classes takes
+ten times as long as starting Python. The full client is used as a fallback for the first command
+against a cluster, for errors, and for long lists.
 """
 
 from __future__ import annotations
@@ -63,7 +63,9 @@ def query(request: dict[str, Any], options: ClusterOptions, limit_ms: int = CALL
 
 
 def _call(address: str, connection: dict[str, Any], body: bytes, limit_ms: int) -> bytes | None:
-    """Return a manager's response message: empty on error, or None if it is unreachable."""
+    """Call a manager and return its response, which is empty on error and None if it is
+    unreachable.
+    """
     try:
         import pycurl
     except ImportError:

@@ -40,7 +40,7 @@ class WaitLimits:
     total_s: float
     """Timeout for the whole wait. An update can take hours."""
     leftover_s: float | None = None
-    """Timeout for tasks that have still not converged after all updates have finished."""
+    """Timeout for tasks that remain unconverged after all updates have finished."""
 
 
 _WaitFailure = (
@@ -169,7 +169,7 @@ async def _evidence(cluster: Cluster, view: ServiceView, reported: str) -> list[
 async def warn_of_interruptions(
     cluster: Cluster, specs: Iterable[ServiceSpec], created: Collection[str] = ()
 ) -> None:
-    """Print a note about services that have downtime with the default update order.
+    """Warn about services that incur downtime with the default update order.
 
     Only services that are in `created` or have an active update are considered.
     """

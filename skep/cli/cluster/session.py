@@ -88,7 +88,7 @@ async def managers_without(
 ) -> tuple[ManagerView, ...]:
     """List the managers, excluding `removed`.
 
-    The response may come from a removed manager, which still lists itself.
+    A removed manager may serve the request, and it still lists itself as a member.
     """
     return tuple(
         manager for manager in await cluster.managers.list() if manager.node_id not in removed

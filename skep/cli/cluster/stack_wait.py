@@ -84,7 +84,7 @@ async def wait(  # noqa: PLR0913 - three are options
 
 
 class _Reporter:
-    """Displays a stack's progress, and detects stacks that are stalled with no active update."""
+    """Displays a stack's progress, and detects stalls while no update is active."""
 
     def __init__(
         self, cluster: Cluster, limits: WaitLimits, stable_s: float, *, quiet: bool
@@ -124,7 +124,7 @@ async def _explain(
     update = stack.update
     partial = None if update is None else update.partial
     is_rollback = update is not None and update.state.is_rollback
-    # Changing a single service would make it differ from the stack's spec.
+    # Changing a single service would make it drift from the stack's spec.
     failure = await explain_failure(
         cluster, error, restart=partial is None and not is_rollback, rollback=partial is None
     )
@@ -153,7 +153,9 @@ def _rollback_target(stack: Stack, deploy: DeployStackResponse | None) -> int:
 
 
 async def _completed_job_notes(cluster: Cluster, stack: Stack) -> tuple[str, ...]:
-    """Return a note for each job that completed during the update, which a rollback cannot undo."""
+    """Return a note for each job that completed during the update, since rollbacks do not undo
+    jobs.
+    """
     notes, started_at_ns = [], 0 if stack.update is None else stack.update.started_at_ns
     for name in (spec.name for spec in stack.spec.services if spec.mode.is_job):
         with contextlib.suppress(NotFound):

@@ -37,7 +37,7 @@ async def print_anonymous(cluster: Cluster, specs: Sequence[ServiceSpec]) -> Non
 
 
 async def print_unmounted(cluster: Cluster, stack: StackSpec) -> None:
-    """Print the retained volumes that no task mounts after a stack's deploy has completed."""
+    """Print the retained volumes that are no longer mounted after a deploy."""
     if all(spec.task.engine != DOCKER for spec in stack.services):
         return
     volumes = [volume for volume in await _volumes(cluster) if volume.stack == stack.name]
@@ -47,7 +47,7 @@ async def print_unmounted(cluster: Cluster, stack: StackSpec) -> None:
 
 
 async def print_drain(cluster: Cluster, nodes: Sequence[Node]) -> None:
-    """Warn about tasks that cannot move off these drained nodes because of local volumes."""
+    """Warn about tasks that local volumes pin to these drained nodes."""
     volumes = await _volumes(cluster)
     if any(
         place.node_id == node.id for node in nodes for row in volumes for place in row.locations

@@ -106,7 +106,7 @@ def verify(options: ClusterVerifyOptions) -> None:
 
 
 def summarize_contents(database: Database) -> str:
-    """Describe how many objects of each kind the database contains."""
+    """Summarize the database's object counts by kind."""
     counts = {name: database.tables.count(kind) for name, kind in TABLES.items()}
     parts = [pluralize(n, name) for name, n in counts.items() if n and name not in INTERNAL]
     return ", ".join(parts) or "nothing"

@@ -16,7 +16,7 @@ from skep.cli.parser.command_line import CompleteOptions
 from skep.cli.parser.users import CompletionOptions
 from skep.errors import ErrorKind, OperationError
 
-# How long to wait for a manager when cached names are available, and when they are not.
+# Timeouts for a manager's response, with and without cached names to fall back on.
 CACHED_TIMEOUT_S = 0.7
 UNCACHED_TIMEOUT_S = 5.0
 # How long cached names are reused when the fast path fails. Users often press Tab several times to
@@ -40,7 +40,7 @@ def complete(options: CompleteOptions) -> None:
 
     Scripts from earlier releases pass an object kind instead, and get the names of that kind.
     """
-    # Library messages would otherwise appear in the line being typed.
+    # Suppress library output, which would corrupt the user's command line.
     with (
         open(os.devnull, "w") as devnull,
         contextlib.redirect_stderr(devnull),

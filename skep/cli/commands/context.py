@@ -136,7 +136,7 @@ def use(options: ContextUseOptions) -> None:
 
 
 def show(options: ContextShowOptions) -> None:
-    """Show which cluster commands use."""
+    """Show the currently selected cluster."""
     target = contextfile.target(options)
     if options.format != "table":
         output.write(msgspec.to_builtins(target), shape=options.format)

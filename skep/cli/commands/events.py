@@ -92,7 +92,7 @@ def _object(event: WatchEvent) -> dict[str, object]:
 
 
 class Cursor:
-    """The version up to which all changes have been received, or None initially."""
+    """The last fully received version, or None before the first event."""
 
     def __init__(self, version: int | None) -> None:
         self.version = version

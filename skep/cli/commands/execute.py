@@ -28,7 +28,7 @@ INPUT_BYTES = 32768
 
 
 def execute(options: ExecOptions) -> None:
-    """Run the command and exit with its exit code."""
+    """Run the command and propagate its exit code."""
     spec = _spec(options)
     code: int | None = None
 

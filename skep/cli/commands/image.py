@@ -31,7 +31,7 @@ RECENT_NS = 3600 * SECOND_NS
 
 
 class _Row(NamedTuple):
-    """An image, the nodes that store it and the services that use it."""
+    """A table row: an image with its storage nodes and the services that use it."""
 
     image: Image
     nodes: tuple[str, ...]
@@ -116,7 +116,7 @@ def _matches_ref(ref: str, image: Image) -> bool:
 
 @session.on_cluster
 async def prune(cluster: Cluster, options: ImagePruneOptions) -> None:
-    """Remove all unused images, except recently pushed images that may be about to be used."""
+    """Remove all unused images, except those pushed recently."""
     before_ns, removed_bytes = time.time_ns() - RECENT_NS, 0
     for image in await cluster.images.list():
         if image.pushed_at_ns < before_ns:

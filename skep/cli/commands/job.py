@@ -161,7 +161,7 @@ async def history(cluster: Cluster, options: JobHistoryOptions) -> None:
 
 
 def run(options: JobRunOptions) -> None:
-    """Run a job now. With --wait, stream its logs and exit with its exit code."""
+    """Run a job immediately. With --wait, stream its logs and propagate its exit code."""
     finished: list[Run] = []
 
     async def script(cluster: Cluster) -> None:
@@ -180,7 +180,7 @@ def run(options: JobRunOptions) -> None:
 
 
 async def _report_blocking_runs(cluster: Cluster, started: RunJobResponse) -> None:
-    """Print the earlier runs that must finish before this run can start, if any."""
+    """Print any earlier runs that are blocking this run."""
     job = (await cluster.services.get(started.service_id)).service.job or JobStatus()
     if job.waiting is not None and job.waiting.number == started.run:
         for earlier in job.active[: job.active.index(job.waiting)]:

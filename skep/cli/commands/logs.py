@@ -32,7 +32,7 @@ from skep.domain.rows.stacks import Stack
 
 @dataclass
 class Sources:
-    """The services, stacks and individual tasks to print logs for."""
+    """The log sources: services, stacks and individual tasks."""
 
     services: list[str] = field(default_factory=list)
     stacks: list[str] = field(default_factory=list)
@@ -205,7 +205,7 @@ async def _set_late_prefix(cluster: Cluster, formatter: LogFormatter, event: Log
 
 
 class Printer:
-    """Printer that writes log lines to stdout or stderr, matching their original stream.
+    """Writes log lines to stdout or stderr, according to their original stream.
 
     With `follow`, lines are printed as they arrive. Otherwise they are sorted by timestamp.
     """

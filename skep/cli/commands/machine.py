@@ -111,7 +111,7 @@ def init(options: InitOptions) -> None:
 
 
 def _free_pools(subnet_prefix: int | None) -> tuple[str, ...]:
-    """Return address pools that do not overlap this machine's networks.
+    """Return address pools that do not overlap the host's networks.
 
     The result is empty if the default pools can be used.
     """
@@ -146,9 +146,7 @@ def _load_backup(options: InitOptions) -> Database | None:
 
 
 def _check_not_member(machine: Layout, command: str) -> None:
-    """Raise Failure if the machine is already a node, unless an interrupted `command` is
-    resuming.
-    """
+    """Raise Failure if the machine is already a node, unless resuming an interrupted `command`."""
     manager, agent = (
         layout.read(machine.config_file(MANAGER)),
         layout.read(machine.config_file(AGENT)),
@@ -168,7 +166,7 @@ def _check_not_member(machine: Layout, command: str) -> None:
 
 
 def _check_no_former_node(machine: Layout) -> None:
-    """Raise Failure if the machine has leftover node data, which a new node would reuse."""
+    """Raise Failure if the machine has leftover data from a previous node."""
     if machine.has_database or machine.has_tasks:
         raise Failure(
             f"{machine.agent_state.parent} contains node data, but the node's configuration in "
@@ -187,7 +185,7 @@ def _ip(node: Node) -> str:
 
 
 def _run_as_manager(machine: Layout, script: session.Script) -> None:
-    """Run a script with the identity of this machine's manager."""
+    """Run a script using the local manager's credentials."""
     config = layout.read(machine.config_file(MANAGER))
     assert config is not None
 
@@ -348,7 +346,7 @@ def _demote_self(machine: Layout, node_id: str, *, force: bool) -> None:
 
 
 def join_token(options: JoinTokenOptions) -> None:
-    """Print the command that other machines run to join the cluster."""
+    """Print the command for joining the cluster."""
     role = NodeRole(options.role)
 
     async def script(cluster: Cluster) -> None:

@@ -24,7 +24,7 @@ def print_start_commands(machine: Layout, *units: str) -> None:
 
 
 def print_settings(machine: Layout, options: InitOptions) -> None:
-    """Print the commands for the `skep init` options that require a running cluster."""
+    """Print follow-up commands for `skep init` options that require a running cluster."""
     name = (layout.read(machine.config_file(MANAGER)) or {}).get("name", "")
     commands = []
     # A restored database already has the node's availability set.

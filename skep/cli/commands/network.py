@@ -216,8 +216,8 @@ async def _diagnosis_input(
 
 
 async def _task_networks(cluster: Cluster, task: Task) -> tuple[NetworkUse, ...]:
-    """Return the networks of the task's revision, or of the current spec if that revision is
-    gone.
+    """Return the networks of the task's revision, falling back to the current spec if it was
+    pruned.
     """
     for revision in await cluster.services.history(task.service_id):
         if revision.number == task.revision:

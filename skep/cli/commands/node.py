@@ -205,7 +205,7 @@ def _set_role(options: NodeRoleOptions, role: NodeRole) -> None:
 
 @session.on_cluster
 async def accept_duplicate(cluster: Cluster, options: NodeAcceptDuplicateOptions) -> None:
-    """Replace a node's current machine with a duplicate of that node."""
+    """Replace a node's current machine with its duplicate."""
     node = await cluster.nodes.accept_duplicate(options.ref, options.duplicate, force=options.force)
     print(node.name)
     output.note(
@@ -244,7 +244,9 @@ def rm(options: NodeRemoveOptions) -> None:
 
 
 def _stop_local_workers(home: Home, ids: Collection[str]) -> None:
-    """Stop the removed workers of a local cluster, as `skep leave` does on a real machine."""
+    """Stop workers that were removed from a local cluster. This is the equivalent of `skep
+    leave`.
+    """
     from skep.localcluster import cluster as local
 
     with home.locked():

@@ -1,7 +1,6 @@
 """`skep local clean`, `skep node setup-docker` and `skep node setup-podman`.
 
-These commands remove the state that nodes leave on this machine, and configure its container
-engine.
+These commands clean up leftover node state and configure the host's container engine.
 """
 
 from __future__ import annotations

@@ -40,7 +40,7 @@ def check_options(options: StackChangeOptions) -> None:
 
 
 def read_variables(options: StackChangeOptions) -> dict[str, str]:
-    """Return the variables that --env passes to a preview's files. Raises Failure."""
+    """Return the --env variables for a preview's stack files. Raises Failure."""
     variables = {}
     for entry in options.preview_env:
         if not options.preview:

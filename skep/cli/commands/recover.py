@@ -95,7 +95,7 @@ def _survivor(home: Home, plan: core.LocalCluster, name: str | None) -> core.Loc
 
 
 def _still_running_message(names: Sequence[str], remove: str) -> str:
-    """Return the error message for a recovery attempted while other managers are running."""
+    """Return the error message for attempting recovery while other managers are running."""
     return (
         f"{' and '.join(names)} {'is' if len(names) == 1 else 'are'} still running. If the "
         f"remaining managers form a majority, remove the lost ones instead: {remove}. Otherwise, "

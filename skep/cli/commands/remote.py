@@ -23,7 +23,7 @@ READY_DEADLINE_S = 30.0
 
 
 def add(options: MachineAddOptions) -> None:
-    """Add a machine to the cluster over SSH. Rerunning it performs only the missing steps."""
+    """Add a machine to the cluster over SSH. Steps that are already complete are skipped."""
     from skep.machine.remote import ssh
 
     address = ssh.parse_address(options.machine, options.port, options.identity_file)
@@ -72,7 +72,7 @@ def _confirm_host_key(question: str, *, assume_yes: bool) -> bool:
 
 
 async def _check_membership(cluster: Cluster, host: setup.Host) -> None:
-    """Raise Failure if the host is a node that does not belong to this cluster."""
+    """Raise Failure if the host is already a node but is not a member of this cluster."""
     name, node_id = await setup.read_node_identity(host)
     try:
         await cluster.nodes.get(node_id)

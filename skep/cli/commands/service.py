@@ -125,7 +125,8 @@ def create(options: ServiceCreateOptions) -> None:
         print(service.id, flush=True)
         async with _storage_notes(cluster, [service], options):
             if not options.detach:
-                # Wait for stability, because even a service that crashes on startup runs briefly.
+                # Wait for the service to stabilize, because a task that crashes on startup still
+                # runs briefly.
                 await service_wait.converge(
                     cluster,
                     {service.id: service.revision},
@@ -138,9 +139,9 @@ def create(options: ServiceCreateOptions) -> None:
 
 
 def _resolve_policy(options: ServiceSpecOptions) -> ResolveImage:
-    """Return when to resolve the image digest.
+    """Return the image resolution policy.
 
-    As in Docker, specifying an image always queries the registry, even if it is unchanged.
+    As in Docker, specifying an image always queries the registry, even if the image is unchanged.
     """
     if options.no_resolve_image:
         return ResolveImage.NEVER
@@ -204,9 +205,9 @@ def scale(options: ServiceScaleOptions) -> None:
 async def _storage_notes(
     cluster: Cluster, services: Sequence[Service], options: RolloutOptions
 ) -> AsyncIterator[None]:
-    """Print storage notes before and after the wait for a change.
+    """Print storage notes before and after waiting for convergence.
 
-    An image's volumes are only known once the wait is over.
+    Image-declared volumes are not known until the wait is over.
     """
     from skep.cli.cluster import storage_notes
 
@@ -303,7 +304,7 @@ async def _deploy_through_stack(
 ) -> bool:
     """Deploy a service update through its stack if it has pre-start steps, such as a migration.
 
-    Returns whether the update was deployed this way.
+    Returns whether the update was deployed through the stack.
     """
     from skep.domain.releases import needs_steps
 

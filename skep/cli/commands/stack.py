@@ -38,7 +38,7 @@ from skep.explain import images
 from skep.explain.stackerrors import with_file_location
 from skep.stackfile import ParsedStack
 
-# How long new services must keep running. Most processes that cannot start exit sooner.
+# Stability period for new services. Most startup failures occur within this time.
 NEW_SERVICE_S = 1.0
 
 
@@ -52,7 +52,7 @@ def deploy(options: StackDeployOptions) -> None:
     read = stack_reader(sources)
 
     async def script(cluster: Cluster) -> None:
-        # How the files are interpreted may depend on the engine.
+        # Parsing the stack files may depend on the cluster's default engine.
         engine = (await cluster.info()).cluster.default_engine
         stack = read(engine, engine == DOCKER or DOCKER in await cluster.nodes.engines())
         if not options.preview:
@@ -77,7 +77,7 @@ def config(options: StackConfigOptions) -> None:
     if options.no_interpolate:
         values = raw_stack(sources)
     else:
-        # --quiet only validates the files, as strictly as a deploy.
+        # --quiet only validates the files, using the same checks as a deploy.
         is_strict = options.strict or options.quiet
         stack = read_for_display(sources, options.engine or "", strict=is_strict)
         values = stackfile.stack_values(stack.spec, stack.origins, stack.undefined)
@@ -237,7 +237,7 @@ async def rm(cluster: Cluster, options: StackRemoveOptions) -> None:
     if stack_services and not options.detach:
         await service_wait.wait_until_removed(cluster, stack_services, options.timeout)
     if networks and not options.detach:
-        # A deploy that follows immediately must not find networks that are still being removed.
+        # Wait for the networks too, so that an immediate redeploy does not race with their removal.
         await service_wait.wait_until_networks_removed(cluster, networks, options.timeout)
     for view in volumes:
         await deletion.remove_volume(cluster, view.volume, options.timeout)

@@ -27,7 +27,7 @@ WIDTH, SHORT_WIDTH = 60, 20
 
 
 class _Row(NamedTuple):
-    """A service, its current resource usage and its CPU history."""
+    """A table row: a service with its current resource usage and CPU history."""
 
     name: str
     measures: dict[str, Sequence[float]]

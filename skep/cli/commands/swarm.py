@@ -56,7 +56,7 @@ def _import(engine: Engine, options: ImportSwarmOptions) -> None:
 
 
 def _show(converted: Conversion, texts: Mapping[str, str], *, has_script: bool) -> None:
-    """Print the files to be written, and what behaves differently in Skep."""
+    """Print the files to be written and any behavior differences in Skep."""
     rows = [
         (name, ", ".join(service.source for service in stack.services))
         for name, stack in zip(texts, converted.stacks, strict=True)
@@ -95,7 +95,7 @@ def _show(converted: Conversion, texts: Mapping[str, str], *, has_script: bool) 
 
 
 def _shared(converted: Conversion) -> str:
-    """List the objects that the script creates."""
+    """List the shared objects that the script creates."""
     shared = [f"network {spec.name}" for spec in render.shared_networks(converted)]
     for kind, names in (("config", converted.configs), ("secret", converted.secrets)):
         shared += [f"{kind} {name}" for name in names if (kind, name) not in converted.owners]

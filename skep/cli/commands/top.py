@@ -27,7 +27,7 @@ from skep.domain.rows.objects import Task
 from skep.explain.changes import Change, ClusterSnapshot
 from skep.explain.series import RECENT_POINTS, current_value, group_by_name
 
-# Fast enough to look live, and cheap for the managers.
+# Frequent enough to appear live without putting significant load on the managers.
 DRAW_PERIOD_S = 0.25
 # Redraw even without changes, because the displayed ages keep increasing.
 QUIET_PERIOD_S = 1.0
@@ -164,7 +164,7 @@ def _key_reader(screen: Screen, on_input: Callable[[], None]) -> Iterator[None]:
 
 
 class _DashboardModel:
-    """The cluster state behind the dashboard, updated continuously."""
+    """The dashboard's continuously updated view of the cluster state."""
 
     def __init__(
         self, cluster: Cluster, title: str, hint: str, view_options: ViewOptions = ALL
@@ -247,9 +247,7 @@ class _DashboardModel:
         refreshing.result()
 
     async def refresh(self) -> None:
-        """Poll the state that watch events do not include: service progress and the current
-        leader.
-        """
+        """Poll service progress and the current leader, which watch events do not include."""
         try:
             await self._read(allow_stale=False)
             self._warning = ""

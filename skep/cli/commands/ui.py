@@ -39,10 +39,10 @@ HOST = "127.0.0.1"
 
 
 class _Links(NamedTuple):
-    """Login tokens for the printed link and for the link that opens the browser.
+    """Login tokens for the printed URL and for the browser launch URL.
 
-    Any user on this machine can read a process's arguments. The browser token is therefore
-    single-use, and only valid for processes that run as the current user.
+    Process arguments are visible to all local users. The browser token is therefore single-use, and
+    only valid for processes that run as the current user.
     """
 
     printed: str
@@ -57,7 +57,7 @@ class _ClusterInfo(NamedTuple):
 
 
 class _LocalAuthenticator:
-    """Authenticator that admits only the user running this process, which listens on `port`."""
+    """Authenticates only the OS user that runs this process. `port` is the listening port."""
 
     command = "skep ui"
 
@@ -117,7 +117,7 @@ def ui(options: UIOptions) -> None:
         print(address + links.printed, flush=True)
         note("do not share this link; press Ctrl-C to stop")
         if not options.no_browser:
-            # Start the browser concurrently, because it takes as long as loading the server.
+            # Launch the browser concurrently, because it takes as long to start as the server.
             threading.Thread(
                 target=webbrowser.open, args=(address + links.browser,), daemon=True
             ).start()

@@ -97,7 +97,7 @@ def _up(home: Home, options: LocalStartOptions, hooks: StartHooks) -> None:
         if started:
             names = ", ".join(process.name for process in started)
             output.note(f"started {names}")
-        # The address block stays reserved until the managers listen on it.
+        # The address block stays reserved until the managers are listening.
         _finish_startup(home, cluster, options, hooks, deadline)
     if warning := core.even_warning(len(cluster.managers())):
         output.note(warning)

@@ -31,7 +31,7 @@ _SEE_LOGS = "see 'journalctl -u skep-upgrade -u skep-agent -u skep-manager' on t
 
 
 class Target(NamedTuple):
-    """A node, and its manager if it has one."""
+    """A node to upgrade, and its manager if it has one."""
 
     node: Node
     manager: ManagerView | None
@@ -122,7 +122,7 @@ async def _targets(cluster: Cluster) -> list[Target]:
 async def _select_targets(
     cluster: Cluster, refs: list[str], packages: Mapping[str, PackageFile]
 ) -> dict[str, Target]:
-    """Return the nodes that run a different release, by ID.
+    """Return the nodes that are not yet on the target version, keyed by ID.
 
     Raises Failure if any of them cannot be upgraded.
     """

@@ -205,7 +205,7 @@ async def rm(cluster: Cluster, options: UserRemoveOptions) -> None:
 
 
 def _output_path(options: UserCreateOptions | UserRotateOptions) -> Path:
-    # Managers reject names with slashes, but also keep the file in the current directory.
+    # Strip any directory components, even though managers also reject names with slashes.
     return Path(options.file or f"{Path(options.name).name}{userfile.SUFFIX}")
 
 

@@ -274,7 +274,7 @@ async def _choose_task(cluster: Cluster, name: str) -> tuple[Task, Revision] | N
     """Return the latest running task of a service, and the latest revision that matches it.
 
     Backup commands are taken from that revision rather than from the current spec. Otherwise, a
-    deployer could run commands in an outdated task that still has privileges granted by an admin.
+    deployer could run commands in an outdated task that still has admin-granted privileges.
     """
     service = (await cluster.services.get(name)).service
     revisions = await cluster.services.history(service.id)

@@ -13,9 +13,9 @@ FILES = ":files"
 """Marker that tells the shell to complete file names."""
 
 Names = Callable[[str, NameQueryOptions], Iterable[str]]
-"""Looks up the names of a kind, such as "services", in the cluster selected by the options.
+"""A function that looks up object names of a given kind, such as "services".
 
-The options' `of` field holds the command's first argument.
+The options select the cluster, and their `of` field holds the command's first argument.
 """
 
 # The kind of name to complete for each metavar.
@@ -57,7 +57,7 @@ class _Line:
     def __init__(self, top: Parser) -> None:
         self.parser = top.complete()
         self.arguments: list[str] = []
-        # The option that expects a value next.
+        # The option that is awaiting a value.
         self.pending: argparse.Action | None = None
         self.options = NameQueryOptions()
 

@@ -36,7 +36,7 @@ def cache_directory() -> str:
 
 
 def read(name: str) -> dict[str, Any]:
-    """Return the entries of a cache file, or an empty dict if it cannot be read."""
+    """Return the entries of a cache file, or an empty dict if it is unreadable."""
     try:
         with open(os.path.join(cache_directory() or os.devnull, name), encoding="utf-8") as file:
             entries = json.load(file)

@@ -1,4 +1,4 @@
-"""Selects and updates contexts on behalf of a command."""
+"""Context selection and updates for CLI commands."""
 
 from __future__ import annotations
 

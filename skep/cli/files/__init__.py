@@ -1,1 +1,1 @@
-"""Input files that commands read."""
+"""Loading of command input files."""

@@ -160,7 +160,7 @@ def _read(files: Sequence[StackText], reading: ReadOptions) -> tuple[ParsedStack
 
 
 def _error_rank(error: StackFileError) -> tuple[int, bool]:
-    """Return a sort key that puts the engine with the fewest errors first."""
+    """Return a sort key that ranks engines by error count, lowest first."""
     return len(error.additional_errors), isinstance(error, NeedsContainerError)
 
 

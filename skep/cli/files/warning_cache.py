@@ -22,7 +22,7 @@ def warn(line: str) -> None:
 
 
 def warn_of_new(directory: str, name: str, lines: Sequence[str]) -> None:
-    """Print the warnings that are new since the stack was last deployed from this directory.
+    """Print only the warnings that are new since the stack's last deploy from this directory.
 
     A warning that occurs in several locations is printed once.
     """

@@ -180,7 +180,7 @@ def parse(arguments: Sequence[str]) -> tuple[Callable[[Options], None], Options]
         parser.error("--timeout must be greater than 0; use --detach to return immediately")
     if "command" in values:
         if rest:
-            # The command started before the "--", so the "--" is one of its arguments.
+            # The command began before "--", so treat "--" as one of its arguments.
             tail = [*rest, *words[cut:]]
         values["command"] = [*values["command"], *tail]
         if needs_command and not values["command"]:

@@ -15,7 +15,7 @@ GROUPS = (
     ("access commands", "user audit context"),
     ("local commands", "local completion version"),
 )
-"""The groups in which `skep --help` lists commands. Ungrouped commands come last."""
+"""Command groups for `skep --help`. Ungrouped commands are listed last."""
 
 _EXAMPLES = {
     "skep": (

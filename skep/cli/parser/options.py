@@ -100,7 +100,7 @@ def target(command: Parser) -> Parser:
 
 
 def listing(command: Parser) -> Parser:
-    """Add the flags of commands that list objects."""
+    """Add the common flags for list commands."""
     text = "output format, or a template such as '{{.Name}}'"
     command.value("--format", "table|json|yaml", text, type=_list_format, default="table")
     command.switch("-q --quiet", "only display IDs")
@@ -163,7 +163,7 @@ def task_filter(command: Parser) -> Parser:
 
 
 def log_flags(logs: Parser) -> None:
-    """Add the flags of commands that print logs."""
+    """Add the common flags for log commands."""
     logs.switch("-f --follow", "follow log output")
     logs.value(
         "--since", "10s|TIME", "show logs since a relative duration or an RFC 3339 timestamp"
@@ -178,7 +178,7 @@ def log_flags(logs: Parser) -> None:
 
 
 def stale(command: Parser) -> Parser:
-    """Add --stale, for reads that are useful without a quorum."""
+    """Add --stale, which allows reads without a quorum."""
     command.switch("--stale", "read from any reachable manager; the data may be outdated")
     return command
 
@@ -196,7 +196,7 @@ def waiting(command: Parser, *, for_updates: bool = False) -> Parser:
 
 
 def wait_only_flags(command: Parser) -> Parser:
-    """Add the flags of commands that only wait."""
+    """Add the common flags for `wait` commands."""
     text = "how long to wait (default: based on the update policies)"
     command.value("--timeout", "DURATION", text, type=seconds)
     command.switch("-q --quiet", "suppress progress output")

@@ -1,6 +1,6 @@
-"""A lazy argument parser, which records its options and creates them on first use.
+"""A lazy argument parser that defers creating options until first use.
 
-There are hundreds of options, and an invocation needs only those of one command.
+There are hundreds of options, but each invocation needs only a single command's.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ _SWITCHES = {"true": True, "1": True, "false": False, "0": False}
 
 
 class Parser(argparse.ArgumentParser):
-    """Argument parser with one-line errors that reports misspelled options before other errors."""
+    """An argument parser that prints one-line errors and reports misspelled options first."""
 
     options_type: type[Options] = Options
     """The class that holds the command's parsed flags and arguments."""
@@ -60,7 +60,7 @@ class Parser(argparse.ArgumentParser):
             self.delay(lambda parser: parser.add_argument(*names, **settings))
 
     def set_defaults(self, **values: Any) -> None:
-        """Set defaults for values that do not come from the command's options."""
+        """Set default values for fields that have no corresponding option."""
         if self._is_complete:
             super().set_defaults(**values)
         else:
@@ -154,7 +154,7 @@ class Parser(argparse.ArgumentParser):
             self.error(f"'{name}' must come after the command, for example: skep node ls -q")
 
     def _count_own_words(self, words: Sequence[str]) -> int:
-        """Return how many words belong to this command: its options and first argument."""
+        """Count the leading words that belong to this command: its options and first argument."""
         value_options = {
             name for action in self._actions if action.nargs != 0 for name in action.option_strings
         }
@@ -172,7 +172,7 @@ class Parser(argparse.ArgumentParser):
         return index
 
     def _check_order(self, own: Sequence[str], rest: Sequence[str]) -> None:
-        """Reject a required option that was mistakenly placed after the command to run."""
+        """Reject a required option that was mistakenly placed after the trailing command."""
         present = [word.partition("=")[0] for word in own]
         for action in self._actions:
             names = action.option_strings

@@ -33,7 +33,7 @@ from skep.cli.parser.options import (
 
 
 class StackFileOptions(Options):
-    """Selects the stack files to read."""
+    """Options for selecting stack files."""
 
     files: Sequence[str] = ()
     profiles: Sequence[str] = ()

@@ -94,7 +94,7 @@ def build_edit(options: ServiceUpdateOptions) -> Edit:
 
 
 def missing_item_warnings(options: ServiceUpdateOptions, spec: ServiceSpec) -> list[str]:
-    """Return a warning for each item to remove that is not in the spec. Raises Failure."""
+    """Return a warning for each removal of an item that is not in the spec. Raises Failure."""
     spec = _with_modes_as_networks(spec)
     return [
         line for change in lists.changes(options, is_new=False) for line in change.missing(spec)
@@ -180,7 +180,7 @@ def _apply_list_changes(spec: ServiceSpec, changes: Iterable[lists.Change]) -> S
 
 
 def _with_modes_as_networks(spec: ServiceSpec) -> ServiceSpec:
-    """Return the spec with its network mode represented as a network, as in --network."""
+    """Return the spec with its network mode expressed as a network name, as --network does."""
     mode = spec.task.run.container.network_mode
     return _with_networks(spec, "", (NetworkUse(network=mode),)) if mode else spec
 
@@ -224,7 +224,7 @@ def _shared_edit(options: ServiceSpecOptions) -> Edit:
 
 
 def _specified_fields(options: ServiceSpecOptions) -> list[tuple[str, Any]]:
-    """Return the fields set by flags, with their new values.
+    """Return the spec fields set by flags, with their new values.
 
     Lists and the log driver are handled separately.
     """
@@ -261,7 +261,7 @@ def _check_endpoint_mode(spec: ServiceSpec) -> None:
 
 
 def _with_health(spec: ServiceSpec, *, has_test: bool) -> ServiceSpec:
-    """Return the spec with a health check that the flags can modify."""
+    """Ensure that the spec has a health check for the --health-* flags to modify."""
     old = spec.task.run.health
     if old is not None and old.test != ("NONE",):
         return spec
@@ -272,7 +272,7 @@ def _with_health(spec: ServiceSpec, *, has_test: bool) -> ServiceSpec:
 
 
 def _with_schedule(spec: ServiceSpec, cron: str | None) -> ServiceSpec:
-    """Return the spec with a schedule that the flags can modify. An empty `cron` removes it."""
+    """Ensure that the spec has a schedule for the flags to modify. An empty `cron` removes it."""
     if cron == "":
         return replace(spec, schedule=None)
     if spec.schedule is None and cron is None:

@@ -132,7 +132,7 @@ def _arguments(router: Router, directory: str, host: str, ping: str) -> tuple[st
         "--metrics.prometheus.addEntryPointsLabels=false",
         "--metrics.prometheus.addServicesLabels=false",
         f"--providers.swarm.endpoint=unix://{directory}/{ROUTER_SOCKET}",
-        # netproxy holds the response until something changes.
+        # netproxy long-polls: it delays the response until the configuration changes.
         "--providers.swarm.refreshSeconds=20ms",
         f"--providers.file.filename={directory}/{ROUTER_FILE}",
         "--providers.providersThrottleDuration=10ms",

@@ -21,7 +21,7 @@ from skep.domain.options.service import SERVICE
 from skep.domain.options.values import BadValue
 from skep.domain.spec.service import ExposedPort, Port, ServiceSpec
 
-# Maximum number of existing items to list when the item to remove is not found.
+# Maximum number of existing items to list in a "not found" warning.
 NAMED_LIMIT = 10
 
 LISTS = tuple(option for option in SERVICE if option.flag and option.flag.removal)
@@ -58,7 +58,7 @@ def _normalize_constraint(text: str) -> str:
 
 
 def _port_key(port: Port) -> Any:
-    """Return the key that identifies a port uniquely within a service."""
+    """Return a port's unique key within a service."""
     return port if port.published is None else (port.published, port.protocol)
 
 
@@ -108,7 +108,7 @@ def _removed(option: Option, flag: str, texts: Sequence[str]) -> tuple[Any, ...]
 
 
 def _matches(option: Option, item: Any, removed: Any) -> bool:
-    """Return whether an item matches a removal."""
+    """Return whether an item matches a removal request."""
     if option.field == "ports":
         if item.protocol is not removed.protocol:
             return False
@@ -154,7 +154,7 @@ class Change(NamedTuple):
         return with_value(spec, option.field, items)
 
     def missing(self, spec: ServiceSpec) -> list[str]:
-        """Return a warning for each item to remove that does not exist."""
+        """Return a warning for each removal of a nonexistent item."""
         option, items = self.option, value_at(spec, self.option.field)
         existing = [_text(option, item) for item in items]
         summary = ", ".join(existing[:NAMED_LIMIT]) or "none"

@@ -83,7 +83,7 @@ class Progress:
                 note(new)
 
     def keep(self) -> None:
-        """Leave the current lines on the screen."""
+        """Leave the current lines on the screen instead of erasing them."""
         if self._drawn:
             print(file=sys.stderr, flush=True)
         self._drawn, self._last = 0, []

@@ -1,4 +1,4 @@
-"""Full-screen terminal mode, with the terminal restored on exit."""
+"""Full-screen terminal mode. The terminal is restored on exit."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _LEAVE = "\x1b[?7h\x1b[?25h\x1b[?1049l"
 
 
 class Screen:
-    """The terminal on stdout. Keys are read from stdin if it is also a terminal."""
+    """A full-screen terminal on stdout. Keystrokes are read from stdin if it is also a terminal."""
 
     def __init__(self) -> None:
         self._settings: list[Any] | None = None

@@ -43,7 +43,7 @@ class Usage(msgspec.Struct, frozen=True):
 
 
 class State(msgspec.Struct, frozen=True, kw_only=True):
-    """The data that the dashboard displays."""
+    """A snapshot of the dashboard's data."""
 
     title: str
     now_ns: int
@@ -55,7 +55,7 @@ class State(msgspec.Struct, frozen=True, kw_only=True):
     changes: tuple[Change, ...] = ()
     """Recent events, oldest first."""
     warning: str = msgspec.field(default="", name="trouble")
-    """Why the data may be outdated, if it is."""
+    """A staleness warning, if the data may be outdated."""
     hint: str = ""
     """Text for the bottom line."""
     services: Mapping[str, Usage] = msgspec.field(default_factory=dict)

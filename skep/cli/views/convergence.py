@@ -88,7 +88,7 @@ def _update_text(view: ServiceView, update: UpdateStatus, tasks: Sequence[Task])
 
 
 def _update_counts(view: ServiceView, tasks: Sequence[Task]) -> tuple[int, int, int]:
-    """Return the numbers of updated slots, slots with a starting task, and remaining old tasks."""
+    """Count the updated slots, the slots with a starting task, and the remaining old tasks."""
     current = [task for task in tasks if task.revision == view.service.task_revision]
     healthy = {task.slot for task in current if task.is_wanted and _runs(task)}
     starting = {task.slot for task in current if task.is_wanted and not _runs(task)} - healthy
@@ -171,10 +171,10 @@ def _runs(task: Task) -> bool:
 def evidence(
     task: Task, lines: Sequence[LogLine], nodes: Mapping[str, str], reported: str, problem: str = ""
 ) -> list[str]:
-    """Return lines that explain why a task failed.
+    """Return diagnostic output for a failed task.
 
-    They contain the task's error, unless it was already `reported`, and its recent logs or the
-    `problem` that prevented reading them.
+    The output includes the task's error, unless it was already `reported`, and its recent logs. If
+    the logs could not be read, `problem` is shown instead.
     """
     location = f" on {nodes.get(task.node_id, task.node_id)}" if task.node_id is not None else ""
     result = []

@@ -27,13 +27,13 @@ class HostRow(NamedTuple):
     expires_s: float | None
     """Expiration time of the certificate, or None if there is no certificate."""
     problem: str
-    """Why the host has no valid certificate, and which services have conflicting routes for it."""
+    """Any certificate problem or route conflict that affects the host."""
     is_own: bool = False
-    """Whether the user provided the certificate, in which case no details are known."""
+    """Whether the certificate is user-provided, in which case no details are available."""
 
 
 class Hosts(NamedTuple):
-    """The host rows, and notes about services."""
+    """The host table rows and any per-service notes."""
 
     rows: Sequence[HostRow]
     notes: Sequence[str]

@@ -16,7 +16,7 @@ from skep.cli.views.gotemplate import fill, parse
 
 # Docker's field names for columns that have a different header.
 _FIELD_ALIASES = {"CREATED": "CreatedAt", "UPDATED": "UpdatedAt"}
-# Header words that keep more than one capital letter in field names.
+# Header words that use nonstandard capitalization in field names.
 _WORDS = {"ID": "ID", "PID": "PID", "TLS": "TLS", "IPV4": "IPv4", "IPV6": "IPv6"}
 # The only non-string field in Docker's JSON.
 _SELF = "Self"

@@ -19,7 +19,7 @@ _COLORS = (36, 33, 32, 35, 34, 96, 93, 92, 95, 94)
 
 @dataclass
 class LogMerger:
-    """Merger that orders log lines by timestamp.
+    """Merges log lines in timestamp order.
 
     Events arrive in the order of their first lines. All lines older than an event's first line are
     therefore final, and at most one event per node is buffered.
@@ -48,9 +48,9 @@ class LogMerger:
 
 @dataclass
 class MissingLogs:
-    """The tasks with unavailable logs, and the reasons.
+    """Tracks tasks with unavailable logs, grouped by reason.
 
-    A reason that many tasks share, such as a node being down, is reported once.
+    A shared reason, such as a node being down, is reported only once.
     """
 
     task_ids: set[TaskId | None] = field(default_factory=set)

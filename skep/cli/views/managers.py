@@ -99,7 +99,7 @@ STATUS_FIELDS: Fields[ManagerView] = (
 
 
 def summary(response: ListManagersResponse) -> str:
-    """Summarize the leader, its last election, and how many more manager failures are tolerated."""
+    """Summarize the leader, its last election, and the remaining failure tolerance."""
     count = voters(response.managers)
     reachable = voters(view for view in response.managers if view.is_reachable)
     needed = count // 2 + 1

@@ -18,14 +18,16 @@ Line = tuple[int, str, str | None]
 
 KERNEL = "kernel"
 RELAY = "relay"
-# Maximum number of virtual IPs to list when each node has its own.
+# Maximum number of per-node virtual IPs to list.
 NODES_SHOWN = 3
 NUMBER_LIMIT = 31
 
 
 @dataclass(frozen=True)
 class ClusterObjects:
-    """The objects that the text refers to. `block` is the cluster's loopback address block."""
+    """The cluster objects needed for formatting. `block` is the cluster's loopback address
+    block.
+    """
 
     nodes: Sequence[Node] = ()
     services: Sequence[ServiceView] = ()

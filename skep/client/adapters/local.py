@@ -1,4 +1,4 @@
-"""Finds the cluster that the `skep` command would use."""
+"""Cluster discovery, using the same rules as the `skep` command."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""Restricts the stack files of a preview to reading files in their project directory.
+"""Confines a preview's stack files to their project directory.
 
-Those files may come from an untrusted pull request, while this process has the permissions of a CI
+The files may come from an untrusted pull request, while this process has the permissions of a CI
 job.
 """
 
@@ -22,7 +22,7 @@ BUILDER_FILES = (
     *("Dockerfile", "dockerfile", "Containerfile", ".dockerignore", ".containerignore"),
     *("Dockerfile.dockerignore", "Containerfile.dockerignore"),
 )
-"""Files in a build context that the builder opens on this machine, following symlinks."""
+"""Build context files that the builder opens on the host, following symlinks."""
 
 # Keys of `build` that a preview may use. Any other key is rejected, including future ones.
 _BUILD_KEYS = frozenset(
@@ -40,7 +40,7 @@ _REGISTRY_CACHE = re.compile(r"(type=registry,ref=)?[\w./:@-]+")
 
 
 class Project:
-    """The files under a directory, excluding `.git`."""
+    """A project directory tree, excluding `.git`."""
 
     def __init__(self, directory: str | Path) -> None:
         self._directory = Path(os.path.abspath(directory))
@@ -72,7 +72,7 @@ class Project:
             raise Rejected(f"{path}: {getattr(error, 'strerror', None) or error}") from None
 
     def check_links(self, path: str) -> None:
-        """Raise Rejected if a user-specified path in the project is a symlink to outside of it."""
+        """Raise Rejected if a user-specified path is a symlink that escapes the project."""
         if Path(os.path.abspath(path)).is_relative_to(self._directory):
             self.check(path)
 
@@ -105,7 +105,7 @@ class Project:
         options["context"] = context = self._resolve_context(str(options["context"]))
         if options.get("dockerfile"):
             dockerfile = self.check(Path(context, str(options["dockerfile"])))
-            # podman-build(1): such a file is preprocessed on this machine.
+            # Podman preprocesses ".in" files on the host; see podman-build(1).
             if dockerfile.name.endswith(".in"):
                 raise Rejected("a preview's 'dockerfile' cannot end in '.in'; rename it")
             for suffix in (".dockerignore", ".containerignore"):
@@ -145,7 +145,7 @@ class Project:
 
 
 def _check_options(options: Mapping[str, object]) -> None:
-    """Reject build options, other than paths, that give access to this machine."""
+    """Reject non-path build options that grant access to the host."""
     if forbidden := options.keys() - _BUILD_KEYS:
         raise Rejected(f"a preview cannot use '{min(forbidden)}'; remove it")
     if options.get("network") not in (None, "", "default", "none"):

@@ -1,4 +1,4 @@
-"""Reads stack files, and variables for them, from disk or stdin."""
+"""Reads stack files and their variables from disk or stdin."""
 
 from __future__ import annotations
 
@@ -86,9 +86,7 @@ def load(sources: Sources, warn: Callable[[str], None]) -> tuple[list[StackText]
 
 
 def _check_links(project: Project, directory: str, sources: Sources) -> None:
-    """Check user-specified paths for symlinks, because a pull request can replace any file with
-    one.
-    """
+    """Check user-specified paths for symlinks, which an untrusted pull request could introduce."""
     implicit = () if sources.env_files else (os.path.join(directory, ".env"),)
     for path in (*sources.paths, *sources.env_files, *implicit):
         if path != STDIN:
@@ -128,7 +126,7 @@ def _default_stack_name(path: str) -> str:
 
 
 def is_named_after_directory(path: str) -> bool:
-    """Return whether the file's default stack name comes from its directory."""
+    """Return whether the file's default stack name is derived from its directory."""
     return Path(path).name in NAMES
 
 

@@ -51,7 +51,7 @@ class Plane(enum.Enum):
 
 
 class Kind(enum.Enum):
-    """The kinds of process on a node. Each value is the module that the process runs."""
+    """The type of a node process. Each value is the Python module to run."""
 
     MANAGER = "skep.manager.main"
     AGENT = "skep.worker.main"
@@ -367,7 +367,7 @@ def config_of(cluster: LocalCluster, process: LocalProcess, node_dir: str) -> di
 
 
 def shared_dir(node_dir: str) -> str:
-    """Return the directory that a cluster's nodes share, given the directory of any node."""
+    """Return the cluster's shared directory, given the directory of any node."""
     return posixpath.normpath(posixpath.join(node_dir, "..", "..", SHARED))
 
 

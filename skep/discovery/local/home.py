@@ -130,7 +130,9 @@ class Home:
 
     @contextlib.contextmanager
     def locked(self) -> Iterator[None]:
-        """Hold a lock that keeps other commands from starting or stopping this cluster."""
+        """Hold an exclusive lock that prevents other commands from starting or stopping this
+        cluster.
+        """
         root().mkdir(parents=True, exist_ok=True, mode=0o700)
         path = root() / f".{self.name}.lock"
         fd = _lock(path)
@@ -188,9 +190,9 @@ def allocated_blocks() -> set[int]:
 
 
 def is_listening(block: int, ports: core.Ports) -> bool:
-    """Return whether any user's cluster is listening on an address in this block.
+    """Return whether a cluster owned by any user is listening in this address block.
 
-    All ports are checked, because a cluster that is stopping closes them one at a time.
+    All ports are checked, because a stopping cluster closes them one at a time.
     """
     return any(
         not _can_bind(f"127.{block}.0.{number}", port)
@@ -201,10 +203,10 @@ def is_listening(block: int, ports: core.Ports) -> bool:
 
 @contextlib.contextmanager
 def reserve_block(block: int) -> Iterator[bool]:
-    """Reserve a block against concurrent commands, and yield whether that succeeded.
+    """Try to reserve an address block, and yield whether the reservation succeeded.
 
-    The reservation is an abstract socket. Like the loopback interface, it is scoped to the network
-    namespace, and it is released when the process exits.
+    The reservation is an abstract socket, which excludes concurrent commands. Like the loopback
+    interface, it is scoped to the network namespace, and it is released when the process exits.
     """
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as holder:
         try:

@@ -45,7 +45,7 @@ def identity_for(managers: Collection[str]) -> str:
 
 
 def check_managers(cluster_home: home.Home, cluster: core.LocalCluster) -> None:
-    """Raise OperationError if no manager is running, so that calls fail without a timeout."""
+    """Raise OperationError if no manager is running, so that calls fail fast."""
     endpoints = [address.rpartition(":") for address in cluster.control_addresses()]
     if any(home.accepts_connections(host, int(port)) for host, _, port in endpoints):
         return
@@ -74,7 +74,7 @@ def last_log_line(cluster_home: home.Home, process: core.LocalProcess) -> str:
 
 
 def check_alive(cluster_home: home.Home, cluster: core.LocalCluster) -> None:
-    """Raise OperationError, quoting its last log line, if any process is not running."""
+    """Raise OperationError if any process has exited. The error includes its last log line."""
     for state in states(cluster_home, cluster):
         if state.running is None:
             last_line = last_log_line(cluster_home, state.process)

@@ -95,7 +95,7 @@ def run_parallel(
 
 
 def last_error_line(result: subprocess.CompletedProcess[str]) -> str:
-    """Return the last line that a failed command wrote to stderr."""
+    """Return the last line of a failed command's stderr."""
     return (result.stderr.strip().splitlines() or ["no error output"])[-1]
 
 

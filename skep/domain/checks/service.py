@@ -1,4 +1,4 @@
-"""Validation of specs in isolation. Each error names the offending field.
+"""Stateless spec validation. Each error names the offending field.
 
 Conflicts with existing objects are detected when the spec is written.
 """
@@ -49,9 +49,9 @@ DRIVER = "overlay"
 # /8 is the largest private range. A subnet smaller than /29 has addresses for two tasks at most.
 WIDEST_PREFIX = 8
 NARROWEST_PREFIX = 29
-# Per service. Each network adds an interface to every task. Together with the ingress network, this
-# is the maximum number of virtual IP networks per namespace, because netproxy's BPF programs scan
-# all of them for every connection.
+# Maximum number of networks per service. Each one adds an interface to every task. With the ingress
+# network, this is also the limit on virtual IP networks per namespace, because netproxy's BPF
+# programs scan all of them for every connection.
 NETWORKS_LIMIT = 15
 ALIASES_LIMIT = 64
 
@@ -374,12 +374,12 @@ def _check_not_reserved(port: Port, field: str) -> None:
 
 
 def ports_overlap(port: Port, other: Port) -> bool:
-    """Return whether two ports of one service with the same number conflict."""
+    """Return whether two ports with the same number conflict within a single service."""
     return not (port.host_ip and other.host_ip) or port.host_ip == other.host_ip
 
 
 def ports_collide(port: Port, other: Port) -> bool:
-    """Return whether two ports with the same number conflict when different services publish them.
+    """Return whether two ports with the same number conflict across services.
 
     Two `host` mode ports do not conflict, because the scheduler places their tasks on different
     nodes.

@@ -22,7 +22,7 @@ ROUTER_PLUGIN = "skep/headertimeout"
 
 
 def router_directory(attach: str) -> str:
-    """Return the directory that a node's ingress router reads its configuration from.
+    """Return the configuration directory of a node's ingress router.
 
     It is next to netproxy's `attach` socket ("unix:/path"). The result is "" if there is no socket.
     """
@@ -41,7 +41,7 @@ class AttachRequest(Struct, frozen=True, kw_only=True):
     service_name: str
     attachments: tuple[Attachment, ...] = ()
     names: tuple[str, ...] = ()
-    """Services whose virtual IPs the task's templates need."""
+    """Services that are referenced by `vip` templates in the task's spec."""
     hostname: str = ""
     stack: str = ""
     """Name of the task's stack. Its services take precedence over other services with the same name
@@ -50,7 +50,7 @@ class AttachRequest(Struct, frozen=True, kw_only=True):
 
 
 class AttachResponse(Struct, frozen=True, kw_only=True):
-    """Instructions for joining a task's processes to its networks."""
+    """The network configuration for an attached task's processes."""
 
     namespace: str = ""
     """Path of the network namespace to enter, if any."""
@@ -101,7 +101,7 @@ class HoldRequest(Struct, frozen=True, kw_only=True):
 
 
 class RouterPortsRequest(Struct, frozen=True, kw_only=True):
-    """Queries whether the node's ingress router may start listening on these ports."""
+    """Checks whether these ports are available to the node's ingress router."""
 
     ports: tuple[int, ...] = ()
 
@@ -110,7 +110,7 @@ class RouterPortsResponse(Struct, frozen=True, kw_only=True):
     """The result of a `RouterPortsRequest`."""
 
     problem: str = ""
-    """Describes the ports that other processes on the node are using. Empty if the router may
+    """Describes any port conflicts with other processes on the node. Empty if the router may
     start.
     """
 
@@ -152,6 +152,6 @@ class AttachDone(Struct, frozen=True, kw_only=True):
 
     node_id: NodeId
     unknown: tuple[TaskId, ...] = ()
-    """Listed tasks that are unknown to netproxy because it could not read its saved attachments.
-    The worker must attach them again and then resend the list.
+    """Listed tasks that netproxy does not know, because its saved attachments were unreadable. The
+    worker must reattach them and then resend the list.
     """

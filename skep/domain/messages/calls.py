@@ -74,7 +74,7 @@ M = TypeVar("M", Call, CallResponse)
 
 
 def take_frame(queue: deque[M]) -> tuple[M, ...]:
-    """Remove and return as many queued messages as fit into one frame.
+    """Dequeue as many messages as fit into one frame.
 
     A message that is larger than a frame is returned by itself.
     """

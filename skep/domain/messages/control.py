@@ -95,7 +95,7 @@ class UpdateNodeRequest(Struct, frozen=True, kw_only=True):
 
 
 class AcceptDuplicateRequest(Struct, frozen=True, kw_only=True):
-    """Makes a duplicate machine the node `ref`, and locks out the node's current machine.
+    """Replaces the machine of node `ref` with a duplicate, and locks out the original machine.
 
     The node must be down.
     """
@@ -109,7 +109,7 @@ class AcceptDuplicateRequest(Struct, frozen=True, kw_only=True):
 
 
 class DismissDuplicateRequest(Struct, frozen=True, kw_only=True):
-    """Deletes the record of one of the duplicate machines of the node `ref`."""
+    """Deletes the record of a duplicate machine from node `ref`."""
 
     request_id: str
     ref: str
@@ -131,8 +131,8 @@ class RemoveRequest(Struct, frozen=True, kw_only=True):
 class RestartTaskRequest(Struct, frozen=True, kw_only=True):
     """Replaces one task.
 
-    The response is the replacement, or the task itself if it was not serving and was therefore
-    stopped immediately.
+    The response is the replacement task. A task that was not serving is stopped immediately, and is
+    returned instead.
     """
 
     request_id: str
@@ -149,7 +149,7 @@ class RemoveNodeRequest(Struct, frozen=True, kw_only=True):
 
 
 class RemoveResponse(Struct, frozen=True, kw_only=True):
-    """Identifies an object that was removed, or will be once its tasks have exited."""
+    """Identifies a removed object. Deletion may be deferred until its tasks have exited."""
 
     id: str
     name: str = ""
@@ -178,8 +178,8 @@ class CreateServiceRequest(Struct, frozen=True, kw_only=True):
     spec: ServiceSpec
     resolve_image: ResolveImage = ResolveImage.CHANGED
     stack: str = ""
-    """The stack of the service, for clients that deploy a stack one service at a time, as Docker's
-    do. Requests within 30 seconds form one stack revision.
+    """The service's stack, for clients such as Docker that deploy a stack one service at a time.
+    Requests within 30 seconds of each other form one stack revision.
     """
 
 
@@ -248,11 +248,11 @@ class ServiceView(Struct, frozen=True, kw_only=True):
     all nodes, and no update is in progress or paused.
     """
     given_up: int = 0
-    """Number of slots whose last task exited without completing and is not retried under the
-    restart policy.
+    """Number of slots that exited without completing and will not be restarted under the restart
+    policy.
     """
     completed: int = 0
-    """Number of slots whose one-time task has completed."""
+    """Number of slots that have run to completion."""
     problems: tuple[Problem, ...] = ()
     """The reasons why the service does not match its spec."""
     phase: Phase = Phase.STARTING
@@ -290,7 +290,7 @@ class StackVerdict(enum.Enum):
 
 
 class StackWarningCode(enum.Enum):
-    """A kind of problem that does not cause a stack to fail.
+    """The type of a non-fatal stack problem.
 
     OPTIONAL_FAILED means that a `required: false` dependency has failed. ORPHAN_FAILED means that a
     service that is no longer in the stack's spec has failed. JOB_FAILED means that a job run failed
@@ -305,7 +305,7 @@ class StackWarningCode(enum.Enum):
 
 
 class StackWarning(Struct, frozen=True, kw_only=True):
-    """A service problem that does not cause the stack to fail. See `ServiceView` for details."""
+    """A non-fatal service problem in a stack. See `ServiceView` for details."""
 
     code: StackWarningCode
     service: str
@@ -319,13 +319,13 @@ class StackView(Struct, frozen=True, kw_only=True):
     verdict: StackVerdict
     warnings: tuple[StackWarning, ...] = ()
     causes: tuple[str, ...] = ()
-    """The required services that do not match their spec and are not waiting for another
-    service.
+    """The root causes: required services that have not converged and are not blocked by a
+    dependency.
     """
     waiting: tuple[str, ...] = ()
-    """The services that are waiting for other services."""
+    """The services that are blocked by a dependency."""
     unmet: tuple[Dependency, ...] = ()
-    """The dependencies that keep services from converging."""
+    """The unmet dependencies that block convergence."""
     services: tuple[ServiceView, ...] = ()
     """The stack's services. Omitted in a `ListServicesResponse`, which already lists them."""
 
@@ -446,8 +446,8 @@ class DeployStackRequest(Struct, frozen=True, kw_only=True):
     the lifetime expires, counted from the last deploy that set it.
     """
     preview: PreviewSpec | None = None
-    """If set, managers replace any resources that the preview would share with other stacks.
-    Otherwise they reject a preview that shares resources.
+    """If set, managers isolate the preview by rewriting any resources that it would share with
+    other stacks. Otherwise they reject a preview that shares resources.
     """
     reject_downgrade: bool = False
     """Reject a rollback that would start an earlier version of a service on data that a later
@@ -469,13 +469,13 @@ class ListStackRevisionsResponse(Struct, frozen=True, kw_only=True):
     revisions: tuple[StackRevision, ...] = ()
     version: int = 0
     downgrades: tuple[str, ...] = ()
-    """The services that a rollback to `rollback_to` would start on data written by a later
+    """The services that a rollback to `rollback_to` would downgrade on data written by a later
     version.
     """
 
 
 class ScaledDown(Struct, frozen=True, kw_only=True):
-    """A service whose number of replicas was reduced."""
+    """A service that was scaled down."""
 
     name: str
     before: int
@@ -494,12 +494,12 @@ class DeployStackResponse(Struct, frozen=True, kw_only=True):
     """Running services that are no longer in the stack's spec and were not pruned."""
     networks_created: tuple[str, ...] = ()
     image_problems: Pairs = ()
-    """The image problem of each service that has one. See `Service`."""
+    """Image resolution errors, by service. See `Service`."""
     scaled_down: tuple[ScaledDown, ...] = ()
     jobs_kept: tuple[str, ...] = ()
-    """Jobs that a rollback does not run again."""
+    """Jobs that the rollback did not rerun."""
     preview_notes: tuple[str, ...] = ()
-    """The changes that were made to a preview's spec in order to isolate it."""
+    """The changes made to a preview's spec for isolation."""
     renamed: Pairs = ()
     """Services that take over the storage of a removed service, as (new name, old name)."""
     disk_alerts: Pairs = ()

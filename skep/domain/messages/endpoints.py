@@ -30,13 +30,13 @@ from skep.domain.spec.rules import Claim
 from skep.domain.spec.service import EndpointMode, ExposedPort, Port
 
 ENDPOINT_FORMAT = 2
-# A node label that lists ports, such as "80,443", that services may bind as soon as other processes
+# A node label that lists ports, such as "80,443", which services may take over once other processes
 # release them.
 SERVICE_PORTS = "skep.service-ports"
 
 
 class Endpoint(Struct, frozen=True, kw_only=True):
-    """A task that receives traffic on the target port of each of its service's ports."""
+    """A task that serves traffic on its service's target ports."""
 
     task_id: TaskId
     node_id: NodeId
@@ -160,7 +160,7 @@ class NameResolution(Struct, frozen=True, kw_only=True):
     probes: tuple[Probe, ...] = ()
     reason: str = msgspec.field(default="", name="why")
     sharing: tuple[str, ...] = ()
-    """Other services that have the same name. `addresses` includes their addresses."""
+    """Other services with the same name. Their addresses are included in `addresses`."""
 
 
 class Diagnosis(Struct, frozen=True, kw_only=True):
@@ -193,7 +193,7 @@ class RouterCertificate(Struct, frozen=True, kw_only=True):
 
 
 class RouterFiles(Struct, frozen=True, kw_only=True):
-    """The configuration of a node's ingress router, apart from its services."""
+    """The certificates, ACME challenges and ports of a node's ingress router."""
 
     certificates: tuple[RouterCertificate, ...] = ()
     challenges: Pairs = ()
@@ -205,7 +205,7 @@ class RouterFiles(Struct, frozen=True, kw_only=True):
 
 
 class LostNodes(Struct, frozen=True, kw_only=True):
-    """All nodes whose agents have stopped sending heartbeats. The machines may still be running."""
+    """The nodes that have stopped sending heartbeats. Their machines may still be running."""
 
     node_ids: tuple[NodeId, ...] = ()
 

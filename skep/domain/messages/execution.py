@@ -36,7 +36,7 @@ class ExecSpec(Struct, frozen=True, kw_only=True):
     env: Pairs = ()
     size: TerminalSize | None = None
     is_confined: bool = False
-    """Whether the command was specified by a deployer. Such a command is rejected in a task with an
+    """Whether the command was specified by a deployer. If so, it is rejected in tasks that mount an
     admin-only volume, even if an admin runs it.
     """
 
@@ -106,8 +106,8 @@ class VolumeJob(Struct, frozen=True, kw_only=True):
     engine: str = ""
     """If set, a missing volume is created first, for tasks of this engine."""
     is_confined: bool = False
-    """Whether the caller is a deployer, who may not use an engine volume that grants access to the
-    node.
+    """Whether the caller is a deployer. Deployers may not use engine volumes that grant host
+    access.
     """
 
 
@@ -150,11 +150,11 @@ class TaskUsage(Struct, frozen=True, kw_only=True):
     read_bytes: int | None = None
     written_bytes: int | None = None
     received_bytes: int | None = None
-    """Bytes received in the task's own network namespace, excluding loopback."""
+    """Bytes received in the task's network namespace, excluding loopback."""
     sent_bytes: int | None = None
-    """Bytes sent from the task's own network namespace, excluding loopback."""
+    """Bytes sent from the task's network namespace, excluding loopback."""
     throttled_ns: int | None = None
-    """Time for which the task was throttled by its CPU limit."""
+    """Total CPU throttling time."""
 
 
 class UsageReport(Struct, frozen=True, kw_only=True):
@@ -213,8 +213,8 @@ class ExecStreamRequest(Struct, frozen=True, kw_only=True):
     job: TaskJob | None = None
     push: PushJob | None = None
     is_confined: bool = False
-    """Whether a deployer is running a command or copying files. This is rejected if the task has an
-    engine volume that grants access to the node.
+    """Whether a deployer is running a command or copying files. If so, the request is rejected for
+    tasks that mount an engine volume with host access.
     """
 
 

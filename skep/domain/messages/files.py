@@ -141,16 +141,16 @@ class CreateVolumeRequest(Struct, frozen=True, kw_only=True):
 
 
 class RenewVolumeRequest(Struct, frozen=True, kw_only=True):
-    """Allows service slots to start again after their volume was lost."""
+    """Unblocks service slots that are waiting for a lost volume."""
 
     request_id: str
     ref: str
     node: str = ""
-    """The node whose copy of the files to use. By default, the slots start with an empty volume on
-    any suitable node.
+    """The node with the copy of the volume to use. By default, the slots start with an empty volume
+    on any suitable node.
     """
     accepts_partial: bool = False
-    """Accept the files left by an interrupted restore as they are."""
+    """Accept the partial data left by an interrupted restore."""
 
 
 class ListVolumesRequest(Struct, frozen=True, kw_only=True):

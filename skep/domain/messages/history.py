@@ -20,7 +20,7 @@ VIRTUAL_IP_SERIES = "virtual address"
 
 
 class Subject(enum.Enum):
-    """The kind of object that a sample describes. A host is a host name that routes to services."""
+    """The type of a metrics source. A host is a hostname served by the ingress router."""
 
     TASK = "task"
     NODE = "node"
@@ -43,7 +43,9 @@ by latency bucket.
 
 @wire_name("Reading")
 class Sample(Struct, frozen=True, kw_only=True):
-    """The usage or traffic of one object since the previous sample."""
+    """A resource usage or traffic sample from one metrics source, covering the time since the
+    previous sample.
+    """
 
     subject: Subject
     values: tuple[float, ...]
@@ -54,7 +56,7 @@ class Sample(Struct, frozen=True, kw_only=True):
 
 @wire_name("Moment")
 class SampleBatch(Struct, frozen=True, kw_only=True):
-    """The samples that one node took at `at_s`, in whole seconds of wall time."""
+    """A node's samples at time `at_s`, in Unix seconds."""
 
     at_s: int
     samples: tuple[Sample, ...] = msgspec.field(default=(), name="readings")
@@ -86,7 +88,7 @@ class PackedReport(Struct, frozen=True, kw_only=True):
 
 
 class HistoryPosition(Struct, frozen=True, kw_only=True):
-    """The number of the last report that a manager has received from a source."""
+    """A manager's replication position: the last report number received from a source."""
 
     source: str
     number: int
@@ -103,14 +105,16 @@ class FollowHistoryRequest(Struct, frozen=True, kw_only=True):
 
 
 class FollowHistoryResponse(Struct, frozen=True, kw_only=True):
-    """The next reports, in order for each source. `has_more` means that more are available."""
+    """The next reports, ordered within each source. `has_more` indicates that more are
+    available.
+    """
 
     reports: tuple[PackedReport, ...] = ()
     has_more: bool = False
 
 
 class HistoryOf(enum.Enum):
-    """The kinds of objects that have time series."""
+    """The object types that have time series."""
 
     STACKS = "stacks"
     SERVICES = "services"
@@ -139,7 +143,7 @@ class GetHistoryRequest(Struct, frozen=True, kw_only=True):
 
 @wire_name("Curve")
 class Series(Struct, frozen=True, kw_only=True):
-    """The time series of one measure of one object."""
+    """A time series for one metric of one object."""
 
     name: str
     measure: str
@@ -163,7 +167,7 @@ class Annotation(Struct, frozen=True, kw_only=True):
 
 
 class GetHistoryResponse(Struct, frozen=True, kw_only=True):
-    """Time series that start at `first_s`, in seconds of wall time, and their annotations."""
+    """Time series and their annotations. The series start at `first_s`, in Unix seconds."""
 
     first_s: int
     step_s: int

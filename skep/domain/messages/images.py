@@ -26,11 +26,11 @@ class PushRequest(Struct, frozen=True, kw_only=True):
 
 
 class PushJob(Struct, frozen=True, kw_only=True):
-    """A push, as sent to the node that stores it."""
+    """A push request, as forwarded to the receiving node."""
 
     name: str
     readable: tuple[str, ...] = ()
-    """Digests of the images whose blobs the new image may reuse."""
+    """Digests of the existing images from which the new image may reuse blobs."""
 
 
 class BlobPart(Struct, frozen=True, kw_only=True):
@@ -99,7 +99,7 @@ class PushOutput(Struct, frozen=True, kw_only=True):
 
 
 class LocateImageRequest(Struct, frozen=True, kw_only=True):
-    """Requests the sources of an image that a node needs to run a task or to store a replica."""
+    """Requests the source nodes for an image, in order to run a task or store a replica."""
 
     digest: str
 
@@ -112,7 +112,7 @@ class ImageSources(Struct, frozen=True, kw_only=True):
 
 
 class LocatePulledRequest(Struct, frozen=True, kw_only=True):
-    """Requests the peers from which a node can fetch an image of an external registry."""
+    """Requests the peers that can serve an image from an external registry."""
 
     digest: str
 
@@ -151,7 +151,7 @@ class CheckReaderResponse(Struct, frozen=True, kw_only=True):
 
 
 class ImageReport(Struct, frozen=True, kw_only=True):
-    """A node's replication result for an image: complete, or failed with `problem`."""
+    """A node's replication result for an image. `problem` is set on failure."""
 
     digest: str = ""
     problem: str = ""
@@ -164,14 +164,14 @@ class ImageReportResponse(Struct, frozen=True, kw_only=True):
 
 
 class ImageNeedsRequest(Struct, frozen=True, kw_only=True):
-    """Queries which images are still needed before a node deletes any."""
+    """Queries which images are still in use, before a node garbage-collects them."""
 
     references: tuple[str, ...] = ()
     """Digests ("sha256:...") or fully qualified tags ("docker.io/library/nginx:1.27")."""
 
 
 class NeededImage(Struct, frozen=True, kw_only=True):
-    """A use of the requested `reference` by a service or a retained revision.
+    """A requested `reference` that is in use by a service or a retained revision.
 
     The image can be fetched again only if it is in the cluster's image store (`is_stored`) or its
     registry still serves `source`.
@@ -200,7 +200,7 @@ class ReadBlobRequest(Struct, frozen=True, kw_only=True):
     repository: str = ""
     login: str = ""
     is_complete: bool = False
-    """The peer serves only what it already has and does not fetch anything."""
+    """If set, the peer serves only locally stored blobs and does not fetch missing ones."""
 
 
 class BlobData(Struct, frozen=True, kw_only=True):

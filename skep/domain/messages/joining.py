@@ -14,11 +14,11 @@ from skep.domain.rows.nodes import Availability, NodeRole
 from skep.errors import Rejected
 
 REMOVED = "removed"
-"""The error detail that tells a node that it was permanently removed."""
+"""The error detail indicating that the calling node was permanently removed."""
 
 DUPLICATE = "duplicate"
-"""The error detail that tells a machine that it is a duplicate of a node. Its value is
-`FORMER_NODE` if the machine used to be that node.
+"""The error detail indicating that the calling machine is a duplicate of a node. Its value is
+`FORMER_NODE` if the machine previously acted as that node.
 """
 
 FORMER_NODE = "former-node"
@@ -119,7 +119,7 @@ class RenewRequest(Struct, frozen=True, kw_only=True):
 
 
 class GetOwnNodeRequest(Struct, frozen=True, kw_only=True):
-    """Requests the calling node's own object."""
+    """Requests the `Node` object of the caller."""
 
 
 class LeaveRequest(Struct, frozen=True, kw_only=True):

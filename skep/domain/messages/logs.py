@@ -10,7 +10,7 @@ from skep.domain.base import Pairs, Struct, TaskId
 
 
 class LogStream(enum.Enum):
-    """The stream to which a task wrote."""
+    """The output stream of a log line."""
 
     STDOUT = "stdout"
     STDERR = "stderr"
@@ -52,7 +52,7 @@ class LogLine(Struct, frozen=True, kw_only=True):
 class LogEvent(Struct, frozen=True, kw_only=True):
     """A batch of log lines from one task, or an error.
 
-    An event with only a position marks where the lines start. Unless the request follows the logs,
+    An event with only a position marks the start of the log. Unless the request follows the logs,
     events are ordered by the time of their first line.
     """
 
@@ -60,7 +60,7 @@ class LogEvent(Struct, frozen=True, kw_only=True):
     task_name: str = ""
     node_name: str = ""
     lines: tuple[LogLine, ...] = ()
-    """The lines in the order in which they were written, as far as it is known."""
+    """The lines, in best-effort write order."""
     problem: str = ""
     """Why the logs of a task or node cannot be read."""
     position: str = ""

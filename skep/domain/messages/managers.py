@@ -18,7 +18,7 @@ class ManagerRole(enum.Enum):
 
 
 class ManagerElection(Struct, frozen=True, kw_only=True):
-    """An election in which a manager was a candidate: its term, time and reason."""
+    """The term, time and reason of an election in which a manager was a candidate."""
 
     term: int
     at_ns: int
@@ -27,7 +27,7 @@ class ManagerElection(Struct, frozen=True, kw_only=True):
 
 @wire_name("ManagerFigures")
 class ManagerMetrics(Struct, frozen=True, kw_only=True):
-    """Raft and disk metrics that a manager reports about itself."""
+    """A manager's self-reported Raft and disk metrics."""
 
     term: int
     last_index: int
@@ -61,7 +61,7 @@ class ManagerView(Struct, frozen=True, kw_only=True):
     raft_address: str
     is_reachable: bool = False
     lag: int | None = None
-    """Number of log entries by which it is behind the leader, if known."""
+    """Replication lag behind the leader, in log entries, if known."""
     metrics: ManagerMetrics | None = msgspec.field(default=None, name="figures")
     """Absent if the manager is unreachable."""
 
@@ -112,7 +112,7 @@ class ManagersChanged(Struct, frozen=True, kw_only=True):
 
 
 class NetproxyProgress(Struct, frozen=True, kw_only=True):
-    """A netproxy's applied version and errors, as known to the manager that it is connected to."""
+    """A netproxy's applied version and errors, as reported by its connected manager."""
 
     node_id: NodeId
     version: int
@@ -127,7 +127,7 @@ class CopyVerdict(Struct, frozen=True, kw_only=True):
     """The leader's decision about duplicate netproxies."""
 
     contested: tuple[NodeId, ...] = ()
-    """Nodes for which several netproxies use the same ID."""
+    """Nodes that have multiple netproxies using the same ID."""
     refused: tuple[str, ...] = ()
     """Instance IDs of the duplicates, which are rejected."""
 

@@ -45,16 +45,16 @@ class PlannedService(Struct, frozen=True, kw_only=True):
     waits_for: tuple[str, ...] = ()
     """Services that are updated before this one."""
     is_interrupted: bool = False
-    """Whether there is a period during which no task is serving."""
+    """Whether the change causes downtime."""
     tasks: int = 0
     unplaced: int = 0
-    """How many of the `tasks` have no suitable node."""
+    """The number of `tasks` that cannot be scheduled."""
     problem: str = ""
-    """Why these tasks cannot be placed."""
+    """The reason why these tasks cannot be scheduled."""
     is_retained_on_failure: bool = False
-    """Whether an automatic rollback leaves it on the new version once a task has started."""
+    """Whether the service is exempt from automatic rollback once a new task has started."""
     was_retained: bool = False
-    """Whether the stack's last automatic rollback left it on its current version."""
+    """Whether the service was skipped by the stack's last automatic rollback."""
 
 
 class PlanStackResponse(Struct, frozen=True, kw_only=True):

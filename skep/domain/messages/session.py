@@ -30,15 +30,15 @@ from skep.domain.spec.service import ServiceSpec
 # Format 1 was protobuf.
 SESSION_FORMAT = 2
 LOGS_FORMAT = 2
-# If an agent restarts more often than this without reaching a leader, its machine is recognized by
-# its fingerprint instead.
+# Maximum number of start IDs to retain. If an agent restarts more times than this without reaching
+# a leader, its machine is identified by its fingerprint instead.
 START_IDS_LIMIT = 32
 
 
 class MachineClaim(Struct, frozen=True, kw_only=True):
-    """An agent's report about its machine. See `Machine`.
+    """An agent's self-reported machine identity. See `Machine`.
 
-    A registration carries `address` and `boot_id` in its description instead.
+    During registration, `address` and `boot_id` are sent in the node description instead.
     """
 
     fingerprint: str = ""
@@ -49,7 +49,7 @@ class MachineClaim(Struct, frozen=True, kw_only=True):
 
     @property
     def machine(self) -> Machine:
-        """The `Machine` that managers store for this report."""
+        """The `Machine` record for this claim."""
         return Machine(
             address=self.address,
             fingerprint=self.fingerprint,
@@ -78,7 +78,7 @@ class RegisterRequest(Struct, frozen=True, kw_only=True):
 
 
 class Heartbeat(Struct, frozen=True, kw_only=True):
-    """Signals that the sender is alive. The response is another heartbeat."""
+    """A liveness signal. The response is another heartbeat."""
 
     number: int
 
@@ -118,7 +118,7 @@ class ImageResponse(Struct, frozen=True, kw_only=True):
 
 
 class VolumeDeleted(Struct, frozen=True, kw_only=True):
-    """Reports that a removed volume's files were deleted, or the `problem` that prevented it."""
+    """Reports the result of deleting a removed volume's files. `problem` is set on failure."""
 
     id: VolumeId
     engine: str = ""
@@ -145,8 +145,8 @@ class RegisterResponse(Struct, frozen=True, kw_only=True):
     heartbeat_key: bytes = b""
     """If set, the leader also accepts UDP heartbeats at the address of the stream."""
     return_within_ns: int = 0
-    """A worker that loses its session waits a random time up to this long before looking for the
-    next leader, so that workers do not all reconnect at once.
+    """Maximum reconnection jitter. After losing its session, a worker waits a random time up to
+    this value before looking for the next leader, to avoid a thundering herd.
     """
 
     def __repr__(self) -> str:
@@ -170,9 +170,9 @@ class Assignment(Struct, frozen=True, kw_only=True):
     is_preview: bool = False
     """Whether the stack is a preview, whose processes never run as root by default."""
     is_confined: bool = False
-    """Whether the task's spec comes from a deployer or a preview. Such a task gets only the node
-    access that its spec states explicitly. It cannot gain more through an existing volume or a
-    template.
+    """Whether the task's spec comes from a deployer or a preview. Such a task is limited to the
+    host access that its spec declares explicitly, and cannot escalate through an existing volume or
+    a template.
     """
 
 
@@ -184,7 +184,7 @@ class FileKind(enum.Enum):
 
 
 class FileDependency(Struct, frozen=True, kw_only=True):
-    """A config or secret that a task of the worker uses. Workers keep it in memory only."""
+    """A config or secret used by one of the worker's tasks. Workers keep it in memory only."""
 
     id: str
     name: str
@@ -239,14 +239,14 @@ class StatusesStored(Struct, frozen=True, kw_only=True):
 
 
 class Drained(Struct, frozen=True, kw_only=True):
-    """Tasks that no longer receive new connections and may be stopped."""
+    """Lists the tasks that have been drained of new connections and may be stopped."""
 
     task_ids: tuple[TaskId, ...]
 
 
 @wire_name("LogWanted")
 class TaskLogRequest(Struct, frozen=True, kw_only=True):
-    """One task whose logs are requested."""
+    """A log request for a single task."""
 
     task_id: TaskId
     position: str = ""
@@ -282,11 +282,11 @@ class ManagerAddresses(Struct, frozen=True, kw_only=True):
 
 
 class KeptImage(Struct, frozen=True, kw_only=True):
-    """An image that a node should store a replica of."""
+    """An image that a node should replicate."""
 
     digest: str
     is_known: bool = False
-    """Whether the managers already know that the node has it."""
+    """Whether the managers have already recorded the node's replica."""
 
 
 class NodeDirective(Struct, frozen=True, kw_only=True):
@@ -295,7 +295,7 @@ class NodeDirective(Struct, frozen=True, kw_only=True):
     role: NodeRole | None = None
     """The role that the node must assume."""
     authority_serial: int = 0
-    """The `Authority.serial` for which the node needs a certificate."""
+    """The `Authority.serial` that the node's certificate must match."""
     storage: StorageDirective | None = None
     """The storage that the cluster provides."""
     removed_volumes: tuple[RemovedVolume, ...] = ()

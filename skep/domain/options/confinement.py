@@ -20,7 +20,7 @@ from skep.domain.spec.service import PROCESS, RunSpec, TaskSpec
 from skep.domain.spec.storage import LOCAL, SHARED, Mount, MountKind
 from skep.errors import Rejected
 
-# Docker's default capabilities, and one that affects only the process itself.
+# Docker's default capabilities, plus IPC_LOCK, which affects only the calling process.
 _DEFAULT_CAPABILITIES = """
 AUDIT_WRITE CHOWN DAC_OVERRIDE FOWNER FSETID KILL MKNOD NET_BIND_SERVICE NET_RAW SETFCAP SETGID
 SETPCAP SETUID SYS_CHROOT IPC_LOCK
@@ -36,9 +36,8 @@ _PRIORITY_LIMITS = frozenset({"nice", "rtprio"})
 # Docker's default weights, which every other container has.
 _CPU_SHARES, _BLOCK_WEIGHT = 1024, 500
 _STOP_NS = 24 * 3600 * SECOND_NS
-# The Traefik labels that only configure how the service itself is reached. Other labels can read
-# files on the node, or make the router connect to any server, including on the node's loopback
-# address.
+# Traefik labels that only configure routing to the service itself. Other labels can read files on
+# the node, or make the router connect to any server, including on the node's loopback address.
 _ROUTER_LABELS = {
     "routers": "rule entrypoints middlewares service priority rulesyntax tls",
     "services": """
@@ -59,20 +58,20 @@ _BCRYPT, _PASSWORD_COST = re.compile(r"\$2[a-z]?\$([0-9]+)\$"), 12
 _SCHEMES = frozenset({"http", "https", "h2c"})
 # A task without a container sees the node's files, so its user must not own any of them.
 COMMON_USERS = frozenset({"nobody", "65534"})
-# After a process task's volumes are mounted, commands still run as root. Those commands read
-# nothing in these directories.
+# Safe mount targets for process tasks. Some setup commands still run as root after the volumes are
+# mounted, but they never read from these directories.
 _PROCESS_TARGETS = ("/srv/", "/mnt/", "/data/")
 
 
 def find_unsafe_process_user(task: TaskSpec) -> str:
-    """Describe a process task that would run as a privileged user of the node, or return ""."""
+    """Return a description if a process task would run as a privileged host user, or ""."""
     if task.engine == PROCESS and task.run.user not in COMMON_USERS:
         return "a process without a container as a user other than 'nobody'"
     return ""
 
 
 def find_unsafe_process_target(target: str) -> str:
-    """Describe a process task's mount target that could hide files that root reads.
+    """Return a description if a process task's mount could shadow files that root reads.
 
     Return "" if the target is in a directory that the system does not use.
     """
@@ -82,7 +81,7 @@ def find_unsafe_process_target(target: str) -> str:
 
 
 def find_unsafe_mount(mount: Mount, *, is_expanded: bool = False) -> str:
-    """Describe the node access that a mount grants, or return "".
+    """Return a description of the host access that a mount grants, or "" if it is safe.
 
     If `is_expanded` is set, templates have already been expanded and braces are ordinary
     characters.
@@ -133,29 +132,29 @@ def check_expanded_mounts(declared: Iterable[Mount], expanded: Iterable[Mount]) 
 
 
 def find_host_namespace(mode: str) -> str:
-    """Describe a mode that shares a host namespace, or return ""."""
+    """Return a description if the mode shares a host namespace, or ""."""
     return "a host namespace" if mode == "host" else ""
 
 
 def find_unsafe_capability(name: str) -> str:
-    """Describe a capability beyond Docker's defaults, or return ""."""
+    """Return a description if the capability is not granted by default in Docker, or ""."""
     is_safe = name.upper().removeprefix("CAP_") in _SAFE_CAPABILITIES
     return "" if is_safe else f"the capability {name}"
 
 
 def find_unsafe_security_option(option: str) -> str:
-    """Describe a security option that weakens confinement, or return ""."""
+    """Return a description if the security option weakens confinement, or ""."""
     is_safe = option.replace("=", ":") in _SAFE_SECURITY_OPTIONS
     return "" if is_safe else f"the security option {option!r}"
 
 
 def find_unsafe_ulimit(limit: Ulimit) -> str:
-    """Describe a ulimit that lets processes raise their scheduling priority, or return ""."""
+    """Return a description if the ulimit allows raising scheduling priority, or ""."""
     return f"the ulimit {limit.name!r}" if limit.name in _PRIORITY_LIMITS else ""
 
 
 def find_unsafe_device_request(request: DeviceRequest) -> str:
-    """Describe a request for devices other than GPUs, or return "".
+    """Return a description if the request is for non-GPU devices, or "".
 
     GPUs are shared by all tasks that request them. Other drivers and CDI names can refer to any
     device.
@@ -165,42 +164,44 @@ def find_unsafe_device_request(request: DeviceRequest) -> str:
 
 
 def find_unsafe_oom_score(score: int) -> str:
-    """Describe an OOM score that would cause other tasks to be killed first, or return ""."""
+    """Return a description if the OOM score would get other tasks killed first, or ""."""
     return "a negative OOM score adjustment" if score < 0 else ""
 
 
 def find_unsafe_cpu_shares(shares: int) -> str:
-    """Describe CPU shares above the default, or return ""."""
+    """Return a description if the CPU shares exceed the default, or ""."""
     return f"more than {_CPU_SHARES} CPU shares" if shares > _CPU_SHARES else ""
 
 
 def find_unsafe_stop_timeout(time_ns: int) -> str:
-    """Describe a stop timeout that could block a node drain for too long, or return ""."""
+    """Return a description if the stop timeout could block a node drain for too long, or ""."""
     return "a stop timeout of more than a day" if time_ns > _STOP_NS else ""
 
 
 def find_unsafe_block_weight(weight: int) -> str:
-    """Describe a block I/O weight above the default, or return ""."""
+    """Return a description if the block I/O weight exceeds the default, or ""."""
     return f"a block I/O weight above {_BLOCK_WEIGHT}" if weight > _BLOCK_WEIGHT else ""
 
 
 def find_unsafe_block_limit(limit: BlockLimit) -> str:
-    """Describe a per-device block I/O weight above the default, or return ""."""
+    """Return a description if the per-device block I/O weight exceeds the default, or ""."""
     return find_unsafe_block_weight(limit.rate) if limit.kind == "weight_device" else ""
 
 
 def find_unsafe_log_driver(name: str) -> str:
-    """Describe a log driver that would open files or connections as root, or return ""."""
+    """Return a description if the log driver opens files or connections as root, or ""."""
     return "" if name in _SAFE_LOG_DRIVERS else f"the log driver {name!r}"
 
 
 def find_unsafe_log_option(option: tuple[str, str]) -> str:
-    """Describe a log option that names a path or address or uses engine memory, or return ""."""
+    """Return a description if the log option sets a path or address or uses engine memory, or
+    "".
+    """
     return "" if option[0] in _SAFE_LOG_OPTIONS else f"the log option {option[0]!r}"
 
 
 def find_unsafe_router_label(label: tuple[str, str]) -> str:
-    """Describe a Traefik label that does more than route to the service's tasks, or return ""."""
+    """Return a description if the Traefik label affects more than the service's routing, or ""."""
     name, value = label
     root, *path = name.lower().split(".")
     allowed = _ROUTER_LABELS.get(path[1]) if path[:1] == ["http"] and len(path) > 3 else None

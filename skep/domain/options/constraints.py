@@ -107,8 +107,9 @@ def are_met(constraints: tuple[str, ...], node: Node) -> bool:
 
 
 def is_supported(platforms: tuple[Platform, ...], node: NodeDescription) -> bool:
-    """Return whether a node matches one of the platforms. A node that reports none never
-    matches.
+    """Return whether a node matches one of the platforms.
+
+    A node that does not report its platform never matches.
     """
     if not node.os and not node.arch:
         return False

@@ -139,7 +139,7 @@ def _all_to_docker(spec: ServiceSpec) -> dict[str, Any]:
 
 
 def _omit_unset_timings(body: dict[str, Any], check: HealthCheck) -> None:
-    """Remove health check timings that the client omitted and that still have their defaults.
+    """Remove health check timings that the client did not set and that have default values.
 
     A zero start period is also removed, as in Docker.
     """
@@ -261,7 +261,7 @@ def _has_count(data: Any) -> bool:
 
 
 def _reject_dropped(sent: Mapping[str, Any], converted: Mapping[str, Any], path: str = "") -> None:
-    """Raise BadValue for the first value in `sent` that did not survive the conversion."""
+    """Raise BadValue for the first value in `sent` that was lost in the conversion."""
     for name, value in sent.items():
         where = f"{path}{name}"
         if is_empty(value) or name.lower() in _IGNORED:
@@ -288,7 +288,9 @@ def _reject_dropped(sent: Mapping[str, Any], converted: Mapping[str, Any], path:
 def _apply_update(
     new: ServiceSpec, current: ServiceSpec, api: int, *, has_count: bool
 ) -> ServiceSpec:
-    """Apply the client's changes, relative to the spec that it would have read, to `current`."""
+    """Compute the client's changes from the Docker view of `current`, and apply them to
+    `current`.
+    """
     base = _extract_network_mode(_read(_filter_for_api(api, service_to_docker(current))))
     if not has_count and new.mode is base.mode:
         new = replace(new, replicas=base.replicas, max_concurrent=base.max_concurrent)
@@ -306,7 +308,7 @@ def _apply_update(
 
 
 def _filter_for_api(api: int, value: Any, parent: str = "") -> Any:
-    """Return the part of a Docker spec that clients of this API version understand."""
+    """Filter a Docker spec to the fields supported by an API version."""
     if isinstance(value, list):
         return [_filter_for_api(api, item, parent) for item in value]
     if not isinstance(value, dict):
@@ -319,7 +321,7 @@ def _filter_for_api(api: int, value: Any, parent: str = "") -> Any:
 
 
 def _is_known_to(api: int, word: str) -> bool:
-    """Return whether clients of this API version understand a security option."""
+    """Return whether an API version supports a security option."""
     return from_privileges(_filter_for_api(api, to_privileges((word,)), "Privileges")) != ()
 
 
@@ -340,9 +342,7 @@ def _merge(new: Any, base: Any, current: Any) -> Any:
 
 
 def _pop_current(candidates: list[tuple[Any, Any]], item: Any) -> Any:
-    """Remove and return the current form of an unchanged list item, or return `item` if it is
-    new.
-    """
+    """Pop the existing equivalent of an unchanged list item. Return `item` if it is new."""
     for index, (base, current) in enumerate(candidates):
         if base == item:
             del candidates[index]

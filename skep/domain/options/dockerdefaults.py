@@ -35,7 +35,7 @@ REMEMBERED = (
     "UpdateConfig.Monitor",
     "RollbackConfig.Monitor",
 )
-"""Objects and settings for which Swarm remembers whether the client sent them."""
+"""Objects and settings for which Swarm distinguishes "unset" from the default value."""
 
 INSERTED = tuple(
     path for path in REMEMBERED if "Privileges" not in path and not path.endswith("Window")
@@ -74,7 +74,7 @@ def without_defaults(
 
 
 def written_defaults(sent: Any, shown: Mapping[str, Any]) -> tuple[str, ...]:
-    """Return the settings that a client sent and that `shown` omits because they are defaults."""
+    """Return the explicitly set defaults: settings that are in `sent` but omitted from `shown`."""
     return tuple(
         path for path in REMEMBERED if find(sent, path) is not None and find(shown, path) is None
     )

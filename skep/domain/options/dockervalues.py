@@ -16,7 +16,7 @@ class BadField(BadValue):
     """An invalid value at `path` in a request."""
 
     def __init__(self, path: str, problem: str) -> None:
-        """Describe a problem with the value at this path."""
+        """Initialize the error with the value's path and a description of the problem."""
         super().__init__(f"{path}: {problem}")
         self.path = path
         self.problem = problem

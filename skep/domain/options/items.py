@@ -1,4 +1,4 @@
-"""Options of the items in a service's lists: networks, mounts, configs and secrets."""
+"""Options for a service's list items: networks, mounts, configs and secrets."""
 
 from __future__ import annotations
 

@@ -55,9 +55,7 @@ class Type:
     """Converts a value to its stack file form."""
     choices: Mapping[str, Any] = field(default_factory=dict)
     problem: Callable[[Any], str] = _no_problem
-    """Describes what is wrong with a value, or with one item of a list. Returns "" if it is
-    valid.
-    """
+    """Validates a value or a single list item. Returns an error message, or "" if it is valid."""
     to_docker: Callable[[Any], Any] = same
     """Converts a value to its Docker API form."""
     from_docker: Callable[[Any], Any] = dockervalues.text
@@ -93,8 +91,9 @@ class Flag(NamedTuple):
 
 
 class Option(NamedTuple):
-    """An option and its name in each interface. An empty name means that it is not available
-    there.
+    """A service option and its name in each interface.
+
+    An empty name means that the option is not available in that interface.
     """
 
     field: str
@@ -111,8 +110,8 @@ class Option(NamedTuple):
     type=bind,...`.
     """
     reserved: Callable[[Any], str] | None = None
-    """Describes the admin-only access that a value or list item grants, or returns "" if deployers
-    may use it. If None, the whole option is admin-only.
+    """Returns a description of the admin-only access that a value or list item grants, or "" if
+    deployers may use it. If None, the whole option is admin-only.
     """
 
     def with_flag(self, *flag: str, **more: str) -> Option:
@@ -120,9 +119,7 @@ class Option(NamedTuple):
         return self._replace(flag=Flag(*flag, **more))
 
     def allow_deployers(self, *, unless: Callable[[Any], str] = _no_problem) -> Option:
-        """Return a copy that deployers may use, except with values that `unless` describes as
-        unsafe.
-        """
+        """Return a copy that deployers may use, except for values that `unless` flags as unsafe."""
         return self._replace(reserved=unless)
 
 
@@ -256,9 +253,10 @@ def _items(option: Option, value: Any) -> Iterator[tuple[str, Any]]:
 def iter_admin_only(
     struct: Struct, options: Iterable[Option], plain: Struct | None = None
 ) -> Iterator[tuple[str, str]]:
-    """Yield the path and a description of each value that only admins may set.
+    """Yield the path and description of each admin-only value.
 
-    Fields without an option are included, so that nothing is allowed by accident.
+    Fields without an option definition are treated as admin-only, so that nothing is allowed by
+    accident.
     """
     rows: defaultdict[str, list[Option]] = defaultdict(list)
     for option in options:

@@ -119,7 +119,7 @@ def _write_port(port: Port) -> dict[str, Any]:
 
 
 def _host_ip_problem(text: str) -> str:
-    """Require the canonical form of an address, so that ports can be compared by it."""
+    """Validate that a host IP is in canonical form, so that ports can be compared by address."""
     try:
         is_address = values.host_ip(text) == text
     except values.BadValue:

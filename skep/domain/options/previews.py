@@ -1,9 +1,9 @@
-"""Classifies every field of a stack by its effect outside a preview.
+"""Classifies every stack field by whether it can affect anything outside a preview.
 
 A new field must be added to exactly one of the three sets, or
 tests/unit/manager/authorization/test_preview_options.py fails. If it can affect anything outside
-the stack, also add it to the table in docs/previews.md. A path such as "ports.published" is a field
-of the items of a list. A path that ends in ".*" covers all fields below it, including future
+the stack, also add it to the table in docs/previews.md. A path such as "ports.published" refers to
+a field of each list item. A path that ends in ".*" covers all fields below it, including future
 fields.
 """
 
@@ -113,7 +113,7 @@ def find_restricted_options(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
 
 
 def _find_key(path: str) -> str:
-    """Return the stack file key of the option containing a path like "task.run.x.cap_add[0]"."""
+    """Map a field path such as "task.run.x.cap_add[0]" to its option's stack file key."""
     for option in SERVICE:
         if f"{path}.".startswith((f"{option.field}.", f"{option.field}[")):
             return option.key or option.field

@@ -419,7 +419,7 @@ SERVICE = (
 
 
 def iter_admin_only_settings(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
-    """Yield the path and a description of each setting of a service that only admins may use."""
+    """Yield the path and description of each admin-only setting in a service spec."""
     yield from iter_admin_only(spec, (*SERVICE, *_INTERNAL_OPTIONS), DEFAULT_SPEC)
     if user := confinement.find_unsafe_process_user(spec.task):
         yield "task.run.user", user

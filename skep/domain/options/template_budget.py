@@ -12,7 +12,7 @@ FILES_LIMIT = 8 * 1024 * 1024
 NAME_LIMIT = 4096
 """The limit for a hostname or a mount source, which managers expand for every task."""
 TOKEN_COST = 128
-"""The charge for each token of a template, since parsing takes time even without output."""
+"""The budget cost per template token, since parsing takes time even without output."""
 
 
 class TemplateBudget:
@@ -26,7 +26,9 @@ class TemplateBudget:
         self._spent = 0
 
     def spend(self, characters: int, field: str) -> None:
-        """Charge for a template in `field`. Raise Rejected once the limit is exceeded."""
+        """Deduct a template's cost from the budget. Raise Rejected, naming `field`, if it is
+        exceeded.
+        """
         self._spent += characters
         if self._spent > self._limit:
             raise invalid_field(

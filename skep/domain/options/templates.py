@@ -149,7 +149,7 @@ def may_expand_to(text: str, result: str, *, is_prefix: bool = False) -> bool:
 def _end_positions(
     parts: Iterable[Part], result: str, positions: set[int], *, is_prefix: bool
 ) -> set[int]:
-    """Return the positions in `result` where the parts can end if they start at `positions`.
+    """Return the possible end offsets in `result` when matching the parts from `positions`.
 
     This tracks a set of positions because a regular expression could backtrack exponentially.
     """
@@ -185,7 +185,7 @@ def expand_file(
 
 
 def check_file(text: str, field: str) -> None:
-    """Raise Rejected if a config or secret has templates that every node would reject."""
+    """Validate the template syntax of a config or secret. Raise Rejected if it is invalid."""
     _parse(text, field, TemplateBudget(FILES_LIMIT), _IN_FILES)
 
 
@@ -341,7 +341,7 @@ def expand_run(run: RunSpec, values: TemplateValues, field: str = "spec.task.run
 
 
 def referenced_vips(run: RunSpec, field: str = "spec.task.run") -> tuple[str, ...]:
-    """Return the distinct service names whose virtual IPs `expand_run` needs.
+    """Return the distinct service names referenced by `vip` templates in the spec.
 
     Raises:
         Rejected: A template is malformed.
@@ -360,9 +360,9 @@ def referenced_vips(run: RunSpec, field: str = "spec.task.run") -> tuple[str, ..
 
 
 def check_templates(run: RunSpec, field: str = "spec.task.run", labels: Pairs = ()) -> None:
-    """Raise Rejected if a spec has templates that every node would reject.
+    """Validate the templates in a spec. Raise Rejected if they could not be expanded on any node.
 
-    `labels` are the labels of the service.
+    `labels` are the service's labels.
     """
     if b"{{" not in encode(run):
         return

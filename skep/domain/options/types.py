@@ -154,7 +154,7 @@ def word(member: enum.Enum) -> str:
 
 
 def unless_empty(parse: Callable[[str], Any]) -> Callable[[Any], Any]:
-    """Wrap a parser as a Docker API decoder for which an empty string means "not set"."""
+    """Wrap a parser as a Docker API decoder that treats an empty string as "not set"."""
     return lambda value: parse(value) if dockervalues.text(value) else None
 
 

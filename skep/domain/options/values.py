@@ -301,7 +301,7 @@ def _word(text: str, position: int) -> tuple[str, int]:
 
 
 def split_templated_command(text: str) -> tuple[str, ...]:
-    """Split a command line that may contain templates. Reject a template that a space splits."""
+    """Split a command line that may contain templates. Reject templates that span several words."""
     args = split_command(text)
     for word in args:
         if word.count("{{") != word.count("}}"):

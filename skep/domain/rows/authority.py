@@ -42,9 +42,7 @@ class Authority(Object, frozen=True, kw_only=True):
     roots: bytes
     """The roots that nodes trust: one, or two during a rotation."""
     cross_signed: bytes = b""
-    """The current root's key, signed by the previous root, for nodes that trust only the previous
-    one.
-    """
+    """The current root, cross-signed by the previous root, for nodes that do not trust it yet."""
     serial: int = 1
     """Incremented whenever `roots` changes. Nodes with a certificate from an earlier serial renew
     it.
@@ -101,7 +99,7 @@ class Revocation(Object, frozen=True, kw_only=True):
 
 
 def identity_id(role: Role, name: str) -> str:
-    """Return the ID of the rows that belong to an identity."""
+    """Return the row ID for an identity."""
     return f"{role.value}/{name}"
 
 

@@ -44,7 +44,7 @@ class Blob(Struct, frozen=True, kw_only=True):
 
 
 class ImageCopy(Struct, frozen=True, kw_only=True):
-    """A node that should store a replica of an image."""
+    """An image replica assigned to a node."""
 
     node_id: NodeId
     is_complete: bool = False
@@ -66,7 +66,7 @@ class Image(Object, frozen=True, kw_only=True):
     pushed_at_ns: int = msgspec.field(default=0, name="pushed_ns")
     """Wall time of the most recent push."""
     owner: str = ""
-    """The deployer whose quota the image counts against."""
+    """The deployer that the image is charged to for quota purposes."""
 
     @property
     def size_bytes(self) -> int:
@@ -89,7 +89,7 @@ def image_port(attributes: Pairs) -> int | None:
 
 
 def builtin_images(spec: ServiceSpec) -> Iterator[ImageName]:
-    """Yield the built-in registry images that a service runs, mounts or uses in pre-start steps."""
+    """Yield the built-in registry images used by a service's tasks, mounts and pre-start steps."""
     for text, digest in named_images(spec):
         if (name := parse_builtin_image(text, digest)) is not None:
             yield name
@@ -105,7 +105,7 @@ def image_users(specs: Iterable[ServiceSpec]) -> dict[str, tuple[str, ...]]:
 
 
 def pulled_images(spec: ServiceSpec) -> Iterator[ImageName]:
-    """Yield the images from external registries that a service uses, if their digests are known."""
+    """Yield a service's external registry images that have a known digest."""
     for text, digest in named_images(spec):
         if (digest or "@" in text) and registry_of(text) not in ("", BUILTIN_REGISTRY):
             name = parse_image(text)

@@ -75,7 +75,7 @@ JOB_DEADLINE_NS = 3600 * SECOND_NS
 
 
 class NodeDescription(Struct, frozen=True, kw_only=True):
-    """The description that a node reports when it registers."""
+    """A node's self-reported description, sent at registration."""
 
     hostname: str
     address: str = ""
@@ -129,7 +129,7 @@ class NodeDescription(Struct, frozen=True, kw_only=True):
 
 
 class RemovedVolume(Struct, frozen=True, kw_only=True):
-    """A removed volume whose files a node still has to delete."""
+    """A removed volume that is pending deletion on a node."""
 
     id: VolumeId
     name: str
@@ -138,13 +138,15 @@ class RemovedVolume(Struct, frozen=True, kw_only=True):
     problem: str = ""
     """Why the last attempt to delete the files failed."""
     owner: str = ""
-    """The deployer whose quota the volume counted against, if any."""
+    """The deployer that the volume was charged to, if any."""
     is_confined: bool = False
-    """Whether a deployer removed it. If so, an admin-only engine volume is not deleted."""
+    """Whether the volume was removed by a deployer. If so, admin-only engine volumes are not
+    deleted.
+    """
 
 
 class Machine(Struct, frozen=True, kw_only=True):
-    """A machine that holds a node's key."""
+    """A physical or virtual machine that holds a node's private key."""
 
     address: str = ""
     fingerprint: str = ""
@@ -204,16 +206,16 @@ class Node(Object, frozen=True, kw_only=True):
     jobs_end_ns: int | None = None
     """While the node is drained, job tasks that have already started may run until this time."""
     removed_volumes: tuple[RemovedVolume, ...] = ()
-    """Volumes whose files have yet to be deleted. Until then, no task that uses a volume with the
-    same name is scheduled on the node.
+    """Volumes that are pending deletion. Until a volume is deleted, tasks that use a volume with
+    the same name are not scheduled on the node.
     """
     machine: Machine | None = None
     """The machine that currently acts as the node."""
     duplicates: tuple[Duplicate, ...] = ()
     """Other machines that have used the node's key."""
     previous_machine: Machine | None = None
-    """The machine that acted as the node before the node's address, fingerprint or agent start
-    history changed.
+    """The machine record from before the last change to the node's address, fingerprint or agent
+    start history.
     """
     machine_changed_at_ns: int = 0
     """When `machine` replaced `previous_machine`."""
@@ -227,7 +229,7 @@ class Node(Object, frozen=True, kw_only=True):
         return self.machine or Machine(address=self.description.address, boot_id=boot_id)
 
     def is_duplicate_address(self, address: str) -> bool:
-        """Return whether an IP address belongs to a duplicate of the node and not to the node."""
+        """Return whether an IP address belongs only to a duplicate of the node."""
         is_recorded = any(duplicate.machine.address == address for duplicate in self.duplicates)
         return is_recorded and address != self.current_machine.address
 

@@ -48,7 +48,7 @@ DEFAULT_SUBNET_PREFIX = 24
 
 
 class Object(Struct, frozen=True, kw_only=True):
-    """The fields that all rows have. Only the store sets `version` and the timestamps."""
+    """Common metadata for all rows. Only the store sets `version` and the timestamps."""
 
     id: str
     namespace: str = NAMESPACE
@@ -58,7 +58,7 @@ class Object(Struct, frozen=True, kw_only=True):
 
 
 class ProcessUse(enum.Enum):
-    """Who may run tasks as processes directly on nodes, without a container."""
+    """The policy for who may run tasks as host processes, without a container."""
 
     DEPLOYERS = "deployers"
     ADMINS = "admins"
@@ -130,7 +130,7 @@ class Attachment(Struct, frozen=True, kw_only=True):
 
 
 class Service(Object, frozen=True, kw_only=True):
-    """A service: a spec that the cluster keeps running."""
+    """A service: its desired spec and its managed state."""
 
     id: ServiceId
     name: str
@@ -157,15 +157,16 @@ class Service(Object, frozen=True, kw_only=True):
     job: JobStatus | None = None
     """The runs of a job. Jobs have no `update`."""
     claims: tuple[Claim, ...] = ()
-    """Route claims at the ingress router that were made after the service was created."""
+    """Ingress route claims added after the service was created."""
     owner: str = ""
     started_revision: int = 0
-    """The latest revision with writable storage that may have been run by a task that has since
-    been deleted, or 0 if there is none.
+    """The latest revision with writable storage that may have run, as recorded from tasks that have
+    since been deleted, or 0 if there is none.
     """
     successors: tuple[str, ...] = ()
-    """Names of the services that take over its storage after a rename. They do not start before
-    this service is removed and its tasks have exited."""
+    """Names of the services that take over this service's storage after a rename. They do not start
+    until this service is removed and its tasks have exited.
+    """
 
     @property
     def is_rolled_back(self) -> bool:
@@ -201,7 +202,7 @@ class Service(Object, frozen=True, kw_only=True):
 
     @property
     def effective_ports(self) -> tuple[Port, ...]:
-        """The ports with their allocated published numbers, or the spec's ports until allocated."""
+        """The allocated ports, or the spec's ports if allocation is still pending."""
         return self.ports or self.spec.ports
 
 
@@ -242,11 +243,9 @@ class TaskStatus(Struct, frozen=True, kw_only=True):
     has_image_check: bool = False
     """Whether the health check comes from the image, which only workers can inspect."""
     written_file: str = ""
-    """A file on the node that the task writes to without a volume, if one was detected."""
+    """A host file that the task writes to outside of any volume, if one was detected."""
     cause: Cause | None = None
-    """The structured cause of `error`, or of the delay that `message` describes, if the user can
-    act on it.
-    """
+    """The machine-readable cause of `error`, or of the delay in `message`, if it is actionable."""
     container_id: bytes = b""
     """The engine's container ID, as raw bytes rather than hex."""
     memory_kills: int = 0
@@ -276,7 +275,7 @@ class Task(Object, frozen=True, kw_only=True):
     address: str = ""
     """The task's address in the relay data plane, set by the allocator."""
     attempt: int = 0
-    """Number of replacements after failures, within one slot and task revision."""
+    """The restart count within the current slot and task revision."""
     start_at_ns: int | None = None
     """The earliest wall time at which a replacement may start, given the restart delay."""
     healthy_at_ns: int | None = msgspec.field(default=None, name="healthy_ns")
@@ -302,16 +301,17 @@ class Task(Object, frozen=True, kw_only=True):
     uid: int = 0
     """For a task without a container, the user ID of its stack (see `TaskUser`)."""
     steady_after_ns: int = 0
-    """For a replacement of crash-looping tasks, how long it must stay healthy to count as stable.
-    It is reset to 0 once the task is stable, and is 0 for all other tasks.
+    """The stabilization period after a crash loop: how long the task must stay healthy to count as
+    stable. It is reset to 0 once the task is stable, and is 0 for all other tasks.
     """
     retains_volumes: bool = False
-    """Whether its anonymous volumes are retained. If so, the worker does not start the task before
-    they are all in `volumes`, and does not delete them with its container."""
+    """Whether the task's anonymous volumes are retained. If so, the worker waits until all of them
+    are listed in `volumes` before starting the task, and does not delete them with the container.
+    """
     volumes: Pairs = ()
     """The retained anonymous volumes of its slot, as (target, volume name)."""
     is_canceled: bool = False
-    """Whether it was stopped while its desired state was READY, so that it never started."""
+    """Whether the task was canceled before starting, while its desired state was READY."""
 
     @property
     def name(self) -> str:
@@ -328,8 +328,8 @@ class Task(Object, frozen=True, kw_only=True):
 
     @property
     def run_slot(self) -> tuple[int, int]:
-        """A key that identifies the slot within its service, even if overlapping job runs reuse
-        slot numbers.
+        """A unique key for the slot within its service, even if overlapping job runs reuse slot
+        numbers.
         """
         return self.run, self.slot
 
@@ -350,7 +350,7 @@ class Task(Object, frozen=True, kw_only=True):
 
     @property
     def is_active_job_task(self) -> bool:
-        """Whether this is a job task that may be running, so that stopping it would lose work."""
+        """Whether this is a job task that may be running. Stopping such a task would lose work."""
         return (
             self.run > 0
             and self.is_wanted
@@ -370,7 +370,7 @@ because their files may remain on nodes that were offline.
 
 
 class TaskUser(Object, frozen=True, kw_only=True):
-    """The Unix user that runs all process tasks of one stack, on all nodes, and owns their files.
+    """The cluster-wide Unix user that runs a stack's process tasks and owns their files.
 
     Its ID is `task_user_id(stack, service)`.
     """
@@ -389,7 +389,7 @@ class Config(Object, frozen=True, kw_only=True):
     name: str
     spec: ConfigSpec
     stack: str = ""
-    """Name of the stack whose file defined the config."""
+    """Name of the stack that defined the config."""
     family: str = ""
     """Groups the versions of a config. When its content changes, a new config is created in the
     same family.
@@ -413,25 +413,28 @@ class Secret(Object, frozen=True, kw_only=True):
 
 @wire_name("VolumePlace")
 class VolumeLocation(Struct, frozen=True, kw_only=True):
-    """A node that holds a volume, with the volume's slot and engine, if known."""
+    """A volume's location: the node, and the slot and engine if known."""
 
     service_name: str
     slot: int
     node_id: NodeId
     engine: str = ""
     is_network: bool = False
-    """For a bind mount: the path is on a network file system, so the slot may move to any node
-    that mounts one there."""
+    """For a bind mount, whether the path is on a network file system. If so, the slot may move to
+    any node that has a network mount at that path.
+    """
     is_read_only: bool = False
-    """The slot has only read the volume on this node, so this copy may be empty."""
+    """Whether the slot has only mounted the volume read-only on this node. If so, this copy may be
+    empty.
+    """
 
 
 @wire_name("LostPlace")
 class LostVolume(Struct, frozen=True, kw_only=True):
-    """A service slot whose volume was lost with a removed node or in a cluster restore.
+    """A service slot that lost its volume to a node removal or a cluster restore.
 
-    The slot's task waits until an operator restores the files or accepts an empty volume. A shared
-    volume is lost as a whole, and has one entry without a service or node.
+    The slot's task remains pending until an operator restores the files or accepts an empty volume.
+    A shared volume is lost as a whole, and has one entry without a service or node.
     """
 
     service_name: str
@@ -440,7 +443,7 @@ class LostVolume(Struct, frozen=True, kw_only=True):
 
 
 class AnonymousMount(Struct, frozen=True, kw_only=True):
-    """Where a retained anonymous volume is mounted."""
+    """The mount point of a retained anonymous volume."""
 
     target: str
     services: tuple[str, ...]
@@ -463,7 +466,7 @@ class Volume(Object, frozen=True, kw_only=True):
     tasks run.
     """
     stack: str = ""
-    """The stack whose service first used the volume."""
+    """The stack that first used the volume."""
     driver: str = ""
     """Set, with its options, for shared volumes and for volumes created before their first use.
     Services that only name the volume inherit both.
@@ -474,11 +477,13 @@ class Volume(Object, frozen=True, kw_only=True):
     """The slots that have lost their copy."""
     owner: str = ""
     former_locations: tuple[VolumeLocation, ...] = msgspec.field(default=(), name="former_places")
-    """Nodes that slots have moved away from, and that still have files."""
+    """Previous locations that still hold files after their slots moved."""
     is_expired: bool = False
-    """The volume belonged to a preview, and is removed with its files once it is unused."""
+    """Whether the volume belonged to an expired or removed preview. It is deleted with its files
+    once it is unused.
+    """
     is_from_preview: bool = False
-    """A removed preview left the volume behind, and a later preview may reuse it."""
+    """Whether the volume was left behind by a removed preview. A later preview may reuse it."""
     anonymous: AnonymousMount | None = None
     """Set for a retained anonymous volume."""
     restore_id: str = ""

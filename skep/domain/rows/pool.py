@@ -1,4 +1,4 @@
-"""Built-in shared storage: the nodes that store shared volumes, and the state of their replicas."""
+"""Built-in shared storage: the storage nodes and the state of their replicas."""
 
 from __future__ import annotations
 
@@ -56,15 +56,15 @@ class StoragePool(Object, frozen=True, kw_only=True):
     allowed: tuple[NodeId, ...] = ()
     """The nodes that may store data. Empty allows all nodes."""
     serial: int = 1
-    """Incremented on every change to `bricks`. The nodes carry out the change."""
+    """Incremented on every change to `bricks`. The nodes then apply the change."""
     applied: int = 0
     """The last `serial` that the nodes have applied."""
     lost: tuple[LostBrick, ...] = ()
     replace_after_ns: int = REPLACE_AFTER_NS
     """A brick is replaced once it has been lost for this long."""
     round: int = 0
-    """Incremented after each change to `bricks` and each lost brick. The nodes then check again
-    whether any replica is out of date, and earlier results are discarded.
+    """The sync check generation, incremented after each change to `bricks` and each lost brick. The
+    nodes then recheck whether any replica is out of date, and earlier results are discarded.
     """
     new: tuple[NodeId, ...] = ()
     """Newly added nodes, which may not have a copy of the data until the change is applied."""
@@ -78,7 +78,7 @@ class StorageReport(Struct, frozen=True, kw_only=True):
     checked: int = 0
     """The round in which the node last computed `behind`."""
     behind: tuple[int, ...] = ()
-    """Indexes in `StoragePool.bricks` of replicas that are missing changes that this one has."""
+    """Indexes in `StoragePool.bricks` of the replicas that lag behind this one."""
 
 
 class EnableStorageRequest(Struct, frozen=True, kw_only=True):
@@ -111,7 +111,7 @@ class StorageDirective(Struct, frozen=True, kw_only=True):
     serial: int
     applied: int
     coordinator_id: NodeId | None = None
-    """The storage node that carries out changes."""
+    """The storage node that applies configuration changes."""
     members: tuple[Brick, ...] = ()
     """The addresses of all nodes in the cluster. Sent only to storage nodes."""
     round: int = 0

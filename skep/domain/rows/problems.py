@@ -82,7 +82,7 @@ def port_cause(error: str) -> Cause:
 
 
 class Problem(Struct, frozen=True, kw_only=True):
-    """Something that keeps a service from matching its spec."""
+    """A condition that prevents a service from converging."""
 
     cause: Cause = Cause()
     slots: tuple[str, ...] = ()
@@ -92,6 +92,6 @@ class Problem(Struct, frozen=True, kw_only=True):
     restarts: int = 0
     """For crash-looping tasks, the number of restarts."""
     nodes: tuple[str, ...] = ()
-    """For a global service, the nodes that do not yet run the service or its latest revision,
-    although other nodes do.
+    """For a global service, the nodes that lag behind the rest: they do not yet run the service or
+    its latest revision.
     """

@@ -37,7 +37,9 @@ class Stack(Object, frozen=True, kw_only=True):
     """
 
     def find_preview_conflict(self, preview: PreviewSpec | None) -> str:
-        """Return why `preview` may not be deployed over this stack, or "" if it may."""
+        """Return the conflict that prevents `preview` from replacing this stack, or "" if there is
+        none.
+        """
         if self.expires_at_ns is None:
             return f"stack {self.name!r} already exists and is not a preview"
         if self.preview and preview and self.preview.stack != preview.stack:
@@ -55,7 +57,7 @@ class StackRevision(Object, frozen=True, kw_only=True):
     note: str = ""
     """The origin of the spec, such as "rollback to 3"."""
     partial: PartialRollback | None = None
-    """Set if an automatic rollback left services of this revision on their new version."""
+    """Set if an automatic rollback was partial, leaving some services on their new version."""
     is_checked: bool = False
     """Whether all of its specs were authorized when they were stored. Skep 0.2.0 skipped this check
     for jobs that a rollback stored without creating them.

@@ -42,7 +42,7 @@ class UpdateState(enum.Enum):
 
     @property
     def is_on_trial(self) -> bool:
-        """Whether the service's current spec has not yet been rolled out successfully."""
+        """Whether the service's current spec is still awaiting a successful rollout."""
         return self in (UpdateState.UPDATING, UpdateState.PAUSED)
 
 
@@ -55,8 +55,8 @@ class UpdateStatus(Struct, frozen=True, kw_only=True):
     service has a newer revision with the spec of `base_revision`.
     """
     base_revision: int
-    """The last earlier revision that was not itself still being rolled out. It is the target of an
-    automatic rollback.
+    """The automatic rollback target: the last revision before this update, skipping any that were
+    superseded during their rollout.
     """
     policy: UpdatePolicy
     """The effective update policy, with all defaults resolved."""
@@ -68,11 +68,13 @@ class UpdateStatus(Struct, frozen=True, kw_only=True):
     failed_slots: tuple[int, ...] = ()
     """The slots that have failed during this update."""
     is_proven: bool = False
-    """The first slots were updated successfully, so the remaining slots do not wait for each
-    other.
+    """Whether the first slots were updated successfully. If so, the remaining slots are updated
+    independently of each other.
     """
     may_stop_first: bool = False
-    """The spec sets no order, so a slot without capacity for two tasks is updated stop-first."""
+    """Whether a slot may fall back to stop-first if there is no capacity for two tasks. Set if the
+    spec does not specify an order.
+    """
     reason: str = ""
     """The reason from `message`, without the progress."""
     cause: Cause | None = None
@@ -82,7 +84,7 @@ class UpdateStatus(Struct, frozen=True, kw_only=True):
 
     @property
     def is_unproven(self) -> bool:
-        """Whether the new revision has yet to pass its monitoring period.
+        """Whether the new revision has not yet passed its monitoring period.
 
         This is false for a rollback to an earlier revision, and if the monitoring period is 0.
         """
@@ -90,7 +92,7 @@ class UpdateStatus(Struct, frozen=True, kw_only=True):
 
 
 class ServiceChange(Struct, frozen=True, kw_only=True):
-    """A service that a stack update changes."""
+    """A change to one service within a stack update."""
 
     name: str
     before: int | None = None
@@ -112,14 +114,14 @@ class ServiceChange(Struct, frozen=True, kw_only=True):
 
 
 class PartialRollback(Struct, frozen=True, kw_only=True):
-    """The services that an automatic stack rollback did not restore, to protect their data."""
+    """The services that an automatic stack rollback skipped to protect their data."""
 
     services: tuple[str, ...] = ()
     """The services that stay on their new version."""
     failed: tuple[str, ...] = ()
     """The subset of `services` that has failed on that version."""
     rollback_to: int = 0
-    """The stack revision to roll back to manually in order to restore these services too."""
+    """The stack revision that a manual rollback should target to restore the skipped services."""
     message: str = ""
     """Explains why each service was not rolled back, and which services are down."""
 
@@ -152,10 +154,10 @@ class StackUpdate(Struct, frozen=True, kw_only=True):
     partial: PartialRollback | None = None
     """Set if the update has failed and some services stay on their new version."""
     removed_writers: tuple[ServiceSpec, ...] = ()
-    """The specs with which `removed` services last had write access to their storage, if they
-    differ from the base revision. A rollback recreates the services from these specs.
+    """The last specs under which `removed` services had write access to their storage, if different
+    from the base revision. A rollback recreates the services from these specs.
     """
     author: str = ""
-    """The user whose permissions apply to its remaining steps, such as "deployer anna"."""
+    """The user on whose behalf the remaining steps run, such as "deployer anna"."""
     restorable: tuple[str, ...] = ()
-    """The `removed` services that a rollback would recreate with a spec that they have run."""
+    """The `removed` services that a rollback can recreate from a previously running spec."""

@@ -101,7 +101,7 @@ class User(Object, frozen=True, kw_only=True):
 
 
 class AuditEntry(Object, frozen=True, kw_only=True):
-    """A call that changed something or was denied."""
+    """An audit log entry for a mutating or denied call."""
 
     caller: str
     """The caller's role and name, such as "deployer anna"."""
@@ -163,7 +163,7 @@ class RenewUserRequest(Struct, frozen=True, kw_only=True):
 
 
 class UserCertificate(Struct, frozen=True, kw_only=True):
-    """A user's new certificate, and the roots to trust (all PEM)."""
+    """A user's new certificate and the trusted roots, all in PEM format."""
 
     user: User
     cluster_id: str
@@ -172,7 +172,7 @@ class UserCertificate(Struct, frozen=True, kw_only=True):
     roots: bytes
 
     def to_issued_identity(self) -> IssuedIdentity:
-        """Convert the certificate to the form that identity directories store."""
+        """Convert the certificate to an `IssuedIdentity`, for storage in an identity directory."""
         identity = Identity(
             cluster_id=ClusterId(self.cluster_id),
             role=self.user.role.certificate_role,
@@ -215,11 +215,11 @@ class Permissions(Struct, frozen=True, kw_only=True):
     """The caller's permissions on a service or a stack."""
 
     can_read_logs: bool = msgspec.field(default=False, name="can_read_output")
-    """Whether the caller may read the logs of its tasks."""
+    """Whether the caller may read task logs."""
     refusal: str = ""
-    """Why the caller may not change it, or "" if changes are allowed."""
+    """The reason why the caller is denied write access, or "" if changes are allowed."""
     revisions: tuple[int, ...] = ()
-    """For a service, the revisions whose spec the caller may restore."""
+    """For a service, the revisions that the caller may roll back to."""
     exec_revisions: tuple[int, ...] = msgspec.field(default=(), name="program_revisions")
     """For a service, the task revisions in which the caller may run commands."""
 
@@ -242,7 +242,7 @@ class ListAuditResponse(Struct, frozen=True, kw_only=True):
 
 
 class AuditReport(Struct, frozen=True, kw_only=True):
-    """Audit entries that a follower has collected for the leader."""
+    """A batch of audit entries that a follower forwards to the leader."""
 
     entries: tuple[AuditEntry, ...] = ()
 
@@ -258,7 +258,7 @@ class CreateLoginLinkRequest(Struct, frozen=True, kw_only=True):
 
 @wire_name("PageLink")
 class LoginLink(Struct, frozen=True, kw_only=True):
-    """The token of a login link, which can be used once within `life_s` seconds."""
+    """A single-use login token that expires after `life_s` seconds."""
 
     token: str
     life_s: int

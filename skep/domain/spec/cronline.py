@@ -144,7 +144,7 @@ def _number(field: Field, text: str, item: str) -> int:
 
 
 def _wrapped(field: Field, first: int, last: int) -> str:
-    """Return the valid cron syntax for a range that wraps around the end of its field."""
+    """Return the valid cron syntax for a wraparound range."""
     if field is WEEKDAY and last == 0:
         return f"{first}-7"
     start = 1 if field is WEEKDAY else field.first

@@ -29,5 +29,5 @@ class Hook(Struct, frozen=True, kw_only=True):
 
 
 def per_replica(steps: Iterable[Hook]) -> tuple[Hook, ...]:
-    """Return the steps that run before each new task rather than once per rollout."""
+    """Return the pre-start steps that run per replica rather than once per rollout."""
     return tuple(step for step in steps if step.is_per_replica)

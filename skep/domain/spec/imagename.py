@@ -58,7 +58,7 @@ class ImageName(Struct, frozen=True, kw_only=True):
 
     @property
     def familiar(self) -> str:
-        """The short form that users write, such as "nginx:1.25"."""
+        """The familiar short form, such as "nginx:1.25"."""
         name = self.name if self.server != DOCKER_HUB else short_repository(self)
         return self.text.replace(self.name, name, 1)
 
@@ -123,7 +123,7 @@ def parse_builtin_image(text: str, digest: str = "") -> ImageName | None:
 
 
 def select_credentials(names: Iterable[str], server: str, stack: str) -> str | None:
-    """Return which of the named credentials a stack uses for a registry, or None.
+    """Select the credentials that a stack uses for a registry. Return their name, or None.
 
     "ghcr.io" applies to all stacks, and "shop*@ghcr.io" to matching stacks. An exact match of the
     stack name takes precedence, followed by the longest name.

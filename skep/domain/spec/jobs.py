@@ -1,4 +1,4 @@
-"""Jobs, which are services whose tasks run to completion, and the history of their runs.
+"""Jobs (services that run to completion) and their run history.
 
 A run starts when the job is created or changed, on request, or on its schedule. The run number is
 what Docker Swarm calls the job iteration.
@@ -71,7 +71,7 @@ class Run(Struct, frozen=True, kw_only=True):
 
     @property
     def is_active(self) -> bool:
-        """Whether the run has not finished. It may not have started yet."""
+        """Whether the run is waiting or in progress."""
         return self.state is RunState.RUNNING
 
     @property
@@ -81,7 +81,7 @@ class Run(Struct, frozen=True, kw_only=True):
 
 
 class GapReason(enum.Enum):
-    """Why no run started at a scheduled time.
+    """The reason why a scheduled run did not start.
 
     MISSED means that no manager could start it before its deadline. SKIPPED means that an earlier
     run was still active.
@@ -92,7 +92,7 @@ class GapReason(enum.Enum):
 
 
 class Gap(Struct, frozen=True, kw_only=True):
-    """A range of consecutive scheduled times at which no run started."""
+    """A range of consecutive missed or skipped schedule times."""
 
     reason: GapReason
     first_ns: int

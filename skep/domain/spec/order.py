@@ -29,6 +29,6 @@ class Dependency(Struct, frozen=True, kw_only=True):
 
 
 def optional_dependencies(order: Sequence[Dependency]) -> frozenset[str]:
-    """Return the services that are only optional dependencies of other services."""
+    """Return the services that are depended on only as optional dependencies."""
     required = {dependency.on for dependency in order if dependency.is_required}
     return frozenset(dependency.on for dependency in order) - required

@@ -255,7 +255,7 @@ def _hosts(router: _Router) -> Iterator[str]:
     """Yield the host names that a router serves, from its TLS domains or else from its rule."""
     listed = [value for name, value in router.fields.items() if name.startswith("tls.domains[")]
     rule = router.fields.get("rule", "")
-    # Trim the rule, because each unclosed matcher would be scanned to its end.
+    # Trim the rule after its last ")", so that unclosed matchers are not each scanned to the end.
     matchers = _HOST.findall(rule[: rule.rfind(")") + 1])
     texts = listed or [name for matched in matchers for name in _QUOTED.findall(matched)]
     for text in texts:

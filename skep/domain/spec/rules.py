@@ -38,7 +38,7 @@ _CACHE_SIZE = 4096
 
 
 class Claim(Struct, frozen=True, kw_only=True):
-    """A service's claim on requests to the ingress router."""
+    """A service's claim to an ingress route."""
 
     requests: str
     """The host name and path, as a normalized Traefik rule."""
@@ -48,7 +48,7 @@ class Claim(Struct, frozen=True, kw_only=True):
 
 @functools.lru_cache(_CACHE_SIZE)
 def alternatives(rule: str) -> tuple[Requests, ...]:
-    """Return the alternatives that a rule matches. An unparsable rule is a single condition."""
+    """Split a rule into its alternatives. An unparsable rule is treated as a single condition."""
     try:
         return tuple(_RuleParser(rule).parse())
     except ValueError:

@@ -83,7 +83,7 @@ def next_run(cron: str, zone: str, after: datetime) -> datetime | None:
 
 
 def _next_by_clock(line: str, zone: ZoneInfo, after: datetime) -> datetime | None:
-    """Return the next run of an expression whose minute or hour starts with *."""
+    """Return the next run time of an expression with a wildcard minute or hour."""
     now, soon = (instant.astimezone(zone).utcoffset() for instant in (after, after + DAY))
     assert now is not None
     assert soon is not None
@@ -108,6 +108,8 @@ def _local_time(instant: datetime, zone: ZoneInfo) -> datetime:
 
 
 def _occurrences(wall: datetime, zone: ZoneInfo) -> list[datetime]:
-    """Return the instants of a local time: one, none if it is skipped, or two if repeated."""
+    """Convert a local time to instants: normally one, none if it is skipped, and two if
+    repeated.
+    """
     candidates = {wall.replace(tzinfo=zone, fold=fold).astimezone(UTC) for fold in (0, 1)}
     return sorted(instant for instant in candidates if _local_time(instant, zone) == wall)

@@ -67,7 +67,7 @@ class EndpointMode(enum.Enum):
 
 
 class Balance(enum.Enum):
-    """How an ingress listener picks the next endpoint."""
+    """The load-balancing algorithm of an ingress listener."""
 
     ROUND_ROBIN = "round_robin"
     LEAST_CONNECTIONS = "least_connections"
@@ -81,16 +81,14 @@ class PortMode(enum.Enum):
 
 
 class UpdateOrder(enum.Enum):
-    """Whether a slot's old task stops before the new one starts, or after the new one is
-    healthy.
-    """
+    """The update order: whether the old task stops before or after its replacement starts."""
 
     STOP_FIRST = "stop_first"
     START_FIRST = "start_first"
 
 
 class FailureAction(enum.Enum):
-    """The action that an update takes when too many slots fail."""
+    """The action to take when an update exceeds its failure threshold."""
 
     PAUSE = "pause"
     CONTINUE = "continue"
@@ -103,11 +101,11 @@ class Fencing(enum.Enum):
     KEEP = "keep"
     """The user opted out with `x-on-disconnect: keep`."""
     DEFAULT = "default"
-    """Managers set `TaskSpec.stop_after_disconnect_ns`; the user did not."""
+    """Managers applied the default `TaskSpec.stop_after_disconnect_ns`."""
 
 
 class RestartCondition(enum.Enum):
-    """The condition under which a task that has exited is replaced."""
+    """The condition for restarting a task that has exited."""
 
     NONE = "none"
     ON_FAILURE = "on_failure"
@@ -149,10 +147,10 @@ class ExposedPort(Struct, frozen=True, kw_only=True):
 
 
 class RouteTls(enum.Enum):
-    """How the ingress router serves a host.
+    """The TLS mode of an HTTP route.
 
-    NONE is plain HTTP. AUTO is HTTPS with an automatically issued certificate, and redirects HTTP
-    to it.
+    NONE is plain HTTP. AUTO is HTTPS with an automatically issued certificate and a redirect from
+    HTTP.
     """
 
     NONE = "none"
@@ -160,7 +158,7 @@ class RouteTls(enum.Enum):
 
 
 class HttpRoute(Struct, frozen=True, kw_only=True):
-    """A rule for the HTTP requests that the ingress router forwards to a service."""
+    """An ingress rule that routes HTTP requests to a service."""
 
     host: str
     path: str = ""
@@ -223,7 +221,7 @@ class Resources(Struct, frozen=True, kw_only=True):
 
 
 class RestartPolicy(Struct, frozen=True, kw_only=True):
-    """When and how quickly a task that has exited is replaced."""
+    """The policy for restarting tasks that have exited."""
 
     condition: RestartCondition = RestartCondition.ANY
     delay_ns: int = 5 * SECOND_NS
@@ -239,7 +237,7 @@ class Platform(Struct, frozen=True, kw_only=True):
 
 
 class Placement(Struct, frozen=True, kw_only=True):
-    """Which nodes may run a service's tasks."""
+    """Placement constraints and preferences for a service's tasks."""
 
     constraints: tuple[str, ...] = ()
     """Expressions such as "node.labels.disk == ssd". All of them must hold."""
@@ -254,7 +252,7 @@ class Placement(Struct, frozen=True, kw_only=True):
 
 
 class UpdatePolicy(Struct, frozen=True, kw_only=True):
-    """How the tasks of one revision are replaced by those of another.
+    """The policy for a rolling update or rollback.
 
     A slot fails if its new task exits before the end of the monitoring period or misses the healthy
     deadline.
@@ -287,7 +285,7 @@ class LogPolicy(Struct, frozen=True, kw_only=True):
 
 
 class RunSpec(Struct, frozen=True, kw_only=True):
-    """What a task runs.
+    """A task's runtime configuration: its image, command and environment.
 
     The command, arguments, environment values and health test may contain templates such as
     `{{.Task.Address}}`.
@@ -385,8 +383,8 @@ class ServiceSpec(Struct, frozen=True, kw_only=True, cache_hash=True):
     labels.
     """
     written_defaults: tuple[str, ...] = ()
-    """Docker's names of the defaults that a Docker API client set explicitly, so that responses
-    include them.
+    """Docker field paths that a Docker API client explicitly set to their default values. Responses
+    include these fields.
     """
     fencing: Fencing | None = None
 
@@ -442,7 +440,7 @@ class StackSpec(Struct, frozen=True, kw_only=True):
     when they are created.
     """
     dependencies: tuple[Dependency, ...] = ()
-    """Which services wait for which other services."""
+    """The startup dependencies between services."""
     preview_allow: tuple[str, ...] = ()
     """The external resources that previews of this stack may use (see `skep.domain.spec.preview`).
     The setting takes effect once the stack is deployed, and is ignored in a preview.

@@ -8,10 +8,10 @@ from skep.domain.spec.service import RunSpec
 
 
 class StopPolicy(Struct, frozen=True, kw_only=True):
-    """How a task is stopped. Engines use only `signal` and `grace_ns`."""
+    """Task termination settings. Engines use only `signal` and `grace_ns`."""
 
     signal: str
-    """If empty, the signal that the task was created with, such as the image's."""
+    """The stop signal. If empty, the task's original stop signal is used, such as the image's."""
     grace_ns: int
     """Time between the signal and killing the task."""
     drain_timeout_ns: int | None = None

@@ -7,7 +7,7 @@ import enum
 from skep.domain.base import Pairs, Struct, redacted_repr
 
 SHARED = "shared"
-"""The driver of volumes whose files are the same on all nodes."""
+"""The driver for shared volumes, which are accessible from all nodes."""
 
 LOCAL = "local"
 """Docker's built-in volume driver, which is also the default."""

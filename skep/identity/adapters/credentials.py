@@ -139,7 +139,7 @@ class Credentials:
                 on_root_removed()
 
     def for_renewal(self) -> FixedCredentials:
-        """Return the credentials that a node uses to renew an expired certificate.
+        """Return the renewal credentials, which a node uses to replace an expired certificate.
 
         Raises:
             Rejected: The renewal certificate is missing or invalid.

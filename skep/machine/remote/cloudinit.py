@@ -66,7 +66,7 @@ exit 1
 
 
 class PackageSource(NamedTuple):
-    """The URL of a package and its hex SHA-256 digest, which may be empty."""
+    """A package URL and its optional hex SHA-256 digest."""
 
     url: str
     digest: str

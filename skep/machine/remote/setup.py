@@ -12,7 +12,7 @@ from skep.machine.remote import facts
 from skep.machine.remote.facts import Facts
 
 PROBE_DEADLINE_S = 60.0
-# Allows for a slow connection, and for a machine that is still installing its own updates.
+# Allows for a slow connection, and for a machine that is still installing OS updates.
 INSTALL_DEADLINE_S = 1200.0
 # Longer than the deadline of `skep join` itself.
 JOIN_DEADLINE_S = 180.0

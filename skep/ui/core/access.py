@@ -31,7 +31,7 @@ SECURITY_HEADERS: Mapping[str, str] = {
 
 
 class RequestInfo(Struct, frozen=True, kw_only=True):
-    """The parts of a request that the access checks use. Missing headers are empty strings."""
+    """The request fields used by the access checks. Missing headers are empty strings."""
 
     method: str
     host: str

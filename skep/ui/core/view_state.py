@@ -1,4 +1,4 @@
-"""The state shared by all viewers, and the changes not yet sent to them.
+"""The view state shared by all viewers, and its pending updates.
 
 Objects come from a snapshot and the watch events that follow it. Service status is not part of
 watch events and has to be polled. Between polls, running tasks are counted locally so that the UI
@@ -72,7 +72,7 @@ FAILED_TASK_DISPLAY_NS = 60 * SECOND_NS
 
 
 class Batch(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """An update for a viewer."""
+    """A batch of document updates for a viewer."""
 
     is_whole: bool = False
     """Whether this is a full snapshot that replaces all previous documents."""
@@ -205,13 +205,13 @@ class ViewState:
                 self._show_or_hide(f"{row.id}/figures", usage.for_service(row.id, row.name))
 
     def set_cluster_info(self, *, name: str | None = None, release: str | None = None) -> None:
-        """Set the cluster's name and release."""
+        """Set the cluster's name and Skep version."""
         fields = {"name": name, "release": release}
         changes = {key: value for key, value in fields.items() if value is not None}
         self._show(msgspec.structs.replace(self._cluster, **changes))
 
     def set_error(self, message: str) -> None:
-        """Set the reason why the state may be stale, or clear it with ""."""
+        """Set the staleness warning. An empty string clears it."""
         self._show(msgspec.structs.replace(self._cluster, trouble=message))
 
     # ------------------------------------------------------------------------------------- output

@@ -37,7 +37,7 @@ class ViewModel(
 
 
 class ClusterModel(ViewModel, frozen=True, kw_only=True, tag="cluster"):
-    """The cluster. If `trouble` is set, it explains why the other documents may be stale."""
+    """Cluster status. If `trouble` is set, it explains why the other documents may be stale."""
 
     leader: str = ""
     release: str = ""
@@ -45,7 +45,7 @@ class ClusterModel(ViewModel, frozen=True, kw_only=True, tag="cluster"):
 
 
 class ManagerModel(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A node's manager status. `lag` is the number of log entries that it is behind."""
+    """A node's manager status. `lag` is its replication lag in log entries."""
 
     role: str
     is_reachable: bool = False
@@ -53,7 +53,10 @@ class ManagerModel(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
 
 
 class NodeModel(ViewModel, frozen=True, kw_only=True, tag="node"):
-    """A node. `state` and `availability` are enum values from `skep.domain.rows.nodes`."""
+    """The view model of a node.
+
+    `state` and `availability` are enum values from `skep.domain.rows.nodes`.
+    """
 
     state: str
     availability: str = "active"
@@ -76,7 +79,7 @@ class NodeModel(ViewModel, frozen=True, kw_only=True, tag="node"):
 
 
 class TaskModel(ViewModel, frozen=True, kw_only=True, tag="task"):
-    """A task that is running, is pending, or has recently failed."""
+    """The view model of a running, pending or recently failed task."""
 
     service: str
     look: str
@@ -116,7 +119,7 @@ class UpdateModel(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
 
 
 class ServiceModel(ViewModel, frozen=True, kw_only=True, tag="service"):
-    """A service and its status."""
+    """The view model of a service, including its status."""
 
     look: str
     """Severity of the status: "good", "busy", "bad", or "" if the service has finished."""
@@ -161,7 +164,7 @@ class ServiceUsageModel(ViewModel, frozen=True, kw_only=True, tag="service-figur
 
 
 class StackModel(ViewModel, frozen=True, kw_only=True, tag="stack"):
-    """A stack. `look` and `words` describe its overall status, as in `ServiceModel`."""
+    """The view model of a stack. `look` and `words` describe its status, as in `ServiceModel`."""
 
     look: str
     words: str
@@ -175,7 +178,7 @@ class StackModel(ViewModel, frozen=True, kw_only=True, tag="stack"):
 
 
 class NetworkModel(ViewModel, frozen=True, kw_only=True, tag="network"):
-    """A network."""
+    """The view model of a network."""
 
     stack: str = ""
     subnet: str = ""
@@ -185,7 +188,7 @@ class NetworkModel(ViewModel, frozen=True, kw_only=True, tag="network"):
 
 
 class FileModel(ViewModel, frozen=True, kw_only=True, tag="file"):
-    """A config or a secret, without its content."""
+    """The view model of a config or secret, without its content."""
 
     is_secret: bool = False
     stack: str = ""
