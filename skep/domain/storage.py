@@ -80,9 +80,7 @@ class Storage(Struct, frozen=True):
         return is_path is (self.kind is StorageKind.BIND) and may_expand_to(self.name, name)
 
     def may_reach(self, name: str) -> bool:
-        """Return whether this storage may resolve to `name`, or to a path that is nested with
-        it.
-        """
+        """Return whether this storage may resolve to `name`, or is its parent or child path."""
         is_bind = self.kind is StorageKind.BIND and name.startswith("/")
         return self.may_be(name) or (is_bind and are_nested(self.name, name))
 
