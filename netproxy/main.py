@@ -1,8 +1,8 @@
 """The netproxy process: `python -m skep.netproxy.main`.
 
 On SIGTERM it stops relaying after a short drain period. Tasks, DNS and all kernel state are
-unaffected. `--clean` removes everything the netproxy created on this machine, and fails if the
-netproxy or any task is running on the node.
+unaffected. `--clean` removes all netproxy resources from this machine, and fails if netproxy or any
+task is running on the node.
 """
 
 from __future__ import annotations
@@ -100,7 +100,7 @@ async def _open_plane(env: Env, options: Options, relay: Relay) -> _Plane:
 
 
 async def serve(options: Options) -> int:
-    """Run the netproxy until it receives a signal, and return the exit status."""
+    """Run netproxy until it receives a signal, and return the exit status."""
     stop = asyncio.Event()
     failures: list[BaseException] = []
     loop = asyncio.get_running_loop()
@@ -261,7 +261,7 @@ async def _listen(env: Env, address: str, service: Service) -> Listener | None:
 
 
 def main(arguments: list[str] | None = None) -> int:
-    """Parse the options, run the netproxy, and return the exit status."""
+    """Parse the options, run netproxy, and return the exit status."""
     configure_logging()
     try:
         options = parse_options(sys.argv[1:] if arguments is None else arguments)

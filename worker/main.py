@@ -113,16 +113,18 @@ class ConfigFile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     containers_dir: str = ""
     """Directory for containers' files. Defaults to a sibling of `tasks_dir`."""
     image_unused_s: Annotated[float, msgspec.Meta(ge=0)] = CleanupPolicy().unused_s
-    """Images that this agent pulled are removed after being unused for this long. 0 disables
-    this.
+    """How long to retain unused images pulled by this agent. If 0, they are not removed based on
+    age.
     """
     disk_percent: Annotated[int, msgspec.Meta(ge=0, le=100)] = DEFAULT_DISK_PERCENT
-    """Unused data is removed while disk usage exceeds this percentage. 0 disables this."""
+    """Disk usage percentage above which unused data is removed. 0 disables this cleanup."""
     role: NodeRole = NodeRole.WORKER
     identity: str
     """Directory that holds the node's identity; see `skep.identity.adapters.credentials`."""
     process_user: str = ""
-    """User that processes run as, unless their service specifies one. "" means the agent's user."""
+    """Default user for process tasks whose service does not specify one. "" means the agent's
+    user.
+    """
     follows_role: bool = False
     """Whether the agent starts and stops the local manager when the node's role changes."""
     shared_dir: str = ""
@@ -352,9 +354,7 @@ def _exit_code(config: ConfigFile, failures: list[BaseException]) -> int:
 
 
 def _managers(disk: RealDisk, config: ConfigFile) -> tuple[str, ...]:
-    """Return the manager addresses that the cluster last reported, followed by the configured
-    addresses.
-    """
+    """Return the last known manager addresses, followed by the configured addresses."""
     reported = manager_addresses.load(disk, ClusterId(config.cluster_id))
     return tuple(dict.fromkeys((*reported, *config.managers)))
 

@@ -30,7 +30,7 @@ Assignments = Mapping[TaskId, Assignment]
 
 
 def main() -> None:
-    """Stop and remove all tasks of a node, using the latest stop policies that its agent saved."""
+    """Stop and remove all of a node's tasks, using their last saved stop policies."""
     parser = argparse.ArgumentParser(prog="skep-purge", description=__doc__)
     parser.add_argument("tasks", type=Path, help="task directory of the node")
     parser.add_argument("node_id", help="node ID")

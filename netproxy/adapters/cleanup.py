@@ -1,7 +1,7 @@
-"""Implements `--clean`, which removes everything the netproxy created on this machine.
+"""Implements `--clean`, which removes all netproxy resources from this machine.
 
-Cleanup is rejected while the netproxy is running (it holds the state directory lock), and while
-tasks are running, because they would lose their networks.
+Cleanup fails if netproxy is running (it holds the state directory lock), or if any tasks are
+running, because they would lose network connectivity.
 """
 
 from __future__ import annotations

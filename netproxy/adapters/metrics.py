@@ -1,8 +1,8 @@
-"""Prometheus metrics for the netproxy, collected on each scrape.
+"""Prometheus metrics for netproxy, collected on each scrape.
 
 A dedicated thread reads objects that the event loop replaces atomically, so values may be slightly
-stale but are never inconsistent. The same thread reads the kernel counters, so reading them does
-not block the event loop.
+stale but are never inconsistent. The same thread reads the kernel counters, which avoids blocking
+the event loop.
 """
 
 from __future__ import annotations

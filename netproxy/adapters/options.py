@@ -1,4 +1,4 @@
-"""Command-line and configuration file options of the netproxy."""
+"""Command-line and configuration file options for netproxy."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ class Options(msgspec.Struct, kw_only=True, rename="kebab", forbid_unknown_field
 
     @property
     def loopback(self) -> tuple[int, int]:
-        """The block (B) and node number (k) used for loopback addresses in the relay data plane.
+        """The loopback address block (B) and node number (k) for the relay data plane.
 
         This node's virtual IPs are in 127.(B+k).0.0/16.
         """

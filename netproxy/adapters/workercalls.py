@@ -1,8 +1,8 @@
-"""Handlers for the worker's node attribute, traffic and ingress router port RPCs.
+"""RPC handlers for node attributes, traffic counters and ingress router port checks.
 
-The ingress router binds its own ports, so the worker checks with the netproxy before starting it.
-Ports used by other processes are never taken over. Port reservations for the router are stored
-separately from service port reservations, which treat the router like any other process.
+The ingress router binds its own ports, so the worker checks with netproxy before starting it. Ports
+used by other processes are never taken over. Port reservations for the router are stored separately
+from service port reservations, which treat the router like any other process.
 """
 
 from __future__ import annotations
@@ -100,10 +100,10 @@ ROUTER_PORTS_FILE = "held-router-ports"
 
 
 class RouterPorts:
-    """Checks whether the ingress router's ports are available.
+    """Availability checker for the ingress router's ports.
 
     The router listens on `host`, or on all addresses if it is empty. `granted` returns the ports
-    that the node's operator has granted to services.
+    that the node's operator has allowed services to use.
     """
 
     def __init__(self, env: Env, host: str, granted: Callable[[], Iterable[int]]) -> None:
@@ -112,7 +112,7 @@ class RouterPorts:
         self._reserver = PortReserver(env, OWNER_UID, ROUTER_PORTS_FILE)
 
     async def check(self, ports: Iterable[int]) -> str:
-        """Return why the router cannot use `ports`, or "" if it can start."""
+        """Return an error message if the router cannot bind `ports`, or "" otherwise."""
         if self._is_running():
             return ""  # The worker is retrying a call after missing the response.
         requested = tuple(ports)
@@ -124,7 +124,7 @@ class RouterPorts:
         return "; ".join(conflicts)
 
     def _conflict(self, port: int) -> str:
-        """Return why `port` is reserved for another process, or "" if it is free."""
+        """Return an error message if `port` is reserved for another process, or "" otherwise."""
         if self._host:
             return self._reserver.check(Key(self._host, port))
         return self._reserver.check(Key(ANY_HOST, port)) or self._reserver.check(

@@ -9,20 +9,18 @@ from skep.domain.rows.objects import Vip
 
 
 class RelayAddressing:
-    """Loopback addressing: each task has its own address, and virtual IPs use a per-node block."""
+    """Loopback addressing, with one address per task and a per-node block for virtual IPs."""
 
     def __init__(self, block: int, node_number: int) -> None:
         self._block = block
         self._node_number = node_number
 
     def vip(self, vip: Vip) -> str:
-        """Return the address at which this node reaches a virtual IP."""
+        """Return the node-local address of a virtual IP."""
         return relay_vip(self._block, self._node_number, vip.index)
 
     def task(self, endpoint: Endpoint, network_id: NetworkId) -> str:
-        """Return the address at which this node reaches a task, or "" if it is not on the
-        network.
-        """
+        """Return a task's address as seen from this node, or "" if it is not on the network."""
         is_attached = any(
             attachment.network_id == network_id for attachment in endpoint.attachments
         )
@@ -35,16 +33,14 @@ class RelayAddressing:
 
 
 class KernelAddressing:
-    """Addressing from each network's subnets, identical on every node."""
+    """Subnet-based addressing, which is identical on every node."""
 
     def vip(self, vip: Vip) -> str:
-        """Return the address at which this node reaches a virtual IP."""
+        """Return the node-local address of a virtual IP."""
         return vip.address
 
     def task(self, endpoint: Endpoint, network_id: NetworkId) -> str:
-        """Return the address at which this node reaches a task, or "" if it is not on the
-        network.
-        """
+        """Return a task's address as seen from this node, or "" if it is not on the network."""
         addresses = (a.address for a in endpoint.attachments if a.network_id == network_id)
         return next(addresses, "")
 

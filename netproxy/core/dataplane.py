@@ -26,7 +26,7 @@ class AttachResult:
 
 
 class Network(Protocol):
-    """The interface through which the endpoint watcher configures this node's networking."""
+    """Node networking interface used by the endpoint watcher."""
 
     async def apply(self, snapshot: ClusterSnapshot) -> tuple[str, ...]:
         """Apply a snapshot and return any errors, with the guarantees of `Dataplane.apply`."""
@@ -38,7 +38,7 @@ class Network(Protocol):
         """Pass TLS certificates to the node's ingress router."""
 
     def set_lost_nodes(self, node_ids: Collection[NodeId] | None) -> None:
-        """Record the nodes that the managers consider lost, or None if no manager is reachable."""
+        """Set the IDs of the lost nodes. `node_ids` is None if no manager is reachable."""
 
 
 def mark_all_ports(problems: Iterable[str], *prefixes: str) -> tuple[str, ...]:
@@ -60,7 +60,7 @@ class Connections(Protocol):
     """Open connections between this node and tasks on other nodes."""
 
     async def is_reachable(self, node: LostNode, deadline_s: float) -> bool:
-        """Return whether the node's machine responds, even if Skep is not running on it.
+        """Return whether the node's host is reachable, even if Skep is not running on it.
 
         Returns True if the result is inconclusive.
         """
@@ -75,9 +75,7 @@ class Connections(Protocol):
         """
 
     async def finish(self, node_id: NodeId) -> None:
-        """Close the remote ends of previously reset connections once the node is reachable
-        again.
-        """
+        """Close the remote ends of reset connections after the node recovers."""
 
 
 class Dataplane(Protocol):
@@ -93,7 +91,7 @@ class Dataplane(Protocol):
 
     @property
     def addressing(self) -> Addressing:
-        """The addressing scheme that DNS names resolve to on this node."""
+        """The addressing scheme used for DNS records on this node."""
 
     async def apply(self, snapshot: ClusterSnapshot) -> tuple[str, ...]:
         """Configure the data plane to serve the services in a snapshot.
@@ -126,10 +124,10 @@ class Dataplane(Protocol):
         """
 
     async def attached(self) -> frozenset[TaskId]:
-        """Return the tasks that actually have network resources, regardless of in-memory state."""
+        """Return the tasks that have network resources, regardless of in-memory state."""
 
     async def is_busy(self, task_id: TaskId, address: str) -> bool:
-        """Return whether a local task is known to have an in-flight request on a TCP connection.
+        """Return whether a local task has an in-flight request on any TCP connection.
 
         See `skep.domain.messages.attach.BusyRequest`.
         """

@@ -45,7 +45,7 @@ class DeltaMap(dict[K, V]):
 
 
 def changed(before: Mapping[K, V], after: Mapping[K, V]) -> Collection[K]:
-    """Return the keys that do not map to the same object in both mappings.
+    """Return the keys whose values differ between the mappings, compared by identity.
 
     A full comparison is needed only if `after` is not the direct successor of `before`.
     """

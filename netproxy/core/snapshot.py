@@ -24,7 +24,7 @@ class ClusterSnapshot:
     nodes: Mapping[NodeId, NodeEntry] = field(default_factory=dict)
     networks: Mapping[NetworkId, NetworkEntry] = field(default_factory=dict)
     here: frozenset[NetworkId] = frozenset()
-    """Networks that this node's attached tasks are connected to."""
+    """Networks used by the tasks attached on this node."""
     tasks: frozenset[TaskId] = frozenset()
     """Tasks attached on this node."""
 
@@ -64,7 +64,7 @@ class LostNode:
 
 
 def lost_nodes(snapshot: ClusterSnapshot, node_ids: Collection[NodeId]) -> dict[NodeId, LostNode]:
-    """Return a `LostNode` for each of the given nodes that runs a netproxy."""
+    """Return a `LostNode` for each given node that runs netproxy."""
     nodes = {node_id: snapshot.nodes[node_id] for node_id in node_ids if node_id in snapshot.nodes}
     tasks = {node_id: defaultdict[NetworkId, set[str]](set) for node_id in nodes}
     for service in snapshot.services.values() if tasks else ():

@@ -92,7 +92,7 @@ def make_mailbox() -> Mailbox[Message]:
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """The identity of this netproxy and its configured manager addresses."""
+    """The identity of this netproxy instance and its configured manager addresses."""
 
     cluster_id: ClusterId
     node_id: NodeId

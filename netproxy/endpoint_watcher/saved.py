@@ -1,4 +1,4 @@
-"""Persisted endpoints, which the netproxy applies at startup before any manager responds."""
+"""Persisted endpoints, applied at startup before any manager responds."""
 
 from __future__ import annotations
 

@@ -115,7 +115,10 @@ def parse_connection(message: bytes, tcp_info: bytes) -> Connection:
 
 
 def has_work(connection: Connection) -> bool | None:
-    """Return whether a connection is busy, or None if it is unclear which side sent data last."""
+    """Return whether a connection is busy, or None if that cannot be determined.
+
+    It cannot be determined if it is unclear which side sent data last.
+    """
     if connection.state in _CLOSED:
         return connection.undelivered_bytes > 1  # The FIN counts as one byte.
     if (

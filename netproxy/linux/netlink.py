@@ -103,7 +103,7 @@ class Netlink:
         return int.from_bytes(raw, sys.byteorder)
 
     def try_execute(self, requests: Sequence[Message]) -> list[OSError | None]:
-        """Execute all requests in order, continuing past failures, and return each one's error.
+        """Execute all requests in order, continuing on failure, and return the error for each.
 
         Raises:
             OSError: The socket itself failed.

@@ -44,12 +44,13 @@ class DriftChecker:
         self.on_drift_changed: Callable[[], None] = lambda: None
 
     def request_check(self) -> None:
-        """Schedule a check soon, because the data plane was just updated."""
+        """Schedule an early check after a data plane update."""
         self._has_changed.set()
 
     async def wait_until_due(self) -> bool:
-        """Wait for the next check. Return True if it is periodic, or False if it follows a
-        change.
+        """Wait until the next check is due.
+
+        Returns True for a periodic check, and False for one triggered by an update.
         """
         if self._regular_at is None:
             self._regular_at = self._env.now()
@@ -113,10 +114,11 @@ class Target(NamedTuple):
 
 
 def select_targets(snapshot: ClusterSnapshot, own_id: NodeId, plane: Dataplane) -> list[Target]:
-    """Pick one task to probe on each of up to `NODES_LIMIT` nodes that serve a published port.
+    """Select one probe target on each node that serves a published port.
 
-    The nodes are chosen in ID order, starting after this node, so that every node is probed by some
-    peer. The relay data plane has no targets, because all its nodes are on this machine.
+    At most `NODES_LIMIT` nodes are chosen, in ID order starting after this node, so that every node
+    is probed by some peer. The relay data plane has no targets, because all its nodes are on this
+    machine.
     """
     if plane.name == "relay":
         return []
@@ -137,7 +139,7 @@ def select_targets(snapshot: ClusterSnapshot, own_id: NodeId, plane: Dataplane) 
 
 
 async def find_unreachable(env: Env, plane: Dataplane, targets: list[Target]) -> tuple[str, ...]:
-    """Probe all targets, and return a message for each one that is unreachable."""
+    """Probe all targets, and return an error message for each unreachable target."""
     probes = [env.spawn("reach", _probe(env, plane, item)) for item in targets]
     if probes:
         await asyncio.wait(probes)

@@ -26,7 +26,7 @@ LOST_LIMIT, WITNESS_LIMIT = 20, 3
 
 
 class DeadNodeProber:
-    """Probes lost nodes, and resets connections to the ones that do not respond."""
+    """Probes lost nodes, and resets connections to unresponsive nodes."""
 
     def __init__(self, env: Env, own_id: NodeId, plane: Dataplane) -> None:
         self._env = env

@@ -1,4 +1,4 @@
-"""Diagnoses what a name resolves to for a task, and whether the endpoints are reachable."""
+"""Diagnoses name resolution and endpoint reachability for a task."""
 
 from __future__ import annotations
 
@@ -95,7 +95,7 @@ class NameDiagnoser:
                 yield endpoint, address, ports[0] if ports else None
 
     def _shadowed_services(self, name: str, networks: Iterable[NetworkId], stack: str) -> str:
-        """List the services in other stacks that are shadowed by this name in `stack`."""
+        """Return the services in other stacks that `stack` shadows for this name."""
         services = (s for n in networks for s, _ in owners(self._snapshot, n, name))
         return ", ".join(sorted({s.name for s in services if stack and s.stack != stack}))
 

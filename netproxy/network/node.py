@@ -62,7 +62,8 @@ DNS_TIMEOUT_S = 5.0
 # Managers send a network and its services when its first task is assigned to this node. The worker
 # may learn about the task slightly earlier.
 NETWORK_WAIT_S = 1.0
-# A task with its own namespace serves all of its networks, so it listens on all addresses.
+# A task with its own namespace is reachable on all of its networks, so it listens on the wildcard
+# address.
 EVERY_ADDRESS = "0.0.0.0"
 
 
@@ -164,7 +165,7 @@ class NodeNetwork:
 
     @property
     def service_ports(self) -> tuple[int, ...]:
-        """The ports on this node that the operator has granted to services."""
+        """The ports on this node that the operator has allowed services to use."""
         own = self._snapshot.nodes.get(self._node_id)
         return () if own is None else own.service_ports
 
@@ -318,8 +319,9 @@ class NodeNetwork:
             self._leaving.pop(task_id, None)
 
     async def _reattach(self) -> tuple[str, ...]:
-        """Reattach the tasks saved by a previous process. Failures are retried on the next
-        apply.
+        """Reattach the tasks saved by a previous process.
+
+        Failures are retried on the next `apply`.
         """
         problems = []
         for task_id, attached in self.attached.by_task.items():
@@ -338,7 +340,7 @@ class NodeNetwork:
             await self._networks_changed.wait()
 
     def _missing_network(self, request: AttachRequest) -> NetworkId | None:
-        """Return a requested network that the managers have not sent yet, if any.
+        """Return a requested network that has not been received from the managers yet, if any.
 
         A network that is known only from another local task counts as missing, because this node
         may no longer have the network's services.

@@ -1,4 +1,4 @@
-"""Persisted task attachments, from which a restarted netproxy learns what it created earlier."""
+"""Persisted task attachments, used to recover state after netproxy restarts."""
 
 from __future__ import annotations
 

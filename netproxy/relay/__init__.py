@@ -1,1 +1,1 @@
-"""The user-space relay: worker processes that proxy connections for the netproxy."""
+"""The user-space relay: a pool of worker processes that proxy connections."""

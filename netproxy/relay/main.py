@@ -23,7 +23,7 @@ COLLECT_AFTER = 50_000
 
 
 def serve(connection: socket.socket) -> None:
-    """Run until the netproxy closes the control connection, then reset all open connections."""
+    """Run until the control connection closes, then reset all open connections."""
     loop = Loop()
     workers: list[Worker] = []
 

@@ -69,7 +69,7 @@ DOCKER_PERIOD_S = 2.0
 class NodeDescriber:
     """Builds the node description from `base` and the attributes reported by components.
 
-    `netproxy` is the netproxy's address, or "" if there is none.
+    `netproxy` is the netproxy address, or "" if the node has none.
     """
 
     def __init__(
@@ -93,7 +93,7 @@ class NodeDescriber:
         self.records: Sequence[Path] = ()
         """Directories that may contain quarantined records."""
         self.on_netproxy: Callable[[], None] = lambda: None
-        """Called when the netproxy's attributes change, for example because it could not read its
+        """Called when the netproxy attributes change, for example after it fails to read its
         records.
         """
 
@@ -197,7 +197,10 @@ class StorageMonitor:
         return (*self._pool.notes, *mount_notes(), (STORAGE_ATTRIBUTE + SHARED, state))
 
     async def watch(self, previous: Pairs, on_change: Callable[[Pairs], None]) -> None:
-        """Call `on_change` whenever the attributes change, starting from `previous`."""
+        """Call `on_change` whenever the storage attributes change.
+
+        `previous` holds the last known attributes.
+        """
         while True:
             await self._env.clock.sleep(self._env.until_tick(STORAGE_PERIOD_S))
             notes = await self.notes()
@@ -208,7 +211,7 @@ class StorageMonitor:
 
 
 def mount_notes() -> Pairs:
-    """Return the attribute that lists network file systems, or () if the node has none.
+    """Return the node attribute that lists network file systems, or () if there are none.
 
     Reading the mount table does not block on unresponsive file servers.
     """
@@ -217,9 +220,9 @@ def mount_notes() -> Pairs:
 
 
 async def network_notes(env: Env, address: str) -> Pairs:
-    """Return the attributes of the netproxy at `address` ("unix:/path").
+    """Query netproxy at `address` ("unix:/path") for its node attributes.
 
-    The result is () if `address` is empty or the netproxy's version does not report attributes.
+    Returns () if `address` is empty or the netproxy version does not report attributes.
     """
     if not address:
         return ()
@@ -242,7 +245,10 @@ async def network_notes(env: Env, address: str) -> Pairs:
 async def watch_network(
     env: Env, address: str, previous: Pairs, on_change: Callable[[Pairs], None]
 ) -> None:
-    """Call `on_change` whenever the netproxy's attributes change, starting from `previous`."""
+    """Call `on_change` whenever the netproxy attributes change.
+
+    `previous` holds the last known attributes.
+    """
     while address:
         # Connecting costs several times as much as a call, so reuse the channel until a call fails.
         channel = env.transport.channel(address)
@@ -271,7 +277,7 @@ async def _query_netproxy(channel: Channel, deadline_s: float) -> Pairs:
 
 
 async def docker_notes(engine: DockerEngine, previous: Pairs = ()) -> DockerNotes:
-    """Return the Docker engine's attributes, which report an outage if it does not respond.
+    """Return the Docker engine's attributes, or report an outage if it does not respond.
 
     `previous` holds its last known attributes.
     """
@@ -284,7 +290,10 @@ async def docker_notes(engine: DockerEngine, previous: Pairs = ()) -> DockerNote
 async def watch_docker(
     env: Env, engine: DockerEngine, previous: DockerNotes, on_change: Callable[[DockerNotes], None]
 ) -> None:
-    """Call `on_change` whenever the Docker engine's attributes change, starting from `previous`."""
+    """Call `on_change` whenever the Docker engine's attributes change.
+
+    `previous` holds the last known attributes.
+    """
     unreachable_since: float | None = None
     polled_at = env.now()
     while True:

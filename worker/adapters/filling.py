@@ -100,8 +100,9 @@ class ConfinedFiller:
         return (await self._run(name, args, COPY_DEADLINE_S))[1]
 
     async def _run(self, name: str, args: tuple[str, ...], deadline_s: float) -> tuple[str, str]:
-        """Run a script in a new mount namespace, and return its output and its error ("" on
-        success).
+        """Run a script in a new mount namespace, and return its output and error message.
+
+        The error message is "" on success.
         """
         argv = ("unshare", "--mount", "--propagation", "private", "--", "sh", "-c", *args)
         # MEASURE takes no input, and its process is killed on close.

@@ -32,7 +32,7 @@ def read_fingerprint(directory: Path) -> str:
 
 
 def read_claim(directory: Path, address: str) -> MachineClaim | None:
-    """Return the node identity claim of the agent in `directory`, or None if none is saved."""
+    """Return the node identity claim saved in an agent's `directory`, or None if there is none."""
     try:
         saved = decode_lineage((directory / PATH).read_bytes())
         fingerprint = read_fingerprint(directory)

@@ -25,7 +25,7 @@ SYSTEMD = Path("/run/systemd/system")
 UNIT = "skep-upgrade"
 # Ten times the current package size.
 SIZE_LIMIT_BYTES = 400 * 1024 * 1024
-# How much of a failed installation's output is reported.
+# Maximum amount of output to report for a failed installation.
 ERROR_BYTES = 2000
 
 

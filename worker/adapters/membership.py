@@ -61,8 +61,9 @@ class Membership:
             self._changing = self._env.spawn("membership/role", self._change_role())
 
     async def renew(self, on_removed: Callable[[NodeRemoved], None]) -> None:
-        """Keep renewing the node's certificate, and call `on_removed` if the managers reject the
-        node.
+        """Renew the node's certificate periodically.
+
+        Calls `on_removed` if the managers reject the node.
         """
         try:
             await run_renewal_loop(

@@ -61,7 +61,7 @@ class PoolReconciler:
 
     @property
     def why_not_ready(self) -> str:
-        """The reason why the storage is unusable, or "" if no problem is known."""
+        """The reason the storage is unusable, or "" if there is no known problem."""
         return self._outcome.problem
 
     @property

@@ -67,10 +67,10 @@ def read_usage(paths: Sequence[str]) -> list[DiskUsage]:
 
 @dataclass(frozen=True)
 class Leftovers:
-    """The locations where a node stores data.
+    """The data locations on a node that are subject to garbage collection.
 
     Attributes:
-        state_paths: Directories in which the agent and its engines record tasks.
+        state_paths: State directories of the agent and its engines.
         engines: Engines by name.
         images: Image stores, in cleanup order.
         core: Returns the agent's core, or None until the agent has started.
@@ -97,7 +97,7 @@ class _Step:
 
 
 class Reclaimer:
-    """Monitors and cleans the disks of one node.
+    """Monitors a node's disk usage and reclaims space.
 
     Attributes:
         usages: The latest measurement of each file system.
@@ -136,7 +136,7 @@ class Reclaimer:
         self._measure_now.set()
 
     def note_out_of_space(self, paths: Sequence[str]) -> None:
-        """Schedule one cleanup of the disks that contain `paths`, after a write ran out of space.
+        """Schedule a cleanup of the disks that contain `paths`, after an out-of-space error.
 
         The cleanup runs even if the disks are not under pressure.
         """
@@ -145,7 +145,7 @@ class Reclaimer:
             self._reclaim_now.set()
 
     def pressure(self, usage: DiskUsage) -> Pressure:
-        """Return a file system's pressure level under this node's settings."""
+        """Return a file system's pressure level, using this node's thresholds."""
         return pressure_of(usage, self._disk_percent)
 
     async def _monitor(self, on_change: Callable[[DiskCondition], None]) -> None:
@@ -279,7 +279,7 @@ class Reclaimer:
                 yield
 
     def _log_failure(self, kind: str, error: Exception) -> None:
-        """Log a failure unless it is the same as the previous one, since cleanup runs every 2 s."""
+        """Log a failure, suppressing repeats because cleanup runs every 2 s."""
         if self._last_errors.get(kind) != str(error):
             self._last_errors[kind] = str(error)
             log.warning("reclaim=%s failed why=%s", kind, error)

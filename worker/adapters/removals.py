@@ -24,7 +24,7 @@ INITIAL_DELAY_S, MAX_DELAY_S = 0.5, 30.0
 
 
 def _deletion_report(volume: RemovedVolume) -> VolumeDeleted:
-    """Return the report that a volume's data has been deleted."""
+    """Build the deletion report for a volume."""
     return VolumeDeleted(id=volume.id, engine=volume.engine)
 
 
@@ -100,7 +100,7 @@ class VolumeRemovals:
             self._report(replace(_deletion_report(volume), problem=problem))
 
     def _in_use_reason(self, name: str) -> str:
-        """Return the reason why a volume is still needed on this node, or "" if it is not."""
+        """Return the reason a volume is still in use on this node, or "" if it is unused."""
         core = self._core()
         if core is None:
             return "the agent has not recovered its tasks yet"

@@ -28,7 +28,10 @@ Usages = Mapping[str, Callable[[int], TaskUsage | None]]
 
 
 class TaskOperations:
-    """Handles task operations. `tasks` returns the node's tasks; `docker` is its Docker engine."""
+    """Handles task operations.
+
+    `tasks` returns the node's tasks, and `docker` is its Docker engine.
+    """
 
     def __init__(
         self,

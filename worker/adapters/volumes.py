@@ -257,7 +257,7 @@ async def _run_once(work: Callable[[], Awaitable[None]], stdin: AsyncIterator[by
 
 
 class VolumeProcess:
-    """A process that operates on a volume's files. Output is never dropped for a slow reader.
+    """A running volume operation. Output is never dropped, even if the reader is slow.
 
     Implements `skep.worker.engine.protocol.Execution`.
     """

@@ -115,8 +115,9 @@ class Agent:
         self.supervisor.start()
 
     async def run_once_confirmed(self, work: Callable[[], Awaitable[None]]) -> None:
-        """Run `work`, first waiting for a leader to admit the agent if its state may have been
-        copied.
+        """Run `work` once the node's identity is confirmed.
+
+        If the state directory may have been cloned, this waits for a leader to admit the agent.
         """
         await self._lineage.confirmed.wait()
         await work()
@@ -127,7 +128,7 @@ class Agent:
         return () if self.view.core is None else self.view.core.tasks
 
     def update_description(self, description: NodeDescription) -> None:
-        """Update the node's description, which makes the agent register again."""
+        """Update the node description, which triggers re-registration."""
         self._request = replace(self._request, description=description)
         self._session.send(DescriptionChanged(description))
 
@@ -136,7 +137,9 @@ class Agent:
         self._session.send(VolumeReported(deleted))
 
     def fail_shared_volume_tasks(self, reason: str) -> None:
-        """Fail the tasks that have lost their shared volumes, so that they are replaced."""
+        """Fail the tasks that have lost access to their shared volumes, so that they are
+        replaced.
+        """
         self._inbox.send(VolumesLost(SHARED, reason))
 
     def record_oom_kills(self, counts: Mapping[TaskId, int]) -> None:

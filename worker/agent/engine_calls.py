@@ -165,17 +165,16 @@ class EngineCalls:
                 raise Rejected(f"{label} failed: {error}")
 
     def _report_progress(self, assignment: Assignment, progress: str) -> None:
-        """Report preparation progress, unless the previous report is still waiting to be
-        delivered.
-        """
+        """Report preparation progress, unless the previous report is still pending."""
         if self._progress is None or self._progress.done():
             task_id = assignment.task.id
             event = PrepareProgressed(task_id, progress[:ERROR_LIMIT])
             self._progress = self.env.spawn(f"task/{task_id}/report", self.report(event))
 
     def _handle_missing_engine(self, call: Call, assignment: Assignment) -> None:
-        """Handle a call to a missing engine: stop and remove succeed, and other calls are
-        rejected.
+        """Handle a call to an engine that this node does not have.
+
+        Stop and remove calls succeed, and all other calls are rejected.
         """
         if call not in (Call.STOP, Call.REMOVE):
             name, available = assignment.spec.task.engine, ", ".join(sorted(self.engines))

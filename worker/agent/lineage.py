@@ -22,8 +22,9 @@ SAVE_DEADLINE_S = 2.0
 
 
 class SavedLineage(Struct, frozen=True, kw_only=True):
-    """The contents of the `machine` file. `fingerprint` is empty until a leader admits the
-    agent.
+    """The contents of the `machine` file.
+
+    `fingerprint` is empty until a leader admits the agent.
     """
 
     start_ids: tuple[str, ...] = ()
@@ -48,8 +49,11 @@ class Lineage:
         self._saved = saved or SavedLineage()
         self._claim: MachineClaim | None = None
         self.confirmed = asyncio.Event()
-        """Set unless the state directory may be a copy: it was last used with another address or
-        fingerprint, and no leader has admitted this agent yet."""
+        """Set once the node's identity is confirmed.
+
+        It is initially unset if the state directory was last used with a different address or
+        fingerprint, and is then set when a leader admits this agent.
+        """
         if not self._saved.fingerprint or self._matches_saved_identity():
             self.confirmed.set()
 

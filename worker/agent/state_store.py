@@ -78,7 +78,7 @@ class StateStore:
         return store
 
     async def save(self, change: Change) -> None:
-        """Persist a change. If OSError is raised, none of the change counts as saved."""
+        """Persist a change. If this raises OSError, the entire change is considered unsaved."""
         if self._file is None:
             # This is the first save since startup, or the previous write failed. Pages left by a
             # failed sync are readable but never reach the disk, so rewrite the file instead of

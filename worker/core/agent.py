@@ -70,8 +70,9 @@ class _Session:
 
 
 class AgentCore:
-    """The agent's state machine. Create it from the saved state, then call `start` to adopt
-    existing tasks.
+    """The agent's state machine.
+
+    Create it from the saved state, then call `start` to adopt existing tasks.
     """
 
     def __init__(self, state: AgentState) -> None:
@@ -153,7 +154,10 @@ class AgentCore:
 
     @property
     def orphans(self) -> tuple[ExistingTask, ...]:
-        """Tasks that exist in an engine but not in the saved state, pending a leader's decision."""
+        """Tasks that exist in an engine but not in the saved state.
+
+        They keep running until the leader sends a complete assignment set.
+        """
         return tuple(self._orphans.values())
 
     @property
@@ -299,7 +303,7 @@ class AgentCore:
         self._add_task(at, machine, orphan)
         self._reports.set_reported(orphan.task_id, is_reported=False)
 
-    # ------------------------------------------------------- tasks that must never run twice
+    # ----------------------------------------------------------------- at-most-once tasks
 
     def _check_leader(self, due: float) -> None:
         if not self._is_checking_leader:

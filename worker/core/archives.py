@@ -61,9 +61,7 @@ class ArchiveChecker:
             rest = rest[count:]
 
     def why_incomplete(self) -> str:
-        """Return the reason why the data so far is not a complete archive, or "" if it is
-        complete.
-        """
+        """Return the reason the archive received so far is incomplete, or "" if it is complete."""
         if self._problem:
             return self._problem
         if self._zero_bytes < MARKER_BYTES or self._is_entry_open or any(self._buffer):

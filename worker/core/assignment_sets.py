@@ -28,7 +28,7 @@ class SetAssembler:
         self._file_bytes = 0
 
     def add(self, frame: AssignmentSet) -> AssignmentSet | None:
-        """Add a frame, and return the assembled set if the frame is its last, or None otherwise.
+        """Add a frame, and return the assembled set once it is complete, or None otherwise.
 
         Raises:
             SequenceError: The frame is out of sequence, or the set is too large.

@@ -58,9 +58,7 @@ class Calls:
         return True
 
     def finish(self) -> None:
-        """Discard the pending calls of a finished task, except stop and remove, which must
-        complete.
-        """
+        """Discard a finished task's pending calls, except for stop and remove."""
         self.due.clear()
         self.busy &= _MUST_SUCCEED
 
@@ -74,7 +72,7 @@ class Calls:
         self._failures.pop(call, None)
 
     def record_failure(self, call: Call, *, is_retryable: bool) -> float | None:
-        """Record a failure, and return the delay before the next attempt, or None to give up."""
+        """Record a failure, and return the retry delay, or None if the call is not retried."""
         attempts = self._failures[call] = self.failure_count(call) + 1
         can_retry = is_retryable and (attempts < MAX_ATTEMPTS or call is Call.WAIT)
         if call not in _MUST_SUCCEED and not can_retry:

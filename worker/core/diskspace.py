@@ -1,4 +1,4 @@
-"""Computes disk pressure and the node's disk condition, and orders finished tasks for removal."""
+"""Computes disk pressure and node disk conditions, and ranks finished tasks for removal."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ MIN_HEADROOM_INODES = 100_000
 AMPLE_BYTES = 10 << 30
 CRITICAL_PERCENT = 95
 CRITICAL_BYTES = 2 << 30
-# A finished task counts as large once it reaches the smaller of these limits.
+# A finished task is considered large once it reaches the smaller of these limits.
 LARGE_TASK_BYTES = 100 << 20
 LARGE_TASK_PERCENT = 5
 FULL_INODES = 128
@@ -94,13 +94,13 @@ def pressure_of(usage: DiskUsage, disk_percent: int) -> Pressure:
 
 
 def large_task_bytes(usages: Iterable[DiskUsage]) -> int:
-    """Return the size threshold at which finished tasks on these file systems count as large."""
+    """Return the size threshold for large finished tasks on the given file systems."""
     limits = (usage.size_bytes * LARGE_TASK_PERCENT // 100 for usage in usages)
     return max(min((LARGE_TASK_BYTES, *limits)), 1)
 
 
 def _shortage(usage: DiskUsage, factor: float) -> str:
-    """Describe which resource a file system has run out of, or return "" if none."""
+    """Describe a file system's space or inode exhaustion, or return "" if there is none."""
     if usage.size_bytes and usage.free_bytes < FULL_BYTES * factor:
         return "is full"
     if usage.used_inodes and usage.free_inodes < FULL_INODES * factor:
@@ -172,14 +172,12 @@ class DiskAlarms:
 
 @dataclass(frozen=True, slots=True)
 class FinishedTask:
-    """A task that will never run again."""
+    """A task in a terminal state."""
 
     task_id: TaskId
     engine: str
     is_last_result: bool = False
-    """Whether its logs explain the slot's latest failure or hold the output of a job's latest
-    run.
-    """
+    """Whether this is the slot's most recent failed task or a job's most recent run."""
     scratch_volumes: tuple[str, ...] = ()
     """Anonymous volumes that will never be used again."""
 
@@ -187,7 +185,7 @@ class FinishedTask:
 def finished_tasks(
     machines: Iterable[TaskMachine], orphans: Iterable[ExistingTask]
 ) -> list[FinishedTask]:
-    """Return a node's finished tasks, least valuable first: orphans, then oldest to newest."""
+    """Return a node's finished tasks in removal order: orphans first, then oldest to newest."""
     finished = sorted(
         (machine for machine in machines if machine.is_finished),
         key=lambda machine: (machine.status.since_ns, machine.assignment.task.id),

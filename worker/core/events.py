@@ -19,8 +19,9 @@ from skep.worker.engine.protocol import Exit, Healthy, Prepared, Started
 
 @dataclass(frozen=True, slots=True)
 class EventTime:
-    """The time of an event: monotonic seconds for deadlines, and wall-clock nanoseconds for
-    display.
+    """The time of an event.
+
+    Monotonic seconds are used for deadlines, and wall-clock nanoseconds for display.
     """
 
     now: float
@@ -82,8 +83,9 @@ class PrepareProgressed:
 
 @dataclass(frozen=True, slots=True)
 class CallDue:
-    """The timer has fired for a call scheduled at monotonic time `due`. Ignored if the call was
-    rescheduled.
+    """The timer has fired for a call scheduled at monotonic time `due`.
+
+    The event is ignored if the call has been rescheduled.
     """
 
     task_id: TaskId
@@ -109,7 +111,7 @@ class SessionClosed:
 
 @dataclass(frozen=True, slots=True)
 class MessageReceived:
-    """The leader has sent assignments, acknowledged statuses, or reported drained tasks."""
+    """A message from the leader: assignments, status acknowledgments or drain notifications."""
 
     session_id: SessionId
     message: LeaderMessage
@@ -117,7 +119,7 @@ class MessageReceived:
 
 @dataclass(frozen=True, slots=True)
 class ChangeSaved:
-    """A save has finished. If `error` is set, the write failed and none of the change was saved."""
+    """A save has completed. If `error` is set, the write failed and nothing was saved."""
 
     number: int
     error: str = ""

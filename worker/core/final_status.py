@@ -27,7 +27,7 @@ _NO_ANSWER = re.compile(r"timed out after [^:]*: ")
 
 
 class StopCause(enum.Enum):
-    """Why a task is being stopped."""
+    """The reason a task is being stopped."""
 
     WANTED = "wanted"
     UNHEALTHY = "unhealthy"

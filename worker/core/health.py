@@ -34,7 +34,7 @@ MAX_START_S = 300.0
 
 
 class Verdict(enum.Enum):
-    """The task's health after one check."""
+    """The result of evaluating one health check."""
 
     HEALTHY = "healthy"
     UNDECIDED = "undecided"
@@ -85,9 +85,7 @@ class HealthTracker:
         return min(max(age_s, FIRST_CHECK_DELAY_S), MAX_CHECK_DELAY_S, interval_s)
 
     def is_slow(self, now: float) -> bool:
-        """Return whether the task has been starting for long enough that failed checks are
-        reported.
-        """
+        """Return whether the task has been starting long enough to report failed checks."""
         return not self._is_started and now - self._started_at >= SLOW_START_S
 
     def record_result(self, output: str | None) -> Verdict:

@@ -12,7 +12,7 @@ EXPIRY_NS = 3600 * SECOND_NS
 
 
 def with_kills(status: TaskStatus, count: int, now_ns: int) -> TaskStatus:
-    """Return a task's status, updated with its total `count` of OOM-killed processes."""
+    """Return a task's status, updated with its total OOM kill count."""
     since_ns = now_ns - status.memory_killed_at_ns
     if count > status.memory_kills and since_ns >= PERIOD_NS:
         return replace(status, memory_kills=count, memory_killed_at_ns=now_ns)

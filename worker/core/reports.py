@@ -18,7 +18,7 @@ BATCH_LIMIT = 1000
 # Limits unacknowledged batches, so that a slow leader receives newer statuses instead of more
 # batches.
 IN_FLIGHT_LIMIT = 4
-# Transient states that nothing outside the worker waits for.
+# Transient states, which no other component waits for.
 TRANSIENT_STATES = frozenset({TaskState.ACCEPTED, TaskState.PREPARING, TaskState.STARTING})
 
 
@@ -88,8 +88,9 @@ class Reports:
         self._unsent.pop(task_id, None)
 
     def take_unsaved(self) -> tuple[TaskReport, ...]:
-        """Return the statuses for the next save. The caller must then call `mark_saved` or
-        `mark_unsaved`.
+        """Return the statuses for the next save.
+
+        The caller must then call `mark_saved` or `mark_unsaved`.
         """
         task_ids, self._unsaved = self._unsaved, {}
         return tuple(
@@ -136,8 +137,9 @@ class Reports:
         return batches
 
     def acknowledge(self, number: int) -> tuple[TaskId, ...]:
-        """Acknowledge all batches up to `number`, and return the tasks with a newly acknowledged
-        status.
+        """Acknowledge all batches up to `number`.
+
+        Returns the tasks whose status was newly acknowledged.
         """
         tasks: dict[TaskId, None] = {}
         for batch_number in [pending for pending in self._in_flight if pending <= number]:

@@ -80,8 +80,9 @@ class Phase(enum.Enum):
 
 @dataclass(frozen=True, slots=True)
 class AgentStarted:
-    """The agent has started or restarted. The worker registers, and rejects terms below
-    `highest_term`.
+    """The agent has started or restarted.
+
+    The worker registers with the leader, and rejects terms below `highest_term`.
     """
 
     highest_term: int
@@ -97,8 +98,9 @@ class Connected:
 
 @dataclass(frozen=True, slots=True)
 class Disconnected:
-    """The stream failed to open or has closed. `leader` is the address that the manager redirected
-    to.
+    """The stream failed to open or has closed.
+
+    `leader` is the redirect address returned by the manager, if any.
     """
 
     connection: int
@@ -208,8 +210,9 @@ class SendDatagram:
 
 @dataclass(frozen=True, slots=True)
 class Disconnect:
-    """Close the current connection, if any. `is_lost` is set if this closes a session
-    unexpectedly.
+    """Close the current connection, if any.
+
+    `is_lost` is set if a session was closed unexpectedly.
     """
 
     reason: str

@@ -31,7 +31,7 @@ def start_blocker(
     *,
     has_leader: bool,
 ) -> str:
-    """Return the reason why a task cannot start yet, or "" if it can."""
+    """Return the reason a task is blocked from starting, or "" if it is not blocked."""
     old = _predecessor(new, machines) or _orphan_of(new, orphans)
     if old:
         return f"waiting for task {old[:12]} in the same slot to stop"
@@ -68,7 +68,7 @@ def _removed_writer(new: TaskMachine, machines: Iterable[TaskMachine]) -> str:
     """Return the name of a removed task that still writes to the same storage as `new`, or "".
 
     Managers delete such a task while its node is unreachable, so they cannot wait for it to stop
-    when the node returns.
+    when the node reconnects.
     """
     spec, task = new.assignment.spec, new.assignment.task
     if not has_writable_storage(spec, (task,)) or not forbids_overlap(spec, (task,)):

@@ -53,7 +53,7 @@ class AgentState:
             self.statuses[report.task_id] = report.status
 
     def snapshot(self) -> Change:
-        """Return a single change that rebuilds this state from an empty one."""
+        """Return a single change that recreates the current state from scratch."""
         return Change(
             term=self.term,
             assignments=tuple(self.assignments.values()),

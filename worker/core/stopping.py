@@ -16,13 +16,14 @@ ORPHANED = 0
 # Netproxies apply a new version within a second, even after a reconnect. If the managers are
 # unreachable, a task must still stop within a reasonable time.
 DRAIN_DEADLINE_S = 5.0
-# Covers requests already sent to the task and its replies to datagrams, which are not tracked.
+# Allows for in-flight requests and UDP replies, which are not tracked.
 DRAIN_WINDOW_S = 0.2
 
 
 def policy_of(assignment: Assignment) -> StopPolicy | None:
-    """Return a task's stop policy, or None for an orphan, which keeps the policy it was prepared
-    with.
+    """Return a task's stop policy, or None for an orphaned task.
+
+    An orphaned task keeps the policy that it was prepared with.
     """
     if assignment.task.revision == ORPHANED:
         return None
@@ -30,9 +31,9 @@ def policy_of(assignment: Assignment) -> StopPolicy | None:
 
 
 def retained_volumes(assignment: Assignment | None, volumes: Pairs) -> tuple[str, ...]:
-    """Return the names of the anonymous `volumes` that must outlive a task.
+    """Return the names of the anonymous `volumes` to retain after a task is removed.
 
-    Without an assignment from the managers this is unknown, so all volumes are retained.
+    If the task has no assignment, all of its volumes are retained.
     """
     names = tuple(name for _, name in volumes)
     if assignment is None or assignment.task.revision == ORPHANED:
@@ -43,9 +44,9 @@ def retained_volumes(assignment: Assignment | None, volumes: Pairs) -> tuple[str
 
 
 def with_volumes_of(assignment: Assignment, latest: Assignment) -> Assignment:
-    """Return `assignment` with the retained volumes from `latest` added.
+    """Return a copy of `assignment` with the retained volumes from `latest`.
 
-    A volume that is already retained stays retained.
+    Volume retention cannot be disabled once it is enabled.
     """
     if not latest.task.retains_volumes:
         return assignment
@@ -74,7 +75,7 @@ def has_confined_hooks(assignment: Assignment) -> bool:
 
 
 def drain_s(assignment: Assignment) -> float:
-    """Return how long a stop waits for in-flight requests, in seconds."""
+    """Return the drain timeout for in-flight requests, in seconds."""
     return assignment.spec.task.run.drain_ns / SECOND_NS
 
 

@@ -90,8 +90,8 @@ class TaskMachine:
         self.is_dropped = False
         """Whether the leader no longer assigns the task."""
         self.is_released = False
-        """Whether the leader has requested shutdown, after which the set of retained volumes is
-        final.
+        """Whether the leader has requested shutdown. The set of retained volumes is final from then
+        on.
         """
         self.is_forgotten = False
         """Whether the engine has removed the task, so that the agent can forget it too."""
@@ -206,8 +206,9 @@ class TaskMachine:
         return self.set_desired(at, DesiredState.REMOVE)
 
     def drain(self, at: EventTime) -> list[TaskEffect]:
-        """Record that all netproxies have stopped routing to the task, and wait briefly for
-        in-flight requests.
+        """Record that the task has been removed from all load balancers.
+
+        The task is stopped after a short wait for in-flight requests.
         """
         if not self._is_drained and Call.DRAIN in self._calls.due:
             self._schedule(at, Call.DRAIN, stopping.DRAIN_WINDOW_S)
@@ -215,20 +216,20 @@ class TaskMachine:
         return self._flush(at)
 
     def stop_now(self, at: EventTime) -> list[TaskEffect]:
-        """Finish a stop in progress without waiting for netproxies, clients or hooks."""
+        """Stop a draining task immediately, skipping the rest of the drain and any hooks."""
         if self._stop is not None and not self.is_finished:
             self._hooks_done.add(Call.PRE_STOP)
             self._call(Call.STOP)
         return self._flush(at)
 
     def fail(self, at: EventTime, reason: str) -> list[TaskEffect]:
-        """Stop a started task that cannot continue, so that it is replaced."""
+        """Mark a started task as failed and stop it, so that it is replaced."""
         if self.status.state in (TaskState.STARTING, TaskState.RUNNING):
             self._abort(at, reason)
         return self._flush(at)
 
     def record_oom_kills(self, at: EventTime, count: int) -> list[TaskEffect]:
-        """Record that `count` of the task's processes have been OOM-killed since it started."""
+        """Record the total number of the task's processes that have been OOM-killed."""
         changed = with_kills(self.status, count, at.wall_ns)
         if changed != self.status and not self.is_finished:
             self._set_status(changed)
@@ -291,8 +292,9 @@ class TaskMachine:
             self._call(Call.STOP)
 
     def _run_hooks(self, call: Call) -> bool:
-        """Start the hooks for a lifecycle phase. Return False if there are none or they already
-        ran.
+        """Start the hooks for a lifecycle phase.
+
+        Returns False if there are no hooks or they have already run.
         """
         if call in self._hooks_done or not hooks_at(call, self.assignment):
             return False

@@ -1,6 +1,6 @@
-"""Attaches tasks to networks by calling the node's netproxy.
+"""Attaches tasks to networks by calling netproxy.
 
-On the relay data plane, a task without networks can start without a netproxy. On the kernel data
+On the relay data plane, a task without networks can start without netproxy. On the kernel data
 plane, every task has a separate network namespace.
 """
 
@@ -52,10 +52,10 @@ UNRESPONSIVE_TIMEOUT_S = 2.0
 
 
 class TaskNetwork:
-    """A client that attaches tasks to networks through the node's netproxy.
+    """A netproxy client that attaches tasks to networks.
 
-    `address` is the netproxy's socket ("unix:/path"), or "" if there is no netproxy. The set of
-    live tasks is complete once each of the `engines` has called `take_over`.
+    `address` is the netproxy socket ("unix:/path"), or "" if the node has none. The set of live
+    tasks is complete once each of the `engines` has called `take_over`.
     """
 
     def __init__(
@@ -111,7 +111,7 @@ class TaskNetwork:
         return codec.decode(AttachResponse, data)
 
     async def check_ports(self, spec: ServiceSpec) -> None:
-        """Raise Retryable if the ingress router cannot start because its ports are unavailable.
+        """Raise Retryable if the ingress router's ports are unavailable.
 
         A port is unavailable if another process on the node is using it or has used it before.
         """
@@ -130,7 +130,7 @@ class TaskNetwork:
     async def detach(self, task_id: TaskId) -> None:
         """Detach a task from its networks, if it is attached.
 
-        If the netproxy does not respond in time, it is sent the list of live tasks later.
+        If netproxy does not respond in time, the task is detached on the next resync.
         """
         if not self._unknown_engines and task_id not in self._live:
             return
@@ -145,10 +145,10 @@ class TaskNetwork:
             self._start_hold()
 
     async def wait_until_idle(self, task: Task) -> None:
-        """Wait until no connection to a task has a request in flight.
+        """Wait until a task has no in-flight requests.
 
-        Gives up if the netproxy does not respond for `UNRESPONSIVE_TIMEOUT_S`. Raises Retryable if
-        the node has no netproxy.
+        Gives up if netproxy does not respond for `UNRESPONSIVE_TIMEOUT_S`. Raises Retryable if the
+        node has no netproxy.
         """
         request = codec.encode(BusyRequest(task_id=task.id, address=task.address))
         last_response_at = self._env.now()
@@ -165,7 +165,7 @@ class TaskNetwork:
     async def traffic(self) -> tuple[TrafficCount, ...]:
         """Return connection and request counts for services.
 
-        The result is empty if there is no netproxy, or if it is from an earlier release.
+        The result is empty if the node has no netproxy, or runs an older netproxy version.
         """
         if not self._address:
             return ()
@@ -186,11 +186,11 @@ class TaskNetwork:
         self._start_hold()
 
     def check(self) -> None:
-        """Resynchronize with a restarted netproxy, reattaching any tasks that it has lost."""
+        """Resynchronize with netproxy after it restarts, reattaching any missing tasks."""
         self._start_hold()
 
     def _start_hold(self) -> None:
-        """Send the complete list of live tasks to the netproxy, which detaches all other tasks."""
+        """Send the complete list of live tasks to netproxy, which detaches all other tasks."""
         # Set this even while a list is being sent, because that list may be stale.
         self._must_hold = True
         is_holding = self._holding is not None and not self._holding.done()
@@ -218,7 +218,7 @@ class TaskNetwork:
                     unknown = ()
                     log.info("live tasks=unsent why=%r", error.message)
             if unknown:
-                # The next list confirms that these tasks are attached or need no network.
+                # Resend the list to confirm that these tasks are attached or need no network.
                 self._must_hold = True
                 while not await self._reattach(unknown):
                     await self._env.clock.sleep(ATTACH_RETRY_S)
@@ -226,7 +226,7 @@ class TaskNetwork:
                 await self._env.clock.sleep(HOLD_RETRY_S)
 
     async def _reattach(self, task_ids: Iterable[TaskId]) -> bool:
-        """Reattach running tasks that the netproxy has lost, and return whether all succeeded."""
+        """Reattach running tasks that are unknown to netproxy. Return whether all succeeded."""
         is_done = True
         for task_id in task_ids:
             assignment = self.assignment_of(task_id)

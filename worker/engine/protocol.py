@@ -37,7 +37,7 @@ def ignore_report(_progress: str) -> None:
 
 
 class NodeFacts(Struct, frozen=True, kw_only=True):
-    """The properties of a node that task templates can refer to."""
+    """Node properties available to task templates."""
 
     node_id: str
     hostname: str
@@ -74,13 +74,15 @@ class Exit(Struct, frozen=True, kw_only=True):
     reason: str = ""
     """User-facing explanation of the exit."""
     is_interrupted: bool = False
-    """Whether something other than Skep stopped the task. If so, it did not complete, regardless of
-    its exit code.
+    """Whether the task was stopped from outside Skep. If so, it is not considered complete,
+    regardless of its exit code.
     """
 
 
 class Healthy(Struct, frozen=True, kw_only=True):
-    """The result of a passing health check for a task that writes to a file outside its volumes."""
+    """A successful health check result that also reports a file written outside the task's
+    volumes.
+    """
 
     written_file: str
 
@@ -103,7 +105,7 @@ class ExistingTask(Struct, frozen=True, kw_only=True):
     started: Started | None = None
     exit: Exit | None = None
     problem: str = ""
-    """If set, why the task cannot keep running and must be stopped and replaced."""
+    """If set, the reason the task must be stopped and replaced."""
     volumes: Pairs = ()
     """The container's anonymous volumes, as (target, name) pairs."""
 
@@ -167,7 +169,7 @@ class ImageResolver(Protocol):
 
 
 class Offer(NamedTuple):
-    """A location from which the engine can pull an image served by this node's agent."""
+    """Pull location and credentials for an image served by this node's agent."""
 
     server: str
     """Address of the agent's registry endpoint, such as "127.0.0.1:40123"."""
@@ -178,10 +180,9 @@ class Offer(NamedTuple):
 
 
 class NodeOffers(Protocol):
-    """The images that this node's agent serves to the engine.
+    """Serves images from this node's agent to the engine.
 
-    These are images from the built-in registry, and external images that nodes share with each
-    other.
+    This covers images from the built-in registry, and external images distributed peer to peer.
     """
 
     async def offer(self, repository: str, digest: str) -> Offer:
@@ -193,9 +194,9 @@ class NodeOffers(Protocol):
         """
 
     async def share(self, name: ImageName, login: RegistryCredentials | None) -> Offer | None:
-        """Make an external image available, given a name with a digest.
+        """Make an external image available. `name` must include a digest.
 
-        Return None if the engine should pull from the registry itself, such as when there are no
+        Return None if the engine should pull directly from the registry, such as when there are no
         peers.
         """
 
@@ -206,7 +207,7 @@ class NodeOffers(Protocol):
         """Return whether an image that was pulled with `login` can also be pulled anonymously."""
 
     def use(self, name: ImageName, login: RegistryCredentials | None) -> None:
-        """Record that a task uses an external image that the engine already has."""
+        """Record that a task is using an external image that is already present locally."""
 
     async def expendable(
         self, images: Mapping[str, Collection[str]], *, include_needed: bool
@@ -271,9 +272,9 @@ class ImageLeftovers(Protocol):
         """The directories that hold the images, or () if they are not known yet."""
 
     def remove_images(self, *, include_needed: bool) -> AsyncGenerator[None]:
-        """Remove unused images that `NodeOffers.expendable` selects, yielding after each removal.
+        """Remove unused images, yielding after each removal.
 
-        Raises Retryable or OSError on failure.
+        Images are selected by `NodeOffers.expendable`. Raises Retryable or OSError on failure.
         """
 
 
@@ -374,7 +375,7 @@ class Engine(Protocol):
         """
 
     async def existing(self) -> Sequence[ExistingTask]:
-        """Return all tasks that exist in the engine."""
+        """Return all existing tasks."""
 
     async def logs(self, task_id: TaskId, query: LogQuery) -> LogReader:
         """Open a reader for a task's logs. Raises Rejected if the task is unknown.

@@ -1,3 +1,4 @@
-"""The node's part of the built-in registry: receives pushed images, stores them, and serves them to
-the engine and other nodes.
+"""Node-side components of the built-in registry.
+
+They receive pushed images, store them, and serve them to the engine and other nodes.
 """

@@ -30,8 +30,9 @@ class ManagerClient:
         self._address = ""
 
     async def call(self, method: str, request: Struct, response_type: type[A]) -> A:
-        """Call a method such as "Images/Locate" and return its response. Raises CallError on
-        failure.
+        """Call a method such as "Images/Locate" and return its response.
+
+        Raises CallError on failure.
         """
         last_error = CallError(Code.UNAVAILABLE, "no known managers")
         for address in dict.fromkeys((self._address, *self._addresses())):

@@ -36,10 +36,9 @@ class LeaderRequests:
         self._on_directive = on_directive
 
     def dispatch(self, address: str, message: LeaderMessage, respond: Respond) -> bool:
-        """Start serving a request from the leader at `address`. Return False if `message` is not a
-        request.
+        """Start serving a request from the leader at `address`.
 
-        `respond` sends an image digest on the session.
+        Returns False if `message` is not a request. `respond` sends an image digest on the session.
         """
         if message.logs is not None:
             self.logs.start(address, message.logs)
@@ -59,8 +58,9 @@ class LeaderRequests:
         respond(await resolve_image(self._resolver, request))
 
     def end_session(self) -> None:
-        """Cancel the requests tied to the session. Execs continue as long as their streams are
-        open.
+        """Cancel all session-scoped requests.
+
+        Execs continue as long as their streams are open.
         """
         self.logs.running.cancel_all()
         self._images.cancel_all()

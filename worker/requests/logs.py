@@ -65,8 +65,9 @@ class LogPublisher:
 
 
 class _Publication:
-    """The logs of one request: first the existing lines of all tasks in time order, then new
-    lines.
+    """The log stream for one request.
+
+    It sends the existing lines of all tasks in chronological order, followed by new lines.
     """
 
     def __init__(

@@ -21,8 +21,9 @@ CONNECT_DEADLINE_S = 5.0
 
 
 class RunningRequests:
-    """The in-flight requests of one `kind`, each served by a separate asyncio task. No method
-    blocks.
+    """In-flight requests of one `kind`, each served by a separate asyncio task.
+
+    All methods are non-blocking.
     """
 
     def __init__(self, env: Env, kind: str) -> None:
@@ -85,8 +86,9 @@ async def open_channel_stream(
 async def call_owning_engine(
     engines: Mapping[str, Engine], call: Callable[[Engine], Awaitable[T]]
 ) -> T:
-    """Return the result of `call` on the engine that has the task. Raises Rejected if no engine has
-    it.
+    """Run `call` on the engine that owns the task, and return its result.
+
+    Raises Rejected if no engine owns the task.
     """
     problem = "task not found on its node"
     for engine in engines.values():

@@ -68,7 +68,7 @@ OUTBOX_LIMIT = 64
 
 @dataclass(frozen=True, slots=True)
 class SessionRestarted:
-    """Tells the agent that the session actor has no state and is waiting for `AgentStarted`."""
+    """Notifies the agent that the session actor has restarted and is waiting for `AgentStarted`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -216,7 +216,9 @@ class SessionActor(Actor[SessionMessage]):
             self.mailbox.send(event)
 
     def _respond(self, outbox: Mailbox[WorkerMessage] | None, response: ImageResponse) -> None:
-        """Send a response on the connection that the request arrived on, or drop it."""
+        """Send a response on the request's original connection, or drop it if that is not
+        possible.
+        """
         if outbox is not None:
             with contextlib.suppress(InboxFull):  # The next heartbeat closes the connection.
                 outbox.send(WorkerMessage(image=response))

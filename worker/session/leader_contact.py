@@ -1,8 +1,8 @@
-"""Tracks when a leader last responded to this worker, using a clock that outlives the agent.
+"""Tracks the last contact with a leader, using a clock that is independent of the agent.
 
-Managers measure a node's silence from its last heartbeat. The worker measures it from the time it
-sent the last acknowledged heartbeat, which is never later. It uses the machine's uptime, which
-keeps advancing while the agent is dead or the machine is suspended.
+Managers measure a node's unresponsiveness from its last heartbeat. The worker measures it from the
+time it sent the last acknowledged heartbeat, which is never later. It uses the machine's uptime,
+which keeps advancing while the agent is down or the machine is suspended.
 
 While any task depends on it, the time is also written to a file for the watchdogs. The file is
 never synced, because a power failure stops all tasks anyway.
@@ -64,7 +64,7 @@ class LeaderContact:
         return silent_s if silent_s >= 0.0 else math.inf
 
     def start_persisting(self) -> None:
-        """Write the contact time to the file from now on."""
+        """Start persisting the last contact time to the file."""
         if self._file is None:
             try:
                 self._file = self._env.disk.open(PATH)

@@ -16,7 +16,7 @@ _decode = decoder(SavedManagers)
 
 
 def load(disk: Disk, cluster_id: ClusterId) -> tuple[str, ...]:
-    """Return the addresses that the cluster last reported, or () if they cannot be read.
+    """Return the last known manager addresses, or () if they cannot be read.
 
     In that case the agent falls back to the configured addresses.
     """

@@ -34,7 +34,7 @@ class StandbyConnections:
         self._task: asyncio.Task[None] | None = None
 
     def maintain(self, addresses: Iterable[str]) -> None:
-        """Maintain connections to exactly these managers from now on."""
+        """Set the managers to maintain standby connections to."""
         self.pause()
         self._task = self._env.spawn("session/standby", self._maintain(tuple(addresses)))
 
@@ -43,7 +43,7 @@ class StandbyConnections:
         return self._ready.pop(address, None) or self._env.transport.channel(address)
 
     def pause(self) -> None:
-        """Stop opening connections. Existing connections can still be taken."""
+        """Stop opening new connections. Existing connections remain available to `take`."""
         if self._task is not None:
             self._task.cancel()
             self._task = None
@@ -67,7 +67,10 @@ class StandbyConnections:
             await self._ready.pop(stale).close()
 
     async def _refresh(self, address: str) -> None:
-        """Probe a channel and close it if it is broken, since gRPC would redial it every second."""
+        """Probe a channel and close it if it is broken.
+
+        Otherwise gRPC would try to reconnect every second.
+        """
         channel, is_ready = self.take(address), False
         try:
             await self._env.clock.within(DEADLINE_S, self._probe(channel))

@@ -1,7 +1,7 @@
-"""The netproxy's client for the DNS process: finds or starts it, and keeps its records in sync.
+"""Client for the DNS process, which starts or adopts it and keeps its records in sync.
 
-`apply` takes the full desired state and sends only the changes. A process that was adopted or
-restarted receives the full state once, and keeps any sockets and records that are already correct.
+`apply` takes the full desired state and sends only the changes. An adopted or restarted process
+receives the full state once, and keeps any sockets and records that are already correct.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ LONGEST_BACKOFF_S = 5.0
 
 
 class DnsClient:
-    """Client for a node's DNS process, which has its control socket at `path`.
+    """Client for the node's DNS process, using the control socket at `path`.
 
     The process keeps its lock and log in `state_dir`, by default next to the socket. A process that
     is already running is left unchanged until the first `apply`.
@@ -83,7 +83,7 @@ class DnsClient:
         self._version = 0
         self._zones: dict[str, NetworkZone] | None = None  # None before the first `apply`
         self._scopes: dict[str, Listen] = {}
-        # The state that the process holds, or None if unknown.
+        # The state last applied to the DNS process, or None if unknown.
         self._sent_zones: dict[str, NetworkZone] | None = None
         self._sent_scopes: dict[str, Listen] = {}
         self.errors: tuple[ScopeError, ...] = ()
@@ -258,7 +258,7 @@ class DnsClient:
         return None
 
     async def _start_process(self) -> bool:
-        """Start the DNS process. Return False if another process holds the state directory."""
+        """Start the DNS process. Return False if the state directory is already locked."""
         for path in (self._path, self._state_dir / LOG_FILE):
             quarantine.quarantine_if_directory(path)
         process = await asyncio.create_subprocess_exec(

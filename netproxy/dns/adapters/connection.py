@@ -117,9 +117,9 @@ class DnsConnection:
 
 
 def kill_unreachable(module: str, path: Path) -> None:
-    """Kill the DNS process whose control socket at `path` has been deleted.
+    """Kill a DNS process that is unreachable because its control socket was deleted.
 
-    The process still locks the state directory, which prevents a new one from starting.
+    Such a process still holds the state directory lock, which prevents a new one from starting.
     """
     args = {module.encode(), os.fsencode(path)}
     for name in filter(str.isdecimal, os.listdir(PROC)):

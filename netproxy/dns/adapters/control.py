@@ -1,7 +1,7 @@
-"""The DNS process's control socket, which the netproxy uses to update records.
+"""Control socket of the DNS process, used by netproxy to update records.
 
 It is a Unix socket with mode 0600, so only its owner and root can connect. Records are retained
-when the netproxy disconnects.
+when netproxy disconnects.
 """
 
 from __future__ import annotations

@@ -33,7 +33,7 @@ _FAILURES = frozenset((Rcode.SERVFAIL, Rcode.REFUSED, Rcode.NOTIMP, Rcode.FORMER
 
 @dataclass(frozen=True, slots=True)
 class QueryReceived:
-    """A client query needs to be forwarded. The caller never reuses a `key`."""
+    """A client query that must be forwarded upstream. The caller never reuses a `key`."""
 
     now: float
     key: int
@@ -45,7 +45,7 @@ class QueryReceived:
 
 @dataclass(frozen=True, slots=True)
 class ReplyReceived:
-    """A resolver replied to an attempt, or the attempt failed if `message` is None."""
+    """An upstream reply to a forwarding attempt. `message` is None if the attempt failed."""
 
     now: float
     key: int
@@ -207,7 +207,7 @@ class Forwarder:
         return [Finished(pending.request.key, response)]
 
     def drop(self, key: int) -> None:
-        """Discard a query after its client has gone away. Idempotent."""
+        """Discard a query after its client has disconnected. Idempotent."""
         pending = self._pending.pop(key, None)
         if pending is not None:
             self._by_scope[pending.request.scope_id] -= 1

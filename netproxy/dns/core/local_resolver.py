@@ -1,4 +1,4 @@
-"""Resolves a scope's queries from the node's local records."""
+"""Resolves DNS queries from the node's local records."""
 
 from __future__ import annotations
 

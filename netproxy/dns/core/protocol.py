@@ -83,7 +83,7 @@ class Welcome(Struct, frozen=True, tag=True):
 
 
 class ScopeError(Struct, frozen=True):
-    """The reason a scope could not be opened. The netproxy retries it."""
+    """An error opening a scope. Failed scopes are retried by netproxy."""
 
     scope_id: str
     why: str

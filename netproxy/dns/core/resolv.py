@@ -50,5 +50,5 @@ def parse_resolvers(text: str) -> tuple[Resolver, ...]:
 def usable_resolvers(
     candidates: tuple[Resolver, ...], own: frozenset[tuple[str, int]]
 ) -> tuple[Resolver, ...]:
-    """Return the first few resolvers, skipping this process's addresses to avoid a loop."""
+    """Return the resolvers to use, excluding this process's addresses to avoid a loop."""
     return tuple(resolver for resolver in candidates if resolver not in own)[:RESOLVER_LIMIT]

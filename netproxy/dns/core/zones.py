@@ -218,9 +218,7 @@ def key_of(name: str) -> str:
 
 
 def merge(records: Iterable[Record]) -> dict[str, Record]:
-    """Index records by lookup key, merging records with the same name and deduplicating
-    addresses.
-    """
+    """Index records by lookup key, merging duplicate names and addresses."""
     merged: dict[str, Record] = {}
     for record in records:
         name = key_of(record.name)
@@ -339,7 +337,7 @@ class ZoneStore:
 
     @staticmethod
     def next_rotation(view: ScopeState, entry: Entry, is_udp: bool) -> bytes:
-        """Return an entry's A records, rotated one position further on each call.
+        """Return an entry's A records in round-robin order.
 
         Each scope rotates independently; otherwise two alternating clients would each see only
         every other address first. UDP and TCP also rotate independently, because large responses

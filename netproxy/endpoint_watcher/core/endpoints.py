@@ -277,7 +277,7 @@ class EndpointTable:
             applied: list[Effect] = self._apply() if self._applying is None else []
             return [*applied, Save()]
         if self._applying is None and not self._is_behind:
-            # There is nothing to apply.
+            # The update contains no changes.
             self.applied_version = version
         return self._acknowledge()
 
@@ -293,7 +293,7 @@ class EndpointTable:
         self._applying = None
         self._is_behind = not event.is_applied
         if event.is_applied:
-            # Later versions with no changes are also considered applied.
+            # Also acknowledge any empty updates that arrived in the meantime.
             self.applied_version = event.version if self._is_dirty else self.held.version
         self.errors = event.errors
         effects = self._acknowledge()

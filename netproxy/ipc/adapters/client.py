@@ -1,4 +1,4 @@
-"""The netproxy's asyncio client for a helper process's control connection."""
+"""Asyncio client for the control connection to a helper process."""
 
 from __future__ import annotations
 

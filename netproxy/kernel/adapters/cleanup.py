@@ -1,6 +1,7 @@
-"""Listing and removal of the kernel resources that a node's netproxy has created.
+"""Lists and removes the kernel resources created by netproxy.
 
-Resources are discovered by their tags and from the node's directory, not from any desired state.
+Resources are discovered from their tags and the node's runtime directory, independently of the
+desired state.
 """
 
 from __future__ import annotations
@@ -46,7 +47,7 @@ KINDS = {
 
 
 def list_resources(config: NodeConfig) -> tuple[str, ...]:
-    """Return a one-line description of each kernel resource that belongs to the node.
+    """Return a one-line description of each of the node's kernel resources.
 
     The process must be in the node's network namespace.
 
@@ -167,7 +168,7 @@ def _delete_tagged_links(node: str) -> None:
 
 
 def _process_namespaces() -> list[Path]:
-    """Return one path for each network namespace in use by a process, excluding the current one."""
+    """Return a path for each network namespace used by a process, except the current one."""
     paths_by_inode: dict[int, Path] = {}
     for pid in os.listdir(PROC):
         if pid.isdigit():

@@ -30,9 +30,7 @@ class Connectivity:
         self._ingress_link: TaskLink | None = None
 
     async def connect(self, plan: KernelPlan) -> tuple[str, ...]:
-        """Set up the networks, their peers and the node's ingress link, and return any error
-        messages.
-        """
+        """Set up the networks, peers and ingress link, and return any error messages."""
         desired = (plan.networks, plan.peers, plan.tunnel)
         problems: tuple[str, ...] = ()
         try:
@@ -64,13 +62,11 @@ class Connectivity:
         return problems
 
     def invalidate(self) -> None:
-        """Force the links to be reapplied next time, after a link operation has failed."""
+        """Invalidate the cached link state after a failure, so that it is reapplied."""
         self._connected = None
 
     def forget(self) -> None:
-        """Force everything to be reapplied next time, after an external change to the kernel
-        state.
-        """
+        """Invalidate all cached state after an external change to the kernel state."""
         self._connected = self._served = self._ingress_link = None
 
 

@@ -55,8 +55,9 @@ class Counters:
             return self._last
 
     def close(self) -> None:
-        """Wait for any read in progress and disable further reads, so the descriptors can be
-        closed.
+        """Wait for any in-progress read and disable further reads.
+
+        The file descriptors can be closed afterward.
         """
         with self._lock:
             self._is_closed = True

@@ -84,8 +84,9 @@ class Links:
         await self._run(lambda: ensure_ingress(self._parts[0], link))
 
     async def repair_egress(self) -> None:
-        """Recreate missing parts of the egress network, if it was set up. Raises OSError or
-        Rejected.
+        """Repair the egress network, if it has been set up.
+
+        Raises OSError or Rejected on failure.
         """
         await self._run(lambda: self._parts[1].repair())
 
@@ -119,13 +120,14 @@ class Links:
         await self._run(self._detach, self._leaving)
 
     async def attached(self) -> tuple[TaskNamespace, ...]:
-        """Return all task namespaces, including incomplete ones, sorted by task ID. Raises
-        OSError.
+        """Return all task namespaces, including incomplete ones, sorted by task ID.
+
+        Raises OSError on failure.
         """
         return await self._run(self._parts[2].attached)
 
     async def observe(self) -> ObservedLinks:
-        """Reread the sandbox state, which the next `apply` then starts from. Raises OSError."""
+        """Refresh the cached sandbox state from the kernel. Raises OSError on failure."""
         return await self._run(self._parts[0].read)
 
     async def differences(

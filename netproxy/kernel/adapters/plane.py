@@ -96,12 +96,12 @@ class KernelPlane:
         self._planner = Planner(node_id, has_ipv6=os.path.exists(IPV6), key=encryption.public_key)
         self._plan = KernelPlan()
         self._tasks: dict[TaskId, AttachedTask] = {}
-        # Networks for which the attached tasks already have a route to every subnet.
+        # Networks whose subnet routes have all been added to the attached tasks.
         self._widened: tuple[NetworkEntry, ...] | None = None
         # All tasks on this node. Right after startup, some may not be attached yet.
         self._expected: frozenset[TaskId] = frozenset()
-        # Published ports that other processes had bound at the last attempt to listen. The existing
-        # rules are left unchanged until the first attempt.
+        # Published ports that were bound by other processes when the relay last tried to listen.
+        # Existing rules are left unchanged until the first attempt.
         self._ports_in_use: frozenset[Key] = frozenset()
         self._addressing = KernelAddressing()
         self._rules = concurrent.futures.ThreadPoolExecutor(1, "kernel-rules")
@@ -109,7 +109,7 @@ class KernelPlane:
         self._opened: _Parts | None = None
         self._scan_task: asyncio.Task[None] | None = None
         self.mode_descriptions: tuple[str, ...] = ()  # the modes of virtual IPs and published ports
-        # No kernel state may be considered stale before the first `apply`.
+        # Kernel state must not be garbage collected before the first `apply`.
         self._is_applied = False
         self.connections = TaskConnections(env, lambda: (self._plan, self._links()))
 
@@ -207,7 +207,7 @@ class KernelPlane:
             raise Retryable(f"failed to read task namespaces: {error}") from error
 
     async def is_busy(self, task_id: TaskId, address: str) -> bool:
-        """Return whether the task is busy, counting every connection in its namespace."""
+        """Return whether any connection in the task's namespace is busy."""
         return await is_busy(str(self._config.task(task_id)))
 
     async def probe(
@@ -287,8 +287,8 @@ class KernelPlane:
     async def _scan_periodically(self, ingress: Ingress) -> None:
         """Scan untracked connections periodically.
 
-        Each scan renews a lease (the permit) for BPF load balancing. If scans fail, the lease
-        expires and nftables load balances all connections.
+        Each scan renews the lease for BPF load balancing. If scans fail, the lease expires and
+        nftables load balances all connections.
         """
         logged = ""
         while True:
@@ -340,7 +340,7 @@ class KernelPlane:
                 allow_any_source=ingress is not None,
             )
         except (OSError, Rejected) as error:
-            # Make the links reread the kernel state on the next call.
+            # Invalidate the cached link state so that the next call rereads it.
             self._parts.connectivity.invalidate()
             raise Retryable(f"failed to attach task {request.task_id}: {error}") from error
         networks = tuple((entry.vni, subnet) for entry in task_networks for subnet in entry.subnets)
@@ -404,7 +404,7 @@ class KernelPlane:
         return {task.scope.path: task.links for task in self._tasks.values()}
 
     def _open_ports(self, plan: KernelPlan) -> tuple[IngressPort, ...]:
-        """Return the published ports that no other process on this node has bound."""
+        """Return the published ports that are not bound by another process on this node."""
         keys = zip(plan.ports, _keys(plan), strict=True)
         return tuple(port for port, key in keys if key not in self._ports_in_use)
 

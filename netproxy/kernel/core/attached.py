@@ -40,7 +40,10 @@ def egress_addresses(tasks: Iterable[AttachedTask]) -> Iterator[str]:
 
 
 def ingress_links(tasks: Iterable[AttachedTask], node_address: str) -> dict[str, IngressLink]:
-    """Return the tasks' ingress links by namespace path; empty until the node has an address."""
+    """Return the tasks' ingress links, keyed by namespace path.
+
+    The result is empty until the node has an ingress address.
+    """
     return {
         task.scope.path: IngressLink(task.ingress.interface, task.ingress.address, node_address)
         for task in tasks

@@ -1,8 +1,8 @@
-"""Plans a node's kernel state from the services, networks and nodes that managers send.
+"""Computes a node's desired kernel state from the cluster's services, networks and nodes.
 
-A node sets up the networks of its own tasks, with a peer entry for every task of those networks on
-other nodes. This includes tasks that are not serving yet or have stopped serving, since they must
-be reachable by address. On an encrypted network, other nodes are reached at their tunnel addresses.
+A node sets up the networks that its tasks use, with a peer entry for every remote task on those
+networks. This includes tasks that are not serving yet or have stopped serving, since they must be
+reachable by address. On an encrypted network, other nodes are reached at their tunnel addresses.
 """
 
 from __future__ import annotations
@@ -45,9 +45,9 @@ class KernelPlan:
     vips: Mapping[VipKey, tuple[str, ...]] = field(default_factory=dict)
     """The task addresses behind each virtual IP."""
     ports: tuple[IngressPort, ...] = ()
-    """The published ports that the kernel serves."""
+    """The published ports handled in the kernel."""
     sources: tuple[SourceRoute, ...] = ()
-    """The nodes that clients can connect through."""
+    """The ingress nodes, through which clients can connect."""
     listeners: tuple[Listener, ...] = ()
     """The relay's listeners."""
     ingress: NetworkEntry | None = None
@@ -63,7 +63,7 @@ class KernelPlan:
 
 @dataclass(frozen=True, slots=True)
 class _Claimed:
-    """The relay's listeners, and the subset of their ports that is handled in the kernel."""
+    """The relay's listeners, and the subset of their ports handled in the kernel."""
 
     ports: tuple[IngressPort, ...]
     listeners: tuple[Listener, ...]
@@ -72,9 +72,9 @@ class _Claimed:
 
 @dataclass(frozen=True, slots=True)
 class _NodesPlan:
-    """The part of a plan that depends on the nodes.
+    """The part of a plan derived from the node list.
 
-    The tunnel is always planned, in case a network needs it.
+    The tunnel is always included, in case an encrypted network needs it.
     """
 
     sources: tuple[SourceRoute, ...]
@@ -178,7 +178,7 @@ class Planner:
         )
 
     def _all_vips(self) -> Mapping[VipKey, tuple[str, ...]]:
-        """Return all virtual IPs. If two services briefly share one, the higher service ID wins."""
+        """Return all virtual IPs. On a transient conflict, the higher service ID wins."""
         moved, self._changed_vips = self._changed_vips, {}
         if self._vips is not None and not (moved and self._has_vip_conflicts):
             self._vips = self._vips.with_changes(moved)
@@ -226,7 +226,10 @@ class Planner:
         return _NodesPlan(routable, *self._tunnel(address, prefix_length), problems)
 
     def _tunnel(self, address: str, prefix_length: int) -> tuple[Tunnel, tuple[str, ...]]:
-        """Return the tunnel to all nodes that support encryption, and any errors in their keys."""
+        """Return the WireGuard tunnel configuration and any errors in the peers' keys.
+
+        All nodes that support encryption are included as peers.
+        """
         problems: list[str] = []
         peers: dict[bytes, TunnelPeer] = {}
         names: dict[bytes, str] = {}
@@ -261,9 +264,7 @@ class Planner:
         return Tunnel(address, prefix_length, peers), tuple(problems)
 
     def _claims(self) -> _Claimed:
-        """Assign ports to services. If two services briefly claim one, the lower service ID
-        wins.
-        """
+        """Assign ports to services. On a transient conflict, the lower service ID wins."""
         problems: dict[str, None] = {}
         listeners: dict[Key, Listener] = {}
         for _, part in sorted(self._claiming.items(), key=_by_id):

@@ -35,8 +35,9 @@ class ServicePlan:
 
     @property
     def claims(self) -> tuple[object, ...]:
-        """The plan fields that affect other services or are reported to users, or () if all are
-        empty.
+        """The service's name, listeners and errors, or () if it has no listeners or errors.
+
+        These are the fields that affect other services or are reported to users.
         """
         has_any = self.listeners or self.problems
         return (self.name, self.listeners, self.problems) if has_any else ()

@@ -58,7 +58,7 @@ def has_new_subnets(
 
 
 def address_offset(network: NetworkEntry, address: str) -> int:
-    """Return the offset of an address within a network, or 0 if it is outside the network.
+    """Return the offset of an address within a network, or 0 if it is out of range.
 
     The offset does not change when subnets are added.
     """

@@ -16,7 +16,7 @@ KEY_BYTES = 32
 
 
 def clamp(secret: bytes) -> bytes:
-    """Clamp random bytes to a Curve25519 private key, the form in which devices report it."""
+    """Clamp random bytes to a valid Curve25519 private key, as WireGuard does."""
     assert len(secret) == KEY_BYTES
     first, last = secret[0] & 248, secret[-1] & 127 | 64
     return bytes((first, *secret[1:-1], last))

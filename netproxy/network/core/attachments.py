@@ -29,8 +29,8 @@ FORGOTTEN_S = 15.0
 class Attached(Struct, frozen=True, kw_only=True):
     """An attached task and the index of its DNS zone set.
 
-    `networks` records the networks as of attach time, because a newly started netproxy may not have
-    received them yet.
+    `networks` records the networks as of attach time, because netproxy may not have received them
+    yet after a restart.
     """
 
     request: AttachRequest
@@ -71,8 +71,9 @@ class Attachments:
         return attached
 
     def backfill_stacks(self, services: Mapping[ServiceId, ServiceEndpoints]) -> None:
-        """Set the stack of tasks attached by an older Skep version, and reassign their DNS
-        zones.
+        """Backfill the stack of tasks attached by an older Skep version.
+
+        Their DNS zones are reassigned accordingly.
         """
         for attached in tuple(self.by_task.values()):
             service = services.get(attached.request.service_id)
@@ -139,10 +140,10 @@ def stacks_of(request: AttachRequest) -> frozenset[tuple[NetworkId, str]]:
 
 @dataclass
 class ForgottenTasks:
-    """Tracks running tasks that are unknown because the attachments file was unreadable.
+    """Recovery state for running tasks that were lost with an unreadable attachments file.
 
     Their resources must not be removed until the worker has reattached them. Updates are deferred
-    until then, or until `waits_until`.
+    until then, or until the `waits_until` deadline.
     """
 
     is_recovering: bool
@@ -162,7 +163,7 @@ class ForgottenTasks:
 
 
 def conflicting_tasks(request: AttachRequest, attached: Iterable[Attached]) -> tuple[TaskId, ...]:
-    """Return the other tasks that hold an address now assigned to this task."""
+    """Return the other tasks whose addresses conflict with this task's."""
     addresses = {(a.network_id, a.address) for a in request.attachments}
     return tuple(
         task.request.task_id
@@ -172,8 +173,8 @@ def conflicting_tasks(request: AttachRequest, attached: Iterable[Attached]) -> t
     )
 
 
-# DNS server addresses for attached tasks: either each task has an address in its own namespace, or
-# tasks that see the same names share one.
+# DNS server addresses for attached tasks. Either each task has an address in its own namespace, or
+# tasks with the same DNS zones share an address.
 
 # The address inside each task's namespace.
 TASK_DNS = ("127.0.0.11", 53)
@@ -195,7 +196,7 @@ class DnsAddresses:
         return TASK_DNS if self._set_address is None else self._set_address(attached.set_number)
 
     def scope_id(self, attached: Attached) -> str:
-        """Return a task's scope ID, which may be shared by all tasks that see the same names."""
+        """Return a task's scope ID, which may be shared by tasks with the same DNS zones."""
         return f"set-{attached.set_number}" if self.are_shared else attached.request.task_id
 
     def listens(

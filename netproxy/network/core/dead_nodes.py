@@ -50,10 +50,10 @@ class DeadNodeTracker:
         return self._nodes.keys()
 
     def update(self, now: float, node_ids: Collection[NodeId] | None) -> list[NodeId]:
-        """Replace the set of lost nodes, and return recovered nodes that had their connections
-        reset.
+        """Replace the set of lost nodes.
 
-        `node_ids` is None if no manager is reachable, which suspends probing.
+        Returns the recovered nodes whose connections were previously reset. `node_ids` is None if
+        no manager is reachable, which suspends probing.
         """
         self._is_known = node_ids is not None
         if node_ids is None:

@@ -1,4 +1,4 @@
-"""Builds the DNS records of each network as they resolve on this node.
+"""Builds this node's DNS records for each network.
 
 A service name resolves to its virtual IP on the network, or to its healthy tasks in dnsrr mode.
 `tasks.<service>` always resolves to the tasks, and `<service>.<slot>` to a single task. An alias
@@ -64,8 +64,9 @@ _NO_NAMES = _ServiceNames({}, {}, (), {})
 
 
 class ZoneBuilder:
-    """Builds zones incrementally, so the cost of a change is nearly independent of the service
-    count.
+    """Incremental DNS zone builder.
+
+    The cost of a change is nearly independent of the number of services.
     """
 
     def __init__(self, addressing: Addressing) -> None:
@@ -247,7 +248,7 @@ def _names_of(
     own = dict(_task_record(e.name, at) for e, at in endpoints if at and e.name)
     titles = tuple(key_of(item.name) for item in by_name)
     if len(own) < len(tasks) or not own.keys().isdisjoint(titles):
-        # Some names are duplicated or missing.
+        # Slow path for duplicate or unnamed tasks.
         own = merge(Record(name=e.name, addresses=(at,)) for e, at in endpoints if at and e.name)
         own = merge((*by_name, *own.values()))
     else:

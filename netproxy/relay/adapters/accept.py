@@ -23,7 +23,7 @@ FIRST_BYTES = 4096
 
 
 class AcceptedClient:
-    """An accepted client that the loop is watching. `events` holds its unhandled events."""
+    """An accepted client registered with the event loop. `events` holds its pending events."""
 
     __slots__ = ("accepted_at", "address", "client", "events", "peer")
 
@@ -50,7 +50,7 @@ class AcceptedClient:
 
 
 class AcceptQueue:
-    """Calls `serve` for each client once it sends data, or after two loop iterations."""
+    """A queue that calls `serve` when a client sends data, or after two loop iterations."""
 
     def __init__(self, loop: Loop, serve: Callable[[AcceptedClient], None]) -> None:
         self._loop = loop
@@ -63,7 +63,9 @@ class AcceptQueue:
         return len(self._silent)
 
     def add(self, address: Key, client: socket.SocketType, peer: Address) -> None:
-        """Add an accepted client. Call this after the iteration's events; see `Loop.call_soon`."""
+        """Add an accepted client. Call this at the end of a loop iteration; see
+        `Loop.call_soon`.
+        """
         loop, fd = self._loop, client.fileno()
         if not self._are_awaited:
             self._are_awaited = True

@@ -1,4 +1,4 @@
-"""The slow connection path: tasks that do not accept immediately, and the PROXY protocol."""
+"""Slow path for connection setup, used for slow tasks and the PROXY protocol."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _WAIT = 0
 
 
 class DialContext(Protocol):
-    """The parts of the relay worker that a pending connection needs."""
+    """The relay worker interface used by pending connections."""
 
     loop: Loop
     config: Start
@@ -35,7 +35,7 @@ class DialContext(Protocol):
 
 
 class PendingConnection:
-    """An accepted client that is not being relayed yet.
+    """An accepted client connection that is still being set up.
 
     It owns its sockets until it is handed to the relay or fails.
     """
@@ -73,15 +73,17 @@ class PendingConnection:
             self._dial()
 
     def resume(self, entry: Entry, dial: Dial, step: int, first: bytes) -> None:
-        """Resume a connection attempt at `step`. `first` is sent to the task once it is
-        connected.
+        """Resume a connection attempt at `step`.
+
+        `first` is the client's initial data, which is sent once the task is connected.
         """
         self.entry, self.dial, self._rest = entry, dial, first
         self._advance(step)
 
     def wait_for(self, entry: Entry, dial: Dial, task: socket.SocketType, first: bytes) -> None:
-        """Wait for the first connection attempt. `first` is sent to the task once it is
-        connected.
+        """Wait for the first connection attempt to complete.
+
+        `first` is the client's initial data, which is sent once the task is connected.
         """
         self.entry, self.dial, self.task, self._rest = entry, dial, task, first
         self._wait_for_task(task)
@@ -91,7 +93,7 @@ class PendingConnection:
         return self._proxy_header is None
 
     def withdraw(self) -> None:
-        """Try the next task because the current one was removed from the endpoints."""
+        """Fail over to the next task after the current task is removed from the endpoints."""
         self._drop_task()
         self._advance(self.dial.withdrawn(self._context.loop.now()))
 

@@ -94,7 +94,7 @@ class End:
             loop.watch(self.fd, self.pump, WATCH_READING)
 
     def end_writing(self) -> None:
-        """Propagate EOF to this side. If the peer is gone, the next operation reports it."""
+        """Propagate EOF to this side. Errors are reported by the next operation."""
         with contextlib.suppress(OSError):
             self.socket.shutdown(socket.SHUT_WR)
 
@@ -163,7 +163,9 @@ class End:
         return True
 
     def _on_empty(self) -> None:
-        """Handle a read that found no data. Any earlier hangup event was for a reused
+        """Handle a read that returned no data.
+
+        Any earlier hangup event was stale, and belonged to a previous socket with the same
         descriptor.
         """
         if self.is_hung_up:
@@ -278,7 +280,7 @@ class Connection:
         self.client.pump()
 
     def resume(self, events: int, rest: bytes) -> None:
-        """Start relaying for a client that the loop already watches.
+        """Start relaying for a client that is already registered with the event loop.
 
         `events` are the client's pending events, and `rest` is client data not yet sent to the
         task.
@@ -313,7 +315,7 @@ class Connection:
         self._watch_writing(to)
 
     def wait_for_drain(self, to: End) -> None:
-        """Wait for `to` to become writable, because data remains in its splice pipe."""
+        """Wait for `to` to become writable so that its splice pipe can be drained."""
         self.pipe.held(to.side)
         self._watch_writing(to)
 
@@ -331,8 +333,9 @@ class Connection:
             self._close(graceful=True)
 
     def on_error(self, end: End) -> None:
-        """Reset the connection after a socket error, so that it does not look like a clean
-        close.
+        """Reset the connection after a socket error.
+
+        A reset ensures that the peer does not mistake the error for a clean close.
         """
         self.counts.failed(f"{SIDE_NAMES[end.side]}_reset")
         self.reset()

@@ -1,4 +1,4 @@
-"""The relay worker's end of the control connection to the netproxy."""
+"""The relay worker's end of the netproxy control connection."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ log = logging.getLogger("skep.netproxy.relay")
 
 
 class Control:
-    """Executes the netproxy's commands, and stops the loop when the netproxy disconnects."""
+    """Executes commands from netproxy, and stops the loop when it disconnects."""
 
     def __init__(
         self, loop: Loop, connection: socket.socket, on_start: Callable[[Start], Worker]

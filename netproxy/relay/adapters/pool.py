@@ -82,8 +82,7 @@ class Relay:
         self._is_closing = False
 
     def set_services(self, snapshot: ClusterSnapshot) -> None:
-        """Update the services and nodes that determine which ports are reserved for other
-        processes.
+        """Update the services and nodes used to compute port reservations.
 
         Call this before `serve`.
         """
@@ -177,7 +176,7 @@ class Relay:
         return opened
 
     def _open(self, address: Key, *, shared: bool) -> str:
-        """Listen on an address. Return the reason for a failure, or "" on success."""
+        """Listen on an address. Return an error message, or "" on success."""
         if reason := self._ports.conflict(address):
             return reason
         try:

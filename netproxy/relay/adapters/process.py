@@ -1,4 +1,4 @@
-"""The netproxy's handle to a relay worker process and its control connection."""
+"""A handle to a relay worker process and its control connection."""
 
 from __future__ import annotations
 

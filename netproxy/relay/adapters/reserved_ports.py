@@ -1,4 +1,4 @@
-"""Reserves the ports of other processes while they are down; see `core.reserved_ports`."""
+"""Preserves other processes' port reservations across restarts; see `core.reserved_ports`."""
 
 from __future__ import annotations
 
@@ -36,9 +36,9 @@ _decode = decoder(SavedPorts)
 
 
 class PortReserver:
-    """Detects ports that other processes use, and persists their reservations.
+    """Detects ports in use by other processes, and persists the reservations.
 
-    Create it when the netproxy starts. The netproxy's sockets are owned by `owner_uid` if it has
+    Create it at netproxy startup. The relay's sockets are owned by `owner_uid` if netproxy has
     permission to change their owner.
     """
 
@@ -58,7 +58,7 @@ class PortReserver:
         self._reserved.retain(used, granted)
 
     def check(self, key: Key) -> str:
-        """Check whether another process uses an address, and return the result of `conflict`.
+        """Update the reservations for an address, and return any conflict; see `conflict`.
 
         Call this before listening on the address.
         """
@@ -66,7 +66,9 @@ class PortReserver:
         return self.conflict(key)
 
     def conflict(self, key: Key) -> str:
-        """Return why an address is reserved for another process, or "" if it is available."""
+        """Return an error message if an address is reserved for another process, or ""
+        otherwise.
+        """
         if not self._reserved.is_reserved(key):
             return ""
         return PORT_IN_USE if self._foreign_hosts(key) else PORT_KEPT
@@ -90,7 +92,7 @@ class PortReserver:
             self._reserved.is_saved = True
 
     def _foreign_hosts(self, key: Key) -> list[str]:
-        """Return the host addresses at which other processes' sockets conflict with `key`."""
+        """Return the local addresses of other processes' sockets that conflict with `key`."""
         try:
             holders = port_holders(key.port, key.protocol)
         except (OSError, ValueError) as error:

@@ -119,7 +119,7 @@ def is_connected(connecting: socket.SocketType, address: Address) -> bool:
 
 
 def push(connected: socket.SocketType) -> None:
-    """Flush data that MSG_MORE held back. Errors are reported by the next operation."""
+    """Flush data delayed by MSG_MORE. Errors are reported by the next operation."""
     with contextlib.suppress(OSError):
         connected.setsockopt(_TCP, _NODELAY, 1)
 

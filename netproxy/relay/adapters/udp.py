@@ -36,7 +36,7 @@ class Client(NamedTuple):
 
 
 class ListenerSocket:
-    """Owns a bound UDP socket and responds from the address that the client sent to."""
+    """A bound UDP socket that replies from each datagram's original destination address."""
 
     def __init__(self, bound: socket.socket) -> None:
         bound.setblocking(False)

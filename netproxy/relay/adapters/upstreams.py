@@ -162,7 +162,7 @@ class Upstreams:
         self._context.retry_buffer.put(flow, bytes(payload))
 
     def _on_refused(self, flow: Flow[Client]) -> None:
-        """Handle the task refusing the last datagram, and resend it to another task."""
+        """Handle a refused datagram by resending it to another task."""
         last_datagram = self._context.retry_buffer.take(flow)
         counts = self._upstreams[flow].counts
         counts.failed("task_refused")

@@ -24,7 +24,7 @@ LONGEST_EJECTION_S = 30.0
 
 
 class _Ejection:
-    """The end time and duration of an ejection."""
+    """The expiration time and duration of a task's ejection from load balancing."""
 
     __slots__ = ("for_s", "until")
 

@@ -40,7 +40,7 @@ class Counts:
         self.errors[kind] = self.errors.get(kind, 0) + 1
 
     def connected(self, after_s: float) -> None:
-        """Record the time it took to connect an accepted client to a task."""
+        """Record the latency from accepting a client to connecting to a task."""
         self.connect_s += after_s
         self.latencies[bisect_left(LATENCY_BOUNDS_S, after_s)] += 1
 

@@ -112,13 +112,14 @@ class Flows(Generic[K]):
         flow.entry.balancer.release(flow.candidate.task_id)
 
     def refuse(self, now: float, flow: Flow[K]) -> bool:
-        """Remove a flow that its task refused, and return whether the task was ejected."""
+        """Remove a flow after its task refused it, and return whether the task was ejected."""
         self.end(flow)
         return flow.entry.balancer.record_failure(now, flow.candidate.task_id)
 
     def retire(self, is_current: Callable[[Flow[K]], bool]) -> None:
-        """Stop routing new datagrams through flows to removed tasks. Responses are still
-        relayed.
+        """Stop routing new datagrams to removed tasks.
+
+        Responses on their existing flows are still relayed.
         """
         for key, flow in tuple(self._by_key.items()):
             if not is_current(flow):
@@ -135,9 +136,7 @@ class Flows(Generic[K]):
         return idle
 
     def next_expiry(self) -> float | None:
-        """Return when the oldest flow will expire if it stays idle, or None if there are no
-        flows.
-        """
+        """Return the expiration time of the oldest flow, or None if there are no flows."""
         first = next(iter(self._by_age), None)
         return None if first is None else first.last_at + self._idle_s
 

@@ -21,7 +21,7 @@ ATTEMPT_S = 2.0
 # Time limit for all of a client's attempts combined.
 TOTAL_S = 8.0
 
-# Steps that the caller must take next.
+# Actions returned to the caller.
 CONNECT: Final = 1  # connect to `candidate`, waiting at most `within_s`
 FLOW: Final = 2  # start relaying; the caller releases the candidate afterward
 GIVE_UP: Final = 3  # `kind` is for metrics, `describe_attempts()` for the log
@@ -89,7 +89,7 @@ class Dial:
         return self._try_next(now)
 
     def abandon(self) -> None:
-        """Stop dialing without a connection. Idempotent."""
+        """Abandon the connection attempt. Idempotent."""
         if self._state == _CONNECTING:
             self._end_attempt("abandoned")
         self._state = _OVER

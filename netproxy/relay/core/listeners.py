@@ -50,7 +50,7 @@ class ListenerTable:
         self._conflicts: dict[Key, tuple[str, ...]] = {}
 
     def build(self, snapshot: ClusterSnapshot) -> tuple[tuple[Listener, ...], tuple[str, ...]]:
-        """Return the listeners, and a message for anything that cannot be served."""
+        """Return the listeners, and error messages for anything that cannot be served."""
         touched, self._services = changed(self._services, snapshot.services), snapshot.services
         keys: set[Key] = set()
         for service_id in touched:
@@ -167,7 +167,7 @@ def listener(
 
 
 def _inner_ports(service: ServiceEndpoints) -> Iterable[Port]:
-    """Return the unique ports on which other services reach this one.
+    """Return the service's unique cluster-internal ports.
 
     PROXY protocol and host IP settings are cleared, because they apply only to external clients.
     """

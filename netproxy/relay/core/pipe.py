@@ -25,7 +25,7 @@ CLIENT: Final = 0
 TASK: Final = 1
 SIDE_NAMES = ("client", "task")
 
-# Steps that the caller must take next.
+# Actions returned to the caller.
 NOTHING: Final = 0
 READ: Final = 1  # resume reading from the other side
 END_WRITING: Final = 2  # propagate EOF
@@ -36,7 +36,7 @@ _BOTH: Final = 3
 
 
 class IllegalEvent(AssertionError):
-    """An event occurred in a state where it is impossible, which indicates a bug."""
+    """An event is invalid in the current state, which indicates a bug."""
 
 
 class Pipe:

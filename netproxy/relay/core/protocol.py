@@ -47,7 +47,7 @@ class Candidate(Struct, frozen=True, kw_only=True):
 
 
 class Listener(Struct, frozen=True, kw_only=True):
-    """An address to listen on, and the tasks behind it."""
+    """A listen address and its backend tasks."""
 
     host: str
     port: int
@@ -140,8 +140,9 @@ WORKER_MESSAGES: msgspec.msgpack.Decoder[WorkerMessage] = msgspec.msgpack.Decode
 
 
 class Plan:
-    """The listeners that have been sent to the workers, by address. Callers must not modify
-    them.
+    """The listeners last sent to the workers, by address.
+
+    Callers must not modify them.
     """
 
     def __init__(self) -> None:

@@ -20,8 +20,9 @@ RESERVED_LIMIT = 1000
 
 
 class HeldPort(Struct, frozen=True, kw_only=True):
-    """An address that another process listens on. An empty `host` means all IPv4 and IPv6
-    addresses.
+    """An address in use by another process.
+
+    An empty `host` means all IPv4 and IPv6 addresses.
     """
 
     host: str
@@ -34,7 +35,7 @@ class ReservedPorts:
 
     def __init__(self, ports: Iterable[HeldPort] = ()) -> None:
         self._ports = dict.fromkeys(ports)
-        # Ports that services may take regardless of other processes.
+        # Ports that services may bind regardless of reservations.
         self._granted: frozenset[int] = frozenset()
         self.is_saved = True
 
@@ -44,7 +45,7 @@ class ReservedPorts:
         return tuple(self._ports)
 
     def update(self, snapshot: ClusterSnapshot, node_id: NodeId) -> None:
-        """Drop reservations for ports that no service uses or that are granted to services.
+        """Drop reservations for ports that are unused by services or have been granted to them.
 
         A service can later bind such a port if it is free.
         """
@@ -60,7 +61,7 @@ class ReservedPorts:
             self._forget(entry for entry in self._ports if entry.port not in retained)
 
     def is_reserved(self, key: Key) -> bool:
-        """Return whether another process uses or has used this address."""
+        """Return whether an address is reserved for another process."""
         return any(_conflicts(entry, key) for entry in self._ports)
 
     def add(self, key: Key, hosts: Iterable[str]) -> None:
@@ -94,9 +95,9 @@ def _conflicts(reserved: HeldPort, key: Key) -> bool:
 
 
 def _port_numbers(service: ServiceEndpoints) -> Iterator[int]:
-    """Yield the ports that the netproxy may listen on for a service.
+    """Yield the ports that netproxy may listen on for a service.
 
-    These are its published ports and, in the relay data plane, the ports of its virtual IPs.
+    These are its published ports and, in the relay data plane, its virtual IP ports.
     """
     yield from service.routed
     for port in service.ports:

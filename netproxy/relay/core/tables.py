@@ -20,8 +20,9 @@ class Entry:
 
 
 class Tables:
-    """All listeners of a worker. An updated listener keeps its balancer unless its service
-    changes.
+    """A worker's listener table.
+
+    An updated listener keeps its balancer unless its service changes.
     """
 
     def __init__(self) -> None:

@@ -102,7 +102,7 @@ class RouterServer:
         self._ports = LocalPorts(*(sock.getsockname()[1] for sock in sockets))
 
     async def update(self, snapshot: ClusterSnapshot) -> None:
-        """Switch the router to the tasks in a snapshot, which must already be reachable.
+        """Update the router's backends from a snapshot. The tasks must already be reachable.
 
         After this returns, the router sends no new requests to removed tasks, unless it is hung.
         """

@@ -39,7 +39,7 @@ _FIRST = 1_000_000_000
 
 
 class LocalPorts(NamedTuple):
-    """The netproxy's loopback ports for the router.
+    """Loopback ports that netproxy provides for the router.
 
     `responder` serves ACME challenges, and `closed` refuses all connections.
     """
@@ -222,8 +222,9 @@ class Target(NamedTuple):
 
 
 def targets(snapshot: ClusterSnapshot, addressing: Addressing) -> Iterator[Target]:
-    """Yield the services that have router labels, with their task addresses as seen from this
-    node.
+    """Yield the services that have router labels.
+
+    Task addresses are given as seen from this node.
     """
     ingress = {item.network_id for item in snapshot.networks.values() if item.is_ingress}
     for service in snapshot.services.values():

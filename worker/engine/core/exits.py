@@ -12,8 +12,8 @@ EXIT_KILLED = EXIT_SIGNAL_BASE + 9
 def describe_exit(exit_code: int) -> str:
     """Return a description of an exit code, or "" for success.
 
-    Shells report death by signal as 128 plus the signal number. This is indistinguishable from a
-    process that exits with the same code.
+    Shells report termination by a signal as 128 plus the signal number. This is indistinguishable
+    from a process that exits with the same code.
     """
     if exit_code == 0:
         return ""

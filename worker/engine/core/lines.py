@@ -27,7 +27,7 @@ class LineSplitter:
     """The incomplete last line."""
 
     def feed(self, offset: int, data: bytes) -> list[Line]:
-        """Add data at `offset` and return the lines it completes.
+        """Add data at `offset` and return any complete lines.
 
         If there is a gap before `offset`, the pending line is terminated at the gap.
         """

@@ -13,7 +13,10 @@ NOT_ATTACHED = AttachResponse()
 def build_template_values(
     assignment: Assignment, node: NodeFacts, attached: AttachResponse = NOT_ATTACHED
 ) -> TemplateValues:
-    """Return a task's template values. As in Swarm, its name is the service, slot and task ID."""
+    """Return a task's template values.
+
+    As in Swarm, the task name consists of the service name, slot and task ID.
+    """
     task, spec = assignment.task, assignment.spec
     return TemplateValues(
         task_id=task.id,

@@ -1,4 +1,4 @@
-"""A registry endpoint for this node's engine only, bound to the engine's loopback address."""
+"""A private registry endpoint for the local engine, bound to the engine's loopback address."""
 
 from __future__ import annotations
 

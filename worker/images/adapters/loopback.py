@@ -19,10 +19,9 @@ _OWN = "/proc/thread-self/ns/net"
 
 
 def engine_namespace(url: str) -> str:
-    """Return the network namespace of the engine at `url` ("unix:///path"), or "" if it is the
-    current one.
+    """Return the network namespace of the engine at `url` ("unix:///path").
 
-    Raises OSError if no engine is listening.
+    Returns "" if it is the current namespace. Raises OSError if no engine is listening.
     """
     if not url.startswith("unix://"):
         return ""

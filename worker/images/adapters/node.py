@@ -1,6 +1,4 @@
-"""Manages a node's images: stores the replicas assigned to it, and serves the engine the images
-that its tasks need.
-"""
+"""Stores the image replicas assigned to this node, and serves task images to the engine."""
 
 from __future__ import annotations
 
@@ -129,8 +127,9 @@ class NodeImages(ReadOnly):
     # ---------------------------------------------------------------------------- engine requests
 
     async def offer(self, repository: str, digest: str) -> Offer:
-        """Make an image in the built-in registry available to the engine; see
-        `NodeOffers.offer`.
+        """Make an image from the built-in registry available to the engine.
+
+        See `NodeOffers.offer`.
         """
         try:
             blobs = await self._blobs_of(digest)
@@ -147,7 +146,7 @@ class NodeImages(ReadOnly):
         return Offer(login.server, login)
 
     async def share(self, name: ImageName, login: RegistryCredentials | None) -> Offer | None:
-        """Offer a registry image through the pull-through cache; see `NodeOffers.share`."""
+        """Serve a registry image through the pull-through cache; see `NodeOffers.share`."""
         return None if self._listener is None else await self.pull_cache.offer(name, login)
 
     async def digest(self, name: ImageName, login: RegistryCredentials | None) -> str:
@@ -173,8 +172,9 @@ class NodeImages(ReadOnly):
         return await self._work.in_thread(self.store.image, digest)
 
     async def manifest(self, name: str, reference: str) -> bytes | None:
-        """Return an offered manifest, or None if it is unknown; see
-        `skep.rpc.registry.Registry`.
+        """Return a manifest, or None if it has not been made available to the engine.
+
+        See `skep.rpc.registry.Registry`.
         """
         if (name, reference) not in self._offered:
             return None
@@ -232,8 +232,9 @@ class NodeImages(ReadOnly):
             self._directive_received.clear()
 
     async def _replicate(self, digest: str) -> bool:
-        """Fetch an image completely and report it to the managers. Return whether both
-        succeeded.
+        """Fetch all blobs of an image and report the replica to the managers.
+
+        Returns whether both steps succeeded.
         """
         desired = self._desired or {}
         if digest not in desired or (digest in self._stored and desired[digest]):
@@ -299,10 +300,9 @@ class NodeImages(ReadOnly):
         return await self.needs.expendable(images, include_needed=include_needed)
 
     async def _in_engine(self, digests: set[str]) -> set[str]:
-        """Return the subset of `digests` that are still needed and are present in the node's
-        engine.
+        """Return the `digests` that are still needed and are present in the local engine.
 
-        The engine retains these images for as long as their registry does not serve them.
+        The engine retains these images for as long as they are unavailable from their registry.
         """
         needs = await self.needs.needs({digest: (digest,) for digest in digests})
         return {

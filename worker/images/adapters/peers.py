@@ -94,8 +94,9 @@ class Peers:
         return await self._links.listen(address, Service(streams={READ: self._serve}))
 
     def get_share(self, reader: str, pool: str) -> asyncio.Semaphore:
-        """Return the per-peer concurrency limit, which a peer must acquire before a slot in
-        `pool`.
+        """Return the semaphore that limits a peer's concurrency in `pool`.
+
+        The peer must acquire it before acquiring a slot in the pool.
         """
         return self._shares.setdefault((reader, pool), asyncio.Semaphore(PEER_READERS_LIMIT))
 

@@ -1,11 +1,10 @@
-"""Peer-to-peer pull-through cache, so that each registry image crosses the cluster's uplink only
-once.
+"""Peer-to-peer pull-through cache, which lets a cluster download each image only once.
 
 The engine pulls from this node's agent instead of the registry. The agent first tries the nodes
-that precede it in the image's order (see `skep.manager.images.core.peers`), which relay data as it
-arrives. It contacts the registry only if none of them has the image or is fetching it. If anything
-fails, the engine can still pull directly from the registry, unless a manifest exceeds a limit in
-`skep.domain.download_limits`.
+that precede it in the image's source order (see `skep.manager.images.core.peers`), which relay data
+as it arrives. It contacts the registry only if none of them has the image or is fetching it. If
+anything fails, the engine can still pull directly from the registry, unless a manifest exceeds a
+limit in `skep.domain.download_limits`.
 
 A registry may restrict an image to certain credentials, and a user's own registry can serve any
 manifest. Every blob is therefore read in the scope of the task's credentials (see `scoped`).
@@ -119,8 +118,9 @@ class PullCache(ReadOnly):
     # ---------------------------------------------------------------------------- engine requests
 
     def register(self, name: ImageName, login: RegistryCredentials | None) -> _Image:
-        """Register an image that a local task uses, so that peers can fetch it. `name` must have a
-        digest.
+        """Register an image used by a local task, so that peers can fetch it.
+
+        `name` must include a digest.
         """
         key = name.name, name.digest, "" if login is None else login.server
         if len(self._known) >= KNOWN_LIMIT:
@@ -132,7 +132,9 @@ class PullCache(ReadOnly):
         return self._known[key]
 
     async def offer(self, name: ImageName, login: RegistryCredentials | None) -> Offer | None:
-        """Offer an image to the engine; see `skep.worker.engine.protocol.NodeOffers.share`."""
+        """Make an image available to the engine; see
+        `skep.worker.engine.protocol.NodeOffers.share`.
+        """
         if not is_digest(name.digest):
             return None
         image = self.register(name, login)
@@ -177,8 +179,9 @@ class PullCache(ReadOnly):
                 await self._work.in_thread(self._store.grant, name.server, "", blob.digest)
 
     async def manifest(self, name: str, reference: str) -> bytes | None:
-        """Return an offered manifest, or None if it is unknown; see
-        `skep.rpc.registry.Registry`.
+        """Return a manifest, or None if it has not been made available to the engine.
+
+        See `skep.rpc.registry.Registry`.
         """
         image = self._offered.get(name)
         if image is None or reference not in image.manifests:
@@ -350,10 +353,9 @@ class PullCache(ReadOnly):
                 yield data
 
     async def _request_grant(self, image: _Image, digest: str) -> None:
-        """Request access to a stored blob that was pulled from the same registry with other
-        credentials.
+        """Request access to a blob that is already cached under different credentials.
 
-        This avoids downloading it again.
+        The blob must have come from the same registry. This avoids downloading it again.
         """
         name = image.name
         if self.info is None or not await self._work.in_thread(
@@ -393,7 +395,7 @@ class PullCache(ReadOnly):
     def _candidate_sources(
         self, image: _Image, digest: str, offset: int
     ) -> Iterator[tuple[str, AsyncGenerator[bytes, None]]]:
-        """Yield the sources that may have a blob, in the order in which to try them."""
+        """Yield the candidate sources for a blob, in order of preference."""
         request = ReadBlobRequest(
             image=image.name.digest,
             digest=digest,
@@ -423,8 +425,9 @@ class PullCache(ReadOnly):
                 yield data
 
     async def _locate(self, image: _Image) -> PulledSources:
-        """Return an image's sources, refreshing them from the managers if stale. Raises CallError
-        on failure.
+        """Return an image's sources, refreshing them from the managers if stale.
+
+        Raises CallError on failure.
         """
         now = self._env.now()
         if now - image.located_at > SOURCES_AGE_S:

@@ -139,8 +139,9 @@ class _Push:
         return Blob(digest=end.digest, size_bytes=size)
 
     def _layers(self) -> dict[str, Layer]:
-        """Return the layers of readable images by uncompressed digest. Newer images take
-        precedence.
+        """Return the layers of readable images, keyed by uncompressed digest.
+
+        Newer images take precedence.
         """
         by_diff_id: dict[str, Layer] = {}
         for digest in reversed(self._job.readable):

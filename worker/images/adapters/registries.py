@@ -84,10 +84,10 @@ class RegistryClient:
     async def digest(
         self, config: RegistryConfig, name: ImageName, login: RegistryCredentials | None
     ) -> str:
-        """Return an image's digest, resolving its tag if necessary, or "" if the registry does not
-        serve it.
+        """Return an image's digest, resolving its tag if necessary.
 
-        Uses a HEAD request, which registries do not count as a pull.
+        Returns "" if the registry does not serve the image. Uses a HEAD request, which registries
+        do not count as a pull.
         """
         path = f"manifests/{name.digest or name.tag}"
         for address in config.addresses(name.server):
@@ -106,7 +106,7 @@ class RegistryClient:
         login: RegistryCredentials | None,
         digest: str,
     ) -> bool:
-        """Return whether the registry reports that `login` can read a blob in this repository."""
+        """Return whether a blob exists in the repository and is readable with `login`."""
         path = f"blobs/{digest}"
         for address in config.addresses(name.server):
             with contextlib.suppress(ValueError, Rejected, Retryable):

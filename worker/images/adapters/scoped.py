@@ -60,7 +60,7 @@ class BlobFiles:
 
 @dataclass(frozen=True)
 class Scope:
-    """An access scope: which blobs are readable, and who gains access to newly stored blobs."""
+    """An access scope, which controls read access to existing and newly stored blobs."""
 
     key: str
     """Isolates partial blobs, so that one scope cannot complete another scope's download."""
@@ -73,16 +73,19 @@ class Scope:
 
 
 class ScopedBlobs:
-    """The blobs of one scope, as returned by `BlobStore`. Methods raise Rejected for an invalid
-    digest."""
+    """The blobs of one access scope, as returned by `BlobStore`.
+
+    Methods raise Rejected for an invalid digest.
+    """
 
     def __init__(self, files: BlobFiles, scope: Scope) -> None:
         self._files = files
         self._scope = scope
 
     def size(self, digest: str) -> int | None:
-        """Return a blob's size in bytes and mark it as used, or return None if it is not in this
-        scope.
+        """Return a blob's size in bytes and mark it as used.
+
+        Returns None if the blob is not in this scope.
         """
         with self._files.usage_lock, contextlib.suppress(FileNotFoundError):
             path = self._find(digest)
@@ -91,7 +94,7 @@ class ScopedBlobs:
         return None
 
     def missing(self, blobs: Iterable[Blob]) -> list[Blob]:
-        """Return the blobs that are not complete in this scope."""
+        """Return the blobs that are missing or incomplete in this scope."""
         return [blob for blob in blobs if self.size(blob.digest) != blob.size_bytes]
 
     def read(self, digest: str) -> bytes:
@@ -110,8 +113,9 @@ class ScopedBlobs:
         return self._find(digest).open("rb")
 
     def part(self, name: str) -> Path:
-        """Return the path for a partial blob. Raises Rejected unless `name` is a plain file
-        name.
+        """Return the path for a partial blob.
+
+        Raises Rejected unless `name` is a plain file name.
         """
         if not _PART_NAME.fullmatch(name):
             raise Rejected(f"{name[:80]!r} is not a valid name for a partial blob")

@@ -53,8 +53,9 @@ class BlobStore:
         self._sources = root / "sources"
 
     def prepare(self) -> None:
-        """Create the directories and assign scopes to blobs stored by 0.2.0. Raises OSError on
-        failure.
+        """Create the directories and migrate blobs stored by Skep 0.2.0.
+
+        Raises OSError on failure.
         """
         markers = (self._pushed, self._granted, self._sources)
         for directory in (
@@ -68,8 +69,9 @@ class BlobStore:
         self._migrate_logins(self._files.root / "logins")
 
     def _migrate_logins(self, logins: Path) -> None:
-        """Convert the per-image markers that 0.2.0 wrote to logins/LOGIN/HASH. `images/` needs no
-        change.
+        """Migrate the per-image markers that Skep 0.2.0 wrote to logins/LOGIN/HASH.
+
+        The `images/` directory does not need to be migrated.
         """
         if not logins.exists():
             return
@@ -131,7 +133,7 @@ class BlobStore:
         return is_supplied and (self._files.blobs / name).exists()
 
     def grant(self, server: str, login: str, digest: str) -> None:
-        """Add a blob to the scope of `login`, after `server` has confirmed that it has read access.
+        """Add a blob to the scope of `login`, after `server` has confirmed read access.
 
         Any registry can claim to have a blob, so this does nothing unless the blob came from
         `server`.
@@ -157,15 +159,16 @@ class BlobStore:
     # -------------------------------------------------------------------------------- images
 
     def add_pushed_image(self, scope: ScopedBlobs, digest: str, blobs: tuple[Blob, ...]) -> None:
-        """Persist the record of a pushed image. Raises Rejected unless all its blobs are in
-        `scope`.
+        """Persist the record of a pushed image.
+
+        Raises Rejected unless all of its blobs are in `scope`.
         """
         for blob in scope.missing(blobs):
             raise Rejected(f"the manifest references {blob.digest}, which has not been uploaded")
         self._write_record(self._images, digest, blobs)
 
     def add_located_image(self, digest: str, sources: ImageSources) -> None:
-        """Persist the managers' record of an image that was pushed to another node."""
+        """Persist the blob list of an image that was pushed to another node."""
         self._write_record(self._images, digest, drop_invalid(digest, sources.blobs))
 
     def image(self, digest: str) -> tuple[Blob, ...]:

@@ -113,8 +113,9 @@ class Transfers:
     async def _ensure_transfer(
         self, scope: ScopedBlobs, source: Source, blob: Blob
     ) -> Transfer | None:
-        """Return the blob's transfer, starting one if necessary, or None if the blob is already
-        stored.
+        """Return the blob's transfer, starting one if necessary.
+
+        Returns None if the blob is already stored.
         """
         part = scope.part(Digest(blob.digest).file_name)
         while True:
@@ -143,8 +144,9 @@ class Transfers:
         transfer.notify()
 
     async def _run(self, scope: ScopedBlobs, source: Source, transfer: Transfer) -> None:
-        """Download the rest of a blob. The partial data is deleted if the blob is oversized or does
-        not fit.
+        """Download the rest of a blob.
+
+        The partial data is deleted if the blob exceeds its declared size or the disk is full.
         """
         blob = transfer.blob
         try:
@@ -199,7 +201,7 @@ def _open_blob(scope: ScopedBlobs, blob: Blob, transfer: Transfer | None) -> Bin
 
 
 def _resume_offset(part: Path, size: int) -> int:
-    """Return how many bytes of a blob an earlier transfer left behind."""
+    """Return the offset at which to resume a partial download."""
     part.touch()
     existing_size = part.stat().st_size
     if existing_size > size:

@@ -1,4 +1,4 @@
-"""The engine's registry configuration, which the agent follows when it contacts registries."""
+"""The engine's registry configuration, which the agent also uses to contact registries."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ class RegistryConfig(Struct, frozen=True, kw_only=True):
     def proxy(self, address: str) -> str | None:
         """Return the proxy for `address`, or None.
 
-        Raises ValueError if the proxy requires a password, which only the engine knows.
+        Raises ValueError if the proxy requires a password, which is not available to the agent.
         """
         parts = urlsplit(address)
         host = parts.hostname or ""

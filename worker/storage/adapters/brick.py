@@ -1,4 +1,4 @@
-"""Reads and writes the node's GlusterFS brick, in which other nodes can create symlinks."""
+"""Safe access to the node's GlusterFS brick, which may contain symlinks created by other nodes."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from skep.worker.storage.core import gluster
 
 # GlusterFS heals only the files listed in this index.
 _INDEX = ".glusterfs/indices/xattrop"
-# Checking more entries would be slow and give the same result.
+# Checking more entries would be slow and would not change the result.
 CHECKED_LIMIT = 2000
 # Flags a replica that has moved to another node and has not been marked for healing yet.
 _CHANGED = "-"
@@ -92,7 +92,7 @@ def accuse_new_replicas(
 
 
 def accuse_changed(brick: Path, since_s: float) -> int:
-    """Mark everything changed since wall-clock time `since_s` as missing from the other replicas.
+    """Mark all files changed since wall-clock time `since_s` for healing on the other replicas.
 
     Returns the number of files and directories marked. Blocks, and raises OSError on failure.
     """
@@ -111,8 +111,9 @@ def accuse_changed(brick: Path, since_s: float) -> int:
 
 
 def _accuse(index: str, path: str) -> None:
-    """Mark a path on the first replica as needing a heal on all other replicas, as GlusterFS
-    does.
+    """Mark a path on the first replica for healing on all other replicas.
+
+    GlusterFS marks pending changes in the same way.
     """
     is_directory = stat.S_ISDIR(os.lstat(path).st_mode)
     _add_accusations(

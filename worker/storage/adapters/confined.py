@@ -177,16 +177,18 @@ class ConfinedGluster:
     def run_command(
         self, arguments: Sequence[str], stdin_text: str, deadline_s: float
     ) -> tuple[int, str, str]:
-        """Run `gluster` and return its exit code, stdout and stderr. Raises Retryable on
-        timeout.
+        """Run `gluster` and return its exit code, stdout and stderr.
+
+        Raises Retryable on timeout.
         """
         argv = _wrap(self._command_sandbox(), (*_COMMAND, *arguments))
         return self._run(argv, stdin_text, deadline_s)
 
     def find_sandbox_error(self) -> str:
-        """Return why a sandbox cannot be created and how to fix it, or "" if it can.
+        """Return an error message if a sandbox cannot be created, or "" otherwise.
 
-        A success is cached forever, and a failure for PROBE_RETRY_S.
+        The message includes a suggested fix. A success is cached indefinitely, and a failure for
+        PROBE_RETRY_S.
         """
         if time.monotonic() < self._probe_at:
             return self._sandbox_error
@@ -237,7 +239,7 @@ class ConfinedGluster:
                 os.close(pidfd)
 
     def describe_failure(self, name: str) -> str:
-        """Return why the DAEMON or CLIENT process exited, or where to find its logs."""
+        """Return the exit reason of the DAEMON or CLIENT process, or the location of its logs."""
         logs = self._directory / ("logs" if name == DAEMON else "client-logs")
         return self.find_sandbox_error() or f"see {logs} and {self._directory / name}.out"
 
@@ -254,8 +256,9 @@ class ConfinedGluster:
                     yield port
 
     def trim_logs(self) -> None:
-        """Truncate logs that exceed LOG_LIMIT_BYTES. It is not safe to run logrotate on them as
-        root.
+        """Truncate logs that exceed LOG_LIMIT_BYTES.
+
+        Running logrotate on them as root would be unsafe.
         """
         for name in ("logs", "client-logs"):
             with contextlib.suppress(OSError):
@@ -345,8 +348,9 @@ def _common_files() -> dict[str, str]:
 
 
 def _identify(pid: int) -> str:
-    """Return the boot ID and start time of a process, which guard against PID reuse, or "" if it
-    has exited.
+    """Return the boot ID and start time of a process, or "" if it has exited.
+
+    These guard against PID reuse.
     """
     try:
         fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
@@ -368,7 +372,7 @@ def _wait(pidfd: int, deadline_s: float) -> bool:
 
 @contextlib.contextmanager
 def _memory_file() -> Iterator[int]:
-    """Yield an anonymous in-memory file, for which ownership and mode do not matter."""
+    """Yield an anonymous in-memory file, which avoids ownership and permission issues."""
     fd = os.memfd_create("gluster")
     try:
         yield fd

@@ -85,7 +85,7 @@ class DirectoryDriver:
 
 
 class SharedDriver(DirectoryDriver):
-    """Volumes in a directory that other nodes can write to."""
+    """A driver for volumes in the shared directory, which other nodes can write to."""
 
     def _open_volumes(self) -> contextlib.AbstractContextManager[str]:
         return open_beneath(self._directory.parent, VOLUMES)
@@ -110,7 +110,7 @@ def delete(directory: Path, parent: str | None = None) -> None:
 
 
 class UnavailableSharedDriver(DirectoryDriver):
-    """The shared driver on a node that has no shared storage."""
+    """A placeholder for the shared driver on nodes without shared storage."""
 
     def ready(self) -> str:
         return "this cluster has no shared storage; see docs/storage.md"
@@ -120,12 +120,12 @@ class UnavailableSharedDriver(DirectoryDriver):
 
 
 def local(places: DriverPlaces) -> DirectoryDriver:
-    """Return the driver for node-local volumes of tasks without a container."""
+    """Return the driver for node-local volumes of process tasks."""
     directory = Path(places.own)
     (directory / VOLUMES).mkdir(parents=True, exist_ok=True, mode=0o700)
     return DirectoryDriver(directory)
 
 
 def shared(places: DriverPlaces) -> DirectoryDriver:
-    """Return the driver for volumes that all nodes share."""
+    """Return the driver for shared volumes."""
     return SharedDriver(Path(places.shared)) if places.shared else UnavailableSharedDriver(Path())

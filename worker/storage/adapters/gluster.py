@@ -77,11 +77,11 @@ class ReconcileResult(NamedTuple):
     report: StorageReport | None
     """The node's report on its replica, if it has one."""
     problem: str = ""
-    """The reason why shared volumes are unusable, or ""."""
+    """The reason shared volumes are unusable, or ""."""
     is_remounted: bool = False
     """Whether the volume was just mounted."""
     unconfined_reason: str = ""
-    """The reason why GlusterFS is not confined, or ""."""
+    """The reason GlusterFS is not sandboxed, or ""."""
 
 
 class Gluster:
@@ -148,8 +148,9 @@ class Gluster:
         temporary.rename(self._directory / "pool.json")
 
     def reconcile(self, desired: StorageDirective) -> ReconcileResult:
-        """Move this node's part of the storage toward the desired state. Raises Retryable on
-        failure.
+        """Reconcile this node's storage with the desired state.
+
+        Raises Retryable on failure.
         """
         if not self.program:
             return ReconcileResult(
@@ -200,8 +201,9 @@ class Gluster:
     # ------------------------------------------------------------------------------ replicas
 
     def _reconcile_replica(self, desired: StorageDirective) -> StorageReport | None:
-        """Reconcile this node's replica and, on the coordinator, the replica set. Raises Retryable
-        on failure.
+        """Reconcile this node's replica and, on the coordinator, the replica set.
+
+        Raises Retryable on failure.
         """
         indexes = [n for n, brick in enumerate(desired.bricks) if brick.node_id == self._node_id]
         if not indexes:
@@ -267,8 +269,9 @@ class Gluster:
             self._stop_daemon()
 
     def _disable_service(self) -> None:
-        """Disable the host's glusterd service, and stop it unless it is serving the cluster's
-        volume.
+        """Disable the host's glusterd service.
+
+        The service is also stopped, unless it is serving the cluster's volume.
         """
         if self._is_service_disabled or _list_foreign_volumes():
             return
@@ -360,8 +363,9 @@ class Gluster:
                 _terminate(path)
 
     def _gluster(self, *arguments: str, stdin_text: str = "", check: bool = True) -> str:
-        """Run `gluster`, confined if its daemon is, and return its output. Raises Retryable on
-        failure.
+        """Run `gluster` and return its output.
+
+        The command is sandboxed if the daemon is. Raises Retryable on failure.
         """
         arguments = ("--mode=script", *arguments)
         if not self._confines or _has_unconfined_daemon():
@@ -472,10 +476,9 @@ class Gluster:
         return StorageReport(applied=self._applied, checked=desired.round, behind=behind)
 
     def stop(self) -> None:
-        """Unmount the volume and stop GlusterFS while no agent is running. Raises Retryable on
-        failure.
+        """Unmount the volume and stop GlusterFS. The agent must not be running.
 
-        The node's replica is preserved for the next agent.
+        The node's replica is preserved for the next agent. Raises Retryable on failure.
         """
         if _is_mounted(self._mount):
             _run("umount", "--lazy", str(self._mount))
@@ -489,10 +492,9 @@ class Gluster:
                 directory.rmdir()
 
     def leave(self) -> None:
-        """Stop GlusterFS and decommission the node's replica before the agent's directory is
-        deleted.
+        """Stop GlusterFS and decommission the node's replica.
 
-        Raises Retryable on failure.
+        Call this before deleting the agent's directory. Raises Retryable on failure.
         """
         self.stop()
         if (self._directory / "brick").exists():
@@ -557,8 +559,9 @@ class Gluster:
             time.sleep(PERIOD_S)
 
     def _create_volumes_directory(self) -> None:
-        """Create the `volumes` directory on the mounted file system, never on the bare mount
-        point.
+        """Create the `volumes` directory on the mounted file system.
+
+        It is never created in the underlying mount point directory.
         """
         if not _is_mounted(self._mount):
             return
@@ -592,7 +595,10 @@ def _has_unconfined_daemon() -> bool:
 
 
 def _is_mounted(directory: Path) -> bool:
-    """Return whether `directory` is a mount point, without accessing it, since that could hang."""
+    """Return whether `directory` is a mount point.
+
+    The directory itself is not accessed, because that could hang.
+    """
     lines = Path("/proc/self/mountinfo").read_text().splitlines()
     return any(line.split()[4] == str(directory) for line in lines)
 

@@ -44,8 +44,9 @@ class GlusterKeys:
 
     @property
     def uses_node_key(self) -> bool:
-        """Whether GlusterFS uses the node's key, because the managers could not certify a dedicated
-        key.
+        """Whether GlusterFS has fallen back to the node's key.
+
+        This happens if the managers cannot issue a certificate for a dedicated key.
         """
         return _read(self._directory / "glusterfs.key") == _read(self._identity / "key.pem")
 
@@ -63,8 +64,9 @@ class GlusterKeys:
         return certificates.public_key(self._key.read_bytes())
 
     def accept(self, issued: IssuedIdentity) -> None:
-        """Install the certificate that the managers issued. Version 0.2.0 managers do not issue
-        one.
+        """Install the certificate issued by the managers.
+
+        Managers running Skep 0.2.0 do not issue one.
         """
         self._directory.mkdir(mode=0o700, exist_ok=True)
         os.chown(self._directory, self._uid, self._uid)
@@ -86,8 +88,9 @@ def _read(path: Path) -> bytes:
 
 
 def write_keys(identity: Path, directory: Path) -> None:
-    """Copy the node's key and certificates from `identity` to `directory`. Raises OSError on
-    failure.
+    """Copy the node's key and certificates from `identity` to `directory`.
+
+    Raises OSError on failure.
     """
     contents = (
         (identity / "ca.pem").read_bytes(),

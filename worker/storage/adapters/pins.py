@@ -68,7 +68,10 @@ class Pins:
         return str(current)
 
     def release(self, task_id: str) -> None:
-        """Unmount the volumes that only this task needed. Containers keep their own mounts."""
+        """Unmount the volumes that are no longer used by any other task.
+
+        Mounts inside containers are not affected.
+        """
         with self._lock:
             if not self._directory.exists():
                 return

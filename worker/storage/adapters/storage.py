@@ -116,11 +116,10 @@ class Storage:
         )
 
     def source(self, mount: Mount, owner: tuple[int, int] | None = None) -> MountSource:
-        """Return the mount source for a task's volume, creating the volume for `owner` if
-        necessary.
+        """Return the mount source for a task's volume, creating the volume if necessary.
 
-        Other nodes can redirect the path of a shared volume, so access it only through
-        `open_directory`, `pin` or `skep.worker.storage.core.entering`.
+        A new volume is owned by `owner`. Other nodes can redirect the path of a shared volume, so
+        access it only through `open_directory`, `pin` or `skep.worker.storage.core.entering`.
         """
         if mount.source and (reason := volume_name_problem(mount.source)):
             raise Rejected(reason)
@@ -150,11 +149,10 @@ class Storage:
             yield device
 
     def pin(self, mount: Mount, task_id: str) -> MountSource:
-        """Return a mount source that other nodes cannot redirect, and that is safe to pass to a
-        container engine.
+        """Return a pinned mount source that is safe to pass to a container engine.
 
-        The source is valid until `release`. A non-root agent cannot mount, so it only validates the
-        path.
+        Other nodes cannot redirect it, and it is valid until `release`. A non-root agent cannot
+        mount, so it only validates the path.
         """
         source = self.source(mount)
         if not path_below(self.places.shared, source.device):
@@ -181,15 +179,13 @@ class Storage:
             raise Retryable(f"cannot unmount the task's shared volumes: {error}") from error
 
     def why_not_ready(self, name: str = SHARED) -> str:
-        """Return the reason why a driver's volumes are currently unusable, or "" if they are
-        usable.
-        """
+        """Return the reason a driver is not ready, or "" if it is ready."""
         driver = self.driver(name)
         return f"storage driver '{name}' not found" if driver is None else driver.ready()
 
 
 def _load_plugin(name: str) -> DriverFactory | None:
-    """Return the factory of a driver that another package provides, or None."""
+    """Return the factory of a third-party driver, or None if it is not installed."""
     # Imported lazily: few nodes need it, and it uses 2 MB of memory.
     from importlib.metadata import entry_points
 

@@ -68,8 +68,9 @@ class _Comparison(ctypes.Structure):
 
 
 class SyscallFilter:
-    """The seccomp filter. Create it while the host's libraries are visible. Raises OSError on
-    failure.
+    """The seccomp filter.
+
+    Create it while the host's libraries are still visible. Raises OSError on failure.
     """
 
     def __init__(self) -> None:

@@ -20,12 +20,13 @@ class DriverPlaces(NamedTuple):
     own: str
     """Directory for node-local data."""
     shared: str = ""
-    """Directory that all nodes share, or "" if there is none."""
+    """Shared storage directory, or "" if there is none."""
 
 
 class VolumeSpec(Struct, frozen=True, kw_only=True):
-    """A volume. `owner` is the user and group that own a new volume's files, and defaults to
-    root.
+    """A volume specification.
+
+    `owner` is the user and group that own a new volume's files, and defaults to root.
     """
 
     name: str
@@ -35,9 +36,9 @@ class VolumeSpec(Struct, frozen=True, kw_only=True):
 
 
 class MountSource(NamedTuple):
-    """The source of a mount, in the terms of mount(8) and Docker's `local` driver.
+    """A mount source, as specified for mount(8) and Docker's `local` driver.
 
-    The default is a bind mount of the node directory `device`.
+    The default is a bind mount of the host directory `device`.
     """
 
     device: str
@@ -53,9 +54,7 @@ class StorageDriver(Protocol):
     """
 
     def ready(self) -> str:
-        """Return the reason why volumes are currently unusable on this node, or "" if they are
-        usable.
-        """
+        """Return the reason the driver is not ready on this node, or "" if it is ready."""
 
     def create(self, volume: VolumeSpec) -> None:
         """Create a volume if it does not exist. Called before each task that uses it."""

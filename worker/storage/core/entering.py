@@ -12,8 +12,9 @@ from shlex import quote
 
 
 def path_below(shared: str, device: str) -> str:
-    """Return the path of `device` relative to `shared`, or "" if it is outside or `shared` is
-    empty.
+    """Return the path of `device` relative to `shared`.
+
+    Returns "" if `device` is outside `shared` or `shared` is empty.
     """
     path = PurePosixPath(device)
     is_below = shared != "" and PurePosixPath(shared) in path.parents

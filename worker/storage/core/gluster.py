@@ -104,10 +104,9 @@ def next_command(
     *,
     is_growing: bool = False,
 ) -> tuple[str, ...]:
-    """Return the arguments of the coordinator's next `gluster` command, or () if the volume has
-    converged.
+    """Return the coordinator's next `gluster` command, or () if the volume has converged.
 
-    Each node's brick is at `brick_path`. While the volume `is_growing`, only the first replica is
+    Each node's brick is at `brick_path`. While `is_growing` is set, only the first replica is
     complete.
     """
     own_address = next(b.address for b in desired.bricks if b.node_id == desired.coordinator_id)
@@ -152,7 +151,7 @@ def is_at(brick: str, addresses: Collection[str]) -> bool:
 
 
 def why_not_replace(summary: str, brick: str) -> str:
-    """Return the reason why a connected brick cannot be replaced yet, or "" if it can.
+    """Return the reason a connected brick cannot be replaced yet, or "" if it can.
 
     `summary` is the output of `volume heal info summary`.
     """
@@ -167,10 +166,10 @@ def why_not_replace(summary: str, brick: str) -> str:
 
 
 def have_same_clients(status: str) -> bool:
-    """Return whether all replicas have the same clients, given the output of `volume status
-    clients`.
+    """Return whether all replicas have the same clients.
 
-    A client that has not learned of the new replicas yet writes only to the first.
+    `status` is the output of `volume status clients`. A client that has not discovered the new
+    replicas yet writes only to the first replica.
     """
     replicas = [
         Counter(

@@ -264,7 +264,7 @@ class _Response:
 
     @property
     def count(self) -> int:
-        """The number of entries that a batch processed, even if it failed."""
+        """The number of entries processed by a batch operation, even if it failed."""
         return int(struct.unpack_from("<I", self.attributes, 32)[0])
 
     def check(self) -> _Response:

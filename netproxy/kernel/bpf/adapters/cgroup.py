@@ -61,7 +61,10 @@ def opened(directory: Path) -> Iterator[int]:
 
 
 def programs_on(cgroup: int, attach_types: Iterable[int]) -> list[AttachedProgram]:
-    """Return the Skep programs of any release attached directly to a cgroup, in execution order."""
+    """Return the Skep programs attached directly to a cgroup, in execution order.
+
+    This includes programs from other Skep versions.
+    """
     programs = []
     for attach_type in attach_types:
         for program_id in bpf.attached(cgroup, attach_type):

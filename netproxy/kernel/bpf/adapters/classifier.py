@@ -82,8 +82,9 @@ def attach(netlink: Netlink, index: int, direction: Direction, program: int, nam
 
 
 def detach(netlink: Netlink, index: int) -> None:
-    """Remove Skep's filters, and the qdisc if no other filters use it. Idempotent. Raises
-    OSError.
+    """Remove Skep's filters, and the qdisc if it is no longer used.
+
+    Idempotent. Raises OSError on failure.
     """
     is_shared = False
     for direction in Direction:

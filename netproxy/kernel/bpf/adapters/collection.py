@@ -45,11 +45,10 @@ class Collection(Generic[P]):
         return Maps(self, maps)
 
     def adopt_maps(self, filters: Iterable[Filter], stack: contextlib.ExitStack) -> Maps[P] | None:
-        """Open the maps of an attached program from this Skep version, or return None if there is
-        none.
+        """Open the maps of an already attached program, or return None if there is none.
 
-        Only the program that references every map is considered. The maps are registered with
-        `stack` for closing. Raises OSError.
+        Only the program from this Skep version that references every map is considered. The maps
+        are registered with `stack` for closing. Raises OSError on failure.
         """
         name = self.name(self.complete)
         for tc_filter in filters:

@@ -71,7 +71,7 @@ def ensure(interface: str) -> None:
 
 
 def remove() -> None:
-    """Detach the programs of all releases. Raises OSError.
+    """Detach the fast path programs of any Skep version. Raises OSError on failure.
 
     Open connections continue on the slow path.
     """

@@ -63,7 +63,7 @@ class ObservedIngress:
     gateways: tuple[str, ...] | None
     """The gateway subnets."""
     tasks: Mapping[str, tuple[SourceRoute, ...] | None]
-    """The nodes that each task can route replies to, by namespace path."""
+    """The ingress nodes for which each task has a return route, by namespace path."""
     conflicts: tuple[str, ...] = ()
     """Descriptions of third-party rules that drop connections."""
 
@@ -129,13 +129,11 @@ class Ingress:
 
     @property
     def tracking_reason(self) -> str:
-        """The third-party firewall rule that prevents BPF load balancing, or "" if there is
-        none.
-        """
+        """The third-party firewall rule that prevents BPF load balancing, or "" if none."""
         return self._untracked.tracking_reason
 
     def apply(self, desired: DesiredIngress) -> tuple[str, ...]:
-        """Apply the desired state and return messages about failures and conflicting rules.
+        """Apply the desired state, and return any errors and rule conflicts.
 
         Raises:
             Rejected: A port or node is invalid. Nothing is changed.
@@ -177,7 +175,7 @@ class Ingress:
         return self._conflicts
 
     def forget(self) -> None:
-        """Drop the cached state, because another process may have changed the kernel state."""
+        """Invalidate the cache after a possible external change to the kernel state."""
         self._applied_node = self._current = self._applied = None
         self._tasks.forget_all()
 
@@ -363,7 +361,7 @@ class Ingress:
         routes.remove_routing(change)
 
     def _uses_bpf_return_path(self, interface: str) -> bool:
-        """Return whether a task uses the BPF return path, or is a new task that should use it."""
+        """Return whether a task uses the BPF return path or, if it is new, should use it."""
         if not self._return_path.is_open:
             return False
         has_rules = self._nft.has(return_routes.table_of(self._node))

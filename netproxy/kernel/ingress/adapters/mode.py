@@ -27,7 +27,7 @@ def choose(requested: str) -> tuple[bool, str]:
 
 
 def unsupported_reason() -> str | None:
-    """Return why this host cannot use BPF for published ports, or None if it can."""
+    """Return the reason BPF is unsupported for published ports, or None if it is supported."""
     try:
         for collection in (fastpath.COLLECTION, bridge_redirect.COLLECTION, return_path.COLLECTION):
             collection.probe()

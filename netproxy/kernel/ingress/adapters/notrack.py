@@ -57,7 +57,8 @@ class NotrackManager:
     def scan(self) -> None:
         """Hand long-lived connections over to conntrack, and renew or revoke the BPF lease.
 
-        The lease (the permit) enables BPF load balancing. Must be called every `SCAN_PERIOD_S`.
+        BPF load balancing is enabled only while the lease is valid. Must be called every
+        `SCAN_PERIOD_S`.
         """
         with contextlib.ExitStack() as stack:
             maps = fastpath.maps_at(self._interface, stack)

@@ -30,7 +30,7 @@ _DIRECTIONS = {classifier.Direction.IN: Direction.IN, classifier.Direction.OUT: 
 class ReturnPathPrograms:
     """The BPF return path programs of a node's tasks, and their shared maps. All methods block.
 
-    A task keeps the mode it started with: either these programs or the `return_routes` rules.
+    A task uses either these programs or the `return_routes` rules for its entire lifetime.
     """
 
     def __init__(self) -> None:
@@ -40,9 +40,10 @@ class ReturnPathPrograms:
         self._searched: set[str] = set()
 
     def open(self, tasks: Mapping[str, IngressLink], *, create: bool) -> None:
-        """Load the programs, reusing the maps that a previous process attached to one of the tasks.
+        """Load the programs, reusing any maps left by a previous process.
 
-        If no maps are found and `create` is set, new maps are created. Raises OSError.
+        If none of the tasks has existing maps and `create` is set, new maps are created. Raises
+        OSError on failure.
         """
         if self._maps is not None:
             return
@@ -73,7 +74,7 @@ class ReturnPathPrograms:
         return self._maps is not None
 
     def set_nodes(self, nodes: Iterable[SourceRoute]) -> None:
-        """Set the nodes from which tasks accept connections. Raises OSError."""
+        """Set the ingress nodes that may connect to tasks. Raises OSError on failure."""
         if self._maps is not None:
             table, desired = self._maps.by_name["skep_nodes"], node_entries(nodes)
             current = dict(table.items())
@@ -105,7 +106,7 @@ class ReturnPathPrograms:
                     classifier.attach(netlink, index, tc_direction, program, name(direction))
 
     def nodes(self, interface: str) -> frozenset[SourceRoute] | None:
-        """Return the nodes from which the task accepts connections. Raises OSError.
+        """Return the ingress nodes that may connect to the task. Raises OSError on failure.
 
         Returns None if the programs are not attached.
         """

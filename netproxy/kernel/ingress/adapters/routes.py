@@ -25,9 +25,9 @@ _NO_ADDRESS = "0.0.0.0"
 
 
 def add_routing(desired: Routing) -> Routing:
-    """Add missing rules and routes, and return the stale ones for `remove_routing`.
+    """Add missing rules and routes, and return the stale entries for `remove_routing`.
 
-    Raises OSError.
+    Raises OSError on failure.
     """
     with IPRoute() as links:
         added, stale = changes(_routing(links), desired)
@@ -39,7 +39,7 @@ def add_routing(desired: Routing) -> Routing:
 
 
 def remove_routing(stale: Routing) -> None:
-    """Remove these rules and routes. Raises OSError."""
+    """Remove the given rules and routes. Raises OSError on failure."""
     if stale != NO_ROUTING:
         with IPRoute() as links:
             for rule in stale.rules:

@@ -68,7 +68,7 @@ MAPS: Mapping[str, MapSpec] = {
 
 
 class Traffic(NamedTuple):
-    """Counters for the traffic of a port that bypassed the nftables rules."""
+    """Per-port counters for fast path traffic, which bypasses the nftables rules."""
 
     packets: int = 0
     bytes: int = 0
@@ -76,7 +76,7 @@ class Traffic(NamedTuple):
 
 
 class AttachPoint(enum.Enum):
-    """Where a program is attached. The value is the program's name suffix."""
+    """A program's attach point. The value is the program's name suffix."""
 
     CLIENT_IN = "ci"
     CLIENT_OUT = "co"

@@ -104,7 +104,7 @@ class Connection:
         return self.stage is Stage.ESTABLISHED and now_ns - self.opened_at_ns >= TRACKED_AFTER_NS
 
     def is_live(self, now_ns: int) -> bool:
-        """Return whether the connection is established or may be shortly."""
+        """Return whether the connection is established or may still complete its handshake."""
         return self.stage is Stage.ESTABLISHED or now_ns - self.opened_at_ns < STOP_NS
 
     def is_abandoned(self, now_ns: int) -> bool:
@@ -130,7 +130,7 @@ def read_connection(key: bytes, value: bytes) -> Connection:
 
 
 def is_eligible(port: IngressPort) -> bool:
-    """Return whether BPF can load balance a port, so that it belongs in `skep_ports`."""
+    """Return whether a port is eligible for BPF load balancing (the `skep_ports` map)."""
     return port.protocol == "tcp" and 0 < len(port.backends) <= TASKS_LIMIT
 
 

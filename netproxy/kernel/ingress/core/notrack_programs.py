@@ -248,8 +248,9 @@ def _select_task(a: Assembler) -> None:
 
 
 def _store_connection(a: Assembler, address: Register, port: Register) -> None:
-    """Build a connection entry for the given task on the stack. r9 must point to the client
-    entry.
+    """Build a connection entry for the given task on the stack.
+
+    r9 must point to the client entry.
     """
     forward, back = _VALUE + TO_TASK, _VALUE + TO_CLIENT
     _clear(a, notrack.CONNECTION_BYTES)

@@ -29,7 +29,7 @@ from skep.netproxy.kernel.nft.core.writer import PROTOCOL_NAMES, STRAYS
 
 
 def read_table(body: str, listing: Listing) -> IngressTable | None:
-    """Parse a table listing. Returns None if the table was not created from `body`."""
+    """Parse a table listing. Returns None if the table does not match the definition in `body`."""
     if writer.layout_mark(body) not in listing.rules:
         return None
     if listing.base_rule_count() != BASE_RULE_COUNT:
@@ -113,7 +113,10 @@ def add_fastpath_traffic(
 
 
 def forward_problems(drops: Iterable[DropChain], interface: str) -> tuple[str, ...]:
-    """Describe the third-party chains that drop forwarded packets, which Skep cannot override."""
+    """Describe the third-party chains that drop forwarded packets.
+
+    Skep cannot override these chains.
+    """
     return tuple(
         f"{ALL_PORTS}: table {drop.family} {drop.table}, chain {drop.chain} drops forwarded "
         f"packets; add rules there that accept traffic to and from {interface} and {HOST_GATEWAY}"

@@ -153,7 +153,7 @@ def _marks(routes: Iterable[SourceRoute]) -> dict[str, int]:
 
 
 def read_table(interface: str, listing: Listing) -> frozenset[SourceRoute] | None:
-    """Parse the nodes from a table listing. Returns None if this release did not write it."""
+    """Parse the nodes from a table listing. Returns None if it is from another Skep version."""
     if writer.layout_mark(body_of(interface)) not in listing.rules:
         return None
     if listing.base_rule_count() != BASE_RULE_COUNT:
@@ -211,7 +211,7 @@ class Routing:
 def routing_of(
     link: IngressLink, routes: Iterable[SourceRoute], udp_ports: Iterable[int]
 ) -> Routing:
-    """Return the routing rules and routes for a task that is reachable through the given nodes.
+    """Return a task's policy routing rules and routes for the given ingress nodes.
 
     `udp_ports` are the target ports of the task's published UDP ports.
     """
@@ -229,7 +229,7 @@ NO_ROUTING = Routing(frozenset(), {})
 
 
 def changes(current: Routing, desired: Routing) -> tuple[Routing, Routing]:
-    """Return the rules and routes to add first, and the ones to remove afterward."""
+    """Return the rules and routes to add, and the stale entries to remove afterward."""
     added = dict(desired.gateways.items() - current.gateways.items())
     removed = {
         table: current.gateways[table]

@@ -53,7 +53,7 @@ NEW_PRIORITY = 0x7FFF_7FFF
 
 @dataclass(frozen=True, slots=True)
 class IngressPort:
-    """A published port of a service and the addresses of the service's tasks."""
+    """A published service port and its backend addresses."""
 
     protocol: str
     published: int
@@ -64,7 +64,7 @@ class IngressPort:
 
 @dataclass(frozen=True, slots=True)
 class Egress:
-    """Settings for traffic that leaves the node. Subnets are in CIDR notation."""
+    """Settings for outbound traffic from the node. Subnets are in CIDR notation."""
 
     gateways: tuple[str, ...] = ()
     """The node's gateway subnets. Packets from them are masqueraded."""
@@ -297,7 +297,7 @@ def change(
 
 
 def _has_grown(before: Target | None, after: Target | None) -> bool:
-    """Return whether a port's backend list was non-empty and has only gained backends."""
+    """Return whether a non-empty backend list has only had backends added."""
     if before is None or after is None:
         return False
     return before.port == after.port and set(before.backends) <= set(after.backends)

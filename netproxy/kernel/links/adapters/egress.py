@@ -155,6 +155,6 @@ def join_host(sandbox: Sandbox, veth: Veth) -> None:
 
 
 def _is_incomplete(link: LinkRecord, sandbox: Sandbox, veth: Veth) -> bool:
-    """Return whether the netproxy created the link but crashed before setting its alias."""
+    """Return whether the link was left without an alias by a netproxy crash."""
     sandbox_end = messages.link_named(sandbox.netlink, veth.name)
     return not link.alias and sandbox_end is not None and sandbox_end.alias == veth.alias

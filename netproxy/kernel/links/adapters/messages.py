@@ -298,7 +298,7 @@ def drop_peer(index: int, address: str) -> list[Message]:
 
 
 def configure_port(index: int, address: str, *, is_isolated: bool = False) -> list[Message]:
-    """Build the requests that limit a bridge port to broadcasts and frames for its address.
+    """Build the requests that restrict a bridge port to broadcast and its own unicast traffic.
 
     Isolated ports cannot reach each other.
     """
@@ -318,8 +318,9 @@ def link_named(netlink: Netlink, name: str) -> LinkRecord | None:
 
 
 def index_named(netlink: Netlink, name: str) -> int:
-    """Return the index of an interface, or 0 if it does not exist. Much faster than
-    `link_named`.
+    """Return the index of an interface, or 0 if it does not exist.
+
+    This is much faster than `link_named`.
     """
     response = netlink.get(_get_link(name))
     return 0 if response is None else int(_INDEX.unpack_from(response, _INDEX_OFFSET)[0])
@@ -330,9 +331,9 @@ def _get_link(name: str) -> Message:
 
 
 def namespace_id(netlink: Netlink, namespace: Path) -> int | None:
-    """Return the ID that links use to refer to a namespace, or None if none is assigned yet.
+    """Return the ID (nsid) of a peer namespace, or None if none is assigned yet.
 
-    Raises OSError.
+    Raises OSError on failure.
     """
     with netns.open_namespace(namespace) as fd:
         response = netlink.get(

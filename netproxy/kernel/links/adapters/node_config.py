@@ -23,7 +23,7 @@ class NodeConfig:
 
     node: str
     address: str
-    """The address at which other nodes reach this node."""
+    """The node's advertised address."""
     vxlan_port: int = VXLAN_PORT
     wireguard_port: int = WIREGUARD_PORT
     egress_subnet: str = DEFAULT_SUBNET

@@ -107,11 +107,10 @@ class Sandbox:
         return observed
 
     def _open_sandbox(self) -> None:
-        """Reopen the socket in the sandbox, because the path may now refer to a different
-        namespace.
+        """Reopen the sandbox's netlink socket, in case the namespace has been replaced.
 
-        If the path no longer exists, the old socket stays open, since it is the only thing that
-        keeps the tasks' networks alive.
+        If the path no longer exists, the old socket stays open, because it holds the last reference
+        to the namespace that contains the tasks' networks.
         """
         if self.netlink is self.host:
             self.netlink = node_namespaces.ensure(self.config.sandbox)
@@ -149,8 +148,9 @@ class Sandbox:
         return self._indexes[name]
 
     def bridge_of(self, network_id: str) -> tuple[int, int]:
-        """Return the index and MTU of a network's bridge. Raises Retryable if it does not exist
-        yet.
+        """Return the index and MTU of a network's bridge.
+
+        Raises Retryable if the bridge does not exist yet.
         """
         self.ensure_read()
         overlay = self.overlays.get(network_id)
@@ -285,8 +285,9 @@ class Sandbox:
         self.netlink.execute(port_requests)
 
     def complete(self, veth: Veth, namespace_fd: int, *, has_peer: bool) -> None:
-        """Create a veth pair, or finish configuring it if its peer already exists. Raises
-        OSError.
+        """Create a veth pair, or finish configuring an existing one.
+
+        Raises OSError on failure.
         """
         link = messages.link_named(self.netlink, veth.name) if has_peer else None
         if link is None:

@@ -28,7 +28,7 @@ from skep.netproxy.kernel.links.core.overlays import Port, TaskLink
 from skep.netproxy.linux import netns
 from skep.netproxy.linux.netlink import Netlink
 
-# rp_filter modes: the source must be reachable through some interface, or is not validated.
+# rp_filter modes: loose (the source must be reachable through any interface) and disabled.
 LOOSE, OFF = 2, 0
 MAX_LINKS = 64  # networks per task; each needs an interface on both sides
 
@@ -141,8 +141,9 @@ class Tasks:
         return names
 
     def attached(self) -> tuple[TaskNamespace, ...]:
-        """Return all task namespaces, including incomplete ones, sorted by task ID. Raises
-        OSError.
+        """Return all task namespaces, including incomplete ones, sorted by task ID.
+
+        Raises OSError on failure.
         """
         namespaces = []
         for task_id in self._config.task_ids():

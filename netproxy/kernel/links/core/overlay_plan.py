@@ -24,7 +24,7 @@ WIREGUARD_PADDING = 15
 
 @dataclass(frozen=True, slots=True)
 class Underlay:
-    """The network that carries a node's overlays."""
+    """The underlay network that carries a node's overlay traffic."""
 
     address: str
     """The node's address."""
@@ -35,7 +35,7 @@ class Underlay:
     tunnel: str = ""
     """The node's address in the WireGuard tunnel, or "" if there is no tunnel."""
     no_tunnel_reason: str = "unknown reason"
-    """Why there is no tunnel."""
+    """The reason the tunnel is unavailable."""
 
     @property
     def overlay_mtu(self) -> int:

@@ -15,9 +15,7 @@ NAMESPACE_ERRORS = (NftFailed, OSError)
 
 
 class NamespaceCache(Generic[T]):
-    """A cache with one value per namespace, invalidated when the namespace at a path is
-    replaced.
-    """
+    """A per-namespace cache. An entry is invalidated when its namespace is replaced."""
 
     def __init__(self) -> None:
         self._values: dict[str, tuple[tuple[int, int, int], T]] = {}

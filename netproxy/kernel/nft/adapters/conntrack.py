@@ -95,14 +95,14 @@ class Flow:
 
 
 IsStale = Callable[[bytes, bytes, bytes], bool]
-"""A predicate for whether a flow to an address and port has an invalid backend."""
+"""Returns whether a flow to an address and port points to a stale backend."""
 
 
 def delete_stale_flows(protocol: int, targets: Iterable[FlowTarget]) -> None:
-    """Delete the flows to these targets that are not forwarded to one of their backends.
+    """Delete flows to the given targets that do not point to a current backend.
 
-    TCP flows are deleted only if they have seen no reply, and flows to loopback addresses are
-    ignored. Blocks, and operates on the calling thread's namespace. Raises OSError.
+    TCP flows are deleted only if they are unreplied, and flows to loopback addresses are ignored.
+    Blocks, and operates on the calling thread's namespace. Raises OSError on failure.
     """
     target_list = list(targets)
     if not target_list or (_COUNT.exists() and _COUNT.read_text().strip() == "0"):

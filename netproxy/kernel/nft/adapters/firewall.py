@@ -32,10 +32,10 @@ class Firewall:
         self._cached: tuple[bytes, str] | None = None
 
     def tracking_reason(self) -> str:
-        """Return why the firewall must inspect every forwarded connection, or "" if there is no
-        need.
+        """Return the reason the firewall requires connection tracking, or "" if it does not.
 
-        Blocks. Raises OSError.
+        Tracking is required if a rule must inspect every forwarded connection. This call blocks,
+        and raises OSError on failure.
         """
         if _LEGACY_TABLES.exists() and _LEGACY_TABLES.read_text().strip():
             return "cannot read iptables-legacy rules"

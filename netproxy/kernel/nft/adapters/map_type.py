@@ -1,9 +1,9 @@
-"""Detects how the backend map, which has integer keys, must be declared for this libnftables.
+"""Detects which backend map declaration works with the installed libnftables.
 
-The kernel generates numbers in host byte order. libnftables 1.1.7 silently writes the keys of a map
-declared with `typeof numgen` in network byte order, so only key 0 ever matches. Version 1.0.6
-rejects the alternative declaration. To find out which works, this module writes one element in a
-new namespace and reads it back from the kernel.
+The map has integer keys, which the kernel generates in host byte order. libnftables 1.1.7 silently
+writes the keys of a map declared with `typeof numgen` in network byte order, so only key 0 ever
+matches. Version 1.0.6 rejects the alternative declaration. To find out which works, this module
+writes one element in a new namespace and reads it back from the kernel.
 """
 
 from __future__ import annotations

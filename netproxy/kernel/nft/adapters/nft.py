@@ -93,9 +93,9 @@ class Nft:
         return None if text is None else read_listing(text)
 
     def forward_drops(self, interface: str) -> tuple[DropChain, ...]:
-        """Return the forward chains with a drop policy, in tables that never mention `interface`.
+        """Return the forward chains that have a drop policy.
 
-        Raises NftFailed.
+        Tables that reference `interface` are skipped. Raises NftFailed on failure.
         """
         return tuple(
             drop
@@ -131,8 +131,9 @@ class Nft:
             self.run(f"delete table ip {table}")
 
     def _run_file(self, context: ctypes.c_void_p, script: str) -> int:
-        """Run a script from an in-memory file, since libnftables reports no line numbers for
-        buffers.
+        """Run a script from an in-memory file.
+
+        libnftables reports line numbers only for files, not for buffers.
         """
         fd = os.memfd_create("skep.nft", os.MFD_CLOEXEC)
         with open(fd, "wb") as file:

@@ -52,7 +52,7 @@ def _rules(text: str) -> Iterator[dict[str, Any]]:
 
 
 def _accepted(rule: dict[str, Any]) -> tuple[str, str]:
-    """Return the direction and interface that a rule accepts unconditionally, or empty strings."""
+    """Return the direction and interface of an unconditional accept rule, or empty strings."""
     match [expression for expression in rule["expr"] if "counter" not in expression]:
         case [
             {"match": {"op": "==", "left": {"meta": {"key": str(key)}}, "right": str(name)}},

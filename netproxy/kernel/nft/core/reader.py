@@ -14,7 +14,7 @@ import msgspec
 
 
 class UnexpectedRuleset(Exception):
-    """The table contains something that this release of Skep does not write."""
+    """The table has contents that this Skep version does not recognize."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,7 +61,7 @@ def read_listing(text: str) -> Listing:
 
 @dataclass(frozen=True, slots=True)
 class DropChain:
-    """A chain that drops forwarded packets unless one of its rules accepts them."""
+    """A forward chain with a drop policy."""
 
     family: str
     table: str

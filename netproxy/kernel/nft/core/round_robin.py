@@ -234,13 +234,14 @@ def plan_update(
 def with_removals(
     current: RoundRobinState[K], desired: Mapping[K, Target]
 ) -> dict[K, Target | None]:
-    """Return `desired` with a removal (None) added for every other service."""
+    """Return `desired` with a removal (None) for each service that exists only in `current`."""
     return {**dict.fromkeys(key for key in current.ranges if key not in desired), **desired}
 
 
 def _is_same(left: Target, right: Target) -> bool:
-    """Return whether two targets are equal, ignoring backend order, which in-place updates
-    change.
+    """Return whether two targets are equal, ignoring backend order.
+
+    In-place updates can reorder the backends.
     """
     return left.port == right.port and sorted(left.backends) == sorted(right.backends)
 

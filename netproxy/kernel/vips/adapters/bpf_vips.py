@@ -42,7 +42,10 @@ ALL_ATTACH_TYPES = (*ATTACH_TYPES.values(), traffic.ATTACH_TYPE)
 
 
 def unsupported_reason() -> str | None:
-    """Return why this host cannot use BPF for VIPs and how to fix it, or None if it can."""
+    """Return the reason BPF is unsupported for VIPs, or None if it is supported.
+
+    The message includes a suggested fix.
+    """
     root = cgroup.root()
     if root is None:
         return "cgroup v2 is not mounted at /sys/fs/cgroup or /sys/fs/cgroup/unified"
@@ -77,9 +80,10 @@ def cgroup_path(node: str) -> Path:
 
 
 def remove(node: str) -> None:
-    """Detach a node's programs, from any release, and remove its cgroup.
+    """Detach a node's programs, regardless of Skep version, and remove its cgroup.
 
-    Cgroups that still contain processes are left in place. Idempotent. Raises OSError or Rejected.
+    Cgroups that still contain processes are left in place. Idempotent. Raises OSError or Rejected
+    on failure.
     """
     directory = None if cgroup.root() is None else cgroup_path(node)
     if directory is not None and directory.exists():

@@ -23,9 +23,7 @@ class VipMode(Protocol):
     cgroup: str
     """The cgroup that tasks must join, or ""."""
     fallback_reason: str | None
-    """The reason for falling back from BPF, or None if this is BPF mode or was explicitly
-    requested.
-    """
+    """The reason for falling back to nftables, or None if no fallback occurred."""
 
     def apply(
         self, backends: Backends, scopes: Mapping[str, TaskScope], *, is_all: bool
@@ -48,7 +46,7 @@ class VipMode(Protocol):
         """Return the current counters. Thread-safe. Raises Retryable."""
 
     def forget(self) -> None:
-        """Make the next `apply` reread the kernel state, after another process has changed it."""
+        """Invalidate the cache after an external change to the kernel state."""
 
     def close(self) -> None:
         """Close file descriptors. Virtual IPs keep working."""
@@ -82,7 +80,7 @@ def describe(mode: VipMode) -> str:
 
 
 class ModeSwitch:
-    """Cleanup of the state left by a previous process that used the other mode.
+    """Migrates virtual IPs between modes by cleaning up the previous mode's state.
 
     Methods block, and calls must not overlap.
 

@@ -42,7 +42,10 @@ class _CachedTable:
 
 
 def unsupported_reason() -> str | None:
-    """Return why this host cannot use nftables NAT, or None if it can. Blocks for about 100 ms."""
+    """Return the reason nftables NAT is unsupported, or None if it is supported.
+
+    Blocks for about 100 ms.
+    """
     try:
         run_in_new(partial(_probe, Nft()))
     except (Rejected, *NAMESPACE_ERRORS) as error:
@@ -135,22 +138,22 @@ class NftVips:
             return 0
 
     def observe(self, namespace: str) -> Vips | None:
-        """Return a namespace's VIPs, or None if it has no table from this release.
+        """Return a namespace's VIPs, or None if it has no table from this Skep version.
 
-        Raises NftFailed or OSError.
+        Raises NftFailed or OSError on failure.
         """
         table = run_inside(namespace, self._read)
         return None if table is None else table.vips()
 
     def has_table(self, namespace: str) -> bool:
-        """Return whether a namespace has a VIP table from any release. Returns False on errors."""
+        """Return whether a namespace has a VIP table from any Skep version, or False on error."""
         try:
             return run_inside(namespace, partial(self._nft.has, self._table))
         except NAMESPACE_ERRORS:
             return False
 
     def _part(self, scope: TaskScope, backends: Backends) -> DeltaMap[str, tuple[str, ...]]:
-        """Return the same result as `TaskScope.vips`, computed incrementally.
+        """Return the VIPs of a task's networks. An incremental version of `TaskScope.vips`.
 
         Namespaces on the same networks share one result.
         """

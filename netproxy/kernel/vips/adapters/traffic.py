@@ -48,7 +48,7 @@ def stop_traffic(cgroup_path: Path) -> None:
 
 
 def _origins_id(cgroup_fd: int) -> int:
-    """Return the ID of the map in which the VIP programs record each socket's VIP."""
+    """Return the ID of the map that stores each socket's original VIP."""
     attached = cgroup.programs_on(cgroup_fd, (ATTACH_TYPES[Kind.GETPEERNAME4],))
     for program in attached:
         os.close(program.fd)

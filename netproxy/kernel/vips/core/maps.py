@@ -242,7 +242,7 @@ def plan(current: MapContents, desired: Desired, slots: SlotAllocator, now_ns: i
 
 
 def with_removals(desired: Desired, current: MapContents) -> Desired:
-    """Return `desired` with a removal (None) added for every other service in the maps."""
+    """Return `desired` with a removal (None) for each service that exists only in `current`."""
     existing = (
         current.services.keys() | current.counters | {m[: _KEY.size] for m in current.members}
     )

@@ -159,7 +159,7 @@ def change(
 def with_removals(
     current: VipTable | None, desired: Mapping[str, tuple[str, ...]]
 ) -> dict[str, tuple[str, ...] | None]:
-    """Return `desired` with a removal (None) added for every other VIP in the table."""
+    """Return `desired` with a removal (None) for each VIP that exists only in `current`."""
     existing = () if current is None else (*current.rotations.ranges, *current.refused)
     return {**dict.fromkeys(vip for vip in existing if vip not in desired), **desired}
 
@@ -205,7 +205,7 @@ def _guards(table: VipTable, vips: Iterable[str]) -> dict[str, str]:
 
 
 def read_table(body: str, listing: Listing) -> VipTable | None:
-    """Parse a table listing. Returns None if the table was not created from `body`."""
+    """Parse a table listing. Returns None if the table does not match the definition in `body`."""
     if writer.layout_mark(body) not in listing.rules:
         return None
     if listing.base_rule_count() != BASE_RULE_COUNT:

@@ -42,7 +42,7 @@ SCOPE_COUNT = 16 * 1024  # namespaces, and so tasks, on one node
 # used socket, getpeername returns the backend's address, and an unconnected socket selects a new
 # backend.
 SOCKET_COUNT = 64 * 1024
-# Two retries would be enough, and each one adds work for the verifier.
+# Two retries are sufficient in practice, and each retry increases verification time.
 _ATTEMPTS = 4
 
 
@@ -262,9 +262,10 @@ def _make_socket_key(a: Assembler, peer: Register) -> None:
 
 
 def _reuse_backend(a: Assembler) -> None:
-    """Jump to "stay" with the flow's previous backend in r7, if it still belongs to the service.
+    """Jump to "stay" if the flow's previous backend still belongs to the service.
 
-    If the service's generation matches the flow's, no backend has been removed.
+    The backend is left in r7. If the service's generation matches the flow's, no backend has been
+    removed.
     """
     _make_socket_key(a, R7)
     a.lookup("skep_flows", _SOCKET)
@@ -338,7 +339,7 @@ def _refuse(a: Assembler) -> None:
 
 
 def _show_origin(a: Assembler, address_at: int) -> None:
-    """Replace the backend's address with the VIP, if the socket used a VIP."""
+    """Translate the backend's address back to the VIP, if the socket originally used a VIP."""
     a.load(R7, R6, address_at, 4)
     _make_socket_key(a, R7)
     a.lookup("skep_origins", _SOCKET)

@@ -1,4 +1,4 @@
-"""The virtual IPs that a task can reach, which are those on its networks."""
+"""Per-task view of the virtual IPs, limited to the task's networks."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ VipKey = tuple[int, str]
 """A network's VNI and a virtual IP on that network."""
 
 Backends = Mapping[VipKey, tuple[str, ...]]
-"""The task addresses behind each virtual IP. A VIP without any refuses connections."""
+"""The backend addresses of each virtual IP. A VIP with no backends refuses connections."""
 
 Networks = tuple[tuple[int, str], ...]
 """Networks as (VNI, subnet in CIDR notation). The subnets of one task never overlap."""
@@ -38,7 +38,7 @@ class TaskScope:
 
 @dataclass(frozen=True, slots=True)
 class VipCounters:
-    """The virtual IP counters that a mode supports.
+    """Virtual IP counters. The available counters depend on the mode.
 
     `strays` is the number of untranslated packets dropped in task namespaces.
     """

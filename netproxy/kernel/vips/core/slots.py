@@ -23,7 +23,7 @@ class SlotAllocator:
     """An allocator for slot ranges. Times are in nanoseconds of any monotonic clock."""
 
     def __init__(self, count: int, used: Iterable[tuple[int, int]] = ()) -> None:
-        """Initialize the allocator with the `used` ranges, as (first, count). The rest is free."""
+        """Initialize the allocator, given the `used` slot ranges as (first, count) pairs."""
         self._free: list[tuple[int, int]] = []  # sorted and coalesced
         self._pending: deque[tuple[int, int, int]] = deque()  # (free at, first, count)
         at = 0
@@ -36,8 +36,9 @@ class SlotAllocator:
             self._free.append((at, count - at))
 
     def allocate(self, count: int, now_ns: int) -> int:
-        """Allocate `count` contiguous slots and return the first. Raises Retryable if none are
-        free.
+        """Allocate `count` contiguous slots and return the first.
+
+        Raises Retryable if there are not enough free slots.
         """
         if count == 0:
             return 0

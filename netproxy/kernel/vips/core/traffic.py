@@ -1,8 +1,7 @@
-"""The BPF program that counts bytes and round-trip times per VIP, using the kernel's TCP
-statistics.
+"""BPF program that counts bytes and round-trip times per VIP.
 
-It is optional, because it runs when any TCP connection of the node's tasks opens or closes. A
-connection that is not to a VIP costs one map lookup.
+It uses the kernel's TCP statistics. It is optional, because it runs whenever a task on the node
+opens or closes a TCP connection. Non-VIP connections cost one map lookup.
 """
 
 from __future__ import annotations

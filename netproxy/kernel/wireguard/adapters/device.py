@@ -69,7 +69,7 @@ class Driver(Protocol):
 
 @dataclass(frozen=True)
 class Encryption:
-    """A node's encryption driver and private key, or the reason why encryption is unavailable."""
+    """A node's encryption driver and private key, or the reason encryption is unavailable."""
 
     driver: Driver | None = None
     private_key: bytes = field(default=b"", repr=False)
@@ -77,7 +77,7 @@ class Encryption:
 
     @property
     def public_key(self) -> bytes | None:
-        """The public key that other nodes need, or None if encryption is unavailable."""
+        """The node's public key, or None if encryption is unavailable."""
         return core.public_key(self.private_key) if self.driver is not None else None
 
     @property
@@ -119,7 +119,7 @@ def _read_key(data: bytes) -> bytes:
 
 
 def detect_driver() -> tuple[Driver | None, str]:
-    """Return the driver that works on this host, or None and the reason.
+    """Return a supported WireGuard driver, or None and the reason none is available.
 
     Blocks for a few milliseconds.
     """
@@ -241,10 +241,10 @@ class WireGuard:
         log.info("wireguard=%s state=made by=%s", self._name, self._driver.description)
 
     def _delete(self) -> None:
-        """Delete the device from every namespace that it can be in.
+        """Delete the device, regardless of which namespace it is in.
 
         It is normally in the tunnel namespace, but it is in the node's namespace during setup, and
-        earlier releases created it in the sandbox.
+        earlier Skep versions created it in the sandbox.
         """
         sandbox = self._sandbox
         for netlink in (sandbox.tunnel, sandbox.host, sandbox.netlink):

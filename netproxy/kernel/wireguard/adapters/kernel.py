@@ -44,7 +44,7 @@ class KernelDriver:
         return _in_tunnel(sandbox, lambda wireguard: device_of(wireguard.info(name)))
 
     def clean_up(self, name: str) -> None:
-        """Do nothing, since a kernel device leaves nothing behind."""
+        """Do nothing, since kernel devices need no cleanup."""
 
 
 def _in_tunnel(sandbox: Sandbox, work: Callable[[Any], T]) -> T:

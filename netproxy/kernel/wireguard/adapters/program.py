@@ -45,8 +45,9 @@ class UserspaceDriver:
     description, kind = PROGRAM, "tun"
 
     def create(self, sandbox: Sandbox, name: str) -> None:
-        """Create the device by starting wireguard-go, which daemonizes in the caller's
-        namespace.
+        """Create the device by starting wireguard-go.
+
+        The process daemonizes in the caller's namespace.
         """
         try:
             process = subprocess.run(

@@ -1,4 +1,4 @@
-"""Docker Engine API client that adds deadlines and translates errors into Skep's.
+"""Docker Engine API client with deadlines and error translation.
 
 aiodocker provides the connection, API version negotiation, and upgraded streams.
 """
@@ -40,7 +40,7 @@ READ_DEADLINE_S = 10.0
 WRITE_DEADLINE_S = 120.0
 # Podman runs half a dozen subprocesses to report its version, which is slow on a busy machine.
 VERSION_DEADLINE_S = 30.0
-# Maximum pause within a response, to allow for a struggling disk.
+# Maximum idle time within a response, to allow for slow disks.
 RESPONSE_IDLE_TIMEOUT_S = 30.0
 # A normal event contains only a few labels.
 EVENT_LIMIT_BYTES = 4 * 1024 * 1024
@@ -189,9 +189,9 @@ class DockerApi:
     async def read_limited(
         self, path: ApiPath, what: str, limit_bytes: int, **options: Any
     ) -> bytes:
-        """Return the body of a GET response that contains data from a registry.
+        """Send a GET request for untrusted registry data, and return the size-limited body.
 
-        Takes the same options as `open`. `what` names the content in error messages.
+        Takes the same options as `open`. `what` describes the content in error messages.
 
         Raises:
             LimitExceeded: The body is larger than `limit_bytes`.
@@ -269,7 +269,8 @@ class DockerApi:
             await self.post(ApiPath("containers", container, "kill"), signal=signal)
         except ApiError as error:
             if await self._has_missed_exit(container):
-                # Stopping the container makes the engine notice the exit. It then returns an error.
+                # A stop request makes the engine detect the exit, although the request itself
+                # fails.
                 with contextlib.suppress(ApiError):
                     await self.post(ApiPath("containers", container, "stop"), t=0)
             elif error.status not in (NOT_FOUND, CONFLICT):
@@ -342,7 +343,7 @@ def _render(path: ApiPath) -> str:
 
 @contextlib.contextmanager
 def _ignore_statuses(*statuses: int) -> Iterator[None]:
-    """Suppress API errors with the given statuses, which mean that there was nothing to do."""
+    """Suppress API errors with the given status codes, which indicate a no-op."""
     try:
         yield
     except ApiError as error:
@@ -351,7 +352,10 @@ def _ignore_statuses(*statuses: int) -> Iterator[None]:
 
 
 def _is_container_process(container_id: str, pid: int) -> bool:
-    """Return whether a process is alive and belongs to the container, since PIDs are reused."""
+    """Return whether a process is alive and belongs to the container.
+
+    This guards against PID reuse.
+    """
     process = Path(f"/proc/{pid}")
     try:
         # A zombie has no command line.

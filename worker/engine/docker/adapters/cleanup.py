@@ -65,8 +65,8 @@ class Cleaner:
     """Garbage collector for images and orphaned containers. Implements `ImageLeftovers`.
 
     Call `start` once, on the event loop. Until then it only records pulls. No image is removed
-    until `offers` is set, because that reports which images the cluster needs. `on_disk_full` is
-    called when a pull runs out of disk space.
+    until `offers` is set, because it determines which images the cluster still needs.
+    `on_disk_full` is called when a pull runs out of disk space.
     """
 
     def __init__(
@@ -107,9 +107,10 @@ class Cleaner:
             raise Retryable(f"failed to list images: {error}") from error
 
     def can_use(self, image_id: str, login: str) -> bool:
-        """Return whether a task with the named credentials ("" for none) may use a local image.
+        """Return whether a task may use a local image.
 
-        Images that Skep did not pull are available to all tasks.
+        `login` is the name of the task's registry credentials, or "" for none. Images that Skep did
+        not pull are available to all tasks.
         """
         pulled = next((image for image in self._record.images if image.id == image_id), None)
         return pulled is None or pulled.allows(login)
@@ -186,9 +187,10 @@ class Cleaner:
                 yield
 
     def _listing_time(self) -> float:
-        """Return a cutoff time for a container listing that starts now.
+        """Return the cutoff time for a container listing that is about to start.
 
-        The listing includes the container of every task that acquired an image before the cutoff.
+        Any task that acquired its image before the cutoff is guaranteed to have its container in
+        the listing.
         """
         return min(self._owner.preparing_since(), default=self._env.now())
 

@@ -167,8 +167,9 @@ class DockerEngine:
         return str(volume.get("Mountpoint") or "")
 
     async def is_admin_volume(self, name: str) -> bool:
-        """Return whether a volume exists and is restricted to admins. Raises Retryable on
-        failure.
+        """Return whether a volume exists and is restricted to admins.
+
+        Raises Retryable on failure.
         """
         existing = await volumes.inspect_volume(self._api, name)
         return existing is not None and bool(find_node_access(existing))
@@ -292,10 +293,10 @@ class DockerEngine:
         return await self._hooks.run(self._get(task_id), run)
 
     async def existing(self) -> Sequence[ExistingTask]:
-        """Return all tasks that the engine has.
+        """Return all existing container tasks.
 
-        If the engine does not respond, the saved records are returned. The next container listing
-        corrects them.
+        If the engine does not respond, the saved records are returned, and are reconciled by the
+        next container listing.
         """
         for record in await self._work.in_thread(self._files.read_records):
             if self._tasks.find(record.task_id) is None:
@@ -326,8 +327,9 @@ class DockerEngine:
         return await execution.start(self._api, self._env, task.record.container_id, spec)
 
     def start_operation(self, job: TaskJob) -> GeneratorExecution:
-        """Start an operation, such as top or cp, on a task. Raises Rejected if it is not
-        running.
+        """Start an operation, such as top or cp, on a task.
+
+        Raises Rejected if the task is not running.
         """
         task = self._get(TaskId(job.task))
         if not task.is_running:
@@ -481,7 +483,7 @@ class DockerEngine:
             await self._env.clock.sleep(PRUNE_PERIOD_S)
 
     async def _kill_untracked(self, record: ContainerRecord) -> None:
-        """Kill the processes of a running container that the engine reports as never started."""
+        """Kill the processes of a container that is running but is reported as never started."""
         if record.container_id:
             count = await self._work.in_thread(cgroups.kill, record.container_id)
             if count:

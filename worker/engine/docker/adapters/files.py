@@ -68,7 +68,7 @@ class ContainerFiles:
         self._paths = paths
 
     def read_records(self) -> list[ContainerRecord]:
-        """Return all readable container records and quarantine the rest.
+        """Return all readable container records, and quarantine unreadable ones.
 
         A quarantined record can be recovered from its container's label.
         """
@@ -119,7 +119,7 @@ class ContainerFiles:
             raise Retryable(f"failed to write configs or secrets: {error}") from error
 
     def locate_hook_log(self, task_id: str) -> Path:
-        """Return the path of the file with a task's hook output, which may not exist."""
+        """Return the path of a task's hook log, which may not exist."""
         return self._paths.directory / task_id / "hooks.log"
 
     def remove_hook_log(self, task_id: str) -> None:
@@ -137,7 +137,9 @@ class ContainerFiles:
         shutil.rmtree(self._paths.directory / task_id / "configs", ignore_errors=True)
 
     def link(self, record: ContainerRecord) -> None:
-        """Create the links that tell the runtime a container's network namespace and cgroup."""
+        """Create the symlinks that pass a container's network namespace and cgroup to the
+        runtime.
+        """
         if not record.namespace:
             return
         links, name = self._paths.links, record.container_id

@@ -75,8 +75,9 @@ class HookLog:
             await self._store([(line.time_ns, line.text) for line in lines], overwrite=True)
 
     async def read_after(self, time_ns: int) -> list[LogLine]:
-        """Return the lines newer than a wall time, oldest first. Raises OSError if the read
-        fails.
+        """Return the lines newer than a wall-clock time, oldest first.
+
+        Raises OSError if the read fails.
         """
         if not self._path.exists():
             # Most tasks have no hooks, and their readers should not queue for a thread.

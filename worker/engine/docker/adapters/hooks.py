@@ -66,7 +66,7 @@ class HookRunner:
         return self._logs.setdefault(task_id, hook_log)
 
     async def run(self, task: TrackedTask, hook: HookRun) -> str:
-        """Run a hook once and return why it failed, or "" on success. See `Engine.run_hook`."""
+        """Run a hook once. Return an error message, or "" on success. See `Engine.run_hook`."""
         try:
             return await (
                 self._run_step(task, hook)
@@ -92,7 +92,7 @@ class HookRunner:
             reading = await self._work.run_shielded(name, self._start(task, hook_record, output))
         state = await self._wait_for_exec(hook_record.exec_id, reading)
         if state is None or state["ExitCode"] == EXIT_KILLED:
-            # If the task exited, that is what killed the hook, and it is the more useful error.
+            # If the task has exited, report that instead, since it is the root cause.
             await self._raise_if_exited(task)
         if state is None:
             raise Retryable(TASK_EXITED)
@@ -144,7 +144,7 @@ class HookRunner:
         return hook_record
 
     async def _is_unstarted(self, hook: HookRecord) -> bool:
-        """Return whether a hook's exec was created but never started because the agent exited."""
+        """Return whether a hook's exec was created but never started, due to an agent restart."""
         state = await self._api.get(ApiPath("exec", hook.exec_id, "json"))
         return not state.get("Running") and state.get("ExitCode") is None
 
@@ -180,7 +180,7 @@ class HookRunner:
     async def _wait_for_exec(
         self, exec_id: str, reading: asyncio.Task[None] | None
     ) -> Mapping[str, Any] | None:
-        """Wait for an exec to exit and return its state, or None if the engine no longer has it."""
+        """Wait for an exec to exit and return its state, or None if it no longer exists."""
         delay_s = MIN_POLL_INTERVAL_S
         while True:
             if reading is None or reading.done():

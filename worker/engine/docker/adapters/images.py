@@ -216,9 +216,9 @@ class Images:
             ) from None
 
     async def served_digest(self, name: ImageName, login: RegistryCredentials | None) -> str:
-        """Return the digest that the registry currently serves for an image, without pulling it.
+        """Return an image's current digest in its registry, without pulling it.
 
-        Return "" if the registry does not have the image or is unreachable.
+        Return "" if the image is not found or the registry is unreachable.
         """
         if self.offers is not None and (digest := await self.offers.digest(name, login)):
             return digest
@@ -313,7 +313,9 @@ class Images:
         return info
 
     async def _discard(self, name: ImageName) -> None:
-        """Remove a freshly pulled image that is unusable. The cleaner has no record of it."""
+        """Remove a newly pulled image that is unusable and is not tracked for garbage
+        collection.
+        """
         for alias in (replace(name, tag=""), _local_name(name)) if name.digest else (name,):
             with contextlib.suppress(ApiError):
                 await self._api.delete(ApiPath("images", ImageReference(alias.text)))
@@ -336,9 +338,9 @@ class Images:
     async def _pull_from_peers(
         self, name: ImageName, login: RegistryCredentials | None, report: Report
     ) -> bool:
-        """Pull a registry image through this node's agent, which fetches it from peers if possible.
+        """Pull a registry image through this node's peer-to-peer cache.
 
-        Return False if the engine must pull from the registry itself.
+        Return False if the engine must pull directly from the registry.
         """
         if not name.digest or self.offers is None:
             return False
@@ -380,7 +382,7 @@ class Images:
         *,
         from_agent: bool = False,
     ) -> None:
-        """Have the engine pull an image. `display_name` is used in progress reports."""
+        """Pull an image using the engine. `display_name` is used in progress reports."""
         path = ApiPath("images", "create")
         params = {"fromImage": name.name, "tag": name.digest or name.tag}
         if from_agent and (insecure_path := (await self._api.get_capabilities()).pull_without_tls):
@@ -398,7 +400,7 @@ class Images:
             raise translate_pull_error(error, name, login)
 
     async def _follow(self, lines: AsyncIterator[bytes], display_name: str, report: Report) -> str:
-        """Report a pull's progress until it finishes, and return the engine's error or "".
+        """Report a pull's progress until it finishes. Return the error message, or "" on success.
 
         Raises LimitExceeded or TooSlow if the pull exceeds its limits.
         """

@@ -149,7 +149,7 @@ class ContainerLog:
 
     @property
     def has_exited(self) -> bool:
-        """Whether the container had exited when its history was last requested."""
+        """Whether the container had already exited when its logs were last fetched."""
         return self._has_exited
 
     @property
@@ -159,7 +159,7 @@ class ContainerLog:
 
     @property
     def has_unread_history(self) -> bool:
-        """Whether `fill` may find more lines without waiting for the container."""
+        """Whether more existing lines may be available to `fill` without blocking."""
         return self._phase is _Phase.HISTORY
 
     def peek(self) -> LogLine | None:
@@ -247,7 +247,7 @@ class ContainerLog:
         self._phase = _Phase.END if is_final else _Phase.FOLLOW
 
     def _pause(self) -> None:
-        """Close the stream and schedule the history to be read again after a delay."""
+        """Close the stream and schedule a refetch of the logs after a delay."""
         self.close()
         self._phase = _Phase.PAUSE
 
@@ -320,7 +320,10 @@ async def open_log(api: DockerApi, env: Env, container: str, query: LogQuery) ->
 
 
 async def read_tail(api: DockerApi, env: Env, container: str, count: int) -> list[LogLine]:
-    """Return an exited container's last lines, oldest first. Raises the errors of `open_log`."""
+    """Return the last log lines of an exited container, oldest first.
+
+    Raises the same errors as `open_log`.
+    """
     log = await open_log(api, env, container, LogQuery(tail=count))
     lines: list[LogLine] = []
     try:
@@ -332,6 +335,6 @@ async def read_tail(api: DockerApi, env: Env, container: str, count: int) -> lis
 
 
 async def last_lines(api: DockerApi, env: Env, container: str, count: int) -> list[str]:
-    """Return an exited container's last lines as strings."""
+    """Return the last log lines of an exited container as strings."""
     lines = await read_tail(api, env, container, count)
     return [line.text.decode(errors="replace") for line in lines]

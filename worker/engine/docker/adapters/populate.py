@@ -43,7 +43,7 @@ class Filler(Protocol):
     """
 
     async def has_files(self, name: str, volume: MountSource, subpath: str) -> bool:
-        """Return whether the volume is known to have files already, so `fill` can be skipped."""
+        """Return whether the volume is known to be non-empty, so that `fill` can be skipped."""
 
     async def fill(self, name: str, volume: MountSource, subpath: str, directory: str) -> str:
         """Copy the contents, owner and mode of a private `directory` to the volume if it is empty.
@@ -165,7 +165,7 @@ def _options(mount: Body) -> Body:
 
 
 def _may_have_writers(mount: Body) -> bool:
-    """Return whether a mount is a volume that something else may be writing to.
+    """Return whether a mount is a volume that may have concurrent writers.
 
     This includes all volumes except new, anonymous, local volumes.
     """
@@ -180,7 +180,8 @@ def _is_plain(volume: Body) -> bool:
 
 def _locate(volume: Body) -> MountSource | None:
     """Return the mount source of an engine volume, or None if only the engine can mount it.
-    Blocks.
+
+    This call blocks.
     """
     if volume["Driver"] != LOCAL:
         return None
@@ -192,7 +193,10 @@ def _locate(volume: Body) -> MountSource | None:
 
 
 def _has_content(directory: str) -> bool:
-    """Return whether the image provided any files, owner or mode for a private volume. Blocks."""
+    """Return whether the image set any files, owner or mode on a temporary volume.
+
+    This call blocks.
+    """
     try:
         status = os.stat(directory)
     except FileNotFoundError:

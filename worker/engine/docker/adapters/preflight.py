@@ -1,9 +1,9 @@
-"""Detects container settings that a node cannot provide, before the old task is stopped.
+"""Detects container settings that a node does not support, before the old task is stopped.
 
 Engines validate devices, sysctls and similar settings only when a container starts. A preflight
-container with the same settings is therefore started first, with no volumes and a command that
-exists in no image. If it fails for any other reason, the task is rejected and managers immediately
-try another node.
+container with the same settings is therefore started first, with no volumes and a nonexistent
+command. If it fails for any other reason, the task is rejected and managers immediately try another
+node.
 
 A preflight check takes as long as a real start, so only a few settings trigger one. Successful
 results are cached until a container fails to start.
@@ -97,7 +97,7 @@ class PreflightChecker:
                 raise translate_error(error, "failed to start container") from error
 
     async def _remove(self, container: str) -> None:
-        """Remove a preflight container. If this fails, it is removed with the task's containers."""
+        """Remove a preflight container. On failure, it is cleaned up later with the task."""
         with contextlib.suppress(ApiError):
             await self._api.delete(ApiPath("containers", container), force=1, v=1)
 

@@ -71,7 +71,7 @@ log = logging.getLogger(__name__)
 
 @dataclass(frozen=True)
 class Preparer:
-    """Creates the containers of tasks without starting them."""
+    """Creates task containers without starting them."""
 
     api: DockerApi
     images: Images
@@ -152,10 +152,10 @@ class Preparer:
     async def _resolve_mount(
         self, run: RunSpec, mount: Mount, assignment: Assignment, report: Report
     ) -> Mount:
-        """Return a mount in the form that the engine needs.
+        """Resolve a mount for use by the engine.
 
-        An image mount is pulled and given its local name. A volume in Skep's storage becomes an
-        engine volume with the same source.
+        For an image mount, the image is pulled and referenced by its local name. A Skep-managed
+        volume is converted to an engine volume with the same source.
         """
         storage = self.config.storage
         if storage is not None and not storage.is_engine_managed(mount):
@@ -299,7 +299,7 @@ _EXECUTABLE_BITS = 0o111
 
 
 def _can_check_start(creation: ContainerInputs, mounts: tuple[Mount, ...]) -> bool:
-    """Return whether a container's volumes can be mounted while an earlier task is using them."""
+    """Return whether a container's volumes are safe to mount while the old task is using them."""
     # The volume's backing storage may be mounted elsewhere and may not be safe to share.
     if any(mount.driver_options for mount in mounts):
         return False

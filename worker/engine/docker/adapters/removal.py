@@ -1,4 +1,6 @@
-"""Removes containers, deleting anonymous volumes only if they are known to be scratch volumes."""
+"""Removes containers. Anonymous volumes are deleted only if they are known to be scratch
+volumes.
+"""
 
 from __future__ import annotations
 

@@ -40,7 +40,7 @@ def start(api: DockerApi, container_id: str, job: TaskJob) -> GeneratorExecution
 
 
 async def _report_errors(handler: partial[Outputs], chunks: AsyncIterator[bytes]) -> Outputs:
-    """Yield the handler's output. An API error is reported with its HTTP status as exit code."""
+    """Yield the handler's output. On an API error, the HTTP status is used as the exit code."""
     try:
         async for output in handler(chunks):
             yield output

@@ -73,7 +73,7 @@ class TrackedTask:
     """Exit code from the engine's "die" event."""
     is_stop_requested: bool = False
     external_signal: tuple[str, float] | None = None
-    """The last signal that was not sent by Skep, and its monotonic time."""
+    """The most recent signal from outside Skep, and its monotonic timestamp."""
     stopping: asyncio.Task[None] | None = None
     """The background task that runs `stop`."""
     stop: TaskStop | None = None
@@ -98,7 +98,7 @@ class DockerEngineConfig:
     cleanup: CleanupPolicy | None = None
     """Garbage collection policy, or None to disable garbage collection."""
     storage: Storage | None = None
-    """Provides the volumes that the engine does not manage itself."""
+    """Provides the volumes that are not managed by the engine."""
     filler: Filler | None = None
     """Populates empty volumes. None if the agent is not running as root."""
 
@@ -217,9 +217,7 @@ class TaskTracker:
                 self._work.spawn(f"docker-end-{task.record.task_id}", self.record_exit(task, ""))
 
     async def _kill_restarted(self, task: TrackedTask) -> None:
-        """Kill a container that was restarted externally after its task had exited and been
-        replaced.
-        """
+        """Kill a container that was restarted externally after its task was replaced."""
         container_id = task.record.container_id
         with contextlib.suppress(Retryable, Rejected, ApiError):
             details = await self.inspect(container_id)
@@ -263,8 +261,9 @@ class TaskTracker:
         await self.record_exit(task, "")
 
     async def adopt_state(self, task: TrackedTask) -> None:
-        """Update a task's record with whether its container started. Raises Retryable or
-        Rejected.
+        """Update a task's record to reflect whether its container was started.
+
+        Raises Retryable or Rejected on failure.
         """
         details = await self.inspect(task.record.container_id or task.record.name)
         if task.record.started is not None or details is None or not self._is_ours(details):
@@ -281,8 +280,9 @@ class TaskTracker:
         return bool(labels.get(NODE_LABEL) == self._node_id)
 
     async def inspect(self, container: str) -> dict[str, Any] | None:
-        """Inspect a container, or return None if it does not exist. Raises Retryable or
-        Rejected.
+        """Inspect a container, or return None if it does not exist.
+
+        Raises Retryable or Rejected on failure.
         """
         try:
             return await self._api.inspect(container)
@@ -371,7 +371,7 @@ class TaskTracker:
         return exit_
 
     async def _explain_exit(self, task: TrackedTask, exit_: Exit, log_path: str) -> Exit:
-        """Add a reason to an exit if the container's last log lines reveal one."""
+        """Add a reason to an exit status, based on the container's last log lines."""
         # The log driver may not store logs locally, and the engine may be unavailable again.
         with contextlib.suppress(Retryable, Rejected, TimeoutError):
             lines = await self._env.clock.within(

@@ -40,9 +40,9 @@ class PulledImage(Struct, frozen=True, kw_only=True):
 
     id: str
     names: tuple[str, ...]
-    """The names it was pulled by."""
+    """The references used to pull the image."""
     used_ns: int
-    """Wall time at which it was last seen in use."""
+    """Wall-clock time at which the image was last in use."""
     size_bytes: int = 0
     logins: tuple[str, ...] = ()
     """Names of the credentials used to pull the image, with "" for anonymous access. Empty if
@@ -50,7 +50,10 @@ class PulledImage(Struct, frozen=True, kw_only=True):
     """
 
     def allows(self, login: str) -> bool:
-        """Return whether a task with the named credentials ("" for none) may use the image."""
+        """Return whether a task may use the image.
+
+        `login` is the name of the task's registry credentials, or "" for none.
+        """
         return not self.logins or "" in self.logins or login in self.logins
 
 
@@ -115,7 +118,10 @@ def read_record(data: bytes) -> ImageRecord:
 
 
 def with_pulled(record: ImageRecord, pulled: PulledImage) -> ImageRecord:
-    """Return the record with a pull added, merging names and credentials for a known image."""
+    """Return the record with a pulled image added.
+
+    If the image is already recorded, its names and credentials are merged.
+    """
     other_images = [image for image in record.images if image.id != pulled.id]
     for image in record.images:
         if image.id == pulled.id:
@@ -225,8 +231,9 @@ def _pulled_names(image: PulledImage, local: LocalImage) -> tuple[str, ...] | No
 
 
 def _references(image: PulledImage, local: LocalImage) -> tuple[str, ...]:
-    """Return an image's digests and current tags, including digests encoded as tags by the
-    agent.
+    """Return an image's digests and current tags.
+
+    This includes digests that the agent has encoded as tags.
     """
     current = filter(None, map(_try_parse, (*(local.repo_tags or ()), *(local.repo_digests or ()))))
     references = {name.digest or name.text for name in current}

@@ -73,8 +73,8 @@ class ContainerInputs:
 def cgroup_parent(cgroup: str) -> str:
     """Return the parent cgroup for containers, which is a sibling of `cgroup`.
 
-    The virtual IP programs are attached to the parent of `cgroup`, so they also apply to a sibling.
-    runc uses the same path in the v1 and v2 hierarchies.
+    The virtual IP programs are attached to the parent of `cgroup`, so they also apply to its
+    siblings. runc uses the same path in the v1 and v2 hierarchies.
     """
     for root in CGROUP_ROOTS:
         if cgroup.startswith(root):
@@ -83,7 +83,7 @@ def cgroup_parent(cgroup: str) -> str:
 
 
 def container_name(assignment: Assignment) -> str:
-    """Return the container's name, which as in Swarm is the service, slot and task ID."""
+    """Return the container name, which consists of the service name, slot and task ID."""
     return assignment.task.full_name
 
 
@@ -93,7 +93,7 @@ def stop_signal(requested: str, image_stop_signal: str) -> str:
 
 
 def build_record(inputs: ContainerInputs) -> ContainerRecord:
-    """Build the record that is used to track a container."""
+    """Build the persistent record for a container."""
     task = inputs.assignment.task
     image_stop_signal = inputs.image.stop_signal or DEFAULT_STOP_SIGNAL
     signal = stop_signal(inputs.run.stop_signal, image_stop_signal)

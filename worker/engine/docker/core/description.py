@@ -81,7 +81,10 @@ def data_paths(info: Mapping[str, Any]) -> tuple[str, ...]:
 
 
 def find_unsupported_reason(info: Mapping[str, Any]) -> str:
-    """Return why an engine cannot run tasks, given its GET /info response, or "" if it can."""
+    """Return the reason an engine is unsupported, or "" if it is supported.
+
+    `info` is the engine's GET /info response.
+    """
     if info.get("Rootless"):
         return (
             "rootless Podman cannot join Skep networks: use rootful Podman at "

@@ -200,7 +200,7 @@ _NO_PROCESS = re.compile(
 
 
 def explain_output(lines: Sequence[str], record: ContainerRecord) -> str:
-    """Return the latest log line with a known cause and its explanation, or "" if none has one."""
+    """Return the last log line that matches a known failure, with an explanation, or ""."""
     for line in reversed(lines):
         if explanation := _explain_line(line, record):
             return f"{' '.join(line.split())[:_LIMIT]} ({explanation})"

@@ -31,7 +31,7 @@ class FrameDecoder:
         self._pending = b""
 
     def feed(self, data: bytes) -> list[Message]:
-        """Add data and return the messages it completes. Raises Fatal if the framing is invalid."""
+        """Add data and return any complete messages. Raises Fatal if the framing is invalid."""
         buffer = self._pending + data
         messages: list[Message] = []
         offset = 0
@@ -51,7 +51,7 @@ class FrameDecoder:
         return messages
 
     def flush(self) -> list[Message]:
-        """Return no messages: an incomplete frame at the end of the stream is dropped."""
+        """Return an empty result. An incomplete frame at the end of the stream is dropped."""
         return []
 
 
@@ -63,7 +63,7 @@ class TerminalDecoder:
         self._was_split = False
 
     def feed(self, data: bytes) -> list[Message]:
-        """Add data and return the messages it completes."""
+        """Add data and return any complete messages."""
         buffer = self._pending + data
         messages: list[Message] = []
         offset = 0

@@ -1,7 +1,8 @@
-"""Limits the output of hooks, and defines the format of the file that stores it.
+"""Limits hook output, and defines the format of the hook log file.
 
-Each line of the file is a wall time in nanoseconds, a space and the text. Times strictly increase,
-so a time is also a reader's position, and stays valid when old lines are dropped."""
+Each line of the file is a wall-clock time in nanoseconds, a space and the text. Timestamps strictly
+increase, so they also serve as reader positions, which stay valid when old lines are dropped.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +22,7 @@ OMISSION = b"skep: hook output truncated; showing only the beginning and the end
 
 
 class BoundedOutput:
-    """Splits one hook's output into lines, and omits the middle if it is too long."""
+    """Splits a hook's output into lines, truncating the middle if the output is too long."""
 
     def __init__(self) -> None:
         self._splitter = LineSplitter(0)
@@ -30,7 +31,7 @@ class BoundedOutput:
         self._is_truncated = False
 
     def feed(self, data: bytes) -> list[bytes]:
-        """Add output, and return the lines to store now, without their newlines."""
+        """Add output, and return any lines that are ready to be stored, without newlines."""
         texts = []
         if self._remaining_bytes > 0:
             for line in self._splitter.feed(self._splitter.offset, data):

@@ -32,7 +32,7 @@ class LogPosition:
 
     @property
     def since_ns(self) -> int:
-        """The time to resume reading from in order to find this position."""
+        """The timestamp to resume reading from, which is slightly before this position."""
         return max(0, self.time_ns - REORDER_WINDOW_NS) if self.count else self.time_ns
 
 
@@ -72,7 +72,7 @@ class LineAssembler:
     _buffered: list[Message] = field(default_factory=list)
 
     def restart(self) -> None:
-        """Drop all lines that `pop` has not returned, since the next stream repeats them."""
+        """Drop all buffered lines, since the next stream repeats them."""
         self.ready.clear()
         for stream, parts in self._parts.items():
             # Keep partial lines from before the mark, which are not repeated.
@@ -82,8 +82,9 @@ class LineAssembler:
         self._buffered.clear()
 
     def set_start(self, start: LogPosition) -> None:
-        """Set the starting position, for a first message that shares a timestamp with earlier
-        ones.
+        """Set the starting position and rebase the buffered lines onto it.
+
+        This is needed when the first message has the same timestamp as earlier messages.
         """
         for ready in self.ready:
             ready.mark = _rebase(ready.mark, start)
@@ -126,7 +127,7 @@ class LineAssembler:
         return ready.line
 
     def _abandon_resume(self) -> None:
-        """Treat all later messages as new, because the last known message no longer exists."""
+        """Stop searching for the last known message, and treat all further messages as new."""
         self._resume_at = None
         buffered, self._buffered = self._buffered, []
         for message in buffered:

@@ -46,11 +46,11 @@ class ContainerRecord(Struct, frozen=True, kw_only=True):
     name: str
     container_id: str = ""
     stop_signal: str = "SIGTERM"
-    """Stop signal, unless managers have since sent a different stop policy."""
+    """Stop signal, unless overridden by a later stop policy."""
     image_stop_signal: str = ""
     """Used for stop policies without a signal. Empty in records from older releases."""
     stop_grace_ns: int = 0
-    """Stop grace period, unless managers have since sent a different stop policy."""
+    """Stop grace period, unless overridden by a later stop policy."""
     health: HealthCheck | None = None
     memory_bytes: int | None = None
     pids: int | None = None

@@ -41,8 +41,9 @@ def parse_started(state: Mapping[str, Any], health: HealthCheck | None) -> Start
 def parse_exit(
     state: Mapping[str, Any], record: ContainerRecord, now_ns: int, known_reason: str = ""
 ) -> Exit:
-    """Return the exit status of a stopped container. `known_reason` is used unless it was
-    OOM-killed.
+    """Return the exit status of a stopped container.
+
+    `known_reason` is used as the reason unless the container was OOM-killed.
     """
     code = int(state.get("ExitCode") or 0)
     if code < 0:
@@ -66,7 +67,7 @@ def _error(state: Mapping[str, Any]) -> str:
 
 
 def describe_oom(code: int, memory_bytes: int | None) -> str:
-    """Return the exit reason for a task with an OOM-killed process, given the task's exit code."""
+    """Return the exit reason for a task in which a process was OOM-killed."""
     limit = f": its limit is {memory_bytes} bytes" if memory_bytes is not None else ""
     if code == EXIT_KILLED:
         return f"{causes.OUT_OF_MEMORY}{limit} (OOM)"
@@ -79,7 +80,7 @@ def removed_exit(now_ns: int) -> Exit:
 
 
 def describe_external_signal(signal: str) -> str:
-    """Return the exit reason for a task that received a signal not sent by Skep.
+    """Return the exit reason for a task that received a signal from outside Skep.
 
     `signal` is the signal number, or "" if it is unknown.
     """

@@ -30,7 +30,10 @@ _USED: Mapping[str, Callable[[RunSpec], bool]] = {
 
 
 def reject_unsupported(run: RunSpec, unsupported: Mapping[str, str]) -> None:
-    """Raise Rejected if the spec uses a setting in `unsupported`, which maps fields to messages."""
+    """Raise Rejected if the spec uses an unsupported setting.
+
+    `unsupported` maps field names to error messages.
+    """
     for field, reason in unsupported.items():
         if _USED[field](run):
             raise Rejected(reason, field=f"spec.task.run.{field}")

@@ -52,7 +52,10 @@ def main(arguments: list[str]) -> None:
 
 
 def parse(arguments: list[str]) -> tuple[dict[str, str], str]:
-    """Return the options that take a value, and the container ID, which is the last argument."""
+    """Parse runc's arguments, and return the option values and the container ID.
+
+    The container ID is the last argument.
+    """
     options = {}
     remaining = iter(arguments)
     for argument in remaining:
@@ -132,7 +135,7 @@ def patch_config(config: dict[str, Any], namespace: str, cgroup: str = "") -> No
 
 
 def remove_stale_state(root: str | None, container_id: str) -> None:
-    """Remove runc state left over from a start during which the engine was killed.
+    """Remove stale runc state left by a container start that was interrupted by an engine crash.
 
     Otherwise runc would fail to create the container.
     """

@@ -1,4 +1,4 @@
-"""Adopts the tasks of a previous engine instance, whatever the state of their files.
+"""Adopts the tasks of a previous engine instance, even if their files are corrupt.
 
 A task with unreadable files is located through its processes. If its record is intact, it keeps
 running. Otherwise it can only be stopped and replaced.
@@ -52,7 +52,7 @@ Started = tuple[MainProcess, int]
 def read_task(
     root: Path, task_id: TaskId, cgroups: Cgroups | None, tools: Tools
 ) -> tuple[TaskRecord, str] | None:
-    """Return a task's record, and the reason the task must be replaced ("" if there is none).
+    """Return a task's record, and the reason it must be replaced ("" if it can keep running).
 
     Return None if the task has no readable record and was never started.
     """
@@ -100,7 +100,7 @@ def _find_task_name(directory: Path, task_id: TaskId) -> str:
 async def find_main(directory: Path, in_thread: InThread, clock: Clock) -> Started | None:
     """Return a task's main process and start time, or None if it was never started.
 
-    Raises Retryable if its shim does not start it in time.
+    Raises Retryable if the shim does not start the task in time.
     """
     started_at = clock.now()
     started: Started | None = await in_thread(files.read_main, directory)
@@ -122,7 +122,7 @@ async def find_main(directory: Path, in_thread: InThread, clock: Clock) -> Start
 
 
 def _find_running(directory: Path) -> Started | None:
-    """Return a task's main process from its `main` file, or else by scanning all processes."""
+    """Find a task's main process using its `main` file, falling back to a process scan."""
     if (started := files.read_main(directory)) is not None:
         return started
     main = _search(directory)
@@ -130,7 +130,7 @@ def _find_running(directory: Path) -> Started | None:
 
 
 def _recover_main(directory: Path) -> Started | None:
-    """Recover the main process details of a task that has no shim and no readable `main` file."""
+    """Recover a task's main process when its shim has exited and its `main` file is unreadable."""
     if not files.was_started(directory):
         return None
     if (started := _find_running(directory)) is not None:

@@ -1,8 +1,9 @@
-"""Cgroups, which the process engine uses to enforce task limits when it has permission.
+"""Cgroup management for the process engine, used to enforce task resource limits.
 
-Both cgroup v1 and v2 are supported. Hybrid mode is treated as v1, which has the controllers. Only
-tasks with limits get cgroups: `<controller>/skep/<node>/<task>` in v1 and `skep/<node>/<task>` in
-v2. The parent cgroups exist only while some task has cgroups.
+Both cgroup v1 and v2 are supported. Hybrid mode is treated as v1, which has the controllers.
+Cgroups are created only if the engine has permission, and only for tasks with limits:
+`<controller>/skep/<node>/<task>` in v1 and `skep/<node>/<task>` in v2. The parent cgroups are
+removed when the last task cgroup is removed.
 """
 
 from __future__ import annotations
@@ -102,8 +103,9 @@ class Cgroups:
                     _remove_directory(directory)
 
     def clean(self, is_known: Callable[[TaskId], bool]) -> None:
-        """Remove the cgroups of unknown tasks. Tasks are always registered before their cgroups
-        exist.
+        """Remove the cgroups of unknown tasks.
+
+        This is safe because tasks are registered before their cgroups are created.
         """
         for name in {
             folder.name

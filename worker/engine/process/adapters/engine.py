@@ -112,7 +112,7 @@ class ProcessEngine:
 
     @property
     def notes(self) -> Pairs:
-        """Node attributes that describe which limits this engine can enforce."""
+        """Node attributes that describe the resource limits this engine can enforce."""
         return host.notes(self._cgroups.note if self._cgroups is not None else "")
 
     async def prepare(
@@ -318,7 +318,7 @@ class ProcessEngine:
         return self._tasks.setdefault(task_id, task)
 
     async def _inspect(self, task: TrackedTask) -> None:
-        """Check whether a task was started, and if so, watch it or record its exit."""
+        """Check whether a task was started, and if so, monitor it or record its exit status."""
         clock = self._env.clock
         started = await adoption.find_main(task.directory, self._work.in_thread, clock)
         if started is None:

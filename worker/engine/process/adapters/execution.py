@@ -145,7 +145,7 @@ class ProcessExecution:
         await self._outputs.put(None)
 
     async def _finish(self, reading: Collection[asyncio.Task[None]]) -> None:
-        """Wait until all output has been consumed, or until the output has been idle for a while.
+        """Wait until all output has been consumed, or until the output is idle.
 
         A slow consumer does not count as idle. Several idle intervals are required, because this
         process itself may have been stalled.

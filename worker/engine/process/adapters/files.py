@@ -94,13 +94,16 @@ def write_task(directory: Path, record: TaskRecord) -> None:
 
 
 def write_script(directory: Path, record: TaskRecord, tools: Tools) -> None:
-    """Write the shim's script. This happens at start time, so that it matches this release."""
+    """Write the shim script.
+
+    The script is generated when the task starts, so that it matches the running Skep version.
+    """
     (directory / SCRIPT_FILE).write_text(script(record, str(directory), tools))
     write_environment_files(directory, record, tools)
 
 
 def write_environment_files(directory: Path, record: TaskRecord, tools: Tools) -> None:
-    """Write the environment and fstab files that every process of a task needs."""
+    """Write the environment and fstab files shared by all processes of a task."""
     text = environment_script(record.env, record.working_dir, tools.python, tools.env)
     write_world_readable(
         directory, {FSTAB_FILE: fstab(record, str(directory), tools), ENVIRONMENT_FILE: text}

@@ -52,7 +52,7 @@ class HookRunner:
     boot_id: str
 
     async def run(self, task: TrackedTask, hook: HookRun) -> str:
-        """Run a hook once and return why it failed, or "" on success. See `Engine.run_hook`."""
+        """Run a hook once. Return an error message, or "" on success. See `Engine.run_hook`."""
         path = task.directory / f"{PREFIX}{hook.name}"
         await self.work.run_shielded(
             f"engine-hook-{task.record.task_id}", self._ensure_started(task, hook)
@@ -66,7 +66,7 @@ class HookRunner:
         async with task.lock:  # A stop kills the hooks before it sets `task.stop`.
             is_task_exiting = task.stop is not None or (task.main and proc.has_exited(task.main))
         if is_task_exiting:
-            # The task's exit killed the hook, and is the more useful error.
+            # Report the task's exit instead, since it is the root cause.
             await task.ended.wait()
             raise Retryable(TASK_EXITED)
         await self._wait_while(_is_running, path, OUTPUT_DRAIN_S)
@@ -173,7 +173,7 @@ def _read_main(path: Path) -> MainProcess | None:
 
 
 def _kill(mains: list[MainProcess]) -> None:
-    """Kill the processes and their children, unless they are from an earlier boot."""
+    """Kill the given processes and their children, ignoring those from a previous boot."""
     boot_id = proc.read_boot_id()
     try:
         proc.kill_sessions([main for main in mains if main.boot_id == boot_id])

@@ -1,4 +1,4 @@
-"""Looks up and validates the host's users, directories and executables, including shim tools."""
+"""Host lookups and validation for users, directories, executables and shim tools."""
 
 from __future__ import annotations
 
@@ -69,7 +69,10 @@ def find_tools(launcher: str, shared: str = "") -> Tools:
 
 
 def _supports_pid_namespaces(tools: Tools) -> bool:
-    """Return whether tasks can get a PID namespace with a new /proc. Some containers forbid it."""
+    """Return whether the host allows a new PID namespace with its own /proc.
+
+    Some container environments do not.
+    """
     enter = (tools.unshare, "--pid", "--fork", "--mount", "--propagation", "private", "--")
     mount = (tools.mount, "-t", "proc", "-o", PROC, "task", "/proc")
     with open(os.devnull, "r+b") as devnull:
@@ -150,7 +153,7 @@ def _access_hint(user: UserIds | None) -> str:
 def check_executable(
     program: str, path: str, working_dir: str, user: UserIds | None = None
 ) -> None:
-    """Raise Rejected unless execvp(3) would find `program` for the user and it is executable."""
+    """Raise Rejected unless the user can find and execute `program`, as execvp(3) would."""
     directories = [""] if "/" in program else path.split(":")
     with impersonate.as_user(user):
         exists = any(_is_executable(Path(working_dir) / folder / program) for folder in directories)
@@ -171,7 +174,7 @@ def _is_executable(path: Path) -> bool:
 
 
 def can_mount() -> bool:
-    """Return whether tasks can be given private mounts."""
+    """Return whether the host supports private mounts for tasks."""
     return os.geteuid() == 0
 
 
@@ -248,8 +251,8 @@ def check_confined_target(
     """Raise Rejected unless a deployer may mount a volume at `target`.
 
     For each process of the task, the volume is mounted by path as root before setpriv(1) drops
-    privileges. The path must therefore not contain anything that root reads, and only this node's
-    root user may be able to change what it resolves to.
+    privileges. The path must therefore not contain any files that root reads, and must be
+    modifiable only by the local root user.
     """
 
     def reject(reason: str) -> Rejected:

@@ -1,8 +1,8 @@
-"""Rotates task logs and records when they were written.
+"""Rotates task logs and records their timestamps.
 
-A dedicated thread does all log I/O except rotation, so that log readers delay neither the event
-loop nor the engine's other work. A rotation can copy gigabytes, so it runs on a separate thread,
-and other operations on the same task wait for it.
+A dedicated thread does all log I/O except rotation, so that log readers do not block the event loop
+or the engine's other work. A rotation can copy gigabytes, so it runs on a separate thread, and
+other operations on the same task wait for it.
 
 The files of all running tasks are polled together: ten times per second while any of them is new,
 growing or being followed, and twice per second otherwise. inotify would avoid polling, but its
@@ -86,7 +86,7 @@ class StreamFiles:
         return files
 
     def poll(self) -> bool:
-        """Record any growth of the live file, and return whether it changed."""
+        """Poll the active log file for new output, and return whether it changed."""
         status = logs.stat_regular_file(self.live)
         tracker = self.tracker
         if status is None or (
@@ -102,7 +102,7 @@ class StreamFiles:
         return bool(entries)
 
     def rotate(self) -> None:
-        """Rotate the live file if it is over its size limit."""
+        """Rotate the active log file if it exceeds its size limit."""
         if not self.needs_rotation:
             return
         # The file may have grown since the last poll.
@@ -115,8 +115,8 @@ class StreamFiles:
     def remove_rotated(self) -> bool:
         """Remove the rotated files and return whether any data was removed.
 
-        If the live file is over its limit because a full disk prevents rotation, its older part is
-        dropped too.
+        If the active log file exceeds its limit because a full disk prevents rotation, its older
+        part is also dropped.
         """
         paths = list(self.live.parent.glob(f"{self.live.name}.[0-9]*"))
         for path in paths:
@@ -171,8 +171,9 @@ class StreamFiles:
             self._times_bytes += os.write(fd, timeline.encode(entries))
 
     def _rewrite(self, entries: list[Entry]) -> None:
-        """Compact the timeline file by downsampling its entries and dropping entries for deleted
-        data.
+        """Compact the timeline file.
+
+        Entries are downsampled, and entries for deleted data are dropped.
         """
         loaded = self.load()
         for entry in entries:
@@ -239,7 +240,7 @@ class LogRotator:
             self._poller = self._env.spawn("engine-logs", self._poll_forever())
 
     def is_running(self, task_id: TaskId) -> bool:
-        """Return whether a task may still write more output."""
+        """Return whether a task is still running and may write more output."""
         return task_id in self._running
 
     def is_loaded(self, task_id: TaskId) -> bool:
@@ -267,8 +268,9 @@ class LogRotator:
             await self.use(task, int)
 
     async def remove_rotated(self, task_id: TaskId) -> bool:
-        """Remove a running task's rotated files and return whether there were any. Raises
-        OSError.
+        """Remove a running task's rotated files and return whether there were any.
+
+        Raises OSError on failure.
         """
         task = self._tasks.get(task_id)
         if task is None or task_id not in self._running:
@@ -278,7 +280,7 @@ class LogRotator:
         return bool(is_removed)
 
     async def get_files(self, task_id: TaskId, log_dir: LogDirectory) -> TaskFiles:
-        """Return a task's log files, polled for their current state."""
+        """Load and poll a task's log files, and return them."""
         self._stay_active()
         if task_id not in self._tasks:
             loaded = await self.run(_load, log_dir)
@@ -333,7 +335,7 @@ class LogRotator:
                 self._handle_poll(free, await self.run(_poll, free))
 
     def _handle_poll(self, tasks: list[TaskFiles], changed: list[TaskFiles]) -> None:
-        """Wake the followers of changed tasks, and start any rotations that are needed."""
+        """Wake the log followers of tasks with new output, and start any pending rotations."""
         for task in changed:
             self._stay_active()
             task.wake()

@@ -43,7 +43,7 @@ FALLOC_FL_COLLAPSE_RANGE = 0x08
 
 @dataclass(frozen=True, slots=True)
 class RotationResult:
-    """The result of rotating a live file."""
+    """The result of rotating the active log file."""
 
     moved: int
     """File offset before which all data was moved to rotated files or dropped."""
@@ -89,7 +89,7 @@ def open_regular_file(path: Path, flags: int = os.O_RDONLY) -> Iterator[int]:
 
 
 def is_over_limit(status: os.stat_result, policy: LogPolicy) -> bool:
-    """Return whether a live file exceeds the policy's per-file size limit."""
+    """Return whether the active log file exceeds the policy's per-file size limit."""
     limit = max(policy.max_bytes, MIN_PIECE_BYTES)
     # Also check allocated blocks, because punching a hole does not reduce a file's size.
     return min(status.st_size, status.st_blocks * 512) > limit
@@ -147,7 +147,7 @@ def _ranges_to_copy(head: int, cut: int, policy: LogPolicy) -> list[tuple[int, i
 
 
 def _shift(live: Path, policy: LogPolicy) -> None:
-    """Renumber the rotated files to free up number 1.
+    """Renumber the rotated files so that index 1 is free.
 
     Only existing files are visited, because a policy may allow billions of them.
     """

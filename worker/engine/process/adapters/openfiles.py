@@ -1,4 +1,4 @@
-"""Detects files on the node that a task writes outside its volumes, such as database files.
+"""Detects files that a task writes outside its volumes, such as database files.
 
 Two concurrent tasks could corrupt such files, so managers need to know about them before updating
 the service. Files that are only open intermittently are not detected.
@@ -29,7 +29,7 @@ DATABASES = ("postgres", "redis-server", "valkey-server")
 
 
 async def scan_once(task: TrackedTask, work: BackgroundWork, clock: Clock) -> Healthy | None:
-    """Scan a healthy task for a file that it writes to outside its volumes.
+    """Scan a healthy task for writes outside its volumes.
 
     Each task is scanned only once, and later calls return None.
     """
@@ -65,7 +65,10 @@ def find_written_file(record: TaskRecord, main: MainProcess) -> str:
 
 
 def _list_open(main: MainProcess) -> Iterator[tuple[int, str | None]]:
-    """Yield (pid, descriptor) for a task's open files, with None for a working directory."""
+    """Yield (pid, descriptor) for each of a task's open files.
+
+    The descriptor is None for a working directory.
+    """
     for pid in sorted(_list_task_pids(main)):
         yield pid, None
         with contextlib.suppress(OSError):
@@ -73,7 +76,7 @@ def _list_open(main: MainProcess) -> Iterator[tuple[int, str | None]]:
 
 
 def _list_task_pids(main: MainProcess) -> set[int]:
-    """Return a task's PIDs, including children that start new sessions, as PostgreSQL's do."""
+    """Return a task's PIDs, including children in other sessions, such as PostgreSQL backends."""
     stats = proc.all_stats()
     pids: set[int] = set()
     new_pids = {main.pid}

@@ -135,8 +135,7 @@ class Preparer:
         )
 
     def check_confined_program(self, record: TaskRecord) -> None:
-        """Raise Rejected if a deployer's command in this task could pass descriptors to a
-        container.
+        """Raise Rejected if a deployer's command could pass file descriptors to a container.
 
         Applying the seccomp filter to only that command is not enough, because the command can
         control the task's other processes.
@@ -164,10 +163,10 @@ class Preparer:
         return TaskMount(target=target, device=source.device, type=source.type, options=options)
 
     def _chown_volume(self, volume: str, path: str, user: UserIds, stack: str) -> None:
-        """Change a volume's owner to the stack's user if it is owned by a previous stack user.
+        """Transfer ownership of a volume to the stack's user, if it has a legacy owner.
 
-        That is either the user that all stacks used to share, or an earlier UID of this stack that
-        may have been lost when the database was restored.
+        A legacy owner is either the default user that all stacks used to share, or a previous UID
+        of this stack, which may have been lost in a database restore.
         """
         shared_user = host.resolve_user(self.defaults.user)
         former_uids = {NOBODY_UID} if shared_user is None else {NOBODY_UID, shared_user.uid}

@@ -96,7 +96,7 @@ def _text(output: bytearray) -> str:
 
 
 def abandon(spawning: asyncio.Task[Probe]) -> None:
-    """Kill a health check whose caller was canceled while it was starting."""
+    """Kill a health check that was canceled during startup."""
     if spawning.cancelled() or spawning.exception() is not None:
         return
     probe = spawning.result()

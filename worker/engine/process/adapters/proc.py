@@ -1,7 +1,7 @@
-"""Process handling that never signals an unrelated process after PID reuse.
+"""Process utilities that are safe against PID reuse.
 
-A pidfd is opened first and the process's identity is verified afterward, so the process that was
-verified is the one that receives the signal.
+A pidfd is opened first and the process's identity is verified afterward, so signals never reach an
+unrelated process.
 """
 
 from __future__ import annotations
@@ -100,7 +100,7 @@ def _read_fields(pid: int, name: str) -> list[bytes]:
 
 
 def get_start_time_ns(main: MainProcess) -> int:
-    """Return the wall time at which a process of the current boot started."""
+    """Return the wall-clock start time of a process from the current boot."""
     age_s = time.clock_gettime(time.CLOCK_BOOTTIME) - main.start_ticks / os.sysconf("SC_CLK_TCK")
     return time.time_ns() - int(age_s * 1e9)
 
@@ -158,7 +158,7 @@ def signal_main(main: MainProcess, number: int) -> bool:
 
 
 def kill_stuck_shim(main: MainProcess) -> None:
-    """Kill a shim that has not recorded its task's exit because it is suspended or stuck on I/O."""
+    """Kill a shim that is suspended or blocked on I/O and has not recorded its task's exit."""
     fd = open_main(main)
     if fd is None:
         fd = open_shim(main)

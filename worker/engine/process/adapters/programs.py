@@ -1,9 +1,10 @@
-"""Starts task processes without the agent's environment, directory, keyring or restrictions.
+"""Starts task processes in isolation from the agent's environment and restrictions.
 
-Child processes inherit the restrictions that systemd places on the agent, and cannot drop them.
-When the agent is restricted, tasks are therefore started by a separate process,
-`skep.worker.launcher`. It receives a `Program` and its file descriptors over a socket, responds
-with the new process, and later sends the exit code.
+Tasks do not inherit the agent's environment variables, working directory or keyring. Child
+processes do inherit the restrictions that systemd places on the agent, and cannot drop them. When
+the agent is restricted, tasks are therefore started by a separate process, `skep.worker.launcher`.
+It receives a `Program` and its file descriptors over a socket, responds with the new process, and
+later sends the exit code.
 """
 
 from __future__ import annotations
@@ -144,12 +145,12 @@ def receive(connection: socket.socket) -> tuple[Program, list[int]]:
 
 
 def send_started(connection: socket.socket, pid: int, pidfd: int) -> None:
-    """Respond to `start` with the started process."""
+    """Send a success response to `start`, with the PID and pidfd of the new process."""
     socket.send_fds(connection, [_STARTED.pack(0, pid)], [pidfd])
 
 
 def send_error(connection: socket.socket, number: int) -> None:
-    """Respond to `start` with an errno, which it raises as OSError."""
+    """Send an error response to `start`, which raises the errno as an OSError."""
     connection.sendall(_STARTED.pack(number, 0))
 
 
@@ -186,10 +187,10 @@ def spawn(program: Program, files: Sequence[int]) -> int:
 
 @contextlib.contextmanager
 def _pid_namespace(namespace_fds: Sequence[int], *, create: bool) -> Iterator[None]:
-    """Make processes started inside the context join or create another PID namespace.
+    """Temporarily switch the PID namespace used for child processes.
 
-    The kernel applies the namespace only to the thread's future children, so it is switched
-    temporarily.
+    Processes started inside the context join an existing namespace or create a new one. The calling
+    thread itself is unaffected.
     """
     if not namespace_fds and not create:
         yield

@@ -157,9 +157,9 @@ def determine_exit(
 def save_exit(
     directory: Path, record: TaskRecord, exit_record: ExitRecord, *, is_oom: bool
 ) -> ExitRecord:
-    """Add a reason to an exit status and persist it, if the disk allows.
+    """Add a reason to an exit status, and persist it on a best-effort basis.
 
-    A reported exit must not be lost in a power failure.
+    The status is synced so that a reported exit survives a power failure.
     """
     last_error = ""
     if exit_record.exit_code == EXIT_NOT_SET_UP:

@@ -35,7 +35,7 @@ class TrackedTask:
     stopping: asyncio.Task[None] | None = None
     """The background task that runs `stop`, which all callers wait for."""
     problem: str = ""
-    """Why the task cannot keep running, if its record is unreadable."""
+    """The reason the task must be replaced, if its record is unreadable."""
     is_scanned: bool = False
     """Whether `openfiles.scan_once` has run for this task."""
 

@@ -51,7 +51,10 @@ def is_mapped(uid: int, uid_map: Path = Path("/proc/self/uid_map")) -> bool:
 
 
 def render_user_files(user: UserIds, etc: Path = Path("/etc")) -> tuple[str, str]:
-    """Return the node's passwd and group files with the stack's user substituted by name."""
+    """Return the node's passwd and group files, with an entry for the stack's user.
+
+    The entry replaces any existing entry with the same name.
+    """
     entry = pwd.getpwnam(user.name)
     passwd_line = (
         f"{user.name}:x:{user.uid}:{user.gid}:{entry.pw_gecos}:{entry.pw_dir}:{entry.pw_shell}"
@@ -69,10 +72,10 @@ def _with_line(path: Path, line: str) -> str:
 
 
 def chown_volume(directory: str, user: UserIds, is_former: Callable[[int], bool]) -> None:
-    """Change the owner of a volume's files to a stack's user, if a previous user owns the volume.
+    """Transfer ownership of a volume's files from a previous owner to the stack's user.
 
     Files owned by other users are not changed. The directory itself is changed last, so that an
-    interrupted run is repeated. Tasks may concurrently replace files with symbolic links, so each
+    interrupted run is retried. Tasks may concurrently replace files with symbolic links, so each
     file is opened without following links before it is examined. Raises OSError on failure.
     """
     if not is_former(os.stat(directory).st_uid):

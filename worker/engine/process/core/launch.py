@@ -155,9 +155,10 @@ def has_pid_namespace(record: TaskRecord, tools: Tools) -> bool:
 
 
 def _check_target_command(target: str) -> str:
-    """Return a command that fails if a user has replaced a directory in a mount point's path.
+    """Return a command that verifies that a mount point's path has not been tampered with.
 
-    That can happen after a directory inside a sticky directory such as /tmp is removed.
+    A user can replace a directory in the path if it is removed from a sticky directory such as
+    /tmp.
     """
 
     def enter_root_owned(directory: str) -> str:
@@ -193,7 +194,7 @@ def _mount_commands(mount: TaskMount, tools: Tools) -> list[str]:
 
 
 def command_line(record: TaskRecord, directory: str, tools: Tools) -> tuple[str, ...]:
-    """Return the command that the task's process execs."""
+    """Return the command line for the task's main process."""
     enter = enter_namespaces_command(record, directory, tools)
     return (*enter, tools.setsid, "--", *switch_user_command(record, tools), *record.argv)
 

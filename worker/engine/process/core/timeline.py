@@ -48,7 +48,7 @@ class Base:
     """A timeline entry that maps the log files to stream offsets."""
 
     base: int
-    """Stream offset of the live file's first byte."""
+    """Stream offset of the first byte in the active log file."""
     moved: int
     """Stream offset at which the rotated files end."""
 
@@ -109,8 +109,9 @@ class Timeline:
                     self.base, self.moved = base, moved
 
     def time_of(self, end: int, fallback_ns: int) -> int:
-        """Return the wall time of the line ending at `end`, or `fallback_ns` if none is recorded
-        yet.
+        """Return the wall-clock time of the line ending at `end`.
+
+        Returns `fallback_ns` if no timestamp has been recorded yet.
         """
         index = bisect_left(self.ends, end)
         return self.walls[index] if index < len(self.ends) else max(fallback_ns, self.last_ns)
@@ -194,8 +195,9 @@ class Tracker:
         return entries
 
     def record_rotation(self, moved: int, removed: int) -> list[Entry]:
-        """Record a rotation and return the resulting entries. See `RotationResult` for
-        arguments.
+        """Record a rotation and return the resulting entries.
+
+        See `RotationResult` for the arguments.
         """
         self.moved = self.base + moved
         self.base += removed
