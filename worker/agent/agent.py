@@ -137,8 +137,9 @@ class Agent:
         self._session.send(VolumeReported(deleted))
 
     def fail_shared_volume_tasks(self, reason: str) -> None:
-        """Fail the tasks that have lost access to their shared volumes, so that they are
-        replaced.
+        """Fail the tasks that have lost access to their shared volumes.
+
+        The managers then replace them.
         """
         self._inbox.send(VolumesLost(SHARED, reason))
 

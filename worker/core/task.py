@@ -216,14 +216,14 @@ class TaskMachine:
         return self._flush(at)
 
     def stop_now(self, at: EventTime) -> list[TaskEffect]:
-        """Stop a draining task immediately, skipping the rest of the drain and any hooks."""
+        """Finish an in-progress stop immediately, skipping the drain period and hooks."""
         if self._stop is not None and not self.is_finished:
             self._hooks_done.add(Call.PRE_STOP)
             self._call(Call.STOP)
         return self._flush(at)
 
     def fail(self, at: EventTime, reason: str) -> list[TaskEffect]:
-        """Mark a started task as failed and stop it, so that it is replaced."""
+        """Stop a starting or running task with an error, so that it is replaced."""
         if self.status.state in (TaskState.STARTING, TaskState.RUNNING):
             self._abort(at, reason)
         return self._flush(at)

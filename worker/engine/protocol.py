@@ -80,8 +80,9 @@ class Exit(Struct, frozen=True, kw_only=True):
 
 
 class Healthy(Struct, frozen=True, kw_only=True):
-    """A successful health check result that also reports a file written outside the task's
-    volumes.
+    """A successful health check result.
+
+    `written_file` is a file that the task writes to outside its volumes.
     """
 
     written_file: str

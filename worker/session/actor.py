@@ -216,9 +216,7 @@ class SessionActor(Actor[SessionMessage]):
             self.mailbox.send(event)
 
     def _respond(self, outbox: Mailbox[WorkerMessage] | None, response: ImageResponse) -> None:
-        """Send a response on the request's original connection, or drop it if that is not
-        possible.
-        """
+        """Send a response on the request's connection, dropping it if the outbox is full."""
         if outbox is not None:
             with contextlib.suppress(InboxFull):  # The next heartbeat closes the connection.
                 outbox.send(WorkerMessage(image=response))

@@ -63,8 +63,9 @@ class AcceptQueue:
         return len(self._silent)
 
     def add(self, address: Key, client: socket.SocketType, peer: Address) -> None:
-        """Add an accepted client. Call this at the end of a loop iteration; see
-        `Loop.call_soon`.
+        """Add an accepted client.
+
+        Call this at the end of a loop iteration; see `Loop.call_soon`.
         """
         loop, fd = self._loop, client.fileno()
         if not self._are_awaited:

@@ -58,8 +58,9 @@ class DatagramRelay:
                 self._listeners[key] = Upstreams(self._context, key, bound)
 
     def tables_changed(self) -> None:
-        """Stop sending to removed tasks. Call this in the same loop iteration as the table
-        update.
+        """Stop sending to removed tasks.
+
+        Call this in the same loop iteration as the table update.
         """
         for listener in self._listeners.values():
             listener.retire()

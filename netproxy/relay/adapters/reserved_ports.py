@@ -66,9 +66,7 @@ class PortReserver:
         return self.conflict(key)
 
     def conflict(self, key: Key) -> str:
-        """Return an error message if an address is reserved for another process, or ""
-        otherwise.
-        """
+        """Return an error message if an address is reserved, or "" if it is available."""
         if not self._reserved.is_reserved(key):
             return ""
         return PORT_IN_USE if self._foreign_hosts(key) else PORT_KEPT

@@ -132,9 +132,7 @@ class PullCache(ReadOnly):
         return self._known[key]
 
     async def offer(self, name: ImageName, login: RegistryCredentials | None) -> Offer | None:
-        """Make an image available to the engine; see
-        `skep.worker.engine.protocol.NodeOffers.share`.
-        """
+        """Make an image available to the engine; see `NodeOffers.share`."""
         if not is_digest(name.digest):
             return None
         image = self.register(name, login)

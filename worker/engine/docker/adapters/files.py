@@ -137,9 +137,7 @@ class ContainerFiles:
         shutil.rmtree(self._paths.directory / task_id / "configs", ignore_errors=True)
 
     def link(self, record: ContainerRecord) -> None:
-        """Create the symlinks that pass a container's network namespace and cgroup to the
-        runtime.
-        """
+        """Create the network namespace and cgroup symlinks for the OCI runtime."""
         if not record.namespace:
             return
         links, name = self._paths.links, record.container_id

@@ -313,8 +313,9 @@ class Images:
         return info
 
     async def _discard(self, name: ImageName) -> None:
-        """Remove a newly pulled image that is unusable and is not tracked for garbage
-        collection.
+        """Remove a newly pulled image that is unusable.
+
+        The garbage collector has no record of it.
         """
         for alias in (replace(name, tag=""), _local_name(name)) if name.digest else (name,):
             with contextlib.suppress(ApiError):
