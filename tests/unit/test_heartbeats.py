@@ -54,7 +54,7 @@ def test_socket_replies_to_the_sender() -> None:
         address = "127.201.7.7:7991"
         early = await sockets.connect(address, early_replies.put_nowait)
         early.send(b"to nobody")
-        early.send(b"which is no error")
+        early.send(b"ignored")
         listening = sockets.listen(address, receive)
         with pytest.raises(OSError, match="in use"):
             sockets.listen(address, receive)

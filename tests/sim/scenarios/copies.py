@@ -109,7 +109,7 @@ class GlusterModel:
     def change(self, coordinator: str, desired: tuple[str, ...]) -> None:
         """Replace the volume's replicas. Raises `Retryable` if that is not currently possible."""
         if self.places and coordinator not in self.places:
-            raise Retryable("this node is no peer of the others")
+            raise Retryable("this node is not in the trusted pool")
         lost = set(self.places) - set(desired)
         reachable = self.there(coordinator)
         if lost & set(reachable) and self.whole(reachable) != list(self.places):

@@ -361,7 +361,7 @@ def test_wait_times_out_unless_detached(shell: Shell) -> None:
 def test_next_step_suggests_a_fix_for_a_service_that_cannot_run(
     shell: Shell, flags: str, availability: str, step: str
 ) -> None:
-    shell.cluster.agents.script("web", Reject('"nope" is no program on this node in PATH (/bin)'))
+    shell.cluster.agents.script("web", Reject('executable "nope" not found on this node'))
     assert shell.skep(f"node update w1 w2 w3 --availability {availability}") == 0
     assert shell.skep(f"service create --name web --timeout 3s {flags} -- nope")
     lines = shell.err.splitlines()

@@ -103,7 +103,7 @@ def test_missing_revision_is_not_a_usage_error(shell: Shell) -> None:
 def test_hint_when_the_command_looks_like_an_image(
     shell: Shell, command: str, has_hint: bool
 ) -> None:
-    error = f'"{command}" is no program on this node in PATH (/bin)'
+    error = f'executable "{command}" not found on this node'
     shell.cluster.agents.script("web", Reject(error))
     assert shell.skep(f"service create --name web --timeout 2s -- {command}") == 3
     hint = (

@@ -29,7 +29,7 @@ def report_instances(
 def report_every_second(
     netproxies: NetproxyDuplicates, start: int, end: float, m1: str, m2: str
 ) -> CopyVerdict:
-    """Report from both managers every second and return the last verdict ("" is no netproxy)."""
+    """Report from both managers every second and return the last verdict ("" means no netproxy)."""
     now = float(start)
     while now <= end:
         report_instances(netproxies, now, M1, *filter(None, [m1]))

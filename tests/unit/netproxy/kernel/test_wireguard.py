@@ -277,7 +277,7 @@ BROADCASTS = [
 ]
 
 
-@pytest.mark.parametrize("sender", ["a task of the node", "a machine that is no node"])
+@pytest.mark.parametrize("sender", ["a task of the node", "a machine outside the cluster"])
 @pytest.mark.parametrize(("source", "target", "mac"), BROADCASTS)
 def test_broadcast_on_another_network_does_not_reach_encrypted_network(
     pair: NodePair, sender: str, source: str, target: str, mac: bytes

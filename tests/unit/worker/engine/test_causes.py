@@ -35,6 +35,8 @@ def _exit(code: int, output: str = "", *, is_oom: bool = False) -> str:
     [
         (_missing_executable_error(), ProblemCode.NO_PROGRAM, {"program": "nope"}),
         (_exit(127, "setpriv: failed to execute x: No such file"), ProblemCode.NO_PROGRAM, {}),
+        # As stored by a 0.2.0 agent.
+        ('"nope" is no program on this node', ProblemCode.NO_PROGRAM, {"program": "nope"}),
         (
             str(translate_error(ApiError(400, MISSING), "")),
             ProblemCode.NO_IMAGE_PROGRAM,
