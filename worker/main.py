@@ -346,7 +346,7 @@ def _serve_metrics(
 def _exit_code(config: ConfigFile, failures: list[BaseException]) -> int:
     for failure in failures:
         if isinstance(failure, NodeRemoved):
-            hint = "to rejoin the cluster, run skep leave and then skep join"
+            hint = "to rejoin the cluster, run 'skep leave' and then 'skep join'"
             print(f"skep-worker: {failure}; {hint}", file=sys.stderr)
             return 2
         log.error("worker=%s state=failed why=%s", config.name, failure)

@@ -32,14 +32,14 @@ Assignments = Mapping[TaskId, Assignment]
 def main() -> None:
     """Stop and remove all of a node's tasks, using their last saved stop policies."""
     parser = argparse.ArgumentParser(prog="skep-purge", description=__doc__)
-    parser.add_argument("tasks", type=Path, help="task directory of the node")
+    parser.add_argument("tasks", type=Path, help="node task directory")
     parser.add_argument("node_id", help="node ID")
     parser.add_argument("cluster_id", help="cluster ID")
-    parser.add_argument("agent", type=Path, help="state directory of the agent")
+    parser.add_argument("agent", type=Path, help="agent state directory")
     parser.add_argument(
         "--docker", default="", help="Docker engine address, such as unix:///run/docker.sock"
     )
-    parser.add_argument("--containers", default="", help="directory for containers' files")
+    parser.add_argument("--containers", default="", help="directory for container files")
     arguments = parser.parse_args()
     logging.basicConfig(level=logging.WARNING, stream=sys.stderr, format="%(message)s")
     if not arguments.tasks.is_dir():

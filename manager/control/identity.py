@@ -387,7 +387,7 @@ class IdentityService:
                 if member.is_voter:
                     raise failed_precondition(
                         f"{member.name} is already a manager with a different key; if its disk "
-                        f"was lost, run: skep node demote {member.name}, then promote it again"
+                        f"was lost, run 'skep node demote {member.name}', then promote it again"
                     )
                 await self._remove_member(member.raft_id)
 

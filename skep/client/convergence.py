@@ -276,7 +276,7 @@ def _given_up_message(view: ServiceView) -> str:
         return f"{view.service.name}: {problems}"
     if problems:
         return f"{view.service.name}: failed and will not be restarted: {problems}"
-    return f"{view.service.name}: exited, and its restart policy does not restart it"
+    return f"{view.service.name}: exited and will not be restarted because of its restart policy"
 
 
 def _not_converged_error(

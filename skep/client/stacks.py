@@ -263,7 +263,7 @@ class Stacks(ResourceClient):
         from skep.explain.stackerrors import with_file_location
 
         if allow and not preview:
-            raise InvalidArgument("allow: this applies only to previews; also pass 'preview'")
+            raise InvalidArgument("allow: only valid for previews; also pass 'preview'")
         sources = Sources([str(path) for path in paths], name, (), profiles, env or {}, preview)
         info = await self._caller.call("GetCluster", GetClusterRequest(), GetClusterResponse)
         default_engine = info.cluster.default_engine

@@ -186,8 +186,8 @@ def image_as_command_hint(view: ServiceView) -> list[str]:
         return []
     return [
         printable(
-            f"if '{words[0]}' is an image: the process engine runs a command on the node, not an "
-            f"image, as in: skep service update {service.name} -- python3 -m http.server"
+            f"if '{words[0]}' is an image, note that the process engine runs commands, not "
+            f"images; for example: skep service update {service.name} -- python3 -m http.server"
         )
     ]
 

@@ -157,7 +157,7 @@ def _probe_result(probe: EndpointProbe) -> str:
 def _resolved_advice(inputs: ResolutionInput) -> Iterable[str]:
     probes = inputs.response.probes
     if not probes:
-        yield f"no tasks are ready to serve: skep service why {inputs.response.service}"
+        yield f"no ready tasks; run 'skep service why {inputs.response.service}' for details"
     elif all(probe.latency_ns is None and not probe.error for probe in probes):
         yield (
             "to probe the endpoints, declare a port that the tasks listen on: skep service update "
@@ -166,7 +166,8 @@ def _resolved_advice(inputs: ResolutionInput) -> Iterable[str]:
     elif all(probe.latency_ns is None for probe in probes):
         yield (
             f"no response from {pluralize(len(probes), 'endpoint')}; check that the tasks listen "
-            f"on this address and port: skep service logs {inputs.response.service}"
+            f"on this address and port, or run 'skep service logs {inputs.response.service}' for "
+            "details"
         )
     else:
         yield from _failing_nodes(inputs, probes)
@@ -178,8 +179,8 @@ def _failing_nodes(inputs: ResolutionInput, probes: Sequence[Probe]) -> Iterable
     names = [node.name for node in inputs.nodes if node.id in failing]
     if names:
         yield (
-            f"no endpoint on {', '.join(names)} responds; check the node's network: skep network "
-            "doctor"
+            f"no endpoint on {', '.join(names)} responds; run 'skep network doctor' to check the "
+            "node's network"
         )
 
 
@@ -188,7 +189,8 @@ def _unresolved_advice(inputs: ResolutionInput) -> Iterable[str]:
     if not networks:
         yield (
             f"{inputs.task.service_name} is not attached to a network, and names resolve only "
-            f"within networks: skep service update {inputs.task.service_name} --network-add NETWORK"
+            f"within networks; to attach it, run: skep service update {inputs.task.service_name} "
+            "--network-add NETWORK"
         )
         return
     query = _service_name(inputs.response.name)
@@ -223,21 +225,21 @@ def _unreachable_advice(
     if not target_networks:
         first = min(source_networks)
         return (
-            f"service {service.name} is not attached to a network: skep service update "
-            f"{service.name} --network-add {first}"
+            f"service {service.name} is not attached to a network; to attach it, run: skep "
+            f"service update {service.name} --network-add {first}"
         )
     shared = source_networks.intersection(target_networks)
     if not shared:
         return (
             f"service {service.name} is on {_listed(target_networks)}, but {source} is on "
-            f"{_listed(source_networks)}; names resolve only within a network: skep service "
-            f"update {source} --network-add {target_networks[0]}"
+            f"{_listed(source_networks)}; names resolve only within a network. To connect them, "
+            f"run: skep service update {source} --network-add {target_networks[0]}"
         )
     if query in _names_on(service.spec, source_networks):
         return (
             f"service {service.name} is also on {_listed(shared)}, but its addresses are not "
-            f"allocated yet or have not reached this node: skep service why {service.name}; skep "
-            "network doctor"
+            f"allocated yet or have not reached this node; run 'skep service why {service.name}' "
+            "or 'skep network doctor' for details"
         )
     return (
         f"{query} is an alias on another network; on {_listed(shared)}, use the name {service.name}"

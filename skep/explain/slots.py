@@ -412,7 +412,9 @@ def _constraint_advice(constraints: Sequence[str], nodes: Iterable[Node]) -> Adv
     if usable and unsatisfiable:
         message = f"no node satisfies {' and '.join(unsatisfiable)}: change the constraints"
     else:
-        message = f"the constraints are {' and '.join(constraints) or 'none'}: change them"
+        message = (
+            f"change the placement constraints (currently {' and '.join(constraints) or 'none'})"
+        )
     line = "skep node update NODE --label-add KEY=VALUE"
     message += ", or label a node: "
     for text, constraint in parsed:

@@ -87,7 +87,7 @@ def unmounted_volume_notes(
     mounted.update(mount.source for spec in specs for mount in spec.task.run.mounts)
     stopped = {spec.name for spec in specs if spec.replicas == 0}
     return [
-        f"warning: volume {volume.name} still has the data of {mount.services[-1]} at "
+        f"warning: volume {volume.name} still contains data from {mount.services[-1]} at "
         f"{mount.target}, but no task mounts it; mount it as an external volume, or delete it: "
         f"skep volume rm {volume.name}"
         for volume in volumes
@@ -135,8 +135,8 @@ def _pinning_conflicts(
         if node is not None and not are_met(spec.task.placement.constraints, node):
             yield (
                 f"warning: {spec.name}.{place.slot} cannot move to a node that meets its "
-                f"constraints, because {volume.name} is only on {node.name}; it gets no new task "
-                "until the constraints allow that node"
+                f"constraints, because {volume.name} is only on {node.name}; no new task will "
+                "start until the constraints allow that node"
             )
 
 
@@ -171,12 +171,12 @@ def _fencing(spec: ServiceSpec, nodes: Sequence[Node]) -> Iterator[str]:
     if not spec.task.is_exclusive and with_default_fencing(spec, nodes).task.is_exclusive:
         yield (
             f"warning: {spec.name} is not fenced until its next deploy; if its node becomes "
-            f"unreachable before that, {storage[0].name} may get two writers"
+            f"unreachable before that, {storage[0].name} may have two writers"
         )
     elif spec.fencing is Fencing.DEFAULT and storage:
         limit = duration_text(spec.task.stop_after_disconnect_ns or 0)
         yield (
-            f"note: {spec.name} gets 'x-on-disconnect: stop-after {limit}', so that "
+            f"note: {spec.name} defaults to 'x-on-disconnect: stop-after {limit}', so that "
             f"{storage[0].name} never has two writers: it fails over {limit} after its node is "
             "lost, and stops if the cluster has no leader for that long; set another duration, or "
             "'keep' to opt out"

@@ -145,8 +145,8 @@ def verify_stack_file(conversion: Conversion, stack: ImportedStack, text: str) -
             if expected != actual
         ),
         *(
-            f"{name}: nothing creates the {kind} {object_name}; create it manually, or remove it "
-            "from the file"
+            f"{name}: {kind} {object_name} is not created by the import; create it manually, or "
+            "remove it from the file"
             for kind, object_name in sorted(set(references(parsed.spec.services)) - created)
         ),
     ]
@@ -174,7 +174,7 @@ def render_script(conversion: Conversion) -> str:
     for name, labels in sorted(conversion.labels.items()):
         flags = [f"--label-add={key}={value}" for key, value in labels]
         lines.append(
-            _record_failure(_command("node", "update", *flags, name), f"labels of node {name}")
+            _record_failure(_command("node", "update", *flags, name), f"node labels for {name}")
         )
     return "\n".join((_HEAD, *lines, _TAIL)) if lines else ""
 

@@ -188,12 +188,13 @@ def _pin_to_volume_node(
     if len(hosts) != 1:
         where = f"on {', '.join(hosts)}" if hosts else "on the node that ran its last task"
         hints.append(
-            f"the data of {names} is {where}; add a placement constraint for the tasks that need it"
+            f"data in {names} is stored {where}; add a placement constraint for the tasks that "
+            "need it"
         )
         return spec
     constraint = f"node.hostname == {hosts[0]}"
     hints.append(
-        f"the data of {names} is on {hosts[0]}, so the service is constrained to that node"
+        f"data in {names} is stored on {hosts[0]}, so the service is constrained to that node"
     )
     constraints = spec.task.placement.constraints
     if constraint in constraints:

@@ -128,7 +128,7 @@ def test_scratch_volumes_are_retained_once_a_single_replica_is_left(site: Site) 
     assert site.skep("volume", "ls", "-q").split() == site.engine_volumes()
 
     notes = site.deployed("cache", "services: {kv: {COMMON, tmpfs: /data, deploy: {QUICK}}}")
-    assert "still has the data of cache_kv at /data, but no task mounts it" in notes
+    assert "still contains data from cache_kv at /data, but no task mounts it" in notes
     site.remove("cache")
 
 

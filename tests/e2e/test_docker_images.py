@@ -82,7 +82,7 @@ def test_private_image_pull_progress_metrics_and_logs(tmp_path: Path, docker: Do
     async def follow(leader: FakeLeader, agent: AgentProcess) -> None:
         await until(
             "missing credentials are reported",
-            lambda: "requires authentication: skep" in message(leader),
+            lambda: "requires authentication; run 'skep" in message(leader),
         )
         assert "skep registry login 127.0.0.1:" in message(leader)
         registry.bytes_per_s = 1_000_000

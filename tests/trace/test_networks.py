@@ -258,8 +258,8 @@ def test_task_reports_full_network_until_address_is_free() -> None:
     [waiting] = [task for task in stage.tasks() if task.status.state is TaskState.NEW]
     assert waiting.status.error == (
         "network back has no free address: all 5 addresses in 10.1.0.0/29 are in use, and a "
-        "network with an explicit subnet is not expanded automatically: run skep network update "
-        "back --subnet-add CIDR"
+        "network with an explicit subnet is not expanded automatically; run 'skep network update "
+        "back --subnet-add CIDR'"
     )
     assert (waiting.address, waiting.attachments) == ("", ())
     stage.update(on("back", replicas=4))

@@ -238,7 +238,7 @@ async def network_notes(env: Env, address: str) -> Pairs:
             await channel.close()
         await env.clock.sleep(RETRY_DELAY_S)
     log.warning("notes=incomplete why=%r", last_error)
-    text = f"not known: netproxy did not respond within {NETPROXY_TIMEOUT_S:g} s of startup"
+    text = f"unknown: netproxy did not respond within {NETPROXY_TIMEOUT_S:g} s of startup"
     return ((NETWORK_NOTE, text),)
 
 

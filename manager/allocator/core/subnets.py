@@ -76,8 +76,8 @@ def expand_network(
     """
     if network.spec.subnet and not network.is_ingress:
         reason = (
-            "a network with an explicit subnet is not expanded automatically: run skep network "
-            f"update {network.name} --subnet-add CIDR"
+            "a network with an explicit subnet is not expanded automatically; run 'skep network "
+            f"update {network.name} --subnet-add CIDR'"
         )
         return reason, cursor
     if outdated := outdated_nodes(view):

@@ -64,7 +64,7 @@ def _explain_denial(user: User, service: str, denied: list[tuple[int, int, Proto
         missing = format_ranges(number for _, number, _ in denied)
         allowed = f"only ports {user.ports}" if user.ports else "no fixed ports"
         reason = (
-            f"{user.role.value} {user.id} may publish {allowed}; an admin can change that: "
+            f"{user.role.value} {user.id} may publish {allowed}; to allow more, an admin can run: "
             f"skep user limit {user.id} --ports-add {missing}"
         )
     return CallError(

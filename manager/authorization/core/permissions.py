@@ -147,7 +147,8 @@ def check_processes(tx: Transaction) -> None:
         if not isinstance(before, Service) or not same_tasks(before.spec, after.spec):
             raise denied(
                 f"spec.task.engine: service {after.name!r} must run in a container because the "
-                "process engine is disabled in this cluster (see skep cluster update --processes)"
+                "process engine is disabled in this cluster (see 'skep cluster update "
+                "--processes')"
             )
 
 

@@ -70,9 +70,9 @@ def force_finish(tx: Transaction) -> None:
     up = [node.name for node in _outdated_nodes(tx, authority) if node.state is not NodeState.DOWN]
     if up:
         raise failed_precondition(
-            f"{', '.join(sorted(up))} would have to rejoin, but will receive a new certificate in "
-            "a few seconds; try again then. If a manager is not running there, use: skep node "
-            "demote"
+            f"{', '.join(sorted(up))} would have to rejoin; new certificates will be issued in a "
+            "few seconds, so try again shortly. To remove a manager that is not running, run "
+            "'skep node demote'"
         )
     _drop_old_root(tx, authority)
 

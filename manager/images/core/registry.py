@@ -156,8 +156,8 @@ def remove_image(tx: Transaction, request: RemoveRequest) -> RemoveResponse:
     if names:
         users = ", ".join(sorted(names)[:NAMES_LIMIT])
         raise failed_precondition(
-            f"image {image.id} is in use by {users}, either now or for a rollback; remove them "
-            "first, or wait until later deploys prune those revisions"
+            f"image {image.id} is in use by {users}, in a current or rollback revision; remove "
+            "them first, or wait until later deploys prune those revisions"
         )
     tx.remove(Image, image.id)
     return RemoveResponse(id=image.id, name=image.name)

@@ -81,8 +81,8 @@ def find_storage_blocker(view: View, node: Node) -> str:
     if not is_ready(nodes, peer_id) or peer_id in lagging_nodes(pool, nodes):
         return (
             f"node {node.name!r} has the only complete copy of the shared volumes, because {name} "
-            "is unavailable or out of sync (skep storage status); use --force to remove it and "
-            "lose the data"
+            "is unavailable or out of sync (see 'skep storage status'); use --force to remove it "
+            "and lose the data"
         )
     if node.state is NodeState.DOWN:
         # Its replica is already lost, and another node replaces it once it is removed.

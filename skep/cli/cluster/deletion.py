@@ -59,7 +59,8 @@ async def remove_volume(cluster: Cluster, volume: Volume, timeout_s: float | Non
         await _wait_until_deleted(cluster, volume, removed.nodes, timeout_s)
     if volume.is_bind:
         output.note(
-            f"{volume.name}: its files remain on the node, and no longer pin new services to it"
+            f"{volume.name}: its files remain on the node, but new services are no longer pinned "
+            "to that node"
         )
     elif volume.driver not in ("", LOCAL, SHARED):
         output.note(f"{volume.name}: its files remain in the storage of driver '{volume.driver}'")

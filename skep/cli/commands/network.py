@@ -200,9 +200,7 @@ async def _diagnosis_input(
         if task.node_id is None:
             raise Failure(f"{task.name} is not assigned to a node yet; try again later")
         location = node_name or "its node"
-        raise Failure(
-            f"cannot get the resolution of '{name}' from the netproxy on {location}: {reason}"
-        )
+        raise Failure(f"cannot query netproxy on {location} for '{name}': {reason}")
     return resolution.ResolutionInput(
         task=task,
         uses=await _task_networks(cluster, task),

@@ -272,7 +272,7 @@ async def _volumes_to_remove(
                 f"kept volume {name}, which is also used by {', '.join(sorted(other_services))}"
             )
         elif not view.volume.is_stack_owned:
-            output.note(f"kept volume {name}, which is not named after its stack")
+            output.note(f"kept volume {name}: its name does not have the stack prefix")
         else:
             volumes.append(view)
     files = await deletion.describe_volume_data(cluster, volumes)

@@ -62,7 +62,7 @@ class Target(NamedTuple):
     def problem(self) -> str:
         """The reason why the node cannot be upgraded remotely, or "" if it can."""
         if not self.node.runs_tasks:
-            return "it has no agent; install the package on it manually"
+            return "no agent is running; install the package manually"
         if self.node.state is not NodeState.READY:
             return f"it is {self.node.state.value}; try again when it is ready"
         return ""
@@ -139,7 +139,9 @@ async def _select_targets(
         selected[target.node.id] = target
         arch = ARCHS.get(target.node.description.arch, target.node.description.arch)
         problem = target.problem or (
-            "" if arch in packages else f"its architecture is {arch}; also provide that package"
+            ""
+            if arch in packages
+            else f"node architecture is {arch}; provide a package for that architecture"
         )
         if problem:
             problems.append(f"{target.node.name}: {problem}")

@@ -288,7 +288,7 @@ async def _choose_task(cluster: Cluster, name: str) -> tuple[Task, Revision] | N
         if task := running.get(revision.task_revision or revision.number):
             if _has_commands(revisions[0]) and not _has_commands(revision):
                 raise Failure(
-                    f"{name} has x-backup commands, but no running task is on a revision that "
+                    f"{name} has x-backup commands, but no running task uses a revision that "
                     "defines them; wait for its update to finish, or roll it back",
                     Exit.REFUSED,
                 )

@@ -270,8 +270,8 @@ def _add_backups(cluster: Subparsers) -> None:
         text = "read the backup's passphrase from a file, or '-' for stdin (default: prompt)"
         parser.value("--passphrase-file", "FILE", text)
     text = (
-        "restore to the manager with this configuration, which must never have run, instead of to "
-        "a local cluster"
+        "restore to a new, never-started manager with this configuration file, instead of to a "
+        "local cluster"
     )
     restore.value("--config", "manager.json", text)
     add_local_cluster_flags(restore)

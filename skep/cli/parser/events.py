@@ -57,11 +57,11 @@ def ui(ui: Parser) -> None:
     ui.options_type = UIOptions
     target(ui)
     ui.switch("--no-browser", "print the URL without opening a browser")
-    ui.switch("--link", "print a single-use login link for the web UI that the managers serve")
+    ui.switch("--link", "print a single-use login link for the manager-hosted web UI")
     ui.value(
         "--port",
         "N",
-        "port to listen on at 127.0.0.1 (default: 7417, or any free port)",
+        "local port to listen on (default: 7417, or any free port)",
         type=count,
     )
 

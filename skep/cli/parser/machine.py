@@ -129,8 +129,8 @@ def join_token(token: Parser) -> None:
     target(token).add_argument("role", choices=("worker", "manager"))
     token.switch("--rotate", "create a new token and revoke the old one")
     text = (
-        "rotate the token, and make it and later tokens expire after this duration, such as 24h; "
-        "0 disables expiration"
+        "rotate the token and set the lifetime of this and future tokens, such as 24h; 0 disables "
+        "expiration"
     )
     token.value("--expires", "DURATION", text, type=seconds)
     token.switch("-q --quiet", "only print the token")

@@ -274,7 +274,7 @@ def _add_preview_options(command: Parser) -> None:
         "bind:/srv/media:ro; can be repeated"
     )
     command.values("--allow", "KIND:VALUE", text)
-    text = "pass a variable to the preview's stack files, which do not inherit the environment"
+    text = "set a variable for the preview's stack files; previews do not inherit the environment"
     command.values("--env", "NAME[=VALUE]", text, dest="preview_env")
 
 
@@ -328,6 +328,6 @@ def importers(parent: Subparsers) -> None:
     )
     swarm.switch(
         "--secrets",
-        "also copy secrets, by running 'cat' in this daemon's containers that mount them",
+        "also copy secrets, by running 'cat' in the containers that mount them on this daemon",
     )
     swarm.switch("--overwrite", "overwrite existing files that differ (default: keep them)")

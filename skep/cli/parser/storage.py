@@ -249,7 +249,7 @@ def volume(volume: Subparsers) -> None:
     text = "list volumes and their nodes"
     ls = command(volume, "ls", "volume.ls", VolumeListOptions, text, listing, target, stale)
     ls.switch("-s --size", "display volume sizes, which can be slow")
-    ls.switch("--bind-mounts", "also list the host paths that pin services to their nodes")
+    ls.switch("--bind-mounts", "also list host paths that pin services to nodes")
     filtered(ls, "name= node= dangling=true|false")
     command(
         volume,

@@ -118,7 +118,7 @@ def user(user: Subparsers) -> None:
     limit.value("--log", "SIZE", text, type=size, dest="log_bytes")
     limit.value("--ports-add", "PORTS", "allow publishing these ports, such as 80,443 or 600-699")
     limit.value(
-        "--ports-rm", "PORTS", "stop allowing these ports; existing services keep their ports"
+        "--ports-rm", "PORTS", "disallow publishing these ports; existing services keep their ports"
     )
     text = "renew your own certificate before it expires"
     command(user, "renew", "user.renew", UserRenewOptions, text, target)

@@ -126,7 +126,7 @@ class Project:
         if not os.path.isabs(context):
             raise Rejected(
                 f"a preview cannot build from {context[:80]!r}, which would be fetched with this "
-                "machine's credentials; use a directory of the project"
+                "machine's credentials; use a directory in the project"
             )
         resolved = self.check(context)
         for name in BUILDER_FILES:
@@ -138,8 +138,8 @@ class Project:
         key = self.check(self._root / path)
         if "," in str(key) or not key.is_file():
             raise Rejected(
-                "a preview cannot use this machine's SSH agent; in 'ssh', write ID=FILE with a key "
-                "file of the project"
+                "a preview cannot use this machine's SSH agent; set 'ssh' to ID=FILE, where FILE "
+                "is a key file in the project"
             )
         return f"{_check_name(name)}={key}"
 

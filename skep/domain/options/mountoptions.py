@@ -79,7 +79,7 @@ def find_unsafe_volume_options(options: Pairs, *, is_expanded: bool) -> str:
     for word in filter(None, flags.split(",")):
         name, _, value = word.partition("=")
         if name not in _OPTIONS_BY_TYPE[kind]:
-            return f"the mount option {name[:40]!r}, as for {_HOST_BACKED_VOLUME}"
+            return f"the mount option {name[:40]!r} (treated as {_HOST_BACKED_VOLUME})"
         if not (_CREDENTIAL if name in _CREDENTIALS else _VALUE).fullmatch(value):
             return f"special characters in the mount option {name!r}"
     return "" if _DEVICE.fullmatch(device) else "special characters in a volume's device"

@@ -259,7 +259,10 @@ def _policy(name: str, action: str, *actions: FailureAction) -> tuple[Option, ..
         .with_flag(
             "order",
             help="whether to stop the old task or start the new task first",
-            default="start-first if both can run at once and have a health check, else stop-first",
+            default=(
+                "start-first if the service has a health check and its tasks can overlap, "
+                "otherwise stop-first"
+            ),
         )
         .allow_deployers(),
         Option("healthy_deadline_ns", duration(10**6), "x-healthy-deadline")
@@ -375,7 +378,9 @@ SERVICE = (
         help="resolve the service name to a virtual IP (vip) or to task addresses (dnsrr)",
     )
     .allow_deployers(),
-    *_policy("update", "rollback if the order defaults to start-first, else pause", *FailureAction),
+    *_policy(
+        "update", "rollback if the order defaults to start-first, otherwise pause", *FailureAction
+    ),
     # A failed rollback has nothing to roll back to.
     *_policy("rollback", "pause", FailureAction.PAUSE, FailureAction.CONTINUE),
     *within("task.restart", "deploy.restart_policy.", "TaskTemplate.RestartPolicy.", _RESTART),

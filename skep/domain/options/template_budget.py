@@ -33,6 +33,6 @@ class TemplateBudget:
         if self._spent > self._limit:
             raise invalid_field(
                 field,
-                f"the templates of a task expand to more than {self._limit} characters, counting "
+                f"task templates expand to more than {self._limit} characters, counting "
                 f"{TOKEN_COST} for each token; use fewer templates or shorter values",
             )

@@ -224,7 +224,7 @@ def _environment(value: Any) -> Pairs:
     for name, sign, _ in entries:
         if not sign:
             raise values.BadValue(
-                f"'{name[:80]}' has no value, and variables of the image cannot be unset; use "
+                f"'{name[:80]}' has no value, and image variables cannot be unset; use "
                 f"'{name[:80]}=' for an empty value"
             )
     return pairs((name, value) for name, _, value in entries)

@@ -62,7 +62,7 @@ def allowance_problem(allowance: str) -> str:
         return f"an allowance must be at most {ALLOWANCE_LENGTH_LIMIT} characters"
     if allowance != ALL and (kind not in KINDS or not value):
         return (
-            f"{allowance[:80]!r} is not an allowance; use KIND:VALUE, such as network:proxy, where "
+            f"invalid allowance {allowance[:80]!r}: use KIND:VALUE, such as network:proxy, where "
             f"KIND is one of {', '.join(KINDS)}"
         )
     if "*" in value and value != "*":

@@ -144,7 +144,7 @@ class _RoutingBuilder:
             elif kind[:1] in (("tcp",), ("udp",)):
                 self._note(f"{kind[0]} routers are ignored; publish the port instead")
             elif kind[:1] in (("frontend",), ("port",)):
-                self._note("Traefik 1 labels are ignored; use the labels of version 2 or 3")
+                self._note("Traefik 1 labels are ignored; use Traefik 2 or 3 labels")
 
     def _add_service(self, name: str, path: list[str], value: str) -> None:
         fields = self._services.setdefault(name, {})

@@ -60,6 +60,6 @@ def test_command_changed_without_a_new_task_keeps_its_confinement() -> None:
 
 
 def test_backup_fails_instead_of_skipping_its_commands() -> None:
-    with pytest.raises(Failure, match="no running task is on a revision that defines them"):
+    with pytest.raises(Failure, match="no running task uses a revision that defines them"):
         list_commands(revision(2, 2, "new"), revision(1, 1))
     assert list_commands(revision(2, 2), revision(1, 1)) == []

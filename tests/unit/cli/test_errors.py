@@ -107,8 +107,8 @@ def test_hint_when_the_command_looks_like_an_image(
     shell.cluster.agents.script("web", Reject(error))
     assert shell.skep(f"service create --name web --timeout 2s -- {command}") == 3
     hint = (
-        f"if '{command}' is an image: the process engine runs a command on the node, not an image, "
-        "as in: skep service update web -- python3 -m http.server\n"
+        f"if '{command}' is an image, note that the process engine runs commands, not images; for "
+        "example: skep service update web -- python3 -m http.server\n"
     )
     assert (hint in shell.err) == has_hint
     shell.skep("node update w1 w2 w3 --availability pause")

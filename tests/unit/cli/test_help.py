@@ -44,7 +44,8 @@ def test_defaults_are_shown_for_create_but_not_for_update(shell: Shell) -> None:
         "(default: 1)",
         "--update-healthy-deadline DURATION maximum time for a new task to become healthy "
         "(default: 5m)",
-        "(default: start-first if both can run at once and have a health check, else stop-first)",
+        "(default: start-first if the service has a health check and its tasks can overlap, "
+        "otherwise stop-first)",
         "--rollback-failure-action pause|continue action when the failure ratio is exceeded "
         "(default: pause)",
         "--health-interval DURATION time between health checks (default: 30s)",

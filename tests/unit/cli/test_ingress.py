@@ -81,7 +81,7 @@ def test_hosts_are_listed_with_services_and_certificates() -> None:
         HostRow("a.org", ("web", "api"), True, year_2027, ""),
         HostRow("b.org", ("web",), False, None, ""),
     ]
-    assert listing.notes == ["old: Traefik 1 labels are ignored; use the labels of version 2 or 3"]
+    assert listing.notes == ["old: Traefik 1 labels are ignored; use Traefik 2 or 3 labels"]
 
 
 def test_expired_certificate_is_reported() -> None:

@@ -576,7 +576,7 @@ def test_why_shows_how_a_name_resolves(shell: Shell) -> None:
         "  endpoints  shop_web.1 on w1  10.0.1.5:80   0.3 ms",
         "             shop_web.2 on w2  10.0.1.16:80  failed: connection refused",
         "  as of      version 41",
-        "  -> no endpoint on w2 responds; check the node's network: skep network doctor",
+        "  -> no endpoint on w2 responds; run 'skep network doctor' to check the node's network",
     ]
     db = task(shell, "shop_db.1")
     assert diagnose_requests(shell) == [("web", db.id)]
@@ -615,7 +615,7 @@ def test_why_explains_a_name_without_working_endpoints(shell: Shell) -> None:
     lines = output_of(shell, "network why web --from shop_db.1").splitlines()
     assert lines[0].endswith("task addresses of service shop_web on network shop_back")
     assert lines[1:3] == ["  addresses  none", "  reason     no task is healthy"]
-    assert lines[-1] == "  -> no tasks are ready to serve: skep service why shop_web"
+    assert lines[-1] == "  -> no ready tasks; run 'skep service why shop_web' for details"
     failing = (probe(shell, "shop_web.1", "10.0.1.5:80", error="timed out"),)
     inject_resolution(shell, replace(no_endpoints, kind="vip", reason="", probes=failing))
     assert "no response from 1 endpoint" in output_of(shell, "network why web --from shop_db.1")
@@ -645,15 +645,15 @@ def test_why_gives_advice_for_an_unknown_name(shell: Shell) -> None:
     shell.skep("service create --name bare -- serve")
     other_network_advice = (
         "service far is on lone, but shop_db is on shop_back; names resolve only within a "
-        "network: skep service update shop_db --network-add lone"
+        "network. To connect them, run: skep service update shop_db --network-add lone"
     )
     assert advice(shell, "far") == other_network_advice
     assert advice(shell, "distant.") == other_network_advice
     assert advice(shell, "tasks.far") == other_network_advice
     assert advice(shell, "far.2") == other_network_advice
     assert advice(shell, "bare") == (
-        "service bare is not attached to a network: skep service update bare --network-add "
-        "shop_back"
+        "service bare is not attached to a network; to attach it, run: skep service update bare "
+        "--network-add shop_back"
     )
     assert (
         advice(shell, "www")
@@ -666,8 +666,8 @@ def test_why_gives_advice_for_an_unknown_name(shell: Shell) -> None:
     assert advice(shell, "distnat") == f"did you mean distant? {other_network_advice}"
     assert advice(shell, "zzz") == "names on shop_back: db, shop_db, shop_web, web"
     assert advice(shell, "web", "bare.1") == (
-        "bare is not attached to a network, and names resolve only within networks: skep service "
-        "update bare --network-add NETWORK"
+        "bare is not attached to a network, and names resolve only within networks; to attach it, "
+        "run: skep service update bare --network-add NETWORK"
     )
 
 
@@ -682,10 +682,7 @@ def test_why_requires_a_running_task_and_a_responsive_netproxy(shell: Shell) -> 
         c.DiagnoseNetworkResponse(version=41, unresponsive=(("w3", "it follows no manager"),)),
     )
     assert shell.skep("network why web --from shop_db.1") == 1
-    assert (
-        "cannot get the resolution of 'web' from the netproxy on w3: it follows no manager"
-        in shell.err
-    )
+    assert "cannot query netproxy on w3 for 'web': it follows no manager" in shell.err
     assert shell.skep("network why web") == 2
 
 

@@ -421,7 +421,7 @@ def test_preview_runs_alongside_its_stack_and_expires(shell: Shell) -> None:
         ("--preview A/B", "it is used in host names, so use up to 32 lowercase letters"),
         ("--expires 2d", "--expires requires --preview"),
         ("--allow network:proxy", "--allow requires --preview"),
-        ("--preview pr-1 --allow proxy", "'proxy' is not an allowance"),
+        ("--preview pr-1 --allow proxy", "invalid allowance 'proxy'"),
     ):
         assert shell.skep(f"deploy -c {file} {options}") == 2
         assert message in shell.err

@@ -36,7 +36,7 @@ SHOP = """\
 #   docker service update -d --constraint-rm node.id==none shop_agent
 #
 # Note:
-#   shop_db: the data of volume shop_data is on srv2, so the service is constrained to that node
+#   shop_db: data in volume shop_data is stored on srv2, so the service is constrained to that node
 """
 
 
@@ -134,7 +134,7 @@ not supported by Skep, and omitted:
 nodes that have them, and add a constraint such as node.labels.gpu == true
 
 note:
-  shop_db: the data of volume shop_data is on srv2, so the service is constrained to that node
+  shop_db: data in volume shop_data is stored on srv2, so the service is constrained to that node
   once: this is a job, so deploying it runs it again
 
 networks shared by several stacks, which must be migrated together to stay connected:
@@ -210,10 +210,10 @@ def test_shared_resources_are_created_by_the_prepare_script(shell: Shell, swarm:
         "skep config create shared.conf configs/shared.conf || failed 'config shared.conf'",
         "skep secret inspect shared-key >/dev/null 2>&1 || "
         "skep secret create shared-key secrets/shared-key || failed 'secret shared-key'",
-        "skep node update --label-add=disk=ssd --label-add=skep.service-ports=6379,8080 srv1 "
-        "|| failed 'labels of node srv1'",
-        "skep node update --label-add=skep.service-ports=6379,8080 srv2 "
-        "|| failed 'labels of node srv2'",
+        "skep node update --label-add=disk=ssd --label-add=skep.service-ports=6379,8080 srv1 || "
+        "failed 'node labels for srv1'",
+        "skep node update --label-add=skep.service-ports=6379,8080 srv2 || failed 'node labels "
+        "for srv2'",
     ]
 
 
@@ -256,8 +256,13 @@ def test_missing_configs_and_secrets_are_reported_before_deploy(
     blockers = shell.out.partition("must be fixed before 'skep stack deploy' accepts the files:\n")[
         2
     ]
-    assert "cache.yaml: nothing creates the config shared.conf; create it manually" in blockers
-    assert "shop.yaml: nothing creates the secret shared-key; create it manually" in blockers
+    assert (
+        "cache.yaml: config shared.conf is not created by the import; create it manually"
+        in blockers
+    )
+    assert (
+        "shop.yaml: secret shared-key is not created by the import; create it manually" in blockers
+    )
 
 
 def test_secrets_are_copied_only_on_request_and_never_shown(shell: Shell, swarm: FakeSwarm) -> None:

@@ -474,8 +474,8 @@ PLACED = TaskSpec(
         ),
         (
             "no suitable node (scheduling constraints not satisfied on 2 nodes)",
-            "the constraints are node.labels.disk == ssd: change them, or label a node: skep node "
-            "update NODE --label-add KEY=VALUE",
+            "change the placement constraints (currently node.labels.disk == ssd), or label a "
+            "node: skep node update NODE --label-add KEY=VALUE",
         ),
         (
             "no suitable node (max replicas per node limit exceed; 1 node not available for new "

@@ -428,8 +428,8 @@ def test_multiple_failures_raise_most_severe_error_and_list_all(harness: Harness
         with pytest.raises(UpdatePaused) as caught:
             await sdk.wait_converged({"api": None, "web": first.revision}, timeout_s=60)
         assert str(caught.value) == (
-            f"api: exited, and its restart policy does not restart it, web: {reason}; 1 of 2 tasks "
-            "running across both revisions"
+            f"api: exited and will not be restarted because of its restart policy, web: {reason}; "
+            "1 of 2 tasks running across both revisions"
         )
 
     harness.run(script)

@@ -265,7 +265,7 @@ def test_wait_fails_when_restart_policy_gives_up(cluster: InProcessCluster) -> N
         for task in cluster.tasks("api"):
             cluster.report(task, TaskState.FAILED)
         with pytest.raises(
-            TasksFailed, match="api: exited, and its restart policy does not restart it"
+            TasksFailed, match="api: exited and will not be restarted because of its restart policy"
         ):
             await sdk.wait_converged(["api"], timeout_s=60)
 

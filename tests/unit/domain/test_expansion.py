@@ -21,7 +21,7 @@ LABEL = "{{.Service.Labels.x}}"
 
 def test_templates_in_a_spec_share_one_budget() -> None:
     check_service(replace(spec("web", args=(LABEL,) * 10), labels=LABELS))
-    with pytest.raises(Rejected, match=r"args\[10\]: the templates of a task expand to more than"):
+    with pytest.raises(Rejected, match=r"args\[10\]: task templates expand to more than"):
         check_service(replace(spec("web", args=(LABEL,) * 11), labels=LABELS))
 
 

@@ -135,7 +135,7 @@ def test_preview_allowances_are_parsed_validated_and_rendered() -> None:
     spec = read([StackText("a.yml", text)], READ_OPTIONS).spec
     assert spec.preview_allow == ("network:proxy",)
     assert stack_values(spec)["x-previews"] == {"allow": ["network:proxy"]}
-    with pytest.raises(StackFileError, match=r"a\.yml:3:.*'proxy' is not an allowance"):
+    with pytest.raises(StackFileError, match=r"a\.yml:3:.*invalid allowance 'proxy'"):
         read([StackText("a.yml", text.replace("network:", ""))], READ_OPTIONS)
 
 

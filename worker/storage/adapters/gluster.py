@@ -154,7 +154,7 @@ class Gluster:
         """
         if not self.program:
             return ReconcileResult(
-                None, "GlusterFS is not installed: apt-get install glusterfs-server"
+                None, "GlusterFS is not installed; run 'apt-get install glusterfs-server'"
             )
         # The directive may have been saved or sent by version 0.2.0.
         if (validated := desired.without_invalid_addresses()) is None:

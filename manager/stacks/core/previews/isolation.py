@@ -94,7 +94,7 @@ class _Isolator:
             self._note("resource reservations are ignored", "keep them", RESERVATIONS)
             spec = with_value(spec, "task.reservations", Resources())
         if spec.schedule is not None and not self._boundary.allows(SCHEDULES):
-            note = f"the schedule of {spec.name} starts paused; to enable it: skep job resume"
+            note = f"the schedule of {spec.name} starts paused; run 'skep job resume' to enable it"
             self.notes[f"{note} {spec.name}"] = None
         if spec.task.engine == PROCESS:
             self.notes["tasks without a container share the node's files with production"] = None

@@ -24,7 +24,7 @@ def check_request(request: DeployStackRequest) -> None:
     if request.lifetime_ns is None:
         raise invalid_field("lifetime_ns", "a preview requires a lifetime")
     if request.spec.name != f"{preview.stack}-{preview.name}":
-        raise invalid_field("spec.name", "the stack of a preview must be named '<stack>-<preview>'")
+        raise invalid_field("spec.name", "a preview stack must be named '<stack>-<preview>'")
     check_allowances(preview.allow, "preview.allow")
 
 

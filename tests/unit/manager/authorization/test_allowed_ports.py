@@ -47,8 +47,8 @@ def test_privileged_ports_need_an_admins_permission(mode: PortMode, protocol: Pr
     service = publish(1024, 80, 443, 1023, None, mode=mode, protocol=protocol)
     message = (
         f"spec.ports[1].published: service 'shop_web' cannot publish port 80/{protocol.value}: "
-        "deployer anna may publish only ports 1024-65535; an admin can change that: skep user "
-        "limit anna --ports-add 80,443,1023"
+        "deployer anna may publish only ports 1024-65535; to allow more, an admin can run: skep "
+        "user limit anna --ports-add 80,443,1023"
     )
     assert world.expect_denied(update_service, update_request(service)) == message
     assert world.expect_denied(deploy_stack, pruning(service)) == message

@@ -149,7 +149,7 @@ def test_image_can_be_removed_only_if_unused() -> None:
         request = RemoveRequest(request_id="r", ref=f"{name}@{DIGEST}")
         store.transact(lambda tx: registry.remove_image(tx, request))
 
-    with pytest.raises(CallError, match="in use by shop_web, either now or for a rollback"):
+    with pytest.raises(CallError, match="in use by shop_web, in a current or rollback revision"):
         remove("shop/web")
     remove("shop/db")
     assert [stored.name for stored in store.tables.all(Image)] == ["shop/web"]

@@ -237,7 +237,9 @@ def _denied(
     # Retryable, because a restarted agent may not have received its credentials from the leader
     # yet.
     problem = "image does not exist or " if server == DOCKER_HUB else "image "
-    return Retryable(f"{what}: {problem}requires authentication: skep registry login {server}")
+    return Retryable(
+        f"{what}: {problem}requires authentication; run 'skep registry login {server}'"
+    )
 
 
 def _contains_any(text: str, phrases: tuple[str, ...]) -> bool:

@@ -236,7 +236,7 @@ def test_pull_sends_credentials(engine: Dockerd, auth: str) -> None:
 def test_missing_credentials_are_a_temporary_error(engine: Dockerd, auth: str) -> None:
     async def body(images: Images, registry: Registry) -> None:
         name = registry.put("web", "1", make_image())
-        hint = rf"requires authentication: skep registry login {registry.server}"
+        hint = rf"requires authentication; run 'skep registry login {registry.server}'"
         with pytest.raises(Retryable, match=hint):
             await images.ensure(name, "", MISSING, None)
         await images.ensure(name, "", MISSING, login(registry))

@@ -150,8 +150,8 @@ def test_access_denied_error_names_registry_and_remedy(message: str) -> None:
     anonymous = translate_pull_error(message, image, None)
     assert isinstance(anonymous, Retryable)
     assert str(anonymous) == (
-        'image "r.example.com/web:1": image requires authentication: skep registry login '
-        "r.example.com"
+        'image "r.example.com/web:1": image requires authentication; run \'skep registry login '
+        "r.example.com'"
     )
     rejected = translate_pull_error(message, image, LOGIN)
     assert isinstance(rejected, Rejected)
@@ -162,8 +162,8 @@ def test_access_denied_error_names_registry_and_remedy(message: str) -> None:
 def test_docker_hub_error_covers_missing_and_private_images() -> None:
     error = translate_pull_error(DENIALS[2], parse_image("nosuchimage"), None)
     assert str(error) == (
-        'image "nosuchimage:latest": image does not exist or requires authentication: skep '
-        "registry login docker.io"
+        'image "nosuchimage:latest": image does not exist or requires authentication; run \'skep '
+        "registry login docker.io'"
     )
 
 
