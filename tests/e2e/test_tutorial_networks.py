@@ -106,7 +106,7 @@ def publish_gallery(swarm: Net) -> None:
     assert len(swarm.nodes_of("image-gallery")) == 2, "one node must have no replica"
     for node in swarm.workers:
         address = swarm.addresses[node]
-        eventually(lambda at=address: is_open(at, GALLERY_PORT), STARTED_S, (f"{address} responds"))  # type: ignore[misc]
+        eventually(lambda at=address: is_open(at, GALLERY_PORT), STARTED_S, f"{address} responds")  # type: ignore[misc]
         responses = {get(address, GALLERY_PORT) for _ in range(6)}
         assert len(responses) == 2, responses
         assert all(status == 200 for status, _ in responses)
@@ -133,7 +133,7 @@ def test_web_service_calls_api_by_name(swarm: Net, tmp_path: Path) -> None:
         eventually(lambda name=name: is_listed(swarm, name, "1/1"), STARTED_S, name)  # type: ignore[misc]
     for node in swarm.workers:
         address = swarm.addresses[node]
-        eventually(lambda at=address: is_open(at, NUMBERS_PORT), STARTED_S, (f"{address} responds"))  # type: ignore[misc]
+        eventually(lambda at=address: is_open(at, NUMBERS_PORT), STARTED_S, f"{address} responds")  # type: ignore[misc]
         status, page = get(address, NUMBERS_PORT, timeout_s=15.0)
         assert status == 200
         assert re.fullmatch(r"Random number: \d\d?\n?", page)
