@@ -48,7 +48,7 @@ class ImageResolver:
     async def resolve(
         self, request: Struct, authorize: Callable[[], None]
     ) -> Mapping[str, Pin] | None:
-        """Resolve a request's images concurrently, each once, within `RESOLVE_DEADLINE_S`.
+        """Resolve a request's distinct images concurrently, with a `RESOLVE_DEADLINE_S` timeout.
 
         Args:
             request: The request that contains the service specs.

@@ -22,8 +22,8 @@ log = logging.getLogger(__name__)
 
 # Maximum number of node states written concurrently.
 MAX_CONCURRENT_WRITES = 100
-# A lost node's tasks are checked when one of them is due to be fenced, and otherwise at this
-# interval. Thousands of nodes may be down for days.
+# A lost node's tasks are checked at this interval, or when one of them is due to be
+# fenced. Thousands of nodes may be down for days.
 RECHECK_INTERVAL_S = 30.0
 
 T = TypeVar("T")

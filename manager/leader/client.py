@@ -1,4 +1,4 @@
-"""Leader discovery, and forwarding of the calls and streams that only the leader serves.
+"""Leader discovery, and forwarding of leader-only calls and streams.
 
 A follower forwards such a call once and unchanged, including its request ID, so a client can call
 any manager. Calls to the same manager share one connection, because a busy leader accepts
@@ -28,7 +28,7 @@ Relay = Callable[[Stream, Stream, bytes], Awaitable[None]]
 
 
 def no_leader_error() -> CallError:
-    """Return the error that a follower reports when it knows of no leader."""
+    """Return the error that a follower reports when the leader is unknown."""
     return CallError(Code.UNAVAILABLE, "the cluster currently has no leader; try again")
 
 

@@ -258,7 +258,7 @@ def _with_storage(tx: Transaction, task: Task, requirements: TaskRequirements | 
 
 
 def _create_slot_volumes(tx: Transaction, task: Task) -> None:
-    """Create the per-slot shared volumes of a task, now that their names are known."""
+    """Create a task's per-slot shared volumes after their names have been resolved."""
     spec, service = spec_of(tx, task.service_id, task.revision), tx.get(Service, task.service_id)
     stack = stack_name(tx, service)
     for name, mount in (

@@ -1,8 +1,8 @@
 """Looks up and records the anonymous volumes that services retain.
 
-Only a worker knows which volumes an image declares. It reports them after preparing a task, and
+Image-declared volumes are discovered by the worker. It reports them after preparing a task, and
 does not start the task until the leader has recorded them and listed them in `Task.volumes`. No
-data is therefore written to a volume that the cluster does not know about. A task that is already
+data is therefore written to a volume that the cluster does not track. A task that is already
 running, from before an upgrade or a scale-down to one replica, has its volumes recorded in the same
 way.
 """

@@ -18,7 +18,7 @@ NODE_RETURN_LIMIT_NS = 600 * SECOND_NS
 
 
 def add_run(service: Service, now_ns: int, planned_ns: int | None = None) -> Service:
-    """Return the job with a new run of its current spec.
+    """Return the job with a new run that uses the current spec.
 
     An exclusive run waits for its turn (see `skep.manager.orchestrator.core.concurrency`).
     """
@@ -41,7 +41,7 @@ def _build_next_run(service: Service, now_ns: int) -> Run:
 
 
 def supersede_runs(service: Service, now_ns: int) -> Service:
-    """Return the job with a new run of its current spec that replaces the active runs.
+    """Return the job with its active runs replaced by a new run that uses the current spec.
 
     An exclusive run is never ended while one of its tasks is in progress. The new run waits
     instead, and repeated requests result in a single waiting run.
@@ -168,7 +168,7 @@ def replace_outdated_runs(
 
 
 def retry_job(service: Service, now_ns: int, tasks: Iterable[Task] = ()) -> Service | None:
-    """Return the job with another run of its spec, if its latest run failed or was replaced.
+    """Return the job with a new run if the latest run failed or was replaced.
 
     Return None if there is nothing to retry or the job is scheduled. `tasks` are the job's tasks.
     """

@@ -166,7 +166,7 @@ class Metrics(Collector):
 
 
 def _kernel_metrics(stats: Stats) -> Iterator[Metric]:
-    """Yield the metrics that only the kernel data plane provides."""
+    """Yield the metrics specific to the kernel data plane."""
     labels = ("service", "port")
     packets = CounterMetricFamily(
         "skep_netproxy_port_packets",

@@ -342,7 +342,7 @@ class NodeNetwork:
     def _missing_network(self, request: AttachRequest) -> NetworkId | None:
         """Return a requested network that has not been received from the managers yet, if any.
 
-        A network that is known only from another local task counts as missing, because this node
+        A network that was learned only from another local task counts as missing, because this node
         may no longer have the network's services.
         """
         if request.task_id in self.attached.by_task:

@@ -164,7 +164,7 @@ async def _run(
 
 
 def _write_secrets(builds: Sequence[ImageBuild], directory: Path) -> Mapping[str, str]:
-    """Write the build secrets to files that only the user can read. Return the paths by key."""
+    """Write the build secrets to files with owner-only permissions. Return the paths by key."""
     paths: dict[str, str] = {}
     for build in builds:
         for key, secret in build.secrets.items():

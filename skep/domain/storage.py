@@ -105,7 +105,7 @@ class Storage(Struct, frozen=True):
 def storage_of(spec: ServiceSpec) -> tuple[Storage, ...]:
     """Return the mounts of a service that hold data, including read-only mounts.
 
-    Volumes that only the image declares are not in the spec; see `Task.volumes`.
+    Image-declared volumes are not in the spec; see `Task.volumes`.
     """
     mounts = spec.task.run.mounts
     if not mounts:
@@ -127,7 +127,7 @@ def has_writable_storage(spec: ServiceSpec, tasks: Iterable[Task] = ()) -> bool:
 
     Args:
         spec: The service's spec.
-        tasks: The service's tasks, used to detect retained volumes that only the image declares.
+        tasks: The service's tasks, used to detect retained image-declared volumes.
     """
     return bool(writable_storage_of(spec)) or any(task.volumes for task in tasks)
 
@@ -211,7 +211,7 @@ def may_retain_anonymous_volumes(spec: ServiceSpec) -> bool:
 def is_named_after_node(spec: ServiceSpec, storage: Storage) -> bool:
     """Return whether the name of local storage has a node template such as `{{.Node.Hostname}}`.
 
-    Such a name is known only once the slot has been assigned to a node.
+    Such a name cannot be resolved until the slot has been assigned to a node.
     """
     is_local = storage.kind in (StorageKind.LOCAL, StorageKind.BIND)
     return is_local and spec.mode.is_counted and ".Node." in storage.name

@@ -119,7 +119,7 @@ def _is_serving(task: Task, service: Service, nodes: Mapping[NodeId, Node]) -> b
 
 
 def _awaits_replacement(task: Task, later: Sequence[Task]) -> bool:
-    """Return whether a task is waiting for a replacement among the `later` tasks of its slot.
+    """Return whether a task is waiting for one of the slot's `later` tasks to replace it.
 
     This happens during a restart, or if the task must leave its node and no other node has
     capacity.

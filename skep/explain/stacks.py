@@ -40,7 +40,9 @@ _WARNINGS = {
     StackWarningCode.OPTIONAL_FAILED: "optional dependency {} has failed",
     StackWarningCode.ORPHAN_FAILED: "{} is no longer in the stack file and has failed",
     StackWarningCode.JOB_FAILED: "the last run of job {} has failed",
-    StackWarningCode.TASKS_FAILED: "some tasks of {} have failed, within its max_failure_ratio",
+    StackWarningCode.TASKS_FAILED: (
+        "service {} has failed tasks, but max_failure_ratio was not exceeded"
+    ),
 }
 
 

@@ -50,7 +50,7 @@ def placement_notes(
 def anonymous_volume_notes(specs: Sequence[ServiceSpec], tasks: Sequence[Task]) -> list[str]:
     """Describe whether each service's anonymous volumes are retained, and how to change that.
 
-    Volumes that only the image declares are known once one of the `tasks` has been prepared.
+    Image-declared volumes are discovered when a task is prepared.
     """
     lines = []
     steps = {job.name for spec in specs for job in step_jobs(spec)}
@@ -70,7 +70,7 @@ def anonymous_volume_notes(specs: Sequence[ServiceSpec], tasks: Sequence[Task]) 
             lines.append(_anonymous(spec, listed, has_retained=has_retained))
             if step_jobs(spec) and is_single_replica(spec) and may_retain_anonymous_volumes(spec):
                 lines.append(
-                    f"warning: pre_start of {spec.name} does not see its anonymous volumes "
+                    f"warning: {spec.name}: pre_start cannot access anonymous volumes "
                     f"({listed}); to work on that data, use a named volume or 'per_replica: true'"
                 )
     return lines
@@ -203,7 +203,7 @@ def _locality(
         names = ", ".join(sorted(user.name for user in users))
         if storage.kind is StorageKind.LOCAL and len({user.task.engine for user in users}) > 1:
             yield (
-                f"warning: tasks of {names} will not see the same files in {storage.name}: "
+                f"warning: {names}: tasks will not see the same files in {storage.name}: "
                 "containers and processes have separate local volumes; use 'driver: shared'"
             )
         elif reason := _split_reason(users, group, volumes, nodes):
@@ -216,7 +216,7 @@ def _locality(
                 )
             )
             yield (
-                f"warning: tasks of {names} will not see the same files in {storage.name}: each "
+                f"warning: {names}: tasks will not see the same files in {storage.name}: each "
                 f"node has a separate copy, and {reason}; {remedy}"
             )
         elif len(nodes) == 1:

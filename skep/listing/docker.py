@@ -23,7 +23,7 @@ from skep.domain.spec.jobs import JobStatus
 from skep.domain.spec.service import Port
 
 ENCRYPTED_OPTION = "encrypted"
-# Constant fields of a network that only the Docker Engine API returns.
+# Constant network fields specific to the Docker Engine API.
 _API_ONLY_NETWORK_FIELDS = ("EnableIPv4", "ConfigFrom", "ConfigOnly", "Containers")
 
 

@@ -33,7 +33,7 @@ def enable(interface: str, subnet: str, warn: Callable[[str], None]) -> None:
                 _iptables("--insert", rule)
         problems = [
             f"the firewall (chain {drop.chain} of table {drop.family} {drop.table}) drops "
-            f"forwarded traffic; allow traffic from {interface} and its replies"
+            f"forwarded traffic; allow outbound and return traffic for {interface}"
             for drop in Nft().forward_drops(interface)
         ]
     except (Rejected, Retryable, OSError) as error:

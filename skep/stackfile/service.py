@@ -363,7 +363,7 @@ def _validate_spec(cursor: Cursor, spec: ServiceSpec) -> None:
         check_service(spec, spec.name)
     except Rejected as error:
         if error.field == f"{spec.name}.name" or error.field.startswith(f"{spec.name}.ports"):
-            # The caller knows all services, and reports invalid names and conflicting ports.
+            # The caller validates names and port conflicts across all services.
             return
         text = str(error).removeprefix(f"{error.field}: ")
         field = error.field.removeprefix(f"{spec.name}.")

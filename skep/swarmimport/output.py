@@ -35,11 +35,11 @@ class OutputDirectory:
         self._write(name, data, _EXECUTABLE_MODE if executable else _MODE)
 
     def write_secret(self, name: str, data: bytes) -> None:
-        """Write a file that only its owner can read."""
+        """Write a file with owner-only permissions."""
         self._write(name, data, _SECRET_MODE)
 
     def make_private(self, name: str) -> None:
-        """Create a subdirectory that only its owner can access."""
+        """Create a subdirectory with owner-only permissions."""
         (self.path / name).mkdir(mode=0o700, exist_ok=True)
 
     def _write(self, name: str, data: bytes, mode: int) -> None:

@@ -73,7 +73,7 @@ async def restart_all(cluster: Cluster, params: Params) -> Plan:
     """Plan a restart of all of a service's tasks."""
     service = (await cluster.services.get(require_str(params, "ref"))).service
     return Plan(
-        effects=(f"all tasks of {service.name} will be replaced according to its update policy",),
+        effects=(f"all {service.name} tasks will be replaced according to the update policy",),
         command=f"skep service restart {service.name}",
         apply=lambda: cluster.services.restart(service.id),
     )

@@ -239,7 +239,7 @@ def _describe_effects(plan: PlanStackResponse) -> Iterator[str]:
     for service in plan.services:
         if service.unplaced:
             count = f"{service.unplaced} of {service.tasks} tasks"
-            yield f"{count} of {service.name} cannot be placed: {service.problem}"
+            yield f"{service.name}: {count} cannot be scheduled: {service.problem}"
     if not plan.kept and all(service.change is PlannedChange.NONE for service in plan.services):
         yield "no service will change"
 

@@ -194,7 +194,7 @@ def test_pre_start_warns_about_anonymous_volumes_and_stays_removed_after_rollbac
 ) -> None:
     file = "services: {db: {COMMON, STEP deploy: {QUICK}}}"
     notes = site.deployed("crm", file.replace("STEP", "pre_start: [{command: ['true']}],"))
-    assert "pre_start of crm_db does not see its anonymous volumes (/data)" in notes
+    assert "crm_db: pre_start cannot access anonymous volumes (/data)" in notes
     site.deployed("crm", file.replace("STEP", ""))
     site.skep("stack", "rollback", "--force", "crm")
     assert len(site.cluster.running("crm_db")) == 1

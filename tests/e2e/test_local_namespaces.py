@@ -140,7 +140,7 @@ def test_blocking_firewall_is_reported(
     machine.make()
     stderr = capsys.readouterr().err
     assert "(chain everything of table inet own) drops forwarded traffic" in stderr
-    assert f"allow traffic from skep{BLOCK} and" in stderr
+    assert f"allow outbound and return traffic for skep{BLOCK}" in stderr
     assert machine.external_source_address() == ""
 
 

@@ -48,7 +48,7 @@ MAX_BACKOFF_S = 2.0
 # search beyond the next leader's grace period.
 CONNECT_DEADLINE_S = 1.0
 # The deadline grows after this many failures. Managers need seconds to accept a thousand
-# simultaneous connections, and otherwise every attempt would time out.
+# simultaneous connections, so with a fixed deadline every attempt would time out.
 EXTEND_DEADLINE_AFTER = 3
 MAX_CONNECT_DEADLINE_S = 4.0
 # A busy leader queues the worker and invites it later. If no invitation arrives within this time,

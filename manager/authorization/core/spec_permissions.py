@@ -193,7 +193,7 @@ def _check_reused_volumes(
     """Reject a volume name that any service defines with admin-only options.
 
     The container engine would reuse the existing volume. Agents make the final check, because only
-    they know all volumes.
+    agents can list every volume.
     """
     names = [name for name, _ in engine_volumes(after, owners.stack_of(after))]
     if not names:

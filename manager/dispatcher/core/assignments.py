@@ -210,7 +210,7 @@ def _spec_key(task: Task) -> SpecKey:
 def _pack_frames(
     frame: AssignmentSet, files: Iterable[FileDependency], assignments: Iterable[Assignment]
 ) -> Iterator[AssignmentSet]:
-    """Split files and assignments into one or more copies of `frame`, within the size limits."""
+    """Split files and assignments into copies of `frame` that do not exceed the size limits."""
     part: tuple[list[FileDependency], list[Assignment]] = [], []
     size = 0
     sizes: dict[SpecKey, int] = {}

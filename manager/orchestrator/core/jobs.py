@@ -218,7 +218,7 @@ class _RunReconciler:
         for task in reachable:
             if task is not current:
                 plan.decide().set_desired(
-                    task, DesiredState.REMOVE, "another task of its slot is running"
+                    task, DesiredState.REMOVE, "another task is already running in this slot"
                 )
         reason = self.snapshot.eviction_reason(current)
         if reason is not None and not self._may_finish_in_place(current, plan):

@@ -1,6 +1,6 @@
 """Records storage that scheduled tasks use but that is not in the store yet.
 
-The scheduler records the storage that is known when it places a task. This module records storage
+The scheduler records a task's declared storage at scheduling time. This module records storage
 that is discovered later: anonymous volumes that a worker reports, bind mounts of tasks from before
 an upgrade, and bind mounts that turn out to be on a network file system. The orchestrator calls it
 before each pass, so that no task is replaced while its data is unaccounted for.
@@ -44,7 +44,7 @@ def record_storage(tx: Transaction, service_id: str, new_id: Callable[[], str]) 
     # The oldest task in a slot holds the data.
     tasks = sorted(tx.tasks_of_service(service.id), key=lambda task: (task.created_at_ns, task.id))
     desired = [task for task in tasks if task.is_wanted and task.node_id is not None]
-    # After a scale-down, wait until it is known which slot remains.
+    # After a scale-down, wait until the remaining slot has been determined.
     has_one_slot = len({task.slot for task in desired}) == 1
     unrecorded = [
         task

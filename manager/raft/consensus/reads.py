@@ -1,6 +1,6 @@
 """Linearizable reads using ReadIndex (Ongaro's thesis, section 6.4).
 
-A read records the commit index and waits until a majority confirms that it knows of no newer
+A read records the commit index and waits until a majority confirms that it has not seen a newer
 leader, in a round that started after the read arrived. Reads that arrive during a round share the
 next round.
 """

@@ -129,7 +129,7 @@ class ReadProbe(Frame, frozen=True, tag="read_probe"):
 
 
 class ReadResponse(Frame, frozen=True, tag="read_answer"):
-    """A ReadIndex confirmation that the sender knows of no higher term."""
+    """A ReadIndex confirmation that the sender has not seen a higher term."""
 
     term: Number
     round: Number

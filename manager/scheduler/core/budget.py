@@ -69,7 +69,7 @@ class PassBudget:
         if not steps:
             return self._reader.read(task)
         if self._last_task is not None:
-            # The cost of a task's volumes is known only after it has been placed.
+            # The cost of a task's volumes cannot be computed until the task is scheduled.
             effort, self._charged_effort = self._charged_effort, self._places.effort
             self._charge(self._last_task, (self._places.effort - effort) // _EFFORT_PER_STEP)
         account, revision = self._account_of(task), (task.service_id, task.revision)

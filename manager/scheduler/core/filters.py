@@ -370,7 +370,7 @@ def excludes_successor(requirements: TaskRequirements) -> bool:
 
 
 def filters_for(requirements: TaskRequirements) -> tuple[Filter, ...]:
-    """Return the filters that apply to a task, and to all other tasks of its revision."""
+    """Return the filters that apply to a task, and to all other tasks in the same revision."""
     return tuple(node_filter for node_filter in FILTERS if node_filter.applies_to(requirements))
 
 

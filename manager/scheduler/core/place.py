@@ -62,9 +62,9 @@ def count_loads(
 
     Failures are derived from terminated tasks, and each slot retains only its latest few. A service
     with one slot therefore avoids a node only while all of those tasks failed there. With more
-    slots, more failures are known. A rejected task never ran, because the node is missing an image,
-    executable or mount that other nodes may have. A single rejection is therefore enough to avoid
-    the node.
+    slots, more failures are retained. A rejected task never ran, because the node is missing an
+    image, executable or mount that other nodes may have. A single rejection is therefore enough to
+    avoid the node.
     """
     for task in tasks:
         if task.node_id not in loads:

@@ -1,7 +1,7 @@
 """Spreads a service over the values of node labels.
 
 Nodes form a tree with one level per label. At each level, a task goes to the branch that has a
-suitable node and the fewest tasks of its service, and finally to the best node in that branch.
+suitable node and the fewest tasks for the service, and finally to the best node in that branch.
 Branches in which tasks keep failing on all suitable nodes come last. Tasks are placed one by one,
 so branches stay balanced even when some are full. (Swarm divides all tasks in advance, which leaves
 branches unbalanced when one is full.)

@@ -323,7 +323,7 @@ def encoded_size(places: Sequence[VolumeLocation]) -> int:
 
 
 def _inherits(use: VolumeUse, requirements: TaskRequirements) -> bool:
-    """Return whether a task takes over data that was recorded for another slot of its service."""
+    """Return whether a task takes over data recorded for another slot in the same service."""
     return requirements.inherits_data or use.kind is StorageKind.ANONYMOUS
 
 

@@ -1,9 +1,9 @@
-"""Handles service renames: deploys that drop a service and reuse its storage in another.
+"""Handles service renames: deploys that remove a service and assign its storage to a new service.
 
 Both services would write to that storage, so the deploy is rejected unless it prunes the old
-service. The new service then becomes its successor, as in a stop-first update: it inherits the
-data's location, the old service runs until the new one is prepared, and the new one starts when the
-old one has exited (`skep.manager.services.writers`).
+service. The new service then becomes its successor, as in a stop-first update: it is scheduled
+where the data is stored. The old service runs until the new one is prepared, and the new one starts
+when the old one has exited (`skep.manager.services.writers`).
 """
 
 from __future__ import annotations

@@ -35,7 +35,7 @@ async def wait(  # noqa: PLR0913 - three are options
 ) -> None:
     """Wait until a stack's rollout succeeds or fails, and print the result.
 
-    This waits for `deploy` if it is given, and otherwise for the stack's latest deploy.
+    `deploy` defaults to the stack's latest deploy.
 
     Raises:
         Failure: The rollout failed or timed out.

@@ -74,7 +74,7 @@ async def push(cluster: Cluster, options: ImagePushOptions) -> None:
     reference = parse_image(options.name or options.image)
     if options.name and reference.digest:
         raise Failure(
-            f"{options.name}: cannot specify a digest; it is computed from the image's content",
+            f"{options.name}: cannot specify a digest; digests are computed from image content",
             Exit.USAGE,
         )
     # Official Docker Hub images are named without the "library/" namespace.

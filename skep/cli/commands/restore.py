@@ -141,7 +141,7 @@ def _print_lost(volumes: Iterable[Volume]) -> None:
         nodes = sorted({place.node_name for place in volume.lost} - {""})
         where = f"was on {', '.join(nodes)}" if nodes else "is shared"
         services = sorted({place.service_name for place in volume.lost} - {""})
-        tasks = f"tasks of {', '.join(services)}" if services else "its tasks"
+        tasks = ", ".join(services) if services else "tasks that mount it"
         print(
             f"  {'bind mount' if volume.is_bind else 'volume'} {volume.name} {where}; {tasks} "
             "will not start until you run one of:"

@@ -396,8 +396,8 @@ async def _service_or_task(cluster: Cluster, ref: str) -> Service | Task:
     if task.is_terminal or not task.is_wanted:
         service = (await cluster.services.get(task.service_id)).service.name
         raise Failure(
-            f"task '{ref[:80]}' has terminated or is stopping; to replace all tasks of its "
-            f"service, run: skep service restart {service}",
+            f"task '{ref[:80]}' has terminated or is stopping; to replace all of the "
+            f"service's tasks, run: skep service restart {service}",
             Exit.REFUSED,
         )
     return task

@@ -66,7 +66,7 @@ def network(network: Subparsers) -> None:
     text = "add subnets to a network"
     update = command(network, "update", "network.update", NetworkUpdateOptions, text, target)
     update.argument("name", "NETWORK")
-    text = "subnet to add, such as 10.1.3.0/24; it is reachable from running tasks"
+    text = "subnet to add, such as 10.1.3.0/24; running tasks can reach it without restarting"
     update.values("--subnet-add", "CIDR", text, required=True)
     ls = command(
         network, "ls", "network.ls", NetworkListOptions, "list networks", listing, target, stale

@@ -33,7 +33,8 @@ def router_directory(attach: str) -> str:
 class AttachRequest(Struct, frozen=True, kw_only=True):
     """Attaches a task to its networks.
 
-    The request fails, and should be retried, until netproxy knows all of the networks and `names`.
+    The request fails until netproxy has received all of the networks and `names`. Callers should
+    retry it.
     """
 
     task_id: TaskId

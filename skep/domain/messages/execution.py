@@ -205,7 +205,7 @@ class ExecStreamRequest(Struct, frozen=True, kw_only=True):
     """
 
     stream_id: str
-    """A random ID that is known only to the worker that receives it."""
+    """A random ID that is shared only with the receiving worker."""
     task_id: TaskId
     spec: ExecSpec
     package: ReleasePackage | None = None

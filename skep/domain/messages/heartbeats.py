@@ -55,7 +55,7 @@ class HeartbeatDatagram(Struct, frozen=True, kw_only=True):
 
 
 def session_key(secret: bytes, session_id: SessionId, node_id: NodeId) -> bytes:
-    """Derive a session's key from a secret that only managers know."""
+    """Derive a session's key from a manager-only secret."""
     return hmac.digest(secret, f"{session_id}/{node_id}".encode(), "sha256")
 
 

@@ -105,8 +105,9 @@ class FollowHistoryRequest(Struct, frozen=True, kw_only=True):
 
 
 class FollowHistoryResponse(Struct, frozen=True, kw_only=True):
-    """The next reports, ordered within each source. `has_more` indicates that more are
-    available.
+    """A page of reports, ordered per source.
+
+    `has_more` is set if more reports are available.
     """
 
     reports: tuple[PackedReport, ...] = ()
@@ -135,8 +136,8 @@ class GetHistoryRequest(Struct, frozen=True, kw_only=True):
     since_s: int = 3600
     """Start of the range, in seconds before now."""
     step_s: int = 60
-    """Interval between points: a multiple of 5 within the last hour, and of 900 within the last 14
-    days.
+    """Seconds between points. Must be a multiple of 5 (if less than 60), 60 (if less than 900), or
+    900. Ranges longer than one hour require a multiple of 900.
     """
     allow_stale: bool = msgspec.field(default=False, name="is_stale")
 

@@ -190,7 +190,7 @@ class Service(Object, frozen=True, kw_only=True):
 
     @property
     def latest_run(self) -> Run | None:
-        """The run that determines a job's status: the latest run of its current spec.
+        """The run that determines a job's status: the latest run that uses the current spec.
 
         For a scheduled job, this is the latest run of any spec. It is None if there is no such run
         or it is no longer retained, as when a stack rollback restores a spec without running it.

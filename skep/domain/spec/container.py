@@ -121,5 +121,5 @@ class ContainerSpec(Struct, frozen=True, kw_only=True):
     storage_options: Pairs = ()
     pull_policy: PullPolicy = PullPolicy.MISSING
     log_driver: str = ""
-    """If empty, Skep stores the logs for `skep logs`, within the limits of `RunSpec.log`."""
+    """If empty, Skep stores the logs for `skep logs`, subject to the `RunSpec.log` limits."""
     log_options: Pairs = ()

@@ -198,7 +198,7 @@ def write_identity(directory: Path, issued: IssuedIdentity, key: bytes | None = 
 
 
 def replace_file(path: Path, data: bytes) -> None:
-    """Atomically and durably replace a file with one that only its owner can read.
+    """Atomically and durably replace a file, using owner-only permissions.
 
     When run as root, the new file gets the directory's owner. Raises OSError on failure.
     """

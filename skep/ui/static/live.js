@@ -57,7 +57,7 @@ export class Live {
     return this.shown !== this.current;
   }
 
-  /** The earliest time for which the state is known. */
+  /** The earliest time for which state is available. */
   get since() {
     return this.backfill[0]?.time ?? this.connectedAt;
   }

@@ -108,7 +108,7 @@ class Peers:
                 return
             request = codec.decode(ReadBlobRequest, frame)
             if not 0 <= request.offset <= BLOB_LIMIT_BYTES:
-                raise invalid_field("offset", f"{request.offset} is outside the blob")
+                raise invalid_field("offset", f"{request.offset} is out of range")
             Digest(request.image)
             Digest(request.digest)
             check = CheckReaderRequest(
@@ -140,7 +140,7 @@ class Peers:
         if scope is None or size is None:
             raise CallError(Code.NOT_FOUND, f"blob {request.digest} not found on this node")
         if request.offset > size:
-            raise invalid_field("offset", f"{request.offset} is outside the blob of {size} bytes")
+            raise invalid_field("offset", f"{request.offset} is out of range (blob size: {size})")
         async with self.get_share(reader, "blobs"), self._slots:
             with await self._work.in_thread(scope.open, request.digest) as file:
                 file.seek(request.offset)

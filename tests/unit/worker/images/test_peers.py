@@ -143,7 +143,7 @@ def test_invalid_offsets_and_digests_are_rejected(
     async def test(harness: Harness) -> None:
         node = harness.peers("w2")
         for offset in (-1, len(LAYER) + 1, 2**63 - 1):
-            with pytest.raises(CallError, match="outside the blob"):
+            with pytest.raises(CallError, match="is out of range"):
                 await harness.read(node, harness.layer, offset)
         with pytest.raises(CallError, match="invalid digest"):
             await harness.read(node, Blob(digest="sha256:../marker", size_bytes=1))

@@ -1,7 +1,7 @@
 """Prevents deployers from using existing engine volumes that grant host access.
 
 The engine reuses a volume by name, regardless of the driver and options that a mount specifies.
-Managers do not know about volumes that were created manually or belonged to removed services, so
+Managers do not track volumes that were created manually or belonged to removed services, so
 the agent queries the engine.
 """
 

@@ -86,9 +86,10 @@ def find_last_time(content: bytes) -> int:
 
 
 def extend(content: bytes, lines: Iterable[tuple[int, bytes]]) -> bytes:
-    """Return a file's contents with (time_ns, text) pairs appended, within `FILE_LIMIT_BYTES`.
+    """Return a file's contents with (time_ns, text) pairs appended.
 
-    An incomplete last line, which a full disk may leave behind, is dropped.
+    The oldest lines are dropped if the result exceeds `FILE_LIMIT_BYTES`. An incomplete last line,
+    which a full disk may leave behind, is also dropped.
     """
     content = content[: content.rfind(b"\n") + 1]
     content += encode_lines(lines, find_last_time(content))

@@ -80,7 +80,7 @@ class _Layer:
 class PullProgress:
     """The progress of one pull.
 
-    Sizes are compressed sizes. A layer's size is known once its download starts.
+    Sizes are compressed sizes. A layer's size is reported when its download starts.
     """
 
     image: str

@@ -41,7 +41,7 @@ ANNOUNCE_DEADLINE_S = 20.0
 ANNOUNCE_PERIOD_S = 0.02
 # After this long, scan all processes for the task, which takes milliseconds.
 SEARCH_AFTER_S = 1.0
-# Placeholder for a process when only its exit status is known.
+# Placeholder for a process when only its exit status is available.
 _EXITED_PROCESS = MainProcess(boot_id="", pid=0, shim_pid=0, start_ticks=0)
 
 InThread = Callable[..., Awaitable[Any]]

@@ -1,6 +1,6 @@
 """Detects files that a task writes outside its volumes, such as database files.
 
-Two concurrent tasks could corrupt such files, so managers need to know about them before updating
+Two concurrent tasks could corrupt such files, so managers need this information before updating
 the service. Files that are only open intermittently are not detected.
 """
 
