@@ -138,9 +138,9 @@ def test_blocking_firewall_is_reported(
     chain = "{ type filter hook forward priority 0; policy drop; }"
     machine.run("nft", f"table inet own {{ chain everything {chain}; }}")
     machine.make()
-    stderr = capsys.readouterr().err
-    assert "(chain everything of table inet own) drops forwarded traffic" in stderr
-    assert f"allow outbound and return traffic for skep{BLOCK}" in stderr
+    warnings = capsys.readouterr().out
+    assert "(chain everything of table inet own) drops forwarded traffic" in warnings
+    assert f"allow outbound and return traffic for skep{BLOCK}" in warnings
     assert machine.external_source_address() == ""
 
 

@@ -153,7 +153,7 @@ class Player:
                 )
 
     def _get_inputs(self, command: str) -> tuple[KeyInput, ...]:
-        if key := self._key("answers", command):
+        if key := self._key("inputs", command):
             return self._scene.inputs[key]
         return next((keys for pattern, keys in DEFAULT_INPUTS if re.search(pattern, command)), ())
 
@@ -163,7 +163,7 @@ class Player:
 
     def unused(self) -> set[str]:
         """Return scene entries that matched no command, which means that the page has changed."""
-        tables = ("before", "answers", "codes", "elsewhere")
+        tables = ("before", "inputs", "codes", "elsewhere")
         keys = {f"{table}: {key}" for table in tables for key in getattr(self._scene, table)}
         return keys - self.used
 
