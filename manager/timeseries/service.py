@@ -306,7 +306,8 @@ def _validate_query(request: GetHistoryRequest) -> tuple[int, int]:
     resolution_s = STEP_S if step_s < MINUTE_S else MINUTE_S if step_s < QUARTER_S else QUARTER_S
     if step_s <= 0 or step_s % resolution_s:
         raise invalid_field(
-            "step_s", "must be a multiple of 5 (if less than 60), 60 (if less than 900), or 900"
+            "step_s",
+            "must be a multiple of 5; from 60 up, a multiple of 60; from 900 up, a multiple of 900",
         )
     if step_s < QUARTER_S and since_s > HOUR_S:
         raise invalid_field("step_s", "must be a multiple of 900 for ranges longer than one hour")

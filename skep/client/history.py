@@ -25,8 +25,9 @@ class History(ResourceClient):
             kind: Whether to query stacks, services, tasks, nodes, ports or hosts.
             *names: Names to select, such as "shop_web.1" for a task. Defaults to all.
             since_s: How many seconds to go back, up to 14 days.
-            step_s: Seconds between points. Must be a multiple of 5 (if less than 60), 60 (if less
-                than 900), or 900. Ranges longer than an hour require at least 900.
+            step_s: Seconds between points. Must be a multiple of 5. Values of 60 or more must be a
+                multiple of 60, and values of 900 or more a multiple of 900. Ranges longer than an
+                hour require at least 900.
             allow_stale: Read from the connected manager's local state, which may be out of date.
                 This works without a leader.
 

@@ -208,8 +208,7 @@ def warn_ignored_external_keys(fields: Fields, kind: str) -> None:
     for key, cursor in fields.by_key.items():
         if key not in _EXTERNAL_KEYS and not is_null_or_empty(cursor):
             cursor.warn(
-                f"'{key}' is ignored because an external {kind} already exists; remove this key "
-                "or 'external'"
+                f"'{key}' is ignored because the {kind} is external; remove this key or 'external'"
             )
 
 

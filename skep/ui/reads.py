@@ -210,7 +210,7 @@ async def stack(cluster: Cluster, params: Params) -> StackDetails:
 
 
 def _describe_all(revisions: Sequence[StackRevision]) -> list[str]:
-    """Summarize the changes of each revision, given the latest first."""
+    """Summarize the changes in each revision. The revisions must be sorted newest first."""
     return [_describe(before, after) for after, before in zip_longest(revisions, revisions[1:])]
 
 

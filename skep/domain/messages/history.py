@@ -136,8 +136,9 @@ class GetHistoryRequest(Struct, frozen=True, kw_only=True):
     since_s: int = 3600
     """Start of the range, in seconds before now."""
     step_s: int = 60
-    """Seconds between points. Must be a multiple of 5 (if less than 60), 60 (if less than 900), or
-    900. Ranges longer than one hour require a multiple of 900.
+    """Seconds between points. Must be a multiple of 5. Values of 60 or more must be a multiple of
+    60, and values of 900 or more a multiple of 900. Ranges longer than one hour require at least
+    900.
     """
     allow_stale: bool = msgspec.field(default=False, name="is_stale")
 

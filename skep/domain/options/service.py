@@ -408,8 +408,8 @@ SERVICE = (
     .with_flag(
         "on-disconnect",
         help=(
-            "task behavior when its node loses contact with the leader; stop-after ensures that "
-            "it never runs twice"
+            "what to do with a task when its node loses contact with the leader; stop-after "
+            "ensures that at most one instance runs at a time"
         ),
         default="keep; stop-after=5m for a single replica that writes to shared storage",
     )

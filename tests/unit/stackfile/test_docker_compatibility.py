@@ -106,7 +106,7 @@ def test_overriding_with_external_keeps_only_the_name(kind: str) -> None:
 def test_keys_next_to_external_are_reported() -> None:
     text = container("networks: [n]", top="networks: {n: {external: true, driver: overlay}}")
     assert load(text).warnings == (
-        "a.yml:6:40: 'driver' is ignored because an external network already exists; remove this "
+        "a.yml:6:40: 'driver' is ignored because the network is external; remove this "
         "key or 'external'",
     )
     text = container("volumes: ['v:/v']", top="volumes: {v: {external: true, driver: local}}")
