@@ -271,9 +271,9 @@ def test_encrypted_network_traffic_is_not_visible_between_nodes(net: Net) -> Non
     ]
     if reasons:
         with pytest.raises(ClientError, match="no node supports encryption"):
-            net.network("secret", encrypt=True)
+            net.network("secret", is_encrypted=True)
         pytest.skip(reasons[0])
-    front = net.network("secret", encrypt=True)
+    front = net.network("secret", is_encrypted=True)
     echo = net.peers("echo", on=[front], node="w2")
     agent = net.agent(front, node="w1")
     vni = net.sdk.networks.get(front).network.vni

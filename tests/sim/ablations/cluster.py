@@ -459,7 +459,7 @@ ABLATIONS = {
     "only needed files": Ablation(storage.send_all_files, "files", range(5), ("ever needed",)),
     # A node drops configs and secrets that its tasks no longer need.
     "unneeded files are dropped": Ablation(
-        storage.retain_files, "files", range(5), ("no task has needed",)
+        storage.retain_files, "files", range(5), ("no task has needed", "no task needs")
     ),
     # A worker keeps configs and secrets only in memory.
     "files in memory": Ablation(storage.persist_files, "files", range(5), ("to its disk",)),

@@ -144,5 +144,5 @@ class FakeCertificates:
         return certificate
 
     @staticmethod
-    def expires_ns(_certificate: bytes) -> int:
+    def read_expires_at_ns(_certificate: bytes) -> int:
         return FAR_NS
