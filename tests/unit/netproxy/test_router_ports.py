@@ -10,6 +10,7 @@ import pytest
 from skep.domain.wire_text import PORT_IN_USE, PORT_KEPT
 from skep.netproxy.adapters import workercalls
 from skep.netproxy.adapters.workercalls import RouterPorts
+from skep.netproxy.relay.adapters import reserved_ports
 from skep.runtime.env import Env
 from tests.unit.netproxy.support import MemoryDisk, MemoryTransport, fresh_host, make_env
 
@@ -21,6 +22,12 @@ HTTP, HTTPS, PING_PORT = 18080, 18443, 17419
 def no_other_router(monkeypatch: pytest.MonkeyPatch) -> None:
     """Use a different ping port, because other tests' clusters may run a router."""
     monkeypatch.setattr(workercalls, "PING_PORT", PING_PORT)
+
+
+@pytest.fixture(autouse=True)
+def no_predecessor(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Without root, a new netproxy briefly attributes its user's sockets to its predecessor."""
+    monkeypatch.setattr(reserved_ports, "REPLACED_S", 0.0)
 
 
 def new_env(disk: MemoryDisk) -> Env:
