@@ -34,6 +34,7 @@ from skep.domain.messages.control import (
     DeployStackRequest,
     GetRequest,
     ListRevisionsRequest,
+    ListServicesRequest,
     ListStackRevisionsRequest,
     ListTasksRequest,
     RemoveRequest,
@@ -86,6 +87,7 @@ BANK = StackSpec(name="bank", services=(spec("bank_web", secrets=(FileReference(
 # Request fields that select what to read. Requests that need none are sent empty.
 READ_FIELDS: dict[type[Struct], dict[str, Any]] = {
     ListRevisionsRequest: {"service": "bank_web"},
+    ListServicesRequest: {"include_stacks": True},
     ListStackRevisionsRequest: {"stack": "bank"},
     ListTasksRequest: {"all": True},
     GetHistoryRequest: {"of": HistoryOf.SERVICES},
