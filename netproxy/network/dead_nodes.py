@@ -91,10 +91,10 @@ class DeadNodeProber:
         is_alone = bool(witnesses) and not any(probes[i].result() for i in witnesses)
         for node_id in node_ids:
             # A node without a netproxy has no connections to reset.
-            answers = node_id not in lost or probes[node_id].result()
+            is_reachable = node_id not in lost or probes[node_id].result()
             now = self._env.now()
             step = self._tracker.record_probe(
-                now, node_id, is_reachable=answers, is_isolated=is_alone
+                now, node_id, is_reachable=is_reachable, is_isolated=is_alone
             )
             if step is Step.RESET:
                 await self._reset(lost[node_id], silent_s=PROBE_TIMEOUT_S)

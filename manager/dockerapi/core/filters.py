@@ -366,7 +366,7 @@ def _choice_validator(name: str, choices: Iterable[str]) -> Callable[[tuple[str,
 
 _VALIDATORS: Mapping[tuple[type[Object], str], Callable[[tuple[str, ...]], None]] = {
     (Task, "desired-state"): _choice_validator(
-        "desired-state", {each.value for each in (*TaskState, *DesiredState)}
+        "desired-state", {state.value for state in (*TaskState, *DesiredState)}
     ),
     (Node, "role"): _choice_validator("role", (role.value for role in NodeRole)),
     (Node, "membership"): _choice_validator("membership", ("accepted", "pending")),

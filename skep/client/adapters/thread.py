@@ -136,10 +136,10 @@ class LoopThread:
         changed = threading.Event()
 
         async def invoke(item: N) -> R:
-            answer: asyncio.Future[R] = asyncio.get_running_loop().create_future()
-            pending.append((item, answer))
+            future: asyncio.Future[R] = asyncio.get_running_loop().create_future()
+            pending.append((item, future))
             changed.set()
-            return await answer
+            return await future
 
         with contextlib.closing(self._drain(_Call(start(invoke)), pending, changed)) as requests:
             while True:

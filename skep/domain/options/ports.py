@@ -139,7 +139,7 @@ _NUMBER = Type(
 _PROTOCOL = replace(
     choice(*Protocol), shape=Shape.TEXT, parse=protocol, from_docker=unless_empty(protocol)
 )
-_BALANCES = {each.value: each for each in Balance}
+_BALANCES = {balance.value: balance for balance in Balance}
 PORTS: Type = items(
     Port,
     (

@@ -189,9 +189,9 @@ class BpfVips:
         self._write(current, desired)
         self._maps["skep_scopes"].update(list(scopes.items()))
         if self._outdated:
-            with cgroup.opened(self.directory) as folder:
+            with cgroup.opened(self.directory) as cgroup_fd:
                 while self._outdated:
-                    cgroup.detach(folder, self._outdated.pop())
+                    cgroup.detach(cgroup_fd, self._outdated.pop())
 
     def attach(self, scope: TaskScope, backends: Backends) -> None:
         try:
