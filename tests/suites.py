@@ -131,6 +131,14 @@ SUITES: Mapping[str, Suite] = {
         needs_root=True,
         packages=_DOCKERD,
     ),
+    "compose": Suite(
+        "Compose applications on three nodes with separate Docker engines and file systems",
+        command=(*PYTEST, "-s"),
+        paths=("compose",),
+        environment={"SKEP_TEST_COMPOSE": "1"},
+        needs_root=True,
+        packages=_DOCKERD,
+    ),
     "durability": Suite(
         "PostgreSQL loses no commit in 30 random operations; SEED=2 selects another sequence",
         command=(*PYTEST, "-s"),

@@ -11,9 +11,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from tests.durability.machines import DEADLINE_S, Machine
 from tests.durability.postgres import IMAGE, IMAGE_VOLUME, IMAGE_WITH_VOLUME, Client
 from tests.support.local_cluster import eventually
+from tests.support.servers import DEADLINE_S, Machine
 
 STACK = "shop"
 HOST_PATH = "/srv/pg"

@@ -12,10 +12,10 @@ from pathlib import Path
 import pytest
 
 from tests.durability.cluster import Cluster
-from tests.durability.machines import create_machines
 from tests.durability.postgres import Client, build_images, find_installation
 from tests.support import dockerd, netns
 from tests.support.local_cluster import ROOT
+from tests.support.servers import create_machines
 
 # Release 0.2.0, the last one that did not track where data is stored.
 PREVIOUS_RELEASE = "83ab651a"

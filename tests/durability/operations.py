@@ -22,8 +22,8 @@ from tests.durability.cluster import (
     Database,
     DataLossError,
 )
-from tests.durability.machines import DEADLINE_S, Machine
 from tests.support.local_cluster import ROOT, eventually
+from tests.support.servers import DEADLINE_S, Machine
 
 Operation = Callable[[Cluster, Random], None]
 Backup = Mapping[Database, set[int]]

@@ -1,8 +1,9 @@
 """Machines made of namespaces, each with its own Docker engine, files, processes and network.
 
 They run Skep from a source tree with its real paths, so `skep init` and `skep join` do what they do
-on a server without systemd. Only /mnt/shared is common to all of them. It stays writable for a
-machine that is disconnected, like a file server on a separate network.
+on a server without systemd. Each sees the host's files through a private overlay, and only /tmp,
+the source tree and /mnt/shared are common to all of them. /mnt/shared stays writable for a machine
+that is disconnected, like a file server on a separate network.
 """
 
 from __future__ import annotations
@@ -26,15 +27,20 @@ DEADLINE_S = 300.0
 CGROUPS = Path("/sys/fs/cgroup")
 _BOOT = """
 cd "$1"
-for directory in /etc /usr/local /mnt; do
-    mkdir -p "upper$directory" "work$directory"
-    mount -t overlay overlay \\
-        -o "lowerdir=$directory,upperdir=$1/upper$directory,workdir=$1/work$directory" $directory
+mkdir -p upper work root lib srv/pg
+mount -t overlay overlay -o "lowerdir=/,upperdir=$1/upper,workdir=$1/work" root
+mkdir -p root/mnt/shared root/etc/docker
+mount --bind lib root/var/lib
+mount --bind srv root/srv
+mount --bind ../shared root/mnt/shared
+for directory in /proc /sys /dev /tmp "${1%/*}" "$PYTHONPATH"; do
+    mkdir -p "root$directory"
+    mount --rbind "$directory" "root$directory"
 done
-mkdir -p lib srv/pg /mnt/shared /etc/docker
-mount --bind lib /var/lib
-mount --bind srv /srv
-mount --bind ../shared /mnt/shared
+cd root
+pivot_root . .
+umount --lazy .
+cd "$1"
 mount -t tmpfs tmpfs /run
 mount --make-rshared /
 hostname "$2"
@@ -58,7 +64,7 @@ class Machine:
         self._unshare: subprocess.Popen[bytes] | None = None
         self._init_pid = 0
 
-    def install(self, images: bytes) -> None:
+    def install(self, images: bytes = b"") -> None:
         """Boot with an empty disk, and load an archive of images into Docker."""
         self.power_off()
         shutil.rmtree(self._disk, ignore_errors=True)
@@ -70,7 +76,8 @@ class Machine:
         }
         (self._disk / "daemon.json").write_text(json.dumps(config))
         self.boot()
-        self.execute("docker", "load", stdin=images)
+        if images:
+            self.execute("docker", "load", stdin=images)
 
     def boot(self) -> None:
         """Start Docker and any configured Skep daemons."""

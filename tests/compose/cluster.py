@@ -1,0 +1,128 @@
+"""Three nodes and a client, each with a separate Docker engine, file system and network."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import shutil
+import subprocess
+import sys
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from tests.support.dockerd import BUSYBOX, busybox_files
+from tests.support.local_cluster import ROOT, eventually
+from tests.support.servers import DEADLINE_S, Machine, create_machines
+
+SKEP = (sys.executable, "-P", "-m", "skep.cli.main")
+
+
+@dataclass(frozen=True)
+class Project:
+    """A directory on one machine, in which commands run."""
+
+    machine: Machine
+    directory: str
+
+    @property
+    def path(self) -> Path:
+        """The path at which the test can access the directory."""
+        return self.machine.path(self.directory)
+
+    def write(self, files: Mapping[str, str]) -> None:
+        """Write files, by relative path. A path that ends with a slash is an empty directory."""
+        for name, text in files.items():
+            path = self.path / name
+            if name.endswith("/"):
+                path.mkdir(parents=True, exist_ok=True)
+            else:
+                path.parent.mkdir(parents=True, exist_ok=True)
+                path.write_text(text)
+
+    def run(self, *words: str, stdin: bytes = b"") -> subprocess.CompletedProcess[str]:
+        """Run `skep words...`, regardless of the exit code. Stderr is merged into stdout."""
+        result = self.machine.run("env", "-C", self.directory, *SKEP, *words, stdin=stdin)
+        output = result.stdout.decode(errors="replace")
+        return subprocess.CompletedProcess(words, result.returncode, output)
+
+    def skep(self, *words: str, codes: Collection[int] = (0,)) -> str:
+        """Run `skep words...`, which must exit with one of `codes`, and return its output."""
+        result = self.run(*words)
+        command = f"skep {' '.join(words)}"
+        assert result.returncode in codes, f"{command}: {result.returncode}\n{result.stdout}"
+        return result.stdout
+
+    def rows(self, *words: str) -> list[dict[str, Any]]:
+        """Run `skep words... --format json` and return the parsed rows."""
+        output = self.skep(*words, "--format", "json")
+        rows: list[dict[str, Any]] = json.JSONDecoder().raw_decode(output)[0]
+        return rows
+
+
+class Cluster:
+    """The manager n1 and the workers n2 and n3, all of which run tasks, and a client machine.
+
+    The client is not a node. It has an administrator's credentials. Every engine has the
+    `BUSYBOX` image.
+    """
+
+    def __init__(self, machines: Sequence[Machine]) -> None:
+        *self.nodes, self.client = machines
+        self.manager = self.nodes[0]
+
+    def create(self) -> None:
+        """Boot the machines and form the cluster."""
+        with ThreadPoolExecutor() as pool:
+            list(pool.map(_install, (*self.nodes, self.client)))
+            manager = Project(self.manager, "/")
+            manager.skep("init", "--advertise-addr", self.manager.address)
+            self.manager.start_skep()
+            eventually(lambda: manager.run("node", "ls").returncode == 0, DEADLINE_S, "a leader")
+            token = manager.skep("join-token", "worker", "--quiet").strip()
+            list(pool.map(lambda worker: self._join(worker, token), self.nodes[1:]))
+        self.add_user("laptop", "--role", "admin")
+        Project(self.client, "/").skep("context", "use", "laptop")
+
+        def is_ready() -> bool:
+            return [node["status"] for node in manager.rows("node", "ls")] == ["ready"] * 3
+
+        eventually(is_ready, DEADLINE_S, "all nodes are ready")
+
+    def add_user(self, name: str, *options: str) -> None:
+        """Run `skep user create`. On the client, `--context NAME` then acts as that user."""
+        file = f"/srv/{name}.skep"
+        Project(self.manager, "/").skep("user", "create", name, "--file", file, *options)
+        shutil.copy(self.manager.path(file), self.client.path(file))
+        Project(self.client, "/").skep("context", "import", file)
+
+    def project(
+        self, name: str, files: Mapping[str, str] | None = None, *, on: Machine | None = None
+    ) -> Project:
+        """Create /srv/projects/`name` on a machine, which is the client by default."""
+        project = Project(on or self.client, f"/srv/projects/{name}")
+        project.path.mkdir(parents=True, exist_ok=True)
+        project.write(files or {})
+        return project
+
+    def _join(self, worker: Machine, token: str) -> None:
+        address = ("--advertise-addr", worker.address)
+        Project(worker, "/").skep("join", *address, token, self.manager.address)
+        worker.start_skep()
+
+
+def _install(machine: Machine) -> None:
+    machine.install()
+    changes = ("--change", 'CMD ["sh"]', "--change", "ENV PATH=/bin")
+    machine.execute("docker", "import", *changes, "-", BUSYBOX, stdin=busybox_files())
+
+
+@contextlib.contextmanager
+def create_cluster(directory: Path) -> Iterator[Cluster]:
+    """Run a cluster. The logs of its machines stay in `directory`."""
+    with create_machines(directory, 4, ROOT) as machines:
+        cluster = Cluster(machines)
+        cluster.create()
+        yield cluster
