@@ -19,6 +19,7 @@ from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Cluster, Config, Network, Secret, Service, Task, Volume
 from skep.domain.rows.pool import GetStorageRequest, StorageView
 from skep.domain.rows.stacks import Stack
+from skep.domain.stackhistory import with_outcomes
 from skep.errors import CallError, Code
 from skep.manager.authorization.core import audit, permissions
 from skep.manager.authorization.core.redaction import Redactor
@@ -260,7 +261,7 @@ class Reads:
         rows = revisions_of(self._tables, stack)
         target = next((row.spec for row in rows if row.number == request.rollback_to), None)
         return control.ListStackRevisionsResponse(
-            revisions=tuple(rows),
+            revisions=with_outcomes(rows),
             version=self._version,
             downgrades=() if target is None else downgraded_services(self._tables, stack, target),
         )

@@ -43,11 +43,13 @@ from skep.domain.messages.control import (
 )
 from skep.domain.messages.planning import PlanStackRequest, PlanStackResponse
 from skep.domain.releases import with_release
-from skep.domain.rows.stacks import Stack, StackRevision, default_rollback_target
+from skep.domain.rows.stacks import Stack, StackRevision
 from skep.domain.spec.preview import PreviewSpec, identify_preview
 from skep.domain.spec.service import DOCKER, ServiceSpec, StackSpec
 from skep.domain.spec.storage import ConfigSpec, SecretSpec
+from skep.domain.stackhistory import default_rollback_target, with_outcomes
 from skep.errors import ErrorKind, OperationError, Rejected
+from skep.explain.stacks import no_rollback_target
 
 if TYPE_CHECKING:
     from skep.explain.stack_diagnosis import StackDiagnosis
@@ -127,6 +129,9 @@ class Stacks(ResourceClient):
         rollback: bool = False,
         lifetime_s: float | None = None,
         preview: PreviewSpec | None = None,
+        message: str = "",
+        git_commit: str = "",
+        is_dirty: bool = False,
     ) -> DeployStackResponse:
         """Create or update a stack, without waiting for the rollout.
 
@@ -148,6 +153,9 @@ class Stacks(ResourceClient):
                 that sets a lifetime.
             preview: Deploy the stack as a preview, isolated from other stacks. Requires
                 `lifetime_s`.
+            message: Describes the release in the stack's history.
+            git_commit: The Git commit that is deployed, for the stack's history.
+            is_dirty: Whether the deploy includes uncommitted changes.
 
         Returns:
             The stack, and which services were created, updated, removed or kept. `image_problems`
@@ -176,6 +184,9 @@ class Stacks(ResourceClient):
             is_rollback=rollback,
             lifetime_ns=None if lifetime_s is None else int(lifetime_s * SECOND_NS),
             preview=preview,
+            message=message,
+            git_commit=git_commit,
+            is_dirty=is_dirty,
         )
         if preview is not None and (configs or secrets or _may_share_data_or_traffic(spec)):
             await self._check_preview(request, configs, secrets)
@@ -425,7 +436,8 @@ class Stacks(ResourceClient):
                 This works without a leader.
 
         Returns:
-            The retained revisions, newest first.
+            The retained revisions, newest first, each with its author, message, Git commit and
+                outcome.
 
         Raises:
             NotFound: The stack does not exist.
@@ -434,25 +446,29 @@ class Stacks(ResourceClient):
         response = await self._caller.call(
             "ListStackRevisions", request, ListStackRevisionsResponse
         )
-        return response.revisions
+        # Skep 0.2.0 does not report outcomes.
+        return with_outcomes(response.revisions)
 
     async def rollback(
-        self, ref: str, revision: int | None = None, *, force: bool = False
+        self, ref: str, revision: int | None = None, *, force: bool = False, message: str = ""
     ) -> DeployStackResponse:
         """Start rolling a stack back, which also removes services that were added since.
 
         Args:
             ref: Name, ID, or unique ID prefix of the stack.
-            revision: Defaults to the revision before the current one or, after a partial automatic
-                rollback, to the revision from before the failed deploy.
+            revision: Defaults to the latest earlier release that has not failed or been rolled
+                back, so repeated rollbacks go further back. After a partial automatic rollback,
+                defaults to the revision from before the failed deploy.
             force: Roll back even if that starts an earlier version of a service on data that a
                 later version may have changed.
+            message: The reason for the rollback, shown in the stack's history.
 
         Returns:
             The stack, which has a new revision number, and which services were changed.
 
         Raises:
-            NotFound: The stack does not exist, or the revision is not retained.
+            NotFound: The stack does not exist, the revision is not retained, or there is no
+                default revision.
             AlreadyExists: A name or a published port of that revision is now in use.
             FailedPrecondition: The revision can no longer be deployed, or the rollback needs
                 `force`. In the latter case, `details["downgrades"]` lists the affected services,
@@ -463,8 +479,8 @@ class Stacks(ResourceClient):
             await cluster.stacks.wait("shop", revision=response.stack.revision, timeout_s=300)
         """
         revisions = await self.history(ref)
-        if revision is None:
-            revision = default_rollback_target(revisions[0]) if revisions else 0
+        if revision is None and (revision := default_rollback_target(revisions)) is None:
+            raise NotFound(no_rollback_target(ref, revisions))
         for row in revisions:
             if row.number == revision:
                 request = DeployStackRequest(
@@ -476,6 +492,8 @@ class Stacks(ResourceClient):
                     keep_on_failure=True,
                     is_rollback=True,
                     reject_downgrade=not force,
+                    rollback_to=revision,
+                    message=message,
                 )
                 return await self._caller.call("DeployStack", request, DeployStackResponse)
         numbers = ", ".join(str(row.number) for row in revisions) or "none"

@@ -140,6 +140,17 @@ def downgrade_warning(names: Sequence[str]) -> str:
     )
 
 
+def no_rollback_target(name: str, revisions: Sequence[StackRevision]) -> str:
+    """Explain why a stack has no default rollback target. `revisions` are sorted newest first."""
+    error = f"stack {name!r} has no earlier release to roll back to"
+    if len(revisions) < 2:
+        return error
+    return (
+        f"{error}: the other retained revisions failed, were rolled back, or are not older than "
+        f"the running release; select one with --to (see skep stack history {name})"
+    )
+
+
 def partial_note(revision: StackRevision) -> str:
     """List the services that an automatic rollback skipped, or return "" if there are none."""
     if revision.partial is None:

@@ -20,12 +20,12 @@ from skep.domain.messages.control import ResolveImage
 from skep.domain.messages.planning import PlannedChange, PlannedService, PlanStackResponse
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Volume
-from skep.domain.rows.stacks import default_rollback_target
 from skep.domain.spec.service import DOCKER, ServiceSpec, StackSpec
+from skep.domain.stackhistory import default_rollback_target
 from skep.errors import Rejected
 from skep.explain import diff as differ
 from skep.explain.stackerrors import with_file_location
-from skep.explain.stacks import downgrade_warning
+from skep.explain.stacks import downgrade_warning, no_rollback_target
 from skep.explain.storage import anonymous_volume_notes, placement_notes
 from skep.explain.text import join_names
 from skep.stackfile import ParsedStack, ReadOptions, StackFileError, StackText
@@ -306,9 +306,9 @@ async def rollback(cluster: Cluster, params: Params) -> Plan:
     await _check_permission(cluster, stack.name)
     history = await cluster.stacks.history(stack.id)
     specs = {row.number: row.spec for row in history}
-    revision = optional_int(params, "revision") or (
-        default_rollback_target(history[0]) if history else 0
-    )
+    revision = optional_int(params, "revision") or default_rollback_target(history)
+    if revision is None:
+        raise BadRequest(no_rollback_target(stack.name, history))
     spec = specs.get(revision)
     if spec is None:
         raise BadRequest(

@@ -12,7 +12,7 @@ from skep.domain.checks.service import check_stack
 from skep.domain.messages.files import CreateConfigRequest, CreateSecretRequest
 from skep.domain.releases import with_steps
 from skep.domain.rows.objects import Config, Secret, Service, Task
-from skep.domain.rows.stacks import StackRevision, default_rollback_target
+from skep.domain.rows.stacks import StackRevision
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.rows.updates import PartialRollback, UpdateState
 from skep.domain.spec.hooks import Hook
@@ -30,6 +30,7 @@ from skep.domain.spec.service import (
     UpdatePolicy,
 )
 from skep.domain.spec.storage import ConfigSpec, FileReference, Mount, MountKind, SecretSpec
+from skep.domain.stackhistory import default_rollback_target
 from skep.domain.stackstatus import evaluate
 from skep.errors import CallError
 from skep.explain.stack_diagnosis import explain
@@ -559,7 +560,7 @@ def test_the_next_deploy_leaves_the_database_running(mixed: Stage) -> None:
 
 
 def test_a_manual_rollback_needs_confirmation(mixed: Stage) -> None:
-    assert default_rollback_target(current_revision(mixed)) == 1
+    assert default_rollback_target(revisions_of(mixed.store.tables, mixed.stack())) == 1
     before = mixed.stack()
     with pytest.raises(CallError) as rejected:
         roll_back(mixed, 1)

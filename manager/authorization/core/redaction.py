@@ -233,7 +233,12 @@ def _hide_stack(stack: Stack) -> Stack:
 
 
 def _hide_stack_revision(revision: StackRevision) -> StackRevision:
-    return replace(revision, partial=_hide_partial(revision.partial))
+    return replace(
+        revision,
+        partial=_hide_partial(revision.partial),
+        message=_hide_text(revision.message),
+        failure=_hide_text(revision.failure),
+    )
 
 
 def _hide_partial(partial: PartialRollback | None) -> PartialRollback | None:

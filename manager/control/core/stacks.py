@@ -33,7 +33,7 @@ from skep.manager.resources.core.networks import (
     check_network_refs,
     deploy_networks,
 )
-from skep.manager.resources.core.stack_revisions import add_revision, revisions_of
+from skep.manager.resources.core.stack_revisions import add_revision, check_git_commit, revisions_of
 from skep.manager.resources.core.volumes import with_drivers
 from skep.manager.rpc.errors import failed_precondition
 from skep.manager.services.revisions import has_run
@@ -63,6 +63,7 @@ def deploy_stack(
     services that must wait for their dependencies.
     """
     check_stack(request.spec)
+    check_git_commit(request.git_commit)
     request, preview_notes = previews.isolate(tx, request)
     old = docker_stacks.adopt_stack(tx, request.spec.name, new_id)
     previews.check(tx, old, request)
@@ -71,7 +72,9 @@ def deploy_stack(
     unchecked = _find_unchecked_specs(tx, old, request)
     for stored in unchecked:
         _check_unchecked_jobs(tx, stored)
-    request = replace(request, spec=_complete_spec(tx, request))
+    request = replace(
+        request, spec=_complete_spec(tx, request), rollback_to=_find_restored(tx, old, request)
+    )
     specs = {f"spec.services[{index}]": spec for index, spec in enumerate(request.spec.services)}
     orphans = _find_orphans(tx, request.spec)
     # Pruned services release their ports, for example to a renamed service.
@@ -123,6 +126,16 @@ def _find_unchecked_specs(
     target = _without_digests(request.spec)
     unchecked = (row.spec for row in revisions_of(tx, old) if not row.is_checked)
     return [spec for spec in unchecked if _without_digests(spec) == target]
+
+
+def _find_restored(tx: Transaction, old: Stack | None, request: DeployStackRequest) -> int:
+    """Return the number of the revision that a rollback restores, or 0 if there is none."""
+    if old is None or not request.is_rollback:
+        return 0
+    target = _without_digests(request.spec)
+    rows = [row for row in revisions_of(tx, old) if _without_digests(row.spec) == target]
+    rows.sort(key=lambda row: (row.number != request.rollback_to, row.spec != request.spec))
+    return rows[0].number if rows else 0
 
 
 def _without_digests(stack: StackSpec) -> StackSpec:
@@ -284,20 +297,18 @@ def _write_stack(
     if old is None:
         stack = Stack(id=StackId(new_id()), name=request.spec.name, spec=request.spec)
         tx.create(stack)
-        add_revision(tx, stack, is_checked=is_checked)
+        add_revision(tx, stack, is_checked=is_checked, request=request)
         return stack
     if old.spec == request.spec:
         return old
     history = revisions_of(tx, old)
     if not history:
         # Earlier releases did not store stack revisions.
-        add_revision(tx, old)
+        add_revision(tx, old, has_author=False)
     old = docker_stacks.with_completion(tx, old)
     stack = replace(old, spec=request.spec, revision=old.revision + 1)
     tx.update(stack)
-    numbers = (row.number for row in history if row.spec == stack.spec)
-    number = next(numbers, None) if request.is_rollback else None
-    add_revision(
-        tx, stack, "" if number is None else f"rollback to {number}", is_checked=is_checked
-    )
+    restored = next((row for row in history if row.number == request.rollback_to), None)
+    note = "" if restored is None else f"rollback to {restored.number}"
+    add_revision(tx, stack, note, is_checked=is_checked, restored=restored, request=request)
     return stack

@@ -11,11 +11,12 @@ from skep.domain.rows.objects import Revision, Service, revision_id
 from skep.domain.rows.stacks import Stack, StackRevision, stack_revision_id
 from skep.domain.rows.updates import PartialRollback, ServiceChange, StackUpdate, UpdateState
 from skep.domain.spec.service import FailureAction
+from skep.explain.stacks import failure
 from skep.manager.orchestrator.core.downgrades import cancel_unstarted
 from skep.manager.resources.core.checks import mark_removed
 from skep.manager.resources.core.files import collect_files
 from skep.manager.resources.core.networks import prune_networks
-from skep.manager.resources.core.stack_revisions import add_revision
+from skep.manager.resources.core.stack_revisions import add_revision, record_failure
 from skep.manager.services import revisions
 from skep.manager.stacks.core import partial_rollback
 from skep.manager.stacks.core.dependencies import DependencyChecker
@@ -27,6 +28,8 @@ from skep.manager.store.core.transaction import Transaction
 def fail_update(tx: Transaction, stack: Stack, update: StackUpdate, name: str, reason: str) -> None:
     """Fail an update because of service `name`, and either pause it or roll it back."""
     update = replace(update, failed=name, reason=reason, finished_at_ns=tx.now_ns)
+    if update.revision != update.base_revision:
+        record_failure(tx, stack, failure(update))
     spec = next((candidate for candidate in stack.spec.services if candidate.name == name), None)
     is_pausing = spec is not None and spec.update.failure_action is FailureAction.PAUSE
     # A rollback cannot fix a service that the update did not change.
@@ -90,7 +93,9 @@ def _start_rollback(
         stack = replace(stack, complete_revision=stack.revision)
     tx.update(stack)
     note = f"automatic rollback to {base.number}"
-    add_revision(tx, stack, note, partial, is_checked=base.is_checked, is_automatic=True)
+    add_revision(
+        tx, stack, note, partial, is_checked=base.is_checked, is_automatic=True, restored=base
+    )
 
 
 def _restores_nothing(

@@ -20,6 +20,7 @@ from skep.domain.spec.service import ServiceSpec
 from skep.manager.resources.core.checks import mark_removed
 from skep.manager.resources.core.files import collect_files
 from skep.manager.resources.core.networks import prune_networks
+from skep.manager.resources.core.stack_revisions import record_failure
 from skep.manager.services import revisions
 from skep.manager.services.authors import author_of
 from skep.manager.stacks.core import partial_rollback
@@ -261,6 +262,8 @@ def complete(tx: Transaction, stack: Stack) -> None:
     update = replace(
         update, state=UpdateState.COMPLETED, finished_at_ns=tx.now_ns, message="completed"
     )
+    if stack.complete_revision != stack.revision:
+        record_failure(tx, stack, "")  # An earlier attempt may have failed.
     stack = replace(stack, update=update, complete_revision=stack.revision)
     tx.update(stack)
     if update.prune:

@@ -21,8 +21,9 @@ from skep.cli.parser.stack import (
 from skep.cli.terminal import output
 from skep.cli.views.table import show
 from skep.client import Cluster, FailedPrecondition
-from skep.domain.rows.stacks import StackRevision, default_rollback_target
+from skep.domain.rows.stacks import StackRevision
 from skep.domain.spec.service import ServiceSpec, StackSpec
+from skep.domain.stackhistory import default_rollback_target
 from skep.explain import diff as differ
 from skep.explain import text
 from skep.explain.stacks import downgrade_warning, partial_note
@@ -130,8 +131,8 @@ async def rollback(cluster: Cluster, options: StackRollbackOptions) -> None:
         if "downgrades" not in error.details:
             raise
         # Pin the target, so that a deploy during the prompt cannot change it.
-        current = (await cluster.stacks.history(options.ref))[0]
-        revision = default_rollback_target(current) if options.to is None else options.to
+        revisions = await cluster.stacks.history(options.ref)
+        revision = default_rollback_target(revisions) if options.to is None else options.to
         warning = downgrade_warning(error.details["downgrades"].split(","))
         output.note(f"skep: warning: {warning}")
         question = f"Roll back {options.ref} to revision {revision} anyway?"

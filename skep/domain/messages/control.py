@@ -452,6 +452,16 @@ class DeployStackRequest(Struct, frozen=True, kw_only=True):
     reject_downgrade: bool = False
     """Reject a rollback that would start an earlier version of a service on data that a later
     version has written. The error lists the services in its detail "downgrades"."""
+    rollback_to: int = 0
+    """For a rollback, the revision that `spec` comes from. Defaults to the latest match."""
+    message: str = ""
+    """Describes the release in the stack's history. Managers reduce it to one line of at most 500
+    characters.
+    """
+    git_commit: str = ""
+    """The Git commit of the project directory, in hexadecimal."""
+    is_dirty: bool = False
+    """Whether the project directory has uncommitted changes."""
 
 
 class ListStackRevisionsRequest(Struct, frozen=True, kw_only=True):

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import enum
+
 import msgspec
 
 from skep.domain.base import StackId
@@ -47,6 +49,24 @@ class Stack(Object, frozen=True, kw_only=True):
         return ""
 
 
+class RevisionOutcome(enum.Enum):
+    """What became of a stack revision."""
+
+    CURRENT = "current"
+    """It is the latest revision, and has not failed."""
+    SUPERSEDED = "superseded"
+    """A later deploy replaced it."""
+    FAILED = "failed"
+    """It failed during or after its rollout, and no rollback replaced it."""
+    ROLLED_BACK = "rolled_back"
+    """A manual or automatic rollback replaced it."""
+
+    @property
+    def is_abandoned(self) -> bool:
+        """Whether the revision failed or was rolled back."""
+        return self in (RevisionOutcome.FAILED, RevisionOutcome.ROLLED_BACK)
+
+
 class StackRevision(Object, frozen=True, kw_only=True):
     """A current or earlier spec of a stack, with the IDs of its configs and secrets."""
 
@@ -69,15 +89,24 @@ class StackRevision(Object, frozen=True, kw_only=True):
     """The services whose specs come from a deployer; see `Revision.is_confined`. A rollback needs
     this to recreate a removed service, because the service's own revisions no longer exist.
     """
-
-
-def default_rollback_target(current: StackRevision) -> int:
-    """Return the revision that a manual rollback restores by default.
-
-    This is the revision before the `current` one. After a partial rollback, it is the revision from
-    before the failed deploy, so that the remaining services are restored as well.
+    author: str = ""
+    """The user who deployed it, such as "deployer anna". Skep 0.2.0 did not record this."""
+    message: str = ""
+    """The author's description of the release."""
+    git_commit: str = ""
+    """The commit of the project directory, as reported by the client. A rollback has the commit of
+    the revision that it restores.
     """
-    return current.number - 1 if current.partial is None else current.partial.rollback_to
+    is_dirty: bool = False
+    """Whether the project directory had uncommitted changes."""
+    restores: int = 0
+    """For a rollback, the number of the restored revision. Otherwise 0."""
+    failure: str = ""
+    """Why the revision failed, or a crash loop that its failure action tolerated."""
+    abandoned_at_ns: int | None = None
+    """When the revision failed or was rolled back. Only failures are stored; see `outcome`."""
+    outcome: RevisionOutcome | None = None
+    """Derived by `skep.domain.stackhistory.with_outcomes`, and absent from stored rows."""
 
 
 def stack_revision_id(stack_id: StackId, number: int) -> str:
