@@ -857,6 +857,32 @@ def test_health_check_runs_inside_container(tmp_path: Path, docker: Dockerd) -> 
     on_bench(tmp_path, docker, body)
 
 
+def test_timed_out_health_check_leaves_no_processes(tmp_path: Path, docker: Dockerd) -> None:
+    async def body(bench: Bench) -> None:
+        # `sleep` never reaps orphans, so a child that outlives its parent would become a zombie.
+        await bench.run("t1", *SLEEP)
+
+        async def leftovers(script: str, list_processes: str) -> str | None:
+            for timeout_s in (0.5, 5.0, 30.0):
+                hanging = HealthCheck(
+                    test=("CMD-SHELL", f"echo started; {script}"),
+                    timeout_ns=int(timeout_s * SECOND_NS),
+                )
+                # On a busy machine, Docker may need longer to start the command.
+                if str(await bench.engine.probe(T1, hanging)).endswith("started"):
+                    break
+            listing = HealthCheck(test=("CMD-SHELL", f"! {list_processes}"))
+            return await bench.engine.probe(T1, listing)
+
+        nested = "sh -c 'sleep 4321; true' | cat; true"
+        assert await leftovers(nested, "ps -o stat,args | grep -E '^Z|432[1]'") is None
+        escaping = "(sleep 4321 &); setsid sleep 4321 & while true; do sleep 4321; done"
+        assert await leftovers(escaping, "ps -o stat,args | grep '^[^Z].*432[1]'") is None
+        assert docker.inspect("web.3.t1")["State"]["Running"]
+
+    on_bench(tmp_path, docker, body)
+
+
 def test_image_health_check_is_reported(tmp_path: Path, docker: Dockerd) -> None:
     async def body(bench: Bench) -> None:
         image = "skep-test/healthy:1"

@@ -20,8 +20,8 @@ from skep.domain.base import SECOND_NS, TaskId
 from skep.domain.signals import parse_signal
 from skep.domain.spec.service import DOCKER, TaskSpec
 from skep.worker.core.task import TaskMachine
-from skep.worker.engine.process.adapters.proc import read_stat
-from skep.worker.engine.process.core.records import Stat
+from skep.worker.engine.adapters.procfs import read_stat
+from skep.worker.engine.core.procstat import Stat
 from skep.worker.session.leader_contact import PATH
 
 log = logging.getLogger(__name__)

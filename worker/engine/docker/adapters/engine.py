@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
-from skep.domain.base import SECOND_NS, Pairs, TaskId, replace
+from skep.domain.base import Pairs, TaskId, replace
 from skep.domain.messages.execution import ExecSpec, TaskJob
 from skep.domain.messages.session import Assignment
 from skep.domain.signals import parse_signal
@@ -284,8 +284,7 @@ class DockerEngine:
         check = task.record.health or health
         if not task.is_running:
             return probe.NOT_RUNNING
-        container_id, timeout_s = task.record.container_id, check.timeout_ns / SECOND_NS
-        return await probe.run(self._api, self._env, container_id, check.test, timeout_s)
+        return await probe.run(self._api, self._env, self._work, task.record.container_id, check)
 
     async def run_hook(self, task_id: TaskId, run: HookRun) -> str:
         if run.is_confined:

@@ -10,7 +10,12 @@ from typing import Any
 
 import aiohttp
 
+from skep.domain.base import SECOND_NS
+from skep.domain.spec.service import HealthCheck
 from skep.runtime.env import Env
+from skep.worker.engine.adapters import procfs
+from skep.worker.engine.adapters.work import BackgroundWork
+from skep.worker.engine.core.procstat import Stat, find_leaves, find_process_tree
 from skep.worker.engine.docker.adapters.api import DockerApi
 from skep.worker.engine.docker.core.errors import CONFLICT, NOT_FOUND, ApiError, translate_error
 from skep.worker.engine.docker.core.paths import ApiPath
@@ -24,18 +29,25 @@ POLL_INTERVAL_S = 0.01
 START_LIMIT_S = 10.0
 # Effectively infinite, so that only the health check's own timeout applies.
 NO_DEADLINE_S = 10 * 365 * 86400.0
+# Rounds of killing only childless processes. Deeper trees and retry loops are then killed at once.
+LEAF_ROUNDS = 5
+# Further rounds catch processes that were forked during the previous round.
+KILL_ROUNDS = 10
+# Time for a parent to reap a killed child.
+REAP_DELAY_S = 0.05
 NOT_RUNNING = "the task is not running"
 
 
 async def run(
-    api: DockerApi, env: Env, container_id: str, test: tuple[str, ...], timeout_s: float
+    api: DockerApi, env: Env, work: BackgroundWork, container_id: str, check: HealthCheck
 ) -> str | None:
     """Run a health check. Return None if it passes in time, and its output otherwise.
 
     Raises:
         Retryable: The engine does not respond. This does not mean the container is unhealthy.
     """
-    kind, *rest = test
+    kind, *rest = check.test
+    timeout_s = check.timeout_ns / SECOND_NS
     argv = (*SHELL, rest[0]) if kind == "CMD-SHELL" else tuple(rest)
     body = {"AttachStdout": True, "AttachStderr": True, "Cmd": list(argv)}
     try:
@@ -48,7 +60,8 @@ async def run(
     try:
         code = await env.clock.within(timeout_s, _run_exec(api, env, exec_id, output))
     except TimeoutError:
-        await kill(api, env, exec_id, container_id)
+        if pid := await _wait_for_pid(api, env, exec_id):
+            await _kill_tree(env, work, container_id, pid)
         text = _text(output)
         return f"timed out after {timeout_s:g} s" + (f": {text}" if text else "")
     except ApiError as error:
@@ -82,27 +95,54 @@ async def _close(stream: Any) -> None:
 
 
 async def kill(api: DockerApi, env: Env, exec_id: str, container_id: str) -> None:
-    """Kill an exec's process if it runs on this node. The API has no call for this.
+    """Kill an exec's process if it runs on this node. The API has no call for this."""
+    pid = await _wait_for_pid(api, env, exec_id)
+    if pid and (process := procfs.read_stat(pid)) is not None:
+        _kill_process(container_id, process)
 
-    A busy engine may start the process only after the caller has given up, so wait for it first.
+
+async def _wait_for_pid(api: DockerApi, env: Env, exec_id: str) -> int:
+    """Return the PID of a running exec, or 0 if it has exited or does not start.
+
+    A busy engine may start the process only after the caller has given up.
     """
     deadline = env.now() + START_LIMIT_S
     while True:
         state = await api.get(ApiPath("exec", exec_id, "json"))
         pid = int(state.get("Pid") or 0)
         if state.get("Running") and pid > 1:
-            break
+            return pid
         if state.get("ExitCode") is not None or env.now() > deadline:
-            return
+            return 0
         await env.clock.sleep(POLL_INTERVAL_S)
+
+
+async def _kill_tree(env: Env, work: BackgroundWork, container_id: str, pid: int) -> None:
+    """Kill an exec and the processes that it started. Runtimes give each exec a new session.
+
+    Children are killed before their parents, so that the parents can reap them. Orphans would
+    remain as zombies, because the main process of most containers does not reap them.
+    """
+    for number in range(KILL_ROUNDS):
+        tree = find_process_tree(await work.in_thread(procfs.all_stats), pid)
+        targets = find_leaves(tree) if number < LEAF_ROUNDS else tree
+        if not sum(_kill_process(container_id, process) for process in targets):
+            return
+        await env.clock.sleep(REAP_DELAY_S)
+
+
+def _kill_process(container_id: str, process: Stat) -> bool:
+    """Kill a process of the container. Return False if it cannot be killed from this machine."""
     with contextlib.suppress(OSError):
-        fd = os.pidfd_open(pid)
-        try:
-            # With a remote engine, the PID may belong to an unrelated local process.
-            if is_in_container(container_id, pid):
-                signal.pidfd_send_signal(fd, signal.SIGKILL)
-        finally:
-            os.close(fd)
+        if (fd := procfs.open_unchanged(process)) is not None:
+            try:
+                # With a remote engine, the PID may belong to an unrelated local process.
+                if is_in_container(container_id, process.pid):
+                    procfs.send_signal(fd, signal.SIGKILL)
+                    return True
+            finally:
+                os.close(fd)
+    return False
 
 
 def is_in_container(container_id: str, pid: int) -> bool:

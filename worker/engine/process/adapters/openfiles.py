@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from skep.runtime.env import Clock
+from skep.worker.engine.adapters import procfs
 from skep.worker.engine.adapters.work import BackgroundWork
 from skep.worker.engine.process.adapters import impersonate, proc
 from skep.worker.engine.process.adapters.task import TrackedTask
@@ -77,7 +78,7 @@ def _list_open(main: MainProcess) -> Iterator[tuple[int, str | None]]:
 
 def _list_task_pids(main: MainProcess) -> set[int]:
     """Return a task's PIDs, including children in other sessions, such as PostgreSQL backends."""
-    stats = proc.all_stats()
+    stats = procfs.all_stats()
     pids: set[int] = set()
     new_pids = {main.pid}
     while new_pids:

@@ -17,8 +17,15 @@ from collections.abc import Awaitable, Callable, Collection, Iterable
 from pathlib import Path
 
 from skep.runtime.env import Env
-from skep.runtime.pidfd import open_process
-from skep.worker.engine.process.core.records import MainProcess, Stat, parse_stat
+from skep.worker.engine.adapters.procfs import (
+    all_stats,
+    open_if,
+    open_unchanged,
+    read_stat,
+    send_signal,
+)
+from skep.worker.engine.core.procstat import Stat
+from skep.worker.engine.process.core.records import MainProcess
 
 log = logging.getLogger(__name__)
 
@@ -33,26 +40,6 @@ KILL_ROUNDS = 20
 def read_boot_id() -> str:
     """Return the kernel's random ID for the current boot."""
     return (PROC / "sys/kernel/random/boot_id").read_text().strip()
-
-
-def read_stat(pid: int) -> Stat | None:
-    """Return a process's parsed /proc/PID/stat, or None if it has exited."""
-    try:
-        fd = os.open(f"/proc/{pid}/stat", os.O_RDONLY | os.O_CLOEXEC)
-    except (FileNotFoundError, ProcessLookupError):
-        return None
-    try:
-        return parse_stat(os.read(fd, 4096).decode(errors="replace"))
-    except ProcessLookupError:
-        return None
-    finally:
-        os.close(fd)
-
-
-def all_stats() -> list[Stat]:
-    """Return the parsed /proc/PID/stat of every process in this PID namespace."""
-    pids = (int(name) for name in os.listdir("/proc") if name.isdecimal())
-    return [stat for stat in map(read_stat, pids) if stat is not None]
 
 
 def find_main(script: str, outputs: Collection[str]) -> MainProcess | None:
@@ -107,7 +94,7 @@ def get_start_time_ns(main: MainProcess) -> int:
 
 def open_main(main: MainProcess) -> int | None:
     """Open a pidfd for a task's main process. Return None if it has exited."""
-    return _open_if(main.pid, lambda stat: stat.start_ticks == main.start_ticks)
+    return open_if(main.pid, lambda stat: stat.start_ticks == main.start_ticks)
 
 
 def has_exited(main: MainProcess) -> bool:
@@ -123,27 +110,7 @@ def open_shim(main: MainProcess) -> int | None:
 
     PID reuse is detected by start time: a real shim started no later than its task.
     """
-    return _open_if(main.shim_pid, lambda stat: stat.start_ticks <= main.start_ticks)
-
-
-def _open_if(pid: int, matches: Callable[[Stat], bool]) -> int | None:
-    fd = open_process(pid)
-    if fd is None:
-        return None
-    stat = read_stat(pid)
-    if stat is not None and stat.is_alive and matches(stat):
-        return fd
-    os.close(fd)
-    return None
-
-
-def send_signal(pidfd: int, number: int) -> bool:
-    """Send a signal to a process. Return False if it has exited."""
-    try:
-        signal.pidfd_send_signal(pidfd, number)
-    except ProcessLookupError:
-        return False
-    return True
+    return open_if(main.shim_pid, lambda stat: stat.start_ticks <= main.start_ticks)
 
 
 def signal_main(main: MainProcess, number: int) -> bool:
@@ -175,7 +142,7 @@ def kill_sessions(mains: Iterable[MainProcess]) -> None:
     def open_members() -> list[int]:
         # A member that just exited may have forked another, so scan again.
         while remaining := _members(sessions):
-            if pidfds := [fd for stat in remaining if (fd := _open_member(stat)) is not None]:
+            if pidfds := [fd for stat in remaining if (fd := open_unchanged(stat)) is not None]:
                 return pidfds
         return []
 
@@ -211,10 +178,6 @@ def _members(sessions: dict[int, MainProcess]) -> list[Stat]:
             sessions = {pid: main for pid, main in sessions.items() if pid != stat.pid}
     # A main process that has not called setsid yet is still in its shim's session.
     return [s for s in stats if s.is_alive and (s.session in sessions or s.pid in sessions)]
-
-
-def _open_member(member: Stat) -> int | None:
-    return _open_if(member.pid, lambda stat: stat.start_ticks == member.start_ticks)
 
 
 def wait_for_all(pidfds: Iterable[int], timeout_s: float) -> None:

@@ -24,6 +24,7 @@ from skep.domain.options.templates import TemplateValues
 from skep.domain.spec.service import LogPolicy, Resources
 from skep.worker.engine.core import causes
 from skep.worker.engine.core.exits import EXIT_KILLED, describe_exit
+from skep.worker.engine.core.procstat import parse_stat
 
 RECORD_FORMAT = 1
 FORMAT_MARK = "1"
@@ -104,21 +105,6 @@ class TaskRecord(Struct, frozen=True, kw_only=True):
     """Whether its processes run under `worker/engine/process/adapters/nosockets.py`."""
 
 
-class Stat(Struct, frozen=True, kw_only=True):
-    """The fields of /proc/PID/stat that identify a process. `start_ticks` counts from boot."""
-
-    pid: int
-    state: str
-    parent: int
-    session: int
-    start_ticks: int
-
-    @property
-    def is_alive(self) -> bool:
-        """Whether the process is neither a zombie nor dead."""
-        return self.state not in "ZXx"
-
-
 class MainProcess(Struct, frozen=True, kw_only=True):
     """A task's main process, identified by PID, start time and boot ID.
 
@@ -142,24 +128,6 @@ class ExitRecord(Struct, frozen=True, kw_only=True):
     exit_code: int
     finished_at_ns: int | None = msgspec.field(default=None, name="ended_ns")
     reason: str = ""
-
-
-def parse_stat(line: str) -> Stat | None:
-    """Parse /proc/PID/stat (see proc(5)). Return None if the line is invalid."""
-    # The command name is in parentheses and may itself contain spaces and parentheses.
-    head, _, tail = line.rpartition(")")
-    fields = tail.split()
-    pid = head.partition(" ")[0]
-    try:
-        return Stat(
-            pid=int(pid),
-            state=fields[0],
-            parent=int(fields[1]),
-            session=int(fields[3]),
-            start_ticks=int(fields[19]),
-        )
-    except (ValueError, IndexError):
-        return None
 
 
 def parse_main(text: str) -> MainProcess | None:

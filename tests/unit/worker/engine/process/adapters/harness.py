@@ -17,6 +17,7 @@ from skep.domain.messages.session import Assignment
 from skep.domain.rows.objects import Task
 from skep.domain.spec.service import LogPolicy, Resources, RunSpec, ServiceSpec, TaskSpec
 from skep.runtime.env import Env, LoopClock, LoopSpawn, Random, RandomIds
+from skep.worker.engine.adapters import procfs
 from skep.worker.engine.process.adapters import files, proc
 from skep.worker.engine.process.adapters.engine import NO_DEFAULTS, ProcessEngine
 from skep.worker.engine.process.adapters.prepare import TaskDefaults
@@ -113,7 +114,7 @@ class Harness:
             for path in self.root.glob(f"*/{ENVIRONMENT_FILE}")
             if "export BENCH=" in path.read_text()
         ]
-        for stat in proc.all_stats():
+        for stat in procfs.all_stats():
             with contextlib.suppress(OSError):
                 environ = Path(f"/proc/{stat.pid}/environ").read_bytes()
                 command_line = Path(f"/proc/{stat.pid}/cmdline").read_text()

@@ -13,6 +13,7 @@ import pytest
 from skep.domain.base import TaskId, decoder, encode, replace
 from skep.domain.spec.service import HealthCheck
 from skep.runtime import quarantine
+from skep.worker.engine.adapters import procfs
 from skep.worker.engine.process.adapters import proc
 from skep.worker.engine.process.core.records import MainProcess, TaskRecord
 from skep.worker.engine.protocol import ExistingState, ExistingTask
@@ -204,7 +205,7 @@ def test_task_with_hung_shim_is_killed_and_quarantined(
 def test_process_that_reuses_shim_pid_is_not_reaped(tmp_path: Path) -> None:
     pid = os.posix_spawn("/bin/sh", ["sh", "-c", "exit 9"], {})
     os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
-    stat = proc.read_stat(pid)
+    stat = procfs.read_stat(pid)
     assert stat is not None
     main = MainProcess(boot_id="", pid=1, shim_pid=pid, start_ticks=stat.start_ticks - 1)
     proc.reap_shim(main)

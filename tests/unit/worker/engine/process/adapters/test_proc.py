@@ -10,6 +10,7 @@ from collections.abc import Iterator
 import pytest
 
 from skep.domain.base import replace
+from skep.worker.engine.adapters import procfs
 from skep.worker.engine.process.adapters import proc
 from skep.worker.engine.process.core.records import MainProcess
 
@@ -25,7 +26,7 @@ def sleeper() -> Iterator[subprocess.Popen[bytes]]:
 
 
 def identity(pid: int) -> MainProcess:
-    stat = proc.read_stat(pid)
+    stat = procfs.read_stat(pid)
     assert stat is not None
     return MainProcess(
         boot_id=proc.read_boot_id(),

@@ -8,6 +8,7 @@ from skep.domain.base import TaskId, decoder, encode, replace
 from skep.domain.options.templates import TemplateValues
 from skep.domain.spec.service import LogPolicy, Resources
 from skep.worker.engine.core.exits import describe_exit
+from skep.worker.engine.core.procstat import Stat, parse_stat
 from skep.worker.engine.process.core.environment import ENTER
 from skep.worker.engine.process.core.launch import (
     Tools,
@@ -20,14 +21,12 @@ from skep.worker.engine.process.core.launch import (
 from skep.worker.engine.process.core.records import (
     ExitRecord,
     MainProcess,
-    Stat,
     TaskRecord,
     UserIds,
     explain_exit,
     format_exit,
     parse_exit,
     parse_main,
-    parse_stat,
 )
 
 TAIL = "S 7 8 9 0 -1 0 0 0 0 0 0 0 0 0 20 0 1 0 4711 2654208 137"
