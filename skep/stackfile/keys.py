@@ -166,8 +166,11 @@ HEALTHCHECK = _options("healthcheck", "disable")
 SCHEDULE = _options("x-schedule")
 LOGGING = Section("logging", supported=_set("driver options"))
 LOG_OPTIONS = Section("options", supported=_set("max-size max-file"))
-# The other options of Docker's file-based log drivers, which Skep ignores.
-IGNORED_LOG_OPTIONS = _set("compress env env-regex labels labels-regex max-buffer-size mode tag")
+CONTAINER_LOG_OPTIONS = Section(
+    "options",
+    supported=LOG_OPTIONS.supported
+    | _set("compress env env-regex labels labels-regex max-buffer-size mode tag"),
+)
 BLKIO = _options(
     "blkio_config",
     "weight_device device_read_bps device_read_iops device_write_bps device_write_iops weight",

@@ -18,6 +18,7 @@ from skep.domain.options.option import to_stack_file, with_value
 from skep.domain.options.service import DEFAULT_SPEC, SERVICE
 from skep.domain.options.types import word
 from skep.domain.releases import without_steps
+from skep.domain.spec.container import FILE_LOG_DRIVERS
 from skep.domain.spec.service import (
     DOCKER,
     PROCESS,
@@ -261,8 +262,10 @@ def _service(spec: ServiceSpec, short_name: str, names: Names) -> Values:
     }
     if spec.fencing is Fencing.KEEP:
         definition.setdefault("x-on-disconnect", "keep")
-    if run.container.log_driver:
-        options = dict(run.container.log_options)
+    if run.container.log_driver or run.container.log_options:
+        is_file_driver = run.container.log_driver in ("", *FILE_LOG_DRIVERS)
+        limits = definition.get("logging", {}).get("options", {}) if is_file_driver else {}
+        options = limits | dict(run.container.log_options)
         definition["logging"] = _omit_empty(
             {"driver": run.container.log_driver, "options": options}
         )

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import copy
 import re
 from collections.abc import Callable, Iterable, Iterator
@@ -13,14 +12,12 @@ from skep.domain.options.constraints import parse_constraint
 from skep.domain.options.docker import service_from_docker
 from skep.domain.options.dockervalues import BadField
 from skep.domain.options.option import with_value
-from skep.domain.options.service import SERVICE
 from skep.domain.options.values import BadValue
 from skep.domain.spec.service import NetworkUse, ServiceMode, ServiceSpec
 from skep.domain.spec.stacklabel import STACK_LABEL
 from skep.domain.spec.storage import FileReference, Mount
 from skep.domain.volumes import is_node_local
 from skep.errors import Rejected
-from skep.stackfile.logs import LOCAL_DRIVERS
 from skep.stackfile.networks import DEFAULT
 from skep.swarmimport.inventory import Row, Swarm, networks_of
 
@@ -68,9 +65,7 @@ def read_service(
     spec, unsupported = read_leniently(read, data)
     if spec is None:
         return None, unsupported
-    spec = _normalize_networks(
-        _convert_log_options(_without_swarm_fields(replace(spec, name=name))), stack
-    )
+    spec = _normalize_networks(_without_swarm_fields(replace(spec, name=name)), stack)
     spec = with_value(
         spec,
         "task.placement.constraints",
@@ -115,22 +110,6 @@ def _without_mount_defaults(mount: Mount) -> Mount:
 
 def _without_id(use: FileReference) -> FileReference:
     return replace(use, id="")
-
-
-def _convert_log_options(spec: ServiceSpec) -> ServiceSpec:
-    """Convert the limits of Docker's standard log drivers to Skep's built-in log settings."""
-    container = spec.task.run.container
-    if container.log_driver not in ("", *LOCAL_DRIVERS):
-        return spec
-    options = dict(container.log_options)
-    for option in SERVICE:
-        name = option.key.rpartition(".")[2]
-        if option.field.startswith("task.run.log.") and name in options:
-            # Docker would not start a container with an invalid value.
-            with contextlib.suppress(BadValue):
-                spec = with_value(spec, option.field, option.type.parse(options[name]))
-    spec = with_value(spec, "task.run.container.log_driver", "")
-    return with_value(spec, "task.run.container.log_options", ())
 
 
 def _normalize_networks(spec: ServiceSpec, stack: str) -> ServiceSpec:

@@ -5,8 +5,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import io
+import json
 import os
 import signal
+import socket
 import sqlite3
 import subprocess
 import tarfile
@@ -30,7 +32,7 @@ from skep.runtime import quarantine
 from skep.worker.engine.docker.adapters.api import DockerApi
 from skep.worker.engine.docker.adapters.files import ContainerFiles, ensure_tmpfs, unmount_tmpfs
 from skep.worker.engine.docker.core.records import PREFLIGHT_SUFFIX, ContainerRecord
-from skep.worker.engine.protocol import ExistingState
+from skep.worker.engine.protocol import ExistingState, LogQuery
 from tests.e2e.dockerbench import (
     ADDRESS,
     DEADLINE_S,
@@ -881,6 +883,35 @@ def test_timed_out_health_check_leaves_no_processes(tmp_path: Path, docker: Dock
         assert docker.inspect("web.3.t1")["State"]["Running"]
 
     on_bench(tmp_path, docker, body)
+
+
+def test_default_log_driver_of_the_engine_is_used(tmp_path: Path, mortal_docker: Dockerd) -> None:
+    if mortal_docker.kind.is_podman:
+        pytest.skip("the default log driver of Podman is not used")
+
+    async def body(bench: Bench) -> None:
+        limited = ContainerSpec(network_mode="none", log_options=(("max-size", "1m"),))
+        await bench.run("t1", "echo", "hello", container=limited)
+        assert b"hello" in await asyncio.to_thread(syslog.recv, 4096)
+        await bench.wait_for_exit("t1")
+        log = await bench.engine.logs(T1, LogQuery())
+        assert [line.text for line in (await log.read()).lines] == [b"hello"]
+        log.close()
+        config = mortal_docker.inspect("web.3.t1")["HostConfig"]["LogConfig"]["Config"]
+        assert config["cache-max-size"] == "1m"
+        assert bench.container_names() == ["web.3.t1"]
+
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as syslog:
+        address = mortal_docker.directory / "syslog"
+        syslog.bind(str(address))
+        syslog.settimeout(DEADLINE_S)
+        settings = json.loads(mortal_docker.config.read_text())
+        settings["log-driver"] = "syslog"
+        settings["log-opts"] = {"syslog-address": f"unixgram://{address}"}
+        mortal_docker.kill(signal.SIGTERM)
+        mortal_docker.config.write_text(json.dumps(settings))
+        mortal_docker.start()
+        on_bench(tmp_path, mortal_docker, body)
 
 
 def test_image_health_check_is_reported(tmp_path: Path, docker: Dockerd) -> None:

@@ -21,7 +21,7 @@ from skep.domain.options.containertypes import NETWORK_MODES
 from skep.domain.options.option import Shape, value_at, with_value
 from skep.domain.options.ports import format_port
 from skep.domain.options.service import DEFAULT_SPEC, SERVICE
-from skep.domain.spec.container import ContainerSpec
+from skep.domain.spec.container import FILE_LOG_DRIVERS, ContainerSpec
 from skep.domain.spec.jobs import Schedule
 from skep.domain.spec.modes import NO_REPLICAS
 from skep.domain.spec.service import (
@@ -37,7 +37,6 @@ from skep.domain.spec.service import (
     ServiceSpec,
     TaskSpec,
 )
-from skep.stackfile.logs import LOCAL_DRIVERS
 
 # Options of `service update` that do not affect the spec.
 _NON_SPEC_OPTIONS = frozenset(
@@ -212,7 +211,7 @@ def _shared_edit(options: ServiceSpecOptions) -> Edit:
                 spec = with_value(spec, field, value)
             if field == "task.stop_after_disconnect_ns":
                 spec = replace(spec, fencing=Fencing.KEEP if value is None else None)
-        run = _with_log(spec.task.run, options.log_driver, options.log_opt)
+        run = _with_log(spec.task, options.log_driver, options.log_opt)
         container = _with_capabilities(run.container, options.cap_add, options.cap_drop)
         spec = with_value(spec, "task.run", replace(run, container=container))
         _check_endpoint_mode(spec)
@@ -280,16 +279,17 @@ def _with_schedule(spec: ServiceSpec, cron: str | None) -> ServiceSpec:
     return replace(spec, schedule=spec.schedule or Schedule(cron=""))
 
 
-def _with_log(run: RunSpec, driver: str | None, texts: Sequence[str]) -> RunSpec:
+def _with_log(task: TaskSpec, driver: str | None, texts: Sequence[str]) -> RunSpec:
     """Apply --log-driver and --log-opt. Raises Failure.
 
     As in Docker, changing the driver discards the previous driver's options.
     """
+    run, is_container = task.run, task.engine == DOCKER
     container, log_options = run.container, named_values("--log-opt", texts)
     if driver is not None:
-        driver = "" if driver in LOCAL_DRIVERS else driver
+        driver = "" if driver in FILE_LOG_DRIVERS and not is_container else driver
         container = replace(container, log_driver=driver, log_options=())
-    if container.log_driver:
+    if container.log_driver or is_container:
         options = pairs((*container.log_options, *log_options))
         return replace(run, container=replace(container, log_options=options))
     supported = {

@@ -102,8 +102,6 @@ def _check_settings(container: ContainerSpec, field: str) -> None:
             f"{field}.mac_address",
             "cannot set a MAC address on cluster networks, which assign their own",
         )
-    if container.log_options and not container.log_driver:
-        raise invalid_field(f"{field}.log_options", "log options require a log driver")
 
 
 def _check_unique(values: Iterable[str], field: str) -> None:

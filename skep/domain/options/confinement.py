@@ -29,7 +29,19 @@ _SAFE_CAPABILITIES = frozenset(_DEFAULT_CAPABILITIES.split())
 _SAFE_SECURITY_OPTIONS = frozenset({"no-new-privileges", "no-new-privileges:true"})
 # Other drivers open files or connections on the node, or write to its journal.
 _SAFE_LOG_DRIVERS = frozenset({"json-file", "local", "none"})
-_SAFE_LOG_OPTIONS = frozenset(["max-size", "max-file", "compress", "mode", "tag", "labels", "env"])
+_SAFE_LOG_OPTIONS = frozenset(
+    (
+        "max-size",
+        "max-file",
+        "compress",
+        "mode",
+        "tag",
+        "labels",
+        "labels-regex",
+        "env",
+        "env-regex",
+    )
+)
 _GPU_DRIVERS = frozenset({"", "nvidia"})
 # These limits let a process gain real-time priority without any capability.
 _PRIORITY_LIMITS = frozenset({"nice", "rtprio"})

@@ -11,6 +11,9 @@ import enum
 
 from skep.domain.base import Pairs, Struct
 
+FILE_LOG_DRIVERS = ("json-file", "local")
+"""Docker's log drivers that write files on the node, and accept `max-size` and `max-file`."""
+
 
 class PullPolicy(enum.Enum):
     """When a node pulls an image: if it is missing, before each task, or never."""
@@ -121,5 +124,5 @@ class ContainerSpec(Struct, frozen=True, kw_only=True):
     storage_options: Pairs = ()
     pull_policy: PullPolicy = PullPolicy.MISSING
     log_driver: str = ""
-    """If empty, Skep stores the logs for `skep logs`, subject to the `RunSpec.log` limits."""
+    """If empty, the engine's default driver is used."""
     log_options: Pairs = ()

@@ -641,9 +641,11 @@ def test_log_driver_flags() -> None:
     updated = update(spec, "--log-opt", "tag=x").task.run.container
     assert updated.log_options == (("b", "c"), ("tag", "x"))
     assert update(spec, "--log-driver", "gelf").task.run.container.log_options == ()
-    # Docker's file drivers map to Skep's built-in logging.
-    builtin = update(spec, "--log-driver", "json-file", "--log-opt", "max-file=3").task.run
-    assert (builtin.container, builtin.log.max_files) == (ContainerSpec(), 3)
+    # An explicit file driver must override the engine's default driver.
+    explicit = update(spec, "--log-driver", "json-file", "--log-opt", "max-file=3").task.run
+    assert explicit.container == ContainerSpec(
+        log_driver="json-file", log_options=(("max-file", "3"),)
+    )
 
 
 def test_container_defaults_to_the_stop_signal_and_health_check_of_its_image() -> None:

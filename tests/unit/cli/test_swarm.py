@@ -192,8 +192,7 @@ def test_docker_specific_settings_are_translated(shell: Shell, swarm: FakeSwarm)
     (out / "secrets/shop_key").write_text("x")
     assert shell.skep(f"stack config --format json -c {out}/shop.yaml") == 0, shell.err
     config = json.loads(shell.out)
-    logging = {"options": {"max-size": "1M", "max-file": 3}}
-    assert config["services"]["web"]["logging"] == logging
+    assert config["services"]["web"]["logging"] == {"driver": "json-file", "options": options}
     assert config["volumes"] == {"data": {"driver_opts": {"size": "1"}}}
     assert "--encrypted front" in (out / "prepare.sh").read_text()
 

@@ -200,7 +200,6 @@ REJECTED: list[tuple[ServiceSpec, str, str]] = [
         f"{C}.block_limits[0]",
         "not between 10 and 1000",
     ),
-    (container(log_options=(("a", "b"),)), f"{C}.log_options", "require a log driver"),
     (container(dns=("1.1.1.1",) * 257), f"{C}.dns", "the limit is 256"),
     (run(mounts=(Mount(kind=MountKind.TMPFS, target="/c"),) * 129), "spec.task.run.mounts", "128"),
     (mount(target="c"), f"{M}.target", "must start with /"),

@@ -363,12 +363,13 @@ def test_restart_is_ignored_when_restart_policy_is_set() -> None:
     assert "restart must be" in load_errors(container("restart: sometimes"))[0]
 
 
-def test_json_file_logging_options_set_log_policy() -> None:
+def test_logging_options_are_passed_to_the_engine() -> None:
     lines = "logging: {driver: json-file, options: {max-size: 1m, max-file: 3, tag: x}}"
     stack = load(container(lines))
     run = stack.only.task.run
-    assert (run.log, run.container.log_driver) == (LogPolicy(max_bytes=2**20, max_files=3), "")
-    assert "ignoring 'tag': Skep stores the logs itself" in stack.warnings[0]
+    assert (run.log, run.container.log_driver) == (LogPolicy(), "json-file")
+    assert dict(run.container.log_options) == {"max-size": "1m", "max-file": "3", "tag": "x"}
+    assert not stack.warnings
 
 
 def test_env_file() -> None:

@@ -18,12 +18,14 @@ from typing import Any
 from weakref import WeakValueDictionary
 
 from skep.domain.base import replace
+from skep.domain.spec.container import FILE_LOG_DRIVERS
 from skep.domain.spec.service import RunSpec
 from skep.worker.engine.adapters.work import BackgroundWork
 from skep.worker.engine.docker.adapters.api import DockerApi
 from skep.worker.engine.docker.adapters.files import ContainerFiles
 from skep.worker.engine.docker.core.capabilities import EngineCapabilities
 from skep.worker.engine.docker.core.errors import ApiError, translate_error
+from skep.worker.engine.docker.core.logconfig import LogDefaults, parse_log_defaults
 from skep.worker.engine.docker.core.paths import ApiPath
 from skep.worker.engine.docker.core.records import PREFLIGHT_SUFFIX, ContainerRecord
 
@@ -47,6 +49,40 @@ class PreflightChecker:
         self._work = work
         self._passed: set[Hashable] = set()
         self._locks: WeakValueDictionary[Hashable, asyncio.Lock] = WeakValueDictionary()
+        self._log_defaults: tuple[EngineCapabilities, LogDefaults] | None = None
+        self._log_defaults_lock = asyncio.Lock()
+
+    async def get_log_defaults(
+        self, body: dict[str, Any], record: ContainerRecord, capabilities: EngineCapabilities
+    ) -> LogDefaults:
+        """Return the engine's default log settings. They are cached until the engine restarts.
+
+        The API reports the default options only for a container that uses them, so one is created
+        from `body` and removed without being started.
+
+        Raises:
+            Rejected: The container cannot be created here.
+            Retryable: The engine does not respond.
+        """
+        if not capabilities.has_log_defaults:
+            return LogDefaults()
+        async with self._log_defaults_lock:
+            if self._log_defaults is None or self._log_defaults[0] is not capabilities:
+                self._log_defaults = capabilities, await self._read_log_defaults(body, record)
+            return self._log_defaults[1]
+
+    async def _read_log_defaults(
+        self, body: dict[str, Any], record: ContainerRecord
+    ) -> LogDefaults:
+        name = record.name + PREFLIGHT_SUFFIX
+        try:
+            await self._remove(name)
+            await self._api.create(name, {**_preflight_body(body), "HostConfig": {}})
+            details = await self._api.get(ApiPath("containers", name, "json"))
+        except ApiError as error:
+            raise translate_error(error, "failed to create container") from error
+        await self._remove(name)
+        return parse_log_defaults(details)
 
     async def check(
         self,
@@ -61,7 +97,11 @@ class PreflightChecker:
             Rejected: The container cannot start here.
             Retryable: The check failed for a temporary reason.
         """
-        settings = tuple(getattr(run.container, name) for name in CHECKED_FIELDS)
+        container = run.container
+        if body["HostConfig"]["LogConfig"]["Type"] in FILE_LOG_DRIVERS:
+            # These drivers depend on nothing outside the engine.
+            container = replace(container, log_driver="", log_options=())
+        settings = tuple(getattr(container, name) for name in CHECKED_FIELDS)
         if not any(settings):
             return
         key = (run.image, run.user, settings)

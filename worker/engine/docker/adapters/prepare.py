@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import base64
+import dataclasses
 import json
 import logging
 import os
@@ -188,6 +189,9 @@ class Preparer:
         body = create_body(creation, record)
         # Write the record first, so that a restarted agent can find the container.
         await self.work.in_thread(self.files.write, record)
+        log_defaults = await self.preflight.get_log_defaults(body, record, capabilities)
+        creation = dataclasses.replace(creation, log_defaults=log_defaults)
+        body = create_body(creation, record)
         if capabilities.creates_bind_sources:
             await self.work.in_thread(check_bind_sources, run.mounts)
         await self.preflight.check(run, body, record, capabilities)

@@ -57,6 +57,10 @@ class EngineCapabilities:
     """Whether the engine misses a container's exit if its monitor process is also killed."""
     stops_before_removal: bool = False
     """Whether removing a running container waits for it to stop instead of killing it."""
+    has_log_defaults: bool = True
+    """Whether the engine's default log driver is used. Podman's default, journald, is chosen by its
+    packagers rather than by the user, and does not support limits for each container.
+    """
     confines_copies: bool = False
     """Whether the engine populates a volume on first mount without ever writing outside it."""
 
@@ -83,6 +87,7 @@ def detect_capabilities(version: Mapping[str, Any]) -> EngineCapabilities:
             leaves_conmon_running=True,
             misses_exits=True,
             stops_before_removal=True,
+            has_log_defaults=False,
             confines_copies=True,
         )
     return EngineCapabilities(

@@ -16,12 +16,13 @@ from skep.domain.rows.objects import default_hostname
 from skep.domain.signals import parse_signal
 from skep.domain.spec.container import ContainerSpec
 from skep.domain.spec.hooks import per_replica
-from skep.domain.spec.service import LogPolicy, RunSpec
+from skep.domain.spec.service import RunSpec
 from skep.domain.spec.stacklabel import STACK_LABEL
 from skep.errors import Rejected
 from skep.worker.engine.core import causes
 from skep.worker.engine.docker.core.daemonfile import RUNTIME
 from skep.worker.engine.docker.core.image import ImageInfo, merge_health_checks
+from skep.worker.engine.docker.core.logconfig import LogDefaults, build_log_config
 from skep.worker.engine.docker.core.mounts import FileMount, build_mount_config
 from skep.worker.engine.docker.core.records import (
     CLUSTER_LABEL,
@@ -68,6 +69,7 @@ class ContainerInputs:
     owner: Owner
     files: tuple[FileMount, ...] = ()
     values: TemplateValues | None = None
+    log_defaults: LogDefaults = LogDefaults()  # noqa: RUF009 (immutable)
 
 
 def cgroup_parent(cgroup: str) -> str:
@@ -177,7 +179,7 @@ def _host_config(inputs: ContainerInputs) -> dict[str, Any]:
     run, container, task = inputs.run, inputs.run.container, inputs.assignment.spec.task
     return {
         "RestartPolicy": {"Name": "no"},
-        "LogConfig": _log_config(container, run.log),
+        "LogConfig": build_log_config(run, inputs.log_defaults),
         **_network(inputs),
         **_devices(container),
         **build_mount_config(run.mounts, inputs.files),
@@ -254,14 +256,6 @@ def _devices(container: ContainerSpec) -> dict[str, Any]:
         rows = limits.setdefault(_BLOCK_LIMITS[limit.kind], [])
         rows.append({"Path": limit.path, amount: limit.rate})
     return limits | _omit_empty(Devices=devices, DeviceRequests=requests)
-
-
-def _log_config(container: ContainerSpec, log: LogPolicy) -> dict[str, Any]:
-    options, driver = dict(container.log_options), container.log_driver or "json-file"
-    if driver in ("json-file", "local"):
-        # Without these options, the json-file driver has no size limit.
-        options = {"max-size": str(log.max_bytes), "max-file": str(log.max_files)} | options
-    return {"Type": driver, "Config": options}
 
 
 def _omit_empty(**values: Any) -> dict[str, Any]:

@@ -63,6 +63,9 @@ def translate_body(body: Body, record: ContainerRecord) -> Body:
         host["NetworkMode"] = f"ns:{record.namespace}"
         if record.cgroup_parent:
             host["CgroupParent"] = record.cgroup_parent
+    if host.get("LogConfig", {}).get("Type") == "local":
+        # Podman has only one driver that writes files.
+        host["LogConfig"] = {**host["LogConfig"], "Type": "json-file"}
     # Podman applies a PID limit by default.
     host.setdefault("PidsLimit", 0)
     if host.get("MemorySwap") == -1:

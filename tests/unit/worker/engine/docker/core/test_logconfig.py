@@ -1,0 +1,42 @@
+"""Tests for the precedence of a service's, an engine's and Skep's log settings."""
+
+from __future__ import annotations
+
+import pytest
+
+from skep.domain.base import pairs
+from skep.domain.spec.container import ContainerSpec
+from skep.domain.spec.service import LogPolicy, RunSpec
+from skep.worker.engine.docker.core.logconfig import LogDefaults, build_log_config
+
+ROTATED = LogDefaults(options=(("max-size", "100m"),))
+SYSLOG = LogDefaults(driver="syslog")
+SKEP_LIMITS = {"max-size": "10485760", "max-file": "2"}
+POLICY = RunSpec(log=LogPolicy(max_bytes=1000, max_files=5))
+
+
+def logging(driver: str = "", size: str = "") -> RunSpec:
+    options = pairs({"max-size": size} if size else {})
+    return RunSpec(container=ContainerSpec(log_driver=driver, log_options=options))
+
+
+@pytest.mark.parametrize(
+    ("run", "defaults", "driver", "options"),
+    [
+        (logging(), LogDefaults(), "json-file", SKEP_LIMITS),
+        (logging(), LogDefaults(driver="local"), "local", SKEP_LIMITS),
+        (logging(), ROTATED, "json-file", {}),
+        (logging(size="10m"), ROTATED, "json-file", {"max-size": "10m"}),
+        (logging("local"), ROTATED, "local", SKEP_LIMITS),
+        (POLICY, ROTATED, "json-file", {"max-size": "1000", "max-file": "5"}),
+        (logging(), SYSLOG, "syslog", {}),
+        (logging(size="1m"), SYSLOG, "syslog", {"cache-max-size": "1m"}),
+        (POLICY, SYSLOG, "syslog", {"cache-max-size": "1000", "cache-max-file": "5"}),
+        (logging("json-file"), SYSLOG, "json-file", SKEP_LIMITS),
+        (logging("gelf"), ROTATED, "gelf", {}),
+    ],
+)
+def test_precedence(
+    run: RunSpec, defaults: LogDefaults, driver: str, options: dict[str, str]
+) -> None:
+    assert build_log_config(run, defaults) == {"Type": driver, "Config": options}

@@ -1,0 +1,52 @@
+"""Selects a container's log driver and options.
+
+The service's settings take precedence over the engine's defaults. Skep only adds rotation limits
+where neither sets any, because Docker's default driver would otherwise fill the disk.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from skep.domain.base import Pairs, Struct, pairs
+from skep.domain.spec.container import FILE_LOG_DRIVERS
+from skep.domain.spec.service import LogPolicy, RunSpec
+
+_LIMITS = ("max-size", "max-file")
+
+
+class LogDefaults(Struct, frozen=True, kw_only=True):
+    """The `log-driver` and `log-opts` settings of an engine."""
+
+    driver: str = "json-file"
+    options: Pairs = ()
+
+
+def parse_log_defaults(details: Mapping[str, Any]) -> LogDefaults:
+    """Return the engine's defaults, given a container that was created without log settings."""
+    config = details["HostConfig"]["LogConfig"]
+    return LogDefaults(driver=config["Type"], options=pairs(config.get("Config") or {}))
+
+
+def build_log_config(run: RunSpec, defaults: LogDefaults) -> dict[str, Any]:
+    """Return the LogConfig of a container create request.
+
+    The engine adds its default options if the driver is its default driver.
+    """
+    driver = run.container.log_driver or defaults.driver
+    options = dict(run.container.log_options)
+    limits = {"max-size": str(run.log.max_bytes), "max-file": str(run.log.max_files)}
+    has_policy = run.log != LogPolicy()
+    if driver in FILE_LOG_DRIVERS:
+        is_rotated_by_engine = driver == defaults.driver and "max-size" in dict(defaults.options)
+        if has_policy or not is_rotated_by_engine:
+            options = limits | options
+    elif not run.container.log_driver:
+        # The engine's driver would reject these limits. They apply to the local cache that Docker
+        # keeps for such drivers, and that `skep logs` reads.
+        options = {
+            f"cache-{name}" if name in _LIMITS else name: value
+            for name, value in ((limits if has_policy else {}) | options).items()
+        }
+    return {"Type": driver, "Config": options}
