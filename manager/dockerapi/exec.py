@@ -17,9 +17,10 @@ from skep.errors import CallError, Code, StreamBroken
 from skep.manager.dockerapi.channel import LocalStream
 from skep.manager.dockerapi.context import Context
 from skep.manager.dockerapi.core import frames
+from skep.manager.dockerapi.core.container_objects import container_object
 from skep.manager.dockerapi.core.containers import find_task_by_container
 from skep.manager.dockerapi.core.requests import exec_spec, terminal_size
-from skep.manager.dockerapi.core.tasks import container_id, container_object
+from skep.manager.dockerapi.core.tasks import container_id
 from skep.manager.dockerapi.messages import (
     MULTIPLEXED_STREAM,
     RAW_STREAM,

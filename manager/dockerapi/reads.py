@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Awaitable, Callable
 from typing import Any
 
@@ -12,7 +13,7 @@ from skep.domain.messages import joining
 from skep.domain.messages.autolock import GetUnlockKeyRequest, UnlockKeyView
 from skep.domain.rows.nodes import Node, NodeRole
 from skep.domain.rows.objects import Config, Network, Object, Secret, Service, Task, Volume
-from skep.errors import CallError, Code
+from skep.errors import CallError, Code, Rejected
 from skep.manager.control.pauses import with_pauses
 from skep.manager.dockerapi.context import CONTROL, Context
 from skep.manager.dockerapi.core import objects
@@ -133,12 +134,19 @@ class ReadHandlers:
     async def _list_containers(self, request: Request, _: str) -> Response:
         await self._context.authorize("ListTasks")
         filters = parse_filters(request.query.get("filters", ""))
-        return json_response(await self._containers(filters, include_stopped=request.flag("all")))
+        limit = request.query.get("limit") or "0"
+        if not re.fullmatch(r"-?[0-9]{1,9}", limit):
+            raise Rejected(f"invalid limit '{limit[:80]}': must be an integer", field="limit")
+        return json_response(
+            await self._containers(filters, include_stopped=request.flag("all"), limit=int(limit))
+        )
 
-    async def _containers(self, filters: Filters, *, include_stopped: bool) -> list[dict[str, Any]]:
+    async def _containers(
+        self, filters: Filters, *, include_stopped: bool, limit: int = 0
+    ) -> list[dict[str, Any]]:
         env = self._context.env
         containers = container_list(
-            self._context.visible, filters, env.wall(), include_stopped=include_stopped
+            self._context.visible, filters, env.wall(), include_stopped=include_stopped, limit=limit
         )
         return [summary async for summary in in_batches(env, containers) if summary is not None]
 

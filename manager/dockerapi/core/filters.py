@@ -206,7 +206,7 @@ def has_labels(labels: Mapping[str, str], selectors: tuple[str, ...]) -> bool:
     return True
 
 
-def _matches(text: str, patterns: tuple[str, ...]) -> bool:
+def matches_pattern(text: str, patterns: tuple[str, ...]) -> bool:
     """Return whether `text` matches any of the patterns.
 
     dockerd accepts regular expressions. Only "^", "$" and ".*" are supported here, because
@@ -234,11 +234,11 @@ def _by_id(_: View, row: Any, values: tuple[str, ...]) -> bool:
 
 
 def _by_id_pattern(_: View, row: Any, values: tuple[str, ...]) -> bool:
-    return _matches(row.id, values)
+    return matches_pattern(row.id, values)
 
 
 def _by_name_pattern(_: View, row: Any, values: tuple[str, ...]) -> bool:
-    return _matches(row.name, values)
+    return matches_pattern(row.name, values)
 
 
 def _service_labels(view: View, service: Service) -> dict[str, str]:

@@ -18,12 +18,11 @@ from skep.manager.dockerapi.core.networks import (
     task_addresses,
 )
 from skep.manager.dockerapi.core.services import host_ports
-from skep.manager.dockerapi.core.specs import as_json, docker_spec, image_id, spec_of_task
+from skep.manager.dockerapi.core.specs import as_json, docker_spec, spec_of_task
 from skep.manager.store.core.tables import View
 
 _STARTED = order(TaskState.STARTING)
 _CONTAINER_DIGITS = 64
-_NEVER = "0001-01-01T00:00:00Z"
 
 
 def task_object(view: View, task: Task) -> dict[str, Any]:
@@ -110,59 +109,6 @@ def container_labels(task: Task) -> dict[str, str]:
         "com.docker.swarm.task.id": task.id,
         "com.docker.swarm.task.name": task.full_name,
     }
-
-
-def container_object(view: View, task: Task) -> dict[str, Any]:
-    """Return a task as a Docker container, for clients that exec into it or read its logs."""
-    container: dict[str, Any] = msgspec.json.decode(_spec(view, task))["ContainerSpec"]
-    is_running = task.status.state is TaskState.RUNNING
-    labels = {**container.get("Labels", {}), **container_labels(task)}
-    return {
-        "Id": container_id(task),
-        "Name": f"/{task.full_name}",
-        "Created": timestamp(task.created_at_ns),
-        "Image": image_id(container["Image"]),
-        "State": {
-            "Status": "running" if is_running else "exited" if task.is_terminal else "created",
-            "Running": is_running,
-            "Paused": False,
-            "Restarting": False,
-            "Pid": task.status.pid or 0,
-            "ExitCode": task.status.exit_code or 0,
-            "Error": task.status.error,
-            "StartedAt": timestamp(task.status.since_ns) if is_running else _NEVER,
-            "FinishedAt": timestamp(task.status.since_ns) if task.is_terminal else _NEVER,
-        },
-        "Config": {
-            "Image": container["Image"],
-            "Tty": container.get("TTY", False),
-            "OpenStdin": container.get("OpenStdin", False),
-            "Env": container.get("Env", []),
-            "Entrypoint": container.get("Command", []),
-            "Cmd": container.get("Args", []),
-            "Labels": labels,
-        },
-        "HostConfig": {"LogConfig": {"Type": "json-file", "Config": {}}},
-        "NetworkSettings": {"Networks": _endpoints(view, task)},
-        "Mounts": [],
-    }
-
-
-def _endpoints(view: View, task: Task) -> dict[str, Any]:
-    """Return a task's endpoints by network name, with an address if it is routable."""
-    routable = plane_of(view, task) != RELAY_PLANE
-    endpoints = {}
-    for attachment in task.attachments:
-        network = view.get(Network, attachment.network_id)
-        if network is not None:
-            addresses = task_addresses(task, network, routable=True) if routable else []
-            address, _, prefix = addresses[0].partition("/") if addresses else ("", "", "0")
-            endpoints[network.name] = {
-                "NetworkID": network.id,
-                "IPAddress": address,
-                "IPPrefixLen": int(prefix),
-            }
-    return endpoints
 
 
 def _spec(view: View, task: Task) -> msgspec.Raw:

@@ -174,9 +174,10 @@ def file_references(*names: str) -> st.SearchStrategy[tuple[storage.FileReferenc
 def services(draw: st.DrawFn) -> ServiceSpec:
     task = draw(tasks)
     settings_ = draw(plain)
-    log = draw(st.booleans())
-    if log:
-        settings_ = replace(settings_, log_driver="syslog", log_options=draw(LABELS))
+    log_driver = draw(choice("", "json-file", "syslog"))
+    limits = choice((), (("max-file", "3"), ("max-size", "10m")))
+    log_options = draw(LABELS if log_driver == "syslog" else limits)
+    settings_ = replace(settings_, log_driver=log_driver, log_options=log_options)
     mode = draw(choice("", "host", "none"))
     if mode:
         settings_ = replace(settings_, network_mode=mode, sysctls=())
@@ -188,7 +189,7 @@ def services(draw: st.DrawFn) -> ServiceSpec:
         working_dir=draw(choice("", "/$a")),
         stop_signal=draw(choice("", "SIGTERM", "SIGQUIT")),
         health=draw(st.none() | health | health.map(lambda check: replace(check, test=()))),
-        log=spec.LogPolicy() if log else task.run.log,
+        log=spec.LogPolicy(),
         container=settings_,
         mounts=draw(mounts),
         configs=draw(file_references("s_site", "site", "s_s_site")),

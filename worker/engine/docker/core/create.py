@@ -9,8 +9,7 @@ from typing import Any
 from skep.domain.base import SECOND_NS, replace
 from skep.domain.messages.attach import AttachResponse
 from skep.domain.messages.session import Assignment
-from skep.domain.options.container import CONTAINER
-from skep.domain.options.option import iter_non_default, put
+from skep.domain.options.engine import container_to_engine
 from skep.domain.options.templates import TemplateValues
 from skep.domain.rows.objects import default_hostname
 from skep.domain.signals import parse_signal
@@ -41,13 +40,6 @@ DNS_OPTIONS = ("ndots:0",)
 # Mount points of the cgroup v2 hierarchy in hybrid and unified mode.
 CGROUP_ROOTS = ("/sys/fs/cgroup/unified/", "/sys/fs/cgroup/")
 DEFAULT_STOP_SIGNAL = RunSpec().stop_signal
-_BLOCK_LIMITS = {
-    "device_read_bps": "BlkioDeviceReadBps",
-    "device_read_iops": "BlkioDeviceReadIOps",
-    "device_write_bps": "BlkioDeviceWriteBps",
-    "device_write_iops": "BlkioDeviceWriteIOps",
-    "weight_device": "BlkioWeightDevice",
-}
 
 
 @dataclass(frozen=True)
@@ -139,9 +131,7 @@ def create_body(inputs: ContainerInputs, record: ContainerRecord) -> dict[str, A
         **_omit_empty(User=run.user, WorkingDir=run.working_dir),
         **_omit_empty(Entrypoint=list(run.command), Cmd=list(run.args)),
     }
-    for option, value in iter_non_default(container, CONTAINER):
-        if option.engine:
-            put(body, option.engine, option.type.to_docker(value))
+    body |= container_to_engine(container)
     body["HostConfig"] = body.get("HostConfig", {}) | _host_config(inputs)
     return body
 
@@ -181,7 +171,6 @@ def _host_config(inputs: ContainerInputs) -> dict[str, Any]:
         "RestartPolicy": {"Name": "no"},
         "LogConfig": build_log_config(run, inputs.log_defaults),
         **_network(inputs),
-        **_devices(container),
         **build_mount_config(run.mounts, inputs.files),
         **_omit_empty(
             NanoCpus=task.limits.cpu_nano,
@@ -225,37 +214,6 @@ def _extra_host(text: str) -> str:
     # The Compose specification also allows "name=address", which the API does not accept.
     name, separator, address = text.partition("=")
     return f"{name}:{address}" if separator and ":" not in name else text
-
-
-def _devices(container: ContainerSpec) -> dict[str, Any]:
-    devices = [
-        {
-            "PathOnHost": device.source,
-            "PathInContainer": device.target or device.source,
-            "CgroupPermissions": device.permissions,
-        }
-        for device in container.devices
-        if device.source.startswith("/")
-    ]
-    requests: list[dict[str, Any]] = [
-        {
-            "Driver": device.driver,
-            "Count": -1 if device.count is None and not device.device_ids else device.count or 0,
-            "DeviceIDs": list(device.device_ids),
-            "Capabilities": [list(device.capabilities)],
-            "Options": dict(device.options),
-        }
-        for device in container.device_requests
-    ]
-    names = [device.source for device in container.devices if not device.source.startswith("/")]
-    if names:
-        requests.append({"Driver": "cdi", "DeviceIDs": names})
-    limits: dict[str, list[dict[str, Any]]] = {}
-    for limit in container.block_limits:
-        amount = "Weight" if limit.kind == "weight_device" else "Rate"
-        rows = limits.setdefault(_BLOCK_LIMITS[limit.kind], [])
-        rows.append({"Path": limit.path, amount: limit.rate})
-    return limits | _omit_empty(Devices=devices, DeviceRequests=requests)
 
 
 def _omit_empty(**values: Any) -> dict[str, Any]:

@@ -6,10 +6,11 @@ from typing import Any
 
 import pytest
 
-from skep.domain.base import SECOND_NS, replace
+from skep.domain.base import SECOND_NS, TaskId, replace
 from skep.domain.rows.objects import TaskStatus
 from skep.domain.rows.states import TaskState
 from skep.errors import CallError, Rejected
+from skep.manager.dockerapi.core.container_objects import container_object
 from skep.manager.dockerapi.core.containers import container_list, find_task_by_container
 from skep.manager.dockerapi.core.tasks import container_id, placeholder_id
 from tests.unit.manager.dockerapi.core.cluster import SmallCluster, running
@@ -103,8 +104,13 @@ def test_container_is_found_by_hostname() -> None:
 
 
 def test_unknown_filter_is_rejected() -> None:
-    with pytest.raises(Rejected, match="invalid filter 'volume'; supported filters: ancestor, id,"):
-        names(SmallCluster(), volume=("data",))
+    with pytest.raises(
+        Rejected, match="invalid filter 'color'; supported filters: ancestor, before,"
+    ):
+        names(SmallCluster(), color=("red",))
+    for name, value in (("name", "web[12]"), ("publish", "x"), ("exited", "x"), ("health", "ok")):
+        with pytest.raises(Rejected, match=f"invalid filter '{name}="):
+            names(SmallCluster(), include_stopped=False, **{name: (value,)})
     with pytest.raises(Rejected, match="invalid filter 'status=gone'"):
         names(SmallCluster(), status=("gone",))
 
@@ -116,6 +122,11 @@ def test_unknown_filter_is_rejected() -> None:
         ("network", "id-front", "fro"),
         ("ancestor", "process", "nginx:2"),
         ("is-task", "true", "false"),
+        ("health", "none", "healthy"),
+        ("name", r"^/web\.", "^eb"),
+        ("name", "db|^web.*t", "web$"),
+        ("publish", "8000-8081/tcp", "8080"),
+        ("expose", "81", "81/udp"),
     ],
 )
 def test_filters_used_by_web_dashboards(name: str, matching: str, non_matching: str) -> None:
@@ -130,3 +141,35 @@ def test_container_addresses_are_network_addresses() -> None:
     assert address.startswith("10.0.1.")
     first, *_ = containers(SmallCluster("relay"), include_stopped=False)
     assert first["NetworkSettings"]["Networks"]["front"]["IPAddress"] == ""
+
+
+@pytest.mark.parametrize(
+    ("changes", "health", "status"),
+    [
+        ({"state": TaskState.STARTING, "pid": None}, None, "Created"),
+        ({"state": TaskState.STARTING}, "starting", "Up 2 minutes (health: starting)"),
+        ({}, "healthy", "Up 2 minutes (healthy)"),
+        ({"is_healthy": False}, "unhealthy", "Up 2 minutes (unhealthy)"),
+        ({"state": TaskState.FAILED, "exit_code": 1}, "unhealthy", "Exited (1) 2 minutes ago"),
+        ({"has_image_check": False}, None, "Up 2 minutes"),
+    ],
+)
+def test_health(changes: dict[str, Any], health: str | None, status: str) -> None:
+    cluster = SmallCluster()
+    checked = replace(cluster.task().status, has_image_check=True)
+    task = replace(cluster.task(), id=TaskId("t3"), status=replace(checked, **changes))
+    cluster.transact(lambda tx: tx.create(task))
+    state = container_object(cluster.tables, task)["State"]
+    assert state.get("Health", {}).get("Status") == health
+    [listed] = containers(cluster, include_stopped=True, health=(health or "none",), name=("t3",))
+    assert listed["Status"] == status
+    assert ("/web.1.t3" in names(cluster)) == status.startswith("Up") == state["Running"]
+
+
+def test_position_filters_and_limit() -> None:
+    cluster = SmallCluster()
+    newer, older = names(cluster)
+    assert names(cluster, before=(newer,)) == [older]
+    assert names(cluster, since=(older,)) == [newer]
+    assert names(cluster, since=(newer,)) == []
+    assert len(list(container_list(cluster.tables, {}, 0, include_stopped=False, limit=1))) == 1

@@ -10,8 +10,8 @@ import pytest
 from skep.domain.base import replace
 from skep.errors import CallError, Rejected
 from skep.manager.dockerapi.core.cluster import info_object
+from skep.manager.dockerapi.core.container_objects import container_object
 from skep.manager.dockerapi.core.images import image_list, image_object
-from skep.manager.dockerapi.core.tasks import container_object
 from tests.unit.manager.dockerapi.core.cluster import FACTS, SmallCluster, spec
 
 DIGEST = f"sha256:{'ab' * 32}"
