@@ -41,13 +41,6 @@ _SPECIAL_KEYS = {
 }
 
 
-def local_name(build: ImageBuild, stack: str) -> str:
-    """Return the image's local name: the one in the stack file, or Compose's default."""
-    if build.image and build.tags_image:
-        return build.image
-    return f"{stack}-{build.repository.partition('/')[2]}"
-
-
 def validate_contexts(builds: Sequence[ImageBuild]) -> None:
     """Raise OperationError if a build context or its Dockerfile does not exist."""
     errors = []
@@ -72,26 +65,38 @@ def validate_contexts(builds: Sequence[ImageBuild]) -> None:
 
 
 async def build_all(
-    engine: Engine, stack: str, builds: Sequence[ImageBuild], reporter: Reporter
+    engine: Engine,
+    stack: str,
+    selection: tuple[Sequence[ImageBuild], Sequence[ImageBuild]],
+    names: Mapping[str, str],
+    reporter: Reporter,
 ) -> None:
-    """Build the given images of a stack, each for its `platform`.
+    """Build images of a stack, each for its `platform`.
+
+    Args:
+        engine: The engine to build with.
+        stack: Name of the stack.
+        selection: The builds to run, and the builds that they may use as contexts.
+        names: The name to give each image, by service key.
+        reporter: Receives the builder's output.
 
     Raises:
         OperationError: A build failed, or it requires Docker Compose, which is not installed.
     """
     with tempfile.TemporaryDirectory(prefix="skep-") as name:
         directory = Path(name)
-        builds = hide_git(builds, directory)
-        secrets = _write_secrets(builds, directory)
+        defined = hide_git([*selection[0], *selection[1]], directory)
+        builds, secrets = defined[: len(selection[0])], _write_secrets(defined, directory)
         if engine.compose:
             file = directory / "compose.json"
-            file.write_text(json.dumps(_compose_file(stack, builds, secrets)))
+            file.write_text(json.dumps(_compose_file(stack, defined, names, secrets)))
             args = (*engine.compose, "--project-directory", name, "-f", str(file), "build")
-            await _run(engine, args, builds, reporter)
+            keys = [build.key for build in builds] if selection[1] else []
+            await _run(engine, (*args, *keys), builds, reporter)
             return
         for build in builds:
-            command = (engine.program, *_build_args(engine, stack, build, secrets, directory))
-            await _run(engine, command, (build,), reporter)
+            options = _build_args(engine, names[build.key], build, secrets, directory)
+            await _run(engine, (engine.program, *options), (build,), reporter)
 
 
 def hide_git(builds: Sequence[ImageBuild], directory: Path) -> list[ImageBuild]:
@@ -176,21 +181,21 @@ def _write_secrets(builds: Sequence[ImageBuild], directory: Path) -> Mapping[str
 
 
 def _compose_file(
-    stack: str, builds: Sequence[ImageBuild], secrets: Mapping[str, str]
+    stack: str, builds: Sequence[ImageBuild], names: Mapping[str, str], secrets: Mapping[str, str]
 ) -> Mapping[str, Any]:
     """Return a Compose file containing only the build sections, so that Compose parses nothing
     else.
     """
     values = build_values(builds)
     for build in builds:
-        values["services"][build.key]["image"] = local_name(build, stack)
+        values["services"][build.key]["image"] = names[build.key]
     if secrets:
         values["secrets"] = {key: {"file": path} for key, path in secrets.items()}
     return {"name": stack, **values}
 
 
 def _build_args(
-    engine: Engine, stack: str, build: ImageBuild, secrets: Mapping[str, str], directory: Path
+    engine: Engine, image: str, build: ImageBuild, secrets: Mapping[str, str], directory: Path
 ) -> list[str]:
     """Return the arguments for `docker` or `podman` that build one image.
 
@@ -207,10 +212,10 @@ def _build_args(
             "(docker-compose-plugin or docker-compose-v2), or remove the key",
             ErrorKind.INVALID,
         )
-    args = ["build", "--tag", local_name(build, stack)]
+    args = ["build", "--tag", image]
     for key, option in _OPTIONS.items():
         args += [word for value in _as_strings(options.get(key)) for word in (option, value)]
-    args += [option for key, option in _SWITCHES.items() if _is_true(options.get(key))]
+    args += [option for key, option in _SWITCHES.items() if is_true(options.get(key))]
     for value in _as_strings(options.get("extra_hosts"), separator=":"):
         args += ["--add-host", value.replace("=", ":", 1)]
     for value in _as_strings(options.get("additional_contexts")):
@@ -246,5 +251,6 @@ def _secret_refs(value: Any) -> list[Mapping[str, Any]]:
     return [{"source": use} if isinstance(use, str) else use for use in value or ()]
 
 
-def _is_true(value: object) -> bool:
+def is_true(value: object) -> bool:
+    """Return whether the value of a Compose key means true."""
     return str(value).lower() in ("true", "yes", "on", "1")

@@ -5,22 +5,22 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import AsyncIterator, Coroutine, Iterable, Mapping, Set
+from collections.abc import AsyncIterator, Collection, Coroutine, Iterable, Mapping, Sequence, Set
 from typing import Any, NamedTuple, TypeVar
 
 from skep import client
 from skep.build import engine as engines
-from skep.build.builder import build_all, local_name, validate_contexts
-from skep.build.engine import CommandError, Engine, LocalImage
-from skep.build.push import PushResult, push_image
+from skep.build.builder import validate_contexts
+from skep.build.engine import Engine, LocalImage
+from skep.build.local_images import LocalBuilds
+from skep.build.push import PushResult, push_alias, push_image
 from skep.build.reporting import Reporter
 from skep.client.images import Images
 from skep.client.objects import Nodes
 from skep.domain.base import SECOND_NS
 from skep.domain.options.option import with_value
-from skep.domain.rows.images import Image
+from skep.domain.rows.images import Image, map_images, named_images
 from skep.domain.rows.nodes import Node
-from skep.domain.spec.imagename import BUILTIN_REGISTRY
 from skep.domain.spec.service import DOCKER
 from skep.errors import ErrorKind, OperationError
 from skep.explain.text import ago, data_size, format_duration, pluralize
@@ -29,9 +29,6 @@ from skep.stackfile import ImageBuild, ParsedStack
 
 T = TypeVar("T")
 
-# Images retained per service on the build machine. The cluster retains its own for rollbacks.
-RETAINED_IMAGES = 5
-_BUILT = "built-"
 _GO_NAMES = {"x86_64": "amd64", "aarch64": "arm64"}
 
 
@@ -55,23 +52,32 @@ class PushError(OperationError):
 
 
 async def resolve_built_images(
-    images: Images, stack: ParsedStack, reporter: Reporter
+    images: Images, stack: ParsedStack, reporter: Reporter, services: Collection[str] = ()
 ) -> ParsedStack:
     """Resolve the stack's images to previously built images, without building.
+
+    If `services` holds full names, only the images of these services are resolved.
 
     Raises:
         OperationError: A service has no image in either the cluster or the stack file.
     """
-    stored = await images.list() if stack.builds else ()
-    return _with_images(
-        stack, {build.service: _find_built_image(build, stored, reporter) for build in stack.builds}
+    builds = used_builds(stack, services)
+    stored = await images.list() if builds else ()
+    return with_images(
+        stack, {build.cluster_image: _find_built_image(build, stored, reporter) for build in builds}
     )
 
 
 async def build_and_push(
-    images: Images, nodes: Nodes, stack: ParsedStack, reporter: Reporter
+    images: Images,
+    nodes: Nodes,
+    stack: ParsedStack,
+    reporter: Reporter,
+    services: Collection[str] = (),
 ) -> ParsedStack:
     """Build the stack's images and push them to the cluster.
+
+    If `services` holds full names, only the images of these services are pushed.
 
     Returns:
         The stack, with each built image referenced by its digest.
@@ -81,31 +87,85 @@ async def build_and_push(
         PushError: An image could not be pushed.
         ClientError: The cluster is unreachable, or the caller is not allowed to push.
     """
-    if not stack.builds:
+    builds = used_builds(stack, services)
+    if not builds:
         return stack
-    validate_contexts(stack.builds)
+    validate_contexts(builds)
     # Report a missing push permission before starting a long build.
     async with _in_background(engines.find_engine(reporter)) as engine_task:
         cluster_nodes, _ = await asyncio.gather(
-            nodes.list(), _check_push_permission(images, stack.builds[0])
+            nodes.list(), _check_push_permission(images, builds[0])
         )
     engine = engine_task.result()
-    archs = _node_archs(cluster_nodes)
-    builds = [select_platform(build, engine, archs, reporter) for build in stack.builds]
-    name, started = stack.spec.name, time.monotonic()
-    await asyncio.gather(build_all(engine, name, builds, reporter), asyncio.to_thread(load_server))
-    reporter.info(f"built {pluralize(len(builds), 'image')} in {_format_elapsed(started)}")
-    local_images = [
-        await _inspect_built_image(engine, build, local_name(build, name), archs)
-        for build in builds
-    ]
+    async with _in_background(asyncio.to_thread(load_server)):
+        local = await build_images(engine, cluster_nodes, stack, builds, reporter)
+    groups: dict[str, list[ImageBuild]] = {}
+    for build in builds:
+        groups.setdefault(local.image_of(build).id, []).append(build)
+    references: dict[str, str] = {}
+    async with _in_background(local.retain(set_names=True)):
+        for group in groups.values():
+            image = local.image_of(group[0])
+            references |= await _push_shared(images, engine, image, group, reporter)
+    return with_images(stack, references)
+
+
+def used_builds(stack: ParsedStack, services: Collection[str] = ()) -> list[ImageBuild]:
+    """Return the builds whose images the given services use. The default is all services."""
+    specs = (spec for spec in stack.spec.services if not services or spec.name in services)
+    used = {image for spec in specs for image, _ in named_images(spec)}
+    return [build for build in stack.builds if build.cluster_image in used]
+
+
+async def build_images(
+    engine: Engine,
+    nodes: Iterable[Node],
+    stack: ParsedStack,
+    builds: Sequence[ImageBuild],
+    reporter: Reporter,
+) -> LocalBuilds:
+    """Build some of a stack's images for the nodes. The caller must call `retain` on the result.
+
+    Raises:
+        OperationError: A build failed, or no node can run its image.
+    """
+    archs, started = _node_archs(nodes), time.monotonic()
+    all_builds = [select_platform(build, engine, archs, reporter) for build in stack.builds]
+    local = LocalBuilds(engine, stack.spec.name, all_builds)
+    try:
+        await local.run([build.key for build in builds], reporter)
+        for build in builds:
+            _check_architecture(build, local.image_of(build), archs)
+    except OperationError:
+        await local.retain(set_names=False)
+        raise
+    reporter.info(f"built {pluralize(len(local.images), 'image')} in {_format_elapsed(started)}")
+    return local
+
+
+async def _push_shared(
+    images: Images,
+    engine: Engine,
+    image: LocalImage,
+    builds: Sequence[ImageBuild],
+    reporter: Reporter,
+) -> Mapping[str, str]:
+    """Push an image once, and store it under the name of each service that built it.
+
+    Returns:
+        The references with digests, by `ImageBuild.cluster_image`.
+    """
+    targets = [f"{build.repository}:{build.tag}" for build in builds]
+    name = ImageName(targets[0], ", ".join(build.key for build in builds))
+    result = await push_with_progress(images, engine, image, name, reporter)
+    aliases = await asyncio.gather(*(push_alias(images, result, target) for target in targets[1:]))
     references = {}
-    for build, image in zip(builds, local_images, strict=True):
-        target = ImageName(f"{build.repository}:{build.tag}", build.key)
-        async with _in_background(_tag_and_prune(engine, build, local_name(build, name))):
-            result = await push_with_progress(images, engine, image, target, reporter)
-        references[build.service] = result.image
-    return _with_images(stack, references)
+    for build, target, reference in zip(builds, targets, (result.image, *aliases), strict=True):
+        if not reference:
+            name = ImageName(target, build.key)
+            reference = (await push_with_progress(images, engine, image, name, reporter)).image
+        references[build.cluster_image] = reference
+    return references
 
 
 @contextlib.asynccontextmanager
@@ -162,10 +222,14 @@ def _format_elapsed(started: float) -> str:
     return format_duration(int((time.monotonic() - started) * SECOND_NS))
 
 
-def _with_images(stack: ParsedStack, images: Mapping[str, str]) -> ParsedStack:
-    """Return the stack with its images replaced. `images` is keyed by service name."""
+def with_images(stack: ParsedStack, references: Mapping[str, str]) -> ParsedStack:
+    """Return the stack with its images replaced, including the images of its pre-start steps.
+
+    `references` is keyed by `ImageBuild.cluster_image`. The manager would resolve any remaining tag
+    to the latest push, which may be another checkout's.
+    """
     services = tuple(
-        with_value(service, "task.run.image", images.get(service.name, service.task.run.image))
+        map_images(service, lambda image: references.get(image, image))
         for service in stack.spec.services
     )
     return stack._replace(spec=with_value(stack.spec, "services", services))
@@ -221,16 +285,8 @@ def select_platform(
     return build._replace(platform=platform)
 
 
-async def _inspect_built_image(
-    engine: Engine, build: ImageBuild, image: str, archs: Set[str]
-) -> LocalImage:
-    """Inspect a newly built image. Raise OperationError if no node can run it."""
-    try:
-        local_image = await engine.inspect_image(image)
-    except CommandError as error:
-        raise OperationError(
-            f"{build.location}: image {image} not found after the build: {error}"
-        ) from None
+def _check_architecture(build: ImageBuild, local_image: LocalImage, archs: Set[str]) -> None:
+    """Raise OperationError if no node can run a newly built image."""
     if archs and local_image.arch not in archs:
         raise OperationError(
             f"{build.location}: the image for '{build.key}' was built for "
@@ -238,40 +294,7 @@ async def _inspect_built_image(
             f"{_format_platforms(archs)}; add 'platform: linux/{min(archs)}' to the service",
             ErrorKind.INVALID,
         )
-    return local_image
 
 
 def _format_platforms(archs: Set[str]) -> str:
     return " or ".join(f"linux/{arch}" for arch in sorted(archs))
-
-
-# --------------------------------------------------------------------------------------- pruning
-
-
-async def _tag_and_prune(engine: Engine, build: ImageBuild, image: str) -> None:
-    """Tag a built image with a timestamp, and remove the oldest timestamp tags.
-
-    An image that has other names or is used by a container is not deleted.
-    """
-    repository = f"{BUILTIN_REGISTRY}/{build.repository}"
-    with contextlib.suppress(CommandError):
-        tag = f"{_BUILT}{time.strftime('%Y%m%d-%H%M%S', time.gmtime())}"
-        await engine.call("tag", image, f"{repository}:{tag}")
-        args = ("--no-trunc", "--format", "{{.Tag}} {{.ID}}", repository)
-        lines = (await engine.call("image", "ls", *args)).splitlines()
-        for old_tag in outdated_tags(lines):
-            with contextlib.suppress(CommandError):
-                await engine.call("rmi", f"{repository}:{old_tag}")
-
-
-def outdated_tags(lines: Iterable[str]) -> list[str]:
-    """Return the tags to remove, given lines of the form "TAG IMAGE_ID".
-
-    An image that was built more than once keeps only its latest tag.
-    """
-    rows = sorted((line.split() for line in lines if line.startswith(_BUILT)), reverse=True)
-    retained: dict[str, str] = {}
-    for tag, id_ in rows:
-        if len(retained) < RETAINED_IMAGES:
-            retained.setdefault(id_, tag)
-    return [tag for tag, _ in rows if tag not in retained.values()]

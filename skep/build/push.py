@@ -26,6 +26,7 @@ from skep.build import archive
 from skep.build.engine import CommandError, Engine, LocalImage
 from skep.client.images import ImagePush, Images, NoSpace, PushedImage
 from skep.client.pushtarget import PushTarget
+from skep.domain.messages.images import Manifest
 from skep.domain.rows.images import Blob
 from skep.errors import OperationError
 from skep.explain.text import data_size
@@ -51,6 +52,9 @@ class PushResult(NamedTuple):
     """Compressed size of the whole image."""
     sent_bytes: int
     """Number of bytes that were uploaded."""
+    node: str = ""
+    """ID of the node that received the image."""
+    manifests: tuple[Manifest, ...] = ()
 
 
 class _Target(PushTarget):
@@ -119,7 +123,8 @@ async def push_image(
         try:
             async with images.push(repository, full_nodes, node) as push:
                 try:
-                    return await _PushAttempt(push, engine, image, name, report).run()
+                    result = await _PushAttempt(push, engine, image, name, report).run()
+                    return result._replace(node=push.node, manifests=tuple(push.manifests))
                 finally:
                     node = push.node or node
         except NoSpace as error:
@@ -133,6 +138,24 @@ async def push_image(
             attempt += 1
             report(f"{error}; retrying")
             await asyncio.sleep(RETRY_S)
+
+
+async def push_alias(images: Images, pushed: PushResult, name: str) -> str:
+    """Store a pushed image under another name, such as "shop/worker:1", without sending its blobs.
+
+    Returns:
+        The image's reference, or "" if the node that has the blobs did not accept it.
+    """
+    repository, _, tag = name.rpartition(":")
+    reference = ""
+    try:
+        async with images.push(repository, node=pushed.node) as push:
+            for manifest in pushed.manifests:
+                stored = await push.manifest(manifest.data, manifest.tag and tag)
+                reference = stored.image or reference
+    except client.ClientError:
+        return ""
+    return reference
 
 
 class _PushAttempt(NamedTuple):

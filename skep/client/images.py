@@ -55,12 +55,14 @@ class ImagePush:
     """A push session for a single image repository. Its methods can be called concurrently.
 
     `node` is the ID of the receiving node, or empty before its first response. After a lost
-    connection, open a new push to the same node, which retains the completed blobs.
+    connection, open a new push to the same node, which retains the completed blobs. `manifests`
+    holds the manifests that were stored, in order.
     """
 
     def __init__(self, execution: Execution) -> None:
         self._execution = execution
         self.node = ""
+        self.manifests: list[Manifest] = []
         self._number = 0
         self._responses: dict[int, asyncio.Future[PushOutput]] = {}
         self._error: ClientError | None = None
@@ -148,7 +150,9 @@ class ImagePush:
             FailedPrecondition: The manifest is invalid or references missing blobs.
             OutcomeUnknown: The connection was lost.
         """
-        response = await self._request(PushInput(manifest=Manifest(data=data, tag=tag)))
+        manifest = Manifest(data=data, tag=tag)
+        response = await self._request(PushInput(manifest=manifest))
+        self.manifests.append(manifest)
         return PushedImage(image=response.image, digest=response.blobs[0].digest)
 
     async def _request(self, request: PushInput) -> PushOutput:

@@ -21,6 +21,7 @@ from skep.stackfile.writer import escape_dollars, tree_values
 
 IMAGE = "task.run.image"
 PULL_POLICY = "task.run.container.pull_policy"
+PREVIEW_VARIABLE = "SKEP_PREVIEW"
 _PART = re.compile("[a-z0-9]+(?:(?:_|__|-+)[a-z0-9]+)*")
 # Build contexts that Docker does not read from a local directory.
 _REMOTE = re.compile(r"[a-z0-9+-]+://|git@|github\.com/|docker-image:|target:|service:")
@@ -58,11 +59,22 @@ class ImageBuild(NamedTuple):
     """Whether the build machine tags the result as `image`."""
     hides_git: bool = False
     """Whether `.git` must be excluded from all build contexts."""
+    projects: tuple[str, ...] = ()
+    """The prefixes of the image's default names: its stack and, for a preview, the original."""
 
     @property
     def cluster_image(self) -> str:
         """The image reference in the built-in registry, without a digest."""
         return f"{BUILTIN_REGISTRY}/{self.repository}:{self.tag}"
+
+    def is_same_image(self, other: ImageBuild) -> bool:
+        """Return whether both builds have the same inputs, so that one build serves both."""
+
+        def inputs(build: ImageBuild) -> tuple[object, ...]:
+            options = {"dockerfile": "Dockerfile", **build.options, "tags": None}
+            return {key: value for key, value in options.items() if value}, build.platform
+
+        return inputs(self) == inputs(other)
 
     def with_image(self, cursor: Cursor) -> ImageBuild:
         """Return a copy that uses the given `image` value. Raise StackFileError if it is
@@ -116,7 +128,25 @@ def read_build(cursor: Cursor, service: str, stack: str, secrets: Files) -> Imag
         repository=f"{stack}/{component}",
         location=cursor.location(),
         secrets=build_secrets,
+        projects=(stack, stack.removesuffix(f"-{cursor.source.environ.get(PREVIEW_VARIABLE)}")),
     )
+
+
+def find_builds(builds: Iterable[ImageBuild], image: str) -> list[ImageBuild]:
+    """Return the distinct builds that Compose would tag with the name `image`."""
+    name, matches = _normalize(image), list[ImageBuild]()
+    for build in builds:
+        names = (build.image or f"{project}-{build.key}" for project in build.projects)
+        if name and name in map(_normalize, names) and not any(map(build.is_same_image, matches)):
+            matches.append(build)
+    return matches
+
+
+def _normalize(image: str) -> str:
+    try:
+        return parse_image(image).text
+    except Rejected:
+        return ""
 
 
 def build_values(builds: Iterable[ImageBuild]) -> dict[str, Any]:

@@ -16,10 +16,10 @@ from skep.domain.ingress import INGRESS_LABELS
 from skep.domain.spec.routing import LABEL_PREFIX
 from skep.domain.spec.service import ServiceSpec, StackSpec
 from skep.domain.spec.storage import ConfigSpec, FileReference, Mount, SecretSpec
-from skep.stackfile.build import ImageBuild
+from skep.stackfile.build import PREVIEW_VARIABLE, ImageBuild
 from skep.stackfile.stack import ParsedStack, ReadOptions, StackText, name_of, read
 
-VARIABLE = "SKEP_PREVIEW"
+VARIABLE = PREVIEW_VARIABLE
 """The variable that holds the preview's name during interpolation."""
 
 BUILD_OUTPUTS = frozenset(("tags", "cache_to"))

@@ -34,6 +34,7 @@ from skep.stackfile.service import (
     read_service,
     with_engine,
 )
+from skep.stackfile.shared_images import link_images
 from skep.stackfile.source import Source
 from skep.stackfile.variables import (
     ALL_PROFILES,
@@ -248,7 +249,9 @@ def _read(top: Cursor, options: ReadOptions) -> ParsedStack:
             "command directly on the node"
         )
     _check_port_conflicts(services)
-    _check_steps(services, {f"{stack_name}_{key.text}": cursor for key, cursor in enabled})
+    cursors = {f"{stack_name}_{key.text}": cursor for key, cursor in enabled}
+    services = link_images(services, cursors)
+    _check_steps(services, cursors)
     warn_missing_healthchecks(order, [service.spec for service in services])
     stack = _build_stack(services, locations, context, order)
     allowances = fields.read("x-previews", _read_allowances, empty)

@@ -7,7 +7,7 @@ and their names can never collide with images of an external registry.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 
 import msgspec
 
@@ -118,6 +118,25 @@ def named_images(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
     yield run.image, run.image_digest
     yield from ((mount.source, "") for mount in run.mounts if mount.kind is MountKind.IMAGE)
     yield from ((step.image, "") for step in run.pre_start)
+
+
+def map_images(spec: ServiceSpec, substitute: Callable[[str], str]) -> ServiceSpec:
+    """Return a spec with `substitute` applied to the images of its tasks, mounts and steps."""
+    run = spec.task.run
+    run = replace(
+        run,
+        image=run.image and substitute(run.image),
+        mounts=tuple(
+            replace(mount, source=substitute(mount.source))
+            if mount.kind is MountKind.IMAGE
+            else mount
+            for mount in run.mounts
+        ),
+        pre_start=tuple(
+            replace(step, image=step.image and substitute(step.image)) for step in run.pre_start
+        ),
+    )
+    return replace(spec, task=replace(spec.task, run=run))
 
 
 def image_id(name: str, digest: str) -> str:

@@ -10,8 +10,9 @@ from typing import Any
 
 import pytest
 
-from skep.build.builder import build_all, local_name, validate_contexts
+from skep.build.builder import build_all, validate_contexts
 from skep.build.engine import Engine
+from skep.build.local_images import local_name
 from skep.build.reporting import Reporter
 from skep.errors import OperationError
 from skep.stackfile import ImageBuild, ReadOptions, StackText, read
@@ -44,7 +45,8 @@ class FakeBuilders:
         engine = Engine(str(self.directory / program), compose, self.environ | extra_env)
         if program == "podman":
             engine = Engine(program, (), self.environ | extra_env)
-        asyncio.run(build_all(engine, "shop", builds, Reporter()))
+        names = {build.key: local_name(build, "shop") for build in builds}
+        asyncio.run(build_all(engine, "shop", (builds, ()), names, Reporter()))
         return (self.directory / f"{program}.words").read_text().splitlines()
 
     def compose_file(self) -> Any:

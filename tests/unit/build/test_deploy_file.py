@@ -82,7 +82,11 @@ def test_image_is_built_pushed_and_deployed_by_digest(
     project: Project, capfd: pytest.CaptureFixture[str]
 ) -> None:
     assert project.deploy_file() == IMAGE
-    assert project.builds() == [f"build --tag shop-web {project.directory}"]
+    (build,) = project.builds()
+    _, _, tag, context = build.split()
+    assert tag.startswith("skep.internal/shop/web:building-")
+    assert context == str(project.directory)
+    assert f"image inspect {tag}" in (project.directory / "podman.calls").read_text()
     assert project.send.call_args.args[3] == "shop/web:latest"
     assert capfd.readouterr() == ("", "")
 

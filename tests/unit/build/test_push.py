@@ -47,6 +47,7 @@ class FakeCluster:
     """
 
     def __init__(self, breaks_at: int | None = None, *, full_count: int = 0) -> None:
+        self.manifests = ()
         self.blobs: dict[str, bytes] = {}
         self.parts: dict[str, bytes] = {}
         self.breaks_at, self.node = breaks_at, ""

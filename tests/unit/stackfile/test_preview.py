@@ -6,7 +6,7 @@ import dataclasses
 
 import pytest
 
-from skep.build.builder import local_name
+from skep.build.local_images import local_name
 from skep.domain.spec.service import HttpRoute
 from skep.domain.spec.storage import MountKind
 from skep.stackfile import ReadOptions, StackFileError, StackText, read, read_preview, stack_values

@@ -1,0 +1,73 @@
+"""Builds, releases and promotions run exactly the intended images."""
+
+from __future__ import annotations
+
+import os
+from concurrent.futures import ThreadPoolExecutor
+
+from tests.compose.cluster import Cluster, Project
+from tests.support.dockerd import BUSYBOX
+from tests.support.local_cluster import eventually
+from tests.support.servers import DEADLINE_S
+
+SLEEP = "command: [sleep, '10000'], stop_signal: SIGKILL"
+DOCKERFILE = f"FROM {BUSYBOX}\nCOPY version /version\n"
+
+
+def version(project: Project, service: str) -> str:
+    """Return the content of /version in a service's task."""
+    return project.skep("exec", service, "--", "cat", "/version").strip()
+
+
+def test_concurrent_checkouts_deploy_their_own_code(cluster: Cluster) -> None:
+    stack = f"""
+services:
+  base: {{build: base, image: app-base, {SLEEP}}}
+  web: {{build: web, image: app, {SLEEP}}}
+  worker: {{image: app, {SLEEP}}}
+  slow: {{build: slow, {SLEEP}}}
+"""
+    files = {"compose.yaml": stack, "base/Dockerfile": DOCKERFILE}
+    files["web/Dockerfile"] = "FROM app-base\nLABEL role=web\n"
+    # Each build waits until the test removes the file, so that both runs overlap.
+    wait = "touch /waiting; while test -e /waiting; do sleep 0.1; done"
+    checkouts = {}
+    for name in ("race-a", "race-b"):
+        slow = f'FROM {BUSYBOX}\nRUN ["sh", "-c", "{wait}; echo {name}"]\n'
+        own_files = {"base/version": name, "slow/Dockerfile": slow}
+        checkouts[name] = cluster.project(name, files | own_files)
+
+    def remove_file(container: str, program: str = "rm") -> bool:
+        result = cluster.client.run("docker", "exec", container, program, "/waiting")
+        return result.returncode == 0
+
+    def waiting_builds() -> list[str]:
+        containers = cluster.client.run("docker", "ps", "-q").stdout.decode().split()
+        waiting = [container for container in containers if remove_file(container, "ls")]
+        return waiting if len(waiting) == len(checkouts) else []
+
+    with ThreadPoolExecutor() as pool:
+        runs = [pool.submit(project.skep, "deploy", name) for name, project in checkouts.items()]
+        for container in eventually(waiting_builds, DEADLINE_S, "both builds are running"):
+            remove_file(container)
+        for run in runs:
+            run.result()
+    for name, project in checkouts.items():
+        assert [version(project, f"{name}_{key}") for key in ("base", "web", "worker")] == [
+            name
+        ] * 3
+        project.skep("stack", "rm", name)
+
+
+def test_shared_build_is_built_and_sent_once(cluster: Cluster) -> None:
+    services = "".join(f"  {key}: {{build: ., {SLEEP}}}\n" for key in ("a", "b", "c"))
+    files = {"compose.yaml": f"services:\n{services}", "Dockerfile": DOCKERFILE}
+    project = cluster.project("shared", files | {"version": os.urandom(8).hex()})
+    output = project.skep("deploy", "shared")
+    assert "built 1 image" in output
+    assert output.count("uploaded in") == 1
+    rows = [row for row in project.rows("image", "ls") if row["name"].startswith("shared/")]
+    assert [row["services"] for row in rows] == [["shared_a"], ["shared_b"], ["shared_c"]]
+    assert len({row["digest"] for row in rows}) == 1
+    assert project.skep("deploy", "shared").count("unchanged") == 3
+    project.skep("stack", "rm", "shared")
