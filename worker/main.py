@@ -28,6 +28,7 @@ from skep import __version__, telemetry
 from skep.domain.address import IMAGES_PORT
 from skep.domain.base import SECOND_NS, ClusterId, NodeId, Pairs
 from skep.domain.messages.attach import router_directory
+from skep.domain.messages.paths import PROBE_ATTRIBUTE
 from skep.domain.messages.session import NodeDirective
 from skep.domain.rows.nodes import BOOT_ATTRIBUTE, RELEASE_ATTRIBUTE, NodeDescription, NodeRole
 from skep.domain.spec.service import PROCESS
@@ -394,6 +395,7 @@ def _engine_settings(config: ConfigFile, launcher: str) -> EngineSettings:
 
 def _description(config: ConfigFile, notes: Pairs) -> NodeDescription:
     """Return the base node description, without the netproxy and Docker engine attributes."""
+    probing = ((PROBE_ATTRIBUTE, "supported"),) if config.docker else ()
     return NodeDescription(
         hostname=config.name,
         address=config.address,
@@ -402,7 +404,12 @@ def _description(config: ConfigFile, notes: Pairs) -> NodeDescription:
         cpu_nano=len(os.sched_getaffinity(0)) * SECOND_NS,
         memory_bytes=os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES"),
         engines=(PROCESS,),
-        attributes=((RELEASE_ATTRIBUTE, __version__), (BOOT_ATTRIBUTE, read_boot_id()), *notes),
+        attributes=(
+            (RELEASE_ATTRIBUTE, __version__),
+            (BOOT_ATTRIBUTE, read_boot_id()),
+            *probing,
+            *notes,
+        ),
         plane=config.plane,
     )
 

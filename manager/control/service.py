@@ -31,6 +31,7 @@ from skep.manager.control.core.idempotency import is_own_retry, run_once
 from skep.manager.control.core.planning import plan_stack
 from skep.manager.control.core.stored import adds_no_spec
 from skep.manager.control.images import ImageResolver
+from skep.manager.control.paths import PathProber
 from skep.manager.control.reads import Read, Reads
 from skep.manager.identity.fairness import RateLimiter
 from skep.manager.identity.meter import UserMeter
@@ -40,6 +41,7 @@ from skep.manager.reconciler.index import LiveIndex
 from skep.manager.resources.core import files, networks, quotas, storage, volumes
 from skep.manager.resources.core.find import find
 from skep.manager.stacks.core import stack_updates
+from skep.manager.stacks.core.path_survey import PathSurvey
 from skep.manager.store.core.transaction import Transaction
 from skep.manager.store.store import NotLeading, Store
 from skep.runtime.env import CallHandler, Env
@@ -123,6 +125,7 @@ class Control:
         self._store = store
         self._leader = leader
         self._images = ImageResolver(env, store, leader)
+        self._paths = PathProber(env, store, leader)
         self._rate_limiter = RateLimiter()
         self._owners = LiveIndex(store, quotas.UsageIndex)
         store.subscribe(lambda changes: self._owners.on_commit(len(changes)))
@@ -177,14 +180,15 @@ class Control:
                 self._check_early(caller, method, request)
 
             # This can take seconds, so it must happen outside the transaction.
-            pins = await self._images.resolve(request, authorize) if has_images else {}
+            pins, survey = await self._query_nodes(request, authorize) if has_images else ({}, None)
+            inputs = {**generators, "survey": survey} if "survey" in hints else generators
 
             def run(tx: Transaction, user: User | None, usage: quotas.Count | None) -> Any:
                 def write() -> Any:
                     if pins is None:
                         # The request's images were not resolved or checked.
                         raise CallError(Code.UNAVAILABLE, "the request ID has expired; try again")
-                    response = change(tx, digests.apply_pins(tx, request, pins), **generators)
+                    response = change(tx, digests.apply_pins(tx, request, pins), **inputs)
                     response = with_disk_alerts(
                         tx, digests.record_image_problems(tx, response, pins)
                     )
@@ -205,6 +209,13 @@ class Control:
             return codec.encode(self._refresh(await self._commit(caller, request, run)))
 
         return handle
+
+    async def _query_nodes(
+        self, request: Struct, authorize: Callable[[], None]
+    ) -> tuple[Mapping[str, digests.Pin] | None, PathSurvey]:
+        """Resolve a request's images and probe for its host paths, concurrently."""
+        resolution = self._images.resolve(request, authorize)
+        return await self._paths.survey_during(resolution, request, current_caller.get())
 
     def _check_early(self, caller: Caller | None, method: str, request: Struct) -> None:
         """Check permissions and quota before any image is resolved. Raise CallError if denied."""
@@ -260,12 +271,12 @@ class Control:
         self._check_early(caller, PLAN, request)
         # A plan is never a retry.
         deploy = replace(request.deploy, request_id="")
-        pins = await self._images.resolve(deploy, authorize=lambda: None) or {}
+        pins, survey = await self._query_nodes(deploy, authorize=lambda: None)
 
         def plan(tx: Transaction, user: User | None, usage: quotas.Count | None) -> Struct:
-            pinned = replace(request, deploy=digests.apply_pins(tx, deploy, pins))
+            pinned = replace(request, deploy=digests.apply_pins(tx, deploy, pins or {}))
             authorize = functools.partial(writes.check_writes, tx, user, usage)
-            return plan_stack(tx, pinned, self._env.ids.new_id, authorize)
+            return plan_stack(tx, pinned, self._env.ids.new_id, authorize, survey)
 
         await self._meter.wait()
         tx = Transaction(self._store.tables, self._store.wall_ns)

@@ -17,6 +17,7 @@ from skep.api import codec
 from skep.domain.base import SECOND_NS, ClusterId, NodeId, ServiceId, SessionId
 from skep.domain.identity import current_caller
 from skep.domain.messages.managers import CopyVerdict, ManagerReport, NetproxyProgress
+from skep.domain.messages.paths import PathRequest, PathResponse
 from skep.domain.messages.session import (
     SESSION_FORMAT,
     ImageRequest,
@@ -338,10 +339,16 @@ class Dispatcher(Actor[Tick]):
         Raises:
             Retryable: The node is not connected, or its session closes before it responds.
         """
-        session = self._sessions.get(node_id)
-        if session is None:
+        return await self._connected(node_id).query_image(request)
+
+    async def query_paths(self, node_id: NodeId, request: PathRequest) -> PathResponse:
+        """Probe a node for host paths, with the same conditions as `query_image`."""
+        return await self._connected(node_id).query_paths(request)
+
+    def _connected(self, node_id: NodeId) -> Session:
+        if (session := self._sessions.get(node_id)) is None:
             raise Retryable(f"node {node_id} is not connected")
-        return await session.query_image(request)
+        return session
 
     def receive_datagram(self, data: bytes, respond: SendReply) -> None:
         """Process a datagram that may be a worker's heartbeat."""

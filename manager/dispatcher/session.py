@@ -15,6 +15,7 @@ from dataclasses import dataclass, field
 from skep.api import codec
 from skep.domain.base import NodeId, SessionId, TaskId, replace
 from skep.domain.digest import is_digest
+from skep.domain.messages.paths import PathRequest, PathResponse
 from skep.domain.messages.session import (
     AssignmentSet,
     Drained,
@@ -85,6 +86,7 @@ class Session:
     _has_new_policies: bool = False
     _drained: set[TaskId] = field(default_factory=set)
     _image_requests: dict[str, Reply[ImageResponse]] = field(default_factory=dict)
+    _path_requests: dict[str, Reply[PathResponse]] = field(default_factory=dict)
     _end: CallError | None = None
 
     def changed(self, *, has_new_policies: bool = False) -> None:
@@ -124,6 +126,15 @@ class Session:
         finally:
             del self._image_requests[request.request_id]
 
+    async def query_paths(self, request: PathRequest) -> PathResponse:
+        """Probe the worker for host paths, with the same conditions as `query_image`."""
+        reply = self._path_requests[request.request_id] = Reply()
+        try:
+            self.send(LeaderMessage(paths=request))
+            return await reply.wait()
+        finally:
+            del self._path_requests[request.request_id]
+
     def end(self, error: CallError) -> None:
         """Close the session with an error."""
         self._end = error
@@ -144,8 +155,9 @@ class Session:
                     await self.env.clock.sleep(COALESCE_S)
         finally:
             reader.cancel()
-            for reply in self._image_requests.values():
-                reply.fail(Retryable(f"the session with node {self.node_id} was closed"))
+            for requests in (self._image_requests, self._path_requests):
+                for reply in requests.values():
+                    reply.fail(Retryable(f"the session with node {self.node_id} was closed"))
         error = None if reader.cancelled() or not reader.done() else reader.exception()
         if self._end is not None or error is not None:
             raise self._end or error or AssertionError
@@ -184,6 +196,8 @@ class Session:
                 await self.hooks.volume_deleted(message.volume)
             elif message.image is not None and message.image.request_id in self._image_requests:
                 self._image_requests[message.image.request_id].set(_validated(message.image))
+            elif message.paths is not None and message.paths.request_id in self._path_requests:
+                self._path_requests[message.paths.request_id].set(message.paths)
 
     async def _send(self, message: LeaderMessage) -> None:
         await self.stream.send(codec.encode(message))

@@ -12,6 +12,7 @@ from skep.domain.options.items import VOLUME_NAME
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Service, Task, Volume, VolumeLocation
 from skep.domain.rows.problems import Problem
+from skep.domain.rows.stacks import Stack
 from skep.domain.rows.states import DesiredState
 from skep.domain.spec.storage import SHARED
 from skep.domain.volumes import is_templated_shared_volume, slot_volumes
@@ -61,7 +62,7 @@ class Scheduler(Reconciler):
     `suspicious` returns the nodes that may be lost, which are used only as a last resort.
     """
 
-    kinds = frozenset((Node, Service, Task, Volume))
+    kinds = frozenset((Node, Service, Stack, Task, Volume))
     has_trigger = True
 
     def __init__(
@@ -90,7 +91,7 @@ class Scheduler(Reconciler):
         if type(row) is Task:
             frees_capacity = row.is_terminal or not row.is_wanted
             return _EVERYTHING if is_placeable(row) or frees_capacity else ()
-        return _EVERYTHING
+        return () if type(row) is Stack and not row.host_paths else _EVERYTHING
 
     async def reconcile(self, key: Hashable) -> None:
         """Assign pending tasks to nodes."""

@@ -20,6 +20,7 @@ import msgspec
 from skep.domain.base import Struct, get_wire_name, unwrap_type
 from skep.domain.identity import current_caller
 from skep.domain.messages.history import REPORT_SAMPLES_LIMIT
+from skep.domain.messages.paths import PATHS_LIMIT
 from skep.errors import Rejected
 from skep.runtime.rejections import create_rejection_log
 
@@ -120,6 +121,8 @@ FIELD_BUDGETS: Mapping[str, Mapping[str, Budget]] = {
     },
     "Cause": {"facts": Budget(length=8 * KIB, items=32, total=8000)},
     "ImageResponse": {"request_id": WORD, "digest": WORD, "error": TEXT},
+    "PathResponse": {"request_id": WORD, "statuses": Budget(items=PATHS_LIMIT)},
+    "PathStatus": {"identity": WORD},
     "VolumeDeleted": {"id": WORD, "engine": WORD, "problem": TEXT},
     "LogsHeader": _HEADER,
     "LogPage": {

@@ -269,7 +269,7 @@ def _classify(spec: ServiceSpec, mount: Mount) -> Storage | None:
     source = mount.source.replace("{{.Service.Name}}", spec.name)
     if mount.kind is MountKind.BIND:
         path = normalize_path(source)
-        return None if _is_system_path(path) else Storage(StorageKind.BIND, path, mount)
+        return None if is_system_path(path) else Storage(StorageKind.BIND, path, mount)
     if mount.kind is MountKind.VOLUME and mount.source:
         kind = StorageKind.LOCAL if is_node_local(mount) else StorageKind.SHARED
         return Storage(kind, source, mount)
@@ -303,6 +303,7 @@ def _mount_options(mount: Mount) -> list[str]:
     return [option.strip() for option in (lookup(mount.driver_options, "o") or "").split(",")]
 
 
-def _is_system_path(path: str) -> bool:
+def is_system_path(path: str) -> bool:
+    """Return whether a normalized host path provides access to the node and holds no data."""
     is_below = any(f"{path}/".startswith(f"{system}/") for system in SYSTEM_PATHS)
     return is_below or path.endswith(_SOCKET_SUFFIXES)

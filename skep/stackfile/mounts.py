@@ -96,6 +96,8 @@ def _read_short_syntax(cursor: Cursor, volumes: Volumes) -> tuple[list[Mount], s
     settings = _options(cursor, options, is_bind=is_bind)
     if is_bind:
         path = resolve_path(cursor, source)
+        if not source.startswith("."):
+            cursor.source.created_paths.add(path)
         return [Mount(kind=MountKind.BIND, target=target, source=path, **settings)], source
     anonymous = Mount(kind=MountKind.VOLUME, target=target)
     return [

@@ -25,6 +25,8 @@ class Source:
     mode: Callable[[str], int]
     directories_by_file: dict[str, str] = field(default_factory=dict)
     can_build: bool = False
+    created_paths: set[str] = field(default_factory=set)
+    """Collects `StackSpec.created_paths`."""
 
     def file_mode(self, path: str) -> int:
         """Return the stat(2) mode of a regular file, or 0 if there is none at `path`."""

@@ -256,7 +256,9 @@ def _read(top: Cursor, options: ReadOptions) -> ParsedStack:
     stack = _build_stack(services, locations, context, order)
     allowances = fields.read("x-previews", _read_allowances, empty)
     omitted = tuple(sorted(f"{stack_name}_{key}" for key in disabled))
-    return stack._replace(spec=replace(stack.spec, preview_allow=allowances, omitted=omitted))
+    created = tuple(sorted(top.source.created_paths))
+    spec = replace(stack.spec, preview_allow=allowances, omitted=omitted, created_paths=created)
+    return stack._replace(spec=spec)
 
 
 def _read_allowances(cursor: Cursor) -> tuple[str, ...]:

@@ -11,12 +11,14 @@ from skep.runtime.env import Env
 from skep.worker.adapters.filling import ConfinedFiller
 from skep.worker.agent.actor import AgentRuntime
 from skep.worker.engine.dependencies import Dependencies
+from skep.worker.engine.docker.adapters.hostpaths import HostPaths
 from skep.worker.engine.docker.core.cleanup import CleanupPolicy
 from skep.worker.engine.docker.core.create import Owner
 from skep.worker.engine.network import TaskNetwork
 from skep.worker.engine.process.adapters.engine import ProcessEngine
 from skep.worker.engine.process.adapters.host import can_mount
 from skep.worker.engine.process.adapters.prepare import TaskDefaults
+from skep.worker.engine.process.adapters.proc import read_boot_id
 from skep.worker.engine.protocol import Engine
 from skep.worker.storage.adapters.storage import Storage
 from skep.worker.storage.core.driver import DriverPlaces
@@ -65,6 +67,7 @@ class Engines:
             settings.process_user, self.storage, settings.launcher, bool(settings.docker)
         )
         self.process = ProcessEngine(directory, env, settings.node_id, network, defaults)
+        host_paths = _create_host_paths(env, settings)
         self.docker: DockerEngine | None = None
         if settings.docker:
             self.docker = _create_docker_engine(env, settings, network, dependencies, self.storage)
@@ -73,7 +76,14 @@ class Engines:
             engines[self.docker.name] = self.docker
         resolver = None if self.docker is None else self.docker.images
         check = None if self.docker is None else self._check_confined_program
-        self.runtime = AgentRuntime(engines, dependencies, resolver, network, check_volumes=check)
+        self.runtime = AgentRuntime(
+            engines,
+            dependencies,
+            resolver,
+            network,
+            check_volumes=check,
+            probe_paths=host_paths.probe,
+        )
 
     async def _check_confined_program(self, task_id: TaskId) -> None:
         assert self.docker is not None
@@ -102,6 +112,10 @@ def _containers_directory(settings: EngineSettings) -> Path:
     return Path(settings.containers or Path(settings.tasks).parent / "containers")
 
 
+def _create_host_paths(env: Env, settings: EngineSettings) -> HostPaths:
+    return HostPaths(env, Path(settings.tasks).parent / "host-paths", read_boot_id())
+
+
 def _create_docker_engine(
     env: Env,
     settings: EngineSettings,
@@ -120,6 +134,13 @@ def _create_docker_engine(
     places = ContainerPaths(_containers_directory(settings), settings.node_id)
     filler = ConfinedFiller(env, settings.node_id, settings.launcher) if can_mount() else None
     setting = DockerEngineConfig(
-        owner, places, network, dependencies, settings.cleanup, storage, filler
+        owner,
+        places,
+        network,
+        dependencies,
+        settings.cleanup,
+        storage,
+        filler,
+        _create_host_paths(env, settings),
     )
     return DockerEngine(env, DockerApi(env, settings.docker), setting)

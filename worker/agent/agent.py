@@ -88,7 +88,9 @@ class Agent:
         session = SessionParts(
             config.node_id,
             inbox.put,
-            LeaderRequests(env, self.logs, execs, runtime.resolver, runtime.on_directive),
+            LeaderRequests(
+                env, self.logs, execs, runtime.resolver, runtime.on_directive, runtime.probe_paths
+            ),
             contact,
             partial(manager_addresses.save, env.disk, config.cluster_id),
             on_escalate,

@@ -3,9 +3,16 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable, Sequence
 
-from skep.domain.messages.session import ImageRequest, ImageResponse, LeaderMessage, NodeDirective
+from skep.domain.messages.paths import PathRequest, PathResponse, PathStatus
+from skep.domain.messages.session import (
+    ImageRequest,
+    ImageResponse,
+    LeaderMessage,
+    NodeDirective,
+    WorkerMessage,
+)
 from skep.errors import Rejected, Retryable
 from skep.runtime.env import Env
 from skep.worker.engine.protocol import ImageResolver
@@ -15,20 +22,26 @@ from skep.worker.requests.running import RunningRequests
 
 log = logging.getLogger(__name__)
 
-Respond = Callable[[ImageResponse], None]
+Respond = Callable[[WorkerMessage], None]
+
+ProbePaths = Callable[[Sequence[str]], Awaitable[tuple[PathStatus, ...]]]
+"""Returns the status of each host path, within a deadline."""
 
 
 class LeaderRequests:
     """Dispatches leader requests. `on_directive` is called with each directive for the node."""
 
-    def __init__(
+    def __init__(  # noqa: PLR0913 - only one caller
         self,
         env: Env,
         logs: LogPublisher,
         execs: ExecRunner,
         resolver: ImageResolver | None,
         on_directive: Callable[[NodeDirective], None],
+        probe_paths: ProbePaths | None = None,
     ) -> None:
+        self._probe_paths = probe_paths
+        self._probes = RunningRequests(env, "paths")
         self.logs = logs
         self._execs = execs
         self._resolver = resolver
@@ -38,7 +51,7 @@ class LeaderRequests:
     def dispatch(self, address: str, message: LeaderMessage, respond: Respond) -> bool:
         """Start serving a request from the leader at `address`.
 
-        Returns False if `message` is not a request. `respond` sends an image digest on the session.
+        Returns False if `message` is not a request. `respond` sends a response on the session.
         """
         if message.logs is not None:
             self.logs.start(address, message.logs)
@@ -48,6 +61,8 @@ class LeaderRequests:
             self._execs.start(address, message.exec)
         elif (request := message.image) is not None:
             self._images.start(request.request_id, lambda: self._resolve(request, respond))
+        elif (probe := message.paths) is not None:
+            self._probes.start(probe.request_id, lambda: self._probe(probe, respond))
         elif message.directive is not None:
             self._on_directive(message.directive)
         else:
@@ -55,7 +70,11 @@ class LeaderRequests:
         return True
 
     async def _resolve(self, request: ImageRequest, respond: Respond) -> None:
-        respond(await resolve_image(self._resolver, request))
+        respond(WorkerMessage(image=await resolve_image(self._resolver, request)))
+
+    async def _probe(self, request: PathRequest, respond: Respond) -> None:
+        statuses = () if self._probe_paths is None else await self._probe_paths(request.paths)
+        respond(WorkerMessage(paths=PathResponse(request_id=request.request_id, statuses=statuses)))
 
     def end_session(self) -> None:
         """Cancel all session-scoped requests.
@@ -64,6 +83,7 @@ class LeaderRequests:
         """
         self.logs.running.cancel_all()
         self._images.cancel_all()
+        self._probes.cancel_all()
 
     def cancel_all(self) -> None:
         """Cancel all requests."""

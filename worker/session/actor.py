@@ -18,7 +18,7 @@ from typing import Any
 from skep.api import codec
 from skep.domain.base import NodeId
 from skep.domain.messages.joining import DUPLICATE, FORMER_NODE, REMOVED
-from skep.domain.messages.session import ImageResponse, LeaderMessage, WorkerMessage
+from skep.domain.messages.session import LeaderMessage, WorkerMessage
 from skep.errors import CallError, Fatal, Rejected, StreamBroken
 from skep.runtime.actor import Actor, InboxFull, Mailbox, Reply
 from skep.runtime.env import Env, Stream, Timer
@@ -215,11 +215,11 @@ class SessionActor(Actor[SessionMessage]):
         with contextlib.suppress(InboxFull):  # Treat it as a lost datagram.
             self.mailbox.send(event)
 
-    def _respond(self, outbox: Mailbox[WorkerMessage] | None, response: ImageResponse) -> None:
+    def _respond(self, outbox: Mailbox[WorkerMessage] | None, response: WorkerMessage) -> None:
         """Send a response on the request's connection, dropping it if the outbox is full."""
         if outbox is not None:
             with contextlib.suppress(InboxFull):  # The next heartbeat closes the connection.
-                outbox.send(WorkerMessage(image=response))
+                outbox.send(response)
 
     async def _send(self, message: WorkerMessage) -> None:
         if self._outbox is None:

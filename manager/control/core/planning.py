@@ -14,7 +14,7 @@ from skep.domain.messages.planning import (
     PlanStackResponse,
 )
 from skep.domain.rows.nodes import Node
-from skep.domain.rows.objects import Config, Secret, Service, Task, Volume
+from skep.domain.rows.objects import Config, Object, Secret, Service, Task, Volume
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.updates import ServiceChange
 from skep.domain.spec.service import ServiceSpec, StackSpec, UpdateOrder
@@ -28,6 +28,7 @@ from skep.manager.scheduler.core.requirements import RequirementsReader
 from skep.manager.scheduler.core.volumes import VolumeLocations
 from skep.manager.services.revisions import needs_new_tasks
 from skep.manager.stacks.core.partial_rollback import with_rollback_notes
+from skep.manager.stacks.core.path_survey import NO_SURVEY, PathSurvey
 from skep.manager.store.core.transaction import Transaction
 
 NewId = Callable[[], str]
@@ -38,6 +39,7 @@ def plan_stack(
     request: PlanStackRequest,
     new_id: NewId,
     authorize: Callable[[], None] = lambda: None,
+    survey: PathSurvey = NO_SURVEY,
 ) -> PlanStackResponse:
     """Deploy a stack in a transaction that is never committed, and return the changes.
 
@@ -47,9 +49,10 @@ def plan_stack(
     before = {service.name: service for service in tx.all(Service)}
     deploy = replace(request.deploy, spec=_create_files(tx, request, new_id))
     old = tx.named(Stack, deploy.spec.name)
-    response = deploy_stack(tx, deploy, new_id)
+    response = deploy_stack(tx, deploy, new_id, survey)
     authorize()
-    update = None if tx.is_empty else response.stack.update
+    written = [rows for rows in tx.rows() if not _only_records_paths(*rows)]
+    update = None if not written else response.stack.update
     changes = {} if update is None else {change.name: change for change in update.services}
     planned = {
         name: _plan_service(tx, before.get(name), change)
@@ -78,7 +81,8 @@ def plan_stack(
         kept=response.kept,
         is_isolated=deploy.preview is not None,
         renamed=response.renamed,
-        is_changed=any(old != after for old, after in tx.rows() if isinstance(after, Stack))
+        path_notes=response.path_notes,
+        is_changed=any(old != after for old, after in written if isinstance(after, Stack))
         or any(item.change is not PlannedChange.NONE for item in services),
     )
 
@@ -90,6 +94,16 @@ _CHANGES_WITH_TASKS = (
     PlannedChange.RUN,
     PlannedChange.ADJUST,
 )
+
+
+def _only_records_paths(before: Object | None, after: Object | None) -> bool:
+    """Return whether a write only updates where a stack's host paths were found."""
+    if not (isinstance(before, Stack) and isinstance(after, Stack)):
+        return False
+    restamped = replace(before, version=after.version, updated_at_ns=after.updated_at_ns)
+    return before.host_paths != after.host_paths and after == replace(
+        restamped, host_paths=after.host_paths
+    )
 
 
 def _create_files(tx: Transaction, request: PlanStackRequest, new_id: NewId) -> StackSpec:

@@ -47,11 +47,13 @@ from skep.manager.stacks.core import (
     stack_changes,
     stack_updates,
 )
+from skep.manager.stacks.core.host_paths import HostPathChecker
+from skep.manager.stacks.core.path_survey import NO_SURVEY, PathSurvey
 from skep.manager.store.core.transaction import Transaction
 
 
 def deploy_stack(
-    tx: Transaction, request: DeployStackRequest, new_id: NewId
+    tx: Transaction, request: DeployStackRequest, new_id: NewId, survey: PathSurvey = NO_SURVEY
 ) -> DeployStackResponse:
     """Deploy a stack.
 
@@ -63,6 +65,8 @@ def deploy_stack(
     services that must wait for their dependencies.
     """
     check_stack(request.spec)
+    host_paths = HostPathChecker(tx, request, survey)
+    request = replace(request, spec=replace(request.spec, created_paths=()))
     check_git_commit(request.git_commit)
     request, preview_notes = previews.isolate(tx, request)
     old = docker_stacks.adopt_stack(tx, request.spec.name, new_id)
@@ -102,8 +106,10 @@ def deploy_stack(
         update = stack_updates.start_update(tx, stack, writer.before, removed, request)
         stack = replace(stack, update=update)
         tx.update(stack)
+    stack, path_notes = host_paths.apply(stack)
     return DeployStackResponse(
         stack=stack,
+        path_notes=path_notes,
         created=tuple(writer.created),
         updated=tuple(writer.updated),
         unchanged=tuple(writer.unchanged),

@@ -10,6 +10,7 @@ from skep.domain.rows.objects import Config, Registry, Revision, Secret, Service
 from skep.domain.rows.stacks import Stack
 from skep.domain.spec.imagename import select_credentials
 from skep.domain.spec.stopping import StopPolicy, stop_policy, with_stop_policy
+from skep.manager.services.host_paths import host_paths_of
 from skep.manager.services.revisions import latest_revision, spec_of, stack_name
 from skep.manager.store.core.tables import View
 
@@ -55,8 +56,17 @@ class Dependencies:
             # These hooks are updated without replacing tasks, so they may have a different author.
             latest = latest_revision(self.view, task.service_id, task.revision)
             is_confined |= latest is not None and latest.is_confined
+        host_paths = tuple(
+            replace(row, nodes=(), may_create=row.may_create and not is_confined)
+            for row in host_paths_of(self.view, service, (spec,))
+        )
         return Assignment(
-            task=task, spec=spec, stack=name, is_preview=is_preview, is_confined=is_confined
+            host_paths=host_paths,
+            task=task,
+            spec=spec,
+            stack=name,
+            is_preview=is_preview,
+            is_confined=is_confined,
         )
 
     def stop_policy(self, task: Task) -> StopPolicy | None:

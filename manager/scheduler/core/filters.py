@@ -81,6 +81,10 @@ class TaskRequirements(Struct, frozen=True):
     """Becomes `Task.retains_volumes` when the task is placed."""
     retained: tuple[tuple[str, str], ...] = ()
     """Becomes `Task.volumes` when the task is placed."""
+    path_nodes: frozenset[NodeId] | None = None
+    """The nodes that have the task's host paths and devices. None means any node."""
+    rarest_path: str = ""
+    """The path that restricts `path_nodes` the most."""
 
 
 Held = tuple[str, Hashable]

@@ -18,6 +18,7 @@ from skep.manager.scheduler.core.filters import (
     first_failed_filter,
     loads_by_node,
 )
+from skep.manager.scheduler.core.paths import restrict_to_paths
 from skep.manager.scheduler.core.place import count_loads
 from skep.manager.scheduler.core.storage import ServiceStorage, StorageReader
 from skep.manager.scheduler.core.volumes import VolumeLocations, belongs_to_slot
@@ -44,7 +45,13 @@ class RequirementsReader:
             return None
         if key not in self._storage:
             service, spec = self._view.get(Service, task.service_id), spec_of(self._view, *key)
-            self._storage[key] = self._reader.read(service, spec) if service and spec else None
+            self._storage[key] = storage = (
+                self._reader.read(service, spec) if service and spec else None
+            )
+            if service and spec:
+                group = None if storage is None else storage.group
+                requirements = restrict_to_paths(self._view, requirements, service, spec, group)
+                self._cache[key] = requirements
         storage = self._storage[key]
         # Storage depends on the slot.
         return requirements if storage is None else storage.add_to(requirements)
@@ -155,7 +162,7 @@ class CapacityChecker:
         requirements, node = self._reader.read(task), self._view.get(Node, node_id)
         if requirements is None or node is None or not node.runs_tasks:
             return False
-        if requirements.volumes:
+        if requirements.volumes or requirements.path_nodes is not None:
             requirements = self._places.restrict(requirements)
             if requirements.nodes is not None and node_id not in requirements.nodes:
                 return False

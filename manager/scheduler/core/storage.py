@@ -25,6 +25,7 @@ from skep.domain.storage import (
 from skep.domain.volumes import slot_name_of, volume_name_problem
 from skep.manager.scheduler.core.filters import StorageGroup, TaskRequirements, VolumeUse
 from skep.manager.services.anonymous import volumes_of_service, volumes_of_slot
+from skep.manager.services.host_paths import host_paths_of
 from skep.manager.services.revisions import stack_name
 from skep.manager.store.core.tables import View
 from skep.manager.store.core.transaction import Transaction
@@ -132,10 +133,15 @@ class StorageReader:
         scaled = replace(spec, replicas=service.spec.replicas)
         peers = colocated_with(scaled, self._stack_of(service), self._nodes) if named else []
         shared = [storage for peer in peers for storage in self._local_storage(peer)]
+        # On another node, a path that Skep creates would be empty again.
+        created = {
+            row.path for row in host_paths_of(self._view, service, (spec,)) if row.may_create
+        }
         mounts = tuple(
             (storage, not must_spread(scaled) and self._is_common(storage, service))
             for storage in named
             if _affects_placement(storage, spec, shared)
+            or (storage.name in created and spec.mode.is_counted)
         )
         group = None
         if peers:

@@ -14,6 +14,7 @@ from skep.domain.base import NodeId, ServiceId, TaskId
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Object, Revision, Service, Task, Volume
 from skep.domain.rows.problems import Problem
+from skep.domain.rows.stacks import Stack
 from skep.manager.scheduler.core.filters import NodeLoad, TaskRequirements, held_by, loads_by_node
 from skep.manager.scheduler.core.loadindex import LoadIndex
 from skep.manager.scheduler.core.place import count_loads, failure_weight, is_placeable, is_recent
@@ -35,7 +36,7 @@ class Usage:
         retry_at_ns: Wall time until which only new tasks are scheduled.
     """
 
-    kinds: tuple[type[Object], ...] = (Node, Service, Revision, Volume, Task)
+    kinds: tuple[type[Object], ...] = (Node, Service, Revision, Stack, Volume, Task)
 
     def __init__(self) -> None:
         self.loads: dict[NodeId, NodeLoad] = {}
@@ -121,6 +122,8 @@ class Usage:
             self._change_service(old, row)  # type: ignore[arg-type]
         elif type(row) is Revision:
             self._changed_services.add(row.service_id)
+        elif type(row) is Stack:
+            self.may_have_capacity |= isinstance(old, Stack) and old.host_paths != row.host_paths
         else:
             self.may_have_capacity = True
 
@@ -274,6 +277,7 @@ def equivalence_key(requirements: TaskRequirements) -> Hashable:
     """
     if (
         requirements.volumes
+        or requirements.path_nodes is not None
         or requirements.awaits_port
         or requirements.task.pinned_node_id is not None
     ):

@@ -75,7 +75,8 @@ class VolumeLocations:
         unchanged if any node is allowed.
         """
         task = requirements.task
-        if not requirements.volumes and task.pinned_node_id is None:
+        is_free = not requirements.volumes and requirements.path_nodes is None
+        if is_free and task.pinned_node_id is None:
             return requirements
         pins = [
             pin for use in requirements.volumes if (pin := self._pin(use, requirements)) is not None
@@ -83,6 +84,7 @@ class VolumeLocations:
         placed = [bool(self._own_places(use, requirements)) for use in requirements.volumes]
         if requirements.group is not None and not any(placed):
             pins += filter(None, [self._group_pin(requirements.group, requirements, pins)])
+        pins += filter(None, [self._path_pin(requirements, pins if any(placed) else ())])
         is_new = any(
             use.kind is not StorageKind.SHARED and not has_place
             for use, has_place in zip(requirements.volumes, placed, strict=True)
@@ -149,6 +151,17 @@ class VolumeLocations:
             else:
                 self._by_slot.pop(name, None)
         return changed
+
+    def _path_pin(self, requirements: TaskRequirements, data_pins: Sequence[Pin]) -> Pin | None:
+        """Restrict a task to the nodes that have its host paths, unless its data is elsewhere."""
+        if requirements.path_nodes is None:
+            return None
+        self.effort += len(requirements.path_nodes)
+        nodes = frozenset(self._loads.keys() & requirements.path_nodes)
+        if data_pins and not nodes.intersection(*(allowed for allowed, _ in data_pins)):
+            return None
+        path = requirements.rarest_path
+        return nodes, f"the last deploy found {path} on {self._names_of(nodes)}"
 
     def _measure_row(self, use: VolumeUse) -> int:
         """Return the encoded size of a volume's locations.
@@ -307,6 +320,8 @@ class VolumeLocations:
         return {load.node.id for load in with_capacity or compatible}
 
     def _can_run(self, requirements: TaskRequirements, node_id: NodeId) -> bool:
+        if requirements.path_nodes is not None and node_id not in requirements.path_nodes:
+            return False
         placement = requirements.spec.placement
         self.effort += _FILTER_EFFORT * (1 + len(placement.constraints) + len(placement.platforms))
         return incompatibility(self._loads[node_id].node, requirements) is None

@@ -123,6 +123,7 @@ async def deploy_and_wait(
         assert failure is not None
         raise Failure(with_file_location(str(failure), stack), failure.code) from None
     _note(f"preview: {note}" for note in response.preview_notes)
+    _note(f"skep: {note}" for note in response.path_notes)
     after = await _list_configs_and_secrets(cluster, stack)
     _note(f"created {name}" for name in sorted(after - before))
     _note(f"removed {name}" for name in sorted(before - after))

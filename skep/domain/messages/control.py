@@ -514,6 +514,8 @@ class DeployStackResponse(Struct, frozen=True, kw_only=True):
     """Services that take over the storage of a removed service, as (new name, old name)."""
     disk_alerts: Pairs = ()
     """Nodes of the stack with full or nearly full disks, as (name, alert)."""
+    path_notes: tuple[str, ...] = ()
+    """Notes and warnings on host paths: where they were found, and which ones are created."""
 
 
 class ListStacksRequest(Struct, frozen=True, kw_only=True):

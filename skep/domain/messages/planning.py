@@ -72,3 +72,5 @@ class PlanStackResponse(Struct, frozen=True, kw_only=True):
     """Confirms that the managers isolate the requested preview."""
     renamed: Pairs = ()
     """Services that take over the storage of a removed service, as (new name, old name)."""
+    path_notes: tuple[str, ...] = ()
+    """See `DeployStackResponse.path_notes`."""

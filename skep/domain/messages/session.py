@@ -22,9 +22,11 @@ from skep.domain.base import (
 )
 from skep.domain.messages.execution import ExecStreamRequest
 from skep.domain.messages.logs import LogLine
+from skep.domain.messages.paths import PathRequest, PathResponse
 from skep.domain.rows.nodes import Machine, NodeDescription, NodeRole, RemovedVolume
 from skep.domain.rows.objects import Task, TaskStatus
 from skep.domain.rows.pool import StorageDirective
+from skep.domain.rows.stacks import HostPath
 from skep.domain.spec.service import ServiceSpec
 
 # Format 1 was protobuf.
@@ -133,6 +135,7 @@ class WorkerMessage(Struct, frozen=True, kw_only=True):
     statuses: StatusBatch | None = None
     image: ImageResponse | None = None
     volume: VolumeDeleted | None = None
+    paths: PathResponse | None = None
 
 
 class RegisterResponse(Struct, frozen=True, kw_only=True):
@@ -174,6 +177,8 @@ class Assignment(Struct, frozen=True, kw_only=True):
     host access that its spec declares explicitly, and cannot escalate through an existing volume or
     a template.
     """
+    host_paths: tuple[HostPath, ...] = ()
+    """The bind mount sources that the worker verifies or creates. Their nodes are omitted."""
 
 
 class FileKind(enum.Enum):
@@ -318,6 +323,7 @@ class LeaderMessage(Struct, frozen=True, kw_only=True):
     exec: ExecStreamRequest | None = None
     managers: ManagerAddresses | None = None
     directive: NodeDirective | None = None
+    paths: PathRequest | None = None
 
 
 class LogsHeader(Struct, frozen=True, kw_only=True):

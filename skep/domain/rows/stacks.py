@@ -6,11 +6,24 @@ import enum
 
 import msgspec
 
-from skep.domain.base import StackId
+from skep.domain.base import NodeId, StackId, Struct
 from skep.domain.rows.objects import Object
 from skep.domain.rows.updates import PartialRollback, StackUpdate
 from skep.domain.spec.preview import PreviewSpec
 from skep.domain.spec.service import StackSpec
+
+
+class HostPath(Struct, frozen=True, kw_only=True):
+    """A host path or device of a service, as found by the last deploy that probed the nodes."""
+
+    service: str
+    path: str
+    nodes: tuple[NodeId, ...] = ()
+    """The nodes that have the path's files. Slots without data are placed only on these nodes. If
+    empty, any node is suitable.
+    """
+    may_create: bool = False
+    """Whether a node on which the path has never existed may create it as a directory."""
 
 
 class Stack(Object, frozen=True, kw_only=True):
@@ -37,6 +50,7 @@ class Stack(Object, frozen=True, kw_only=True):
     """The user who requested the removal, such as "deployer anna". The remaining steps run on
     behalf of this user.
     """
+    host_paths: tuple[HostPath, ...] = ()
 
     def find_preview_conflict(self, preview: PreviewSpec | None) -> str:
         """Return the conflict that prevents `preview` from replacing this stack, or "" if there is

@@ -449,3 +449,7 @@ class StackSpec(Struct, frozen=True, kw_only=True):
     """Services that belong to the stack but are excluded from this deploy, for example by a
     profile. A new service that shares storage with one of them is not treated as a rename.
     """
+    created_paths: tuple[str, ...] = ()
+    """Bind mount sources to create as directories if no node has them, as Compose does for the
+    short syntax. Applies only to a deploy by an admin, and is not stored.
+    """

@@ -17,6 +17,7 @@ import pytest
 
 from skep.cli.errors import Failure
 from skep.cli.files.stacks import Sources, read_stack
+from skep.domain.base import replace
 from skep.domain.spec.service import DOCKER, StackSpec
 from skep.domain.spec.storage import ConfigSpec, SecretSpec
 from tests.support.shared import shared
@@ -189,6 +190,8 @@ def test_result_matches_compose(name: str, workspace: Workspace) -> None:
 def test_result_matches_swarm(name: str, workspace: Workspace) -> None:
     actual = read_case(CASES[name], workspace)
     assert isinstance(actual, StackResult)
+    # Compose creates the source of a bind mount in the short syntax, but Swarm does not.
+    actual = actual._replace(spec=replace(actual.spec, created_paths=()))
     assert actual == workspace.read_tool_output(CASES[name], SWARM)
 
 

@@ -246,7 +246,9 @@ def test_fields_of_other_specs_are_reviewed_as_safe() -> None:
         NetworkSpec: "name driver subnet gateway is_internal is_attachable is_encrypted "
         "labels options",
         # An allowance for previews never exceeds the permissions of the user who deploys one.
-        StackSpec: "name services networks replicas_kept dependencies preview_allow omitted",
+        StackSpec: "name services networks replicas_kept dependencies preview_allow omitted "
+        # Ignored unless an admin deploys: see `PathProber`.
+        "created_paths",
         ConfigSpec: "name data labels is_template",
         # Only labels can be unsafe: see `test_ingress_certificate_requires_access_to_all_stacks`.
         SecretSpec: "name data labels is_template",

@@ -73,7 +73,7 @@ FIELDS: dict[str, dict[Rule, str]] = {
     "RenewRequest": {VALIDATED: "public_key storage_key"},
     "LeaveRequest": {SCALAR: "is_forced", NESTED: "machine"},
     "GetOwnNodeRequest": {},
-    "WorkerMessage": {NESTED: "register heartbeat statuses image volume"},
+    "WorkerMessage": {NESTED: "register heartbeat statuses image volume paths"},
     "RegisterRequest": {
         MATCHED: "format cluster_id node_id highest_term managers",
         VALIDATED: "name",
@@ -106,6 +106,8 @@ FIELDS: dict[str, dict[Rule, str]] = {
         BOUNDED: "error",
         SCALAR: "is_local",
     },
+    "PathResponse": {MATCHED: "request_id", NESTED: "statuses"},
+    "PathStatus": {SCALAR: "state", MATCHED: "identity"},
     "VolumeDeleted": {MATCHED: "id engine", BOUNDED: "problem"},
     "LogMessage": {NESTED: "header page"},
     "LogsHeader": {MATCHED: "format cluster_id node_id stream_id"},

@@ -7,9 +7,9 @@ import asyncio
 from skep.domain.base import ClusterId, NodeId
 from skep.domain.messages.session import (
     ImageRequest,
-    ImageResponse,
     LeaderMessage,
     RegistryCredentials,
+    WorkerMessage,
 )
 from skep.errors import Rejected, Retryable
 from skep.runtime.env import Env
@@ -45,7 +45,7 @@ def test_each_request_gets_digest_or_error() -> None:
             execs = ExecRunner(env, ClusterId("c"), NodeId("w1"), {})
             return LeaderRequests(env, logs, execs, resolver, lambda _: None)
 
-        responses: list[ImageResponse] = []
+        responses: list[WorkerMessage] = []
         served = requests(Resolver())
         for message in (
             image_request("slow"),
@@ -57,7 +57,8 @@ def test_each_request_gets_digest_or_error() -> None:
         no_engine = LeaderMessage(image=image_request("web:3"))
         assert requests(None).dispatch("m1", no_engine, responses.append)
         await env.clock.sleep(1.0)
-        assert {message.request_id: (message.digest, message.error) for message in responses} == {
+        images = [message.image for message in responses if message.image is not None]
+        assert {image.request_id: (image.digest, image.error) for image in images} == {
             "of web:1": ("sha256:a", ""),
             "of web:2": ("", "there is none"),
             "of x": ("", "it needs a login"),

@@ -112,6 +112,8 @@ class Preparer:
         if assignment.is_confined:
             check_expanded_run(assignment.spec.task.run, run)
         reject_unsupported(run, capabilities.unsupported)
+        if self.config.host_paths is not None:
+            run = await self.config.host_paths.prepare(assignment, run)
         files = self._collect_files(run, values)
         stack = assignment.stack
         image = await self._ensure_image(run, run.image, run.image_digest, stack, report)

@@ -20,6 +20,7 @@ from skep.worker.engine.core.exits import EXIT_KILLED, describe_exit
 from skep.worker.engine.dependencies import Dependencies
 from skep.worker.engine.docker.adapters.api import DockerApi
 from skep.worker.engine.docker.adapters.files import ContainerFiles, ContainerPaths
+from skep.worker.engine.docker.adapters.hostpaths import HostPaths
 from skep.worker.engine.docker.adapters.logs import last_lines
 from skep.worker.engine.docker.adapters.populate import Filler
 from skep.worker.engine.docker.core import errors
@@ -101,6 +102,8 @@ class DockerEngineConfig:
     """Provides the volumes that are not managed by the engine."""
     filler: Filler | None = None
     """Populates empty volumes. None if the agent is not running as root."""
+    host_paths: HostPaths | None = None
+    """Verifies and creates the sources of bind mounts."""
 
 
 class TaskTracker:

@@ -1,0 +1,55 @@
+"""Absolute host paths on nodes that share no files."""
+
+from __future__ import annotations
+
+import shutil
+
+from tests.compose.cluster import Cluster
+from tests.support.dockerd import BUSYBOX
+
+
+def service(name: str, script: str, *volumes: str, extra: str = "") -> str:
+    return f"""
+  {name}:
+    image: {BUSYBOX}
+    command: [sh, -c, "{script} && exec sleep 600"]
+    stop_signal: SIGKILL
+    volumes: [{", ".join(volumes)}]
+    deploy: {{update_config: {{monitor: 1s}}}}
+    {extra}"""
+
+
+def stack(*services: str) -> dict[str, str]:
+    return {"compose.yaml": "services:" + "".join(services)}
+
+
+def test_missing_path_is_created_once_and_existing_files_are_found(cluster: Cluster) -> None:
+    media = cluster.nodes[2].path("/srv/hp-media")
+    media.mkdir()
+    (media / "song").write_text("la")
+    volumes = ("/srv/hp/db:/data", "/etc/localtime:/etc/localtime:ro")
+    player = service("player", "cat /media/song", "/srv/hp-media:/media:ro")
+    reader = service("reader", "touch /all/seen", "/srv/hp:/all")
+    files = stack(service("db", "echo 1 >>/data/rows", *volumes), player, reader)
+    project = cluster.project("hp", files)
+    plan = project.skep("stack", "plan", "hp", codes=range(1, 10))
+    assert "/srv/hp/db will be created" in plan
+    assert not any(node.path("/srv/hp").exists() for node in cluster.nodes)
+    assert "runs on node n3, where /srv/hp-media exists" in project.skep("deploy", "hp")
+    [home] = [node for node in cluster.nodes if node.path("/srv/hp").exists()]
+    assert home.path("/srv/hp/db/rows").read_text() == "1\n"
+    assert home.path("/srv/hp/seen").exists()
+    assert "nothing would change" in project.skep("stack", "plan", "hp")
+
+    shutil.move(home.path("/srv/hp/db"), home.path("/srv/hp-unmounted"))
+    project.write(stack(service("db", "echo 2 >>/data/rows", *volumes), player, reader))
+    assert "/srv/hp/db has disappeared from node" in project.skep("deploy", "hp", codes=(5,))
+    project.skep("stack", "rm", "hp")
+    assert not any(node.path("/srv/hp/db").exists() for node in cluster.nodes)
+
+
+def test_missing_device_is_rejected_before_anything_starts(cluster: Cluster) -> None:
+    files = stack(service("radio", "true", extra="devices: [/dev/ttyZIGBEE]"))
+    project = cluster.project("hpdev", files)
+    assert "device /dev/ttyZIGBEE does not exist" in project.skep("deploy", "hpdev", codes=(5,))
+    assert "hpdev" not in project.skep("stack", "ls")

@@ -1,0 +1,97 @@
+"""Tests for inspecting and creating the sources of bind mounts."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+import threading
+from pathlib import Path
+from unittest import mock
+
+import pytest
+
+from skep.domain.messages.paths import PathState, PathStatus
+from skep.domain.messages.session import Assignment
+from skep.domain.rows.stacks import HostPath
+from skep.domain.spec.storage import Mount, MountKind
+from skep.errors import Rejected
+from skep.runtime.env import real_env
+from skep.worker.engine.docker.adapters import hostpaths
+from skep.worker.engine.docker.adapters.hostpaths import HostPaths
+from tests.unit.manager.build import task
+from tests.unit.manager.control.deployers import spec
+
+
+def new_agent(directory: Path) -> HostPaths:
+    return HostPaths(real_env("w1", mock.Mock(), mock.Mock()), directory / "records", "boot")
+
+
+def prepare(directory: Path, path: Path, *, may_create: bool = True) -> Mount:
+    mount = Mount(kind=MountKind.BIND, source=str(path), target="/data", creates_host_path=True)
+    service = spec("db", mounts=(mount,))
+    row = HostPath(service="db", path=str(path), may_create=may_create)
+
+    async def run() -> Mount:
+        assignment = Assignment(task=task(), spec=service, host_paths=(row,))
+        return (await new_agent(directory).prepare(assignment, service.task.run)).mounts[0]
+
+    return asyncio.run(run())
+
+
+def test_path_is_created_only_once_and_never_by_the_engine(tmp_path: Path) -> None:
+    data = tmp_path / "disk/db"
+    with pytest.raises(Rejected, match="does not exist"):
+        prepare(tmp_path, data, may_create=False)
+    assert not prepare(tmp_path, data).creates_host_path
+    assert data.stat().st_mode & 0o777 == 0o755
+    shutil.rmtree(data.parent)
+    with pytest.raises(Rejected, match="has disappeared"):
+        prepare(tmp_path, data)
+    assert not data.parent.exists()
+
+
+def test_probe_reports_each_state(tmp_path: Path) -> None:
+    (tmp_path / "empty").mkdir()
+    (tmp_path / "file").touch()
+    (tmp_path / "link").symlink_to("unmounted")
+    expected = {
+        "": PathState.CONTENT,
+        "empty": PathState.EMPTY,
+        "file": PathState.CONTENT,
+        "file/child": PathState.MISSING,
+        "nothing": PathState.MISSING,
+        "link/db": PathState.VANISHED,
+    }
+
+    async def run() -> tuple[PathStatus, ...]:
+        return await new_agent(tmp_path).probe([str(tmp_path / name) for name in expected])
+
+    assert [status.state for status in asyncio.run(run())] == list(expected.values())
+
+
+def test_hung_path_takes_one_thread_and_hides_no_other_path(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    release, inspected = threading.Event(), list[str]()
+
+    def inspect(self: HostPaths, path: str) -> PathStatus:
+        inspected.append(path)
+        if path == "/hung":
+            release.wait()
+        return PathStatus(state=PathState.EMPTY)
+
+    monkeypatch.setattr(HostPaths, "inspect", inspect)
+    monkeypatch.setattr(hostpaths, "PROBE_DEADLINE_S", 0.01)
+
+    async def run() -> None:
+        agent = new_agent(tmp_path)
+        while (statuses := await agent.probe(["/hung", "/fine"]))[1] == PathStatus():
+            pass
+        assert statuses[0].state is PathState.UNKNOWN
+        await agent.probe(["/hung"])
+
+    try:
+        asyncio.run(run())
+    finally:
+        release.set()
+    assert inspected.count("/hung") == 1

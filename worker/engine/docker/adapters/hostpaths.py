@@ -1,0 +1,195 @@
+"""Inspects and creates the sources of bind mounts.
+
+The node keeps a record of each path that a task has used. If such a path disappears, for example
+with an unmounted disk, it is not created again, because the task would start without its data.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import hashlib
+import os
+import threading
+from collections.abc import Callable, Sequence
+from functools import partial
+from pathlib import Path
+from typing import TypeVar
+
+from skep.domain.base import replace
+from skep.domain.messages.paths import PATHS_LIMIT, PathState, PathStatus
+from skep.domain.messages.session import Assignment
+from skep.domain.spec.service import RunSpec
+from skep.domain.spec.storage import Mount, MountKind
+from skep.domain.storage import is_system_path, normalize_path
+from skep.errors import Rejected, Retryable
+from skep.runtime.env import Env
+from skep.runtime.fileidentity import read_identity
+
+T = TypeVar("T")
+
+# Half a second less than the leader waits, so that one hung path does not hide the rest.
+PROBE_DEADLINE_S = 2.0
+PREPARE_DEADLINE_S = 30.0
+# A thread that is blocked on a hung mount cannot be canceled.
+THREADS_LIMIT = 2 * PATHS_LIMIT
+_DIRECTORY_MODE = 0o755
+_MOUNT_POINT = "mount point"
+
+
+class HostPaths:
+    """The host paths of this node. `records` is the directory that lists the used paths."""
+
+    def __init__(self, env: Env, records: Path, boot_id: str) -> None:
+        self._env = env
+        self._records = records
+        self._boot_id = boot_id
+        self._threads = threading.BoundedSemaphore(THREADS_LIMIT)
+        self._probes: dict[str, asyncio.Future[PathStatus]] = {}
+
+    async def probe(self, paths: Sequence[str]) -> tuple[PathStatus, ...]:
+        """Return the status of each path within `PROBE_DEADLINE_S`, even if a mount hangs."""
+        self._probes = {path: probe for path, probe in self._probes.items() if not probe.done()}
+        for path in paths[:PATHS_LIMIT]:
+            if path not in self._probes:
+                self._probes[path] = self._in_thread(partial(self.inspect, path), PathStatus())
+        probes = [self._probes[path] for path in paths[:PATHS_LIMIT]]
+        with contextlib.suppress(TimeoutError):
+            if probes:
+                await self._env.clock.within(PROBE_DEADLINE_S, asyncio.wait(probes))
+        return tuple(probe.result() if probe.done() else PathStatus() for probe in probes)
+
+    async def prepare(self, assignment: Assignment, run: RunSpec) -> RunSpec:
+        """Verify or create the paths that a deploy has checked, and return the spec to run.
+
+        `run` is the task's spec with its templates expanded.
+
+        Raises:
+            Rejected: A path is missing and must not be created.
+            Retryable: The file system failed or did not respond.
+        """
+        if not assignment.host_paths:
+            return run
+        may_create = {row.path: row.may_create for row in assignment.host_paths}
+        mounts = []
+        for written, mount in zip(assignment.spec.task.run.mounts, run.mounts, strict=True):
+            is_allowed = may_create.get(normalize_path(written.source))
+            if mount.kind is not MountKind.BIND or is_allowed is None:
+                mounts.append(mount)
+                continue
+            work = self._in_thread(partial(self._prepare, mount, may_create=is_allowed), None)
+            try:
+                prepared = await self._env.clock.within(PREPARE_DEADLINE_S, work)
+            except TimeoutError:
+                prepared = None
+            if prepared is None:
+                raise Retryable(f"bind source {mount.source} is not accessible on this node")
+            mounts.append(prepared)
+        return replace(run, mounts=tuple(mounts))
+
+    def inspect(self, path: str) -> PathStatus:
+        """Return the status of a path. May block indefinitely, and raises OSError on failure."""
+        try:
+            with os.scandir(path) as entries:
+                is_empty = next(entries, None) is None
+        except FileNotFoundError:
+            was_used = self._read_record(path) is not None or _is_behind_broken_link(path)
+            return PathStatus(state=PathState.VANISHED if was_used else PathState.MISSING)
+        except NotADirectoryError:
+            if not os.path.exists(path):
+                return PathStatus(state=PathState.MISSING)
+            is_empty = False
+        except PermissionError:
+            # An unprivileged agent sees less than its engine.
+            is_empty = False
+        if is_empty and self._read_record(path) == _MOUNT_POINT and not os.path.ismount(path):
+            return PathStatus(state=PathState.VANISHED)
+        state = PathState.EMPTY if is_empty else PathState.CONTENT
+        return PathStatus(state=state, identity=read_identity(path))
+
+    def _prepare(self, mount: Mount, *, may_create: bool) -> Mount:
+        path = normalize_path(mount.source)
+        state = self.inspect(path).state
+        if state is PathState.VANISHED:
+            raise Rejected(
+                f"bind source {path} has disappeared from this node; mount or restore it, or "
+                "create the directory to start without its data"
+            )
+        if state is PathState.MISSING:
+            if not may_create:
+                raise Rejected(f"bind source {path} does not exist on this node")
+            try:
+                _create_directory(Path(path))
+            except PermissionError:
+                return replace(mount, creates_host_path=True)
+            except OSError as error:
+                raise Rejected(f"cannot create bind source {path}: {error.strerror}") from None
+        if not is_system_path(path):
+            self._write_record(path, _MOUNT_POINT if os.path.ismount(path) else "")
+        # The engine would otherwise create the path whenever it starts the container.
+        return replace(mount, creates_host_path=False)
+
+    def _record_of(self, path: str) -> Path:
+        # A reboot is expected to empty /tmp.
+        key = f"{self._boot_id}{path}" if path.startswith("/tmp/") else path
+        return self._records / hashlib.sha256(os.fsencode(key)).hexdigest()
+
+    def _read_record(self, path: str) -> str | None:
+        try:
+            return self._record_of(path).read_text(errors="replace")
+        except FileNotFoundError:
+            return None
+
+    def _write_record(self, path: str, text: str) -> None:
+        if self._read_record(path) == text:
+            return
+        self._records.mkdir(parents=True, exist_ok=True)
+        with self._record_of(path).open("w") as file:
+            file.write(text)
+            file.flush()
+            os.fsync(file.fileno())
+
+    def _in_thread(self, work: Callable[[], T], fallback: T) -> asyncio.Future[T]:
+        """Run `work` in a daemon thread, which cannot block the agent's exit.
+
+        The result is `fallback` if `work` raises OSError or too many threads are blocked.
+        """
+        loop = asyncio.get_running_loop()
+        future: asyncio.Future[T] = loop.create_future()
+
+        def finish(result: T, error: Rejected | None) -> None:
+            if not future.done():
+                future.set_result(result) if error is None else future.set_exception(error)
+
+        def run() -> None:
+            result, error = fallback, None
+            try:
+                result = work()
+            except Rejected as rejection:
+                error = rejection
+            except (OSError, ValueError):
+                pass
+            finally:
+                self._threads.release()
+                with contextlib.suppress(RuntimeError):  # The event loop has been closed.
+                    loop.call_soon_threadsafe(finish, result, error)
+
+        if self._threads.acquire(blocking=False):
+            threading.Thread(target=run, name="host-paths", daemon=True).start()
+        else:
+            future.set_result(fallback)
+        return future
+
+
+def _is_behind_broken_link(path: str) -> bool:
+    return any(
+        part.is_symlink() and not part.exists() for part in (Path(path), *Path(path).parents)
+    )
+
+
+def _create_directory(path: Path) -> None:
+    """Create a directory and its parents with the engine's mode, regardless of the umask."""
+    for directory in (*reversed(path.parents), path):
+        if not directory.is_dir():
+            directory.mkdir(_DIRECTORY_MODE, exist_ok=True)
+            directory.chmod(_DIRECTORY_MODE)
