@@ -103,7 +103,7 @@ SERVICE = _options(
     "",
     "depends_on env_file labels cpus mem_limit mem_reservation pids_limit scale restart profiles "
     "x-backup x-engine x-template",
-    "build cgroupns_mode gpus label_file tmpfs",
+    "build cgroupns_mode gpus label_file tmpfs volumes_from",
     unsupported=_unsupported("models provider")
     | {
         "credential_spec": "it is specific to Windows, and nodes run Linux",
@@ -111,7 +111,6 @@ SERVICE = _options(
         "cpu_percent": "use deploy.resources.limits.cpus",
         "pull_refresh_after": "use pull_policy: always",
         "use_api_socket": "mount /var/run/docker.sock under 'volumes'",
-        "volumes_from": "list a named volume under 'volumes' in both services",
     },
     ignored={
         "attach": "use 'skep service logs' to view logs",

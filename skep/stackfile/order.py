@@ -20,6 +20,7 @@ from skep.stackfile import keys, nodes
 from skep.stackfile.merge import dependencies_by_name
 from skep.stackfile.reader import Cursor, Fields
 from skep.stackfile.variables import PROFILES_VARIABLE
+from skep.stackfile.volumes_from import list_sources
 
 KEY = "depends_on"
 _CONDITIONS = {condition.value: condition for condition in Condition}
@@ -71,9 +72,28 @@ def read_dependencies(
                 cursor.source.problems.add(
                     cursor.error(_missing_dependency_message(name, target, services, disabled))
                 )
+    dependencies += _implied_by_volumes(services, dependencies, prefix)
     dependencies.sort(key=lambda dependency: (dependency.spec.service, dependency.spec.on))
     _check_cycles(dependencies, prefix)
     return tuple(dependencies)
+
+
+def _implied_by_volumes(
+    services: Mapping[str, Cursor], explicit: Iterable[ParsedDependency], prefix: str
+) -> list[ParsedDependency]:
+    """Return a dependency for each entry of `volumes_from` that has none, as Compose does."""
+    implied = {
+        (prefix + name, prefix + source.key): source.cursor
+        for name, service in services.items()
+        for source in service.attempt_list(list_sources)
+        if source.key in services
+    }
+    for dependency in explicit:
+        implied.pop((dependency.spec.service, dependency.spec.on), None)
+    return [
+        ParsedDependency(Dependency(service=name, on=on, condition=Condition.STARTED), cursor)
+        for (name, on), cursor in implied.items()
+    ]
 
 
 def _dependency_entries(service: Cursor) -> dict[str, Cursor]:

@@ -44,6 +44,7 @@ from skep.stackfile.variables import (
     find_stack_name,
 )
 from skep.stackfile.volumes import read_volumes
+from skep.stackfile.volumes_from import inherit_mounts
 from skep.stackfile.writer import tree_values
 
 # The number of files is limited because each one can have the maximum size.
@@ -251,6 +252,10 @@ def _read(top: Cursor, options: ReadOptions) -> ParsedStack:
     _check_port_conflicts(services)
     cursors = {f"{stack_name}_{key.text}": cursor for key, cursor in enabled}
     services = link_images(services, cursors)
+    specs = inherit_mounts(
+        {item.spec.name: item.spec for item in services}, cursors, f"{stack_name}_"
+    )
+    services = [item._replace(spec=specs[item.spec.name]) for item in services]
     _check_steps(services, cursors)
     warn_missing_healthchecks(order, [service.spec for service in services])
     stack = _build_stack(services, locations, context, order)

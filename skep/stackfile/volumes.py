@@ -90,14 +90,27 @@ def _volume(default: ParsedVolume, key: str, cursor: Cursor) -> ParsedVolume:
         _reject_external_conflicts(fields)
         return ParsedVolume(name or key, default.cursor, is_movable=is_movable, is_external=True)
     driver = fields.read("driver", Cursor.text, "").strip()
+    options: Pairs = fields.read("driver_opts", Cursor.labels, ())
+    if driver in ("", "default", "local") and (device := _find_relative_device(options)):
+        fields["driver_opts"].add_deploy_error(
+            f"the device '{device[:60]}' is not an absolute path on a node; mount the path "
+            f"directly in the services instead, as in '{device[:60]}:/data'"
+        )
     return ParsedVolume(
         name or default.name,
         default.cursor,
         driver="" if driver in ("default", "local") else driver,
-        driver_options=fields.read("driver_opts", Cursor.labels, ()),
+        driver_options=options,
         labels=fields.read("labels", Cursor.labels, ()),
         is_movable=is_movable,
     )
+
+
+def _find_relative_device(options: Pairs) -> str:
+    """Return the device of a volume with `o: bind` if it is a relative path, or ""."""
+    device, flags = (dict(options).get(name, "") for name in ("device", "o"))
+    is_bind = not {"bind", "rbind"}.isdisjoint(flag.strip() for flag in flags.split(","))
+    return device if is_bind and not device.startswith(("/", "{{")) else ""
 
 
 def _reject_external_conflicts(fields: Fields) -> None:

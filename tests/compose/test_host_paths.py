@@ -53,3 +53,26 @@ def test_missing_device_is_rejected_before_anything_starts(cluster: Cluster) -> 
     project = cluster.project("hpdev", files)
     assert "device /dev/ttyZIGBEE does not exist" in project.skep("deploy", "hpdev", codes=(5,))
     assert "hpdev" not in project.skep("stack", "ls")
+
+
+def test_services_that_share_a_volume_stay_together_through_a_drain(cluster: Cluster) -> None:
+    files = stack(
+        service("app", "touch /www/index", "www:/www"),
+        service("web", "cat /www/index", extra="volumes_from: ['app:ro']"),
+        service("cron", "cat /site/index", "www:/site", extra="depends_on: [web]"),
+    )
+    project = cluster.project("hpv", {"compose.yaml": files["compose.yaml"] + "\nvolumes: {www: }"})
+    project.skep("deploy", "hpv")
+
+    def find_containers() -> dict[str, int]:
+        listings = {node.name: node.run("docker", "ps").stdout for node in cluster.nodes}
+        return {name: text.count(b" hpv_") for name, text in listings.items() if b" hpv_" in text}
+
+    [(home, count)] = find_containers().items()
+    assert count == 3
+    project.skep("node", "update", "--availability", "drain", home)
+    try:
+        assert find_containers() == {home: 3}
+    finally:
+        project.skep("node", "update", "--availability", "active", home)
+    project.skep("stack", "rm", "hpv")

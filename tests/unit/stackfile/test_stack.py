@@ -264,7 +264,7 @@ def with_service(*lines: str) -> str:
         ),
         ("privileged: true", "engine 'process' does not support 'privileged' (s.yml:4:5)"),
         ("volumes: [./a:/b]", "engine 'process' does not support 'volumes' (s.yml:4:5)"),
-        ("volumes_from: [b]", "s.yml:4:5: 'volumes_from' is not supported; list a named volume"),
+        ("use_api_socket: true", "s.yml:4:5: 'use_api_socket' is not supported; mount /var/run"),
         ("provider: b", "s.yml:4:5: 'provider' is not supported; remove the key"),
         ("deploy: {mode: all}", "s.yml:4:20: mode must be 'replicated' or 'global' or"),
         ("enviroment: {}", "unknown key 'enviroment' in a service; did you mean 'environment'?"),
