@@ -35,6 +35,7 @@ from skep.manager.resources.core.quotas import UsageIndex
 from skep.manager.resources.core.stack_revisions import revisions_of
 from skep.manager.resources.core.status import with_phase
 from skep.manager.resources.core.status_cache import StatusCache
+from skep.manager.stacks.core.docker_stacks import find_failure
 from skep.manager.stacks.core.partial_rollback import downgraded_services
 from skep.manager.store.core.tables import Tables
 from skep.manager.store.store import Store
@@ -259,6 +260,9 @@ class Reads:
     ) -> control.ListStackRevisionsResponse:
         stack = find(self._tables, Stack, request.stack)
         rows = revisions_of(self._tables, stack)
+        if rows and (failure := find_failure(self._tables, stack)):
+            # This is not stored until the next revision.
+            rows[0] = replace(rows[0], failure=failure, abandoned_at_ns=rows[0].updated_at_ns)
         target = next((row.spec for row in rows if row.number == request.rollback_to), None)
         return control.ListStackRevisionsResponse(
             revisions=with_outcomes(rows),

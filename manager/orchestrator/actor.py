@@ -22,7 +22,7 @@ from skep.domain.spec.service import ServiceSpec
 from skep.manager.orchestrator.core import downgrades
 from skep.manager.orchestrator.core.jobs import reconcile_job
 from skep.manager.orchestrator.core.plan import Plan
-from skep.manager.orchestrator.core.reaper import reapable_tasks
+from skep.manager.orchestrator.core.reaper import reapable_tasks, watched_crashes
 from skep.manager.orchestrator.core.reconcile import reconcile
 from skep.manager.orchestrator.core.slots import is_progressing
 from skep.manager.orchestrator.core.snapshot import Snapshot, base_task_revision, read_snapshot
@@ -237,7 +237,9 @@ class Reaper(ServiceReconciler):
 
         limit = cluster.task_history_limit
         deleted = reapable_tasks(service, tasks, nodes, limit, is_exclusive)[:CHANGES_LIMIT]
-        if service is not None:
+        if service is not None and deleted:
+            needed = watched_crashes(tx, service)
+            deleted = [task for task in deleted if task.id not in needed]
             service = downgrades.record_starts(tx, service, deleted)
         for task in deleted:
             tx.remove(Task, task.id)

@@ -29,21 +29,27 @@ class StackUpdater(Reconciler):
     kinds: ClassVar[frozenset[type[Object]]] = frozenset((Stack, Service, Task))
 
     def all_keys(self) -> tuple[Hashable, ...]:
-        """Return the IDs of the stacks that are being updated or removed."""
-        return tuple(stack.id for stack in self.store.tables.all(Stack) if _is_active(stack))
+        """Return the IDs of the stacks that are being updated, watched or removed."""
+        stacks = self.store.tables.all(Stack)
+        return tuple(stack.id for stack in stacks if _is_active(stack) or stack.active_watch)
 
     def keys_for(self, change: Change) -> tuple[Hashable, ...]:
-        """Return the ID of the changed row's stack, if it is being updated or removed."""
+        """Return the ID of the changed row's stack, if it is being updated, watched or removed."""
         row, view = change.row, self.store.tables
+        affects_watch = type(row) is not Task or row.is_terminal
         if type(row) is Task:
             row = view.get(Service, row.service_id) or row
         if type(row) is Service and row.stack_id is not None:
             row = view.get(Stack, row.stack_id) or row
-        return (row.id,) if type(row) is Stack and _is_active(row) else ()
+        if type(row) is not Stack:
+            return ()
+        return (row.id,) if _is_active(row) or (affects_watch and row.active_watch) else ()
 
     async def reconcile(self, key: Hashable) -> None:
         """Advance the update of one stack."""
         stack_id, next_check = str(key), list[int | None]()
+        before = self.store.tables.get(Stack, stack_id)
+        update_before = None if before is None else before.update
 
         def write(tx: Transaction) -> None:
             stack = tx.get(Stack, stack_id)
@@ -53,12 +59,16 @@ class StackUpdater(Reconciler):
 
         await self.update_if_due(write)
         stack = self.store.tables.get(Stack, stack_id)
-        if stack is None or not _is_active(stack):
-            if stack is not None and stack.update is not None:
-                log.info("stack=%s update=%s", stack.name, stack.update.message)
+        if stack is None:
             return
-        due_s = [RECHECK_S, *((at_ns - self.store.wall_ns) / 1e9 for at_ns in next_check if at_ns)]
-        self.requeue_after(key, min(due_s))
+        due_s = [(at_ns - self.store.wall_ns) / 1e9 for at_ns in next_check if at_ns]
+        if _is_active(stack):
+            self.requeue_after(key, min((RECHECK_S, *due_s)))
+            return
+        if stack.update is not None and stack.update != update_before:
+            log.info("stack=%s update=%s", stack.name, stack.update.message)
+        if stack.active_watch is not None:
+            self.requeue_after(key, min(due_s, default=RECHECK_S))
 
 
 def _is_active(stack: Stack) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Mapping, Sequence
 
 from skep.client import conflicts, slowness
 from skep.client.calls import Caller
@@ -10,11 +11,15 @@ from skep.client.errors import NotFound, Unsupported
 from skep.client.history import History
 from skep.client.objects import Nodes, Services, Tasks
 from skep.client.stacks import Stacks
-from skep.domain.messages.control import ServiceView
+from skep.domain.crashes import CrashFinder
+from skep.domain.messages.control import ServiceView, StackView
+from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Revision, Task
+from skep.domain.rows.stacks import StackRevision
 from skep.domain.stackstatus import is_settled
+from skep.explain import releases
 from skep.explain.jobs import diagnose
-from skep.explain.services import DiagnosisInput
+from skep.explain.services import DiagnosisInput, Observation
 from skep.explain.stack_diagnosis import StackDiagnosis, explain
 
 
@@ -67,7 +72,51 @@ async def diagnose_stack(caller: Caller, ref: str, cli_flags: str = "") -> Stack
         )
         for view in stack_view.services
     ]
-    return explain(stack_view, diagnoses, caller.clock.wall(), cli_flags)
+    regressions = await _fetch_regressions(caller, stack_view, tasks, nodes)
+    return explain(stack_view, diagnoses, caller.clock.wall(), cli_flags, regressions)
+
+
+async def _fetch_regressions(
+    caller: Caller, view: StackView, tasks: Mapping[str, Sequence[Task]], nodes: Sequence[Node]
+) -> list[Observation]:
+    """Return the crashes and HTTP errors that can be attributed to a release."""
+    services = {item.service.name: item.service for item in view.services}
+    nodes_by_id = {str(node.id): node for node in nodes}
+    revisions: Sequence[StackRevision] = ()
+    with contextlib.suppress(Unsupported):
+        revisions = await Stacks(caller).history(view.stack.id)
+    origins = {name: releases.find_introduction(revisions, row) for name, row in services.items()}
+    findings = []
+    for name, release in origins.items():
+        service = services[name]
+        if release is None or service.spec.mode.is_job:
+            continue
+        changed = [other for other, origin in origins.items() if origin is release]
+        # Services start while the release is rolled out, which is not a recovery from an outage.
+        updates = (services[other].update for other in changed)
+        since_ns = max(
+            (update.started_at_ns for update in updates if update), default=release.created_at_ns
+        )
+        watch = view.stack.watch
+        if watch is not None and watch.revision == release.number:
+            since_ns = watch.started_at_ns
+        finder = CrashFinder(
+            view.stack.spec,
+            changed,
+            since_ns,
+            services.get,
+            lambda service_id: tasks.get(service_id, ()),
+            nodes_by_id.get,
+        )
+        findings.append(releases.find_crash_regression(finder, service, release))
+        if not finder.has_had_outage(service):
+            hosts = await slowness.fetch_hosts(
+                History(caller), service, release.created_at_ns, caller.clock.wall()
+            )
+            findings.append(
+                releases.find_error_regression(view.stack.name, service, release, hosts)
+            )
+    return [finding for finding in findings if finding is not None]
 
 
 async def _find_service(services: Services, tasks: Tasks, ref: str) -> ServiceView:

@@ -7,12 +7,13 @@ from collections.abc import Iterable
 
 from skep.client.errors import ClientError
 from skep.client.history import History
+from skep.domain.base import SECOND_NS
 from skep.domain.messages.control import ServiceView
-from skep.domain.messages.history import HistoryOf
+from skep.domain.messages.history import GetHistoryResponse, HistoryOf
 from skep.domain.rows.nodes import Node
-from skep.domain.rows.objects import Task
+from skep.domain.rows.objects import Service, Task
 from skep.explain.services import Observation
-from skep.explain.slowness import RELEASES, ServiceMetrics, findings
+from skep.explain.slowness import NO_DATA, RELEASES, ServiceMetrics, findings
 
 QUARTER_S, HOUR_S, DAY_S = 900, 3600, 86400
 
@@ -49,7 +50,22 @@ async def _query_range(history: History, view: ServiceView) -> tuple[int, int]:
     last_update_s = max(
         (mark.at_s for mark in response.annotations if mark.what in RELEASES), default=0
     )
-    age_s = response.first_s + DAY_S - last_update_s
+    return _range_covering(response.first_s + DAY_S - last_update_s)
+
+
+async def fetch_hosts(
+    history: History, service: Service, released_at_ns: int, now_ns: int
+) -> GetHistoryResponse:
+    """Return the series of a service's hostnames around a release, if they are available."""
+    age_s = (now_ns - released_at_ns) // SECOND_NS
+    since_s, step_s = _range_covering(age_s)
+    if age_s < DAY_S:
+        with contextlib.suppress(ClientError):
+            return await history.get(HistoryOf.HOSTS, service.name, since_s=since_s, step_s=step_s)
+    return NO_DATA
+
+
+def _range_covering(age_s: int) -> tuple[int, int]:
     if age_s < QUARTER_S:
         return 2 * QUARTER_S, 10
     return (HOUR_S, 60) if age_s < HOUR_S // 2 else (DAY_S, QUARTER_S)

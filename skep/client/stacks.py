@@ -227,6 +227,7 @@ class Stacks(ResourceClient):
         lifetime_s: float = PREVIEW_LIFETIME_S,
         allow: Sequence[str] = (),
         build: bool = True,
+        message: str = "",
     ) -> DeployStackResponse:
         """Deploy a stack from stack files, like `skep stack deploy --detach`.
 
@@ -247,6 +248,8 @@ class Stacks(ResourceClient):
             allow: External resources that the preview may use, such as "network:proxy"; see
                 docs/previews.md. The production stack's allowances apply only if `name` is set.
             build: If false, use the last pushed images, like `skep deploy --no-build`.
+            message: Describes the release in the stack's history, which also records the Git commit
+                of the first file's directory.
 
         Returns:
             The stack, and which services were created, updated, removed or kept.
@@ -269,6 +272,7 @@ class Stacks(ResourceClient):
         """
         # Imported lazily, because most clients never parse stack files.
         from skep import stackfile
+        from skep.client.adapters.git import read_checkout
         from skep.client.adapters.stackfiles import Sources, load
         from skep.client.adapters.stackfiles import read as read_loaded
         from skep.explain.stackerrors import with_file_location
@@ -293,6 +297,7 @@ class Stacks(ResourceClient):
                 error.additional_errors if isinstance(error, stackfile.StackFileError) else ()
             )
             raise InvalidArgument("; ".join((str(error), *other_errors))) from None
+        checkout = read_checkout(sources.paths[0])
         preview_spec = identify_preview(stack.spec.name, preview, allow, is_stack_inferred=not name)
         if stack.builds:
             stack = await self._prepare_images(stack, preview_spec, build=build)
@@ -304,6 +309,9 @@ class Stacks(ResourceClient):
                 prune=prune,
                 lifetime_s=lifetime_s if preview else None,
                 preview=preview_spec,
+                message=message,
+                git_commit=checkout.commit,
+                is_dirty=checkout.is_dirty,
             )
         except ClientError as error:
             raise type(error)(with_file_location(error.message, stack), error.details) from None

@@ -35,6 +35,9 @@ FIXED_TASK_MESSAGES = frozenset(
 EXIT_CODE = "exit code"
 """Precedes the exit code in the reason that an engine records for a task's exit."""
 
+ENGINE_SHUTDOWN = "without live-restore"
+"""Part of the error of a task that was stopped from outside, or by a shutdown of its engine."""
+
 
 def mentions_exit_code(error: str, exit_code: int) -> bool:
     """Return whether a task's error already includes its exit code."""

@@ -11,6 +11,7 @@ from skep.domain.rows.stacks import Stack
 from skep.domain.rows.updates import StackUpdate, UpdateState
 from skep.domain.stackstatus import is_automatic_rollback, is_settled
 from skep.explain.advice import Advice, as_advice, command, join, logs_command
+from skep.explain.releases import describe_watch, watch_findings
 from skep.explain.services import Diagnosis, Finding, Observation, lines, render_findings
 from skep.explain.stacks import failure, waiting_reasons, with_reason
 from skep.explain.text import format_duration
@@ -29,7 +30,11 @@ class StackDiagnosis(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def explain(
-    view: StackView, diagnoses: Iterable[Diagnosis], now_ns: int = 0, cli_flags: str = ""
+    view: StackView,
+    diagnoses: Iterable[Diagnosis],
+    now_ns: int = 0,
+    cli_flags: str = "",
+    regressions: Iterable[Observation] = (),
 ) -> StackDiagnosis:
     """Diagnose a stack from the diagnoses of its services.
 
@@ -38,9 +43,11 @@ def explain(
         diagnoses: The diagnosis of each service.
         now_ns: The wall-clock time at which the objects were read.
         cli_flags: Flags to append to suggested commands.
+        regressions: The problems that are attributed to a release.
     """
     stack = view.stack
     findings = [] if stack.update is None else _update_findings(stack, stack.update, now_ns)
+    findings += [*regressions, *watch_findings(stack, now_ns)]
     is_rolled_back = stack.update is not None and is_automatic_rollback(stack.update)
     retained = stack.update.partial.services if stack.update and stack.update.partial else ()
     waiting = sorted(waiting_reasons(view).items())
@@ -60,6 +67,8 @@ def explain(
     summary = f"{stack.name}: revision {stack.revision}, {_counts(view)}"
     if view.waiting and view.causes:
         summary += f"; blocked by {' and '.join(view.causes)}"
+    if watching := describe_watch(stack, now_ns):
+        summary += f"; {watching}"
     return StackDiagnosis(
         stack=stack.name,
         is_healthy=not findings and not unhealthy,

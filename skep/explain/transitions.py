@@ -8,7 +8,7 @@ from __future__ import annotations
 from skep.domain.base import Pairs, replace
 from skep.domain.rows.nodes import Node, NodeDescription, NodeState
 from skep.domain.rows.objects import Network, Service, Task
-from skep.domain.rows.stacks import Stack
+from skep.domain.rows.stacks import ReleaseWatch, Stack
 from skep.domain.rows.states import FAILURES, STARTING, DesiredState, TaskState
 from skep.domain.rows.updates import StackUpdate, UpdateState, UpdateStatus
 from skep.domain.spec.service import ServiceSpec, TaskSpec
@@ -195,18 +195,28 @@ def _without_attributes(description: NodeDescription) -> NodeDescription:
 
 
 def describe_stack(old: Stack | None, new: Stack) -> list[str]:
-    """Describe changes to a stack's revision and update."""
+    """Describe changes to a stack's revision, update and watch."""
     phrases = []
     if old is None or old.revision != new.revision:
         phrases.append(f"revision {new.revision}, {pluralize(len(new.spec.services), 'service')}")
     before, update = old.update if old else None, new.update
-    if update is None or update == before:
-        return phrases
-    if before is None or (before.state, before.revision) != (update.state, update.revision):
+    if update is not None and (
+        before is None or (before.state, before.revision) != (update.state, update.revision)
+    ):
         is_reported = before is not None and before.reason == update.reason
         reason = "" if is_reported else failure(update)
         phrases.append(_with_reason(_UPDATE_MESSAGES[update.state].format(update.revision), reason))
+    elif old is not None and old.watch is not None and new.watch is not None:
+        phrases += _describe_watch(old.watch, new.watch)
     return phrases
+
+
+def _describe_watch(old: ReleaseWatch, new: ReleaseWatch) -> list[str]:
+    if new.failure and new.failure != old.failure:
+        return [f"revision {new.revision} stays deployed although {new.failure}"]
+    if new.suspect and new.suspect != old.suspect:
+        return [f"{new.suspect} is in a crash loop since revision {new.revision}"]
+    return [f"watch of revision {new.revision} ended"] if old.is_active > new.is_active else []
 
 
 def describe_network(old: Network | None, new: Network) -> list[str]:

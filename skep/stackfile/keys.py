@@ -90,7 +90,8 @@ def item_section(name: str, value_type: Type, path: str = "") -> Section:
 
 TOP = Section(
     "the file",
-    supported=_set("version name services networks volumes configs secrets x-engine x-previews"),
+    supported=_set("version name services networks volumes configs secrets x-engine x-previews")
+    | _set("x-release-watch"),
     unsupported=_unsupported("models"),
 )
 PREVIEWS = Section("x-previews", supported=_set("allow"))
@@ -210,7 +211,7 @@ UNSET_IF_EMPTY = _set(
 EXTENSIONS = (
     SERVICE.extensions
     | VOLUME.extensions
-    | _set("x-healthy-deadline x-balance x-proxy-protocol x-previews")
+    | _set("x-healthy-deadline x-balance x-proxy-protocol x-previews x-release-watch")
 )
 
 

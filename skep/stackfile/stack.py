@@ -16,7 +16,15 @@ from skep.domain.checks.service import ports_collide, ports_overlap
 from skep.domain.options import values
 from skep.domain.releases import step_jobs, with_steps
 from skep.domain.spec.preview import allowance_problem
-from skep.domain.spec.service import DOCKER, PROCESS, Port, Protocol, RunSpec, StackSpec
+from skep.domain.spec.service import (
+    DOCKER,
+    MAX_WATCH_NS,
+    PROCESS,
+    Port,
+    Protocol,
+    RunSpec,
+    StackSpec,
+)
 from skep.domain.spec.storage import ConfigSpec, MountKind, SecretSpec
 from skep.stackfile import keys, nodes
 from skep.stackfile.build import ImageBuild
@@ -260,10 +268,20 @@ def _read(top: Cursor, options: ReadOptions) -> ParsedStack:
     warn_missing_healthchecks(order, [service.spec for service in services])
     stack = _build_stack(services, locations, context, order)
     allowances = fields.read("x-previews", _read_allowances, empty)
+    watch_ns = fields.read("x-release-watch", _read_watch, None)
+    stack = stack._replace(spec=replace(stack.spec, watch_ns=watch_ns))
     omitted = tuple(sorted(f"{stack_name}_{key}" for key in disabled))
     created = tuple(sorted(top.source.created_paths))
     spec = replace(stack.spec, preview_allow=allowances, omitted=omitted, created_paths=created)
     return stack._replace(spec=spec)
+
+
+def _read_watch(cursor: Cursor) -> int | None:
+    """Read `x-release-watch`, the time for which a release is watched for crash loops."""
+    duration_ns = cursor.parse_with(values.duration_ns)
+    if duration_ns > MAX_WATCH_NS:
+        raise cursor.error("must be at most 24h")
+    return duration_ns
 
 
 def _read_allowances(cursor: Cursor) -> tuple[str, ...]:

@@ -17,6 +17,7 @@ from skep.domain.options.items import CONFIGS, MOUNTS, NETWORKS
 from skep.domain.options.option import to_stack_file, with_value
 from skep.domain.options.service import DEFAULT_SPEC, SERVICE
 from skep.domain.options.types import word
+from skep.domain.options.values import duration_text
 from skep.domain.releases import without_steps
 from skep.domain.spec.container import FILE_LOG_DRIVERS
 from skep.domain.spec.service import (
@@ -107,6 +108,7 @@ def stack_values(
             "name": spec.name,
             "x-engine": engines.pop() if len(engines) == 1 and is_engine_named else None,
             "x-previews": _omit_empty({"allow": list(spec.preview_allow)}),
+            "x-release-watch": None if spec.watch_ns is None else duration_text(spec.watch_ns),
             "services": services,
             "networks": _networks(spec, defined("network", names.networks)),
             "volumes": {

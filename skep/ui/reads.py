@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from itertools import zip_longest
 
 import msgspec
 
@@ -12,14 +11,12 @@ from skep.domain.base import SECOND_NS, Struct
 from skep.domain.messages.history import HistoryOf
 from skep.domain.rows.images import image_users
 from skep.domain.rows.objects import Revision, Task
-from skep.domain.rows.stacks import StackRevision
 from skep.domain.rows.users import Permissions
-from skep.explain import diagnosis
+from skep.explain import diagnosis, releases
 from skep.explain import diff as differ
 from skep.explain.jobs import diagnose
 from skep.explain.services import Finding
 from skep.explain.stack_diagnosis import StackDiagnosis
-from skep.explain.stacks import partial_note
 from skep.ui import backfill, output, stacks
 from skep.ui.accounts import compute
 from skep.ui.calls import BadRequest, Calls, Params, optional_int, require_str
@@ -63,6 +60,12 @@ class RevisionDetails(Struct, frozen=True, kw_only=True):
     is_present: bool = False
     can_return: bool = False
     """Whether the user can roll back to this revision."""
+    author: str = ""
+    """This and the following fields are set only for a stack's revisions."""
+    commit: str = ""
+    message: str = ""
+    outcome: str = ""
+    failure: str = ""
 
 
 class ServiceDetails(Struct, frozen=True, kw_only=True):
@@ -188,6 +191,7 @@ async def stack(cluster: Cluster, params: Params) -> StackDetails:
     current = await cluster.stacks.get(require_str(params, "ref"))
     permissions = await cluster.users.permissions(stack=current.name)
     revisions = await cluster.stacks.history(current.id)
+    changes = await compute(releases.describe_changes, revisions)
     return StackDetails(
         name=current.name,
         revision=current.revision,
@@ -197,26 +201,21 @@ async def stack(cluster: Cluster, params: Params) -> StackDetails:
                 number=row.number,
                 created=viewmodels.to_seconds(row.created_at_ns),
                 image="",
-                what=summary,
+                what=changes[row.number],
+                author=releases.author_name(row),
+                commit=releases.describe_commit(row),
+                message=row.message,
+                outcome=releases.describe_outcome(row),
+                failure=row.failure,
                 is_present=row.number == current.revision,
                 can_return=row.number != current.revision and not permissions.refusal,
             )
-            for row, summary in zip(revisions, await compute(_describe_all, revisions), strict=True)
+            for row in revisions
         ),
         file=await compute(stacks.write, current.spec),
         can_deploy=not permissions.refusal,
         can_read_output=permissions.can_read_logs,
     )
-
-
-def _describe_all(revisions: Sequence[StackRevision]) -> list[str]:
-    """Summarize the changes in each revision. The revisions must be sorted newest first."""
-    return [_describe(before, after) for after, before in zip_longest(revisions, revisions[1:])]
-
-
-def _describe(before: StackRevision | None, after: StackRevision) -> str:
-    changes = "" if before is None else differ.stack_summary(before.spec, after.spec)
-    return "; ".join(filter(None, (after.note or changes, partial_note(after))))
 
 
 async def network(cluster: Cluster, params: Params) -> dict[str, object]:

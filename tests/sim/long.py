@@ -71,6 +71,7 @@ SCENARIOS = {
     "clocks-set-back": "tests.sim.scenarios.jobs:clocks_set_back",
     "previews": "tests.sim.scenarios.previews:previews",
     "stacks": "tests.sim.scenarios.stacks:releases",
+    "watched-releases": "tests.sim.scenarios.watched_releases:watched_releases",
     "migrated-data": "tests.sim.scenarios.migrated_data:migrated_data",
     "taking-turns": "tests.sim.scenarios.turns:taking_turns",
     "cut-off": "tests.sim.scenarios.returning_nodes:cut_off",

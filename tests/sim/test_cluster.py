@@ -162,6 +162,7 @@ STEPS = (
     "standby",
     "stolen-root",
     "taking-turns",
+    "watched-releases",
     "unrecorded-volume",
 )
 

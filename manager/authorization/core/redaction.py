@@ -217,6 +217,8 @@ def _hide_service(service: Service) -> Service:
 
 def _hide_stack(stack: Stack) -> Stack:
     update = stack.update
+    if stack.watch is not None:
+        stack = replace(stack, watch=replace(stack.watch, failure=_hide_text(stack.watch.failure)))
     if update is None:
         return stack
     reason = _hide_text(update.reason)

@@ -7,6 +7,7 @@ they must always succeed: restoring a previously deployed spec, and finishing a 
 
 from __future__ import annotations
 
+from skep.domain.base import ServiceId
 from skep.domain.identity import Caller
 from skep.domain.rows.objects import Service
 from skep.domain.rows.stacks import Stack
@@ -62,6 +63,32 @@ def check_deferred_step(
         _check_rollback(step, before, stack, caller)
     else:
         _check_as(step, before, _find_user(before, caller, stack))
+
+
+def check_late_rollback(step: Transaction, before: View, stack: Stack, caller: Caller) -> None:
+    """Reject the rollback of a completed release unless its author could request it now.
+
+    The release has freed the quota that the previous revision used, so this rollback is not exempt
+    from any check. The arguments are those of `check_deferred_step`.
+
+    Raises:
+        CallError: A write is not allowed, or the author has been removed.
+    """
+    _check_rollback(step, before, stack, caller)
+    after = step.get(Stack, stack.id)
+    assert after is not None, stack.id
+    assert stack.update is not None, stack.id
+    user = _find_user(before, caller, stack)
+    _check_as(step, before, user)
+    # Later steps recreate the services that the release has pruned.
+    later = Transaction(step, step.now_ns)
+    later.caller = caller
+    for spec in after.spec.services:
+        is_gone = spec.name in stack.update.removed and step.named(Service, spec.name) is None
+        if is_gone and not spec.mode.is_job:
+            service_id = ServiceId(f"restored.{spec.name}")
+            later.create(Service(id=service_id, name=spec.name, spec=spec, stack_id=stack.id))
+    _check_as(later, step, user)
 
 
 def _check_as(step: Transaction, before: View, user: User | None) -> None:

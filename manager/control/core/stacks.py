@@ -312,7 +312,7 @@ def _write_stack(
         # Earlier releases did not store stack revisions.
         add_revision(tx, old, has_author=False)
     old = docker_stacks.with_completion(tx, old)
-    stack = replace(old, spec=request.spec, revision=old.revision + 1)
+    stack = replace(old, spec=request.spec, revision=old.revision + 1, watch=None)
     tx.update(stack)
     restored = next((row for row in history if row.number == request.rollback_to), None)
     note = "" if restored is None else f"rollback to {restored.number}"

@@ -8,9 +8,12 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 
 from skep.domain.base import NodeId
+from skep.domain.crashes import LOOP_CRASHES, is_crash
 from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Service, Task
+from skep.domain.rows.stacks import Stack
 from skep.domain.rows.states import DesiredState, TaskState
+from skep.manager.store.core.tables import View
 
 
 def reapable_tasks(
@@ -63,6 +66,19 @@ def reapable_tasks(
         history.sort(key=lambda task: (task.created_at_ns, task.version, task.id))
         reapable += _excess_history(history, serving_since_ns.get(slot), history_limit)
     return reapable
+
+
+def watched_crashes(view: View, service: Service) -> set[str]:
+    """Return the IDs of the crashed tasks that the watch after a release still needs."""
+    stack = view.get(Stack, service.stack_id or "")
+    watch = None if stack is None else stack.active_watch
+    if watch is None or service.is_removing or service.name not in watch.services:
+        return set()
+    slots: dict[int, list[Task]] = {}
+    for task in sorted(view.tasks_of_service(service.id), key=lambda task: task.created_at_ns):
+        if task.revision == service.task_revision and is_crash(service.spec, task):
+            slots.setdefault(task.slot, []).append(task)
+    return {task.id for chain in slots.values() for task in chain[-LOOP_CRASHES:]}
 
 
 def _excess_history(history: list[Task], since_ns: int | None, limit: int) -> list[Task]:

@@ -5,20 +5,22 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from skep.domain.base import replace
-from skep.domain.rows.stacks import Stack
+from skep.domain.rows.stacks import ReleaseWatch, Stack
 from skep.domain.rows.updates import StackUpdate, UpdateState
 from skep.errors import CallError
 from skep.manager.authorization.core.audit import TEXT_LIMIT
-from skep.manager.authorization.core.writes import check_deferred_step
+from skep.manager.authorization.core.writes import check_deferred_step, check_late_rollback
 from skep.manager.services.authors import act_for, audit_deferred
+from skep.manager.stacks.core.release_watch import continue_watch
 from skep.manager.stacks.core.removal import continue_removal
 from skep.manager.stacks.core.stack_changes import StackTransaction
 from skep.manager.stacks.core.stack_updates import advance
+from skep.manager.stacks.core.watch_actions import pause_release
 from skep.manager.store.core.transaction import Transaction
 
 
 def continue_stack(tx: Transaction, stack_id: str, new_id: Callable[[], str]) -> int | None:
-    """Continue a stack's update, rollback or removal on behalf of its author.
+    """Continue a stack's update, rollback, watch or removal on behalf of its author.
 
     A step that is not allowed is not written, and pauses the update instead.
 
@@ -36,6 +38,8 @@ def continue_stack(tx: Transaction, stack_id: str, new_id: Callable[[], str]) ->
         return None
     if stack.update is None:
         return None
+    if not stack.update.state.is_active and (watch := stack.active_watch) is not None:
+        return _continue_watch(tx, stack, watch)
     step = Transaction(tx, tx.now_ns)
     caller = step.caller = act_for(tx, stack.update.author)
     scoped = StackTransaction(step, stack_id)
@@ -54,6 +58,30 @@ def continue_stack(tx: Transaction, stack_id: str, new_id: Callable[[], str]) ->
             audit_deferred(tx, action, stack.name, error.message[:TEXT_LIMIT])
             return None
         audit_deferred(step, action, stack.name)
+    tx.merge(step)
+    return retry_at_ns
+
+
+def _continue_watch(tx: Transaction, stack: Stack, watch: ReleaseWatch) -> int | None:
+    """Continue the watch after a release. A rollback that is not allowed pauses the stack."""
+    assert watch.release is not None, watch
+    step = Transaction(tx, tx.now_ns)
+    caller = step.caller = act_for(tx, watch.release.author)
+    scoped = StackTransaction(step, stack.id)
+    retry_at_ns = continue_watch(scoped, stack, watch)
+    step.merge(scoped)
+    after = step.get(Stack, stack.id)
+    assert after is not None, stack.id
+    assert after.update is not None, stack.id
+    if after.revision != stack.revision:
+        try:
+            check_late_rollback(step, tx, replace(stack, update=watch.release), caller)
+        except CallError as error:
+            reason = f"{after.update.reason}; its rollback is not allowed: {error.message}"
+            pause_release(tx, stack, watch, after.update.failed, reason)
+            audit_deferred(tx, "AutomaticRollback", stack.name, error.message[:TEXT_LIMIT])
+            return None
+        audit_deferred(step, "AutomaticRollback", stack.name)
     tx.merge(step)
     return retry_at_ns
 

@@ -17,9 +17,10 @@ from skep.domain.checks.files import check_stack_name
 from skep.domain.messages.control import StackVerdict
 from skep.domain.rows.objects import Network, Service
 from skep.domain.rows.stacks import Stack, StackRevision, stack_revision_id
+from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.service import ServiceSpec, StackSpec
 from skep.domain.spec.stacklabel import STACK_LABEL, labeled_stack
-from skep.manager.resources.core.stack_revisions import add_revision, revisions_of
+from skep.manager.resources.core.stack_revisions import add_revision, record_failure, revisions_of
 from skep.manager.resources.core.status import service_view
 from skep.manager.rpc.errors import failed_precondition
 from skep.manager.store.core.tables import View
@@ -58,16 +59,33 @@ def adopt_stack(tx: Transaction, name: str, new_id: NewId) -> Stack | None:
     return stack
 
 
-def with_completion(view: View, stack: Stack) -> Stack:
+def with_completion(tx: Transaction, stack: Stack) -> Stack:
     """Mark the stack's latest Docker-deployed revision complete if its rollout succeeded.
 
-    Return the resulting stack.
+    If a service's update failed instead, record that in the revision. Return the resulting stack.
     """
     if stack.update is not None or stack.complete_revision == stack.revision:
         return stack
-    views = [service_view(view, service) for service in _services(view, stack)]
+    record_failure(tx, stack, find_failure(tx, stack))
+    views = [service_view(tx, service) for service in _services(tx, stack)]
     is_complete = views and stackstatus.evaluate(stack, views).verdict is StackVerdict.SUCCEEDED
     return replace(stack, complete_revision=stack.revision) if is_complete else stack
+
+
+def find_failure(view: View, stack: Stack) -> str:
+    """Return why the stack's latest Docker-deployed revision failed, or "" if it did not."""
+    if stack.update is not None:
+        return ""
+    for spec in stack.spec.services:
+        service = view.named(Service, spec.name)
+        if service is None or service.stack_id != stack.id or service.update is None:
+            continue
+        is_reverted = service.requested_revision != service.revision
+        if service.update.state is UpdateState.PAUSED or (
+            is_reverted and service.spec.task != spec.task
+        ):
+            return f"{service.name}: {service.update.reason or service.update.message}"
+    return ""
 
 
 def write_spec(tx: Transaction, name: str, spec: ServiceSpec, new_id: NewId) -> StackId:
@@ -142,9 +160,8 @@ def _change(tx: Transaction, stack: Stack, name: str, spec: ServiceSpec | None) 
         tx.update(replace(stack, spec=new_spec, update=None))
         tx.update(replace(current, spec=new_spec))
         return
-    stack = replace(
-        with_completion(tx, stack), spec=new_spec, update=None, revision=stack.revision + 1
-    )
+    stack = with_completion(tx, stack)
+    stack = replace(stack, spec=new_spec, update=None, watch=None, revision=stack.revision + 1)
     tx.update(stack)
     add_revision(tx, stack, NOTE)
 

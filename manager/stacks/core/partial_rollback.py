@@ -233,7 +233,7 @@ def _is_superseded(
     """Return whether a retained service has replaced a pruned service, as in a rename."""
     is_gone = _current_revision(view, old.name) is None
     return any(
-        _taken_over(old, row.spec, previous) or (is_gone and _is_handed_over(view, old, row.spec))
+        _taken_over(old, row.spec, previous) or (is_gone and is_handed_over(view, old, row.spec))
         for row in retained.values()
     )
 
@@ -246,7 +246,7 @@ def _taken_over(old: ServiceSpec, owner: ServiceSpec, previous: Mapping[str, Ser
     return "storage" if write_same_storage(old, owner) and not was_shared else ""
 
 
-def _is_handed_over(view: View, first: ServiceSpec, second: ServiceSpec) -> bool:
+def is_handed_over(view: View, first: ServiceSpec, second: ServiceSpec) -> bool:
     """Return whether two services share writable storage or an inherited anonymous volume."""
     names = {first.name, second.name}
     mounts = (volume.anonymous for volume in view.all(Volume) if volume.anonymous is not None)

@@ -41,12 +41,10 @@ def fail_update(tx: Transaction, stack: Stack, update: StackUpdate, name: str, r
         paused = replace(update, state=UpdateState.PAUSED, message=message)
         tx.update(replace(stack, update=paused))
         return
-    _start_rollback(tx, stack, update, base)
+    start_rollback(tx, stack, update, base)
 
 
-def _start_rollback(
-    tx: Transaction, stack: Stack, update: StackUpdate, base: StackRevision
-) -> None:
+def start_rollback(tx: Transaction, stack: Stack, update: StackUpdate, base: StackRevision) -> None:
     """Roll a failed update back, except for services that must stay on their new version."""
     name, cause = update.failed, f"because {update.failed} failed: {update.reason}"
     plan = partial_rollback.plan_rollback(tx, stack, update, base)

@@ -25,6 +25,7 @@ from skep.manager.services import revisions
 from skep.manager.services.authors import author_of
 from skep.manager.stacks.core import partial_rollback
 from skep.manager.stacks.core.dependencies import DependencyChecker
+from skep.manager.stacks.core.release_watch import start_watch
 from skep.manager.stacks.core.renames import hand_over, has_never_started, settle_owners
 from skep.manager.stacks.core.stack_changes import NewId, apply_change, hand_over_ports
 from skep.manager.stacks.core.stack_rollback import continue_rollback, fail_update
@@ -264,7 +265,8 @@ def complete(tx: Transaction, stack: Stack) -> None:
     )
     if stack.complete_revision != stack.revision:
         record_failure(tx, stack, "")  # An earlier attempt may have failed.
-    stack = replace(stack, update=update, complete_revision=stack.revision)
+    watch = start_watch(tx, stack, update)
+    stack = replace(stack, update=update, complete_revision=stack.revision, watch=watch)
     tx.update(stack)
     if update.prune:
         prune_networks(tx, stack, stack.spec)

@@ -21,7 +21,7 @@ from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.jobs import RunState
 from skep.domain.stackstatus import is_superseded
 from skep.explain.stacks import warning_lines
-from skep.explain.text import ago, printable
+from skep.explain.text import ago, format_duration, printable
 
 
 async def wait(  # noqa: PLR0913 - three are options
@@ -81,6 +81,11 @@ async def wait(  # noqa: PLR0913 - three are options
         output.note(line)
     for line in warning_lines(view):
         output.note(printable(f"skep: warning: {line}"))
+    watch = view.stack.active_watch
+    if deploy is not None and not quiet and watch and watch.started_at_ns >= stack.updated_at_ns:
+        duration = format_duration(watch.ends_at_ns - watch.started_at_ns)
+        if watch.can_act:
+            output.note(f"revision {watch.revision} is watched for crash loops for {duration}")
 
 
 class _Reporter:

@@ -25,30 +25,43 @@ from skep.domain.rows.stacks import StackRevision
 from skep.domain.spec.service import ServiceSpec, StackSpec
 from skep.domain.stackhistory import default_rollback_target
 from skep.explain import diff as differ
-from skep.explain import text
-from skep.explain.stacks import downgrade_warning, partial_note
+from skep.explain import releases, text
+from skep.explain.stacks import downgrade_warning
 from skep.explain.text import ago, to_seconds
 from skep.listing.fields import Field, Fields
+
+# JSON output has the whole message.
+MESSAGE_WIDTH = 50
 
 
 @session.on_cluster
 async def history(cluster: Cluster, options: StackHistoryOptions) -> None:
     """List a stack's revisions, latest first."""
     revisions = await cluster.stacks.history(options.ref, allow_stale=options.stale)
-    older = dict(zip((revision.number for revision in revisions), revisions[1:], strict=False))
-
-    def describe_changes(of: StackRevision) -> str:
-        before = older.get(of.number)
-        changes = "" if before is None else differ.stack_summary(before.spec, of.spec)
-        return "; ".join(filter(None, (partial_note(of), changes)))
-
+    changes = releases.describe_changes(revisions)
     fields: Fields[StackRevision] = (
-        Field("revision", "REVISION", lambda revision: revision.number),
-        Field("created", "CREATED", lambda revision: to_seconds(revision.created_at_ns), ago),
-        Field("services", "SERVICES", lambda revision: len(revision.spec.services)),
-        Field("changes", "CHANGES", describe_changes),
+        Field("revision", "REVISION", lambda row: row.number),
+        Field("created", "CREATED", lambda row: to_seconds(row.created_at_ns), ago),
+        Field("author", "AUTHOR", releases.author_name),
+        Field("", "COMMIT", releases.describe_commit),
+        Field("commit", "", lambda row: row.git_commit),
+        Field("dirty", "", lambda row: row.is_dirty),
+        Field("outcome", "OUTCOME", releases.describe_outcome),
+        Field("services", "SERVICES", lambda row: len(row.spec.services), is_hidden=True),
+        Field(
+            "message",
+            "MESSAGE",
+            lambda row: row.message,
+            lambda value: text.fit(value, MESSAGE_WIDTH),
+        ),
+        Field("changes", "CHANGES", lambda row: changes[row.number]),
+        Field("restores", "", lambda row: row.restores or None),
+        Field("failure", "", lambda row: row.failure),
     )
     show(revisions, fields, options, key="revision")
+    for row in revisions if options.format == "table" and not options.quiet else ():
+        if row.failure:
+            output.note(text.printable(f"revision {row.number}: {row.failure}"))
 
 
 def diff(options: StackDiffOptions) -> None:
@@ -126,7 +139,9 @@ async def show_file(cluster: Cluster, options: StackShowOptions) -> None:
 async def rollback(cluster: Cluster, options: StackRollbackOptions) -> None:
     """Roll back all services of a stack to an earlier revision, and wait for the rollout."""
     try:
-        response = await cluster.stacks.rollback(options.ref, options.to, force=options.force)
+        response = await cluster.stacks.rollback(
+            options.ref, options.to, force=options.force, message=options.message
+        )
     except FailedPrecondition as error:
         if "downgrades" not in error.details:
             raise
@@ -137,7 +152,9 @@ async def rollback(cluster: Cluster, options: StackRollbackOptions) -> None:
         output.note(f"skep: warning: {warning}")
         question = f"Roll back {options.ref} to revision {revision} anyway?"
         deletion.confirm(question, "nothing was rolled back")
-        response = await cluster.stacks.rollback(options.ref, revision, force=True)
+        response = await cluster.stacks.rollback(
+            options.ref, revision, force=True, message=options.message
+        )
     output.note(f"rolling back {response.stack.name} as revision {response.stack.revision}")
     await report_and_wait(cluster, response, options)
 

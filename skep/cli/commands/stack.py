@@ -30,6 +30,7 @@ from skep.cli.parser.stack import (
 from skep.cli.terminal import output
 from skep.cli.views import shown
 from skep.client import Cluster, conflicts
+from skep.client.adapters.git import NO_CHECKOUT, Checkout, read_checkout
 from skep.domain.base import replace
 from skep.domain.messages.control import DeployStackResponse, ResolveImage
 from skep.domain.messages.files import VolumeView
@@ -64,7 +65,7 @@ def deploy(options: StackDeployOptions) -> None:
 
             await build_only(cluster, stack, quiet=options.quiet)
             return
-        response = await deploy_and_wait(cluster, stack, options)
+        response = await deploy_and_wait(cluster, stack, options, read_checkout(sources.paths[0]))
         if response.stack.expires_at_ns is not None:
             await preview.report(cluster, response.stack)
 
@@ -96,7 +97,10 @@ def stack_sources(options: StackFileOptions) -> Sources:
 
 
 async def deploy_and_wait(
-    cluster: Cluster, stack: ParsedStack, options: StackDeployOptions
+    cluster: Cluster,
+    stack: ParsedStack,
+    options: StackDeployOptions,
+    checkout: Checkout = NO_CHECKOUT,
 ) -> DeployStackResponse:
     """Deploy a stack, print the changes, and wait for it to converge."""
     if stack.builds:
@@ -115,6 +119,9 @@ async def deploy_and_wait(
             prune=options.prune,
             resolve_image=resolve_image,
             keep_on_failure=options.keep,
+            message=options.message,
+            git_commit=checkout.commit,
+            is_dirty=checkout.is_dirty,
             lifetime_s=preview.lifetime_s(options),
             preview=preview.identify(spec.name, options),
         )
@@ -124,6 +131,8 @@ async def deploy_and_wait(
         raise Failure(with_file_location(str(failure), stack), failure.code) from None
     _note(f"preview: {note}" for note in response.preview_notes)
     _note(f"skep: {note}" for note in response.path_notes)
+    if options.message and not (response.created or response.updated or response.removed):
+        output.note("no service has changed; the message is recorded only with a new revision")
     after = await _list_configs_and_secrets(cluster, stack)
     _note(f"created {name}" for name in sorted(after - before))
     _note(f"removed {name}" for name in sorted(before - after))

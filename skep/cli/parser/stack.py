@@ -177,6 +177,7 @@ class StackRollbackOptions(ClusterOptions, RolloutOptions):
     force: bool
     ref: str
     to: int | None
+    message: str = ""
 
 
 class StackHistoryOptions(ClusterOptions, ListOptions, StaleOptions):
@@ -211,9 +212,9 @@ def _add_history_commands(stack: Subparsers) -> None:
     text = "do not prompt before starting an earlier version of a service on newer data"
     rollback.switch("-f --force", text)
     rollback.argument("ref", "STACK")
-    rollback.value(
-        "--to", "REVISION", "revision to roll back to (default: the previous revision)", type=count
-    )
+    text = "revision to roll back to (default: the last earlier release that was not abandoned)"
+    rollback.value("--to", "REVISION", text, type=count)
+    rollback.value("-m --message", "TEXT", "reason to show in the stack's history", default="")
     text = "list the revisions of a stack"
     history = command(
         stack, "history", "release.history", StackHistoryOptions, text, listing, target, stale
@@ -243,6 +244,7 @@ class StackDeployOptions(RolloutOptions, StackChangeOptions):
     """Options for `skep deploy` and `skep stack deploy`."""
 
     keep: bool = False
+    message: str = ""
     expires: float | None = None
     build_only: bool = False
     no_build: bool = False
@@ -256,6 +258,7 @@ def deploy(deploy: Parser) -> None:
     deploy.switch("-q --quiet", "suppress progress output")
     text = "keep the changes if the deploy fails, instead of rolling back the whole stack"
     deploy.switch("--keep", text)
+    deploy.value("-m --message", "TEXT", "description to show in the stack's history", default="")
     _add_preview_options(deploy)
     text = "remove the preview and its volumes this long after its last deploy (default: 3d)"
     deploy.value("--expires", "DURATION", text, type=seconds)

@@ -24,6 +24,7 @@ from skep.domain.spec.modes import check_mode
 from skep.domain.spec.preview import ALLOWANCES_LIMIT, allowance_problem
 from skep.domain.spec.service import (
     ENGINES,
+    MAX_WATCH_NS,
     PROCESS,
     EndpointMode,
     ExposedPort,
@@ -81,6 +82,8 @@ def check_stack(spec: StackSpec, field: str = "spec") -> None:
             raise invalid_field(f"{where}.name", f"duplicate network name {network.name!r}")
         networks.add(network.name)
     check_allowances(spec.preview_allow, f"{field}.preview_allow")
+    if not 0 <= (spec.watch_ns or 0) <= MAX_WATCH_NS:
+        raise invalid_field(f"{field}.watch_ns", "must be between 0 and 24 hours")
 
 
 def check_allowances(allowances: tuple[str, ...], field: str) -> None:

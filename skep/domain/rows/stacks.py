@@ -26,6 +26,38 @@ class HostPath(Struct, frozen=True, kw_only=True):
     """Whether a node on which the path has never existed may create it as a directory."""
 
 
+class ReleaseWatch(Struct, frozen=True, kw_only=True):
+    """The watch for crash loops that follows the rollout of a release."""
+
+    revision: int
+    """The stack revision that is watched."""
+    started_at_ns: int = 0
+    ends_at_ns: int = 0
+    is_active: bool = True
+    services: tuple[str, ...] = ()
+    """The services that the release gave a new version."""
+    migrations: tuple[str, ...] = ()
+    """The jobs and one-shot services that the release ran. They prevent an automatic rollback."""
+    suspect: str = ""
+    """A service in a crash loop that an outage may still explain."""
+    confirms_at_ns: int = 0
+    """When the failure action of `suspect` applies."""
+    failure: str = ""
+    """The last confirmed crash loop."""
+    release: StackUpdate | None = None
+    """The update that a rollback reverts. Absent once it can no longer be needed."""
+
+    @property
+    def can_act(self) -> bool:
+        """Whether a crash loop can trigger a failure action. After a first deploy, it cannot."""
+        return self.release is not None and self.release.base_revision is not None
+
+    @property
+    def has_paused(self) -> bool:
+        """Whether the watch has paused the stack. Deploying the same spec restarts the watch."""
+        return not self.is_active and self.release is not None
+
+
 class Stack(Object, frozen=True, kw_only=True):
     """A named set of services and networks that are deployed together."""
 
@@ -51,6 +83,15 @@ class Stack(Object, frozen=True, kw_only=True):
     behalf of this user.
     """
     host_paths: tuple[HostPath, ...] = ()
+    watch: ReleaseWatch | None = None
+    """The watch of the latest release, if it has one."""
+
+    @property
+    def active_watch(self) -> ReleaseWatch | None:
+        """The watch of the current revision, unless it has ended."""
+        watch = self.watch
+        is_current = watch is not None and watch.is_active and watch.revision == self.revision
+        return watch if is_current and not self.is_removing else None
 
     def find_preview_conflict(self, preview: PreviewSpec | None) -> str:
         """Return the conflict that prevents `preview` from replacing this stack, or "" if there is

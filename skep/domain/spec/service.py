@@ -424,6 +424,10 @@ class NetworkSpec(Struct, frozen=True, kw_only=True):
     """Stored and displayed, but have no effect."""
 
 
+DEFAULT_WATCH_NS = 600 * SECOND_NS
+MAX_WATCH_NS = 86_400 * SECOND_NS
+
+
 class StackSpec(Struct, frozen=True, kw_only=True):
     """A named set of services and networks.
 
@@ -452,4 +456,8 @@ class StackSpec(Struct, frozen=True, kw_only=True):
     created_paths: tuple[str, ...] = ()
     """Bind mount sources to create as directories if no node has them, as Compose does for the
     short syntax. Applies only to a deploy by an admin, and is not stored.
+    """
+    watch_ns: int | None = None
+    """How long a release is watched for crash loops after its rollout. Defaults to
+    `DEFAULT_WATCH_NS`, and 0 disables the watch.
     """

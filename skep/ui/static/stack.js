@@ -30,7 +30,7 @@ export function stack(main, live, ref) {
     services,
     usage.element,
     logContainer,
-    el("section", {}, el("h2", {}, "Revisions"), table(["Revision", "Deployed", "Changes", ""], revisions)),
+    el("section", {}, el("h2", {}, "Revisions"), table(["Revision", "Deployed", "Commit", "Outcome", "Changes", ""], revisions)),
     el("details", {}, fileTitle, file),
   );
   let logs;
@@ -106,8 +106,10 @@ function revisionRow(ref, revision) {
     "tr",
     {},
     el("th", { scope: "row" }, String(revision.number), revision.is_present ? el("span", { class: "tag" }, "current") : null),
-    el("td", {}, `${age(revision.created)} ago`),
-    el("td", {}, revision.what),
+    el("td", {}, `${age(revision.created)} ago`, revision.author ? ` by ${revision.author}` : null),
+    el("td", {}, revision.commit ?? ""),
+    el("td", {}, revision.outcome ?? "", revision.failure ? `: ${revision.failure}` : null),
+    el("td", {}, revision.message ? el("div", {}, revision.message) : null, revision.what),
     el("td", {}, revision.can_return ? el("button", { class: "small", on: { click: rollBack } }, "Restore") : null),
   );
 }

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import pytest
 
+from skep.domain.crashes import CrashFinder
 from skep.manager.authorization.core.previews import admission
 from skep.manager.orchestrator.core import downgrades
-from skep.manager.stacks.core import dependencies, partial_rollback, stack_rollback
+from skep.manager.stacks.core import dependencies, partial_rollback, stack_rollback, stack_updates
 from tests.sim.ablations.ablation import Ablation
 
 
@@ -35,7 +36,23 @@ def _trusting_reports(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(downgrades, "may_have_started", lambda task: task.healthy_at_ns is not None)
 
 
+def _unwatched(patch: pytest.MonkeyPatch) -> None:
+    """Do not watch a release after its rollout."""
+    patch.setattr(stack_updates, "start_watch", lambda *_: None)
+
+
+def _blaming_dependents(patch: pytest.MonkeyPatch) -> None:
+    """Count crashes even while a dependency is down."""
+    patch.setattr(CrashFinder, "find_dependencies", lambda *_: ())
+
+
 STACKS = {
+    "a release is watched after its rollout": Ablation(
+        _unwatched, "watched-releases", range(2), ("the crashing release is rolled back",)
+    ),
+    "the watch ignores crashes while a dependency is down": Ablation(
+        _blaming_dependents, "watched-releases", range(2), ("while its dependency was down",)
+    ),
     "previews cannot reach production": Ablation(
         _unchecked_previews, "previews", range(1), ("has production's alias",)
     ),

@@ -10,6 +10,7 @@ from typing import Any
 from skep.domain.base import SECOND_NS
 from skep.domain.signals import signal_name
 from skep.domain.spec.service import HealthCheck
+from skep.domain.wire_text import ENGINE_SHUTDOWN
 from skep.worker.engine.core import causes
 from skep.worker.engine.core.exits import EXIT_KILLED, describe_exit
 from skep.worker.engine.docker.core.records import ContainerRecord
@@ -19,7 +20,7 @@ from skep.worker.engine.protocol import Exit, Started
 LIVE = frozenset({"running", "paused", "restarting"})
 REMOVED_EXTERNALLY = "the container was removed outside of Skep"
 EXITED_WHILE_ENGINE_DOWN = (
-    "the container exited while the Docker engine was down, which is expected without live-restore"
+    f"the container exited while the Docker engine was down, which is expected {ENGINE_SHUTDOWN}"
 )
 
 _TIME = re.compile(r"(\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d)(?:\.(\d+))?([Zz]|[+-]\d\d:\d\d)", re.ASCII)
@@ -88,7 +89,7 @@ def describe_external_signal(signal: str) -> str:
     name = signal_name(number) if number else signal or "a signal"
     return (
         f"the Docker engine sent {name}: a user stopped the container, or the engine shut down "
-        "without live-restore"
+        f"{ENGINE_SHUTDOWN}"
     )
 
 

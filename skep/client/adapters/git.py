@@ -1,0 +1,77 @@
+"""Reads the Git commit of a project directory, for the stack's history.
+
+A checkout may be untrusted, and its configuration can make `git status` run commands. Every such
+setting is overridden: the file system monitor, hooks, content filters and lazy fetches. Submodules
+have a separate configuration, so only their commits are compared.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+from pathlib import Path
+from typing import NamedTuple
+
+# A deploy does not wait longer than this for each Git command.
+TIMEOUT_S = 10.0
+_SETTINGS = ("core.fsmonitor=", f"core.hooksPath={os.devnull}")
+_COMMIT = re.compile(rb"^# branch\.oid ([0-9a-f]{40,64})$", re.MULTILINE)
+
+
+class Checkout(NamedTuple):
+    """The state of a project directory in Git."""
+
+    commit: str = ""
+    """The ID of the checked-out commit, or "" if it is unknown."""
+    is_dirty: bool = False
+    """Whether the directory has uncommitted changes or untracked files that are not ignored."""
+
+
+NO_CHECKOUT = Checkout()
+
+
+def read_checkout(stack_file: str) -> Checkout:
+    """Return the state of a stack file's directory. It is empty if Git cannot report it."""
+    directory = Path(os.path.abspath(stack_file)).parent
+    if not any(os.path.exists(parent / ".git") for parent in (directory, *directory.parents)):
+        return NO_CHECKOUT
+    keys = _run_git(directory, (), "config", "--null", "--name-only", "--list")
+    if keys is None:
+        return NO_CHECKOUT
+    names = (os.fsdecode(key) for key in keys.split(b"\0") if key.startswith(b"filter."))
+    filters = sorted({name.rpartition(".")[0] for name in names})
+    if any("=" in name for name in filters):
+        return NO_CHECKOUT  # Such a filter cannot be overridden on the command line.
+    overrides = tuple(
+        f"{name}.{key}=" for name in filters for key in ("clean", "smudge", "process", "required")
+    )
+    options = ("--porcelain=v2", "--branch", "--untracked-files=normal", "--no-renames")
+    status = _run_git(directory, overrides, "status", *options, "--ignore-submodules=dirty", ".")
+    if status is None or (match := _COMMIT.search(status)) is None:
+        return NO_CHECKOUT
+    is_dirty = any(not line.startswith(b"#") for line in status.splitlines())
+    return Checkout(match[1].decode(), is_dirty)
+
+
+def _run_git(directory: Path, settings: tuple[str, ...], *arguments: str) -> bytes | None:
+    """Return the output of a Git command, or None if it fails."""
+    # A Git hook that deploys has variables that refer to its own repository.
+    environ = {
+        name: value
+        for name, value in os.environ.items()
+        if not name.startswith("GIT_") or name.startswith("GIT_CONFIG_")
+    }
+    environ |= {"GIT_OPTIONAL_LOCKS": "0", "GIT_NO_LAZY_FETCH": "1", "GIT_ALLOW_PROTOCOL": "none"}
+    flags = [word for setting in (*_SETTINGS, *settings) for word in ("-c", setting)]
+    try:
+        return subprocess.run(
+            ["git", "-C", str(directory), *flags, *arguments],
+            env=environ,
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            timeout=TIMEOUT_S,
+            check=True,
+        ).stdout
+    except (OSError, subprocess.SubprocessError):
+        return None

@@ -1,0 +1,375 @@
+"""Traces of the watch that follows a release, and of the history that releases leave behind."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from skep.domain.base import SECOND_NS, replace
+from skep.domain.rows.objects import Cluster
+from skep.domain.rows.stacks import StackRevision
+from skep.domain.rows.states import TaskState
+from skep.domain.rows.updates import UpdateState
+from skep.domain.rows.users import Quota, User
+from skep.domain.spec.order import Condition
+from skep.domain.spec.service import (
+    FailureAction,
+    NetworkSpec,
+    NetworkUse,
+    Placement,
+    Port,
+    RestartPolicy,
+    ServiceSpec,
+    UpdatePolicy,
+)
+from skep.domain.stackhistory import default_rollback_target, with_outcomes
+from skep.domain.wire_text import ENGINE_SHUTDOWN
+from skep.errors import Rejected
+from skep.manager.resources.core.stack_revisions import TEXT_LIMIT, revisions_of
+from tests.trace import test_deferred_writes as users
+from tests.trace.support.events import stage
+from tests.trace.support.stage import Stage
+from tests.trace.test_partial_rollback import CRASHING, db, deploy, run, shop
+from tests.trace.test_stack_order import after, exists, job, service, update
+
+__all__ = ["stage"]
+
+NEEDS_DB = (after("web", "db", Condition.HEALTHY),)
+
+
+def crash(stage: Stage, slot: str = "web.1", times: int = 3, **options: Any) -> None:
+    """Crash a slot's task several times, and wait until a crash loop would be confirmed."""
+    stalled = options.pop("stalled", ())
+    for _ in range(times):
+        stage.fail(slot, **options)
+        run(stage, 20, stalled)
+    run(stage, 130, stalled)
+
+
+def version(stage: Stage, name: str = "web") -> int:
+    run_spec = stage.service(name).spec.task.run
+    return int((run_spec.command or run_spec.args)[1])
+
+
+def history(stage: Stage) -> tuple[StackRevision, ...]:
+    return with_outcomes(revisions_of(stage.store.tables, stage.stack()))
+
+
+def outcomes(stage: Stage) -> str:
+    return " ".join(row.outcome.value for row in reversed(history(stage)) if row.outcome)
+
+
+def roll_back(stage: Stage, to: int | None = None) -> int | None:
+    """Roll back like a client, and return the version of web, or None if there is no target."""
+    to = to or default_rollback_target(history(stage))
+    if to is None:
+        return None
+    spec = next(row.spec for row in history(stage) if row.number == to)
+    stage.deploy(spec, prune=True, is_rollback=True, keep_on_failure=True, rollback_to=to)
+    run(stage)
+    return version(stage)
+
+
+def release(stage: Stage, *others: ServiceSpec, web: Any = None, **changes: Any) -> None:
+    """Deploy version 1 and then version 2 of web."""
+    for number in (1, 2):
+        deploy(stage, service("web", number, **(web or {})), *others, **changes)
+    assert update(stage).state is UpdateState.COMPLETED
+
+
+# The watch
+
+
+@pytest.mark.parametrize("history_limit", [0, 5])
+def test_crash_loop_rolls_back_the_whole_release(stage: Stage, history_limit: int) -> None:
+    cluster = Cluster(id="cluster", task_history_limit=history_limit)
+    stage.store.commit(lambda tx: tx.create(cluster))
+    deploy(stage, service("web"), service("api"), service("old"))
+    deploy(stage, service("web", 2), service("api", 2), service("new"), prune=True)
+    assert stage.service("web").update.state is UpdateState.COMPLETED  # type: ignore[union-attr]
+    assert not exists(stage, "old")
+    crash(stage)
+    assert update(stage).state is UpdateState.ROLLBACK_COMPLETED
+    assert [version(stage, name) for name in ("web", "api", "old")] == [1, 1, 1]
+    assert not exists(stage, "new")
+    assert outcomes(stage) == "superseded rolled_back current"
+    assert "web.1 is in a crash loop" in history(stage)[1].failure
+    crash(stage)
+    assert stage.stack().revision == 3
+
+
+def test_watch_survives_leader_changes(stage: Stage) -> None:
+    release(stage)
+    for _ in range(3):
+        stage.fail("web.1")
+        run(stage, 8)
+        stage.lead()
+    run(stage)
+    assert version(stage) == 1
+
+
+def test_isolated_crashes_are_not_a_loop(stage: Stage) -> None:
+    release(stage, web={"replicas": 3})
+    for slot in ("web.1", "web.2", "web.3"):
+        stage.fail(slot)
+    run(stage)
+    crash(stage, times=1)
+    assert version(stage) == 2
+    assert stage.stack().active_watch is not None
+
+
+def test_loop_that_exhausts_the_restart_policy_counts(stage: Stage) -> None:
+    release(stage, web={"restart": RestartPolicy(max_attempts=1)})
+    crash(stage, times=2)
+    assert version(stage) == 1
+
+
+def test_failure_ratio_is_tolerated(stage: Stage) -> None:
+    release(stage, web={"replicas": 2, "update": UpdatePolicy(max_failure_ratio=0.5)})
+    crash(stage)
+    assert version(stage) == 2
+    crash(stage, "web.2")
+    assert version(stage) == 1
+
+
+@pytest.mark.parametrize(("ports", "expected"), [((), 2), ((Port(target=80),), 1)])
+def test_exit_code_0_counts_only_for_servers(stage: Stage, ports: Any, expected: int) -> None:
+    release(stage, web={"ports": ports})
+    crash(stage, state=TaskState.COMPLETE)
+    assert version(stage) == expected
+
+
+def test_engine_restarts_are_not_crashes(stage: Stage) -> None:
+    release(stage)
+    crash(stage, error=f"the engine shut down {ENGINE_SHUTDOWN}")
+    assert version(stage) == 2
+
+
+def test_unchanged_service_is_not_watched(stage: Stage) -> None:
+    release(stage, service("api"))
+    crash(stage, "api.1")
+    assert version(stage) == 2
+
+
+@pytest.mark.parametrize("watch_ns", [0, 20 * SECOND_NS, None])
+def test_watch_ends(stage: Stage, watch_ns: int | None) -> None:
+    release(stage, watch_ns=watch_ns)
+    run(stage, 600 if watch_ns is None else 20)
+    assert stage.stack().active_watch is None
+    crash(stage)
+    assert version(stage) == 2
+
+
+def test_next_release_ends_the_watch(stage: Stage) -> None:
+    release(stage, service("api"))
+    deploy(stage, service("web", 2), service("api", 2))
+    crash(stage)
+    assert (version(stage), version(stage, "api")) == (2, 2)
+
+
+def test_service_update_ends_the_watch_but_a_restart_does_not(stage: Stage) -> None:
+    release(stage, service("api"))
+    spec = stage.service("web").spec
+    stage.update(replace(spec, task=replace(spec.task, force_update=1)))
+    run(stage)
+    assert stage.stack().active_watch is not None
+    stage.update(service("api", 2))
+    run(stage)
+    assert stage.stack().active_watch is None
+
+
+@pytest.mark.parametrize("is_declared", [True, False])
+def test_crashes_during_an_outage_of_a_dependency_are_ignored(
+    stage: Stage, is_declared: bool
+) -> None:
+    env = () if is_declared else (("DATABASE_URL", "postgres://app@db:5432/shop"),)
+    release(stage, service("db"), web={"env": env}, dependencies=NEEDS_DB if is_declared else ())
+    stage.fail("db.1")
+    crash(stage, stalled=["db"])
+    run(stage, 10)
+    crash(stage, times=2)
+    assert version(stage) == 2
+    crash(stage, times=2)
+    assert version(stage) == 1
+
+
+def test_outage_that_is_detected_after_the_crashes_excuses_them(stage: Stage) -> None:
+    release(stage, service("db"), dependencies=NEEDS_DB)
+    for _ in range(3):
+        stage.fail("web.1")
+        run(stage, 8)
+    assert stage.stack().watch.suspect == "web"  # type: ignore[union-attr]
+    stage.fail("db.1")
+    run(stage, 200)
+    assert version(stage) == 2
+
+
+def test_crashes_on_a_node_that_goes_down_are_ignored(stage: Stage) -> None:
+    release(stage, web={"placement": Placement(constraints=("node.hostname == n1",))})
+    for _ in range(3):
+        stage.fail("web.1")
+        run(stage, 8)
+    stage.mark_down("n1")
+    run(stage, 4)
+    stage.register("n1")
+    run(stage, 60)
+    assert version(stage) == 2
+
+
+def test_release_with_a_migration_is_paused_instead(stage: Stage) -> None:
+    for number in (1, 2):
+        deploy(stage, service("web", number), job(number))
+    crash(stage)
+    assert (update(stage).state, version(stage)) == (UpdateState.PAUSED, 2)
+    assert "not rolled back because the release ran migrate" in update(stage).reason
+    assert outcomes(stage) == "superseded failed"
+    # The rollback of a failed fix does not go back past the migration either.
+    deploy(stage, service("web", CRASHING), job(2))
+    assert (update(stage).state, version(stage)) == (UpdateState.ROLLBACK_COMPLETED, 2)
+
+
+@pytest.mark.parametrize(("is_run", "expected"), [(False, 1), (True, 2)])
+def test_unchanged_job_is_a_migration_only_if_it_is_run(
+    stage: Stage, is_run: bool, expected: int
+) -> None:
+    release(stage, job())
+    if is_run:
+        stage.run_job("migrate")
+    crash(stage)
+    assert version(stage) == expected
+
+
+def test_paused_release_is_watched_again_after_a_redeploy(stage: Stage) -> None:
+    web = {"update": UpdatePolicy(failure_action=FailureAction.PAUSE)}
+    release(stage, web=web)
+    for _ in range(2):
+        crash(stage)
+        assert (update(stage).state, outcomes(stage)) == (UpdateState.PAUSED, "superseded failed")
+        deploy(stage, service("web", 2, **web))
+        assert outcomes(stage) == "superseded current"
+
+
+def test_continue_only_reports(stage: Stage) -> None:
+    release(stage, web={"update": UpdatePolicy(failure_action=FailureAction.CONTINUE)})
+    crash(stage)
+    assert (update(stage).state, outcomes(stage)) == (UpdateState.COMPLETED, "superseded current")
+    assert "crash loop" in history(stage)[0].failure
+
+
+def test_first_deploy_only_reports(stage: Stage) -> None:
+    deploy(stage, service("web"))
+    crash(stage)
+    assert (update(stage).state, outcomes(stage)) == (UpdateState.COMPLETED, "current")
+    assert "crash loop" in history(stage)[0].failure
+
+
+def test_manual_rollback_is_not_watched(stage: Stage) -> None:
+    release(stage)
+    assert roll_back(stage) == 1
+    crash(stage)
+    assert version(stage) == 1
+
+
+def test_release_is_not_rolled_back_to_a_failed_revision(stage: Stage) -> None:
+    release(stage, web={"update": UpdatePolicy(failure_action=FailureAction.PAUSE)})
+    crash(stage)
+    deploy(stage, service("web", 3))
+    crash(stage)
+    assert version(stage) == 3
+    assert "revision 2 failed too" in update(stage).reason
+
+
+@pytest.mark.parametrize(("slot", "web_version"), [("web.1", 1), ("db.1", 1)])
+def test_service_with_storage_stays_on_its_new_version(
+    stage: Stage, slot: str, web_version: int
+) -> None:
+    for number in (1, 2):
+        deploy(stage, service("web", number), db(number))
+    crash(stage, slot)
+    assert (version(stage), version(stage, "db")) == (web_version, 2)
+    assert default_rollback_target(history(stage)) == 1
+
+
+def test_release_that_pruned_a_network_is_paused_instead(stage: Stage) -> None:
+    web = service("web", networks=(NetworkUse(network="back"),))
+    deploy(stage, web, networks=(NetworkSpec(name="back"),))
+    deploy(stage, service("web", 2), prune=True)
+    crash(stage)
+    assert (update(stage).state, version(stage)) == (UpdateState.PAUSED, 2)
+    assert "network 'back'" in update(stage).reason
+
+
+@pytest.mark.parametrize("change", ["none", "removed", "quota", "pruned"])
+def test_rollback_needs_the_permissions_of_the_author(stage: Stage, change: str) -> None:
+    first = (users.app("web", replicas=3),)
+    if change == "pruned":
+        first = (users.app("web"), users.app("big", replicas=3))  # type: ignore[assignment]
+    for specs in (first, (users.app("web", 2),)):
+        users.deploy(stage, users.ANNA, shop(*specs), prune=True)
+        run(stage)
+    if change == "removed":
+        stage.store.commit(lambda tx: tx.remove(User, "anna"))
+    elif change != "none":
+        stage.store.commit(lambda tx: tx.update(replace(users.ANNA, quota=Quota(tasks=2))))
+    crash(stage)
+    is_denied = change != "none"
+    assert version(stage) == (2 if is_denied else 1)
+    assert ("its rollback is not allowed" in update(stage).reason) is is_denied
+    assert ("deployer anna", "AutomaticRollback", is_denied) in users.audited(stage)
+
+
+# The history
+
+
+def test_revision_records_its_author_message_and_commit(stage: Stage) -> None:
+    options = {"message": "Fix\n\x1b[2Jlogin\u202e " + "x" * 900, "git_commit": "ab" * 20}
+    users.deploy(stage, users.ANNA, shop(users.app("web")), is_dirty=True, **options)
+    run(stage)
+    deploy(stage, users.app("web", 2))
+    roll_back(stage)
+    restored, _, first = history(stage)
+    assert (first.author, first.git_commit, first.is_dirty) == ("deployer anna", "ab" * 20, True)
+    assert first.message.startswith("Fix [2Jlogin xxx")
+    assert len(first.message) <= TEXT_LIMIT
+    assert (restored.restores, restored.git_commit, restored.message) == (1, "ab" * 20, "")
+    with pytest.raises(Rejected, match="git_commit"):
+        stage.deploy(shop(service("web")), git_commit="main\n")
+
+
+def test_repeated_rollbacks_go_further_back(stage: Stage) -> None:
+    for number in (1, 2, 3):
+        deploy(stage, service("web", number))
+    assert [roll_back(stage) for _ in range(3)] == [2, 1, None]
+    assert outcomes(stage) == "superseded superseded rolled_back rolled_back current"
+    assert roll_back(stage, to=3) == 3
+    assert outcomes(stage).endswith("superseded current")
+
+
+def test_rollback_skips_a_release_that_was_rolled_back_automatically(stage: Stage) -> None:
+    for number in (1, 2, CRASHING):
+        deploy(stage, service("web", number))
+    assert outcomes(stage) == "superseded superseded rolled_back current"
+    assert [roll_back(stage) for _ in range(2)] == [1, None]
+
+
+def test_rollback_skips_abandoned_releases_after_another_deploy(stage: Stage) -> None:
+    for number in (1, 2, 3):
+        deploy(stage, service("web", number), replicas_kept=("web",))
+    stage.update(replace(stage.service("web").spec, replicas=2))
+    assert roll_back(stage) == 2
+    stage.deploy(shop(service("web", CRASHING)), keep_on_failure=True)
+    run(stage)
+    assert outcomes(stage).endswith("rolled_back superseded failed")
+    deploy(stage, service("web", 4))
+    assert [roll_back(stage) for _ in range(3)] == [2, 1, None]
+
+
+def test_revisions_from_0_2_0_have_outcomes(stage: Stage) -> None:
+    for number in (1, 2, 3):
+        deploy(stage, service("web", number))
+    roll_back(stage)
+    rows = revisions_of(stage.store.tables, stage.stack())
+    old = [replace(row, restores=0, author="") for row in rows]
+    assert [row.outcome for row in with_outcomes(old)] == [row.outcome for row in history(stage)]
+    assert default_rollback_target(old) == 1

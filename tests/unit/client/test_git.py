@@ -1,0 +1,54 @@
+"""Reading the Git commit of a project directory."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from skep.client.adapters.git import Checkout, read_checkout
+
+
+def git(directory: Path, *arguments: str) -> str:
+    identity = ("-c", "user.name=Anna", "-c", "user.email=anna@example.com")
+    command = ["git", "-C", str(directory), *identity, *arguments]
+    return subprocess.run(command, check=True, capture_output=True, text=True).stdout.strip()
+
+
+@pytest.fixture
+def file(tmp_path: Path) -> Path:
+    """Return a committed stack file in a subdirectory of a repository."""
+    path = tmp_path / "shop" / "compose.yaml"
+    path.parent.mkdir()
+    path.write_text("services: {}\n")
+    git(tmp_path, "init")
+    assert read_checkout(str(path)) == Checkout()
+    git(tmp_path, "add", ".")
+    git(tmp_path, "commit", "-m", "Add the shop")
+    return path
+
+
+def test_only_changes_in_the_project_directory_make_it_dirty(tmp_path: Path, file: Path) -> None:
+    commit = git(tmp_path, "rev-parse", "HEAD")
+    (tmp_path / "notes.txt").touch()
+    assert read_checkout(str(file)) == Checkout(commit, is_dirty=False)
+    file.with_name("app.py").touch()
+    assert read_checkout(str(file)) == Checkout(commit, is_dirty=True)
+
+
+def test_commit_is_unknown_without_git(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PATH", str(file.parent))
+    assert read_checkout(str(file)) == Checkout()
+
+
+@pytest.mark.parametrize("key", ["core.fsmonitor", "filter.mark.clean"])
+def test_configured_commands_are_not_run(tmp_path: Path, file: Path, key: str) -> None:
+    marker = tmp_path / "marker"
+    (tmp_path / ".gitattributes").write_text("*.yaml filter=mark\n")
+    git(tmp_path, "config", key, f"touch {marker}; cat </dev/null")
+    git(tmp_path, "config", "filter.mark.required", "true")
+    os.utime(file, (0, 0))
+    assert read_checkout(str(file)) == Checkout(git(tmp_path, "rev-parse", "HEAD"))
+    assert not marker.exists()
