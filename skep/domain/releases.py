@@ -212,7 +212,7 @@ def _job(spec: ServiceSpec, step: Hook, number: int, release: str) -> ServiceSpe
             run=run,
             restart=RestartPolicy(condition=RestartCondition.NONE),
             placement=replace(task.placement, max_replicas_per_node=None),
-            networks=tuple(replace(use, aliases=()) for use in task.networks),
+            networks=tuple(replace(use, aliases=(), address="") for use in task.networks),
             force_update=0,
             stop_after_disconnect_ns=task.stop_after_disconnect_ns or STOP_AFTER_DISCONNECT_NS,
         ),

@@ -99,11 +99,10 @@ PREVIEWS = Section("x-previews", supported=_set("allow"))
 INCLUDE = Section("an included file", supported=_set("path project_directory env_file"))
 EXTENDS = Section("extends", supported=_set("service file"))
 
-_NAMES = "tasks reach other services by name, on any node"
 SERVICE = _options(
     "",
     "depends_on env_file labels cpus mem_limit mem_reservation pids_limit scale restart profiles "
-    "x-backup x-engine x-template",
+    "container_name external_links links x-backup x-engine x-template",
     "build cgroupns_mode gpus label_file tmpfs volumes_from",
     unsupported=_unsupported("models provider")
     | {
@@ -115,10 +114,7 @@ SERVICE = _options(
     },
     ignored={
         "attach": "use 'skep service logs' to view logs",
-        "container_name": "a service can have several containers, which cannot share a name",
-        "develop": "it only applies to single-host Compose",
-        "external_links": _NAMES,
-        "links": _NAMES,
+        "develop": "source changes are not synced into containers; deploy again to apply them",
     },
 )
 # For process services, which can use `volumes` if it lists only named volumes.
@@ -197,7 +193,11 @@ IPAM = Section("ipam", supported=_set("driver config"), unsupported=_unsupported
 SUBNET = Section(
     "a subnet",
     supported=_set("subnet gateway"),
-    unsupported=dict.fromkeys(("ip_range", "aux_addresses"), "give the network a dedicated subnet"),
+    ignored=dict.fromkeys(
+        ("ip_range", "aux_addresses"),
+        "tasks get addresses from the whole subnet, except those set with 'ipv4_address', so "
+        "access rules must allow the whole subnet",
+    ),
 )
 
 # As in Compose, an empty string for these keys, such as from an unset variable, means "not set".

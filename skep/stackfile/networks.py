@@ -33,6 +33,19 @@ _KEYS_BY_FIELD = {
 }
 # The only keys that apply to an external object.
 _EXTERNAL_KEYS = ("external", "name")
+_NO_IPV6 = (
+    "this network has only IPv4: containers get no IPv6 address and cannot reach IPv6-only hosts; "
+    "published ports still accept IPv6 clients, but containers do not see their addresses"
+)
+# What happens instead of the effect of Docker's driver options, by the last part of their name.
+_OPTION_CONSEQUENCES = {
+    "enable_icc": "containers on this network can always reach each other",
+    "enable_ip_masquerade": "outbound traffic is always masqueraded, unless 'internal' is set",
+    "host_binding_ipv4": "ports listen on all addresses; set the address in each entry of 'ports'",
+    "host_ipv4": "outbound traffic uses the node's default source address",
+    "mtu": "the MTU is derived from the node's interface",
+    "name": "nodes have no interface with this name, so firewall rules for it match nothing",
+}
 
 
 class ParsedNetwork(NamedTuple):
@@ -86,6 +99,12 @@ class Networks:
                 if is_null_or_empty(child)
                 else child.attempt(lambda use: use.read_struct_fields(NETWORKS), None)
             )
+            if parsed and parsed[1].get("address"):
+                parsed[0]["ipv4_address"].warn(
+                    "this is the service's virtual IP: other services can connect to it, but the "
+                    "container cannot listen on it, and its connections come from another address "
+                    "in the subnet"
+                )
             rows.append((name.text, parsed[1] if parsed else {}))
         return rows
 
@@ -164,8 +183,9 @@ def _network(default: ParsedNetwork, key: str, cursor: Cursor) -> ParsedNetwork:
         warn_ignored_external_keys(fields, "network")
         return ParsedNetwork(NetworkSpec(name=name or key), is_external=True, cursor=default.cursor)
     fields.read("driver", _check_driver, None)
-    fields.read("enable_ipv4", functools.partial(_check_switch, True), None)
-    fields.read("enable_ipv6", functools.partial(_check_switch, False), None)
+    fields.read("enable_ipv4", _check_ipv4, None)
+    if fields.read("enable_ipv6", Cursor.boolean, False):
+        fields["enable_ipv6"].warn(_NO_IPV6)
     subnet, gateway = fields.read("ipam", _ipam, ("", ""))
     no_options: tuple[Pairs, bool] = ((), False)
     options, is_encrypted = fields.read("driver_opts", _options, no_options)
@@ -226,9 +246,9 @@ def _check_driver(cursor: Cursor) -> None:
         )
 
 
-def _check_switch(expected: bool, cursor: Cursor) -> None:
-    if cursor.boolean() is not expected:
-        raise cursor.error("IPv6 is not supported yet; remove the key")
+def _check_ipv4(cursor: Cursor) -> None:
+    if not cursor.boolean():
+        raise cursor.error("IPv6-only networks are not supported; remove the key")
 
 
 def _options(cursor: Cursor) -> tuple[Pairs, bool]:
@@ -241,6 +261,10 @@ def _options(cursor: Cursor) -> tuple[Pairs, bool]:
             if enabled is None:
                 raise cursor.error(f"{ENCRYPTED} must be true or false, got '{value[:40]}'")
             is_encrypted = enabled
+        elif name.startswith("com.docker.network."):
+            default = "overlay networks do not have this option"
+            consequence = _OPTION_CONSEQUENCES.get(name.rpartition(".")[2], default)
+            cursor.warn(f"'{name[:80]}' is ignored: {consequence}")
     return tuple(pair for pair in options if pair[0] != ENCRYPTED), is_encrypted
 
 
@@ -258,13 +282,28 @@ def _ipam(cursor: Cursor) -> tuple[str, str]:
         )
     if "config" not in fields:
         return "", ""
-    subnets = [item for item in fields["config"].items() if not is_null_or_empty(item)]
+    subnets = [
+        item
+        for item in fields["config"].items()
+        if not is_null_or_empty(item) and not _skip_ipv6_subnet(item)
+    ]
     for item in subnets[1:]:
         item.source.problems.add(
             item.error("only one IPv4 subnet per network is supported; remove the others")
         )
     config = subnets[0].fields(keys.SUBNET) if subnets else Fields({})
     return config.read("subnet", Cursor.text, ""), config.read("gateway", Cursor.text, "")
+
+
+def _skip_ipv6_subnet(cursor: Cursor) -> bool:
+    """Return whether an entry of `ipam.config` is for IPv6, and warn if it is."""
+    is_ipv6 = any(
+        key.text == "subnet" and not value.is_null and ":" in value.text()
+        for key, value in cursor.entries()
+    )
+    if is_ipv6:
+        cursor.warn("this IPv6 subnet is ignored: its addresses are unreachable; use service names")
+    return is_ipv6
 
 
 def _check_name(network: ParsedNetwork, cursor: Cursor) -> None:

@@ -15,14 +15,22 @@ from skep.stackfile.reader import Cursor
 _HEADER = "x-proxy-protocol."
 _HEADER_OPTIONS = tuple(option for option in PORTS.options if option.key.startswith(_HEADER))
 
+_IPV6_WILDCARDS = ("[::]:", ":::")
+
 PlacedPort = tuple[Port, Cursor]
 
 
 def read_ports(cursor: Cursor) -> list[PlacedPort]:
     """Read the published ports, each with its position in the file."""
     ports: list[PlacedPort] = []
+    listed: dict[bool, set[Port]] = {False: set(), True: set()}
     for item in cursor.items():
-        ports += [(port, item) for port in item.attempt_list(_read)]
+        added = item.attempt_list(_read)
+        # A port listens on both IPv4 and IPv6, which Compose files may list separately.
+        is_ipv6 = item.is_scalar and added and item.text().lstrip().startswith(_IPV6_WILDCARDS)
+        repeated = listed[not is_ipv6]
+        ports += [(port, item) for port in added if port not in repeated]
+        listed[bool(is_ipv6)].update(added)
         if len(ports) > PORT_LIMIT:
             raise item.error(f"too many ports: a service can publish at most {PORT_LIMIT}")
     return ports

@@ -126,7 +126,8 @@ def _service(spec: ServiceSpec, name: str, rename: RenameFunction) -> ServiceSpe
         secrets=tuple(_file(item, "secret", rename) for item in run.secrets),
     )
     networks = tuple(
-        replace(item, network=rename("network", item.network)) for item in spec.task.networks
+        replace(item, network=rename("network", item.network), address="")
+        for item in spec.task.networks
     )
     return replace(
         spec,

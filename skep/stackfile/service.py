@@ -264,7 +264,8 @@ def _network_settings(
             return {_MODE: modes[0]}
         if settings.get(_MAC_ADDRESS):
             fields["mac_address"].warn(
-                "mac_address is ignored: the cluster assigns MAC addresses on its networks"
+                "mac_address is ignored: the container gets a different MAC address each time it "
+                "is replaced"
             )
             return {"task.networks": used, _MAC_ADDRESS: None}
     return {"task.networks": used}

@@ -34,6 +34,7 @@ from skep.stackfile.links import IncludeResolver
 from skep.stackfile.merge import merge_trees, strip_merge_tags
 from skep.stackfile.networks import read_networks
 from skep.stackfile.order import Order, awaited_jobs, read_dependencies, warn_missing_healthchecks
+from skep.stackfile.peers import connect_peers
 from skep.stackfile.reader import Cursor
 from skep.stackfile.service import (
     ParsedService,
@@ -257,6 +258,9 @@ def _read(top: Cursor, options: ReadOptions) -> ParsedStack:
             "--engine docker'), or set 'x-engine: process' to ignore the image and run the "
             "command directly on the node"
         )
+    cursors = {key.text: cursor for key, cursor in enabled}
+    specs, order = connect_peers((item.spec for item in services), cursors, context.networks, order)
+    services = [item._replace(spec=spec) for item, spec in zip(services, specs, strict=True)]
     _check_port_conflicts(services)
     cursors = {f"{stack_name}_{key.text}": cursor for key, cursor in enabled}
     services = link_images(services, cursors)

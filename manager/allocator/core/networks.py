@@ -15,6 +15,7 @@ from skep.domain.base import NetworkId, replace
 from skep.domain.checks.service import INGRESS_NETWORK
 from skep.domain.rows.objects import Cluster, Network, Service, Task, Vip
 from skep.domain.spec.service import EndpointMode, NetworkSpec
+from skep.manager.allocator.core.fixed import is_host_address, list_requests
 from skep.manager.allocator.core.index import AllocationIndex, holds_addresses, may_have_vips
 from skep.manager.allocator.core.numbers import (
     Pool,
@@ -138,6 +139,8 @@ class HostAllocator:
             owners = self._index.hosts.setdefault(network_id, {})
             cursor = self._cursors.hosts.get(network_id)
             pool = self._pools[network_id] = host_pool(row.subnets, row.gateway, cursor, owners)
+            requests = () if row.is_ingress else list_requests(self._view, row)
+            pool.reserved = {u.address for _, u in requests if is_host_address(row, u.address)}
         return pool
 
     def _row(self, network_id: NetworkId) -> Network:
@@ -157,13 +160,22 @@ class HostAllocator:
             self._expansion_errors[network_id] = result
         return self._expansion_errors[network_id]
 
-    def take(self, network_id: NetworkId, owner: str) -> str:
-        """Allocate the next free address of a network. The network must not be full."""
+    def take(self, network_id: NetworkId, owner: str, fixed: str = "") -> str:
+        """Allocate the address `fixed`, or else the next free one. It must be available."""
         pool = self._pool(network_id)
+        if fixed:
+            pool.hold(fixed, owner)
+            return fixed
         address = pool.take(owner)
         assert address is not None, network_id
         self._cursors.hosts[network_id] = pool.cursor
         return address
+
+    def is_free(self, network: Network, address: str) -> bool:
+        """Return whether a network can assign a specific address."""
+        if network.vni is None or not is_host_address(network, address):
+            return False
+        return address not in self._index.hosts.get(network.id, {})
 
     def take_for_node(self, network_id: NetworkId, node_id: str) -> str:
         """Allocate the lowest free address to a node.
@@ -206,6 +218,9 @@ def needs_vip_update(view: View, service: Service) -> bool:
     if service.is_removing or not may_have_vips(service):
         return False
     desired = {network.id for network in vip_networks(view, service)}
+    fixed = {use.address for use in service.spec.task.networks if use.address}
+    if fixed != {vip.address for vip in service.vips if vip.is_fixed}:
+        return True
     return desired != {vip.network_id for vip in service.vips}
 
 
@@ -215,20 +230,34 @@ def allocate_vips(
     """Return a service's desired virtual IPs, omitting any that cannot be allocated."""
     if service.is_removing:
         return service.vips
-    existing = {vip.network_id: vip for vip in service.vips}
-    vips = []
-    for network in vip_networks(view, service):
-        vip = existing.pop(network.id, None)
-        if vip is None and not hosts.check_available(network):
-            index = indexes.take(f"{service.id} {network.id}")
-            if index is not None:
-                address = hosts.take(network.id, service.id)
-                vip = Vip(network_id=network.id, index=index, address=address)
-        if vip is not None:
-            vips.append(vip)
+    networks = vip_networks(view, service)
+    vips = [vip for network in networks for vip in _vips_on(network, service, hosts, indexes)]
     if service.spec.endpoint_mode is EndpointMode.VIP:
-        vips += [vip for vip in existing.values() if _has_live_task(view, service, vip.network_id)]
+        desired = {network.id for network in networks}
+        leaving = (vip for vip in service.vips if vip.network_id not in desired)
+        vips += [vip for vip in leaving if _has_live_task(view, service, vip.network_id)]
     return tuple(vips)
+
+
+def _vips_on(
+    network: Network, service: Service, hosts: HostAllocator, indexes: Pool[int]
+) -> list[Vip]:
+    """Return a service's virtual IPs on one network.
+
+    A service that gains a fixed address also keeps its assigned one, which clients may have cached.
+    """
+    fixed = next(use.address for use in service.spec.task.networks if use.network == network.name)
+    existing = [vip for vip in service.vips if vip.network_id == network.id]
+    kept = [vip for vip in existing if not vip.is_fixed or vip.address == fixed]
+    vips = [replace(vip, is_fixed=vip.address == fixed) for vip in kept or existing]
+    if any(vip.is_fixed for vip in vips) if fixed else vips:
+        return vips
+    is_available = hosts.is_free(network, fixed) if fixed else not hosts.check_available(network)
+    index = indexes.take(f"{service.id} {network.id}") if is_available else None
+    if index is None:
+        return existing
+    address = hosts.take(network.id, service.id, fixed)
+    return [Vip(network_id=network.id, index=index, address=address, is_fixed=bool(fixed)), *kept]
 
 
 def vip_index_pool(index: AllocationIndex, cursors: Cursors) -> Pool[int]:

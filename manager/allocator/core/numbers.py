@@ -7,7 +7,7 @@ between passes so that a released number is reused as late as possible.
 from __future__ import annotations
 
 import itertools
-from collections.abc import Callable, Hashable, Iterable, Mapping
+from collections.abc import Callable, Hashable, Iterable, Mapping, Set
 from functools import partial
 from typing import Generic, TypeVar
 
@@ -71,6 +71,8 @@ class Pool(Generic[K]):
         # All numbers below this are allocated. The next pass picks up any that are released in the
         # meantime.
         self._lowest = self._first
+        self.reserved: Set[K] = frozenset()
+        """Keys in the pool's range that only `hold` can allocate."""
         self._has_cursor = cursor is not None
         self.cursor = self._first if cursor is None else cursor
         if not self._has_cursor and self._owners:
@@ -81,8 +83,9 @@ class Pool(Generic[K]):
 
     @property
     def is_full(self) -> bool:
-        """Whether every key is allocated."""
-        return len(self._owners) > self._last - self._first
+        """Whether every key is allocated or reserved."""
+        unheld = sum(key not in self._owners for key in self.reserved) if self.reserved else 0
+        return len(self._owners) + unheld > self._last - self._first
 
     def hold_all(self, owners: Mapping[K, str]) -> None:
         """Record existing allocations. A key with two owners indicates a bug in the allocator."""
@@ -111,7 +114,7 @@ class Pool(Generic[K]):
             number = self.cursor if is_inside else self._first
             self.cursor = number + 1
             key = self._key_of(number)
-            if key not in self._owners:
+            if key not in self._owners and key not in self.reserved:
                 self._owners[key] = owner
                 return key
         return None

@@ -25,6 +25,7 @@ from skep.manager.allocator.core.index import holds_addresses
 from skep.manager.allocator.core.networks import find_ingress_network
 from skep.manager.allocator.core.numbers import subnets_overlap
 from skep.manager.allocator.core.subnets import IPV4, known_subnets, outdated_nodes
+from skep.manager.resources.core.addresses import find_address_problem
 from skep.manager.resources.core.checks import (
     NAMES_LIMIT,
     check_in_stack,
@@ -147,6 +148,8 @@ def check_network_refs(view: View, specs: Mapping[str, ServiceSpec]) -> None:
                             "them with a different subnet",
                         )
             attached.append(network)
+    if problem := find_address_problem(view, specs):
+        raise _field_error(*problem)
 
 
 def deploy_networks(tx: Transaction, spec: StackSpec, stack: Stack, new_id: NewId) -> list[str]:

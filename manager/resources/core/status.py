@@ -221,8 +221,10 @@ def _has_allocated_ports(service: Service) -> bool:
 
 def _networks_without_vip(view: View, service: Service) -> tuple[Problem, ...]:
     """Return a problem for each network on which the service has no virtual IP."""
-    allocated = {vip.network_id for vip in service.vips}
-    missing = [network for network in vip_networks(view, service) if network.id not in allocated]
+    allocated = {(vip.network_id, address) for vip in service.vips for address in ("", vip.address)}
+    fixed = {use.network: use.address for use in service.spec.task.networks}
+    networks = vip_networks(view, service)
+    missing = [row for row in networks if (row.id, fixed[row.name]) not in allocated]
     return tuple(
         Problem(cause=Cause(code=ProblemCode.NO_ADDRESS, details=(("network", row.name),)))
         for row in missing

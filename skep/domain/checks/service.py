@@ -69,6 +69,11 @@ def check_stack(spec: StackSpec, field: str = "spec") -> None:
             raise invalid_field(f"{where}.name", f"duplicate service name {service.name!r}")
         names.add(service.name)
         check_shared_ports(service, published, where)
+    for index, service in enumerate(spec.services):
+        base, _, slot = service.name.rpartition(".")
+        if base in names and slot.isdecimal():
+            message = f"{service.name!r} is also the name of a task of {base!r}; rename one of them"
+            raise invalid_field(f"{field}.services[{index}].name", message)
     check_order(spec.dependencies, names, f"{field}.dependencies")
     for index, name in enumerate(spec.replicas_kept):
         if name not in names:
@@ -121,6 +126,11 @@ def check_service(spec: ServiceSpec, field: str = "spec") -> None:
             where = f"{field}.task.reservations.{name}"
             raise invalid_field(where, f"{reserved} exceeds the limit of {limit}")
     _check_networks(spec.task.networks, f"{field}.task.networks")
+    if spec.endpoint_mode is EndpointMode.DNSRR and any(use.address for use in spec.task.networks):
+        raise invalid_field(
+            f"{field}.endpoint_mode",
+            "'dnsrr' cannot be used with 'ipv4_address', which sets a virtual IP; use 'vip'",
+        )
     if spec.task.engine != PROCESS:
         check_container(spec, field)
     else:

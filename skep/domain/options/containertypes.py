@@ -89,7 +89,8 @@ def namespace(*modes: str) -> Type:
         if _SHARED.match(value):
             return (
                 f"cannot share the namespace of another container ('{value[:60]}'), which may run "
-                "on a different node; remove the key"
+                "on a different node; run both processes in one container, or use 'host' in both "
+                "services and constrain them to the same node"
             )
         return (
             ""
@@ -106,7 +107,9 @@ def _network_mode(text: str) -> str:
     if _SHARED.match(text):
         raise values.BadValue(
             f"cannot share the network of another container ('{text[:60]}'), which may run on a "
-            "different node; attach both to a network under 'networks'"
+            "different node; remove the key and connect to the service's name instead of "
+            "localhost, moving its 'ports' along; to send traffic through a VPN, use the VPN's "
+            "proxy port or run both in one container"
         )
     if text not in NETWORK_MODES:
         raise values.BadValue(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ipaddress
 import posixpath
 import re
 from dataclasses import replace
@@ -40,6 +41,14 @@ def _network(text: str) -> NetworkUse:
     return NetworkUse(network=text)
 
 
+def _address_problem(text: str) -> str:
+    try:
+        ipaddress.IPv4Address(text)
+    except ValueError:
+        return f"{text[:60]!r} is not an IPv4 address" if text else ""
+    return ""
+
+
 _ALIASES = texts(
     lambda text: (
         ""
@@ -61,15 +70,19 @@ NETWORKS: Type = items(
         Option("driver_options", _DRIVER_OPTIONS, "driver_opts", "DriverOpts")
         .with_flag("driver-opt")
         .allow_deployers(),
+        Option("address", Type(problem=_address_problem), "ipv4_address").allow_deployers(),
     ),
     parse=_network,
-    unsupported=dict.fromkeys(
-        ("gw_priority", "interface_name", "link_local_ips", "mac_address", "priority"), ""
-    ),
-    ignored=dict.fromkeys(
-        ("ipv4_address", "ipv6_address"),
-        "the cluster assigns addresses, as in Swarm; use the service's name",
-    ),
+    unsupported={
+        "interface_name": "interfaces are named eth0, eth1 and so on, in order of network name",
+        "link_local_ips": "use 'ipv4_address' to give the service a fixed address",
+    },
+    ignored={
+        "gw_priority": "outbound traffic always leaves through the node, on the interface gw0",
+        "ipv6_address": "networks have only IPv4, so this address is unreachable; use the name",
+        "mac_address": "the container gets a different MAC address each time it is replaced",
+        "priority": "interfaces are named eth0, eth1 and so on, in order of network name",
+    },
 )
 
 # Mounts.

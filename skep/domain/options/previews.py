@@ -75,6 +75,7 @@ CHECKED = frozenset[str]().union(
     _paths("networks.", "name subnet gateway labels"),
     _paths("services.", "name labels ports.published routes.host schedule.*"),
     _paths("services.task.", "engine reservations.* networks.network networks.aliases"),
+    _paths("services.task.", "networks.address"),
     _paths(f"{_RUN}mounts.", "kind source is_read_only driver driver_options"),
     _paths(_RUN, "configs.name configs.id secrets.name secrets.id"),
     _paths(_CONTAINER, "hostname labels network_mode"),

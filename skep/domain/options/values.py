@@ -225,11 +225,16 @@ def host_ip(text: str) -> str:
 
 def name_problem(kind: str, name: str) -> str:
     """Describe why a stack, service or network name is invalid, or return "" if it is valid."""
-    if len(name) <= NAME_LIMIT and NAME.fullmatch(name):
+    # As in Compose, only stack names cannot contain dots.
+    labels = [name] if kind == "stack" else name.split(".")
+    if kind == "service" and name.lower().startswith("tasks."):
+        return f"'{name[:80]}' is not a valid service name; the prefix 'tasks.' is reserved for DNS"
+    if len(name) <= NAME_LIMIT and all(map(NAME.fullmatch, labels)):
         return ""
+    dots = "; dots may separate such names" if kind != "stack" and len(labels) > 1 else ""
     return (
         f"'{name[:80]}' is not a valid {kind} name; use up to {NAME_LIMIT} letters, digits, '-' "
-        "and '_', starting and ending with a letter or digit"
+        f"and '_', starting and ending with a letter or digit{dots}"
     )
 
 

@@ -120,6 +120,8 @@ class Vip(Struct, frozen=True, kw_only=True):
     """
     address: str
     """The address in the network's subnet, used in the kernel data plane."""
+    is_fixed: bool = False
+    """Whether the service's spec requests this address."""
 
 
 class Attachment(Struct, frozen=True, kw_only=True):

@@ -116,7 +116,8 @@ class _RoutingBuilder:
     """Builds a `Routing` from a service's labels and routes."""
 
     def __init__(self, service_name: str, port: int) -> None:
-        self._name = re.sub(r"[^A-Za-z0-9_-]", "-", service_name)
+        # Dots separate the parts of a label. "a.b" must not share its routers with "a-b".
+        self._name = re.sub(r"[^A-Za-z0-9_-]", "-", service_name.replace(".", "-dot-"))
         self._port = str(port)
         self._routers: dict[str, _Router] = {}
         self._services: dict[str, dict[str, str]] = {}

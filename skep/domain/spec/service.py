@@ -174,6 +174,8 @@ class NetworkUse(Struct, frozen=True, kw_only=True):
     network: str
     aliases: tuple[str, ...] = ()
     driver_options: Pairs = ()
+    address: str = ""
+    """A fixed virtual IP for the service, in the network's subnet."""
 
 
 class HealthCheck(Struct, frozen=True, kw_only=True):

@@ -75,7 +75,6 @@ REJECTED = {
     "R33": ("sysctl is not namespaced", "the container would not start"),
     "V07": ("is a Windows path", "nodes run Linux"),
     "V18": ("duplicate mount point /y", "Swarm managers reject it"),
-    "X15": ("is not a valid service name", "Swarm managers reject it"),
     "Q02": (
         "port 8080 is already published",
         "a specific address overlaps with the wildcard address",

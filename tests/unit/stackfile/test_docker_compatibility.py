@@ -147,8 +147,8 @@ def test_zero_valued_health_check_inherits_from_image() -> None:
 @pytest.mark.parametrize(
     ("line", "warning"),
     [
-        ("networks: {default: {ipv4_address: 10.0.0.5}}", "'ipv4_address' is ignored"),
-        ("mac_address: 02:42:ac:11:65:43", "assigns MAC addresses"),
+        ("networks: {default: {ipv4_address: 10.0.0.5}}", "cannot listen on it"),
+        ("mac_address: 02:42:ac:11:65:43", "a different MAC address"),
         (
             "deploy: {labels: ['a.b: c']}",
             "ignoring invalid label name 'a.b: c'; use a.b=c",

@@ -125,8 +125,7 @@ def test_driver_options(driver_opts: str, options: object, is_encrypted: bool) -
         ),
         ("{driver: [a]}", "a.yml:1:30: driver must be a string, got a list"),
         ("{driver_opts: {encrypted: maybe}}", "encrypted must be true or false, got 'm"),
-        ("{enable_ipv6: true}", "a.yml:1:35: IPv6 is not supported yet"),
-        ("{enable_ipv4: false}", "IPv6 is not supported yet"),
+        ("{enable_ipv4: false}", "a.yml:1:35: IPv6-only networks are not supported"),
         ("{attachable: 2}", "attachable must be true or false"),
         ("{external: maybe}", "external must be true or false"),
         ("{external: {nam: x}}", "unknown key 'nam' in external; did you mean 'name'?"),
@@ -144,16 +143,15 @@ def test_driver_options(driver_opts: str, options: object, is_encrypted: bool) -
             "{ipam: {config: [{subnet: 10.1.2.3/24}]}}",
             "is not in canonical form",
         ),
-        ("{ipam: {config: [{subnet: 'fd00::/64'}]}}", "is not an IPv4 network such as"),
+        ("{ipam: {config: [{subnet: fd00}]}}", "is not an IPv4 network such as"),
         ("{ipam: {config: [{gateway: 10.1.0.1}]}}", "requires a subnet that contains it"),
         (
             "{ipam: {config: [{subnet: 10.1.0.0/24, gateway: 10.2.0.1}]}}",
             "a.yml:1:28: ipam: 10.2.0.1 is not a host address",
         ),
         ("{ipam: {config: [{subnet: 10.1.0.0/24, gateway: x}]}}", "'x' is not an IPv4 address"),
-        ("{ipam: {config: [{ip_range: 10.1.0.0/24}]}}", "'ip_range' is not supported; give"),
         (
-            "{ipam: {config: [{subnet: 10.1.0.0/24}, {subnet: 'fd00::/64'}]}}",
+            "{ipam: {config: [{subnet: 10.1.0.0/24}, {subnet: 10.2.0.0/24}]}}",
             "only one IPv4 subnet per network is supported; remove the others",
         ),
         (
@@ -208,8 +206,8 @@ def test_duplicate_network_name_is_rejected_with_both_locations() -> None:
         ("{back: {aliases: x}}", "aliases must be a list"),
         ("{back: {aliases: ['a b']}}", "a.yml:5:33: aliases: 'a b' is not a valid DNS name"),
         ("{back: {alias: [a]}}", "unknown key 'alias' in back; did you mean"),
-        ("{back: {mac_address: x}}", "a.yml:5:23: 'mac_address' is not supported"),
-        ("{back: {priority: 5}}", "'priority' is not supported"),
+        ("{back: {interface_name: x}}", "a.yml:5:23: 'interface_name' is not supported"),
+        ("{back: {link_local_ips: []}}", "'link_local_ips' is not supported"),
     ],
 )
 def test_invalid_network_attachment_is_rejected(networks: str, expected: str) -> None:

@@ -133,12 +133,12 @@ def test_conflicting_ports_can_be_rendered() -> None:
         x-engine: docker
         services:
           a: {image: a, ports: ["80:80", "80:81"]}
-          b.c: {image: b, ports: ["80:82"]}
+          b+c: {image: b, ports: ["80:82"]}
         """
     rendered = render(*texts(text))
     services = rendered.values["services"]
     assert [port["target"] for port in services["a"]["ports"]] == [80, 81]
-    assert [port["target"] for port in services["b.c"]["ports"]] == [82]
+    assert [port["target"] for port in services["b+c"]["ports"]] == [82]
     assert [line.partition(": ")[0] for line in rendered.errors] == [
         "a.yml:4:34",
         "a.yml:5:3",

@@ -129,6 +129,7 @@ def test_every_key_is_covered() -> None:
     # tests.
     covered |= {"env_file", "depends_on", "x-max-concurrent", "x-http", "x-backup"}
     covered |= {"pre_start", "post_start", "pre_stop"}
+    covered |= {"container_name", "links", "external_links"}
     for section in (keys.SERVICE, keys.DEPLOY, keys.HEALTHCHECK, *keys.SECTIONS.values()):
         assert section.supported <= covered, section.name
 

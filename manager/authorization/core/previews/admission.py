@@ -154,6 +154,8 @@ def _find_in_networks(boundary: Boundary, spec: ServiceSpec) -> Iterator[tuple[s
             continue
         where = f"the external network {use.network!r}"
         yield f"network:{use.network}", f"joins {where}"
+        if use.address:
+            yield f"alias:{use.address}", f"has the address {use.address} on {where}"
         for alias in use.aliases:
             yield f"alias:{alias}", f"has the alias {alias!r} on {where}"
         if not boundary.owns_hostname(hostname := container.hostname):

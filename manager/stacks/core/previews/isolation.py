@@ -116,11 +116,12 @@ class _Isolator:
             if not self._is_external(use.network):
                 uses.append(use)
                 continue
-            uses.append(replace(use, network=self._add_private_network(use.network)))
+            private = self._add_private_network(use.network)
+            uses.append(replace(use, network=private, address=""))
             allowance = f"network:{use.network}"
             if self._boundary.allows(allowance):
                 aliases = (name for name in use.aliases if self._boundary.allows(f"alias:{name}"))
-                uses.append(replace(use, aliases=tuple(aliases)))
+                uses.append(replace(use, aliases=tuple(aliases), address=""))
             else:
                 change = f"the external network {use.network!r} is replaced by a private network"
                 self._note(change, "reach the services on it", allowance)
