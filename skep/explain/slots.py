@@ -96,7 +96,10 @@ def _diagnose_crash_loop(
     completed = [old for old in history if old.status.state is TaskState.COMPLETE]
     if completed and not any(old.status.state in FAILURES for old in history):
         message += f"; the previous task exited ({_exit_reason(completed[-1])})"
-        return message, "a service's process must keep running; for one-time work, use a job"
+        return message, (
+            "a service's process must keep running; for one-time work, use a job, or set "
+            "'restart: on-failure' in the stack file"
+        )
     return _with_failure_count(message, history, service, now_ns)
 
 
@@ -300,6 +303,8 @@ def _diagnose_terminated(
         message = f"completed {_exited_ago(task, now_ns)} ({_exit_reason(task)})"
     else:
         message = f"failed {_exited_ago(task, now_ns)}: {_exit_reason(task)}"
+    if task.is_done:
+        return f"{message}; not restarting: it is a one-shot service", advice
     if policy.condition is RestartCondition.NONE:
         return f"{message}; not restarting: the restart condition is none", advice
     if policy.condition is RestartCondition.ON_FAILURE and task.status.state is TaskState.COMPLETE:
@@ -334,6 +339,12 @@ def _with_failure_count(
     restart = restart_command(service.name, detach=service.spec.mode.is_job)
     retry = "after fixing the cause, retry immediately: " + restart
     steps: list[Advice | str] = [remedies.fix_or_logs_advice(service.name, cause) or retry]
+    status = failed[-1].status
+    if service.spec.may_complete and status.has_image_check and status.exit_code == 0:
+        steps.append(
+            "if the service is meant to run once, turn off its image's health check with "
+            "'healthcheck: {disable: true}'"
+        )
     if remedies.may_have_logs(cause):
         steps += remedies.dns_port_advice(service)
     if service.previous_revision is not None and not _ever_ran(history, revision):

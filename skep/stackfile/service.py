@@ -119,6 +119,10 @@ def read_service(cursor: Cursor, name: str, context: StackContext) -> ParsedServ
     if settings["mode"] is not ServiceMode.REPLICATED:
         settings.pop("fencing", None)  # Only replicated services are fenced by default.
     spec = _build_spec(cursor, name, settings)
+    if not any(key in fields for key in ("restart", "deploy", "x-may-complete")):
+        # Compose restarts nothing by default, so this could be a one-shot service.
+        one_shot = with_value(spec, "task.restart.may_complete", True)
+        spec = one_shot if one_shot.may_complete else spec
     # Process services also allow templates in the command and the health check.
     if not fields.read("x-template", Cursor.boolean, cursor.engine != DOCKER):
         spec = with_value(spec, "task.run", escape_braces(spec.task.run))

@@ -578,9 +578,6 @@ def pre_start_step(deployer: Deployer) -> None:
 
 @case("g64b")
 def independent_job(deployer: Deployer) -> None:
-    """Without `restart: "no"`, a service restarts whenever it exits."""
-    deployer.files["compose.yaml"] = deployer.files["compose.yaml"].replace(
-        "job: {", 'job: {restart: "no", '
-    )
+    """A service without `restart` that exits with 0 during its release is done."""
     assert deployer.deploy() == Exit.OK
     assert deployer.running() == {"app": 1}

@@ -499,6 +499,7 @@ class TaskMachine:
             return
         if check_of(started, self.assignment) is None and self.status.state is TaskState.STARTING:
             self._transition(at, TaskState.RUNNING, "adopted", message=wire_text.STARTED_MESSAGE)
+        self.status = replace(self.status, is_exit_unobserved=True)
         self._handle_exit(at, existing.exit)
 
     def _resume(self, at: EventTime, *, is_prepared: bool) -> None:

@@ -13,7 +13,7 @@ from skep.domain.messages.control import (
     ScaledDown,
 )
 from skep.domain.options.option import with_value
-from skep.domain.releases import step_jobs, with_preserved_fields
+from skep.domain.releases import step_jobs, with_preserved_fields, with_restart_default_of
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Service
 from skep.domain.rows.stacks import Stack
@@ -266,10 +266,12 @@ def _complete_spec(tx: Transaction, request: DeployStackRequest) -> StackSpec:
             service_spec = with_preserved_fields(service_spec, service.spec, spec.replicas_kept)
         field = f"spec.services[{index}]"
         service_spec = with_drivers(tx, with_ids(tx, service_spec, field), field, spec.name)
-        # A rollback restores the spec unchanged, even if it predates this default.
-        services.append(
-            service_spec if request.is_rollback else with_default_fencing(service_spec, nodes)
-        )
+        # A rollback restores the spec unchanged, even if it predates these defaults.
+        if not request.is_rollback:
+            service_spec = with_default_fencing(service_spec, nodes)
+            if service is not None:
+                service_spec = with_restart_default_of(service_spec, service.spec)
+        services.append(service_spec)
     return replace(spec, services=tuple(services))
 
 

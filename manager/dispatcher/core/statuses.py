@@ -18,6 +18,7 @@ from skep.domain.rows.objects import Task
 from skep.domain.rows.problems import Cause, ProblemCode
 from skep.domain.rows.states import TaskState, Writer, check_transition, order
 from skep.domain.storage import ANONYMOUS_VOLUMES_LIMIT
+from skep.manager.services.oneshots import record_completion
 from skep.manager.store.core.transaction import Transaction
 
 # Statuses are short messages for users, not logs.
@@ -63,7 +64,8 @@ def store_reports(
             cause=_valid_cause(report.status.cause),
             volumes=_valid_volumes(report.status.volumes),
         )
-        tx.update(_with_timestamps(replace(task, status=status), tx.now_ns))
+        reported = _with_timestamps(replace(task, status=status), tx.now_ns)
+        tx.update(record_completion(tx, reported) if reported.is_terminal else reported)
         changed.append(task)
     return changed
 

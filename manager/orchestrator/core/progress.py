@@ -15,7 +15,7 @@ from skep.domain.rows.objects import Task
 from skep.domain.rows.problems import Cause
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.rows.updates import UpdateState, UpdateStatus
-from skep.domain.spec.service import RestartCondition, UpdateOrder, UpdatePolicy
+from skep.domain.spec.service import UpdateOrder, UpdatePolicy
 from skep.manager.orchestrator.core.slots import Slot, is_done, is_given_up, is_running
 from skep.manager.orchestrator.core.snapshot import Snapshot
 
@@ -384,8 +384,7 @@ def _exited_early(snapshot: Snapshot, task: Task, status: UpdateStatus) -> bool:
     period.
     """
     has_exited = task.status.state in (TaskState.FAILED, TaskState.REJECTED) or (
-        task.status.state is TaskState.COMPLETE
-        and snapshot.spec.task.restart.condition is RestartCondition.ANY
+        task.status.state is TaskState.COMPLETE and not is_done(snapshot, task)
     )
     is_unhealthy = (
         task.is_wanted and task.status.state is TaskState.RUNNING and not is_running(task)

@@ -64,6 +64,7 @@ from skep.manager.orchestrator.core.restart import (
 from skep.manager.orchestrator.core.rollout import advance_update
 from skep.manager.orchestrator.core.slots import (
     Slot,
+    is_done,
     is_progressing,
     is_running,
     is_up_to_date,
@@ -300,6 +301,8 @@ def _replace_terminated(snapshot: Snapshot, slot: Slot, plan: Plan) -> None:
 def _replacement(snapshot: Snapshot, slot: Slot) -> Task | None:
     """Build the replacement for a terminated task, or return None if the policy is exhausted."""
     old, policy = slot.current, snapshot.spec.task.restart
+    if old.is_done and is_done(snapshot, old):
+        return None
     must_leave = snapshot.loss_reason(old) is not None or snapshot.eviction_reason(old) is not None
     if old.status.state is TaskState.ORPHANED or (old.is_wanted and must_leave):
         return build_successor(snapshot, slot, attempt=old.attempt)

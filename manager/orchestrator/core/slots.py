@@ -154,7 +154,7 @@ def is_given_up(task: Task) -> bool:
 
 def is_done(snapshot: Snapshot, task: Task) -> bool:
     """Return whether a task has completed and should not be restarted."""
-    return (
-        task.status.state is TaskState.COMPLETE
-        and snapshot.spec.task.restart.condition is not RestartCondition.ANY
+    return task.status.state is TaskState.COMPLETE and (
+        snapshot.spec.task.restart.condition is not RestartCondition.ANY
+        or (task.is_done and snapshot.spec.may_complete)
     )

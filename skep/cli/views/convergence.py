@@ -101,8 +101,16 @@ def converged_summary(views: Sequence[ServiceView]) -> str:
         (view,) = views
         outcome = "completed" if view.phase is Phase.COMPLETED else "converged"
         return f"verify: service {view.service.name} {outcome}"
-    counts = ", ".join(f"{v.service.name} {v.running}/{v.desired}" for v in views)
+    counts = ", ".join(
+        f"{view.service.name} {'done' if is_done(view) else f'{view.running}/{view.desired}'}"
+        for view in views
+    )
     return f"verify: {len(views)} services converged: {counts}" if views else "no services"
+
+
+def is_done(view: ServiceView) -> bool:
+    """Return whether a service turned out to be a one-shot service, and has completed."""
+    return view.phase is Phase.COMPLETED and view.service.spec.may_complete
 
 
 def runs_nowhere(view: ServiceView) -> bool:
@@ -120,6 +128,11 @@ def warnings(views: Sequence[ServiceView]) -> list[str]:
                 f"warning: {name} is not running on any node: {reason}"
                 for reason in state.problems(view)
             ]
+        elif is_done(view):
+            lines.append(
+                f"note: {name} is done: it exited with code 0 and has no 'restart', so it is not "
+                "restarted"
+            )
         elif view.is_converged:
             missing = (problem for problem in view.problems if problem.nodes)
             lines += [f"note: {name} is {state.problem_text(problem)}" for problem in missing]

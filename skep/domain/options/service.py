@@ -384,6 +384,7 @@ SERVICE = (
     # A failed rollback has nothing to roll back to.
     *_policy("rollback", "pause", FailureAction.PAUSE, FailureAction.CONTINUE),
     *within("task.restart", "deploy.restart_policy.", "TaskTemplate.RestartPolicy.", _RESTART),
+    Option("task.restart.may_complete", BOOLEAN, "x-may-complete").allow_deployers(),
     *within("task.limits", "deploy.resources.limits.", "TaskTemplate.Resources.Limits.", _LIMITS),
     *within(
         "task.reservations",

@@ -169,6 +169,8 @@ class Service(Object, frozen=True, kw_only=True):
     """Names of the services that take over this service's storage after a rename. They do not start
     until this service is removed and its tasks have exited.
     """
+    done_revision: int = 0
+    """The task revision that is known to run to completion (see `Task.is_done`), or 0."""
 
     @property
     def is_rolled_back(self) -> bool:
@@ -257,6 +259,8 @@ class TaskStatus(Struct, frozen=True, kw_only=True):
     volumes: Pairs = ()
     """The anonymous volumes that its container mounts, including those that the image declares, as
     (target, volume name). Known once the task is prepared."""
+    is_exit_unobserved: bool = False
+    """Whether the task exited while its agent was not running, possibly because of a reboot."""
 
 
 class Task(Object, frozen=True, kw_only=True):
@@ -314,6 +318,8 @@ class Task(Object, frozen=True, kw_only=True):
     """The retained anonymous volumes of its slot, as (target, volume name)."""
     is_canceled: bool = False
     """Whether the task was canceled before starting, while its desired state was READY."""
+    is_done: bool = False
+    """Whether the task completed as a one-shot task; see `ServiceSpec.may_complete`."""
 
     @property
     def name(self) -> str:

@@ -229,6 +229,10 @@ class RestartPolicy(Struct, frozen=True, kw_only=True):
     delay_ns: int = 5 * SECOND_NS
     max_attempts: int | None = None
     window_ns: int | None = None
+    may_complete: bool = False
+    """A task that exits with 0 by itself during its release is not restarted. Stack files set this
+    for a service that could be a one-shot service; see `ServiceSpec.may_complete`.
+    """
 
 
 class Platform(Struct, frozen=True, kw_only=True):
@@ -403,6 +407,21 @@ class ServiceSpec(Struct, frozen=True, kw_only=True, cache_hash=True):
         if self.schedule is not None and policy.max_attempts is None:
             policy = replace(policy, max_attempts=SCHEDULED_ATTEMPTS, window_ns=None)
         return policy
+
+    @property
+    def may_complete(self) -> bool:
+        """Whether a task that exits with 0 by itself during its release counts as done.
+
+        This never applies to a service that is evidently a server, because it has ports, routes or
+        a health check.
+        """
+        policy, health = self.task.restart, self.task.run.health
+        return (
+            policy.may_complete
+            and policy.condition is RestartCondition.ANY
+            and not (self.mode.is_job or self.ports or self.exposed or self.routes)
+            and (health is None or health.test == ("NONE",))
+        )
 
 
 class NetworkSpec(Struct, frozen=True, kw_only=True):

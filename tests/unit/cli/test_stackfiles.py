@@ -90,6 +90,7 @@ def test_config_prints_the_merged_files(shell: Shell) -> None:
         "    - '1'\n"
         "    deploy:\n"
         "      mode: replicated\n"
+        "    x-may-complete: true\n"
     )
     assert stack_config(shell, line)["services"]["clock"]["command"] == ["tick", "1"]
     uninterpolated = stack_config(shell, f"--no-interpolate {line} other")
@@ -256,6 +257,7 @@ def test_dotenv_next_to_the_first_file_is_read(
         "command": ["dot", "shell"],
         "environment": {"C": "dotc"},
         "user": "dot",
+        "x-may-complete": True,
         "deploy": {"mode": "replicated"},
     }
     # --env-file replaces .env, and the last file takes precedence.

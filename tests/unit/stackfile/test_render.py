@@ -115,6 +115,7 @@ def test_undeployable_stack_can_be_rendered(name: str) -> None:
     rendered = render(*texts(text))
     assert rendered.values["services"]["a"] == {
         **({"image": "nginx:1"} if lines[0] == IMAGE else {}),
+        **({} if {"deploy", "ports"} & service.keys() else {"x-may-complete": True}),
         "deploy": {"mode": "replicated"},
         **service,
     }

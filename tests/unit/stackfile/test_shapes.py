@@ -35,6 +35,7 @@ SCALARS = {
     "logging.options.max-file": "1",
     "x-on-disconnect": "keep",
     "x-scratch-volumes": "true",
+    "x-may-complete": "true",
     "x-template": "true",
     "deploy.x-on-disconnect": "stop-after 30s",
     "deploy.mode": "replicated",
@@ -173,7 +174,10 @@ def test_empty_variable_leaves_key_unset_as_in_compose(line: str) -> None:
         f"{''.join(f'{section}: {{' for section in sections)}{key}: "
         f'"${{NONE-}}"{"}" * len(sections)}'
     )
-    assert load(container(value)).spec == load(container()).spec
+    assert (
+        load(container(value, "x-may-complete: false")).spec
+        == load(container("x-may-complete: false")).spec
+    )
 
 
 @pytest.mark.parametrize(

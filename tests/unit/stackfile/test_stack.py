@@ -192,8 +192,21 @@ def test_every_supported_key() -> None:
 def test_defaults_match_domain_defaults() -> None:
     stack = read("services: {a: {command: sleep 1}}")
     use = NetworkUse(network="shop_default", aliases=("a",))
-    task = TaskSpec(run=RunSpec(args=("sleep", "1")), networks=(use,))
+    restart = RestartPolicy(may_complete=True)
+    task = TaskSpec(run=RunSpec(args=("sleep", "1")), networks=(use,), restart=restart)
     assert stack.services == (ServiceSpec(name="shop_a", task=task),)
+
+
+@pytest.mark.parametrize(
+    "setting",
+    [
+        *("restart: always", "deploy: {replicas: 1}", "ports: ['80:80']", "expose: [80]"),
+        *("healthcheck: {test: 'true'}", "x-http: a.example.com", "x-may-complete: false"),
+    ],
+)
+def test_servers_are_never_one_shot_services(setting: str) -> None:
+    [service] = read(f"services: {{a: {{command: sleep 1, {setting}}}}}").services
+    assert not service.task.restart.may_complete
 
 
 def test_zero_amounts_mean_no_limit_as_in_swarm() -> None:
