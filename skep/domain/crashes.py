@@ -132,6 +132,8 @@ def is_crash(spec: ServiceSpec, task: Task) -> bool:
     Exit code 0 counts only for a server, because workers often exit after some amount of work.
     """
     status = task.status
+    if status.is_exit_unobserved:
+        return False
     if status.state is TaskState.COMPLETE:
         return bool(spec.ports or spec.routes)
     is_interrupted = status.exit_code is None or ENGINE_SHUTDOWN in status.error
