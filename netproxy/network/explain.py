@@ -35,9 +35,12 @@ class NameDiagnoser:
         self._zones = zones
 
     async def explain(
-        self, name: str, task_id: TaskId, attached: Attached | None
+        self, name: str, task_id: TaskId, attached: Attached | None, own: Iterable[NetworkZone] = ()
     ) -> NameResolution:
-        """Resolve a name on behalf of a task, and probe the resulting endpoints."""
+        """Resolve a name on behalf of a task, and probe the resulting endpoints.
+
+        `own` holds the task's private zones.
+        """
         if attached is None:
             reason = "the task has no networks, or has not been attached by its netproxy"
             return NameResolution(name=name, kind="unknown", reason=reason)
@@ -62,8 +65,13 @@ class NameDiagnoser:
         if probes:
             await asyncio.wait(probes)
         shadowed = self._shadowed_services(record.name, attached.network_ids, stack)
+        is_starting = any(endpoint.is_starting for endpoint, _, _ in targets)
         notes = (
             "" if targets else "the service has no healthy task",
+            "the name leads to a task that is still starting" if is_starting else "",
+            "inside this task, its own service's name resolves to the task itself"
+            if any(record.name in zone.records for zone in own)
+            else "",
             f"the task's own stack takes precedence over {shadowed}, which also has this name"
             if shadowed
             else "",
@@ -88,7 +96,8 @@ class NameDiagnoser:
         """Yield each endpoint that a name resolves to, with its address and a port to probe."""
         service, is_vip = owner
         ports = [p.target for p in service.exposed] + [p.target for p in service.ports]
-        for endpoint in service.endpoints:
+        starting = () if is_vip else (task for task in service.others if task.is_starting)
+        for endpoint in dict.fromkeys((*service.reachable, *starting)):
             address = self._plane.addressing.task(endpoint, network_id)
             # The name may refer to a single task.
             if is_vip or address in record.addresses:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import logging
 import sys
 from collections.abc import Awaitable, Callable, Iterable, Mapping
@@ -43,6 +44,7 @@ from skep.netproxy.network.core.attachments import (
     zones_of,
 )
 from skep.netproxy.network.core.names import ZoneBuilder, lookup
+from skep.netproxy.network.core.own_names import OwnZones
 from skep.netproxy.network.dead_nodes import DeadNodeProber
 from skep.netproxy.network.explain import NameDiagnoser
 from skep.netproxy.network.saved import (
@@ -102,6 +104,7 @@ class NodeNetwork:
         self._server = names
         self._dns = DnsAddresses(dns_address)
         self._names = ZoneBuilder(plane.addressing)
+        self._own_zones = OwnZones()
         self._snapshot = ClusterSnapshot()
         self._has_snapshot = False
         # The networks received from managers, and an event that is set on the next update.
@@ -284,8 +287,9 @@ class NodeNetwork:
             differences += await find_unreachable(self._env, self._plane, probe_targets)
         if question.name and question.task_id is not None:
             attached = self.attached.by_task.get(question.task_id)
+            own = self._own_zones.get(question.task_id)
             diagnoser = NameDiagnoser(self._env, self._plane, self._snapshot, self.zones)
-            name_result = await diagnoser.explain(question.name, question.task_id, attached)
+            name_result = await diagnoser.explain(question.name, question.task_id, attached, own)
         count = len(self.attached.by_task)
         return Diagnosis(
             question_id=question.id,
@@ -363,9 +367,14 @@ class NodeNetwork:
         """Update the DNS server, and return the errors by scope. Raises Retryable on failure."""
         try:
             namespaces = {task_id: result.namespace for task_id, result in self._results.items()}
-            tasks, networks = self.attached.by_task.values(), self._snapshot.networks
-            listens = self._dns.listens(tasks, namespaces, networks)
-            applying = self._server.apply(self.zones.values(), listens)
+            tasks, snapshot = self.attached.by_task.values(), self._snapshot
+            requests = () if self._dns.are_shared else (task.request for task in tasks)
+            own = self._own_zones.build(requests, snapshot.services, self.zones)
+            listens = self._dns.listens(
+                tasks, namespaces, snapshot.networks, own, snapshot.services
+            )
+            zones = itertools.chain(self.zones.values(), *own.values())
+            applying = self._server.apply(tuple(zones), listens)
             errors = await self._env.clock.within(DNS_TIMEOUT_S, applying)
         except TimeoutError:
             raise Retryable(

@@ -76,6 +76,8 @@ class TaskNetwork:
         self._lock = asyncio.Lock()
         self.assignment_of: Callable[[TaskId], Assignment | None] = lambda _: None
         """Returns a running task's assignment, which is needed to reattach it."""
+        self.engine_resolvers: tuple[str, ...] = ()
+        """The container engine's DNS servers, for containers that specify none."""
 
     @property
     def plane(self) -> str:
@@ -93,6 +95,7 @@ class TaskNetwork:
         needs_namespace = self._plane == KERNEL and run.container.network_mode != "host"
         if not (task.attachments or names or needs_namespace):
             return AttachResponse()
+        default_resolvers = () if assignment.spec.task.engine == PROCESS else self.engine_resolvers
         request = AttachRequest(
             task_id=task.id,
             service_id=ServiceId(task.service_id),
@@ -101,6 +104,8 @@ class TaskNetwork:
             names=names,
             hostname=task.full_name,
             stack=assignment.stack,
+            has_health_check=run.health is not None and run.health.test != ("NONE",),
+            resolvers=run.container.dns or default_resolvers,
         )
         self._live.add(task.id)
         try:

@@ -98,7 +98,7 @@ class ControlServer:
         match request:
             case Hello(format):
                 log.info("control=connected format=%d", format)
-                return Welcome(FORMAT, os.getpid())
+                return Welcome(FORMAT, os.getpid(), has_scope_resolvers=True)
             case SetNetworks():
                 return self._set_networks(request)
             case SetScopes():

@@ -120,6 +120,10 @@ class Server:
         for scope_id in tuple(self._served):
             self._close(scope_id)
 
+    def listen_of(self, view: ScopeState) -> Listen:
+        """Return the current settings of an open scope."""
+        return self._served[view.scope.scope_id].listen
+
     def statuses(self) -> tuple[ScopeStatus, ...]:
         """Return the status of every open scope."""
         return tuple(served.status() for _, served in sorted(self._served.items()))
@@ -171,7 +175,7 @@ class _ScopeServer:
             elif result is not None:
                 upstream = self._server.upstream
                 reply = functools.partial(self._send, client)
-                upstream.forward(upstream.new_key(), (self._scope_id, result, True), reply)
+                upstream.forward(upstream.new_key(), (self.listen, result, True), reply)
 
     def _send(self, client: Any, response: bytes) -> None:
         # The client may be gone, the buffer full, or the socket closed. Clients retry.
@@ -259,4 +263,4 @@ class _Connection:
             self._forwarded.discard(key)
             self._stream.write(wire.frame(response))
 
-        upstream.forward(key, (self._view.scope.scope_id, query, False), reply)
+        upstream.forward(key, (self._server.listen_of(self._view), query, False), reply)

@@ -71,6 +71,29 @@ def open_all(listens: Sequence[Listen]) -> list[Sockets | OSError]:
     return opened
 
 
+def create_socket(
+    family: socket.AddressFamily, kind: socket.SocketKind, namespace: str | None
+) -> socket.socket:
+    """Return a non-blocking socket in a namespace, or in this one if None. Raises OSError."""
+    if namespace is None:
+        return socket.socket(family, kind | socket.SOCK_NONBLOCK)
+    created: list[socket.socket | OSError] = []
+
+    def work() -> None:
+        try:
+            _enter(namespace)
+            created.append(create_socket(family, kind, None))
+        except OSError as error:
+            created.append(error)
+
+    thread = threading.Thread(target=work, name="namespaces")
+    thread.start()
+    thread.join()
+    if isinstance(created[0], OSError):
+        raise created[0]
+    return created[0]
+
+
 def _open(listen: Listen) -> Sockets:
     namespace = None if listen.namespace is None else _enter(listen.namespace)
     family = socket.AF_INET6 if ":" in listen.address else socket.AF_INET

@@ -1,8 +1,8 @@
-"""Forwards queries to upstream resolvers from the host network namespace.
+"""Forwards queries to upstream resolvers.
 
-The sockets belong to this process, so a task's query uses the node's routes and never an overlay
-network. Each attempt uses a new connected socket, which gets a random source port and accepts
-responses only from the queried resolver.
+A query to the node's resolvers uses the node's routes and never an overlay network. A query to a
+task's own resolvers is sent from the task's namespace. Each attempt uses a new connected socket,
+which gets a random source port and accepts responses only from the queried resolver.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from skep.netproxy.dns.adapters.sockets import create_socket
 from skep.netproxy.dns.core import wire
 from skep.netproxy.dns.core.forward import (
     DeadlineReached,
@@ -29,7 +30,14 @@ from skep.netproxy.dns.core.forward import (
     Send,
     SetDeadline,
 )
-from skep.netproxy.dns.core.resolv import Resolver, parse_resolvers, usable_resolvers
+from skep.netproxy.dns.core.protocol import Listen
+from skep.netproxy.dns.core.resolv import (
+    DNS_PORT,
+    RESOLVER_LIMIT,
+    Resolver,
+    parse_resolvers,
+    usable_resolvers,
+)
 from skep.netproxy.dns.core.wire import BadQuery, Query
 from skep.netproxy.ipc.adapters.loop import Loop, Timer
 from skep.netproxy.ipc.adapters.stream import Stream
@@ -71,6 +79,7 @@ class _Exchange:
     """A forwarded query and its open sockets."""
 
     reply: Callable[[bytes], None]
+    namespace: str | None = None
     sockets: dict[int, socket.socket] = field(default_factory=dict)
     streams: dict[int, Stream] = field(default_factory=dict)
     deadline: Timer | None = None
@@ -104,18 +113,21 @@ class Upstream:
         return next(self._keys)
 
     def forward(
-        self, key: int, request: tuple[str, Query, bool], reply: Callable[[bytes], None]
+        self, key: int, request: tuple[Listen, Query, bool], reply: Callable[[bytes], None]
     ) -> None:
         """Forward a query to the upstream resolvers.
 
         Args:
             key: A key from `new_key`.
-            request: The scope ID, the query, and whether it arrived over UDP.
+            request: The scope, the query, and whether it arrived over UDP.
             reply: Called once with the response for the client, unless the key is dropped first.
         """
-        scope_id, query, is_udp = request
-        self._exchanges[key] = _Exchange(reply)
-        event = QueryReceived(self._loop.now(), key, scope_id, query, is_udp, self.resolvers())
+        listen, query, is_udp = request
+        scope = listen.scope
+        own = tuple(Resolver(host, DNS_PORT) for host in scope.resolvers[:RESOLVER_LIMIT])
+        self._exchanges[key] = _Exchange(reply, listen.namespace if own else None)
+        resolvers = own or self.resolvers()
+        event = QueryReceived(self._loop.now(), key, scope.scope_id, query, is_udp, resolvers)
         self._perform(self._core.step(event))
 
     def drop(self, key: int) -> None:
@@ -175,7 +187,7 @@ class Upstream:
         exchange = self._exchanges[send.key]
         kind = socket.SOCK_STREAM if send.is_tcp else socket.SOCK_DGRAM
         try:
-            sock = _connect(send.resolver, kind)
+            sock = _connect(send.resolver, kind, exchange.namespace)
         except OSError as error:
             log.debug("resolver=%s why=%r", send.resolver, str(error))
             return self._on_failure(send)
@@ -223,11 +235,11 @@ class Upstream:
         stream.write(wire.frame(send.message))
 
 
-def _connect(resolver: Resolver, kind: socket.SocketKind) -> socket.socket:
+def _connect(resolver: Resolver, kind: socket.SocketKind, namespace: str | None) -> socket.socket:
     """Return a socket connected to a resolver. A TCP socket may still be connecting."""
     host, _, zone = resolver.host.partition("%")
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    connecting = socket.socket(family, kind | socket.SOCK_NONBLOCK)
+    connecting = create_socket(family, kind, namespace)
     try:
         address: tuple[str, int] | tuple[str, int, int, int] = (host, resolver.port)
         if zone:

@@ -73,6 +73,10 @@ class Scope(Struct, frozen=True, kw_only=True):
     scope_id: str
     networks: tuple[str, ...] = ()
     forwards: bool = False
+    resolvers: tuple[str, ...] = ()
+    """Upstream resolvers to use instead of the node's. They are queried from the task's network
+    namespace, so they can be on its networks, and only if the task itself could reach them.
+    """
 
 
 @dataclass(slots=True)
@@ -303,8 +307,8 @@ class ZoneStore:
         entry = self._find(view, name)
         if entry is not None:
             return Outcome.FOUND, entry
-        # Single-label names are never forwarded, except for the root.
-        is_external = "." in name or not name
+        # Single-label names, except for the root, are forwarded only to the task's own resolvers.
+        is_external = "." in name or not name or bool(view.scope.resolvers)
         return (Outcome.FORWARD if is_external and view.scope.forwards else Outcome.UNKNOWN), None
 
     def _find(self, view: ScopeState, name: str) -> Entry | None:

@@ -73,7 +73,7 @@ def plan_service(context: PlanContext, service: ServiceEndpoints) -> ServicePlan
     for vip in service.vips:
         network = context.networks.get(vip.network_id)
         if network is not None:
-            backends = tuple(_addresses(service.endpoints, vip.network_id))
+            backends = tuple(_addresses(service.reachable, vip.network_id))
             vips[network.vni, vip.address] = backends
     listeners: list[Listener] = []
     for port in service.ports:

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
+from types import MappingProxyType
 
 from skep.domain.base import NetworkId, ServiceId, Struct, TaskId, replace
 from skep.domain.messages.attach import AttachRequest
@@ -17,7 +18,7 @@ from skep.domain.messages.endpoints import NetworkEntry, ServiceEndpoints
 from skep.errors import Retryable
 from skep.netproxy.core.snapshot import has_external_access
 from skep.netproxy.dns.core.protocol import Listen
-from skep.netproxy.dns.core.zones import Scope
+from skep.netproxy.dns.core.zones import NetworkZone, Scope
 from skep.netproxy.network.core.names import lookup_order, network_of
 
 # Number of DNS addresses per node in the relay data plane.
@@ -204,8 +205,10 @@ class DnsAddresses:
         attached: Iterable[Attached],
         namespaces: Mapping[TaskId, str],
         networks: Mapping[NetworkId, NetworkEntry],
+        own_zones: Mapping[TaskId, Iterable[NetworkZone]] = MappingProxyType({}),
+        services: Mapping[ServiceId, ServiceEndpoints] = MappingProxyType({}),
     ) -> tuple[Listen, ...]:
-        """Return the scopes to serve.
+        """Return the scopes to serve. A task's `own_zones` are searched first.
 
         Unless scopes are shared, tasks that do not have a namespace yet are skipped.
         """
@@ -220,9 +223,35 @@ class DnsAddresses:
                 if (network := networks.get(network_of(zone)[0])) and not network.is_ingress
             }
             scope_id, (address, port) = self.scope_id(task), self.address(task)
-            forwards = has_external_access(zones.values())
-            scope = Scope(scope_id=scope_id, networks=tuple(zones), forwards=forwards)
+            resolvers = () if self.are_shared else _resolvers(task, services)
+            own = (zone.network_id for zone in own_zones.get(task.request.task_id, ()))
+            scope = Scope(
+                scope_id=scope_id,
+                networks=(*own, *zones),
+                forwards=bool(resolvers) or has_external_access(zones.values()),
+                resolvers=resolvers,
+            )
             by_scope[scope_id] = Listen(
                 scope=scope, address=address, port=port, namespace=namespace
             )
         return tuple(by_scope.values())
+
+
+def _resolvers(task: Attached, services: Mapping[ServiceId, ServiceEndpoints]) -> tuple[str, ...]:
+    """Return a task's upstream DNS servers, with each virtual IP replaced by its tasks.
+
+    BPF translates virtual IPs only for the processes of tasks, and not for the DNS process.
+    """
+    resolvers: list[str] = []
+    for address in task.request.resolvers:
+        backends = [
+            attachment.address
+            for service in services.values()
+            for vip in service.vips
+            if vip.address == address and vip.network_id in task.network_ids
+            for endpoint in service.reachable
+            for attachment in endpoint.attachments
+            if attachment.network_id == vip.network_id
+        ]
+        resolvers += backends or [address]
+    return tuple(address for address in resolvers if address != TASK_DNS[0])

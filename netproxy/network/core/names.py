@@ -46,6 +46,7 @@ class _ServiceNames:
     aliases: Mapping[str, Record]
     service_names: tuple[str, ...]
     tasks: Mapping[TaskId, tuple[Endpoint, str]]
+    stack: str = ""
 
     @property
     def keys(self) -> Set[str]:
@@ -54,7 +55,8 @@ class _ServiceNames:
 
     def records(self, key: str, *, is_service_name: bool) -> Iterator[Record]:
         """Yield the records for a key, ignoring aliases if the key is a service name."""
-        if key in self.own:
+        # A service can be named like another service's task, such as `php7.4`.
+        if key in self.own and (key in self.service_names or not is_service_name):
             yield self.own[key]
         if key in self.aliases and not is_service_name:
             yield self.aliases[key]
@@ -183,16 +185,17 @@ class _Network:
     def _replace_hosts(self, before: _ServiceNames, after: _ServiceNames) -> Iterator[str]:
         """Replace the hostnames of a service's tasks, and yield the keys that may have changed."""
         old = before.tasks
-        changed = [task_id for task_id, task in after.tasks.items() if old.get(task_id) != task]
+        same = old if before.stack == after.stack else {}
+        changed = [task_id for task_id, task in after.tasks.items() if same.get(task_id) != task]
         for task_id in (*changed, *(old.keys() - after.tasks.keys())):
-            for key in host_keys(old[task_id][0]) if task_id in old else ():
+            for key in host_keys(old[task_id][0], before.stack) if task_id in old else ():
                 remaining = tuple(entry for entry in self._hosts.pop(key) if entry[0] != task_id)
                 if remaining:
                     self._hosts[key] = remaining
                 yield key
         for task_id in changed:
             endpoint, address = after.tasks[task_id]
-            for key in host_keys(endpoint):
+            for key in host_keys(endpoint, after.stack):
                 self._hosts[key] = (*self._hosts.get(key, ()), (task_id, address))
                 yield key
 
@@ -220,8 +223,8 @@ class _Network:
             for key in names.keys:
                 services.setdefault(key, set()).add(service_id)
         assert self._services == services
-        tasks = [task for names in self._names.values() for task in names.tasks.items()]
-        hosts = [(key, (i, at)) for i, (e, at) in tasks for key in host_keys(e)]
+        tasks = [(*task, n.stack) for n in self._names.values() for task in n.tasks.items()]
+        hosts = [(key, (i, at)) for i, (e, at), stack in tasks for key in host_keys(e, stack)]
         assert sorted(hosts) == sorted(
             (k, entry) for k, entries in self._hosts.items() for entry in entries
         )
@@ -235,9 +238,11 @@ class _Network:
 def _names_of(
     addressing: Addressing, service: ServiceEndpoints, network_id: NetworkId, aliases: Iterable[str]
 ) -> _ServiceNames:
-    endpoints = [(e, addressing.task(e, network_id)) for e in service.endpoints]
+    endpoints = [(e, addressing.task(e, network_id)) for e in service.reachable]
     tasks = tuple(address for _, address in endpoints if address)
-    vips = tuple(addressing.vip(v) for v in service.vips if v.network_id == network_id)
+    endpoints += [(e, addressing.task(e, network_id)) for e in _starting_peers(service)]
+    # A fixed address comes first, and replaces the assigned one in DNS.
+    vips = tuple(addressing.vip(v) for v in service.vips if v.network_id == network_id)[:1]
     # The name exists even if the service has no address.
     is_direct = service.endpoint_mode is EndpointMode.DNSRR
     addresses = tasks if is_direct else vips
@@ -247,7 +252,7 @@ def _names_of(
     )
     own = dict(_task_record(e.name, at) for e, at in endpoints if at and e.name)
     titles = tuple(key_of(item.name) for item in by_name)
-    if len(own) < len(tasks) or not own.keys().isdisjoint(titles):
+    if len(own) < sum(bool(at) for _, at in endpoints) or not own.keys().isdisjoint(titles):
         # Slow path for duplicate or unnamed tasks.
         own = merge(Record(name=e.name, addresses=(at,)) for e, at in endpoints if at and e.name)
         own = merge((*by_name, *own.values()))
@@ -257,18 +262,32 @@ def _names_of(
     for alias in dict.fromkeys(item for item in aliases if item != service.name):
         alias_records.append(Record(name=alias, addresses=addresses, reverse=False))
         alias_records.append(Record(name=f"tasks.{alias}", addresses=tasks, reverse=False))
-    return _ServiceNames(
-        own, merge(alias_records), titles, {e.task_id: (e, at) for e, at in endpoints if at}
-    )
+    hosts = {e.task_id: (e, at) for e, at in endpoints if at}
+    return _ServiceNames(own, merge(alias_records), titles, hosts, service.stack)
 
 
-def host_keys(endpoint: Endpoint) -> Set[str]:
-    """Return the lookup keys for a task's hostname and for `<task name>.<task ID>`.
+def _starting_peers(service: ServiceEndpoints) -> list[Endpoint]:
+    """Return the starting tasks of a service that has healthy ones, unless they share a name."""
+    starting = [task for task in service.others if task.is_starting] if service.endpoints else []
+    if not starting:
+        return []
+    taken = {name for task in service.endpoints for name in (task.name, task.hostname) if name}
+    return [task for task in starting if taken.isdisjoint((task.name, task.hostname))]
 
-    The second form is Docker's container name and the value of `{{.Task.Name}}`.
+
+def host_keys(endpoint: Endpoint, stack: str = "") -> Set[str]:
+    """Return the lookup keys for a task's hostname and container names.
+
+    `<task name>.<task ID>` is Docker's container name and the value of `{{.Task.Name}}`. A stack's
+    tasks also have Compose's container names, such as `shop-web-1` and `shop_web_1`.
     """
     hostname = endpoint.hostname or default_hostname(endpoint.task_id)
-    return {key_of(hostname), key_of(f"{endpoint.name}.{endpoint.task_id}")}
+    keys = {key_of(hostname), key_of(f"{endpoint.name}.{endpoint.task_id}")}
+    if stack:
+        service, _, slot = endpoint.name.removeprefix(f"{stack}_").rpartition(".")
+        if slot.isdecimal():
+            keys.update(key_of(separator.join((stack, service, slot))) for separator in "-_")
+    return keys
 
 
 @functools.lru_cache(_TASK_CACHE_SIZE)
@@ -349,4 +368,5 @@ def owners(
 
 
 def _has_host(service: ServiceEndpoints, key: str) -> bool:
-    return any(key in host_keys(endpoint) for endpoint in service.endpoints)
+    tasks = (*service.reachable, *_starting_peers(service))
+    return any(key == task.name.lower() or key in host_keys(task, service.stack) for task in tasks)

@@ -48,6 +48,9 @@ class AttachRequest(Struct, frozen=True, kw_only=True):
     """Name of the task's stack. Its services take precedence over other services with the same name
     on these networks.
     """
+    has_health_check: bool = False
+    resolvers: tuple[str, ...] = ()
+    """DNS servers for names outside the cluster, to use instead of the node's."""
 
 
 class AttachResponse(Struct, frozen=True, kw_only=True):

@@ -20,6 +20,7 @@ from skep.domain.base import (
     TaskId,
     lookup,
     redacted_repr,
+    replace,
     wire_name,
 )
 from skep.domain.rows.nodes import WIREGUARD_KEY_ATTRIBUTE, Node
@@ -27,7 +28,7 @@ from skep.domain.rows.objects import Attachment, Network, Service, Task, Vip
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.routing import routing_of
 from skep.domain.spec.rules import Claim
-from skep.domain.spec.service import EndpointMode, ExposedPort, Port
+from skep.domain.spec.service import DOCKER, EndpointMode, ExposedPort, Port
 
 ENDPOINT_FORMAT = 2
 # A node label that lists ports, such as "80,443", which services may take over once other processes
@@ -48,6 +49,8 @@ class Endpoint(Struct, frozen=True, kw_only=True):
     """The task's name, `service.slot`."""
     hostname: str = ""
     """The container's hostname, if the service sets one."""
+    is_starting: bool = False
+    """Whether the task is a stack's container that has not passed its health check yet."""
 
 
 @wire_name("NetworkPlace")
@@ -84,6 +87,15 @@ class ServiceEndpoints(Struct, frozen=True, kw_only=True):
     """The service's creation time. Set only if it has Traefik labels."""
     claims: tuple[Claim, ...] = ()
     """The service's route claims, if it has Traefik labels."""
+
+    @property
+    def reachable(self) -> tuple[Endpoint, ...]:
+        """The tasks that other tasks reach through the service's name or virtual IP.
+
+        These are the healthy tasks or, if there are none, the starting ones. As in Compose, a
+        service may need its peers to connect before it can become healthy.
+        """
+        return self.endpoints or tuple(task for task in self.others if task.is_starting)
 
 
 class NetworkEntry(Struct, frozen=True, kw_only=True):
@@ -284,6 +296,14 @@ def is_serving(task: Task) -> bool:
     )
 
 
+def _is_starting(task: Task) -> bool:
+    return (
+        task.desired_state is DesiredState.RUNNING
+        and task.status.state is TaskState.STARTING
+        and task.lost_at_ns is None
+    )
+
+
 def is_placed(task: Task) -> bool:
     """Return whether the task is assigned to a node and may have a process there."""
     return task.node_id is not None and not task.is_terminal
@@ -318,6 +338,7 @@ def project_service(
         if not others:
             return None
         return ServiceEndpoints(service_id=service.id, name=service.name, others=others)
+    is_stack_container = bool(service.stack_id) and service.spec.task.engine == DOCKER
     return ServiceEndpoints(
         service_id=service.id,
         name=service.name,
@@ -327,7 +348,13 @@ def project_service(
         exposed=service.spec.exposed,
         networks=on_networks,
         vips=service.vips,
-        others=tuple(_endpoint(t) for t in placed if t.attachments and not is_serving(t)),
+        others=tuple(
+            replace(_endpoint(t, hostname(t)), is_starting=True)
+            if is_stack_container and _is_starting(t)
+            else _endpoint(t)
+            for t in placed
+            if t.attachments and not is_serving(t)
+        ),
         router_labels=routing.labels,
         routed=routing.ports,
         stack=stack,

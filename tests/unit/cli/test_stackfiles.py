@@ -115,9 +115,9 @@ def test_image_runs_in_a_container_when_the_default_engine_is_process(shell: She
 
 
 def test_config_treats_an_image_without_a_command_as_a_container(shell: Shell) -> None:
-    image = shell.file("services: {a: {image: a, labels: {b: c}, container_name: a}}")
+    image = shell.file("services: {a: {image: a, labels: {b: c}, attach: true}}")
     assert stack_config(shell, f"-c {image}")["x-engine"] == "docker"
-    assert shell.err.count("container_name") == 1
+    assert shell.err.count("'attach'") == 1
     assert stack_config(shell, f"--engine process -c {image}")["x-engine"] == "docker"
     process = shell.file("services: {a: {image: a, x-engine: process}}")
     assert shell.skep(f"stack config -c {process}") == 2
@@ -353,21 +353,21 @@ def test_default_files_are_discovered_like_compose(
 
 
 def test_warning_is_not_repeated_on_the_next_deploy(shell: Shell) -> None:
-    text = "services:\n  a: {command: x, links: [b]}\n  b: {command: x, links: [a]}\n"
+    text = "services:\n  a: {command: x, develop: {}}\n  b: {command: x, develop: {}}\n"
     line = f"stack deploy -d -c {shell.file(text)}"
     assert shell.skep(line) == 0, shell.err
-    assert shell.err.count("'links' is ignored") == 1
-    assert "shop.yml:2:19: 'links'" in shell.err
+    assert shell.err.count("'develop' is ignored") == 1
+    assert "shop.yml:2:19: 'develop'" in shell.err
     assert "(and 1 other location)" in shell.err
     shell.file(f"# moved\n{text}  c: {{command: x, attach: true}}\n")
     assert shell.skep(line) == 0
-    assert "'links' is ignored" not in shell.err
+    assert "'develop' is ignored" not in shell.err
     assert "'attach' is ignored" in shell.err
     assert "1 warning is unchanged since the last deploy; run 'skep stack config'" in shell.err
     # All warnings are shown for a file that cannot be deployed.
     shell.file(f"{text}  d: {{portz: 1}}\n")
     assert shell.skep(line) == 2
-    assert shell.err.count("'links' is ignored") == 2
+    assert shell.err.count("'develop' is ignored") == 2
 
 
 def test_stack_history_diff_and_rollback(shell: Shell) -> None:

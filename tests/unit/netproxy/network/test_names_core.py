@@ -338,3 +338,11 @@ def test_owners_of_a_name_are_listed() -> None:
     assert owners(snapshot(impostor, WEB), front, "web") == [(WEB, True)]
     assert owners(TWO_STACKS, front, "db") == [(ALPHA, True), (ZETA, True)]
     assert owners(TWO_STACKS, front, "db", "zeta") == [(ZETA, True)]
+
+
+def test_starting_tasks_are_reachable_only_while_no_task_is_healthy() -> None:
+    starting = replace(task("db", 2, back="10.0.1.2"), is_starting=True)
+    db = replace(service("db", 1, back=()), others=(starting, task("db", 3, back="10.0.1.3")))
+    assert db.reachable == (starting,)
+    healthy = task("db", 1, back="10.0.1.1")
+    assert replace(db, endpoints=(healthy,)).reachable == (healthy,)

@@ -29,6 +29,7 @@ from skep.worker.engine.adapters.work import BackgroundWork
 from skep.worker.engine.core import causes
 from skep.worker.engine.core.template_values import build_template_values
 from skep.worker.engine.docker.adapters.api import DockerApi
+from skep.worker.engine.docker.adapters.dns_defaults import read_dns_defaults
 from skep.worker.engine.docker.adapters.files import ContainerFiles
 from skep.worker.engine.docker.adapters.images import Images
 from skep.worker.engine.docker.adapters.populate import Populator
@@ -94,6 +95,8 @@ class Preparer:
         if run.container.network_mode:
             return AttachResponse()
         network = self.config.network
+        defaults = await self.work.in_thread(read_dns_defaults, self.api.url)
+        network.engine_resolvers = defaults.servers
         attached = await network.attach(assignment)
         if task.attachments and network.plane != KERNEL:
             raise Rejected(
@@ -135,6 +138,9 @@ class Preparer:
         task_id = assignment.task.id
         await self.wait_for_creation(task_id)
         mounts = await self.work.in_thread(self.files.write_files, task_id, files)
+        if attached.namespace and not run.container.dns_options:
+            defaults = await self.work.in_thread(read_dns_defaults, self.api.url)
+            run = replace(run, container=replace(run.container, dns_options=defaults.options))
         creation = ContainerInputs(
             assignment, run, image, attached, self.config.owner, mounts, values
         )

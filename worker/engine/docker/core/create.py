@@ -11,6 +11,7 @@ from skep.domain.messages.attach import AttachResponse
 from skep.domain.messages.session import Assignment
 from skep.domain.options.engine import container_to_engine
 from skep.domain.options.templates import TemplateValues
+from skep.domain.own_names import find_checked_names
 from skep.domain.rows.objects import default_hostname
 from skep.domain.signals import parse_signal
 from skep.domain.spec.container import ContainerSpec
@@ -197,17 +198,30 @@ def _network(inputs: ContainerInputs) -> dict[str, Any]:
             "runtime; use `network_mode: host` or `none`",
             field="spec.task.run.container.runtime",
         )
-    self_hosts = [
-        f"{get_hostname(inputs)}:{attachment.address}"
-        for attachment in inputs.assignment.task.attachments[:1]
-    ]
+    has_ndots = any(option.startswith("ndots:") for option in container.dns_options)
     return {
         "NetworkMode": "none",
         "Runtime": RUNTIME,
-        "Dns": [TASK_DNS, *container.dns],
-        "DnsOptions": list(container.dns_options or DNS_OPTIONS),
-        **_omit_empty(ExtraHosts=self_hosts + hosts),
+        # This server forwards to the service's servers. musl would query all of them at once, and
+        # accept their claim that a service name does not exist.
+        "Dns": [TASK_DNS],
+        "DnsOptions": [*container.dns_options, *(() if has_ndots else DNS_OPTIONS)],
+        **_omit_empty(ExtraHosts=_own_hosts(inputs, hosts) + hosts),
     }
+
+
+def _own_hosts(inputs: ContainerInputs, extra_hosts: list[str]) -> list[str]:
+    """Return the /etc/hosts entries that point to the container itself."""
+    run, hostname = inputs.run, get_hostname(inputs)
+    # The first name on a line is the canonical one, which `hostname -f` prints.
+    domain = run.container.domainname
+    names = [f"{hostname}.{domain} {hostname}" if domain else hostname]
+    if health := merge_health_checks(run.health, inputs.image.health):
+        taken = {hostname, *(host.partition(":")[0].lower() for host in extra_hosts)}
+        checked = find_checked_names(inputs.assignment.spec, health.test, run.env)
+        names += [name for name in checked if name not in taken]
+    attachments = inputs.assignment.task.attachments[:1]
+    return [f"{name}:{attachment.address}" for attachment in attachments for name in names]
 
 
 def _extra_host(text: str) -> str:

@@ -12,6 +12,7 @@ from skep.domain.messages.attach import AttachResponse
 from skep.domain.messages.session import Assignment
 from skep.domain.options.confinement import check_expanded_run
 from skep.domain.options.templates import expand_run
+from skep.domain.own_names import find_checked_names
 from skep.domain.rows.objects import TASK_UIDS
 from skep.domain.signals import parse_signal
 from skep.domain.spec.storage import Mount
@@ -84,7 +85,7 @@ class Preparer:
         try:
             if record.has_own_names:
                 host.ensure_dns_files()
-                files.write_dns_files(directory, attached.resolv_conf, attached.hosts)
+                files.write_dns_files(directory, attached.resolv_conf, _hosts(assignment, attached))
             if record.user is not None and record.user.name:
                 passwd, group = users.render_user_files(record.user)
                 files.write_world_readable(directory, {PASSWD_FILE: passwd, GROUP_FILE: group})
@@ -207,3 +208,13 @@ class Preparer:
         if attached.dns:
             defaults["SKEP_DNS"] = attached.dns
         return pairs({**defaults, **dict(spec_env)})
+
+
+def _hosts(assignment: Assignment, attached: AttachResponse) -> str:
+    """Return the task's /etc/hosts, in which the names that its health check uses are its own."""
+    task, run = assignment.task, assignment.spec.task.run
+    names = find_checked_names(assignment.spec, run.health.test if run.health else (), run.env)
+    if not (names and task.attachments):
+        return attached.hosts
+    address = task.attachments[0].address if attached.namespace else task.address
+    return attached.hosts + "".join(f"{address}\t{name}\n" for name in names)

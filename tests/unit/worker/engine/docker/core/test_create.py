@@ -111,7 +111,7 @@ def test_a_container_on_skeps_networks() -> None:
         **{key: PLAIN["HostConfig"][key] for key in ("RestartPolicy", "LogConfig")},  # type: ignore[index]
         "NetworkMode": "none",
         "Runtime": "skep",
-        "Dns": ["127.0.0.11", "9.9.9.9"],
+        "Dns": ["127.0.0.11"],
         "DnsSearch": ["corp"],
         "DnsOptions": ["ndots:0"],
         "ExtraHosts": ["t1aaaaaaaaaa:10.0.1.7", "db:10.1.1.1", "six:::1"],

@@ -1,0 +1,78 @@
+"""Resolves the names of a task's own service to the task itself, in the kernel data plane.
+
+A virtual IP cannot be bound, and leads to other replicas. Applications that listen on their service
+name, and health checks that connect to it, need the task's address. Only a replica that has peers
+and no health check keeps getting the virtual IP. `tasks.<service>`, dnsrr services and aliases that
+other services share are never affected, because peers discover each other through them.
+
+Each task gets a private zone per network, which is searched first.
+"""
+
+from __future__ import annotations
+
+import operator
+from collections.abc import Iterable, Iterator, Mapping
+
+from skep.domain.base import NetworkId, ServiceId, TaskId
+from skep.domain.messages.attach import AttachRequest
+from skep.domain.messages.endpoints import ServiceEndpoints
+from skep.netproxy.dns.core.zones import NetworkZone, Record, key_of
+from skep.netproxy.network.core.attachments import zones_of
+from skep.netproxy.network.core.names import lookup
+
+Zones = tuple[NetworkZone, ...]
+
+
+class OwnZones:
+    """Builds the private zones of a node's tasks, reusing them while their inputs are unchanged."""
+
+    def __init__(self) -> None:
+        self._cache: dict[TaskId, tuple[tuple[object, ...], Zones]] = {}
+
+    def build(
+        self,
+        requests: Iterable[AttachRequest],
+        services: Mapping[ServiceId, ServiceEndpoints],
+        zones: Mapping[NetworkId, NetworkZone],
+    ) -> dict[TaskId, Zones]:
+        """Return the private zones of each task, given the zones of the node's networks."""
+        before, self._cache = self._cache, {}
+        for request in requests:
+            service = services.get(request.service_id)
+            if service is None or not service.vips:
+                continue
+            inputs = (request, service, *map(zones.get, zones_of(request)))
+            cached = before.get(request.task_id)
+            if cached is None or not all(map(operator.is_, cached[0], inputs)):
+                cached = inputs, tuple(_build_zones(request, service, zones))
+            self._cache[request.task_id] = cached
+        return {task_id: own for task_id, (_, own) in self._cache.items()}
+
+    def get(self, task_id: TaskId) -> Zones:
+        """Return a task's private zones, as of the last `build`."""
+        return self._cache[task_id][1] if task_id in self._cache else ()
+
+
+def _build_zones(
+    request: AttachRequest, service: ServiceEndpoints, zones: Mapping[NetworkId, NetworkZone]
+) -> Iterator[NetworkZone]:
+    # The task that this one replaces has the same name, and is not a peer.
+    name = request.hostname.removesuffix(f".{request.task_id}")
+    if not request.has_health_check and any(task.name != name for task in service.endpoints):
+        return
+    addresses = {item.network_id: item.address for item in request.attachments}
+    vips, order = {vip.address for vip in service.vips}, zones_of(request)
+    for network in service.networks:
+        if network.network_id not in addresses or network.network_id not in zones:
+            continue
+        own = (addresses[network.network_id],)
+        records = {}
+        for key in map(key_of, (service.name, *network.aliases)):
+            match = lookup(zones, order, key)
+            if match is not None and vips.issuperset(match[1].addresses):
+                records[key] = Record(name=key, addresses=own, reverse=False)
+        yield NetworkZone(
+            network_id=f"{request.task_id}@{network.network_id}",
+            name=zones[network.network_id].name,
+            records=records,
+        )
