@@ -30,6 +30,7 @@ from skep.domain.base import SECOND_NS, ClusterId, NodeId, Pairs
 from skep.domain.messages.attach import router_directory
 from skep.domain.messages.paths import PROBE_ATTRIBUTE
 from skep.domain.messages.session import NodeDirective
+from skep.domain.project import PROJECT_ATTRIBUTE
 from skep.domain.rows.nodes import BOOT_ATTRIBUTE, RELEASE_ATTRIBUTE, NodeDescription, NodeRole
 from skep.domain.spec.service import PROCESS
 from skep.errors import Fatal, Rejected
@@ -408,6 +409,7 @@ def _description(config: ConfigFile, notes: Pairs) -> NodeDescription:
             (RELEASE_ATTRIBUTE, __version__),
             (BOOT_ATTRIBUTE, read_boot_id()),
             *probing,
+            (PROJECT_ATTRIBUTE, "supported"),
             *notes,
         ),
         plane=config.plane,

@@ -25,7 +25,7 @@ from skep.domain.spec.service import (
 )
 from skep.domain.spec.stacklabel import labeled_stack
 from skep.domain.spec.stopping import StopPolicy, stop_policy, with_stop_policy
-from skep.domain.spec.storage import FileReference
+from skep.domain.spec.storage import FileReference, content_of
 from skep.domain.updates import find_obstacle, resolve_policy
 from skep.manager.services.authors import author_of, is_limited
 from skep.manager.services.previews import pause_new_schedule
@@ -323,7 +323,7 @@ def files_of(spec: ServiceSpec) -> Iterator[tuple[type[Config] | type[Secret], F
     """Yield the configs and secrets that a spec uses."""
     for use in spec.task.run.configs:
         yield Config, use
-    for use in spec.task.run.secrets:
+    for use in (*spec.task.run.secrets, *content_of(spec.task.run.mounts)):
         yield Secret, use
 
 

@@ -21,6 +21,7 @@ from skep.client.errors import (
 )
 from skep.client.images import Images
 from skep.client.objects import Nodes
+from skep.client.project_uploads import request_plan, upload_content
 from skep.client.storage import write_files
 from skep.client.wait import StackWaiter
 from skep.domain import stackstatus
@@ -190,6 +191,8 @@ class Stacks(ResourceClient):
         )
         if preview is not None and (configs or secrets or _may_share_data_or_traffic(spec)):
             await self._check_preview(request, configs, secrets)
+        plan = PlanStackRequest(deploy=request, configs=tuple(configs), secrets=tuple(secrets))
+        spec = await upload_content(self._caller, plan)
         request = replace(request, spec=await write_files(self._caller, spec, configs, secrets))
         response = await self._caller.call("DeployStack", request, DeployStackResponse)
         if preview is not None and response.stack.preview is None:
@@ -210,7 +213,7 @@ class Stacks(ResourceClient):
         """
         deploy = replace(deploy, resolve_image=ResolveImage.NEVER)
         request = PlanStackRequest(deploy=deploy, configs=tuple(configs), secrets=tuple(secrets))
-        plan = await self._caller.call("PlanStack", request, PlanStackResponse)
+        plan = await request_plan(self._caller, request)
         if not plan.is_isolated:
             raise Unsupported(
                 "the managers are too old to isolate a preview from production; upgrade them first"
@@ -317,6 +320,9 @@ class Stacks(ResourceClient):
             raise type(error)(with_file_location(error.message, stack), error.details) from None
         for note in response.preview_notes:
             log.warning("preview: %s", note)
+        for outcome in response.mounts:
+            if outcome.warning:
+                log.warning("%s", outcome.warning)
         return response
 
     async def _prepare_images(
@@ -433,7 +439,7 @@ class Stacks(ResourceClient):
             preview=preview,
         )
         request = PlanStackRequest(deploy=deploy, configs=tuple(configs), secrets=tuple(secrets))
-        return await self._caller.call("PlanStack", request, PlanStackResponse)
+        return await request_plan(self._caller, request)
 
     async def history(self, ref: str, *, allow_stale: bool = False) -> tuple[StackRevision, ...]:
         """List a stack's revisions.

@@ -247,5 +247,8 @@ def _first_replica_run(spec: ServiceSpec) -> RunSpec:
 def _digest(spec: ServiceSpec) -> str:
     """Return a short digest that changes whenever the spec requires a rollout."""
     task, ports, is_reachable = release_identity(spec)
+    # The location of the project directory depends on the machine that deploys.
+    mounts = (replace(mount, source="") if mount.project else mount for mount in task.run.mounts)
+    task = replace(task, run=replace(task.run, mounts=tuple(mounts)))
     parts: Iterator[bytes] = map(encode, (task, *ports))
     return hashlib.sha256(b"".join(parts) + bytes([is_reachable])).hexdigest()[:_DIGITS]

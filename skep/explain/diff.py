@@ -11,13 +11,14 @@ import msgspec
 
 from skep.domain.base import replace
 from skep.domain.options.hooks import STEPS
-from skep.domain.options.items import CONFIGS, NETWORKS, format_mount
+from skep.domain.options.items import CONFIGS, NETWORKS
 from skep.domain.options.option import Option, format_key_values, to_stack_file, value_at
 from skep.domain.options.ports import format_port
 from skep.domain.options.service import CONTAINER_ONLY, DEFAULT_SPEC, SERVICE
 from skep.domain.spec.hooks import Hook
 from skep.domain.spec.service import Balance, Fencing, NetworkUse, Port, ServiceSpec, StackSpec
 from skep.domain.spec.storage import FileReference
+from skep.explain.mounts import describe_mount
 
 # An empty test means that the image's health check is used.
 _TEST = "task.run.health.test"
@@ -175,7 +176,9 @@ _FORMATTERS: Mapping[str, Callable[[Any], Iterable[Field]]] = {
         f"task.run.{kind}": functools.partial(_hooks, kind)
         for kind in ("pre_start", "post_start", "pre_stop")
     },
-    "task.run.mounts": lambda mounts: [(f"volumes.{at.target}", format_mount(at)) for at in mounts],
+    "task.run.mounts": lambda mounts: [
+        (f"volumes.{at.target}", describe_mount(at)) for at in mounts
+    ],
     "task.run.configs": functools.partial(_files, "configs"),
     "task.run.secrets": functools.partial(_files, "secrets"),
     "task.networks": _networks,

@@ -7,9 +7,6 @@ stack name as in Swarm. By default, a config is mounted at /KEY and a secret at 
 from __future__ import annotations
 
 import functools
-import posixpath
-import re
-import stat
 from collections.abc import Callable, Iterable, Set
 from dataclasses import dataclass
 from typing import NamedTuple, TypeVar
@@ -20,7 +17,6 @@ from skep.domain.options import values
 from skep.domain.options.items import CONFIGS
 from skep.domain.spec.storage import (
     CONFIG_LIMIT_BYTES,
-    FILE_MODE,
     SECRET_LIMIT_BYTES,
     ConfigSpec,
     FileReference,
@@ -37,8 +33,6 @@ F = TypeVar("F", ConfigSpec, SecretSpec)
 
 NAME_LIMIT = 64
 TEMPLATE_DRIVER = "golang"
-KEY_LIMIT = 32
-EXECUTABLE = 0o111
 _SECRETS = "/run/secrets/"
 _SOURCES = ("file", "content", "environment")
 # A placeholder for unreadable content, so that the error is reported only once.
@@ -116,21 +110,6 @@ class Files:
             file = ParsedFile(f"{self.stack_name}_{key}", cursor)
         return file
 
-    def add(self, cursor: Cursor, path: str, data: bytes) -> str:
-        """Add a local file as a config or secret, and return its full name."""
-        origin = Origin("file", path)
-        relative_path = posixpath.relpath(path, cursor.directory) if cursor.directory else path
-        base_key = (
-            re.sub("[^A-Za-z0-9_.-]+", "-", relative_path)[-KEY_LIMIT:].strip("-_.") or self.kind
-        )
-        key, number = base_key, 1
-        while key in self.by_key and self.by_key[key].origin != origin:
-            number += 1
-            key = f"{base_key}_{number}"
-        return self.by_key.setdefault(
-            key, ParsedFile(f"{self.stack_name}_{key}", cursor, data, (), origin)
-        ).name
-
     def select_used(
         self, names: Set[str], other_used_keys: Set[str] = frozenset()
     ) -> list[ParsedFile]:
@@ -147,43 +126,6 @@ class Files:
                     f"this {self.kind} is not used by any service and will not be created"
                 )
         return sorted(files, key=lambda file: file.name)
-
-
-class UploadedFiles:
-    """Local files that a service bind-mounts read-only, which must be uploaded to the nodes.
-
-    World-readable files become configs, and all other files become secrets.
-    """
-
-    def __init__(self, configs: Files, secrets: Files) -> None:
-        self._configs, self._secrets = configs, secrets
-        self.configs: list[FileReference] = []
-        self.secrets: list[FileReference] = []
-
-    def try_upload(self, cursor: Cursor, path: str, target: str) -> bool:
-        """Add the file at `path` to the upload. Return False if it is missing, empty or too
-        large.
-        """
-        mode = cursor.source.file_mode(path)
-        if not mode:
-            return False
-        try:
-            data = cursor.source.open(path)
-        except OSError:
-            return False
-        is_public = bool(mode & stat.S_IROTH)
-        limit = CONFIG_LIMIT_BYTES if is_public else SECRET_LIMIT_BYTES
-        if not 0 < len(data) <= limit:
-            return False
-        files, references = (
-            (self._configs, self.configs) if is_public else (self._secrets, self.secrets)
-        )
-        name = files.add(cursor, path, data)
-        # The file must be readable by whichever user the task runs as.
-        references.append(
-            FileReference(name=name, target=target, mode=FILE_MODE | (mode & EXECUTABLE))
-        )
-        return True
 
 
 def specs_of(kind: type[F], files: Iterable[ParsedFile]) -> tuple[F, ...]:

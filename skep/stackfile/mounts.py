@@ -11,8 +11,8 @@ from skep.domain.options import values
 from skep.domain.options.items import MOUNTS, PROPAGATIONS
 from skep.domain.spec.storage import Mount, MountKind
 from skep.stackfile import keys, nodes
-from skep.stackfile.files import UploadedFiles
 from skep.stackfile.paths import resolve_path
+from skep.stackfile.project import ProjectPaths
 from skep.stackfile.reader import Cursor, Fields
 from skep.stackfile.volumes import Volumes
 
@@ -27,15 +27,15 @@ _TMPFS_FLAGS = re.compile(
 _TMPFS_VALUES = ("uid", "gid", "nr_inodes", "nr_blocks", "mpol", "huge")
 
 
-def read_mounts(fields: Fields, volumes: Volumes, uploads: UploadedFiles) -> tuple[Mount, ...]:
-    """Read a service's mounts in file order, except for files that are added to `uploads`.
+def read_mounts(fields: Fields, volumes: Volumes, paths: ProjectPaths) -> tuple[Mount, ...]:
+    """Read a service's mounts in file order, and add its relative paths to `paths`.
 
     Duplicate targets are detected later, when the complete spec is validated.
     """
     mounts: list[Mount] = []
     empty: list[Cursor] = []
     for item in fields.read("volumes", Cursor.items, empty):
-        mounts += item.attempt_list(functools.partial(_mounts, volumes, uploads))
+        mounts += item.attempt_list(functools.partial(_mounts, volumes, paths))
     tmpfs = fields.get("tmpfs")
     if tmpfs is not None:
         items = [tmpfs] if tmpfs.is_scalar else tmpfs.attempt(Cursor.items, empty)
@@ -62,23 +62,13 @@ def _is_volume(cursor: Cursor) -> bool:
     return is_volume and source is not None
 
 
-def _mounts(volumes: Volumes, uploads: UploadedFiles, cursor: Cursor) -> list[Mount]:
+def _mounts(volumes: Volumes, paths: ProjectPaths, cursor: Cursor) -> list[Mount]:
     mounts, source = (
         _read_short_syntax(cursor, volumes)
         if cursor.is_scalar
         else _read_long_syntax(cursor, volumes)
     )
-    if not mounts or source is None or source.startswith("/"):
-        return mounts
-    (mount,) = mounts
-    path = mount.source
-    if mount.is_read_only and uploads.try_upload(cursor, path, mount.target):
-        return []
-    advice = ""
-    if not mount.is_read_only and cursor.source.file_mode(path):
-        advice = "; if tasks only read this file, add ':ro' to upload it to the nodes"
-    cursor.warn(f"{path} is a local path: it must exist on every node that runs a task{advice}")
-    return mounts
+    return mounts if source is None else [paths.add(cursor, mount, source) for mount in mounts]
 
 
 # ---------------------------------------------------------------------------- short syntax

@@ -63,6 +63,8 @@ class Scalar:
     dollars: tuple[Mark, ...] = ()
     # The interpolation error, if any, to raise when the value is read.
     error: StackFileError | None = None
+    # Whether the text started with $PWD, which Compose files use for the project directory.
+    is_pwd_relative: bool = False
 
     @property
     def is_null(self) -> bool:

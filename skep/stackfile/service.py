@@ -30,13 +30,14 @@ from skep.stackfile import container, keys, nodes, run
 from skep.stackfile.build import IMAGE, PULL_POLICY, ImageBuild, read_build
 from skep.stackfile.deploy import check_replicas, deploy_values, warn_if_healthcheck_needed
 from skep.stackfile.errors import StackFileError
-from skep.stackfile.files import Files, UploadedFiles
+from skep.stackfile.files import Files
 from skep.stackfile.logs import read_log
 from skep.stackfile.mounts import has_only_named_volumes, read_mounts
 from skep.stackfile.networks import Networks
 from skep.stackfile.order import job_values
 from skep.stackfile.plaintexts import escape_braces
 from skep.stackfile.ports import PlacedPort, read_ports
+from skep.stackfile.project import ProjectPaths
 from skep.stackfile.reader import Cursor, Fields, Readers
 from skep.stackfile.volumes import Volumes
 
@@ -74,6 +75,7 @@ class StackContext(NamedTuple):
     volumes: Volumes
     configs: Files
     secrets: Files
+    paths: ProjectPaths
     awaited_jobs: frozenset[str] = frozenset()
 
 
@@ -102,8 +104,7 @@ def read_service(cursor: Cursor, name: str, context: StackContext) -> ParsedServ
     if cursor.engine == DOCKER:
         settings |= container.container_values(fields, settings) | _mount_settings(fields, context)
     elif "volumes" in fields:
-        uploads = UploadedFiles(context.configs, context.secrets)
-        settings["task.run.mounts"] = read_mounts(fields, context.volumes, uploads)
+        settings["task.run.mounts"] = read_mounts(fields, context.volumes, context.paths)
     settings["labels"] = _with_routes(fields, settings)
     if "x-backup" in fields:
         commands = fields.read_settings("x-backup", _backup_commands)
@@ -202,18 +203,11 @@ def _schedule(cursor: Cursor) -> Schedule:
 
 
 def _mount_settings(fields: Fields, context: StackContext) -> dict[str, Any]:
-    uploads = UploadedFiles(context.configs, context.secrets)
     empty: tuple[FileReference, ...] = ()
     return {
-        "task.run.mounts": read_mounts(fields, context.volumes, uploads),
-        "task.run.configs": (
-            *fields.read("configs", context.configs.read_references, empty),
-            *uploads.configs,
-        ),
-        "task.run.secrets": (
-            *fields.read("secrets", context.secrets.read_references, empty),
-            *uploads.secrets,
-        ),
+        "task.run.mounts": read_mounts(fields, context.volumes, context.paths),
+        "task.run.configs": fields.read("configs", context.configs.read_references, empty),
+        "task.run.secrets": fields.read("secrets", context.secrets.read_references, empty),
     }
 
 

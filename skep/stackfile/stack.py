@@ -35,6 +35,7 @@ from skep.stackfile.merge import merge_trees, strip_merge_tags
 from skep.stackfile.networks import read_networks
 from skep.stackfile.order import Order, awaited_jobs, read_dependencies, warn_missing_healthchecks
 from skep.stackfile.peers import connect_peers
+from skep.stackfile.project import ProjectPaths, Scanner, scan_nothing
 from skep.stackfile.reader import Cursor
 from skep.stackfile.service import (
     ParsedService,
@@ -91,8 +92,8 @@ class ReadOptions:
     """Receives warnings."""
     open: Callable[[str], bytes] = _no_file
     """Returns the content of a file, given its absolute path. May raise OSError."""
-    mode: Callable[[str], int] = lambda _: 0
-    """Returns the stat(2) mode of a file, given its absolute path. May raise OSError."""
+    scan: Scanner = scan_nothing
+    """Inspects and packs a path that is mounted from the project directory."""
     default_engine: str = PROCESS
     """The engine for services that specify neither an engine nor an image."""
     has_containers: bool = True
@@ -135,9 +136,7 @@ def raw_values(files: Sequence[StackText], options: ReadOptions) -> dict[str, An
         StackFileError: The files cannot be parsed or merged.
     """
     problems = ErrorCollector()
-    source = Source(
-        options.directory, options.environ, options.warn, problems, options.open, options.mode
-    )
+    source = Source(options.directory, options.environ, options.warn, problems, options.open)
     variables = Variables(options.environ, options.warn, raw=True)
     node = _merge_files(files, _trees(files), source, variables)
     problems.check([file.file for file in files])
@@ -191,7 +190,7 @@ def read(files: Sequence[StackText], options: ReadOptions) -> ParsedStack:
     explicit_name = options.name or find_stack_name(trees, options.environ)
     name = explicit_name or options.fallback_name
     environ = {**options.environ, **({NAME_VARIABLE: name} if name else {})}
-    source = Source(options.directory, environ, options.warn, problems, options.open, options.mode)
+    source = Source(options.directory, environ, options.warn, problems, options.open)
     source = dataclasses.replace(source, can_build=options.can_build)
     node = _merge_files(files, trees, source, Variables(environ, options.warn))
     stack = problems.attempt(
@@ -237,6 +236,7 @@ def _read(top: Cursor, options: ReadOptions) -> ParsedStack:
         read_volumes(fields.get("volumes"), stack_name),
         read_configs(fields.get("configs"), stack_name),
         read_secrets(fields.get("secrets"), stack_name),
+        ProjectPaths(),
         awaited_jobs(spec for spec, _ in order),
     )
     services: list[ParsedService] = []
@@ -277,7 +277,8 @@ def _read(top: Cursor, options: ReadOptions) -> ParsedStack:
     omitted = tuple(sorted(f"{stack_name}_{key}" for key in disabled))
     created = tuple(sorted(top.source.created_paths))
     spec = replace(stack.spec, preview_allow=allowances, omitted=omitted, created_paths=created)
-    return stack._replace(spec=spec)
+    runs = (service.spec.task.run for service in services if options.for_deploy)
+    return stack._replace(spec=replace(spec, local_paths=context.paths.scan(runs, options.scan)))
 
 
 def _read_watch(cursor: Cursor) -> int | None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 
@@ -22,6 +23,7 @@ _NAMED = frozenset(
         "depends_on",
     }
 )
+_PWD = re.compile(r"\$\{?PWD\b")
 
 
 def find_stack_name(trees: Iterable[nodes.Node], environ: Mapping[str, str]) -> str:
@@ -95,7 +97,10 @@ class Variables:
                 self._warn(
                     f"{location}: variable '{name}' is not set; defaulting to an empty string"
                 )
-        return replace(node, text=result.text, is_plain=False, dollars=())
+        is_relative = _PWD.match(node.text) is not None
+        return replace(
+            node, text=result.text, is_plain=False, dollars=(), is_pwd_relative=is_relative
+        )
 
 
 def _dollar(node: nodes.Scalar, position: int) -> Mark:

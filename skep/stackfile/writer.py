@@ -18,6 +18,7 @@ from skep.domain.options.option import to_stack_file, with_value
 from skep.domain.options.service import DEFAULT_SPEC, SERVICE
 from skep.domain.options.types import word
 from skep.domain.options.values import duration_text
+from skep.domain.project import display
 from skep.domain.releases import without_steps
 from skep.domain.spec.container import FILE_LOG_DRIVERS
 from skep.domain.spec.service import (
@@ -68,6 +69,7 @@ def stack_values(
     for the objects in `undefined`.
     """
     spec = without_steps(spec)
+    spec = replace(spec, services=tuple(map(_with_relative_paths, spec.services)))
     prefix = f"{spec.name}_"
     runs = [service.task.run for service in spec.services]
     mounts = (mount for run in runs for mount in run.mounts)
@@ -290,6 +292,19 @@ def _uses(uses: tuple[NetworkUse, ...], short_name: str, names: Keys) -> Values:
             to_stack_file(replace(use, aliases=aliases), NETWORKS.options) or None
         )
     return {} if attachments == {DEFAULT: None} else attachments
+
+
+def _with_relative_paths(spec: ServiceSpec) -> ServiceSpec:
+    """Return the spec with its project mounts as they were written, whatever they have become."""
+    mounts = []
+    for mount in spec.task.run.mounts:
+        if mount.project is None:
+            mounts.append(mount)
+        elif not mount.project.is_implied:
+            source = display(mount.project.path)
+            bind = replace(mount, kind=MountKind.BIND, source=source, project=None)
+            mounts.append(replace(bind, subpath="", is_no_copy=False))
+    return with_value(spec, "task.run.mounts", tuple(mounts))
 
 
 def _is_short(mount: Mount) -> bool:

@@ -18,12 +18,14 @@ from skep.domain.base import Struct
 from skep.domain.checks.service import check_stack
 from skep.domain.messages.control import ResolveImage
 from skep.domain.messages.planning import PlannedChange, PlannedService, PlanStackResponse
+from skep.domain.options.option import with_value
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Volume
 from skep.domain.spec.service import DOCKER, ServiceSpec, StackSpec
 from skep.domain.stackhistory import default_rollback_target
 from skep.errors import Rejected
 from skep.explain import diff as differ
+from skep.explain.mounts import mount_notes
 from skep.explain.stackerrors import with_file_location
 from skep.explain.stacks import downgrade_warning, no_rollback_target
 from skep.explain.storage import anonymous_volume_notes, placement_notes
@@ -31,6 +33,7 @@ from skep.explain.text import join_names
 from skep.stackfile import ParsedStack, ReadOptions, StackFileError, StackText
 from skep.ui.accounts import compute, parse
 from skep.ui.calls import BadRequest, Params, Plan, Problem, optional_int, require_str
+from skep.ui.uploads import scan_uploads
 
 T = TypeVar("T")
 
@@ -112,6 +115,7 @@ def read(
             directory=VIRTUAL_DIRECTORY,
             warn=warnings.append,
             open=read_upload,
+            scan=lambda request: scan_uploads(files, request),
             default_engine=engine,
             has_containers=has_containers,
         )
@@ -206,6 +210,8 @@ def _validate(stack: ParsedStack) -> None:
 
 def _find_relative_path(spec: ServiceSpec) -> bytes:
     """Return the first relative path in a service spec, or b"" if there is none."""
+    mounts = tuple(mount for mount in spec.task.run.mounts if mount.project is None)
+    spec = with_value(spec, "task.run.mounts", mounts)
     match = re.search(rb'"%s(/[^"]*)?"' % VIRTUAL_DIRECTORY.encode(), msgspec.json.encode(spec))
     return b"." + (match[1] or b"") if match else b""
 
@@ -234,6 +240,7 @@ def _describe_effects(plan: PlanStackResponse) -> Iterator[str]:
         yield f"network {name} will be created"
     for name in plan.files_created:
         yield f"{name} will be created"
+    yield from mount_notes(plan.mounts)
     for new, old in plan.renamed:
         yield f"{new} will replace {old} and take over its data"
     for service in plan.services:

@@ -53,6 +53,7 @@ LIST_LIMITS: Mapping[str, int | str] = {
     "task.run.container.device_requests.*": _NOT_READ,
     **{f"task.run.{name}.*": _NOT_READ for name in ("pre_start", "post_start", "pre_stop")},
     "task.run.mounts.labels": _NOT_READ,
+    "task.run.mounts.project.content": _VALIDATED,
     "task.run.mounts.driver_options": 32,
 }
 """The maximum length of each list in a service spec, or the reason why it needs no limit here. "*"
@@ -67,6 +68,8 @@ STACK_LIST_LIMITS: Mapping[str, int | str] = {
     "preview_allow": _VALIDATED,
     "replicas_kept": 5_000,
     "omitted": 5_000,
+    "local_paths": _VALIDATED,
+    "local_paths.parts": _VALIDATED,
 }
 """The maximum length of each list in a stack spec, in the same format as `LIST_LIMITS`."""
 

@@ -49,7 +49,7 @@ def plan_stack(
     before = {service.name: service for service in tx.all(Service)}
     deploy = replace(request.deploy, spec=_create_files(tx, request, new_id))
     old = tx.named(Stack, deploy.spec.name)
-    response = deploy_stack(tx, deploy, new_id, survey)
+    response = deploy_stack(tx, deploy, new_id, survey, is_plan=True)
     authorize()
     written = [rows for rows in tx.rows() if not _only_records_paths(*rows)]
     update = None if not written else response.stack.update
@@ -82,6 +82,7 @@ def plan_stack(
         is_isolated=deploy.preview is not None,
         renamed=response.renamed,
         path_notes=response.path_notes,
+        mounts=response.mounts,
         is_changed=any(old != after for old, after in written if isinstance(after, Stack))
         or any(item.change is not PlannedChange.NONE for item in services),
     )

@@ -42,6 +42,7 @@ from skep.manager.stacks.core import (
     docker_stacks,
     partial_rollback,
     previews,
+    project_mounts,
     removal,
     renames,
     stack_changes,
@@ -53,7 +54,12 @@ from skep.manager.store.core.transaction import Transaction
 
 
 def deploy_stack(
-    tx: Transaction, request: DeployStackRequest, new_id: NewId, survey: PathSurvey = NO_SURVEY
+    tx: Transaction,
+    request: DeployStackRequest,
+    new_id: NewId,
+    survey: PathSurvey = NO_SURVEY,
+    *,
+    is_plan: bool = False,
 ) -> DeployStackResponse:
     """Deploy a stack.
 
@@ -63,11 +69,15 @@ def deploy_stack(
 
     All specs are written at once so that they are fully validated. `hold_back` then defers the
     services that must wait for their dependencies.
+
+    With `is_plan`, the content of the project directory does not have to be uploaded yet.
     """
     check_stack(request.spec)
     host_paths = HostPathChecker(tx, request, survey)
     request = replace(request, spec=replace(request.spec, created_paths=()))
     check_git_commit(request.git_commit)
+    resolved, mounts = project_mounts.resolve_mounts(tx, request.spec, is_plan=is_plan)
+    request = replace(request, spec=resolved)
     request, preview_notes = previews.isolate(tx, request)
     old = docker_stacks.adopt_stack(tx, request.spec.name, new_id)
     previews.check(tx, old, request)
@@ -76,6 +86,7 @@ def deploy_stack(
     unchecked = _find_unchecked_specs(tx, old, request)
     for stored in unchecked:
         _check_unchecked_jobs(tx, stored)
+    project_mounts.record_roots(tx, request.spec, new_id)
     request = replace(
         request, spec=_complete_spec(tx, request), rollback_to=_find_restored(tx, old, request)
     )
@@ -119,6 +130,7 @@ def deploy_stack(
         scaled_down=tuple(writer.scaled_down),
         jobs_kept=tuple(writer.jobs_kept),
         preview_notes=preview_notes,
+        mounts=mounts,
         renamed=pairs((rename.new.name, rename.old.name) for rename in renamed),
     )
 

@@ -25,6 +25,7 @@ from skep.domain.spec.hooks import per_replica
 from skep.domain.spec.imagename import registry_of
 from skep.domain.spec.service import PROCESS, TaskSpec
 from skep.domain.spec.stopping import StopPolicy
+from skep.domain.spec.storage import content_of
 from skep.manager.dispatcher.core.dependencies import Dependencies
 
 # Limits on frame size, so that a frame does not delay the heartbeats queued behind it. A single
@@ -56,7 +57,8 @@ def task_dependencies(spec: TaskSpec, stack: str) -> TaskDependencies:
     Every engine except the process engine pulls images.
     """
     configs = [(use.id, FileKind.CONFIG) for use in spec.run.configs]
-    secrets = [(use.id, FileKind.SECRET) for use in spec.run.secrets]
+    uses = (*spec.run.secrets, *content_of(spec.run.mounts))
+    secrets = [(use.id, FileKind.SECRET) for use in uses]
     images = (spec.run.image, *(step.image for step in per_replica(spec.run.pre_start)))
     registries = map(registry_of, filter(None, images)) if spec.engine != PROCESS else ()
     servers = tuple(dict.fromkeys(filter(None, registries)))

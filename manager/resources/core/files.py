@@ -31,7 +31,7 @@ from skep.domain.messages.files import (
 from skep.domain.rows.objects import Config, Registry, Revision, Secret, Service
 from skep.domain.rows.stacks import Stack, StackRevision
 from skep.domain.spec.service import ServiceSpec
-from skep.domain.spec.storage import FileReference
+from skep.domain.spec.storage import FileReference, Mount, content_of
 from skep.errors import Rejected
 from skep.manager.resources.core.checks import find_removal_blocker, list_needed_specs
 from skep.manager.resources.core.find import find
@@ -100,15 +100,26 @@ def with_ids(view: View, spec: ServiceSpec, field: str) -> ServiceSpec:
         Rejected: A referenced config or secret does not exist.
     """
     run = spec.task.run
-    if not run.configs and not run.secrets:
+    if not run.configs and not run.secrets and not content_of(run.mounts):
         return spec
     path = f"{field}.task.run"
     run = replace(
         run,
+        mounts=tuple(
+            _with_content_ids(view, mount, f"{path}.mounts[{index}].project.content")
+            for index, mount in enumerate(run.mounts)
+        ),
         configs=_resolve_references(view, Config, run.configs, f"{path}.configs"),
         secrets=_resolve_references(view, Secret, run.secrets, f"{path}.secrets"),
     )
     return replace(spec, task=replace(spec.task, run=run))
+
+
+def _with_content_ids(view: View, mount: Mount, field: str) -> Mount:
+    if mount.project is None:
+        return mount
+    content = _resolve_references(view, Secret, mount.project.content, field)
+    return replace(mount, project=replace(mount.project, content=content))
 
 
 def check_files(view: View, specs: Mapping[str, ServiceSpec]) -> None:

@@ -21,9 +21,10 @@ from typing import TypeVar
 
 import msgspec
 
-from skep.domain.base import NodeId, ServiceId, Struct
+from skep.domain.base import NodeId, ServiceId, Struct, lookup
 from skep.domain.options.constraints import are_met, is_supported
 from skep.domain.options.templates import may_expand_to
+from skep.domain.project import PROJECT_ATTRIBUTE, needs_agent_support
 from skep.domain.rows.nodes import Availability, Node, NodeState, can_encrypt, has_engine
 from skep.domain.rows.objects import Task
 from skep.domain.spec.service import Protocol, Resources, ServiceSpec, TaskSpec
@@ -279,6 +280,15 @@ COMPATIBILITY_FILTERS: tuple[Filter, ...] = (
         ),
         lambda count: f"encrypted networks not supported on {_nodes(count)}",
         lambda requirements: requirements.is_encrypted,
+    ),
+    _compatibility(
+        "project mounts",
+        lambda node, requirements: (
+            not needs_agent_support(requirements.spec.run)
+            or lookup(node.description.attributes, PROJECT_ATTRIBUTE) is not None
+        ),
+        lambda count: f"relative mounts require a newer version of Skep on {_nodes(count)}",
+        lambda requirements: needs_agent_support(requirements.spec.run),
     ),
     _compatibility(
         "constraints",

@@ -17,6 +17,7 @@ from skep.domain.messages.control import ResolveImage
 from skep.domain.messages.planning import PlannedChange, PlannedService, PlanStackResponse
 from skep.domain.spec.service import DOCKER
 from skep.explain import diff as differ
+from skep.explain.mounts import mount_notes
 from skep.explain.stackerrors import with_file_location
 from skep.listing.fields import Field, Fields
 
@@ -97,6 +98,7 @@ def _notes(service: PlannedService) -> Iterator[str]:
 
 
 def _summary_lines(response: PlanStackResponse) -> Iterator[str]:
+    yield from mount_notes(response.mounts)
     for name in (*response.networks_created, *response.files_created):
         yield f"would create {name}"
     for new, old in response.renamed:

@@ -36,6 +36,7 @@ from skep.domain.messages.control import DeployStackResponse, ResolveImage
 from skep.domain.messages.files import VolumeView
 from skep.domain.spec.service import DOCKER
 from skep.explain import images
+from skep.explain.mounts import mount_notes
 from skep.explain.stackerrors import with_file_location
 from skep.stackfile import ParsedStack
 
@@ -133,6 +134,7 @@ async def deploy_and_wait(
     _note(f"skep: {note}" for note in response.path_notes)
     if options.message and not (response.created or response.updated or response.removed):
         output.note("no service has changed; the message is recorded only with a new revision")
+    _note(mount_notes(response.mounts))
     after = await _list_configs_and_secrets(cluster, stack)
     _note(f"created {name}" for name in sorted(after - before))
     _note(f"removed {name}" for name in sorted(before - after))

@@ -76,10 +76,6 @@ class Project:
         if Path(os.path.abspath(path)).is_relative_to(self._directory):
             self.check(path)
 
-    def read_mode(self, path: str) -> int:
-        """Return a file's type and permissions, as in stat(2). Raises OSError."""
-        return self.resolve(path).stat().st_mode
-
     def read(self, path: str) -> bytes:
         """Return a regular file's content, up to one byte over the limit. Raises OSError."""
         resolved = self.resolve(path)

@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 from skep import stackfile
 from skep.client.adapters.project import Project
+from skep.client.adapters.scanning import scan
 from skep.domain.messages.control import STACK_FILE_LIMIT_BYTES
 from skep.domain.spec.storage import CONFIG_LIMIT_BYTES
 from skep.errors import Rejected
@@ -80,7 +81,7 @@ def load(sources: Sources, warn: Callable[[str], None]) -> tuple[list[StackText]
         directory=directory,
         warn=warn,
         open=_read_referenced_file if project is None else project.read,
-        mode=(lambda path: os.stat(path).st_mode) if project is None else project.read_mode,
+        scan=lambda request: scan(request, project),
     )
     return files, reading
 

@@ -12,6 +12,7 @@ from skep.domain.base import Pairs, Struct, encode, replace
 from skep.domain.checks.container import check_container, check_files, check_network_mode
 from skep.domain.checks.hooks import check_hooks
 from skep.domain.checks.order import check_order
+from skep.domain.checks.project import check_local_paths, check_project_mounts
 from skep.domain.messages.control import ENVIRONMENT_LIMIT_BYTES, LABEL_LIMIT, SPEC_LIMIT_BYTES
 from skep.domain.options.dockerdefaults import REMEMBERED
 from skep.domain.options.option import check, iter_non_default
@@ -89,6 +90,7 @@ def check_stack(spec: StackSpec, field: str = "spec") -> None:
     check_allowances(spec.preview_allow, f"{field}.preview_allow")
     if not 0 <= (spec.watch_ns or 0) <= MAX_WATCH_NS:
         raise invalid_field(f"{field}.watch_ns", "must be between 0 and 24 hours")
+    check_local_paths(spec.local_paths, f"{field}.local_paths")
 
 
 def check_allowances(allowances: tuple[str, ...], field: str) -> None:
@@ -119,6 +121,7 @@ def check_service(spec: ServiceSpec, field: str = "spec") -> None:
             )
     check_mode(spec, field)
     check_ports(spec, field)
+    check_project_mounts(spec.task.run.mounts, f"{field}.task.run.mounts")
     _check_run(spec.task.run, f"{field}.task.run", spec.task.engine, spec.labels)
     for name in ("cpu_nano", "memory_bytes"):
         limit, reserved = getattr(spec.task.limits, name), getattr(spec.task.reservations, name)
@@ -171,7 +174,7 @@ def _check_volumes(mounts: tuple[Mount, ...], field: str) -> None:
     """Reject mounts that the process engine cannot provide without a mount namespace."""
     for index, mount in enumerate(mounts):
         is_volume = mount.kind is MountKind.VOLUME and bool(mount.source)
-        if not is_volume or mount.subpath:
+        if not is_volume or mount.subpath or mount.project:
             raise invalid_field(
                 f"{field}[{index}]",
                 "requires a container, because the 'process' engine supports only named volumes "

@@ -24,6 +24,7 @@ from skep.domain.rows.stacks import Stack, StackRevision
 from skep.domain.spec.order import Dependency
 from skep.domain.spec.preview import PreviewSpec
 from skep.domain.spec.service import NetworkSpec, ServiceSpec, StackSpec
+from skep.domain.spec.storage import MountKind
 
 # These limits are enforced by the API, and errors state the limit.
 STACK_FILE_LIMIT_BYTES = 1024 * 1024
@@ -492,6 +493,23 @@ class ScaledDown(Struct, frozen=True, kw_only=True):
     after: int
 
 
+class MountOutcome(Struct, frozen=True, kw_only=True):
+    """What a deploy makes of one path in the project directory."""
+
+    path: str
+    """The path relative to the project directory."""
+    kind: MountKind
+    """See `ProjectMount`."""
+    source: str = ""
+    """The volume name or the host path."""
+    summary: str = ""
+    """A description for users, such as "new volume shop_data-1f2e3d4c, initially empty"."""
+    warning: str = ""
+    """Set if local content is not deployed. Includes the remedy."""
+    needs_upload: bool = False
+    """In a plan, whether the client must upload the content before it deploys."""
+
+
 class DeployStackResponse(Struct, frozen=True, kw_only=True):
     """The changes made by a deploy, as lists of service names."""
 
@@ -516,6 +534,8 @@ class DeployStackResponse(Struct, frozen=True, kw_only=True):
     """Nodes of the stack with full or nearly full disks, as (name, alert)."""
     path_notes: tuple[str, ...] = ()
     """Notes and warnings on host paths: where they were found, and which ones are created."""
+    mounts: tuple[MountOutcome, ...] = ()
+    """What each of the request's `local_paths` became."""
 
 
 class ListStacksRequest(Struct, frozen=True, kw_only=True):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import enum
 
 from skep.domain.base import Pairs, Struct
-from skep.domain.messages.control import DeployStackRequest
+from skep.domain.messages.control import DeployStackRequest, MountOutcome
 from skep.domain.spec.service import ServiceSpec
 from skep.domain.spec.storage import ConfigSpec, SecretSpec
 
@@ -74,3 +74,5 @@ class PlanStackResponse(Struct, frozen=True, kw_only=True):
     """Services that take over the storage of a removed service, as (new name, old name)."""
     path_notes: tuple[str, ...] = ()
     """See `DeployStackResponse.path_notes`."""
+    mounts: tuple[MountOutcome, ...] = ()
+    """What each of the request's `local_paths` would become."""

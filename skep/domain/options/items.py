@@ -215,6 +215,9 @@ def _kind(text: str) -> MountKind:
 
 
 _KIND = replace(choice(*MountKind), shape=Shape.TEXT, parse=_kind, from_docker=unless_empty(_kind))
+_CONTENT = items(
+    FileReference, tuple(Option(name, TEXT).allow_deployers() for name in ("name", "id"))
+)
 # Keys under "bind", "volume", "tmpfs" and "image" are only valid for mounts of that type.
 MOUNTS: Type = items(
     Mount,
@@ -265,6 +268,12 @@ MOUNTS: Type = items(
         )
         .with_flag("image-subpath")
         .allow_deployers(),
+        # No interface names these fields. The secrets in `content` are authorized like any other.
+        Option("project.path", TEXT).allow_deployers(),
+        Option("project.root", TEXT).allow_deployers(),
+        Option("project.is_file", BOOLEAN).allow_deployers(),
+        Option("project.content", _CONTENT).allow_deployers(),
+        Option("project.is_implied", BOOLEAN).allow_deployers(),
     ),
     usual={"kind": MountKind.VOLUME},
     problem=_mount_problem,

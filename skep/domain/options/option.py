@@ -385,7 +385,8 @@ def build_struct(list_type: Type, fields: Mapping[str, Any]) -> Struct:
     assert list_type.kind is not None
     values = {**list_type.usual, **fields}
     for option in list_type.options:
-        if values.get(option.field, "") == "" and option.field not in defaults(list_type.kind):
+        is_required = option.field.partition(".")[0] not in defaults(list_type.kind)
+        if is_required and values.get(option.field, "") == "":
             name = option.flag.name if option.flag else option.key or option.docker
             raise BadValue(f"'{name}' is required")
     struct = list_type.kind(**values)

@@ -24,7 +24,7 @@ _RUN, _CONTAINER = "services.task.run.", "services.task.run.container."
 _HOOKS = ("pre_start", "post_start", "pre_stop")
 
 CONTAINED = frozenset[str]().union(
-    _paths("", "replicas_kept created_paths dependencies.* omitted watch_ns"),
+    _paths("", "replicas_kept created_paths dependencies.* omitted watch_ns local_paths.*"),
     _paths("networks.", "driver is_internal is_attachable is_encrypted options"),
     _paths("configs.", "data labels is_template"),
     _paths("secrets.", "data is_template"),
@@ -51,7 +51,7 @@ CONTAINED = frozenset[str]().union(
     _paths(
         f"{_RUN}mounts.",
         """target is_movable propagation creates_host_path is_no_copy subpath labels size_bytes
-        mode image_subpath""",
+        mode image_subpath project.path project.root project.is_file project.is_implied""",
     ),
     *(_paths(f"{_RUN}{files}.", "target uid gid mode") for files in ("configs", "secrets")),
     *(
@@ -76,7 +76,7 @@ CHECKED = frozenset[str]().union(
     _paths("services.", "name labels ports.published routes.host schedule.*"),
     _paths("services.task.", "engine reservations.* networks.network networks.aliases"),
     _paths("services.task.", "networks.address"),
-    _paths(f"{_RUN}mounts.", "kind source is_read_only driver driver_options"),
+    _paths(f"{_RUN}mounts.", "kind source is_read_only driver driver_options project.content.*"),
     _paths(_RUN, "configs.name configs.id secrets.name secrets.id"),
     _paths(_CONTAINER, "hostname labels network_mode"),
 )

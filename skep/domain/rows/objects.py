@@ -502,6 +502,12 @@ class Volume(Object, frozen=True, kw_only=True):
     """Nodes that may have started to replace the files and have not confirmed completion. No task
     can use the volume until a restore succeeds there.
     """
+    project_path: str = ""
+    """The path in the project directory of `stack` that this volume or host path stands for. It
+    keeps later deploys from storing that path anywhere else; see `ProjectMount`.
+    """
+    is_file: bool = False
+    """Whether `project_path` is a file. The volume then holds it under its base name."""
 
     @property
     def is_bind(self) -> bool:

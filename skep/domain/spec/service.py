@@ -13,7 +13,7 @@ from skep.domain.spec.container import ContainerSpec
 from skep.domain.spec.hooks import Hook
 from skep.domain.spec.jobs import Schedule
 from skep.domain.spec.order import Dependency
-from skep.domain.spec.storage import FileReference, Mount
+from skep.domain.spec.storage import FileReference, LocalPath, Mount
 
 NAMESPACE = "default"
 # The default retry limit for tasks of a scheduled job, as in Kubernetes. A run with unlimited
@@ -482,3 +482,5 @@ class StackSpec(Struct, frozen=True, kw_only=True):
     """How long a release is watched for crash loops after its rollout. Defaults to
     `DEFAULT_WATCH_NS`, and 0 disables the watch.
     """
+    local_paths: tuple[LocalPath, ...] = ()
+    """The paths in the project directory that the services mount. Only requests have them."""

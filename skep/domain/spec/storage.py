@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import enum
+from collections.abc import Iterable
 
-from skep.domain.base import Pairs, Struct, redacted_repr
+from skep.domain.base import Pairs, Struct, redacted_repr, replace
 
 SHARED = "shared"
 """The driver for shared volumes, which are accessible from all nodes."""
@@ -63,6 +64,8 @@ class Mount(Struct, frozen=True, kw_only=True):
     size_bytes: int | None = None
     mode: int | None = None
     image_subpath: str = ""
+    project: ProjectMount | None = None
+    """Set if the stack file mounts a path in its project directory, such as `./data`."""
 
 
 class FileReference(Struct, frozen=True, kw_only=True):
@@ -81,6 +84,71 @@ class FileReference(Struct, frozen=True, kw_only=True):
     uid: str = "0"
     gid: str = "0"
     mode: int = FILE_MODE
+
+
+class ProjectMount(Struct, frozen=True, kw_only=True):
+    """The origin of a mount in a stack's project directory.
+
+    Clients send such a mount as a bind mount of the path on their machine, and describe the path in
+    `StackSpec.local_paths`. The manager stores it as one of these kinds:
+
+    - TMPFS: a read-only copy of `content`, which is held in the node's memory.
+    - VOLUME: a volume that Skep manages, seeded once with `content`.
+    - BIND: the path itself, used in place on a node.
+    """
+
+    path: str
+    """The normalized path relative to the project directory, such as "data" or "."."""
+    root: str = ""
+    """For a volume, the path that it was created for: `path` or one of its ancestors."""
+    is_file: bool = False
+    content: tuple[FileReference, ...] = ()
+    """The secrets that hold the consecutive parts of a bundle (see `skep.domain.bundles`)."""
+    is_implied: bool = False
+    """Whether the manager added this mount, because `path` is stored separately from an ancestor
+    that the service mounts.
+    """
+
+
+class LocalPathState(enum.Enum):
+    """What a client found at a path in the project directory."""
+
+    MISSING = "missing"
+    EMPTY = "empty"
+    """An empty directory."""
+    CONTENT = "content"
+    """A file, or a directory that is not empty."""
+    OUTSIDE = "outside"
+    """A symbolic link that leads out of the project directory. Nothing was read."""
+    UNKNOWN = "unknown"
+    """The client has no project directory, and the path was not uploaded."""
+
+
+class LocalPath(Struct, frozen=True, kw_only=True):
+    """A mounted path in the project directory, as the deploying client sees it."""
+
+    path: str
+    """As in `ProjectMount`."""
+    state: LocalPathState
+    is_file: bool = False
+    digest: bytes = b""
+    """Identifies the content (see `skep.domain.bundles`). Managers never store it in a spec."""
+    problem: str = ""
+    """Why the content cannot be shipped. This is an error only if the content is needed."""
+    parts: tuple[str, ...] = ()
+    """The names of the secrets to which the client has uploaded the bundle."""
+    bundle: bytes = b""
+    """The content. Clients remove it from requests, and upload it only if a plan asks for it."""
+
+    def __repr__(self) -> str:
+        """Return the representation with the content redacted, so that it is safe to log."""
+        return redacted_repr(replace(self, digest=b""), "bundle")
+
+
+def content_of(mounts: Iterable[Mount]) -> tuple[FileReference, ...]:
+    """Return the distinct secrets that hold the content of these mounts."""
+    uses = (use for mount in mounts if mount.project for use in mount.project.content)
+    return tuple(dict.fromkeys(uses))
 
 
 class ConfigSpec(Struct, frozen=True, kw_only=True):

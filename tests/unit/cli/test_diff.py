@@ -33,7 +33,7 @@ from skep.domain.spec.service import (
     UpdateOrder,
     UpdatePolicy,
 )
-from skep.domain.spec.storage import FileReference, Mount, MountKind
+from skep.domain.spec.storage import FileReference, Mount, MountKind, ProjectMount
 from skep.explain import diff
 
 CONTAINER = ContainerSpec(
@@ -149,6 +149,8 @@ def changed_values(value: Any, path: str) -> Iterator[tuple[str, Any]]:
         yield path, value + "x"
     elif isinstance(value, int | float):
         yield path, not value if isinstance(value, bool) else value + 1
+    elif path.endswith(".project"):
+        yield path, ProjectMount(path="data")
     else:
         assert value is None
         yield path, Fencing.KEEP if path == ".fencing" else 1

@@ -4,7 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from skep.domain.spec.storage import ConfigSpec, FileReference, Mount, MountKind, SecretSpec
+from skep.domain.spec.storage import (
+    ConfigSpec,
+    FileReference,
+    Mount,
+    MountKind,
+    ProjectMount,
+    SecretSpec,
+)
 from tests.unit.stackfile.files import container, load, load_errors
 
 TOP = """\
@@ -91,17 +98,24 @@ def test_mount_inherits_volume_definition() -> None:
     assert mount == NAMED
 
 
-@pytest.mark.parametrize(
-    ("source", "path"),
-    [("./a", "/srv/a"), ("../a/b", "/a/b"), (".", "/srv"), ("~/a", "/home/me/a")],
-)
-def test_relative_bind_path_is_resolved_and_warns(source: str, path: str) -> None:
+@pytest.mark.parametrize(("source", "path"), [("../a/b", "/a/b"), ("~/a", "/home/me/a")])
+def test_path_outside_the_project_is_a_host_path_and_warns(source: str, path: str) -> None:
     text = container(f"volumes: ['{source}:/c']")
     stack = load(text, HOME="/home/me")
     assert stack.only.task.run.mounts == (bind(path, "/c"),)
-    assert stack.warnings == (
-        f"a.yml:5:15: {path} is a local path: it must exist on every node that runs a task",
-    )
+    (warning,) = stack.warnings
+    assert warning.startswith(f"a.yml:5:15: {path} is not shipped to the nodes")
+
+
+@pytest.mark.parametrize(
+    ("source", "absolute", "path"),
+    [("./a/", "/srv/a", "a"), (".", "/srv", "."), ("../srv/a/../b", "/srv/b", "b")],
+)
+def test_path_in_the_project_is_marked(source: str, absolute: str, path: str) -> None:
+    stack = load(container(f"volumes: ['{source}:/c']"))
+    (mount,) = stack.only.task.run.mounts
+    assert (mount.source, mount.project) == (absolute, ProjectMount(path=path))
+    assert stack.warnings == ()
 
 
 def test_volume_names_support_templates_and_unused_volumes_warn() -> None:

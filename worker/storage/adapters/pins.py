@@ -41,7 +41,7 @@ class Pins:
         self._lock = threading.Lock()
 
     def pin(self, name: str, directory: str, task_id: str) -> str:
-        """Bind-mount `directory` for a task, and return a stable path to the mount.
+        """Bind-mount a directory or file for a task, and return a stable path to the mount.
 
         The path stays valid until `release` is called for the task.
         """
@@ -57,7 +57,11 @@ class Pins:
             if current.samefile(directory):
                 return str(current)
         with self._lock:
-            target = tempfile.mkdtemp(prefix="mount-", dir=volume)
+            if os.path.isdir(directory):
+                target = tempfile.mkdtemp(prefix="mount-", dir=volume)
+            else:
+                fd, target = tempfile.mkstemp(prefix="mount-", dir=volume)
+                os.close(fd)
             if _libc.mount(os.fsencode(directory), os.fsencode(target), None, _MS_BIND, None):
                 number = ctypes.get_errno()
                 raise OSError(number, os.strerror(number))
@@ -89,7 +93,7 @@ def _unpin(volume: Path) -> None:
     for name in os.listdir(volume):
         _libc.umount2(os.fsencode(volume / name), _MNT_DETACH)
         try:
-            (volume / name).rmdir()
+            (os.rmdir if (volume / name).is_dir() else os.unlink)(volume / name)
         except OSError as error:
             if error.errno != errno.EBUSY:
                 raise

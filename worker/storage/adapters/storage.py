@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import hashlib
 import os
 import socket
 from collections.abc import Callable, Iterator, Mapping
@@ -169,6 +170,15 @@ class Storage:
                 else error.strerror
             )
             raise Retryable(f"volume {mount.source}: {source.device}: {reason}") from error
+
+    def pin_path(self, key: str, path: str, task_id: str) -> str:
+        """Return a path for a container engine that refers to an open file or directory.
+
+        It is valid until `release`. Tasks that use the same `key` share the pin. Requires root, and
+        raises OSError on failure.
+        """
+        # Volume names cannot start with "_".
+        return self._pins.pin(f"_{hashlib.sha256(key.encode()).hexdigest()[:32]}", path, task_id)
 
     def release(self, task_id: str) -> None:
         """Undo `pin` for all volumes of a task. Raises Retryable on failure."""

@@ -54,9 +54,9 @@ def test_every_item_field_has_an_option() -> None:
     for option in SERVICE:
         item_type = option.type
         if item_type.kind is not None:
-            assert {item_option.field for item_option in item_type.options} == set(
-                item_type.kind.__struct_fields__
-            )
+            assert {
+                item_option.field.partition(".")[0] for item_option in item_type.options
+            } == set(item_type.kind.__struct_fields__)
 
 
 def test_options_are_admin_only_by_default() -> None:

@@ -187,7 +187,7 @@ class DockerApi:
         return await self.call(read(), deadline_s)
 
     async def read_limited(
-        self, path: ApiPath, what: str, limit_bytes: int, **options: Any
+        self, path: ApiPath, /, what: str, limit_bytes: int, **options: Any
     ) -> bytes:
         """Send a GET request for untrusted registry data, and return the size-limited body.
 

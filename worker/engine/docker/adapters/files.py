@@ -33,6 +33,7 @@ _MEMORY_FILESYSTEMS = frozenset({"tmpfs", "ramfs"})
 _MS_NOSUID, _MS_NODEV, _MS_NOEXEC = 2, 4, 8
 _MNT_DETACH = 2
 _MOUNT_LOCK = threading.Lock()
+_PROJECT = "project"
 
 
 def _link(path: Path, target: str) -> None:
@@ -127,8 +128,24 @@ class ContainerFiles:
         with contextlib.suppress(OSError):
             self.locate_hook_log(task_id).unlink()
 
+    def ensure_project_directory(self, task_id: str) -> Path:
+        """Return the directory for a task's read-only copies of project paths.
+
+        It is a separate tmpfs among the task's secrets, because its files may be executable. Raises
+        Rejected if it cannot be mounted.
+        """
+        ensure_tmpfs(self._paths.secrets)
+        directory = self._paths.secrets / task_id / _PROJECT
+        directory.parent.mkdir(exist_ok=True, mode=0o700)
+        directory.mkdir(exist_ok=True, mode=0o700)
+        if not directory.is_mount():
+            _mount_tmpfs(directory, _MS_NOSUID | _MS_NODEV)
+        return directory
+
     def remove_secrets(self, task_id: str) -> None:
-        """Remove a task's secrets."""
+        """Remove a task's secrets and its copies of project paths."""
+        if os.path.ismount(project := self._paths.secrets / task_id / _PROJECT):
+            ctypes.CDLL(None).umount2(os.fsencode(project), _MNT_DETACH)
         shutil.rmtree(self._paths.secrets / task_id, ignore_errors=True)
 
     def remove_files(self, task_id: str) -> None:
@@ -195,8 +212,11 @@ def _ensure_tmpfs(directory: Path) -> None:
     directory.mkdir(parents=True, exist_ok=True, mode=0o711)
     if _get_filesystem_type(directory) in _MEMORY_FILESYSTEMS:
         return
+    _mount_tmpfs(directory, _MS_NOSUID | _MS_NODEV | _MS_NOEXEC)
+
+
+def _mount_tmpfs(directory: Path, flags: int) -> None:
     libc = ctypes.CDLL(None, use_errno=True)
-    flags = _MS_NOSUID | _MS_NODEV | _MS_NOEXEC
     if libc.mount(b"skep", os.fsencode(directory), b"tmpfs", flags, b"mode=0711") != 0:
         reason = os.strerror(ctypes.get_errno())
         raise Rejected(f"failed to mount a tmpfs for secrets at {directory}: {reason}")

@@ -34,6 +34,7 @@ from skep.worker.engine.docker.adapters.files import ContainerFiles
 from skep.worker.engine.docker.adapters.images import Images
 from skep.worker.engine.docker.adapters.populate import Populator
 from skep.worker.engine.docker.adapters.preflight import PreflightChecker
+from skep.worker.engine.docker.adapters.project import ProjectMounter
 from skep.worker.engine.docker.adapters.tasks import DockerEngineConfig
 from skep.worker.engine.docker.adapters.volumes import ensure_volumes
 from skep.worker.engine.docker.core.anonymous import (
@@ -192,8 +193,11 @@ class Preparer:
         steps: Sequence[tuple[Hook, ImageInfo]],
         retained: Pairs,
     ) -> ContainerRecord:
-        run = creation.run
         record = replace(build_record(creation), volumes=retained, retains_volumes=bool(retained))
+        can_check_start = _can_check_start(creation, creation.run.mounts)
+        mounter = ProjectMounter(self.api, self.files, self.work, self.config)
+        run = await mounter.provide(creation, record)
+        creation = dataclasses.replace(creation, run=run)
         body = create_body(creation, record)
         # Write the record first, so that a restarted agent can find the container.
         await self.work.in_thread(self.files.write, record)
@@ -226,7 +230,7 @@ class Preparer:
             raise translate_error(error, "failed to create container") from error
         await self.work.in_thread(self.files.write, record)
         is_waiting = creation.assignment.task.desired_state is DesiredState.READY
-        if is_waiting and _can_check_start(creation, run.mounts):
+        if is_waiting and can_check_start:
             await check_start(self.api, container_id)
         return record
 

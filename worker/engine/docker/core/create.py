@@ -124,7 +124,7 @@ def create_body(inputs: ContainerInputs, record: ContainerRecord) -> dict[str, A
         "Hostname": get_hostname(inputs) if _sets_hostname(container) else "",
         "Domainname": "",
         "Env": [f"{name}={value}" for name, value in run.env],
-        "Labels": _labels(inputs, record),
+        "Labels": task_labels(inputs, record),
         "StopSignal": record.stop_signal,
         "StopTimeout": -(-record.stop_grace_ns // SECOND_NS),
         # Skep runs health checks itself, so that they behave the same on every engine.
@@ -147,7 +147,8 @@ def _sets_hostname(container: ContainerSpec) -> bool:
     return bool(container.hostname) or not uses_host_name
 
 
-def _labels(inputs: ContainerInputs, record: ContainerRecord) -> dict[str, str]:
+def task_labels(inputs: ContainerInputs, record: ContainerRecord) -> dict[str, str]:
+    """Return the labels of a task's containers."""
     task, stack = inputs.assignment.task, inputs.assignment.stack
     return {
         **dict(inputs.run.container.labels),

@@ -18,7 +18,7 @@ RUNTIME = "container.runtime"
 SECCOMP = "container.security_opt"
 
 _USED: Mapping[str, Callable[[RunSpec], bool]] = {
-    SUBPATH: lambda run: any(mount.subpath for mount in run.mounts),
+    SUBPATH: lambda run: any(mount.subpath and not mount.project for mount in run.mounts),
     VOLUME_OPTIONS: lambda run: any(map(_is_anonymous_with_options, run.mounts)),
     ANNOTATIONS: lambda run: bool(run.container.annotations),
     DOMAINNAME: lambda run: bool(run.container.domainname),

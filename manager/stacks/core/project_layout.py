@@ -1,0 +1,148 @@
+"""Determines where each path of a stack's project directory is stored.
+
+A *root* is a path that has a volume or a host path to itself. Every other path below it is a
+subpath of the nearest root. Roots never move, so no deploy can separate a service from its data.
+They are recorded in `Volume` rows, which outlive services and stacks.
+"""
+
+from __future__ import annotations
+
+import posixpath
+from collections.abc import Iterator, Mapping
+from typing import NamedTuple
+
+from skep.domain.project import below, lineage
+from skep.domain.rows.objects import Service, Volume
+from skep.domain.rows.stacks import Stack
+from skep.domain.spec.service import ServiceSpec, StackSpec
+from skep.domain.spec.storage import Mount, MountKind
+from skep.manager.resources.core.stack_revisions import revisions_of
+from skep.manager.store.core.tables import View
+
+
+class Root(NamedTuple):
+    """A project path with a separate volume or host path."""
+
+    path: str
+    kind: MountKind
+    """VOLUME or BIND."""
+    source: str
+    is_file: bool = False
+    is_legacy: bool = False
+    """Whether it is a bind mount that was deployed without its project path, as by Skep 0.2.0."""
+
+
+class Layout:
+    """The roots of a stack and its deployed mounts, as they apply to the deploy of `spec`.
+
+    Attributes:
+        requested: The mounts in `spec` that are not resolved yet, by project path.
+        roots: The roots, by project path. The caller adds new roots.
+        shipped: The paths that are deployed as read-only copies.
+    """
+
+    def __init__(self, view: View, spec: StackSpec) -> None:
+        self._view = view
+        self._spec = spec
+        self._stack = view.named(Stack, spec.name)
+        self.requested: dict[str, list[Mount]] = {local.path: [] for local in spec.local_paths}
+        for service in spec.services:
+            for mount in service.task.run.mounts:
+                if path := self.unresolved_path(mount):
+                    self.requested[path].append(mount)
+        self.requested = {path: mounts for path, mounts in self.requested.items() if mounts}
+        self.services = self._list_services()
+        deployed = [mount for old in self.services.values() for mount in old.task.run.mounts]
+        self.shipped = {m.project.path for m in deployed if m.project and m.kind is MountKind.TMPFS}
+        self.roots = dict(self._list_recorded_roots(deployed))
+        self._add_legacy_roots(deployed)
+
+    def unresolved_path(self, mount: Mount) -> str:
+        """Return the project path of a mount that the manager has to resolve, or ""."""
+        path = mount.project.path if mount.project and mount.kind is MountKind.BIND else ""
+        return path if path in self.requested else ""
+
+    def is_writable(self, path: str) -> bool:
+        """Return whether a service mounts exactly this path with write access."""
+        return any(not mount.is_read_only for mount in self.requested[path])
+
+    def find_root(self, path: str) -> Root | None:
+        """Return the root that stores a path, or None if it has none."""
+        if path in self.shipped and path not in self.roots and not self.is_writable(path):
+            return None
+        return next((self.roots[item] for item in lineage(path) if item in self.roots), None)
+
+    def iter_history(self) -> Iterator[Mount]:
+        """Yield the project mounts of the stack's services and then of its revisions."""
+        revisions = () if self._stack is None else revisions_of(self._view, self._stack)
+        earlier = (service for row in revisions for service in row.spec.services)
+        for services in (self.services.values(), earlier):
+            for service in services:
+                yield from (mount for mount in service.task.run.mounts if mount.project)
+
+    def _list_services(self) -> Mapping[str, ServiceSpec]:
+        """Return the stack's deployed specs, including those that still wait for dependencies."""
+        waiting = () if self._stack is None else self._stack.spec.services
+        specs = {service.name: service for service in waiting}
+        for service in self._view.all(Service) if self._stack else ():
+            if self._stack and service.stack_id == self._stack.id and not service.is_removing:
+                specs[service.name] = service.spec
+        return specs
+
+    def _list_recorded_roots(self, deployed: list[Mount]) -> Iterator[tuple[str, Root]]:
+        """Yield roots by path. If a path has several, the last takes precedence."""
+        for row in self._view.all(Volume):
+            if row.stack == self._spec.name and row.project_path:
+                kind = MountKind.BIND if row.is_bind else MountKind.VOLUME
+                yield row.project_path, Root(row.project_path, kind, row.name, row.is_file)
+        # Read-only bind mounts have no row.
+        for mount in deployed:
+            if mount.project and mount.kind is MountKind.BIND:
+                yield mount.project.path, Root(mount.project.path, MountKind.BIND, mount.source)
+
+    def _add_legacy_roots(self, deployed: list[Mount]) -> None:
+        """Recognize the bind mounts that were deployed without their project path.
+
+        The project directory may have been elsewhere, so host paths are compared by their suffix.
+        Host paths that the stack still mounts by their absolute path match only if they are equal.
+        """
+        mounts = [mount for service in self._spec.services for mount in service.task.run.mounts]
+        absolute = {m.source for m in mounts if m.kind is MountKind.BIND and not m.project}
+        binds = [m for m in deployed if m.kind is MountKind.BIND and not m.project]
+        rows = (row for row in self._view.all(Volume) if row.stack == self._spec.name)
+        sources = {mount.source for mount in binds}
+        sources |= {row.name for row in rows if row.is_bind and not row.project_path}
+        paths = sorted(self.requested, key=lambda path: (path == ".", -len(path), path))
+        # Longer paths choose first, so that "./data" does not take the host path of "./db/data".
+        taken = absolute | {root.source for root in self.roots.values()}
+        for path in paths if sources else ():
+            if path in self.roots or path in self.shipped:
+                continue
+            exact = self.requested[path][0].source
+            targets = {mount.target for mount in self.requested[path]}
+            at_target = {mount.source for mount in binds if mount.target in targets}
+            suffix = "/" + "/".join(name for name in path.split("/") if name not in (".", ".."))
+            matches = {
+                source
+                for source in sources - taken
+                if source.endswith(suffix) or (path == "." and source in at_target)
+            } | ({exact} & sources)
+            if path == ".":
+                matches |= (sources - taken) & self._list_directories()
+            if matches:
+                best = min(matches, key=lambda s: (s not in at_target, s != exact, len(s), s))
+                self.roots[path] = Root(path, MountKind.BIND, best, is_legacy=True)
+                taken.add(best)
+
+    def _list_directories(self) -> set[str]:
+        """Return the project directories that the host paths of the roots imply."""
+        binds = (root for root in self.roots.values() if root.kind is MountKind.BIND)
+        return {root.source.removesuffix(f"/{root.path}") for root in binds}
+
+
+def locate(root: Root, path: str) -> str:
+    """Return the host path of a project path, or its subpath in the root's volume."""
+    rest = below(root.path, path)
+    if root.kind is MountKind.BIND:
+        return posixpath.join(root.source, rest) if rest else root.source
+    return posixpath.basename(root.path) if root.is_file else rest

@@ -1,0 +1,56 @@
+"""Uploads the content of the paths that a stack mounts from its project directory."""
+
+from __future__ import annotations
+
+from skep.client.calls import Caller
+from skep.client.errors import Unsupported
+from skep.client.storage import Secrets
+from skep.domain import bundles
+from skep.domain.base import replace
+from skep.domain.messages.control import ResolveImage
+from skep.domain.messages.planning import PlanStackRequest, PlanStackResponse
+from skep.domain.project import part_name
+from skep.domain.spec.service import StackSpec
+from skep.domain.spec.storage import SecretSpec
+
+
+async def request_plan(caller: Caller, request: PlanStackRequest) -> PlanStackResponse:
+    """Request a plan, without sending the content of project paths.
+
+    Raises:
+        Unsupported: The managers would mistake project paths for host paths.
+    """
+    spec = request.deploy.spec
+    paths = tuple(replace(local, bundle=b"") for local in spec.local_paths)
+    deploy = replace(request.deploy, spec=replace(spec, local_paths=paths))
+    plan = await caller.call("PlanStack", replace(request, deploy=deploy), PlanStackResponse)
+    mounts = (mount for service in spec.services for mount in service.task.run.mounts)
+    names = {local.path for local in paths}
+    if not plan.mounts and any(mount.project and mount.project.path in names for mount in mounts):
+        raise Unsupported(
+            "the managers are too old to ship relative mounts such as './data'; upgrade them, or "
+            "use named volumes, configs and absolute paths"
+        )
+    return plan
+
+
+async def upload_content(caller: Caller, request: PlanStackRequest) -> StackSpec:
+    """Upload the content that a deploy needs, and return the spec to deploy.
+
+    A plan comes first, so that nothing is uploaded for a deploy that the managers would reject, or
+    for a path that is unchanged, already seeded, or used in place.
+    """
+    spec = request.deploy.spec
+    if not spec.local_paths:
+        return spec
+    deploy = replace(request.deploy, resolve_image=ResolveImage.NEVER)
+    plan = await request_plan(caller, replace(request, deploy=deploy))
+    needed = {outcome.path for outcome in plan.mounts if outcome.needs_upload}
+    paths = []
+    for local in spec.local_paths:
+        names = []
+        for number, data in enumerate(bundles.split(local.bundle) if local.path in needed else ()):
+            part = SecretSpec(name=part_name(spec.name, local.path, number), data=data)
+            names.append((await Secrets(caller).create(part, stack=spec.name, versioned=True)).name)
+        paths.append(replace(local, bundle=b"", parts=tuple(names) or local.parts))
+    return replace(spec, local_paths=tuple(paths))

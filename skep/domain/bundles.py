@@ -1,0 +1,149 @@
+"""Bundles: the format in which a file or directory of a project travels to the nodes.
+
+A bundle is a digest of the content, followed by a compressed list of entries. It is stored in
+secrets, so managers can compare content without unpacking it, and users cannot see the digest.
+Unlike tar, the format cannot express hard links, devices or absolute paths.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import posixpath
+import stat
+import zlib
+from collections.abc import Sequence
+
+import msgspec
+
+from skep.domain.base import Struct, replace
+from skep.domain.spec.storage import SECRET_LIMIT_BYTES, LocalPath, LocalPathState
+from skep.errors import Rejected
+
+BUNDLE_LIMIT_BYTES = 8 * 1024**2
+"""Maximum size of a bundle. Every manager holds it in memory, once for each retained revision."""
+
+CONTENT_LIMIT_BYTES = 32 * 1024**2
+"""Maximum size of a bundle's files. Each task holds a read-only copy in its node's memory."""
+
+ENTRIES_LIMIT = 10_000
+DEPTH_LIMIT = 64
+PARTS_LIMIT = -(-BUNDLE_LIMIT_BYTES // SECRET_LIMIT_BYTES)
+DIGEST_BYTES = 32
+
+_ENCODED_LIMIT_BYTES = CONTENT_LIMIT_BYTES + ENTRIES_LIMIT * 512
+_ID_LIMIT = 2**31
+_REMEDY = (
+    "mount only the files that are needed, build them into the image, or use a named volume and "
+    "fill it with 'skep cp' or 'skep volume restore'"
+)
+
+
+class Entry(Struct, frozen=True, kw_only=True):
+    """A directory, regular file or symbolic link in a bundle."""
+
+    path: bytes
+    """The path relative to the bundle's root, or b"" for the root, which comes first."""
+    mode: int
+    """The type and permissions, as in stat(2)."""
+    data: bytes = b""
+    """The content of a file, or the target of a link."""
+    uid: int = 0
+    gid: int = 0
+
+
+def compute_digest(entries: Sequence[Entry]) -> bytes:
+    """Return the digest of a bundle's content.
+
+    Like Git, it covers only the executable bit of files, because owners and the other permissions
+    differ between checkouts.
+    """
+    digest = hashlib.sha256()
+    for entry in entries:
+        is_executable = stat.S_ISREG(entry.mode) and bool(entry.mode & 0o111)
+        header = f"{stat.S_IFMT(entry.mode)} {is_executable} {len(entry.path)} {len(entry.data)} "
+        digest.update(header.encode() + entry.path + entry.data)
+    return digest.digest()
+
+
+def pack(entries: Sequence[Entry]) -> bytes:
+    """Return the bundle of these entries. Each directory must precede its children."""
+    return compute_digest(entries) + zlib.compress(msgspec.msgpack.encode(entries))
+
+
+def check_limits(count: int, size_bytes: int, depth: int = 0) -> None:
+    """Raise Rejected if content has too many entries, or is too large or too deeply nested."""
+    if count > ENTRIES_LIMIT:
+        raise Rejected(f"is too large to ship: it has more than {ENTRIES_LIMIT} files; {_REMEDY}")
+    if size_bytes > CONTENT_LIMIT_BYTES:
+        limit = CONTENT_LIMIT_BYTES >> 20
+        raise Rejected(f"is too large to ship: it exceeds the limit of {limit} MiB; {_REMEDY}")
+    if depth > DEPTH_LIMIT:
+        raise Rejected(f"is nested more than {DEPTH_LIMIT} directories deep; {_REMEDY}")
+
+
+def describe(path: str, entries: Sequence[Entry]) -> LocalPath:
+    """Return the description and bundle of a project path with these entries."""
+    is_file = stat.S_ISREG(entries[0].mode)
+    state = LocalPathState.CONTENT if is_file or len(entries) > 1 else LocalPathState.EMPTY
+    bundle = pack(entries)
+    local = LocalPath(path=path, state=state, is_file=is_file, digest=bundle[:DIGEST_BYTES])
+    try:
+        check_limits(len(entries), sum(len(entry.data) for entry in entries))
+    except Rejected as error:
+        return replace(local, problem=str(error))
+    if len(bundle) > BUNDLE_LIMIT_BYTES:
+        problem = (
+            f"is too large to ship: it is {len(bundle) / 1024**2:.1f} MiB compressed, but the "
+            f"limit is {BUNDLE_LIMIT_BYTES >> 20} MiB; {_REMEDY}"
+        )
+        return replace(local, problem=problem)
+    return replace(local, bundle=bundle)
+
+
+def split(bundle: bytes) -> list[bytes]:
+    """Split a bundle into parts that fit in a secret."""
+    starts = range(0, len(bundle), SECRET_LIMIT_BYTES)
+    return [bundle[start : start + SECRET_LIMIT_BYTES] for start in starts]
+
+
+def unpack(bundle: bytes) -> list[Entry]:
+    """Return the entries of an untrusted bundle.
+
+    Paths are unique, and each parent is an earlier directory entry. Creating the entries in order
+    therefore never follows a link or leaves the root.
+
+    Raises:
+        Rejected: The bundle is corrupt or exceeds a limit.
+    """
+    try:
+        encoded = zlib.decompressobj().decompress(bundle[DIGEST_BYTES:], _ENCODED_LIMIT_BYTES)
+        entries = msgspec.msgpack.decode(encoded, type=list[Entry])
+    except (zlib.error, msgspec.DecodeError, RecursionError):
+        entries = []
+    if not (0 < len(entries) <= ENTRIES_LIMIT and _is_tree(entries)):
+        raise Rejected("the uploaded content is corrupt; deploy the stack again")
+    return entries
+
+
+def _is_tree(entries: Sequence[Entry]) -> bool:
+    root, *children = entries
+    if root.path or not all(map(_is_valid, entries)) or stat.S_ISLNK(root.mode):
+        return False
+    modes = {b"": root.mode}
+    for entry in children:
+        names = entry.path.split(b"/")
+        if entry.path in modes or len(names) > DEPTH_LIMIT or {b"", b".", b".."} & set(names):
+            return False
+        if not stat.S_ISDIR(modes.get(posixpath.dirname(entry.path), 0)):
+            return False
+        modes[entry.path] = entry.mode
+    return True
+
+
+def _is_valid(entry: Entry) -> bool:
+    if not (0 <= entry.uid < _ID_LIMIT and 0 <= entry.gid < _ID_LIMIT) or b"\0" in entry.path:
+        return False
+    kind = entry.mode & ~0o7777
+    if kind == stat.S_IFLNK:
+        return bool(entry.data) and b"\0" not in entry.data
+    return kind in (stat.S_IFDIR, stat.S_IFREG)

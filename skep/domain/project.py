@@ -1,0 +1,68 @@
+"""Paths in a stack's project directory, and the names that are derived from them.
+
+A project path is normalized and relative, such as "data/logs" or ".". It starts with ".." only if
+it belongs to an included project. See `skep.domain.spec.storage.ProjectMount`.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import posixpath
+import re
+from collections.abc import Iterator
+
+from skep.domain.spec.service import RunSpec
+from skep.domain.spec.storage import MountKind
+
+PATHS_LIMIT = 256
+"""Maximum number of distinct project paths that a stack mounts."""
+
+PROJECT_ATTRIBUTE = "project-mounts"
+"""The node attribute of agents that can provide the content of project paths."""
+
+
+def contains(ancestor: str, path: str) -> bool:
+    """Return whether a project path is equal to or below another."""
+    if ancestor == ".":
+        return not f"{path}/".startswith("../")
+    return f"{path}/".startswith(f"{ancestor}/")
+
+
+def lineage(path: str) -> Iterator[str]:
+    """Yield a project path and then its ancestors, from the nearest to the farthest."""
+    yield path
+    while path != "." and posixpath.basename(path) != "..":
+        path = posixpath.dirname(path) or "."
+        yield path
+
+
+def below(ancestor: str, path: str) -> str:
+    """Return the rest of a project path after one of its ancestors, or "" if they are equal."""
+    if ancestor == path:
+        return ""
+    return path if ancestor == "." else path[len(ancestor) + 1 :]
+
+
+def display(path: str) -> str:
+    """Return a project path as it is written in a stack file, such as "./data"."""
+    return path if path == "." or f"{path}/".startswith("../") else f"./{path}"
+
+
+def volume_name(stack: str, path: str) -> str:
+    """Return the name of the volume for a project path, such as "shop_data-3a6eb079"."""
+    stem = re.sub("[^A-Za-z0-9]+", "-", path)[-32:].strip("-") or "project"
+    return f"{stack}_{stem}-{_hash(path)}"
+
+
+def part_name(stack: str, path: str, number: int) -> str:
+    """Return the name of the secret for one part of a project path's content."""
+    return f"{stack[:36]}_mount-{_hash(path)}.{number}"
+
+
+def needs_agent_support(run: RunSpec) -> bool:
+    """Return whether tasks can run only on nodes that have `PROJECT_ATTRIBUTE`."""
+    return any(mount.project and mount.kind is not MountKind.BIND for mount in run.mounts)
+
+
+def _hash(path: str) -> str:
+    return hashlib.sha256(path.encode()).hexdigest()[:8]

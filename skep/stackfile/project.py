@@ -1,0 +1,124 @@
+"""Collects the paths in the project directory that services mount, such as `./data`.
+
+The parser only describes these paths. Managers decide what each of them becomes; see
+`skep.domain.spec.storage.ProjectMount`.
+"""
+
+from __future__ import annotations
+
+import posixpath
+from collections.abc import Callable, Iterable, Iterator, Set
+from typing import NamedTuple
+
+from skep.domain.base import replace
+from skep.domain.checks.project import is_project_path
+from skep.domain.project import PATHS_LIMIT, below, contains
+from skep.domain.spec.service import RunSpec
+from skep.domain.spec.storage import LocalPath, LocalPathState, Mount, ProjectMount
+from skep.domain.storage import normalize_path
+from skep.stackfile import nodes
+from skep.stackfile.reader import Cursor
+
+
+class ScanRequest(NamedTuple):
+    """A project path to inspect and pack."""
+
+    path: str
+    """The path relative to the stack's project directory."""
+    source: str
+    """The absolute path."""
+    directory: str
+    """The project directory that `source` must be in after resolving links."""
+    excluded: Set[str] = frozenset()
+    """Paths relative to `source` that no task would see."""
+
+
+Scanner = Callable[[ScanRequest], LocalPath]
+
+
+def scan_nothing(request: ScanRequest) -> LocalPath:
+    """Report a path as unknown. By default, a stack file cannot read other files."""
+    return LocalPath(path=request.path, state=LocalPathState.UNKNOWN)
+
+
+class ProjectPaths:
+    """The project paths that a stack's services mount."""
+
+    def __init__(self) -> None:
+        self._paths: dict[str, tuple[ScanRequest, Cursor]] = {}
+
+    def add(self, cursor: Cursor, mount: Mount, written: str) -> Mount:
+        """Return a bind mount with its project path, given its source as written in the file.
+
+        The mount is unchanged if it is a host path.
+        """
+        if written.startswith("/") and not _is_pwd_relative(cursor.node):
+            return mount
+        # An included file may have a separate project directory.
+        main, source = cursor.source.directory, mount.source
+        directories = (item for item in (main, cursor.directory) if item and main)
+        directory = next((d for d in directories if contains(".", _relative(source, d))), "")
+        path = _relative(source, main) if directory else ""
+        if written.startswith("~") or "{{" in source or not is_project_path(path):
+            cursor.warn(
+                f"{source} is not shipped to the nodes, so it refers to that path on the node that "
+                "runs the task; to ship it, use a relative path inside the project directory"
+            )
+            return mount
+        self._paths.setdefault(path, (ScanRequest(path, source, directory), cursor))
+        return replace(mount, project=ProjectMount(path=path))
+
+    def scan(self, runs: Iterable[RunSpec], scanner: Scanner) -> tuple[LocalPath, ...]:
+        """Inspect the paths that these specs mount, and return them sorted."""
+        uses: dict[str, list[tuple[RunSpec, Mount]]] = {}
+        for run in runs:
+            for mount in run.mounts:
+                if mount.project is not None:
+                    uses.setdefault(mount.project.path, []).append((run, mount))
+        if len(uses) > PATHS_LIMIT:
+            self._paths[max(uses)][1].add_deploy_error(
+                f"the stack mounts {len(uses)} relative paths, but the limit is {PATHS_LIMIT}; "
+                "mount their parent directories instead"
+            )
+            return ()
+        writable = {path for path in uses if any(not m.is_read_only for _, m in uses[path])}
+        paths = []
+        for path in sorted(uses):
+            request, cursor = self._paths[path]
+            nested = {below(path, item) for item in uses if item != path and contains(path, item)}
+            hidden = set.intersection(*(set(_list_hidden(*use)) for use in uses[path]))
+            if path in writable:
+                # The volume also provides the nested paths to the services that mount them.
+                excluded = {item for item in hidden if not _overlaps_any(item, nested)}
+            else:
+                excluded = hidden | {below(path, item) for item in writable if contains(path, item)}
+            paths.append(local := scanner(request._replace(excluded=excluded)))
+            if local.state is LocalPathState.OUTSIDE:
+                cursor.warn(
+                    f"{request.source} leads out of the project directory and is not shipped to "
+                    "the nodes; to ship it, replace the link with its content"
+                )
+        return tuple(paths)
+
+
+def _is_pwd_relative(node: nodes.Node) -> bool:
+    """Return whether the source of a mount, in either syntax, was written as `$PWD/...`."""
+    if isinstance(node, nodes.Mapping):
+        return any(key.text == "source" and _is_pwd_relative(value) for key, value in node.entries)
+    return isinstance(node, nodes.Scalar) and node.is_pwd_relative
+
+
+def _relative(path: str, directory: str) -> str:
+    return posixpath.relpath(f"/{path.lstrip('/')}", f"/{directory.lstrip('/')}")
+
+
+def _overlaps_any(path: str, others: Iterable[str]) -> bool:
+    return any(contains(path, other) or contains(other, path) for other in others)
+
+
+def _list_hidden(run: RunSpec, mount: Mount) -> Iterator[str]:
+    """Yield the paths inside a mount that other mounts cover, such as "node_modules"."""
+    prefix = f"{normalize_path(mount.target)}/"
+    for other in run.mounts:
+        if (target := normalize_path(other.target)).startswith(prefix):
+            yield target.removeprefix(prefix)

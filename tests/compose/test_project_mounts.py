@@ -1,0 +1,82 @@
+"""Relative bind mounts, deployed from a machine that is not a node."""
+
+from __future__ import annotations
+
+import random
+import shutil
+
+from tests.compose.cluster import Cluster, Project
+from tests.support.dockerd import BUSYBOX
+
+SERVICE = f"image: {BUSYBOX}, command: sleep 1000, stop_signal: SIGKILL"
+
+
+def shell(project: Project, service: str, script: str, *flags: str) -> str:
+    return project.skep("exec", *flags, service, "sh", "-ec", script)
+
+
+def test_read_only_content_is_shipped_updated_and_rolled_back(cluster: Cluster) -> None:
+    stack = f"""
+services:
+  web:
+    {{{SERVICE}, user: "1234", volumes: [
+      "./site:/site:ro", "./app.ini:/app.ini:ro", "./cache:/site/var/cache",
+      "./app.ini:/site/etc/app.ini:ro"]}}
+"""
+    files = {"site/run.sh": "#!/bin/sh\necho ran", "site/empty/": "", "app.ini": "hunter2"}
+    project = cluster.project("ship", {"compose.yaml": stack, **files})
+    (project.path / "site/run.sh").chmod(0o700)
+    (project.path / "site/link").symlink_to("run.sh")
+    (project.path / "site/large").write_bytes(random.Random(0).randbytes(3_000_000))
+    plan = project.run("stack", "plan", "ship")
+    assert "./site: read-only copy" in plan.stdout
+    assert "./cache: new volume ship_cache-" in plan.stdout
+    project.skep("deploy", "ship")
+    script = (
+        "/site/link; cat /app.ini /site/etc/app.ini; ls /site/empty; echo; wc -c </site/large; "
+        "touch /site/var/cache/x; ! touch /site/x 2>/dev/null"
+    )
+    assert shell(project, "ship_web", script).split() == ["ran", "hunter2hunter2", "3000000"]
+    project.skep("stack", "plan", "ship")
+    assert "hunter2" not in project.skep("service", "inspect", "ship_web")
+
+    (project.path / "app.ini").write_text("changed")
+    project.skep("deploy", "ship")
+    assert shell(project, "ship_web", "cat /app.ini; ls /site/var/cache").strip() == "changedx"
+    project.skep("stack", "rollback", "--force", "ship")
+    assert shell(project, "ship_web", "cat /app.ini").strip() == "hunter2"
+    project.skep("stack", "rm", "--volumes", "--force", "ship")
+    assert not [row for row in project.rows("volume", "ls") if "ship_" in str(row)]
+    for node in cluster.nodes:
+        assert b"/project " not in node.run("cat", "/proc/mounts").stdout
+
+
+def test_writable_content_is_seeded_once_and_shared(cluster: Cluster) -> None:
+    cluster.add_user("seeder", "--role", "deployer")
+    stack = f"""
+services:
+  app: {{{SERVICE}, user: nobody, volumes: ["./data:/data", "./app.ini:/app.ini"]}}
+  logs: {{{SERVICE}, volumes: ["./data/logs:/logs:ro", "./app.ini:/app.ini:ro"]}}
+"""
+    files = {"compose.yaml": stack, "data/seed": "one\n", "app.ini": "a\n"}
+    project = cluster.project("seed", files)
+    project.skep("deploy", "seed", "--context", "seeder")
+    shell(project, "seed_app", "echo two >>/data/seed; echo b >>/app.ini; echo c >/data/logs/log")
+    assert shell(project, "seed_logs", "cat /app.ini /logs/log").split() == ["a", "b", "c"]
+
+    (project.path / "data/seed").write_text("local\n")
+    result = project.run("deploy", "seed", "--context", "seeder")
+    assert "./data has local content that is not deployed" in result.stdout
+    project.skep("stack", "rm", "seed")
+    shutil.rmtree(project.path / "data")
+
+    # Another checkout mounts the parent directory, and no longer mounts ./data itself.
+    stack = f"""
+services:
+  app: {{{SERVICE}, volumes: [".:/project:ro", "./data/logs:/logs"]}}
+"""
+    other = cluster.project("seed-elsewhere", {"compose.yaml": stack, "app.ini": "local\n"})
+    other.skep("deploy", "seed")
+    script = "cat /project/data/seed /project/app.ini /logs/log"
+    assert shell(other, "seed_app", script).split() == ["one", "two", "a", "b", "c"]
+    other.skep("stack", "rm", "--volumes", "--force", "seed")

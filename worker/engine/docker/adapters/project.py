@@ -1,0 +1,251 @@
+"""Provides a container's mounts from its stack's project directory.
+
+Read-only copies are unpacked on a tmpfs. Volumes are seeded before their first use. Docker supports
+volume subpaths only since version 26, so the agent pins subpaths and passes them as bind mounts.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import io
+import os
+import stat
+import tarfile
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+
+from skep.domain import bundles
+from skep.domain.base import replace
+from skep.domain.messages.session import Assignment
+from skep.domain.project import display
+from skep.domain.spec.service import RunSpec
+from skep.domain.spec.storage import LOCAL, Mount, MountKind, ProjectMount
+from skep.domain.storage import normalize_path
+from skep.errors import Rejected, Retryable
+from skep.worker.engine.adapters.work import BackgroundWork
+from skep.worker.engine.docker.adapters import trees
+from skep.worker.engine.docker.adapters.api import DockerApi
+from skep.worker.engine.docker.adapters.files import ContainerFiles
+from skep.worker.engine.docker.adapters.preflight import PROGRAM
+from skep.worker.engine.docker.adapters.tasks import DockerEngineConfig
+from skep.worker.engine.docker.core import project as rules
+from skep.worker.engine.docker.core.create import ContainerInputs, task_labels
+from skep.worker.engine.docker.core.errors import ApiError, translate_error
+from skep.worker.engine.docker.core.paths import ApiPath
+from skep.worker.engine.docker.core.records import PREFLIGHT_SUFFIX, ContainerRecord
+
+_PASSWD = "/etc/passwd"
+_PASSWD_LIMIT_BYTES = 1024 * 1024
+# Errors that are caused by the content, so a retry on this node would fail again.
+_PERMANENT = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.ENAMETOOLONG)
+
+
+@dataclass(frozen=True)
+class ProjectMounter:
+    """Converts project mounts to mounts that the engine supports."""
+
+    api: DockerApi
+    files: ContainerFiles
+    work: BackgroundWork
+    config: DockerEngineConfig
+
+    async def provide(self, creation: ContainerInputs, record: ContainerRecord) -> RunSpec:
+        """Prepare a container's project mounts, and return its spec with their final sources.
+
+        Raises:
+            Rejected: A mount cannot be provided on this node.
+            Retryable: Content has not been received yet, or the disk or the engine failed.
+        """
+        run = creation.run
+        if not any(map(_is_provided, run.mounts)):
+            return run
+        targets = await self.work.in_thread(_list_targets, creation)
+        uid: int | None = None
+        mounts = []
+        for number, mount in enumerate(run.mounts):
+            if mount.project is None or not _is_provided(mount):
+                mounts.append(mount)
+                continue
+            with _translate_errors(mount.project):
+                if mount.kind is MountKind.TMPFS:
+                    copy = (creation.assignment, number, mount, targets)
+                    mounts.append(await self.work.in_thread(self._copy, *copy))
+                    continue
+                data = await self._ensure_volume(mount)
+                if not await self.work.in_thread(trees.is_seeded, data):
+                    await self._seed(mount, data)
+                if uid is None and not mount.is_read_only:
+                    uid = await self._find_uid(creation, record)
+                entry = (creation.assignment, mount, data, targets, uid or 0)
+                mounts.append(await self.work.in_thread(self._enter, *entry))
+        return replace(run, mounts=tuple(mounts))
+
+    def _unpack(self, mount: Mount) -> list[bundles.Entry]:
+        assert mount.project is not None
+        parts = [self.config.dependencies.files.get(use.id) for use in mount.project.content]
+        if None in parts:
+            raise Retryable(f"{display(mount.project.path)} has not been received yet")
+        if not parts:
+            return [rules.DIRECTORY]
+        return bundles.unpack(b"".join(part.data for part in parts if part))
+
+    def _copy(
+        self, assignment: Assignment, number: int, mount: Mount, targets: Mapping[str, bool]
+    ) -> Mount:
+        path = self.files.ensure_project_directory(assignment.task.id) / str(number)
+        trees.write_tree(path, rules.as_read_only(self._unpack(mount)))
+        _create_mount_points(path, "", mount, targets)
+        return _bind(mount, str(path))
+
+    async def _ensure_volume(self, mount: Mount) -> Path:
+        """Create a volume if it does not exist, and return its data directory."""
+        volume = await self.api.post(ApiPath("volumes", "create"), {"Name": mount.source})
+        if volume["Driver"] != LOCAL or (volume.get("Options") or {}).get("device"):
+            raise Rejected(
+                f"volume {mount.source} exists on this node with a driver or device that Skep did "
+                "not set; remove it from the engine"
+            )
+        data = Path(volume["Mountpoint"])
+        if self.config.filler is None or not await self.work.in_thread(data.is_dir):
+            raise Rejected(
+                f"volume {mount.source} cannot be seeded, because that requires an agent that "
+                "runs as root on the engine's host; use a named volume"
+            )
+        return data
+
+    def _unpack_seed(self, mount: Mount) -> list[bundles.Entry]:
+        assert mount.project is not None
+        entries, name = rules.as_seed(self._unpack(mount)), os.path.basename(mount.project.root)
+        if stat.S_ISDIR(entries[0].mode):
+            return entries
+        if name in (".", ".."):
+            raise Rejected(f"the content of {name!r} must be a directory")
+        return rules.inside_directory(name, entries[0])
+
+    async def _seed(self, mount: Mount, data: Path) -> None:
+        entries = await self.work.in_thread(self._unpack_seed, mount)
+        # A running container would keep the directory that seeding replaces.
+        users = await self.api.get(
+            ApiPath("containers", "json"), filters={"volume": [mount.source]}
+        )
+        await self.work.in_thread(trees.seed, data, () if users else entries)
+
+    def _enter(
+        self,
+        assignment: Assignment,
+        mount: Mount,
+        data: Path,
+        targets: Mapping[str, bool],
+        uid: int,
+    ) -> Mount:
+        """Return the engine's mount for a seeded volume or one of its subpaths."""
+        assert mount.project is not None
+        subpath, engine_mount = mount.subpath, mount
+        if subpath:
+            assert self.config.storage is not None
+            with trees.open_subpath(data, subpath, create=not mount.project.is_file) as path:
+                key = f"{mount.source}/{subpath}"
+                source = self.config.storage.pin_path(key, path, assignment.task.id)
+            engine_mount = _bind(mount, source)
+        if uid and not mount.is_read_only:
+            trees.claim(
+                data,
+                subpath,
+                uid,
+                lambda: rules.list_claims(self._unpack_seed(mount), subpath, uid),
+            )
+        _create_mount_points(data, subpath, mount, targets)
+        return engine_mount
+
+    async def _find_uid(self, creation: ContainerInputs, record: ContainerRecord) -> int:
+        """Return the ID of the container's user.
+
+        A name is looked up in a container that never runs. It is named like a preflight container,
+        so if it is left behind, it is removed along with the task.
+        """
+        user = (creation.run.user or creation.image.user).partition(":")[0]
+        if user in ("", "root"):
+            return 0
+        if (uid := rules.parse_uid(user)) is not None:
+            return uid
+        name = record.name + PREFLIGHT_SUFFIX
+        body = {
+            "Image": creation.image.reference,
+            "Labels": task_labels(creation, record),
+            "Entrypoint": [PROGRAM],
+            "HostConfig": {"NetworkMode": "none"},
+        }
+        await self.api.remove(name)
+        container_id = await self.api.create(name, body)
+        try:
+            path = ApiPath("containers", container_id, "archive")
+            archive = await self.api.read_limited(path, _PASSWD, _PASSWD_LIMIT_BYTES, path=_PASSWD)
+        except ApiError:
+            # The engine reports the unknown user when the container starts.
+            return 0
+        finally:
+            with contextlib.suppress(ApiError):
+                await self.api.remove(container_id)
+        return rules.find_uid(user, _read_first_file(archive))
+
+
+def _is_provided(mount: Mount) -> bool:
+    return mount.project is not None and mount.kind is not MountKind.BIND
+
+
+def _bind(mount: Mount, source: str) -> Mount:
+    is_read_only = mount.is_read_only
+    return Mount(kind=MountKind.BIND, source=source, target=mount.target, is_read_only=is_read_only)
+
+
+def _list_targets(creation: ContainerInputs) -> dict[str, bool]:
+    """Map the targets of all of a container's mounts to whether they are files."""
+    targets = dict.fromkeys(map(normalize_path, creation.image.volumes), False)
+    for mount in creation.run.mounts:
+        is_file = mount.project is not None and mount.project.is_file
+        if mount.kind is MountKind.BIND:
+            is_file = os.path.exists(mount.source) and not os.path.isdir(mount.source)
+        targets[normalize_path(mount.target)] = is_file
+    return targets | {normalize_path(file.target): True for file in creation.files}
+
+
+def _create_mount_points(
+    root: Path, subpath: str, mount: Mount, targets: Mapping[str, bool]
+) -> None:
+    for path, is_file in rules.list_mount_points(mount, targets) if mount.is_read_only else ():
+        # The engine resolves other links inside the container, and reports any problem.
+        with (
+            contextlib.suppress(OSError),
+            trees.open_subpath(root, os.path.join(subpath, path), create_file=is_file),
+        ):
+            pass
+
+
+def _read_first_file(archive: bytes) -> bytes:
+    with (
+        contextlib.suppress(tarfile.TarError),
+        tarfile.open(mode="r:", fileobj=io.BytesIO(archive)) as tar,
+    ):
+        member = tar.next()
+        if member is not None and member.isreg() and (file := tar.extractfile(member)):
+            return file.read(_PASSWD_LIMIT_BYTES)
+    return b""
+
+
+@contextlib.contextmanager
+def _translate_errors(project: ProjectMount) -> Iterator[None]:
+    what = f"failed to mount {display(project.path)}"
+    try:
+        yield
+    except ApiError as error:
+        raise translate_error(error, what) from error
+    except OSError as error:
+        reason = f"{what}: {error.strerror}"
+        if error.errno == errno.ENOENT and project.is_file and project.root:
+            reason = (
+                f"{what}: the file is not in the volume of {display(project.root)}, which is "
+                "seeded only once; copy it there with 'skep cp'"
+            )
+        raise (Rejected if error.errno in _PERMANENT else Retryable)(reason) from error

@@ -1,0 +1,82 @@
+"""Owners, permissions and mount points for content from a stack's project directory."""
+
+from __future__ import annotations
+
+import posixpath
+import stat
+from collections.abc import Iterable, Mapping, Sequence
+
+from skep.domain.base import replace
+from skep.domain.bundles import Entry
+from skep.domain.spec.storage import Mount
+from skep.domain.storage import normalize_path
+
+DIRECTORY = Entry(path=b"", mode=stat.S_IFDIR | 0o755)
+"""The content of a path that is missing from the project directory."""
+
+
+def as_read_only(entries: Iterable[Entry]) -> list[Entry]:
+    """Return the entries as root's, and readable by whichever user the task runs as."""
+
+    def mode(entry: Entry) -> int:
+        is_executable = stat.S_ISDIR(entry.mode) or entry.mode & 0o111
+        return stat.S_IFMT(entry.mode) | (0o755 if is_executable else 0o644)
+
+    return [replace(entry, mode=mode(entry), uid=0, gid=0) for entry in entries]
+
+
+def as_seed(entries: Iterable[Entry]) -> list[Entry]:
+    """Return the entries with their owners and permissions, except for the set-ID bits."""
+    return [replace(entry, mode=entry.mode & ~(stat.S_ISUID | stat.S_ISGID)) for entry in entries]
+
+
+def list_claims(seed: Sequence[Entry], subpath: str, uid: int) -> list[Entry]:
+    """Return the seeded entries that a task takes over when it first mounts a subpath writable.
+
+    The user who checked out a project is arbitrary, so a task that does not run as root becomes
+    the owner. Each result has the original owner and the new mode, which lets that owner keep
+    writing to group-readable files through the group.
+    """
+    base = subpath.encode()
+    entries = [e for e in seed if not base or (e.path + b"/").startswith(base + b"/")]
+    claims = []
+    for entry in entries or [replace(seed[0], path=base)]:
+        is_shared = entry.uid and entry.mode & stat.S_IWUSR and entry.mode & stat.S_IRGRP
+        if entry.uid != uid and not stat.S_ISLNK(entry.mode):
+            claims.append(replace(entry, mode=entry.mode | (stat.S_IWGRP if is_shared else 0)))
+    return claims
+
+
+def inside_directory(name: str, file: Entry) -> list[Entry]:
+    """Return the entries of a directory that contains only this file."""
+    return [DIRECTORY, replace(file, path=name.encode())]
+
+
+def list_mount_points(mount: Mount, targets: Mapping[str, bool]) -> list[tuple[str, bool]]:
+    """Return the relative paths at which other mounts attach directly to a mount.
+
+    Engines cannot create them in a read-only mount. `targets` maps the normalized targets of all
+    mounts to whether they are files, and each result is paired with that flag.
+    """
+    prefix = f"{normalize_path(mount.target)}/"
+    nested = [target for target in targets if target.startswith(prefix)]
+    return [
+        (posixpath.relpath(target, prefix), targets[target])
+        for target in sorted(nested)
+        if not any(target.startswith(f"{other}/") for other in nested)
+    ]
+
+
+def find_uid(user: str, passwd: bytes) -> int:
+    """Return the ID of a user name in a passwd(5) file, or 0 if it is not listed."""
+    for line in passwd.splitlines():
+        fields = line.split(b":")
+        if len(fields) > 2 and fields[0] == user.encode():
+            return parse_uid(fields[2].decode(errors="replace")) or 0
+    return 0
+
+
+def parse_uid(text: str) -> int | None:
+    """Return a numeric user ID, or None if the text is not one."""
+    is_number = text.isascii() and text.isdigit() and len(text) <= 10 and int(text) < 2**31
+    return int(text) if is_number else None
