@@ -145,6 +145,8 @@ class ProjectMounter:
         subpath, engine_mount = mount.subpath, mount
         if subpath:
             assert self.config.storage is not None
+            if not mount.project.is_file:
+                trees.record_created(data, subpath)
             with trees.open_subpath(data, subpath, create=not mount.project.is_file) as path:
                 key = f"{mount.source}/{subpath}"
                 source = self.config.storage.pin_path(key, path, assignment.task.id)
@@ -154,7 +156,9 @@ class ProjectMounter:
                 data,
                 subpath,
                 uid,
-                lambda: rules.list_claims(self._unpack_seed(mount), subpath, uid),
+                lambda: rules.list_claims(
+                    self._unpack_seed(mount), trees.list_created(data), subpath, uid
+                ),
             )
         _create_mount_points(data, subpath, mount, targets)
         return engine_mount

@@ -17,9 +17,9 @@ from pathlib import Path
 
 from skep.domain.bundles import Entry
 
-# Both are next to a volume's data directory, so tasks cannot reach them, and the engine deletes
+# All are next to a volume's data directory, so tasks cannot reach them, and the engine deletes
 # them with the volume.
-_STAGING, _MARKER = "skep-seeding", "skep-seeded"
+_STAGING, _MARKER, _CREATED = "skep-seeding", "skep-seeded", "skep-created"
 _CREATE = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
 
 
@@ -80,6 +80,21 @@ def seed(data: Path, entries: Sequence[Entry]) -> None:
             shutil.rmtree(staging, ignore_errors=True)
         data.with_name(_MARKER).write_text(str(offset))
         os.fsync(parent_fd)
+
+
+def record_created(data: Path, subpath: str) -> None:
+    """Record that the agent is about to create a subpath, so that `claim` treats it as seeded."""
+    if not os.path.lexists(data / subpath):
+        with data.with_name(_CREATED).open("a") as file:
+            file.write(f"{subpath.encode().hex()}\n")
+
+
+def list_created(data: Path) -> list[str]:
+    """Return the subpaths that were passed to `record_created`."""
+    with contextlib.suppress(FileNotFoundError, ValueError):
+        lines = data.with_name(_CREATED).read_text().split()
+        return [bytes.fromhex(line).decode() for line in lines]
+    return []
 
 
 def claim(data: Path, subpath: str, uid: int, list_claims: Callable[[], Sequence[Entry]]) -> None:

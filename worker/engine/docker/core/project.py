@@ -8,6 +8,7 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from skep.domain.base import replace
 from skep.domain.bundles import Entry
+from skep.domain.project import lineage
 from skep.domain.spec.storage import Mount
 from skep.domain.storage import normalize_path
 
@@ -30,14 +31,20 @@ def as_seed(entries: Iterable[Entry]) -> list[Entry]:
     return [replace(entry, mode=entry.mode & ~(stat.S_ISUID | stat.S_ISGID)) for entry in entries]
 
 
-def list_claims(seed: Sequence[Entry], subpath: str, uid: int) -> list[Entry]:
+def list_claims(
+    seed: Sequence[Entry], created: Iterable[str], subpath: str, uid: int
+) -> list[Entry]:
     """Return the seeded entries that a task takes over when it first mounts a subpath writable.
 
     The user who checked out a project is arbitrary, so a task that does not run as root becomes
     the owner. Each result has the original owner and the new mode, which lets that owner keep
-    writing to group-readable files through the group.
+    writing to group-readable files through the group. The directories in `created` were missing
+    from the seed, and count as part of it.
     """
     base = subpath.encode()
+    added = {path.encode() for item in created for path in lineage(normalize_path(item)[1:] or ".")}
+    added -= {b".", *(entry.path for entry in seed)}
+    seed = (*seed, *(replace(seed[0], path=path) for path in sorted(added)))
     entries = [e for e in seed if not base or (e.path + b"/").startswith(base + b"/")]
     claims = []
     for entry in entries or [replace(seed[0], path=base)]:
