@@ -259,8 +259,8 @@ def _read(top: Cursor, options: ReadOptions) -> ParsedStack:
             "command directly on the node"
         )
     cursors = {key.text: cursor for key, cursor in enabled}
-    specs, order = connect_peers((item.spec for item in services), cursors, context.networks, order)
-    services = [item._replace(spec=spec) for item, spec in zip(services, specs, strict=True)]
+    peers, order = connect_peers((item.spec for item in services), cursors, context.networks, order)
+    services = [item._replace(spec=spec) for item, spec in zip(services, peers, strict=True)]
     _check_port_conflicts(services)
     cursors = {f"{stack_name}_{key.text}": cursor for key, cursor in enabled}
     services = link_images(services, cursors)

@@ -25,20 +25,15 @@ def read_dns_defaults(url: str) -> DnsDefaults:
     if not url.startswith("unix://"):
         return DnsDefaults()
     arguments: list[str] = []
-    process = Path("/proc/self")
     with contextlib.suppress(OSError, ValueError):
         pid = _find_peer(url.removeprefix("unix://"))
         peer = Path(f"/proc/{int(_PID_FILE.read_text()) if pid == 1 else pid}")
         arguments = (peer / "cmdline").read_text(errors="replace").split("\0")
         if "dockerd" not in arguments[0]:
             return DnsDefaults()
-        (peer / "root").resolve(strict=True)
-        process = peer
     path = next(iter(find_flag(arguments, "--config-file")), _DAEMON_FILE)
     try:
-        text = (
-            process / ("root" if path.startswith("/") else "cwd") / path.lstrip("/")
-        ).read_text()
+        text = Path("/", path).read_text()
     except (OSError, ValueError):
         text = ""
     return parse_dns_defaults(arguments, text)
