@@ -31,7 +31,13 @@ from skep.domain.messages.attach import router_directory
 from skep.domain.messages.paths import PROBE_ATTRIBUTE
 from skep.domain.messages.session import NodeDirective
 from skep.domain.project import PROJECT_ATTRIBUTE
-from skep.domain.rows.nodes import BOOT_ATTRIBUTE, RELEASE_ATTRIBUTE, NodeDescription, NodeRole
+from skep.domain.rows.nodes import (
+    BOOT_ATTRIBUTE,
+    RELEASE_ATTRIBUTE,
+    TASK_STREAMS_ATTRIBUTE,
+    NodeDescription,
+    NodeRole,
+)
 from skep.domain.spec.service import PROCESS
 from skep.errors import Fatal, Rejected
 from skep.identity.adapters.credentials import Credentials
@@ -61,7 +67,7 @@ from skep.worker.adapters.pool import PoolReconciler
 from skep.worker.adapters.reclaimer import Leftovers, Reclaimer, read_usage
 from skep.worker.adapters.recorder import Recorder
 from skep.worker.adapters.removals import VolumeRemovals
-from skep.worker.adapters.task_ops import TaskOperations, Usages
+from skep.worker.adapters.task_ops import Attacher, TaskOperations, Usages
 from skep.worker.adapters.volumes import VolumeOperations
 from skep.worker.adapters.watchdog import FencingWatchdogs
 from skep.worker.agent.actor import AgentConfig
@@ -218,7 +224,13 @@ async def _run(config: ConfigFile, disk: RealDisk, credentials: Credentials, lau
         on_directive=on_directive,
         install=partial(start_installation, Path(config.data_dir, "upgrade")),
         volumes=volumes.start,
-        tasks=TaskOperations(env, lambda: agent.tasks, usages, engines.docker).start,
+        tasks=TaskOperations(
+            env,
+            lambda: agent.tasks,
+            usages,
+            engines.docker,
+            Attacher(engines.process, lambda task_id, why: agent.fail_task(task_id, why)),
+        ).start,
         images=images.receive_push,
         on_task_change=reclaimer.measure_soon,
     )
@@ -410,6 +422,7 @@ def _description(config: ConfigFile, notes: Pairs) -> NodeDescription:
             (BOOT_ATTRIBUTE, read_boot_id()),
             *probing,
             (PROJECT_ATTRIBUTE, "supported"),
+            (TASK_STREAMS_ATTRIBUTE, "supported"),
             *notes,
         ),
         plane=config.plane,

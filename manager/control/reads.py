@@ -13,6 +13,7 @@ from skep.domain.messages import control
 from skep.domain.messages import files as filecalls
 from skep.domain.messages.autolock import GetUnlockKeyRequest, UnlockKeyView
 from skep.domain.messages.images import ListImagesRequest, ListImagesResponse
+from skep.domain.messages.oneoffs import ListOneOffsRequest, ListOneOffsResponse, OneOffView
 from skep.domain.rows import users as people
 from skep.domain.rows.images import Image
 from skep.domain.rows.nodes import Node
@@ -23,7 +24,7 @@ from skep.domain.stackhistory import with_outcomes
 from skep.errors import CallError, Code
 from skep.manager.authorization.core import audit, permissions
 from skep.manager.authorization.core.redaction import Redactor
-from skep.manager.control.core import autolock
+from skep.manager.control.core import autolock, oneoffs
 from skep.manager.control.core.task_lists import list_tasks
 from skep.manager.control.pauses import with_pauses
 from skep.manager.images.core import registry
@@ -81,6 +82,8 @@ class Reads:
                 self._list_revisions,
                 self._get_task,
                 self._list_tasks,
+                self._get_one_off,
+                self._list_one_offs,
                 self._get_stack,
                 self._list_stacks,
                 self._list_stack_revisions,
@@ -214,7 +217,7 @@ class Reads:
             version, views = self._version, []
             async for row in with_pauses(self._env, self._rows(Service, stack)):
                 service = self._tables.get(Service, row.id)
-                if service is not None:
+                if service is not None and service.one_off is None:
                     views.append(self._view(self._services.now(), service))
         return control.ListServicesResponse(services=tuple(views), version=version)
 
@@ -248,6 +251,12 @@ class Reads:
 
     def _list_tasks(self, request: control.ListTasksRequest) -> control.ListTasksResponse:
         return list_tasks(self._tables, request, self._version)
+
+    def _get_one_off(self, request: control.GetRequest) -> OneOffView:
+        return oneoffs.get_one_off(self._tables, request.ref)
+
+    def _list_one_offs(self, request: ListOneOffsRequest) -> ListOneOffsResponse:
+        return oneoffs.list_one_offs(self._tables, request)
 
     def _get_stack(self, request: control.GetRequest) -> Stack:
         return find(self._tables, Stack, request.ref)

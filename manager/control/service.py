@@ -25,7 +25,16 @@ from skep.domain.rows.users import User
 from skep.errors import CallError, Code, Retryable
 from skep.manager.authorization.core import audit, permissions, writes
 from skep.manager.authorization.core.targets import check_targets
-from skep.manager.control.core import autolock, cluster, duplicates, nodes, services, stacks, users
+from skep.manager.control.core import (
+    autolock,
+    cluster,
+    duplicates,
+    nodes,
+    oneoffs,
+    services,
+    stacks,
+    users,
+)
 from skep.manager.control.core.disk_alerts import with_disk_alerts
 from skep.manager.control.core.idempotency import is_own_retry, run_once
 from skep.manager.control.core.planning import plan_stack
@@ -69,6 +78,7 @@ MUTATIONS: Mapping[str, tuple[Callable[..., Any], ...]] = {
         services.restart_task,
         services.run_job,
         services.pause_job,
+        oneoffs.start_one_off,
         stacks.deploy_stack,
         stacks.remove_stack,
         networks.create_network,

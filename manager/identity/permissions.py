@@ -32,7 +32,7 @@ _BY_ROLES: Mapping[str, tuple[tuple[_Roles, Budget, str], ...]] = {
             "GetCluster ListNodes GetNode GetService ListServices ListRevisions GetTask ListTasks "
             "GetStack ListStacks ListStackRevisions GetNetwork ListNetworks DiagnoseNetwork "
             "GetConfig ListConfigs GetSecret ListSecrets ListRegistries GetVolume ListVolumes "
-            "ListImages GetHistory "
+            "ListImages GetHistory GetOneOff ListOneOffs "
             "GetStorage ListManagers "
             "Watch Show",
         ),
@@ -51,7 +51,7 @@ _BY_ROLES: Mapping[str, tuple[tuple[_Roles, Budget, str], ...]] = {
             DEPLOYERS,
             LARGE,
             "CreateService UpdateService DeployStack CreateNetwork UpdateNetwork "
-            "CreateConfig CreateSecret CreateVolume",
+            "CreateConfig CreateSecret CreateVolume StartOneOff",
         ),
         # A plan includes the stack's configs and secrets.
         (DEPLOYERS, BATCH, "PlanStack"),
@@ -71,7 +71,7 @@ _BY_ROLES: Mapping[str, tuple[tuple[_Roles, Budget, str], ...]] = {
     ),
     "skep.v1.Execution": (
         (READERS, SMALL, "Observe"),
-        (DEPLOYERS, LARGE, "Exec Copy Volume"),
+        (DEPLOYERS, LARGE, "Exec Copy Volume Attach Forward"),
         # A single message contains all manifests of an image.
         (DEPLOYERS, BATCH, "Push"),
         (ADMINS, BATCH, "Upgrade"),

@@ -52,9 +52,13 @@ RUN = "skep.v1.ExecutionWorkers/RunExec"
 EXECS_LIMIT = 128
 # For `docker stats` and the web UI. Counted separately from execs.
 OBSERVERS_LIMIT = 128
+# For `skep port-forward`. Also counted separately.
+CONNECTIONS_LIMIT = 256
 READ_ONLY_ACTIONS = frozenset((TaskAction.USAGE, TaskAction.PROCESSES))
 # A worker opens its stream within milliseconds.
 NODE_TIMEOUT_S = 5.0
+
+OnAccepted = Callable[[], Awaitable[None]]
 
 
 @dataclass(eq=False)
@@ -82,6 +86,9 @@ class ExecProxy:
     )
     _observer_limiter: ConcurrencyLimiter = field(
         default_factory=lambda: ConcurrencyLimiter("task stats streams", OBSERVERS_LIMIT)
+    )
+    _connection_limiter: ConcurrencyLimiter = field(
+        default_factory=lambda: ConcurrencyLimiter("forwarded connections", CONNECTIONS_LIMIT)
     )
 
     def streams(self) -> dict[str, StreamHandler]:
@@ -150,11 +157,17 @@ class ExecProxy:
         return task
 
     async def run_on_node(
-        self, stream: Stream, node_id: NodeId, message: ExecStreamRequest, sessions: Dispatcher
+        self,
+        stream: Stream,
+        node_id: NodeId,
+        message: ExecStreamRequest,
+        sessions: Dispatcher,
+        on_accepted: OnAccepted | None = None,
     ) -> None:
         """Send a request to a node and proxy the client to the stream that the node opens.
 
-        Returns when either side closes its stream.
+        Returns when either side closes its stream. `on_accepted` is called before the node's first
+        output is forwarded, unless that output is an error.
 
         Raises:
             CallError: The node is not connected, does not respond, or reports an error.
@@ -162,17 +175,24 @@ class ExecProxy:
         if sessions.session_of(node_id) is None:
             name = node_name(self.store.tables, node_id)
             raise failed_precondition(wire_text.node_not_connected(name))
-        is_observing = message.job is not None and message.job.action in READ_ONLY_ACTIONS
-        with (self._observer_limiter if is_observing else self._exec_limiter).acquire():
+        with self._limiter_for(message).acquire():
             pending = self._streams[message.stream_id] = _PendingStream(node_id)
             sessions.send(node_id, LeaderMessage(exec=message))
             try:
-                await self._pair(stream, pending)
+                await self._pair(stream, pending, on_accepted)
             finally:
                 del self._streams[message.stream_id]
                 pending.ended.set()
 
-    async def _pair(self, stream: Stream, pending: _PendingStream) -> None:
+    def _limiter_for(self, message: ExecStreamRequest) -> ConcurrencyLimiter:
+        action = None if message.job is None else message.job.action
+        if action is TaskAction.CONNECT:
+            return self._connection_limiter
+        return self._observer_limiter if action in READ_ONLY_ACTIONS else self._exec_limiter
+
+    async def _pair(
+        self, stream: Stream, pending: _PendingStream, on_accepted: OnAccepted | None
+    ) -> None:
         try:
             await self.env.clock.within(NODE_TIMEOUT_S, pending.arrived.wait())
         except TimeoutError:
@@ -182,7 +202,7 @@ class ExecProxy:
         has_exited = False
 
         async def receive() -> bytes | None:
-            nonlocal has_exited
+            nonlocal has_exited, on_accepted
             if has_exited:
                 return None
             frame = await self._receiver(worker, "the task's node")()
@@ -195,6 +215,9 @@ class ExecProxy:
                 raise CallError(Code.UNKNOWN, output.problem)
             if output.problem:
                 raise failed_precondition(output.problem)
+            if on_accepted is not None:
+                await on_accepted()
+                on_accepted = None
             has_exited = output.exit_code is not None
             return codec.encode(output)
 

@@ -58,6 +58,8 @@ class TaskOperations:
         operation = _decode_operation(frame)
         if operation.action in READ_ONLY_ACTIONS:
             raise _wrong_method_error(operation.action, OBSERVE)
+        if operation.action not in (TaskAction.READ, TaskAction.WRITE):
+            raise CallError(Code.INVALID_ARGUMENT, "job.action: must be 'read' or 'write'")
         if not operation.path:
             raise CallError(Code.INVALID_ARGUMENT, "job.path: a path is required")
         task = await self.execs.get_running_task(operation.task, COPY, _reject_copy)

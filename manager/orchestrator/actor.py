@@ -21,6 +21,7 @@ from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.service import ServiceSpec
 from skep.manager.orchestrator.core import downgrades
 from skep.manager.orchestrator.core.jobs import reconcile_job
+from skep.manager.orchestrator.core.oneoffs import reconcile_one_off
 from skep.manager.orchestrator.core.plan import Plan
 from skep.manager.orchestrator.core.reaper import reapable_tasks, watched_crashes
 from skep.manager.orchestrator.core.reconcile import reconcile
@@ -180,6 +181,8 @@ class Orchestrator(ServiceReconciler):
     def _plan(self, snapshot: Snapshot | None) -> Plan:
         if snapshot is None:
             return Plan()
+        if snapshot.service.one_off is not None and not snapshot.service.is_removing:
+            return reconcile_one_off(snapshot)
         if snapshot.spec.mode.is_job and not snapshot.service.is_removing:
             return reconcile_job(snapshot, self.env.wall())
         return reconcile(snapshot)
@@ -202,6 +205,9 @@ class Orchestrator(ServiceReconciler):
             tx.update(service)
         if service is not None and plan.job is not None:
             tx.update(replace(service, job=plan.job))
+        if plan.one_off is not None and plan.one_off.one_off is not None:
+            act_for(tx, plan.one_off.one_off.author)
+            tx.update(plan.one_off)
         if service is not None and plan.rollback_reason is not None:
             _roll_back(tx, service, plan.rollback_reason)
         return plan

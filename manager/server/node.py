@@ -34,7 +34,9 @@ from skep.manager.leader.bootstrap import ManagerConfig
 from skep.manager.leader.components import LeaderComponents
 from skep.manager.leader.status import StatusReporter
 from skep.manager.logs.service import LogBroker
+from skep.manager.nodeproxy.attach import AttachProxy
 from skep.manager.nodeproxy.exec import ExecProxy
+from skep.manager.nodeproxy.forward import ForwardProxy
 from skep.manager.nodeproxy.images import ImageHandlers, PushProxy
 from skep.manager.nodeproxy.task_ops import TaskOperations
 from skep.manager.nodeproxy.upgrades import UpgradeProxy
@@ -241,6 +243,8 @@ class ManagerNode:
             **UpgradeProxy(env, store, execs, note).streams(leader),
             **self._volumes.streams(leader),
             **TaskOperations(execs).streams(leader),
+            **AttachProxy(execs).streams(leader),
+            **ForwardProxy(execs).streams(leader),
             **PushProxy(env, store, execs, note).streams(leader),
         }
         return Service(

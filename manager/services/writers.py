@@ -19,6 +19,7 @@ from skep.domain.storage import (
     write_same_storage,
     writes_to_any,
 )
+from skep.manager.services.oneoffs import find_excluding_runs
 from skep.manager.services.revisions import spec_of
 from skep.manager.store.core.tables import View
 
@@ -29,9 +30,11 @@ def previous_writers(view: View, service: Service) -> list[Task]:
     These tasks write to the service's storage and may still be running. Their service is its
     predecessor in a rename, is being removed, or no longer mounts that storage. A task on a lost
     node counts only if it is fenced, since nothing else would ever report its exit.
+
+    A one-off run of the service's default command also counts as a writer.
     """
     if service.spec.update.order is UpdateOrder.START_FIRST:
-        return []
+        return _excluding_tasks(view, service) if service.spec.task.is_exclusive else []
     volumes = view.all(Volume) if may_retain_anonymous_volumes(service.spec) else ()
     mounts = (volume.anonymous for volume in volumes if volume.anonymous is not None)
     # The services that its anonymous volumes have belonged to.
@@ -39,11 +42,11 @@ def previous_writers(view: View, service: Service) -> list[Task]:
         name for mount in mounts if service.name in mount.services for name in mount.services
     }
     if not volume_owners and not has_writable_storage(service.spec):
-        return []
+        return _excluding_tasks(view, service) if service.spec.task.is_exclusive else []
     service_tasks = tuple(view.tasks_of_service(service.id))
     retained = {name for task in service_tasks for _, name in task.volumes}
     targets = _target_specs(view, service)
-    writers: list[Task] = []
+    writers = _excluding_tasks(view, service)
     for other_service in view.all(Service):
         if service.name in other_service.successors and not other_service.is_removing:
             tasks = view.tasks_of_service(other_service.id)
@@ -76,6 +79,15 @@ def previous_writers(view: View, service: Service) -> list[Task]:
                 if has_volume or inherits_volumes or is_handing_over[task.revision]:
                     writers.append(task)
     return writers
+
+
+def _excluding_tasks(view: View, service: Service) -> list[Task]:
+    """Return the tasks of the one-off runs that exclude the service, even if not yet scheduled."""
+    tasks: list[Task] = []
+    for run in find_excluding_runs(view, service):
+        tasks += (t for t in view.tasks_of_service(run.id) if t.is_wanted and t.node_id is None)
+        tasks += (task for task, _ in _live_tasks(view, run))
+    return tasks
 
 
 def _target_specs(view: View, service: Service) -> dict[str, ServiceSpec]:

@@ -19,6 +19,7 @@ from skep.client.jobs import Jobs
 from skep.client.managers import Managers
 from skep.client.membership import Membership
 from skep.client.objects import Networks, Nodes, Services, Tasks
+from skep.client.runs import Runs
 from skep.client.stacks import Stacks
 from skep.client.storage import Configs, Registries, Secrets, Volumes
 from skep.client.users import Users
@@ -121,6 +122,7 @@ class Cluster:
         self.services = Services(caller)
         self.tasks = Tasks(caller)
         self.jobs = Jobs(caller)
+        self.runs = Runs(caller)
         self.stacks = Stacks(caller)
         self.networks = Networks(caller)
         self.configs = Configs(caller)

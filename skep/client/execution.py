@@ -17,6 +17,7 @@ from skep.domain.messages.execution import (
     ExecRequest,
     ExecSpec,
     ReleasePackage,
+    TaskJob,
     TerminalSize,
     UpgradeRequest,
     VolumeRequest,
@@ -95,7 +96,7 @@ class Execution:
             OutcomeUnknown: The connection was lost.
         """
         while self.exit_code is None:
-            output = await _receive_output(self.stream)
+            output = await receive_output(self.stream)
             self.exit_code = output.exit_code
             if output.data:
                 return output
@@ -144,6 +145,11 @@ async def open_volume_stream(caller: Caller, request: VolumeRequest) -> Executio
     return await _open(caller, "Volume", ExecMessage(volume=request))
 
 
+async def open_job_stream(caller: Caller, method: str, job: TaskJob) -> Execution:
+    """Start an operation on a task with one of the Execution service's methods."""
+    return await _open(caller, method, ExecMessage(job=job))
+
+
 async def open_push_stream(caller: Caller, request: PushRequest) -> Execution:
     """Start an image push; see `skep.client.images`."""
     return await _open(caller, "Push", ExecMessage(push=request))
@@ -158,7 +164,7 @@ async def upgrade(caller: Caller, node: str, release: str, data: bytes) -> None:
     execution = await _open(caller, "Upgrade", request)
     try:
         # Wait until the node is ready. A rejection sent during the upload could be lost.
-        await _receive_output(execution.stream)
+        await receive_output(execution.stream)
         starts = range(0, len(data), CHUNK_BYTES)
         await send_all(execution, (data[start : start + CHUNK_BYTES] for start in starts))
         while await execution.receive() is not None:
@@ -173,7 +179,7 @@ async def _open(caller: Caller, method: str, request: ExecMessage) -> Execution:
     while True:
         stream = await caller.open(method, request, service=SERVICE)
         try:
-            await _receive_output(stream)
+            await receive_output(stream)
             return Execution(stream)
         except Unavailable:
             # Safe to retry: there is no leader yet, or the task's node is not connected.
@@ -205,7 +211,8 @@ async def run(caller: Caller, task: str, spec: ExecSpec) -> ExecResult:
     )
 
 
-async def _receive_output(stream: Stream) -> ExecOutput:
+async def receive_output(stream: Stream) -> ExecOutput:
+    """Return the next message of a stream. Raises ClientError if the stream has ended."""
     try:
         frame = await stream.receive()
     except CallError as error:

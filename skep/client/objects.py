@@ -6,14 +6,24 @@ was acknowledged earlier. With `allow_stale`, they return the connected manager'
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import (
+    AsyncGenerator,
+    AsyncIterable,
+    Awaitable,
+    Callable,
+    Iterable,
+    Mapping,
+    Sequence,
+)
+from contextlib import aclosing
 from typing import TYPE_CHECKING
 
-from skep.client import execution
+from skep.client import execution, forwarding
 from skep.client.calls import ResourceClient
 from skep.client.convergence import is_paused
 from skep.client.errors import Conflict, InvalidArgument
 from skep.client.execution import ExecResult, Execution
+from skep.client.forwarding import Connection
 from skep.domain.base import SECOND_NS, pairs, replace
 from skep.domain.messages.control import (
     AcceptDuplicateRequest,
@@ -60,6 +70,7 @@ from skep.domain.spec.service import (
 )
 
 if TYPE_CHECKING:
+    from skep.client.task_files import TaskFiles
     from skep.explain.services import Diagnosis, DiagnosisInput
 
 # Two concurrent edits need two attempts. The limit bounds a race with a client that writes
@@ -805,6 +816,145 @@ class Tasks(ResourceClient):
             print(result.exit_code, result.stderr.decode())
         """
         return await execution.run(self._caller, ref, spec)
+
+    async def connect(self, ref: str, port: int) -> Connection:
+        """Open a TCP connection to a port of a running task, from inside the task's network.
+
+        The port need not be published, and may be bound to the task's loopback address.
+
+        Args:
+            ref: Name, ID, or unique ID prefix of the task.
+            port: The task's TCP port.
+
+        Returns:
+            The connection. The caller must close it.
+
+        Raises:
+            NotFound: The task does not exist.
+            FailedPrecondition: The task is not running or refuses the connection, or a deployer
+                requested a port that belongs to the node.
+        """
+        return await forwarding.connect(self._caller, ref, port)
+
+    async def copy_from(
+        self,
+        ref: str,
+        source: str,
+        destination: str,
+        *,
+        follow_link: bool = False,
+        keep_owners: bool = False,
+    ) -> tuple[str, ...]:
+        """Copy a file or directory from a running task, with the path semantics of `docker cp`.
+
+        Nothing is written outside the destination, whatever the task sends.
+
+        Args:
+            ref: Name, ID, or unique ID prefix of the task.
+            source: Path in the task. If it ends with "/.", the directory's contents are copied.
+            destination: Path on this machine. If it is a directory, the source is copied into it.
+            follow_link: If the source is a symbolic link, copy its target.
+            keep_owners: Preserve user and group IDs, which usually requires root.
+
+        Returns:
+            The devices and FIFOs that were skipped.
+
+        Raises:
+            NotFound: The task, the source, or the destination's directory does not exist.
+            PermissionDenied: The image has no `tar`, and the caller is not an admin.
+            FailedPrecondition: The task is not running, the source cannot be read or is a link, or
+                a directory would replace a file.
+            OSError: The destination cannot be written.
+        """
+        from skep.client.adapters import copying
+
+        files = await self._open_files(ref)
+        return tuple(
+            await copying.copy_from(
+                files, source, destination, follow_link=follow_link, keep_owners=keep_owners
+            )
+        )
+
+    async def copy_to(
+        self,
+        ref: str,
+        source: str,
+        destination: str,
+        *,
+        follow_link: bool = False,
+        keep_owners: bool = False,
+    ) -> None:
+        """Copy a file or directory to a running task, with the path semantics of `docker cp`.
+
+        Args:
+            ref: Name, ID, or unique ID prefix of the task.
+            source: Path on this machine. If it ends with "/.", the directory's contents are copied.
+            destination: Path in the task. If it is a directory, the source is copied into it.
+            follow_link: If the source is a symbolic link, copy its target.
+            keep_owners: Preserve user and group IDs. By default, the files belong to a container's
+                root user, or to the user of a process task.
+
+        Raises:
+            NotFound: The task or the destination's directory does not exist.
+            PermissionDenied: The image has no `tar`, and the caller is not an admin.
+            FailedPrecondition: The task is not running, or the destination cannot be written.
+            OSError: The source cannot be read.
+        """
+        from skep.client.adapters import copying
+
+        files = await self._open_files(ref)
+        await copying.copy_to(
+            files, source, destination, follow_link=follow_link, keep_owners=keep_owners
+        )
+
+    async def read_archive(
+        self, ref: str, path: str, *, follow_link: bool = False
+    ) -> AsyncGenerator[bytes, None]:
+        """Read a file or directory of a running task as a tar archive.
+
+        Args:
+            ref: Name, ID, or unique ID prefix of the task.
+            path: Path in the task.
+            follow_link: If the path is a symbolic link, read its target.
+
+        Yields:
+            The chunks of the archive. The task controls its contents, so extract it with care.
+
+        Raises:
+            NotFound: The task or the path does not exist.
+            PermissionDenied: The image has no `tar`, and the caller is not an admin.
+            FailedPrecondition: The task is not running, or a file cannot be read.
+        """
+        files = await self._open_files(ref)
+        if follow_link:
+            path, _ = await files.resolve(path)
+        async with aclosing(files.read(path)) as chunks:
+            async for chunk in chunks:
+                yield chunk
+
+    async def write_archive(
+        self, ref: str, directory: str, chunks: AsyncIterable[bytes] | Iterable[bytes]
+    ) -> None:
+        """Extract a tar archive into a directory of a running task, preserving its owners.
+
+        Args:
+            ref: Name, ID, or unique ID prefix of the task.
+            directory: An existing directory in the task.
+            chunks: The chunks of the archive.
+
+        Raises:
+            NotFound: The task or the directory does not exist.
+            PermissionDenied: The image has no `tar`, and the caller is not an admin.
+            FailedPrecondition: The task is not running, the archive is invalid, or a file cannot
+                be written.
+        """
+        await (await self._open_files(ref)).write(directory, chunks, keep_owners=True)
+
+    async def _open_files(self, ref: str) -> TaskFiles:
+        # Few commands need `tarfile`, which is slow to import.
+        from skep.client.task_files import TaskFiles
+
+        return await TaskFiles.open(self._caller, ref)
 
 
 class Networks(ResourceClient):

@@ -25,15 +25,18 @@ from types import TracebackType
 from typing import Any, Concatenate, Generic, ParamSpec, TypeVar
 
 from skep.client import (
+    attachment,
     autolock,
     cluster,
     execution,
+    forwarding,
     history,
     images,
     jobs,
     managers,
     membership,
     objects,
+    runs,
     stacks,
     users,
 )
@@ -41,7 +44,8 @@ from skep.client import storage as files
 from skep.client.adapters.thread import LoopThread
 from skep.client.cluster import DEADLINE_S
 from skep.client.env import ClientEnv
-from skep.domain.messages.execution import ExecSpec
+from skep.domain.messages.execution import ExecSpec, TerminalSize
+from skep.domain.messages.oneoffs import OneOffSpec, OneOffView
 
 A = TypeVar("A")
 P = ParamSpec("P")
@@ -140,6 +144,35 @@ class Execution(Blocking[execution.Execution]):
         return self._inner.exit_code
 
 
+class Connection(Blocking[forwarding.Connection]):
+    """A TCP connection to a task. Each direction can be closed separately."""
+
+    send = blocking(forwarding.Connection.send)
+    end_input = blocking(forwarding.Connection.end_input)
+    receive = blocking(forwarding.Connection.receive)
+    wait_closed = blocking(forwarding.Connection.wait_closed)
+    close = blocking(forwarding.Connection.close)
+
+
+class Attachment(Blocking[attachment.Attachment]):
+    """The standard streams of a run. If it is closed first, the run is stopped within seconds.
+
+    Attributes:
+        run: The run, as it was before it started.
+    """
+
+    send = blocking(attachment.Attachment.send)
+    end_input = blocking(attachment.Attachment.end_input)
+    resize = blocking(attachment.Attachment.resize)
+    receive = blocking(attachment.Attachment.receive)
+    close = blocking(attachment.Attachment.close)
+
+    @property
+    def run(self) -> OneOffView:
+        """The run, as it was before it started."""
+        return self._inner.run
+
+
 class Tasks(Blocking[objects.Tasks]):
     """Operations on tasks. A task is one attempt to run a slot of a service."""
 
@@ -148,6 +181,29 @@ class Tasks(Blocking[objects.Tasks]):
     remove = blocking(objects.Tasks.remove)
     restart = blocking(objects.Tasks.restart)
     exec = blocking(objects.Tasks.exec)
+    copy_from = blocking(objects.Tasks.copy_from)
+    copy_to = blocking(objects.Tasks.copy_to)
+    read_archive = iterating(objects.Tasks.read_archive)
+    write_archive = blocking(objects.Tasks.write_archive)
+
+    def connect(self, ref: str, port: int) -> Connection:
+        """Open a TCP connection to a port of a running task, from inside the task's network.
+
+        The port need not be published, and may be bound to the task's loopback address.
+
+        Args:
+            ref: Name, ID, or unique ID prefix of the task.
+            port: The task's TCP port.
+
+        Returns:
+            The connection. The caller must close it.
+
+        Raises:
+            NotFound: The task does not exist.
+            FailedPrecondition: The task is not running or refuses the connection, or a deployer
+                requested a port that belongs to the node.
+        """
+        return Connection(self._loop.run(self._inner.connect(ref, port)), self._loop)
 
     def start_exec(self, ref: str, spec: ExecSpec) -> Execution:
         """Start an interactive command in a running task.
@@ -176,6 +232,50 @@ class Jobs(Blocking[jobs.Jobs]):
     wait = blocking(jobs.Jobs.wait)
     pause = blocking(jobs.Jobs.pause)
     resume = blocking(jobs.Jobs.resume)
+
+
+class Runs(Blocking[runs.Runs]):
+    """Operations on one-off runs.
+
+    A run has the image, environment, secrets, configs, networks and volumes of a service. It
+    receives no traffic and is never restarted. Starting one requires the same permission as exec.
+    """
+
+    start = blocking(runs.Runs.start)
+    get = blocking(runs.Runs.get)
+    list = blocking(runs.Runs.list)
+    wait_started = blocking(runs.Runs.wait_started)
+    wait = blocking(runs.Runs.wait)
+    stop = blocking(runs.Runs.stop)
+    remove = blocking(runs.Runs.remove)
+    _start_attached = blocking(runs.Runs.start_attached, callback="progress")
+
+    def start_attached(
+        self,
+        service: str,
+        spec: OneOffSpec = runs.DEFAULT_COMMAND,
+        *,
+        size: TerminalSize | None = None,
+        progress: Callable[[OneOffView], object] | None = None,
+    ) -> Attachment:
+        """Start a run whose standard streams are connected to this client.
+
+        Args:
+            service: Name, ID, or unique ID prefix of the service.
+            spec: The command and its options. Defaults to the service's command.
+            size: Initial size of the terminal, if the run has one.
+            progress: Called with the run while it is being scheduled and prepared.
+
+        Returns:
+            The run's streams. The caller must close them.
+
+        Raises:
+            NotFound: The service does not exist.
+            InvalidArgument: The spec is invalid.
+            FailedPrecondition: As for `start`, or the run could not be scheduled or prepared.
+        """
+        inner = self._start_attached(service, spec, size=size, progress=progress)
+        return Attachment(inner, self._loop)
 
 
 class Stacks(Blocking[stacks.Stacks]):
@@ -342,6 +442,7 @@ class Cluster(Blocking[cluster.Cluster]):
         self.services = Services(inner.services, loop)
         self.tasks = Tasks(inner.tasks, loop)
         self.jobs = Jobs(inner.jobs, loop)
+        self.runs = Runs(inner.runs, loop)
         self.stacks = Stacks(inner.stacks, loop)
         self.networks = Networks(inner.networks, loop)
         self.configs = Configs(inner.configs, loop)

@@ -150,8 +150,8 @@ def _on_node(values: TemplateValues, node_id: str, node: NodeDescription) -> Tem
 def _values(spec: ServiceSpec, task: Task, stack: str) -> TemplateValues:
     return TemplateValues(
         task_slot=task.slot_name,
-        service_id=task.service_id,
-        service_name=task.service_name,
+        service_id=task.as_origin().service_id,
+        service_name=task.as_origin().service_name,
         service_labels=spec.labels,
         stack_name=stack,
     )

@@ -81,7 +81,6 @@ def _suggest_option(name: str, options: Sequence[str]) -> str:
 # Docker commands that have different names in Skep.
 _COMMAND_HINTS = {
     "swarm": "'skep init' creates a cluster, and 'skep join' adds a node to it",
-    "run": "'skep service create' runs an image or a command",
     "info": "'skep cluster status' and 'skep node ls' describe the cluster",
     "container": (
         "'skep service ps' lists a service's tasks, and 'skep exec' runs a command in a task"

@@ -1,4 +1,4 @@
-"""Operations on running tasks: report resource usage, list processes and copy files."""
+"""Operations on running tasks: report resource usage, list processes, copy files, and connect."""
 
 from __future__ import annotations
 
@@ -8,11 +8,22 @@ import os
 from asyncio.subprocess import DEVNULL, PIPE
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
-from skep.domain.messages.execution import ExecOutput, TaskAction, TaskJob, TaskUsage, UsageReport
+from skep.domain.base import TaskId
+from skep.domain.messages.execution import (
+    ExecOutput,
+    ExecSpec,
+    TaskAction,
+    TaskJob,
+    TaskUsage,
+    UsageReport,
+)
+from skep.domain.rows.states import TaskState
 from skep.errors import Rejected
 from skep.runtime.env import Env
+from skep.worker.adapters import forwarding
+from skep.worker.adapters.attached_run import AttachedRun
 from skep.worker.core.task import TaskMachine
 from skep.worker.engine.adapters.generator_execution import GeneratorExecution, Outputs
 from skep.worker.engine.adapters.work import BackgroundWork
@@ -20,11 +31,20 @@ from skep.worker.engine.protocol import Execution
 
 if TYPE_CHECKING:
     from skep.worker.engine.docker.adapters.engine import DockerEngine
+    from skep.worker.engine.process.adapters.engine import ProcessEngine
 
 REPORT_PERIOD_S = 1.0
 
 Usages = Mapping[str, Callable[[int], TaskUsage | None]]
 """Maps each engine to a function that reads a task's usage given its main PID."""
+
+
+class Attacher(NamedTuple):
+    """The dependencies of attaching to one-off runs."""
+
+    processes: ProcessEngine
+    fail_task: Callable[[TaskId, str], None]
+    """Stops a task with an error."""
 
 
 class TaskOperations:
@@ -39,21 +59,33 @@ class TaskOperations:
         tasks: Callable[[], Iterable[TaskMachine]],
         usages: Usages,
         docker: DockerEngine | None,
+        attacher: Attacher | None = None,
     ) -> None:
         self._env = env
         self._tasks = tasks
         self._usages = usages
         self._docker = docker
+        self._attacher = attacher
         self._work = BackgroundWork(env, "usage", 1)
+        self._connecting = BackgroundWork(env, "forward", 1)
 
     async def start(self, job: TaskJob) -> Execution:
         """Start an operation; see `skep.worker.requests.exec.WorkOnTask`."""
-        task = next(
-            (machine for machine in self._tasks() if machine.assignment.task.id == job.task), None
-        )
+        task = self._find(job.task)
+        if task is not None and job.action is TaskAction.ATTACH:
+            return await self._attach(task, job.streams or ExecSpec(argv=()))
         if task is None or not task.status.pid:
             raise Rejected(f"task {job.task} is not running on this node")
         engine, pid = task.assignment.spec.task.engine, task.status.pid
+        if job.action is TaskAction.CONNECT:
+            return await forwarding.connect(
+                self._env,
+                self._connecting,
+                task.assignment,
+                pid,
+                job.port,
+                is_confined=job.is_confined,
+            )
         if job.action is TaskAction.USAGE:
             return GeneratorExecution(partial(self._stream_usage, self._usages[engine], pid))
         if self._docker is not None and engine == self._docker.name:
@@ -62,8 +94,26 @@ class TaskOperations:
             return GeneratorExecution(partial(_list_processes, pid))
         raise Rejected(
             f"task {task.assignment.task.name} does not run in a container and uses its node's "
-            "file system; use 'skep exec' to copy files"
+            "file system; use 'skep cp' to copy files"
         )
+
+    def _find(self, task_id: str) -> TaskMachine | None:
+        return next((task for task in self._tasks() if task.assignment.task.id == task_id), None)
+
+    async def _attach(self, task: TaskMachine, streams: ExecSpec) -> Execution:
+        """Attach to a one-off run that has been prepared and has not started."""
+        task_id, spec = task.assignment.task.id, task.assignment.spec.task
+        if self._attacher is None or task.status.state is not TaskState.READY:
+            raise Rejected("the run's input and output are no longer available on its node")
+        execution: Execution
+        if self._docker is not None and spec.engine == self._docker.name:
+            execution = await self._docker.attach(task_id, spec.run.container)
+        else:
+            execution = await self._attacher.processes.attach(task_id, streams)
+        if streams.size is not None:
+            await execution.resize(streams.size)
+        fail = partial(self._attacher.fail_task, task_id)
+        return AttachedRun(self._env, execution, partial(self._find, task_id), fail)
 
     async def _stream_usage(
         self, read: Callable[[int], TaskUsage | None], pid: int, stdin: AsyncIterator[bytes]

@@ -24,7 +24,7 @@ from skep.worker.agent.actor import (
 )
 from skep.worker.agent.lineage import Lineage
 from skep.worker.core.agent import AgentCore
-from skep.worker.core.events import ProcessesKilled, VolumesLost
+from skep.worker.core.events import ProcessesKilled, TaskAbandoned, VolumesLost
 from skep.worker.core.session import DescriptionChanged, SessionCore, VolumeReported
 from skep.worker.core.task import TaskMachine
 from skep.worker.requests.exec import ExecRunner, OperationHandlers
@@ -144,6 +144,10 @@ class Agent:
         The managers then replace them.
         """
         self._inbox.send(VolumesLost(SHARED, reason))
+
+    def fail_task(self, task_id: TaskId, reason: str) -> None:
+        """Stop a task with an error, if it is starting or running."""
+        self._inbox.send(TaskAbandoned(task_id, reason))
 
     def record_oom_kills(self, counts: Mapping[TaskId, int]) -> None:
         """Record the number of OOM-killed processes in each task."""

@@ -35,6 +35,7 @@ from skep.worker.core.events import (
     SendBatch,
     SessionClosed,
     SessionOpened,
+    TaskAbandoned,
     TaskEffect,
     VolumesLost,
 )
@@ -129,8 +130,8 @@ class AgentCore:
             case SaveDue():
                 self._is_save_scheduled = self._is_late_save_scheduled = False
                 self._save(at)
-            case VolumesLost(driver, reason):
-                self._fail_tasks_using_driver(at, driver, reason)
+            case VolumesLost() | TaskAbandoned():
+                self._fail_tasks(at, event)
             case ProcessesKilled(counts):
                 for task_id in counts.keys() & self._tasks.keys():
                     effects = self._tasks[task_id].record_oom_kills(at, counts[task_id])
@@ -224,12 +225,16 @@ class AgentCore:
         self._session = None
         self._reports.session_closed()
 
-    def _fail_tasks_using_driver(self, at: EventTime, driver: str, reason: str) -> None:
-        """Fail the tasks that use volumes of `driver`, so that they are replaced."""
+    def _fail_tasks(self, at: EventTime, event: VolumesLost | TaskAbandoned) -> None:
+        """Fail the tasks that have lost their volumes or their client."""
         for task_id, machine in tuple(self._tasks.items()):
-            mounts = machine.assignment.spec.task.run.mounts
-            if any(mount.driver == driver for mount in mounts):
-                self._collect_effects(at, task_id, machine.fail(at, reason))
+            if isinstance(event, TaskAbandoned):
+                is_affected = task_id == event.task_id
+            else:
+                mounts = machine.assignment.spec.task.run.mounts
+                is_affected = any(mount.driver == event.driver for mount in mounts)
+            if is_affected:
+                self._collect_effects(at, task_id, machine.fail(at, event.reason))
 
     # -------------------------------------------------------------------------- assignments
 

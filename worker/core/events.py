@@ -139,6 +139,14 @@ class VolumesLost:
 
 
 @dataclass(frozen=True, slots=True)
+class TaskAbandoned:
+    """The client of an attached one-off run has disconnected and has not returned."""
+
+    task_id: TaskId
+    reason: str
+
+
+@dataclass(frozen=True, slots=True)
 class ProcessesKilled:
     """The number of processes OOM-killed in each task since it started."""
 
@@ -161,6 +169,7 @@ AgentEvent = (
     | SaveDue
     | LeaderChecked
     | VolumesLost
+    | TaskAbandoned
     | ProcessesKilled
 )
 

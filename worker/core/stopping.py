@@ -82,7 +82,7 @@ def drain_s(assignment: Assignment) -> float:
 def has_clients(assignment: Assignment, state: TaskState) -> bool:
     """Return whether a task may have clients, through published ports or networks."""
     is_reachable = assignment.spec.ports or assignment.task.attachments
-    return state is TaskState.RUNNING and bool(is_reachable)
+    return state is TaskState.RUNNING and bool(is_reachable) and assignment.task.origin is None
 
 
 def assignment_of_orphan(orphan: ExistingTask) -> Assignment:

@@ -496,6 +496,8 @@ class TaskMachine:
             self._started(at, started)
             if existing.problem:
                 self._abort(at, existing.problem)
+            elif (origin := self.assignment.task.origin) is not None and origin.is_attached:
+                self._abort(at, "lost its client because the node's agent was restarted")
             return
         if check_of(started, self.assignment) is None and self.status.state is TaskState.STARTING:
             self._transition(at, TaskState.RUNNING, "adopted", message=wire_text.STARTED_MESSAGE)

@@ -21,6 +21,7 @@ from skep.domain.messages.execution import (
     ExecStreamRequest,
     ExecWorkerMessage,
     ReleasePackage,
+    TaskAction,
     TaskJob,
     VolumeJob,
 )
@@ -28,6 +29,7 @@ from skep.domain.messages.images import PushInput, PushJob, PushOutput
 from skep.errors import Fatal, Rejected, Retryable
 from skep.runtime.env import Env, Stream
 from skep.worker.engine.protocol import Engine, Execution
+from skep.worker.requests.attachments import Attachment, Attachments
 from skep.worker.requests.running import RunningRequests, call_owning_engine, open_stream
 
 METHOD = "skep.v1.ExecutionWorkers/RunExec"
@@ -87,6 +89,7 @@ class ExecRunner:
         self._engines = engines
         self._handlers = handlers
         self.running = RunningRequests(env, "exec")
+        self.attachments = Attachments(env)
 
     def start(self, address: str, request: ExecStreamRequest) -> None:
         """Start serving a request from the leader at `address`."""
@@ -116,12 +119,16 @@ class ExecRunner:
                 while await stream.receive() is not None:
                     pass
                 return
+            if isinstance(execution, Attachment):
+                assert request.job is not None
+                await execution.serve(stream, request.job.position)
+                return
             try:
                 await self._connect(stream, execution)
             finally:
                 await execution.close()
 
-    async def _start(self, request: ExecStreamRequest) -> Execution:
+    async def _start(self, request: ExecStreamRequest) -> Execution | Attachment:
         if request.is_confined and self._handlers.check_volumes is not None:
             task_id = request.task_id if request.job is None else TaskId(request.job.task)
             await self._handlers.check_volumes(task_id)
@@ -136,6 +143,8 @@ class ExecRunner:
         if request.job is not None:
             if self._handlers.tasks is None:
                 raise Rejected("this node does not support task operations")
+            if request.job.action is TaskAction.ATTACH:
+                return await self.attachments.open(request.job, self._handlers.tasks)
             return await self._handlers.tasks(request.job)
         if request.push is not None:
             raise Rejected("this node does not store images")

@@ -89,6 +89,7 @@ class LeaderRequests:
         """Cancel all requests."""
         self.end_session()
         self._execs.running.cancel_all()
+        self._execs.attachments.cancel_all()
 
 
 async def resolve_image(resolver: ImageResolver | None, request: ImageRequest) -> ImageResponse:

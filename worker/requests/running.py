@@ -16,7 +16,7 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 
 # A leader never has this many concurrent requests of one kind per node, unless there is a bug.
-REQUESTS_LIMIT = 256
+REQUESTS_LIMIT = 512
 CONNECT_DEADLINE_S = 5.0
 
 

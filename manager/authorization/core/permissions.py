@@ -86,7 +86,8 @@ def check_writes(tx: Transaction, user: User) -> None:
                 check_row(user, row, owners)
         if before is None and isinstance(after, Network | Config | Secret):
             check_name(user, after, owners)
-        if isinstance(after, Service):
+        # A run uses only what its service already uses; see `oneoffs`.
+        if isinstance(after, Service) and after.one_off is None:
             check_service(tx, user, before, after, owners)
         if isinstance(after, Secret):
             _check_certificate(user, after)

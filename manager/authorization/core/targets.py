@@ -198,6 +198,7 @@ _BY_SERVICE: Mapping[str, Mapping[str, FindTargets]] = {
         "RollbackService": _by_ref(Service),
         "RemoveService": _removed_service,
         "RunJob": _by_ref(Service),
+        "StartOneOff": _by_ref(Service),
         "PauseJob": _by_ref(Service),
         "RemoveTask": _by_ref(Task),
         "RestartTask": _by_ref(Task),

@@ -13,7 +13,7 @@ from skep.domain.rows.objects import Service
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.users import User
 from skep.errors import CallError, Code
-from skep.manager.authorization.core import permissions, spec_limits
+from skep.manager.authorization.core import oneoffs, permissions, spec_limits
 from skep.manager.authorization.core.previews import admission
 from skep.manager.resources.core import quotas
 from skep.manager.services import revisions
@@ -41,6 +41,7 @@ def check_writes(tx: Transaction, user: User | None, usage: quotas.Count | None)
         permissions.check_writes(tx, user)
         quotas.check_quota(tx, user, usage)
         spec_limits.check_totals(tx, user)
+    oneoffs.check_writes(tx, user)
     admission.check_writes(tx, user)
 
 

@@ -35,6 +35,7 @@ from skep.manager.resources.core.networks import check_network_refs
 from skep.manager.resources.core.volumes import with_drivers
 from skep.manager.rpc.errors import already_exists, failed_precondition
 from skep.manager.services import revisions
+from skep.manager.services.oneoffs import runs_of
 from skep.manager.services.runs import (
     add_run,
     is_making_progress,
@@ -108,10 +109,11 @@ def _with_fencing(tx: Transaction, spec: ServiceSpec, current: ServiceSpec) -> S
 def remove_service(tx: Transaction, request: RemoveRequest, new_id: NewId) -> RemoveResponse:
     """Mark a service for removal. It is deleted once its tasks have stopped."""
     service = find(tx, Service, request.ref)
-    if request.stack and not service.is_removing:
+    if request.stack and not service.is_removing and service.one_off is None:
         forget_service(tx, request.stack, service, new_id)
         service = find(tx, Service, service.id)
-    mark_removed(tx, service)
+    for row in (service, *runs_of(tx, service)):
+        mark_removed(tx, row)
     return RemoveResponse(id=service.id, name=service.name)
 
 

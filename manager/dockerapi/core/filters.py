@@ -143,6 +143,8 @@ def _parse_values(name: str, values: Any) -> tuple[str, ...]:
 def _is_hidden(row: Object) -> bool:
     if isinstance(row, Volume):
         return row.is_bind
+    if isinstance(row, Service) and row.one_off is not None:
+        return True
     return isinstance(row, Service | Network) and row.is_removing
 
 
@@ -184,6 +186,7 @@ def _candidates(view: View, kind: type[R], filters: Filters) -> list[R]:
         rows = [
             row
             for service in labeled
+            if service.one_off is None
             for row in view.tasks_of_service(service.id)
             if not (service.is_removing and row.is_terminal)
         ]

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 
 from skep.domain.base import replace
-from skep.domain.rows.objects import Task
+from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.states import DesiredState, TaskState, Writer, check_transition
 from skep.domain.rows.updates import UpdateStatus
 from skep.domain.spec.jobs import JobStatus
@@ -86,6 +86,8 @@ class Plan:
     """If set, requests a rollback to the spec from before the update, for this reason."""
     job: JobStatus | None = None
     """The service's new job status."""
+    one_off: Service | None = None
+    """The new row of a one-off run."""
 
     def decide(self) -> Decision:
         """Add an empty decision and return it."""
@@ -121,4 +123,4 @@ class Plan:
         """Whether there is nothing to write."""
         has_decided = any(decision.created or decision.updated for decision in self.decisions)
         is_unchanged = self.update is None and self.rollback_reason is None and self.job is None
-        return not has_decided and is_unchanged
+        return not has_decided and is_unchanged and self.one_off is None

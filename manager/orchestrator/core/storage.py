@@ -31,7 +31,7 @@ from skep.manager.store.core.transaction import Transaction
 
 def may_have_unrecorded_storage(service: Service, tasks: Iterable[Task]) -> bool:
     """Return whether `record_storage` may have anything to write. Cheap for stateless services."""
-    if service.is_removing:
+    if service.is_removing or service.one_off is not None:
         return False
     return _has_bind_mounts(service) or any(_is_unrecorded(service, task) for task in tasks)
 

@@ -27,6 +27,7 @@ from skep.domain.rows.objects import (
     Volume,
     revision_id,
 )
+from skep.domain.rows.oneoffs import OneOff
 from skep.domain.rows.stacks import Stack, StackRevision
 from skep.domain.rows.users import Usage, User
 from skep.domain.spec.jobs import Overlap
@@ -141,6 +142,8 @@ def count_usage(view: View, user: User) -> Count:
 def count_of(view: View, row: Object | None) -> Count:
     """Return the amount of quota that an object uses."""
     match row:
+        case Service(one_off=OneOff() as one_off):
+            return Count(tasks=int(one_off.finished_at_ns is None), objects=1)
         case Service():
             times = _max_concurrent_runs(row)
             if not row.spec.mode.is_counted:

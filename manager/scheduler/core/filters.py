@@ -25,7 +25,14 @@ from skep.domain.base import NodeId, ServiceId, Struct, lookup
 from skep.domain.options.constraints import are_met, is_supported
 from skep.domain.options.templates import may_expand_to
 from skep.domain.project import PROJECT_ATTRIBUTE, needs_agent_support
-from skep.domain.rows.nodes import Availability, Node, NodeState, can_encrypt, has_engine
+from skep.domain.rows.nodes import (
+    Availability,
+    Node,
+    NodeState,
+    can_encrypt,
+    has_engine,
+    supports_task_streams,
+)
 from skep.domain.rows.objects import Task
 from skep.domain.spec.service import Protocol, Resources, ServiceSpec, TaskSpec
 from skep.domain.spec.storage import MountKind
@@ -289,6 +296,12 @@ COMPATIBILITY_FILTERS: tuple[Filter, ...] = (
         ),
         lambda count: f"relative mounts require a newer version of Skep on {_nodes(count)}",
         lambda requirements: needs_agent_support(requirements.spec.run),
+    ),
+    _compatibility(
+        "one-off",
+        lambda node, requirements: requirements.task.origin is None or supports_task_streams(node),
+        lambda count: f"one-off runs require a newer version of Skep on {_nodes(count)}",
+        lambda requirements: requirements.task.origin,
     ),
     _compatibility(
         "constraints",

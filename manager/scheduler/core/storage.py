@@ -46,7 +46,7 @@ class ServiceStorage:
 
     def add_to(self, requirements: TaskRequirements) -> TaskRequirements:
         """Return the requirements with the storage of the task's slot added."""
-        task = requirements.task
+        task = requirements.task.as_origin()
         retained = volumes_of_slot(self.service, self.spec, task.slot, self.anonymous)
         is_single = is_single_replica(self.service.spec)
         anonymous = (VolumeUse(row.name, kind=StorageKind.ANONYMOUS) for row in retained.values())
@@ -54,7 +54,7 @@ class ServiceStorage:
             requirements,
             volumes=(*self._uses(task), *anonymous),
             group=self.group,
-            inherits_data=is_single and task.slot == 1,
+            inherits_data=is_single and (task.slot == 1 or task.origin is not None),
             retains_volumes=bool(retained)
             or (is_single and may_retain_anonymous_volumes(self.spec)),
             retained=pairs((target, row.name) for target, row in retained.items()),
@@ -69,7 +69,8 @@ class ServiceStorage:
             if name:
                 yield VolumeUse(
                     name,
-                    is_movable=storage.mount.is_movable,
+                    # A run must not move the service's slot away from its data.
+                    is_movable=storage.mount.is_movable and task.origin is None,
                     kind=storage.kind,
                     is_common=is_common,
                     is_read_only=not storage.is_writable,
@@ -122,6 +123,11 @@ class StorageReader:
 
     def read(self, service: Service, spec: ServiceSpec) -> ServiceStorage | None:
         """Return the storage of tasks with this spec, or None if they cannot have any."""
+        one_off = service.one_off
+        if one_off and (origin := self._view.get(Service, one_off.origin.service_id)):
+            # A run stands in for a slot of its service, and mounts retained volumes by name.
+            task = replace(spec.task, scratch_volumes=True)
+            service, spec = origin, replace(origin.spec, task=task)
         named = [storage for storage in storage_of(spec) if storage.name]
         anonymous: Sequence[Volume] = ()
         if may_retain_anonymous_volumes(spec):

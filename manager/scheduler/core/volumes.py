@@ -78,6 +78,8 @@ class VolumeLocations:
         is_free = not requirements.volumes and requirements.path_nodes is None
         if is_free and task.pinned_node_id is None:
             return requirements
+        if task.origin is not None:
+            return replace(self.restrict(_as_origin(requirements)), task=task)
         pins = [
             pin for use in requirements.volumes if (pin := self._pin(use, requirements)) is not None
         ]
@@ -103,6 +105,7 @@ class VolumeLocations:
         self, requirements: TaskRequirements, node_id: NodeId
     ) -> dict[str, tuple[VolumeLocation, ...]]:
         """Record that a task runs on a node, and return the volume locations that changed."""
+        requirements = _as_origin(requirements)
         task, node = requirements.task, self._loads[node_id].node
         changed = {}
         for use in requirements.volumes:
@@ -335,6 +338,13 @@ class VolumeLocations:
 def encoded_size(places: Sequence[VolumeLocation]) -> int:
     """Return the size in bytes of these locations in a volume's row."""
     return len(msgspec.msgpack.encode(places))
+
+
+def _as_origin(requirements: TaskRequirements) -> TaskRequirements:
+    """Return the requirements of a one-off run as those of the slot that it stands in for."""
+    if requirements.task.origin is None:
+        return requirements
+    return replace(requirements, task=replace(requirements.task.as_origin(), origin=None))
 
 
 def _inherits(use: VolumeUse, requirements: TaskRequirements) -> bool:

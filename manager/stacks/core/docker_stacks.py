@@ -189,5 +189,7 @@ def _spec_of(row: Stack | StackRevision, name: str) -> ServiceSpec | None:
 def _unadopted(view: View, kind: type[R], name: str) -> Iterator[R]:
     """Yield the services or networks that have a stack's label but are not yet part of it."""
     for row in view.all(kind):
+        if isinstance(row, Service) and row.one_off is not None:
+            continue
         if row.stack_id is None and not row.is_removing and labeled_stack(row.spec.labels) == name:
             yield row

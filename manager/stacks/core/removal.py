@@ -6,6 +6,7 @@ from skep.domain.base import replace
 from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Config, Network, Secret, Service, Task
 from skep.domain.rows.stacks import Stack, StackRevision
+from skep.domain.spec.stacklabel import labeled_stack
 from skep.manager.resources.core.checks import mark_removed
 from skep.manager.resources.core.files import remove_stack_files
 from skep.manager.resources.core.networks import remove_stack_networks
@@ -30,7 +31,8 @@ def remove(tx: Transaction, stack: Stack) -> None:
 def _remove_all(tx: Transaction, stack: Stack) -> None:
     """Remove a whole stack at once. Raise CallError if its resources are used elsewhere."""
     for service in tx.all(Service):
-        if service.stack_id == stack.id:
+        is_run = service.one_off is not None and labeled_stack(service.spec.labels) == stack.name
+        if service.stack_id == stack.id or is_run:
             mark_removed(tx, service)
     remove_stack_networks(tx, stack)
     remove_stack_files(tx, stack)

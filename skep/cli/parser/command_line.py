@@ -57,6 +57,10 @@ _TOP_LEVEL_COMMANDS = (
     ("scale", "service.scale", "service.scale", "scale one or more services"),
     ("logs", "logs.logs", "service.logs", "fetch the logs of services, stacks or tasks"),
     ("exec", "execute.execute", "service.execute", "execute a command in a running task"),
+    ("run", "run.run", "tasks.run", "run a one-off command with a service's image and settings"),
+    ("runs", "", "tasks.runs", "manage one-off runs"),
+    ("cp", "copy.copy", "tasks.copy", "copy files to or from running tasks"),
+    ("port-forward", "forward.forward", "tasks.forward", "forward local ports to a running task"),
     ("events", "events.events", "events.events", "stream real-time events from the cluster"),
     ("top", "top.top", "events.top", "display a live dashboard of the cluster"),
     ("ui", "ui.ui", "events.ui", "open the web UI"),
@@ -88,7 +92,7 @@ class _RootParser(Parser):
         for title, words in (*GROUPS, ("other commands", " ".join(texts))):
             group_commands = [name for name in words.split() if name in texts]
             lines += ["", f"{title}:"] if group_commands else []
-            lines += [f"  {name:<11} {texts.pop(name)}" for name in group_commands]
+            lines += [f"  {name:<12} {texts.pop(name)}" for name in group_commands]
         return "\n".join(lines) + "\n" + examples(self.prog)
 
 

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 GROUPS = (
-    ("common commands", "up down deploy ps logs scale exec top ui"),
+    ("common commands", "up down deploy ps logs scale exec run cp port-forward top ui"),
     (
         "workload commands",
-        "stack service job image network ingress config secret volume registry storage",
+        "stack service job runs image network ingress config secret volume registry storage",
     ),
     (
         "cluster commands",
@@ -43,6 +43,12 @@ _EXAMPLES = {
         ("skep logs --since 10m shop", "show the last ten minutes of a stack's logs"),
     ),
     "skep exec": (("skep exec -it shop_web.1 sh", "open a shell in a task"),),
+    "skep run": (
+        ("skep run shop_web ./manage.py migrate", "run a command with a service's settings"),
+        ("skep run -d shop_web ./reindex", "run a command in the background"),
+    ),
+    "skep cp": (("skep cp shop_web:/app/report.csv .", "copy a file from a task"),),
+    "skep port-forward": (("skep port-forward shop_db 15432:5432", "reach an unpublished port"),),
     "skep service create": (
         (
             "skep service create --name web -p 8080:80 nginx",

@@ -293,6 +293,7 @@ def is_serving(task: Task) -> bool:
         and task.status.is_healthy
         and task.node_id is not None
         and task.lost_at_ns is None
+        and task.origin is None
     )
 
 

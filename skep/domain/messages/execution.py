@@ -16,6 +16,13 @@ from skep.domain.messages.logs import LogStream
 
 EXEC_FORMAT = 2
 
+ATTACH_WINDOW = 64
+"""Maximum number of unacknowledged messages in each direction of an attachment."""
+ACKNOWLEDGE_EVERY = 16
+"""Number of consumed messages after which an acknowledgment is due."""
+ATTACH_HEARTBEAT_S = 2.0
+"""The interval at which a node acknowledges input even if there is none. The client responds."""
+
 
 class TerminalSize(Struct, frozen=True, kw_only=True):
     """The size of a terminal, in characters."""
@@ -56,6 +63,10 @@ class ExecInput(Struct, frozen=True, kw_only=True):
     is_end: bool = False
     size: TerminalSize | None = None
     push: PushInput | None = None
+    sequence: int = 0
+    """In an attachment, the number of this `data` or `is_end` message, starting at 1."""
+    acknowledged: int | None = None
+    """In an attachment, the number of outputs that the client has consumed."""
 
 
 class ReleasePackage(Struct, frozen=True, kw_only=True):
@@ -117,12 +128,21 @@ class TaskAction(enum.Enum):
     USAGE reports the task's resource usage every second. PROCESSES writes its process list as JSON.
     READ writes Docker's path stat header for a file in the container, followed by a tar archive of
     the file. WRITE extracts an archive, which follows as input, into a directory in the container.
+
+    CONNECT relays a TCP connection to a port of the task.
+
+    ATTACH relays the standard streams of a one-off run. The first output and some later outputs are
+    only acknowledgments, and are not counted. The last has the exit code 0; the actual exit code is
+    in the task's status. A client that loses its stream attaches again, and repeats the inputs that
+    were not acknowledged.
     """
 
     USAGE = "usage"
     PROCESSES = "processes"
     READ = "read"
     WRITE = "write"
+    CONNECT = "connect"
+    ATTACH = "attach"
 
 
 class TaskJob(Struct, frozen=True, kw_only=True):
@@ -134,6 +154,14 @@ class TaskJob(Struct, frozen=True, kw_only=True):
     path: str = ""
     options: Pairs = ()
     """Docker API parameters for the operation."""
+    port: int = 0
+    """For CONNECT, the TCP port."""
+    is_confined: bool = False
+    """For CONNECT, whether the caller is a deployer. Set by the leader."""
+    position: int = 0
+    """For ATTACH, the number of outputs that the client has already received."""
+    streams: ExecSpec | None = None
+    """For ATTACH, whether the run has a terminal and input, and the terminal's size."""
 
 
 class TaskUsage(Struct, frozen=True, kw_only=True):
@@ -195,6 +223,10 @@ class ExecOutput(Struct, frozen=True, kw_only=True):
     """The response to a request of an image push."""
     is_partial: bool = False
     """With `problem`: the operation failed after it had started to change files."""
+    is_end: bool = False
+    """In a forwarded connection: the task has closed its sending side."""
+    acknowledged: int | None = None
+    """In an attachment, the number of inputs that the command has consumed."""
 
 
 class ExecStreamRequest(Struct, frozen=True, kw_only=True):

@@ -40,6 +40,14 @@ ENGINE_DATA_ATTRIBUTE = "docker.data"
 BOOT_ATTRIBUTE = "boot"
 """The kernel's random boot ID, which is unique across machines."""
 
+TASK_STREAMS_ATTRIBUTE = "task-streams"
+"""Present if the node's agent supports one-off runs and port forwarding."""
+
+
+def supports_task_streams(node: Node) -> bool:
+    """Return whether a node supports one-off runs and port forwarding."""
+    return lookup(node.description.attributes, TASK_STREAMS_ATTRIBUTE) is not None
+
 
 def can_encrypt(attributes: Pairs) -> bool:
     """Return whether a node's attributes report that it supports encryption."""

@@ -26,8 +26,10 @@ from skep.domain.base import (
     TaskId,
     VolumeId,
     redacted_repr,
+    replace,
     wire_name,
 )
+from skep.domain.rows.oneoffs import OneOff, Origin
 from skep.domain.rows.problems import Cause
 from skep.domain.rows.states import TERMINAL, WANTED, DesiredState, TaskState
 from skep.domain.rows.updates import UpdateState, UpdateStatus
@@ -171,6 +173,8 @@ class Service(Object, frozen=True, kw_only=True):
     """
     done_revision: int = 0
     """The task revision that is known to run to completion (see `Task.is_done`), or 0."""
+    one_off: OneOff | None = None
+    """Set if the row is a one-off run rather than a service that users manage."""
 
     @property
     def is_rolled_back(self) -> bool:
@@ -320,6 +324,19 @@ class Task(Object, frozen=True, kw_only=True):
     """Whether the task was canceled before starting, while its desired state was READY."""
     is_done: bool = False
     """Whether the task completed as a one-shot task; see `ServiceSpec.may_complete`."""
+    origin: Origin | None = None
+    """For the task of a one-off run, the service from which the run was derived."""
+
+    def as_origin(self) -> Task:
+        """Return the task as storage and templates see it.
+
+        A one-off run stands in for a slot of the service from which it was derived.
+        """
+        if self.origin is None:
+            return self
+        return replace(
+            self, service_id=self.origin.service_id, service_name=self.origin.service_name
+        )
 
     @property
     def name(self) -> str:

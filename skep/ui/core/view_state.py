@@ -251,6 +251,8 @@ class ViewState:
         current = self._rows.get(row.id)
         if current is not None and current.version > row.version:
             return
+        if (isinstance(row, Service) and row.one_off) or (isinstance(row, Task) and row.origin):
+            return  # One-off runs are not part of any service or stack.
         self._rows[row.id] = row
         self._dirty.add(row.id)
         if isinstance(row, Task):

@@ -17,6 +17,7 @@ from skep.domain.rows.nodes import (
     ENCRYPTION_ATTRIBUTE,
     SUBNETS_ATTRIBUTE,
     SUBNETS_LIMIT,
+    TASK_STREAMS_ATTRIBUTE,
     NodeDescription,
     NodeRole,
 )
@@ -162,6 +163,7 @@ class Agent:
             attributes=(
                 (ENCRYPTION_ATTRIBUTE, "wireguard"),
                 (SUBNETS_ATTRIBUTE, str(SUBNETS_LIMIT)),
+                (TASK_STREAMS_ATTRIBUTE, "1"),
             ),
         )
         self.changed = asyncio.Event()

@@ -18,7 +18,13 @@ from skep.errors import Rejected
 
 ERRORS = {**vars(builtins), **vars(client), **vars(images), "Rejected": Rejected}
 # These methods cannot fail.
-WITHOUT_ERRORS = {"Cluster.close", "Execution.close", "ImagePush.receive"}
+WITHOUT_ERRORS = {
+    "Cluster.close",
+    "Execution.close",
+    "ImagePush.receive",
+    "Connection.close",
+    *("Attachment.send", "Attachment.end_input", "Attachment.resize", "Attachment.close"),
+}
 WITH_EXAMPLE = {
     "connect",
     *("Cluster.logs", "Cluster.wait_converged", "Cluster.watch", "Jobs.start", "Tasks.exec"),

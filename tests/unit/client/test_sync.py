@@ -19,14 +19,17 @@ from skep.client import (
     Conflict,
     NotConverged,
     NotFound,
+    attachment,
     autolock,
     execution,
+    forwarding,
     history,
     images,
     jobs,
     managers,
     membership,
     objects,
+    runs,
     stacks,
     storage,
     sync,
@@ -63,6 +66,9 @@ PAIRS = [
     (images.Images, sync.Images),
     (history.History, sync.History),
     (users.Users, sync.Users),
+    (runs.Runs, sync.Runs),
+    (attachment.Attachment, sync.Attachment),
+    (forwarding.Connection, sync.Connection),
     (execution.Execution, sync.Execution),
 ]
 
@@ -125,7 +131,7 @@ def loop() -> Iterator[LoopThread]:
 # Only useful to coroutines. During a push, the engine calls a server in this process.
 ASYNC_ONLY = {"clock", "push"}
 # Handwritten, because their results or the objects that they close have blocking variants.
-HANDWRITTEN = {"start_exec", "close"}
+HANDWRITTEN = {"connect", "start_attached", "start_exec", "close"}
 
 
 def public_methods(kind: type) -> dict[str, Callable[..., object]]:

@@ -10,6 +10,7 @@ import shlex
 from collections.abc import Iterator
 from typing import NamedTuple
 
+from skep.domain.base import replace
 from skep.domain.claims import ALL_HOSTS, hosts_of
 from skep.domain.options.confinement import find_unsafe_mount, find_unsafe_process_user
 from skep.domain.options.previews import find_restricted_options
@@ -63,6 +64,9 @@ def check_writes(tx: Transaction, user: User | None = None) -> None:
         stack = _find_preview(tx, after)
         if after is None or stack is None:
             continue
+        if isinstance(after, Service) and after.one_off is not None:
+            # A run may use whatever its service has been admitted with.
+            before = before or tx.get(Service, after.one_off.origin.service_id)
         if stack.name not in boundaries:
             boundaries[stack.name] = Boundary(tx, stack.name, stack.preview)
         boundary = boundaries[stack.name]
@@ -118,6 +122,8 @@ def _find_new_access(boundary: Boundary, before: Object | None, after: Object) -
     if getattr(before, "spec", None) == getattr(after, "spec", None):
         return
     existing = set(_find_access(boundary, before))
+    if isinstance(after, Service) and after.one_off is not None:
+        after = replace(after, spec=replace(after.spec, name=after.one_off.origin.service_name))
     yield from (access for access in _find_access(boundary, after) if access not in existing)
 
 

@@ -22,6 +22,7 @@ from skep.domain.base import (
     ClusterId,
     NodeId,
     RegistryId,
+    ServiceId,
     Struct,
     VolumeId,
     replace,
@@ -43,6 +44,7 @@ from skep.domain.messages.control import (
 )
 from skep.domain.messages.files import CreateSecretRequest, SetRegistryRequest
 from skep.domain.messages.history import Annotation, GetHistoryRequest, HistoryOf
+from skep.domain.messages.oneoffs import OneOffSpec, StartOneOffRequest
 from skep.domain.messages.planning import PlanStackRequest
 from skep.domain.messages.tables import ShowRequest
 from skep.domain.rows.images import Image
@@ -83,6 +85,7 @@ from tests.unit.manager.server.test_deployers import CREATED, IMAGE, attempts, r
 CONTROL = "skep.v1.Control/"
 GUESS, OTHER_VALUE = "1234", "another canary"
 TASK_ID = "bank-task"
+RUN_ID = ServiceId("bank-run")
 BANK = StackSpec(name="bank", services=(spec("bank_web", secrets=(FileReference(name="pin"),)),))
 # Request fields that select what to read. Requests that need none are sent empty.
 READ_FIELDS: dict[type[Struct], dict[str, Any]] = {
@@ -131,6 +134,14 @@ class Manager:
         await self.call("DeployStack", DeployStackRequest(request_id="deploy", spec=BANK))
         service = self.store.tables.named(Service, "bank_web")
         assert service is not None
+        start = StartOneOffRequest(
+            request_id="run", ref="bank_web", spec=OneOffSpec(command=("id",))
+        )
+        await self.call("StartOneOff", start)
+        (run,) = (row for row in self.store.tables.all(Service) if row.one_off)
+        await self.create(
+            replace(run, id=RUN_ID, name=RUN_ID), replace(task("run-task"), service_id=RUN_ID)
+        )
         running = task(TASK_ID, TaskState.RUNNING, node_id="n1")
         location = VolumeLocation(service_name=service.name, slot=1, node_id=NodeId("n1"))
         await self.create(
@@ -236,7 +247,8 @@ def every_call(role: Role) -> Iterator[tuple[str, Struct]]:
         if method in changes:
             yield method, with_request_id(method.rpartition("/")[2], changes[method])
         elif kind is GetRequest:
-            yield method, GetRequest(ref=refs(TASK_ID).get(method.partition("/Get")[2], "n1"))
+            known = {**refs(TASK_ID), "OneOff": RUN_ID}
+            yield method, GetRequest(ref=known.get(method.partition("/Get")[2], "n1"))
         else:
             yield method, kind(**READ_FIELDS.get(kind, {}))
 

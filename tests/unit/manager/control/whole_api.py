@@ -18,7 +18,7 @@ from skep.domain.base import (
 )
 from skep.domain.identity import Caller, current_caller
 from skep.domain.messages.history import Annotation
-from skep.domain.rows.objects import Service, Task
+from skep.domain.rows.objects import Service
 from skep.domain.rows.problems import Cause
 from skep.domain.rows.stacks import Stack, StackRevision
 from skep.domain.rows.updates import (
@@ -41,7 +41,9 @@ from skep.manager.endpoints.service import EndpointServer
 from skep.manager.identity import permissions
 from skep.manager.leader.client import LeaderClient
 from skep.manager.logs.service import LogBroker
+from skep.manager.nodeproxy.attach import AttachProxy
 from skep.manager.nodeproxy.exec import ExecProxy
+from skep.manager.nodeproxy.forward import ForwardProxy
 from skep.manager.nodeproxy.images import PushProxy
 from skep.manager.nodeproxy.task_ops import TaskOperations
 from skep.manager.nodeproxy.volumes import VolumeOperations
@@ -117,6 +119,8 @@ def serve_all(env: Env, store: Store, leader: LeaderClient, note: RecordCall, di
         **execs.streams(),
         **VolumeOperations(env, store, execs, note).streams(leader),
         **TaskOperations(execs).streams(leader),
+        **AttachProxy(execs).streams(leader),
+        **ForwardProxy(execs).streams(leader),
         **PushProxy(env, store, execs, note).streams(leader),
     }
     streams = {method: partial(authorizer.serve, serve) for method, serve in streams.items()}
@@ -160,7 +164,8 @@ async def read_stream(env: Env, handler: StreamHandler, request: Struct) -> byte
 
 def quote_output(tx: Transaction, output: str) -> None:
     """Put a task's output into every status of the bank that can repeat a task's error."""
-    [row], [service], [stack] = tx.all(Task), tx.all(Service), tx.all(Stack)
+    [service] = (service for service in tx.all(Service) if service.one_off is None)
+    [row], [stack] = tx.tasks_of_service(service.id), tx.all(Stack)
     cause = Cause(details=(("program", output),))
     status = replace(row.status, message=output, error=output, cause=cause, is_healthy=False)
     tx.update(replace(row, status=status))

@@ -123,7 +123,10 @@ FIELDS: dict[str, dict[Rule, str]] = {
     "Reading": {SCALAR: "subject values", BOUNDED: "service name"},
     "ExecAnswer": {NESTED: "header output"},
     "ExecHeader": {MATCHED: "format cluster_id node_id stream_id"},
-    "ExecOutput": {RELAYED: "stream data exit_code problem is_partial", NESTED: "usage push"},
+    "ExecOutput": {
+        RELAYED: "stream data exit_code problem is_partial is_end acknowledged",
+        NESTED: "usage push",
+    },
     "UsageReport": {RELAYED: "wall_ns time_ns processors", NESTED: "usage"},
     "TaskUsage": {
         RELAYED: "cpu_ns memory_bytes working_set_bytes memory_limit_bytes pids read_bytes "

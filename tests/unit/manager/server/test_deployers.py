@@ -46,6 +46,7 @@ from skep.domain.messages.files import (
 from skep.domain.messages.history import GetHistoryRequest, HistoryOf
 from skep.domain.messages.images import PushRequest
 from skep.domain.messages.logs import LogsRequest
+from skep.domain.messages.oneoffs import OneOffSpec, StartOneOffRequest
 from skep.domain.messages.planning import PlanStackRequest
 from skep.domain.messages.tables import ShowRequest
 from skep.domain.rows.images import Image
@@ -153,6 +154,9 @@ def attempts(task: str, version: int) -> dict[str, Struct]:
                 ),
                 "RollbackService": RollbackServiceRequest(request_id="", ref="bank_web"),
                 "RestartTask": RestartTaskRequest(request_id="", ref=task),
+                "StartOneOff": StartOneOffRequest(
+                    request_id="", ref="bank_web", spec=OneOffSpec(command=("id",))
+                ),
                 "RunJob": RunJobRequest(request_id="", ref="bank_job"),
                 "PauseJob": PauseJobRequest(request_id="", ref="bank_job", is_paused=True),
                 "RenewVolume": RenewVolumeRequest(request_id="", ref="bank_data"),
@@ -165,6 +169,10 @@ def attempts(task: str, version: int) -> dict[str, Struct]:
         "skep.v1.Execution/Observe": ExecMessage(job=TaskJob(task=task, action=TaskAction.USAGE)),
         "skep.v1.Execution/Copy": ExecMessage(
             job=TaskJob(task=task, action=TaskAction.WRITE, path="/")
+        ),
+        "skep.v1.Execution/Attach": ExecMessage(job=TaskJob(task=task, action=TaskAction.ATTACH)),
+        "skep.v1.Execution/Forward": ExecMessage(
+            job=TaskJob(task=task, action=TaskAction.CONNECT, port=80)
         ),
         "skep.v1.Execution/Push": ExecMessage(push=PushRequest(name="bank/web")),
         "skep.v1.Execution/Volume": ExecMessage(

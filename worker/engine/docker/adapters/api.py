@@ -13,6 +13,7 @@ from typing import Any, TypeVar
 
 import aiodocker
 import aiohttp
+from aiodocker.containers import DockerContainer
 from aiodocker.execs import Exec
 
 from skep.domain.base import Pairs
@@ -77,6 +78,10 @@ class DockerApi:
     def get_exec(self, exec_id: str) -> Exec:
         """Return aiodocker's handle for an exec. Wrap calls to it in `call` to translate errors."""
         return self._client.containers.exec(_render(ApiPath(exec_id)))
+
+    def get_container(self, container_id: str) -> DockerContainer:
+        """Return aiodocker's handle for a container. Wrap calls to it in `call`."""
+        return self._client.containers.container(_render(ApiPath(container_id)))
 
     async def get_capabilities(self) -> EngineCapabilities:
         """Return the engine's capabilities. Raises Retryable if the engine is unavailable.

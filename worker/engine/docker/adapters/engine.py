@@ -17,6 +17,7 @@ from skep.domain.base import Pairs, TaskId, replace
 from skep.domain.messages.execution import ExecSpec, TaskJob
 from skep.domain.messages.session import Assignment
 from skep.domain.signals import parse_signal
+from skep.domain.spec.container import ContainerSpec
 from skep.domain.spec.service import DOCKER, HealthCheck
 from skep.domain.spec.stopping import StopPolicy
 from skep.errors import Fatal, Rejected, Retryable
@@ -26,6 +27,7 @@ from skep.worker.engine.adapters.stopping import StopActions, TaskStop
 from skep.worker.engine.adapters.work import BackgroundWork
 from skep.worker.engine.docker.adapters import cgroups, execution, probe, task_ops, volumes
 from skep.worker.engine.docker.adapters.api import DockerApi
+from skep.worker.engine.docker.adapters.attach import ContainerAttachment
 from skep.worker.engine.docker.adapters.cleanup import Cleaner, ContainerOwnership
 from skep.worker.engine.docker.adapters.files import ContainerFiles, unmount_tmpfs
 from skep.worker.engine.docker.adapters.hooklog import open_merged_log
@@ -324,6 +326,18 @@ class DockerEngine:
         if not task.is_running:
             raise Rejected(f"task {task_id} is not running")
         return await execution.start(self._api, self._env, task.record.container_id, spec)
+
+    async def attach(self, task_id: TaskId, spec: ContainerSpec) -> ContainerAttachment:
+        """Attach to a prepared task's standard streams. Raises Rejected or Retryable on failure."""
+        attachment = ContainerAttachment(
+            self._api,
+            self._env,
+            self._get(task_id),
+            is_tty=spec.is_tty,
+            has_input=spec.is_stdin_open,
+        )
+        await attachment.open()
+        return attachment
 
     def start_operation(self, job: TaskJob) -> GeneratorExecution:
         """Start an operation, such as top or cp, on a task.

@@ -133,6 +133,9 @@ def create_body(inputs: ContainerInputs, record: ContainerRecord) -> dict[str, A
         **_omit_empty(Entrypoint=list(run.command), Cmd=list(run.args)),
     }
     body |= container_to_engine(container)
+    if container.is_stdin_open and inputs.assignment.task.origin is not None:
+        # Otherwise the engine keeps stdin open after the client's input has ended.
+        body["StdinOnce"] = True
     body["HostConfig"] = body.get("HostConfig", {}) | _host_config(inputs)
     return body
 

@@ -29,6 +29,7 @@ from skep.worker.engine.core.exits import EXIT_KILLED
 from skep.worker.engine.network import TaskNetwork
 from skep.worker.engine.process.adapters import (
     adoption,
+    attach,
     cgroup,
     execution,
     files,
@@ -231,6 +232,10 @@ class ProcessEngine:
         starting = execution.start(self._env, self._work, task, self._tools, spec)
         return await self._work.start_execution(f"engine-exec-{task_id}", starting)
 
+    async def attach(self, task_id: TaskId, spec: ExecSpec) -> attach.ProcessAttachment:
+        """Attach to a prepared task's standard streams. Raises Rejected on failure."""
+        return await attach.attach(self._env, await self._get(task_id), spec)
+
     async def existing(self) -> Sequence[ExistingTask]:
         adopted = []
         task_ids = await self._work.in_thread(files.list_tasks, self._root)
@@ -345,7 +350,7 @@ class ProcessEngine:
             await self._make_cgroups(task)
             try:
                 launched = await self._work.in_thread(
-                    shim.launch, task.directory, task.record, self._boot_id, self._tools
+                    shim.launch, task.directory, task.record, self._boot_id, self._tools, task.stdio
                 )
             except OSError as error:
                 raise Retryable(f"failed to start task {task.record.task_id}: {error}") from error

@@ -14,7 +14,7 @@ from skep.domain.base import TaskId, decoder, encode
 from skep.runtime import quarantine
 from skep.worker.engine.process.adapters import logs
 from skep.worker.engine.process.core.environment import environment_script
-from skep.worker.engine.process.core.launch import Tools, fstab, script
+from skep.worker.engine.process.core.launch import Stdio, Tools, fstab, script
 from skep.worker.engine.process.core.records import (
     ENVIRONMENT_FILE,
     EXIT_FILE,
@@ -93,12 +93,14 @@ def write_task(directory: Path, record: TaskRecord) -> None:
     temporary.rename(directory / RECORD_FILE)
 
 
-def write_script(directory: Path, record: TaskRecord, tools: Tools) -> None:
+def write_script(
+    directory: Path, record: TaskRecord, tools: Tools, stdio: Stdio | None = None
+) -> None:
     """Write the shim script.
 
     The script is generated when the task starts, so that it matches the running Skep version.
     """
-    (directory / SCRIPT_FILE).write_text(script(record, str(directory), tools))
+    (directory / SCRIPT_FILE).write_text(script(record, str(directory), tools, stdio))
     write_environment_files(directory, record, tools)
 
 

@@ -16,7 +16,7 @@ from skep.runtime.env import Clock
 from skep.worker.engine.core.exits import EXIT_KILLED, describe_exit
 from skep.worker.engine.process.adapters import files, programs
 from skep.worker.engine.process.core.environment import SHELL_PATH
-from skep.worker.engine.process.core.launch import Tools, has_pid_namespace
+from skep.worker.engine.process.core.launch import Stdio, Tools, has_pid_namespace
 from skep.worker.engine.process.core.records import (
     EXIT_FILE,
     EXIT_NOT_SET_UP,
@@ -73,7 +73,9 @@ def is_locked(directory: Path, name: str = LOCK_FILE) -> bool:
     return False
 
 
-def launch(directory: Path, record: TaskRecord, boot_id: str, tools: Tools) -> LaunchedShim | None:
+def launch(
+    directory: Path, record: TaskRecord, boot_id: str, tools: Tools, stdio: Stdio | None = None
+) -> LaunchedShim | None:
     """Start a task's shim. Return None if the task was already started. Raises OSError.
 
     The shim inherits the lock's file descriptor, so the lock is held continuously. While this
@@ -87,7 +89,7 @@ def launch(directory: Path, record: TaskRecord, boot_id: str, tools: Tools) -> L
             return None
         # Remove any exit file from an earlier shim that exited before running the command.
         (directory / EXIT_FILE).unlink(missing_ok=True)
-        files.write_script(directory, record, tools)
+        files.write_script(directory, record, tools, stdio)
         reader, writer = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
         os.set_blocking(writer, True)
         try:

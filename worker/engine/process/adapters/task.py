@@ -11,6 +11,7 @@ from select import PIPE_BUF
 from skep.domain.spec.service import PROCESS
 from skep.worker.engine.adapters.stopping import TaskStop
 from skep.worker.engine.process.adapters.log_rotator import LogDirectory
+from skep.worker.engine.process.core.launch import Stdio
 from skep.worker.engine.process.core.records import MainProcess, TaskRecord
 from skep.worker.engine.protocol import ExistingTask, Exit, Started
 
@@ -38,6 +39,8 @@ class TrackedTask:
     """The reason the task must be replaced, if its record is unreadable."""
     is_scanned: bool = False
     """Whether `openfiles.scan_once` has run for this task."""
+    stdio: Stdio | None = None
+    """The streams of an attached client, which replace the task's log files."""
 
     def unwatch(self) -> None:
         """Stop watching the shim."""

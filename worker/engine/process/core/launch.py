@@ -84,6 +84,16 @@ class Tools(Struct, frozen=True, kw_only=True):
     """Command that runs its arguments without access to Unix sockets."""
 
 
+class Stdio(Struct, frozen=True, kw_only=True):
+    """The paths that a task's standard streams are connected to."""
+
+    stdin: str
+    stdout: str
+    stderr: str
+    is_tty: bool = False
+    """Whether they are a terminal, which becomes the task's controlling terminal."""
+
+
 def switch_user_command(record: TaskRecord, tools: Tools) -> tuple[str, ...]:
     """Return a command prefix that switches to the task's user and loads its environment.
 
@@ -193,10 +203,13 @@ def _mount_commands(mount: TaskMount, tools: Tools) -> list[str]:
     return steps
 
 
-def command_line(record: TaskRecord, directory: str, tools: Tools) -> tuple[str, ...]:
+def command_line(
+    record: TaskRecord, directory: str, tools: Tools, *, is_tty: bool = False
+) -> tuple[str, ...]:
     """Return the command line for the task's main process."""
     enter = enter_namespaces_command(record, directory, tools)
-    return (*enter, tools.setsid, "--", *switch_user_command(record, tools), *record.argv)
+    setsid = (tools.setsid, "--ctty") if is_tty else (tools.setsid,)
+    return (*enter, *setsid, "--", *switch_user_command(record, tools), *record.argv)
 
 
 def join_cgroups(record: TaskRecord) -> str:
@@ -211,12 +224,12 @@ def join_cgroups(record: TaskRecord) -> str:
     )
 
 
-def script(record: TaskRecord, directory: str, tools: Tools) -> str:
+def script(record: TaskRecord, directory: str, tools: Tools, stdio: Stdio | None = None) -> str:
     """Return the shim script for one task.
 
     The script's argument is the boot ID and its stdin is the lock. Its stdout is a pipe, on which
     it writes one line when the task starts and another with the exit code. A broken pipe must not
-    kill the task.
+    kill the task. By default, the task has no input and writes to its log files.
     """
 
     def path(name: str) -> str:
@@ -226,7 +239,13 @@ def script(record: TaskRecord, directory: str, tools: Tools) -> str:
     if record.limits.memory_bytes is not None and not record.cgroups:
         # RLIMIT_DATA; dash counts in kilobytes.
         limit = f"ulimit -d {record.limits.memory_bytes // 1024} || exit {EXIT_NOT_SET_UP}\n"
-    command = " ".join(quote(word) for word in command_line(record, directory, tools))
+    stdio = stdio or Stdio(
+        stdin="/dev/null", stdout=f"{directory}/{STDOUT_FILE}", stderr=f"{directory}/{STDERR_FILE}"
+    )
+    command = " ".join(map(quote, command_line(record, directory, tools, is_tty=stdio.is_tty)))
+    # Pagers read keys from stderr, and editors write to stdin.
+    read, write = ("<>", "<>") if stdio.is_tty else ("<", ">>")
+    stdout = f"{'1' if stdio.is_tty else ''}{write}{quote(stdio.stdout)}"
     return f"""\
 # Written by Skep's process engine, format {record.format}: worker/engine/process/core/launch.py
 trap : HUP INT QUIT USR1 USR2 PIPE ALRM TERM
@@ -237,8 +256,8 @@ $1 $_skep_stat" >{path(MAIN_FILE)} || exit {EXIT_NOT_SET_UP}
 trap '' PIPE
 echo 2>/dev/null
 trap - PIPE
-exec </dev/null >>{path(STDOUT_FILE)} || exit {EXIT_NOT_SET_UP}
-{join_cgroups(record)}{limit}exec 2>>{path(STDERR_FILE)} || exit {EXIT_NOT_SET_UP}
+exec {read}{quote(stdio.stdin)} {stdout} || exit {EXIT_NOT_SET_UP}
+{join_cgroups(record)}{limit}exec 2{write}{quote(stdio.stderr)} || exit {EXIT_NOT_SET_UP}
 exec {command} 3<{path(ENVIRONMENT_FILE)}
 )
 _skep_code=$?

@@ -1,0 +1,219 @@
+"""`skep run` and `skep runs`: one-off tasks with the settings of a service."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import shlex
+import signal
+import sys
+
+from skep import client
+from skep.cli.cluster import session
+from skep.cli.commands.execute import parse_environment
+from skep.cli.errors import Exit, Failure
+from skep.cli.parser.tasks import RunListOptions, RunOptions, RunRefsOptions, RunWaitOptions
+from skep.cli.terminal import streams
+from skep.cli.terminal.output import note
+from skep.cli.views.table import show
+from skep.client import Cluster
+from skep.domain.messages.oneoffs import OneOffSpec, OneOffView
+from skep.explain.text import ago, printable, to_seconds
+from skep.listing.fields import Field
+
+SIGNAL_BASE = 128
+# A run that starts within this time prints nothing but its own output.
+QUIET_S = 2.0
+_STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+
+
+def run(options: RunOptions) -> None:
+    """Start a run. Unless it is detached, relay its streams and exit with its exit code."""
+    spec = _build_spec(options)
+    code = 0
+
+    async def script(cluster: Cluster) -> None:
+        nonlocal code
+        if options.detach:
+            started = await cluster.runs.start(options.service, spec)
+            await cluster.runs.wait_started(started.service.id)
+            print(started.name)
+        else:
+            code = await _AttachedRun(cluster, options, spec).run()
+
+    session.run(options, script)
+    raise SystemExit(code)
+
+
+def _build_spec(options: RunOptions) -> OneOffSpec:
+    has_terminal = bool(sys.stdin) and sys.stdin.isatty() and sys.stdout.isatty()
+    if options.tty and options.no_tty:
+        raise Failure("-t and -T cannot be used together", Exit.USAGE)
+    if options.detach and (options.tty or options.rm):
+        reason = "nothing can attach to it later" if options.tty else "it is removed after a day"
+        flag = "-t" if options.tty else "--rm"
+        raise Failure(f"{flag} cannot be used with a detached run: {reason}", Exit.USAGE)
+    if options.tty and not has_terminal:
+        raise Failure("the input device is not a TTY; omit -t", Exit.USAGE)
+    is_tty = has_terminal and options.tty is not False and not (options.no_tty or options.detach)
+    try:
+        words = None if options.entrypoint is None else shlex.split(options.entrypoint)
+    except ValueError as error:
+        raise Failure(f"invalid --entrypoint: {error}", Exit.USAGE) from None
+    return OneOffSpec(
+        command=tuple(options.command),
+        entrypoint=() if words is None else tuple(words or ("",)),
+        env=parse_environment(options.env, is_tty=is_tty),
+        user=options.user,
+        working_dir=options.workdir,
+        is_tty=is_tty,
+        has_input=options.interactive and bool(sys.stdin) and not options.detach,
+    )
+
+
+class _AttachedRun:
+    """A run in the foreground. The first signal stops it, and the second stops waiting for it."""
+
+    def __init__(self, cluster: Cluster, options: RunOptions, spec: OneOffSpec) -> None:
+        self._cluster = cluster
+        self._options = options
+        self._spec = spec
+        self._loop = asyncio.get_running_loop()
+        self._started_at = self._loop.time()
+        self._signals: asyncio.Queue[int] = asyncio.Queue()
+        self._run_id = ""
+        self._is_attached = False
+        self._last_message = ""
+
+    async def run(self) -> int:
+        """Return the exit code for this process."""
+        for stop_signal in _STOP_SIGNALS:
+            # A signal that is ignored, as under nohup, stays ignored.
+            if signal.getsignal(stop_signal) is not signal.SIG_IGN:
+                self._loop.add_signal_handler(stop_signal, self._signals.put_nowait, stop_signal)
+        work = asyncio.ensure_future(self._execute())
+        try:
+            number = await self._wait(work)
+            if number is None:
+                return work.result()
+            if self._is_attached:
+                await self._cluster.runs.stop(self._run_id)
+                await self._wait(work)
+            return SIGNAL_BASE + number
+        finally:
+            work.cancel()
+            await asyncio.wait((work,))
+            has_exited = not work.cancelled() and work.exception() is None
+            await self._clean_up(has_exited=has_exited)
+
+    async def _wait(self, work: asyncio.Future[int]) -> int | None:
+        """Wait for the run, and return None, or the number of a signal that arrives first."""
+        received = asyncio.ensure_future(self._signals.get())
+        await asyncio.wait((work, received), return_when=asyncio.FIRST_COMPLETED)
+        received.cancel()
+        return None if work.done() else received.result()
+
+    async def _execute(self) -> int:
+        size = streams.terminal_size() if self._spec.is_tty else None
+        attachment = await self._cluster.runs.start_attached(
+            self._options.service, self._spec, size=size, progress=self._report
+        )
+        self._is_attached = True
+        try:
+            await streams.relay(
+                attachment, is_tty=self._spec.is_tty, has_input=self._spec.has_input
+            )
+            return await _wait_for_exit(self._cluster, self._run_id, None)
+        except BrokenPipeError:
+            # The command did not finish, so this must not look like a success.
+            raise Failure("stdout was closed, so the run was stopped") from None
+        finally:
+            await attachment.close()
+
+    def _report(self, view: OneOffView) -> None:
+        self._run_id = view.service.id
+        message = view.task.status.error or view.task.status.message
+        if self._loop.time() - self._started_at > QUIET_S and message != self._last_message:
+            self._last_message = message
+            note(f"skep: {view.name}: {printable(message)}")
+
+    async def _clean_up(self, *, has_exited: bool) -> None:
+        # If this fails, the node stops the run, and the managers remove it later.
+        with contextlib.suppress(client.ClientError):
+            if self._run_id and self._options.rm:
+                await self._cluster.runs.remove(self._run_id)
+            elif self._run_id and not has_exited:
+                await self._cluster.runs.stop(self._run_id)
+
+
+async def _wait_for_exit(cluster: Cluster, ref: str, timeout_s: float | None) -> int:
+    """Return a run's exit code, and explain it if the command was killed."""
+    code = await cluster.runs.wait(ref, timeout_s=timeout_s)
+    if code > SIGNAL_BASE:
+        with contextlib.suppress(client.NotFound):
+            view = await cluster.runs.get(ref)
+            note(f"skep: {view.name}: {printable(view.task.status.error)}")
+    return code
+
+
+def _describe_state(view: OneOffView) -> str:
+    if view.exit_code is not None:
+        return "exited"
+    if view.is_lost:
+        return "lost"
+    return view.task.status.state.value
+
+
+def _command_of(view: OneOffView) -> list[str]:
+    spec = view.service.spec.task.run
+    return [word.replace('{{"{{"}}', "{{") for word in (*spec.command, *spec.args) if word]
+
+
+_FIELDS: tuple[Field[OneOffView], ...] = (
+    Field("name", "NAME", lambda view: view.name),
+    Field("service", "SERVICE", lambda view: view.one_off.origin.service_name),
+    Field("command", "COMMAND", _command_of, shlex.join),
+    Field("author", "AUTHOR", lambda view: view.one_off.author),
+    Field("created", "CREATED", lambda view: to_seconds(view.service.created_at_ns), ago),
+    Field("state", "STATE", _describe_state),
+    Field("exit_code", "EXIT CODE", lambda view: view.exit_code),
+    Field("error", "ERROR", lambda view: view.problem or view.task.status.error),
+    Field("task", "", lambda view: view.task.id),
+)
+
+
+@session.on_cluster
+async def ls(cluster: Cluster, options: RunListOptions) -> None:
+    """List runs."""
+    show(await cluster.runs.list(service=options.service or ""), _FIELDS, options, key="name")
+
+
+def wait(options: RunWaitOptions) -> None:
+    """Wait for a run and exit with its exit code."""
+    code = 0
+
+    async def script(cluster: Cluster) -> None:
+        nonlocal code
+        code = await _wait_for_exit(cluster, options.ref, options.timeout)
+
+    session.run(options, script)
+    raise SystemExit(code)
+
+
+@session.on_cluster
+async def stop(cluster: Cluster, options: RunRefsOptions) -> None:
+    """Stop runs and wait until they have exited."""
+    views = [await cluster.runs.get(ref) for ref in options.refs]
+    for view in views:
+        await cluster.runs.stop(view.service.id)
+    for view in views:
+        with contextlib.suppress(client.FailedPrecondition, client.NotFound):
+            await cluster.runs.wait(view.service.id)
+        print(view.name)
+
+
+@session.on_cluster
+async def remove(cluster: Cluster, options: RunRefsOptions) -> None:
+    """Remove runs."""
+    for view in [await cluster.runs.get(ref) for ref in options.refs]:
+        print((await cluster.runs.remove(view.service.id)).name)

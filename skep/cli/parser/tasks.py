@@ -1,0 +1,166 @@
+"""Flags of the commands that work in the environment of a service: run, runs, cp, port-forward."""
+
+from __future__ import annotations
+
+import argparse
+
+from skep.cli.options import ClusterOptions, ListOptions
+from skep.cli.parser.options import Parser, Subparsers, command, listing, seconds, target
+
+# Flags of `docker compose run` and `docker run` that cannot be honored, and what to do instead.
+_NO_PORTS = "a run receives no traffic; start it with -d, and use 'skep port-forward RUN PORT'"
+_UNSUPPORTED = {
+    "-p --publish": _NO_PORTS,
+    "-P --service-ports": _NO_PORTS,
+    "--use-aliases": "a run receives no traffic, so it has no DNS names",
+    "-v --volume": "a run has the mounts of its service; use stdin, or 'skep cp'",
+    "--name": "runs are named after their service; -d prints the name",
+    "--build --pull": "a run uses the image that its service was deployed with; deploy first",
+    "--cap-add --cap-drop -l --label": "set it on the service",
+    "--remove-orphans": "use 'skep deploy --prune'",
+}
+
+
+class _Unsupported(argparse.Action):
+    """Rejects a flag. `const` holds the reason."""
+
+    def __call__(
+        self,
+        parser: argparse.ArgumentParser,
+        namespace: argparse.Namespace,
+        values: object,
+        option_string: str | None = None,
+    ) -> None:
+        parser.error(f"{option_string} is not supported: {self.const}")
+
+
+def _reject(parser: Parser, names: str, reason: str) -> None:
+    hidden = argparse.SUPPRESS
+    parser.add_argument(
+        *names.split(),
+        action=_Unsupported,
+        dest="unsupported",
+        nargs="?",
+        const=reason,
+        default=hidden,
+        help=hidden,
+    )
+
+
+class RunOptions(ClusterOptions):
+    """Options for `skep run`."""
+
+    detach: bool
+    interactive: bool
+    tty: bool | None
+    no_tty: bool
+    rm: bool
+    no_deps: bool
+    entrypoint: str | None
+    user: str
+    workdir: str
+    env: list[str]
+    service: str
+    command: list[str]
+
+
+def run(parser: Parser) -> None:
+    """Add the options of `skep run`. They have the defaults of `docker compose run`."""
+    parser.options_type = RunOptions
+    target(parser)
+    parser.switch("-d --detach", "start the run in the background and print its name")
+    parser.switch("-i --interactive", "pass stdin to the command (default: true)")
+    parser.switch("-t --tty", "allocate a pseudo-TTY (default: if stdin and stdout are terminals)")
+    parser.switch("-T --no-tty --no-TTY", "do not allocate a pseudo-TTY")
+    parser.switch("--rm", "remove the run and its logs when it exits")
+    parser.switch("--no-deps", "do not start dependencies (they are never started)")
+    parser.value("--entrypoint", "COMMAND", "override the entrypoint")
+    parser.value("-u --user", "USER[:GROUP]", "user to run the command as", default="")
+    parser.value("-w --workdir", "DIR", "working directory for the command", default="")
+    parser.values(
+        "-e --env",
+        "NAME=VALUE",
+        "set an environment variable; without a value, copy it from the current environment",
+    )
+    for names, reason in _UNSUPPORTED.items():
+        _reject(parser, names, reason)
+    parser.argument("service", "SERVICE", "service whose image and settings to use")
+    parser.argument("command", "COMMAND", "command to run (default: the service's)", nargs="*")
+    parser.set_defaults(interactive=True, tty=None, needs_command=False, is_rest_command=True)
+
+
+class RunListOptions(ClusterOptions, ListOptions):
+    """Options for `skep runs ls`."""
+
+    service: str | None
+
+
+class RunWaitOptions(ClusterOptions):
+    """Options for `skep runs wait`."""
+
+    ref: str
+    timeout: float | None
+
+
+class RunRefsOptions(ClusterOptions):
+    """Options for `skep runs stop` and `skep runs rm`."""
+
+    refs: list[str]
+
+
+def runs(group: Subparsers) -> None:
+    """Add the commands of `skep runs`."""
+    text = "list active and recently finished runs"
+    ls = command(group, "ls", "run.ls", RunListOptions, text, listing, target)
+    ls.argument("service", "SERVICE", "only list the runs of this service", nargs="?")
+    text = "wait for a run to finish and exit with its exit code"
+    wait = command(group, "wait", "run.wait", RunWaitOptions, text, target)
+    wait.argument("ref", "RUN")
+    wait.value("--timeout", "DURATION", "how long to wait (default: no limit)", type=seconds)
+    command(group, "stop", "run.stop", RunRefsOptions, "stop runs", target).refs("RUN")
+    text = "remove runs and their logs, stopping them if necessary"
+    command(group, "rm", "run.remove", RunRefsOptions, text, target).refs("RUN")
+
+
+class CopyOptions(ClusterOptions):
+    """Options for `skep cp`."""
+
+    archive: bool
+    follow_link: bool
+    quiet: bool
+    index: int | None
+    source: str
+    destination: str
+
+
+def copy(parser: Parser) -> None:
+    """Add the options of `skep cp`."""
+    parser.options_type = CopyOptions
+    target(parser)
+    parser.switch("-a --archive", "preserve user and group IDs")
+    parser.switch("-L --follow-link", "follow a symbolic link in SOURCE")
+    parser.switch("-q --quiet", "do not print which tasks are used")
+    parser.value("--index", "N", "use only this replica of the service", type=int)
+    _reject(parser, "--all", "runs are not included; specify a run by its name")
+    text = "local path, SERVICE:PATH or TASK:PATH, or - for a tar archive on"
+    parser.argument("source", "SOURCE", f"{text} stdin")
+    parser.argument("destination", "DEST", f"{text} stdout")
+
+
+class ForwardOptions(ClusterOptions):
+    """Options for `skep port-forward`."""
+
+    address: str
+    task: str
+    ports: list[str]
+
+
+def forward(parser: Parser) -> None:
+    """Add the options of `skep port-forward`."""
+    parser.options_type = ForwardOptions
+    target(parser)
+    text = "local IP address to listen on (default: 127.0.0.1)"
+    parser.value("--address", "ADDRESS", text, default="127.0.0.1")
+    parser.argument("task", "SERVICE", "service, task or run")
+    text = "TCP ports; LOCAL defaults to REMOTE, and :REMOTE selects a free port"
+    parser.argument("ports", "[LOCAL:]REMOTE", text, nargs="+")

@@ -1,0 +1,125 @@
+"""`skep run`, `skep cp` and `skep port-forward` with containers, as a deployer."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import shlex
+from collections.abc import Iterator
+
+import pytest
+
+from tests.compose.cluster import SKEP, Cluster, Project
+from tests.support.dockerd import BUSYBOX
+from tests.support.local_cluster import eventually
+
+STACK = f"""
+services:
+  db:
+    image: {BUSYBOX}
+    command: sh -c 'echo service >/data/index.html; nc -ll -p 90 -e md5sum & exec httpd -f -p 127.0.0.1:80 -h /data'
+    environment: {{WORD: hello}}
+    secrets: [token]
+    volumes: ["data:/data", /anonymous]
+    stop_signal: SIGKILL
+    deploy: {{placement: {{constraints: [node.role == worker]}}}}
+volumes:
+  data:
+secrets:
+  token: {{file: ./token}}
+"""  # noqa: E501
+AS_DEPLOYER = ("--context", "runner")
+
+
+@pytest.fixture(scope="module")
+def project(cluster: Cluster) -> Iterator[Project]:
+    cluster.add_user("runner", "--role", "deployer")
+    project = cluster.project("oneoff", {"compose.yaml": STACK, "token": "secret\n"})
+    project.skep("deploy", *AS_DEPLOYER, "oneoff")
+    yield project
+    project.skep("stack", "rm", "oneoff")
+
+
+def shell(project: Project, script: str) -> str:
+    """Run a script in the project directory, in which `skep COMMAND` acts as the deployer."""
+    skep = shlex.join(SKEP)
+    prefix = f'skep() {{ c=$1; shift; {skep} "$c" --context runner "$@"; }}; SKEP="{skep}"'
+    script = f"{prefix}; cd {project.directory}; {script}"
+    return project.machine.run("bash", "-c", script).stdout.decode()
+
+
+def test_run_has_the_settings_and_volumes_of_its_service(project: Project) -> None:
+    shell(project, "skep exec oneoff_db sh -c 'echo kept >/anonymous/file'")
+    script = "echo $WORD; cat /run/secrets/token /data/index.html /anonymous/file; exit 5"
+    output = shell(project, f"skep run --rm oneoff_db sh -c '{script}' 2>/dev/null; echo $?")
+    assert output.split() == ["hello", "secret", "service", "kept", "5"]
+    assert shell(project, "skep exec oneoff_db cat /anonymous/file") == "kept\n"
+    assert "second writer" in project.skep("run", "oneoff_db", codes=(5,))
+    assert "not found" in project.skep("run", "oneoff_db", "no-such-command", codes=(5, 127))
+
+
+def test_run_pipes_large_input_and_reaches_its_service(project: Project) -> None:
+    (project.path / "dump").write_bytes(data := os.urandom(20 << 20))
+    digest = hashlib.md5(data).hexdigest()
+    assert digest in shell(project, "skep run --rm oneoff_db cat <dump | md5sum")
+    assert digest in shell(project, "skep run --rm oneoff_db nc db 90 <dump")
+
+
+def test_run_has_a_terminal(project: Project) -> None:
+    inner = 'until [ "$(stty size)" = "31 97" ]; do :; done; tty; read x; echo got $x; exit 4'
+    command = f"stty rows 31 cols 97; {shlex.join((*SKEP, 'run', 'oneoff_db', 'sh', '-c', inner))}"
+    output = shell(project, f"echo key | script -qec {shlex.quote(command)} /dev/null; echo $?")
+    assert "/dev/pts/" in output
+    assert output.split()[-3:] == ["got", "key", "4"]
+
+
+def test_run_is_stopped_when_its_client_is_killed(project: Project) -> None:
+    command = "$SKEP run oneoff_db sh -c 'echo $$; exec sleep 601' </dev/null"
+    shell(project, f"mkfifo out; {command} >out 2>&1 & grep -qx 1 out; kill -9 $!")
+
+    def is_stopped() -> bool:
+        (run,) = (row for row in project.rows("runs", "ls") if "601" in str(row["command"]))
+        return "client disconnected" in run["error"]
+
+    eventually(is_stopped, 150.0, "the run is stopped")
+
+
+def test_cp_follows_dockers_path_semantics(project: Project) -> None:
+    project.write({"tree/a": "a\n", "tree/sub/b": "b\n", "into/": ""})
+    output = shell(
+        project,
+        """set -e
+        skep cp tree oneoff_db:/tmp
+        skep cp tree/a oneoff_db:/tmp/renamed
+        tar -c tree/sub | skep cp - oneoff_db:/data
+        skep exec oneoff_db cat /tmp/tree/sub/b /tmp/renamed /data/tree/sub/b
+        skep cp oneoff_db:/tmp/tree/. into
+        skep cp oneoff_db:tmp/tree/sub - | tar -t
+        skep cp oneoff_db:/missing . || skep cp tree oneoff_db:/tmp/renamed || echo rejected""",
+    )
+    assert output.split()[:5] == ["b", "a", "b", "sub/", "sub/b"], output
+    assert output.split()[-1] == "rejected"
+    assert (project.path / "into/sub/b").read_text() == "b\n"
+
+
+def test_cp_without_tar(project: Project) -> None:
+    name = shell(project, "skep run -d oneoff_db sleep 602").strip()
+    project.skep("exec", name, "rm", "/bin/tar")
+    project.write({"plain/file": "plain\n"})
+    assert "only admins" in shell(project, f"skep cp plain {name}:/tmp")
+    project.skep("cp", "plain", f"{name}:/tmp")
+    project.skep("cp", f"{name}:/tmp/plain/.", "copy")
+    assert (project.path / "copy/file").read_text() == "plain\n"
+    project.skep("runs", "stop", name)
+
+
+def test_port_forward_reaches_the_tasks_loopback_address(project: Project) -> None:
+    (project.path / "upload").write_bytes(data := os.urandom(8 << 20))
+    output = shell(
+        project,
+        """mkfifo ready; $SKEP port-forward --context runner oneoff_db 18410:80 18411:90 >ready &
+        forwarder=$!; read <ready
+        for i in $(seq 40); do busybox wget -qO- http://127.0.0.1:18410/ & clients="$clients $!"; done
+        wait $clients; busybox nc 127.0.0.1 18411 <upload; kill $forwarder; wait""",  # noqa: E501
+    )
+    assert output.split() == ["service"] * 40 + [hashlib.md5(data).hexdigest(), "-"]

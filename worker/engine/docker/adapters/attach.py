@@ -1,0 +1,99 @@
+"""Attaches to the standard streams of a container before it starts."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from typing import Any
+
+from skep.domain.messages.execution import ExecOutput, TerminalSize
+from skep.domain.messages.logs import LogStream
+from skep.errors import Retryable
+from skep.runtime.env import Env
+from skep.worker.engine.docker.adapters.api import DockerApi
+from skep.worker.engine.docker.adapters.execution import END_OF_INPUT, STDERR, STREAM_ERRORS
+from skep.worker.engine.docker.adapters.tasks import TrackedTask
+from skep.worker.engine.docker.core.errors import ApiError, translate_error
+from skep.worker.engine.docker.core.paths import ApiPath
+
+# The engine cannot disable detaching, and its default sequence starts with Ctrl-P, which shells and
+# editors need. Nobody types this sequence.
+DETACH_KEYS = "ctrl-^,ctrl-_,ctrl-^,ctrl-_,ctrl-^,ctrl-@"
+RESIZE_RETRY_S = 0.01
+
+
+class ContainerAttachment:
+    """An `Execution` for a container's main process. Its exit code is always 0.
+
+    Call `open` before the container starts, so that no output is lost.
+    """
+
+    def __init__(
+        self, api: DockerApi, env: Env, task: TrackedTask, *, is_tty: bool, has_input: bool
+    ) -> None:
+        self._api = api
+        self._env = env
+        self._task = task
+        self._is_tty = is_tty
+        self._stream: Any = api.get_container(task.record.container_id).attach(
+            stdin=has_input, stdout=True, stderr=True, detach_keys=DETACH_KEYS
+        )
+        self._has_input = has_input
+        self._resizing: asyncio.Task[None] | None = None
+
+    async def open(self) -> None:
+        """Attach to the container. Raises Rejected or Retryable on failure."""
+        try:
+            await self._api.call(self._stream.__aenter__())
+        except ApiError as error:
+            raise translate_error(error, "failed to attach to the container") from error
+
+    async def send(self, data: bytes) -> None:
+        if self._has_input:
+            with contextlib.suppress(*STREAM_ERRORS, RuntimeError):
+                await self._stream.write_in(data)
+
+    async def end_input(self) -> None:
+        """Close the command's input. With a terminal, this sends Ctrl-D."""
+        if self._is_tty:
+            await self.send(END_OF_INPUT)
+            return
+        connection = self._stream._resp.connection
+        if self._has_input and connection is not None and connection.transport is not None:
+            with contextlib.suppress(OSError, RuntimeError):
+                connection.transport.write_eof()
+
+    async def resize(self, size: TerminalSize) -> None:
+        if self._is_tty:
+            if self._resizing is not None:
+                self._resizing.cancel()
+            self._resizing = self._env.spawn("attach/resize", self._resize_when_started(size))
+
+    async def _resize_when_started(self, size: TerminalSize) -> None:
+        """Resize the terminal, which exists only while the container is running."""
+        path = ApiPath("containers", self._task.record.container_id, "resize")
+        while not self._task.ended.is_set():
+            is_started = self._task.record.started is not None
+            with contextlib.suppress(ApiError, Retryable):
+                if self._task.may_run:
+                    await self._api.post(path, h=size.rows, w=size.columns)
+                    return
+            if is_started:
+                return
+            await self._env.clock.sleep(RESIZE_RETRY_S)
+
+    async def receive(self) -> ExecOutput:
+        try:
+            chunk = await self._stream.read_out()
+        except STREAM_ERRORS as error:
+            return ExecOutput(problem=f"lost connection to the Docker engine: {error}")
+        if chunk is None:
+            return ExecOutput(exit_code=0)
+        stream = LogStream.STDERR if chunk.stream == STDERR else LogStream.STDOUT
+        return ExecOutput(stream=stream, data=chunk.data)
+
+    async def close(self) -> None:
+        if self._resizing is not None:
+            self._resizing.cancel()
+        with contextlib.suppress(*STREAM_ERRORS, RuntimeError):
+            await self._stream.close()
