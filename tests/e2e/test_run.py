@@ -99,3 +99,19 @@ def test_port_forward_follows_the_replacement_of_its_task(cluster: LocalCluster)
         finally:
             process.terminate()
     assert process.returncode == 0
+
+
+def test_attached_run_survives_the_loss_of_the_leader(cluster: LocalCluster) -> None:
+    data = os.urandom(2 << 20)
+    leader = cluster.leader()
+    words = ("--rm", "--entrypoint", "sh", "web", "-c", "echo started; cat")
+    with start(cluster, "run", *words, bufsize=0) as process:
+        assert process.stdout is not None
+        assert process.stdout.readline() == b"started\n"
+        cluster.kill(leader)
+        try:
+            out, err = process.communicate(data, timeout=60.0)
+        finally:
+            cluster.start(leader)
+    assert process.returncode == 0, err
+    assert out == data
