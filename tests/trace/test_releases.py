@@ -216,7 +216,7 @@ def test_deploy_pauses_if_dependency_is_unhealthy() -> None:
           db:
             image: box
             command: sh -c 'test -e /s/bad || touch /ok; exec serve'
-            volumes: ["./s:/s"]
+            volumes: ["/srv/s:/s"]
             healthcheck: {test: [CMD, test, -e, /ok], interval: 0.5s, retries: 2}
         """
     )

@@ -63,9 +63,12 @@ def test_files_outside_the_project_are_rejected(web: str, top: str, path: str) -
         read(web.replace("PATH", path), top.replace("PATH", path))
 
 
-def test_only_a_regular_deploy_sends_a_mounted_file_from_outside() -> None:
-    assert CANARY in repr(read("volumes: ['./link:/a:ro']", preview=""))
-    assert CANARY not in repr(read("volumes: ['./link:/a:ro']"))
+def test_no_deploy_sends_a_mounted_file_from_outside() -> None:
+    volumes = "volumes: ['./link:/a:ro']"
+    for stack in (read(volumes, preview=""), read(volumes)):
+        (local,) = stack.spec.local_paths
+        assert (local.state.value, local.bundle, local.digest) == ("outside", b"", b"")
+        assert CANARY not in repr(stack)
 
 
 @pytest.mark.parametrize("name", [".env", "compose.override.yaml", ".dockerignore"])
