@@ -36,7 +36,7 @@ def deploy(world: World, spec: StackSpec) -> DeployStackResponse:
         for number, data in enumerate(bundles.split(local.bundle)):
             part = SecretSpec(name=part_name("app", local.path, number), data=data)
             create = CreateSecretRequest(request_id="r", spec=part, stack="app", is_versioned=True)
-            names.append(world.transact(lambda tx, r=create: world.call(create_secret, tx, r)).name)  # type: ignore[misc]
+            names.append(world.transact(lambda tx, r=create: world.call(create_secret, tx, r)).name)
         paths.append(replace(local, bundle=b"", parts=tuple(names)))
     request = DeployStackRequest(request_id="r", spec=replace(spec, local_paths=tuple(paths)))
     response: DeployStackResponse = world.transact(lambda tx: world.call(deploy_stack, tx, request))
