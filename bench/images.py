@@ -8,6 +8,7 @@ ratios. Byte counts are exact.
 from __future__ import annotations
 
 import contextlib
+import os
 import re
 import subprocess
 import sys
@@ -120,6 +121,7 @@ def measure(effort: Effort) -> Iterator[Row]:
         yield from _compare_releases(shop, effort.select(5, 2, 1))
         # Installing the other Docker version takes as long as the rest of the smoke test.
         yield from _measure_layer_reuse(shop, {} if effort is Effort.ONCE else {"kind": DOCKER_28})
+        yield _measure_shared_build(shop)
         yield _on_full_disks(shop)
 
 
@@ -149,6 +151,24 @@ def _measure_layer_reuse(shop: Shop, other_engine: dict[str, EngineKind]) -> Ite
         build(engine, "web:elsewhere", "base:1", MIB, 1001)
         release = shop.release("web:elsewhere", "shop/web:elsewhere", engine)
         yield from _bytes("different machine and Docker version", [release])
+
+
+def _measure_shared_build(shop: Shop) -> Row:
+    """Measure the upload for a 1 MB change to an image that three services build."""
+    directory = shop.file.parent / "shared"
+    directory.mkdir()
+    (directory / "Dockerfile").write_text("FROM base:1\nCOPY data /data\n")
+    file = directory / "compose.yaml"
+    file.write_text("name: shop\nservices: {a: {build: .}, b: {build: .}, c: {build: .}}")
+    (directory / "data").write_bytes(os.urandom(1_000_000))
+    shop.cluster.environ["DOCKER_HOST"] = shop.builder.url
+    result = shop.cluster.run("deploy", "--build-only", "-c", str(file), within_s=WITHIN_S)
+    uploads = re.findall(r"([\d.]+) (bytes|KiB|MiB) uploaded", result.stderr)
+    assert result.returncode == 0, result.stderr
+    assert uploads, result.stderr
+    units = {"bytes": 1, "KiB": 1024, "MiB": MIB}
+    sent = sum(float(number) * units[unit] for number, unit in uploads)
+    return at_most("image shared by three services: uploaded", "MB", sent / 1e6, CHANGE_LIMIT_MB)
 
 
 def _bytes(what: str, releases: list[Release]) -> Iterator[Row]:

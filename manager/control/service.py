@@ -198,10 +198,11 @@ class Control:
                     if pins is None:
                         # The request's images were not resolved or checked.
                         raise CallError(Code.UNAVAILABLE, "the request ID has expired; try again")
-                    response = change(tx, digests.apply_pins(tx, request, pins), **inputs)
+                    response = change(tx, digests.apply_pins(tx, request, pins, user), **inputs)
                     response = with_disk_alerts(
                         tx, digests.record_image_problems(tx, response, pins)
                     )
+                    response = digests.with_image_notes(tx, request, response)
                     if change is not users.renew_user:
                         writes.check_writes(tx, user, usage)
                     quotas.set_owner(tx, "" if user is None else user.id)
@@ -284,7 +285,8 @@ class Control:
         pins, survey = await self._query_nodes(deploy, authorize=lambda: None)
 
         def plan(tx: Transaction, user: User | None, usage: quotas.Count | None) -> Struct:
-            pinned = replace(request, deploy=digests.apply_pins(tx, deploy, pins or {}))
+            registry.assume_pushed(tx, user, deploy.spec.services)
+            pinned = replace(request, deploy=digests.apply_pins(tx, deploy, pins or {}, user))
             authorize = functools.partial(writes.check_writes, tx, user, usage)
             return plan_stack(tx, pinned, self._env.ids.new_id, authorize, survey)
 

@@ -27,6 +27,7 @@ from skep.domain.spec.stacklabel import labeled_stack
 from skep.domain.spec.stopping import StopPolicy, stop_policy, with_stop_policy
 from skep.domain.spec.storage import FileReference, content_of
 from skep.domain.updates import find_obstacle, resolve_policy
+from skep.manager.services import failed_images
 from skep.manager.services.authors import author_of, is_limited
 from skep.manager.services.previews import pause_new_schedule
 from skep.manager.services.runs import with_new_spec
@@ -178,6 +179,9 @@ def roll_back(  # noqa: PLR0913 - independent options
     """
     since = since or tx.get(Revision, revision_id(service.id, service.task_revision))
     spec = _with_changes(since, service, to.spec) if automatic else to.spec
+    stack, failure = stack_name(tx, service), f"service {service.name} was rolled back"
+    failed_images.mark_failed(tx, stack, (service.spec,), (spec,), failure)
+    failed_images.clear_failed(tx, stack, () if automatic else (spec,))
     failed = service.update if automatic else None
     status = UpdateStatus(
         state=UpdateState.ROLLBACK_STARTED,

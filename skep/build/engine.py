@@ -53,6 +53,8 @@ class LocalImage(NamedTuple):
     """Digests of the uncompressed layers."""
     size_bytes: int
     """Uncompressed size."""
+    is_manifest_id: bool = False
+    """Whether `id` is the digest of a manifest, as in the containerd image store."""
 
 
 @dataclass(frozen=True)
@@ -83,6 +85,7 @@ class Engine:
             details.get("Architecture") or self.arch,
             tuple(details["RootFS"].get("Layers") or ()),
             int(details.get("Size") or 0),
+            "Descriptor" in details,
         )
 
     async def push(self, image: str, server: str, name: str, password: str) -> None:

@@ -59,7 +59,8 @@ async def resolve_built_images(
     If `services` holds full names, only the images of these services are resolved.
 
     Raises:
-        OperationError: A service has no image in either the cluster or the stack file.
+        OperationError: A service has no image in either the cluster or the stack file, or its
+            latest image belongs to a release that failed or was rolled back.
     """
     builds = used_builds(stack, services)
     stored = await images.list() if builds else ()
@@ -239,6 +240,13 @@ def _find_built_image(build: ImageBuild, images: Iterable[Image], reporter: Repo
     """Return the service's latest image in the cluster, falling back to the one in the file."""
     for image in images:
         if image.name == build.repository and image.tag == build.tag:
+            if image.failure:
+                raise OperationError(
+                    f"{build.location}: the latest image for '{build.key}' belongs to an abandoned "
+                    f"release ({image.failure}); use --keep-images to deploy with the running "
+                    "images, or push an image again with --build-only",
+                    ErrorKind.INVALID,
+                )
             pushed = ago(image.pushed_at_ns / SECOND_NS)
             reporter.info(f"image for {build.key}: {image.reference}, pushed {pushed}")
             return image.reference

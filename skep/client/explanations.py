@@ -3,21 +3,24 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 
 from skep.client import conflicts, slowness
 from skep.client.calls import Caller
 from skep.client.errors import NotFound, Unsupported
 from skep.client.history import History
+from skep.client.images import Images
 from skep.client.objects import Nodes, Services, Tasks
 from skep.client.stacks import Stacks
 from skep.domain.crashes import CrashFinder
 from skep.domain.messages.control import ServiceView, StackView
+from skep.domain.rows.images import Image, image_users
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Revision, Task
 from skep.domain.rows.stacks import StackRevision
 from skep.domain.stackstatus import is_settled
 from skep.explain import releases
+from skep.explain.images import find_lost_copies
 from skep.explain.jobs import diagnose
 from skep.explain.services import DiagnosisInput, Observation
 from skep.explain.stack_diagnosis import StackDiagnosis, explain
@@ -39,6 +42,7 @@ async def fetch_diagnosis_input(caller: Caller, ref: str, cli_flags: str = "") -
         revisions=await _fetch_revisions(services, view),
         extra_findings=(
             *route_findings,
+            *_image_findings(view, await _fetch_images(caller, [view]), nodes),
             *await slowness.fetch_findings(History(caller), view, service_tasks, nodes),
         ),
         now_ns=caller.clock.wall(),
@@ -57,6 +61,7 @@ async def diagnose_stack(caller: Caller, ref: str, cli_flags: str = "") -> Stack
     shadowed = await conflicts.fetch_shadowed_routes(
         services, [view.service.spec for view in stack_view.services]
     )
+    images = await _fetch_images(caller, stack_view.services)
     diagnoses = [
         diagnose(
             DiagnosisInput(
@@ -65,7 +70,10 @@ async def diagnose_stack(caller: Caller, ref: str, cli_flags: str = "") -> Stack
                 nodes=nodes,
                 # The diagnosis of a healthy service does not mention revisions.
                 revisions=() if is_settled(view) else await _fetch_revisions(services, view),
-                extra_findings=conflicts.route_findings(shadowed, view.service.name),
+                extra_findings=(
+                    *conflicts.route_findings(shadowed, view.service.name),
+                    *_image_findings(view, images, nodes),
+                ),
                 now_ns=caller.clock.wall(),
                 cli_flags=cli_flags,
             )
@@ -133,3 +141,14 @@ async def _fetch_revisions(services: Services, view: ServiceView) -> tuple[Revis
     with contextlib.suppress(Unsupported):
         return await services.history(view.service.id)
     return ()
+
+
+async def _fetch_images(caller: Caller, views: Iterable[ServiceView]) -> tuple[Image, ...]:
+    return await Images(caller).list() if image_users(view.service.spec for view in views) else ()
+
+
+def _image_findings(
+    view: ServiceView, images: Iterable[Image], nodes: Sequence[Node]
+) -> list[Observation]:
+    findings = find_lost_copies(view.service.spec, images, nodes)
+    return [Observation("image", message, advice) for message, advice in findings]

@@ -25,7 +25,7 @@ from skep.client.project_uploads import request_plan, upload_content
 from skep.client.storage import write_files
 from skep.client.wait import StackWaiter
 from skep.domain import stackstatus
-from skep.domain.base import SECOND_NS, Struct, replace
+from skep.domain.base import SECOND_NS, Struct, pairs, replace
 from skep.domain.messages.control import (
     DeployStackRequest,
     DeployStackResponse,
@@ -38,6 +38,7 @@ from skep.domain.messages.control import (
     ListStackRevisionsResponse,
     ListStacksRequest,
     ListStacksResponse,
+    Promotion,
     RemoveResponse,
     ResolveImage,
     StackView,
@@ -133,6 +134,8 @@ class Stacks(ResourceClient):
         message: str = "",
         git_commit: str = "",
         is_dirty: bool = False,
+        keep_images: bool = False,
+        promotion: Promotion | None = None,
     ) -> DeployStackResponse:
         """Create or update a stack, without waiting for the rollout.
 
@@ -157,6 +160,8 @@ class Stacks(ResourceClient):
             message: Describes the release in the stack's history.
             git_commit: The Git commit that is deployed, for the stack's history.
             is_dirty: Whether the deploy includes uncommitted changes.
+            keep_images: Use the images that the services are running instead of those specified.
+            promotion: Use the running images of another stack; see `promote`.
 
         Returns:
             The stack, and which services were created, updated, removed or kept. `image_problems`
@@ -185,10 +190,18 @@ class Stacks(ResourceClient):
             is_rollback=rollback,
             lifetime_ns=None if lifetime_s is None else int(lifetime_s * SECOND_NS),
             preview=preview,
+            keep_images=keep_images,
+            promotion=promotion,
             message=message,
             git_commit=git_commit,
             is_dirty=is_dirty,
         )
+        if keep_images or promotion is not None:
+            # A rejected deploy must not leave configs and secrets behind.
+            dry_run = replace(request, resolve_image=ResolveImage.NEVER)
+            await self._plan(
+                PlanStackRequest(deploy=dry_run, configs=tuple(configs), secrets=tuple(secrets))
+            )
         if preview is not None and (configs or secrets or _may_share_data_or_traffic(spec)):
             await self._check_preview(request, configs, secrets)
         plan = PlanStackRequest(deploy=request, configs=tuple(configs), secrets=tuple(secrets))
@@ -231,6 +244,7 @@ class Stacks(ResourceClient):
         allow: Sequence[str] = (),
         build: bool = True,
         message: str = "",
+        keep_images: bool = False,
     ) -> DeployStackResponse:
         """Deploy a stack from stack files, like `skep stack deploy --detach`.
 
@@ -253,6 +267,7 @@ class Stacks(ResourceClient):
             build: If false, use the last pushed images, like `skep deploy --no-build`.
             message: Describes the release in the stack's history, which also records the Git commit
                 of the first file's directory.
+            keep_images: Use the images that the services are running instead of those specified.
 
         Returns:
             The stack, and which services were created, updated, removed or kept.
@@ -302,7 +317,7 @@ class Stacks(ResourceClient):
             raise InvalidArgument("; ".join((str(error), *other_errors))) from None
         checkout = read_checkout(sources.paths[0])
         preview_spec = identify_preview(stack.spec.name, preview, allow, is_stack_inferred=not name)
-        if stack.builds:
+        if stack.builds and not keep_images:
             stack = await self._prepare_images(stack, preview_spec, build=build)
         try:
             response = await self.deploy(
@@ -310,6 +325,7 @@ class Stacks(ResourceClient):
                 configs=stack.configs,
                 secrets=stack.secrets,
                 prune=prune,
+                keep_images=keep_images,
                 lifetime_s=lifetime_s if preview else None,
                 preview=preview_spec,
                 message=message,
@@ -405,6 +421,8 @@ class Stacks(ResourceClient):
         rollback: bool = False,
         lifetime_s: float | None = None,
         preview: PreviewSpec | None = None,
+        keep_images: bool = False,
+        promotion: Promotion | None = None,
     ) -> PlanStackResponse:
         """Compute what `deploy` would do, without changing anything.
 
@@ -418,6 +436,8 @@ class Stacks(ResourceClient):
                 jobs.
             lifetime_s: The stack's lifetime; see `deploy`.
             preview: Plan the stack as a preview, isolated from other stacks.
+            keep_images: Use the images that the services are running instead of those specified.
+            promotion: Use the running images of another stack; see `promote`.
 
         Returns:
             The planned changes.
@@ -437,9 +457,54 @@ class Stacks(ResourceClient):
             is_rollback=rollback,
             lifetime_ns=None if lifetime_s is None else int(lifetime_s * SECOND_NS),
             preview=preview,
+            keep_images=keep_images,
+            promotion=promotion,
         )
         request = PlanStackRequest(deploy=deploy, configs=tuple(configs), secrets=tuple(secrets))
-        return await request_plan(self._caller, request)
+        return await self._plan(request)
+
+    async def _plan(self, request: PlanStackRequest) -> PlanStackResponse:
+        plan = await request_plan(self._caller, request)
+        if (request.deploy.keep_images or request.deploy.promotion) and not plan.reuses_images:
+            raise Unsupported("the managers are too old to keep or promote images; upgrade them")
+        return plan
+
+    async def promote(
+        self,
+        source: str,
+        target: str,
+        *,
+        services: Mapping[str, str] | None = None,
+        skip: Sequence[str] = (),
+        message: str = "",
+    ) -> DeployStackResponse:
+        """Release the images that one stack runs to another, without waiting for the rollout.
+
+        The target keeps its configuration. To change it as well, pass `promotion` to `deploy`.
+
+        Args:
+            source: Name of the stack that runs the images.
+            target: Name of the stack to release them to.
+            services: Maps services of the target to services of the source with different names.
+            skip: Services of the target that keep their running image.
+            message: Describes the release in the target's history.
+
+        Returns:
+            The target stack, and which services were updated. `image_notes` lists warnings.
+
+        Raises:
+            NotFound: One of the stacks does not exist.
+            FailedPrecondition: The source is being rolled out or has failed, a stack is a preview,
+                or a built service of the target has no counterpart.
+            PermissionDenied: The caller cannot access the source or deploy the target.
+            Unsupported: The managers are too old.
+        """
+        return await self.deploy(
+            StackSpec(name=target),
+            resolve_image=ResolveImage.CHANGED,
+            message=message,
+            promotion=Promotion(source=source, services=pairs(services or {}), skip=tuple(skip)),
+        )
 
     async def history(self, ref: str, *, allow_stale: bool = False) -> tuple[StackRevision, ...]:
         """List a stack's revisions.

@@ -61,3 +61,7 @@ def mentions_digest(data: bytes) -> bool:
 def strip_digests(text: str) -> str:
     """Return the text without digests: "web:1@sha256:..." becomes "web:1". JSON stays valid."""
     return _MENTION.sub("", text)
+
+
+UNPUSHED_DIGEST = f"sha256:{'0' * 64}"
+"""In a plan, stands for the digest of an image that the deploy would build and push."""

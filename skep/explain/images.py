@@ -1,9 +1,11 @@
-"""Warnings about images that could not be resolved to a digest."""
+"""Warnings about images that could not be resolved to a digest, or have lost a copy."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 
+from skep.domain.rows.images import Image, image_users, split_holders
+from skep.domain.rows.nodes import Node
 from skep.domain.spec.service import ServiceSpec
 
 
@@ -26,3 +28,28 @@ def warnings(specs: Iterable[ServiceSpec], problems: Mapping[str, str]) -> list[
             )
         lines.append(f"skep: warning: {problem}; {outcome}")
     return list(dict.fromkeys(lines))
+
+
+def describe_copies(image: Image, nodes: Sequence[Node]) -> str:
+    """Return how many copies of an image are available, such as "1 of 2 (w1 is down)"."""
+    live, lost = split_holders(image, nodes)
+    text = f"{len(live)} of {max(len(image.copies), 1)}"
+    names = ", ".join(node.name for node in lost)
+    return f"{text} ({names} {'is' if len(lost) == 1 else 'are'} down)" if lost else text
+
+
+def find_lost_copies(
+    spec: ServiceSpec, images: Iterable[Image], nodes: Sequence[Node]
+) -> list[tuple[str, str]]:
+    """Return a message and advice for each of a service's images that has lost a copy."""
+    used, findings = image_users((spec,)), []
+    for image in (image for image in images if image.id in used):
+        live, lost = split_holders(image, nodes)
+        copies = f"available copies: {describe_copies(image, nodes)}"
+        if not live:
+            advice = "restore a node that has it, or deploy from source to push it again"
+            findings.append((f"{image.name} is on no live node; {copies}", advice))
+        elif lost:
+            advice = "unless the node returns, the image is copied to another node, if there is one"
+            findings.append((f"{image.name} has reduced redundancy; {copies}", advice))
+    return findings

@@ -71,3 +71,29 @@ def test_shared_build_is_built_and_sent_once(cluster: Cluster) -> None:
     assert len({row["digest"] for row in rows}) == 1
     assert project.skep("deploy", "shared").count("unchanged") == 3
     project.skep("stack", "rm", "shared")
+
+
+def test_plan_rollback_and_promotion_release_the_intended_image(cluster: Cluster) -> None:
+    def files(number: int, level: str = "info") -> dict[str, str]:
+        service = f"{{build: ., environment: {{LEVEL: {level}}}, {SLEEP}}}"
+        return {"compose.yaml": f"services: {{web: {service}}}", "version": str(number)}
+
+    project = cluster.project("staging", {"Dockerfile": DOCKERFILE, **files(1)})
+    assert "new image from source" in project.skep("stack", "plan", "staging", codes=(8,))
+    project.skep("deploy", "staging")
+    assert "nothing would change" in project.skep("stack", "plan", "staging")
+    project.write(files(2))
+    assert "new image from source" in project.skep("stack", "plan", "staging", codes=(8,))
+    project.skep("deploy", "staging")
+    project.skep("stack", "rollback", "staging")
+    project.write(files(2, "debug"))
+    assert "was rolled back" in project.run("deploy", "staging", "--no-build").stdout
+    project.skep("deploy", "staging", "--keep-images")
+    assert version(project, "staging_web") == "1"
+    project.skep("stack", "promote", "staging", "prod", "-c", "compose.yaml")
+    assert version(project, "prod_web") == "1"
+    project.skep("deploy", "staging", "--build-only")
+    project.skep("deploy", "staging", "--no-build")
+    project.skep("stack", "promote", "staging", "prod")
+    assert version(project, "prod_web") == "2"
+    project.skep("stack", "rm", "staging", "prod")

@@ -93,6 +93,7 @@ def _stacks(*names: str) -> Iterator[Stack]:
 
 def _deployed_stack(view: View, request: DeployStackRequest) -> Iterator[Object]:
     yield Stack(id=StackId(""), name=request.spec.name, spec=request.spec)
+    yield from _stacks("" if request.promotion is None else request.promotion.source)
     for spec in request.spec.services:
         for image in _images_by_digest(view, spec):
             if not _is_offered(view, request, image):

@@ -36,6 +36,7 @@ from skep.manager.resources.core.networks import (
 from skep.manager.resources.core.stack_revisions import add_revision, check_git_commit, revisions_of
 from skep.manager.resources.core.volumes import with_drivers
 from skep.manager.rpc.errors import failed_precondition
+from skep.manager.services import failed_images
 from skep.manager.services.revisions import has_run
 from skep.manager.services.runs import retry_job
 from skep.manager.stacks.core import (
@@ -105,6 +106,11 @@ def deploy_stack(
     renamed = renames.apply_renames(tx, request.spec, renamed, removed)
     stack = _write_stack(tx, old, request, new_id, is_checked=not unchecked)
     is_changed = stack is not old
+    if old is not None and request.is_rollback:
+        live = (tx.named(Service, spec.name) for spec in old.spec.services)
+        abandoned = (*old.spec.services, *(service.spec for service in live if service))
+        failure = f"revision {old.revision} was rolled back"
+        failed_images.mark_failed(tx, old.name, abandoned, request.spec.services, failure)
     stack = previews.extend_lifetime(tx, stack, request)
     networks_created = deploy_networks(tx, request.spec, stack, new_id)
     check_network_refs(tx, specs)

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 from skep.domain.base import Struct, pairs, replace
 from skep.domain.messages.control import (
@@ -22,11 +22,15 @@ from skep.domain.messages.control import (
     UpdateServiceRequest,
 )
 from skep.domain.rows.objects import Service
+from skep.domain.rows.stacks import Stack
+from skep.domain.rows.users import User
 from skep.domain.spec.container import PullPolicy
 from skep.domain.spec.imagename import parse_builtin_image, registry_of
 from skep.domain.spec.service import DOCKER, ServiceSpec
 from skep.domain.spec.stacklabel import labeled_stack
+from skep.manager.images.core import promotion, running
 from skep.manager.images.core.registry import with_digest
+from skep.manager.resources.core.stack_revisions import revisions_of
 from skep.manager.services.revisions import stack_name
 from skep.manager.store.core.tables import View
 from skep.manager.store.core.transaction import Transaction
@@ -114,27 +118,65 @@ def image_lookups(view: View, request: Any) -> tuple[ImageLookup, ...]:
         stack = stack_name(view, existing) or labeled_stack(spec.labels)
         if isinstance(request, DeployStackRequest):
             stack = request.spec.name
+            source = request.promotion and promotion.source_name(
+                request.promotion, stack, spec.name
+            )
+            should_resolve &= not request.keep_images and not (
+                source and view.named(Service, source)
+            )
         lookups.append(ImageLookup(spec, image, current, should_resolve and image != "", stack))
     return tuple(lookups)
 
 
-def apply_pins(view: View, request: Q, pins: Mapping[str, Pin]) -> Q:
+def apply_pins(
+    view: Transaction, request: Q, pins: Mapping[str, Pin], user: User | None = None
+) -> Q:
     """Return the request with the digests from `pins`, keyed by service name, in its specs.
 
-    Digests sent by the client are overwritten, because they may belong to a different image.
+    Digests sent by the client are overwritten, because they may belong to a different image. Only a
+    rollback to a stored revision keeps its digests. A deploy may also ask for running images, which
+    are selected on behalf of `user`.
 
     Raises:
-        CallError: An image is missing from the built-in registry.
+        CallError: An image is missing from the built-in registry, or cannot be kept or promoted.
     """
-    if not pins:
+    if not pins and getattr(request, "promotion", None) is None:
         return request
     specs = tuple(_with_digest(spec, pins[spec.name].digest) for spec in specs_of(request))
     if isinstance(request, DeployStackRequest):
+        deploy: DeployStackRequest = request
+        if not _restores_revision(view, deploy):
+            deploy = replace(deploy, spec=replace(deploy.spec, services=specs))
+        if deploy.promotion is not None:
+            deploy = promotion.promote(view, deploy, user)
+        elif deploy.keep_images:
+            deploy = replace(deploy, spec=running.keep_images(view, deploy.spec))
         resolved = tuple(
-            with_digest(view, spec, f"spec.services[{index}]") for index, spec in enumerate(specs)
+            with_digest(view, spec, f"spec.services[{index}]")
+            for index, spec in enumerate(deploy.spec.services)
         )
-        return replace(request, spec=replace(request.spec, services=resolved))
+        return cast("Q", replace(deploy, spec=replace(deploy.spec, services=resolved)))
     return replace(request, spec=with_digest(view, specs[0], "spec"))
+
+
+def _restores_revision(view: View, request: DeployStackRequest) -> bool:
+    stack = view.named(Stack, request.spec.name) if request.is_rollback else None
+    return stack is not None and any(row.spec == request.spec for row in revisions_of(view, stack))
+
+
+def with_image_notes(view: View, request: Struct, response: A) -> A:
+    """Add warnings to the response of a deploy that kept or promoted images."""
+    if not isinstance(request, DeployStackRequest) or not isinstance(response, DeployStackResponse):
+        return response
+    notes: tuple[str, ...] = ()
+    if request.promotion is not None:
+        notes = promotion.list_notes(view, request.promotion, response.stack.spec)
+    elif request.keep_images:
+        notes = tuple(
+            f"{spec.name} has no recorded digest, so {spec.task.run.image} was kept only by name"
+            for spec in running.find_unpinned(running.main_services(response.stack.spec))
+        )
+    return replace(response, image_notes=notes)
 
 
 def record_image_problems(tx: Transaction, response: A, pins: Mapping[str, Pin]) -> A:

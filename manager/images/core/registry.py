@@ -6,10 +6,11 @@ prefix, such as "tools", belongs to no stack and is available to everyone.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 from skep.domain.address import format_address, parse_host
 from skep.domain.base import NodeId, replace
+from skep.domain.digest import UNPUSHED_DIGEST
 from skep.domain.messages.control import RemoveRequest, RemoveResponse
 from skep.domain.messages.images import ImageReport, ImageSources, PushRequest
 from skep.domain.rows.images import (
@@ -114,12 +115,19 @@ def record_push(tx: Transaction, user: User | None, image: Image, node_id: NodeI
     Raises:
         CallError: The user may not push the image, or a limit is exceeded.
     """
+    store_image(tx, user, image, (ImageCopy(node_id=node_id, is_complete=True),))
+
+
+def store_image(
+    tx: Transaction, user: User | None, image: Image, new_copies: Iterable[ImageCopy]
+) -> None:
+    """Store an image as its name's latest push. Raises the same errors as `record_push`."""
     check_push(user, image.name)
     if len(image.blobs) > BLOBS_LIMIT:
         raise failed_precondition(f"an image may have at most {BLOBS_LIMIT} blobs")
     existing = tx.get(Image, image_id(image.name, image.digest))
     copies = {copy.node_id: copy for copy in (() if existing is None else existing.copies)}
-    copies[node_id] = ImageCopy(node_id=node_id, is_complete=True)
+    copies |= {copy.node_id: copy for copy in new_copies}
     owner = "" if user is None else user.id
     image = replace(
         image,
@@ -127,6 +135,7 @@ def record_push(tx: Transaction, user: User | None, image: Image, node_id: NodeI
         copies=tuple(copies.values()),
         pushed_at_ns=tx.now_ns,
         owner=owner,
+        failure="",
     )
     if existing is not None:
         tx.update(image)
@@ -141,6 +150,14 @@ def record_push(tx: Transaction, user: User | None, image: Image, node_id: NodeI
                 f"skep user limit {user.id} --objects N",
             )
     tx.create(image)
+
+
+def assume_pushed(tx: Transaction, user: User | None, specs: Iterable[ServiceSpec]) -> None:
+    """Store a placeholder for each image that a planned deploy would push first."""
+    for name in (name for spec in specs for name in builtin_images(spec)):
+        if name.digest == UNPUSHED_DIGEST:
+            image = Image(id="", name=name.repository, digest=name.digest, tag=name.tag)
+            store_image(tx, user, image, ())
 
 
 def remove_image(tx: Transaction, request: RemoveRequest) -> RemoveResponse:

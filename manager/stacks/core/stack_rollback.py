@@ -17,7 +17,7 @@ from skep.manager.resources.core.checks import mark_removed
 from skep.manager.resources.core.files import collect_files
 from skep.manager.resources.core.networks import prune_networks
 from skep.manager.resources.core.stack_revisions import add_revision, record_failure
-from skep.manager.services import revisions
+from skep.manager.services import failed_images, revisions
 from skep.manager.stacks.core import partial_rollback
 from skep.manager.stacks.core.dependencies import DependencyChecker
 from skep.manager.stacks.core.renames import settle_owners
@@ -36,6 +36,8 @@ def fail_update(tx: Transaction, stack: Stack, update: StackUpdate, name: str, r
     is_pausing |= all(change.name != name for change in update.services)
     base_id = stack_revision_id(stack.id, update.base_revision or 0)
     base = tx.get(StackRevision, base_id)
+    good, summary = base.spec.services if base else (), f"revision {update.revision} failed"
+    failed_images.mark_failed(tx, stack.name, stack.spec.services, good, summary)
     if base is None or update.keep_on_failure or is_pausing:
         message = f"paused because {name} failed: {reason}"
         paused = replace(update, state=UpdateState.PAUSED, message=message)

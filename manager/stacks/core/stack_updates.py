@@ -21,7 +21,7 @@ from skep.manager.resources.core.checks import mark_removed
 from skep.manager.resources.core.files import collect_files
 from skep.manager.resources.core.networks import prune_networks
 from skep.manager.resources.core.stack_revisions import record_failure
-from skep.manager.services import revisions
+from skep.manager.services import failed_images, revisions
 from skep.manager.services.authors import author_of
 from skep.manager.stacks.core import partial_rollback
 from skep.manager.stacks.core.dependencies import DependencyChecker
@@ -270,5 +270,7 @@ def complete(tx: Transaction, stack: Stack) -> None:
     tx.update(stack)
     if update.prune:
         prune_networks(tx, stack, stack.spec)
+    rows = ((spec, tx.named(Service, spec.name)) for spec in stack.spec.services)
+    failed_images.clear_failed(tx, stack.name, (s for s, row in rows if row and row.spec == s))
     collect_files(tx, stack)
     settle_owners(tx, stack)

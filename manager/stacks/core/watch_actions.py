@@ -17,7 +17,7 @@ from skep.domain.spec.service import FailureAction
 from skep.explain.text import join_names
 from skep.manager.resources.core.stack_revisions import record_failure
 from skep.manager.resources.core.status import service_view
-from skep.manager.services import revisions
+from skep.manager.services import failed_images, revisions
 from skep.manager.stacks.core import partial_rollback
 from skep.manager.stacks.core.stack_rollback import start_rollback
 from skep.manager.store.core.tables import View
@@ -39,6 +39,8 @@ def apply_failure_action(
         tx.update(replace(stack, watch=replace(watch, services=remaining, failure=reason)))
         return
     base = tx.get(StackRevision, stack_revision_id(stack.id, release.base_revision))
+    good, summary = base.spec.services if base else (), f"revision {stack.revision} failed"
+    failed_images.mark_failed(tx, stack.name, stack.spec.services, good, summary)
     if action is FailureAction.PAUSE or release.keep_on_failure:
         pause_release(tx, stack, watch, name, reason)
     elif obstacle := _find_obstacle(tx, stack, watch, base):

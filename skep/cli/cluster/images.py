@@ -6,7 +6,7 @@ import contextlib
 import sys
 from collections.abc import Iterator
 
-from skep.build import pipeline
+from skep.build import pipeline, planning
 from skep.build.reporting import Reporter
 from skep.cli.errors import Exit, Failure, as_failure
 from skep.cli.terminal.output import Progress, note
@@ -59,6 +59,12 @@ async def prepare_images(
         if no_build:
             return await pipeline.resolve_built_images(cluster.images, stack, reporter)
         return await pipeline.build_and_push(cluster.images, cluster.nodes, stack, reporter)
+
+
+async def plan_images(cluster: Cluster, stack: ParsedStack) -> ParsedStack:
+    """Return the stack with the images that a deploy would build, without pushing them."""
+    with reporting(quiet=True) as reporter:
+        return await planning.plan_images(cluster.images, cluster.nodes, stack, reporter)
 
 
 async def build_only(cluster: Cluster, stack: ParsedStack, *, quiet: bool) -> None:

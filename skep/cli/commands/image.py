@@ -22,8 +22,9 @@ from skep.cli.terminal import output
 from skep.cli.views.table import show
 from skep.client import Cluster
 from skep.domain.base import SECOND_NS
-from skep.domain.rows.images import Image, image_users
+from skep.domain.rows.images import Image, image_users, split_holders
 from skep.domain.spec.imagename import DEFAULT_TAG, parse_image
+from skep.explain.images import describe_copies
 from skep.explain.text import ago, data_size, join_names, to_seconds
 from skep.listing.fields import Field, Fields
 
@@ -36,6 +37,7 @@ class _Row(NamedTuple):
     image: Image
     nodes: tuple[str, ...]
     services: tuple[str, ...]
+    copies: str
 
 
 _FIELDS: Fields[_Row] = (
@@ -45,6 +47,8 @@ _FIELDS: Fields[_Row] = (
     Field("size_bytes", "SIZE", lambda row: row.image.size_bytes, data_size),
     Field("pushed", "PUSHED", lambda row: to_seconds(row.image.pushed_at_ns), ago),
     Field("nodes", "NODES", lambda row: row.nodes, lambda names: join_names(names) or "none"),
+    Field("copies", "COPIES", lambda row: row.copies),
+    Field("failure", "", lambda row: row.image.failure),
     Field("services", "SERVICES", lambda row: row.services, join_names),
     Field("image", "", lambda row: row.image.reference),
 )
@@ -54,14 +58,15 @@ _FIELDS: Fields[_Row] = (
 async def ls(cluster: Cluster, options: ImageListOptions) -> None:
     """List the images in the built-in registry."""
     images = await cluster.images.list(allow_stale=options.stale)
-    nodes = {node.id: node.name for node in await cluster.nodes.list(allow_stale=options.stale)}
+    nodes = await cluster.nodes.list(allow_stale=options.stale)
     services = await cluster.services.list(allow_stale=options.stale)
     users = image_users(view.service.spec for view in services)
     rows = [
         _Row(
             image,
-            tuple(nodes.get(copy.node_id, "") for copy in image.copies if copy.is_complete),
+            tuple(node.name for node in split_holders(image, nodes)[0]),
             users.get(image.id, ()),
+            describe_copies(image, nodes),
         )
         for image in images
     ]

@@ -13,6 +13,7 @@ from skep.cli.parser.stack import StackChangeOptions, StackPlanOptions
 from skep.cli.terminal import output
 from skep.cli.views.table import show
 from skep.client import ClientError, Cluster
+from skep.domain.digest import UNPUSHED_DIGEST
 from skep.domain.messages.control import ResolveImage
 from skep.domain.messages.planning import PlannedChange, PlannedService, PlanStackResponse
 from skep.domain.spec.service import DOCKER
@@ -55,17 +56,20 @@ def make_planner(options: StackChangeOptions) -> Callable[[Cluster], Awaitable[P
         stack = read(engine, engine == DOCKER or DOCKER in await cluster.nodes.engines())
         if not sources.preview:
             check_name(stack, sources.paths)
-        if stack.builds:
-            from skep.cli.cluster.images import prepare_images
+        if stack.builds and not options.keep_images:
+            from skep.cli.cluster.images import plan_images, prepare_images
 
-            # Planning never builds images.
-            stack = await prepare_images(cluster, stack, no_build=True)
+            if options.no_build:
+                stack = await prepare_images(cluster, stack, no_build=True)
+            else:
+                stack = await plan_images(cluster, stack)
         try:
             return await cluster.stacks.plan(
                 stack.spec,
                 configs=stack.configs,
                 secrets=stack.secrets,
                 prune=options.prune,
+                keep_images=options.keep_images,
                 resolve_image=ResolveImage(options.resolve_image),
                 lifetime_s=preview.lifetime_s(options),
                 preview=preview.identify(stack.spec.name, options),
@@ -85,6 +89,8 @@ def _changed_fields(service: PlannedService) -> str:
 
 
 def _notes(service: PlannedService) -> Iterator[str]:
+    if service.new is not None and service.new.task.run.image.endswith(UNPUSHED_DIGEST):
+        yield "new image from source"
     if service.waits_for:
         yield f"after {', '.join(service.waits_for)}"
     if service.is_interrupted:

@@ -32,7 +32,7 @@ from skep.cli.views import shown
 from skep.client import Cluster, conflicts
 from skep.client.adapters.git import NO_CHECKOUT, Checkout, read_checkout
 from skep.domain.base import replace
-from skep.domain.messages.control import DeployStackResponse, ResolveImage
+from skep.domain.messages.control import DeployStackResponse, Promotion, ResolveImage
 from skep.domain.messages.files import VolumeView
 from skep.domain.spec.service import DOCKER
 from skep.explain import images
@@ -50,6 +50,8 @@ def deploy(options: StackDeployOptions) -> None:
     preview.check_options(options)
     if options.build_only and options.no_build:
         raise Failure("--build-only and --no-build are mutually exclusive", Exit.USAGE)
+    if options.keep_images and (options.build_only or options.no_build):
+        raise Failure("--keep-images cannot be used with --build-only or --no-build", Exit.USAGE)
     sources = stack_sources(options)
     read = stack_reader(sources)
 
@@ -102,9 +104,12 @@ async def deploy_and_wait(
     stack: ParsedStack,
     options: StackDeployOptions,
     checkout: Checkout = NO_CHECKOUT,
+    *,
+    promotion: Promotion | None = None,
 ) -> DeployStackResponse:
     """Deploy a stack, print the changes, and wait for it to converge."""
-    if stack.builds:
+    reuses_images = options.keep_images or promotion is not None
+    if stack.builds and not reuses_images:
         from skep.cli.cluster.images import prepare_images
 
         stack = await prepare_images(cluster, stack, no_build=options.no_build, quiet=options.quiet)
@@ -120,6 +125,8 @@ async def deploy_and_wait(
             prune=options.prune,
             resolve_image=resolve_image,
             keep_on_failure=options.keep,
+            keep_images=options.keep_images,
+            promotion=promotion,
             message=options.message,
             git_commit=checkout.commit,
             is_dirty=checkout.is_dirty,
@@ -130,6 +137,9 @@ async def deploy_and_wait(
         failure = as_failure(error)
         assert failure is not None
         raise Failure(with_file_location(str(failure), stack), failure.code) from None
+    runs = ((item.name, item.task.run) for item in response.stack.spec.services if reuses_images)
+    _note(f"image for {name}: {run.image}" for name, run in runs if run.image)
+    _note(f"skep: warning: {note}" for note in response.image_notes)
     _note(f"preview: {note}" for note in response.preview_notes)
     _note(f"skep: {note}" for note in response.path_notes)
     if options.message and not (response.created or response.updated or response.removed):

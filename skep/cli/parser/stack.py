@@ -49,6 +49,8 @@ class StackChangeOptions(ClusterOptions, StackFileOptions):
     preview: str = ""
     allow: Sequence[str] = ()
     preview_env: Sequence[str] = ()
+    no_build: bool = False
+    keep_images: bool = False
 
 
 class StackPlanOptions(ListOptions, StackChangeOptions):
@@ -117,7 +119,9 @@ def stack(stack: Subparsers) -> None:
         stack, "plan", "plan.plan", StackPlanOptions, text, listing, target, _add_file_flags
     )
     _add_preview_options(plan)
+    _add_image_flags(plan)
     _add_apply_flags(plan)
+    _add_promote_command(stack)
     text = "print the merged and normalized stack files"
     config = command(stack, "config", "stack.config", StackConfigOptions, text, _add_file_flags)
     config.choice("--format", "yaml|json", "output format (default: yaml)", default="yaml")
@@ -247,7 +251,6 @@ class StackDeployOptions(RolloutOptions, StackChangeOptions):
     message: str = ""
     expires: float | None = None
     build_only: bool = False
-    no_build: bool = False
 
 
 def deploy(deploy: Parser) -> None:
@@ -264,6 +267,32 @@ def deploy(deploy: Parser) -> None:
     deploy.value("--expires", "DURATION", text, type=seconds)
     _add_build_flags(deploy)
     _add_apply_flags(deploy)
+
+
+class StackPromoteOptions(StackDeployOptions):
+    """Options for `skep stack promote`."""
+
+    source: str
+    mappings: Sequence[str] = ()
+    skip: Sequence[str] = ()
+
+
+def _add_promote_command(stack: Subparsers) -> None:
+    text = "release the running images of one stack to another, without rebuilding them"
+    promote = command(stack, "promote", "promote.promote", StackPromoteOptions, text, target)
+    waiting(promote, for_updates=True)
+    promote.argument("source", "SOURCE", "the stack that runs the images, such as staging")
+    promote.argument("name", "TARGET", "the stack to release them to")
+    text = "the target's stack file; can be repeated (default: keep its current configuration)"
+    promote.values("-c -f --compose-file --file", "FILE", text, dest="files")
+    promote.values("--profile", "NAME", "also deploy the services in this profile", dest="profiles")
+    promote.values("--env-file", "FILE", "read variables from a file", dest="env_files")
+    text = "take a service's image from a service with a different name; can be repeated"
+    promote.values("--map", "SERVICE=SOURCE_SERVICE", text, dest="mappings")
+    promote.values("--skip", "SERVICE", "keep this service's running image; can be repeated")
+    promote.value("-m --message", "TEXT", "description to show in the stack's history", default="")
+    promote.switch("--prune", "remove services that are no longer in the stack file")
+    promote.switch("-q --quiet", "suppress progress output")
 
 
 def _add_preview_options(command: Parser) -> None:
@@ -284,6 +313,12 @@ def _add_preview_options(command: Parser) -> None:
 def _add_build_flags(command: Parser) -> None:
     text = "build and push the images of services with 'build', without deploying"
     command.switch("--build-only", text)
+    _add_image_flags(command)
+
+
+def _add_image_flags(command: Parser) -> None:
+    text = "do not build or resolve images; deploy the files with the images that are running"
+    command.switch("--keep-images", text)
     text = "do not build; deploy the most recently pushed images of services with 'build'"
     command.switch("--no-build", text)
 

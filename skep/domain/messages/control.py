@@ -428,6 +428,19 @@ class DiagnoseNetworkResponse(Struct, frozen=True, kw_only=True):
     """Differences between the state on the nodes and on the managers."""
 
 
+class Promotion(Struct, frozen=True, kw_only=True):
+    """Takes the images of a deploy from the running services of another stack."""
+
+    source: str
+    """Name of that stack."""
+    services: Pairs = ()
+    """Services with different names, as (name in the target, name in the source). The names have no
+    stack prefix. All other services are matched by name.
+    """
+    skip: tuple[str, ...] = ()
+    """Services of the target that keep their running image."""
+
+
 class DeployStackRequest(Struct, frozen=True, kw_only=True):
     """Deploys a stack by creating and updating its services."""
 
@@ -463,6 +476,10 @@ class DeployStackRequest(Struct, frozen=True, kw_only=True):
     """The Git commit of the project directory, in hexadecimal."""
     is_dirty: bool = False
     """Whether the project directory has uncommitted changes."""
+    keep_images: bool = False
+    """Replace the images in `spec` with the images that its services are running."""
+    promotion: Promotion | None = None
+    """If set and `spec` has no services, the stack keeps its current configuration."""
 
 
 class ListStackRevisionsRequest(Struct, frozen=True, kw_only=True):
@@ -536,6 +553,8 @@ class DeployStackResponse(Struct, frozen=True, kw_only=True):
     """Notes and warnings on host paths: where they were found, and which ones are created."""
     mounts: tuple[MountOutcome, ...] = ()
     """What each of the request's `local_paths` became."""
+    image_notes: tuple[str, ...] = ()
+    """Warnings about kept or promoted images."""
 
 
 class ListStacksRequest(Struct, frozen=True, kw_only=True):

@@ -76,3 +76,5 @@ class PlanStackResponse(Struct, frozen=True, kw_only=True):
     """See `DeployStackResponse.path_notes`."""
     mounts: tuple[MountOutcome, ...] = ()
     """What each of the request's `local_paths` would become."""
+    reuses_images: bool = False
+    """Confirms that the managers honor `keep_images` or `promotion`."""

@@ -13,6 +13,7 @@ import msgspec
 
 from skep.domain.base import NodeId, Pairs, Struct, lookup, replace
 from skep.domain.digest import is_digest
+from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Object
 from skep.domain.spec.imagename import (
     BUILTIN_REGISTRY,
@@ -67,6 +68,8 @@ class Image(Object, frozen=True, kw_only=True):
     """Wall time of the most recent push."""
     owner: str = ""
     """The deployer that the image is charged to for quota purposes."""
+    failure: str = ""
+    """Set if the image's release failed or was rolled back since its most recent push."""
 
     @property
     def size_bytes(self) -> int:
@@ -80,6 +83,14 @@ class Image(Object, frozen=True, kw_only=True):
             server=BUILTIN_REGISTRY, repository=self.name, tag=self.tag, digest=self.digest
         )
         return name.text
+
+
+def split_holders(image: Image, nodes: Iterable[Node]) -> tuple[list[Node], list[Node]]:
+    """Return the nodes that have a complete copy of an image: the live nodes and the lost nodes."""
+    ids = {copy.node_id for copy in image.copies if copy.is_complete}
+    holders = [node for node in nodes if node.id in ids]
+    live = [node for node in holders if node.state is NodeState.READY]
+    return live, [node for node in holders if node not in live]
 
 
 def image_port(attributes: Pairs) -> int | None:

@@ -133,6 +133,13 @@ class NodeImages(ReadOnly):
         """
         try:
             blobs = await self._blobs_of(digest)
+            scope = await self._work.in_thread(self.store.for_image, digest)
+            is_local = not await self._work.in_thread(scope.missing, blobs)
+            if not is_local and not (await self.peers.locate(digest)).addresses:
+                raise Retryable(
+                    f"image {repository}@{digest} is on no live node; restore a node that has it "
+                    "(see 'skep image ls'), or deploy from source to push it again"
+                )
             login = await self._endpoint.login()
         except CallError as error:
             if error.code is Code.NOT_FOUND:

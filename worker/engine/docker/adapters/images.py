@@ -285,7 +285,8 @@ class Images:
     async def _pull(self, name: ImageName, login: RegistryCredentials | None) -> ImageInfo:
         log.info("image=%s pull=started login=%s", name.familiar, "yes" if login else "no")
         report = partial(self._report, (name, _credentials_name(login)))
-        report(PullProgress(_display_name(name)).text)
+        if name.server != BUILTIN_REGISTRY:
+            report(PullProgress(_display_name(name)).text)
         existing_ids = await self._cleaner.local_ids() if self._cleaner else set()
         try:
             if name.server == BUILTIN_REGISTRY:
@@ -334,6 +335,8 @@ class Images:
             )
         digest = name.tag.replace("-", ":", 1)
         offer = await self.offers.offer(name.repository, digest)
+        # Reported only now, so that a retry does not hide why the image is unavailable.
+        report(PullProgress(_display_name(name)).text)
         await self._pull_from_agent(offer, name, digest, report)
 
     async def _pull_from_peers(

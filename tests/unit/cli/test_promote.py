@@ -1,0 +1,71 @@
+"""Tests for `skep stack promote` and `skep deploy --keep-images`."""
+
+from __future__ import annotations
+
+import pytest
+
+from skep.domain.rows.images import Image
+from skep.domain.rows.users import User, UserRole
+from tests.support.inprocess.agents import Hold
+from tests.support.inprocess.shell import Shell
+from tests.unit.manager.images.test_copies import DIGEST, image
+
+
+def deploy(shell: Shell, line: str, **images: str) -> int:
+    services = (f"  {key}: {{image: '{name}', x-engine: docker}}\n" for key, name in images.items())
+    return shell.skep(f"stack deploy {line} -c", shell.file("services:\n" + "".join(services)))
+
+
+def image_of(shell: Shell, service: str) -> str:
+    return shell.cluster.service(service).spec.task.run.image
+
+
+def test_keep_images_requires_a_running_image(shell: Shell) -> None:
+    assert deploy(shell, "prod", web="web:1") == 0
+    assert deploy(shell, "prod --keep-images", web="web:2", worker="web:2") == 0, shell.err
+    assert image_of(shell, "prod_web") == image_of(shell, "prod_worker") == "web:1"
+    assert deploy(shell, "prod --keep-images", web="web:2", db="db:1") != 0
+    assert "'prod_db' has no running image" in shell.err
+
+
+def test_promotion_maps_and_skips_services(shell: Shell) -> None:
+    assert deploy(shell, "staging", front="web:2", db="db:2") == 0
+    assert deploy(shell, "prod", web="web:1", db="db:1") == 0
+    assert shell.skep("stack promote staging prod --map web=front --skip db") == 0, shell.err
+    runs = [shell.cluster.service(name).spec.task.run for name in ("prod_web", "staging_front")]
+    assert runs[0].image_digest == runs[1].image_digest != ""
+    assert image_of(shell, "prod_db") == "db:1"
+    assert shell.skep("stack rollback prod") == 0
+    assert image_of(shell, "prod_web") == "web:1"
+    assert shell.cluster.service("prod_web").spec.task.run.image_digest
+
+
+def test_unfinished_release_can_be_neither_promoted_nor_kept(shell: Shell) -> None:
+    assert deploy(shell, "staging", web="web:1") == deploy(shell, "prod", web="web:1") == 0
+    shell.cluster.agents.script("staging_web", Hold(), revision=2)
+    assert deploy(shell, "staging -d", web="web:2") == 0
+    assert shell.skep("stack promote staging prod") != 0
+    assert "it is being rolled out" in shell.err
+    assert deploy(shell, "staging --keep-images", web="web:2") != 0
+    assert "has not completed" in shell.err
+
+
+@pytest.mark.parametrize("stack", ["staging", "prod"])
+def test_promotion_requires_access_to_both_stacks(shell: Shell, stack: str) -> None:
+    assert deploy(shell, "staging", web="web:2") == deploy(shell, "prod", web="web:1") == 0
+    user = User(id="dora", role=UserRole.DEPLOYER, stacks=(stack,), serials=("1",))
+    shell.cluster.write(lambda tx: tx.create(user))
+    shell.cluster.act_as("dora")
+    assert shell.skep("stack promote staging prod") != 0
+    assert "cannot access" in shell.err
+
+
+def test_lost_image_node_is_reported(shell: Shell) -> None:
+    assert deploy(shell, "other", web="web:1") == 0
+    row: Image = image("prod/web", *(shell.cluster.node(name).id for name in ("w1", "w2")))
+    shell.cluster.write(lambda tx: tx.create(row))
+    assert deploy(shell, "prod", web=f"skep.internal/prod/web@{DIGEST}") == 0, shell.err
+    shell.cluster.kill_node("w1")
+    assert shell.rows("image ls")[0]["copies"] == "1 of 2 (w1 is down)"
+    shell.skep("stack why prod")
+    assert "prod/web has reduced redundancy" in shell.out
