@@ -39,7 +39,7 @@ class Project:
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
-        self.deploy = AsyncMock(return_value=SimpleNamespace(preview_notes=()))
+        self.deploy = AsyncMock(return_value=SimpleNamespace(preview_notes=(), mounts=()))
         self.get = AsyncMock(side_effect=NotFound("no such stack"))
         self.send = AsyncMock(return_value=PushResult(IMAGE, 1, 1))
         self.list_images = AsyncMock(return_value=())
