@@ -44,7 +44,8 @@ class Project:
 
     def run(self, *words: str, stdin: bytes = b"") -> subprocess.CompletedProcess[str]:
         """Run `skep words...`, regardless of the exit code. Stderr is merged into stdout."""
-        result = self.machine.run("env", "-C", self.directory, *SKEP, *words, stdin=stdin)
+        shell = ("env", "-C", self.directory, f"PWD={self.directory}")
+        result = self.machine.run(*shell, *SKEP, *words, stdin=stdin)
         output = result.stdout.decode(errors="replace")
         return subprocess.CompletedProcess(words, result.returncode, output)
 

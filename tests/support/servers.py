@@ -15,19 +15,22 @@ import shutil
 import signal
 import subprocess
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
+from typing import Any, TypeVar
 
 from tests.support import netns
 from tests.support.local_cluster import eventually
 from tests.support.machines import MODULES
+
+T = TypeVar("T")
 
 # Ten times what a boot or a command takes on an idle machine.
 DEADLINE_S = 300.0
 CGROUPS = Path("/sys/fs/cgroup")
 _BOOT = """
 cd "$1"
-mkdir -p upper work root lib srv/pg
+mkdir -p upper work root lib srv/home srv/pg
 mount -t overlay overlay -o "lowerdir=/,upperdir=$1/upper,workdir=$1/work" root
 mkdir -p root/mnt/shared root/etc/docker
 mount --bind lib root/var/lib
@@ -158,6 +161,10 @@ class Machine:
             check=False,
         )
 
+    def call(self, work: Callable[..., T], *args: Any) -> T:
+        """Call a function in this machine's network namespace."""
+        return self._lab.run(self.name, work, *args)
+
     def execute(self, *command: str, stdin: bytes = b"") -> None:
         """Run a command that must succeed."""
         result = self.run(*command, stdin=stdin)
@@ -166,7 +173,7 @@ class Machine:
     def _environ(self) -> dict[str, str]:
         return {
             "PATH": "/usr/sbin:/usr/bin:/sbin:/bin",
-            "HOME": str(self._disk),
+            "HOME": "/srv/home",
             "PYTHONPATH": str(self.release),
             "NO_COLOR": "1",
             "PYTHONUNBUFFERED": "1",

@@ -1,0 +1,79 @@
+"""Official Compose files of self-hosted applications run unchanged, with stand-in images.
+
+Select applications with `-k`. The files are not part of this repository: see docs/testing.md.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+
+import pytest
+
+from tests.compose.cluster import create_cluster
+from tests.compose.corpus import applications, standins
+from tests.compose.corpus.applications import SOURCES, Application, load_applications, prepare
+from tests.compose.corpus.trials import Outcome, run_trials
+
+pytestmark = [
+    pytest.mark.skipif(not SOURCES.is_dir(), reason=f"no Compose files in {SOURCES}"),
+    # The first test can wait for all of the trials.
+    pytest.mark.timeout(1100),
+]
+# Servers have these paths and can raise resource limits, but a sandbox might not. In that case,
+# runc ignores the limits. The checks still compare them in the engine's configuration.
+PREPARE_NODE = r"""
+mkdir -p /lib/modules
+touch /etc/timezone
+prlimit --memlock=unlimited true && exit
+runc=$(command -v runc)
+mv "$runc" "$runc.real"
+cat >"$runc" <<'END'
+#!/bin/sh
+for word; do
+    case $last in --bundle) file=$word/config.json;; --process) file=$word;; esac
+    last=$word
+done
+[ -z "$file" ] || sed -i 's/"rlimits": *\[[^]]*\]/"rlimits":[]/' "$file"
+exec "$0.real" "$@"
+END
+chmod +x "$runc"
+"""
+
+
+@pytest.fixture(scope="module")
+def outcomes(
+    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[dict[str, Future[Outcome]]]:
+    """The trials of the selected applications, on a dedicated cluster with all ports free."""
+    if reason := applications.unavailable_reason():
+        pytest.fail(reason)
+    selected = [
+        application
+        for item in request.session.items
+        if isinstance(item, pytest.Function) and "outcomes" in item.fixturenames
+        if isinstance(application := item.callspec.params["application"], Application)
+    ]
+    with create_cluster(tmp_path_factory.mktemp("corpus")) as cluster:
+        for node in cluster.nodes:
+            node.execute("sh", "-ec", PREPARE_NODE)
+        with ThreadPoolExecutor(2) as pool:
+            stacks = list(pool.map(lambda a: prepare(cluster, a, SOURCES / a.name), selected))
+        standins.install(cluster, stacks)
+        with run_trials(cluster, stacks) as futures:
+            yield futures
+
+
+@pytest.mark.parametrize("application", load_applications(), ids=lambda entry: entry.name)
+def test_runs_unchanged(application: Application, outcomes: dict[str, Future[Outcome]]) -> None:
+    outcome = outcomes[application.name].result()
+    report = "\n".join([*outcome.problems, "", outcome.output])
+    if application.rejection:
+        assert outcome.is_rejected, report
+        assert application.rejection in outcome.output, report
+    elif application.warning:
+        assert application.warning in outcome.output.partition("\ncreated ")[0], report
+        assert outcome.problems, report
+        assert all(application.symptom in problem for problem in outcome.problems), report
+    else:
+        assert not outcome.problems, report

@@ -1,0 +1,60 @@
+"""The checks of the corpus detect a deployment that differs from its file."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.compose.cluster import Cluster
+from tests.compose.corpus import applications, standins
+from tests.compose.corpus.applications import Application, prepare
+from tests.compose.corpus.checks import Deployment
+from tests.compose.corpus.trials import deploy
+
+EXPECTED = """
+services:
+  web:
+    image: checks/web
+    environment: {MODE: production}
+    ports: ["19001:80"]
+    volumes: [files:/files, ./web.conf:/web.conf:ro, cache:/cache]
+  db:
+    image: checks/db
+    networks: {default: {aliases: [database]}}
+    volumes: [files:/files]
+volumes: {files: {}, cache: {}}
+"""
+DEPLOYED = """
+services:
+  web:
+    image: checks/web
+    networks: {default: {aliases: [database]}}
+    volumes: [files:/files, ./other.conf:/web.conf:ro, cache:/cache:ro]
+  db:
+    image: checks/db
+    volumes: [other:/files]
+volumes: {files: {}, cache: {}, other: {}}
+"""
+
+
+def test_checks_report_each_difference(cluster: Cluster, tmp_path: Path) -> None:
+    if reason := applications.unavailable_reason():
+        pytest.skip(reason)
+    files = {"compose.yaml": EXPECTED, "wrong.yaml": DEPLOYED, "web.conf": "a", "other.conf": "b"}
+    for name, text in files.items():
+        (tmp_path / name).write_text(text)
+    stack = prepare(cluster, Application("checks"), tmp_path)
+    standins.install(cluster, [stack])
+    code, output = deploy(stack, "wrong.yaml")
+    assert code == 0, output
+    problems = Deployment(cluster, stack).check(is_first=True)
+    stack.project.skep("stack", "rm", stack.name)
+    assert set(problems) >= {
+        "web: MODE is None instead of 'production'",
+        "web: /web.conf does not have the expected content",
+        "web: /cache is not writable",
+        "web: database:7999 does not reach db",
+        "web: port 19001/tcp on n1 does not respond",
+        "db: /files is missing the data .standin-web-0",
+    }
