@@ -71,7 +71,7 @@ _BY_ROLES: Mapping[str, tuple[tuple[_Roles, Budget, str], ...]] = {
     ),
     "skep.v1.Execution": (
         (READERS, SMALL, "Observe"),
-        (DEPLOYERS, LARGE, "Exec Copy Volume Attach Forward"),
+        (DEPLOYERS, LARGE, "Exec Copy Volume AttachRun Forward"),
         # A single message contains all manifests of an image.
         (DEPLOYERS, BATCH, "Push"),
         (ADMINS, BATCH, "Upgrade"),

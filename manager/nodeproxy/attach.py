@@ -30,12 +30,12 @@ from skep.manager.store.core.transaction import Transaction
 from skep.manager.store.store import NotLeading
 from skep.runtime.env import Stream, StreamHandler
 
-ATTACH = "skep.v1.Execution/Attach"
+ATTACH = "skep.v1.Execution/AttachRun"
 
 
 @dataclass(eq=False)
 class AttachProxy:
-    """Serves Execution/Attach."""
+    """Serves Execution/AttachRun."""
 
     execs: ExecProxy
 

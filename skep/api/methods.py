@@ -171,7 +171,7 @@ SERVICES: Mapping[str, Mapping[str, Method]] = {
         "Volume": Method(execution.ExecMessage, execution.ExecOutput, Streamed.BOTH),
         "Observe": Method(execution.ExecMessage, execution.ExecOutput, Streamed.BOTH),
         "Copy": Method(execution.ExecMessage, execution.ExecOutput, Streamed.BOTH),
-        "Attach": Method(execution.ExecMessage, execution.ExecOutput, Streamed.BOTH),
+        "AttachRun": Method(execution.ExecMessage, execution.ExecOutput, Streamed.BOTH),
         "Forward": Method(execution.ExecMessage, execution.ExecOutput, Streamed.BOTH),
         "Push": Method(execution.ExecMessage, execution.ExecOutput, Streamed.BOTH),
     },

@@ -149,7 +149,7 @@ class Attachment:
             position=self._outputs_consumed + len(self._outputs),
             streams=self._streams,
         )
-        stream = await self._caller.open("Attach", ExecMessage(job=job), service=SERVICE)
+        stream = await self._caller.open("AttachRun", ExecMessage(job=job), service=SERVICE)
         sending: asyncio.Task[None] | None = None
         try:
             # The leader's first message only confirms that it has reached the node.

@@ -32,7 +32,7 @@ class StartOneOffRequest(Struct, frozen=True, kw_only=True):
     ref: str
     spec: OneOffSpec = OneOffSpec()
     is_attached: bool = False
-    """Hold the task back until the client has opened Execution/Attach."""
+    """Hold the task back until the client has opened Execution/AttachRun."""
 
 
 class OneOffView(Struct, frozen=True, kw_only=True):

@@ -170,7 +170,9 @@ def attempts(task: str, version: int) -> dict[str, Struct]:
         "skep.v1.Execution/Copy": ExecMessage(
             job=TaskJob(task=task, action=TaskAction.WRITE, path="/")
         ),
-        "skep.v1.Execution/Attach": ExecMessage(job=TaskJob(task=task, action=TaskAction.ATTACH)),
+        "skep.v1.Execution/AttachRun": ExecMessage(
+            job=TaskJob(task=task, action=TaskAction.ATTACH)
+        ),
         "skep.v1.Execution/Forward": ExecMessage(
             job=TaskJob(task=task, action=TaskAction.CONNECT, port=80)
         ),
