@@ -6,7 +6,8 @@ import posixpath
 import re
 
 from skep.domain.base import Struct, lookup
-from skep.domain.spec.service import DOCKER, ServiceSpec
+from skep.domain.rows.nodes import Node
+from skep.domain.spec.service import DOCKER, ServiceSpec, TaskSpec
 from skep.domain.spec.storage import Mount, MountKind
 from skep.domain.storage import is_system_path, normalize_path
 from skep.domain.volumes import is_node_local
@@ -78,6 +79,21 @@ def can_be_directory(path: str) -> bool:
     if _KERNEL.match(path) and not _OPTIONAL_HARDWARE.match(path):
         return False
     return _FILE.search(path) is None
+
+
+def uses_subpath(task: TaskSpec) -> bool:
+    """Return whether the engine must mount a subdirectory of a volume for a task."""
+    mounts = task.run.mounts
+    return task.engine == DOCKER and any(mount.subpath and not mount.project for mount in mounts)
+
+
+def supports_subpaths(node: Node) -> bool:
+    """Return whether a node's engine can mount subpaths. An unknown version is assumed to."""
+    release = lookup(node.description.attributes, DOCKER) or ""
+    if podman := re.match(r"Podman ([0-9]{1,4})\.", release):
+        return int(podman[1]) >= 6
+    api = re.search(r", API ([0-9]{1,4})\.([0-9]{1,4})", release)
+    return api is None or (int(api[1]), int(api[2])) >= (1, 45)
 
 
 def _source_of(mount: Mount) -> str:

@@ -76,3 +76,18 @@ def test_services_that_share_a_volume_stay_together_through_a_drain(cluster: Clu
     finally:
         project.skep("node", "update", "--availability", "active", home)
     project.skep("stack", "rm", "hpv")
+
+
+def test_project_directory_on_a_node_is_used_in_place(cluster: Cluster) -> None:
+    files = stack(service("db", "echo 2 >>/data/rows", "./pg:/data")) | {"pg/rows": "1\n"}
+    # Another node and the client have the same path, with different files.
+    decoy = cluster.project("hpi", files, on=cluster.nodes[2])
+    laptop = cluster.project("hpi", files)
+    server = cluster.project("hpi", files, on=cluster.manager)
+    assert "in place" not in laptop.skep("stack", "plan", "hpi", codes=range(1, 10))
+    assert "used in place, so the service runs on node n1" in server.skep("deploy", "hpi")
+    laptop.write(stack(service("db", "echo 3 >>/data/rows", "./pg:/data")))
+    laptop.skep("deploy", "hpi")
+    assert (server.path / "pg/rows").read_text() == "1\n2\n3\n"
+    assert (decoy.path / "pg/rows").read_text() == "1\n"
+    server.skep("stack", "rm", "hpi")

@@ -77,7 +77,9 @@ def deploy_stack(
     host_paths = HostPathChecker(tx, request, survey)
     request = replace(request, spec=replace(request.spec, created_paths=()))
     check_git_commit(request.git_commit)
-    resolved, mounts = project_mounts.resolve_mounts(tx, request.spec, is_plan=is_plan)
+    resolved, mounts = project_mounts.resolve_mounts(
+        tx, request.spec, in_place=host_paths.in_place, is_plan=is_plan
+    )
     request = replace(request, spec=resolved)
     request, preview_notes = previews.isolate(tx, request)
     old = docker_stacks.adopt_stack(tx, request.spec.name, new_id)

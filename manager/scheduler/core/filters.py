@@ -22,6 +22,7 @@ from typing import TypeVar
 import msgspec
 
 from skep.domain.base import NodeId, ServiceId, Struct, lookup
+from skep.domain.hostpaths import supports_subpaths, uses_subpath
 from skep.domain.options.constraints import are_met, is_supported
 from skep.domain.options.templates import may_expand_to
 from skep.domain.project import PROJECT_ATTRIBUTE, needs_agent_support
@@ -302,6 +303,12 @@ COMPATIBILITY_FILTERS: tuple[Filter, ...] = (
         lambda node, requirements: requirements.task.origin is None or supports_task_streams(node),
         lambda count: f"one-off runs require a newer version of Skep on {_nodes(count)}",
         lambda requirements: requirements.task.origin,
+    ),
+    _compatibility(
+        "subpaths",
+        lambda node, requirements: not uses_subpath(requirements.spec) or supports_subpaths(node),
+        lambda count: f"volume subpaths not supported by the engine on {_nodes(count)}",
+        lambda requirements: uses_subpath(requirements.spec),
     ),
     _compatibility(
         "constraints",

@@ -11,9 +11,10 @@ from collections.abc import Iterator, Mapping
 from skep.domain.base import NodeId, ServiceId, TaskId, replace
 from skep.domain.colocation import colocated_with
 from skep.domain.filesystems import is_network_path
-from skep.domain.hostpaths import PathUse, can_be_directory, find_path_uses
+from skep.domain.hostpaths import PathUse, can_be_directory, find_path_uses, uses_subpath
 from skep.domain.messages.control import DeployStackRequest
 from skep.domain.messages.paths import PathState
+from skep.domain.options.option import with_value
 from skep.domain.rows.nodes import Availability, Node, NodeState
 from skep.domain.rows.objects import Service, Task, Volume
 from skep.domain.rows.stacks import HostPath, Stack
@@ -22,6 +23,7 @@ from skep.domain.storage import StorageKind, are_nested, normalize_path, storage
 from skep.manager.rpc.errors import failed_precondition
 from skep.manager.scheduler.core.filters import TaskRequirements, incompatibility
 from skep.manager.services.revisions import needs_new_tasks, spec_of
+from skep.manager.stacks.core.in_place import find_in_place
 from skep.manager.stacks.core.path_rules import Nodes, PathDecision, PathFacts, decide
 from skep.manager.stacks.core.path_survey import PathSurvey, paths_to_probe
 from skep.manager.store.core.transaction import Transaction
@@ -33,12 +35,17 @@ _ANY_TASK = Task(id=TaskId(""), service_id=ServiceId(""), service_name="", revis
 
 
 class HostPathChecker:
-    """Checks one deploy. Create it before the services are written, and call `apply` afterward."""
+    """Checks one deploy. Create it before the services are written, and call `apply` afterward.
+
+    Attributes:
+        in_place: The new project paths that stay bind mounts, with their nodes.
+    """
 
     def __init__(self, tx: Transaction, request: DeployStackRequest, survey: PathSurvey) -> None:
         self._tx = tx
         self._survey = survey
         self._is_rollback = request.is_rollback
+        self.in_place = find_in_place(tx, request, survey)
         self._requested = {normalize_path(path) for path in request.spec.created_paths}
         self._probed = set(paths_to_probe(tx, request.spec) if survey.is_allowed else ())
         services = (tx.named(Service, spec.name) for spec in request.spec.services)
@@ -53,7 +60,7 @@ class HostPathChecker:
         uses = {spec.name: find_path_uses(spec) for spec in stack.spec.services}
         rows = {(row.service, row.path): row for row in stack.host_paths}
         rows = {key: row for key, row in rows.items() if self._is_needed(row, uses)}
-        notes: list[str] = []
+        notes = list(self._check_subpaths(stack))
         count = sum(map(len, uses.values())) if self._survey.is_allowed else 0
         for index, spec in enumerate(stack.spec.services if count else ()):
             for facts in self._read_facts(stack, spec, uses):
@@ -65,7 +72,11 @@ class HostPathChecker:
                     nodes = tuple(sorted(decision.nodes))[: max(NODE_IDS_LIMIT // count, 1)]
                     may_create = decision.may_create
                     rows[key] = HostPath(
-                        service=spec.name, path=key[1], nodes=nodes, may_create=may_create
+                        service=spec.name,
+                        path=key[1],
+                        nodes=nodes,
+                        may_create=may_create,
+                        is_in_place=bool(facts.home),
                     )
                     notes += [_format_note(spec, decision.note)] if decision.note else []
         host_paths = tuple(rows[key] for key in sorted(rows))
@@ -75,6 +86,19 @@ class HostPathChecker:
         if count:
             notes += self._check_common_nodes(stack, uses)
         return stack, tuple(notes)
+
+    def _check_subpaths(self, stack: Stack) -> Iterator[str]:
+        """Check that services that mount a subpath have a node with a suitable engine."""
+        for index, spec in enumerate(stack.spec.services):
+            if not uses_subpath(spec.task):
+                continue
+            nodes, plain = tuple(self._tx.all(Node)), with_value(spec, "task.run.mounts", ())
+            if _eligible_nodes(nodes, (plain,)) and not _eligible_nodes(nodes, (spec,)):
+                problem = (
+                    "'volume.subpath' requires Docker 26 or Podman 6, which no node that can run "
+                    "the service has; upgrade an engine, or use a separate volume"
+                )
+                yield self._report(spec, index, problem)
 
     def _is_needed(self, row: HostPath, uses: Mapping[str, list[PathUse]]) -> bool:
         """Return whether a path is in a new spec, or in one that a rollback could restore."""
@@ -100,7 +124,7 @@ class HostPathChecker:
         decision = decide(facts)
         if decision.is_uncertain and was_used:
             return PathDecision(is_uncertain=True)
-        if decision.nodes and earlier is not None:
+        if decision.nodes and earlier is not None and not facts.home:
             unknown = facts.where(PathState.UNKNOWN).intersection(earlier.nodes)
             return PathDecision(decision.nodes | unknown, note=decision.note)
         return decision
@@ -149,7 +173,18 @@ class HostPathChecker:
                 is_creation_requested=is_requested and use.is_bind and stack.preview is None,
                 has_writer=any(are_nested(use.path, path) for path in written),
                 has_copies=len(copies) > 1 and not is_network_path(nodes, use.path),
+                home=frozenset(self._find_home(stack, use) & cluster.keys()),
             )
+
+    def _find_home(self, stack: Stack, use: PathUse) -> set[NodeId]:
+        """Return the nodes on which a path or its ancestor is used in place."""
+        if use.mount is None or use.mount.project is None:
+            return set()
+        earlier = ((row.path, row.nodes) for row in stack.host_paths if row.is_in_place)
+        for path, nodes in (*earlier, *self.in_place.items()):
+            if f"{use.path}/".startswith(f"{normalize_path(path)}/"):
+                return set(nodes)
+        return set()
 
     def _pinned_nodes(self, group: tuple[ServiceSpec, ...]) -> Nodes:
         """Return the nodes on which these services already have local data."""

@@ -120,7 +120,11 @@ def _use_in_place(facts: PathFacts) -> PathDecision:
     elif must_spread(facts.spec) and facts.eligible - facts.home:
         reason = "the service's replicas must run on several nodes"
     else:
-        return PathDecision(facts.home, note=f"{path} is used in place on {home}")
+        is_missing = bool(facts.where(PathState.MISSING) & facts.home)
+        if is_missing and not (facts.has_writer and can_be_directory(path)):
+            return _missing(facts, home)
+        note = f"{path} is used in place, so the service runs on {home}"
+        return PathDecision(facts.home, may_create=is_missing, note=note)
     return PathDecision(
         problem=f"{path} is used in place on {home}, but {reason}; constrain the service to that "
         "node, use a volume, or add ':ro' if tasks only read the files"

@@ -13,6 +13,7 @@ from skep.domain.base import replace
 from skep.domain.bundles import Entry
 from skep.domain.spec.storage import LocalPath, LocalPathState
 from skep.errors import Rejected
+from skep.runtime.fileidentity import read_identity
 from skep.stackfile.project import ScanRequest
 
 _ID_LIMIT = 2**31
@@ -31,6 +32,12 @@ def scan(request: ScanRequest, confinement: Project | None = None) -> LocalPath:
     Returns:
         The path's description. If it cannot be packed, `problem` explains why.
     """
+    local = _describe(request, confinement)
+    has_content = local.state is LocalPathState.CONTENT
+    return replace(local, identity=read_identity(request.source)) if has_content else local
+
+
+def _describe(request: ScanRequest, confinement: Project | None) -> LocalPath:
     local = LocalPath(path=request.path, state=LocalPathState.CONTENT)
     source, directory = Path(os.path.realpath(request.source)), os.path.realpath(request.directory)
     if not source.is_relative_to(directory) or not _is_allowed(source, confinement):

@@ -24,6 +24,8 @@ class HostPath(Struct, frozen=True, kw_only=True):
     """
     may_create: bool = False
     """Whether a node on which the path has never existed may create it as a directory."""
+    is_in_place: bool = False
+    """Whether the path is in a project directory that was deployed from `nodes`."""
 
 
 class ReleaseWatch(Struct, frozen=True, kw_only=True):

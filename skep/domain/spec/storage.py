@@ -139,6 +139,10 @@ class LocalPath(Struct, frozen=True, kw_only=True):
     """The names of the secrets to which the client has uploaded the bundle."""
     bundle: bytes = b""
     """The content. Clients remove it from requests, and upload it only if a plan asks for it."""
+    identity: str = ""
+    """Set for a path with content, so that a node that has the same file can use it in place. See
+    `skep.runtime.fileidentity`.
+    """
 
     def __repr__(self) -> str:
         """Return the representation with the content redacted, so that it is safe to log."""

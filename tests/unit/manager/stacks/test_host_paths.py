@@ -19,11 +19,11 @@ from skep.domain.messages.paths import (
     PathStatus,
 )
 from skep.domain.messages.planning import PlanStackRequest
-from skep.domain.rows.nodes import Availability, Node, NodeState
+from skep.domain.rows.nodes import BOOT_ATTRIBUTE, Availability, Node, NodeState
 from skep.domain.rows.objects import Task, Volume
 from skep.domain.spec.container import ContainerSpec, Device
 from skep.domain.spec.service import DOCKER, Placement, ServiceMode, ServiceSpec, StackSpec
-from skep.domain.spec.storage import Mount, MountKind
+from skep.domain.spec.storage import LocalPath, LocalPathState, Mount, MountKind, ProjectMount
 from skep.errors import CallError
 from skep.manager.control.core.planning import plan_stack
 from skep.manager.control.core.stacks import deploy_stack
@@ -283,3 +283,55 @@ def test_only_admins_probe_and_a_hung_node_is_skipped() -> None:
         assert sorted(queried) == ["hung", "n1"]
 
     in_simulation(body)
+
+
+def project_request(cluster: Cluster, identity: str, **fields: Any) -> DeployStackRequest:
+    """Return a deploy of ./pg, which the client cannot read, and of the missing ./pg/wal."""
+    mounts = [replace(bind(f"/app/{p}"), project=ProjectMount(path=p)) for p in ("pg", "pg/wal")]
+    unreadable = LocalPath(
+        path="pg", state=LocalPathState.CONTENT, problem="cannot be shipped", identity=identity
+    )
+    local_paths = (unreadable, LocalPath(path="pg/wal", state=LocalPathState.MISSING))
+    request = cluster.request(mounting(*mounts, **fields), is_short=False)
+    return replace(request, spec=replace(request.spec, local_paths=local_paths))
+
+
+def test_project_directory_is_used_on_the_node_that_it_was_first_deployed_from() -> None:
+    cluster = Cluster({f"{name}:/app/pg": CONTENT for name in ("n1", "n2", "n3")})
+    assert "runs on node n2" in cluster.submit(project_request(cluster, "n2:/app/pg"))
+    cluster.submit(project_request(cluster, "n3:/app/pg", args=("changed",)))
+    assert (cluster.start(), cluster.creatable()) == ("n2", ["/app/pg/wal"])
+
+
+@pytest.mark.parametrize(("identity", "survey"), [("laptop", None), ("n2:/app/pg", NO_SURVEY)])
+def test_project_directory_is_not_used_for_another_machine_or_a_deployer(
+    identity: str, survey: PathSurvey | None
+) -> None:
+    cluster = Cluster({"n2:/app/pg": CONTENT})
+    with pytest.raises(CallError, match="cannot be shipped"):
+        cluster.submit(project_request(cluster, identity), survey)
+
+
+def test_project_directory_on_a_silent_node_is_not_copied() -> None:
+    third = docker_node("n3")
+    description = replace(third.description, attributes=((BOOT_ATTRIBUTE, "b3"),))
+    cluster = Cluster(third=replace(third, description=description))
+    with pytest.raises(CallError, match="may hold data on node n3"):
+        cluster.submit(project_request(cluster, "b3:1:2"))
+
+
+def test_subpath_needs_a_recent_engine() -> None:
+    cluster, service = Cluster(), mounting(replace(VOLUME, subpath="a"))
+
+    def install(name: str, release: str) -> None:
+        row = docker_node(name)
+        description = replace(row.description, attributes=((DOCKER, release),))
+        cluster.transact(lambda tx: tx.update(replace(row, description=description)))
+
+    install("n1", "20.10.24, API 1.41")
+    install("n2", "Podman 5.4.2, API 1.41")
+    install("n3", "25.0.5, API 1.44")
+    assert "requires Docker 26" in cluster.reject(service)
+    install("n3", "26.1.5, API 1.45")
+    cluster.apply(service)
+    assert cluster.start() == "n3"
