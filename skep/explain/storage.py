@@ -201,15 +201,16 @@ def _locality(
         if not users:
             continue  # A read-only host path.
         names = ", ".join(sorted(user.name for user in users))
+        is_relative = storage.kind is StorageKind.LOCAL and storage.mount.project is not None
         if storage.kind is StorageKind.LOCAL and len({user.task.engine for user in users}) > 1:
             yield (
                 f"warning: {names}: tasks will not see the same files in {storage.name}: "
                 "containers and processes have separate local volumes; use 'driver: shared'"
             )
-        elif reason := _split_reason(users, group, volumes, nodes):
+        elif reason := _split_reason(users, group, volumes, nodes, is_relative=is_relative):
             remedy = (
                 "use a network file system, or a shared volume"
-                if storage.kind is StorageKind.BIND
+                if storage.kind is StorageKind.BIND or is_relative
                 else (
                     "use 'driver: shared', or put {{.Task.Slot}} in its name if you want one "
                     "volume per replica"
@@ -223,6 +224,8 @@ def _locality(
             continue
         elif len(users) > 1:
             yield f"note: {names} share {storage.name}, so all their tasks run on one node"
+        elif is_relative and spec.replicas > 1:
+            yield f"note: the replicas of {spec.name} share {storage.name}, so they run on one node"
         elif storage.kind is StorageKind.BIND and spec.mode.is_counted:
             yield (
                 f"note: {spec.name} stays on the node that has its data in {storage.name}; "
@@ -239,6 +242,8 @@ def _split_reason(
     group: Sequence[ServiceSpec],
     volumes: Sequence[Volume],
     nodes: Sequence[Node],
+    *,
+    is_relative: bool,
 ) -> str:
     """Return why tasks that share storage may be split across nodes, or "" if they cannot be."""
     usable = {node.id for user in users for node in nodes if _can_run(user, node)}
@@ -247,7 +252,7 @@ def _split_reason(
         return ""
     if spreading := next((user for user in users if must_spread(user)), None):
         return f"{spreading.name} runs on several nodes"
-    if len(users) == 1:
+    if len(users) == 1 and not (is_relative and len(used) <= 1):
         return "its replicas are spread over the nodes" if users[0].replicas > 1 else ""
     if len(used) > 1:
         return (

@@ -163,7 +163,12 @@ class StorageReader:
         return self._local[spec]
 
     def _is_common(self, storage: Storage, service: Service) -> bool:
-        """Return whether another service has populated a named volume or is currently using it."""
+        """Return whether another service has populated a named volume or is currently using it.
+
+        The volume of a relative mount always counts, because in Compose all replicas share it.
+        """
+        if storage.kind is StorageKind.LOCAL and storage.mount.project is not None:
+            return True
         row = self._view.named(Volume, storage.name)
         if row is None or storage.kind is not StorageKind.LOCAL:
             return False

@@ -271,9 +271,9 @@ class VolumeLocations:
         other_places = [place for place in other_places if not place.is_read_only] or other_places
         if has_own:
             # The service's first slot is already placed. Replicas spread unless they share the
-            # storage with another service.
+            # storage with another service or with each other.
             network = [place for place in places if place.is_network]
-            return network or (other_places if use.is_common else [])
+            return network or ((other_places or places) if use.is_common else [])
         if use.kind is StorageKind.BIND:
             # Services that are constrained to different nodes may each use the same path on their
             # node.
