@@ -30,7 +30,7 @@ from skep.domain.base import SECOND_NS, ClusterId, NodeId, Pairs
 from skep.domain.messages.attach import router_directory
 from skep.domain.messages.paths import PROBE_ATTRIBUTE
 from skep.domain.messages.session import NodeDirective
-from skep.domain.project import PROJECT_ATTRIBUTE
+from skep.domain.project import PROJECT_ATTRIBUTE, UNPRIVILEGED
 from skep.domain.rows.nodes import (
     BOOT_ATTRIBUTE,
     RELEASE_ATTRIBUTE,
@@ -78,6 +78,7 @@ from skep.worker.engine.adapters import kernelfiles
 from skep.worker.engine.adapters.work import BackgroundWork
 from skep.worker.engine.docker.adapters.cgroups import UsageReader
 from skep.worker.engine.docker.core.cleanup import CleanupPolicy
+from skep.worker.engine.process.adapters.host import can_mount
 from skep.worker.engine.process.adapters.proc import read_boot_id
 from skep.worker.engine.process.adapters.programs import Program, start
 from skep.worker.engine.protocol import TaskLeftovers
@@ -421,7 +422,7 @@ def _description(config: ConfigFile, notes: Pairs) -> NodeDescription:
             (RELEASE_ATTRIBUTE, __version__),
             (BOOT_ATTRIBUTE, read_boot_id()),
             *probing,
-            (PROJECT_ATTRIBUTE, "supported"),
+            (PROJECT_ATTRIBUTE, "supported" if can_mount() else UNPRIVILEGED),
             (TASK_STREAMS_ATTRIBUTE, "supported"),
             *notes,
         ),

@@ -11,7 +11,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Collection, Iterable, Iterator
 
-from skep.domain.base import SECOND_NS, encode, pairs, replace
+from skep.domain.base import SECOND_NS, encode, lookup, pairs, replace
 from skep.domain.fencing import without_default_fencing
 from skep.domain.options.templates import map_strings
 from skep.domain.spec.hooks import Hook
@@ -147,6 +147,33 @@ def without_steps(stack: StackSpec) -> StackSpec:
             item for item in stack.dependencies if not names.intersection((item.service, item.on))
         ),
     )
+
+
+def with_releases_of(new: StackSpec, old: StackSpec) -> StackSpec:
+    """Return the new stack with the old `RELEASE` in the steps of services that did not change.
+
+    Clients compute that variable before the manager resolves relative mounts, so it can differ
+    between two versions of Skep even though the service stays the same.
+    """
+    before = {spec.name: spec for spec in old.services}
+    unchanged = {
+        job.name
+        for spec in new.services
+        if spec.task.run.pre_start
+        and spec.name in before
+        and release_identity(spec) == release_identity(before[spec.name])
+        for job in step_jobs(spec)
+    }
+
+    def keep(job: ServiceSpec) -> ServiceSpec:
+        is_kept = job.name in unchanged and job.name in before
+        release = lookup(before[job.name].task.run.env, RELEASE) if is_kept else None
+        if release is None:
+            return job
+        run = replace(job.task.run, env=pairs({**dict(job.task.run.env), RELEASE: release}))
+        return replace(job, task=replace(job.task, run=run))
+
+    return replace(new, services=tuple(map(keep, new.services)))
 
 
 def needs_steps(old: ServiceSpec, new: ServiceSpec) -> bool:

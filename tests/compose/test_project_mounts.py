@@ -80,3 +80,49 @@ services:
     script = "cat /project/data/seed /project/app.ini /logs/log"
     assert shell(other, "seed_app", script).split() == ["one", "two", "a", "b", "c"]
     other.skep("stack", "rm", "--volumes", "--force", "seed")
+
+
+def test_replicas_share_a_volume_and_wait_for_it_during_a_drain(cluster: Cluster) -> None:
+    stack = f"services: {{app: {{{SERVICE}, deploy: {{replicas: 2}}, volumes: ['./data:/data']}}}}"
+    project = cluster.project("replicas", {"compose.yaml": stack, "data/seed": ""})
+    assert "will not see the same files" not in project.skep("deploy", "replicas")
+    project.skep("service", "scale", "replicas_app=3")
+    (node,) = {row["node"] for row in project.rows("service", "ps", "replicas_app")}
+    shell(project, "replicas_app", "mv /data/seed /data/written")
+    project.skep("node", "update", node, "--availability", "drain")
+    project.skep("node", "update", node, "--availability", "active")
+    project.skep("deploy", "replicas")
+    assert shell(project, "replicas_app", "ls /data").split() == ["written"]
+    project.skep("stack", "rm", "--volumes", "--force", "replicas")
+
+
+def test_later_mounts_are_seeded_and_data_survives_prune_and_restore(cluster: Cluster) -> None:
+    stack = """
+services:
+  app: {{{}, user: "1234", volumes: ["./data:/data", "./app.ini:/app.ini"{}]}}
+"""
+    files = {"compose.yaml": stack.format(SERVICE, ""), "data/seed": "s\n", "app.ini": "a\n"}
+    project = cluster.project("later", files)
+    project.skep("deploy", "later")
+    shell(project, "later_app", "echo b >>/app.ini; rm /data/seed")
+    for node in cluster.nodes:
+        assert b"later_" not in node.run("docker", "volume", "ls", "-f", "dangling=true").stdout
+
+    added = ', "./data/new.ini:/new.ini", "./data/etc/conf:/conf"'
+    files = {"data/new.ini": "n\n", "data/etc/conf/x": "x\n"}
+    project.write({"compose.yaml": stack.format(SERVICE, added), **files})
+    project.skep("deploy", "later")
+    script = "echo m >>/new.ini; echo y >>/conf/x; cat /data/new.ini /conf/x /app.ini; ls /data"
+    found = shell(project, "later_app", script).split()
+    assert found == ["n", "m", "x", "y", "a", "b", "etc", "new.ini"]
+
+    (name,) = (
+        row["name"] for row in project.rows("volume", "ls") if "later_app-ini" in row["name"]
+    )
+    project.skep("volume", "backup", name, "backup.tar")
+    shell(project, "later_app", "echo lost >/app.ini")
+    project.skep("service", "scale", "later_app=0")
+    project.skep("volume", "restore", name, "backup.tar")
+    project.skep("service", "scale", "later_app=1")
+    assert shell(project, "later_app", "echo c >>/app.ini; cat /app.ini").split() == ["a", "b", "c"]
+    project.skep("stack", "rm", "--volumes", "--force", "later")

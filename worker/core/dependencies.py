@@ -12,6 +12,7 @@ from collections.abc import Iterable
 from skep.domain.base import TaskId
 from skep.domain.messages.session import Assignment, AssignmentKind, AssignmentSet
 from skep.domain.spec.service import PROCESS
+from skep.domain.spec.storage import content_of
 from skep.worker.core.events import Call, ForgetTask, StartCall, TaskEffect, UpdateDependencies
 
 
@@ -68,7 +69,7 @@ class DeferredCalls:
 
 def _may_need_dependencies(call: Call, assignment: Assignment) -> bool:
     run = assignment.spec.task.run
-    has_files = bool(run.configs or run.secrets)
+    has_files = bool(run.configs or run.secrets or content_of(run.mounts))
     if call is Call.PREPARE:
         # Only the leader knows whether a registry requires credentials.
         return has_files or assignment.spec.task.engine != PROCESS

@@ -13,7 +13,12 @@ from skep.domain.messages.control import (
     ScaledDown,
 )
 from skep.domain.options.option import with_value
-from skep.domain.releases import step_jobs, with_preserved_fields, with_restart_default_of
+from skep.domain.releases import (
+    step_jobs,
+    with_preserved_fields,
+    with_releases_of,
+    with_restart_default_of,
+)
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Service
 from skep.domain.rows.stacks import Stack
@@ -292,7 +297,8 @@ def _complete_spec(tx: Transaction, request: DeployStackRequest) -> StackSpec:
             if service is not None:
                 service_spec = with_restart_default_of(service_spec, service.spec)
         services.append(service_spec)
-    return replace(spec, services=tuple(services))
+    spec, old = replace(spec, services=tuple(services)), tx.named(Stack, spec.name)
+    return spec if old is None or request.is_rollback else with_releases_of(spec, old.spec)
 
 
 def _step_job_names(stack: Stack | None) -> frozenset[str]:

@@ -28,12 +28,14 @@ from skep.domain.messages.files import (
     SecretView,
     SetRegistryRequest,
 )
+from skep.domain.project import display
 from skep.domain.rows.objects import Config, Registry, Revision, Secret, Service
 from skep.domain.rows.stacks import Stack, StackRevision
 from skep.domain.spec.service import ServiceSpec
 from skep.domain.spec.storage import FileReference, Mount, content_of
 from skep.errors import Rejected
 from skep.manager.resources.core.checks import find_removal_blocker, list_needed_specs
+from skep.manager.resources.core.content_history import find_expired_content
 from skep.manager.resources.core.find import find
 from skep.manager.resources.core.stack_revisions import revisions_of
 from skep.manager.rpc.errors import already_exists, failed_precondition
@@ -106,7 +108,7 @@ def with_ids(view: View, spec: ServiceSpec, field: str) -> ServiceSpec:
     run = replace(
         run,
         mounts=tuple(
-            _with_content_ids(view, mount, f"{path}.mounts[{index}].project.content")
+            _with_content_ids(view, mount, f"{path}.mounts[{index}].project")
             for index, mount in enumerate(run.mounts)
         ),
         configs=_resolve_references(view, Config, run.configs, f"{path}.configs"),
@@ -118,8 +120,17 @@ def with_ids(view: View, spec: ServiceSpec, field: str) -> ServiceSpec:
 def _with_content_ids(view: View, mount: Mount, field: str) -> Mount:
     if mount.project is None:
         return mount
-    content = _resolve_references(view, Secret, mount.project.content, field)
-    return replace(mount, project=replace(mount.project, content=content))
+    if any(use.id and view.get(Secret, use.id) is None for use in content_of((mount,))):
+        raise Rejected(
+            f"{field}: the content of {display(mount.project.path)} in this revision is no longer "
+            "stored; check out that version of the project and deploy it",
+            field=field,
+        )
+    contents = {
+        name: _resolve_references(view, Secret, getattr(mount.project, name), f"{field}.{name}")
+        for name in ("content", "subpath_content")
+    }
+    return replace(mount, project=replace(mount.project, **contents))
 
 
 def check_files(view: View, specs: Mapping[str, ServiceSpec]) -> None:
@@ -165,6 +176,8 @@ def _resolve_references(
 def collect_files(tx: Transaction, stack: Stack) -> None:
     """Remove the stack's versioned configs and secrets that no current or stored spec uses.
 
+    The content of relative mounts is also removed once it exceeds the limit for old revisions.
+
     Files uploaded since the stack's last deploy are not removed: clients upload them before they
     send the next deploy, and the previous update can finish in between.
     """
@@ -181,6 +194,7 @@ def collect_files(tx: Transaction, stack: Stack) -> None:
     specs += [row.spec for row in tx.all(Revision)]
     specs += [service_spec for row in tx.all(StackRevision) for service_spec in row.spec.services]
     used = {use.id for spec in specs for _, use in revisions.files_of(spec)}
+    used -= find_expired_content(tx, stack)
     for row in candidates:
         if row.id not in used:
             tx.remove(type(row), row.id)

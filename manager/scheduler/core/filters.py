@@ -21,11 +21,11 @@ from typing import TypeVar
 
 import msgspec
 
-from skep.domain.base import NodeId, ServiceId, Struct, lookup
+from skep.domain.base import NodeId, ServiceId, Struct
 from skep.domain.hostpaths import supports_subpaths, uses_subpath
 from skep.domain.options.constraints import are_met, is_supported
 from skep.domain.options.templates import may_expand_to
-from skep.domain.project import PROJECT_ATTRIBUTE, needs_agent_support
+from skep.domain.project import can_provide, needs_agent_support
 from skep.domain.rows.nodes import (
     Availability,
     Node,
@@ -52,7 +52,7 @@ class VolumeUse(Struct, frozen=True):
     is_movable: bool = False
     kind: StorageKind = StorageKind.LOCAL
     is_common: bool = False
-    """Whether other services also use it, so that all replicas must run where their data is."""
+    """Whether it is a relative mount or other services use it, so all replicas follow its data."""
     is_read_only: bool = False
     name_on: Callable[[Node], str] | None = None
     """For a node-dependent source, returns the expanded name for a given node. In that case, `name`
@@ -291,11 +291,11 @@ COMPATIBILITY_FILTERS: tuple[Filter, ...] = (
     ),
     _compatibility(
         "project mounts",
-        lambda node, requirements: (
-            not needs_agent_support(requirements.spec.run)
-            or lookup(node.description.attributes, PROJECT_ATTRIBUTE) is not None
+        lambda node, requirements: all(
+            can_provide(node.description.attributes, mount)
+            for mount in requirements.spec.run.mounts
         ),
-        lambda count: f"relative mounts require a newer version of Skep on {_nodes(count)}",
+        lambda count: f"relative mounts require a newer Skep that runs as root on {_nodes(count)}",
         lambda requirements: needs_agent_support(requirements.spec.run),
     ),
     _compatibility(

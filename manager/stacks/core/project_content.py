@@ -18,6 +18,7 @@ from skep.errors import CallError
 from skep.manager.rpc.errors import failed_precondition
 from skep.manager.services.revisions import files_of
 from skep.manager.stacks.core.project_layout import Layout, Root, locate
+from skep.manager.stacks.core.project_support import can_seed
 from skep.manager.store.core.tables import View
 
 Content = tuple[FileReference, ...]
@@ -64,7 +65,7 @@ class Contents:
         return [uses for uses in contents if all(self._view.get(Secret, use.id) for use in uses)]
 
     def _matches(self, content: Content, local: LocalPath) -> bool:
-        first = self._view.get(Secret, content[0].id) if content else None
+        first = self._view.get(Secret, content[0].id) if content and content[0].id else None
         return first is not None and first.spec.data[: bundles.DIGEST_BYTES] == local.digest
 
     def ship(self, path: str) -> tuple[bool, Content]:
@@ -87,13 +88,40 @@ class Contents:
         return self._selected[root.path]
 
     def _select_seed(self, root: Root) -> Content:
-        stored = self._list_stored(MountKind.VOLUME, root.path)
+        # The seed of a volume that was removed must not return with its successor.
+        exists = self._view.named(Volume, root.source) is not None
+        stored = self._list_stored(MountKind.VOLUME, root.path) if exists else []
+        if not exists and root.path in self._layout.shipped:
+            stored = self._list_stored(MountKind.TMPFS, root.path)
         local = self._locals.get(root.path)
         is_readable = local is not None and local.state not in _UNAVAILABLE
         if local is None or not is_readable or local.is_file != root.is_file:
             return stored[0] if stored else ()
         if self._has_data(root) and (stored or local.problem):
             return stored[0] if stored else ()
+        if local.state is LocalPathState.EMPTY and not can_seed(self._view):
+            return ()
+        return self._take(MountKind.VOLUME, local)
+
+    def seed_subpath(self, root: Root, path: str) -> Content:
+        """Return the content of a path in a volume, unless the volume's seed provides it."""
+        if path != root.path and path not in self._selected:
+            self._selected[path] = self._select_subpath_seed(root, path)
+        return () if path == root.path else self._selected[path]
+
+    def _select_subpath_seed(self, root: Root, path: str) -> Content:
+        local, parent = self._locals[path], self._locals.get(root.path)
+        earlier = (mount.project for mount in self._history.get((MountKind.VOLUME, root.path), ()))
+        # Only a mount that is still deployed keeps its content, which keeps its tasks running.
+        if path in self._types:
+            content = next((p.subpath_content for p in earlier if p and p.path == path), None)
+            if content is not None:
+                return content
+        if local.state is not LocalPathState.CONTENT or local.problem:
+            return ()
+        is_seed_current = parent is not None and self._matches(self.seed(root), parent)
+        if not self._has_data(root) and (is_seed_current or root.path in self._uploads):
+            return ()
         return self._take(MountKind.VOLUME, local)
 
     def _has_data(self, root: Root) -> bool:
@@ -113,7 +141,7 @@ class Contents:
         return tuple(FileReference(name=name) for name in local.parts)
 
     def is_file(self, path: str) -> bool:
-        """Return whether a path inside a volume is a file. A deployed path keeps its type."""
+        """Return whether a path in a volume is a file. A deployed path keeps its type."""
         return self._types.get(path, self._locals[path].is_file)
 
     @cached_property
@@ -193,19 +221,25 @@ class Contents:
             summary = f"volume {name}, which keeps its data"
         elif local.state is LocalPathState.CONTENT:
             summary = f"new volume {name}, seeded once with the local content"
+        elif seed and local.state is not LocalPathState.EMPTY:
+            summary = f"new volume {name}, seeded once with the content of an earlier deploy"
         else:
             summary = f"new volume {name}, initially empty"
         if not is_used and local.state is LocalPathState.UNKNOWN and not seed and path == root.path:
             return summary, "was not uploaded, so it starts as an empty directory"
         if local.state is not LocalPathState.CONTENT:
             return summary, ""
-        if path != root.path:
+        if path != root.path and (path in self._uploads or self._selected.get(path)):
+            summary += ", and seeded once unless the volume already has it"
+            is_current = path in self._uploads or self._matches(self._selected[path], local)
+        elif path != root.path:
             # If the root is mounted too, its warning covers this path.
             is_current = root.path in self._layout.requested and (
                 self._locals[root.path].state is LocalPathState.CONTENT
             )
         else:
-            is_current = not is_used or self._matches(seed, local)
+            # A new seed never reaches a volume that is already in use.
+            is_current = not is_used or (self._matches(seed, local) and path not in self._uploads)
         return summary, "" if is_current else self._explain_stale(path, root)
 
     def _explain_stale(self, path: str, root: Root) -> str:

@@ -8,6 +8,7 @@ They are recorded in `Volume` rows, which outlive services and stacks.
 from __future__ import annotations
 
 import posixpath
+import re
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
@@ -54,8 +55,13 @@ class Layout:
         self.services = self._list_services()
         deployed = [mount for old in self.services.values() for mount in old.task.run.mounts]
         self.shipped = {m.project.path for m in deployed if m.project and m.kind is MountKind.TMPFS}
+        self._stored = {
+            m.project.path for m in deployed if m.project and m.kind is not MountKind.TMPFS
+        }
         self.roots = dict(self._list_recorded_roots(deployed))
         self._add_legacy_roots(deployed)
+        if self._stack is not None and self._stack.expires_at_ns is not None:
+            self.roots = dict(self._list_preview_roots()) | self.roots
 
     def unresolved_path(self, mount: Mount) -> str:
         """Return the project path of a mount that the manager has to resolve, or ""."""
@@ -68,7 +74,8 @@ class Layout:
 
     def find_root(self, path: str) -> Root | None:
         """Return the root that stores a path, or None if it has none."""
-        if path in self.shipped and path not in self.roots and not self.is_writable(path):
+        # A copy stays a copy even if a release that was rolled back left a volume for its path.
+        if path in self.shipped and path not in self._stored and not self.is_writable(path):
             return None
         return next((self.roots[item] for item in lineage(path) if item in self.roots), None)
 
@@ -133,6 +140,27 @@ class Layout:
                 best = min(matches, key=lambda s: (s not in at_target, s != exact, len(s), s))
                 self.roots[path] = Root(path, MountKind.BIND, best, is_legacy=True)
                 taken.add(best)
+
+    def _list_preview_roots(self) -> Iterator[tuple[str, Root]]:
+        """Yield the volumes that replaced a preview's bind mounts, as in Skep 0.2.0.
+
+        Their names depend on where the project directory was, so they are matched by target.
+        """
+        mounts = (mount for service in self._spec.services for mount in service.task.run.mounts)
+        named = {mount.source for mount in mounts}
+        pattern = re.compile(rf"{re.escape(self._spec.name)}_[A-Za-z0-9-]*-[0-9a-f]{{6}}")
+        files = {local.path for local in self._spec.local_paths if local.is_file}
+        for service in self._spec.services:
+            old = self.services.get(service.name)
+            volumes = {
+                mount.target: mount.source
+                for mount in (() if old is None else old.task.run.mounts)
+                if mount.kind is MountKind.VOLUME and not (mount.project or mount.driver)
+            }
+            for mount in service.task.run.mounts:
+                path, name = self.unresolved_path(mount), volumes.get(mount.target, "")
+                if path and path not in files and name not in named and pattern.fullmatch(name):
+                    yield path, Root(path, MountKind.VOLUME, name)
 
     def _list_directories(self) -> set[str]:
         """Return the project directories that the host paths of the roots imply."""

@@ -26,6 +26,7 @@ from skep.domain.storage import normalize_path, storage_of
 from skep.manager.rpc.errors import failed_precondition
 from skep.manager.stacks.core.project_content import Contents
 from skep.manager.stacks.core.project_layout import Layout, Root, locate
+from skep.manager.stacks.core.project_support import check_support
 from skep.manager.store.core.tables import View
 from skep.manager.store.core.transaction import Transaction
 
@@ -59,13 +60,15 @@ def resolve_mounts(
         The spec to store, and the outcome for each path.
 
     Raises:
-        CallError: A read-only path is missing, or content that is needed cannot be shipped.
+        CallError: A read-only path is missing, content that is needed cannot be shipped, or no
+            node can provide a mount.
     """
     if not spec.local_paths:
         return spec, ()
     resolver = _Resolver(view, spec, in_place, is_plan=is_plan)
     spec = replace(spec, services=tuple(map(resolver.resolve, spec.services)), local_paths=())
     check_stack(spec)
+    check_support(view, spec)
     return spec, resolver.describe()
 
 
@@ -86,7 +89,9 @@ class _Resolver:
                 layout.roots[path] = Root(path, MountKind.BIND, source)
             elif layout.is_writable(path) and layout.find_root(path) is None:
                 name = volume_name(spec.name, path)
-                layout.roots[path] = Root(path, MountKind.VOLUME, name, local.is_file)
+                is_read = local.state in (LocalPathState.CONTENT, LocalPathState.EMPTY)
+                is_file = local.is_file if is_read else self._contents.is_file(path)
+                layout.roots[path] = Root(path, MountKind.VOLUME, name, is_file)
 
     def resolve(self, spec: ServiceSpec) -> ServiceSpec:
         """Return a service's spec with its project mounts resolved."""
@@ -122,7 +127,13 @@ class _Resolver:
             project = None if root.is_legacy else ProjectMount(path=path)
             return replace(mount, source=locate(root, path), project=project)
         is_file = root.is_file if path == root.path else self._contents.is_file(path)
-        content = self._contents.seed(root)
+        project = ProjectMount(
+            path=path,
+            root=root.path,
+            is_file=is_file,
+            content=self._contents.seed(root),
+            subpath_content=self._contents.seed_subpath(root, path),
+        )
         return Mount(
             kind=MountKind.VOLUME,
             target=mount.target,
@@ -132,7 +143,7 @@ class _Resolver:
             is_movable=mount.is_movable,
             # A bind mount hides the image's files.
             is_no_copy=True,
-            project=ProjectMount(path=path, root=root.path, is_file=is_file, content=content),
+            project=project,
         )
 
     def _imply_mounts(self, parent: Mount, path: str, targets: set[str]) -> Iterator[Mount]:

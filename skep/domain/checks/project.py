@@ -46,8 +46,10 @@ def check_project_mounts(mounts: Sequence[Mount], field: str) -> None:
 def _find_problem(mount: Mount, project: ProjectMount) -> str:
     if not is_project_path(project.path):
         return "the path must be normalized and relative"
-    if len(project.content) > PARTS_LIMIT:
+    if max(len(project.content), len(project.subpath_content)) > PARTS_LIMIT:
         return f"the content is limited to {PARTS_LIMIT} parts"
+    if project.subpath_content and not (mount.kind is MountKind.VOLUME and mount.subpath):
+        return "only a subpath of a volume can have separate content"
     match mount.kind:
         case MountKind.BIND if not project.content:
             return ""

@@ -274,6 +274,7 @@ MOUNTS: Type = items(
         Option("project.is_file", BOOLEAN).allow_deployers(),
         Option("project.content", _CONTENT).allow_deployers(),
         Option("project.is_implied", BOOLEAN).allow_deployers(),
+        Option("project.subpath_content", _CONTENT).allow_deployers(),
     ),
     usual={"kind": MountKind.VOLUME},
     problem=_mount_problem,

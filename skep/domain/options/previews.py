@@ -76,7 +76,8 @@ CHECKED = frozenset[str]().union(
     _paths("services.", "name labels ports.published routes.host schedule.*"),
     _paths("services.task.", "engine reservations.* networks.network networks.aliases"),
     _paths("services.task.", "networks.address"),
-    _paths(f"{_RUN}mounts.", "kind source is_read_only driver driver_options project.content.*"),
+    _paths(f"{_RUN}mounts.", "kind source is_read_only driver driver_options"),
+    _paths(f"{_RUN}mounts.project.", "content.* subpath_content.*"),
     _paths(_RUN, "configs.name configs.id secrets.name secrets.id"),
     _paths(_CONTAINER, "hostname labels network_mode"),
 )

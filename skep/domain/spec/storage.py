@@ -108,6 +108,10 @@ class ProjectMount(Struct, frozen=True, kw_only=True):
     """Whether the manager added this mount, because `path` is stored separately from an ancestor
     that the service mounts.
     """
+    subpath_content: tuple[FileReference, ...] = ()
+    """The bundle of `path`, if `content` may not include it. It is seeded once, and only if the
+    volume does not have the path.
+    """
 
 
 class LocalPathState(enum.Enum):
@@ -151,7 +155,8 @@ class LocalPath(Struct, frozen=True, kw_only=True):
 
 def content_of(mounts: Iterable[Mount]) -> tuple[FileReference, ...]:
     """Return the distinct secrets that hold the content of these mounts."""
-    uses = (use for mount in mounts if mount.project for use in mount.project.content)
+    projects = (mount.project for mount in mounts if mount.project)
+    uses = (use for project in projects for use in (*project.content, *project.subpath_content))
     return tuple(dict.fromkeys(uses))
 
 

@@ -151,9 +151,11 @@ class Boundary:
 def can_write(mount: Mount) -> bool:
     """Return whether a mount can modify its source.
 
-    An empty volume is populated with the image's files even if it is mounted read-only.
+    An empty volume is populated with the image's files even if it is mounted read-only. For a
+    project mount, the agent also seeds the volume and creates subpaths in it.
     """
-    return not mount.is_read_only or (mount.kind is MountKind.VOLUME and not mount.is_no_copy)
+    is_filled = not mount.is_no_copy or mount.project is not None
+    return not mount.is_read_only or (mount.kind is MountKind.VOLUME and is_filled)
 
 
 def find_network_stack(view: View, network: Network) -> str:

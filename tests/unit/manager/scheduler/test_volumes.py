@@ -10,6 +10,7 @@ import pytest
 from skep.domain.base import NodeId, ServiceId, VolumeId, pairs, replace
 from skep.domain.messages.control import RemoveNodeRequest
 from skep.domain.messages.files import RenewVolumeRequest
+from skep.domain.project import PROJECT_ATTRIBUTE
 from skep.domain.rows.nodes import Availability, Node, NodeState
 from skep.domain.rows.objects import (
     LostVolume,
@@ -22,7 +23,7 @@ from skep.domain.rows.objects import (
 )
 from skep.domain.rows.states import TaskState
 from skep.domain.spec.service import Placement, RunSpec, ServiceMode, ServiceSpec, TaskSpec
-from skep.domain.spec.storage import Mount, MountKind
+from skep.domain.spec.storage import Mount, MountKind, ProjectMount
 from skep.domain.volumes import is_node_local
 from skep.errors import CallError
 from skep.manager.control.core.nodes import remove_node
@@ -253,6 +254,18 @@ def test_other_slots_are_placed_freely_and_get_their_own_locations() -> None:
     assert result.placements["a"] == "n2"
     assert {result.placements["b"], result.placements["c"]} == {"n1", "n3"}
     assert {slot for _, slot, _ in result.volumes["data"]} == {1, 2, 3}
+
+
+def test_replicas_share_the_volume_of_a_relative_mount() -> None:
+    mount = volume_mount(project=ProjectMount(path="data", root="data"))
+    attributes = ((PROJECT_ATTRIBUTE, "supported"),)
+    nodes = [replace(n, description=replace(n.description, attributes=attributes)) for n in NODES]
+    row = Volume(id=VolumeId("v"), name="data", project_path="data")
+    tasks = (waiting("a", 1), waiting("b", 2), waiting("c", 3))
+    result = SchedulerPass(*nodes, web(mount), row, *tasks)
+    assert set(result.placements.values()) in ({"n1"}, {"n2"}, {"n3"})
+    # An older agent would mount the volume without seeding it.
+    assert "require a newer Skep" in SchedulerPass(*NODES, web(mount), row, *tasks).placements["a"]
 
 
 def test_templated_volume_has_a_name_per_slot() -> None:

@@ -132,8 +132,12 @@ class ContainerFiles:
         """Return the directory for a task's read-only copies of project paths.
 
         It is a separate tmpfs among the task's secrets, because its files may be executable. Raises
-        Rejected if it cannot be mounted.
+        Rejected if it cannot be mounted. Without root, it is a private directory on disk.
         """
+        if os.geteuid() != 0:
+            directory = self._ensure_directory(task_id) / _PROJECT
+            directory.mkdir(exist_ok=True, mode=0o700)
+            return directory
         ensure_tmpfs(self._paths.secrets)
         directory = self._paths.secrets / task_id / _PROJECT
         directory.parent.mkdir(exist_ok=True, mode=0o700)
@@ -147,6 +151,7 @@ class ContainerFiles:
         if os.path.ismount(project := self._paths.secrets / task_id / _PROJECT):
             ctypes.CDLL(None).umount2(os.fsencode(project), _MNT_DETACH)
         shutil.rmtree(self._paths.secrets / task_id, ignore_errors=True)
+        shutil.rmtree(self._paths.directory / task_id / _PROJECT, ignore_errors=True)
 
     def remove_files(self, task_id: str) -> None:
         """Remove a task's configs and secrets."""

@@ -19,7 +19,7 @@ from pathlib import Path
 from skep.domain import bundles
 from skep.domain.base import replace
 from skep.domain.messages.session import Assignment
-from skep.domain.project import display
+from skep.domain.project import display, needs_seeding
 from skep.domain.spec.service import RunSpec
 from skep.domain.spec.storage import LOCAL, Mount, MountKind, ProjectMount
 from skep.domain.storage import normalize_path
@@ -73,6 +73,9 @@ class ProjectMounter:
                     copy = (creation.assignment, number, mount, targets)
                     mounts.append(await self.work.in_thread(self._copy, *copy))
                     continue
+                if self.config.filler is None and not needs_seeding(mount):
+                    mounts.append(mount)
+                    continue
                 data = await self._ensure_volume(mount)
                 if not await self.work.in_thread(trees.is_seeded, data):
                     await self._seed(mount, data)
@@ -80,11 +83,12 @@ class ProjectMounter:
                     uid = await self._find_uid(creation, record)
                 entry = (creation.assignment, mount, data, targets, uid or 0)
                 mounts.append(await self.work.in_thread(self._enter, *entry))
-        return replace(run, mounts=tuple(mounts))
+        return replace(run, mounts=(*mounts, *rules.list_references(run.mounts)))
 
-    def _unpack(self, mount: Mount) -> list[bundles.Entry]:
+    def _unpack(self, mount: Mount, *, is_subpath: bool = False) -> list[bundles.Entry]:
         assert mount.project is not None
-        parts = [self.config.dependencies.files.get(use.id) for use in mount.project.content]
+        content = mount.project.subpath_content if is_subpath else mount.project.content
+        parts = [self.config.dependencies.files.get(use.id) for use in content]
         if None in parts:
             raise Retryable(f"{display(mount.project.path)} has not been received yet")
         if not parts:
@@ -124,6 +128,16 @@ class ProjectMounter:
             raise Rejected(f"the content of {name!r} must be a directory")
         return rules.inside_directory(name, entries[0])
 
+    def _unpack_subpath(self, mount: Mount) -> list[bundles.Entry]:
+        return rules.as_seed(self._unpack(mount, is_subpath=True))
+
+    def _list_claims(self, mount: Mount, data: Path, uid: int) -> list[bundles.Entry]:
+        assert mount.project is not None
+        seed = self._unpack_seed(mount)
+        if mount.project.subpath_content:
+            seed += rules.below_subpath(mount.subpath, self._unpack_subpath(mount))
+        return rules.list_claims(seed, trees.list_created(data), mount.subpath, uid)
+
     async def _seed(self, mount: Mount, data: Path) -> None:
         entries = await self.work.in_thread(self._unpack_seed, mount)
         # A running container would keep the directory that seeding replaces.
@@ -145,6 +159,8 @@ class ProjectMounter:
         subpath, engine_mount = mount.subpath, mount
         if subpath:
             assert self.config.storage is not None
+            if mount.project.subpath_content:
+                trees.seed_subpath(data, subpath, lambda: self._unpack_subpath(mount))
             if not mount.project.is_file:
                 trees.record_created(data, subpath)
             with trees.open_subpath(data, subpath, create=not mount.project.is_file) as path:
@@ -152,14 +168,7 @@ class ProjectMounter:
                 source = self.config.storage.pin_path(key, path, assignment.task.id)
             engine_mount = _bind(mount, source)
         if uid and not mount.is_read_only:
-            trees.claim(
-                data,
-                subpath,
-                uid,
-                lambda: rules.list_claims(
-                    self._unpack_seed(mount), trees.list_created(data), subpath, uid
-                ),
-            )
+            trees.claim(data, subpath, uid, lambda: self._list_claims(mount, data, uid))
         _create_mount_points(data, subpath, mount, targets)
         return engine_mount
 

@@ -24,9 +24,9 @@ _CREATE = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
 
 
 def write_tree(root: Path, entries: Sequence[Entry], offset: tuple[int, int] = (0, 0)) -> None:
-    """Create `root` from the entries of `bundles.unpack`, in a directory that only root can reach.
+    """Create `root` from the entries of `bundles.unpack`, in a directory that tasks cannot reach.
 
-    `offset` is added to user and group IDs, for engines that remap them.
+    `offset` is added to user and group IDs, for engines that remap them. Only root sets owners.
     """
     for entry in entries:
         path = root / os.fsdecode(entry.path)
@@ -37,7 +37,8 @@ def write_tree(root: Path, entries: Sequence[Entry], offset: tuple[int, int] = (
         else:
             with open(os.open(path, _CREATE, 0o600), "wb") as file:
                 file.write(entry.data)
-        os.lchown(path, entry.uid + offset[0], entry.gid + offset[1])
+        if os.geteuid() == 0:
+            os.lchown(path, entry.uid + offset[0], entry.gid + offset[1])
         if not stat.S_ISLNK(entry.mode):
             path.chmod(stat.S_IMODE(entry.mode))
 
@@ -66,11 +67,7 @@ def seed(data: Path, entries: Sequence[Entry]) -> None:
             if entries and not os.listdir(data):
                 owner = data.stat()
                 offset = owner.st_uid
-                write_tree(staging, entries, (owner.st_uid, owner.st_gid))
-                for entry in entries:
-                    if not stat.S_ISLNK(entry.mode):
-                        with _open(staging / os.fsdecode(entry.path)) as fd:
-                            os.fsync(fd)
+                _write_durably(staging, entries, (owner.st_uid, owner.st_gid))
                 staging.rename(data)
                 os.fsync(parent_fd)
         except OSError as error:
@@ -80,6 +77,52 @@ def seed(data: Path, entries: Sequence[Entry]) -> None:
             shutil.rmtree(staging, ignore_errors=True)
         data.with_name(_MARKER).write_text(str(offset))
         os.fsync(parent_fd)
+
+
+def seed_subpath(data: Path, subpath: str, list_entries: Callable[[], Sequence[Entry]]) -> None:
+    """Create a subpath of a seeded volume, unless it exists or has been seeded before.
+
+    As in `seed`, a crash leaves all of the content or none, and nothing is overwritten.
+    """
+    marker = data.with_name(f"{_MARKER}-{_hash(subpath)}")
+    staging = data.with_name(_STAGING)
+    parent, name = os.path.split(subpath)
+    with _open(data.parent) as lock_fd:
+        fcntl.flock(lock_fd, fcntl.LOCK_EX)
+        if marker.exists():
+            return
+        if parent:
+            record_created(data, parent)
+        with open_subpath(data, parent) as directory, _open(Path(directory)) as directory_fd:
+            if not os.path.lexists(os.path.join(directory, name)):
+                offset = _read_offset(data)
+                shutil.rmtree(staging, ignore_errors=True)
+                staging.mkdir(mode=0o700)
+                try:
+                    _write_durably(staging / "new", list_entries(), (offset, offset))
+                    # Neither replaces data that a task has created in the meantime.
+                    move = os.rename if (staging / "new").is_dir() else os.link
+                    move(staging / "new", name, dst_dir_fd=directory_fd)
+                    os.fsync(directory_fd)
+                finally:
+                    shutil.rmtree(staging, ignore_errors=True)
+        marker.touch()
+
+
+def _write_durably(root: Path, entries: Sequence[Entry], offset: tuple[int, int]) -> None:
+    write_tree(root, entries, offset)
+    for entry in entries:
+        if not stat.S_ISLNK(entry.mode):
+            with _open(root / os.fsdecode(entry.path)) as fd:
+                os.fsync(fd)
+
+
+def _read_offset(data: Path) -> int:
+    return int(data.with_name(_MARKER).read_text() or 0)
+
+
+def _hash(subpath: str) -> str:
+    return hashlib.sha256(subpath.encode()).hexdigest()[:16]
 
 
 def record_created(data: Path, subpath: str) -> None:
@@ -102,11 +145,10 @@ def claim(data: Path, subpath: str, uid: int, list_claims: Callable[[], Sequence
 
     Entries that have been removed or have changed their owner since seeding are skipped.
     """
-    digest = hashlib.sha256(subpath.encode()).hexdigest()[:16]
-    marker = data.with_name(f"{_MARKER}-{uid}-{digest}")
+    marker = data.with_name(f"{_MARKER}-{uid}-{_hash(subpath)}")
     if marker.exists():
         return
-    offset = int(data.with_name(_MARKER).read_text() or 0)
+    offset = _read_offset(data)
     for entry in list_claims():
         name = os.fsdecode(entry.path)
         with contextlib.suppress(OSError), open_subpath(data, name, create=False) as path:

@@ -9,11 +9,13 @@ from collections.abc import Iterable, Mapping, Sequence
 from skep.domain.base import replace
 from skep.domain.bundles import Entry
 from skep.domain.project import lineage
-from skep.domain.spec.storage import Mount
+from skep.domain.spec.storage import Mount, MountKind
 from skep.domain.storage import normalize_path
 
 DIRECTORY = Entry(path=b"", mode=stat.S_IFDIR | 0o755)
 """The content of a path that is missing from the project directory."""
+
+_REFERENCES = "/.skep-volumes"
 
 
 def as_read_only(entries: Iterable[Entry]) -> list[Entry]:
@@ -57,6 +59,30 @@ def list_claims(
 def inside_directory(name: str, file: Entry) -> list[Entry]:
     """Return the entries of a directory that contains only this file."""
     return [DIRECTORY, replace(file, path=name.encode())]
+
+
+def below_subpath(subpath: str, entries: Iterable[Entry]) -> list[Entry]:
+    """Return the entries of a subpath's bundle with paths that are relative to its volume."""
+    base = subpath.encode()
+    return [replace(entry, path=posixpath.join(base, entry.path).rstrip(b"/")) for entry in entries]
+
+
+def list_references(mounts: Iterable[Mount]) -> list[Mount]:
+    """Return a read-only mount of each volume that holds a single file.
+
+    The engine gets that file as a bind mount. Without a reference, it would consider the volume
+    unused, and `docker volume prune` would delete it while the task runs.
+    """
+    names = {
+        mount.source
+        for mount in mounts
+        if mount.subpath and mount.project and mount.project.path == mount.project.root
+    }
+    template = Mount(kind=MountKind.VOLUME, target="", is_read_only=True, is_no_copy=True)
+    return [
+        replace(template, source=name, target=f"{_REFERENCES}/{number}")
+        for number, name in enumerate(sorted(names))
+    ]
 
 
 def list_mount_points(mount: Mount, targets: Mapping[str, bool]) -> list[tuple[str, bool]]:
