@@ -155,6 +155,7 @@ STEPS = (
     "original-returns",
     "outages",
     "previews",
+    "project-mounts",
     "rare-tests",
     "repaired-jobs",
     "restart-loop",

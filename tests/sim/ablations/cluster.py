@@ -500,6 +500,10 @@ ABLATIONS = {
     "stack files are removed": Ablation(
         storage.keep_stack_files, "files", range(5), ("left behind",)
     ),
+    # A relative mount keeps its volume, whatever the next deploy mounts.
+    "project roots are kept": Ablation(
+        storage.forget_project_roots, "project-mounts", range(2), ("separated a service",)
+    ),
     # A lost storage node is replaced only if the other replicas are in sync.
     "replicas in sync": Ablation(
         storage.skip_sync_check, "copies", range(10, 20), ("writes are lost",)

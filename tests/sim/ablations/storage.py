@@ -20,6 +20,7 @@ from skep.manager.resources.core import checks, files, volumes
 from skep.manager.scheduler.core import filters
 from skep.manager.scheduler.core.volumes import VolumeLocations
 from skep.manager.stacks.core import removal
+from skep.manager.stacks.core.project_layout import Layout
 from skep.manager.storage.core import pool
 from skep.manager.store.core.transaction import Transaction
 from skep.worker.adapters.removals import VolumeRemovals
@@ -147,6 +148,11 @@ def ignore_old_task_specs(patch: pytest.MonkeyPatch) -> None:
 def keep_stack_files(patch: pytest.MonkeyPatch) -> None:
     """Keep a stack's configs and secrets when the stack is removed."""
     patch.setattr(removal, "remove_stack_files", lambda tx, stack: None)
+
+
+def forget_project_roots(patch: pytest.MonkeyPatch) -> None:
+    """Decide where relative mounts are stored without regard to earlier deploys."""
+    patch.setattr(Layout, "_list_recorded_roots", lambda *_: ())
 
 
 def skip_sync_check(patch: pytest.MonkeyPatch) -> None:

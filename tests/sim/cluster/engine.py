@@ -18,6 +18,7 @@ from skep.domain.messages.session import Assignment
 from skep.domain.spec.hooks import per_replica
 from skep.domain.spec.service import HealthCheck
 from skep.domain.spec.stopping import StopPolicy, stop_policy
+from skep.domain.spec.storage import content_of
 from skep.errors import Rejected, Retryable
 from skep.runtime.env import Env
 from skep.worker.engine.dependencies import Dependencies
@@ -442,7 +443,7 @@ class FakeEngine:
 
     def _given(self, assignment: Assignment) -> dict[str, bytes]:
         run, files = assignment.spec.task.run, {}
-        for use in (*run.configs, *run.secrets):
+        for use in (*run.configs, *run.secrets, *content_of(run.mounts)):
             file = self._dependencies.files.get(use.id)
             if file is None:
                 raise Retryable(f"{use.name} has not arrived yet")

@@ -10,6 +10,7 @@ from skep.domain.base import ClusterId, NodeId
 from skep.domain.messages.attach import AttachRequest
 from skep.domain.messages.endpoints import Diagnosis, NetworkQuery, RouterFiles
 from skep.domain.messages.session import Assignment, NodeDirective
+from skep.domain.project import PROJECT_ATTRIBUTE
 from skep.domain.rows.nodes import (
     BOOT_ATTRIBUTE,
     SUBNETS_ATTRIBUTE,
@@ -153,7 +154,12 @@ class Worker:
                 memory_bytes=8 * GIB,
                 engines=self.engines,
                 plane=KERNEL,
-                attributes=((SUBNETS_ATTRIBUTE, str(SUBNETS_LIMIT)), *boot, *self.volumes.notes),
+                attributes=(
+                    (SUBNETS_ATTRIBUTE, str(SUBNETS_LIMIT)),
+                    (PROJECT_ATTRIBUTE, "supported"),
+                    *boot,
+                    *self.volumes.notes,
+                ),
             ),
             managers=self.managers,
             fingerprint=self.fingerprint,

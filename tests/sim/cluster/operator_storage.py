@@ -31,7 +31,14 @@ from skep.domain.messages.files import (
 from skep.domain.rows.nodes import NodeState
 from skep.domain.rows.objects import Config, Registry, Secret, Volume
 from skep.domain.spec.service import DOCKER, Placement, RunSpec, ServiceSpec
-from skep.domain.spec.storage import ConfigSpec, FileReference, Mount, MountKind, SecretSpec
+from skep.domain.spec.storage import (
+    ConfigSpec,
+    FileReference,
+    Mount,
+    MountKind,
+    SecretSpec,
+    content_of,
+)
 from skep.manager.store.core.tables import Tables
 from tests.sim.cluster.operator_services import has_host_port
 from tests.sim.environment.world import World
@@ -305,7 +312,7 @@ def _placeable(spec: ServiceSpec) -> ServiceSpec:
 
 def used_files(run: RunSpec) -> frozenset[str]:
     """Return the IDs of the configs and secrets that a task receives."""
-    return frozenset(use.id for use in (*run.configs, *run.secrets))
+    return frozenset(use.id for use in (*run.configs, *run.secrets, *content_of(run.mounts)))
 
 
 def list_storage_problems(storage: Storage, tables: Tables) -> list[str]:
