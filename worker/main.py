@@ -34,6 +34,7 @@ from skep.domain.project import PROJECT_ATTRIBUTE, UNPRIVILEGED
 from skep.domain.rows.nodes import (
     BOOT_ATTRIBUTE,
     RELEASE_ATTRIBUTE,
+    TASK_DNS_ATTRIBUTE,
     TASK_STREAMS_ATTRIBUTE,
     NodeDescription,
     NodeRole,
@@ -423,6 +424,7 @@ def _description(config: ConfigFile, notes: Pairs) -> NodeDescription:
             (BOOT_ATTRIBUTE, read_boot_id()),
             *probing,
             (PROJECT_ATTRIBUTE, "supported" if can_mount() else UNPRIVILEGED),
+            (TASK_DNS_ATTRIBUTE, "supported"),
             (TASK_STREAMS_ATTRIBUTE, "supported"),
             *notes,
         ),

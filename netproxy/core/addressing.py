@@ -50,3 +50,9 @@ class KernelAddressing:
 
 
 Addressing = RelayAddressing | KernelAddressing
+
+
+TASK_DNS = ("127.0.0.11", 53)
+"""The address of the DNS server inside each task's namespace."""
+MOVED_DNS_PORT = 61053
+"""The port on which it really listens if the task needs port 53. It is not an ephemeral port."""

@@ -25,6 +25,7 @@ from skep.domain.messages.endpoints import (
     RouterFiles,
 )
 from skep.errors import CallError, Code, Rejected, Retryable
+from skep.netproxy.core.addressing import TASK_DNS
 from skep.netproxy.core.dataplane import AttachResult, Dataplane
 from skep.netproxy.core.snapshot import ClusterSnapshot
 from skep.netproxy.dns.core.protocol import Listen, ScopeError
@@ -34,7 +35,6 @@ from skep.netproxy.network.checks import DriftChecker, find_unreachable, select_
 from skep.netproxy.network.core.attachments import (
     FORGOTTEN_S,
     SET_LIMIT,
-    TASK_DNS,
     Attached,
     Attachments,
     DnsAddresses,

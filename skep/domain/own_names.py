@@ -1,6 +1,6 @@
-"""The names of a task's own service that its health check uses.
+"""What a task needs from its node's DNS server, above all the own names that its health check uses.
 
-Workers add them to the task's /etc/hosts, so that the check reaches that task and no other replica.
+Workers add those names to the task's /etc/hosts, so that the check reaches no other replica.
 """
 
 from __future__ import annotations
@@ -9,21 +9,34 @@ import re
 from collections.abc import Sequence
 
 from skep.domain.base import Pairs
-from skep.domain.spec.service import ServiceSpec
+from skep.domain.spec.service import EndpointMode, ServiceSpec
 
-_WORD = re.compile(r"[A-Za-z0-9_.-]+")
-_VARIABLE = re.compile(r"\$\{?([A-Za-z_][A-Za-z0-9_]*)")
+_DNS_PORT = 53
+_NAME = r"[A-Za-z0-9_.-]+"
+_WORD = re.compile(f"({_NAME})")
+# A word that can only be a host: in a URL, after a host option, or before a port.
+_HOST = re.compile(
+    rf"(?://|@|/dev/tcp/|\s-h\s*|\s--?host(?:name)?[=\s]+)[\"']?({_NAME})(?![\w.-]|:[^\s/]*@)"
+    rf"|(?<![\w./-])({_NAME}):[0-9]+(?![\w@])"
+    rf"|\bnc(?:\s+-\w+(?:\s+[0-9]+)?)*\s+({_NAME})"
+)
+_VARIABLE = re.compile(r"\$(?:\{([A-Za-z_]\w*)[^}]*\}|([A-Za-z_]\w*))")
 
 
 def find_checked_names(spec: ServiceSpec, test: Sequence[str], env: Pairs) -> tuple[str, ...]:
     """Return the service's names that occur in a health check or in the variables that it uses.
 
     The first word of the command is skipped, because services are often named after their binary.
+    In dnsrr mode, replicas find each other through these names, so a word counts only if it is
+    certainly a host, unlike the user in `pg_isready -U postgres`.
     """
-    command = " ".join(test[1:]).strip()
-    variables = set(_VARIABLE.findall(command))
-    texts = (command.partition(" ")[2], *(value for name, value in env if name in variables))
-    words = {word.lower().removesuffix(".") for text in texts for word in _WORD.findall(text)}
+    values = dict(env)
+    command = _VARIABLE.sub(lambda use: values.get(use[1] or use[2], ""), " ".join(test[1:]))
+    if spec.endpoint_mode is EndpointMode.DNSRR:
+        matches = _HOST.finditer(command)
+    else:
+        matches = _WORD.finditer(command.strip().partition(" ")[2])
+    words = {"".join(match.groups("")).lower().removesuffix(".") for match in matches}
     names = (
         name.lower()
         for use in spec.task.networks
@@ -31,3 +44,25 @@ def find_checked_names(spec: ServiceSpec, test: Sequence[str], env: Pairs) -> tu
         for name in (alias, f"{alias}.{use.network}")
     )
     return tuple(name for name in dict.fromkeys(names) if name in words)
+
+
+def list_service_names(spec: ServiceSpec, stack: str) -> tuple[str, ...]:
+    """Return a service's full name, and its name within `stack` if that resolves."""
+    short = spec.name.removeprefix(f"{stack}_")
+    has_short = stack and any(short in use.aliases for use in spec.task.networks)
+    return (spec.name.lower(), short.lower()) if has_short else (spec.name.lower(),)
+
+
+def serves_dns(spec: ServiceSpec) -> bool:
+    """Return whether a service publishes or exposes port 53."""
+    targets = [port.target for port in spec.ports] + [port.target for port in spec.exposed]
+    return _DNS_PORT in targets
+
+
+def needs_task_dns(spec: ServiceSpec) -> bool:
+    """Return whether a spec relies on DNS behavior that nodes lack up to release 0.2.0."""
+    run = spec.task.run
+    if run.container.network_mode:
+        return False
+    test = run.health.test if run.health else ()
+    return bool(run.container.dns or serves_dns(spec) or find_checked_names(spec, test, run.env))

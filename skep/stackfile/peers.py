@@ -14,14 +14,16 @@ from skep.domain.base import replace
 from skep.domain.checks.service import ALIASES_LIMIT
 from skep.domain.options.option import with_value
 from skep.domain.options.values import DNS_NAME
+from skep.domain.own_names import find_checked_names
 from skep.domain.spec.order import Dependency
-from skep.domain.spec.service import ServiceSpec
+from skep.domain.spec.service import EndpointMode, ServiceSpec
 from skep.stackfile import keys, nodes
 from skep.stackfile.networks import Networks
 from skep.stackfile.order import Order, ParsedDependency
 from skep.stackfile.reader import Cursor
 
 _MODE = "task.run.container.network_mode"
+_SCRIPTS = (".sh", ".py", ".js", ".rb", ".php", "healthcheck")
 _SINGLE_NODE = ("node.hostname==", "node.id==")
 
 
@@ -62,6 +64,8 @@ def connect_peers(
     for link in links:
         peers.add_link(link)
     _warn_about_shared_host(peers.specs, cursors)
+    for key, spec in peers.specs.items():
+        _warn_about_own_name(key, spec, cursors[key])
     return list(peers.specs.values()), _with_links(order, links, prefix)
 
 
@@ -96,6 +100,9 @@ class _Peers:
     def add_link(self, link: _Link) -> None:
         """Make a link's alias resolve on the networks that the two services share."""
         shared = self._networks_of(link.source) & self._networks_of(link.target)
+        # Other stacks would see the alias on an external network.
+        external = {item.spec.name for item in self._networks.by_key.values() if item.is_external}
+        shared = shared - external or shared
         if not shared:
             link.cursor.warn(
                 f"'{link.alias}' will not resolve, because '{link.source}' and '{link.target}' "
@@ -212,6 +219,25 @@ def _warn_about_shared_host(
             f"services {', '.join(group)} may run on different nodes, and then cannot reach each "
             "other through localhost or host-gateway; if they need to, give each the same "
             "constraint, such as deploy: {placement: {constraints: [node.hostname == NAME]}}"
+        )
+
+
+def _warn_about_own_name(key: str, spec: ServiceSpec, cursor: Cursor) -> None:
+    """Warn if the replicas of a dnsrr service and their health checks may need the same name."""
+    run = spec.task.run
+    is_single = spec.mode.is_counted and (spec.replicas or 0) < 2
+    if spec.endpoint_mode is not EndpointMode.DNSRR or run.health is None or is_single:
+        return
+    where = _child(cursor, "healthcheck") or cursor
+    if names := find_checked_names(spec, run.health.test, run.env):
+        where.warn(
+            f"the health check uses '{names[0]}', so inside a task that name leads only to the "
+            f"task itself; replicas must use 'tasks.{key}' to find each other"
+        )
+    elif any(word.endswith(_SCRIPTS) for word in " ".join(run.health.test).split()):
+        where.warn(
+            f"if this script connects to '{key}' while its own task is not listening, it can reach "
+            "another replica and pass; make it connect to localhost"
         )
 
 

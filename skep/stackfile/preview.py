@@ -62,6 +62,12 @@ def read_preview(files: Sequence[StackText], options: ReadOptions, name: str) ->
     def file(spec: ConfigSpec | SecretSpec, kind: str) -> str:
         return _scoped_name(stack.spec.name, owned, kind, spec.name)
 
+    for service in stack.spec.services:
+        for address in (use.address for use in service.task.networks if use.address):
+            options.warn(
+                f"{service.name} does not get the address {address} in a preview, so anything that "
+                "uses that address, such as 'dns', will not reach it; use the service's name"
+            )
     return stack._replace(
         spec=isolate_preview(stack.spec, name, owned),
         locations={

@@ -116,11 +116,6 @@ def read_service(cursor: Cursor, name: str, context: StackContext) -> ParsedServ
             "ports that it listens on"
         )
         ports = no_ports
-    if cursor.engine == DOCKER and (dns := [item for port, item in ports if port.target == 53]):
-        dns[0].warn(
-            "Skep's resolver uses port 53 in every container, so listening on all addresses fails "
-            "with 'address in use'; listen on another port, or use 'network_mode: host'"
-        )
     settings["ports"] = tuple(port for port, _ in ports)
     if settings["mode"] is not ServiceMode.REPLICATED:
         settings.pop("fencing", None)  # Only replicated services are fenced by default.

@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 
 from tests.compose.cluster import Cluster
-from tests.support.dockerd import BUSYBOX
+from tests.support.dockerd import BUSYBOX, busybox_files
 
 STACK = """
 x-web: &web
@@ -42,18 +42,19 @@ networks:
     enable_ipv6: true
     ipam: {config: [{subnet: 10.77.0.0/24}, {subnet: "fd00::/64"}]}
 """
-# A DNS server that responds to one query with 192.0.2.7, in the background.
+# A DNS server that responds with 192.0.2.7, in the background, until it is idle for two minutes.
 SERVER = """
 import os, socket, sys
 server = socket.socket(type=socket.SOCK_DGRAM)
 server.bind((sys.argv[1], 53))
 if not os.fork():
     os.closerange(0, 3)
-    server.settimeout(60)
-    query, client = server.recvfrom(512)
-    header = query[:2] + bytes.fromhex("8180 0001 0001 0000 0000")
-    answer = bytes.fromhex("c00c 0001 0001 0000003c 0004 c0000207")
-    server.sendto(header + query[12 : query.index(0, 12) + 5] + answer, client)
+    server.settimeout(120)
+    while True:
+        query, client = server.recvfrom(512)
+        header = query[:2] + bytes.fromhex("8180 0001 0001 0000 0000")
+        answer = bytes.fromhex("c00c 0001 0001 0000003c 0004 c0000207")
+        server.sendto(header + query[12 : query.index(0, 12) + 5] + answer, client)
 """
 
 
@@ -77,3 +78,94 @@ def test_containers_find_themselves_and_their_peers(cluster: Cluster) -> None:
     assert f"Address: {own}\n" in run("es.1", "busybox nslookup -type=a es")
     assert run("es.1", "busybox nslookup -type=a tasks.es").count("10.77.0.") == 2
     project.skep("stack", "rm", "names")
+
+
+PORT_53 = """
+services:
+  hole:
+    image: IMAGE
+    command: [sh, -c, "/usr/bin/python3 /server.py 0.0.0.0 && exec httpd -f -p 53 -h /"]
+    volumes: [./server.py:/server.py:ro, /usr:/usr:ro, /lib:/lib:ro, /lib64:/lib64:ro]
+    stop_signal: SIGKILL
+    ports: ["18053:53/udp"]
+    networks: {default: {ipv4_address: 10.78.0.53}}
+  declared:
+    image: names-declared
+    command: [sh, -c, "mkdir /w; hostname >/w/id; exec httpd -f -p 53 -h /w"]
+    stop_signal: SIGKILL
+    deploy: {replicas: 2}
+  rr:
+    image: IMAGE
+    command: [sh, -c, "mkdir /w; hostname >/w/id; exec httpd -f -p 80 -h /w"]
+    stop_signal: SIGKILL
+    environment: {CHECK: 'test "$$(wget -qO- http://rr/id)" = "$$(hostname)"'}
+    deploy: {replicas: 2, endpoint_mode: dnsrr}
+    healthcheck: {test: 'sh -c "$$(env | sed -n s/^CHECK=//p)"', interval: 1s, start_period: 30s}
+  client:
+    image: IMAGE
+    command: [sleep, "3600"]
+    stop_signal: SIGKILL
+    dns: 10.78.0.53
+networks:
+  default: {ipam: {config: [{subnet: 10.78.0.0/24}]}}
+"""
+
+
+def test_port_53_and_health_checks_that_hide_the_name(cluster: Cluster) -> None:
+    changes = ("-c", "ENV PATH=/bin", "-c", "EXPOSE 53", "-c", "HEALTHCHECK --interval=1s CMD true")
+    for node in cluster.nodes:
+        node.execute("docker", "import", *changes, "-", "names-declared", stdin=busybox_files())
+    files = {"compose.yaml": PORT_53.replace("IMAGE", BUSYBOX), "server.py": SERVER}
+    project = cluster.project("hole", files)
+    project.skep("deploy", "hole")
+
+    def run(task: str, script: str) -> str:
+        return project.skep("exec", f"hole_{task}", "sh", "-c", script)
+
+    assert "192.0.2.7" in run("client.1", "busybox nslookup -type=a ads.test")
+    assert run("hole.1", "wget -qO- http://declared:53/id")
+    # glibc, over UDP and then over TCP.
+    for options in ("", "use-vc"):
+        assert "10.78.0." in run("hole.1", f"RES_OPTIONS={options} /usr/bin/getent hosts rr")
+    published = f"busybox nslookup -type=a -port=18053 ads.test {cluster.nodes[1].address}"
+    assert b"192.0.2.7" in cluster.client.run("sh", "-c", published).stdout
+    for task, url in (("declared.1", "declared:53"), ("rr.1", "rr"), ("rr.2", "rr")):
+        fetched = run(task, f"hostname; for i in 1 2 3 4; do wget -qO- http://{url}/id; done")
+        assert len(set(fetched.split())) == 1
+    assert run("rr.1", "busybox nslookup -type=a rr").count("10.78.0.") == 2
+    project.skep("stack", "rm", "hole")
+
+
+HOST = """
+x-web: &web
+  image: IMAGE
+  command: [sh, -c, "mkdir /w; hostname >/w/id; exec httpd -f -p 80 -h /w"]
+  stop_signal: SIGKILL
+services:
+  db: {<<: *web, environment: {VERSION: "1"}, ports: ["127.0.0.1:18054:80"]}
+  open: {<<: *web, ports: ["18055:80"]}
+  app:
+    <<: *web
+    depends_on: {db: {condition: service_started, restart: true}}
+    extra_hosts: ["host.docker.internal:host-gateway"]
+"""
+
+
+def test_host_gateway_loopback_ports_and_restart_of_dependents(cluster: Cluster) -> None:
+    text = HOST.replace("IMAGE", BUSYBOX)
+    project = cluster.project("host", {"compose.yaml": text})
+    project.skep("deploy", "host")
+
+    def run(task: str, script: str) -> str:
+        return project.skep("exec", f"host_{task}", "sh", "-c", script)
+
+    db, app = run("db.1", "hostname").strip(), run("app.1", "hostname")
+    for node in cluster.nodes:
+        assert db.encode() in node.run("busybox", "wget", "-qO-", "127.0.0.1:18054/id").stdout
+        assert cluster.client.run("busybox", "wget", "-qO-", f"{node.address}:18054/id").returncode
+    through_host = run("app.1", "wget -qO- http://host.docker.internal:18055/id")
+    assert through_host == run("open.1", "hostname")
+    project.write({"compose.yaml": text.replace('VERSION: "1"', 'VERSION: "2"')})
+    project.skep("deploy", "host")
+    assert run("app.1", "hostname") != app
+    project.skep("stack", "rm", "host")

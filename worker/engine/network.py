@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Collection, Iterable
+from typing import NamedTuple
 
 from skep.api import codec
 from skep.domain.base import ServiceId, TaskId
@@ -29,6 +30,7 @@ from skep.domain.messages.attach import (
 )
 from skep.domain.messages.session import Assignment
 from skep.domain.options.templates import referenced_vips
+from skep.domain.own_names import serves_dns
 from skep.domain.rows.objects import Task
 from skep.domain.spec.service import PROCESS, ServiceSpec
 from skep.errors import CallError, Code, Retryable
@@ -51,6 +53,19 @@ BUSY_PERIOD_S = 0.2
 UNRESPONSIVE_TIMEOUT_S = 2.0
 
 
+class ImageNeeds(NamedTuple):
+    """The fields of `AttachRequest` that a container's image can set, if its spec does not."""
+
+    has_health_check: bool = False
+    serves_dns: bool = False
+
+    @staticmethod
+    def of_spec(spec: ServiceSpec) -> ImageNeeds:
+        """Return the needs that are known without the image."""
+        health = spec.task.run.health
+        return ImageNeeds(health is not None and health.test != ("NONE",), serves_dns(spec))
+
+
 class TaskNetwork:
     """A netproxy client that attaches tasks to networks.
 
@@ -70,6 +85,7 @@ class TaskNetwork:
         self._plane = plane
         self._channel: Channel | None = None
         self._live: set[TaskId] = set()
+        self._images: dict[TaskId, ImageNeeds] = {}
         self._holding: asyncio.Task[None] | None = None
         self._unknown_engines = set(engines)
         self._must_hold = False
@@ -96,6 +112,7 @@ class TaskNetwork:
         if not (task.attachments or names or needs_namespace):
             return AttachResponse()
         default_resolvers = () if assignment.spec.task.engine == PROCESS else self.engine_resolvers
+        needs = self._images.get(task.id) or ImageNeeds.of_spec(assignment.spec)
         request = AttachRequest(
             task_id=task.id,
             service_id=ServiceId(task.service_id),
@@ -104,7 +121,8 @@ class TaskNetwork:
             names=names,
             hostname=task.full_name,
             stack=assignment.stack,
-            has_health_check=run.health is not None and run.health.test != ("NONE",),
+            has_health_check=needs.has_health_check,
+            serves_dns=needs.serves_dns,
             resolvers=run.container.dns or default_resolvers,
         )
         self._live.add(task.id)
@@ -114,6 +132,14 @@ class TaskNetwork:
         except CallError as error:
             raise Retryable(f"networks: {error.message}") from error
         return codec.decode(AttachResponse, data)
+
+    async def add_image(self, assignment: Assignment, image: ImageNeeds) -> None:
+        """Attach a task again if its image needs more than its spec. Raises Retryable."""
+        known = ImageNeeds.of_spec(assignment.spec)
+        needs = ImageNeeds(*map(any, zip(known, image, strict=True)))
+        if needs != known:
+            self._images[assignment.task.id] = needs
+            await self.attach(assignment)
 
     async def check_ports(self, spec: ServiceSpec) -> None:
         """Raise Retryable if the ingress router's ports are unavailable.
@@ -140,6 +166,7 @@ class TaskNetwork:
         if not self._unknown_engines and task_id not in self._live:
             return
         self._live.discard(task_id)
+        self._images.pop(task_id, None)
         if not self._address:
             return
         try:

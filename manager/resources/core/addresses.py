@@ -38,7 +38,8 @@ def find_address_problem(view: View, specs: Mapping[str, ServiceSpec]) -> tuple[
             if owner := next((name for name in owners if name != spec.name), ""):
                 return path, (
                     f"{use.address} is in use by {owner} on network {network.name!r}; choose "
-                    "another address, or remove that service first"
+                    "another address, remove that service first, or remove 'ipv4_address' and "
+                    "connect by name"
                 )
     return None
 

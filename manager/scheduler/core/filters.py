@@ -94,6 +94,10 @@ class TaskRequirements(Struct, frozen=True):
     """The nodes that have the task's host paths and devices. None means any node."""
     rarest_path: str = ""
     """The path that restricts `path_nodes` the most."""
+    needs_task_dns: bool = False
+    """Whether to avoid nodes that run 0.2.0. They remain a last resort, because a service that ran
+    on them before the upgrade must still be able to restart.
+    """
 
 
 Held = tuple[str, Hashable]

@@ -10,7 +10,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
-from skep.domain.base import SECOND_NS, NodeId, ServiceId, Struct, pairs, replace
+from skep.domain.base import SECOND_NS, NodeId, ServiceId, Struct, lookup, pairs, replace
+from skep.domain.rows.nodes import TASK_DNS_ATTRIBUTE
 from skep.domain.rows.objects import Task, VolumeLocation
 from skep.domain.rows.problems import Cause, Problem, ProblemCode
 from skep.domain.rows.states import TaskState, Writer, check_transition
@@ -138,6 +139,7 @@ def place(
             best = service_branches[task.revision].best(requirements)
         else:
             best = _best_pinned(requirements, requirements.nodes, loads)
+        best = _prefer_upgraded(requirements, best, loads)
         if best is not None:
             best.add(requirements)
             index.refresh(best, task.service_id)
@@ -155,6 +157,21 @@ def place(
         if key not in unplaceable:
             unplaceable[key] = unschedulable_problem(requirements, loads)
         yield Placement(task, None, unplaceable[key])
+
+
+def _prefer_upgraded(
+    requirements: TaskRequirements, best: NodeLoad | None, loads: dict[NodeId, NodeLoad]
+) -> NodeLoad | None:
+    """Return an upgraded node instead of `best` if the task needs one and one is suitable."""
+    if best is None or not requirements.needs_task_dns or _has_task_dns(best):
+        return best
+    allowed = loads if requirements.nodes is None else requirements.nodes
+    upgraded = frozenset(id_ for id_ in allowed if _has_task_dns(loads[id_]))
+    return _best_pinned(requirements, upgraded, loads) or best
+
+
+def _has_task_dns(load: NodeLoad) -> bool:
+    return lookup(load.node.description.attributes, TASK_DNS_ATTRIBUTE) is not None
 
 
 def _best_pinned(

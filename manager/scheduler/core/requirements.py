@@ -6,6 +6,7 @@ import functools
 from collections.abc import Iterable
 
 from skep.domain.base import NodeId, ServiceId, replace
+from skep.domain.own_names import needs_task_dns
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Network, Service, Task, Volume
 from skep.domain.spec.service import PortMode, Protocol
@@ -91,7 +92,10 @@ class RequirementsReader:
                 awaits_port |= not numbers
         networks = [self._view.named(Network, use.network) for use in spec.task.networks]
         is_encrypted = any(network and network.spec.is_encrypted for network in networks)
-        return TaskRequirements(task, spec.task, tuple(host_ports), awaits_port, is_encrypted)
+        requirements = TaskRequirements(
+            task, spec.task, tuple(host_ports), awaits_port, is_encrypted
+        )
+        return replace(requirements, needs_task_dns=True) if needs_task_dns(spec) else requirements
 
 
 def nodes_for(view: View, tasks: Iterable[Task]) -> frozenset[NodeId]:

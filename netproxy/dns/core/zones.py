@@ -34,6 +34,8 @@ class Record(Struct, frozen=True, kw_only=True):
     name: str
     addresses: tuple[str, ...]
     reverse: bool = True
+    is_ordered: bool = False
+    """Whether responses keep the order of the addresses instead of rotating them."""
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -348,7 +350,7 @@ class ZoneStore:
         are requested over both. Scopes start at different positions, because most tasks query only
         once.
         """
-        if entry.count < 2:
+        if entry.count < 2 or entry.record.is_ordered:
             return entry.rotated(0)
         key = (entry.record.name, is_udp)
         position = view.positions.get(key)

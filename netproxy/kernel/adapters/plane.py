@@ -33,6 +33,7 @@ from skep.netproxy.core.stats import Stats
 from skep.netproxy.kernel.adapters.connections import TaskConnections
 from skep.netproxy.kernel.adapters.connectivity import Connectivity, mark_ingress_problems
 from skep.netproxy.kernel.adapters.counters import Counters, Owners
+from skep.netproxy.kernel.adapters.dns_port import redirect_dns_port
 from skep.netproxy.kernel.adapters.links import UNTRIED, Links
 from skep.netproxy.kernel.core.attached import AttachedTask, egress_addresses, ingress_links
 from skep.netproxy.kernel.core.plan import ANY_HOST, KernelPlan, Planner
@@ -339,6 +340,8 @@ class KernelPlane:
                 # the source.
                 allow_any_source=ingress is not None,
             )
+            if request.serves_dns:
+                await self._blocking(redirect_dns_port, namespace.path)
         except (OSError, Rejected) as error:
             # Invalidate the cached link state so that the next call rereads it.
             self._parts.connectivity.invalidate()

@@ -16,6 +16,7 @@ from skep.domain.base import NetworkId, ServiceId, Struct, TaskId, replace
 from skep.domain.messages.attach import AttachRequest
 from skep.domain.messages.endpoints import NetworkEntry, ServiceEndpoints
 from skep.errors import Retryable
+from skep.netproxy.core.addressing import MOVED_DNS_PORT, TASK_DNS
 from skep.netproxy.core.snapshot import has_external_access
 from skep.netproxy.dns.core.protocol import Listen
 from skep.netproxy.dns.core.zones import NetworkZone, Scope
@@ -177,9 +178,6 @@ def conflicting_tasks(request: AttachRequest, attached: Iterable[Attached]) -> t
 # DNS server addresses for attached tasks. Either each task has an address in its own namespace, or
 # tasks with the same DNS zones share an address.
 
-# The address inside each task's namespace.
-TASK_DNS = ("127.0.0.11", 53)
-
 
 class DnsAddresses:
     """Maps attached tasks to DNS scopes and server addresses.
@@ -223,6 +221,8 @@ class DnsAddresses:
                 if (network := networks.get(network_of(zone)[0])) and not network.is_ingress
             }
             scope_id, (address, port) = self.scope_id(task), self.address(task)
+            if task.request.serves_dns and not self.are_shared:
+                port = MOVED_DNS_PORT
             resolvers = () if self.are_shared else _resolvers(task, services)
             own = (zone.network_id for zone in own_zones.get(task.request.task_id, ()))
             scope = Scope(

@@ -2,8 +2,10 @@
 
 A virtual IP cannot be bound, and leads to other replicas. Applications that listen on their service
 name, and health checks that connect to it, need the task's address. Only a replica that has peers
-and no health check keeps getting the virtual IP. `tasks.<service>`, dnsrr services and aliases that
-other services share are never affected, because peers discover each other through them.
+and no health check keeps getting the virtual IP. `tasks.<service>` is never affected.
+
+Peers discover each other through the name of a dnsrr service and through aliases that other
+services share. These keep their addresses, but a task with a health check comes first.
 
 Each task gets a private zone per network, which is searched first.
 """
@@ -39,7 +41,7 @@ class OwnZones:
         before, self._cache = self._cache, {}
         for request in requests:
             service = services.get(request.service_id)
-            if service is None or not service.vips:
+            if service is None or not (service.vips or request.has_health_check):
                 continue
             inputs = (request, service, *map(zones.get, zones_of(request)))
             cached = before.get(request.task_id)
@@ -69,8 +71,13 @@ def _build_zones(
         records = {}
         for key in map(key_of, (service.name, *network.aliases)):
             match = lookup(zones, order, key)
-            if match is not None and vips.issuperset(match[1].addresses):
-                records[key] = Record(name=key, addresses=own, reverse=False)
+            if match is None:
+                continue
+            others = (address for address in match[1].addresses if address not in vips)
+            ordered = tuple(dict.fromkeys((*own, *others)))
+            # Only the full name of another service has a reverse record, and it takes precedence.
+            if ordered == own or (request.has_health_check and not match[1].reverse):
+                records[key] = Record(name=key, addresses=ordered, reverse=False, is_ordered=True)
         yield NetworkZone(
             network_id=f"{request.task_id}@{network.network_id}",
             name=zones[network.network_id].name,

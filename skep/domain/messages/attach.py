@@ -51,6 +51,8 @@ class AttachRequest(Struct, frozen=True, kw_only=True):
     has_health_check: bool = False
     resolvers: tuple[str, ...] = ()
     """DNS servers for names outside the cluster, to use instead of the node's."""
+    serves_dns: bool = False
+    """Whether the task listens on port 53, which the node's DNS server must then leave free."""
 
 
 class AttachResponse(Struct, frozen=True, kw_only=True):

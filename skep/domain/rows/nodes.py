@@ -40,6 +40,9 @@ ENGINE_DATA_ATTRIBUTE = "docker.data"
 BOOT_ATTRIBUTE = "boot"
 """The kernel's random boot ID, which is unique across machines."""
 
+TASK_DNS_ATTRIBUTE = "task-dns"
+"""Present if the node provides what `skep.domain.own_names.needs_task_dns` looks for."""
+
 TASK_STREAMS_ATTRIBUTE = "task-streams"
 """Present if the node's agent supports one-off runs and port forwarding."""
 

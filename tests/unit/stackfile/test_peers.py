@@ -5,10 +5,15 @@ from __future__ import annotations
 import pytest
 
 from skep.domain.checks.service import check_stack
+from skep.domain.own_names import find_checked_names
 from skep.domain.spec.routing import routing_of
 from skep.errors import Rejected
+from skep.stackfile.preview import read_preview
+from skep.stackfile.stack import ReadOptions, StackText
 from tests.unit.stackfile.files import load, load_errors
 from tests.unit.stackfile.test_networks import aliases_by_service
+
+DNSRR = "a: {image: x, deploy: {endpoint_mode: dnsrr, replicas: 2}, healthcheck: {test: %s}}"
 
 
 def test_container_name_and_link_aliases_resolve_on_the_right_networks() -> None:
@@ -70,6 +75,8 @@ def test_names_that_cannot_work_are_rejected(services: str, expected: str) -> No
         ("a: {image: x, links: [b]}, b: {image: x, network_mode: none}", "share no network"),
         ("a: {image: x, external_links: [redis]}", "resolves only if a Skep service"),
         ("a: {image: x, container_name: b}, b: {image: x}", "resolves to that service instead"),
+        (DNSRR % "'curl http://a/'", "must use 'tasks.a'"),
+        (DNSRR % "/check.sh", "can reach another replica"),
         ("a: {image: x, container_name: a_}", "will not resolve"),
         ("a: {image: x, networks: {default: {ipv6_address: 'fd00::2'}}}", "is unreachable"),
         ("a: {image: x, networks: {default: {priority: 5}}}", "in order of network name"),
@@ -115,3 +122,42 @@ def test_dotted_service_is_distinct_from_similar_names() -> None:
     assert first.keys().isdisjoint(second)
     with pytest.raises(Rejected, match="also the name of a task of 'shop_php7'"):
         check_stack(load("services: {php7: {image: x}, php7.4: {image: x}}").spec)
+
+
+def test_link_alias_is_hidden_from_other_stacks() -> None:
+    text = """\
+        networks: {proxy: {external: true}}
+        services:
+          web: {image: x, networks: [default, proxy], links: ["db:mysql"]}
+          db: {image: x, networks: [default, proxy]}
+        """
+    assert aliases_by_service(text)["db"] == {"proxy": ("db",), "shop_default": ("db", "mysql")}
+
+
+@pytest.mark.parametrize(
+    ("command", "is_host"),
+    [
+        ("curl http://a/", True),
+        ("curl http://me:secret@a:9200", True),
+        ("pg_isready -h ${HOST}", True),
+        ("nc -z -w 1 a 80", True),
+        ("probe -addr a:50051", True),
+        ("pg_isready -U a", False),
+        ("gosu a check", False),
+        ("curl -u a:secret http://a:secret@localhost/a", False),
+    ],
+)
+def test_dnsrr_name_keeps_leading_to_peers_unless_it_is_checked(
+    command: str, is_host: bool
+) -> None:
+    (spec,) = load(f"services: {{{DNSRR % 'check'}}}").spec.services
+    names = find_checked_names(spec, ("CMD-SHELL", command), (("HOST", "a"),))
+    assert names == (("a",) if is_host else ())
+
+
+def test_preview_warns_that_it_has_no_fixed_address() -> None:
+    text = "services: {a: {image: x, networks: {default: {ipv4_address: 10.1.2.3}}}}"
+    warnings: list[str] = []
+    options = ReadOptions(environ={}, name="shop", warn=warnings.append)
+    read_preview([StackText("compose.yaml", text)], options, "pr")
+    assert "does not get the address 10.1.2.3" in warnings[-1]

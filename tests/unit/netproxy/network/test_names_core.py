@@ -8,6 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from skep.domain.base import NetworkId, NodeId, ServiceId, TaskId, replace
+from skep.domain.messages.attach import AttachRequest
 from skep.domain.messages.endpoints import (
     Endpoint,
     NetworkAttachment,
@@ -19,8 +20,8 @@ from skep.domain.spec.service import EndpointMode
 from skep.netproxy.core.addressing import KernelAddressing, RelayAddressing
 from skep.netproxy.core.deltamap import DeltaMap
 from skep.netproxy.core.snapshot import ClusterSnapshot
-from skep.netproxy.dns.core.protocol import network_changes
-from skep.netproxy.dns.core.zones import NetworkZone
+from skep.netproxy.dns.core.protocol import full_change, network_changes
+from skep.netproxy.dns.core.zones import NetworkZone, Scope
 from skep.netproxy.dns.core.zones import ZoneStore as ZoneNames
 from skep.netproxy.network.core.names import (
     ZoneBuilder,
@@ -29,6 +30,7 @@ from skep.netproxy.network.core.names import (
     owners,
     stack_zone,
 )
+from skep.netproxy.network.core.own_names import OwnZones
 
 BACK = NetworkEntry(network_id=NetworkId("back"), name="back", vni=4097, subnet="10.0.1.0/24")
 FRONT = NetworkEntry(network_id=NetworkId("front"), name="front", vni=4098, subnet="10.0.1.0/24")
@@ -346,3 +348,24 @@ def test_starting_tasks_are_reachable_only_while_no_task_is_healthy() -> None:
     assert db.reachable == (starting,)
     healthy = task("db", 1, back="10.0.1.1")
     assert replace(db, endpoints=(healthy,)).reachable == (healthy,)
+
+
+def test_checked_dnsrr_task_always_finds_itself_before_its_peers() -> None:
+    db = service("db", 1, task("db", 1, back="10.0.1.1"), back=())
+    state = snapshot(replace(db, endpoint_mode=EndpointMode.DNSRR, vips=()))
+    request = AttachRequest(
+        task_id=TaskId("db2"),
+        service_id=db.service_id,
+        service_name="db",
+        attachments=task("db", 2, back="10.0.1.2").attachments,
+        has_health_check=True,
+    )
+    zones = ZoneBuilder(KernelAddressing()).zones(state)
+    (own,) = OwnZones().build([request], state.services, zones)[request.task_id]
+    store = ZoneNames()
+    store.change_networks(1, [full_change(own)], (), is_whole=True)
+    view = store.put_scope(Scope(scope_id="db2", networks=(own.network_id,)))
+    _, entry = store.find(view, "db")
+    assert entry is not None
+    assert entry.record.addresses == ("10.0.1.2", "10.0.1.1")
+    assert {store.next_rotation(view, entry, is_udp=True) for _ in range(2)} == {entry.rotated(0)}

@@ -56,7 +56,7 @@ from skep.worker.engine.docker.core.errors import (
     translate_error,
 )
 from skep.worker.engine.docker.core.hooks import step_body
-from skep.worker.engine.docker.core.image import ImageInfo
+from skep.worker.engine.docker.core.image import ImageInfo, merge_health_checks
 from skep.worker.engine.docker.core.mounts import (
     TaskFile,
     expand_templates,
@@ -66,7 +66,7 @@ from skep.worker.engine.docker.core.mounts import (
 from skep.worker.engine.docker.core.paths import ApiPath
 from skep.worker.engine.docker.core.records import NODE_LABEL, ContainerRecord, step_name
 from skep.worker.engine.docker.core.unsupported import reject_unsupported
-from skep.worker.engine.network import KERNEL
+from skep.worker.engine.network import KERNEL, ImageNeeds
 from skep.worker.engine.protocol import NodeFacts, Report
 
 log = logging.getLogger(__name__)
@@ -121,6 +121,8 @@ class Preparer:
         files = self._collect_files(run, values)
         stack = assignment.stack
         image = await self._ensure_image(run, run.image, run.image_digest, stack, report)
+        if attached.namespace:
+            await self.config.network.add_image(assignment, _find_needs(run, image))
         steps = [
             (
                 step,
@@ -397,3 +399,10 @@ async def _get_file_mode(
         # files (findings/podman-link-target.sh).
         return await _get_file_mode(api, container_id, stat["linkTarget"], follow_symlinks=False)
     return mode
+
+
+def _find_needs(run: RunSpec, image: ImageInfo) -> ImageNeeds:
+    return ImageNeeds(
+        has_health_check=merge_health_checks(run.health, image.health) is not None,
+        serves_dns=any(port.partition("/")[0] == "53" for port in image.exposed),
+    )

@@ -12,9 +12,10 @@ from skep.domain.messages.attach import AttachResponse
 from skep.domain.messages.session import Assignment
 from skep.domain.options.confinement import check_expanded_run
 from skep.domain.options.templates import expand_run
-from skep.domain.own_names import find_checked_names
+from skep.domain.own_names import find_checked_names, list_service_names
 from skep.domain.rows.objects import TASK_UIDS
 from skep.domain.signals import parse_signal
+from skep.domain.spec.service import EndpointMode
 from skep.domain.spec.storage import Mount
 from skep.errors import Rejected, Retryable
 from skep.worker.engine.core.template_values import build_template_values
@@ -214,6 +215,9 @@ def _hosts(assignment: Assignment, attached: AttachResponse) -> str:
     """Return the task's /etc/hosts, in which the names that its health check uses are its own."""
     task, run = assignment.task, assignment.spec.task.run
     names = find_checked_names(assignment.spec, run.health.test if run.health else (), run.env)
+    if run.health and assignment.spec.endpoint_mode is EndpointMode.VIP and not attached.namespace:
+        # A script may hide the name, and the relay's DNS server cannot tell tasks apart.
+        names = (*dict.fromkeys((*names, *list_service_names(assignment.spec, assignment.stack))),)
     if not (names and task.attachments):
         return attached.hosts
     address = task.attachments[0].address if attached.namespace else task.address
