@@ -200,6 +200,9 @@ class Orchestrator(ServiceReconciler):
                 tx.create(task)
         # This commit triggers another pass, which makes the decisions that did not fit.
         service = tx.get(Service, service_id)
+        if service is not None and plan.is_dequeued:
+            service = replace(service, queued_at_ns=None)
+            tx.update(service)
         if service is not None and plan.update is not None:
             service = replace(service, update=plan.update)
             tx.update(service)

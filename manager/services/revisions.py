@@ -31,6 +31,7 @@ from skep.manager.services import failed_images
 from skep.manager.services.authors import author_of, is_limited
 from skep.manager.services.previews import pause_new_schedule
 from skep.manager.services.runs import with_new_spec
+from skep.manager.services.stopped import as_started
 from skep.manager.store.core.tables import KINDS, View
 from skep.manager.store.core.transaction import Transaction
 
@@ -47,11 +48,15 @@ def change(
 ) -> Service:
     """Apply a new spec to a service and return the updated service.
 
-    An identical spec changes nothing, except that it resumes a paused update. A job starts a run
-    with the new spec unless `start_run` is false, as it is during a rollback.
+    An identical spec changes nothing, except that it resumes a paused update and starts a stopped
+    service. A job starts a run with the new spec unless `start_run` is false, as it is during a
+    rollback.
     """
     status = service.update
     if spec == service.spec:
+        if service.is_stopped and (start_run or (status is not None and status.state.is_paused)):
+            service = as_started(service, tx.now_ns)
+            tx.update(service)
         if status is None or not status.state.is_paused:
             return service
         resumed = replace(service, update=_new_update_status(tx, service))
@@ -74,11 +79,15 @@ def _with_spec(tx: Transaction, service: Service, spec: ServiceSpec) -> Service:
     port numbers and avoids rejecting clients in the meantime.
     """
     number = service.revision + 1
+    task_revision = _task_revision(tx, service, spec, number)
+    if service.done_revision == service.task_revision and same_tasks(service.spec, spec):
+        # A one-shot service remains one when it is restarted.
+        service = replace(service, done_revision=task_revision)
     return replace(
-        service,
+        as_started(service, tx.now_ns),
         spec=spec,
         revision=number,
-        task_revision=_task_revision(tx, service, spec, number),
+        task_revision=task_revision,
         previous_revision=service.revision,
         claims=claims_after(service, spec, tx.now_ns),
     )

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from skep.domain.base import SECOND_NS, replace
 from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.states import DesiredState, TaskState
-from skep.domain.spec.jobs import JobStatus, Run, RunState
+from skep.domain.spec.jobs import JobStatus, Overlap, Run, RunState
 
 # How long a run waits for a lost node to return.
 NODE_RETURN_LIMIT_NS = 600 * SECOND_NS
@@ -30,13 +30,18 @@ def add_run(service: Service, now_ns: int, planned_ns: int | None = None) -> Ser
 def _build_next_run(service: Service, now_ns: int) -> Run:
     """Build the job's next run."""
     job, is_exclusive = service.job or JobStatus(), service.spec.task.is_exclusive
+    schedule = service.spec.schedule
+    # The tasks of a run that timed out may still be stopping.
+    follows_timeout = any(run.is_timed_out for run in job.runs[-1:]) and (
+        schedule is None or schedule.overlap is not Overlap.ALLOW
+    )
     return Run(
         number=job.runs[-1].number + 1 if job.runs else 1,
         revision=service.task_revision,
         wanted=service.spec.replicas,
         started_ns=now_ns,
         is_exclusive=is_exclusive,
-        is_waiting=is_exclusive or any(run.is_exclusive for run in job.active),
+        is_waiting=is_exclusive or follows_timeout or any(run.is_exclusive for run in job.active),
     )
 
 

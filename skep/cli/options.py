@@ -30,6 +30,10 @@ class ClusterOptions(Options):
     managers_address: str | None = None
 
 
+class ServiceRefOptions(ClusterOptions):
+    """Marks a command with arguments that may be short names of a project's services."""
+
+
 class NameQueryOptions(ClusterOptions):
     """Options for name lookups during shell completion."""
 

@@ -8,7 +8,6 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from pathlib import PurePath
 from typing import TYPE_CHECKING, TypeVar
 
-from skep.client.calls import ResourceClient
 from skep.client.errors import (
     BuildFailed,
     ClientError,
@@ -22,6 +21,7 @@ from skep.client.errors import (
 from skep.client.images import Images
 from skep.client.objects import Nodes
 from skep.client.project_uploads import request_plan, upload_content
+from skep.client.stack_lifecycle import StackLifecycle
 from skep.client.storage import write_files
 from skep.client.wait import StackWaiter
 from skep.domain import stackstatus
@@ -44,6 +44,7 @@ from skep.domain.messages.control import (
     StackView,
 )
 from skep.domain.messages.planning import PlanStackRequest, PlanStackResponse
+from skep.domain.partial_deploy import select_services
 from skep.domain.releases import with_release
 from skep.domain.rows.stacks import Stack, StackRevision
 from skep.domain.spec.preview import PreviewSpec, identify_preview
@@ -69,7 +70,7 @@ S = TypeVar("S", bound=Struct)
 Progress = Callable[[StackView], Awaitable[None] | None]
 
 
-class Stacks(ResourceClient):
+class Stacks(StackLifecycle):
     """Operations on stacks, which are groups of services that are deployed together."""
 
     async def get(self, ref: str, *, allow_stale: bool = False) -> Stack:
@@ -136,6 +137,7 @@ class Stacks(ResourceClient):
         is_dirty: bool = False,
         keep_images: bool = False,
         promotion: Promotion | None = None,
+        partial: bool = False,
     ) -> DeployStackResponse:
         """Create or update a stack, without waiting for the rollout.
 
@@ -162,6 +164,8 @@ class Stacks(ResourceClient):
             is_dirty: Whether the deploy includes uncommitted changes.
             keep_images: Use the images that the services are running instead of those specified.
             promotion: Use the running images of another stack; see `promote`.
+            partial: `spec` contains only some of the stack's services, and the other services must
+                not change. See `skep.domain.partial_deploy.select_services`.
 
         Returns:
             The stack, and which services were created, updated, removed or kept. `image_problems`
@@ -187,6 +191,7 @@ class Stacks(ResourceClient):
             prune=prune,
             resolve_image=resolve_image,
             keep_on_failure=keep_on_failure,
+            is_partial=partial,
             is_rollback=rollback,
             lifetime_ns=None if lifetime_s is None else int(lifetime_s * SECOND_NS),
             preview=preview,
@@ -202,6 +207,8 @@ class Stacks(ResourceClient):
             await self._plan(
                 PlanStackRequest(deploy=dry_run, configs=tuple(configs), secrets=tuple(secrets))
             )
+        if partial:
+            await self._check_partial_deploys()
         if preview is not None and (configs or secrets or _may_share_data_or_traffic(spec)):
             await self._check_preview(request, configs, secrets)
         plan = PlanStackRequest(deploy=request, configs=tuple(configs), secrets=tuple(secrets))
@@ -406,9 +413,12 @@ class Stacks(ResourceClient):
         current_specs = (
             view.service.spec for view in stack_view.services if not view.service.is_removing
         )
-        return await self.deploy(
-            with_release(stack.spec, current_specs, spec), resolve_image=resolve_image
-        )
+        released = with_release(stack.spec, current_specs, spec)
+        # Deploying the whole stack would start its stopped services.
+        partial = any(view.service.is_stopped for view in stack_view.services)
+        if partial:
+            released = select_services(released, [spec.name], no_deps=True)
+        return await self.deploy(released, resolve_image=resolve_image, partial=partial)
 
     async def plan(  # noqa: PLR0913 - the arguments of `deploy`
         self,

@@ -297,6 +297,9 @@ class Stacks(Blocking[stacks.Stacks]):
     why = blocking(stacks.Stacks.why)
     wait = blocking(stacks.Stacks.wait, callback="progress")
     remove = blocking(stacks.Stacks.remove)
+    stop = blocking(stacks.Stacks.stop)
+    start = blocking(stacks.Stacks.start)
+    restart = blocking(stacks.Stacks.restart)
 
 
 class Networks(Blocking[objects.Networks]):

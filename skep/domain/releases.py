@@ -256,6 +256,7 @@ def _job(spec: ServiceSpec, step: Hook, number: int, release: str) -> ServiceSpe
             stop_after_disconnect_ns=task.stop_after_disconnect_ns or STOP_AFTER_DISCONNECT_NS,
         ),
         mode=ServiceMode.REPLICATED_JOB,
+        time_limit_ns=spec.time_limit_ns,
     )
 
 

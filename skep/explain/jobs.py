@@ -38,6 +38,8 @@ def next_text(service: Service) -> str:
     job = service.job or JobStatus()
     if service.spec.schedule is None:
         return "runs on each spec change"
+    if service.is_stopped:
+        return "stopped"
     if job.is_paused:
         return "schedule is paused"
     return f"next run {format_time(job.next_ns)}" if job.next_ns else "no run is scheduled"

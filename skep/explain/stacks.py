@@ -53,6 +53,14 @@ def status_line(view: StackView) -> tuple[str, str]:
     """
     severity, title = _STATUSES[view.status]
     update = view.stack.update
+    continuous = [item.service for item in view.services if item.service.spec.is_continuous]
+    stopped = [service.name for service in continuous if service.is_stopped]
+    if stopped and view.status in (StackStatus.CONVERGED, StackStatus.DEGRADED):
+        status = with_reason(title, "; ".join(warning_lines(view)))
+        is_all = len(stopped) == len(continuous)
+        return (
+            ("", "Stopped") if is_all else (severity, f"{status}; stopped: {join_names(stopped)}")
+        )
     match view.status:
         case StackStatus.EMPTY | StackStatus.CONVERGED | StackStatus.REMOVING:
             return severity, title

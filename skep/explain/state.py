@@ -62,6 +62,11 @@ def describe_service(view: ServiceView) -> Description:
     severity, title, _ = PHASES[view.phase]
     if view.phase is Phase.REMOVING:
         return Description(severity, title, "")
+    if view.service.is_stopped and view.phase is not Phase.RUNNING:
+        is_stopping = view.phase is Phase.STARTING
+        return (
+            Description("busy", "Stopping", "") if is_stopping else Description("", "Stopped", "")
+        )
     reasons, update = problems(view), view.service.update
     if view.phase in _WITH_REASON and update is not None and update.reason:
         reasons = (update.reason, *reasons)

@@ -86,8 +86,10 @@ _COMMAND_HINTS = {
         "'skep service ps' lists a service's tasks, and 'skep exec' runs a command in a task"
     ),
     "task": "'skep service ps SERVICE' lists tasks, and 'skep service restart TASK' replaces one",
-    "restart": "'skep service restart' replaces a service's tasks or a single task",
-    "stop": "'skep service scale NAME=0' stops a service's tasks",
+    "build": "'skep deploy --build-only' builds and pushes a project's images",
+    "push": "'skep deploy --build-only' builds and pushes a project's images",
+    "pull": "'skep deploy' resolves image tags, and the nodes pull the images",
+    "rm": "'skep service rm' removes a service, and 'skep stack rm' removes a stack",
     "kill": "'skep service restart TASK' replaces a task",
     "service kill": "'skep service restart TASK' replaces a task",
     "service stop": "'skep service scale NAME=0' stops a service's tasks",

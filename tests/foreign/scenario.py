@@ -196,6 +196,10 @@ def jobs_and_stacks() -> list[dict[str, Any]]:
         read("GetStack", {"ref": "shop"}, {"name": "shop"}),
         read("ListStacks", {}, {"stacks": [{"name": "shop"}]}),
         read("ListStackRevisions", {"stack": "shop"}, {"revisions": [{"number": "1"}]}),
+        read("GetStack", {"ref": "shop"}, {"update": {"state": "UPDATE_STATE_COMPLETED"}}),
+        write("StopStack", {"ref": "shop"}, {"changed": ["shop_api"]}),
+        write("StartStack", {"ref": "shop"}, {"changed": ["shop_api"]}),
+        write("RestartStack", {"ref": "shop"}, {"changed": ["shop_api"]}),
         write("RemoveStack", {"ref": "shop"}, {"name": "shop"}),
     ]
 

@@ -46,6 +46,7 @@ from skep.manager.services.revisions import has_run
 from skep.manager.services.runs import retry_job
 from skep.manager.stacks.core import (
     docker_stacks,
+    partial_deploy,
     partial_rollback,
     previews,
     project_mounts,
@@ -78,6 +79,8 @@ def deploy_stack(
 
     With `is_plan`, the content of the project directory does not have to be uploaded yet.
     """
+    selected = {spec.name for spec in request.spec.services}
+    request = replace(request, spec=partial_deploy.whole_spec(tx, request))
     check_stack(request.spec)
     host_paths = HostPathChecker(tx, request, survey)
     request = replace(request, spec=replace(request.spec, created_paths=()))
@@ -123,7 +126,8 @@ def deploy_stack(
     check_network_refs(tx, specs)
     writer = _ServiceWriter(tx, stack, request, new_id)
     for index, spec in enumerate(request.spec.services):
-        writer.write(spec, f"spec.services[{index}]")
+        if spec.name in selected or not request.is_partial:
+            writer.write(spec, f"spec.services[{index}]")
     if is_changed or writer.before or removed or _is_unfinished(stack):
         for spec in request.spec.services:
             stack_changes.hand_over_ports(tx, spec, removed)

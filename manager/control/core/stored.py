@@ -15,6 +15,7 @@ from skep.domain.messages.control import (
     RestartTaskRequest,
     RollbackServiceRequest,
     RunJobRequest,
+    StackServicesRequest,
     UpdateServiceRequest,
 )
 from skep.domain.options.option import with_value
@@ -29,6 +30,7 @@ _BY_REFERENCE = (
     RestartTaskRequest,
     RunJobRequest,
     PauseJobRequest,
+    StackServicesRequest,
 )
 
 

@@ -33,6 +33,7 @@ from skep.manager.orchestrator.core.restart import may_restart, next_start_at_ns
 from skep.manager.orchestrator.core.schedule import start_due_runs, without_old_runs
 from skep.manager.orchestrator.core.slots import sort_by_age
 from skep.manager.orchestrator.core.snapshot import Snapshot
+from skep.manager.orchestrator.core.time_limit import end_overdue_runs
 from skep.manager.services.runs import NODE_RETURN_LIMIT_NS, replace_outdated_runs, with_run
 
 # Delay before the second attempt of a scheduled job's task, doubled for each further attempt. As in
@@ -58,7 +59,8 @@ def reconcile_job(snapshot: Snapshot, clock_ns: int) -> Plan:
     tasks: dict[int, list[Task]] = {}
     for task in snapshot.tasks:
         tasks.setdefault(task.run, []).append(task)
-    service = replace_outdated_runs(snapshot.service, tasks, snapshot.now_ns)
+    service = end_overdue_runs(snapshot.service, tasks, snapshot.now_ns, plan)
+    service = replace_outdated_runs(service, tasks, snapshot.now_ns)
     service = start_due_runs(service, tasks, clock_ns, snapshot.now_ns)
     service = start_waiting_run(snapshot, service, tasks)
     job = service.job or JobStatus()
@@ -74,6 +76,8 @@ def reconcile_job(snapshot: Snapshot, clock_ns: int) -> Plan:
         if last is not None and job.waiting is None and _continues_on_new_nodes(snapshot, last):
             # As in Swarm, nodes that join after the run still get their task.
             last = replace(last, state=RunState.RUNNING, ended_ns=None, message="")
+            if snapshot.spec.time_limit_ns is not None:
+                last = replace(last, started_ns=snapshot.now_ns)
             service = with_run(service, last)
             job = service.job or JobStatus()
         runs = (
@@ -98,7 +102,7 @@ def _continues_on_new_nodes(snapshot: Snapshot, run: Run) -> bool:
         return False
     if run.revision != snapshot.service.task_revision or run.state is RunState.REPLACED:
         return False
-    return not run.is_active and bool(_nodes_without_slot(snapshot, run))
+    return not (run.is_active or run.is_timed_out) and bool(_nodes_without_slot(snapshot, run))
 
 
 def _nodes_without_slot(snapshot: Snapshot, run: Run) -> list[NodeId]:

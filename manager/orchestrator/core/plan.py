@@ -88,6 +88,8 @@ class Plan:
     """The service's new job status."""
     one_off: Service | None = None
     """The new row of a one-off run."""
+    is_dequeued: bool = False
+    """Whether it is now the turn of the service's queued stop, start or restart."""
 
     def decide(self) -> Decision:
         """Add an empty decision and return it."""
@@ -123,4 +125,4 @@ class Plan:
         """Whether there is nothing to write."""
         has_decided = any(decision.created or decision.updated for decision in self.decisions)
         is_unchanged = self.update is None and self.rollback_reason is None and self.job is None
-        return not has_decided and is_unchanged and self.one_off is None
+        return not has_decided and is_unchanged and self.one_off is None and not self.is_dequeued

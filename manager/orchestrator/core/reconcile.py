@@ -28,6 +28,7 @@ node cannot block the slot.
 
 from __future__ import annotations
 
+import dataclasses
 import itertools
 from collections.abc import Iterable, Mapping
 
@@ -55,6 +56,7 @@ from skep.manager.orchestrator.core.progress import (
     is_kept_until_proven,
 )
 from skep.manager.orchestrator.core.restart import (
+    OTHER_SERVICE_RECHECK_NS,
     continue_restart,
     mark_steady_when_due,
     may_restart,
@@ -85,6 +87,13 @@ def reconcile(snapshot: Snapshot) -> Plan:
             if task.desired_state is not DesiredState.REMOVE:
                 plan.decide().set_desired(task, DesiredState.REMOVE, "service removed")
         return plan
+    if snapshot.service.queued_at_ns is not None:
+        return _wait_for_turn(snapshot, snapshot.service.queued_at_ns)
+    if snapshot.service.is_stopped:
+        for task in snapshot.tasks:
+            if task.is_wanted:
+                plan.decide().set_desired(task, DesiredState.SHUTDOWN, "service stopped")
+        return plan
     slots = slots_of(snapshot.tasks, snapshot.service.task_revision)
     desired = desired_slots(snapshot, slots)
     retained = desired.retained
@@ -106,6 +115,18 @@ def reconcile(snapshot: Snapshot) -> Plan:
         plan.update = step.completed
     plan.is_settled = _is_settled(snapshot, retained, unconverged, plan)
     return plan
+
+
+def _wait_for_turn(snapshot: Snapshot, queued_at_ns: int) -> Plan:
+    """Delay a stop, start or restart until it is the service's turn, or the deadline has passed."""
+    is_overdue = snapshot.now_ns >= queued_at_ns + snapshot.spec.update.healthy_deadline_ns
+    if is_overdue or not snapshot.queue_blocker():
+        # Act in the same transaction. Until then, stopped tasks look like slots that gave up.
+        service = replace(snapshot.service, queued_at_ns=None)
+        plan = reconcile(dataclasses.replace(snapshot, service=service))
+        plan.is_dequeued, plan.is_settled = True, False
+        return plan
+    return Plan(recheck_at_ns=snapshot.now_ns + OTHER_SERVICE_RECHECK_NS)
 
 
 def _is_converged(snapshot: Snapshot, slot: Slot) -> bool:

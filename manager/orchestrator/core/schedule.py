@@ -37,7 +37,7 @@ def start_due_runs(service: Service, tasks: TasksByRun, clock_ns: int, now_ns: i
         now_ns: The store's time, which never decreases. Used as the start time of new runs.
     """
     schedule, job = service.spec.schedule, service.job or JobStatus()
-    if schedule is None or job.is_paused:
+    if schedule is None or job.is_paused or service.is_stopped:
         return service if job.next_ns is None else _with_job_status(service, next_ns=None)
     service = replace(service, job=_adjust_for_clock(schedule, job, clock_ns))
     stuck = _stuck_runs(service, tasks, now_ns)

@@ -25,6 +25,7 @@ from skep.manager.scheduler.core.filters import (
 )
 from skep.manager.scheduler.core.requirements import CapacityChecker, RequirementsReader, is_pinned
 from skep.manager.services.revisions import spec_of
+from skep.manager.services.stopped import find_blocker
 from skep.manager.services.writers import previous_writers
 from skep.manager.store.core.tables import View
 
@@ -64,6 +65,8 @@ class Snapshot:
     """
     is_pinned: Callable[[Task], bool] = lambda _: False
     """Returns whether a task has data that exists only on its node."""
+    queue_blocker: Callable[[], str] = str
+    """Returns the name of the service that a queued stop, start or restart waits for, or ""."""
 
     def can_reuse_plan(self, earlier: Snapshot) -> bool:
         """Return whether a plan that was computed from an earlier snapshot is still valid."""
@@ -375,6 +378,7 @@ def read_snapshot(
         previous_writers=functools.cache(lambda: previous_writers(view, service)),
         protected_task_revision=lambda: protected_task_revision(view, service),
         is_pinned=lambda task: is_pinned(view, requirements.read(task)),
+        queue_blocker=lambda: find_blocker(view, service),
     )
 
 

@@ -80,6 +80,8 @@ def service_view(view: View, service: Service) -> ServiceView:
     if service.spec.mode.is_job:
         return _job_view(view, service, all_tasks)
     snapshot = read_snapshot(view, service, now_ns=0)
+    if service.is_stopped and not service.is_removing:
+        return _stopped_view(snapshot)
     count, unavailable = _count_desired(snapshot)
     tasks = tuple(task for task in all_tasks if task.slot not in unavailable)
     # A slot has two tasks during a handover, but counts once.
@@ -97,6 +99,7 @@ def service_view(view: View, service: Service) -> ServiceView:
         if candidate.revision == service.task_revision
     ]
     done = {task.slot for task in latest if is_done(snapshot, task)}
+    given_up = {task.slot for task in latest if is_given_up(task)} - done
     missing_vips, update = _networks_without_vip(view, service), service.update
     errors = (
         *_problems(service, tasks),
@@ -121,10 +124,25 @@ def service_view(view: View, service: Service) -> ServiceView:
             and not (update is not None and (update.state.is_active or update.state.is_paused))
         ),
         problems=problems[:PROBLEMS_LIMIT],
-        given_up=len({task.slot for task in latest if is_given_up(task)} - done),
+        given_up=len(given_up) if service.queued_at_ns is None else 0,
         completed=len(done),
     )
     return with_phase(status)
+
+
+def _stopped_view(snapshot: Snapshot) -> ServiceView:
+    """Compute the status of a stopped service, which converges when its tasks have exited.
+
+    There is no separate phase, because clients of earlier releases could not decode it.
+    """
+    is_converged = not any(_is_reachable(snapshot, task) for task in snapshot.tasks)
+    return ServiceView(
+        service=snapshot.service,
+        running=len({task.slot for task in snapshot.tasks if is_running(task)}),
+        desired=0,
+        is_converged=is_converged,
+        phase=Phase.CONVERGED if is_converged else Phase.STARTING,
+    )
 
 
 def _count_desired(snapshot: Snapshot) -> tuple[int, Mapping[int, Slot]]:
@@ -375,7 +393,7 @@ def _job_view(view: View, service: Service, tasks: tuple[Task, ...]) -> ServiceV
         # A rollback has restored a spec without a run.
         is_finished = True
     if service.spec.schedule is not None:
-        is_finished = job.is_paused or job.next_ns is not None
+        is_finished = job.is_paused or service.is_stopped or job.next_ns is not None
     waiting = _waiting_for_capacity(run, tasks)
     missing = _group_errors_by_node(
         (view.get(Node, task.pinned_node_id or ""), task) for task in waiting

@@ -122,6 +122,8 @@ def _restarts(
         service = tx.named(Service, dependency.service)
         if not dependency.is_restarted or service is None or dependency.service in before:
             continue
+        if service.is_stopped:
+            continue
         number = before.get(dependency.on)
         on = tx.named(Service, dependency.on)
         row = None if on is None else tx.get(Revision, revision_id(on.id, number or 0))

@@ -13,7 +13,8 @@ import struct
 import time
 
 from skep.cli.context import connection_cache
-from skep.cli.options import ClusterOptions, InspectOptions, StaleOptions
+from skep.cli.options import ClusterOptions, InspectOptions, ServiceRefOptions, StaleOptions
+from skep.cli.project_directory import is_in_project
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -35,6 +36,9 @@ def try_run(command: str, options: ClusterOptions) -> bool:
     if isinstance(options, InspectOptions) and options.pretty:
         return False
     if isinstance(options, StaleOptions) and options.stale:
+        return False
+    if isinstance(options, ServiceRefOptions) and vars(options)["refs"] and is_in_project():
+        # Short names depend on the project's files.
         return False
     from skep.cli.views import shown
     from skep.listing.rows import Listing

@@ -8,10 +8,10 @@ from collections.abc import Callable, Collection, Coroutine
 from typing import Any, TypeVar
 
 from skep import client
-from skep.cli.cluster import fastpath
+from skep.cli.cluster import fastpath, project
 from skep.cli.context import contextfile, expiry
 from skep.cli.errors import Exit, Failure
-from skep.cli.options import ClusterOptions, StaleOptions
+from skep.cli.options import ClusterOptions, ServiceRefOptions, StaleOptions
 from skep.cli.terminal.output import note
 from skep.client import Cluster
 from skep.discovery.resolve import Access, resolve_access
@@ -45,6 +45,8 @@ def run(options: ClusterOptions, script: Script) -> None:
         async with client.connect(
             addresses, identity=identity, deadline_s=CALL_DEADLINE_S
         ) as cluster:
+            if isinstance(options, ServiceRefOptions):
+                await project.resolve_options(cluster, options)
             await script(cluster)
 
     try:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 
-from skep.cli.cluster import session
+from skep.cli.cluster import project, session
 from skep.cli.cluster.running_tasks import find_running_tasks
 from skep.cli.errors import Exit, Failure
 from skep.cli.parser.tasks import CopyOptions
@@ -47,7 +47,7 @@ def _split(argument: str) -> tuple[str, str]:
 
 
 async def _select(cluster: Cluster, ref: str, index: int | None) -> list[Task]:
-    tasks = await find_running_tasks(cluster, ref)
+    tasks = await find_running_tasks(cluster, await project.resolve(cluster, ref))
     # Compose uses 0 for "not specified".
     selected = [task for task in tasks if task.slot == index] if index else tasks
     if not selected:

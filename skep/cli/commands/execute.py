@@ -7,7 +7,7 @@ import sys
 from collections.abc import Sequence
 
 from skep import client
-from skep.cli.cluster import session
+from skep.cli.cluster import project, session
 from skep.cli.errors import Exit, Failure
 from skep.cli.parser.service import ExecOptions
 from skep.cli.terminal import streams
@@ -21,12 +21,19 @@ from skep.domain.rows.states import TaskState
 
 def execute(options: ExecOptions) -> None:
     """Run the command and propagate its exit code."""
+    if options.no_tty:
+        options.interactive, options.tty = True, False
     spec = _spec(options)
     code: int | None = None
 
     async def script(cluster: Cluster) -> None:
-        nonlocal code
-        task = await _find_task(cluster, options.task)
+        nonlocal code, spec
+        ref = await project.resolve(cluster, options.task)
+        if ref != options.task and not (options.interactive or options.tty):
+            # For a service of the project, use Compose's defaults.
+            options.interactive, options.tty = True, sys.stdin.isatty() and sys.stdout.isatty()
+            spec = _spec(options)
+        task = await _find_task(cluster, ref)
         execution = await cluster.tasks.start_exec(task.id, spec)
         try:
             await streams.relay(execution, is_tty=spec.is_tty, has_input=spec.has_input)

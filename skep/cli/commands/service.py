@@ -8,7 +8,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
 
-from skep.cli.cluster import session
+from skep.cli.cluster import project, session
 from skep.cli.errors import Exit, Failure, as_failure
 from skep.cli.options import RolloutOptions
 from skep.cli.parser.options import COUNT_DIGITS
@@ -183,7 +183,8 @@ def scale(options: ServiceScaleOptions) -> None:
 
     async def script(cluster: Cluster) -> None:
         # Resolve all names first, so that a misspelled name changes nothing.
-        services = [(await cluster.services.get(name)).service for name, _ in targets]
+        names = [await project.resolve(cluster, name) for name, _ in targets]
+        services = [(await cluster.services.get(name)).service for name in names]
         for service in services:
             if error := scaling_error(service.spec):
                 raise Failure(error, Exit.USAGE)
@@ -276,7 +277,7 @@ def update(options: ServiceUpdateOptions) -> None:
     edit = flags.build_edit(options)
 
     async def script(cluster: Cluster) -> None:
-        before = (await cluster.services.get(options.ref)).service
+        before = (await cluster.services.get(await project.resolve(cluster, options.ref))).service
         for line in flags.missing_item_warnings(options, before.spec):
             output.note(line)
         if await _deploy_through_stack(cluster, before, edit(before.spec), options):

@@ -6,7 +6,7 @@ import contextlib
 from collections.abc import Iterable
 
 from skep import client, stackfile
-from skep.cli.cluster import deletion, service_wait, session, stack_wait, storage_notes
+from skep.cli.cluster import deletion, selection, service_wait, session, stack_wait, storage_notes
 from skep.cli.commands import preview
 from skep.cli.errors import Exit, Failure, as_failure
 from skep.cli.files.stacks import (
@@ -31,6 +31,7 @@ from skep.cli.terminal import output
 from skep.cli.views import shown
 from skep.client import Cluster, conflicts
 from skep.client.adapters.git import NO_CHECKOUT, Checkout, read_checkout
+from skep.client.adapters.stackfiles import STDIN
 from skep.domain.base import replace
 from skep.domain.messages.control import DeployStackResponse, Promotion, ResolveImage
 from skep.domain.messages.files import VolumeView
@@ -53,12 +54,16 @@ def deploy(options: StackDeployOptions) -> None:
     if options.keep_images and (options.build_only or options.no_build):
         raise Failure("--keep-images cannot be used with --build-only or --no-build", Exit.USAGE)
     sources = stack_sources(options)
-    read = stack_reader(sources)
+    has_arguments = bool(options.name or options.project_name)
+    early_read = None if has_arguments and STDIN in sources.paths else stack_reader(sources)
 
     async def script(cluster: Cluster) -> None:
+        selected = await selection.interpret(cluster, options, sources)
+        read = early_read if early_read and selected == sources else stack_reader(selected)
         # Parsing the stack files may depend on the cluster's default engine.
         engine = (await cluster.info()).cluster.default_engine
         stack = read(engine, engine == DOCKER or DOCKER in await cluster.nodes.engines())
+        stack = selection.select(stack, options)
         if not options.preview:
             check_name(stack, sources.paths)
         elif stack.builds:
@@ -127,6 +132,7 @@ async def deploy_and_wait(
             keep_on_failure=options.keep,
             keep_images=options.keep_images,
             promotion=promotion,
+            partial=bool(options.services),
             message=options.message,
             git_commit=checkout.commit,
             is_dirty=checkout.is_dirty,

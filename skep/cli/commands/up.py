@@ -15,6 +15,7 @@ from skep.cli.errors import Exit, Failure
 from skep.cli.options import ClusterOptions
 from skep.cli.parser.cluster import DownOptions, LocalStartOptions, UpOptions
 from skep.cli.parser.stack import StackDeployOptions
+from skep.cli.project_directory import is_in_project
 from skep.cli.terminal import output
 from skep.cli.terminal.output import Progress
 from skep.discovery import contexts
@@ -328,7 +329,7 @@ def _print_summary(
         *metrics_lines(plan),
         f"logs      {home.logs}",
         f"status    skep node ls{name}; skep service ls{name}; skep local ls{home.option}",
-        f"stop      skep down{home.option}",
+        f"stop      skep down{home.option or (' --name default' if is_in_project() else '')}",
     ]
     print("\n".join(lines))
 

@@ -34,7 +34,9 @@ OVERRIDES = (
 )
 
 
-def stack_paths(explicit: Sequence[str], *, is_preview: bool = False) -> Sequence[str]:
+def stack_paths(
+    explicit: Sequence[str], *, is_preview: bool = False, quiet: bool = False
+) -> Sequence[str]:
     """Return the stack files to read. Raises Failure.
 
     Without explicit paths, follow Compose: use COMPOSE_FILE, or else `compose.yaml` and its
@@ -56,7 +58,8 @@ def stack_paths(explicit: Sequence[str], *, is_preview: bool = False) -> Sequenc
         ]
         if candidates[0] is not None:
             paths = [os.path.relpath(path) for path in candidates if path is not None]
-            note(f"reading {' and '.join(paths)}")
+            if not quiet:
+                note(f"reading {' and '.join(paths)}")
             return paths
         if is_preview and (directory / GIT).exists():
             break

@@ -5,10 +5,12 @@ from __future__ import annotations
 import argparse
 import functools
 import importlib
+import os
 from collections.abc import Callable, Sequence
 
 from skep.cli.options import Options
 from skep.cli.parser.options import Parser, add_parser, loader
+from skep.cli.project_directory import is_in_project
 
 # Each entry has the command's name, its handler ("" for a command group), the function in this
 # package that adds its flags or subcommands, and its help text.
@@ -44,6 +46,14 @@ _TOP_LEVEL_COMMANDS = (
     ("service", "", "service.add", "manage services"),
     ("job", "", "service.job", "manage jobs (services that run to completion)"),
     ("deploy", "stack.deploy", "stack.deploy", "deploy or update a stack from a Compose file"),
+    ("stop", "lifecycle.stop", "lifecycle.in_project", "stop some or all services of a project"),
+    ("start", "lifecycle.start", "lifecycle.in_project", "start some or all services of a project"),
+    (
+        "restart",
+        "lifecycle.restart",
+        "lifecycle.in_project",
+        "restart some or all services of a project",
+    ),
     ("stack", "", "stack.stack", "manage stacks (groups of services deployed together)"),
     ("network", "", "network.network", "manage networks"),
     ("ingress", "", "network.ingress", "manage HTTP and HTTPS routing to services"),
@@ -160,6 +170,42 @@ class CompleteOptions(Options):
     words: list[str]
 
 
+# Compose commands that mean something else in Skep, and how to get either meaning.
+_COMPOSE_COMMANDS = {
+    "up": (
+        "starts a local cluster; to deploy this project, run 'skep deploy [SERVICE...]', and to "
+        "start the cluster, run 'skep up --name default'"
+    ),
+    "down": (
+        "deletes a local cluster and all of its data; to remove this project, run 'skep stack rm "
+        "[--volumes] STACK', and to delete the cluster, run 'skep down --name default'"
+    ),
+    "config": "manages configs; to print this project's files, run 'skep stack config'",
+}
+# Arguments of these commands that Compose does not have.
+_SKEP_ARGUMENTS = (
+    *("--name", "--cluster", "--managers", "--workers", "--plane", "--engine", "--docker-host"),
+    *("--autolock", "--vip", "--ports", "-h", "--help"),
+)
+
+
+def _reject_compose_command(words: Sequence[str]) -> None:
+    """In a project directory, reject a command that was probably meant for Compose."""
+    name, *arguments = words or [""]
+    if name not in _COMPOSE_COMMANDS:
+        return
+    if any(word.partition("=")[0] in _SKEP_ARGUMENTS for word in arguments):
+        return
+    if name == "up" and any(
+        word.endswith((".yml", ".yaml")) or os.path.isfile(word) for word in arguments
+    ):
+        return
+    if name == "config" and arguments and not arguments[0].startswith("-"):
+        return
+    if is_in_project():
+        root_parser().error(f"unlike in Compose, 'skep {name}' {_COMPOSE_COMMANDS[name]}")
+
+
 def parse(arguments: Sequence[str]) -> tuple[Callable[[Options], None], Options]:
     """Parse a command line into its handler and options. Exits with 2 on a usage error.
 
@@ -172,6 +218,7 @@ def parse(arguments: Sequence[str]) -> tuple[Callable[[Options], None], Options]
         return loader("completion.complete"), CompleteOptions(words=words[1:])
     if words[:1] == ["help"]:
         words = [*words[1:], "--help"]
+    _reject_compose_command(words)
     cut = words.index("--") if "--" in words else len(words)
     parser = root_parser()
     values = vars(parser.parse_args(words[:cut]))

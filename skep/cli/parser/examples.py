@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 GROUPS = (
-    ("common commands", "up down deploy ps logs scale exec run cp port-forward top ui"),
+    (
+        "common commands",
+        "up down deploy stop start restart ps logs scale exec run cp port-forward top ui",
+    ),
     (
         "workload commands",
         "stack service job runs image network ingress config secret volume registry storage",
@@ -31,6 +34,7 @@ _EXAMPLES = {
     ),
     "skep deploy": (
         ("skep deploy", "deploy the stack in compose.yaml"),
+        ("skep deploy web", "deploy only the service web and its dependencies"),
         ("skep deploy -c shop.yaml", "deploy the stack in another file"),
     ),
     "skep ps": (

@@ -10,6 +10,7 @@ from skep.cli.options import (
     LogOptions,
     Options,
     RolloutOptions,
+    ServiceRefOptions,
     StaleOptions,
     TimedWaitOptions,
     WaitOptions,
@@ -39,24 +40,24 @@ class ServiceListOptions(ClusterOptions, ListOptions, FilterOptions, StaleOption
     """Options for `skep service ls`."""
 
 
-class ServiceInspectOptions(InspectOptions):
+class ServiceInspectOptions(InspectOptions, ServiceRefOptions):
     """Options for `skep service inspect`."""
 
 
-class ServiceTasksOptions(ClusterOptions, ListOptions, FilterOptions, StaleOptions):
+class ServiceTasksOptions(ServiceRefOptions, ListOptions, FilterOptions, StaleOptions):
     """Options for `skep service ps`."""
 
     refs: list[str]
 
 
-class ServiceWhyOptions(ClusterOptions):
+class ServiceWhyOptions(ServiceRefOptions):
     """Options for `skep service why`."""
 
     format: str
     refs: list[str]
 
 
-class ServiceLogsOptions(LogOptions):
+class ServiceLogsOptions(LogOptions, ServiceRefOptions):
     """Options for `skep service logs` and `skep logs`."""
 
 
@@ -66,19 +67,19 @@ class ServiceScaleOptions(ClusterOptions, TimedWaitOptions, RolloutOptions):
     targets: list[str]
 
 
-class ServiceRestartOptions(ClusterOptions, RolloutOptions):
+class ServiceRestartOptions(ServiceRefOptions, RolloutOptions):
     """Options for `skep service restart`."""
 
     refs: list[str]
 
 
-class ServiceWaitOptions(ClusterOptions, RolloutOptions):
+class ServiceWaitOptions(ServiceRefOptions, RolloutOptions):
     """Options for `skep service wait`."""
 
     refs: list[str]
 
 
-class ServiceRemoveOptions(ClusterOptions, TimedWaitOptions):
+class ServiceRemoveOptions(ServiceRefOptions, TimedWaitOptions):
     """Options for `skep service rm`."""
 
     refs: list[str]
@@ -146,7 +147,7 @@ def add(service: Subparsers) -> None:
     ).refs("SERVICE")
 
 
-class TaskListOptions(ClusterOptions, ListOptions, FilterOptions, StaleOptions):
+class TaskListOptions(ServiceRefOptions, ListOptions, FilterOptions, StaleOptions):
     """Options for `skep ps`."""
 
     all: bool
@@ -219,20 +220,20 @@ def _update(update: Parser) -> None:
     update.set_defaults(command=[], needs_command=False, is_rest_command=False)
 
 
-class ServiceRollbackOptions(ClusterOptions, RolloutOptions):
+class ServiceRollbackOptions(ServiceRefOptions, RolloutOptions):
     """Options for `skep service rollback`."""
 
     ref: str
     to: int | None
 
 
-class ServiceHistoryOptions(ClusterOptions, ListOptions, StaleOptions):
+class ServiceHistoryOptions(ServiceRefOptions, ListOptions, StaleOptions):
     """Options for `skep service history`."""
 
     ref: str
 
 
-class ServiceStatsOptions(ClusterOptions, ListOptions, StaleOptions):
+class ServiceStatsOptions(ServiceRefOptions, ListOptions, StaleOptions):
     """Options for `skep service stats`."""
 
     refs: list[str]
@@ -241,7 +242,7 @@ class ServiceStatsOptions(ClusterOptions, ListOptions, StaleOptions):
     sort: str
 
 
-class ServiceDiffOptions(ClusterOptions):
+class ServiceDiffOptions(ServiceRefOptions):
     """Options for `skep service diff`."""
 
     ref: str
@@ -303,26 +304,26 @@ class JobListOptions(ClusterOptions, ListOptions, FilterOptions, StaleOptions):
     """Options for `skep job ls`."""
 
 
-class JobHistoryOptions(ClusterOptions, ListOptions, StaleOptions):
+class JobHistoryOptions(ServiceRefOptions, ListOptions, StaleOptions):
     """Options for `skep job history`."""
 
     ref: str
 
 
-class JobRunOptions(ClusterOptions, WaitOptions):
+class JobRunOptions(ServiceRefOptions, WaitOptions):
     """Options for `skep job run`."""
 
     ref: str
     wait: bool
 
 
-class JobPauseOptions(ClusterOptions):
+class JobPauseOptions(ServiceRefOptions):
     """Options for `skep job pause`."""
 
     refs: list[str]
 
 
-class JobResumeOptions(ClusterOptions):
+class JobResumeOptions(ServiceRefOptions):
     """Options for `skep job resume`."""
 
     refs: list[str]
@@ -358,6 +359,7 @@ class ExecOptions(ClusterOptions):
 
     interactive: bool
     tty: bool
+    no_tty: bool
     user: str
     workdir: str
     env: list[str]
@@ -371,6 +373,7 @@ def execute(run: Parser) -> None:
     target(run)
     run.switch("-i --interactive", "pass stdin to the command")
     run.switch("-t --tty", "allocate a pseudo-TTY")
+    run.switch("-T --no-tty", "pass stdin to the command without a pseudo-TTY, as in Compose")
     run.value("-u --user", "USER[:GROUP]", "user to run the command as", default="")
     run.value("-w --workdir", "DIR", "working directory for the command", default="")
     run.values(

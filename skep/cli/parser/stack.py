@@ -14,6 +14,7 @@ from skep.cli.options import (
     StaleOptions,
     TimedWaitOptions,
 )
+from skep.cli.parser import lifecycle
 from skep.cli.parser.options import (
     Parser,
     Subparsers,
@@ -113,7 +114,15 @@ class StackRemoveOptions(ClusterOptions, TimedWaitOptions):
 def stack(stack: Subparsers) -> None:
     """Add the commands of `skep stack`."""
     text = "deploy a new stack or update an existing stack"
-    command(stack, "deploy", "stack.deploy", StackDeployOptions, text, deploy, aliases=("up",))
+    command(
+        stack,
+        "deploy",
+        "stack.deploy",
+        StackDeployOptions,
+        text,
+        _add_deploy_flags,
+        aliases=("up",),
+    )
     text = "preview the changes that a deploy would make; exits with 8 if there are any"
     plan = command(
         stack, "plan", "plan.plan", StackPlanOptions, text, listing, target, _add_file_flags
@@ -167,6 +176,7 @@ def stack(stack: Subparsers) -> None:
         stack, "wait", "wholestack.wait", StackWaitOptions, text, target, wait_only_flags
     ).argument("ref", "STACK")
     _add_history_commands(stack)
+    lifecycle.add_stack_commands(stack)
     rm = command(
         stack, "rm", "stack.rm", StackRemoveOptions, "remove one or more stacks", target, waiting
     )
@@ -248,6 +258,11 @@ class StackDeployOptions(RolloutOptions, StackChangeOptions):
     """Options for `skep deploy` and `skep stack deploy`."""
 
     keep: bool = False
+    services: Sequence[str] = ()
+    project_name: str = ""
+    no_deps: bool = False
+    takes_services: bool = False
+    """Whether the first argument, `name`, may also be a service."""
     message: str = ""
     expires: float | None = None
     build_only: bool = False
@@ -255,9 +270,19 @@ class StackDeployOptions(RolloutOptions, StackChangeOptions):
 
 def deploy(deploy: Parser) -> None:
     """Add the options of `skep deploy`."""
+    _add_deploy_flags(deploy)
+    deploy.set_defaults(takes_services=True)
+    deploy.epilog = "In a project directory, STACK can be omitted: skep deploy SERVICE..."
+
+
+def _add_deploy_flags(deploy: Parser) -> None:
     deploy.options_type = StackDeployOptions
     waiting(target(deploy), for_updates=True)
     _add_file_flags(deploy)
+    deploy.argument("services", "SERVICE", "only deploy these services", nargs="*")
+    text = "stack name; all arguments are then services"
+    deploy.value("-p --project-name", "STACK", text, default="")
+    deploy.switch("--no-deps", "do not also deploy the dependencies of the named services")
     deploy.switch("-q --quiet", "suppress progress output")
     text = "keep the changes if the deploy fails, instead of rolling back the whole stack"
     deploy.switch("--keep", text)

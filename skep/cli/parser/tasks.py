@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import argparse
 
-from skep.cli.options import ClusterOptions, ListOptions
+from skep.cli.options import ClusterOptions, ListOptions, ServiceRefOptions
 from skep.cli.parser.options import Parser, Subparsers, command, listing, seconds, target
 
 # Flags of `docker compose run` and `docker run` that cannot be honored, and what to do instead.
@@ -47,7 +47,7 @@ def _reject(parser: Parser, names: str, reason: str) -> None:
     )
 
 
-class RunOptions(ClusterOptions):
+class RunOptions(ServiceRefOptions):
     """Options for `skep run`."""
 
     detach: bool
@@ -89,7 +89,7 @@ def run(parser: Parser) -> None:
     parser.set_defaults(interactive=True, tty=None, needs_command=False, is_rest_command=True)
 
 
-class RunListOptions(ClusterOptions, ListOptions):
+class RunListOptions(ServiceRefOptions, ListOptions):
     """Options for `skep runs ls`."""
 
     service: str | None
@@ -147,7 +147,7 @@ def copy(parser: Parser) -> None:
     parser.argument("destination", "DEST", f"{text} stdout")
 
 
-class ForwardOptions(ClusterOptions):
+class ForwardOptions(ServiceRefOptions):
     """Options for `skep port-forward`."""
 
     address: str

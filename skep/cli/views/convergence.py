@@ -57,7 +57,7 @@ def is_changing(view: ServiceView) -> bool:
 def _status_text(view: ServiceView) -> str:
     update, details = view.service.update, "; ".join(state.problems(view))
     problems = f" ({details})" if details else ""
-    doing = state.PHASES[view.phase].activity
+    doing = "stopped" if view.service.is_stopped else state.PHASES[view.phase].activity
     if view.phase in (Phase.PAUSED, Phase.ROLLBACK_PAUSED) and update is not None:
         return update.message or doing
     if view.is_converged:
@@ -100,12 +100,16 @@ def converged_summary(views: Sequence[ServiceView]) -> str:
     if len(views) == 1:
         (view,) = views
         outcome = "completed" if view.phase is Phase.COMPLETED else "converged"
+        outcome = "stopped" if view.service.is_stopped else outcome
         return f"verify: service {view.service.name} {outcome}"
-    counts = ", ".join(
-        f"{view.service.name} {'done' if is_done(view) else f'{view.running}/{view.desired}'}"
-        for view in views
-    )
+    counts = ", ".join(f"{view.service.name} {_count_text(view)}" for view in views)
     return f"verify: {len(views)} services converged: {counts}" if views else "no services"
+
+
+def _count_text(view: ServiceView) -> str:
+    if view.service.is_stopped:
+        return "stopped"
+    return "done" if is_done(view) else f"{view.running}/{view.desired}"
 
 
 def is_done(view: ServiceView) -> bool:

@@ -480,6 +480,8 @@ class DeployStackRequest(Struct, frozen=True, kw_only=True):
     """Replace the images in `spec` with the images that its services are running."""
     promotion: Promotion | None = None
     """If set and `spec` has no services, the stack keeps its current configuration."""
+    is_partial: bool = False
+    """`spec` contains only the services to deploy. The stack's other services are not changed."""
 
 
 class ListStackRevisionsRequest(Struct, frozen=True, kw_only=True):
@@ -628,6 +630,22 @@ class RunJobResponse(Struct, frozen=True, kw_only=True):
     service_id: ServiceId
     name: str
     run: int
+
+
+class StackServicesRequest(Struct, frozen=True, kw_only=True):
+    """Stops, starts or restarts services of a stack."""
+
+    request_id: str
+    ref: str
+    services: tuple[str, ...] = ()
+    """Service names, with or without the stack's prefix. Empty selects all services."""
+
+
+class StackServicesResponse(Struct, frozen=True, kw_only=True):
+    """The full names of the services that a `StackServicesRequest` changed or left alone."""
+
+    changed: tuple[str, ...] = ()
+    unchanged: tuple[str, ...] = ()
 
 
 class PauseJobRequest(Struct, frozen=True, kw_only=True):

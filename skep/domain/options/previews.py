@@ -31,7 +31,7 @@ CONTAINED = frozenset[str]().union(
     _paths(
         "services.",
         """mode replicas update.* rollback.* endpoint_mode exposed.* max_concurrent
-        written_defaults fencing routes.path routes.port routes.tls""",
+        time_limit_ns written_defaults fencing routes.path routes.port routes.tls""",
     ),
     _paths(
         "services.ports.",

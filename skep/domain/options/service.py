@@ -404,6 +404,11 @@ SERVICE = (
         default="all",
     )
     .allow_deployers(),
+    Option("time_limit_ns", duration(10**9, zero_is_default=True), "x-time-limit")
+    .with_flag(
+        "time-limit", help="maximum duration of a job's run (0 for unlimited)", default="unlimited"
+    )
+    .allow_deployers(),
     *within("schedule", "x-schedule.", "", SCHEDULE),
     Option("task.stop_after_disconnect_ns", ON_DISCONNECT, "x-on-disconnect")
     .with_flag(

@@ -175,6 +175,12 @@ class Service(Object, frozen=True, kw_only=True):
     """The task revision that is known to run to completion (see `Task.is_done`), or 0."""
     one_off: OneOff | None = None
     """Set if the row is a one-off run rather than a service that users manage."""
+    is_stopped: bool = False
+    """Whether a user has stopped the service. It has no tasks until it is started or changed."""
+    queued_at_ns: int | None = None
+    """If set, a stop, start or restart that was requested at this time is waiting for its turn in
+    the stack's dependency order.
+    """
 
     @property
     def is_rolled_back(self) -> bool:

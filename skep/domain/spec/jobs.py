@@ -68,6 +68,8 @@ class Run(Struct, frozen=True, kw_only=True):
     """The run must not overlap with another run of the job."""
     is_waiting: bool = False
     """An exclusive run is waiting for the tasks of earlier runs to exit."""
+    is_timed_out: bool = False
+    """The run failed because it exceeded the job's time limit."""
 
     @property
     def is_active(self) -> bool:
@@ -76,7 +78,9 @@ class Run(Struct, frozen=True, kw_only=True):
 
     @property
     def status(self) -> str:
-        """The state as one word, which is "waiting" before the run starts."""
+        """The state for display, which may also be "waiting" or "timed out"."""
+        if self.is_timed_out:
+            return "timed out"
         return "waiting" if self.is_active and self.is_waiting else self.state.value
 
 

@@ -30,6 +30,9 @@ def check_mode(spec: ServiceSpec, field: str) -> None:
         raise invalid_field(f"{field}.replicas", NO_REPLICAS)
     if spec.max_concurrent is not None and spec.mode is not ServiceMode.REPLICATED_JOB:
         raise invalid_field(f"{field}.max_concurrent", NO_JOB)
+    has_steps = any(not step.is_per_replica for step in spec.task.run.pre_start)
+    if spec.time_limit_ns is not None and not (spec.mode.is_job or has_steps):
+        raise invalid_field(f"{field}.time_limit_ns", NO_JOB)
     if spec.schedule is not None and not spec.mode.is_job:
         raise invalid_field(f"{field}.schedule", NO_JOB)
     if spec.schedule is not None and not spec.schedule.cron:

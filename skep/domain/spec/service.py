@@ -393,6 +393,10 @@ class ServiceSpec(Struct, frozen=True, kw_only=True, cache_hash=True):
     include these fields.
     """
     fencing: Fencing | None = None
+    time_limit_ns: int | None = None
+    """The maximum duration of a job's run, including retries. For another service, it applies to
+    each pre-start step. Unlimited if absent.
+    """
 
     @property
     def restart(self) -> RestartPolicy:
@@ -407,6 +411,11 @@ class ServiceSpec(Struct, frozen=True, kw_only=True, cache_hash=True):
         if self.schedule is not None and policy.max_attempts is None:
             policy = replace(policy, max_attempts=SCHEDULED_ATTEMPTS, window_ns=None)
         return policy
+
+    @property
+    def is_continuous(self) -> bool:
+        """Whether the service keeps creating tasks, unlike a job without a schedule."""
+        return not self.mode.is_job or self.schedule is not None
 
     @property
     def may_complete(self) -> bool:

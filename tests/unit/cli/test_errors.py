@@ -33,7 +33,7 @@ from tests.support.inprocess.shell import STACK, Shell
         ("servce ls", 2, "unknown command 'servce'; did you mean 'skep service'; see 'skep -"),
         ("service sacle web=2", 2, "did you mean 'skep service scale'; see 'skep service --help'"),
         ("swarm init", 2, "unknown command 'swarm'; 'skep init' creates a cluster"),
-        ("restart web.1", 2, "'skep service restart' replaces a service's tasks or a single"),
+        ("restart web.1", 2, "use 'skep service restart'"),
         ("service kill web.1", 2, "'skep service restart TASK' replaces a task"),
         ("service ls --timeout 3", 2, "unrecognized arguments"),
         ("service rm web --timeout soon", 2, "invalid duration 'soon'"),

@@ -128,7 +128,7 @@ def test_every_key_is_covered() -> None:
     covered |= PORT_KEYS | {"spread"}
     # Networks, containers, jobs, routes, hooks, backups, dependencies and env files have separate
     # tests.
-    covered |= {"env_file", "depends_on", "x-max-concurrent", "x-http", "x-backup"}
+    covered |= {"env_file", "depends_on", "x-max-concurrent", "x-time-limit", "x-http", "x-backup"}
     covered |= {"pre_start", "post_start", "pre_stop"}
     covered |= {"container_name", "links", "external_links"}
     for section in (keys.SERVICE, keys.DEPLOY, keys.HEALTHCHECK, *keys.SECTIONS.values()):

@@ -24,6 +24,7 @@ from skep.domain.messages.control import (
     RestartTaskRequest,
     RollbackServiceRequest,
     RunJobRequest,
+    StackServicesRequest,
     UpdateNetworkRequest,
     UpdateServiceRequest,
 )
@@ -159,6 +160,9 @@ def attempts(task: str, version: int) -> dict[str, Struct]:
                 ),
                 "RunJob": RunJobRequest(request_id="", ref="bank_job"),
                 "PauseJob": PauseJobRequest(request_id="", ref="bank_job", is_paused=True),
+                "StopStack": StackServicesRequest(request_id="", ref="bank"),
+                "StartStack": StackServicesRequest(request_id="", ref="bank"),
+                "RestartStack": StackServicesRequest(request_id="", ref="bank"),
                 "RenewVolume": RenewVolumeRequest(request_id="", ref="bank_data"),
                 "Logs": LogsRequest(services=("bank_web",)),
             }.items()

@@ -1,0 +1,71 @@
+"""`skep stop`, `start` and `restart`, and the same commands of `skep stack`."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+
+from skep.cli.cluster import service_wait, session
+from skep.cli.errors import Exit, Failure
+from skep.cli.parser.lifecycle import LifecycleOptions
+from skep.cli.terminal.output import note
+from skep.client import Cluster
+from skep.domain.messages.control import StackServicesResponse
+
+Operation = Callable[[str, Sequence[str]], Awaitable[StackServicesResponse]]
+
+
+def stop(options: LifecycleOptions) -> None:
+    """Stop services, and wait until their tasks have exited."""
+    _run(options, lambda cluster: cluster.stacks.stop, "is not running")
+
+
+def start(options: LifecycleOptions) -> None:
+    """Start stopped services, and wait for them to converge."""
+    _run(options, lambda cluster: cluster.stacks.start, "is not stopped")
+
+
+def restart(options: LifecycleOptions) -> None:
+    """Restart services, and wait for them to converge."""
+    _run(options, lambda cluster: cluster.stacks.restart, "runs to completion and is skipped")
+
+
+def _run(options: LifecycleOptions, choose: Callable[[Cluster], Operation], skipped: str) -> None:
+    stack = options.name or _project_name(options.files)
+
+    async def script(cluster: Cluster) -> None:
+        response = await choose(cluster)(stack, options.services)
+        for name in response.changed:
+            print(name, flush=True)
+        for name in () if options.quiet else response.unchanged:
+            note(f"{name} {skipped}")
+        if options.detach:
+            return
+        # An earlier request may still be in progress, so also wait for unchanged services.
+        names = {*response.changed, *response.unchanged}
+        services = [
+            view.service
+            for view in await cluster.services.list(stack=stack)
+            if view.service.name in names and not view.service.spec.mode.is_job
+        ]
+        if services:
+            specs = [service.spec for service in services]
+            limits = await service_wait.compute_limits(cluster, options.timeout, specs)
+            revisions = {service.id: service.revision for service in services}
+            await service_wait.converge(cluster, revisions, limits, quiet=options.quiet)
+
+    session.run(options, script)
+
+
+def _project_name(files: Sequence[str]) -> str:
+    from skep.cli.files.project import read_outline
+    from skep.cli.files.stacks import Sources, stack_paths
+    from skep.cli.project_directory import is_in_project
+
+    name = read_outline(Sources(stack_paths(files))).name if files or is_in_project() else ""
+    if not name:
+        raise Failure(
+            "cannot determine the stack: run this command in a project directory, or add -p STACK; "
+            "for a service outside a stack, use 'skep service restart' or 'skep scale'",
+            Exit.USAGE,
+        )
+    return name

@@ -1,0 +1,90 @@
+"""Stopping, starting and restarting the services of a stack."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Sequence
+
+from skep.client.calls import ResourceClient
+from skep.client.errors import InvalidArgument, Unsupported
+from skep.domain.messages.control import StackServicesRequest, StackServicesResponse
+
+
+class StackLifecycle(ResourceClient):
+    """The operations of `Stacks` that change whether services run, but not what they run."""
+
+    async def stop(self, ref: str, services: Sequence[str] = ()) -> StackServicesResponse:
+        """Stop services in reverse dependency order, without waiting for them.
+
+        Replica counts and volumes are kept. Active job runs are ended, and schedules start no new
+        runs. A service stays stopped until it is started, restarted, deployed or changed.
+
+        Args:
+            ref: Name, ID, or unique ID prefix of the stack.
+            services: Service names, with or without the stack's prefix. Defaults to all services.
+
+        Returns:
+            The services that are being stopped, and those that needed no change.
+
+        Raises:
+            NotFound: The stack or a service does not exist.
+            FailedPrecondition: The stack or a service is being updated, or a migration that is not
+                named in `services` is running.
+        """
+        return await self._change_services("StopStack", ref, services)
+
+    async def start(self, ref: str, services: Sequence[str] = ()) -> StackServicesResponse:
+        """Start stopped services and their dependencies in order, without waiting for them.
+
+        Args:
+            ref: Name, ID, or unique ID prefix of the stack.
+            services: Service names, with or without the stack's prefix. Defaults to all services.
+
+        Returns:
+            The services that are being started, and those that were not stopped.
+
+        Raises:
+            NotFound: The stack or a service does not exist.
+            FailedPrecondition: The stack is being updated, or a named service is a job without a
+                schedule.
+        """
+        return await self._change_services("StartStack", ref, services)
+
+    async def restart(self, ref: str, services: Sequence[str] = ()) -> StackServicesResponse:
+        """Replace the tasks of services in dependency order, without waiting for the rollout.
+
+        Jobs and `pre_start` steps do not run. A service that has completed runs again only if it
+        is named in `services`.
+
+        Args:
+            ref: Name, ID, or unique ID prefix of the stack.
+            services: Service names, with or without the stack's prefix. Defaults to all services.
+
+        Returns:
+            The services that are being restarted, and those that were skipped.
+
+        Raises:
+            NotFound: The stack or a service does not exist.
+            FailedPrecondition: The stack is being updated, or a named service is a job.
+        """
+        return await self._change_services("RestartStack", ref, services)
+
+    async def _check_partial_deploys(self) -> None:
+        """Raise Unsupported if the managers would mistake some services for the whole stack."""
+        try:
+            # This method was added together with partial deploys, and rejects an empty name.
+            with contextlib.suppress(InvalidArgument):
+                await self._change_services("StartStack", "", ())
+        except Unsupported:
+            raise Unsupported(
+                "the managers are too old to deploy selected services; upgrade them, or deploy the "
+                "whole stack"
+            ) from None
+
+    async def _change_services(
+        self, method: str, ref: str, services: Sequence[str]
+    ) -> StackServicesResponse:
+        request = StackServicesRequest(
+            request_id=self._caller.ids.new_id(), ref=ref, services=tuple(services)
+        )
+        return await self._caller.call(method, request, StackServicesResponse)

@@ -1,0 +1,84 @@
+"""Deploys of only some services of a stack.
+
+The client reduces the stack to the selected services, so that nothing else is built or uploaded.
+The manager merges them into the stack's current spec, so that the new revision is complete and can
+be rolled back to like any other.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from skep.domain.base import replace
+from skep.domain.releases import step_jobs
+from skep.domain.spec.service import StackSpec
+from skep.errors import Rejected
+
+
+def select_services(stack: StackSpec, names: Iterable[str], *, no_deps: bool = False) -> StackSpec:
+    """Return the stack with only the named services, their pre-start steps and dependencies.
+
+    Names may omit the stack's prefix. With `no_deps`, dependencies are left out.
+
+    Raises:
+        Rejected: A name is not a service of the stack.
+    """
+    specs = {spec.name: spec for spec in stack.services}
+    pending = []
+    for name in names:
+        spec = specs.get(f"{stack.name}_{name}") or specs.get(name)
+        if spec is None:
+            available = ", ".join(full.removeprefix(f"{stack.name}_") for full in specs)
+            raise Rejected(f"no such service: {name[:80]}; available services: {available}")
+        pending += [spec.name, *(job.name for job in step_jobs(spec))]
+    needs: dict[str, list[str]] = {}
+    for dependency in () if no_deps else stack.dependencies:
+        needs.setdefault(dependency.service, []).append(dependency.on)
+    for name in pending:
+        pending += needs.pop(name, [])
+    selected = set(pending)
+    services = tuple(spec for spec in stack.services if spec.name in selected)
+    networks = {use.network for spec in services for use in spec.task.networks}
+    return replace(
+        stack,
+        services=services,
+        networks=tuple(network for network in stack.networks if network.name in networks),
+        replicas_kept=tuple(name for name in stack.replicas_kept if name in selected),
+        dependencies=tuple(item for item in stack.dependencies if item.service in selected),
+    )
+
+
+def merge_services(current: StackSpec, part: StackSpec, existing: Iterable[str]) -> StackSpec:
+    """Return the `current` spec with the services in `part` added or replaced.
+
+    `existing` names the stack's services in the cluster. Any that neither spec lists are marked as
+    omitted, so that they are not mistaken for renamed services.
+    """
+    new = {spec.name: spec for spec in part.services}
+    old_steps = {
+        job.name for spec in current.services if spec.name in new for job in step_jobs(spec)
+    }
+    specs = {
+        spec.name: spec
+        for spec in current.services
+        if spec.name in new or spec.name not in old_steps
+    } | new
+    networks = {network.name: network for network in (*current.networks, *part.networks)}
+    order = (
+        *(item for item in current.dependencies if item.service not in new),
+        *part.dependencies,
+    )
+    kept = {*part.replicas_kept, *(name for name in current.replicas_kept if name not in new)}
+    return replace(
+        part,
+        services=tuple(specs.values()),
+        networks=tuple(networks.values()),
+        replicas_kept=tuple(name for name in specs if name in kept),
+        dependencies=tuple(
+            sorted(
+                (item for item in order if item.service in specs and item.on in specs),
+                key=lambda item: (item.service, item.on),
+            )
+        ),
+        omitted=tuple(sorted({*part.omitted, *existing} - specs.keys() - old_steps)),
+    )

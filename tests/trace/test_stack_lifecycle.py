@@ -1,0 +1,142 @@
+"""Traces of stopping, starting, restarting and deploying some services of a stack."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import pytest
+
+from skep.domain.base import replace
+from skep.domain.messages.control import StackServicesRequest, StackServicesResponse
+from skep.domain.partial_deploy import select_services
+from skep.domain.rows.states import TaskState
+from skep.domain.rows.updates import UpdateState
+from skep.domain.spec.service import ServiceMode, StackSpec
+from skep.errors import CallError
+from skep.explain.state import status_line
+from skep.manager.control.core.lifecycle import restart_stack, start_stack, stop_stack
+from skep.manager.resources.core.status import service_view
+from skep.manager.store.core.transaction import Transaction
+from tests.trace import test_one_shot as one_shot
+from tests.trace import test_schedules as schedules
+from tests.trace.support.events import stage
+from tests.trace.support.stage import Stage
+from tests.trace.test_stack_order import commands, deploy_shop, service, shop, update
+
+__all__ = ["stage"]
+
+Operation = Callable[[Transaction, StackServicesRequest], StackServicesResponse]
+
+
+def request(stage: Stage, operation: Operation, *names: str) -> tuple[str, ...]:
+    message = StackServicesRequest(request_id="r", ref="shop", services=names)
+    return stage.store.commit(lambda tx: operation(tx, message)).changed
+
+
+def pass_time(stage: Stage, duration_s: int = 20) -> None:
+    for _ in range(duration_s):
+        stage.advance(1.0)
+        stage.run()
+
+
+def running(stage: Stage, name: str) -> int:
+    return sum(task.status.state is TaskState.RUNNING for task in stage.tasks(name))
+
+
+def test_stop_and_start_follow_the_dependencies(stage: Stage) -> None:
+    deploy_shop(stage)
+    assert request(stage, stop_stack) == ("db", "web")
+    stage.settle()
+    stage.advance(5.0)
+    assert [task.is_wanted for task in stage.tasks("db")] == [True]
+    assert not any(task.is_wanted for task in stage.tasks("web"))
+    pass_time(stage)
+    assert (running(stage, "db"), running(stage, "web")) == (0, 0)
+    view = service_view(stage.store.tables, stage.service("web"))
+    assert (view.is_converged, status_line(view)) == (True, ("", "Stopped"))
+    stage.lead()
+    assert request(stage, start_stack, "web") == ("db", "web")
+    stage.settle()
+    stage.advance(5.0)
+    assert not any(task.is_wanted for task in stage.tasks("web"))
+    pass_time(stage)
+    assert (running(stage, "db"), running(stage, "web")) == (1, 2)
+    assert len(stage.tasks("migrate")) == 1
+
+
+def test_a_global_service_stops_and_a_deploy_starts_it(stage: Stage) -> None:
+    spec = StackSpec(name="shop", services=(service("web", mode=ServiceMode.GLOBAL),))
+    stage.deploy(spec)
+    pass_time(stage)
+    count = running(stage, "web")
+    request(stage, stop_stack)
+    pass_time(stage)
+    assert running(stage, "web") == 0
+    stage.deploy(spec)
+    pass_time(stage)
+    assert running(stage, "web") == count > 0
+    assert (stage.stack().revision, update(stage).state) == (1, UpdateState.COMPLETED)
+
+
+def test_a_stopped_schedule_starts_no_runs(stage: Stage) -> None:
+    stage.deploy(StackSpec(name="shop", services=(schedules.job(),)))
+    schedules.pass_time(stage, 50, completes=False)
+    request(stage, stop_stack)
+    schedules.pass_time(stage, 180, completes=False)
+    assert (len(schedules.status(stage).runs), running(stage, "web")) == (1, 0)
+    request(stage, start_stack)
+    schedules.pass_time(stage, 60)
+    assert len(schedules.status(stage).runs) == 2
+
+
+def test_restart_runs_no_migration(stage: Stage) -> None:
+    deploy_shop(stage)
+    assert request(stage, restart_stack) == ("db", "web")
+    stage.settle()
+    assert len(stage.tasks("web")) == 2
+    pass_time(stage, 40)
+    assert [len(stage.tasks(name)) for name in ("db", "migrate", "web")] == [2, 1, 4]
+    stage.deploy(shop())
+    pass_time(stage)
+    assert [len(stage.tasks(name)) for name in ("db", "migrate", "web")] == [2, 1, 4]
+
+
+@pytest.mark.parametrize("name", ["migrate", "typo"])
+def test_a_rejected_request_changes_nothing(stage: Stage, name: str) -> None:
+    deploy_shop(stage)
+    with pytest.raises(CallError, match=name):
+        request(stage, restart_stack, "web", name)
+    assert stage.service("web").revision == 1
+
+
+def test_a_one_shot_service_runs_again_only_if_it_is_named(stage: Stage) -> None:
+    one_shot.deploy(stage, one_shot.init())
+    one_shot.finish(stage)
+    for operation in (stop_stack, start_stack, restart_stack):
+        request(stage, operation)
+        pass_time(stage, 2)
+    assert len(stage.tasks("init")) == 1
+    request(stage, restart_stack, "init")
+    pass_time(stage, 60)
+    one_shot.finish(stage)
+    assert one_shot.is_done(stage)
+
+
+def test_a_partial_deploy_leaves_other_services_alone(stage: Stage) -> None:
+    deploy_shop(stage)
+    stage.update(replace(stage.service("db").spec, labels=(("by", "hand"),)))
+    request(stage, stop_stack, "db")
+    stage.deploy(select_services(shop(2, db=2), ["web"], no_deps=True), is_partial=True)
+    pass_time(stage, 40)
+    assert (commands(stage, "web"), update(stage).state) == ({"2"}, UpdateState.COMPLETED)
+    assert stage.service("db").is_stopped
+    assert stage.service("db").spec.labels == (("by", "hand"),)
+    assert len(stage.tasks("migrate")) == 1
+    releases = {spec.name: spec.task.run.command[1] for spec in stage.stack().spec.services}
+    assert releases == {"web": "2", "migrate": "1", "db": "1"}
+    assert stage.stack().spec.dependencies == shop().dependencies
+
+
+def test_a_selection_includes_dependencies() -> None:
+    part = select_services(shop(1, service("cache")), ["migrate"])
+    assert [spec.name for spec in part.services] == ["migrate", "db"]

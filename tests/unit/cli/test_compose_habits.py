@@ -1,0 +1,95 @@
+"""Arguments typed out of Compose habit do what Compose does, or are rejected."""
+
+from __future__ import annotations
+
+import pytest
+
+from skep.domain.rows.objects import Service
+from skep.domain.rows.stacks import Stack
+from tests.support.inprocess.shell import Shell
+
+FILE = """
+name: shop
+services:
+  web: {command: serve $RELEASE, depends_on: [db]}
+  db: {command: store $RELEASE}
+  debug: {command: debug, profiles: [tools]}
+"""
+REJECTED = (
+    *("up", "up -d", "up web", "up -d web", "up --build", "up --wait", "up --watch"),
+    *("up --force-recreate", "up --remove-orphans", "up -f compose.yaml", "up --timeout 5"),
+    *("down", "down -v", "down web", "down --remove-orphans", "down -t 5", "down --rmi all"),
+    *("stop -t 5", "stop --timeout 5", "restart -t 5", "restart --timeout 5", "start --wait"),
+    *("config", "config --services", "config -q", "top web", "events web", "ps --services"),
+    *("ps --status running", "ps --filter status=running", "logs --no-log-prefix web"),
+    *("exec -d web true", "exec --index 2 web true", "scale --no-deps web=2"),
+    *("pull", "push", "build", "kill", "rm", "create", "pause", "unpause", "port web 80", "ls"),
+    *("-f compose.yaml ps", "-p shop ps", "--profile tools deploy", "--env-file .env deploy"),
+    *("deploy --force-recreate", "deploy --remove-orphans", "deploy --pru", "deploy -t 5"),
+    *("deploy webb", "deploy shop_web", "deploy web typo", "deploy web --prune"),
+)
+
+
+@pytest.fixture
+def project(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> Shell:
+    shell.file(FILE, "compose.yaml")
+    monkeypatch.chdir(shell.directory)
+    monkeypatch.setenv("RELEASE", "1")
+    return shell
+
+
+def services(shell: Shell) -> dict[str, Service]:
+    return {service.name: service for service in shell.cluster.all(Service)}
+
+
+@pytest.mark.parametrize("line", REJECTED)
+def test_rejected(project: Shell, line: str) -> None:
+    assert project.skep(line) == 2
+    assert not project.cluster.all(Stack)
+
+
+@pytest.mark.parametrize(
+    ("line", "names"),
+    [
+        ("deploy", "shop_db shop_web"),
+        ("deploy db", "shop_db"),
+        ("deploy web", "shop_db shop_web"),
+        ("deploy --no-deps web", "shop_web"),
+        ("deploy debug", "shop_debug"),
+        ("deploy -f compose.yaml -p blog db", "blog_db"),
+        ("deploy staging", "staging_db staging_web"),
+        ("stack deploy web db", "web_db"),
+    ],
+)
+def test_deploy_selects(project: Shell, line: str, names: str) -> None:
+    assert project.skep(line) == 0, project.err
+    assert sorted(services(project)) == names.split()
+
+
+def test_a_partial_deploy_rolls_back(project: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert project.skep("deploy") == 0
+    monkeypatch.setenv("RELEASE", "2")
+    for line, release in (("deploy --no-deps web", "2"), ("stack rollback shop", "1")):
+        assert project.skep(line) == 0, project.err
+        assert services(project)["shop_web"].spec.task.run.args == ("serve", release)
+        assert services(project)["shop_db"].revision == 1
+
+
+def test_short_names_select_the_services_of_the_project(project: Shell) -> None:
+    assert project.skep("deploy") == project.skep("deploy -p blog") == 0
+    assert project.skep("scale web=2") == 0, project.err
+    assert project.skep("ps web") == 0, project.err
+    assert "shop_web.2" in project.out
+    assert "blog" not in project.out
+
+
+def test_stop_start_and_restart(project: Shell) -> None:
+    assert project.skep("deploy") == 0
+    assert project.skep("stop") == 0, project.err
+    assert project.skep("stack ls") == 0
+    assert "Stopped" in project.out
+    assert project.skep("stack why shop") == 0, project.out
+    assert project.skep("stack start shop db") == 0, project.err
+    assert [name for name, row in services(project).items() if row.is_stopped] == ["shop_web"]
+    assert project.skep("restart web") == 0, project.err
+    assert not services(project)["shop_web"].is_stopped
