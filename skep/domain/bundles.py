@@ -32,6 +32,8 @@ DIGEST_BYTES = 32
 
 _ENCODED_LIMIT_BYTES = CONTENT_LIMIT_BYTES + ENTRIES_LIMIT * 512
 _ID_LIMIT = 2**31
+# The MessagePack marker of an array that may have more than 65,535 items.
+_ARRAY_32 = b"\xdd"
 _REMEDY = (
     "mount only the files that are needed, build them into the image, or use a named volume and "
     "fill it with 'skep cp' or 'skep volume restore'"
@@ -117,7 +119,9 @@ def unpack(bundle: bytes) -> list[Entry]:
     """
     try:
         encoded = zlib.decompressobj().decompress(bundle[DIGEST_BYTES:], _ENCODED_LIMIT_BYTES)
-        entries = msgspec.msgpack.decode(encoded, type=list[Entry])
+        # Decoding millions of entries just to count them would stall the agent.
+        is_long = encoded.startswith(_ARRAY_32)
+        entries = [] if is_long else msgspec.msgpack.decode(encoded, type=list[Entry])
     except (zlib.error, msgspec.DecodeError, RecursionError):
         entries = []
     if not (0 < len(entries) <= ENTRIES_LIMIT and _is_tree(entries)):

@@ -88,11 +88,11 @@ def test_replicas_share_a_volume_and_wait_for_it_during_a_drain(cluster: Cluster
     assert "will not see the same files" not in project.skep("deploy", "replicas")
     project.skep("service", "scale", "replicas_app=3")
     (node,) = {row["node"] for row in project.rows("service", "ps", "replicas_app")}
-    shell(project, "replicas_app", "mv /data/seed /data/written")
+    shell(project, "replicas_app.3", "mv /data/seed /data/written")
     project.skep("node", "update", node, "--availability", "drain")
     project.skep("node", "update", node, "--availability", "active")
     project.skep("deploy", "replicas")
-    assert shell(project, "replicas_app", "ls /data").split() == ["written"]
+    assert shell(project, "replicas_app.1", "ls /data").split() == ["written"]
     project.skep("stack", "rm", "--volumes", "--force", "replicas")
 
 

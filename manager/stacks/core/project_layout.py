@@ -111,7 +111,8 @@ class Layout:
         """Recognize the bind mounts that were deployed without their project path.
 
         The project directory may have been elsewhere, so host paths are compared by their suffix.
-        Host paths that the stack still mounts by their absolute path match only if they are equal.
+        Host paths that the stack still mounts by their absolute path match only if they are equal,
+        or if the same service mounted them at the same target.
         """
         mounts = [mount for service in self._spec.services for mount in service.task.run.mounts]
         absolute = {m.source for m in mounts if m.kind is MountKind.BIND and not m.project}
@@ -120,6 +121,7 @@ class Layout:
         sources = {mount.source for mount in binds}
         sources |= {row.name for row in rows if row.is_bind and not row.project_path}
         paths = sorted(self.requested, key=lambda path: (path == ".", -len(path), path))
+        replaced = self._find_replaced()
         # Longer paths choose first, so that "./data" does not take the host path of "./db/data".
         taken = absolute | {root.source for root in self.roots.values()}
         for path in paths if sources else ():
@@ -134,12 +136,24 @@ class Layout:
                 for source in sources - taken
                 if source.endswith(suffix) or (path == "." and source in at_target)
             } | ({exact} & sources)
+            matches |= {source for source in replaced.get(path, ()) if source.endswith(suffix)}
             if path == ".":
                 matches |= (sources - taken) & self._list_directories()
             if matches:
                 best = min(matches, key=lambda s: (s not in at_target, s != exact, len(s), s))
                 self.roots[path] = Root(path, MountKind.BIND, best, is_legacy=True)
                 taken.add(best)
+
+    def _find_replaced(self) -> dict[str, set[str]]:
+        """Map project paths to the host paths that their services have at the same targets."""
+        replaced: dict[str, set[str]] = {}
+        for service in self._spec.services:
+            old = self.services.get(service.name)
+            paths = {mount.target: self.unresolved_path(mount) for mount in service.task.run.mounts}
+            for mount in () if old is None else old.task.run.mounts:
+                if mount.kind is MountKind.BIND and not mount.project and paths.get(mount.target):
+                    replaced.setdefault(paths[mount.target], set()).add(mount.source)
+        return replaced
 
     def _list_preview_roots(self) -> Iterator[tuple[str, Root]]:
         """Yield the volumes that replaced a preview's bind mounts, as in Skep 0.2.0.

@@ -6,11 +6,13 @@ import os
 import random
 import stat
 from contextlib import nullcontext
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from skep import stackfile
 from skep.client.adapters.stackfiles import Sources, load, read
 from skep.domain import bundles
 from skep.domain.base import SECOND_NS, NodeId, VolumeId, replace
@@ -37,7 +39,8 @@ from skep.manager.control.core.services import update_service
 from skep.manager.control.core.stacks import deploy_stack
 from skep.manager.resources.core import content_history
 from skep.manager.resources.core.files import create_config, create_secret
-from skep.stackfile import stack_values
+from skep.stackfile import ReadOptions, StackText, stack_values
+from skep.ui.uploads import scan_uploads
 from skep.worker.engine.docker.core.project import as_read_only
 from tests.unit.manager.build import node
 from tests.unit.manager.control.deployers import World, deployment, spec, update_request
@@ -355,3 +358,25 @@ def test_single_file_config_from_before_the_upgrade_stays_until_it_changes(tmp_p
     response = deploy(world, parse(tmp_path, "./app.ini:/app.ini:ro"))
     assert response.stack.spec.services[0].task.run.configs == ()
     assert [entry.data for entry in unpack(world, mounts(response)[0])] == [b"two"]
+
+
+def test_old_bind_mount_stays_if_its_host_path_is_also_mounted_directly(tmp_path: Path) -> None:
+    world, direct = World(), "/srv/app/data:/backup:ro"
+    deploy(world, parse(tmp_path, "/srv/app/data:/data", direct))
+    assert deploy(world, parse(tmp_path, "./data:/data", direct)).unchanged == ("app_web",)
+
+
+def test_web_ui_ships_uploads_and_keeps_what_is_not_uploaded_again() -> None:
+    text = "x-engine: docker\nservices: {web: {image: a, volumes: ['./site:/site:ro', './d:/d']}}"
+
+    def upload(files: dict[str, bytes]) -> StackSpec:
+        scan = partial(scan_uploads, files)
+        options = ReadOptions({}, name="app", directory="/uploads", scan=scan)
+        return stackfile.read([StackText("compose.yaml", text)], options).spec
+
+    world = World()
+    with pytest.raises(CallError, match="was not uploaded"):
+        deploy(world, upload({}))
+    site, _ = mounts(deploy(world, upload({"site/a/b": b"one", "site/a-b": b"two"})))
+    assert [entry.path for entry in unpack(world, site)] == [b"", b"a", b"a/b", b"a-b"]
+    assert deploy(world, upload({})).unchanged == ("app_web",)

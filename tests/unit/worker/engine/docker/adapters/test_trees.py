@@ -89,6 +89,13 @@ def test_bundle_cannot_write_outside_its_root(path: bytes) -> None:
         bundles.unpack(bundles.pack([DIRECTORY, link, Entry(path=path, mode=FILE.mode)]))
 
 
+def test_bundle_with_too_many_entries_is_not_decoded(monkeypatch: pytest.MonkeyPatch) -> None:
+    bundle = bundles.pack([DIRECTORY] * 2**16)
+    monkeypatch.delattr("msgspec.msgpack.decode")
+    with pytest.raises(Rejected, match="corrupt"):
+        bundles.unpack(bundle)
+
+
 def test_copies_do_not_need_root(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "geteuid", lambda: 1000)
     monkeypatch.delattr(os, "lchown")
