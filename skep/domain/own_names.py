@@ -54,9 +54,12 @@ def list_service_names(spec: ServiceSpec, stack: str) -> tuple[str, ...]:
 
 
 def serves_dns(spec: ServiceSpec) -> bool:
-    """Return whether a service publishes or exposes port 53."""
+    """Return whether a service may listen on port 53.
+
+    A fixed address counts, because other services need one to use it under `dns`.
+    """
     targets = [port.target for port in spec.ports] + [port.target for port in spec.exposed]
-    return _DNS_PORT in targets
+    return _DNS_PORT in targets or any(use.address for use in spec.task.networks)
 
 
 def needs_task_dns(spec: ServiceSpec) -> bool:

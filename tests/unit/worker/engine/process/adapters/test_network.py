@@ -25,6 +25,7 @@ from skep.domain.messages.attach import (
     HoldRequest,
 )
 from skep.domain.messages.session import Assignment
+from skep.domain.options.option import with_value
 from skep.domain.rows.objects import Attachment
 from skep.domain.spec.service import HealthCheck
 from skep.errors import CallError, Code, Rejected, Retryable
@@ -162,6 +163,21 @@ def test_a_task_and_its_probes_run_in_its_namespace(tmp_path: Path, namespace: s
         assert output.read_text().splitlines() == [expected, "0.0.0.0"]
 
     run_with_netproxy(tmp_path, body, plane="kernel")
+
+
+@needs_root
+def test_health_check_on_the_relay_plane_finds_its_own_task(tmp_path: Path) -> None:
+    async def body(engine: ProcessEngine, netproxy: FakeNetproxy) -> None:
+        netproxy.response = AttachResponse(resolv_conf="nameserver 127.33.255.0\n")
+        task = with_value(on_network("t1", "sleep", "60"), "task.address", "127.32.0.9")
+        script = tmp_path / "check"
+        script.write_text(f"getent hosts {task.spec.name} | grep -q '^127.32.0.9 '")
+        check = HealthCheck(test=("CMD", "sh", str(script)))
+        await engine.prepare(with_value(task, "spec.task.run.health", check), NODE)
+        await engine.start(TaskId("t1"))
+        assert await engine.probe(TaskId("t1"), check) is None
+
+    run_with_netproxy(tmp_path, body)
 
 
 def test_without_networks_the_relay_plane_needs_no_netproxy(tmp_path: Path) -> None:
