@@ -13,6 +13,7 @@ from skep.domain.base import NetworkId, NodeId, TaskId
 from skep.domain.messages.endpoints import is_placed, is_serving
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Network, Service, Task
+from skep.domain.rows.stacks import Stack
 from skep.domain.spec.service import EndpointMode, PortMode
 from skep.manager.store.core.tables import View
 from skep.netproxy.dns.core.zones import NetworkChange, ZoneStore
@@ -68,9 +69,19 @@ def _names_on(view: View, network: Network) -> Records:
             aliases.setdefault(f"tasks.{alias}", set()).update(task_addresses)
         for task in _serving(view, service):
             if address := _address(task, network.id):
-                for name in (task.id[:12], f"{task.name}.{task.id}"):
+                for name in (task.id[:12], f"{task.name}.{task.id}", *_compose_names(view, task)):
                     hosts.setdefault(name.lower(), set()).add(address)
     return {name: frozenset(addresses) for name, addresses in (hosts | aliases | records).items()}
+
+
+def _compose_names(view: View, task: Task) -> tuple[str, ...]:
+    """Return the names that Compose gives to the container of a stack's replica."""
+    service = view.get(Service, task.service_id)
+    stack = view.get(Stack, service.stack_id) if service and service.stack_id else None
+    if stack is None or not task.name.endswith(f".{task.slot}"):
+        return ()
+    key = task.service_name.removeprefix(f"{stack.name}_")
+    return f"{stack.name}-{key}-{task.slot}", f"{stack.name}_{key}_{task.slot}"
 
 
 def expected_backends(view: View, node_id: NodeId) -> Backends:
