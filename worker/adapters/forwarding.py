@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import ctypes
 import ipaddress
 import os
 import socket
@@ -12,13 +11,14 @@ import struct
 import sys
 from collections.abc import Sequence
 from pathlib import Path
-from typing import BinaryIO
 
 from skep.domain.messages.execution import ExecOutput, TerminalSize
 from skep.domain.messages.session import Assignment
 from skep.errors import Rejected
 from skep.runtime.env import Env
+from skep.worker.adapters.namespace_socket import create_socket_in
 from skep.worker.engine.adapters.work import BackgroundWork
+from skep.worker.engine.process.core.launch import Tools
 
 READ_BYTES = 256 * 1024
 CONNECT_DEADLINE_S = 5.0
@@ -28,7 +28,6 @@ HEARTBEAT_S = 10.0
 LOOPBACK = ("127.0.0.1", "::1")
 # The value of SO_LINGER with which closing a socket resets the connection.
 LINGER_RESET = struct.pack("ii", 1, 0)
-_CLONE_NEWNET = 0x40000000
 # The state of a listening socket in /proc/net/tcp.
 _LISTEN = "0A"
 
@@ -40,6 +39,7 @@ async def connect(  # noqa: PLR0913
     pid: int,
     port: int,
     *,
+    tools: Tools,
     is_confined: bool,
 ) -> TaskConnection:
     """Connect to a port of the task whose main process is `pid`.
@@ -65,7 +65,7 @@ async def connect(  # noqa: PLR0913
         for address in addresses:
             try:
                 entered = None if is_own else namespace
-                return TaskConnection(env, await _open(env, work, entered, (address, port)))
+                return TaskConnection(env, await _open(env, work, tools, entered, (address, port)))
             except PermissionError as error:
                 failure = f"the node's agent cannot enter its network: {error.strerror}"
             except TimeoutError:
@@ -99,7 +99,7 @@ def _is_bound_to(address: str, port: int) -> bool:
 
 
 async def _open(
-    env: Env, work: BackgroundWork, namespace: int | None, address: tuple[str, int]
+    env: Env, work: BackgroundWork, tools: Tools, namespace: int | None, address: tuple[str, int]
 ) -> socket.socket:
     family = socket.AF_INET6 if ":" in address[0] else socket.AF_INET
     if namespace is None:
@@ -107,7 +107,7 @@ async def _open(
     else:
         # The thread may outlive a canceled caller, so it gets a separate descriptor.
         owned = os.fdopen(os.dup(namespace), "rb", buffering=0)
-        connection = await work.in_thread(_create_socket_in, owned, family)
+        connection = await work.in_thread(create_socket_in, tools, owned, family)
     try:
         connection.setblocking(False)
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -117,22 +117,6 @@ async def _open(
         connection.close()
         raise
     return connection
-
-
-def _create_socket_in(namespace: BinaryIO, family: socket.AddressFamily) -> socket.socket:
-    """Create a socket in a namespace, and close `namespace`."""
-    with namespace, open("/proc/thread-self/ns/net", "rb", buffering=0) as original:
-        _enter(namespace.fileno())
-        try:
-            return socket.socket(family)
-        finally:
-            _enter(original.fileno())
-
-
-def _enter(namespace: int) -> None:
-    if ctypes.CDLL(None, use_errno=True).setns(namespace, _CLONE_NEWNET) != 0:
-        number = ctypes.get_errno()
-        raise OSError(number, os.strerror(number))
 
 
 class TaskConnection:

@@ -40,7 +40,7 @@ Usages = Mapping[str, Callable[[int], TaskUsage | None]]
 
 
 class Attacher(NamedTuple):
-    """The dependencies of attaching to one-off runs."""
+    """The dependencies of attaching to one-off runs and of forwarding ports."""
 
     processes: ProcessEngine
     fail_task: Callable[[TaskId, str], None]
@@ -67,7 +67,7 @@ class TaskOperations:
         self._docker = docker
         self._attacher = attacher
         self._work = BackgroundWork(env, "usage", 1)
-        self._connecting = BackgroundWork(env, "forward", 1)
+        self._connecting = BackgroundWork(env, "forward", 4)
 
     async def start(self, job: TaskJob) -> Execution:
         """Start an operation; see `skep.worker.requests.exec.WorkOnTask`."""
@@ -77,13 +77,14 @@ class TaskOperations:
         if task is None or not task.status.pid:
             raise Rejected(f"task {job.task} is not running on this node")
         engine, pid = task.assignment.spec.task.engine, task.status.pid
-        if job.action is TaskAction.CONNECT:
+        if job.action is TaskAction.CONNECT and self._attacher is not None:
             return await forwarding.connect(
                 self._env,
                 self._connecting,
                 task.assignment,
                 pid,
                 job.port,
+                tools=self._attacher.processes.tools,
                 is_confined=job.is_confined,
             )
         if job.action is TaskAction.USAGE:

@@ -46,7 +46,7 @@ from skep.worker.engine.process.adapters.logread import TaskReader
 from skep.worker.engine.process.adapters.prepare import Preparer, TaskDefaults
 from skep.worker.engine.process.adapters.proc import Sweeper
 from skep.worker.engine.process.adapters.task import TrackedTask
-from skep.worker.engine.process.core.launch import health_command
+from skep.worker.engine.process.core.launch import Tools, health_command
 from skep.worker.engine.process.core.records import SHIM_LOG_FILE, ExitRecord
 from skep.worker.engine.protocol import (
     ExistingTask,
@@ -110,6 +110,11 @@ class ProcessEngine:
     @property
     def name(self) -> str:
         return PROCESS
+
+    @property
+    def tools(self) -> Tools:
+        """The programs with which this engine starts processes."""
+        return self._tools
 
     @property
     def notes(self) -> Pairs:

@@ -22,12 +22,15 @@ from skep.domain.messages.execution import ExecOutput, ExecSpec, VolumeAction
 from skep.domain.rows.objects import TASK_UIDS
 from skep.domain.spec.service import HealthCheck, Resources
 from skep.runtime.rejections import LINES_LIMIT
+from skep.worker.adapters.namespace_socket import create_socket_in
 from skep.worker.adapters.volumes import VolumeOperations
+from skep.worker.engine.process.adapters.host import find_tools
 from skep.worker.engine.process.adapters.prepare import TaskDefaults
 from skep.worker.engine.process.adapters.programs import Program, start
 from skep.worker.engine.protocol import Execution
 from skep.worker.storage.adapters.storage import Storage
 from skep.worker.storage.core.driver import DriverPlaces
+from tests.support import netns
 from tests.unit.deploy.test_units import read
 from tests.unit.worker.adapters.test_volumes import job, read_until_exit
 from tests.unit.worker.engine.process.adapters.harness import (
@@ -248,3 +251,17 @@ def test_exit_code_is_reported_on_full_disk(tmp_path: Path, launcher: Launcher) 
         assert (exit_.exit_code, exit_.reason) == (6, "exit code 6")
 
     run_with_harness(tmp_path / "tasks", body, TaskDefaults(launcher=launcher.path))
+
+
+@netns.needs_namespaces()
+def test_socket_for_port_forwarding_is_created_through_the_launcher(launcher: Launcher) -> None:
+    command = ("unshare", "--net", "sh", "-c", "echo; cat")
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as task:
+        assert task.stdout is not None
+        task.stdout.readline()
+        tools, path = find_tools(launcher.path), Path(f"/proc/{task.pid}/ns/net")
+        with create_socket_in(tools, path.open("rb"), socket.AF_INET) as created:
+            # The new namespace has no routes, not even to its loopback address.
+            assert created.connect_ex(("127.0.0.1", 1)) == errno.ENETUNREACH
+        with open(os.devnull, "rb") as other, pytest.raises(PermissionError):
+            create_socket_in(tools, other, socket.AF_INET)
