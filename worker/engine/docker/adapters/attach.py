@@ -39,6 +39,7 @@ class ContainerAttachment:
             stdin=has_input, stdout=True, stderr=True, detach_keys=DETACH_KEYS
         )
         self._has_input = has_input
+        self._size: TerminalSize | None = None
         self._resizing: asyncio.Task[None] | None = None
 
     async def open(self) -> None:
@@ -64,20 +65,24 @@ class ContainerAttachment:
                 connection.transport.write_eof()
 
     async def resize(self, size: TerminalSize) -> None:
-        if self._is_tty:
-            if self._resizing is not None:
-                self._resizing.cancel()
-            self._resizing = self._env.spawn("attach/resize", self._resize_when_started(size))
+        self._size = size
+        if self._is_tty and (self._resizing is None or self._resizing.done()):
+            self._resizing = self._env.spawn("attach/resize", self._resize_when_started())
 
-    async def _resize_when_started(self, size: TerminalSize) -> None:
-        """Resize the terminal, which exists only while the container is running."""
+    async def _resize_when_started(self) -> None:
+        """Resize the terminal, which exists only while the container is running.
+
+        Requests are sent one at a time, because the engine may apply concurrent ones in any order.
+        """
         path = ApiPath("containers", self._task.record.container_id, "resize")
-        while not self._task.ended.is_set():
+        while (size := self._size) is not None and not self._task.ended.is_set():
             is_started = self._task.record.started is not None
             with contextlib.suppress(ApiError, Retryable):
                 if self._task.may_run:
                     await self._api.post(path, h=size.rows, w=size.columns)
-                    return
+                    if size == self._size:
+                        return
+                    continue
             if is_started:
                 return
             await self._env.clock.sleep(RESIZE_RETRY_S)
