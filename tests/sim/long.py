@@ -70,6 +70,7 @@ SCENARIOS = {
     "drained-jobs": "tests.sim.scenarios.jobs:drained_jobs",
     "repaired-jobs": "tests.sim.scenarios.jobs:repaired_jobs",
     "clocks-set-back": "tests.sim.scenarios.jobs:clocks_set_back",
+    "one-off-runs": "tests.sim.scenarios.oneoffs:one_off_runs",
     "previews": "tests.sim.scenarios.previews:previews",
     "stacks": "tests.sim.scenarios.stacks:releases",
     "watched-releases": "tests.sim.scenarios.watched_releases:watched_releases",

@@ -161,6 +161,7 @@ STEPS = (
     "restart-loop",
     "stacks",
     "standby",
+    "one-off-runs",
     "stolen-root",
     "taking-turns",
     "watched-releases",

@@ -11,7 +11,7 @@ from skep.domain.spec.jobs import Run
 from skep.domain.spec.schedules import next_run_ns
 from skep.manager.dispatcher.core import liveness
 from skep.manager.orchestrator.core import concurrency, jobs, schedule
-from skep.manager.services import runs
+from skep.manager.services import runs, writers
 from tests.sim.ablations.ablation import Ablation
 
 
@@ -68,7 +68,15 @@ def _skip_fencing_delay(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(liveness, "fencing_delay_s", lambda of: 0.0 if of.is_exclusive else None)
 
 
+def _ignore_one_off_writers(patch: pytest.MonkeyPatch) -> None:
+    """Start a single writer while a one-off run executes its default command."""
+    patch.setattr(writers, "find_excluding_runs", lambda *_: ())
+
+
 JOBS = {
+    "a single writer waits for a run of its default command": Ablation(
+        _ignore_one_off_writers, "one-off-runs", range(2), ("alongside",)
+    ),
     "running jobs finish in place": Ablation(
         _evict_job_tasks,
         "drained-jobs",

@@ -138,6 +138,9 @@ class PermissionChecker:
 
     def _check_deferred(self, view: View, service: Service) -> None:
         """Check a spec that has never run against its author's current permissions."""
+        is_finished_run = service.one_off is not None and service.one_off.finished_at_ns is not None
+        if is_finished_run and not any(_list_privileges(service.spec)):
+            return  # A finished run releases everything that it used.
         stack = view.get(Stack, service.stack_id or "")
         if stack is None or stack.update is None:
             self._fail(f"the leader gives {service.name} a spec {UNGRANTED}")

@@ -15,6 +15,7 @@ from skep.domain.rows.nodes import (
     BOOT_ATTRIBUTE,
     SUBNETS_ATTRIBUTE,
     SUBNETS_LIMIT,
+    TASK_STREAMS_ATTRIBUTE,
     NodeDescription,
     RemovedVolume,
 )
@@ -157,6 +158,7 @@ class Worker:
                 attributes=(
                     (SUBNETS_ATTRIBUTE, str(SUBNETS_LIMIT)),
                     (PROJECT_ATTRIBUTE, "supported"),
+                    (TASK_STREAMS_ATTRIBUTE, "supported"),
                     *boot,
                     *self.volumes.notes,
                 ),

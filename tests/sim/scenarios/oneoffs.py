@@ -1,0 +1,68 @@
+"""One-off runs of a database's default command, while leaders and machines are lost.
+
+A run must start at most once, and must never run alongside the database.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+from skep.domain.base import SECOND_NS
+from skep.domain.rows.objects import Service, Task
+from skep.domain.spec.service import RunSpec, ServiceSpec, TaskSpec
+from skep.domain.spec.storage import Mount, MountKind
+from tests.sim.cluster.cluster import SimCluster, errors_are_problems
+from tests.sim.environment.world import World
+from tests.sim.scenarios.stacks import inject_random_outage
+from tests.sim.scenarios.updates import start_cluster
+
+ROUNDS = 2
+WITHIN_S = 120.0
+# Longer than any outage.
+RECOVERY_S = 30.0
+
+
+async def one_off_runs(world: World) -> None:
+    """Stop the database, run its default command, and start the database again at once."""
+    rng = world.rng("one-off runs")
+    mount = Mount(kind=MountKind.VOLUME, source="data", target="/data")
+    run = RunSpec(command=("db",), stop_grace_ns=SECOND_NS, mounts=(mount,))
+    with errors_are_problems(world):
+        cluster = SimCluster(world)
+        client = await start_cluster(cluster)
+
+        def processes() -> list[str]:
+            hosts = (worker.host for worker in cluster.workers)
+            names = [row.task.service_name for host in hosts for row in host.assignments()]
+            if len(names) > 1:
+                world.problem(f"violation: {' runs alongside '.join(names)}")
+            return names
+
+        def in_store(condition: Callable[[list[Task], list[Service]], bool]) -> bool:
+            processes()
+            leader = cluster.leader()
+            tables = None if leader is None else leader.store.tables
+            return tables is not None and condition([*tables.all(Task)], [*tables.all(Service)])
+
+        def is_stopped() -> bool:
+            return in_store(lambda tasks, _: all(task.is_terminal for task in tasks))
+
+        def are_runs_finished() -> bool:
+            return in_store(
+                lambda _, rows: all(row.one_off.finished_at_ns for row in rows if row.one_off)
+            )
+
+        await client.services.create(ServiceSpec(name="db", task=TaskSpec(run=run)))
+        for _ in range(ROUNDS):
+            await world.eventually("db runs", lambda: processes() == ["db"], within_s=WITHIN_S)
+            await client.services.scale("db", 0)
+            await world.eventually("db has stopped", is_stopped, within_s=WITHIN_S)
+            started = await client.runs.start("db")
+            await client.services.scale("db", 1)
+            inject_random_outage(world, cluster, rng)
+            await world.eventually("the run finishes", are_runs_finished, within_s=WITHIN_S)
+            await asyncio.sleep(RECOVERY_S)
+            if len(await client.tasks.list(service=started.name)) != 1:
+                world.problem(f"violation: {started.name} was repeated")
+        await world.eventually("db runs", lambda: processes() == ["db"], within_s=WITHIN_S)
