@@ -36,6 +36,8 @@ def progress_text(view: ServiceView) -> str:
 def next_text(service: Service) -> str:
     """Describe when a job runs next."""
     job = service.job or JobStatus()
+    if service.one_off is not None:
+        return f"a one-off run of {service.one_off.origin.service_name}; see 'skep runs ls'"
     if service.spec.schedule is None:
         return "runs on each spec change"
     if service.is_stopped:

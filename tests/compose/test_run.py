@@ -102,6 +102,23 @@ def test_cp_follows_dockers_path_semantics(project: Project) -> None:
     assert (project.path / "into/sub/b").read_text() == "b\n"
 
 
+def test_cp_copies_a_link_only_into_a_directory(project: Project) -> None:
+    project.write({"links/": ""})
+    project.skep("exec", "oneoff_db", "ln", "-s", "/data/index.html", "/tmp/link")
+    project.skep("cp", "db:/tmp/link", "links")
+    assert os.readlink(project.path / "links/link") == "/data/index.html"
+    assert "symbolic link" in project.skep("cp", "db:/tmp/link", "links/other", codes=(5,))
+
+
+def test_run_creates_the_host_path_of_a_stopped_service(cluster: Cluster) -> None:
+    service = f"{{image: {BUSYBOX}, volumes: ['/srv/oneoff/x:/x'], deploy: {{replicas: 0}}}}"
+    project = cluster.project("runpath", {"compose.yaml": f"services:\n  tool: {service}"})
+    project.skep("deploy", "runpath")
+    project.skep("run", "--rm", "runpath_tool", "sh", "-c", "echo kept >/x/file")
+    assert "kept" in project.skep("run", "--rm", "runpath_tool", "cat", "/x/file")
+    project.skep("stack", "rm", "runpath")
+
+
 def test_cp_without_tar(project: Project) -> None:
     name = shell(project, "skep run -d oneoff_db sleep 602").strip()
     project.skep("exec", name, "rm", "/bin/tar")

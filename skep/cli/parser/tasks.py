@@ -17,6 +17,9 @@ _UNSUPPORTED = {
     "--name": "runs are named after their service; -d prints the name",
     "--build --pull": "a run uses the image that its service was deployed with; deploy first",
     "--cap-add --cap-drop -l --label": "set it on the service",
+    "--env-from-file": "pass each variable with -e",
+    "-q --quiet --quiet-build --quiet-pull": "nothing is built, and progress goes to stderr",
+    "--dry-run": "'skep service inspect SERVICE' shows the settings that a run would have",
     "--remove-orphans": "use 'skep deploy --prune'",
 }
 

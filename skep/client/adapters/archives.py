@@ -71,11 +71,12 @@ def _read_padded(path: str, size: int) -> Iterator[bytes]:
 
 
 def extract_archive(
-    archive: IO[bytes], directory: str, name: str, *, keep_owners: bool
+    archive: IO[bytes], directory: str, name: str, *, keep_owners: bool, is_link: bool = False
 ) -> list[str]:
     """Extract an archive of one file or directory as `name` in `directory`.
 
-    If `name` is "", only the contents of the archived directory are extracted.
+    If `name` is "", only the contents of the archived directory are extracted. `name` can become
+    a symbolic link only if `is_link` is set.
 
     Returns:
         The paths of the devices and FIFOs, which are skipped.
@@ -87,7 +88,7 @@ def extract_archive(
     base = os.open(directory, _DIRECTORY)
     try:
         with tarfile.open(fileobj=archive, mode="r|") as entries:
-            return _Extractor(entries, base, name, keep_owners=keep_owners).run()
+            return _Extractor(entries, base, name, keep_owners=keep_owners).run(is_link=is_link)
     except (tarfile.TarError, ValueError, OverflowError) as error:
         raise FailedPrecondition(printable(f"the task sent an invalid archive: {error}")) from None
     finally:
@@ -104,12 +105,13 @@ class _Extractor:
         self._keep_owners = keep_owners
         self._root: tuple[str, ...] | None = None
 
-    def run(self) -> list[str]:
+    def run(self, *, is_link: bool) -> list[str]:
         skipped: list[str] = []
         directories: list[tuple[tuple[str, ...], tarfile.TarInfo]] = []
         for entry in self._entries:
             parts = self._locate(entry.name)
-            if entry.size < 0 or (parts == self._target and (entry.issym() or entry.islnk())):
+            is_unexpected_link = entry.islnk() or (entry.issym() and not is_link)
+            if entry.size < 0 or (parts == self._target and is_unexpected_link):
                 # A repeated copy would follow a link in place of the destination.
                 raise ValueError(f"unexpected entry {entry.name!r}")
             if not parts:

@@ -27,11 +27,14 @@ async def copy_from(
         path, entry = source, await files.stat(source)
     if entry is None:
         raise NotFound(f"{source}: no such file or directory in the task")
-    if entry.issym():
+    target, is_directory = _inspect_destination(destination)
+    if entry.issym() and not is_directory:
+        # A repeated copy would follow the link, so the task could choose which file it overwrites.
         raise FailedPrecondition(
-            f"{source} is a symbolic link to {printable(entry.linkname)}; copy its target with -L"
+            f"{source} is a symbolic link to {printable(entry.linkname)}; copy its target with -L, "
+            "or copy the link into an existing directory"
         )
-    directory, name = _place(source, entry.isdir(), *_inspect_destination(destination))
+    directory, name = _place(source, entry.isdir(), target, is_directory)
     os.stat(directory)
     # Nothing is replaced unless the whole archive arrives.
     with tempfile.TemporaryFile(dir=directory) as archive:
@@ -39,7 +42,9 @@ async def copy_from(
             async for chunk in chunks:
                 archive.write(chunk)
         archive.seek(0)
-        return extract_archive(archive, directory, name, keep_owners=keep_owners)
+        return extract_archive(
+            archive, directory, name, keep_owners=keep_owners, is_link=entry.issym()
+        )
 
 
 async def copy_to(

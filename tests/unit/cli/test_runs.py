@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from skep.domain.rows.objects import Task
+from skep.domain.base import replace
+from skep.domain.rows.nodes import RELEASE_ATTRIBUTE
+from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.states import TaskState
 from tests.support.inprocess import Run
 from tests.support.inprocess.shell import Shell
@@ -58,3 +60,65 @@ def test_run_is_hidden_from_services_and_removed_with_its_stack(shell: Shell) ->
     assert [row["name"] for row in shell.rows("service ls")] == ["shop_db"]
     assert shell.skep("stack rm shop") == 0, shell.err
     assert shell.rows("runs ls") == []
+
+
+def test_run_is_rejected_until_all_managers_are_upgraded(shell: Shell) -> None:
+    deploy(shell)
+    manager = shell.cluster.node("m1")
+    old = replace(manager.description, attributes=((RELEASE_ATTRIBUTE, "0.2.0"),))
+    shell.cluster.put(manager, description=old)
+    assert shell.skep("run -d shop_db psql") == 5
+    assert "manager m1" in shell.err
+
+
+def test_deployer_cannot_run_with_admin_options_or_beyond_the_quota(shell: Shell) -> None:
+    shell.cluster.agents.script(None, Run())
+    text = "services: {web: {image: x}, vpn: {image: x, privileged: true}, app: {command: serve}}"
+    assert shell.skep("deploy shop -c", shell.file(text)) == 0, shell.err
+    for name, stacks in (("anna", "shop"), ("ben", "blog")):
+        options = f"--role deployer --stacks {stacks} --file {shell.directory / name}"
+        assert shell.skep(f"user create {name} {options}") == 0, shell.err
+    assert shell.skep("user limit anna --tasks 1") == 0, shell.err
+    shell.cluster.act_as("anna")
+    for line in ("run -d shop_vpn sh", "run -d -u root shop_app id", "cp shop_vpn:/etc/hosts -"):
+        assert shell.skep(line) != 0
+        assert "only admins" in shell.err, line
+    assert shell.skep("run -d shop_web sh") == 0, shell.err
+    name = shell.out.strip()
+    assert shell.skep("run -d shop_web sh") != 0
+    assert "the limit is 1" in shell.err
+    shell.cluster.act_as("ben")
+    for line in ("run -d shop_web sh", f"runs stop {name}", f"runs rm {name}"):
+        assert shell.skep(line) != 0, line
+    assert shell.cluster.tasks(name)[0].is_wanted
+
+
+def test_run_is_stopped_at_the_deadline_of_a_drain(shell: Shell) -> None:
+    deploy(shell)
+    run = start_run(shell, "psql")
+    assert shell.skep("scale shop_db=0") == 0
+    drain = f"node update {run.node_id} --availability drain --job-deadline 2m"
+    assert shell.skep(drain) == 0, shell.err
+    shell.cluster.advance(60.0)
+    assert shell.cluster.tasks(run.service_name)[0].is_wanted
+    assert shell.skep(f"runs wait {run.service_name}") != 0
+    assert "drained" in shell.err
+
+
+def test_run_is_removed_when_its_preview_expires(shell: Shell) -> None:
+    shell.cluster.agents.script(None, Run())
+    assert shell.skep("deploy shop --preview pr-1 --expires 2m -c", shell.file(STACK)) == 0, (
+        shell.err
+    )
+    (service,) = shell.cluster.all(Service)
+    assert shell.skep(f"run -d {service.name} psql") == 0, shell.err
+    shell.cluster.advance(200.0)
+    assert shell.rows("runs ls") == shell.rows("volume ls") == []
+
+
+def test_run_without_its_task_is_removed_and_not_repeated(shell: Shell) -> None:
+    """A cluster that is restored from a backup has no tasks."""
+    deploy(shell)
+    shell.cluster.delete(start_run(shell, "psql"))
+    shell.cluster.settle()
+    assert [service.name for service in shell.cluster.all(Service)] == ["shop_db"]
