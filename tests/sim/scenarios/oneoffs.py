@@ -20,7 +20,7 @@ from tests.sim.scenarios.updates import start_cluster
 ROUNDS = 2
 WITHIN_S = 120.0
 # Longer than any outage.
-RECOVERY_S = 30.0
+RECOVERY_S = 30
 
 
 async def one_off_runs(world: World) -> None:
@@ -31,10 +31,14 @@ async def one_off_runs(world: World) -> None:
     with errors_are_problems(world):
         cluster = SimCluster(world)
         client = await start_cluster(cluster)
+        seen: dict[str, set[str]] = {}
 
         def processes() -> list[str]:
             hosts = (worker.host for worker in cluster.workers)
-            names = [row.task.service_name for host in hosts for row in host.assignments()]
+            tasks = [row.task for host in hosts for row in host.assignments()]
+            for task in tasks:
+                seen.setdefault(task.service_name, set()).add(task.id)
+            names = [task.service_name for task in tasks]
             if len(names) > 1:
                 world.problem(f"violation: {' runs alongside '.join(names)}")
             return names
@@ -62,7 +66,9 @@ async def one_off_runs(world: World) -> None:
             await client.services.scale("db", 1)
             inject_random_outage(world, cluster, rng)
             await world.eventually("the run finishes", are_runs_finished, within_s=WITHIN_S)
-            await asyncio.sleep(RECOVERY_S)
-            if len(await client.tasks.list(service=started.name)) != 1:
+            for _ in range(RECOVERY_S):
+                await asyncio.sleep(1.0)
+                processes()
+            if seen.get(started.name, set()) - {started.task.id}:
                 world.problem(f"violation: {started.name} was repeated")
         await world.eventually("db runs", lambda: processes() == ["db"], within_s=WITHIN_S)
