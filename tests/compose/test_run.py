@@ -105,9 +105,9 @@ def test_cp_follows_dockers_path_semantics(project: Project) -> None:
 def test_cp_copies_a_link_only_into_a_directory(project: Project) -> None:
     project.write({"links/": ""})
     project.skep("exec", "oneoff_db", "ln", "-s", "/data/index.html", "/tmp/link")
-    project.skep("cp", "db:/tmp/link", "links")
+    project.skep("cp", "oneoff_db:/tmp/link", "links")
     assert os.readlink(project.path / "links/link") == "/data/index.html"
-    assert "symbolic link" in project.skep("cp", "db:/tmp/link", "links/other", codes=(5,))
+    assert "symbolic link" in project.skep("cp", "oneoff_db:/tmp/link", "links/other", codes=(5,))
 
 
 def test_run_creates_the_host_path_of_a_stopped_service(cluster: Cluster) -> None:
