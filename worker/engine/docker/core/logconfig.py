@@ -39,9 +39,13 @@ def build_log_config(run: RunSpec, defaults: LogDefaults) -> dict[str, Any]:
     limits = {"max-size": str(run.log.max_bytes), "max-file": str(run.log.max_files)}
     has_policy = run.log != LogPolicy()
     if driver in FILE_LOG_DRIVERS:
-        is_rotated_by_engine = driver == defaults.driver and "max-size" in dict(defaults.options)
-        if has_policy or not is_rotated_by_engine:
+        engine = dict(defaults.options) if driver == defaults.driver else {}
+        if has_policy:
             options = limits | options
+        elif "max-size" not in engine:
+            options = {name: limits[name] for name in limits if name not in engine} | options
+        if driver == "local" or "compress" in engine:
+            options = _without_compression(options, "")
     elif not run.container.log_driver:
         # The engine's driver would reject these limits. They apply to the local cache that Docker
         # keeps for such drivers, and that `skep logs` reads.
@@ -49,4 +53,11 @@ def build_log_config(run: RunSpec, defaults: LogDefaults) -> dict[str, Any]:
             f"cache-{name}" if name in _LIMITS else name: value
             for name, value in ((limits if has_policy else {}) | options).items()
         }
+        options = _without_compression(options, "cache-")
     return {"Type": driver, "Config": options}
+
+
+def _without_compression(options: dict[str, str], prefix: str) -> dict[str, str]:
+    """Turn off compression by default for a single log file, because Docker rejects the pair."""
+    is_single = options.get(f"{prefix}max-file") == "1"
+    return {f"{prefix}compress": "false"} | options if is_single else options

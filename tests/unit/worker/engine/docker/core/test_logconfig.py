@@ -12,6 +12,10 @@ from skep.worker.engine.docker.core.logconfig import LogDefaults, build_log_conf
 ROTATED = LogDefaults(options=(("max-size", "100m"),))
 SYSLOG = LogDefaults(driver="syslog")
 SKEP_LIMITS = {"max-size": "10485760", "max-file": "2"}
+SKEP_SIZE = {"max-size": "10485760"}
+COMPRESSED = LogDefaults(options=(("compress", "true"), ("max-size", "100m")))
+SINGLE = RunSpec(container=ContainerSpec(log_options=(("max-file", "1"),)))
+UNCOMPRESSED = {"max-file": "1", "compress": "false"}
 POLICY = RunSpec(log=LogPolicy(max_bytes=1000, max_files=5))
 
 
@@ -34,6 +38,11 @@ def logging(driver: str = "", size: str = "") -> RunSpec:
         (POLICY, SYSLOG, "syslog", {"cache-max-size": "1000", "cache-max-file": "5"}),
         (logging("json-file"), SYSLOG, "json-file", SKEP_LIMITS),
         (logging("gelf"), ROTATED, "gelf", {}),
+        (logging(), LogDefaults(options=(("max-file", "9"),)), "json-file", SKEP_SIZE),
+        (SINGLE, LogDefaults(), "json-file", {"max-file": "1"} | SKEP_SIZE),
+        (SINGLE, LogDefaults(driver="local"), "local", UNCOMPRESSED | SKEP_SIZE),
+        (SINGLE, COMPRESSED, "json-file", UNCOMPRESSED),
+        (SINGLE, SYSLOG, "syslog", {"cache-max-file": "1", "cache-compress": "false"}),
     ],
 )
 def test_precedence(
