@@ -80,25 +80,46 @@ class CrashFinder:
     def find_dependencies(self, spec: ServiceSpec) -> Iterator[Service]:
         """Yield the long-running services that a service depends on, directly or indirectly.
 
-        Many stack files omit `depends_on`, so this includes the unchanged services that the
-        service's environment or command mentions by name.
+        Many stack files omit `depends_on`, which also cannot refer to another stack. This therefore
+        includes the services that the service's environment or command mentions by name.
         """
         run = spec.task.run
         text = " ".join((*(value for _, value in run.env), *run.command, *run.args))
         words = set(_HOSTNAME.findall(text[:SEARCH_LIMIT]))
         edges = [(edge.service, edge.on) for edge in self.stack.dependencies]
         dependents = _reachable([spec.name], [(on, service) for service, on in edges])
+        names = {other.name for other in self.stack.services}
         mentioned = [
             other.name
             for other in self.stack.services
-            if not words.isdisjoint((other.name, other.name.removeprefix(f"{self.stack.name}_")))
-            and other.name not in self.changed
+            if not words.isdisjoint(self._hostnames(other))
             and other.name not in dependents
+            and not self._is_new_and_crashing(other.name)
         ]
+        networks = {use.network for use in spec.task.networks}
+        mentioned += (
+            other.name
+            for other in map(self.get_service, words - names)
+            if other and any(use.network in networks for use in other.spec.task.networks)
+        )
         for name in sorted(_reachable([spec.name, *mentioned], edges) - {spec.name}):
             service = self.get_service(name)
             if service is not None and not service.spec.mode.is_job:
                 yield service
+
+    def _hostnames(self, spec: ServiceSpec) -> tuple[str, ...]:
+        aliases = (alias for use in spec.task.networks for alias in use.aliases)
+        return spec.name, spec.name.removeprefix(f"{self.stack.name}_"), *aliases
+
+    def _is_new_and_crashing(self, name: str) -> bool:
+        """Return whether a service crashes in its new version, and so cannot excuse another."""
+        service = self.get_service(name) if name in self.changed else None
+        return service is not None and any(
+            task.revision == service.task_revision
+            and is_crash(service.spec, task)
+            and _crashed_at_ns(task) >= self.since_ns
+            for task in self.get_tasks(service.id)
+        )
 
     def _recovered_at_ns(self, up_at_ns: int) -> int:
         return up_at_ns + RECOVERY_NS if up_at_ns > self.since_ns else self.since_ns

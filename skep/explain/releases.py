@@ -51,8 +51,12 @@ def describe_commit(row: StackRevision) -> str:
 
 
 def author_name(row: StackRevision) -> str:
-    """Return the name of a revision's author, without the role."""
-    return row.author.rpartition(" ")[2]
+    """Return the name of a revision's author, without the role.
+
+    A request on a manager's local socket has no user, and is attributed to that manager.
+    """
+    role, _, name = row.author.rpartition(" ")
+    return f"{role} {name[:12]}" if role == "manager" else name
 
 
 def find_introduction(revisions: Sequence[StackRevision], service: Service) -> StackRevision | None:

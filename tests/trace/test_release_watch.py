@@ -7,11 +7,15 @@ from typing import Any
 import pytest
 
 from skep.domain.base import SECOND_NS, replace
+from skep.domain.messages.control import RollbackServiceRequest
+from skep.domain.messages.oneoffs import OneOffSpec, StartOneOffRequest
+from skep.domain.options.option import with_value
 from skep.domain.rows.objects import Cluster
 from skep.domain.rows.stacks import StackRevision
 from skep.domain.rows.states import TaskState
 from skep.domain.rows.updates import UpdateState
 from skep.domain.rows.users import Quota, User
+from skep.domain.spec.hooks import Hook
 from skep.domain.spec.order import Condition
 from skep.domain.spec.service import (
     FailureAction,
@@ -21,15 +25,20 @@ from skep.domain.spec.service import (
     Port,
     RestartPolicy,
     ServiceSpec,
+    StackSpec,
     UpdatePolicy,
 )
 from skep.domain.stackhistory import default_rollback_target, with_outcomes
 from skep.domain.wire_text import ENGINE_SHUTDOWN
 from skep.errors import Rejected
+from skep.manager.control.core.oneoffs import start_one_off
+from skep.manager.control.core.services import rollback_service
+from skep.manager.resources.core.checks import mark_removed
 from skep.manager.resources.core.stack_revisions import TEXT_LIMIT, revisions_of
 from tests.trace import test_deferred_writes as users
 from tests.trace.support.events import stage
 from tests.trace.support.stage import Stage
+from tests.trace.test_one_shot import init
 from tests.trace.test_partial_rollback import CRASHING, db, deploy, run, shop
 from tests.trace.test_stack_order import after, exists, job, service, update
 
@@ -194,6 +203,28 @@ def test_crashes_during_an_outage_of_a_dependency_are_ignored(
     assert version(stage) == 1
 
 
+@pytest.mark.parametrize("case", ["alias", "changed", "other stack"])
+def test_undeclared_dependency_excuses_crashes(stage: Stage, case: str) -> None:
+    back = NetworkUse(network="back")
+    host = "postgres" if case == "alias" else "db"
+    for number in (1, 2):
+        web = service("web", number, env=(("DB_HOST", host),), networks=(back,))
+        uses = (replace(back, aliases=("postgres",)),)
+        database = service("db", number if case == "changed" else 1, networks=uses)
+        others = () if case == "other stack" else (database,)
+        deploy(stage, web, *others, networks=(NetworkSpec(name="back"),))
+        if not others and number == 1:
+            stage.deploy(StackSpec(name="data", services=(database,)))
+            run(stage)
+    stage.update(replace(stage.service("db").spec, replicas=0))
+    crash(stage)
+    assert version(stage) == 2
+    stage.update(replace(stage.service("db").spec, replicas=1))
+    run(stage, 60)
+    crash(stage)
+    assert version(stage) == 1
+
+
 def test_outage_that_is_detected_after_the_crashes_excuses_them(stage: Stage) -> None:
     release(stage, service("db"), dependencies=NEEDS_DB)
     for _ in range(3):
@@ -238,6 +269,48 @@ def test_unchanged_job_is_a_migration_only_if_it_is_run(
         stage.run_job("migrate")
     crash(stage)
     assert version(stage) == expected
+
+
+@pytest.mark.parametrize("history_limit", [0, 5])
+def test_slow_one_shot_service_is_a_migration(stage: Stage, history_limit: int) -> None:
+    cluster = Cluster(id="cluster", task_history_limit=history_limit)
+    stage.store.commit(lambda tx: tx.create(cluster))
+    for number in (1, 2):
+        deploy(stage, service("web", number), init(number))
+    stage.fail("init.1", state=TaskState.COMPLETE)
+    run(stage)
+    assert not stage.service("init").done_revision
+    crash(stage)
+    assert (version(stage), version(stage, "init")) == (2, 2)
+    assert "the release ran init" in update(stage).reason
+
+
+def test_service_that_never_exits_is_not_a_migration(stage: Stage) -> None:
+    for number in (1, 2):
+        deploy(stage, service("web", number), init(number))
+    crash(stage)
+    assert version(stage) == 1
+
+
+def test_per_replica_hook_is_a_migration(stage: Stage) -> None:
+    hooks = (Hook(command=("migrate",), is_per_replica=True),)
+    for number in (1, 2):
+        deploy(stage, with_value(service("web", number), "task.run.pre_start", hooks))
+    crash(stage)
+    assert version(stage) == 2
+    assert "the pre_start hook of web" in update(stage).reason
+
+
+def test_one_off_run_is_a_migration_even_after_its_removal(stage: Stage) -> None:
+    release(stage)
+    request = StartOneOffRequest(request_id="1", ref="web", spec=OneOffSpec(command=("migrate",)))
+    stage.store.commit(lambda tx: start_one_off(tx, request, lambda: "run"))
+    stage.store.commit(lambda tx: mark_removed(tx, stage.service("web-run-run")))
+    run(stage)
+    assert not exists(stage, "web-run-run")
+    crash(stage)
+    assert version(stage) == 2
+    assert "'skep run web'" in update(stage).reason
 
 
 def test_paused_release_is_watched_again_after_a_redeploy(stage: Stage) -> None:
@@ -363,6 +436,16 @@ def test_rollback_skips_abandoned_releases_after_another_deploy(stage: Stage) ->
     assert outcomes(stage).endswith("rolled_back superseded failed")
     deploy(stage, service("web", 4))
     assert [roll_back(stage) for _ in range(3)] == [2, 1, None]
+
+
+def test_rollback_skips_a_release_whose_service_was_rolled_back(stage: Stage) -> None:
+    release(stage)
+    request = RollbackServiceRequest(request_id="1", ref="web")
+    stage.store.commit(lambda tx: rollback_service(tx, request))
+    run(stage)
+    deploy(stage, service("web", 3))
+    assert history(stage)[1].failure == "web was rolled back manually"
+    assert roll_back(stage) == 1
 
 
 def test_revisions_from_0_2_0_have_outcomes(stage: Stage) -> None:

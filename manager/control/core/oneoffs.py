@@ -43,6 +43,7 @@ from skep.manager.services.authors import author_of, is_limited
 from skep.manager.services.oneoffs import find_excluding_runs, runs_of
 from skep.manager.services.revisions import latest_revision, stack_name
 from skep.manager.services.writers import previous_writers
+from skep.manager.stacks.core.release_watch import record_run
 from skep.manager.store.core.tables import View
 from skep.manager.store.core.transaction import Transaction
 
@@ -94,6 +95,7 @@ def start_one_off(
         one_off=OneOff(origin=origin, author=author_of(tx), excludes_service=excludes_service),
     )
     _trim_history(tx, parent)
+    record_run(tx, parent)
     tx.create(service)
     tx.create(_build_revision(tx, service, parent))
     tx.create(task)

@@ -69,16 +69,22 @@ def reapable_tasks(
 
 
 def watched_crashes(view: View, service: Service) -> set[str]:
-    """Return the IDs of the crashed tasks that the watch after a release still needs."""
+    """Return the IDs of the terminated tasks that the watch after a release still needs.
+
+    These are the latest crashes, and one successful exit, which reveals a one-shot service.
+    """
     stack = view.get(Stack, service.stack_id or "")
     watch = None if stack is None else stack.active_watch
     if watch is None or service.is_removing or service.name not in watch.services:
         return set()
     slots: dict[int, list[Task]] = {}
+    completed: set[str] = set()
     for task in sorted(view.tasks_of_service(service.id), key=lambda task: task.created_at_ns):
+        if task.status.state is TaskState.COMPLETE:
+            completed = {task.id}
         if task.revision == service.task_revision and is_crash(service.spec, task):
             slots.setdefault(task.slot, []).append(task)
-    return {task.id for chain in slots.values() for task in chain[-LOOP_CRASHES:]}
+    return completed | {task.id for chain in slots.values() for task in chain[-LOOP_CRASHES:]}
 
 
 def _excess_history(history: list[Task], since_ns: int | None, limit: int) -> list[Task]:

@@ -20,6 +20,7 @@ from skep.domain.rows.stacks import Stack, StackRevision, stack_revision_id
 from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.service import ServiceSpec, StackSpec
 from skep.domain.spec.stacklabel import STACK_LABEL, labeled_stack
+from skep.manager.orchestrator.core.downgrades import is_same_version
 from skep.manager.resources.core.stack_revisions import add_revision, record_failure, revisions_of
 from skep.manager.resources.core.status import service_view
 from skep.manager.rpc.errors import failed_precondition
@@ -62,23 +63,36 @@ def adopt_stack(tx: Transaction, name: str, new_id: NewId) -> Stack | None:
 def with_completion(tx: Transaction, stack: Stack) -> Stack:
     """Mark the stack's latest Docker-deployed revision complete if its rollout succeeded.
 
-    If a service's update failed instead, record that in the revision. Return the resulting stack.
+    For any stack, also record the result of `find_failure`. Return the resulting stack.
     """
+    if failure := find_failure(tx, stack):
+        record_failure(tx, stack, failure)
     if stack.update is not None or stack.complete_revision == stack.revision:
         return stack
-    record_failure(tx, stack, find_failure(tx, stack))
     views = [service_view(tx, service) for service in _services(tx, stack)]
     is_complete = views and stackstatus.evaluate(stack, views).verdict is StackVerdict.SUCCEEDED
     return replace(stack, complete_revision=stack.revision) if is_complete else stack
 
 
 def find_failure(view: View, stack: Stack) -> str:
-    """Return why the stack's latest Docker-deployed revision failed, or "" if it did not."""
-    if stack.update is not None:
+    """Return how a service has abandoned the stack's latest revision, or "" if none has.
+
+    A user may have rolled the service back. In a Docker-deployed revision, its update may also have
+    failed.
+    """
+    row = view.get(StackRevision, stack_revision_id(stack.id, stack.revision))
+    if row is None or row.abandoned_at_ns is not None:
         return ""
     for spec in stack.spec.services:
         service = view.named(Service, spec.name)
         if service is None or service.stack_id != stack.id or service.update is None:
+            continue
+        update = service.update
+        is_undone = update.state.is_rollback and update.is_requested
+        is_recent = update.started_at_ns >= row.created_at_ns
+        if is_undone and is_recent and not is_same_version(spec, service.spec):
+            return f"{service.name} was rolled back manually"
+        if stack.update is not None:
             continue
         is_reverted = service.requested_revision != service.revision
         if service.update.state is UpdateState.PAUSED or (

@@ -13,12 +13,15 @@ from skep.domain.base import SECOND_NS, replace
 from skep.domain.crashes import CrashFinder, find_loops
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Revision, Service, revision_id
+from skep.domain.rows.problems import Phase
 from skep.domain.rows.stacks import ReleaseWatch, Stack, StackRevision, stack_revision_id
 from skep.domain.rows.updates import StackUpdate
 from skep.domain.spec.service import DEFAULT_WATCH_NS
 from skep.manager.orchestrator.core.downgrades import is_same_version
 from skep.manager.resources.core.stack_revisions import record_failure
-from skep.manager.stacks.core.watch_actions import apply_failure_action, find_migrations
+from skep.manager.resources.core.status import service_view
+from skep.manager.stacks.core.migrations import describe_run, find_migrations
+from skep.manager.stacks.core.watch_actions import apply_failure_action
 from skep.manager.store.core.tables import View
 from skep.manager.store.core.transaction import Transaction
 
@@ -42,8 +45,7 @@ def start_watch(tx: Transaction, stack: Stack, update: StackUpdate) -> ReleaseWa
     row = tx.get(StackRevision, stack_revision_id(stack.id, stack.revision))
     if not duration_ns or row is None or row.restores:
         return None
-    migrations = find_migrations(tx, stack, update)
-    names = tuple(name for name in _find_new_versions(tx, update) if name not in migrations)
+    names = tuple(_find_new_versions(tx, update))
     if not names:
         return None
     return ReleaseWatch(
@@ -51,11 +53,20 @@ def start_watch(tx: Transaction, stack: Stack, update: StackUpdate) -> ReleaseWa
         started_at_ns=tx.now_ns,
         ends_at_ns=tx.now_ns + duration_ns,
         services=names,
-        migrations=migrations,
+        migrations=find_migrations(tx, stack, update),
         release=replace(
             update, services=tuple(replace(change, message="") for change in update.services)
         ),
     )
+
+
+def record_run(tx: Transaction, service: Service) -> None:
+    """Record a service's new one-off run in the watch, because the run may be removed earlier."""
+    stack = tx.get(Stack, service.stack_id or "")
+    watch = None if stack is None else stack.active_watch
+    if stack is not None and watch is not None and describe_run(service) not in watch.migrations:
+        migrations = (*watch.migrations, describe_run(service))
+        tx.update(replace(stack, watch=replace(watch, migrations=migrations)))
 
 
 def _find_new_versions(view: View, update: StackUpdate) -> Iterator[str]:
@@ -63,6 +74,8 @@ def _find_new_versions(view: View, update: StackUpdate) -> Iterator[str]:
     for change in update.services:
         service = view.named(Service, change.name)
         if service is None or service.is_removing or service.spec.mode.is_job:
+            continue
+        if service_view(view, service).phase is Phase.COMPLETED:
             continue
         before = view.get(Revision, revision_id(service.id, change.before or 0))
         if before is None or not is_same_version(before.spec, service.spec):
@@ -75,11 +88,17 @@ def continue_watch(tx: Transaction, stack: Stack, watch: ReleaseWatch) -> int | 
     if tx.now_ns > watch.ends_at_ns + 2 * MAX_CONFIRMATION_NS or _is_replaced(tx, stack, watch):
         _end(tx, stack, watch)
         return None
+    own = {spec.name for spec in stack.spec.services}
+
+    def get_service(name: str) -> Service | None:
+        # A `StackTransaction` hides the services of other stacks, which can be dependencies too.
+        return tx.named(Service, name) if name in own else Transaction.named(tx, Service, name)
+
     finder = CrashFinder(
         stack.spec,
         watch.services,
         watch.started_at_ns,
-        lambda name: tx.named(Service, name),
+        get_service,
         tx.tasks_of_service,
         lambda node_id: tx.get(Node, node_id),
     )

@@ -9,18 +9,16 @@ from __future__ import annotations
 
 from skep.domain.base import replace
 from skep.domain.rows.objects import Revision, Service, revision_id
-from skep.domain.rows.problems import Phase
 from skep.domain.rows.stacks import ReleaseWatch, Stack, StackRevision, stack_revision_id
-from skep.domain.rows.updates import StackUpdate, UpdateState
+from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.order import optional_dependencies
 from skep.domain.spec.service import FailureAction
 from skep.explain.text import join_names
 from skep.manager.resources.core.stack_revisions import record_failure
-from skep.manager.resources.core.status import service_view
 from skep.manager.services import failed_images, revisions
 from skep.manager.stacks.core import partial_rollback
+from skep.manager.stacks.core.migrations import find_migrations
 from skep.manager.stacks.core.stack_rollback import start_rollback
-from skep.manager.store.core.tables import View
 from skep.manager.store.core.transaction import Transaction
 
 
@@ -75,22 +73,6 @@ def pause_release(
     )
     watch = replace(watch, is_active=False, suspect="", confirms_at_ns=0, failure=reason)
     tx.update(replace(stack, update=update, watch=watch))
-
-
-def find_migrations(view: View, stack: Stack, release: StackUpdate) -> tuple[str, ...]:
-    """Return the unscheduled jobs and one-shot services that have run since a release started."""
-    changed = {change.name: change.since_ns for change in release.services}
-    # A release inherits the changes of an unfinished earlier release.
-    since_ns = min((release.started_at_ns, *filter(None, changed.values())))
-
-    def has_run(service: Service) -> bool:
-        if service.job is not None:
-            is_recent = any(run.started_ns >= since_ns for run in service.job.runs)
-            return is_recent and service.spec.schedule is None
-        return service.name in changed and service_view(view, service).phase is Phase.COMPLETED
-
-    services = (view.named(Service, spec.name) for spec in stack.spec.services)
-    return tuple(service.name for service in services if service and has_run(service))
 
 
 def _find_obstacle(

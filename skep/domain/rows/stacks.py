@@ -39,7 +39,7 @@ class ReleaseWatch(Struct, frozen=True, kw_only=True):
     services: tuple[str, ...] = ()
     """The services that the release gave a new version."""
     migrations: tuple[str, ...] = ()
-    """The jobs and one-shot services that the release ran. They prevent an automatic rollback."""
+    """What may have migrated data during the release. It prevents an automatic rollback."""
     suspect: str = ""
     """A service in a crash loop that an outage may still explain."""
     confirms_at_ns: int = 0
