@@ -127,8 +127,9 @@ def list_connectivity_problems(
     names = {
         network_id: {n: frozenset(r.addresses) for n, r in zone.records.items()}
         for network_id, zone in kernel.zones.items()
-        if not network_of(network_id)[1]
+        if not network_of(network_id)[1] and "@" not in network_id
     }
+    problems += _own_zones(node, kernel)
     problems += _differences(f"{node.name}: names", names, expected_names(view, node.id))
     plan = kernel.plan
     backends: Backends = {key: frozenset(addresses) for key, addresses in plan.vips.items()}
@@ -140,6 +141,19 @@ def list_connectivity_problems(
         problems += _networks(view, node, kernel)
         problems += _subnets(view, node, kernel)
     return problems
+
+
+def _own_zones(node: Node, kernel: Kernel) -> Iterator[str]:
+    """Yield a problem for each name in a task's private zones that does not lead to it first."""
+    for zone_id, zone in kernel.zones.items():
+        task_id, is_private, network_id = zone_id.partition("@")
+        if not is_private:
+            continue
+        request = kernel.attached.get(TaskId(task_id))
+        attachments = request.attachments if request else ()
+        own = tuple(item.address for item in attachments if item.network_id == network_id)
+        if not own or any(record.addresses[:1] != own for record in zone.records.values()):
+            yield f"{node.name}: own names of {task_id} are {zone.records}, expected {own}"
 
 
 def _unreachable(view: View, node: Node, kernel: Kernel, running: set[TaskId]) -> Iterator[str]:
@@ -162,6 +176,8 @@ def _unreachable(view: View, node: Node, kernel: Kernel, running: set[TaskId]) -
             serving = {_address(t, i) for t in _serving(view, service) for i in shared if i} - {""}
             if not serving:
                 continue
+            if kernel.attached[task_id].service_id == service.id:
+                serving.update(item.address for item in kernel.attached[task_id].attachments)
             _, entry = names.find(scope, service.name)
             reached: set[str] = set()
             for address in entry.record.addresses if entry is not None else ():
