@@ -61,7 +61,7 @@ INVALID_SERVICES: list[tuple[ServiceSpec, str, str]] = [
     (service_spec("a" * 64), "spec.name", "up to 63 letters"),
     *[
         (service_spec(name), "spec.name", "is not a valid")
-        for name in ("-x", "x-", "x_", "a.b", "ä", "a b")
+        for name in ("-x", "x-", "x_", "a..b", "ä", "a b")
     ],
     # Rejected quickly, even though Swarm's regular expression is slow on this input.
     (service_spec("a" * 62 + "."), "spec.name", "is not a valid"),
@@ -327,7 +327,7 @@ def use(name: str = "back", *aliases: str) -> NetworkUse:
 
 INVALID_NETWORK_USES: list[tuple[ServiceSpec, str, str]] = [
     (with_task(networks=(use("a"), use("a"))), "spec.task.networks[1].network", "duplicate"),
-    (with_task(networks=(use("a.b"),)), "spec.task.networks[0].network", "is not a valid"),
+    (with_task(networks=(use("a..b"),)), "spec.task.networks[0].network", "is not a valid"),
     (
         with_task(networks=(use("ingress"),)),
         "spec.task.networks[0].network",
@@ -422,7 +422,7 @@ def test_service_can_have_multiple_aliases() -> None:
 
 INVALID_NETWORKS: list[tuple[dict[str, Any], str, str]] = [
     ({"name": ""}, "name", "a name is required"),
-    ({"name": "a.b"}, "name", "is not a valid"),
+    ({"name": "a..b"}, "name", "is not a valid"),
     ({"name": "ingress"}, "name", "choose another name"),
     ({"driver": "bridge"}, "driver", "unsupported network driver 'bridge': must be overlay"),
     ({"driver": ""}, "driver", "must be overlay"),

@@ -96,7 +96,8 @@ FIELDS: dict[str, dict[Rule, str]] = {
         VALIDATED: "state counter start_bound_ns volumes",
         DERIVED: "session_id",
         BOUNDED: "message error written_file container_id",
-        SCALAR: "since_ns exit_code pid is_healthy has_image_check memory_kills memory_killed_ns",
+        SCALAR: "since_ns exit_code pid is_healthy has_image_check memory_kills memory_killed_ns "
+        "is_exit_unobserved",
         NESTED: "cause",
     },
     "Cause": {VALIDATED: "code facts"},

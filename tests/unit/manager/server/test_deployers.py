@@ -238,6 +238,9 @@ def test_no_call_changes_another_stack_or_reveals_its_secrets(tmp_path: Path) ->
             service = next(row for row in tables.all(Service) if row.name == "bank_web")
             task = next(iter(tables.tasks_of_service(service.id)))
             requests = attempts(task.id, service.version)
+            start_run = f"{CONTROL}StartOneOff"
+            await stage.call(stage.admin, start_run, with_request_id("run", requests[start_run]))
+            run = next(row for row in tables.all(Service) if row.one_off is not None)
             outcomes = {}
             for name, request in requests.items():
                 try:
@@ -263,7 +266,9 @@ def test_no_call_changes_another_stack_or_reveals_its_secrets(tmp_path: Path) ->
             failed = set()
             for name in reads:
                 kind = METHODS[name].request
-                ref = refs(task.id).get(name.removeprefix(f"{CONTROL}Get"), "")
+                ref = (refs(task.id) | {"OneOff": run.name}).get(
+                    name.removeprefix(f"{CONTROL}Get"), ""
+                )
                 fields: dict[str, Any] = {"ref": ref} if kind is GetRequest else {}
                 if kind is ListRevisionsRequest:
                     fields = {"service": "bank_web"}
