@@ -23,7 +23,8 @@ from skep.domain.storage import StorageKind, are_nested, normalize_path, storage
 from skep.manager.rpc.errors import failed_precondition
 from skep.manager.scheduler.core.filters import TaskRequirements, incompatibility
 from skep.manager.services.revisions import needs_new_tasks, spec_of
-from skep.manager.stacks.core.in_place import find_in_place
+from skep.manager.stacks.core.in_place import describe_copies, find_in_place
+from skep.manager.stacks.core.path_changes import check_creation
 from skep.manager.stacks.core.path_rules import Nodes, PathDecision, PathFacts, decide
 from skep.manager.stacks.core.path_survey import PathSurvey, paths_to_probe
 from skep.manager.store.core.transaction import Transaction
@@ -46,6 +47,7 @@ class HostPathChecker:
         self._survey = survey
         self._is_rollback = request.is_rollback
         self.in_place = find_in_place(tx, request, survey)
+        self._copies = describe_copies(tx, request, survey)
         self._requested = {normalize_path(path) for path in request.spec.created_paths}
         self._probed = set(paths_to_probe(tx, request.spec) if survey.is_allowed else ())
         services = (tx.named(Service, spec.name) for spec in request.spec.services)
@@ -60,7 +62,7 @@ class HostPathChecker:
         uses = {spec.name: find_path_uses(spec) for spec in stack.spec.services}
         rows = {(row.service, row.path): row for row in stack.host_paths}
         rows = {key: row for key, row in rows.items() if self._is_needed(row, uses)}
-        notes = list(self._check_subpaths(stack))
+        notes = [*self._copies, *self._check_subpaths(stack)]
         count = sum(map(len, uses.values())) if self._survey.is_allowed else 0
         for index, spec in enumerate(stack.spec.services if count else ()):
             for facts in self._read_facts(stack, spec, uses):
@@ -122,6 +124,8 @@ class HostPathChecker:
         if use.path not in self._probed or not facts.eligible:
             return PathDecision(is_uncertain=True)
         decision = decide(facts)
+        if decision.may_create and not (was_used or self._is_rollback):
+            decision = check_creation(decision, facts, old, self._survey, self._tx.all(Volume))
         if decision.is_uncertain and was_used:
             return PathDecision(is_uncertain=True)
         if decision.nodes and earlier is not None and not facts.home:

@@ -55,3 +55,22 @@ def find_in_place(
                     "report on it; make sure that the node is ready and upgraded, and try again"
                 )
     return homes
+
+
+def describe_copies(view: View, request: DeployStackRequest, survey: PathSurvey) -> list[str]:
+    """Return a warning for each path that is copied only because the caller is not an admin.
+
+    This relies on the client's own description of its files, so it reveals nothing about a node's.
+    """
+    if survey.is_allowed or request.preview is not None or request.lifetime_ns is not None:
+        return []
+    mounts = find_undecided(view, request.spec)
+    written = {mount.project.path for mount in mounts if mount.project and not mount.is_read_only}
+    nodes = view.all(Node) if written else ()
+    boot_ids = {lookup(node.description.attributes, BOOT_ATTRIBUTE) for node in nodes}
+    return [
+        f"warning: {display(local.path)} is copied to a volume, because only admins can use a "
+        "directory on a node in place; later changes to either copy do not affect the other"
+        for local in request.spec.local_paths
+        if local.path in written and local.identity and local.identity.partition(":")[0] in boot_ids
+    ]

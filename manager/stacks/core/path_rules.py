@@ -174,6 +174,11 @@ def _choose_nodes(facts: PathFacts) -> PathDecision:
                 f"warning: {path} has separate files on {facts.names(best)}, and any of them may "
                 "be used; add a placement constraint to choose"
             )
+        elif unknown and facts.use.is_writable and not facts.where(PathState.CONTENT):
+            note = (
+                f"warning: runs on {facts.names(best)}, where {path} is empty; it may have files "
+                f"on {facts.names(unknown)}, which did not report"
+            )
         return PathDecision(best if is_restricted else frozenset(), note=note)
     if unknown and (facts.use.is_data or unknown == facts.eligible):
         return _unreachable(facts, unknown)

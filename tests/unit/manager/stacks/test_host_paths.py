@@ -20,7 +20,7 @@ from skep.domain.messages.paths import (
 )
 from skep.domain.messages.planning import PlanStackRequest
 from skep.domain.rows.nodes import BOOT_ATTRIBUTE, Availability, Node, NodeState
-from skep.domain.rows.objects import Task, Volume
+from skep.domain.rows.objects import Service, Task, Volume
 from skep.domain.spec.container import ContainerSpec, Device
 from skep.domain.spec.service import DOCKER, Placement, ServiceMode, ServiceSpec, StackSpec
 from skep.domain.spec.storage import LocalPath, LocalPathState, Mount, MountKind, ProjectMount
@@ -35,6 +35,7 @@ from skep.manager.scheduler.core.place import place
 from skep.manager.scheduler.core.requirements import RequirementsReader
 from skep.manager.scheduler.core.storage import write_locations
 from skep.manager.scheduler.core.volumes import VolumeLocations
+from skep.manager.stacks.core.in_place import describe_copies
 from skep.manager.stacks.core.path_survey import NO_SURVEY, PathSurvey, paths_to_probe
 from skep.manager.store.core.transaction import Transaction
 from skep.manager.store.store import Store
@@ -124,6 +125,17 @@ class Cluster(MemoryStore):
             return placed.node_id
 
         return self.transact(write)
+
+    def forget(self, name: str) -> None:
+        """Delete a service and its tasks, as after the removal of its stack."""
+        service = self.service(name)
+
+        def write(tx: Transaction) -> None:
+            for row in tuple(tx.tasks_of_service(service.id)):
+                tx.remove(Task, row.id)
+            tx.remove(Service, service.id)
+
+        self.transact(write)
 
     def creatable(self, name: str = "db") -> list[str]:
         assignment = Dependencies(self.tables).assignment(self.new_task(name))
@@ -335,3 +347,48 @@ def test_subpath_needs_a_recent_engine() -> None:
     install("n3", "26.1.5, API 1.45")
     cluster.apply(service)
     assert cluster.start() == "n3"
+
+
+@pytest.mark.parametrize("is_removed", [False, True])
+def test_home_directory_of_another_user_does_not_replace_data(is_removed: bool) -> None:
+    def deployed_by(user: str) -> ServiceSpec:
+        return mounting(replace(bind(f"/home/{user}/db"), target="/data"))
+
+    cluster = Cluster({"n2:/home/anna/db": CONTENT})
+    cluster.apply(deployed_by("anna"))
+    assert cluster.start() == "n2"
+    if is_removed:
+        cluster.forget("db")
+    assert "take the place of /home/anna/db on node n2" in cluster.reject(deployed_by("bob"))
+    cluster.files["n2:/home/bob/db"] = EMPTY
+    cluster.apply(deployed_by("bob"))
+
+
+def test_source_without_data_can_be_replaced() -> None:
+    cluster = Cluster({"n2:/srv/typo": EMPTY})
+    for source in ("/srv/typo", "/srv/db"):
+        cluster.apply(mounting(replace(bind(source), target="/data")))
+    assert cluster.creatable() == ["/srv/db"]
+
+
+def test_creating_the_path_of_a_removed_service_gets_a_warning() -> None:
+    cluster, service = Cluster({"n2:/srv/db": CONTENT}), mounting(bind("/srv/db"))
+    cluster.apply(service)
+    cluster.start()
+    cluster.forget("db")
+    cluster.files = {}
+    assert "warning: db: /srv/db will be created on node n2, where" in cluster.apply(service)
+
+
+def test_empty_directory_gets_a_warning_while_another_node_is_down() -> None:
+    cluster = Cluster({"n1:/srv/db": EMPTY}, docker_node("n3", state=NodeState.DOWN))
+    assert "may have files on node n3" in cluster.apply(mounting(bind("/srv/db")))
+
+
+def test_deployer_on_a_node_is_warned_about_a_copy() -> None:
+    third = docker_node("n3")
+    description = replace(third.description, attributes=((BOOT_ATTRIBUTE, "b3"),))
+    cluster = Cluster(third=replace(third, description=description))
+    for identity, count in (("b3:1:2", 1), ("laptop:1:2", 0)):
+        request = project_request(cluster, identity)
+        assert len(describe_copies(cluster.tables, request, NO_SURVEY)) == count
