@@ -6,11 +6,12 @@ import os
 
 # In Compose's order of preference.
 _NAMES = ("compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml")
+_ENV_LIMIT_BYTES = 1 << 20
 
 
 def is_in_project() -> bool:
     """Return whether `docker compose` would find a Compose file from the current directory."""
-    if os.environ.get("COMPOSE_FILE"):
+    if os.environ.get("COMPOSE_FILE") or _has_compose_file_variable():
         return True
     try:
         directory = os.getcwd()
@@ -21,3 +22,16 @@ def is_in_project() -> bool:
         if not child:
             return False
     return True
+
+
+def _has_compose_file_variable() -> bool:
+    """Return whether `.env` in the current directory sets COMPOSE_FILE."""
+    if not os.path.isfile(".env"):
+        return False
+    try:
+        with open(".env", "rb") as file:
+            lines = file.read(_ENV_LIMIT_BYTES).removeprefix(b"\xef\xbb\xbf").splitlines()
+    except OSError:
+        return False
+    keys = (line.replace(b":", b"=").partition(b"=")[0].split() for line in lines)
+    return any(key in ([b"COMPOSE_FILE"], [b"export", b"COMPOSE_FILE"]) for key in keys)

@@ -6,10 +6,9 @@ select a service of another stack, so the project's stack takes precedence once 
 
 from __future__ import annotations
 
-import contextlib
 import re
 
-from skep.cli.errors import Failure
+from skep.cli.errors import Exit, Failure
 from skep.cli.options import ServiceRefOptions
 from skep.cli.project_directory import is_in_project
 from skep.client import ClientError, Cluster
@@ -18,20 +17,37 @@ from skep.client import ClientError, Cluster
 async def resolve(cluster: Cluster, ref: str) -> str:
     """Return the full name for a service of the current project, or for a task such as `web.1`.
 
-    Any other reference is returned unchanged.
+    Any other reference is returned unchanged. Raises Failure if managers would select a service of
+    an unrelated stack.
     """
     if not is_in_project():
         return ref
     from skep.cli.files.project import read_outline
     from skep.cli.files.stacks import Sources, stack_paths
 
-    # A broken file must not prevent the use of full names.
-    with contextlib.suppress(Failure, ClientError):
-        name, services = read_outline(Sources(stack_paths((), quiet=True)))
-        is_service = ref in services or re.sub(r"\.[^.]+$", "", ref) in services
-        if name and is_service and (await cluster.stacks.get(name, allow_stale=True)).name == name:
+    try:
+        outline = read_outline(Sources(stack_paths((), quiet=True)))
+    except Failure:
+        # A broken file must not prevent the use of full names.
+        return ref
+    key = ref if ref in outline.services else re.sub(r"\.[^.]+$", "", ref)
+    if not outline.name or key not in outline.services:
+        return ref
+    try:
+        stacks = {stack.name: stack for stack in await cluster.stacks.list(allow_stale=True)}
+        if outline.name in stacks:
             # As in Compose, a service that is named like its project is still that service.
-            return f"{name}_{ref}"
+            return f"{outline.name}_{ref}"
+        name = (await cluster.services.get(key, allow_stale=True)).service.name
+    except ClientError:
+        return ref
+    owner = stacks.get(name.removesuffix(f"_{key}")) if name != key else None
+    if owner is not None and key not in stacks and not outline.describes(owner.spec):
+        raise Failure(
+            f"this project's stack {outline.name} is not deployed; for the service in the stack "
+            f"{owner.name}, use its full name, {name}",
+            Exit.REFUSED,
+        )
     return ref
 
 

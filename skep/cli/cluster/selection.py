@@ -5,7 +5,7 @@ from __future__ import annotations
 import difflib
 
 from skep.cli.errors import Exit, Failure
-from skep.cli.files.project import read_outline
+from skep.cli.files.project import Outline, read_outline
 from skep.cli.parser.stack import StackDeployOptions
 from skep.cli.terminal.output import note
 from skep.client import Cluster
@@ -20,7 +20,8 @@ async def interpret(cluster: Cluster, options: StackDeployOptions, sources: Sour
     """Set `options.services`, and return the sources with the stack name and profiles to use.
 
     The first argument of `skep stack deploy` is always a stack. A single argument of `skep deploy`
-    is one too, unless it names a service in the files and no stack has that name. Raises Failure.
+    is one too, unless it names a service in the files and no stack has that name. If it could be
+    either, it must be the name under which this project is deployed. Raises Failure.
     """
     words = [*filter(None, [options.name]), *options.services]
     if options.project_name:
@@ -30,23 +31,44 @@ async def interpret(cluster: Cluster, options: StackDeployOptions, sources: Sour
     if not (options.takes_services or options.services):
         return sources
     outline = read_outline(sources._replace(name=options.project_name))
-    if options.takes_services and not options.project_name and outline.name:
-        first = words[0]
-        is_stack = first == outline.name or any(
-            stack.name == first for stack in await cluster.stacks.list()
-        )
-        if len(words) > 1 or (first in outline.services and not is_stack):
-            sources, options.services = sources._replace(name=""), words
-        elif first in outline.services:
-            note(
-                f"deploying the whole stack {first}; to deploy only the service {first}, run: skep "
-                f"deploy -p {outline.name} {first}"
-            )
-        elif not is_stack:
-            _reject_typo(first, list(outline.services), outline.name)
+    is_ambiguous = options.takes_services and not options.project_name
+    if is_ambiguous and await _are_services(cluster, words, outline, options):
+        sources, options.services = sources._replace(name=""), words
     # As in Compose, naming a service enables its profiles.
     profiles = (profile for name in options.services for profile in outline.services.get(name, ()))
     return sources._replace(profiles=(*sources.profiles, *profiles))
+
+
+async def _are_services(
+    cluster: Cluster, words: list[str], outline: Outline, options: StackDeployOptions
+) -> bool:
+    """Return whether the first argument is a service. Raises Failure if that is unclear."""
+    first = words[0]
+    if not outline.name and not (options.has_compose_flag and first in outline.services):
+        return False
+    if outline.name and len(words) > 1:
+        return True
+    stacks = {stack.name: stack for stack in await cluster.stacks.list()}
+    if first not in outline.services:
+        if first != outline.name and first not in stacks:
+            _reject_typo(first, list(outline.services), outline.name)
+        return False
+    if outline.name and first != outline.name and first not in stacks:
+        return True
+    is_same_project = first == outline.name or (
+        first in stacks and outline.name not in stacks and outline.describes(stacks[first].spec)
+    )
+    only_service = f"skep deploy -p {outline.name or 'STACK'} {first}"
+    if not is_same_project:
+        raise Failure(
+            f"{first} could be a service or a stack; to deploy the service, run '{only_service}', "
+            f"and to deploy the stack, run 'skep deploy -p {first}'",
+            Exit.USAGE,
+        )
+    if len(words) == 1:
+        only_service = f"skep deploy -p {first} {first}"
+        note(f"deploying the whole stack {first}; to deploy only the service, run: {only_service}")
+    return False
 
 
 def _reject_typo(word: str, services: list[str], stack: str) -> None:

@@ -33,6 +33,9 @@ def _run(options: LifecycleOptions, choose: Callable[[Cluster], Operation], skip
     stack = options.name or _project_name(options.files)
 
     async def script(cluster: Cluster) -> None:
+        # Managers also accept an ID prefix, which a short project name may happen to be.
+        if not options.name and (await cluster.stacks.get(stack)).name != stack:
+            raise Failure(f"stack {stack!r} not found", Exit.REFUSED)
         response = await choose(cluster)(stack, options.services)
         for name in response.changed:
             print(name, flush=True)
@@ -52,6 +55,10 @@ def _run(options: LifecycleOptions, choose: Callable[[Cluster], Operation], skip
             limits = await service_wait.compute_limits(cluster, options.timeout, specs)
             revisions = {service.id: service.revision for service in services}
             await service_wait.converge(cluster, revisions, limits, quiet=options.quiet)
+        stopped = {service.id for service in services if service.is_stopped}
+        for task in await cluster.tasks.list(stack=stack, all=True) if stopped else ():
+            if task.service_id in stopped and task.node_id is not None and not task.is_terminal:
+                note(f"warning: {task.name} may keep running until its node reconnects")
 
     session.run(options, script)
 

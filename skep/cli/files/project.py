@@ -9,6 +9,8 @@ from typing import NamedTuple
 from skep import stackfile
 from skep.cli.errors import Exit, Failure
 from skep.client.adapters.stackfiles import Sources, is_named_after_directory, load
+from skep.domain.releases import step_jobs
+from skep.domain.spec.service import StackSpec
 from skep.errors import Rejected
 from skep.stackfile.stack import name_of
 
@@ -20,6 +22,13 @@ class Outline(NamedTuple):
     """The stack's name, or "" if the files must be given one."""
     services: Mapping[str, tuple[str, ...]]
     """The profiles of each service, by its key in the files."""
+
+    def describes(self, stack: StackSpec) -> bool:
+        """Return whether a stack may have been deployed from these files, under another name."""
+        keys = {spec.name.removeprefix(f"{stack.name}_") for spec in stack.services}
+        steps = (job for spec in stack.services for job in step_jobs(spec))
+        keys -= {job.name.removeprefix(f"{stack.name}_") for job in steps}
+        return keys <= self.services.keys()
 
 
 def read_outline(sources: Sources) -> Outline:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import argparse
 from collections.abc import Sequence
 
 from skep.cli.options import (
@@ -37,6 +38,8 @@ class StackFileOptions(Options):
     """Options for selecting stack files."""
 
     files: Sequence[str] = ()
+    has_compose_flag: bool = False
+    """Whether a file was given with Compose's `-f`, rather than with `docker stack`'s `-c`."""
     profiles: Sequence[str] = ()
     env_files: Sequence[str] = ()
     name: str = ""
@@ -354,12 +357,28 @@ def _add_apply_flags(command: Parser) -> None:
     command.choice("--resolve-image", "always|changed|never", text, default="always")
 
 
+class _File(argparse.Action):
+    """Action that collects stack files, and records whether the flag was spelled as in Compose."""
+
+    def __call__(
+        self,
+        parser: argparse.ArgumentParser,
+        namespace: argparse.Namespace,
+        path: object,
+        flag: str | None = None,
+    ) -> None:
+        namespace.files = [*namespace.files, path]
+        if flag in ("-f", "--file"):
+            namespace.has_compose_flag = True
+
+
 def _add_file_flags(command: Parser) -> None:
     text = (
         "stack file, or '-' for stdin; multiple files are merged in order (default: compose.yaml "
         "and its override file, in the current directory or a parent)"
     )
-    command.values("-c -f --compose-file --file", "FILE", text, dest="files")
+    names = "-c -f --compose-file --file"
+    command.value(names, "FILE", text, action=_File, default=[], dest="files")
     command.values("--profile", "NAME", "also deploy the services in this profile", dest="profiles")
     text = "read variables from a file (default: .env next to the first stack file)"
     command.values("--env-file", "FILE", text, dest="env_files")

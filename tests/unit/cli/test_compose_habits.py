@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from skep.cli.errors import Exit
 from skep.domain.rows.objects import Service
 from skep.domain.rows.stacks import Stack
 from tests.support.inprocess.shell import Shell
@@ -93,3 +94,41 @@ def test_stop_start_and_restart(project: Shell) -> None:
     assert [name for name, row in services(project).items() if row.is_stopped] == ["shop_web"]
     assert project.skep("restart web") == 0, project.err
     assert not services(project)["shop_web"].is_stopped
+
+
+def test_another_stack_is_never_mistaken_for_the_project(project: Shell) -> None:
+    other = project.file("services: {db: {command: x}, api: {command: y}}", "other.yml")
+    assert project.skep(f"stack deploy -c {other} web") == 0
+    before = services(project)
+    assert project.skep("deploy web") == 2
+    assert project.skep("scale db=0") == project.skep("service rm db") == Exit.REFUSED
+    assert services(project) == before
+
+
+def test_a_project_that_was_deployed_under_another_name(project: Shell) -> None:
+    assert project.skep("stack deploy web") == project.skep("deploy web") == 0
+    assert project.skep("scale db=2") == 0, project.err
+    assert sorted(services(project)) == ["web_db", "web_web"]
+
+
+def test_a_service_of_an_unnamed_file_is_not_a_stack_name(project: Shell) -> None:
+    project.file(FILE.replace("name: shop", ""), "prod.yml")
+    assert project.skep("deploy -f prod.yml web") == project.skep("deploy -f prod.yml web db") == 2
+    assert not project.cluster.all(Stack)
+    assert project.skep("deploy -c prod.yml web") == 0, project.err
+
+
+def test_a_project_name_is_not_an_id_prefix(
+    project: Shell, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert project.skep("deploy") == 0
+    [stack] = project.cluster.all(Stack)
+    monkeypatch.setenv("COMPOSE_PROJECT_NAME", stack.id[:2])
+    assert project.skep("stop") == Exit.REFUSED
+
+
+def test_down_is_rejected_if_dotenv_names_the_files(project: Shell) -> None:
+    (project.directory / "compose.yaml").rename("prod.yml")
+    project.file("COMPOSE_FILE=prod.yml", ".env")
+    assert project.skep("down") == 2
+    assert "unlike in Compose" in project.err
