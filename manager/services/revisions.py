@@ -207,6 +207,12 @@ def roll_back(  # noqa: PLR0913 - independent options
     rolled_back = replace(_with_spec(tx, service, spec), update=status, image_problem="")
     if automatic:
         rolled_back = replace(rolled_back, previous_revision=None)
+    if automatic and service.is_stopped:
+        # Only a user may start a service that a user has stopped. It has no tasks to replace.
+        status = replace(status, state=UpdateState.ROLLBACK_COMPLETED, finished_at_ns=tx.now_ns)
+        rolled_back = replace(
+            rolled_back, is_stopped=True, queued_at_ns=service.queued_at_ns, update=status
+        )
     tasks, start_run = tx.tasks_of_service(service.id), start_run and not automatic
     rolled_back = with_new_spec(service, rolled_back, tx.now_ns, tasks, start_run=start_run)
     tx.update(rolled_back)

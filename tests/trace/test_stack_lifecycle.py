@@ -15,13 +15,16 @@ from skep.domain.spec.service import ServiceMode, StackSpec
 from skep.errors import CallError
 from skep.explain.state import status_line
 from skep.manager.control.core.lifecycle import restart_stack, start_stack, stop_stack
+from skep.manager.resources.core.stack_revisions import revisions_of
 from skep.manager.resources.core.status import service_view
 from skep.manager.store.core.transaction import Transaction
 from tests.trace import test_one_shot as one_shot
+from tests.trace import test_release_watch as watch
 from tests.trace import test_schedules as schedules
 from tests.trace.support.events import stage
 from tests.trace.support.stage import Stage
-from tests.trace.test_stack_order import commands, deploy_shop, service, shop, update
+from tests.trace.test_partial_rollback import deploy
+from tests.trace.test_stack_order import ONCE, commands, deploy_shop, service, shop, update
 
 __all__ = ["stage"]
 
@@ -140,3 +143,39 @@ def test_a_partial_deploy_leaves_other_services_alone(stage: Stage) -> None:
 def test_a_selection_includes_dependencies() -> None:
     part = select_services(shop(1, service("cache")), ["migrate"])
     assert [spec.name for spec in part.services] == ["migrate", "db"]
+
+
+def test_an_automatic_rollback_starts_no_stopped_service(stage: Stage) -> None:
+    for number in (1, 2):
+        deploy(stage, service("web", number), service("mailer", number))
+    request(stage, stop_stack, "mailer")
+    pass_time(stage)
+    watch.crash(stage)
+    assert update(stage).state is UpdateState.ROLLBACK_COMPLETED
+    assert (commands(stage, "web"), running(stage, "mailer")) == ({"1"}, 0)
+    request(stage, start_stack)
+    pass_time(stage)
+    assert commands(stage, "mailer") == {"1"}
+
+
+@pytest.mark.parametrize("is_checked", [False, True])
+def test_a_partial_deploy_does_not_vouch_for_other_specs(stage: Stage, is_checked: bool) -> None:
+    deploy_shop(stage)
+    [first] = revisions_of(stage.store.tables, stage.stack())
+    stage.store.commit(lambda tx: tx.update(replace(first, is_checked=is_checked)))
+    stage.deploy(select_services(shop(2), ["web"], no_deps=True), is_partial=True)
+    assert revisions_of(stage.store.tables, stage.stack())[0].is_checked is is_checked
+
+
+@pytest.mark.parametrize("exit_state", [None, TaskState.FAILED, TaskState.COMPLETE])
+def test_start_ignores_the_restart_policy(stage: Stage, exit_state: TaskState | None) -> None:
+    deploy(stage, service("web", restart=ONCE))
+    if exit_state is None:
+        request(stage, stop_stack)
+    else:
+        stage.fail("web.1", exit_state)
+    pass_time(stage)
+    assert running(stage, "web") == 0
+    assert request(stage, start_stack, "web") == ("web",)
+    pass_time(stage)
+    assert running(stage, "web") == 1

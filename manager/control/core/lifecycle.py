@@ -10,6 +10,7 @@ from skep.domain.options.option import with_value
 from skep.domain.rows.objects import Service
 from skep.domain.rows.problems import Phase
 from skep.domain.rows.stacks import Stack
+from skep.domain.rows.states import TaskState
 from skep.errors import CallError, Code
 from skep.manager.resources.core.find import SHOWN_CHARACTERS, find
 from skep.manager.resources.core.status import service_view
@@ -55,6 +56,9 @@ def stop_stack(tx: Transaction, request: StackServicesRequest) -> StackServicesR
 def start_stack(tx: Transaction, request: StackServicesRequest) -> StackServicesResponse:
     """Start stopped services, and the stopped services that they require.
 
+    As in Compose, this includes services that have exited and are not restarted by their policy.
+    One that exited successfully runs again only if the request names it.
+
     Raises:
         CallError: A service does not exist, or is a job without a schedule.
     """
@@ -68,11 +72,14 @@ def start_stack(tx: Transaction, request: StackServicesRequest) -> StackServices
     for name in names:
         names += needs.pop(name, [])
     required = set(names)
-    changed = [
-        as_started(service, tx.now_ns)
-        for service in _services_of(tx, stack)
-        if service.is_stopped and service.name in required
-    ]
+    named = {service.name for service in services if request.services}
+    changed = []
+    for service in (row for row in _services_of(tx, stack) if row.name in required):
+        state = _exit_state(tx, service)
+        if state is TaskState.FAILED or (state is TaskState.COMPLETE and service.name in named):
+            changed.append(_as_restarted(tx, service))
+        elif service.is_stopped:
+            changed.append(as_started(service, tx.now_ns))
     for service in changed:
         tx.update(service)
     return _respond(changed, services)
@@ -100,13 +107,27 @@ def restart_stack(tx: Transaction, request: StackServicesRequest) -> StackServic
         if service.spec.mode.is_job or (not is_named and _has_run_once(tx, service)):
             restarted = as_started(service, tx.now_ns)
         else:
-            count = service.spec.task.force_update + 1
-            spec = with_value(service.spec, "task.force_update", count)
-            restarted = replace(revisions.change(tx, service, spec), queued_at_ns=tx.now_ns)
+            restarted = _as_restarted(tx, service)
         if restarted is not service:
             tx.update(restarted)
             changed.append(restarted)
     return _respond(changed, services)
+
+
+def _as_restarted(tx: Transaction, service: Service) -> Service:
+    """Return the service with a revision that replaces its tasks, queued for its turn."""
+    spec = with_value(service.spec, "task.force_update", service.spec.task.force_update + 1)
+    return replace(revisions.change(tx, service, spec), queued_at_ns=tx.now_ns)
+
+
+def _exit_state(tx: Transaction, service: Service) -> TaskState | None:
+    """Return the state of a service's last task, or None if it is a job or should have tasks."""
+    tasks = tuple(tx.tasks_of_service(service.id))
+    if service.spec.mode.is_job or not tasks or any(task.is_wanted for task in tasks):
+        return None
+    if service.spec.mode.is_counted and not service.spec.replicas:
+        return None
+    return max(tasks, key=lambda task: task.created_at_ns).status.state
 
 
 def _has_run_once(tx: Transaction, service: Service) -> bool:

@@ -114,7 +114,8 @@ def deploy_stack(
         renames.reject_circular_handovers(tx, request.spec)
     renamed = renames.find_renames(tx, request.spec, orphans)
     renamed = renames.apply_renames(tx, request.spec, renamed, removed)
-    stack = _write_stack(tx, old, request, new_id, is_checked=not unchecked)
+    is_checked = not unchecked and partial_deploy.is_checked(tx, old, request)
+    stack = _write_stack(tx, old, request, new_id, is_checked=is_checked)
     is_changed = stack is not old
     if old is not None and request.is_rollback:
         live = (tx.named(Service, spec.name) for spec in old.spec.services)

@@ -20,6 +20,7 @@ from skep.domain.messages.control import DeployStackRequest, DeployStackResponse
 from skep.domain.messages.files import CreateConfigRequest, CreateSecretRequest
 from skep.domain.options.docker import service_from_docker, service_to_swarm_view
 from skep.domain.options.option import with_value
+from skep.domain.partial_deploy import select_services
 from skep.domain.project import PROJECT_ATTRIBUTE, UNPRIVILEGED, part_name, volume_name
 from skep.domain.rows.objects import Config, Secret, Volume, VolumeLocation
 from skep.domain.spec.preview import PreviewSpec
@@ -380,3 +381,20 @@ def test_web_ui_ships_uploads_and_keeps_what_is_not_uploaded_again() -> None:
     site, _ = mounts(deploy(world, upload({"site/a/b": b"one", "site/a-b": b"two"})))
     assert [entry.path for entry in unpack(world, site)] == [b"", b"a", b"a/b", b"a-b"]
     assert deploy(world, upload({})).unchanged == ("app_web",)
+
+
+@pytest.mark.parametrize("path", ["data", "data/logs"])
+def test_partial_deploy_does_not_split_a_bind_mount_from_before_the_upgrade(
+    tmp_path: Path, path: str
+) -> None:
+    world, old = World(), parse(tmp_path / "a", "/home/anna/app/data:/data")
+    deploy(world, old)
+    world.complete("app")
+    keys = f"}}, new: {{image: a, volumes: ['./{path}:/x']"
+    whole = parse(tmp_path / "b", "./data:/data", keys=keys)
+    with pytest.raises(CallError, match="may be the bind mount /home/anna/app/data of app_web"):
+        deploy(world, select_services(whole, ["new"]), is_partial=True)
+    assert deploy(world, whole).unchanged == ("app_web",)
+    for name in ("new", "web"):
+        response = deploy(world, select_services(whole, [name]), is_partial=True)
+        assert response.unchanged == (f"app_{name}",)
