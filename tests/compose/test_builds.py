@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import os
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
-from tests.compose.cluster import Cluster, Project
+from tests.compose.cluster import Cluster, Project, create_cluster
 from tests.support.dockerd import BUSYBOX
 from tests.support.local_cluster import eventually
 from tests.support.servers import DEADLINE_S
@@ -97,3 +98,32 @@ def test_plan_rollback_and_promotion_release_the_intended_image(cluster: Cluster
     project.skep("stack", "promote", "staging", "prod")
     assert version(project, "prod_web") == "2"
     project.skep("stack", "rm", "staging", "prod")
+
+
+def test_promoted_image_outlives_its_source_and_can_be_pushed_again(tmp_path: Path) -> None:
+    stack = f"services: {{web: {{build: ., {SLEEP}}}}}"
+    with create_cluster(tmp_path) as cluster:
+        files = {"compose.yaml": stack, "Dockerfile": DOCKERFILE, "version": "1"}
+        project = cluster.project("app", files)
+        # The manager never gets the image.
+        project.skep("node", "update", "--availability", "drain", "n1")
+        project.skep("deploy", "staging")
+        project.skep("stack", "promote", "staging", "prod", "-c", "compose.yaml")
+        project.skep("stack", "rm", "staging")
+        (image,) = (row for row in project.rows("image", "ls") if row["name"] == "staging/web")
+        remove = ("image", "rm", f"staging/web@{image['digest']}")
+        eventually(lambda: project.run(*remove).returncode == 0, DEADLINE_S, "the image is unused")
+        project.skep("service", "scale", "prod_web=2")
+        assert [row["copies"] for row in project.rows("image", "ls")] == ["2 of 2"]
+
+        for node in cluster.nodes[1:]:
+            node.power_off()
+        project.skep("node", "update", "--availability", "active", "n1")
+
+        def is_reported() -> bool:
+            return "prod/web is on no live node" in project.skep("stack", "ps", "prod")
+
+        eventually(is_reported, DEADLINE_S, "the tasks say why they cannot start")
+        project.skep("deploy", "prod")
+        assert version(project, "prod_web.1") == "1"
+        assert project.rows("image", "ls")[0]["nodes"] == ["n1"]

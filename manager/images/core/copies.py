@@ -88,6 +88,9 @@ def place_replicas(image: Image, candidates: Iterable[Node], nodes: Nodes, now_n
             copies.append(durable[-1])
     complete = [copy for copy in durable if copy.is_complete]
     if len(complete) >= REPLICA_COUNT:
+        if len(complete) > REPLICA_COUNT:
+            # An image that is pushed again while its nodes are down must keep the new copy.
+            complete.sort(key=lambda copy: nodes[copy.node_id].state is not NodeState.READY)
         copies = complete[:REPLICA_COUNT]
     return image if tuple(copies) == image.copies else replace(image, copies=tuple(copies))
 

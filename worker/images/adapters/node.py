@@ -137,7 +137,7 @@ class NodeImages(ReadOnly):
             is_local = not await self._work.in_thread(scope.missing, blobs)
             if not is_local and not (await self.peers.locate(digest)).addresses:
                 raise Retryable(
-                    f"image {repository}@{digest} is on no live node; restore a node that has it "
+                    f"image {repository} is on no live node; restore a node that has it "
                     "(see 'skep image ls'), or deploy from source to push it again"
                 )
             login = await self._endpoint.login()

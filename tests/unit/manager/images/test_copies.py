@@ -62,6 +62,11 @@ def test_drained_node_keeps_its_copy_until_replaced() -> None:
     assert planned(image("shop/web", "n1", "n2", "n3"), *nodes) == ["n2", "n3"]
 
 
+def test_live_copy_is_not_dropped_in_favor_of_down_nodes() -> None:
+    lost = [image_node(name, state=NodeState.DOWN) for name in ("n1", "n2")]
+    assert planned(image("shop/web", "n1", "n2", "n3"), *lost, image_node("n3")) == ["n3", "n1"]
+
+
 def test_down_node_is_replaced_after_delay_and_removed_node_immediately() -> None:
     lost = image_node("n1", state=NodeState.DOWN, updated_at_ns=10)
     nodes = (lost, image_node("n2"), image_node("n3"))
