@@ -29,6 +29,7 @@ from skep.manager.orchestrator.core.slots import is_progressing
 from skep.manager.orchestrator.core.snapshot import Snapshot, base_task_revision, read_snapshot
 from skep.manager.orchestrator.core.storage import may_have_unrecorded_storage, record_storage
 from skep.manager.reconciler.loop import CHANGES_LIMIT, Reconciler, log_first
+from skep.manager.services import failed_images
 from skep.manager.services.authors import act_for, audit_deferred
 from skep.manager.services.revisions import (
     latest_revision,
@@ -206,6 +207,8 @@ class Orchestrator(ServiceReconciler):
         if service is not None and plan.update is not None:
             service = replace(service, update=plan.update)
             tx.update(service)
+            if plan.update.state is UpdateState.PAUSED:
+                failed_images.mark_paused(tx, service)
         if service is not None and plan.job is not None:
             tx.update(replace(service, job=plan.job))
         if plan.one_off is not None and plan.one_off.one_off is not None:
@@ -330,6 +333,7 @@ def _roll_back(tx: Transaction, service: Service, reason: str) -> None:
         finished_at_ns=tx.now_ns,
     )
     tx.update(replace(service, update=paused))
+    failed_images.mark_paused(tx, service)
 
 
 def _rollback_blocker(tx: Transaction, spec: ServiceSpec) -> str:

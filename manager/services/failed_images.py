@@ -10,6 +10,8 @@ from collections.abc import Iterable
 
 from skep.domain.base import replace
 from skep.domain.rows.images import Image, image_users
+from skep.domain.rows.objects import Revision, Service, revision_id
+from skep.domain.rows.stacks import Stack
 from skep.domain.spec.service import ServiceSpec
 from skep.manager.store.core.transaction import Transaction
 
@@ -19,6 +21,16 @@ Specs = Iterable[ServiceSpec]
 def mark_failed(tx: Transaction, stack: str, abandoned: Specs, base: Specs, failure: str) -> None:
     """Set `Image.failure` on the images that the `abandoned` specs use and `base` does not."""
     _set_failure(tx, stack, image_users(abandoned).keys() - image_users(base).keys(), failure)
+
+
+def mark_paused(tx: Transaction, service: Service) -> None:
+    """Set `Image.failure` on the images that a service's paused update introduced."""
+    stack = tx.get(Stack, service.stack_id) if service.stack_id else None
+    if stack is None or service.update is None:
+        return
+    base = tx.get(Revision, revision_id(service.id, service.update.base_revision))
+    failure = f"the update of service {service.name} failed"
+    mark_failed(tx, stack.name, (service.spec,), () if base is None else (base.spec,), failure)
 
 
 def clear_failed(tx: Transaction, stack: str, specs: Specs) -> None:

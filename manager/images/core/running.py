@@ -12,7 +12,7 @@ from skep.domain.releases import step_jobs
 from skep.domain.rows.images import map_images, named_images
 from skep.domain.rows.objects import Revision, Service, revision_id
 from skep.domain.rows.stacks import Stack, StackRevision, stack_revision_id
-from skep.domain.spec.imagename import parse_builtin_image
+from skep.domain.spec.imagename import parse_builtin_image, parse_image
 from skep.domain.spec.service import DOCKER, ServiceSpec, StackSpec
 from skep.manager.rpc.errors import failed_precondition
 from skep.manager.store.core.tables import View
@@ -124,13 +124,26 @@ def with_images_of(spec: StackSpec, sources: Mapping[str, ServiceSpec]) -> Stack
 
 
 def _pair_extra_images(spec: ServiceSpec, source: ServiceSpec) -> dict[str, str]:
-    """Map the images of a service's mounts and steps to the source's, if it has as many."""
+    """Map the images of a service's mounts and steps to the source's with the same repository.
 
-    def extras(service: ServiceSpec) -> list[str]:
-        return [image for image, _ in named_images(service) if image][1:]
+    Images of one repository are paired in order, unless only their order has changed.
+    """
+    theirs, images = _extra_images(source), {}
+    for repository, ours in _extra_images(spec).items():
+        others = theirs.get(repository, [])
+        if len(others) == 1:
+            others = others * len(ours)
+        if len(others) == len(ours) and set(others) != set(ours):
+            images.update(zip(ours, others, strict=True))
+    return images
 
-    ours, theirs = extras(spec), extras(source)
-    return dict(zip(ours, theirs, strict=True)) if len(ours) == len(theirs) else {}
+
+def _extra_images(spec: ServiceSpec) -> dict[str, list[str]]:
+    groups: dict[str, list[str]] = {}
+    for image, _ in list(named_images(spec))[1:]:
+        if image:
+            groups.setdefault(parse_image(image).name, []).append(image)
+    return groups
 
 
 def _substitute(

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import pytest
 
+from skep.domain.base import replace
 from skep.domain.rows.images import Image
 from skep.domain.rows.users import User, UserRole
-from tests.support.inprocess.agents import Hold
+from tests.support.inprocess.agents import Exit, Hold
 from tests.support.inprocess.shell import Shell
 from tests.unit.manager.images.test_copies import DIGEST, image
 
@@ -69,3 +70,57 @@ def test_lost_image_node_is_reported(shell: Shell) -> None:
     assert shell.rows("image ls")[0]["copies"] == "1 of 2 (w1 is down)"
     shell.skep("stack why prod")
     assert "prod/web has reduced redundancy" in shell.out
+
+
+def push(shell: Shell, name: str, letter: str) -> str:
+    """Store an image as if it had been pushed, and return its reference."""
+    row = image(name, shell.cluster.node("w1").id, digest=f"sha256:{letter * 64}")
+    shell.cluster.write(lambda tx: tx.create(replace(row, pushed_at_ns=tx.now_ns)))
+    return row.reference
+
+
+def failed_images(shell: Shell) -> list[str]:
+    return shell.cluster.write(lambda tx: [row.reference for row in tx.all(Image) if row.failure])
+
+
+def test_paused_service_update_marks_its_image(shell: Shell) -> None:
+    old, new = push(shell, "prod/web", "a"), push(shell, "prod/web", "b")
+    assert deploy(shell, "prod", web=old) == 0, shell.err
+    shell.cluster.agents.script("prod_web", Exit(1), revision=2)
+    assert shell.skep(f"service update prod_web --image {new} --update-failure-action pause") != 0
+    assert failed_images(shell) == [new]
+
+
+def test_steps_keep_the_images_of_their_own_repositories(shell: Shell) -> None:
+    def steps(line: str, *images: str) -> list[str]:
+        hooks = ", ".join(f"{{image: '{name}', command: [run]}}" for name in images)
+        text = f"services: {{web: {{image: 'web:1', x-engine: docker, pre_start: [{hooks}]}}}}"
+        assert shell.skep(f"stack deploy {line} -c", shell.file(text)) == 0, shell.err
+        return [step.image for step in shell.cluster.service("prod_web").spec.task.run.pre_start]
+
+    steps("prod", "psql:1", "curl:1")
+    assert steps("prod --keep-images", "curl:2", "psql:2") == ["curl:1", "psql:1"]
+    assert steps("prod --keep-images", "psql:2", "redis:1") == ["psql:1", "redis:1"]
+
+
+@pytest.mark.parametrize("is_automatic", [False, True])
+def test_rolled_back_migration_image_does_not_return(shell: Shell, is_automatic: bool) -> None:
+    def release(line: str, name: str, level: str = "info") -> int:
+        common = f"image: '{name}', x-engine: docker, environment: [LEVEL={level}]"
+        after = "depends_on: {migrate: {condition: service_completed_successfully}}"
+        text = f"""services:
+          migrate: {{{common}, restart: 'no'}}
+          web: {{{common}, {after}, pre_start: [{{command: [check]}}]}}"""
+        return shell.skep(f"stack deploy {line} -c", shell.file(text))
+
+    assert release("prod", "app:0") == release("staging", "app:1") == 0, shell.err
+    if is_automatic:
+        shell.cluster.agents.script("staging_web", Exit(1), revision=2)
+        assert release("staging", "app:2") != 0
+    else:
+        assert release("staging", "app:2") == shell.skep("stack rollback staging") == 0, shell.err
+        assert shell.skep("stack promote staging prod") == 0, shell.err
+        assert image_of(shell, "prod_migrate") == "app:1"
+    assert release("staging --keep-images", "app:2", "debug") == 0, shell.err
+    for key in ("migrate", "web", "web-pre-start-1"):
+        assert image_of(shell, f"staging_{key}") == "app:1", key
