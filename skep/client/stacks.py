@@ -55,6 +55,7 @@ from skep.errors import ErrorKind, OperationError, Rejected
 from skep.explain.stacks import no_rollback_target
 
 if TYPE_CHECKING:
+    from skep.client.adapters.stackfiles import Sources
     from skep.explain.stack_diagnosis import StackDiagnosis
     from skep.stackfile import ParsedStack
 
@@ -296,32 +297,12 @@ class Stacks(StackLifecycle):
             await cluster.stacks.wait(stack.id, revision=stack.revision, timeout_s=300)
         """
         # Imported lazily, because most clients never parse stack files.
-        from skep import stackfile
         from skep.client.adapters.git import read_checkout
-        from skep.client.adapters.stackfiles import Sources, load
-        from skep.client.adapters.stackfiles import read as read_loaded
+        from skep.client.adapters.stackfiles import Sources
         from skep.explain.stackerrors import with_file_location
 
-        if allow and not preview:
-            raise InvalidArgument("allow: only valid for previews; also pass 'preview'")
         sources = Sources([str(path) for path in paths], name, (), profiles, env or {}, preview)
-        info = await self._caller.call("GetCluster", GetClusterRequest(), GetClusterResponse)
-        default_engine = info.cluster.default_engine
-        has_containers = default_engine == DOCKER or DOCKER in await Nodes(self._caller).engines()
-        try:
-            files, reading = load(sources, log.warning)
-            options = dataclasses.replace(
-                reading,
-                default_engine=default_engine,
-                has_containers=has_containers,
-                can_build=True,
-            )
-            stack = read_loaded(files, options, sources)
-        except Rejected as error:
-            other_errors = (
-                error.additional_errors if isinstance(error, stackfile.StackFileError) else ()
-            )
-            raise InvalidArgument("; ".join((str(error), *other_errors))) from None
+        stack = await self._read_files(sources, allow)
         checkout = read_checkout(sources.paths[0])
         preview_spec = identify_preview(stack.spec.name, preview, allow, is_stack_inferred=not name)
         if stack.builds and not keep_images:
@@ -343,18 +324,105 @@ class Stacks(StackLifecycle):
             raise type(error)(with_file_location(error.message, stack), error.details) from None
         for note in response.preview_notes:
             log.warning("preview: %s", note)
+        for note in response.image_notes:
+            log.warning("%s", note)
         for outcome in response.mounts:
             if outcome.warning:
                 log.warning("%s", outcome.warning)
         return response
 
-    async def _prepare_images(
-        self, stack: ParsedStack, preview: PreviewSpec | None, *, build: bool
-    ) -> ParsedStack:
-        """Return the stack with its image digests. If `build` is set, build and push the images
-        first.
+    async def plan_file(  # noqa: PLR0913 - the arguments of `deploy_file`
+        self,
+        *paths: str | PurePath,
+        name: str = "",
+        env: Mapping[str, str] | None = None,
+        profiles: Sequence[str] = (),
+        prune: bool = False,
+        preview: str = "",
+        allow: Sequence[str] = (),
+        build: bool = True,
+        keep_images: bool = False,
+    ) -> PlanStackResponse:
+        """Compute what `deploy_file` would do, like `skep stack plan`.
+
+        Images are built locally to find out whether their source has changed, but are not pushed.
+
+        Args:
+            *paths: The stack files. Later files override earlier files.
+            name: Name of the stack. Defaults to the name in the files.
+            env: Variables for interpolation; see `deploy_file`.
+            profiles: Profiles to enable.
+            prune: Plan to remove services that are no longer in the files.
+            preview: Plan the preview with this name, such as "pr-12".
+            allow: External resources that the preview may use.
+            build: If false, use the last pushed images, like `skep stack plan --no-build`.
+            keep_images: Use the images that the services are running instead of those specified.
+
+        Returns:
+            The planned changes. An image that would be pushed has a digest of all zeros.
+
+        Raises:
+            InvalidArgument: A file is unreadable or invalid, or `allow` is set without `preview`.
+            BuildFailed: An image could not be built.
+            AlreadyExists: A name or a published port is already in use.
+            FailedPrecondition: The cluster's state does not allow the deploy; see `deploy`.
+            PermissionDenied: The caller is not allowed to make this change, or it would exceed the
+                caller's quota.
         """
-        from skep.build import pipeline
+        # Imported lazily, because most clients never parse stack files.
+        from skep.client.adapters.stackfiles import Sources
+        from skep.explain.stackerrors import with_file_location
+
+        sources = Sources([str(path) for path in paths], name, (), profiles, env or {}, preview)
+        stack = await self._read_files(sources, allow)
+        preview_spec = identify_preview(stack.spec.name, preview, allow, is_stack_inferred=not name)
+        if stack.builds and not keep_images:
+            stack = await self._prepare_images(stack, preview_spec, build=build, push=False)
+        try:
+            return await self.plan(
+                stack.spec,
+                configs=stack.configs,
+                secrets=stack.secrets,
+                prune=prune,
+                keep_images=keep_images,
+                lifetime_s=PREVIEW_LIFETIME_S if preview else None,
+                preview=preview_spec,
+            )
+        except ClientError as error:
+            raise type(error)(with_file_location(error.message, stack), error.details) from None
+
+    async def _read_files(self, sources: Sources, allow: Sequence[str]) -> ParsedStack:
+        """Parse stack files for this cluster's engines."""
+        from skep import stackfile
+        from skep.client.adapters.stackfiles import load
+        from skep.client.adapters.stackfiles import read as read_loaded
+
+        if allow and not sources.preview:
+            raise InvalidArgument("allow: only valid for previews; also pass 'preview'")
+        info = await self._caller.call("GetCluster", GetClusterRequest(), GetClusterResponse)
+        default_engine = info.cluster.default_engine
+        has_containers = default_engine == DOCKER or DOCKER in await Nodes(self._caller).engines()
+        try:
+            files, reading = load(sources, log.warning)
+            options = dataclasses.replace(
+                reading,
+                default_engine=default_engine,
+                has_containers=has_containers,
+                can_build=True,
+            )
+            stack = read_loaded(files, options, sources)
+        except Rejected as error:
+            other_errors = (
+                error.additional_errors if isinstance(error, stackfile.StackFileError) else ()
+            )
+            raise InvalidArgument("; ".join((str(error), *other_errors))) from None
+        return stack
+
+    async def _prepare_images(
+        self, stack: ParsedStack, preview: PreviewSpec | None, *, build: bool, push: bool = True
+    ) -> ParsedStack:
+        """Return the stack with its image digests, after building and pushing if requested."""
+        from skep.build import pipeline, planning
         from skep.build.reporting import Reporter
 
         if preview is not None:
@@ -363,7 +431,8 @@ class Stacks(StackLifecycle):
         try:
             if not build:
                 return await pipeline.resolve_built_images(images, stack, Reporter())
-            return await pipeline.build_and_push(images, Nodes(self._caller), stack, Reporter())
+            prepare = pipeline.build_and_push if push else planning.plan_images
+            return await prepare(images, Nodes(self._caller), stack, Reporter())
         except pipeline.PushError as error:
             raise error.cause from None
         except OperationError as error:

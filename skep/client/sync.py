@@ -287,6 +287,7 @@ class Stacks(Blocking[stacks.Stacks]):
     deploy = blocking(stacks.Stacks.deploy)
     release = blocking(stacks.Stacks.release)
     plan = blocking(stacks.Stacks.plan)
+    plan_file = blocking(stacks.Stacks.plan_file)
     promote = blocking(stacks.Stacks.promote)
     deploy_file = blocking(stacks.Stacks.deploy_file)
     history = blocking(stacks.Stacks.history)

@@ -19,6 +19,8 @@ from skep.client import BuildFailed, FailedPrecondition, InvalidArgument, NotFou
 from skep.client.images import Images
 from skep.client.objects import Nodes
 from skep.client.stacks import Stacks
+from skep.domain.digest import UNPUSHED_DIGEST
+from skep.domain.rows.images import Blob, Image
 from skep.domain.rows.stacks import Stack
 from skep.domain.spec.service import DOCKER, StackSpec
 
@@ -39,16 +41,17 @@ class Project:
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
-        self.deploy = AsyncMock(return_value=SimpleNamespace(preview_notes=(), mounts=()))
+        response = SimpleNamespace(preview_notes=(), image_notes=(), mounts=())
+        self.deploy = AsyncMock(return_value=response)
         self.get = AsyncMock(side_effect=NotFound("no such stack"))
         self.send = AsyncMock(return_value=PushResult(IMAGE, 1, 1))
         self.list_images = AsyncMock(return_value=())
 
-    def deploy_file(self, **arguments: Any) -> str:
-        """Deploy the file, and return the image of the deployed service."""
+    def deploy_file(self, method: str = "deploy_file", **arguments: Any) -> str:
+        """Deploy or plan the file, and return the image of its service."""
         info = SimpleNamespace(cluster=SimpleNamespace(default_engine=DOCKER))
         stacks = Stacks(cast("Any", SimpleNamespace(call=AsyncMock(return_value=info))))
-        asyncio.run(stacks.deploy_file(self.directory / "shop.yaml", **arguments))
+        asyncio.run(getattr(stacks, method)(self.directory / "shop.yaml", **arguments))
         return str(self.deploy.call_args.args[0].services[0].task.run.image)
 
     def builds(self) -> list[str]:
@@ -74,6 +77,7 @@ def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Project:
     monkeypatch.setattr(Images, "list", project.list_images)
     monkeypatch.setattr(Nodes, "list", AsyncMock(return_value=()))
     monkeypatch.setattr(Stacks, "deploy", project.deploy)
+    monkeypatch.setattr(Stacks, "plan", project.deploy)
     monkeypatch.setattr(Stacks, "get", project.get)
     return project
 
@@ -132,4 +136,14 @@ def test_preview_does_not_push_under_the_name_of_another_stack(project: Project)
     with pytest.raises(InvalidArgument, match="another name for the preview"):
         project.deploy_file(preview="pr-1")
     assert project.builds() == []
+    project.send.assert_not_called()
+
+
+@pytest.mark.parametrize("is_edited", [False, True])
+def test_plan_compares_the_source_without_pushing(project: Project, is_edited: bool) -> None:
+    config = Blob(digest="sha256:2" if is_edited else "sha256:1", size_bytes=1)
+    row = Image(id="", name="shop/web", tag="latest", digest=f"sha256:{'1' * 64}", blobs=(config,))
+    project.list_images.return_value = (row,)
+    digest = project.deploy_file("plan_file").rpartition("@")[2]
+    assert digest == (UNPUSHED_DIGEST if is_edited else row.digest)
     project.send.assert_not_called()
