@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping
 
 from skep.domain.base import replace
 from skep.domain.releases import step_jobs
-from skep.domain.rows.images import map_images, named_images
+from skep.domain.rows.images import Image, image_users, map_images, named_images
 from skep.domain.rows.objects import Revision, Service, revision_id
 from skep.domain.rows.stacks import Stack, StackRevision, stack_revision_id
 from skep.domain.spec.imagename import parse_builtin_image, parse_image
@@ -22,7 +22,8 @@ def keep_images(view: View, spec: StackSpec) -> StackSpec:
     """Return a stack's new spec with the images that its services are running.
 
     Raises:
-        CallError: A service has no running image, or a change of images is unfinished.
+        CallError: A service has no running image, a change of images is unfinished, or a job
+            would run the image of a release that was rolled back.
     """
     stack = view.named(Stack, spec.name)
     running = {} if stack is None else running_specs(view, stack)
@@ -31,6 +32,12 @@ def keep_images(view: View, spec: StackSpec) -> StackSpec:
             f"cannot keep the images: the rollout of a new image for service {name!r} has not "
             f"completed; wait for it ('skep stack wait {stack.name}'), roll it back ('skep stack "
             f"rollback {stack.name}'), or deploy without --keep-images"
+        )
+    if stack is not None and (name := _find_abandoned_job(view, stack, running, spec)):
+        raise failed_precondition(
+            f"cannot keep the images: job {name!r} stayed on the image of a release that was "
+            "rolled back, and would run it again; deploy the other services with --no-deps, or "
+            "deploy without --keep-images"
         )
     sources = match_services(spec, running)
     for service in main_services(spec):
@@ -73,6 +80,21 @@ def _find_unfinished(view: View, stack: Stack, running: Mapping[str, ServiceSpec
                 before += () if row is None else (row.spec,)
     changed = (old.name for old in before if _image(old) != _image(running.get(old.name, old)))
     return next(changed, "")
+
+
+def _find_abandoned_job(
+    view: View, stack: Stack, running: Mapping[str, ServiceSpec], spec: StackSpec
+) -> str:
+    """Return a job of `spec` that a rollback left on a failed image, which no service runs."""
+    current = view.get(StackRevision, stack_revision_id(stack.id, stack.revision))
+    retained = () if current is None or current.partial is None else current.partial.services
+    in_service = {_identity(item) for item in running.values() if not item.mode.is_job}
+    for job in filter(None, (running.get(item.name) for item in main_services(spec))):
+        is_left = job.name in retained and job.schedule is None and _identity(job) not in in_service
+        images = filter(None, (view.get(Image, id_) for id_ in image_users((job,))))
+        if is_left and any(image.failure for image in images):
+            return job.name
+    return ""
 
 
 def _image(spec: ServiceSpec) -> tuple[str, str]:

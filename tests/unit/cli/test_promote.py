@@ -124,3 +124,23 @@ def test_rolled_back_migration_image_does_not_return(shell: Shell, is_automatic:
     assert release("staging --keep-images", "app:2", "debug") == 0, shell.err
     for key in ("migrate", "web", "web-pre-start-1"):
         assert image_of(shell, f"staging_{key}") == "app:1", key
+
+
+def test_keep_images_does_not_rerun_a_failed_migration(shell: Shell) -> None:
+    def release(line: str, name: str) -> int:
+        common = f"image: '{name}', x-engine: docker"
+        after = "depends_on: {migrate: {condition: service_completed_successfully}}"
+        text = f"""
+        volumes: {{data: {{}}}}
+        services:
+          migrate: {{{common}, restart: 'no', volumes: ['data:/data']}}
+          web: {{{common}, {after}}}"""
+        return shell.skep(f"stack deploy {line} -c", shell.file(text))
+
+    old, new = push(shell, "prod/app", "a"), push(shell, "prod/app", "b")
+    assert release("prod", old) == 0, shell.err
+    shell.cluster.agents.script("prod_migrate", Exit(1, after_s=0.1), revision=2)
+    assert release("prod", new) != 0
+    assert (image_of(shell, "prod_migrate"), image_of(shell, "prod_web")) == (new, old)
+    assert release("prod --keep-images", new) != 0
+    assert "would run it again" in shell.err
