@@ -150,7 +150,7 @@ def _pair_extra_images(spec: ServiceSpec, source: ServiceSpec) -> dict[str, str]
 
     Images of one repository are paired in order, unless only their order has changed.
     """
-    theirs, images = _extra_images(source), {}
+    theirs, images = _extra_images(source), dict[str, str]()
     for repository, ours in _extra_images(spec).items():
         others = theirs.get(repository, [])
         if len(others) == 1:
