@@ -17,6 +17,7 @@ from skep.errors import CallError, Code, Retryable, StreamBroken
 from skep.manager.dispatcher.actor import Dispatcher
 from skep.manager.store.store import Store
 from skep.rpc.pipeline import Pipelined
+from skep.runtime.channel_pool import ChannelPool
 from skep.runtime.env import CallHandler, Channel, Env, Stream, StreamHandler, Transport
 
 READ_DEADLINE_S = 5.0
@@ -56,10 +57,12 @@ class LeaderClient:
         self.links: Transport | None = None
         self._env = env
         self._channels: dict[str, Channel] = {}
+        self._pool = ChannelPool(env)
         self._pipelined = Pipelined(env.transport, env.clock, env.tasks)
 
     async def close(self) -> None:
         """Close all connections."""
+        await self._pool.close()
         for channel in self._channels.values():
             await channel.close()
 
@@ -117,10 +120,13 @@ class LeaderClient:
         method: str,
         serve: Callable[[Stream, bytes, Dispatcher], Awaitable[None]],
         relay: Relay | None = None,
+        *,
+        is_frequent: bool = False,
     ) -> dict[str, StreamHandler]:
         """Return the handlers for a leader-only stream.
 
-        `serve` receives the client's first frame.
+        `serve` receives the client's first frame. If `is_frequent`, a follower reuses its
+        connections to the leader.
         """
 
         async def handle_forwarded(stream: Stream) -> None:
@@ -134,16 +140,20 @@ class LeaderClient:
                 if self.is_leader and self.dispatcher is not None:
                     await serve(stream, frame, self.dispatcher)
                 else:
-                    async with self._open(FORWARDED + method) as leader:
+                    async with self._open(FORWARDED + method, is_frequent) as leader:
                         await (relay or relay_responses)(stream, leader, frame)
 
         return {method: handle_direct, FORWARDED + method: handle_forwarded}
 
     @asynccontextmanager
-    async def _open(self, method: str) -> AsyncIterator[Stream]:
+    async def _open(self, method: str, is_frequent: bool) -> AsyncIterator[Stream]:
         """Open a stream to the leader on a dedicated connection, for bulk transfers."""
         if self.address is None or self.is_leader:
             raise no_leader_error()
+        if is_frequent:
+            async with self._pool.open_stream(self.address, method, CONNECT_DEADLINE_S) as stream:
+                yield stream
+            return
         channel = self._env.transport.channel(self.address)
         try:
             stream = await channel.open(method, deadline_s=CONNECT_DEADLINE_S)

@@ -41,7 +41,7 @@ class ForwardProxy:
 
     def streams(self, leader: LeaderClient) -> dict[str, StreamHandler]:
         """Return the handlers, keyed by method name."""
-        return leader.stream_handlers(FORWARD, self._forward, self.execs.relay)
+        return leader.stream_handlers(FORWARD, self._forward, self.execs.relay, is_frequent=True)
 
     async def _forward(self, stream: Stream, frame: bytes, sessions: Dispatcher) -> None:
         job = codec.decode(ExecMessage, frame).job

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from contextlib import AbstractAsyncContextManager
 from functools import partial
 from typing import NamedTuple
 
@@ -27,10 +28,16 @@ from skep.domain.messages.execution import (
 )
 from skep.domain.messages.images import PushInput, PushJob, PushOutput
 from skep.errors import Fatal, Rejected, Retryable
+from skep.runtime.channel_pool import ChannelPool
 from skep.runtime.env import Env, Stream
 from skep.worker.engine.protocol import Engine, Execution
 from skep.worker.requests.attachments import Attachment, Attachments
-from skep.worker.requests.running import RunningRequests, call_owning_engine, open_stream
+from skep.worker.requests.running import (
+    CONNECT_DEADLINE_S,
+    RunningRequests,
+    call_owning_engine,
+    open_stream,
+)
 
 METHOD = "skep.v1.ExecutionWorkers/RunExec"
 
@@ -88,6 +95,7 @@ class ExecRunner:
         self._node_id = node_id
         self._engines = engines
         self._handlers = handlers
+        self._channels = ChannelPool(env)
         self.running = RunningRequests(env, "exec")
         self.attachments = Attachments(env)
 
@@ -95,8 +103,16 @@ class ExecRunner:
         """Start serving a request from the leader at `address`."""
         self.running.start(request.stream_id, partial(self._serve, address, request))
 
+    def _open_stream(
+        self, address: str, request: ExecStreamRequest
+    ) -> AbstractAsyncContextManager[Stream]:
+        # Forwarded connections arrive as fast as an application opens them.
+        if request.job is not None and request.job.action is TaskAction.CONNECT:
+            return self._channels.open_stream(address, METHOD, CONNECT_DEADLINE_S)
+        return open_stream(self._env, address, METHOD)
+
     async def _serve(self, address: str, request: ExecStreamRequest) -> None:
-        async with open_stream(self._env, address, METHOD) as stream:
+        async with self._open_stream(address, request) as stream:
             header = ExecHeader(
                 format=EXEC_FORMAT,
                 cluster_id=self._cluster_id,

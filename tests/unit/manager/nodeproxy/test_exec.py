@@ -18,7 +18,7 @@ from skep.client.errors import (
     OutcomeUnknown,
     Unavailable,
 )
-from skep.domain.base import ClusterId, NodeId, SessionId, TaskId, VolumeId, replace
+from skep.domain.base import ClusterId, NodeId, SessionId, TaskId, VolumeId, pairs, replace
 from skep.domain.messages.execution import (
     EXEC_FORMAT,
     ExecHeader,
@@ -28,6 +28,7 @@ from skep.domain.messages.execution import (
     ExecStreamRequest,
     ExecWorkerMessage,
     ReleasePackage,
+    TaskAction,
     TaskJob,
     TerminalSize,
     UpgradeRequest,
@@ -36,6 +37,7 @@ from skep.domain.messages.execution import (
 )
 from skep.domain.messages.logs import LogStream
 from skep.domain.messages.session import LeaderMessage
+from skep.domain.rows.nodes import TASK_STREAMS_ATTRIBUTE
 from skep.domain.rows.objects import LostVolume, Volume, VolumeLocation
 from skep.domain.rows.states import TaskState
 from skep.errors import CallError, Code, Rejected
@@ -43,6 +45,7 @@ from skep.manager.authorization.core.audit import discard
 from skep.manager.leader.client import LeaderClient
 from skep.manager.nodeproxy import exec as programs
 from skep.manager.nodeproxy.exec import ExecProxy
+from skep.manager.nodeproxy.forward import ForwardProxy
 from skep.manager.nodeproxy.task_ops import TaskOperations
 from skep.manager.nodeproxy.upgrades import UpgradeProxy
 from skep.manager.nodeproxy.volumes import VolumeOperations
@@ -150,6 +153,8 @@ class Harness:
     async def start_operation(self, job: TaskJob) -> Echo:
         self.task_jobs.append(job)
         self.engine.echoes.append(Echo(exit_code=0))
+        if job.action is TaskAction.CONNECT:
+            await self.engine.echoes[-1].send(b"")
         return self.engine.echoes[-1]
 
     async def install(self, package: ReleasePackage) -> Installation:
@@ -185,6 +190,7 @@ class Harness:
                 **upgrades.streams(leader),
                 **volumes.streams(leader),
                 **TaskOperations(execs).streams(leader),
+                **ForwardProxy(execs).streams(leader),
             }
             await env.transport.listen(address, Served(streams=streams))
             self.execs.append(execs)
@@ -201,7 +207,7 @@ def _create_rows(tx: Transaction) -> None:
         tx.create(node(name))
     # Only w1 can use shared volumes. The "data" volume is on both nodes.
     storage_node = node("w1")
-    attributes = (("storage.shared", "ready"),)
+    attributes = pairs({"storage.shared": "ready", TASK_STREAMS_ATTRIBUTE: "1"})
     tx.update(
         replace(storage_node, description=replace(storage_node.description, attributes=attributes))
     )
