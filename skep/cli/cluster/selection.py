@@ -49,11 +49,19 @@ async def _are_services(
     if outline.name and len(words) > 1:
         return True
     stacks = {stack.name: stack for stack in await cluster.stacks.list()}
+    if options.files and not options.has_compose_flag and outline.name not in stacks:
+        # As in `docker stack deploy -c FILE STACK`. A stack is often named after a service.
+        return False
     if first not in outline.services:
         if first != outline.name and first not in stacks:
             _reject_typo(first, list(outline.services), outline.name)
         return False
     if outline.name and first != outline.name and first not in stacks:
+        if outline.name not in stacks:
+            note(
+                f"deploying the service {first} of the new stack {outline.name}; to deploy all "
+                f"services as the stack {first}, run: skep deploy -p {first}"
+            )
         return True
     is_same_project = first == outline.name or (
         first in stacks and outline.name not in stacks and outline.describes(stacks[first].spec)

@@ -60,6 +60,8 @@ def test_rejected(project: Shell, line: str) -> None:
         ("deploy -f compose.yaml -p blog db", "blog_db"),
         ("deploy staging", "staging_db staging_web"),
         ("stack deploy web db", "web_db"),
+        ("deploy -c compose.yaml web", "web_db web_web"),
+        ("deploy -c compose.yaml webb", "webb_db webb_web"),
     ],
 )
 def test_deploy_selects(project: Shell, line: str, names: str) -> None:
