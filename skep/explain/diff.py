@@ -144,6 +144,7 @@ def _networks(uses: tuple[NetworkUse, ...]) -> Iterator[Field]:
     for use in uses:
         names = f"as {', '.join(use.aliases)}" if use.aliases else "attached"
         more = format_key_values(replace(use, aliases=()), NETWORKS.options).partition(",")[2]
+        names += f", at {use.address}" if use.address else ""
         yield f"networks.{use.network}", f"{names}, {more}" if more else names
 
 

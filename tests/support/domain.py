@@ -30,12 +30,15 @@ from skep.domain.messages import (
     joining,
     logs,
     managers,
+    oneoffs,
+    paths,
     planning,
     session,
     tables,
 )
 from skep.domain.rows import images as imagerows
 from skep.domain.rows import nodes, objects, pool, problems, stacks, updates, users
+from skep.domain.rows import oneoffs as oneoffrows
 from skep.domain.spec import container, hooks, jobs, order, preview, rules, service, storage
 
 MODULES = (
@@ -72,6 +75,9 @@ MODULES = (
     rules,
     preview,
     autolock,
+    oneoffs,
+    oneoffrows,
+    paths,
 )
 BYTES_LIMIT = 20
 # Edge cases that are most likely to expose bugs. Generated text covers all of Unicode except

@@ -69,6 +69,7 @@ STACK_LIST_LIMITS: Mapping[str, int | str] = {
     "preview_allow": _VALIDATED,
     "replicas_kept": 5_000,
     "omitted": 5_000,
+    "created_paths": 5_000,
     "local_paths": _VALIDATED,
     "local_paths.parts": _VALIDATED,
 }

@@ -62,6 +62,7 @@ class ServiceSpecOptions(ClusterOptions, RolloutOptions):
     reserve_memory: str | None
     replicas_max_per_node: str | None
     max_concurrent: str | None
+    time_limit: str | None
     schedule: str | None
     schedule_zone: str | None
     schedule_overlap: str | None

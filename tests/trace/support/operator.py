@@ -20,12 +20,13 @@ from skep.client.errors import Unavailable, from_call
 from skep.domain.base import NodeId, replace
 from skep.domain.messages import control
 from skep.domain.messages.files import ListVolumesResponse
+from skep.domain.messages.planning import PlanStackRequest, PlanStackResponse
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Service
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.updates import StackUpdate
 from skep.errors import CallError
-from skep.manager.control.core import stacks
+from skep.manager.control.core import planning, stacks
 from skep.manager.dispatcher.core.liveness import mark_fenced_tasks
 from skep.manager.resources.core.find import find
 from skep.manager.resources.core.status import service_view
@@ -92,6 +93,10 @@ class _Caller:
             return replace(response, stack=stack_updates.hold_back(tx, stack))
 
         return self._store.commit(write)
+
+    def _plan_stack(self, request: PlanStackRequest) -> PlanStackResponse:
+        tx = Transaction(self._store.tables, self._engines.stage.env.wall())
+        return planning.plan_stack(tx, request, self.ids.new_id)
 
     def _get_stack(self, request: control.GetRequest) -> Stack:
         return find(self._store.tables, Stack, request.ref)

@@ -35,7 +35,8 @@ def parsed_type(action: argparse.Action) -> Any:
     value: Any = bool if action.nargs == 0 else action.type or str
     if not isinstance(value, type):
         value = typing.get_type_hints(value)["return"]
-    if isinstance(action, argparse._AppendAction) or action.nargs in ("*", "+"):
+    is_repeatable = isinstance(action, argparse._AppendAction) or action.default == []
+    if is_repeatable or action.nargs in ("*", "+"):
         return list[value]
     return value | None if action.default is None and not action.required else value
 

@@ -183,6 +183,7 @@ def test_no_key_is_both_supported_and_unsupported(section: keys.Section) -> None
 def test_every_container_key_is_covered() -> None:
     lines = " ".join(line for line, _ in SETTINGS)
     covered_elsewhere = {"mac_address", "build", "volumes", "tmpfs", "configs", "secrets"}
+    covered_elsewhere.add("volumes_from")
     covered = {key for key in keys.SERVICE.container if f"{key}:" in lines}
     assert covered | covered_elsewhere == keys.SERVICE.container
 
@@ -190,7 +191,9 @@ def test_every_container_key_is_covered() -> None:
 # `build` is excluded because it makes the service a container.
 @pytest.mark.parametrize("key", sorted(keys.SERVICE.container - {"build"}))
 def test_process_engine_rejects_container_key(key: str) -> None:
-    (line,) = load_errors(service(f"{key}: x"))
+    # `volumes_from` is parsed for the start order before the service's engine is known.
+    value = "[]" if key == "volumes_from" else "x"
+    (line,) = load_errors(service(f"{key}: {value}"))
     assert line == (
         f"engine 'process' does not support '{key}' (a.yml:4:5): it requires a container engine; "
         "remove the key, or set 'x-engine: docker'"
