@@ -160,6 +160,24 @@ def tasks() -> list[dict[str, Any]]:
             {"job": {"task": "$task", "action": "TASK_ACTION_READ"}},
             fails="INVALID_ARGUMENT",
         ),
+        call(
+            "Execution/Forward",
+            {"job": {"task": "$task", "action": "TASK_ACTION_CONNECT", "port": 65536}},
+            fails="INVALID_ARGUMENT",
+        ),
+        write(
+            "StartOneOff",
+            {"ref": "web", "spec": {"entrypoint": ["sh", "-c", "exit 3"]}},
+            keep={"one_off": "service.name", "one_off_task": "task.id"},
+        ),
+        read("GetOneOff", {"ref": "$one_off"}, {"task": {"status": {"exit_code": "3"}}}),
+        read("ListOneOffs", {"service": "web"}, {"runs": [{"service": {"name": "$one_off"}}]}),
+        call(
+            "Execution/AttachRun",
+            # The run is detached.
+            {"job": {"task": "$one_off_task", "action": "TASK_ACTION_ATTACH"}},
+            fails="FAILED_PRECONDITION",
+        ),
         # No node in this cluster has a container engine.
         call("Execution/Push", {"push": {"name": "shop/web"}}, fails="FAILED_PRECONDITION"),
         read("ListImages", {}, {}),
