@@ -632,7 +632,9 @@ def test_supported_settings_are_checked_only_once(
     created, create = list[str](), DockerApi.create
 
     async def recording_create(api: DockerApi, name: str, body: dict[str, Any]) -> str:
-        created.append(name)
+        # The container that reveals the engine's log settings has no other settings.
+        if "Sysctls" in body["HostConfig"]:
+            created.append(name)
         return await create(api, name, body)
 
     monkeypatch.setattr(DockerApi, "create", recording_create)

@@ -135,9 +135,9 @@ HANDWRITTEN = {"connect", "start_attached", "start_exec", "close"}
 
 
 def public_methods(kind: type) -> dict[str, Callable[..., object]]:
-    names = [name for name in vars(kind) if name[0] != "_" and name not in ASYNC_ONLY]
-    names = [name for name in names if callable(vars(kind)[name])]
-    return {name: vars(kind)[name] for name in names}
+    members = {name: item for base in kind.__mro__[::-1] for name, item in vars(base).items()}
+    names = [name for name in members if name[0] != "_" and name not in ASYNC_ONLY]
+    return {name: members[name] for name in names if callable(members[name])}
 
 
 def differences(async_class: type, blocking_class: type) -> list[str]:

@@ -52,9 +52,7 @@ class PreflightChecker:
         self._log_defaults: tuple[EngineCapabilities, LogDefaults] | None = None
         self._log_defaults_lock = asyncio.Lock()
 
-    async def get_log_defaults(
-        self, body: dict[str, Any], record: ContainerRecord, capabilities: EngineCapabilities
-    ) -> LogDefaults:
+    async def get_log_defaults(self, body: dict[str, Any], record: ContainerRecord) -> LogDefaults:
         """Return the engine's default log settings. They are cached until the engine restarts.
 
         The API reports the default options only for a container that uses them, so one is created
@@ -64,9 +62,10 @@ class PreflightChecker:
             Rejected: The container cannot be created here.
             Retryable: The engine does not respond.
         """
-        if not capabilities.has_log_defaults:
-            return LogDefaults()
         async with self._log_defaults_lock:
+            capabilities = await self._api.get_capabilities()
+            if not capabilities.has_log_defaults:
+                return LogDefaults()
             if self._log_defaults is None or self._log_defaults[0] is not capabilities:
                 self._log_defaults = capabilities, await self._read_log_defaults(body, record)
             return self._log_defaults[1]

@@ -203,7 +203,7 @@ class Preparer:
         body = create_body(creation, record)
         # Write the record first, so that a restarted agent can find the container.
         await self.work.in_thread(self.files.write, record)
-        log_defaults = await self.preflight.get_log_defaults(body, record, capabilities)
+        log_defaults = await self.preflight.get_log_defaults(body, record)
         creation = dataclasses.replace(creation, log_defaults=log_defaults)
         body = create_body(creation, record)
         if capabilities.creates_bind_sources:
