@@ -4,6 +4,7 @@
 #
 # One-shots and health checks run the script that is named after the hash of their arguments.
 # Other main processes serve a random ID on each port in STANDIN_PORTS.
+# shellcheck disable=SC2123 # The image has no other directory with commands.
 PATH=/.standin
 script=/.standin/commands/$(printf '%s\n' "$@" | md5sum | cut -c 1-32)
 
