@@ -83,6 +83,7 @@ class Processes:
     def __init__(self, cluster: LocalCluster, files: Mapping[str, str], directory: Path) -> None:
         self.files = dict(files)
         self.output = ""
+        self.shortens_deadlines = True
         self._cluster = cluster
         self._uses_containers = cluster.sdk.info().cluster.default_engine == DOCKER
         self._directory = directory
@@ -105,7 +106,8 @@ class Processes:
         **environ: str,
     ) -> int:
         for name, text in self.files.items():
-            text = with_deadline(text)
+            if self.shortens_deadlines:
+                text = with_deadline(text)
             if not self._uses_containers:
                 text = as_process(text, self._directory)
             (self._directory / name).write_text(text)

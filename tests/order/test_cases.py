@@ -24,6 +24,8 @@ def test_case(name: str, cluster: LocalCluster, tmp_path: Path) -> None:
     if ENGINE == DOCKER and name == "g05":
         pytest.skip("a replacement container does not have the file that makes it healthy")
     deployer = Processes(cluster, files, tmp_path)
+    # The deadline is set under `deploy`, and a service with that key is never a one-shot service.
+    deployer.shortens_deadlines = name != "g64b"
     try:
         PLAYS[name](deployer)
     except AssertionError:
