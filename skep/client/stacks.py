@@ -594,7 +594,7 @@ class Stacks(StackLifecycle):
                 This works without a leader.
 
         Returns:
-            The retained revisions, newest first, each with its author, message, Git commit and
+            The retained revisions, latest first, each with its author, message, Git commit and
                 outcome.
 
         Raises:

@@ -192,7 +192,7 @@ def _reachable(start: Sequence[str], edges: Iterable[tuple[str, str]]) -> set[st
         targets.setdefault(source, []).append(target)
     reached, pending = set(start), list(start)
     while pending:
-        found = set(targets.get(pending.pop(), ())) - reached
-        reached |= found
-        pending += found
+        discovered = set(targets.get(pending.pop(), ())) - reached
+        reached |= discovered
+        pending += discovered
     return reached

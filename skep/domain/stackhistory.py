@@ -21,7 +21,7 @@ def with_outcomes(revisions: Sequence[StackRevision]) -> tuple[StackRevision, ..
     """Return a stack's revisions with `outcome`, `restores` and `abandoned_at_ns` filled in.
 
     Args:
-        revisions: The retained revisions, newest first.
+        revisions: The retained revisions, latest first.
     """
     rows = {row.number: _with_restores(row) for row in revisions}
     result = []
@@ -48,7 +48,7 @@ def default_rollback_target(revisions: Sequence[StackRevision]) -> int | None:
     from before the failed deploy, so that the remaining services are restored as well.
 
     Args:
-        revisions: The retained revisions, newest first.
+        revisions: The retained revisions, latest first.
     """
     if not revisions:
         return None

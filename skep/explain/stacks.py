@@ -149,7 +149,7 @@ def downgrade_warning(names: Sequence[str]) -> str:
 
 
 def no_rollback_target(name: str, revisions: Sequence[StackRevision]) -> str:
-    """Explain why a stack has no default rollback target. `revisions` are sorted newest first."""
+    """Explain why a stack has no default rollback target. `revisions` are sorted latest first."""
     error = f"stack {name!r} has no earlier release to roll back to"
     if len(revisions) < 2:
         return error

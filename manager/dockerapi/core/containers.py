@@ -51,11 +51,11 @@ def _select_range(view: View, filters: Filters) -> list[Task]:
 
     tasks = sorted(view.all(Task), key=position)
     for ref in filters.get("before", ())[-1:]:
-        newest = position(find_task_by_container(view, ref))
-        tasks = [task for task in tasks if position(task) > newest]
+        before = position(find_task_by_container(view, ref))
+        tasks = [task for task in tasks if position(task) > before]
     for ref in filters.get("since", ())[-1:]:
-        oldest = position(find_task_by_container(view, ref))
-        tasks = [task for task in tasks if position(task) < oldest]
+        since = position(find_task_by_container(view, ref))
+        tasks = [task for task in tasks if position(task) < since]
     return tasks
 
 
