@@ -240,6 +240,8 @@ def _job(spec: ServiceSpec, step: Hook, number: int, release: str) -> ServiceSpe
         run,
         env=pairs({**dict(run.env), RELEASE: release}),
         health=HealthCheck(test=("NONE",)) if task.engine == DOCKER else None,
+        ready=None,
+        leader=None,
         pre_start=(),
         post_start=(),
         pre_stop=(),

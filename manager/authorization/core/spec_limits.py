@@ -50,6 +50,8 @@ LIST_LIMITS: Mapping[str, int | str] = {
     "task.run.args": _NOT_READ,
     "task.run.health.test": _NOT_READ,
     "task.run.health.unset": _NOT_READ,
+    "task.run.ready.*": _NOT_READ,
+    "task.run.leader.*": _NOT_READ,
     "task.run.container.device_requests.*": _NOT_READ,
     **{f"task.run.{name}.*": _NOT_READ for name in ("pre_start", "post_start", "pre_stop")},
     "task.run.mounts.labels": _NOT_READ,

@@ -31,7 +31,8 @@ CONTAINED = frozenset[str]().union(
     _paths(
         "services.",
         """mode replicas update.* rollback.* endpoint_mode exposed.* max_concurrent
-        time_limit_ns written_defaults fencing routes.path routes.port routes.tls""",
+        time_limit_ns written_defaults fencing routes.path routes.port routes.tls has_members
+        disruption_budget.*""",
     ),
     _paths(
         "services.ports.",
@@ -46,7 +47,7 @@ CONTAINED = frozenset[str]().union(
     _paths(
         _RUN,
         """image image_digest command args env working_dir user stop_signal stop_grace_ns
-        drain_timeout_ns health.* log.*""",
+        drain_timeout_ns health.* ready.* leader.* log.*""",
     ),
     _paths(
         f"{_RUN}mounts.",

@@ -43,6 +43,9 @@ BOOT_ATTRIBUTE = "boot"
 TASK_DNS_ATTRIBUTE = "task-dns"
 """Present if the node provides what `skep.domain.own_names.needs_task_dns` looks for."""
 
+MEMBERS_ATTRIBUTE = "members"
+"""Present if the node's agent runs readiness checks, leader checks and built-in probes."""
+
 TASK_STREAMS_ATTRIBUTE = "task-streams"
 """Present if the node's agent supports one-off runs and port forwarding."""
 

@@ -271,6 +271,15 @@ class TaskStatus(Struct, frozen=True, kw_only=True):
     (target, volume name). Known once the task is prepared."""
     is_exit_unobserved: bool = False
     """Whether the task exited while its agent was not running, possibly because of a reboot."""
+    is_ready: bool = True
+    """False if the task has a readiness check that is failing or has not passed yet."""
+    is_leader: bool = False
+    """Whether the task's leader check is passing. See `skep.domain.members.find_leader`."""
+
+    @property
+    def is_available(self) -> bool:
+        """Whether the task is running, healthy and ready."""
+        return self.state is TaskState.RUNNING and self.is_healthy and self.is_ready
 
 
 class Task(Object, frozen=True, kw_only=True):

@@ -283,6 +283,15 @@ class UpdatePolicy(Struct, frozen=True, kw_only=True):
     """
 
 
+class DisruptionBudget(Struct, frozen=True, kw_only=True):
+    """The limit on voluntary disruptions of a service's tasks."""
+
+    max_unavailable: int = 1
+    """No available task is stopped if more than this many slots would then be unavailable."""
+    group: str = ""
+    """If set, the budget is shared by all services in the stack that have the same group."""
+
+
 class LogPolicy(Struct, frozen=True, kw_only=True):
     """Log retention limits for each task on its node."""
 
@@ -327,6 +336,12 @@ class RunSpec(Struct, frozen=True, kw_only=True):
     """Hooks that run after draining and before the stop signal. They may take as long as the stop
     grace period.
     """
+    ready: HealthCheck | None = None
+    """The readiness check. While it fails, the task receives no traffic and counts as unavailable,
+    but is not restarted.
+    """
+    leader: HealthCheck | None = None
+    """A check that succeeds only in the member that leads the service."""
 
     @property
     def drain_ns(self) -> int:
@@ -397,6 +412,10 @@ class ServiceSpec(Struct, frozen=True, kw_only=True, cache_hash=True):
     """The maximum duration of a job's run, including retries. For another service, it applies to
     each pre-start step. Unlimited if absent.
     """
+    has_members: bool = False
+    """Whether the replicas are members of a cluster, each with a separate identity and data."""
+    disruption_budget: DisruptionBudget | None = None
+    """If absent, `skep.domain.members.budget_of` chooses the default."""
 
     @property
     def restart(self) -> RestartPolicy:

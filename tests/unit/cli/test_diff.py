@@ -159,6 +159,8 @@ def changed_values(value: Any, path: str) -> Iterator[tuple[str, Any]]:
 # Fields that a diff omits: the name is immutable, there is only one protocol so far, and fields
 # that the client left unset have their defaults.
 IGNORED_FIELDS = (".name", "protocol", ".task.run.health.unset", ".written_defaults")
+# Fields that have no stack file key yet.
+IGNORED_FIELDS += (".task.run.ready", ".task.run.leader", ".has_members", ".disruption_budget")
 CHANGED = [
     (at, spec) for at, spec in mutations(FULL) if at not in IGNORED_FIELDS and "test" not in at
 ]
