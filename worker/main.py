@@ -33,6 +33,7 @@ from skep.domain.messages.session import NodeDirective
 from skep.domain.project import PROJECT_ATTRIBUTE, UNPRIVILEGED
 from skep.domain.rows.nodes import (
     BOOT_ATTRIBUTE,
+    MEMBERS_ATTRIBUTE,
     RELEASE_ATTRIBUTE,
     TASK_DNS_ATTRIBUTE,
     TASK_STREAMS_ATTRIBUTE,
@@ -424,6 +425,7 @@ def _description(config: ConfigFile, notes: Pairs) -> NodeDescription:
             (BOOT_ATTRIBUTE, read_boot_id()),
             *probing,
             (PROJECT_ATTRIBUTE, "supported" if can_mount() else UNPRIVILEGED),
+            (MEMBERS_ATTRIBUTE, "supported"),
             (TASK_DNS_ATTRIBUTE, "supported"),
             (TASK_STREAMS_ATTRIBUTE, "supported"),
             *notes,

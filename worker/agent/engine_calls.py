@@ -1,8 +1,9 @@
 """Runs the engine calls of one task.
 
-At most three calls are in progress: one that changes the task (prepare, start, stop, remove or a
-hook), one that waits for it to exit, and one health check. A call that terminates the task first
-cancels any preparation, start or health check. Results are sent to the agent as events.
+These calls can be in progress concurrently: one that changes the task (prepare, start, stop, remove
+or a hook), one that waits for it to exit, and one for each check. A call that terminates the task
+first cancels any preparation, start, health check or readiness check. The leader check is canceled
+only by the task's removal. Results are sent to the agent as events.
 """
 
 from __future__ import annotations
@@ -11,13 +12,13 @@ import asyncio
 import logging
 import shlex
 from collections.abc import Callable, Coroutine, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from skep.domain.messages.session import Assignment
 from skep.errors import Rejected, Retryable
 from skep.runtime.env import Env
-from skep.worker.core.calls import TERMINATING_CALLS
+from skep.worker.core.calls import CHECK_CALLS, TERMINATING_CALLS
 from skep.worker.core.events import (
     Call,
     CallFailed,
@@ -55,7 +56,7 @@ class EngineCalls:
     report: Report
     _changing: asyncio.Task[None] | None = None
     _waiting: asyncio.Task[None] | None = None
-    _probing: asyncio.Task[None] | None = None
+    _probing: dict[Call, asyncio.Task[None]] = field(default_factory=dict)
     _progress: asyncio.Task[None] | None = None
 
     def start(self, effect: StartCall) -> None:
@@ -63,20 +64,25 @@ class EngineCalls:
         call = effect.call
         cancelled: list[asyncio.Task[None]] = []
         if call in TERMINATING_CALLS:
-            cancelled = [task for task in (self._changing, self._probing) if task is not None]
+            cancelled = [self._changing] if self._changing else []
+            cancelled += [
+                task
+                for check, task in self._probing.items()
+                if check is not Call.LEADER_PROBE or call is Call.REMOVE
+            ]
         name = f"task/{effect.assignment.task.id}/{call.value}"
         task = self.env.spawn(name, self._run(effect, cancelled))
         match call:
             case Call.WAIT:
                 self._waiting = task
-            case Call.PROBE:
-                self._probing = task
+            case _ if call in CHECK_CALLS:
+                self._probing[call] = task
             case _:
                 self._changing = task
 
     def close(self) -> list[asyncio.Task[None]]:
         """Cancel all calls and return their asyncio tasks. The task itself keeps running."""
-        calls = (self._changing, self._waiting, self._probing, self._progress)
+        calls = (self._changing, self._waiting, *self._probing.values(), self._progress)
         tasks = [task for task in calls if task]
         for task in tasks:
             task.cancel()
@@ -116,7 +122,7 @@ class EngineCalls:
                 return await engine.start(task_id)
             case Call.WAIT:
                 return await engine.wait(task_id)
-            case Call.PROBE:
+            case Call.PROBE | Call.READY_PROBE | Call.LEADER_PROBE:
                 assert effect.health is not None, task_id
                 return await engine.probe(task_id, effect.health)
             case Call.PREPARE:

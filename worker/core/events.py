@@ -32,7 +32,8 @@ class Call(enum.Enum):
     """A call to a task's engine.
 
     PRE_START, POST_START and PRE_STOP run the service's hooks. DRAIN waits until the task has no
-    in-flight requests.
+    in-flight requests. PROBE, READY_PROBE and LEADER_PROBE run the health, readiness and leader
+    checks.
     """
 
     PREPARE = "prepare"
@@ -41,6 +42,8 @@ class Call(enum.Enum):
     WAIT = "wait"
     POST_START = "post_start"
     PROBE = "probe"
+    READY_PROBE = "ready_probe"
+    LEADER_PROBE = "leader_probe"
     DRAIN = "drain"
     PRE_STOP = "pre_stop"
     STOP = "stop"
@@ -54,8 +57,8 @@ class Call(enum.Enum):
 class CallSucceeded:
     """An engine call succeeded.
 
-    The result is `Started` for START and `Exit` for WAIT. For PROBE it is the output of a failed
-    health check, or None or `Healthy` if the task is healthy.
+    The result is `Started` for START and `Exit` for WAIT. For a probe it is the output of a failed
+    check, or None or `Healthy` if the check passed.
     """
 
     task_id: TaskId
@@ -181,8 +184,8 @@ AgentEvent = (
 class StartCall:
     """Call the task's engine.
 
-    DRAIN, PRE_STOP, STOP and REMOVE first cancel every other call except WAIT. PROBE runs the
-    health check `health`. REMOVE preserves `retained_volumes`.
+    DRAIN, PRE_STOP, STOP and REMOVE first cancel every other call except WAIT and LEADER_PROBE.
+    A probe runs the check `health`. REMOVE preserves `retained_volumes`.
     """
 
     call: Call

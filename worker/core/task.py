@@ -27,7 +27,8 @@ from skep.domain.rows.states import (
     order,
 )
 from skep.worker.core import stopping
-from skep.worker.core.calls import Calls
+from skep.worker.core.calls import CHECK_CALLS, Calls
+from skep.worker.core.checks import TaskChecks
 from skep.worker.core.events import (
     Call,
     CallDue,
@@ -48,9 +49,8 @@ from skep.worker.core.final_status import (
     Stop,
     StopCause,
     final_status,
-    summarize_output,
 )
-from skep.worker.core.health import HealthTracker, Verdict, check_of
+from skep.worker.core.health import FIRST_CHECK_DELAY_S, check_of
 from skep.worker.core.hooks import PRE_STOP_TIMEOUT_MESSAGE, hooks_at, limit_s
 from skep.worker.core.memory import with_kills
 from skep.worker.engine.core import causes
@@ -106,7 +106,7 @@ class TaskMachine:
         self._program: Started | None = None
         self._hooks_done: set[Call] = set()
         self._warning = ""
-        self._health: HealthTracker | None = None
+        self._checks = TaskChecks()
         self._calls = Calls()
         self._effects: list[TaskEffect] = []
 
@@ -167,9 +167,9 @@ class TaskMachine:
                 self._exit = exit_
                 if not self.is_finished and Call.STOP not in self._calls.busy:
                     self._handle_exit(at, exit_)
-            case CallSucceeded(_, Call.PROBE, str() | Healthy() | None as result):
-                self._calls.record_success(Call.PROBE)
-                self._probed(at, result)
+            case CallSucceeded(_, call, str() | Healthy() | None as result) if call in CHECK_CALLS:
+                self._calls.record_success(call)
+                self._probed(at, call, result)
             case CallSucceeded(_, call, result):
                 self._succeeded(at, call, result)
         return self._flush(at)
@@ -306,6 +306,7 @@ class TaskMachine:
     def _start_stopping(self, at: EventTime) -> None:
         self._stop = Stop(StopCause.WANTED)
         self._calls.due.pop(Call.PROBE, None)
+        self._calls.due.pop(Call.READY_PROBE, None)
         is_early = order(self.status.state) < order(TaskState.PREPARING)
         # After an agent crash, the task may be further along than its saved status shows.
         if is_early and not (self._calls.busy or self._is_existing):
@@ -335,7 +336,7 @@ class TaskMachine:
                 self._call(Call.START)
             case Call.POST_START if self._stop is None and self._program is not None:
                 self._update_status(message=TaskState.STARTING.value)
-                self._start_health_checks(at, self._program, at.now)
+                self._start_checks(at, self._program, at.now)
             case Call.DRAIN:
                 self._stop_process(at)
             case Call.PRE_STOP:
@@ -349,12 +350,12 @@ class TaskMachine:
     def _failed(self, at: EventTime, call: Call, reason: str, *, is_retryable: bool) -> None:
         self._calls.busy.discard(call)
         self._trace(at, f"{call.value} failed: {reason}")
-        if call is Call.PROBE:
-            # An unresponsive engine does not imply that the task is unhealthy.
+        if call in CHECK_CALLS:
             if not is_retryable:
-                self._probed(at, reason)
-            elif self._health is not None and not self.is_finished and self._stop is None:
-                self._schedule(at, Call.PROBE, self._health.delay_s(at.now))
+                self._probed(at, call, reason)
+            elif self._is_checking(call):
+                self._change_status(self._checks.record_no_result(call, self.status, at.now))
+                self._schedule_check(at, call)
             return
         if call in _STOP_CAUSE_BY_CALL and (self._stop is not None or self.is_finished):
             return  # The STOP in progress will finish the task, or its process has already exited.
@@ -386,35 +387,27 @@ class TaskMachine:
         if self._stop is not None:
             return
         self._program = started
+        if self._checks.start_leader_check(self.assignment, self.status, at.now):
+            self._schedule(at, Call.LEADER_PROBE, 0.0)
         if self.status.state is TaskState.STARTING and self._run_hooks(Call.POST_START):
             self._update_status(pid=started.pid, container_id=started.container_id)
         else:
             # The start period runs from the start of the process, which may predate this agent.
             age_s = max(0.0, (at.wall_ns - started.started_at_ns) / SECOND_NS)
-            self._start_health_checks(at, started, at.now - age_s)
+            self._start_checks(at, started, at.now - age_s)
 
-    def _start_health_checks(self, at: EventTime, started: Started, since: float) -> None:
-        """Start health checks, or mark the task as running if it has no health check.
-
-        `since` is the earliest time at which checks could have started.
-        """
+    def _start_checks(self, at: EventTime, started: Started, since: float) -> None:
+        """Start the health and readiness checks, or mark the task as running if it has neither."""
         process = {"pid": started.pid, "container_id": started.container_id}
-        check = check_of(started, self.assignment)
-        if check is None:
+        status = self._checks.start(self.assignment, started, self.status, since)
+        has_readiness = self._checks.tracker(Call.READY_PROBE) is not None
+        if self._checks.health is None and not has_readiness:
             self._become_running(at, wire_text.STARTED_MESSAGE, **process)
             return
-        spec_check = self.assignment.spec.task.run.health
-        is_image_check = spec_check is None or not spec_check.has_test
-        is_known_healthy = self.status.state is TaskState.RUNNING
-        bound_ns = 0 if is_known_healthy else check.start_bound_ns
-        self._update_status(start_bound_ns=bound_ns, has_image_check=is_image_check, **process)
-        task = self.assignment.task
-        # Previous failures count only in a restart loop.
-        failures = task.attempt if task.steady_after_ns else 0
-        self._health = HealthTracker(
-            check, since, is_known_healthy=is_known_healthy, failures=failures
-        )
-        self._schedule(at, Call.PROBE, self._health.delay_s(at.now))
+        self._change_status(replace(status, **process))
+        self._schedule_check(at, Call.PROBE)
+        if has_readiness:
+            self._schedule(at, Call.READY_PROBE, max(0.0, since + FIRST_CHECK_DELAY_S - at.now))
 
     def _become_running(self, at: EventTime, message: str, **process: object) -> None:
         if self.status.state is TaskState.STARTING:
@@ -422,27 +415,28 @@ class TaskMachine:
         else:
             self._update_status(**process)
 
-    def _probed(self, at: EventTime, result: str | Healthy | None) -> None:
-        if self.is_finished or self._stop is not None or self._health is None:
+    def _is_checking(self, call: Call) -> bool:
+        """Return whether a check still applies. Only the leader check outlasts a stop request."""
+        is_needed = not self.is_finished and (self._stop is None or call is Call.LEADER_PROBE)
+        return is_needed and self._checks.tracker(call) is not None
+
+    def _schedule_check(self, at: EventTime, call: Call) -> None:
+        if self._is_checking(call) and (tracker := self._checks.tracker(call)):
+            self._schedule(at, call, tracker.delay_s(at.now))
+
+    def _probed(self, at: EventTime, call: Call, result: str | Healthy | None) -> None:
+        if not self._is_checking(call):
             return
         output = result if isinstance(result, str) else None
         if isinstance(result, Healthy):
-            self._set_status(replace(self.status, written_file=result.written_file))
-        verdict = self._health.record_result(output)
-        if verdict is Verdict.UNHEALTHY:
-            error = f"unhealthy: {summarize_output(output or '')}"
-            self._set_status(replace(self.status, is_healthy=False, message=error))
-            self._stop = Stop(StopCause.UNHEALTHY, error)
+            self._update_status(written_file=result.written_file)
+        self._change_status(self._checks.record_result(call, output, self.status, at.now))
+        if call is Call.PROBE and not self.status.is_healthy and output is not None:
+            self._stop = Stop(StopCause.UNHEALTHY, self.status.message)
             self._stop_process(at)
-            return
-        if verdict is Verdict.HEALTHY:
+        elif call is not Call.LEADER_PROBE and self._checks.are_passing:
             self._become_running(at, wire_text.HEALTHY_MESSAGE)
-        elif self._health.is_slow(at.now) and self.status.message == TaskState.STARTING.value:
-            # Report why the task is not healthy, which may be long before the failures count toward
-            # the retry limit.
-            message = f"health check failing: {summarize_output(output or '')}"
-            self._set_status(replace(self.status, message=message))
-        self._schedule(at, Call.PROBE, self._health.delay_s(at.now))
+        self._schedule_check(at, call)
 
     def _handle_due(self, at: EventTime, call: Call, due: float) -> None:
         if self.is_forgotten or not self._calls.pop_due(call, due):
@@ -451,8 +445,8 @@ class TaskMachine:
             self.status.state is TaskState.READY or self._wait_if_blocked(at)
         ):
             return
-        if call is Call.PROBE and self._health is not None:
-            self._health.record_start(at.now)
+        if call is Call.PROBE and self._checks.health is not None:
+            self._checks.health.record_start(at.now)
         match call:
             case Call.START:
                 self._start(at)
@@ -477,16 +471,20 @@ class TaskMachine:
         if self._stop is None and self.should_stop:
             self._stop = Stop(StopCause.WANTED)
         is_set_up = Call.POST_START not in self._calls.busy | self._calls.due.keys()
-        if self._stop is None and self.assignment.task.run and not is_set_up:
+        if self._stop is None and self.assignment.task.run:
             # A job is complete as soon as its process exits.
-            self._become_running(at, "exited before its hooks finished")
+            if not is_set_up:
+                self._become_running(at, "exited before its hooks finished")
+            elif self._checks.has_passed_health:
+                self._become_running(at, "exited before becoming ready")
         final = final_status(self.status.state, self._stop, exit_, lost or self.stop_reason)
         error = "; ".join(filter(None, (final.error, self._warning)))
         self._finish(at, replaced(final, error=error))
 
     def _finish(self, at: EventTime, final: FinalStatus) -> None:
         changes = {"message": final.message, "error": final.error, "exit_code": final.exit_code}
-        self._transition(at, final.state, final.reason, **changes, cause=final.cause, pid=None)
+        changes |= {"pid": None, "is_leader": False}
+        self._transition(at, final.state, final.reason, **changes, cause=final.cause)
         self._calls.finish()
 
     def _adopt(self, at: EventTime, existing: ExistingTask, started: Started) -> None:
@@ -499,7 +497,11 @@ class TaskMachine:
             elif (origin := self.assignment.task.origin) is not None and origin.is_attached:
                 self._abort(at, "lost its client because the node's agent was restarted")
             return
-        if check_of(started, self.assignment) is None and self.status.state is TaskState.STARTING:
+        awaits_readiness = (
+            self.assignment.spec.task.run.ready_check and not self.assignment.task.run
+        )
+        has_checks = check_of(started, self.assignment) or awaits_readiness
+        if not has_checks and self.status.state is TaskState.STARTING:
             self._transition(at, TaskState.RUNNING, "adopted", message=wire_text.STARTED_MESSAGE)
         self.status = replace(self.status, is_exit_unobserved=True)
         self._handle_exit(at, existing.exit)
@@ -528,10 +530,11 @@ class TaskMachine:
 
     def _call(self, call: Call) -> None:
         if self._calls.start(call):
-            health = self._health.check if self._health and call is Call.PROBE else None
+            tracker = self._checks.tracker(call)
+            check = tracker.check if tracker else None
             volumes = self.status.volumes if call is Call.REMOVE else ()
             retained = stopping.retained_volumes(self.assignment, volumes)
-            self._effects.append(StartCall(call, self.assignment, health, retained))
+            self._effects.append(StartCall(call, self.assignment, check, retained))
 
     def _schedule(self, at: EventTime, call: Call, delay_s: float) -> None:
         self._calls.due[call] = at.now + delay_s
@@ -546,11 +549,16 @@ class TaskMachine:
         self._trace(at, f"{old.value} -> {new.value}: {reason}")
         changes = {"cause": None} | changes
         changes |= {"state": new, "since_ns": at.wall_ns, "start_bound_ns": 0}
+        changes["awaits_readiness"] = False
+        if order(new) <= order(TaskState.STARTING):
+            changes["is_ready"] = self.assignment.spec.task.run.ready_check is None
         self._set_status(replace(self.status, **changes))
         self._effects.append(LogTransition(task_id, old, new, reason))
 
     def _update_status(self, **changes: object) -> None:
-        status = replace(self.status, **changes)
+        self._change_status(replace(self.status, **changes))
+
+    def _change_status(self, status: TaskStatus) -> None:
         if status != self.status:
             self._set_status(status)
 

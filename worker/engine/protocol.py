@@ -357,7 +357,7 @@ class Engine(Protocol):
         """
 
     async def probe(self, task_id: TaskId, health: HealthCheck) -> str | Healthy | None:
-        """Run the health check once.
+        """Run a health, readiness or leader check once. A task's checks may run concurrently.
 
         Return None or `Healthy` if it passes in time, and its output otherwise.
         """

@@ -275,6 +275,24 @@ class TaskStatus(Struct, frozen=True, kw_only=True):
     """False if the task has a readiness check that is failing or has not passed yet."""
     is_leader: bool = False
     """Whether the task's leader check is passing. See `skep.domain.members.find_leader`."""
+    awaits_readiness: bool = False
+    """Whether the task is still STARTING only because its readiness check is failing."""
+
+    @property
+    def is_unready(self) -> bool:
+        """Whether the task is up and healthy, but fails its readiness check.
+
+        The check's output is in `message`.
+        """
+        has_started = self.state is TaskState.RUNNING or (
+            self.state is TaskState.STARTING and self.awaits_readiness
+        )
+        return has_started and self.is_healthy and not self.is_ready
+
+    @property
+    def is_up(self) -> bool:
+        """Whether the task is RUNNING, or would be if its readiness check had passed."""
+        return self.state is TaskState.RUNNING or self.is_unready
 
     @property
     def is_available(self) -> bool:
@@ -341,6 +359,8 @@ class Task(Object, frozen=True, kw_only=True):
     """Whether the task completed as a one-shot task; see `ServiceSpec.may_complete`."""
     origin: Origin | None = None
     """For the task of a one-off run, the service from which the run was derived."""
+    ready_changed_at_ns: int = 0
+    """When the leader last recorded that the RUNNING task lost or regained readiness, or 0."""
 
     def as_origin(self) -> Task:
         """Return the task as storage and templates see it.

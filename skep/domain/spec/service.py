@@ -344,6 +344,26 @@ class RunSpec(Struct, frozen=True, kw_only=True):
     """A check that succeeds only in the member that leads the service."""
 
     @property
+    def ready_check(self) -> HealthCheck | None:
+        """The readiness check, or None if it is absent or disabled."""
+        return self.ready if self.ready is not None and self.ready.has_test else None
+
+    @property
+    def startup_checks(self) -> tuple[HealthCheck, ...]:
+        """The health and readiness checks in the spec, which a task must pass to be RUNNING."""
+        return tuple(check for check in (self.health, self.ready_check) if check is not None)
+
+    @property
+    def has_startup_test(self) -> bool:
+        """Whether the spec defines a health or readiness test. The image's test is not known."""
+        return any(check.has_test for check in self.startup_checks)
+
+    @property
+    def start_bound_ns(self) -> int:
+        """The extra time that a task may need to become healthy and ready."""
+        return max((check.start_bound_ns for check in self.startup_checks), default=0)
+
+    @property
     def drain_ns(self) -> int:
         """How long to wait for in-flight requests."""
         return self.stop_grace_ns if self.drain_timeout_ns is None else self.drain_timeout_ns

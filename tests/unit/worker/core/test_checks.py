@@ -1,0 +1,164 @@
+"""Tests for a task's readiness and leader checks, driven through the task state machine."""
+
+from __future__ import annotations
+
+import pytest
+
+from skep.domain.base import SECOND_NS, replace
+from skep.domain.rows.states import DesiredState, TaskState
+from skep.domain.spec.service import HealthCheck
+from skep.worker.core.checks import UNCONFIRMED_CLAIM_S
+from skep.worker.core.events import Call, CallSucceeded, ScheduleCall, StartCall, TaskEffect
+from skep.worker.engine.protocol import ExistingTask, Started
+from tests.unit.worker.core.test_task import T1, Driver
+from tests.unit.worker.fakes import HEALTH, assignment
+from tests.unit.worker.play import at
+
+READY = HealthCheck(test=("CMD", "ready"), interval_ns=2 * SECOND_NS, retries=2)
+LEADER = HealthCheck(test=("CMD", "leader"), interval_ns=SECOND_NS, retries=1)
+
+
+class Member(Driver):
+    """A started task with a readiness check and a leader check."""
+
+    def __init__(self, health: HealthCheck | None = None, *, job_run: int = 0) -> None:
+        assigned = assignment(health=health, is_published=True)
+        spec = assigned.spec
+        run = replace(spec.task.run, ready=READY, leader=LEADER)
+        spec = replace(spec, task=replace(spec.task, run=run))
+        super().__init__(replace(assigned, spec=spec, task=replace(assigned.task, run=job_run)))
+        self.now = 0.0
+        self.begin()
+        self.done(Call.PREPARE)
+        assert not self.status.is_ready
+        self.started()
+
+    def check(self, call: Call, output: str | None) -> list[TaskEffect]:
+        """Run the next scheduled check, and return the effects of its result."""
+        self.now = max(self.now, self.machine._calls.due[call])
+        check = {Call.PROBE: HEALTH, Call.READY_PROBE: READY, Call.LEADER_PROBE: LEADER}[call]
+        assert self.due(call, self.now) == [StartCall(call, self.machine.assignment, check)]
+        return self._checked(self.machine.step(at(self.now), CallSucceeded(T1, call, output)))
+
+    def restart_agent(self, now: float) -> list[TaskEffect]:
+        self.machine = type(self.machine)(self.machine.assignment, self.status)
+        self.now = now
+        started = Started(pid=101, started_at_ns=at(0.0).wall_ns)
+        return self.begin(now, ExistingTask(task_id=T1, engine="process", started=started))
+
+
+@pytest.mark.parametrize("first", [Call.PROBE, Call.READY_PROBE])
+def test_task_is_starting_until_healthy_and_ready(first: Call) -> None:
+    task = Member(HEALTH)
+    task.check(first, None)
+    assert task.status.state is TaskState.STARTING
+    task.check(Call.READY_PROBE if first is Call.PROBE else Call.PROBE, None)
+    assert task.status.is_available
+
+
+def test_task_is_reported_unready_only_once_it_is_healthy() -> None:
+    task = Member(HEALTH)
+    task.check(Call.READY_PROBE, "no quorum")
+    assert (task.status.is_unready, task.status.message) == (False, "starting")
+    task.check(Call.PROBE, None)
+    assert (task.status.is_unready, task.status.message) == (True, "not ready: no quorum")
+
+
+def test_readiness_goes_down_after_retries_and_up_after_one_success() -> None:
+    task = Member()
+    task.check(Call.READY_PROBE, None)
+    counter = task.status.counter
+    for output in (None, "no quorum", None, "no quorum"):
+        task.check(Call.READY_PROBE, output)
+    assert task.status.counter == counter
+    task.check(Call.READY_PROBE, "no quorum")
+    assert (task.status.state, task.status.is_unready) == (TaskState.RUNNING, True)
+    assert task.status.message == "not ready: no quorum"
+    task.check(Call.READY_PROBE, None)
+    assert (task.status.is_available, task.status.message) == (True, "ready")
+
+
+@pytest.mark.parametrize("was_ready", [False, True])
+def test_failing_readiness_never_stops_a_task_and_rarely_writes_a_status(was_ready: bool) -> None:
+    task = Member()
+    if was_ready:
+        task.check(Call.READY_PROBE, None)
+    counter = task.status.counter
+    for number in range(300):
+        (effect,) = task.check(Call.READY_PROBE, f"took {number} ms")
+        assert isinstance(effect, ScheduleCall)
+    assert task.status.is_unready
+    assert 1 < task.status.counter - counter <= 10
+
+
+def test_unready_task_is_stopped_when_it_becomes_unhealthy() -> None:
+    task = Member(HEALTH)
+    task.check(Call.PROBE, None)
+    task.check(Call.READY_PROBE, "no quorum")
+    effects = [task.check(Call.PROBE, "hung") for _ in range(HEALTH.retries)]
+    assert effects[-1] == [task.call(Call.STOP)]
+    assert (task.status.is_unready, task.status.message) == (False, "unhealthy: hung")
+
+
+def test_leader_check_continues_until_the_process_exits() -> None:
+    task = Member()
+    task.check(Call.READY_PROBE, None)
+    task.check(Call.LEADER_PROBE, None)
+    counter = task.status.counter
+    task.check(Call.LEADER_PROBE, None)
+    assert (task.status.is_leader, task.status.counter) == (True, counter)
+    task.want(DesiredState.SHUTDOWN, task.now)
+    task.drain(task.now)
+    task.due(Call.DRAIN, task.now + 1)
+    assert task.done(Call.DRAIN, task.now + 1) == [task.call(Call.STOP)]
+    assert Call.READY_PROBE not in task.machine._calls.due
+    claims = []
+    for output in ("replica", None):
+        task.check(Call.LEADER_PROBE, output)
+        claims.append(task.status.is_leader)
+    task.ended(0, task.now)
+    task.done(Call.STOP, task.now)
+    assert [*claims, task.status.is_leader] == [False, True, False]
+
+
+def test_unresponsive_engine_withdraws_the_leader_claim_but_not_readiness() -> None:
+    task = Member()
+    task.check(Call.READY_PROBE, None)
+    task.check(Call.LEADER_PROBE, None)
+    for elapsed_s, is_leader in ((3.0, True), (6.0, True), (UNCONFIRMED_CLAIM_S, False)):
+        for call in (Call.READY_PROBE, Call.LEADER_PROBE):
+            task.due(call, task.now + elapsed_s)
+            task.failed(call, "cannot connect", task.now + elapsed_s, is_retryable=True)
+        assert (task.status.is_available, task.status.is_leader) == (True, is_leader)
+
+
+def test_restarted_agent_keeps_the_status_and_checks_it_immediately() -> None:
+    task = Member()
+    task.check(Call.READY_PROBE, None)
+    task.check(Call.LEADER_PROBE, None)
+    before = task.status
+    effects = task.restart_agent(100.0)
+    assert task.status == before
+    assert ScheduleCall(Call.READY_PROBE, T1, 100.0) in effects
+    assert ScheduleCall(Call.LEADER_PROBE, T1, 100.0) in effects
+    task.check(Call.LEADER_PROBE, "replica")
+    assert (task.status.is_available, task.status.is_leader) == (True, False)
+
+
+def test_restarted_agent_remembers_that_an_unready_task_was_healthy() -> None:
+    task = Member(HEALTH)
+    task.check(Call.PROBE, None)
+    task.check(Call.READY_PROBE, "no quorum")
+    task.restart_agent(100.0)
+    assert task.status.is_unready
+    task.check(Call.READY_PROBE, None)
+    assert task.status.is_available
+
+
+@pytest.mark.parametrize(("job_run", "state"), [(0, TaskState.FAILED), (1, TaskState.COMPLETE)])
+def test_exit_before_readiness_fails_only_a_long_running_task(
+    job_run: int, state: TaskState
+) -> None:
+    task = Member(job_run=job_run)
+    task.ended(0, 1.0)
+    assert task.status.state is state

@@ -1,0 +1,181 @@
+"""Tracks a task's three independent checks, and derives its status from their results.
+
+- The health check decides whether the task stays alive (see `health`).
+- The readiness check decides whether the task receives traffic. It never stops the task. The task
+  is ready after one success, and not ready after `retries` consecutive failures.
+- The leader check decides whether the task claims to lead its service. It runs from the start of
+  the process until its exit, because leaders hand over while they stop.
+
+A restarted agent continues from the saved status, and repeats the readiness and leader checks
+immediately.
+"""
+
+from __future__ import annotations
+
+import math
+
+from skep.domain.base import SECOND_NS, replace
+from skep.domain.messages.session import Assignment
+from skep.domain.rows.objects import TaskStatus
+from skep.domain.rows.states import TaskState
+from skep.domain.spec.service import HealthCheck
+from skep.runtime.backoff import backoff_delay
+from skep.worker.core.events import Call
+from skep.worker.core.final_status import summarize_output
+from skep.worker.core.health import FIRST_CHECK_DELAY_S, HealthTracker, Verdict, check_of
+from skep.worker.engine.protocol import Started
+
+READY_MESSAGE = "ready"
+# Output often contains a timestamp, and each new status costs a commit on every manager. Changes in
+# the output of a failing readiness check are therefore reported at increasing intervals.
+INITIAL_REPORT_DELAY_S = 2.0
+MAX_REPORT_DELAY_S = 300.0
+# A leader claim is withdrawn if the engine has been unable to run the check for this long.
+UNCONFIRMED_CLAIM_S = 10.0
+
+
+class ConditionTracker:
+    """State of a readiness check or a leader check.
+
+    `started_at` is the monotonic time at which the task's process started.
+    """
+
+    def __init__(self, check: HealthCheck, started_at: float, *, is_passing: bool) -> None:
+        self.check = check
+        self.is_passing = is_passing
+        self._started_at = started_at
+        self._has_passed = is_passing
+        self._failures = 0
+
+    def delay_s(self, now: float) -> float:
+        """Return the delay until the next check, which is shorter until the first success."""
+        interval_ns = self.check.interval_ns
+        if self._has_passed:
+            return interval_ns / SECOND_NS
+        limit_s = min(interval_ns, self.check.start_interval_ns) / SECOND_NS
+        return min(max(now - self._started_at, FIRST_CHECK_DELAY_S), limit_s)
+
+    def record_result(self, output: str | None) -> None:
+        """Record the result of the latest check: its output on failure, or None on success."""
+        self._failures = 0 if output is None else self._failures + 1
+        if output is None:
+            self.is_passing = self._has_passed = True
+        elif self._failures >= self.check.retries:
+            self.is_passing = False
+
+
+class TaskChecks:
+    """The checks of one task, identified by the calls that run them."""
+
+    def __init__(self) -> None:
+        self.health: HealthTracker | None = None
+        self.has_passed_health = False
+        """Whether the health check has passed at least once, or the task has none."""
+        self._ready: ConditionTracker | None = None
+        self._leader: ConditionTracker | None = None
+        self._leader_checked_at = 0.0
+        self._ready_output: str | None = None
+        self._reports = 0
+        self._next_report_at = -math.inf
+
+    @property
+    def are_passing(self) -> bool:
+        """Whether the task has been healthy and is ready, so that it can enter RUNNING."""
+        return self.has_passed_health and (self._ready is None or self._ready.is_passing)
+
+    def tracker(self, call: Call) -> HealthTracker | ConditionTracker | None:
+        """Return the state of the check that a call runs, or None if there is no such check."""
+        if call is Call.PROBE:
+            return self.health
+        return {Call.READY_PROBE: self._ready, Call.LEADER_PROBE: self._leader}.get(call)
+
+    def start_leader_check(self, assignment: Assignment, status: TaskStatus, now: float) -> bool:
+        """Start tracking the leader check, and return whether the task has one."""
+        check = assignment.spec.task.run.leader
+        if check is None or not check.has_test:
+            return False
+        self._leader = ConditionTracker(check, now, is_passing=status.is_leader)
+        self._leader_checked_at = now
+        return True
+
+    def start(
+        self, assignment: Assignment, started: Started, status: TaskStatus, since: float
+    ) -> TaskStatus:
+        """Start tracking the health and readiness checks, and return the task's new status.
+
+        `since` is the earliest time at which checks could have started.
+        """
+        task, run = assignment.task, assignment.spec.task.run
+        is_running = status.state is TaskState.RUNNING
+        health, ready = check_of(started, assignment), run.ready_check
+        self.has_passed_health = health is None or is_running or status.awaits_readiness
+        if health is not None:
+            # Previous failures count only in a restart loop.
+            failures = task.attempt if task.steady_after_ns else 0
+            self.health = HealthTracker(
+                health, since, is_known_healthy=self.has_passed_health, failures=failures
+            )
+            status = replace(status, has_image_check=run.health is None or not run.health.has_test)
+        if ready is not None:
+            self._ready = ConditionTracker(ready, since, is_passing=status.is_ready)
+        bounds_ns = [check.start_bound_ns for check in (health, ready) if check and not is_running]
+        return replace(status, start_bound_ns=max(bounds_ns, default=0))
+
+    def record_result(
+        self, call: Call, output: str | None, status: TaskStatus, now: float
+    ) -> TaskStatus:
+        """Record a check's output on failure, or None on success, and return the new status."""
+        if call is Call.LEADER_PROBE and self._leader is not None:
+            self._leader_checked_at = now
+            self._leader.record_result(output)
+            return replace(status, is_leader=self._leader.is_passing)
+        if call is Call.READY_PROBE and self._ready is not None:
+            self._ready.record_result(output)
+            self._ready_output = output
+        elif self.health is not None:
+            status = self._record_health(self.health, output, status, now)
+        return self._with_readiness(status, now) if status.is_healthy else status
+
+    def record_no_result(self, call: Call, status: TaskStatus, now: float) -> TaskStatus:
+        """Record that the engine could not run a check, and return the task's new status.
+
+        This does not imply that the task is unhealthy or not ready.
+        """
+        is_unconfirmed = now - self._leader_checked_at >= UNCONFIRMED_CLAIM_S
+        if call is Call.LEADER_PROBE and self._leader is not None and is_unconfirmed:
+            self._leader.is_passing = False
+            return replace(status, is_leader=False)
+        return status
+
+    def _record_health(
+        self, health: HealthTracker, output: str | None, status: TaskStatus, now: float
+    ) -> TaskStatus:
+        verdict, summary = health.record_result(output), summarize_output(output or "")
+        if verdict is Verdict.UNHEALTHY:
+            message = f"unhealthy: {summary}"
+            return replace(status, is_healthy=False, awaits_readiness=False, message=message)
+        if verdict is Verdict.HEALTHY:
+            self.has_passed_health = True
+        elif health.is_slow(now) and status.message == TaskState.STARTING.value:
+            # Report why the task is not healthy, which may be long before the failures count toward
+            # the retry limit.
+            return replace(status, message=f"health check failing: {summary}")
+        return status
+
+    def _with_readiness(self, status: TaskStatus, now: float) -> TaskStatus:
+        if self._ready is None:
+            return status
+        if self._ready.is_passing:
+            self._reports, self._next_report_at = 0, -math.inf
+            is_recovered = status.state is TaskState.RUNNING and not status.is_ready
+            message = READY_MESSAGE if is_recovered else status.message
+            return replace(status, is_ready=True, message=message)
+        status = replace(status, is_ready=False)
+        if not self.has_passed_health or self._ready_output is None:
+            return status
+        message = f"not ready: {summarize_output(self._ready_output)}"
+        if message == status.message or now < self._next_report_at:
+            return status
+        delay_s = backoff_delay(self._reports, INITIAL_REPORT_DELAY_S, MAX_REPORT_DELAY_S)
+        self._reports, self._next_report_at = self._reports + 1, now + delay_s
+        return replace(status, message=message, awaits_readiness=status.state is TaskState.STARTING)
