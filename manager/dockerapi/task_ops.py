@@ -18,7 +18,6 @@ from skep.domain.messages.execution import (
     TaskJob,
 )
 from skep.domain.rows.objects import Task
-from skep.domain.rows.states import TaskState
 from skep.errors import CallError, Code, Rejected
 from skep.manager.dockerapi.channel import LocalStream
 from skep.manager.dockerapi.context import Context
@@ -60,7 +59,7 @@ class TaskOperations:
     async def _stats(self, request: Request, ref: str) -> Response:
         task = await self._task(ref)
         is_stream = request.query.get("stream", "") == "" or request.flag("stream")
-        if task.status.state is not TaskState.RUNNING:
+        if not task.status.is_up:
             return json_response(stats_object(task))
         reports = self._reports(task)
         # Wait for the first sample, so that a rejected request gets the right HTTP status.

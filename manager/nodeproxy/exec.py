@@ -26,7 +26,6 @@ from skep.domain.messages.execution import (
 )
 from skep.domain.messages.session import LeaderMessage
 from skep.domain.rows.objects import Task
-from skep.domain.rows.states import TaskState
 from skep.domain.rows.users import User
 from skep.errors import CallError, Code, StreamBroken
 from skep.manager.authorization.core.audit import RecordCall, discard
@@ -150,7 +149,7 @@ class ExecProxy:
             except CallError as error:
                 self.note(method, task.name, error.message)
                 raise
-        if task.status.state is not TaskState.RUNNING or task.node_id is None:
+        if not task.status.is_up or task.node_id is None:
             raise failed_precondition(
                 f"task {task.name} ({task.id}) is {task.status.state.value}; it must be running"
             )

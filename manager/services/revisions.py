@@ -15,7 +15,6 @@ from skep.domain.releases import release_identity
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Config, Network, Revision, Secret, Service, revision_id
 from skep.domain.rows.stacks import Stack, StackRevision, stack_revision_id
-from skep.domain.rows.states import TaskState
 from skep.domain.rows.updates import UpdateState, UpdateStatus
 from skep.domain.spec.service import (
     Port,
@@ -463,7 +462,7 @@ def _with_resolved_policy(
         yield from tx.all(Node)
 
     tasks = tuple(tx.tasks_of_service(service.id))
-    running = {task.revision for task in tasks if task.status.state is TaskState.RUNNING}
+    running = {task.revision for task in tasks if task.status.is_up}
     old = (spec_of(tx, service.id, revision) or spec for revision in running)
     blocker = find_obstacle(spec, tasks, nodes(), old)
     policy = resolve_policy(status.policy, blocker, is_rollback=status.state.is_rollback)

@@ -73,9 +73,9 @@ def _is_starting(view: View, service: Service, condition: Condition) -> bool:
         return True
     tasks = tuple(view.tasks_of_service(service.id))
     states = {task.status.state for task in tasks if task.is_wanted}
-    if TaskState.RUNNING in states:
+    if any(task.is_wanted and task.status.is_available for task in tasks):
         return False
-    if TaskState.STARTING in states and condition is Condition.STARTED:
+    if states & {TaskState.STARTING, TaskState.RUNNING} and condition is Condition.STARTED:
         return False
     # The replacements of stopped tasks may not have been created yet.
     latest = max(tasks, key=lambda task: task.created_at_ns, default=None)

@@ -125,13 +125,13 @@ class CrashFinder:
         return up_at_ns + RECOVERY_NS if up_at_ns > self.since_ns else self.since_ns
 
     def _service_up_at_ns(self, service: Service) -> int:
-        """Return when a service last gained a healthy task, or MAX_TIME_NS if it has none."""
+        """Return when a service last gained an available task, or MAX_TIME_NS if it has none."""
         tasks = tuple(self.get_tasks(service.id))
         last = max(tasks, key=lambda task: task.created_at_ns, default=None)
         if last is not None and last.status.state is TaskState.COMPLETE:
             return 0  # It ran to completion, as a one-shot service does.
         times_ns = [
-            max(task.healthy_at_ns or 0, self._node_ready_at_ns(task))
+            max(task.healthy_at_ns or 0, task.ready_changed_at_ns, self._node_ready_at_ns(task))
             for task in tasks
             if _is_serving(task)
         ]
@@ -182,8 +182,8 @@ def _crashed_at_ns(task: Task) -> int:
 
 
 def _is_serving(task: Task) -> bool:
-    is_running = task.status.state is TaskState.RUNNING and task.status.is_healthy
-    return is_running and task.desired_state is DesiredState.RUNNING and task.lost_at_ns is None
+    is_desired = task.desired_state is DesiredState.RUNNING
+    return task.status.is_available and is_desired and task.lost_at_ns is None
 
 
 def _reachable(start: Sequence[str], edges: Iterable[tuple[str, str]]) -> set[str]:

@@ -87,10 +87,12 @@ def resolve_policy(
 
 
 def _health_check_obstacles(spec: ServiceSpec, tasks: Iterable[Task]) -> Iterator[Obstacle]:
-    """Yield an obstacle if tasks have no health check.
+    """Yield an obstacle if tasks have neither a health check nor a readiness check.
 
     Whether the image has one is inferred from the tasks of the previous revision.
     """
+    if spec.task.run.ready_check is not None:
+        return
     health = spec.task.run.health
     if health is not None and health.test:
         if not health.has_test:
@@ -163,8 +165,8 @@ def _unknown_write_obstacles(
 
     Workers detect written files after a health check, so tasks without one are never inspected.
     """
-    checks = [old.task.run.health for old in running if old.task.engine == PROCESS]
-    if spec.task.engine == PROCESS and not all(check and check.has_test for check in checks):
+    runs = [old.task.run for old in running if old.task.engine == PROCESS]
+    if spec.task.engine == PROCESS and not all(run.has_startup_test for run in runs):
         yield Obstacle("running tasks without a health check, which may write to the same files")
 
 

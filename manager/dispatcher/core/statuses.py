@@ -65,6 +65,9 @@ def store_reports(
             volumes=_valid_volumes(report.status.volumes),
         )
         reported = _with_timestamps(replace(task, status=status), tx.now_ns)
+        was_ready = task.status.is_ready or task.status.state is not TaskState.RUNNING
+        if status.state is TaskState.RUNNING and status.is_ready != was_ready:
+            reported = replace(reported, ready_changed_at_ns=tx.now_ns)
         tx.update(record_completion(tx, reported) if reported.is_terminal else reported)
         changed.append(task)
     return changed
@@ -97,7 +100,7 @@ def as_orphaned(task: Task, reason: str, now_ns: int) -> Task:
     """Return the task in the orphaned state. Used when no worker will report its termination."""
     check_transition(task.id, task.status.state, TaskState.ORPHANED, Writer.DISPATCHER)
     status = replace(task.status, state=TaskState.ORPHANED, since_ns=now_ns, error=reason)
-    return replace(task, status=status)
+    return replace(task, status=replace(status, is_leader=False))
 
 
 def _with_timestamps(task: Task, now_ns: int) -> Task:

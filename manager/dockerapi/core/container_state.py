@@ -39,12 +39,12 @@ def health_status(view: View, task: Task) -> str:
         return NO_HEALTH
     if status == "exited" or not task.status.is_healthy:
         return "unhealthy"
-    return "healthy" if task.status.state is TaskState.RUNNING else "starting"
+    # Tools restart unhealthy containers, so an unready container is reported as starting.
+    return "healthy" if task.status.is_available else "starting"
 
 
 def _has_health_check(task: Task, spec: ServiceSpec | None) -> bool:
-    check = None if spec is None else spec.task.run.health
-    return task.status.has_image_check or (check is not None and check.has_test)
+    return task.status.has_image_check or (spec is not None and spec.task.run.has_startup_test)
 
 
 def state_object(view: View, task: Task) -> dict[str, Any]:

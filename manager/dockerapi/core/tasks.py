@@ -73,7 +73,7 @@ def task_state(task: Task) -> str:
     state = task.status.state
     if task.lost_at_ns is not None and not task.is_terminal:
         return TaskState.ORPHANED.value
-    if state is TaskState.RUNNING and not task.status.is_healthy:
+    if state is TaskState.RUNNING and not task.status.is_available:
         return TaskState.STARTING.value
     return state.value
 

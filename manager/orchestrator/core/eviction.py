@@ -12,7 +12,7 @@ from skep.domain.rows.states import DesiredState
 from skep.manager.orchestrator.core.plan import Plan
 from skep.manager.orchestrator.core.progress import is_held_back
 from skep.manager.orchestrator.core.restart import steady_after_ns
-from skep.manager.orchestrator.core.slots import Slot, is_running
+from skep.manager.orchestrator.core.slots import Slot, is_live, is_running
 from skep.manager.orchestrator.core.snapshot import Snapshot
 
 
@@ -105,7 +105,9 @@ def move_slot(snapshot: Snapshot, slot: Slot, reason: str, plan: Plan, moving: i
     the operator.
     """
     old = slot.current
-    if not is_running(old) or snapshot.is_held_on_drained_node(old):
+    # An unready task is not stopped for a constraint that no other node may satisfy.
+    is_worth_keeping = is_running(old) or (is_live(old) and not snapshot.is_draining(old))
+    if not is_worth_keeping or snapshot.is_held_on_drained_node(old):
         replace_immediately(snapshot, slot, reason, plan)
         return 0
     if _move_successors(snapshot, slot, old):
@@ -154,7 +156,7 @@ def cancel_move(snapshot: Snapshot, slot: Slot, plan: Plan) -> bool:
         return False
     for old in slot.predecessors:
         is_fit = snapshot.loss_reason(old) is None and snapshot.eviction_reason(old) is None
-        if old.revision == current.revision and is_running(old) and is_fit:
+        if old.revision == current.revision and is_live(old) and is_fit:
             decision = plan.decide()
             for task in _successors(slot, old):
                 # Remove the task so that it does not count as the successor in a later move.

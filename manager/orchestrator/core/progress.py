@@ -16,7 +16,7 @@ from skep.domain.rows.problems import Cause
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.rows.updates import UpdateState, UpdateStatus
 from skep.domain.spec.service import UpdateOrder, UpdatePolicy
-from skep.manager.orchestrator.core.slots import Slot, is_done, is_given_up, is_running
+from skep.manager.orchestrator.core.slots import Slot, is_done, is_given_up, is_live, is_running
 from skep.manager.orchestrator.core.snapshot import Snapshot
 
 STOP_FIRST = UpdateOrder.STOP_FIRST
@@ -119,7 +119,8 @@ def slot_update(snapshot: Snapshot, slot: Slot, status: UpdateStatus) -> SlotUpd
     if snapshot.now_ns >= deadline_ns:
         limit_s = status.policy.healthy_deadline_ns / 1e9
         detail = current.status.error or current.status.message or current.status.state.value
-        reason = f"{_label(current)} did not become healthy within {limit_s:g} s ({detail})"
+        goal = "ready" if current.status.is_unready else "healthy"
+        reason = f"{_label(current)} did not become {goal} within {limit_s:g} s ({detail})"
         return SlotUpdate(slot, Phase.FAILED, reason=reason, cause=current.status.cause)
     if current.pinned_node_id is not None and not _may_be_placed(current):
         # The new revision has failed only if it does not fit on any other node either.
@@ -201,7 +202,7 @@ def is_crowded(snapshot: Snapshot, slot: Slot) -> bool:
         and current.desired_state is DesiredState.RUNNING
         and current.node_id is None
         and bool(current.status.error)
-        and any(is_running(old) and old.revision != current.revision for old in slot.predecessors)
+        and any(is_live(old) and old.revision != current.revision for old in slot.predecessors)
         and can_place(snapshot, slot, current.revision)
     )
 
@@ -409,7 +410,8 @@ def _deadline_ns(snapshot: Snapshot, slot: Slot, status: UpdateStatus) -> int:
         failed_at_ns = next(
             (at for at in (current.unhealthy_at_ns, current.finished_at_ns) if at is not None), None
         )
-        since_ns = max(since_ns, failed_at_ns or current.updated_at_ns)
+        unready_at_ns = 0 if current.status.is_ready else current.ready_changed_at_ns
+        since_ns = max(since_ns, failed_at_ns or unready_at_ns or current.updated_at_ns)
     else:
         attempts = itertools.takewhile(
             lambda task: task.healthy_at_ns is None, reversed(slot.chain)

@@ -83,7 +83,7 @@ class Slot(Struct, frozen=True, dict=True, gc=True):
 
     @property
     def is_serving(self) -> bool:
-        """Whether the slot has a desired task that is running and healthy."""
+        """Whether the slot has a desired task that is available."""
         return any(is_running(task) for task in self.tasks)
 
     @property
@@ -128,10 +128,23 @@ def is_progressing(task: Task) -> bool:
 
 
 def is_running(task: Task) -> bool:
-    """Return whether a task is desired, running and healthy."""
+    """Return whether a task is desired and available: running, healthy and ready."""
     return (
         task.desired_state is DesiredState.RUNNING
-        and task.status.state is TaskState.RUNNING
+        and task.status.is_available
+        and task.lost_at_ns is None
+    )
+
+
+def is_live(task: Task) -> bool:
+    """Return whether a task is desired and healthy, whether or not it is ready.
+
+    Rules that discard a task use this instead of `is_running`, because a failing readiness check
+    alone must never stop a task.
+    """
+    return (
+        task.desired_state is DesiredState.RUNNING
+        and task.status.is_up
         and task.status.is_healthy
         and task.lost_at_ns is None
     )

@@ -80,24 +80,22 @@ class Snapshot:
         return self.service.spec
 
     def start_bound_ns(self, task: Task) -> int:
-        """Return the startup time allowed by a task's health check.
+        """Return the startup time allowed by a task's health and readiness checks.
 
         Once the task has started, its worker reports this value, which also covers a health check
         defined by the image.
         """
         if task.status.state is TaskState.STARTING and task.status.start_bound_ns:
             return task.status.start_bound_ns
-        health = self.spec.task.run.health
-        if health is None:
-            return 0
-        is_tested = task.status.state is TaskState.STARTING
-        return health.start_bound_ns if is_tested else health.start_period_ns
+        run = self.spec.task.run
+        if task.status.state is TaskState.STARTING:
+            return run.start_bound_ns
+        return max((check.start_period_ns for check in run.startup_checks), default=0)
 
     @property
     def has_health_test(self) -> bool:
-        """Whether the service's tasks have a health check."""
-        health = self.spec.task.run.health
-        return health is not None and health.has_test
+        """Whether the service's tasks have a health check or a readiness check."""
+        return self.spec.task.run.has_startup_test
 
     def spec_for(self, task: Task) -> ServiceSpec:
         """Return the spec of a task's revision."""

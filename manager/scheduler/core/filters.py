@@ -21,12 +21,13 @@ from typing import TypeVar
 
 import msgspec
 
-from skep.domain.base import NodeId, ServiceId, Struct
+from skep.domain.base import NodeId, ServiceId, Struct, lookup
 from skep.domain.hostpaths import supports_subpaths, uses_subpath
 from skep.domain.options.constraints import are_met, is_supported
 from skep.domain.options.templates import may_expand_to
 from skep.domain.project import can_provide, needs_agent_support
 from skep.domain.rows.nodes import (
+    MEMBERS_ATTRIBUTE,
     Availability,
     Node,
     NodeState,
@@ -35,7 +36,7 @@ from skep.domain.rows.nodes import (
     supports_task_streams,
 )
 from skep.domain.rows.objects import Task
-from skep.domain.spec.service import Protocol, Resources, ServiceSpec, TaskSpec
+from skep.domain.spec.service import Protocol, Resources, RunSpec, ServiceSpec, TaskSpec
 from skep.domain.spec.storage import MountKind
 from skep.domain.storage import StorageKind, may_be_anonymous_volume_of
 from skep.domain.volumes import has_storage
@@ -131,6 +132,7 @@ class SlotCount:
         return self.total - self.by_slot.get(slot, 0)
 
 
+_COMMAND_TESTS = ((), ("NONE",), ("CMD",), ("CMD-SHELL",))
 _NONE = SlotCount()
 K = TypeVar("K")
 
@@ -266,6 +268,12 @@ def _has_removed_volume(load: NodeLoad, requirements: TaskRequirements) -> bool:
     )
 
 
+def needs_new_checks(run: RunSpec) -> bool:
+    """Return whether a task has a check that agents up to release 0.2.0 cannot run."""
+    is_built_in = run.health is not None and run.health.test[:1] not in _COMMAND_TESTS
+    return is_built_in or run.ready_check is not None or run.leader is not None
+
+
 def _has_platform(node: Node, requirements: TaskRequirements) -> bool:
     platforms = requirements.spec.placement.platforms
     return not platforms or is_supported(platforms, node.description)
@@ -301,6 +309,18 @@ COMPATIBILITY_FILTERS: tuple[Filter, ...] = (
         ),
         lambda count: f"relative mounts require a newer Skep that runs as root on {_nodes(count)}",
         lambda requirements: needs_agent_support(requirements.spec.run),
+    ),
+    _compatibility(
+        "checks",
+        lambda node, requirements: (
+            not needs_new_checks(requirements.spec.run)
+            or lookup(node.description.attributes, MEMBERS_ATTRIBUTE) is not None
+        ),
+        lambda count: (
+            "readiness checks, leader checks and built-in probes require a newer version of Skep "
+            f"on {_nodes(count)}"
+        ),
+        lambda requirements: needs_new_checks(requirements.spec.run),
     ),
     _compatibility(
         "one-off",

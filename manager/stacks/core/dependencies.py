@@ -159,7 +159,7 @@ class DependencyChecker:
             for dependency in self._dependents.get(change.name, ())
         )
         has_restarts = any(problem.restarts for problem in status.problems)
-        is_eligible = status.service.spec.task.run.health is None and not is_awaited
+        is_eligible = not status.service.spec.task.run.startup_checks and not is_awaited
         return is_eligible and has_restarts and self._now_ns >= change.since_ns + LOOP_LIMIT_NS
 
     def _is_waiting(self, name: str) -> bool:
@@ -182,9 +182,7 @@ class DependencyChecker:
         if status.phase is not Phase.STARTING or not status.running:
             return False
         tasks = self._view.tasks_of_service(status.service.id)
-        pending = [
-            task for task in tasks if task.is_wanted and task.status.state is not TaskState.RUNNING
-        ]
+        pending = [task for task in tasks if task.is_wanted and not task.status.is_available]
         return bool(pending) and all(map(_has_no_node, pending))
 
     def is_optional(self, name: str) -> bool:
@@ -249,12 +247,14 @@ class DependencyChecker:
         return status.running > 0 or self._has_started(status)
 
     def _has_started(self, status: ServiceView) -> bool:
-        """Return whether a task has finished `post_start` and is awaiting its health check."""
+        """Return whether a task has finished `post_start` and is awaiting a passing check."""
         tasks = self._view.tasks_of_service(status.service.id)
         return any(
             task.is_wanted
-            and task.status.state is TaskState.STARTING
-            and task.status.start_bound_ns
+            and (
+                task.status.is_unready
+                or (task.status.state is TaskState.STARTING and task.status.start_bound_ns)
+            )
             for task in tasks
         )
 
@@ -287,15 +287,17 @@ class DependencyChecker:
         if not _has_deadline(status) or self._now_ns < self._deadline_at_ns(change, status):
             return ""
         limit_s = status.service.spec.update.healthy_deadline_ns / SECOND_NS
-        return f"not healthy after {limit_s:g} s ({_problems(status) or 'still starting'})"
+        tasks = self._view.tasks_of_service(status.service.id)
+        is_unready = any(task.is_wanted and task.status.is_unready for task in tasks)
+        goal = "ready" if is_unready else "healthy"
+        return f"not {goal} after {limit_s:g} s ({_problems(status) or 'still starting'})"
 
     def _deadline_at_ns(self, change: ServiceChange | None, status: ServiceView) -> int:
         """Return the time by which a service must be healthy."""
         since_ns = change.since_ns if change is not None and change.since_ns else 0
-        health, spec = status.service.spec.task.run.health, status.service.spec
-        start_ns = 0 if health is None else health.start_bound_ns
+        spec = status.service.spec
         since_ns = max(since_ns, self._update.started_at_ns)
-        return since_ns + start_ns + spec.update.healthy_deadline_ns
+        return since_ns + spec.task.run.start_bound_ns + spec.update.healthy_deadline_ns
 
 
 def _has_no_node(task: Task) -> bool:

@@ -159,8 +159,8 @@ def _describe_loop(view: View, finder: CrashFinder, service: Service) -> str:
 
 def _confirmation_ns(finder: CrashFinder, service: Service) -> int:
     """Return how long it may take to detect an outage that explains a service's crashes."""
-    healths = (other.spec.task.run.health for other in finder.find_dependencies(service.spec))
-    checks = (check for check in healths if check is not None and check.test != ("NONE",))
+    runs = (other.spec.task.run for other in finder.find_dependencies(service.spec))
+    checks = (check for run in runs for check in run.startup_checks if check.test != ("NONE",))
     detection_ns = max(
         (check.retries * check.interval_ns + check.timeout_ns for check in checks),
         default=0,

@@ -231,7 +231,7 @@ def _can_take_over(view: View, task: Task, old: Service) -> bool:
     """
     if task.node_id is not None or not task.status.error:
         is_held = task.desired_state is DesiredState.READY
-        return task.status.state is (TaskState.READY if is_held else TaskState.RUNNING)
+        return task.status.state is TaskState.READY if is_held else task.status.is_available
     nodes = {
         old_task.node_id for old_task in view.tasks_of_service(old.id) if not old_task.is_terminal
     }

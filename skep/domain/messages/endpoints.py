@@ -289,8 +289,7 @@ def is_serving(task: Task) -> bool:
     """Return whether the task may receive new connections."""
     return (
         task.desired_state is DesiredState.RUNNING
-        and task.status.state is TaskState.RUNNING
-        and task.status.is_healthy
+        and task.status.is_available
         and task.node_id is not None
         and task.lost_at_ns is None
         and task.origin is None
@@ -301,6 +300,7 @@ def _is_starting(task: Task) -> bool:
     return (
         task.desired_state is DesiredState.RUNNING
         and task.status.state is TaskState.STARTING
+        and task.status.is_ready
         and task.lost_at_ns is None
     )
 

@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from random import Random
 
-from skep.domain.base import SECOND_NS, TaskId
+from skep.domain.base import SECOND_NS, TaskId, replace
 from skep.domain.messages.execution import ExecSpec
 from skep.domain.messages.session import Assignment
 from skep.domain.spec.hooks import per_replica
@@ -48,6 +48,12 @@ CRASH_AFTER_S = 0.05
 WORK_S = (1.0, 20.0)
 # Mean duration of a hook.
 HOOK_S = 0.2
+READY_CHECK = HealthCheck(
+    test=("CMD", "is-ready"), interval_ns=SECOND_NS, timeout_ns=2 * SECOND_NS, retries=1
+)
+"""A readiness check, whose results come from `EngineHost.is_ready`."""
+LEADER_CHECK = replace(READY_CHECK, test=("CMD", "is-leader"))
+"""A leader check, whose results come from `EngineHost.is_leader`."""
 
 
 @dataclass
@@ -86,7 +92,8 @@ class EngineHost:
     """One machine's processes.
 
     `on_start` and `on_signal` notify the checkers. `has_namespace` returns whether a task's network
-    namespace exists.
+    namespace exists. Scenarios replace `is_ready` and `is_leader` to script the results of a live
+    task's `READY_CHECK` and `LEADER_CHECK`.
     """
 
     world: World
@@ -97,6 +104,8 @@ class EngineHost:
     has_namespace: Callable[[TaskId], bool]
     volumes: MachineVolumes
     behavior: TaskBehavior = field(default_factory=TaskBehavior)
+    is_ready: Callable[[Assignment], bool] = lambda _: True
+    is_leader: Callable[[Assignment], bool] = lambda _: False
     _tasks: dict[TaskId, _Process] = field(default_factory=dict)
     _busy: dict[TaskId, float] = field(default_factory=dict)
     _calls: dict[Callable[[], None], bool] = field(default_factory=dict)
@@ -414,8 +423,17 @@ class FakeEngine:
 
     async def probe(self, task_id: TaskId, health: HealthCheck) -> str | None:
         host = self._host
-        await host.call(task_id, min(host.delay_s(), health.timeout_ns / 1e9), lambda: None)
-        return "sick" if host.is_sick(task_id) else None
+        delay_s = min(host.delay_s(), health.timeout_ns / 1e9)
+        if health.test not in (READY_CHECK.test, LEADER_CHECK.test):
+            await host.call(task_id, delay_s, lambda: None)
+            return "sick" if host.is_sick(task_id) else None
+        # These checks do not queue behind the task's other calls.
+        await self._env.clock.sleep(delay_s)
+        task = host.find(task_id)
+        if task is None or task.state is not ExistingState.RUNNING:
+            return "the task is not running"
+        passes = host.is_ready if health.test == READY_CHECK.test else host.is_leader
+        return None if passes(task.assignment) else "exit code 1"
 
     async def run_hook(self, task_id: TaskId, run: HookRun) -> str:
         host = self._host

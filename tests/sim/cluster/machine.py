@@ -13,6 +13,7 @@ from skep.domain.messages.session import Assignment, NodeDirective
 from skep.domain.project import PROJECT_ATTRIBUTE
 from skep.domain.rows.nodes import (
     BOOT_ATTRIBUTE,
+    MEMBERS_ATTRIBUTE,
     SUBNETS_ATTRIBUTE,
     SUBNETS_LIMIT,
     TASK_STREAMS_ATTRIBUTE,
@@ -159,6 +160,7 @@ class Worker:
                     (SUBNETS_ATTRIBUTE, str(SUBNETS_LIMIT)),
                     (PROJECT_ATTRIBUTE, "supported"),
                     (TASK_STREAMS_ATTRIBUTE, "supported"),
+                    (MEMBERS_ATTRIBUTE, "supported"),
                     *boot,
                     *self.volumes.notes,
                 ),

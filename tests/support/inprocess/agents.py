@@ -15,6 +15,7 @@ from skep.domain.messages import endpoints, session
 from skep.domain.messages.logs import LogLine, LogStream
 from skep.domain.rows.nodes import (
     ENCRYPTION_ATTRIBUTE,
+    MEMBERS_ATTRIBUTE,
     SUBNETS_ATTRIBUTE,
     SUBNETS_LIMIT,
     TASK_STREAMS_ATTRIBUTE,
@@ -164,6 +165,7 @@ class Agent:
                 (ENCRYPTION_ATTRIBUTE, "wireguard"),
                 (SUBNETS_ATTRIBUTE, str(SUBNETS_LIMIT)),
                 (TASK_STREAMS_ATTRIBUTE, "1"),
+                (MEMBERS_ATTRIBUTE, "1"),
             ),
         )
         self.changed = asyncio.Event()
