@@ -14,7 +14,6 @@ import gc
 import logging
 import random
 import resource
-import signal
 import sys
 from functools import partial
 from pathlib import Path
@@ -66,6 +65,7 @@ from skep.runtime.disk import RealDisk
 from skep.runtime.env import Env, real_env
 from skep.runtime.processlog import configure_logging
 from skep.runtime.sandbox import ProcessSandbox
+from skep.runtime.shutdown import run_daemon, stop_on_signals
 
 log = logging.getLogger("skep.manager")
 
@@ -134,8 +134,7 @@ def main() -> None:
                 f"{', '.join(ENGINES)}"
             )
         disk = RealDisk(Path(config.data_dir))
-        with fastloop.runner() as runner:
-            code = runner.run(_run(config, disk))
+        code = run_daemon(fastloop.runner(), _run(config, disk))
         disk.close()
     except (OSError, DiskFailed) as error:
         print(f"skep-manager: {error}", file=sys.stderr)
@@ -182,8 +181,7 @@ async def _run(config: ConfigFile, disk: RealDisk) -> int:
         if not exit_code.done():
             exit_code.set_result(0)
 
-    for number in (signal.SIGTERM, signal.SIGINT):
-        asyncio.get_running_loop().add_signal_handler(number, stop)
+    stop_on_signals(stop)
     keys, is_serving_metrics = KeyStore(disk, random.SystemRandom()), False
     if keys.is_locked:
         # The identity's private key is also locked, so until the manager is unlocked, metrics can

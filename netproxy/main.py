@@ -12,7 +12,6 @@ import gc
 import itertools
 import logging
 import os
-import signal
 import sys
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
@@ -62,6 +61,7 @@ from skep.rpc.transport import GrpcTransport
 from skep.runtime import quarantine
 from skep.runtime.env import Env, Listener, Service, real_env
 from skep.runtime.processlog import configure_logging
+from skep.runtime.shutdown import run_daemon, stop_on_signals
 from skep.runtime.supervisor import Child, Supervisor
 
 log = logging.getLogger("skep.netproxy")
@@ -103,9 +103,7 @@ async def serve(options: Options) -> int:
     """Run netproxy until it receives a signal, and return the exit status."""
     stop = asyncio.Event()
     failures: list[BaseException] = []
-    loop = asyncio.get_running_loop()
-    for signum in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(signum, stop.set)
+    stop_on_signals(stop.set)
 
     def on_failure(error: BaseException) -> None:
         failures.append(error)
@@ -265,8 +263,8 @@ def main(arguments: list[str] | None = None) -> int:
     configure_logging()
     try:
         options = parse_options(sys.argv[1:] if arguments is None else arguments)
-        with asyncio.Runner(loop_factory=_loop_factory(options.loop)) as runner:
-            return runner.run(clean(options) if options.clean else serve(options))
+        runner = asyncio.Runner(loop_factory=_loop_factory(options.loop))
+        return run_daemon(runner, clean(options) if options.clean else serve(options))
     except Rejected as error:
         print(f"netproxy: {error}", file=sys.stderr)
         return 2

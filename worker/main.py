@@ -13,7 +13,6 @@ import gc
 import logging
 import os
 import platform
-import signal
 import sys
 from collections.abc import Callable
 from dataclasses import replace
@@ -50,6 +49,7 @@ from skep.runtime import quarantine
 from skep.runtime.disk import RealDisk
 from skep.runtime.env import Env, real_env
 from skep.runtime.processlog import configure_logging
+from skep.runtime.shutdown import run_daemon, stop_on_signals
 from skep.worker.adapters.description import NodeDescriber, StorageMonitor
 from skep.worker.adapters.engines import Engines, EngineSettings
 from skep.worker.adapters.fingerprint import read_fingerprint
@@ -162,8 +162,7 @@ def main() -> None:
             raise Rejected("managers: at least one control address is required")
         credentials = open_identity(Path(config.identity))
         disk = RealDisk(Path(config.data_dir))
-        with asyncio.Runner() as runner:
-            code = runner.run(_run(config, disk, credentials, arguments.launcher))
+        code = run_daemon(asyncio.Runner(), _run(config, disk, credentials, arguments.launcher))
         disk.close()
     except (msgspec.DecodeError, Rejected, Fatal) as error:
         print(f"skep-worker: {arguments.config}: {error}", file=sys.stderr)
@@ -251,7 +250,7 @@ async def _run(config: ConfigFile, disk: RealDisk, credentials: Credentials, lau
     _serve_metrics(config, credentials, agent, usages, reclaimer)
     telemetry.watch_records(lambda: quarantine.count(describer.records))
     stalls = telemetry.watch_loop(env, STALLS_PERIOD_S)
-    _stop_on_signals(stop)
+    stop_on_signals(stop.set)
     agent.start()
     if not config.shared_dir:
         env.spawn("storage/pool", agent.run_once_confirmed(pool.run))
@@ -289,11 +288,6 @@ def _freeze_heap() -> None:
     """Exclude objects created during startup from garbage collection."""
     gc.collect()
     gc.freeze()
-
-
-def _stop_on_signals(stop: asyncio.Event) -> None:
-    for number in (signal.SIGTERM, signal.SIGINT):
-        asyncio.get_running_loop().add_signal_handler(number, stop.set)
 
 
 def _create_images(
