@@ -9,6 +9,7 @@ import re
 from collections.abc import Sequence
 
 from skep.domain.base import Pairs
+from skep.domain.spec.probes import HTTP, TCP
 from skep.domain.spec.service import EndpointMode, ServiceSpec
 
 _DNS_PORT = 53
@@ -30,6 +31,8 @@ def find_checked_names(spec: ServiceSpec, test: Sequence[str], env: Pairs) -> tu
     In dnsrr mode, replicas find each other through these names, so a word counts only if it is
     certainly a host, unlike the user in `pg_isready -U postgres`.
     """
+    if test and test[0] in (HTTP, TCP):
+        return ()
     values = dict(env)
     command = _VARIABLE.sub(lambda use: values.get(use[1] or use[2], ""), " ".join(test[1:]))
     if spec.endpoint_mode is EndpointMode.DNSRR:

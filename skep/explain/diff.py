@@ -16,12 +16,12 @@ from skep.domain.options.option import Option, format_key_values, to_stack_file,
 from skep.domain.options.ports import format_port
 from skep.domain.options.service import CONTAINER_ONLY, DEFAULT_SPEC, SERVICE
 from skep.domain.spec.hooks import Hook
+from skep.domain.spec.probes import HTTP, TCP
 from skep.domain.spec.service import Balance, Fencing, NetworkUse, Port, ServiceSpec, StackSpec
 from skep.domain.spec.storage import FileReference
 from skep.explain.mounts import describe_mount
 
-# An empty test means that the image's health check is used.
-_TEST = "task.run.health.test"
+_TESTS = ("task.run.health.test", "task.run.ready.test", "task.run.leader.test")
 # Maximum number of field names in a summary, so that it fits in a table row.
 SUMMARY_LIMIT = 4
 # Shown where a spec uses the image's value.
@@ -106,8 +106,10 @@ def _format_options(spec: ServiceSpec, options: Iterable[Option]) -> Iterator[Fi
     for option in options:
         value = value_at(spec, option.field)
         is_off = value is False and value_at(DEFAULT_SPEC, option.field) is False
-        is_empty = value in (None, "", ()) and (value is None or option.field != _TEST)
-        if option.key and not is_empty and not is_off:
+        is_empty = value in (None, "", ())
+        if option.field in _TESTS:
+            yield from _format_test(option, value)
+        elif option.key and not is_empty and not is_off:
             formatter = _FORMATTERS.get(option.field)
             yield from (
                 formatter(value) if formatter else _flatten(option.key, option.type.write(value))
@@ -163,16 +165,29 @@ def _hooks(kind: str, hooks: tuple[Hook, ...]) -> Iterator[Field]:
         yield from _flatten(f"{kind}[{number}]", options)
 
 
+def _format_test(option: Option, test: tuple[str, ...] | None) -> Iterator[Field]:
+    """Yield a check's test if it belongs under the option's key. An empty test is the image's."""
+    if test is None:
+        return
+    written = option.type.write(test) if test else IMAGE_DEFAULT
+    if option.key.endswith(".test"):
+        if written is not None:
+            yield option.key, health_test(test)
+    elif test and written is not None:
+        yield option.key, written
+
+
 def health_test(test: tuple[str, ...]) -> str:
-    """Format a health check's command."""
+    """Format a check's command or built-in probe."""
     kind, *words = test or (IMAGE_DEFAULT,)
+    if kind in (HTTP, TCP):
+        return f"{'GET' if kind == HTTP else 'TCP port'} {words[0]}"
     return words[0] if kind == "CMD-SHELL" else shlex.join(words) or kind
 
 
 _FORMATTERS: Mapping[str, Callable[[Any], Iterable[Field]]] = {
     "task.run.command": lambda words: [("entrypoint", shlex.join(words))],
     "task.run.args": lambda words: [("command", shlex.join(words))],
-    _TEST: lambda test: [("healthcheck.test", health_test(test))],
     **{
         f"task.run.{kind}": functools.partial(_hooks, kind)
         for kind in ("pre_start", "post_start", "pre_stop")

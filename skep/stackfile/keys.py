@@ -111,6 +111,7 @@ SERVICE = _options(
         "cpu_percent": "use deploy.resources.limits.cpus",
         "pull_refresh_after": "use pull_policy: always",
         "use_api_socket": "mount /var/run/docker.sock under 'volumes'",
+        "x-readiness": "use 'x-ready'",
     },
     ignored={
         "attach": "use 'skep service logs' to view logs",
@@ -159,6 +160,11 @@ SECTIONS["deploy.resources.reservations"] = Section(
     },
 )
 HEALTHCHECK = _options("healthcheck", "disable")
+CHECK = replace(
+    _options("x-ready", "disable"),
+    name="a check",
+    unsupported={"x-http": "use 'http'", "x-tcp": "use 'tcp'"},
+)
 SCHEDULE = _options("x-schedule")
 LOGGING = Section("logging", supported=_set("driver options"))
 LOG_OPTIONS = Section("options", supported=_set("max-size max-file"))
@@ -210,6 +216,7 @@ UNSET_IF_EMPTY = _set(
 # Variables are interpolated only in Skep's extension fields, not in those of other tools.
 EXTENSIONS = (
     SERVICE.extensions
+    | HEALTHCHECK.extensions
     | VOLUME.extensions
     | _set("x-healthy-deadline x-balance x-proxy-protocol x-previews x-release-watch")
 )

@@ -25,7 +25,9 @@ from skep.stackfile.nodes import OVERRIDE, RESET, Mapping, Node, Scalar, Sequenc
 Path = tuple[str, ...]
 
 _COMMANDS = {("command",), ("entrypoint",)}
-_REPLACED = {*_COMMANDS, ("healthcheck", "test")}
+# Checks that can be written as a command or as a map.
+_CHECKS = {("x-ready",), ("x-members", "leader")}
+_REPLACED = {*_COMMANDS, ("healthcheck", "test"), *((*check, "test") for check in _CHECKS)}
 _BY_NAME = {
     tuple(option.key.split(".")) for option in SERVICE if option.type.shape is Shape.MAP
 } | {
@@ -69,7 +71,8 @@ def merge_trees(base: Node, override: Node, problems: ErrorCollector, path: Path
     over_is_null = isinstance(override, Scalar) and override.is_null and within not in _COMMANDS
     if over_is_null or (isinstance(base, Scalar) and base.is_null):
         return base if over_is_null else strip_merge_tags(override)
-    if within in _REPLACED:
+    are_maps = isinstance(base, Mapping) and isinstance(override, Mapping)
+    if within in _REPLACED or (within in _CHECKS and not are_maps):
         return strip_merge_tags(override)
     base, override = (_normalize(node, path, within) for node in (base, override))
     if isinstance(base, Mapping) and isinstance(override, Mapping):

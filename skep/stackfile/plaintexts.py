@@ -17,7 +17,7 @@ _BRACES_AS_TEMPLATE = '{{"{{"}}'
 
 
 _PLAIN = (
-    *("command", "args", "health.test", "working_dir"),
+    *("command", "args", "health.test", "ready.test", "leader.test", "working_dir"),
     *("container.labels", "container.extra_hosts"),
     *("pre_start", "post_start", "pre_stop"),
 )

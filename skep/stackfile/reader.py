@@ -194,7 +194,11 @@ class Cursor:
 
     def _is_ignored(self, key: nodes.Scalar, section: keys.Section) -> bool:
         # Other tools use extension fields too, but a misspelled Skep extension is an error.
-        return key.text.startswith("x-") and not keys.did_you_mean(key.text, section.extensions)
+        if not key.text.startswith("x-") or key.text in section.unsupported:
+            return False
+        # The shared prefix would make short names, such as x-caddy and x-ready, look similar.
+        names = [name.removeprefix("x-") for name in section.extensions]
+        return not keys.did_you_mean(key.text.removeprefix("x-"), names)
 
     def _unsupported_key_error(self, key: nodes.Scalar, section: keys.Section) -> StackFileError:
         word = key.text

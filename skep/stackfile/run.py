@@ -1,4 +1,4 @@
-"""Parses a service's command, environment, health check and hooks."""
+"""Parses a service's command, environment and hooks."""
 
 from __future__ import annotations
 
@@ -11,14 +11,10 @@ from skep.domain.base import Pairs, pairs
 from skep.domain.options.hooks import HOOKS, STEPS
 from skep.domain.options.option import Type
 from skep.domain.options.routes import ROUTES
-from skep.domain.options.service import HEALTH
 from skep.domain.spec.hooks import Hook
-from skep.domain.spec.service import DOCKER, HealthCheck, HttpRoute
-from skep.stackfile import keys
+from skep.domain.spec.service import DOCKER, HttpRoute
 from skep.stackfile.dotenv import read_env_files
 from skep.stackfile.reader import USE_DOCKER_HINT, Cursor, Fields, Readers
-
-NO_TEST = ("NONE",)
 
 
 def check_command(cursor: Cursor, fields: Fields, settings: Mapping[str, Any]) -> None:
@@ -95,40 +91,6 @@ def _working_dir(cursor: Cursor) -> str:
     if cursor.engine == DOCKER or not cursor.directory or "{{" in text:
         return text
     return posixpath.normpath(posixpath.join(cursor.directory, text))
-
-
-def health(cursor: Cursor) -> HealthCheck:
-    """Read a service's `healthcheck` section."""
-    fields = cursor.fields(keys.HEALTHCHECK)
-    if "disable" in fields and fields["disable"].attempt(Cursor.boolean, True):
-        return HealthCheck(test=NO_TEST)
-    test = fields.get("test")
-    # As in Docker, an empty list means "not set".
-    is_inherited = test is None or (test.is_list and not test.items())
-    if is_inherited and cursor.engine != DOCKER:
-        raise cursor.needs_container(
-            "healthcheck without test",
-            f"there is no image to inherit a test from: add 'test', or {USE_DOCKER_HINT}",
-        )
-    if "start_interval" in fields and "start_period" not in fields:
-        fields["start_interval"].warn("start_interval has no effect without start_period")
-    settings: dict[str, Any] = fields.values(HEALTH, {"test": _test})
-    return HealthCheck(**settings)
-
-
-def _test(cursor: Cursor) -> tuple[str, ...]:
-    if cursor.is_scalar:
-        return ("CMD-SHELL", cursor.text())
-    test = cursor.texts()
-    match test:
-        case () | ("NONE",) | ("CMD-SHELL", _):
-            return test
-        case ("CMD", program, *_) if program:
-            return test
-    raise cursor.error(
-        "test must be a shell command string, or a list that starts with 'CMD' (followed by the "
-        "executable and its arguments), 'CMD-SHELL' (followed by one string) or 'NONE'"
-    )
 
 
 def _routes(cursor: Cursor) -> tuple[HttpRoute, ...]:

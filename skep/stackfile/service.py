@@ -31,6 +31,7 @@ from skep.stackfile.build import IMAGE, PULL_POLICY, ImageBuild, read_build
 from skep.stackfile.deploy import check_replicas, deploy_values, warn_if_healthcheck_needed
 from skep.stackfile.errors import StackFileError
 from skep.stackfile.files import Files
+from skep.stackfile.health import NO_TEST, read_health, read_ready
 from skep.stackfile.logs import read_log
 from skep.stackfile.mounts import has_only_named_volumes, read_mounts
 from skep.stackfile.networks import Networks
@@ -183,7 +184,9 @@ def _values(cursor: Cursor, fields: Fields) -> dict[str, Any]:
     """Read the settings that depend on several keys, keyed by spec field."""
     settings: dict[str, Any] = {"task.run.env": run.environment(cursor, fields)}
     if "healthcheck" in fields:
-        settings["task.run.health"] = fields.read("healthcheck", run.health, None)
+        settings["task.run.health"] = fields.read("healthcheck", read_health, None)
+    if "x-ready" in fields:
+        settings["task.run.ready"] = fields.read("x-ready", read_ready, None)
     if "x-schedule" in fields:
         settings["schedule"] = fields.read("x-schedule", _schedule, None)
     return settings | fields.read_settings("logging", read_log)
@@ -346,7 +349,11 @@ def _warn_about_updates(deploy: Fields, spec: ServiceSpec, ports: list[PlacedPor
     health = spec.task.run.health
     for name in ("update_config", "rollback_config"):
         is_updated = name in deploy and not spec.mode.is_job
-        if is_updated and (health is None or health.test == run.NO_TEST):
+        if (
+            is_updated
+            and spec.task.run.ready is None
+            and (health is None or health.test == NO_TEST)
+        ):
             warn_if_healthcheck_needed(deploy.section(name, keys.SECTIONS[f"deploy.{name}"]))
     host_ports = [port_cursor for port, port_cursor in ports if port.mode is PortMode.HOST]
     if host_ports and UpdateOrder.START_FIRST in (spec.update.order, spec.rollback.order):

@@ -20,11 +20,21 @@ class ServiceSpecOptions(ClusterOptions, RolloutOptions):
     stop_grace_period: str | None
     drain_timeout: str | None
     health_cmd: str | None
+    health_http: str | None
+    health_tcp: str | None
     health_interval: str | None
     health_timeout: str | None
     health_start_period: str | None
     health_start_interval: str | None
     health_retries: str | None
+    ready_cmd: str | None
+    ready_http: str | None
+    ready_tcp: str | None
+    ready_interval: str | None
+    ready_timeout: str | None
+    ready_start_period: str | None
+    ready_start_interval: str | None
+    ready_retries: str | None
     hostname: str | None
     init: bool | None
     read_only: bool | None
@@ -71,6 +81,7 @@ class ServiceSpecOptions(ClusterOptions, RolloutOptions):
     on_disconnect: str | None
     scratch_volumes: bool | None
     no_healthcheck: bool | None
+    no_ready: bool | None
     no_resolve_image: bool
     log_opt: list[str]
     command: list[str]
@@ -163,6 +174,8 @@ def add_to(command: Parser, *, is_new: bool) -> None:
             _add(command, option, is_new=is_new)
     text = "disable health checks; a running task is considered healthy"
     command.add_argument("--no-healthcheck", action="store_true", default=None, help=text)
+    text = "remove the readiness check; a healthy task is considered ready"
+    command.add_argument("--no-ready", action="store_true", default=None, help=text)
     command.switch("--no-resolve-image", "do not query the registry to resolve the image digest")
     log = LogPolicy()
     default = f" (default: max-size={log.max_bytes >> 20}M, max-file={log.max_files})"

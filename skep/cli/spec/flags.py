@@ -18,6 +18,7 @@ from skep.domain import wire_text
 from skep.domain.base import pairs, replace
 from skep.domain.options import values
 from skep.domain.options.containertypes import NETWORK_MODES
+from skep.domain.options.health import READY_DEFAULTS
 from skep.domain.options.option import Shape, value_at, with_value
 from skep.domain.options.ports import format_port
 from skep.domain.options.service import DEFAULT_SPEC, SERVICE
@@ -55,6 +56,7 @@ _NON_SPEC_OPTIONS = frozenset(
 # Subfields that are omitted from errors, because the message already identifies them.
 _IMPLIED_SUBFIELDS = ("name", "network", "published")
 _HEALTH = "task.run.health."
+_READY = "task.run.ready."
 _SCHEDULE = "schedule."
 
 Edit = Callable[[ServiceSpec], ServiceSpec]
@@ -109,7 +111,8 @@ def replace_field_with_flag(message: str, *, is_new: bool) -> str:
     path = re.sub(r"\[[0-9]+\]", "", path.removeprefix("spec."))
     flags = {
         option.field: f"--{flag.name}{'-add' if flag.removal and not is_new else ''}"
-        for option in SERVICE
+        # If several flags set a field, the first one is reported.
+        for option in reversed(SERVICE)
         if (flag := option.flag)
     }
     flags["task.run.container.network_mode"] = flags["task.networks"]
@@ -195,15 +198,10 @@ def _with_networks(spec: ServiceSpec, mode: str, networks: tuple[NetworkUse, ...
 def _shared_edit(options: ServiceSpecOptions) -> Edit:
     """Return a function that applies the flags shared by both commands to a spec."""
     specified = _specified_fields(options)
-    has_health_flags = any(field.startswith(_HEALTH) for field, _ in specified)
-    if has_health_flags and options.no_healthcheck:
-        raise Failure("--no-healthcheck conflicts with --health-* options", Exit.USAGE)
+    edit_checks = _checks_edit(options, specified)
 
     def describe(spec: ServiceSpec) -> ServiceSpec:
-        if options.no_healthcheck:
-            spec = with_value(spec, "task.run.health", HealthCheck(test=("NONE",)))
-        elif has_health_flags:
-            spec = _with_health(spec, has_test=f"{_HEALTH}test" in dict(specified))
+        spec = edit_checks(spec)
         if any(field.startswith(_SCHEDULE) for field, _ in specified):
             spec = _with_schedule(spec, dict(specified).get(f"{_SCHEDULE}cron"))
         for field, value in specified:
@@ -259,6 +257,33 @@ def _check_endpoint_mode(spec: ServiceSpec) -> None:
         )
 
 
+def _checks_edit(options: ServiceSpecOptions, specified: Sequence[tuple[str, Any]]) -> Edit:
+    """Return a function that adds or removes the checks that the flags refer to."""
+    has_health_flags = any(field.startswith(_HEALTH) for field, _ in specified)
+    if has_health_flags and options.no_healthcheck:
+        raise Failure("--no-healthcheck conflicts with --health-* options", Exit.USAGE)
+    has_ready_flags = any(field.startswith(_READY) for field, _ in specified)
+    if has_ready_flags and options.no_ready:
+        raise Failure("--no-ready conflicts with --ready-* options", Exit.USAGE)
+    for check in ("health", "ready"):
+        if sum(field == f"task.run.{check}.test" for field, _ in specified) > 1:
+            flags = f"--{check}-cmd, --{check}-http and --{check}-tcp"
+            raise Failure(f"{flags} are mutually exclusive", Exit.USAGE)
+
+    def edit(spec: ServiceSpec) -> ServiceSpec:
+        if options.no_healthcheck:
+            spec = with_value(spec, "task.run.health", HealthCheck(test=("NONE",)))
+        elif has_health_flags:
+            spec = _with_health(spec, has_test=f"{_HEALTH}test" in dict(specified))
+        if options.no_ready:
+            spec = with_value(spec, "task.run.ready", None)
+        elif has_ready_flags:
+            spec = _with_ready(spec, has_test=f"{_READY}test" in dict(specified))
+        return spec
+
+    return edit
+
+
 def _with_health(spec: ServiceSpec, *, has_test: bool) -> ServiceSpec:
     """Ensure that the spec has a health check for the --health-* flags to modify."""
     old = spec.task.run.health
@@ -268,6 +293,17 @@ def _with_health(spec: ServiceSpec, *, has_test: bool) -> ServiceSpec:
         raise Failure("the service has no health check to modify; add --health-cmd", Exit.USAGE)
     # A container without a test inherits the one from its image.
     return with_value(spec, "task.run.health", replace(old or HealthCheck(), test=()))
+
+
+def _with_ready(spec: ServiceSpec, *, has_test: bool) -> ServiceSpec:
+    """Ensure that the spec has a readiness check for the --ready-* flags to modify."""
+    if spec.task.run.ready is None and not has_test:
+        raise Failure(
+            "the service has no readiness check to modify; add --ready-cmd, --ready-http or "
+            "--ready-tcp",
+            Exit.USAGE,
+        )
+    return with_value(spec, "task.run.ready", spec.task.run.ready or READY_DEFAULTS)
 
 
 def _with_schedule(spec: ServiceSpec, cron: str | None) -> ServiceSpec:

@@ -174,7 +174,9 @@ def _task(spec: ServiceSpec) -> Iterator[Line]:
     if task.stop_after_disconnect_ns is not None:
         yield 1, "On disconnect", f"stop after {duration_text(task.stop_after_disconnect_ns)}"
     if run.health is not None:
-        yield 1, "Health check", _health(run.health)
+        yield 1, "Health check", _health(run.health, "unhealthy")
+    if run.ready is not None:
+        yield 1, "Readiness check", _health(run.ready, "not ready")
     for name, hooks in (
         ("Before start", run.pre_start),
         ("After start", run.post_start),
@@ -202,10 +204,10 @@ def _task(spec: ServiceSpec) -> Iterator[Line]:
         yield from ((2, name, value) for name, value in container_settings)
 
 
-def _health(health: HealthCheck) -> str:
+def _health(health: HealthCheck, failed: str) -> str:
     if health.test == ("NONE",):
         return "none"
-    timing = f"every {duration_text(health.interval_ns)}, unhealthy after {health.retries} failures"
+    timing = f"every {duration_text(health.interval_ns)}, {failed} after {health.retries} failures"
     return f"{health_test(health.test)}, {timing}"
 
 

@@ -10,6 +10,7 @@ import re
 
 from skep.domain.base import Pairs, Struct, encode, replace
 from skep.domain.checks.container import check_container, check_files, check_network_mode
+from skep.domain.checks.health import check_health_checks
 from skep.domain.checks.hooks import check_hooks
 from skep.domain.checks.order import check_order
 from skep.domain.checks.project import check_local_paths, check_project_mounts
@@ -123,6 +124,7 @@ def check_service(spec: ServiceSpec, field: str = "spec") -> None:
     check_ports(spec, field)
     check_project_mounts(spec.task.run.mounts, f"{field}.task.run.mounts")
     _check_run(spec.task.run, f"{field}.task.run", spec.task.engine, spec.labels)
+    check_health_checks(spec, field)
     for name in ("cpu_nano", "memory_bytes"):
         limit, reserved = getattr(spec.task.limits, name), getattr(spec.task.reservations, name)
         if limit is not None and reserved is not None and reserved > limit:
@@ -337,8 +339,6 @@ def _check_run(run: RunSpec, field: str, engine: str, labels: Pairs) -> None:
         raise invalid_field(
             f"{field}.stop_signal", "unknown signal ''; use a signal such as SIGTERM"
         )
-    if run.health is not None and not run.health.test and engine == PROCESS:
-        raise invalid_field(f"{field}.health.test", "must start with NONE, CMD or CMD-SHELL")
 
 
 def check_request_id(request: Struct) -> None:

@@ -13,6 +13,7 @@ from skep.domain.base import Struct, replace
 from skep.domain.options.containertypes import NETWORK_MODES
 from skep.domain.options.dockerdefaults import INSERTED, without_defaults, written_defaults
 from skep.domain.options.dockervalues import BadField, is_empty, record, text, within
+from skep.domain.options.health import HEALTH
 from skep.domain.options.option import (
     Option,
     find,
@@ -23,7 +24,7 @@ from skep.domain.options.option import (
     with_value,
 )
 from skep.domain.options.privileges import from_privileges, to_privileges
-from skep.domain.options.service import HEALTH, SERVICE
+from skep.domain.options.service import SERVICE
 from skep.domain.options.types import amount, number
 from skep.domain.spec.imagename import with_digest
 from skep.domain.spec.modes import REPLICAS_LIMIT

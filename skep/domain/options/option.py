@@ -52,7 +52,7 @@ class Type:
     parse: Callable[[str], Any] = str
     """Converts text to a value, or to None for "not set". Raises BadValue."""
     write: Callable[[Any], Any] = same
-    """Converts a value to its stack file form."""
+    """Converts a value to its stack file form, or to None if it belongs under another key."""
     choices: Mapping[str, Any] = field(default_factory=dict)
     problem: Callable[[Any], str] = _no_problem
     """Validates a value or a single list item. Returns an error message, or "" if it is valid."""
@@ -208,8 +208,8 @@ def to_stack_file(
     """Convert a struct to its stack file form."""
     result: dict[str, Any] = {}
     for option, value in iter_non_default(struct, options, plain):
-        if option.key:
-            put(result, option.key, option.type.write(value))
+        if option.key and (written := option.type.write(value)) is not None:
+            put(result, option.key, written)
     return result
 
 

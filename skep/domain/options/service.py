@@ -19,6 +19,7 @@ from collections.abc import Iterator
 from skep.domain.options import confinement
 from skep.domain.options.container import CONTAINER
 from skep.domain.options.containertypes import NAME
+from skep.domain.options.health import HEALTH, READY, READY_DEFAULTS
 from skep.domain.options.hooks import HOOKS, STEPS
 from skep.domain.options.items import CONFIGS, MOUNTS, NETWORKS, SECRETS
 from skep.domain.options.option import Option, iter_admin_only, within
@@ -33,7 +34,6 @@ from skep.domain.options.servicetypes import (
     ON_DISCONNECT,
     PLATFORMS,
     PREFERENCES,
-    TEST,
     ZONE,
 )
 from skep.domain.options.types import (
@@ -66,33 +66,6 @@ from skep.domain.spec.service import (
     UpdateOrder,
 )
 
-HEALTH = (
-    Option("test", TEST, "test", "Test")
-    .with_flag("health-cmd", help="shell command that exits with 0 while a task is healthy")
-    .allow_deployers(),
-    Option("interval_ns", duration(10**6, zero_is_default=True), "interval", "Interval")
-    .with_flag("health-interval", help="time between health checks")
-    .allow_deployers(),
-    Option("timeout_ns", duration(10**6, zero_is_default=True), "timeout", "Timeout")
-    .with_flag("health-timeout", help="maximum duration of a health check")
-    .allow_deployers(),
-    Option("start_period_ns", duration(), "start_period", "StartPeriod")
-    .with_flag(
-        "health-start-period", help="startup period during which failed checks are not counted"
-    )
-    .allow_deployers(),
-    Option(
-        "start_interval_ns",
-        duration(10**6, zero_is_default=True),
-        "start_interval",
-        "StartInterval",
-    )
-    .with_flag("health-start-interval", help="time between health checks during the start period")
-    .allow_deployers(),
-    Option("retries", amount(), "retries", "Retries")
-    .with_flag("health-retries", help="consecutive failures needed to report a task as unhealthy")
-    .allow_deployers(),
-)
 SCHEDULE = (
     Option("cron", CRON, "cron")
     .with_flag(
@@ -279,7 +252,9 @@ CONTAINER_ONLY = (
 )
 # A spec with all defaults. Optional structs are present, so that their defaults are included.
 DEFAULT_SPEC = ServiceSpec(
-    name="", task=TaskSpec(run=RunSpec(health=HealthCheck())), schedule=Schedule(cron="")
+    name="",
+    task=TaskSpec(run=RunSpec(health=HealthCheck(), ready=READY_DEFAULTS)),
+    schedule=Schedule(cron=""),
 )
 # Fields that are set by Skep or outside this table.
 _INTERNAL_OPTIONS = tuple(
@@ -292,6 +267,7 @@ _INTERNAL_OPTIONS = tuple(
 SERVICE = (
     *within("task.run", "", "TaskTemplate.ContainerSpec.", _RUN),
     *within("task.run.health", "healthcheck.", "TaskTemplate.ContainerSpec.Healthcheck.", HEALTH),
+    *within("task.run.ready", "x-ready.", "", READY),
     Option("ports", PORTS, "ports", "EndpointSpec.Ports")
     .with_flag(
         "publish",

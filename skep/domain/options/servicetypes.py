@@ -38,39 +38,6 @@ CRON = Type(problem=_problem_from(check_schedule))
 ZONE = Type(problem=_problem_from(check_zone))
 
 
-def _shell_test(line: str) -> tuple[str, str]:
-    if not line.strip():
-        raise values.BadValue(
-            "command must not be empty; use --no-healthcheck to disable the health check"
-        )
-    return "CMD-SHELL", line
-
-
-def _write_test(test: tuple[str, ...]) -> str | list[str]:
-    return test[1] if test[0] == "CMD-SHELL" else list(test)
-
-
-def _test_problem(test: tuple[str, ...]) -> str:
-    match test:
-        case ("NONE", *_) | ("CMD", _, *_) | ("CMD-SHELL", _):
-            return ""
-        case ("CMD",) | ("CMD-SHELL",):
-            return f"{test[0]} requires a command"
-        case ("CMD-SHELL", *_):
-            return "CMD-SHELL takes exactly one string"
-    return "must start with NONE, CMD or CMD-SHELL"
-
-
-TEST = Type(
-    metavar="LINE",
-    parse=_shell_test,
-    write=_write_test,
-    problem=_test_problem,
-    to_docker=lambda test: list(test or ()),
-    from_docker=dockervalues.texts,
-)
-
-
 # 0s is a valid timeout here, so an empty string selects the default.
 DRAIN_TIMEOUT = Type(
     metavar="DURATION",

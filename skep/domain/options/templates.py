@@ -92,7 +92,8 @@ _IN_FILES = ("env", "config", "secret")
 
 # The fields of a RunSpec that may contain templates.
 TEMPLATED = (
-    *("command", "args", "env", "health.test", "mounts", "working_dir"),
+    *("command", "args", "env", "mounts", "working_dir"),
+    *("health.test", "ready.test", "leader.test"),
     *("container.hostname", "container.labels", "container.extra_hosts"),
     *("pre_start", "post_start", "pre_stop"),
 )

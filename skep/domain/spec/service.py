@@ -187,7 +187,7 @@ class HealthCheck(Struct, frozen=True, kw_only=True):
 
     test: tuple[str, ...] = ()
     """("CMD", executable, arguments...) or ("CMD-SHELL", command). ("NONE",) disables the check,
-    and an empty test uses the image's.
+    and an empty test uses the image's. ("HTTP", URL) and ("TCP", port) are built-in probes.
     """
     interval_ns: int = 30 * SECOND_NS
     timeout_ns: int = 30 * SECOND_NS
@@ -205,6 +205,11 @@ class HealthCheck(Struct, frozen=True, kw_only=True):
     def has_test(self) -> bool:
         """Whether the spec defines a test. Managers do not know whether the image has one."""
         return self.test[:1] not in ((), ("NONE",))
+
+    @property
+    def is_builtin(self) -> bool:
+        """Whether the test is a built-in probe. See `skep.domain.spec.probes`."""
+        return self.test[:1] in (("HTTP",), ("TCP",))
 
     @property
     def start_bound_ns(self) -> int:
@@ -469,6 +474,7 @@ class ServiceSpec(Struct, frozen=True, kw_only=True, cache_hash=True):
             and policy.condition is RestartCondition.ANY
             and not (self.mode.is_job or self.ports or self.exposed or self.routes)
             and (health is None or health.test == ("NONE",))
+            and self.task.run.ready is None
         )
 
 

@@ -689,3 +689,13 @@ def test_global_service_rejects_replicas() -> None:
         create("--mode", "global", "--replicas", "1")
     with pytest.raises(Failure, match=pattern):
         update(spec, "--replicas", "1")
+
+
+def test_readiness_flags_add_change_and_remove_the_check() -> None:
+    spec = update(update(PLAIN, "--ready-tcp", "5432"), "--ready-timeout", "1s")
+    assert spec.task.run.ready == HealthCheck(test=("TCP", "5432"), interval_ns=2 * S, timeout_ns=S)
+    assert update(spec, "--no-ready") == PLAIN
+    with pytest.raises(Failure, match="no readiness check to modify"):
+        update(PLAIN, "--ready-interval", "1s")
+    with pytest.raises(Failure, match="mutually exclusive"):
+        update(PLAIN, "--health-cmd", "probe", "--health-http", "80/")

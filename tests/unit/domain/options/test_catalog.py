@@ -34,6 +34,7 @@ from skep.domain.spec.storage import FileReference, Mount, MountKind
 INTERNAL_FIELDS = {
     *("name", "task.engine", "task.run.image_digest", "task.run.health.unset"),
     *("written_defaults", "fencing"),
+    "task.run.ready.unset",
 }
 
 

@@ -283,10 +283,9 @@ class DockerEngine:
     async def probe(self, task_id: TaskId, health: HealthCheck) -> str | None:
         """Run a task's health check once. Raises Retryable if the engine does not respond."""
         task = self._get(task_id)
-        check = task.record.health or health
         if not task.is_running:
             return probe.NOT_RUNNING
-        return await probe.run(self._api, self._env, self._work, task.record.container_id, check)
+        return await probe.run(self._api, self._env, self._work, task.record.container_id, health)
 
     async def run_hook(self, task_id: TaskId, run: HookRun) -> str:
         if run.is_confined:
