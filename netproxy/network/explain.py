@@ -6,7 +6,13 @@ import asyncio
 from collections.abc import Iterable, Iterator, Mapping
 
 from skep.domain.base import NetworkId, TaskId
-from skep.domain.messages.endpoints import Endpoint, NameResolution, Probe, ServiceEndpoints
+from skep.domain.messages.endpoints import (
+    LEADER_PREFIX,
+    Endpoint,
+    NameResolution,
+    Probe,
+    ServiceEndpoints,
+)
 from skep.netproxy.core.dataplane import Dataplane
 from skep.netproxy.core.snapshot import ClusterSnapshot
 from skep.netproxy.dns.core.zones import NetworkZone, Record
@@ -65,10 +71,8 @@ class NameDiagnoser:
         if probes:
             await asyncio.wait(probes)
         shadowed = self._shadowed_services(record.name, attached.network_ids, stack)
-        is_starting = any(endpoint.is_starting for endpoint, _, _ in targets)
         notes = (
-            "" if targets else "the service has no healthy task",
-            "the name leads to a task that is still starting" if is_starting else "",
+            _describe_targets(record, [s for s, _ in services], [e for e, _, _ in targets]),
             "inside this task, its own service's name resolves to the task itself"
             if any(record.name in zone.records for zone in own)
             else "",
@@ -96,11 +100,13 @@ class NameDiagnoser:
         """Yield each endpoint that a name resolves to, with its address and a port to probe."""
         service, is_vip = owner
         ports = [p.target for p in service.exposed] + [p.target for p in service.ports]
-        starting = () if is_vip else (task for task in service.others if task.is_starting)
-        for endpoint in dict.fromkeys((*service.reachable, *starting)):
+        others = sorted(service.others, key=lambda task: task.name_rank)
+        remaining = set(record.addresses)
+        for endpoint in service.reachable if is_vip else (*service.endpoints, *others):
             address = self._plane.addressing.task(endpoint, network_id)
-            # The name may refer to a single task.
-            if is_vip or address in record.addresses:
+            # The name may refer to a single task, and the tasks of a slot may share an address.
+            if is_vip or address in remaining:
+                remaining.discard(address)
                 yield endpoint, address, ports[0] if ports else None
 
     def _shadowed_services(self, name: str, networks: Iterable[NetworkId], stack: str) -> str:
@@ -126,3 +132,24 @@ class NameDiagnoser:
             latency_ns=latency_ns,
             error=error,
         )
+
+
+def _describe_targets(
+    record: Record, services: list[ServiceEndpoints], targets: list[Endpoint]
+) -> str:
+    """Return a note if a name leads to no task, or to one that does not accept traffic."""
+    if not targets and record.is_fallback:
+        if not record.name.startswith(LEADER_PREFIX):
+            return "the service has no running task"
+        if any(service.leader_id for service in services) and services[1:]:
+            return "the leader is ambiguous"
+        return "the service has no leader"
+    if not targets:
+        return "the service has no healthy task"
+    if any(task.is_starting for task in targets):
+        return "the name leads to a task that is still starting"
+    if any(task.is_dormant for task in targets):
+        return "the name leads to a task that is waiting to start or is on a lost node"
+    if any(task.name_rank for task in targets):
+        return "the name leads to a task that is starting, stopping, unhealthy or not ready"
+    return ""

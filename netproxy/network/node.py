@@ -40,6 +40,7 @@ from skep.netproxy.network.core.attachments import (
     DnsAddresses,
     ForgottenTasks,
     conflicting_tasks,
+    is_missing_names,
     stacks_of,
     zones_of,
 )
@@ -61,8 +62,8 @@ T = TypeVar("T")
 # A DNS update takes milliseconds. A hung DNS process is killed and replaced, but the data plane
 # does not wait for that.
 DNS_TIMEOUT_S = 5.0
-# Managers send a network and its services when its first task is assigned to this node. The worker
-# may learn about the task slightly earlier.
+# Managers send a task's names when it is assigned, along with its networks if they are new to this
+# node. The worker may learn about the task slightly earlier.
 NETWORK_WAIT_S = 1.0
 # A task with its own namespace is reachable on all of its networks, so it listens on the wildcard
 # address.
@@ -340,7 +341,10 @@ class NodeNetwork:
         return tuple(problems)
 
     async def _await_networks(self, request: AttachRequest) -> None:
-        while self._missing_network(request) is not None:
+        """Wait for a task's networks and names, so that it can resolve itself once it starts."""
+        while request.task_id not in self.attached.by_task and (
+            self._missing_network(request) or is_missing_names(request, self._snapshot.services)
+        ):
             await self._networks_changed.wait()
 
     def _missing_network(self, request: AttachRequest) -> NetworkId | None:

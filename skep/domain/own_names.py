@@ -9,6 +9,7 @@ import re
 from collections.abc import Sequence
 
 from skep.domain.base import Pairs
+from skep.domain.members import is_numbered
 from skep.domain.spec.probes import HTTP, TCP
 from skep.domain.spec.service import EndpointMode, ServiceSpec
 
@@ -54,6 +55,12 @@ def list_service_names(spec: ServiceSpec, stack: str) -> tuple[str, ...]:
     short = spec.name.removeprefix(f"{stack}_")
     has_short = stack and any(short in use.aliases for use in spec.task.networks)
     return (spec.name.lower(), short.lower()) if has_short else (spec.name.lower(),)
+
+
+def needs_own_names(spec: ServiceSpec) -> bool:
+    """Return whether a service's tasks have identities that they may look up as they start."""
+    has_identity = spec.task.run.container.hostname or spec.has_members or is_numbered(spec)
+    return bool(spec.task.networks and has_identity)
 
 
 def serves_dns(spec: ServiceSpec) -> bool:

@@ -11,7 +11,7 @@ import msgspec
 
 from skep.domain.base import SECOND_NS
 from skep.domain.messages.control import ServiceView
-from skep.domain.messages.endpoints import Diagnosis, NameResolution, Probe
+from skep.domain.messages.endpoints import LEADER_PREFIX, Diagnosis, NameResolution, Probe
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Service, Task
 from skep.domain.spec.service import NetworkUse, ServiceSpec
@@ -22,6 +22,7 @@ SIMILARITY_CUTOFF = 0.7
 NAMES_SHOWN = 10
 UNKNOWN = "unknown"
 VIP = "vip"
+_PREFIX = re.compile(r"^(?:tasks|members|leader)\.")
 _TASK_NAME = re.compile(r"(?P<service>.+)\.[0-9]+")
 
 
@@ -156,7 +157,9 @@ def _probe_result(probe: EndpointProbe) -> str:
 
 def _resolved_advice(inputs: ResolutionInput) -> Iterable[str]:
     probes = inputs.response.probes
-    if not probes:
+    if not probes and inputs.response.name.lower().startswith(LEADER_PREFIX):
+        yield _leader_advice(inputs)
+    elif not probes:
         yield f"no ready tasks; run 'skep service why {inputs.response.service}' for details"
     elif all(probe.latency_ns is None and not probe.error for probe in probes):
         yield (
@@ -171,6 +174,15 @@ def _resolved_advice(inputs: ResolutionInput) -> Iterable[str]:
         )
     else:
         yield from _failing_nodes(inputs, probes)
+
+
+def _leader_advice(inputs: ResolutionInput) -> str:
+    name = inputs.response.service
+    if inputs.response.sharing:
+        return f"use the service's full name, such as {LEADER_PREFIX}{name}"
+    if any(s.name == name and s.spec.task.run.leader is None for s in _services(inputs)):
+        return f"service {name} has no leader check; set x-members.leader in its stack file"
+    return f"no single task passes the leader check; run 'skep service why {name}' for details"
 
 
 def _failing_nodes(inputs: ResolutionInput, probes: Sequence[Probe]) -> Iterable[str]:
@@ -248,7 +260,7 @@ def _unreachable_advice(
 
 def _service_name(name: str) -> str:
     """Extract the service name from a DNS name such as "tasks.web" or "web.2"."""
-    plain = name.rstrip(".").removeprefix("tasks.")
+    plain = _PREFIX.sub("", name.rstrip("."))
     numbered = _TASK_NAME.fullmatch(plain)
     return numbered["service"] if numbered else plain
 

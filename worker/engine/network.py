@@ -30,7 +30,7 @@ from skep.domain.messages.attach import (
 )
 from skep.domain.messages.session import Assignment
 from skep.domain.options.templates import referenced_vips
-from skep.domain.own_names import serves_dns
+from skep.domain.own_names import needs_own_names, serves_dns
 from skep.domain.rows.objects import Task
 from skep.domain.spec.service import PROCESS, ServiceSpec
 from skep.errors import CallError, Code, Retryable
@@ -124,6 +124,7 @@ class TaskNetwork:
             has_health_check=needs.has_health_check,
             serves_dns=needs.serves_dns,
             resolvers=run.container.dns or default_resolvers,
+            needs_own_names=needs_own_names(assignment.spec),
         )
         self._live.add(task.id)
         try:

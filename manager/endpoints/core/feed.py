@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import itertools
 from bisect import bisect_left
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Set
 from typing import Generic, TypeVar, cast
 
 import msgspec
@@ -23,13 +23,14 @@ from skep.domain.messages.endpoints import (
     NetworkAttachment,
     NetworkEntry,
     NodeEntry,
+    ServiceContext,
     ServiceEndpoints,
     project_network,
     project_node,
     project_service,
 )
 from skep.domain.options.templates import task_hostname
-from skep.domain.rows.nodes import Node
+from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Network, Service, Task
 from skep.domain.spec.service import ServiceSpec
 from skep.manager.endpoints.core.node_view import EndpointIndex, NodeNetworks
@@ -96,11 +97,15 @@ class EndpointFeed:
         self._networks: _Entries[NetworkId, NetworkEntry] = _Entries()
         self._index = EndpointIndex()
         self._node_networks = NodeNetworks()
+        self._down_nodes: set[NodeId] = set()
 
     def reset(self, view: View, version: int) -> None:
         """Rebuild the feed from `view`. Existing subscribers will receive the full state."""
         self.version = self.last_change = self._floor = version
-        self._services = _Entries((row.id, _project(view, row)) for row in view.all(Service))
+        self._down_nodes = {row.id for row in view.all(Node) if row.state is NodeState.DOWN}
+        self._services = _Entries(
+            (row.id, _project(view, row, self._down_nodes)) for row in view.all(Service)
+        )
         self._nodes = _Entries((row.id, project_node(row)) for row in view.all(Node))
         self._networks = _Entries((row.id, project_network(row)) for row in view.all(Network))
         self._index = EndpointIndex(self._services.present.values(), self._ingress())
@@ -115,7 +120,7 @@ class EndpointFeed:
             is_changed |= self._apply_change(view, change, services)
         for service_id in services:
             service = view.get(Service, service_id)
-            projected = None if service is None else _project(view, service)
+            projected = None if service is None else _project(view, service, self._down_nodes)
             if self._services.set(service_id, projected, version):
                 is_changed = True
                 self._index.set(service_id, projected)
@@ -153,6 +158,10 @@ class EndpointFeed:
                 if is_changed := self._nodes.set(node_id, node_entry, self.version):
                     # Hostnames may contain the node's name.
                     affected = (s.id for s in view.all(Service) if _has_templated_hostname(s))
+                is_down = node is not None and node.state is NodeState.DOWN
+                if is_down != (node_id in self._down_nodes):
+                    self._down_nodes ^= {node_id}
+                    affected = (*affected, *(t.service_id for t in view.tasks_of_node(node_id)))
             case Network(id=network_id, name=name):
                 network = view.get(Network, network_id)
                 entry = None if network is None else project_network(network)
@@ -265,10 +274,12 @@ def _chunks(services: Iterable[tuple[int, msgspec.Raw]]) -> list[list[msgspec.Ra
     return chunks
 
 
-def _project(view: View, service: Service) -> ServiceEndpoints | None:
+def _project(view: View, service: Service, down_nodes: Set[NodeId]) -> ServiceEndpoints | None:
     tasks, attachments = view.tasks_of_service(service.id), _network_attachments(view, service)
     stack = stack_name(view, service)
-    return project_service(service, tasks, attachments, _Hostnames(view, stack).hostname_of, stack)
+    hostname_of = _Hostnames(view, stack).hostname_of
+    context = ServiceContext(stack=stack, hostname_of=hostname_of, down_nodes=down_nodes)
+    return project_service(service, tasks, attachments, context)
 
 
 class _Hostnames:

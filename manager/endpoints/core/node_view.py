@@ -180,6 +180,7 @@ class EncodedEndpoints:
         visible = shared | self._ingress
         return replace(
             service,
+            leader_id=service.leader_id if shared else None,
             networks=tuple(item for item in service.networks if item.network_id in visible),
             vips=tuple(item for item in service.vips if item.network_id in visible),
             endpoints=tuple(_restrict_to_networks(visible, service.endpoints)),

@@ -36,6 +36,10 @@ class Record(Struct, frozen=True, kw_only=True):
     reverse: bool = True
     is_ordered: bool = False
     """Whether responses keep the order of the addresses instead of rotating them."""
+    pointer: str = ""
+    """If set, PTR queries for the addresses return exactly this name. Requires `reverse`."""
+    is_fallback: bool = False
+    """Whether the record applies only if the name has no other meaning in any zone of the scope."""
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -193,13 +197,16 @@ class Zone:
     def name_of(self, address: str) -> str | None:
         """Return the name for a reverse lookup of `address`.
 
-        If there are several, prefer the name with the fewest addresses, so that a task's name wins
+        A record's `pointer` comes first. Other names are qualified with the network's name. If
+        there are several, prefer the name with the fewest addresses, so that a task's name wins
         over a service's. Ties are broken alphabetically.
         """
         names = self._names_by_address.get(address)
         if not names:
             return None
-        return min(names, key=lambda name: (self.entries[name].count, name))
+        pointer = max(self.entries[name].record.pointer for name in names)
+        best = min(names, key=lambda name: (self.entries[name].count, name))
+        return pointer or f"{best}.{self.name}"
 
     def covers(self, address: str) -> bool:
         """Return whether an address is in one of the network's subnets."""
@@ -314,23 +321,28 @@ class ZoneStore:
         return (Outcome.FORWARD if is_external and view.scope.forwards else Outcome.UNKNOWN), None
 
     def _find(self, view: ScopeState, name: str) -> Entry | None:
+        fallback = None
         for zone in self._zones(view):
             entry = zone.entries.get(name)
             if entry is not None:
-                return entry
+                if not entry.record.is_fallback:
+                    return entry
+                fallback = fallback or entry
         for zone in self._zones(view):
             if name.endswith(f".{zone.name}"):
                 entry = zone.entries.get(name[: -len(zone.name) - 1])
                 if entry is not None:
-                    return entry
-        return None
+                    if not entry.record.is_fallback:
+                        return entry
+                    fallback = fallback or entry
+        return fallback
 
     def find_address(self, view: ScopeState, address: str) -> tuple[Outcome, str | None]:
-        """Reverse-resolve an address in a scope. The name is qualified with its network's name."""
+        """Reverse-resolve an address in a scope; see `Zone.name_of`."""
         for zone in self._zones(view):
             name = zone.name_of(address)
             if name is not None:
-                return Outcome.FOUND, f"{name}.{zone.name}"
+                return Outcome.FOUND, name
         if not view.scope.forwards or any(zone.covers(address) for zone in self._zones(view)):
             return Outcome.UNKNOWN, None
         return Outcome.FORWARD, None

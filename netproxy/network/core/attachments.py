@@ -140,6 +140,15 @@ def stacks_of(request: AttachRequest) -> frozenset[tuple[NetworkId, str]]:
     return frozenset((attachment.network_id, request.stack) for attachment in attachments)
 
 
+def is_missing_names(
+    request: AttachRequest, services: Mapping[ServiceId, ServiceEndpoints]
+) -> bool:
+    """Return whether a task needs its own names and is not among the received endpoints."""
+    service = services.get(request.service_id)
+    tasks = () if service is None else (*service.others, *service.endpoints)
+    return request.needs_own_names and all(task.task_id != request.task_id for task in tasks)
+
+
 @dataclass
 class ForgottenTasks:
     """Recovery state for running tasks that were lost with an unreadable attachments file.

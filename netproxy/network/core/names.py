@@ -10,7 +10,8 @@ stack's service first, on any of its networks, even if that service has no healt
 with tasks on this node therefore has separate zones, which are searched first.
 
 A task's hostname and `<task name>.<task ID>` resolve to the task only if nothing else has that
-name, because many stack files use the service name as the hostname.
+name, because many stack files use the service name as the hostname. See `task_names` for the
+lifetime of these names, and `member_names` for `members.<service>` and `leader.<service>`.
 """
 
 from __future__ import annotations
@@ -22,13 +23,28 @@ from collections.abc import Iterable, Iterator, Mapping, Set
 from dataclasses import dataclass
 
 from skep.domain.base import NetworkId, ServiceId, TaskId
-from skep.domain.messages.endpoints import Endpoint, NetworkEntry, ServiceEndpoints
-from skep.domain.rows.objects import default_hostname
+from skep.domain.messages.endpoints import (
+    LEADER_PREFIX,
+    MEMBERS_PREFIX,
+    NetworkEntry,
+    ServiceEndpoints,
+)
 from skep.domain.spec.service import EndpointMode
-from skep.netproxy.core.addressing import Addressing
+from skep.netproxy.core.addressing import Addressing, KernelAddressing
 from skep.netproxy.core.deltamap import DeltaMap, changed
 from skep.netproxy.core.snapshot import ClusterSnapshot
 from skep.netproxy.dns.core.zones import NetworkZone, Record, key_of, merge
+from skep.netproxy.network.core.member_names import (
+    build_member_records,
+    list_base_names,
+    merge_member_records,
+)
+from skep.netproxy.network.core.task_names import (
+    Host,
+    build_host_record,
+    find_hosts,
+    list_slot_owners,
+)
 
 # Larger than the number of tasks in a cluster. Each entry uses about 300 bytes.
 _TASK_CACHE_SIZE = 1 << 17
@@ -39,19 +55,20 @@ class _ServiceNames:
     """The records of one service on one network, by lookup key.
 
     `service_names` take precedence over the aliases of other services. `tasks` provides the
-    hostname records.
+    hostname records. A service that is being removed has only `tasks`.
     """
 
     own: Mapping[str, Record]
     aliases: Mapping[str, Record]
     service_names: tuple[str, ...]
-    tasks: Mapping[TaskId, tuple[Endpoint, str]]
+    tasks: Mapping[TaskId, Host]
+    members: Mapping[str, Record]
     stack: str = ""
 
     @property
     def keys(self) -> Set[str]:
         """All lookup keys, including aliases."""
-        return self.own.keys() | self.aliases.keys() if self.aliases else self.own.keys()
+        return {*self.own, *self.aliases, *self.members}
 
     def records(self, key: str, *, is_service_name: bool) -> Iterator[Record]:
         """Yield the records for a key, ignoring aliases if the key is a service name."""
@@ -62,7 +79,7 @@ class _ServiceNames:
             yield self.aliases[key]
 
 
-_NO_NAMES = _ServiceNames({}, {}, (), {})
+_NO_NAMES = _ServiceNames({}, {}, (), {}, {})
 
 
 class ZoneBuilder:
@@ -117,8 +134,8 @@ class _Network:
         self._names: dict[ServiceId, _ServiceNames] = {}
         self._services: dict[str, set[ServiceId]] = {}
         self._service_names: Counter[str] = Counter()
-        # Task IDs and addresses by hostname. There is usually one task per hostname.
-        self._hosts: dict[str, tuple[tuple[TaskId, str], ...]] = {}
+        # Tasks by hostname. There is usually one task per hostname.
+        self._hosts: dict[str, dict[TaskId, Host]] = {}
         self._records: DeltaMap[str, Record] = DeltaMap()
         self.zone = self._zone(entry)
 
@@ -126,22 +143,27 @@ class _Network:
         self, entry: NetworkEntry, changed: Mapping[ServiceId, ServiceEndpoints | None]
     ) -> None:
         """Update the records of the changed services. None means the service was removed."""
-        # With no services, any remaining records belong to a removed stack.
-        touched = set() if self._names else set(self._records)
+        touched = set(self._records) if self._is_removed else set()
         for service_id, service in changed.items():
             if self._is_relevant(service_id, service):
                 touched.update(self._replace(service_id, service))
         changes = {key: self._record(key) for key in touched}
-        if self._stack and not self._names:
+        if self._is_removed:
             # The stack's last tasks are stopping. A name such as `db` must not start resolving to
             # another stack's service.
-            changes.update((key, Record(name=key, addresses=())) for key in self._records)
+            for key in self._records:
+                changes[key] = self._record(key) or Record(name=key, addresses=())
         records = self._records.with_changes(changes)
         subnets = self._addressing.subnets(entry)
         is_same = (entry.name, subnets) == (self.zone.name, self.zone.subnets)
         if records is not self._records or not is_same:
             self._records = records
             self.zone = self._zone(entry)
+
+    @property
+    def _is_removed(self) -> bool:
+        """Whether this is the zone of a stack that has no services left."""
+        return bool(self._stack) and not any(names.own for names in self._names.values())
 
     def _is_relevant(self, service_id: ServiceId, service: ServiceEndpoints | None) -> bool:
         """Return whether a service has or had records in this zone.
@@ -163,56 +185,55 @@ class _Network:
         """Replace a service's records, and return the keys that changed."""
         network_id = self._network_id
         before = self._names.pop(service_id, _NO_NAMES)
-        after = _NO_NAMES
-        attachments = [] if service is None else service.networks
-        aliases = [p.aliases for p in attachments if p.network_id == network_id]
-        if service is not None and aliases:
-            after = _names_of(self._addressing, service, network_id, itertools.chain(*aliases))
+        after = _NO_NAMES if service is None else _names_of(self._addressing, service, network_id)
+        if after is not _NO_NAMES:
             self._names[service_id] = after
         if after.service_names != before.service_names:
             self._service_names.subtract(before.service_names)
             self._service_names.update(after.service_names)
-        for key in before.keys - after.keys:
+        old_keys, new_keys = before.keys, after.keys
+        for key in old_keys - new_keys:
             self._services[key].discard(service_id)
-        for key in after.keys - before.keys:
+        for key in new_keys - old_keys:
             self._services.setdefault(key, set()).add(service_id)
         return (
             *_differing(before.own, after.own),
             *_differing(before.aliases, after.aliases),
-            *self._replace_hosts(before, after),
+            *_differing(before.members, after.members),
+            *(after.members if before.stack != after.stack else ()),
+            *self._replace_hosts(before.tasks, after.tasks),
         )
 
-    def _replace_hosts(self, before: _ServiceNames, after: _ServiceNames) -> Iterator[str]:
+    def _replace_hosts(
+        self, old: Mapping[TaskId, Host], new: Mapping[TaskId, Host]
+    ) -> Iterator[str]:
         """Replace the hostnames of a service's tasks, and yield the keys that may have changed."""
-        old = before.tasks
-        same = old if before.stack == after.stack else {}
-        changed = [task_id for task_id, task in after.tasks.items() if same.get(task_id) != task]
-        for task_id in (*changed, *(old.keys() - after.tasks.keys())):
-            for key in host_keys(old[task_id][0], before.stack) if task_id in old else ():
-                remaining = tuple(entry for entry in self._hosts.pop(key) if entry[0] != task_id)
-                if remaining:
-                    self._hosts[key] = remaining
+        changed = [task_id for task_id, host in new.items() if old.get(task_id) != host]
+        for task_id in (*changed, *(old.keys() - new.keys())):
+            for key in old[task_id].keys if task_id in old else ():
+                del self._hosts[key][task_id]
+                if not self._hosts[key]:
+                    del self._hosts[key]
                 yield key
         for task_id in changed:
-            endpoint, address = after.tasks[task_id]
-            for key in host_keys(endpoint, after.stack):
-                self._hosts[key] = (*self._hosts.get(key, ()), (task_id, address))
+            for key in new[task_id].keys:
+                self._hosts.setdefault(key, {})[task_id] = new[task_id]
                 yield key
 
     def _record(self, key: str) -> Record | None:
         """Return the merged record for a key, or None if no service has that name."""
         is_title = self._service_names[key] > 0
-        services = sorted(self._services.get(key, ()))
+        services = [self._names[service_id] for service_id in sorted(self._services.get(key, ()))]
         if not services:
             self._services.pop(key, None)
             del self._service_names[key]
-        records = [
-            r for s in services for r in self._names[s].records(key, is_service_name=is_title)
-        ]
-        if not records and key in self._hosts:
-            addresses = tuple(dict.fromkeys(address for _, address in sorted(self._hosts[key])))
-            return Record(name=key, addresses=addresses, reverse=False)
-        return merge(records).get(key)
+        if records := [r for s in services for r in s.records(key, is_service_name=is_title)]:
+            return merge(records)[key]
+        if key in self._hosts and (record := build_host_record(key, self._hosts[key].values())):
+            return record
+        services = [names for names in services if key in names.members]
+        named = [names for names in services if names.service_names[0] == key.partition(".")[2]]
+        return merge_member_records(key, [(n.stack, n.members[key]) for n in named or services])
 
     def check_invariants(self) -> None:
         """Assert internal consistency. Tests call this after every step."""
@@ -223,24 +244,31 @@ class _Network:
             for key in names.keys:
                 services.setdefault(key, set()).add(service_id)
         assert self._services == services
-        tasks = [(*task, n.stack) for n in self._names.values() for task in n.tasks.items()]
-        hosts = [(key, (i, at)) for i, (e, at), stack in tasks for key in host_keys(e, stack)]
-        assert sorted(hosts) == sorted(
-            (k, entry) for k, entries in self._hosts.items() for entry in entries
-        )
-        if self._stack and not self._names:
-            assert not any(record.addresses for record in self.zone.records.values())
-            return
+        hosts: dict[str, dict[TaskId, Host]] = {}
+        for task_id, host in (item for n in self._names.values() for item in n.tasks.items()):
+            for key in host.keys:
+                hosts.setdefault(key, {})[task_id] = host
+        assert self._hosts == hosts
         records = {key: self._record(key) for key in services.keys() | self._hosts.keys()}
-        assert self.zone.records == {key: r for key, r in records.items() if r is not None}
+        actual = {k: r for k, r in self.zone.records.items() if r.addresses or not self._is_removed}
+        assert actual == {key: r for key, r in records.items() if r is not None}
+
+
+def _aliases_on(service: ServiceEndpoints, network_id: NetworkId) -> list[str] | None:
+    """Return a service's aliases on a network, or None if the service is not attached to it."""
+    aliases = [item.aliases for item in service.networks if item.network_id == network_id]
+    return list(dict.fromkeys(itertools.chain(*aliases))) if aliases else None
 
 
 def _names_of(
-    addressing: Addressing, service: ServiceEndpoints, network_id: NetworkId, aliases: Iterable[str]
+    addressing: Addressing, service: ServiceEndpoints, network_id: NetworkId
 ) -> _ServiceNames:
-    endpoints = [(e, addressing.task(e, network_id)) for e in service.reachable]
-    tasks = tuple(address for _, address in endpoints if address)
-    endpoints += [(e, addressing.task(e, network_id)) for e in _starting_peers(service)]
+    aliases = _aliases_on(service, network_id)
+    if aliases is None:
+        hosts = find_hosts(addressing, service, network_id, ()) if service.is_removing else {}
+        return _ServiceNames({}, {}, (), hosts, {}, service.stack) if hosts else _NO_NAMES
+    hosts = find_hosts(addressing, service, network_id, aliases)
+    tasks = tuple(hosts[e.task_id].address for e in service.reachable if e.task_id in hosts)
     # A fixed address comes first, and replaces the assigned one in DNS.
     vips = tuple(addressing.vip(v) for v in service.vips if v.network_id == network_id)[:1]
     # The name exists even if the service has no address.
@@ -250,44 +278,24 @@ def _names_of(
         Record(name=service.name, addresses=addresses, reverse=not is_direct),
         Record(name=f"tasks.{service.name}", addresses=tasks, reverse=False),
     )
-    own = dict(_task_record(e.name, at) for e, at in endpoints if at and e.name)
+    slots = [
+        _task_record(host.endpoint.name, host.address)
+        for host in list_slot_owners(hosts.values())
+        if host.endpoint.name
+    ]
+    own = dict(slots)
     titles = tuple(key_of(item.name) for item in by_name)
-    if len(own) < sum(bool(at) for _, at in endpoints) or not own.keys().isdisjoint(titles):
-        # Slow path for duplicate or unnamed tasks.
-        own = merge(Record(name=e.name, addresses=(at,)) for e, at in endpoints if at and e.name)
-        own = merge((*by_name, *own.values()))
+    if len(own) < len(slots) or not own.keys().isdisjoint(titles):
+        # Slow path for duplicate names.
+        own = merge((*by_name, *(record for _, record in slots)))
     else:
         own.update(merge(by_name))
     alias_records: list[Record] = []
-    for alias in dict.fromkeys(item for item in aliases if item != service.name):
+    for alias in (item for item in aliases if item != service.name):
         alias_records.append(Record(name=alias, addresses=addresses, reverse=False))
         alias_records.append(Record(name=f"tasks.{alias}", addresses=tasks, reverse=False))
-    hosts = {e.task_id: (e, at) for e, at in endpoints if at}
-    return _ServiceNames(own, merge(alias_records), titles, hosts, service.stack)
-
-
-def _starting_peers(service: ServiceEndpoints) -> list[Endpoint]:
-    """Return the starting tasks of a service that has healthy ones, unless they share a name."""
-    starting = [task for task in service.others if task.is_starting] if service.endpoints else []
-    if not starting:
-        return []
-    taken = {name for task in service.endpoints for name in (task.name, task.hostname) if name}
-    return [task for task in starting if taken.isdisjoint((task.name, task.hostname))]
-
-
-def host_keys(endpoint: Endpoint, stack: str = "") -> Set[str]:
-    """Return the lookup keys for a task's hostname and container names.
-
-    `<task name>.<task ID>` is Docker's container name and the value of `{{.Task.Name}}`. A stack's
-    tasks also have Compose's container names, such as `shop-web-1` and `shop_web_1`.
-    """
-    hostname = endpoint.hostname or default_hostname(endpoint.task_id)
-    keys = {key_of(hostname), key_of(f"{endpoint.name}.{endpoint.task_id}")}
-    if stack:
-        service, _, slot = endpoint.name.removeprefix(f"{stack}_").rpartition(".")
-        if slot.isdecimal():
-            keys.update(key_of(separator.join((stack, service, slot))) for separator in "-_")
-    return keys
+    members = build_member_records(service, aliases, hosts)
+    return _ServiceNames(own, merge(alias_records), titles, hosts, members, service.stack)
 
 
 @functools.lru_cache(_TASK_CACHE_SIZE)
@@ -331,14 +339,13 @@ def lookup(
     """
     key = key_of(name)
     ordered = [(zone_id, zones[zone_id]) for zone_id in order if zone_id in zones]
-    for zone_id, zone in ordered:
-        if (record := zone.records.get(key)) is not None:
-            return zone_id, record
-    for zone_id, zone in ordered:
-        plain = key.removesuffix(f".{zone.name.lower()}")
-        if plain != key and (record := zone.records.get(plain)) is not None:
-            return zone_id, record
-    return None
+    candidates = [(zone_id, zone.records.get(key)) for zone_id, zone in ordered]
+    candidates += [
+        (zone_id, zone.records.get(key.removesuffix(f".{zone.name.lower()}")))
+        for zone_id, zone in ordered
+    ]
+    matches = ((zone_id, record) for zone_id, record in candidates if record is not None)
+    return min(matches, key=lambda match: match[1].is_fallback, default=None)
 
 
 def owners(
@@ -350,23 +357,26 @@ def owners(
     """
     key = name.lower()
     plain = key.removeprefix("tasks.")
-    by_alias, by_host = [], []
+    base = key.partition(".")[2] if key.startswith((MEMBERS_PREFIX, LEADER_PREFIX)) else None
+    by_alias, by_host, by_base = [], [], []
     for service in sorted(snapshot.services.values(), key=lambda item: item.service_id):
-        aliases = [item.aliases for item in service.networks if item.network_id == network_id]
-        if not aliases or (stack and service.stack != stack):
+        aliases = _aliases_on(service, network_id)
+        if (aliases is None and not service.is_removing) or (stack and service.stack != stack):
+            continue
+        # Both data planes have the same names.
+        hosts = find_hosts(KernelAddressing(), service, network_id, ()).values()
+        if any(key == key_of(host.endpoint.name) or key in host.keys for host in hosts):
+            by_host.append((service, False))
+        if aliases is None:
             continue
         is_vip = plain == key and service.endpoint_mode is EndpointMode.VIP
         if plain == service.name.lower():
             return [(service, is_vip)]
         if key in {item.name.lower() for item in service.endpoints}:
             return [(service, False)]
-        if plain in map(str.lower, itertools.chain(*aliases)):
+        if plain in map(str.lower, aliases):
             by_alias.append((service, is_vip))
-        if _has_host(service, key):
-            by_host.append((service, False))
-    return by_alias or by_host
-
-
-def _has_host(service: ServiceEndpoints, key: str) -> bool:
-    tasks = (*service.reachable, *_starting_peers(service))
-    return any(key == task.name.lower() or key in host_keys(task, service.stack) for task in tasks)
+        if base in list_base_names(service, aliases):
+            by_base.append((service, False))
+    named = [owner for owner in by_base if owner[0].name.lower() == base]
+    return by_alias or by_host or named or by_base

@@ -53,6 +53,10 @@ class AttachRequest(Struct, frozen=True, kw_only=True):
     """DNS servers for names outside the cluster, to use instead of the node's."""
     serves_dns: bool = False
     """Whether the task listens on port 53, which the node's DNS server must then leave free."""
+    needs_own_names: bool = False
+    """Whether the task may look itself up as soon as it starts. If so, the request waits briefly
+    for the task's names to reach this node.
+    """
 
 
 class AttachResponse(Struct, frozen=True, kw_only=True):

@@ -6,7 +6,8 @@ carries `from_version`. A netproxy at any other version requests the complete st
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator, Set
+from dataclasses import dataclass
 
 import msgspec
 
@@ -23,6 +24,8 @@ from skep.domain.base import (
     replace,
     wire_name,
 )
+from skep.domain.members import find_leader
+from skep.domain.name_ranks import is_member, rank_tasks
 from skep.domain.rows.nodes import WIREGUARD_KEY_ATTRIBUTE, Node
 from skep.domain.rows.objects import Attachment, Network, Service, Task, Vip
 from skep.domain.rows.states import DesiredState, TaskState
@@ -34,6 +37,9 @@ ENDPOINT_FORMAT = 2
 # A node label that lists ports, such as "80,443", which services may take over once other processes
 # release them.
 SERVICE_PORTS = "skep.service-ports"
+# Prefixes of a service's name in DNS, for all of its running tasks and for its leader.
+MEMBERS_PREFIX = "members."
+LEADER_PREFIX = "leader."
 
 
 class Endpoint(Struct, frozen=True, kw_only=True):
@@ -51,6 +57,13 @@ class Endpoint(Struct, frozen=True, kw_only=True):
     """The container's hostname, if the service sets one."""
     is_starting: bool = False
     """Whether the task is a stack's container that has not passed its health check yet."""
+    name_rank: int = 0
+    """For a task that does not serve traffic, its rank among such tasks of its slot, from 1. The
+    slot's names resolve to its serving tasks, or else to the lowest rank. If it is 0, as with older
+    managers, the task has names only while it accepts traffic.
+    """
+    is_dormant: bool = False
+    """Whether the task is on a lost node or is not allowed to start yet."""
 
 
 @wire_name("NetworkPlace")
@@ -87,6 +100,12 @@ class ServiceEndpoints(Struct, frozen=True, kw_only=True):
     """The service's creation time. Set only if it has Traefik labels."""
     claims: tuple[Claim, ...] = ()
     """The service's route claims, if it has Traefik labels."""
+    leader_id: TaskId | None = None
+    """The task that `leader.<service>` resolves to."""
+    is_job: bool = False
+    """Whether the service is a job, which may have inherited another service's hostname."""
+    is_removing: bool = False
+    """Whether the service is being removed. Only the names of its remaining tasks resolve."""
 
     @property
     def reachable(self) -> tuple[Endpoint, ...]:
@@ -300,6 +319,7 @@ def _is_starting(task: Task) -> bool:
     return (
         task.desired_state is DesiredState.RUNNING
         and task.status.state is TaskState.STARTING
+        # A readiness check is an explicit request to get no traffic until it passes.
         and task.status.is_ready
         and task.lost_at_ns is None
     )
@@ -310,58 +330,86 @@ def is_placed(task: Task) -> bool:
     return task.node_id is not None and not task.is_terminal
 
 
+@dataclass(frozen=True, kw_only=True)
+class ServiceContext:
+    """What the projection of a service needs from other rows."""
+
+    stack: str = ""
+    """Name of the service's stack."""
+    hostname_of: Callable[[Task], str] = lambda task: ""
+    """Returns the container hostname of a task."""
+    down_nodes: Set[NodeId] = frozenset()
+
+
 def project_service(
     service: Service,
     tasks: Iterable[Task],
     networks: Iterable[NetworkAttachment],
-    hostname: Callable[[Task], str] = lambda task: "",
-    stack: str = "",
+    context: ServiceContext | None = None,
 ) -> ServiceEndpoints | None:
     """Return the endpoints of a service on the given networks.
-
-    Args:
-        service: The service.
-        tasks: Its tasks.
-        networks: Its network attachments.
-        hostname: Returns the container hostname of a task.
-        stack: Name of the service's stack.
 
     Returns:
         None if the service has no ports, networks or routes, or if it is being removed and has no
             attached tasks left.
     """
+    context = context or ServiceContext()
     on_networks, routing = tuple(networks), routing_of(service.spec)
     if not (service.is_removing or service.ports or on_networks or routing.labels):
         return None
     placed = sorted((t for t in tasks if is_placed(t)), key=lambda t: t.id)
     if service.is_removing:
-        others = tuple(_endpoint(t) for t in placed if t.attachments)
+        others = tuple(_project_others(service, placed, context))
         if not others:
             return None
-        return ServiceEndpoints(service_id=service.id, name=service.name, others=others)
-    is_stack_container = bool(service.stack_id) and service.spec.task.engine == DOCKER
+        return ServiceEndpoints(
+            service_id=service.id,
+            name=service.name,
+            others=others,
+            stack=context.stack,
+            is_removing=True,
+        )
+    # A task that was told to stop is not marked as lost when its node goes down.
+    leader = find_leader(t for t in placed if t.node_id not in context.down_nodes)
     return ServiceEndpoints(
         service_id=service.id,
         name=service.name,
         ports=service.ports or (),
-        endpoints=tuple(_endpoint(t, hostname(t)) for t in placed if is_serving(t)),
+        endpoints=tuple(_endpoint(t, context.hostname_of(t)) for t in placed if is_serving(t)),
         endpoint_mode=service.spec.endpoint_mode,
         exposed=service.spec.exposed,
         networks=on_networks,
         vips=service.vips,
-        others=tuple(
-            replace(_endpoint(t, hostname(t)), is_starting=True)
-            if is_stack_container and _is_starting(t)
-            else _endpoint(t)
-            for t in placed
-            if t.attachments and not is_serving(t)
-        ),
+        others=tuple(_project_others(service, (t for t in placed if not is_serving(t)), context)),
         router_labels=routing.labels,
         routed=routing.ports,
-        stack=stack,
+        stack=context.stack,
         created_at_ns=service.created_at_ns if routing.labels else 0,
         claims=service.claims,
+        leader_id=None if leader is None else leader.id,
+        is_job=service.spec.mode.is_job,
     )
+
+
+def _project_others(
+    service: Service, tasks: Iterable[Task], context: ServiceContext
+) -> Iterator[Endpoint]:
+    """Yield the endpoints of tasks that do not serve traffic."""
+    attached = [task for task in tasks if task.attachments]
+    lost = {t.id for t in attached if t.lost_at_ns is not None or t.node_id in context.down_nodes}
+    ranks = rank_tasks(attached, lost)
+    is_stack_container = bool(service.stack_id) and service.spec.task.engine == DOCKER
+    for task in attached:
+        if task.origin is not None:
+            # A one-off run has the hostname of the slot that it stands in for.
+            yield _endpoint(task)
+            continue
+        yield replace(
+            _endpoint(task, context.hostname_of(task)),
+            is_starting=is_stack_container and not service.is_removing and _is_starting(task),
+            name_rank=ranks[task.id],
+            is_dormant=task.id in lost or not is_member(task),
+        )
 
 
 def _endpoint(task: Task, hostname: str = "") -> Endpoint:

@@ -10,11 +10,15 @@ from ipaddress import IPv4Network
 from typing import TypeVar
 
 from skep.domain.base import NetworkId, NodeId, TaskId
+from skep.domain.members import find_leader
 from skep.domain.messages.endpoints import is_placed, is_serving
-from skep.domain.rows.nodes import Node
+from skep.domain.options.templates import task_hostname
+from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Network, Service, Task
 from skep.domain.rows.stacks import Stack
+from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.service import EndpointMode, PortMode
+from skep.manager.services.revisions import spec_of, stack_name
 from skep.manager.store.core.tables import View
 from skep.netproxy.dns.core.zones import NetworkChange, ZoneStore
 from skep.netproxy.network.core.names import network_of
@@ -50,28 +54,85 @@ def expected_names(view: View, node_id: NodeId) -> dict[NetworkId, Records]:
 def _names_on(view: View, network: Network) -> Records:
     records: dict[str, set[str]] = {}
     aliases: dict[str, set[str]] = {}
-    hosts: dict[str, set[str]] = {}
+    fallbacks: dict[str, set[str]] = {}
+    hosts: dict[str, list[Task]] = {}
     for service in view.all(Service):
         uses = [use for use in service.spec.task.networks if use.network == network.name]
-        if service.is_removing or not uses:
+        if not (uses or service.is_removing):
             continue
-        tasks = {task.name: _address(task, network.id) for task in _serving(view, service)}
-        task_addresses = {address for address in tasks.values() if address}
+        live = [
+            task
+            for task in view.tasks_of_service(service.id)
+            if is_placed(task) and task.origin is None and _address(task, network.id)
+        ]
+        for task in live:
+            for name in _own_names(view, task):
+                hosts.setdefault(name.lower(), []).append(task)
+        if service.is_removing:
+            continue
+        task_addresses = {_address(task, network.id) for task in _serving(view, service)} - {""}
         vips = {vip.address for vip in service.vips if vip.network_id == network.id}
         service_addresses = (
             task_addresses if service.spec.endpoint_mode is EndpointMode.DNSRR else vips
         )
         records[service.name] = service_addresses
         records[f"tasks.{service.name}"] = task_addresses
-        records.update((name, {address}) for name, address in tasks.items() if address)
         for alias in uses[0].aliases:
             aliases.setdefault(alias, set()).update(service_addresses)
             aliases.setdefault(f"tasks.{alias}", set()).update(task_addresses)
-        for task in _serving(view, service):
-            if address := _address(task, network.id):
-                for name in (task.id[:12], f"{task.name}.{task.id}", *_compose_names(view, task)):
-                    hosts.setdefault(name.lower(), set()).add(address)
-    return {name: frozenset(addresses) for name, addresses in (hosts | aliases | records).items()}
+        members = [task for task in live if _is_member(view, task)]
+        leader = find_leader(task for task in live if not _is_lost(view, task))
+        for name in (service.name, *uses[0].aliases):
+            for prefix, tasks in (("members", members), ("leader", [leader] if leader else [])):
+                addresses = (_address(task, network.id) for task in tasks)
+                fallbacks.setdefault(f"{prefix}.{name}", set()).update(addresses)
+    own = {
+        name: {_address(task, network.id) for task in owners}
+        for name, tasks in hosts.items()
+        if (owners := _owners(view, tasks))
+    }
+    return {name: frozenset(at) for name, at in (fallbacks | own | aliases | records).items()}
+
+
+def _own_names(view: View, task: Task) -> tuple[str, ...]:
+    spec = spec_of(view, task.service_id, task.revision)
+    service = view.get(Service, task.service_id)
+    assert service is not None
+    assert task.node_id is not None
+    node = view.get(Node, task.node_id)
+    hostname = task_hostname(spec, task, node, stack_name(view, service)) if spec else ""
+    return task.name, task.full_name, hostname or task.id[:12], *_compose_names(view, task)
+
+
+def _owners(view: View, tasks: list[Task]) -> list[Task]:
+    """Return the tasks that a name resolves to, out of the live tasks that have it."""
+    services = {task.id: view.get(Service, task.service_id) for task in tasks}
+    lasting = {i for i, s in services.items() if s and not (s.is_removing or s.spec.mode.is_job)}
+    tasks = [task for task in tasks if task.id in lasting] or tasks
+    serving = [task for task in tasks if is_serving(task)]
+    if serving or len({task.name for task in tasks}) > 1:
+        return serving
+
+    def claim(task: Task) -> tuple[object, ...]:
+        is_healthy = task.status.state is TaskState.RUNNING and task.status.is_healthy
+        is_present = not _is_lost(view, task)
+        return is_present, _has_started(task), is_healthy, task.is_wanted, task.created_at_ns
+
+    return [max(tasks, key=claim)]
+
+
+def _is_member(view: View, task: Task) -> bool:
+    is_started = _has_started(task) or task.desired_state is DesiredState.RUNNING
+    return is_started and not _is_lost(view, task)
+
+
+def _has_started(task: Task) -> bool:
+    return task.status.state in (TaskState.STARTING, TaskState.RUNNING)
+
+
+def _is_lost(view: View, task: Task) -> bool:
+    node = view.get(Node, task.node_id) if task.node_id else None
+    return task.lost_at_ns is not None or (node is not None and node.state is NodeState.DOWN)
 
 
 def _compose_names(view: View, task: Task) -> tuple[str, ...]:

@@ -264,7 +264,7 @@ def test_unchanged_zones_keep_their_identity() -> None:
     old, new = before[NetworkId("back")], after[NetworkId("back")]
     assert new.records["db"] is old.records["db"]
     assert isinstance(new.records, DeltaMap)
-    assert new.records.touched == {"tasks.db", "db.1", "db1", "db.1.db1"}
+    assert new.records.touched == {"tasks.db", "members.db", "db.1", "db1", "db.1.db1"}
 
 
 # For each service: its networks, its aliases there, and its healthy tasks.
