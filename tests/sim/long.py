@@ -46,6 +46,7 @@ SCENARIOS = {
     "hooks": "tests.sim.scenarios.storms:storm_with_hooks",
     "drains": "tests.sim.scenarios.storms:drains",
     "attachments": "tests.sim.scenarios.attachments:attachments",
+    "own-names": "tests.sim.scenarios.own_names:own_names",
     "damaged-records": "tests.sim.scenarios.damaged_records:damaged_records",
     "disk-pressure": "tests.sim.scenarios.disk_pressure:disk_pressure",
     "files": "tests.sim.scenarios.files:files",

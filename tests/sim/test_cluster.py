@@ -131,6 +131,7 @@ def test_lost_messages_take_effect_exactly_once(jobs: dict[Job, Future[Any]], jo
 
 STEPS = (
     "attachments",
+    "own-names",
     "clocks-set-back",
     "common-files",
     "crowds",

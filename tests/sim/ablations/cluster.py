@@ -405,6 +405,10 @@ ABLATIONS = {
     "full state after a gap": Ablation(
         networks.skip_full_state, "lost-changes", (0, 2), ("converged", "but still routes via")
     ),
+    # A task keeps its own names while it does not serve traffic.
+    "own names": Ablation(
+        networks.name_only_serving_tasks, "own-names", range(2), ("does not resolve to",)
+    ),
     # An exited task is detached from its networks.
     "detach": Ablation(networks.detach, "attachments", range(5), ("unexpectedly attached",)),
     # A failed detach is retried.

@@ -7,6 +7,7 @@ from collections.abc import Callable
 import pytest
 
 from skep.domain.base import NodeId, TaskId
+from skep.domain.messages import endpoints
 from skep.domain.rows.objects import Task
 from skep.manager.allocator.core import networks as allocator
 from skep.manager.endpoints.core.feed import EndpointFeed
@@ -31,6 +32,11 @@ def drain_only_published_ports(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(
         stopping, "has_clients", lambda of, state: bool(of.spec.ports) and has_clients(of, state)
     )
+
+
+def name_only_serving_tasks(patch: pytest.MonkeyPatch) -> None:
+    """Give a task its own names only while it serves traffic."""
+    patch.setattr(endpoints, "rank_tasks", lambda tasks, lost: {task.id: 0 for task in tasks})
 
 
 def skip_idle_wait(patch: pytest.MonkeyPatch) -> None:

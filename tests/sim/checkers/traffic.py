@@ -1,8 +1,9 @@
 """Checks each machine's routing against committed state.
 
-A task *leaves* when the store first records that it must not get new connections. After that, DNS
-names, virtual IPs and published ports may route to it only for as long as a netproxy is allowed to
-lag. A version that a netproxy has acknowledged must already be in effect.
+A task *leaves* when the store first records that it must not get new connections. After that, the
+names of services, virtual IPs and published ports may route to it only for as long as a netproxy is
+allowed to lag. A version that a netproxy has acknowledged must already be in effect. The task's own
+names and `members.<service>` last until it exits; see `connectivity`.
 """
 
 from __future__ import annotations
@@ -63,6 +64,7 @@ class TrafficChecker:
         self._left: dict[TaskId, Departure] = {}
         self._left_places: dict[NetworkAddress, Departure] = {}
         self._vnis: dict[int, NetworkId] = {}
+        self._service_names: set[str] = set()
         self._seen: dict[
             str, tuple[tuple[object, ...], frozenset[NetworkAddress], frozenset[TaskId]]
         ] = {}
@@ -78,6 +80,8 @@ class TrafficChecker:
                 case Task():
                     self._track_task(row.id, tables, now, version)
                 case Service():
+                    aliases = (alias for use in row.spec.task.networks for alias in use.aliases)
+                    self._service_names.update(map(str.lower, (row.name, *aliases)))
                     for task in tables.tasks_of_service(row.id):
                         self._track_task(task.id, tables, now, version)
                     for vip in row.vips:
@@ -131,7 +135,7 @@ class TrafficChecker:
         routes = []
         if task.id in targets(network_state.plane.listeners) | targets(network_state.plane.before):
             routes.append("a port")
-        if places & _named(network_state.kernel):
+        if places & self._named(network_state.kernel):
             routes.append("a name")
         if places & self._planned(network_state.kernel):
             routes.append("a virtual address or an ingress port")
@@ -147,7 +151,7 @@ class TrafficChecker:
         cached = self._seen.get(name)
         # Applied plans are never modified.
         if cached is None or any(a is not b for a, b in zip(cached[0], state, strict=True)):
-            places = frozenset(_named(kernel) | self._planned(kernel))
+            places = frozenset(self._named(kernel) | self._planned(kernel))
             tasks = frozenset(targets(plane.listeners) | targets(plane.before))
             cached = self._seen[name] = (state, places, tasks)
         return cached[1], cached[2]
@@ -163,14 +167,14 @@ class TrafficChecker:
                 places |= {(ingress, address) for p in plan.ports for address in p.backends}
         return places
 
-
-def _named(kernel: Kernel) -> set[NetworkAddress]:
-    return {
-        (network_of(zone_id)[0], address)
-        for zone_id, zone in kernel.zones.items()
-        for record in zone.records.values()
-        for address in record.addresses
-    }
+    def _named(self, kernel: Kernel) -> set[NetworkAddress]:
+        return {
+            (network_of(zone_id)[0], address)
+            for zone_id, zone in kernel.zones.items()
+            for name, record in zone.records.items()
+            if name.removeprefix("tasks.") in self._service_names
+            for address in record.addresses
+        }
 
 
 def _places(attachments: Iterable[Attachment]) -> list[NetworkAddress]:

@@ -23,13 +23,14 @@ from skep.domain.messages.endpoints import (
     project_node,
     project_service,
 )
-from skep.domain.rows.nodes import Node, NodeDescription
+from skep.domain.rows.nodes import Node, NodeDescription, NodeState
 from skep.domain.rows.objects import (
     Attachment,
     Network,
     Object,
     Revision,
     Service,
+    Task,
     TaskStatus,
     revision_id,
 )
@@ -476,3 +477,26 @@ def test_hostnames_are_rendered_from_task_revision_and_node() -> None:
     description = replace(renamed.description, hostname="other")
     manager.commit(replace(renamed, description=description))
     assert hostnames() == ["old-1", "other"]
+
+
+def test_stopping_leader_loses_its_name_when_its_node_goes_down() -> None:
+    manager, home = Manager(), node_at("n2", "10.9.0.2")
+    status = TaskStatus(state=TaskState.RUNNING, is_leader=True)
+    leader = serving_task("t2", node_id=home.id, attachments=ON_NET1)
+    assert isinstance(leader, Task)
+    manager.commit(
+        network(1, 4097),
+        home,
+        on_networks(WEB, "net1"),
+        serving_task("t1", attachments=ON_NET1),
+        replace(leader, status=status, desired_state=DesiredState.SHUTDOWN),
+    )
+    assert manager.since(0)[0].services[0].leader_id == "t2"
+    # A node that only routes the published port learns nothing about the leader.
+    assert manager.since(0, "n3")[0].services[0].leader_id is None
+    version = manager.feed.version
+    assert manager.commit(replace(home, state=NodeState.DOWN))
+    (changed,) = manager.since(version)[0].services
+    assert changed.leader_id is None
+    manager.restart()
+    assert manager.since(0)[0].services == (changed,)

@@ -670,6 +670,22 @@ def test_leftovers_are_removed_despite_frequent_changes() -> None:
     in_simulation(body, range(1))
 
 
+def test_member_is_attached_once_it_can_resolve_its_own_names() -> None:
+    async def body(env: Env) -> None:
+        network = NodeNetwork(env, OWN, FakeDataplane(), FakeDnsServer(), None)
+        await network.apply(ClusterSnapshot(1, {}, {}, NETWORKS))
+        member = replace(request("t1", APP), needs_own_names=True)
+        attaching = env.spawn("attach", network.attach(member))
+        await env.clock.sleep(0.5)
+        assert not attaching.done()
+        task = Endpoint(task_id=member.task_id, node_id=OWN[1], address="", name_rank=1)
+        service = ServiceEndpoints(service_id=member.service_id, name="web", others=(task,))
+        await network.apply(ClusterSnapshot(2, {service.service_id: service}, {}, NETWORKS))
+        await env.clock.within(0.1, attaching)
+
+    in_simulation(body, range(1))
+
+
 def test_task_is_attached_as_soon_as_managers_have_sent_its_network() -> None:
     """Managers send a network when its first task is assigned, but the worker may be faster."""
 
