@@ -139,6 +139,14 @@ SUITES: Mapping[str, Suite] = {
         needs_root=True,
         packages=_DOCKERD,
     ),
+    "recipes": Suite(
+        "clustered databases and brokers lose no write in updates, drains and node failures",
+        command=(*PYTEST, "-s"),
+        paths=("recipes",),
+        environment={"SKEP_TEST_RECIPES": "1"},
+        needs_root=True,
+        packages=_DOCKERD,
+    ),
     "durability": Suite(
         "PostgreSQL loses no commit in 30 random operations; SEED=2 selects another sequence",
         command=(*PYTEST, "-s"),

@@ -64,7 +64,7 @@ class Project:
 
 
 class Cluster:
-    """The manager n1 and the workers n2 and n3, all of which run tasks, and a client machine.
+    """The manager n1 and the workers n2, n3 and so on, which all run tasks, and a client.
 
     The client is not a node. It has an administrator's credentials. Every engine has the
     `BUSYBOX` image.
@@ -88,7 +88,9 @@ class Cluster:
         Project(self.client, "/").skep("context", "use", "laptop")
 
         def is_ready() -> bool:
-            return [node["status"] for node in manager.rows("node", "ls")] == ["ready"] * 3
+            return [node["status"] for node in manager.rows("node", "ls")] == ["ready"] * len(
+                self.nodes
+            )
 
         eventually(is_ready, DEADLINE_S, "all nodes are ready")
 
@@ -121,9 +123,9 @@ def _install(machine: Machine) -> None:
 
 
 @contextlib.contextmanager
-def create_cluster(directory: Path) -> Iterator[Cluster]:
+def create_cluster(directory: Path, nodes: int = 3) -> Iterator[Cluster]:
     """Run a cluster. The logs of its machines stay in `directory`."""
-    with create_machines(directory, 4, ROOT) as machines:
+    with create_machines(directory, nodes + 1, ROOT) as machines:
         cluster = Cluster(machines)
         cluster.create()
         yield cluster
