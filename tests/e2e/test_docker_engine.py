@@ -29,6 +29,7 @@ from skep.domain.spec.stopping import StopPolicy
 from skep.domain.spec.storage import FileReference, Mount, MountKind
 from skep.errors import Rejected, Retryable
 from skep.runtime import quarantine
+from skep.worker.engine.core.check_output import NotExecutable
 from skep.worker.engine.docker.adapters.api import DockerApi
 from skep.worker.engine.docker.adapters.files import ContainerFiles, ensure_tmpfs, unmount_tmpfs
 from skep.worker.engine.docker.core.records import PREFLIGHT_SUFFIX, ContainerRecord
@@ -846,7 +847,9 @@ def test_health_check_runs_inside_container(tmp_path: Path, docker: Dockerd) -> 
         assert await probe("CMD-SHELL", 'test "$A" = 1 && test "$(id -un)" = nobody') is None
         assert await probe("CMD", "sh", "-c", "echo sick >&2; exit 1") == "sick"
         assert await probe("CMD", "false") == "exit code 1"
-        assert "nosuch" in str(await probe("CMD", "nosuch"))
+        missing = await probe("CMD", "nosuch")
+        assert "nosuch" in str(missing)
+        assert docker.kind.is_podman or isinstance(missing, NotExecutable)
         line = "echo waiting; exec sleep 4321"
         # On a busy machine, Docker may need longer to start the command.
         for timeout_s in (0.3, 3.0, 30.0):
@@ -857,6 +860,60 @@ def test_health_check_runs_inside_container(tmp_path: Path, docker: Dockerd) -> 
         await eventually(lambda: "4321" not in str(docker.get("/containers/web.3.t1/top")))
         await bench.engine.stop(T1)
         assert await probe("CMD", "true") == "the task is not running"
+
+    on_bench(tmp_path, docker, body)
+
+
+@pytest.mark.parametrize("network", ["skep", "none", "host"])
+def test_builtin_probe_reaches_only_the_container(
+    tmp_path: Path, docker: Dockerd, network: str
+) -> None:
+    async def body(bench: Bench) -> None:
+        port = foreign.getsockname()[1]
+        address = "127.0.0.77" if network == "host" else "127.0.0.1"
+        check = HealthCheck(test=("HTTP", f"{port}/etc/hostname"))
+        container = ContainerSpec(network_mode="" if network == "skep" else network)
+        script = f"until test -e /go; do sleep 0.01; done; httpd -f -h / -p {address}:{port}"
+        task = assignment(
+            "t1",
+            "sh",
+            "-c",
+            script,
+            health=check,
+            container=container,
+            on_network=network == "skep",
+        )
+        await bench.engine.prepare(task, NODE)
+        if network == "skep":
+            run_in(Path(f"/run/netns/{bench.network.prefix}-t1"), _run, "ip link set lo up")
+        started = await bench.engine.start(T1)
+        assert docker.inspect("web.3.t1")["Config"]["Healthcheck"]["Test"] == ["NONE"]
+        assert await bench.engine.probe(T1, check) == f"the task is not listening on port {port}"
+        Path(f"/proc/{started.pid}/root/go").touch()
+        while await bench.engine.probe(T1, HealthCheck(test=("TCP", str(port)))):  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+        assert await bench.engine.probe(T1, check) is None
+        missing = await bench.engine.probe(T1, HealthCheck(test=("HTTP", f"{port}/nosuch")))
+        assert str(missing).startswith("HTTP status 404")
+        with pytest.raises(BlockingIOError):
+            foreign.accept()
+
+    with socket.create_server(("127.0.0.1", 0)) as foreign:
+        foreign.setblocking(False)
+        on_bench(tmp_path, docker, body)
+
+
+def test_check_that_cannot_fork_has_no_result(tmp_path: Path, docker: Dockerd) -> None:
+    async def body(bench: Bench) -> None:
+        await bench.run("t1", *SLEEP, limits=Resources(pids=20))
+        pid = docker.inspect("web.3.t1")["State"]["Pid"]
+        groups = dict(
+            line.split(":", 2)[1:] for line in Path(f"/proc/{pid}/cgroup").read_text().split()
+        )
+        group = f"/pids{groups['pids']}" if "pids" in groups else groups[""]
+        Path(f"/sys/fs/cgroup{group}/pids.max").write_text("1")
+        with pytest.raises(Retryable):
+            await bench.engine.probe(T1, HealthCheck(test=("CMD-SHELL", "/bin/true; /bin/true")))
 
     on_bench(tmp_path, docker, body)
 
@@ -929,7 +986,7 @@ def test_image_health_check_is_reported(tmp_path: Path, docker: Dockerd) -> None
             test=("CMD", "true"), interval_ns=2 * SECOND_NS, retries=9
         )
         assert "Health" not in docker.inspect("web.3.t1")["State"]
-        assert await bench.engine.probe(T1, HealthCheck()) is None
+        assert await bench.engine.probe(T1, started.health) is None
 
     on_bench(tmp_path, docker, body)
 

@@ -1,7 +1,7 @@
 """Creates a TCP socket in another network namespace.
 
-The agent's systemd unit forbids entering namespaces. A short-lived process, which the launcher
-starts, therefore creates the socket and passes it back.
+A short-lived process, which the launcher starts, creates the socket and passes it back. This also
+works if the agent's systemd unit forbids entering namespaces.
 """
 
 from __future__ import annotations

@@ -30,7 +30,7 @@ MOUNT_NAMESPACE_SETTINGS = (
 EXPOSURE_LIMITS = {
     "skep-manager": 2.5,
     "skep-netproxy": 4.8,
-    "skep-agent": 5.4,
+    "skep-agent": 5.5,
     "skep-launcher": 9.0,
 }
 

@@ -22,6 +22,7 @@ from skep.domain.spec.service import DOCKER, HealthCheck
 from skep.domain.spec.stopping import StopPolicy
 from skep.errors import Fatal, Rejected, Retryable
 from skep.runtime.env import Env
+from skep.worker.engine.adapters import builtin_probe
 from skep.worker.engine.adapters.generator_execution import GeneratorExecution
 from skep.worker.engine.adapters.stopping import StopActions, TaskStop
 from skep.worker.engine.adapters.work import BackgroundWork
@@ -281,10 +282,13 @@ class DockerEngine:
         )
 
     async def probe(self, task_id: TaskId, health: HealthCheck) -> str | None:
-        """Run a task's health check once. Raises Retryable if the engine does not respond."""
+        """Run one of a task's checks once. Raises Retryable if it could not be started."""
         task = self._get(task_id)
         if not task.is_running:
             return probe.NOT_RUNNING
+        if health.is_builtin:
+            probed = probe.describe(task.record, task.known_listeners)
+            return await builtin_probe.run(self._env.clock, self._work, probed, health)
         return await probe.run(self._api, self._env, self._work, task.record.container_id, health)
 
     async def run_hook(self, task_id: TaskId, run: HookRun) -> str:

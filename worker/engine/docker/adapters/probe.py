@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
+import math
 import os
+import re
 import signal
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -12,13 +16,17 @@ import aiohttp
 
 from skep.domain.base import SECOND_NS
 from skep.domain.spec.service import HealthCheck
+from skep.errors import Retryable
 from skep.runtime.env import Env
 from skep.worker.engine.adapters import procfs
+from skep.worker.engine.adapters.probe_sockets import ProbedTask
 from skep.worker.engine.adapters.work import BackgroundWork
+from skep.worker.engine.core.check_output import classify_failure
 from skep.worker.engine.core.procstat import Stat, find_leaves, find_process_tree
 from skep.worker.engine.docker.adapters.api import DockerApi
 from skep.worker.engine.docker.core.errors import CONFLICT, NOT_FOUND, ApiError, translate_error
 from skep.worker.engine.docker.core.paths import ApiPath
+from skep.worker.engine.docker.core.records import ContainerRecord
 
 # The tail of the output usually contains the error and is shown to users.
 OUTPUT_LIMIT_BYTES = 400
@@ -36,6 +44,7 @@ KILL_ROUNDS = 10
 # Time for a parent to reap a killed child.
 REAP_DELAY_S = 0.05
 NOT_RUNNING = "the task is not running"
+_RUNTIME_ERROR = re.compile(r"OCI runtime|starting container process|start container process")
 
 
 async def run(
@@ -44,7 +53,7 @@ async def run(
     """Run a health check. Return None if it passes in time, and its output otherwise.
 
     Raises:
-        Retryable: The engine does not respond. This does not mean the container is unhealthy.
+        Retryable: The check could not be started. This does not mean the container is unhealthy.
     """
     kind, *rest = check.test
     timeout_s = check.timeout_ns / SECOND_NS
@@ -57,19 +66,71 @@ async def run(
             return NOT_RUNNING
         raise translate_error(error, "failed to run health check") from error
     exec_id, output = str(response["Id"]), bytearray()
+    running = work.spawn("docker-probe", _run_exec(api, env, exec_id, output))
     try:
-        code = await env.clock.within(timeout_s, _run_exec(api, env, exec_id, output))
-    except TimeoutError:
-        if pid := await _wait_for_pid(api, env, exec_id):
-            await _kill_tree(env, work, container_id, pid)
+        await asyncio.wait((running,), timeout=timeout_s)
+        pid = 0
+        if not running.done():
+            # The time that a busy engine needs to start the process does not count.
+            pid = await _wait_for_pid(api, env, exec_id)
+            remaining_s = timeout_s - _read_age_s(container_id, pid) if pid else POLL_INTERVAL_S
+            await asyncio.wait((running,), timeout=max(0.0, remaining_s))
+        if running.done():
+            return _get_result(running.result(), _text(output))
         text = _text(output)
-        return f"timed out after {timeout_s:g} s" + (f": {text}" if text else "")
+        if pid:
+            await _kill_tree(env, work, container_id, pid)
+        elif (await api.get(ApiPath("exec", exec_id, "json"))).get("ExitCode") is None:
+            raise Retryable("the engine did not start the command in time")
     except ApiError as error:
         raise translate_error(error, "failed to run health check") from error
-    return None if code == 0 else _text(output) or f"exit code {code}"
+    finally:
+        running.cancel()
+        running.add_done_callback(lambda done: done.cancelled() or done.exception())
+    return f"timed out after {timeout_s:g} s" + (f": {text}" if text else "")
 
 
-async def _run_exec(api: DockerApi, env: Env, exec_id: str, output: bytearray) -> int:
+def _get_result(state: Mapping[str, Any], output: str) -> str | None:
+    if (code := int(state["ExitCode"])) == 0:
+        return None
+    # Docker reports the runtime's error as output. Podman clears the PID of every finished exec.
+    is_runtime_error = not state.get("Pid") and _RUNTIME_ERROR.search(output) is not None
+    return classify_failure(output or f"exit code {code}", is_started=not is_runtime_error)
+
+
+def _read_age_s(container_id: str, pid: int) -> float:
+    """Return how long a process has been running, or infinity if it is not visible from here."""
+    with contextlib.suppress(OSError):
+        if is_in_container(container_id, pid) and (process := procfs.read_stat(pid)):
+            started_at = process.start_ticks / os.sysconf("SC_CLK_TCK")
+            return max(0.0, float(Path("/proc/uptime").read_text().split()[0]) - started_at)
+    return math.inf
+
+
+def describe(record: ContainerRecord, known_inodes: set[int]) -> ProbedTask:
+    """Return the network and the processes of a running container, for a built-in probe.
+
+    Raises Retryable if the container's processes are not visible to the agent.
+    """
+    if record.namespace:
+        return ProbedTask(namespace=record.namespace, list_pids=None, known_inodes=known_inodes)
+
+    def is_member(pid: int) -> bool:
+        try:
+            return is_in_container(record.container_id, pid)
+        except (FileNotFoundError, ProcessLookupError):
+            return False
+
+    def list_pids() -> Iterator[int]:
+        return filter(is_member, (int(name) for name in os.listdir("/proc") if name.isdecimal()))
+
+    if record.started is None or not is_member(record.started.pid):
+        raise Retryable("the container's main process is not visible to the agent")
+    namespace = f"/proc/{record.started.pid}/ns/net"
+    return ProbedTask(namespace=namespace, list_pids=list_pids, known_inodes=known_inodes)
+
+
+async def _run_exec(api: DockerApi, env: Env, exec_id: str, output: bytearray) -> Mapping[str, Any]:
     execution = api.get_exec(exec_id)
     async with contextlib.AsyncExitStack() as stack:
         stream = execution.start(detach=False)
@@ -77,15 +138,19 @@ async def _run_exec(api: DockerApi, env: Env, exec_id: str, output: bytearray) -
         while (chunk := await api.call(stream.read_out(), NO_DEADLINE_S)) is not None:
             output.extend(chunk.data)
             del output[:-OUTPUT_LIMIT_BYTES]
-    return await wait_for_exit_code(api, env, exec_id)
+    return await _wait_for_exit(api, env, exec_id)
 
 
 async def wait_for_exit_code(api: DockerApi, env: Env, exec_id: str) -> int:
     """Return the exit code of an exec after its output closes. Raises ApiError or Retryable."""
+    return int((await _wait_for_exit(api, env, exec_id))["ExitCode"])
+
+
+async def _wait_for_exit(api: DockerApi, env: Env, exec_id: str) -> Mapping[str, Any]:
     while True:
-        state = await api.get(ApiPath("exec", exec_id, "json"))
+        state: Mapping[str, Any] = await api.get(ApiPath("exec", exec_id, "json"))
         if not state.get("Running") and state.get("ExitCode") is not None:
-            return int(state["ExitCode"])
+            return state
         await env.clock.sleep(POLL_INTERVAL_S)
 
 

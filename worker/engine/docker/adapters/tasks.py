@@ -78,6 +78,8 @@ class TrackedTask:
     stopping: asyncio.Task[None] | None = None
     """The background task that runs `stop`."""
     stop: TaskStop | None = None
+    known_listeners: set[int] = field(default_factory=set)
+    """Inodes of the listening sockets that built-in probes have attributed to the task."""
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     out_of_memory: asyncio.Event = field(default_factory=asyncio.Event)
     ended: asyncio.Event = field(default_factory=asyncio.Event)

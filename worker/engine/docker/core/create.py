@@ -20,6 +20,7 @@ from skep.domain.spec.service import RunSpec
 from skep.domain.spec.stacklabel import STACK_LABEL
 from skep.errors import Rejected
 from skep.worker.engine.core import causes
+from skep.worker.engine.core.listeners import TASK_DNS
 from skep.worker.engine.docker.core.daemonfile import RUNTIME
 from skep.worker.engine.docker.core.image import ImageInfo, merge_health_checks
 from skep.worker.engine.docker.core.logconfig import LogDefaults, build_log_config
@@ -35,7 +36,6 @@ from skep.worker.engine.docker.core.records import (
 )
 
 # The DNS server of tasks on the kernel data plane.
-TASK_DNS = "127.0.0.11"
 # Makes the resolver try names without a dot, such as service names, as absolute names first.
 DNS_OPTIONS = ("ndots:0",)
 # Mount points of the cgroup v2 hierarchy in hybrid and unified mode.

@@ -23,6 +23,7 @@ from skep.domain.spec.service import PROCESS, HealthCheck
 from skep.domain.spec.stopping import StopPolicy
 from skep.errors import Fatal, Rejected, Retryable
 from skep.runtime.env import Env
+from skep.worker.engine.adapters import builtin_probe
 from skep.worker.engine.adapters.stopping import StopActions, TaskStop
 from skep.worker.engine.adapters.work import BackgroundWork
 from skep.worker.engine.core.exits import EXIT_KILLED
@@ -190,21 +191,26 @@ class ProcessEngine:
         task = await self._get(task_id)
         if task.problem or not task.is_running:
             return task.problem or "the task is not running"
+        if health.is_builtin:
+            clock, probed = self._env.clock, probe.describe(task)
+            failure = await builtin_probe.run(clock, self._work, probed, health)
+        else:
+            failure = await self._run_check_command(task, health)
+        return failure or await openfiles.scan_once(task, self._work, self._env.clock)
+
+    async def _run_check_command(self, task: TrackedTask, health: HealthCheck) -> str | None:
         field, values = "spec.task.run.health.test", task.record.values
         test = health_command(tuple(expand(part, values, field) for part in health.test))
         work = self._work.in_thread(probe.spawn, task, self._tools, test)
-        spawning = self._work.spawn(f"engine-probe-{task_id}", work)
+        spawning = self._work.spawn(f"engine-probe-{task.record.task_id}", work)
         try:
             running = await asyncio.shield(spawning)
         except OSError as error:
-            return f"{test[0]}: {error.strerror}"
+            raise Retryable(f"{test[0]}: {error.strerror}") from None
         except asyncio.CancelledError:
             spawning.add_done_callback(probe.abandon)
             raise
-        failure = await probe.wait_for_result(
-            running, self._env.clock, health.timeout_ns / SECOND_NS
-        )
-        return failure or await openfiles.scan_once(task, self._work, self._env.clock)
+        return await probe.wait_for_result(running, self._env.clock, health.timeout_ns / SECOND_NS)
 
     async def run_hook(self, task_id: TaskId, run: HookRun) -> str:
         """Run a hook with the task's user, limits and networks. See `Engine.run_hook`."""

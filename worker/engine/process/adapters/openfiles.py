@@ -70,13 +70,13 @@ def _list_open(main: MainProcess) -> Iterator[tuple[int, str | None]]:
 
     The descriptor is None for a working directory.
     """
-    for pid in sorted(_list_task_pids(main)):
+    for pid in sorted(list_task_pids(main)):
         yield pid, None
         with contextlib.suppress(OSError):
             yield from ((pid, fd) for fd in os.listdir(f"/proc/{pid}/fd"))
 
 
-def _list_task_pids(main: MainProcess) -> set[int]:
+def list_task_pids(main: MainProcess) -> set[int]:
     """Return a task's PIDs, including children in other sessions, such as PostgreSQL backends."""
     stats = procfs.all_stats()
     pids: set[int] = set()

@@ -5,19 +5,28 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import re
 import signal
 from dataclasses import dataclass
 
 from skep.runtime.env import Clock
-from skep.worker.engine.process.adapters import pids
+from skep.worker.engine.adapters.probe_sockets import ProbedTask
+from skep.worker.engine.core.check_output import classify_failure
+from skep.worker.engine.process.adapters import openfiles, pids
 from skep.worker.engine.process.adapters.programs import Program, RunningProcess, start
 from skep.worker.engine.process.adapters.task import TrackedTask
 from skep.worker.engine.process.core.launch import Tools, exec_command
-from skep.worker.engine.process.core.records import ENVIRONMENT_FILE
+from skep.worker.engine.process.core.records import (
+    ENVIRONMENT_FILE,
+    EXIT_NOT_EXECUTABLE,
+    EXIT_NOT_FOUND,
+)
 
 # The tail of the output usually contains the error and is shown to users.
 OUTPUT_LIMIT_BYTES = 400
 READ_BYTES = 65536
+# The error of the shell that loads the task's environment and then executes the check.
+_EXEC_FAILED = re.compile(r"sh: (?:line )?\d+: exec: .*: (?:not found|Permission denied)")
 
 
 @dataclass(frozen=True)
@@ -26,6 +35,20 @@ class Probe:
 
     running: RunningProcess
     output: int
+
+
+def describe(task: TrackedTask) -> ProbedTask:
+    """Return the network and the processes of a running task, for a built-in probe."""
+
+    def list_pids() -> list[int]:
+        return sorted(openfiles.list_task_pids(task.main)) if task.main else []
+
+    namespace = task.record.namespace
+    return ProbedTask(
+        namespace=namespace,
+        list_pids=None if namespace else list_pids,
+        known_inodes=task.known_listeners,
+    )
 
 
 def spawn(task: TrackedTask, tools: Tools, test: tuple[str, ...]) -> Probe:
@@ -49,7 +72,8 @@ def spawn(task: TrackedTask, tools: Tools, test: tuple[str, ...]) -> Probe:
 async def wait_for_result(probe: Probe, clock: Clock, timeout_s: float) -> str | None:
     """Wait for a health check. Return None if it passes in time, and its output otherwise.
 
-    Its process group is always killed afterward, even if the call is canceled.
+    Its process group is always killed afterward, even if the call is canceled. Raises Retryable if
+    the check could not be started.
     """
     loop = asyncio.get_running_loop()
     exited = asyncio.Event()
@@ -73,7 +97,9 @@ async def wait_for_result(probe: Probe, clock: Clock, timeout_s: float) -> str |
             probe.running.reap_later(loop)
     if code == 0:
         return None
-    return _text(output) or ("killed by a signal" if code < 0 else f"exit code {code}")
+    text = _text(output) or ("killed by a signal" if code < 0 else f"exit code {code}")
+    is_exec_error = code in (EXIT_NOT_EXECUTABLE, EXIT_NOT_FOUND) and _EXEC_FAILED.fullmatch(text)
+    return classify_failure(text, is_started=not is_exec_error)
 
 
 def _read(loop: asyncio.AbstractEventLoop, fd: int, output: bytearray) -> None:

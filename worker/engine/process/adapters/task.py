@@ -39,6 +39,8 @@ class TrackedTask:
     """The reason the task must be replaced, if its record is unreadable."""
     is_scanned: bool = False
     """Whether `openfiles.scan_once` has run for this task."""
+    known_listeners: set[int] = field(default_factory=set)
+    """Inodes of the listening sockets that built-in probes have attributed to the task."""
     stdio: Stdio | None = None
     """The streams of an attached client, which replace the task's log files."""
 

@@ -1,0 +1,99 @@
+"""Runs a built-in HTTP or TCP probe once, without starting a process."""
+
+from __future__ import annotations
+
+import asyncio
+import importlib
+import os
+
+from skep.domain.base import SECOND_NS
+from skep.domain.spec.probes import ProbeTarget, parse_probe
+from skep.domain.spec.service import HealthCheck
+from skep.errors import Retryable
+from skep.runtime.env import Clock
+from skep.worker.engine.adapters.probe_sockets import (
+    BoundedSocket,
+    ProbedTask,
+    is_still_listening,
+    open_sockets,
+)
+from skep.worker.engine.adapters.work import BackgroundWork
+
+_HTTP_MODULE = "skep.worker.engine.adapters.http_probe"
+
+
+async def run(
+    clock: Clock, work: BackgroundWork, task: ProbedTask, check: HealthCheck
+) -> str | None:
+    """Run a probe. Return None if it passes in time, and the reason for the failure otherwise.
+
+    Raises:
+        Retryable: The probe could not be started. This does not mean that the task is unhealthy.
+    """
+    target = parse_probe(*check.test)
+    timeout_s = check.timeout_ns / SECOND_NS
+    try:
+        if target.scheme:
+            # Importing aiohttp takes 250 ms and 15 MB, which most agents without Docker never need.
+            await work.in_thread(importlib.import_module, _HTTP_MODULE)
+        sockets = await _open(work, task, target.port)
+    except PermissionError:
+        raise Retryable(
+            "the agent is not permitted to access the task's network; run the agent as root, or "
+            "use a command instead of a built-in probe"
+        ) from None
+    except (OSError, RuntimeError) as error:  # RuntimeError: no thread could be started.
+        raise Retryable(str(error)) from None
+    try:
+        address, failure = await clock.within(timeout_s, _try_addresses(sockets, target))
+    except TimeoutError:
+        return f"timed out after {timeout_s:g} s"
+    finally:
+        _close(sockets)
+    # The task may have closed its socket, and another process may have taken over the port.
+    is_shared = address and task.list_pids is not None
+    if is_shared and not await work.in_thread(is_still_listening, task, target.port, address):
+        return _not_listening(target)
+    return failure
+
+
+async def _open(work: BackgroundWork, task: ProbedTask, port: int) -> dict[str, BoundedSocket]:
+    opening = work.spawn("probe-sockets", work.in_thread(open_sockets, task, port))
+    try:
+        return await asyncio.shield(opening)
+    except asyncio.CancelledError:
+        opening.add_done_callback(_abandon)
+        raise
+
+
+def _abandon(opening: asyncio.Task[dict[str, BoundedSocket]]) -> None:
+    if not opening.cancelled() and opening.exception() is None:
+        _close(opening.result())
+
+
+def _close(sockets: dict[str, BoundedSocket]) -> None:
+    for client in sockets.values():
+        client.close()
+
+
+async def _try_addresses(
+    sockets: dict[str, BoundedSocket], target: ProbeTarget
+) -> tuple[str, str | None]:
+    """Return the first address that accepts a connection, or "", and the failure, if any."""
+    failure = _not_listening(target)
+    for address, client in sockets.items():
+        try:
+            if target.scheme:
+                from skep.worker.engine.adapters.http_probe import get
+
+                return address, await get(client, address, target)
+            await asyncio.get_running_loop().sock_connect(client, (address, target.port))
+        except OSError as error:
+            failure = f"cannot connect to port {target.port}: {os.strerror(error.errno or 0)}"
+        else:
+            return address, None
+    return "", failure
+
+
+def _not_listening(target: ProbeTarget) -> str:
+    return f"the task is not listening on port {target.port}"

@@ -1,0 +1,174 @@
+"""Finds a task's listening sockets, and creates client sockets in its network namespace.
+
+All calls block.
+"""
+
+from __future__ import annotations
+
+import concurrent.futures
+import contextlib
+import ctypes
+import errno
+import itertools
+import os
+import socket
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from typing import Any, TypeVar
+
+from skep.errors import Retryable
+from skep.worker.engine.core.listeners import TASK_DNS, Listener, choose_addresses, parse_listeners
+
+T = TypeVar("T")
+
+# A task cannot make the agent read more than this per connection, including headers and TLS.
+RECEIVE_LIMIT_BYTES = 128 * 1024
+# Servers open their listening sockets early, so these have low descriptor numbers.
+DESCRIPTORS_LIMIT = 4096
+
+_READ_BYTES = 16 * 1024
+_CLONE_NEWNET = 0x40000000
+_libc = ctypes.CDLL(None, use_errno=True)
+
+
+@dataclass(frozen=True, kw_only=True)
+class ProbedTask:
+    """The network and the processes of a running task."""
+
+    namespace: str
+    """Path of the task's network namespace, or "" for the agent's."""
+    list_pids: Callable[[], Iterable[int]] | None
+    """Lists the task's processes. None if the namespace is dedicated to the task."""
+    known_inodes: set[int]
+    """A cache of the listening sockets that were found to belong to the task."""
+
+
+class BoundedSocket(socket.socket):
+    """A socket that fails after it has received `RECEIVE_LIMIT_BYTES`."""
+
+    _received_bytes = 0
+
+    @property
+    def is_exhausted(self) -> bool:
+        """Whether the limit has been reached."""
+        return self._received_bytes >= RECEIVE_LIMIT_BYTES
+
+    def recv(self, size: int, flags: int = 0, /) -> bytes:
+        buffer = bytearray(min(size, _READ_BYTES))
+        return bytes(buffer[: self.recv_into(buffer, 0, flags)])
+
+    def recv_into(self, buffer: Any, nbytes: int = 0, flags: int = 0) -> int:
+        if self.is_exhausted:
+            raise OSError(errno.EMSGSIZE, "the response is too large")
+        count = super().recv_into(buffer, min(nbytes or len(buffer), _READ_BYTES), flags)
+        self._received_bytes += count
+        return count
+
+
+def open_sockets(task: ProbedTask, port: int) -> dict[str, BoundedSocket]:
+    """Return an unconnected socket for each address at which the task listens on a port.
+
+    Raises:
+        Retryable: It cannot be determined whether the task would accept the connection.
+        OSError: The namespace cannot be entered, or the node is out of resources.
+    """
+    return _run_in(task.namespace, lambda: _open_sockets(task, port))
+
+
+def is_still_listening(task: ProbedTask, port: int, address: str) -> bool:
+    """Return whether an address from `open_sockets` still leads only to the same task."""
+    listeners = _run_in(task.namespace, lambda: _list_listeners(port))
+    return address in choose_addresses(listeners, task.known_inodes)
+
+
+def _run_in(namespace: str, work: Callable[[], T]) -> T:
+    if not namespace or os.path.samefile(namespace, "/proc/thread-self/ns/net"):
+        return work()
+
+    def enter_and_work() -> T:
+        with open(namespace, "rb", buffering=0) as file:
+            if _libc.setns(file.fileno(), _CLONE_NEWNET) != 0:
+                raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+        return work()
+
+    # Use a temporary thread, because entering a namespace affects the calling thread.
+    with concurrent.futures.ThreadPoolExecutor(1, "probe") as thread:
+        return thread.submit(enter_and_work).result()
+
+
+def _open_sockets(task: ProbedTask, port: int) -> dict[str, BoundedSocket]:
+    sockets = {}
+    with contextlib.ExitStack() as opened:
+        for address in _find_addresses(task, _list_listeners(port), port):
+            family = socket.AF_INET6 if ":" in address else socket.AF_INET
+            client = opened.enter_context(BoundedSocket(family))
+            client.setblocking(False)
+            try:
+                # With IP_FREEBIND, a task can listen on another host's address. Binding to the
+                # destination proves that it is local.
+                client.bind((address, 0))
+            except OSError as error:
+                if error.errno not in (errno.EADDRNOTAVAIL, errno.EINVAL):
+                    raise
+                client.close()
+            else:
+                sockets[address] = client
+        opened.pop_all()
+    return sockets
+
+
+def _list_listeners(port: int) -> list[Listener]:
+    with open("/proc/thread-self/net/tcp") as table:
+        listeners = list(parse_listeners(table, port))
+    # The second table is missing if IPv6 is disabled.
+    with contextlib.suppress(FileNotFoundError), open("/proc/thread-self/net/tcp6") as table:
+        listeners += parse_listeners(table, port)
+    return listeners
+
+
+def _find_addresses(task: ProbedTask, listeners: list[Listener], port: int) -> list[str]:
+    if task.list_pids is None:
+        # The node's DNS server is the only other process that listens in a task's namespace.
+        owned = {listener.inode for listener in listeners if listener.address != TASK_DNS}
+        return choose_addresses(listeners, owned)
+    if not listeners:
+        return []
+    if addresses := choose_addresses(listeners, task.known_inodes):
+        return addresses
+    owned = _find_held(task.list_pids(), {listener.inode for listener in listeners})
+    task.known_inodes.update(owned)
+    addresses = choose_addresses(listeners, owned)
+    if owned and not addresses:
+        raise Retryable(f"the task shares port {port} with another process; use a command instead")
+    return addresses
+
+
+def _find_held(pids: Iterable[int], inodes: set[int]) -> set[int]:
+    """Return the socket inodes that any of the processes has open.
+
+    Raises PermissionError if there are none, but a process could not be inspected.
+    """
+    inode_by_link = {f"socket:[{inode}]": inode for inode in inodes}
+    held: set[int] = set()
+    denied = None
+    for pid in pids:
+        try:
+            held |= {inode_by_link[link] for link in _read_links(pid) if link in inode_by_link}
+        except PermissionError as error:
+            denied = error
+        if held == inodes:
+            break
+    if denied is not None and not held:
+        raise denied
+    return held
+
+
+def _read_links(pid: int) -> list[str]:
+    links = []
+    # Processes may exit or close files during the scan.
+    gone = (FileNotFoundError, ProcessLookupError)
+    with contextlib.suppress(*gone), os.scandir(f"/proc/{pid}/fd") as entries:
+        for entry in itertools.islice(entries, DESCRIPTORS_LIMIT):
+            with contextlib.suppress(*gone):
+                links.append(os.readlink(entry.path))
+    return links
