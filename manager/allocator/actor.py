@@ -10,9 +10,19 @@ from skep.domain.base import NetworkId, ServiceId, replace
 from skep.domain.checks.service import ports_collide
 from skep.domain.messages.control import WatchAction
 from skep.domain.rows.nodes import Node
-from skep.domain.rows.objects import Cluster, Network, Object, Service, Task, TaskUser, Volume
+from skep.domain.rows.objects import (
+    AddressLease,
+    Cluster,
+    Network,
+    Object,
+    Service,
+    Task,
+    TaskUser,
+    Volume,
+)
 from skep.manager.allocator.core.index import (
     AllocationIndex,
+    changes_numbering,
     holds_addresses,
     is_new,
     may_have_vips,
@@ -31,6 +41,7 @@ from skep.manager.allocator.core.networks import (
     vip_index_pool,
 )
 from skep.manager.allocator.core.numbers import allocate_ports, relay_pool
+from skep.manager.allocator.core.slots import SlotLeases
 from skep.manager.allocator.core.tasks import TaskAllocator, blocks_for, next_number
 from skep.manager.allocator.core.users import UserAllocator, unused_users
 from skep.manager.reconciler.index import LiveIndex
@@ -78,11 +89,14 @@ class Allocator(Reconciler):
         row = change.row
         is_removed = change.action is WatchAction.REMOVE
         if type(row) is Task:
+            if row.address_lease is not AddressLease.TASK:
+                return _ADDRESSES
             has_released_address = row.address and not holds_addresses(row)
             return _ADDRESSES if is_removed or is_new(row) or has_released_address else ()
         if type(row) is Service:
             is_on_networks = _is_on_networks(row) or _is_on_networks(change.old)
-            keys: tuple[str, ...] = (row.id, *_ADDRESSES) if is_on_networks else (row.id,)
+            has_addresses = is_on_networks or changes_numbering(change.old, row)
+            keys: tuple[str, ...] = (row.id, *_ADDRESSES) if has_addresses else (row.id,)
             if row.successors:
                 successors = (self.store.tables.named(Service, name) for name in row.successors)
                 keys += tuple(new.id for new in successors if new is not None)
@@ -99,7 +113,8 @@ class Allocator(Reconciler):
     async def reconcile(self, key: Hashable) -> None:
         """Perform the pending allocations for one key."""
         if key == _ADDRESSES[0]:
-            if has_pending_allocations(self.store.tables, self._index.now()):
+            tables, index = self.store.tables, self._index.now()
+            if has_pending_allocations(tables, index) or SlotLeases(tables, index).has_changes():
                 with self._index.invalidate_on_error():
                     written = await self.store.update(self._allocate, term=self.term)
                 if written >= CHANGES_LIMIT:
@@ -117,7 +132,7 @@ class Allocator(Reconciler):
         for row in tuple(tx.base_writes.values()):
             if type(row) is Service and row.ports is None:
                 self._allocate_ports(tx, row.id)
-        if any(type(row) is Task and is_new(row) for row in tx.base_writes.values()):
+        if any(type(row) is Task and _may_need_addresses(row) for row in tx.base_writes.values()):
             with self._index.invalidate_on_error():
                 self._allocate(tx)
 
@@ -164,12 +179,14 @@ class Allocator(Reconciler):
             node = tx.get(Node, node_id)
             if node is not None and ingress is not None and not hosts.check_available(ingress):
                 yield replace(node, ingress_address=hosts.take_for_node(ingress.id, node.id))
+        leases = SlotLeases(tx, index)
+        yield from leases.changes()
         if index.new or index.blocked:
             if self._cursors.task is None:
                 self._cursors.task = next_number(cluster.block, tx.all(Task))
             blocks = blocks_for(tx.all(Node))
             pool = relay_pool(cluster.block, self._cursors.task, index.relay, blocks)
-            allocator, users = TaskAllocator(tx, pool, hosts), UserAllocator(tx)
+            allocator, users = TaskAllocator(tx, pool, hosts, leases), UserAllocator(tx)
             # Retry the longest-waiting tasks first. There may be thousands, so skip them while no
             # address is free.
             batch = tuple(itertools.islice(index.blocked, BLOCKED_BATCH_SIZE))
@@ -217,6 +234,11 @@ class Allocator(Reconciler):
             return
         if ports != service.ports:
             tx.update(replace(service, ports=ports))
+
+
+def _may_need_addresses(task: Task) -> bool:
+    """Return whether a task is new, or has left addresses for the next task in its slot."""
+    return is_new(task) or (task.address_lease is AddressLease.SLOT and task.is_terminal)
 
 
 def _remove_users(tx: Transaction) -> None:

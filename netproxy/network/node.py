@@ -211,6 +211,11 @@ class NodeNetwork:
                 # An address belongs to one task at a time, so these tasks have exited.
                 log.warning("attached=stale tasks=%s", ",".join(stale))
                 await self._detach(stale)
+            previous = self.attached.by_task.get(request.task_id)
+            previous = previous or self._leaving.get(request.task_id)
+            if previous is not None and previous.request.attachments != request.attachments:
+                # The task has inherited its slot's addresses before it started.
+                await self._detach((request.task_id,))
             attached = self.attached.by_task.get(request.task_id)
             if attached is None or attached.request != request:
                 networks = (self._snapshot.networks[a.network_id] for a in request.attachments)

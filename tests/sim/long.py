@@ -47,6 +47,8 @@ SCENARIOS = {
     "drains": "tests.sim.scenarios.storms:drains",
     "attachments": "tests.sim.scenarios.attachments:attachments",
     "own-names": "tests.sim.scenarios.own_names:own_names",
+    "stable-addresses": "tests.sim.scenarios.addresses:stable_addresses",
+    "address-storm": "tests.sim.scenarios.addresses:address_storm",
     "damaged-records": "tests.sim.scenarios.damaged_records:damaged_records",
     "disk-pressure": "tests.sim.scenarios.disk_pressure:disk_pressure",
     "files": "tests.sim.scenarios.files:files",

@@ -160,6 +160,7 @@ STEPS = (
     "rare-tests",
     "repaired-jobs",
     "restart-loop",
+    "stable-addresses",
     "stacks",
     "standby",
     "one-off-runs",

@@ -126,11 +126,7 @@ class EngineCalls:
                 assert effect.health is not None, task_id
                 return await engine.probe(task_id, effect.health)
             case Call.PREPARE:
-                return await engine.prepare(
-                    assignment,
-                    self.facts,
-                    lambda progress: self._report_progress(assignment, progress),
-                )
+                return await self._prepare(engine, effect)
             case Call.PRE_START | Call.POST_START | Call.PRE_STOP:
                 await self._run_hooks(engine, call, assignment)
             case Call.DRAIN:
@@ -141,6 +137,14 @@ class EngineCalls:
             case Call.REMOVE:
                 await engine.remove(task_id, *effect.retained_volumes)
         return None
+
+    async def _prepare(self, engine: Engine, effect: StartCall) -> Prepared | None:
+        assignment = effect.assignment
+        if effect.is_repeated:
+            await engine.remove(assignment.task.id, *effect.retained_volumes)
+        return await engine.prepare(
+            assignment, self.facts, lambda progress: self._report_progress(assignment, progress)
+        )
 
     async def _run_hooks(self, engine: Engine, call: Call, assignment: Assignment) -> None:
         """Run the hooks for a lifecycle phase in order, and raise Rejected if one fails.

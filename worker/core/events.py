@@ -185,13 +185,15 @@ class StartCall:
     """Call the task's engine.
 
     DRAIN, PRE_STOP, STOP and REMOVE first cancel every other call except WAIT and LEADER_PROBE.
-    A probe runs the check `health`. REMOVE preserves `retained_volumes`.
+    A probe runs the check `health`. REMOVE preserves `retained_volumes`. So does a PREPARE that
+    `is_repeated`, which first removes what was prepared before.
     """
 
     call: Call
     assignment: Assignment
     health: HealthCheck | None = None
     retained_volumes: tuple[str, ...] = ()
+    is_repeated: bool = False
 
 
 @dataclass(frozen=True, slots=True)

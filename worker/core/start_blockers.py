@@ -20,6 +20,7 @@ from skep.domain.storage import (
     named_targets,
     write_same_storage,
 )
+from skep.worker.core import addresses
 from skep.worker.core.task import TaskMachine
 from skep.worker.engine.protocol import ExistingState, ExistingTask
 
@@ -39,6 +40,8 @@ def start_blocker(
         return f"waiting for {writer} to stop because it writes to the same storage"
     if _has_unrecorded_volumes(new):
         return "waiting for the managers to record its anonymous volumes"
+    if addresses.are_provisional(new.assignment):
+        return "waiting for the managers to assign the addresses of its slot"
     if new.assignment.spec.task.is_exclusive and not has_leader:
         return "waiting for a leader because the task must never run twice"
     return ""

@@ -26,7 +26,7 @@ from skep.domain.rows.states import (
     desired_order,
     order,
 )
-from skep.worker.core import stopping
+from skep.worker.core import addresses, stopping
 from skep.worker.core.calls import CHECK_CALLS, Calls
 from skep.worker.core.checks import TaskChecks
 from skep.worker.core.events import (
@@ -101,6 +101,7 @@ class TaskMachine:
         self._is_existing = False
         self._is_acknowledged = False
         self._is_drained = False
+        self._has_new_addresses = False
         self._stop: Stop | None = None
         self._exit: Exit | None = None
         self._program: Started | None = None
@@ -129,6 +130,7 @@ class TaskMachine:
         """Start managing a new task, or an existing task after an agent restart."""
         self._trace(at, f"added existing={existing.state.value if existing else None}")
         self._is_existing = existing is not None
+        self._has_new_addresses = self._is_existing and addresses.may_have_changed(self.assignment)
         if existing is not None and existing.volumes:
             self._update_status(volumes=existing.volumes)
         if self.is_finished:
@@ -175,11 +177,13 @@ class TaskMachine:
         return self._flush(at)
 
     def assign(self, at: EventTime, assignment: Assignment) -> list[TaskEffect]:
-        """Update the task's desired state, retained volumes and stop policy.
+        """Update the task's desired state, retained volumes, addresses and stop policy.
 
         The changes also apply to a shutdown in progress. The rest of an assignment is immutable.
         """
         self.assignment = stopping.with_volumes_of(self.assignment, assignment)
+        self._has_new_addresses |= addresses.differ(self.assignment, assignment)
+        self.assignment = addresses.with_addresses_of(self.assignment, assignment)
         self.is_released = not assignment.task.is_wanted
         updated = stopping.with_policy_of(self.assignment, assignment)
         if updated != self.assignment:
@@ -265,6 +269,9 @@ class TaskMachine:
         match self.status.state:
             case TaskState.ASSIGNED | TaskState.ACCEPTED:
                 self._advance_to(at, TaskState.PREPARING, "assigned")
+                self._call(Call.PREPARE)
+            case TaskState.READY if self._has_new_addresses:
+                self._has_new_addresses = False
                 self._call(Call.PREPARE)
             case TaskState.READY if (
                 self.desired is DesiredState.RUNNING and not self._wait_if_blocked(at)
@@ -532,9 +539,11 @@ class TaskMachine:
         if self._calls.start(call):
             tracker = self._checks.tracker(call)
             check = tracker.check if tracker else None
-            volumes = self.status.volumes if call is Call.REMOVE else ()
+            is_prepared = call is Call.PREPARE and self.status.state is TaskState.READY
+            is_repeated = is_prepared and addresses.may_have_changed(self.assignment)
+            volumes = self.status.volumes if call is Call.REMOVE or is_repeated else ()
             retained = stopping.retained_volumes(self.assignment, volumes)
-            self._effects.append(StartCall(call, self.assignment, check, retained))
+            self._effects.append(StartCall(call, self.assignment, check, retained, is_repeated))
 
     def _schedule(self, at: EventTime, call: Call, delay_s: float) -> None:
         self._calls.due[call] = at.now + delay_s

@@ -5,16 +5,23 @@ See `skep.manager.reconciler.index` for how indexes are maintained.
 
 from __future__ import annotations
 
+from collections import Counter
+from collections.abc import Iterator
 from typing import TypeVar
 
 from skep.domain.base import NetworkId, NodeId, ServiceId, TaskId
+from skep.domain.members import is_numbered
 from skep.domain.rows.nodes import Node
-from skep.domain.rows.objects import Network, Object, Service, Task
-from skep.domain.rows.states import TaskState
+from skep.domain.rows.objects import AddressLease, Network, Object, Service, Task
+from skep.domain.rows.states import DesiredState, TaskState
 from skep.manager.allocator.core.numbers import GATEWAY
 from skep.manager.store.core.tables import View
 
 K = TypeVar("K")
+SlotKey = tuple[ServiceId, int]
+
+RESERVED = "a slot"
+"""The owner of an address that a numbered slot retains while no task uses it."""
 
 
 def holds_addresses(task: Task) -> bool:
@@ -23,6 +30,12 @@ def holds_addresses(task: Task) -> bool:
     A task holds them until it terminates, regardless of its desired state.
     """
     return not task.is_terminal
+
+
+def reserves_addresses(task: Task) -> bool:
+    """Return whether a task's addresses remain reserved for its slot after it terminates."""
+    is_removed = task.desired_state is DesiredState.REMOVE
+    return task.address_lease is AddressLease.SLOT and not is_removed
 
 
 def is_new(task: Task) -> bool:
@@ -51,6 +64,9 @@ class AllocationIndex:
         blocked: Tasks that already have an allocation error.
         nodes_without_address: Nodes that are waiting for an ingress address.
         unchecked_services: Services that may need different virtual IPs.
+        slots: Tasks of each numbered slot that hold its addresses or may inherit them.
+        unchecked_slots: Slots with tasks that may need a different address lease.
+        unleased_services: Numbered services that may have tasks without a slot's lease.
     """
 
     kinds: tuple[type[Object], ...] = (Network, Service, Node, Task)
@@ -63,6 +79,10 @@ class AllocationIndex:
         self.blocked: dict[TaskId, None] = {}
         self.nodes_without_address: dict[NodeId, None] = {}
         self.unchecked_services: dict[ServiceId, None] = {}
+        self.slots: dict[SlotKey, dict[TaskId, None]] = {}
+        self.unchecked_slots: dict[SlotKey, None] = {}
+        self.unleased_services: dict[ServiceId, None] = {}
+        self._reservations: Counter[tuple[NetworkId | None, str]] = Counter()
         self._with_vips: dict[ServiceId, None] = {}
         self._ingress: NetworkId | None = None
 
@@ -80,17 +100,58 @@ class AllocationIndex:
     def settle(self, view: View, at_once: int | None = None) -> bool:
         return True
 
+    def owners_on(self, network_id: NetworkId | None) -> dict[str, str]:
+        """Return the owner of each address on a network, or in the relay data plane for None."""
+        return self.relay if network_id is None else self.hosts.setdefault(network_id, {})
+
+    def _change_lease(self, task: Task, step: int) -> None:
+        """Add a task to its slot if `step` is 1, or remove it if `step` is -1."""
+        key = task.service_id, task.slot
+        self.unchecked_slots[key] = None
+        tasks = self.slots.setdefault(key, {})
+        if step > 0:
+            tasks[task.id] = None
+        else:
+            del tasks[task.id]
+            if not tasks:
+                del self.slots[key]
+        for network_id, address in _addresses(task) if reserves_addresses(task) else ():
+            self._reservations[network_id, address] += step
+            owners = self.owners_on(network_id)
+            if self._reservations[network_id, address]:
+                owners.setdefault(address, RESERVED)
+                continue
+            del self._reservations[network_id, address]
+            if owners.get(address) == RESERVED:
+                del owners[address]
+
+    def _release(self, network_id: NetworkId | None, address: str) -> None:
+        if (network_id, address) in self._reservations:
+            self.owners_on(network_id)[address] = RESERVED
+        else:
+            del self.owners_on(network_id)[address]
+
+    def _change_slot(self, old: Task | None, new: Task | None) -> None:
+        if old is not None and old.address_lease is not AddressLease.TASK:
+            self._change_lease(old, -1)
+            if new is not None and new.address_lease is AddressLease.TASK and new.is_wanted:
+                # The write that leased the addresses may have been rolled back.
+                self.unleased_services[new.service_id] = None
+        if new is not None and new.address_lease is not AddressLease.TASK:
+            self._change_lease(new, 1)
+
     def _change_task(self, old: Task | None, new: Task | None) -> None:
+        self._change_slot(old, new)
         if old is not None and new is not None and _has_same_allocation(old, new):
             return
         if old is not None:
             if old.address and holds_addresses(old):
-                del self.relay[old.address]
+                self._release(None, old.address)
             if is_new(old):
                 del (self.blocked if old.status.error else self.new)[old.id]
             if old.attachments and holds_addresses(old):
                 for attachment in old.attachments:
-                    del self.hosts[attachment.network_id][attachment.address]
+                    self._release(attachment.network_id, attachment.address)
         if new is not None:
             if new.address and holds_addresses(new):
                 _hold(self.relay, new.address, new.id)
@@ -102,7 +163,7 @@ class AllocationIndex:
 
     def _change_service(self, old: Service | None, new: Service | None) -> None:
         for vip in () if old is None else old.vips:
-            del self.hosts[vip.network_id][vip.address]
+            self._release(vip.network_id, vip.address)
             del self.vip_indexes[vip.index]
         if new is not None:
             for vip in new.vips:
@@ -113,11 +174,15 @@ class AllocationIndex:
         elif old is not None:
             self._with_vips.pop(old.id, None)
             self.unchecked_services.pop(old.id, None)
+        if new is not None and changes_numbering(old, new):
+            self.unleased_services[new.id] = None
+            if old is not None:
+                self.unchecked_slots.update((key, None) for key in self.slots if key[0] == new.id)
 
     def _change_node(self, old: Node | None, new: Node | None) -> None:
         if self._ingress is not None:
             if old is not None and old.ingress_address:
-                del self.hosts[self._ingress][old.ingress_address]
+                self._release(self._ingress, old.ingress_address)
             if new is not None and new.ingress_address:
                 self._hold_host(self._ingress, new.ingress_address, new.id)
         if new is not None and needs_ingress_address(new):
@@ -144,9 +209,12 @@ class AllocationIndex:
         ):
             assert actual == expected, f"got {actual}, expected {expected}"
         for network_id in self.hosts.keys() | rebuilt.hosts.keys():
+            if view.get(Network, network_id) is None:
+                continue  # Terminated tasks may still have reservations on a removed network.
             owners = self.hosts.get(network_id, {}).items()
             held = {address: owner for address, owner in owners if owner != GATEWAY}
             assert held == rebuilt.hosts.get(network_id, {}), f"{network_id}: {held}"
+        assert self.slots == rebuilt.slots
         assert self.new.keys() == rebuilt.new.keys()
         assert self.blocked.keys() == rebuilt.blocked.keys()
         assert self.nodes_without_address.keys() == rebuilt.nodes_without_address.keys()
@@ -154,6 +222,18 @@ class AllocationIndex:
 
     def _hold_host(self, network_id: NetworkId, address: str, owner: str) -> None:
         _hold(self.hosts.setdefault(network_id, {}), address, owner)
+
+
+def changes_numbering(old: Object | None, new: Service) -> bool:
+    """Return whether a write creates a numbered service or changes whether it is numbered."""
+    if not isinstance(old, Service):
+        return is_numbered(new.spec)
+    return old.spec is not new.spec and is_numbered(old.spec) != is_numbered(new.spec)
+
+
+def _addresses(task: Task) -> Iterator[tuple[NetworkId | None, str]]:
+    yield None, task.address
+    yield from ((attachment.network_id, attachment.address) for attachment in task.attachments)
 
 
 def _has_same_allocation(old: Task, new: Task) -> bool:
@@ -169,4 +249,7 @@ def _has_same_allocation(old: Task, new: Task) -> bool:
 
 def _hold(owners: dict[K, str], key: K, owner: str) -> None:
     current_owner = owners.setdefault(key, owner)
-    assert current_owner == owner, f"{key} is allocated to both {current_owner} and {owner}"
+    assert current_owner in (owner, RESERVED), (
+        f"{key} is allocated to both {current_owner} and {owner}"
+    )
+    owners[key] = owner

@@ -12,6 +12,7 @@ from skep.domain.spec.routing import is_on_ingress
 from skep.domain.spec.service import EndpointMode
 from skep.manager.allocator.core.networks import HostAllocator, find_ingress_network
 from skep.manager.allocator.core.numbers import BLOCKS, Pool, relay_number
+from skep.manager.allocator.core.slots import SlotLeases
 from skep.manager.services.revisions import spec_of
 from skep.manager.store.core.tables import View
 
@@ -22,7 +23,10 @@ Needs = tuple[tuple[Network, ...], str]
 class TaskAllocator:
     """Allocator for the addresses of new tasks during one pass."""
 
-    def __init__(self, view: View, pool: Pool[str], hosts: HostAllocator) -> None:
+    def __init__(
+        self, view: View, pool: Pool[str], hosts: HostAllocator, leases: SlotLeases
+    ) -> None:
+        self._leases = leases
         self._view = view
         self._pool = pool
         self._hosts = hosts
@@ -36,17 +40,24 @@ class TaskAllocator:
                 for the same reason as before.
         """
         networks, error = self._required_networks(task)
+        lease, inherited = self._leases.for_new_task(task)
         if networks and not error:
-            error = next(filter(None, map(self._hosts.check_available, networks)), "")
-        address = None if error else self._pool.take(task.id)
+            needed = (row for row in networks if row.id not in inherited or row.is_removing)
+            error = next(filter(None, map(self._hosts.check_available, needed)), "")
+        address = None if error else inherited.get(None) or self._pool.take(task.id)
         if address is None:
             return with_allocation_error(task, error or NO_TASK_ADDRESS)
         attachments: tuple[Attachment, ...] = ()
         if networks:
             attachments = tuple(
-                Attachment(network_id=row.id, address=self._hosts.take(row.id, task.id))
+                Attachment(
+                    network_id=row.id,
+                    address=inherited.get(row.id) or self._hosts.take(row.id, task.id),
+                )
                 for row in networks
             )
+        if lease is not task.address_lease:
+            task = replace(task, address_lease=lease)
         return with_addresses(task, address, attachments, now_ns)
 
     def _required_networks(self, task: Task) -> Needs:

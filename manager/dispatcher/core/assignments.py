@@ -19,7 +19,7 @@ from skep.domain.messages.session import (
     FileKind,
     RegistryCredentials,
 )
-from skep.domain.rows.objects import Object, Task
+from skep.domain.rows.objects import AddressLease, Object, Task
 from skep.domain.rows.states import DesiredState
 from skep.domain.spec.hooks import per_replica
 from skep.domain.spec.imagename import registry_of
@@ -77,6 +77,7 @@ def affects_worker(task: Task, old: Object | None) -> bool:
         or task.desired_state is not old.desired_state
         or task.is_terminal is not old.is_terminal
         or task.volumes != old.volumes
+        or task.address_lease is not old.address_lease
         # The task may have drained by now.
         or not task.is_wanted
     )
@@ -86,7 +87,8 @@ def affects_worker(task: Task, old: Object | None) -> bool:
 class SentAssignments:
     """The assignments and files that have been sent in one session.
 
-    Only a task's desired state, retained volumes and stop policy can change. Files are immutable.
+    Only a task's desired state, retained volumes, provisional addresses and stop policy can change.
+    Files are immutable.
     """
 
     sequence: int = 0
@@ -94,6 +96,7 @@ class SentAssignments:
     files: set[str] = field(default_factory=set)
     logins: tuple[RegistryCredentials, ...] = ()
     _volumes: dict[TaskId, Pairs] = field(default_factory=dict)
+    _provisional: set[TaskId] = field(default_factory=set)
     _task_dependencies: dict[TaskId, TaskDependencies] = field(default_factory=dict)
     _policies: dict[SpecKey, StopPolicy | None] = field(default_factory=dict)
 
@@ -117,6 +120,7 @@ class SentAssignments:
             for task in current.values()
             if self.tasks.get(task.id) is not task.desired_state
             or (task.volumes and task.volumes != self._volumes.get(task.id))
+            or (task.id in self._provisional and task.address_lease is not AddressLease.PROVISIONAL)
         ]
         if has_new_policies:
             changed += self._with_new_policies(current, source)
@@ -133,6 +137,10 @@ class SentAssignments:
             del self.tasks[task_id]
             self._task_dependencies.pop(task_id, None)
             self._volumes.pop(task_id, None)
+        self._provisional.difference_update(removed, (task.id for task in changed))
+        self._provisional.update(
+            task.id for task in changed if task.address_lease is AddressLease.PROVISIONAL
+        )
         self._volumes.update((task.id, task.volumes) for task in changed if task.volumes)
         self.tasks.update((task.id, task.desired_state) for task in changed)
         assignments = [item for task in changed if (item := source.assignment(task)) is not None]

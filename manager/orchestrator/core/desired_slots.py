@@ -16,6 +16,7 @@ from collections.abc import Container, Iterator, Mapping
 from dataclasses import dataclass, field
 
 from skep.domain.base import NodeId
+from skep.domain.members import is_numbered
 from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.service import ServiceMode
 from skep.manager.orchestrator.core.slots import Slot, is_given_up
@@ -81,10 +82,13 @@ def _slots_to_keep(snapshot: Snapshot, slots: Mapping[int, Slot], count: int) ->
 
     If any slot has local data, slots are kept by number instead, preferring those with retained
     anonymous volumes. Scaling up reuses the lowest numbers, and a service must not continue with
-    another slot's data.
+    another slot's data. A numbered service always keeps its lowest slots, since its members know
+    each other by number.
     """
     if len(slots) <= count:
         return frozenset(slots)
+    if is_numbered(snapshot.spec):
+        return frozenset(sorted(slots)[:count])
     pinned = [number for number, slot in slots.items() if snapshot.is_pinned(slot.current)]
     if pinned:
         return frozenset(sorted(slots, key=lambda number: (number not in pinned, number))[:count])

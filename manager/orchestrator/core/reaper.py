@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Mapping
 from skep.domain.base import NodeId
 from skep.domain.crashes import LOOP_CRASHES, is_crash
 from skep.domain.rows.nodes import Node, NodeState
-from skep.domain.rows.objects import Service, Task
+from skep.domain.rows.objects import AddressLease, Service, Task
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.manager.store.core.tables import View
@@ -91,10 +91,12 @@ def _excess_history(history: list[Task], since_ns: int | None, limit: int) -> li
     """Return a slot's terminated tasks that exceed the limit, oldest first.
 
     The first task created after a running task is retained, because it shows when the replacement
-    of that task started.
+    of that task started. So is the latest task with the slot's addresses, which reserves them.
     """
     first = next((task for task in history if since_ns and task.created_at_ns > since_ns), None)
-    return [task for task in history[: max(len(history) - limit, 0)] if task is not first]
+    holder = next((t for t in reversed(history) if t.address_lease is AddressLease.SLOT), None)
+    excess = history[: max(len(history) - limit, 0)]
+    return [task for task in excess if task is not first and task is not holder]
 
 
 def _is_unreachable(task: Task, nodes: Mapping[NodeId, Node]) -> bool:

@@ -114,7 +114,8 @@ class Snapshot:
         """Return whether a task prevents other tasks in its slot from starting while it runs.
 
         This is the case if it is exclusive, has writable storage, or belongs to a service that is
-        updated stop-first. An explicit order in the latest spec also applies to older tasks.
+        numbered or updated stop-first. An explicit order in the latest spec also applies to older
+        tasks.
         """
         spec = self.spec_for(task)
         if spec.task.is_exclusive:

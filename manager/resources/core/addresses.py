@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping
 from skep.domain.rows.objects import Network, Service, Task
 from skep.domain.spec.service import ServiceSpec
 from skep.manager.allocator.core.fixed import is_host_address, list_requests
-from skep.manager.allocator.core.index import holds_addresses
+from skep.manager.allocator.core.index import holds_addresses, reserves_addresses
 from skep.manager.store.core.tables import View
 
 
@@ -59,6 +59,7 @@ def _list_owners(
                     return
                 yield service.name
     for task in view.all(Task):
-        for attachment in task.attachments if holds_addresses(task) else ():
+        is_owner = holds_addresses(task) or reserves_addresses(task)
+        for attachment in task.attachments if is_owner else ():
             if (attachment.network_id, attachment.address) == (network.id, address):
                 yield task.name

@@ -133,6 +133,17 @@ class Attachment(Struct, frozen=True, kw_only=True):
     address: str
 
 
+class AddressLease(enum.Enum):
+    """The owner of a task's addresses."""
+
+    TASK = "task"
+    """The addresses are released when the task terminates."""
+    PROVISIONAL = "provisional"
+    """The task may still inherit its slot's addresses, and must not start until that is decided."""
+    SLOT = "slot"
+    """The addresses belong to the task's numbered slot, and pass to the slot's next task."""
+
+
 class Service(Object, frozen=True, kw_only=True):
     """A service: its desired spec and its managed state."""
 
@@ -361,6 +372,8 @@ class Task(Object, frozen=True, kw_only=True):
     """For the task of a one-off run, the service from which the run was derived."""
     ready_changed_at_ns: int = 0
     """When the leader last recorded that the RUNNING task lost or regained readiness, or 0."""
+    address_lease: AddressLease = AddressLease.TASK
+    """The owner of `address` and `attachments`. They can change only while it is PROVISIONAL."""
 
     def as_origin(self) -> Task:
         """Return the task as storage and templates see it.

@@ -41,6 +41,7 @@ from skep.worker.core.health import HealthTracker
 from skep.worker.core.state import Change
 from skep.worker.session.standby import StandbyConnections
 from tests.sim.ablations import (
+    addresses,
     data,
     disks,
     duplicates,
@@ -433,6 +434,7 @@ ABLATIONS = {
         range(5),
         ("tasks without DNS", "attached"),
     ),
+    **addresses.ABLATIONS,
     # A full network is expanded.
     "network expansion": Ablation(networks.growth, "calm", range(3, 13), ("converged",)),
     # Running tasks get routes to a network's new subnets.

@@ -39,7 +39,15 @@ from skep.domain.rows.nodes import (
     NodeRole,
     NodeState,
 )
-from skep.domain.rows.objects import Cluster, Network, Service, Task, TaskStatus, Volume
+from skep.domain.rows.objects import (
+    AddressLease,
+    Cluster,
+    Network,
+    Service,
+    Task,
+    TaskStatus,
+    Volume,
+)
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.states import TERMINAL, DesiredState, TaskState, Writer, order
 from skep.domain.spec.jobs import JobStatus
@@ -399,8 +407,10 @@ class Stage:
         return reported
 
     def _is_blocked(self, task: Task) -> bool:
-        """Return whether a task must wait for another task of its slot on the same node."""
-        return any(
+        """Return whether a task must wait for another task of its slot on the same node, or for
+        its slot's addresses.
+        """
+        return task.address_lease is AddressLease.PROVISIONAL or any(
             other.id != task.id
             and other.name == task.name
             and self.status(other).state in (TaskState.STARTING, TaskState.RUNNING)
