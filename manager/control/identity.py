@@ -40,7 +40,7 @@ from skep.identity import authority as authorities
 from skep.identity import certificates
 from skep.identity.certificates import Lifetime
 from skep.manager.authorization.core.audit import RecordCall, discard, subject_of
-from skep.manager.control.core.nodes import check_data_loss, check_jobs, delete_node
+from skep.manager.control.core.nodes import check_budgets, check_data_loss, check_jobs, delete_node
 from skep.manager.control.managers import CHANGE_DEADLINE_S, change_members
 from skep.manager.dispatcher.core.machines import check_is_node
 from skep.manager.dispatcher.core.nodes import remove_manager_role
@@ -231,6 +231,7 @@ class IdentityService:
     async def _check_leave(self, request: LeaveRequest, caller: Caller) -> LeaveResponse:
         node = self._node_of(caller)
         check_is_node(node, request.machine, self.store.wall_ns)
+        check_budgets(self.store.tables, node, self.store.wall_ns, force=request.force)
         check_data_loss(self.store.tables, node, force=request.force)
         check_jobs(self.store.tables, node, force=request.force)
         return LeaveResponse()

@@ -27,6 +27,7 @@ from skep.manager.authorization.core import audit, permissions, writes
 from skep.manager.authorization.core.targets import check_targets
 from skep.manager.control.core import (
     autolock,
+    budgets,
     cluster,
     duplicates,
     lifecycle,
@@ -77,6 +78,7 @@ MUTATIONS: Mapping[str, tuple[Callable[..., Any], ...]] = {
         services.remove_service,
         services.remove_task,
         services.restart_task,
+        budgets.override_budget,
         services.run_job,
         services.pause_job,
         oneoffs.start_one_off,

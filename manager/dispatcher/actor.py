@@ -376,6 +376,16 @@ class Dispatcher(Actor[Tick]):
         """Return the nodes that have missed a heartbeat and may be lost."""
         return frozenset(self._nodes.liveness.suspicious(self.env.now()))
 
+    def silent_ns(self, task: Task) -> int | None:
+        """Return the time since a task's node was last active, or None if its status may be stale.
+
+        A status is current once the node has reported the task in its open session.
+        """
+        session = self._sessions.get(task.node_id or NodeId(""))
+        if session is None or not session.has_reported(task):
+            return None
+        return int((self.env.now() - session.active_at) * SECOND_NS)
+
     def is_applied_everywhere(self, service_id: ServiceId) -> bool:
         return self._draining.is_applied_everywhere(service_id)
 

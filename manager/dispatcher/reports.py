@@ -7,7 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 
-from skep.domain.base import SECOND_NS, NodeId, SessionId
+from skep.domain.base import SECOND_NS, NodeId, SessionId, TaskId
 from skep.domain.messages.session import StatusBatch
 from skep.domain.rows.objects import Task
 from skep.domain.rows.states import TaskState
@@ -31,8 +31,14 @@ class Reports:
     term: int
     on_scheduled_s: Callable[[float], None]
 
-    async def commit(self, node_id: NodeId, session_id: SessionId, batch: StatusBatch) -> None:
-        """Commit a batch of statuses and log the changes."""
+    async def commit(
+        self, node_id: NodeId, session_id: SessionId, batch: StatusBatch
+    ) -> list[TaskId]:
+        """Commit a batch of statuses and log the changes.
+
+        Returns:
+            The reported tasks that keep a status from an earlier session.
+        """
         previous: list[Task] = []
         for start in range(0, len(batch.reports), REPORTS_PER_COMMAND):
             reports = batch.reports[start : start + REPORTS_PER_COMMAND]
@@ -51,3 +57,9 @@ class Reports:
             was_running = old.status.state is TaskState.RUNNING
             if not was_running and new.status.state is TaskState.RUNNING:
                 self.on_scheduled_s((self.store.wall_ns - new.created_at_ns) / SECOND_NS)
+        tasks = (self.store.tables.get(Task, report.task_id) for report in batch.reports)
+        return [
+            task.id
+            for task in tasks
+            if task is not None and task.node_id == node_id and task.status.session_id != session_id
+        ]

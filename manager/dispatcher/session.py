@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass, field
 
 from skep.api import codec
@@ -28,6 +28,7 @@ from skep.domain.messages.session import (
     VolumeDeleted,
     WorkerMessage,
 )
+from skep.domain.rows.objects import Task
 from skep.errors import CallError, Code, Retryable
 from skep.manager.dispatcher.core.assignments import SentAssignments
 from skep.manager.dispatcher.core.statuses import TEXT_LIMIT
@@ -51,8 +52,8 @@ class SessionHooks:
 
     active: Callable[[], None]
     """Records activity from the worker."""
-    store: Callable[[StatusBatch], Awaitable[None]]
-    """Commits task statuses."""
+    store: Callable[[StatusBatch], Awaitable[Iterable[TaskId]]]
+    """Commits task statuses, and returns the tasks whose status from an earlier session stands."""
     volume_deleted: Callable[[VolumeDeleted], Awaitable[None]]
     """Commits the result of deleting a removed volume's files."""
     pending_assignments: Callable[[SentAssignments, bool], list[AssignmentSet]]
@@ -85,6 +86,7 @@ class Session:
     _is_changed: bool = False
     _has_new_policies: bool = False
     _drained: set[TaskId] = field(default_factory=set)
+    _confirmed: set[TaskId] = field(default_factory=set)
     _image_requests: dict[str, Reply[ImageResponse]] = field(default_factory=dict)
     _path_requests: dict[str, Reply[PathResponse]] = field(default_factory=dict)
     _end: CallError | None = None
@@ -97,6 +99,10 @@ class Session:
         self._is_changed = True
         self._has_new_policies |= has_new_policies
         self._wake.set()
+
+    def has_reported(self, task: Task) -> bool:
+        """Return whether the worker has sent or repeated a task's status in this session."""
+        return task.status.session_id == self.session_id or task.id in self._confirmed
 
     def send(self, message: LeaderMessage) -> None:
         """Queue a message, or close the session if the worker has stopped reading its queue."""
@@ -190,7 +196,7 @@ class Session:
                 self.send(LeaderMessage(heartbeat=Heartbeat(number=message.heartbeat.number)))
             elif message.statuses is not None:
                 self.hooks.active()
-                await self.hooks.store(message.statuses)
+                self._confirmed.update(await self.hooks.store(message.statuses))
                 self.send(LeaderMessage(stored=StatusesStored(number=message.statuses.number)))
             elif message.volume is not None:
                 await self.hooks.volume_deleted(message.volume)

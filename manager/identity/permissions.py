@@ -44,7 +44,7 @@ _BY_ROLES: Mapping[str, tuple[tuple[_Roles, Budget, str], ...]] = {
             DEPLOYERS,
             SMALL,
             "RollbackService RemoveService RemoveTask RestartTask RunJob PauseJob RemoveStack "
-            "StopStack StartStack RestartStack "
+            "StopStack StartStack RestartStack OverrideBudget "
             "RemoveNetwork RemoveConfig RemoveSecret RemoveVolume "
             "RenewVolume SetRegistry RemoveRegistry RemoveImage",
         ),

@@ -12,6 +12,7 @@ from functools import partial
 from typing import Any
 
 from skep.domain.base import NodeId
+from skep.domain.rows.objects import Task
 from skep.errors import CallError, Code, Retryable
 from skep.manager.allocator.actor import Allocator
 from skep.manager.certificates.actor import CertificateAuthority, CertificateReconciler
@@ -40,7 +41,6 @@ log = logging.getLogger(__name__)
 
 RETRY_S = 0.2
 RECONCILERS: Mapping[str, type[Reconciler]] = {
-    "orchestrator": Orchestrator,
     "reaper": Reaper,
     "allocator": Allocator,
     "images": ImageReplicator,
@@ -163,6 +163,9 @@ class LeaderComponents(Actor[Leadership]):
         self._term = term
         ticks: Mailbox[Any] = Mailbox("dispatcher")
         children = [Child("dispatcher", ticks, lambda: self._new_dispatcher(ticks, term))]
+        keys = key_queue("orchestrator")
+        orchestrate = partial(Orchestrator, self.env, keys, self._store, term, self._silent_ns)
+        children.append(Child("orchestrator", keys, orchestrate))
         for name, kind in RECONCILERS.items():
             keys = key_queue(name)
             make = partial(kind, self.env, keys, self._store, term)
@@ -196,6 +199,10 @@ class LeaderComponents(Actor[Leadership]):
     def _suspicious_nodes(self) -> frozenset[NodeId]:
         dispatcher = self.client.dispatcher
         return frozenset() if dispatcher is None else dispatcher.suspicious_nodes()
+
+    def _silent_ns(self, task: Task) -> int | None:
+        dispatcher = self.client.dispatcher
+        return None if dispatcher is None else dispatcher.silent_ns(task)
 
     def _new_dispatcher(self, ticks: Mailbox[Any], term: int) -> Dispatcher:
         self.client.dispatcher = Dispatcher(

@@ -26,7 +26,13 @@ from skep.manager.orchestrator.core.plan import Plan
 from skep.manager.orchestrator.core.reaper import reapable_tasks, watched_crashes
 from skep.manager.orchestrator.core.reconcile import reconcile
 from skep.manager.orchestrator.core.slots import is_progressing
-from skep.manager.orchestrator.core.snapshot import Snapshot, base_task_revision, read_snapshot
+from skep.manager.orchestrator.core.snapshot import (
+    SilentNs,
+    Snapshot,
+    base_task_revision,
+    never_silent,
+    read_snapshot,
+)
 from skep.manager.orchestrator.core.storage import may_have_unrecorded_storage, record_storage
 from skep.manager.reconciler.loop import CHANGES_LIMIT, Reconciler, log_first
 from skep.manager.services import failed_images
@@ -88,8 +94,16 @@ class ServiceReconciler(Reconciler):
 class Orchestrator(ServiceReconciler):
     """Reconciler that keeps services in their desired state and starts due job runs."""
 
-    def __init__(self, env: Env, mailbox: Mailbox[Hashable], store: Store, term: int) -> None:
+    def __init__(
+        self,
+        env: Env,
+        mailbox: Mailbox[Hashable],
+        store: Store,
+        term: int,
+        silent_ns: SilentNs = never_silent,
+    ) -> None:
         super().__init__(env, mailbox, store, term)
+        self._silent_ns = silent_ns
         # Starting thousands of tasks must not trigger thousands of passes over their services.
         self._settled: set[ServiceId] = set()
         # Plans that are about to be written, with the snapshots that they were computed from.
@@ -140,6 +154,8 @@ class Orchestrator(ServiceReconciler):
                 plan = await self._apply_plan(key, service_id)
             notes = [note for decision in plan.first(CHANGES_LIMIT) for note in decision.notes]
             log_first(log, notes, len(notes))
+            if plan.budget_wait:
+                log.info("service=%s to=waiting why=%s", service_id, plan.budget_wait)
             if plan.rollback_reason is not None:
                 log.info("service=%s to=rollback why=%s", service_id, plan.rollback_reason)
             elif plan.update is not None:
@@ -177,7 +193,7 @@ class Orchestrator(ServiceReconciler):
         service = view.get(Service, service_id)
         if service is None:
             return None
-        return read_snapshot(view, service, now_ns, self.env.ids.new_id)
+        return read_snapshot(view, service, now_ns, self.env.ids.new_id, self._silent_ns)
 
     def _plan(self, snapshot: Snapshot | None) -> Plan:
         if snapshot is None:
@@ -191,7 +207,7 @@ class Orchestrator(ServiceReconciler):
     def _write(self, tx: Transaction, service_id: ServiceId) -> Plan:
         planned_for, plan = self._planned.pop(service_id, (None, Plan()))
         snapshot = self._snapshot(tx, service_id, tx.now_ns)
-        if planned_for is None or snapshot is None or not snapshot.can_reuse_plan(planned_for):
+        if planned_for is None or snapshot is None or not _can_reuse(plan, planned_for, snapshot):
             # The state has changed since the plan was computed.
             plan = self._plan(snapshot)
         for decision in plan.first(CHANGES_LIMIT):
@@ -203,6 +219,9 @@ class Orchestrator(ServiceReconciler):
         service = tx.get(Service, service_id)
         if service is not None and plan.is_dequeued:
             service = replace(service, queued_at_ns=None)
+            tx.update(service)
+        if service is not None and plan.budget_wait is not None:
+            service = replace(service, budget_wait=plan.budget_wait)
             tx.update(service)
         if service is not None and plan.update is not None:
             service = replace(service, update=plan.update)
@@ -294,6 +313,14 @@ class Reaper(ServiceReconciler):
                 tx.remove(Revision, row.id)
 
 
+def _can_reuse(plan: Plan, planned_for: Snapshot, snapshot: Snapshot) -> bool:
+    """Return whether a plan is still valid.
+
+    An earlier transaction in the same command may have used up a budget that services share.
+    """
+    return not plan.depends_on_budget and snapshot.can_reuse_plan(planned_for)
+
+
 def _has_new_volumes(old: object, task: Task) -> bool:
     return type(old) is not Task or old.status.volumes != task.status.volumes
 
@@ -347,5 +374,5 @@ def _affects_placement(change: Change) -> bool:
     old, new = change.old, change.row
     if not isinstance(old, Node) or not isinstance(new, Node) or old is new:
         return True
-    fields = ("state", "availability", "labels", "description", "jobs_end_ns")
+    fields = ("state", "availability", "labels", "description", "jobs_end_ns", "ignores_budget")
     return any(getattr(old, field) != getattr(new, field) for field in fields)

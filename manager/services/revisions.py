@@ -71,6 +71,16 @@ def change(
     return changed
 
 
+def ignore_budget(tx: Transaction, service: Service) -> bool:
+    """Override the disruption budget for a service's update. Return whether one is in progress."""
+    status = service.update
+    if status is None or not status.state.is_active:
+        return False
+    if not status.ignores_budget:
+        tx.update(replace(service, update=replace(status, ignores_budget=True)))
+    return True
+
+
 def _with_spec(tx: Transaction, service: Service, spec: ServiceSpec) -> Service:
     """Return the service with its next revision.
 

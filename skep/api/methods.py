@@ -86,6 +86,7 @@ SERVICES: Mapping[str, Mapping[str, Method]] = {
         "GetTask": Method(control.GetRequest, objects.Task),
         "ListTasks": Method(control.ListTasksRequest, control.ListTasksResponse),
         "RemoveTask": Method(control.RemoveRequest, control.RemoveResponse),
+        "OverrideBudget": Method(control.OverrideBudgetRequest, control.OverrideBudgetResponse),
         "RestartTask": Method(control.RestartTaskRequest, objects.Task),
         "StartOneOff": Method(oneoffs.StartOneOffRequest, oneoffs.OneOffView),
         "GetOneOff": Method(control.GetRequest, oneoffs.OneOffView),

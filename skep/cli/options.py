@@ -92,6 +92,7 @@ class RolloutOptions(WaitOptions):
     """Options for waiting on a rollout and printing its progress."""
 
     quiet: bool
+    ignore_budget: bool = False
 
 
 class InspectOptions(ClusterOptions):

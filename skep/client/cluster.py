@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from skep.client import streams
 from skep.client.autolock import Autolock
+from skep.client.budgets import Budgets, budget_waits
 from skep.client.calls import Caller
 from skep.client.convergence import Refs, ServiceWaiter, drain_text
 from skep.client.env import ClientEnv
@@ -132,6 +133,7 @@ class Cluster:
         self.images = Images(caller)
         self.history = History(caller)
         self.users = Users(caller)
+        self.budgets = Budgets(caller)
         self.autolock = Autolock(caller)
 
     async def __aenter__(self) -> Cluster:
@@ -312,7 +314,7 @@ class Cluster:
         """The clock that the client uses for deadlines."""
         return self._caller.clock
 
-    async def wait_converged(
+    async def wait_converged(  # noqa: PLR0913 - all but one are options
         self,
         refs: Refs | None = None,
         *,
@@ -320,6 +322,7 @@ class Cluster:
         stack: str | None = None,
         stable_s: float = 0.0,
         progress: Progress | None = None,
+        pause_for_budget: bool = False,
     ) -> tuple[ServiceView, ...]:
         """Wait until services have converged to their specs or have completed.
 
@@ -334,6 +337,7 @@ class Cluster:
             stack: If `refs` is omitted, wait only for the services of this stack.
             stable_s: How long the services must stay converged.
             progress: Called with the services after each poll, and awaited if it is a coroutine.
+            pause_for_budget: Restart the timeout while a disruption budget blocks progress.
 
         Returns:
             The converged services.
@@ -369,6 +373,8 @@ class Cluster:
                 await awaitable
             if waiter.is_done(views, self._caller.clock.now()):
                 return views
+            if pause_for_budget and budget_waits(views):
+                deadline = self._caller.clock.now() + timeout_s
             remaining_s = deadline - self._caller.clock.now()
             await self._caller.clock.sleep(min(POLL_INTERVAL_S, max(0.0, remaining_s)))
 
@@ -405,6 +411,7 @@ class Cluster:
         timeout_s: float,
         job_timeout_s: float | None = None,
         progress: Callable[[tuple[Task, ...]], Awaitable[None] | None] | None = None,
+        pause_for_budget: bool = False,
     ) -> None:
         """Wait until nodes have no remaining tasks.
 
@@ -415,6 +422,7 @@ class Cluster:
                 node. Defaults to `timeout_s`.
             progress: Called with all unfinished tasks in the cluster after each poll, and awaited
                 if it is a coroutine.
+            pause_for_budget: Restart the timeout while a disruption budget blocks progress.
 
         Raises:
             NotFound: A node does not exist.
@@ -432,11 +440,15 @@ class Cluster:
             remaining = [task for task in tasks if task.node_id in nodes]
             if not remaining:
                 return
+            waits = budget_waits(await self.services.list())
+            if pause_for_budget and any(task.service_id in waits for task in remaining):
+                started_at = clock.now()
             limit_s = min(job_timeout_s if task.run else timeout_s for task in remaining)
             remaining_s = started_at + limit_s - clock.now()
             if remaining_s <= 0:
                 details = "; ".join(
-                    f"{nodes[task.node_id].name}: {drain_text(nodes[task.node_id], tasks, [task])}"
+                    f"{nodes[task.node_id].name}: "
+                    + drain_text(nodes[task.node_id], tasks, [task], waits)
                     for task in remaining[:NAMED_LIMIT]
                     if task.node_id is not None
                 )

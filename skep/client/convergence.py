@@ -105,6 +105,8 @@ def is_stalled(view: ServiceView) -> bool:
     tolerated failed slots.
     """
     service, update = view.service, view.service.update
+    if service.budget_wait:
+        return False
     is_updated = (
         update is not None
         and update.state is UpdateState.COMPLETED
@@ -296,12 +298,19 @@ def counts_text(view: ServiceView) -> str:
     return f"{view.service.name} {view.running}/{view.desired}{detail}"
 
 
-def drain_text(node: Node, tasks: Sequence[Task], remaining: Sequence[Task]) -> str:
+def drain_text(
+    node: Node, tasks: Sequence[Task], remaining: Sequence[Task], waits: Mapping[str, str]
+) -> str:
     """Describe why each remaining task on a drained node has not stopped yet.
 
-    `tasks` must contain all unfinished tasks in the cluster.
+    `tasks` must contain all unfinished tasks in the cluster. `waits` is the result of
+    `budget_waits`.
     """
-    return "; ".join(_eviction_text(task, node, tasks) for task in remaining)
+    texts = (
+        (task.is_wanted and waits.get(task.service_id)) or _eviction_text(task, node, tasks)
+        for task in remaining
+    )
+    return "; ".join(dict.fromkeys(texts))
 
 
 def _eviction_text(task: Task, node: Node, tasks: Sequence[Task]) -> str:

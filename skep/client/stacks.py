@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from pathlib import PurePath
 from typing import TYPE_CHECKING, TypeVar
 
+from skep.client.budgets import budget_waits
 from skep.client.errors import (
     BuildFailed,
     ClientError,
@@ -766,7 +767,7 @@ class Stacks(StackLifecycle):
 
         return await explanations.diagnose_stack(self._caller, ref, cli_flags)
 
-    async def wait(
+    async def wait(  # noqa: PLR0913 - all but one are options
         self,
         ref: str,
         *,
@@ -774,6 +775,7 @@ class Stacks(StackLifecycle):
         stable_s: float = 0.0,
         progress: Progress | None = None,
         revision: int | None = None,
+        pause_for_budget: bool = False,
     ) -> StackView:
         """Wait until a stack's latest deploy succeeds or fails.
 
@@ -783,6 +785,7 @@ class Stacks(StackLifecycle):
             stable_s: How long the stack must stay successful.
             progress: Called with the stack after each poll, and awaited if it is a coroutine.
             revision: The revision that a deploy returned. By default, later deploys are followed.
+            pause_for_budget: Restart the timeout while a disruption budget blocks progress.
 
         Returns:
             The last view. Its `warnings` list the problems that did not fail the deploy. If
@@ -820,6 +823,8 @@ class Stacks(StackLifecycle):
                 await awaitable
             if waiter.is_done(view, clock.now()):
                 return view
+            if pause_for_budget and budget_waits(view.services):
+                deadline = clock.now() + timeout_s
             await clock.sleep(min(POLL_INTERVAL_S, max(0.0, deadline - clock.now())))
         raise waiter.timeout_error(timeout_s)
 

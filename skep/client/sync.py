@@ -27,6 +27,7 @@ from typing import Any, Concatenate, Generic, ParamSpec, TypeVar
 from skep.client import (
     attachment,
     autolock,
+    budgets,
     cluster,
     execution,
     forwarding,
@@ -384,6 +385,12 @@ class Users(Blocking[users.Users]):
     create_login_link = blocking(users.Users.create_login_link)
 
 
+class Budgets(Blocking[budgets.Budgets]):
+    """Operations on disruption budgets."""
+
+    override = blocking(budgets.Budgets.override)
+
+
 class Autolock(Blocking[autolock.Autolock]):
     """Operations on autolock, which encrypts the managers' data with an unlock key."""
 
@@ -457,6 +464,7 @@ class Cluster(Blocking[cluster.Cluster]):
         self.images = Images(inner.images, loop)
         self.history = History(inner.history, loop)
         self.users = Users(inner.users, loop)
+        self.budgets = Budgets(inner.budgets, loop)
         self.autolock = Autolock(inner.autolock, loop)
 
     @property

@@ -1,13 +1,15 @@
-"""Describes the jobs that are blocking a node drain."""
+"""Describes the jobs and disruption budgets that are blocking a node drain."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 
+from skep.domain.members import budget_of
+from skep.domain.messages.control import ServiceView
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Task
 from skep.explain.advice import Advice, command
-from skep.explain.text import format_time, printable
+from skep.explain.text import format_time, join_names, printable
 
 NAMED_LIMIT = 3
 
@@ -31,4 +33,16 @@ def stop_jobs_advice(node: Node) -> Advice:
     """Return advice on stopping a drained node's jobs immediately."""
     return "to stop them now: " + command(
         f"skep node update {node.name} --availability drain --job-deadline 0"
+    )
+
+
+def budgets_text(node: Node, tasks: Iterable[Task], views: Iterable[ServiceView]) -> str:
+    """Name the tasks on a node that a drain stops only within their budget, or return ""."""
+    budgeted = {view.service.id for view in views if budget_of(view.service.spec) is not None}
+    names = sorted({task.name for task in tasks if task.is_wanted and task.service_id in budgeted})
+    if not names:
+        return ""
+    return printable(
+        f"{node.name} keeps running {join_names(names)} for as long as a disruption budget "
+        "requires it"
     )

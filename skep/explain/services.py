@@ -105,6 +105,7 @@ def explain(inputs: DiagnosisInput) -> Diagnosis:
     if service.is_removing:
         return _diagnose_removal(inputs)
     findings = [
+        *_budget_findings(inputs),
         *_slot_findings(inputs),
         *_update_findings(inputs),
         *_port_findings(inputs),
@@ -268,6 +269,12 @@ def _node_name(inputs: DiagnosisInput, task: Task) -> str:
 
 
 # ------------------------------------------------------------------------------- update
+
+
+def _budget_findings(inputs: DiagnosisInput) -> list[Observation]:
+    wait = inputs.service.budget_wait
+    advice = "it continues automatically once enough members are available"
+    return [Observation(subject="budget", message=wait, advice=advice)] if wait else []
 
 
 def _update_findings(inputs: DiagnosisInput) -> list[Observation]:

@@ -170,6 +170,8 @@ def _diagnose_running(
         )
         return message, drains.stop_jobs_advice(node)
     if node.availability is Availability.DRAIN:
+        if service.budget_wait:
+            return f"node {node.name} is drained; the task is kept by the disruption budget", ""
         message = "moved" if task.pinned_node_id is None else "stopped"
         return f"node {node.name} is drained; the task is being {message}", ""
     if task.revision == service.task_revision or task.run:

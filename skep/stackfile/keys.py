@@ -166,6 +166,7 @@ CHECK = replace(
     unsupported={"x-http": "use 'http'", "x-tcp": "use 'tcp'"},
 )
 SCHEDULE = _options("x-schedule")
+BUDGET = _options("x-disruption-budget")
 LOGGING = Section("logging", supported=_set("driver options"))
 LOG_OPTIONS = Section("options", supported=_set("max-size max-file"))
 CONTAINER_LOG_OPTIONS = Section(

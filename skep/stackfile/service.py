@@ -26,7 +26,7 @@ from skep.domain.spec.service import (
 )
 from skep.domain.spec.storage import BACKUP_LABEL, FileReference
 from skep.errors import Rejected
-from skep.stackfile import container, keys, nodes, run
+from skep.stackfile import budgets, container, keys, nodes, run
 from skep.stackfile.build import IMAGE, PULL_POLICY, ImageBuild, read_build
 from skep.stackfile.deploy import check_replicas, deploy_values, warn_if_healthcheck_needed
 from skep.stackfile.errors import StackFileError
@@ -189,6 +189,8 @@ def _values(cursor: Cursor, fields: Fields) -> dict[str, Any]:
         settings["task.run.ready"] = fields.read("x-ready", read_ready, None)
     if "x-schedule" in fields:
         settings["schedule"] = fields.read("x-schedule", _schedule, None)
+    if budgets.KEY in fields:
+        settings["disruption_budget"] = fields.read(budgets.KEY, budgets.read_budget, None)
     return settings | fields.read_settings("logging", read_log)
 
 

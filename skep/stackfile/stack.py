@@ -27,6 +27,7 @@ from skep.domain.spec.service import (
 )
 from skep.domain.spec.storage import ConfigSpec, MountKind, SecretSpec
 from skep.stackfile import keys, nodes
+from skep.stackfile.budgets import check_groups
 from skep.stackfile.build import ImageBuild
 from skep.stackfile.errors import ErrorCollector, Mark, error_at
 from skep.stackfile.files import Origin, read_configs, read_secrets, specs_of
@@ -268,7 +269,7 @@ def _read(top: Cursor, options: ReadOptions) -> ParsedStack:
         {item.spec.name: item.spec for item in services}, cursors, f"{stack_name}_"
     )
     services = [item._replace(spec=specs[item.spec.name]) for item in services]
-    _check_steps(services, cursors)
+    _check_services(services, cursors)
     warn_missing_healthchecks(order, [service.spec for service in services])
     stack = _build_stack(services, locations, context, order)
     allowances = fields.read("x-previews", _read_allowances, empty)
@@ -341,6 +342,12 @@ def _build_stack(
         undefined=_undefined(runs, networks_used, context),
         builds=builds,
     )
+
+
+def _check_services(services: Sequence[ParsedService], cursors: Mapping[str, Cursor]) -> None:
+    """Record the errors that involve several services."""
+    _check_steps(services, cursors)
+    check_groups([service.spec for service in services], cursors)
 
 
 def _check_steps(services: Iterable[ParsedService], cursors: Mapping[str, Cursor]) -> None:

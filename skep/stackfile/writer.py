@@ -264,6 +264,8 @@ def _service(spec: ServiceSpec, short_name: str, names: Names) -> Values:
         "secrets": [_file(use, names.secrets[use.name]) for use in run.secrets],
         "x-template": has_templates or None,
     }
+    if spec.disruption_budget is not None:
+        definition["x-disruption-budget"] = _omit_empty(definition["x-disruption-budget"])
     if spec.fencing is Fencing.KEEP:
         definition.setdefault("x-on-disconnect", "keep")
     if run.container.log_driver or run.container.log_options:

@@ -8,7 +8,7 @@ import shlex
 from skep.client import Cluster
 from skep.domain.base import SECOND_NS
 from skep.domain.rows.nodes import JOB_DEADLINE_NS, Availability, Node, NodeRole
-from skep.explain.drains import NAMED_LIMIT
+from skep.explain.drains import NAMED_LIMIT, budgets_text
 from skep.explain.text import format_duration, join_names, pluralize
 from skep.ui.calls import BadRequest, Params, Plan, optional_int, require_str
 
@@ -42,6 +42,8 @@ async def availability(cluster: Cluster, params: Params) -> Plan:
             "global services will not run on the node while it is drained: "
             f"{join_names(global_services)}"
         )
+    views = await cluster.services.list() if target is Availability.DRAIN else ()
+    effects += filter(None, [budgets_text(node, tasks, views)])
     if target is Availability.DRAIN and running_jobs:
         limit_ns = JOB_DEADLINE_NS if deadline_s is None else deadline_s * SECOND_NS
         outcome = (

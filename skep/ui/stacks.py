@@ -244,6 +244,8 @@ def _describe_effects(plan: PlanStackResponse) -> Iterator[str]:
     for new, old in plan.renamed:
         yield f"{new} will replace {old} and take over its data"
     for service in plan.services:
+        if service.budget_wait:
+            yield f"{service.name} will wait: {service.budget_wait}"
         if service.unplaced:
             count = f"{service.unplaced} of {service.tasks} tasks"
             yield f"{service.name}: {count} cannot be scheduled: {service.problem}"

@@ -217,6 +217,7 @@ def jobs_and_stacks() -> list[dict[str, Any]]:
         read("GetStack", {"ref": "shop"}, {"update": {"state": "UPDATE_STATE_COMPLETED"}}),
         write("StopStack", {"ref": "shop"}, {"changed": ["shop_api"]}),
         write("StartStack", {"ref": "shop"}, {"changed": ["shop_api"]}),
+        write("OverrideBudget", {"ref": "shop_api"}, {}),
         write("RestartStack", {"ref": "shop"}, {"changed": ["shop_api"]}),
         write("RemoveStack", {"ref": "shop"}, {"name": "shop"}),
     ]

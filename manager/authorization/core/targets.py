@@ -19,6 +19,8 @@ from skep.domain.messages.control import (
     CreateNetworkRequest,
     CreateServiceRequest,
     DeployStackRequest,
+    OverrideBudgetRequest,
+    OverrideScope,
     RemoveRequest,
     UpdateServiceRequest,
 )
@@ -185,6 +187,17 @@ def _cluster(view: View, request: object) -> Iterable[Object]:
     raise CallError(Code.PERMISSION_DENIED, "only admins may change the cluster, nodes or users")
 
 
+def _overridden(view: View, request: OverrideBudgetRequest) -> Iterable[Object]:
+    if request.scope is OverrideScope.NODE:
+        return _cluster(view, request)
+    kinds: Mapping[OverrideScope, type[Object]] = {
+        OverrideScope.SERVICE: Service,
+        OverrideScope.STACK: Stack,
+        OverrideScope.TASK: Task,
+    }
+    return (find(view, kinds[request.scope], request.ref),)
+
+
 def _own_user(view: View, request: object) -> Iterable[Object]:
     return ()
 
@@ -206,6 +219,7 @@ _BY_SERVICE: Mapping[str, Mapping[str, FindTargets]] = {
         "PauseJob": _by_ref(Service),
         "RemoveTask": _by_ref(Task),
         "RestartTask": _by_ref(Task),
+        "OverrideBudget": _overridden,
         "CreateNetwork": _new_network,
         "UpdateNetwork": _by_ref(Network),
         "RemoveNetwork": _by_ref(Network),

@@ -14,6 +14,7 @@ from skep.domain.rows.nodes import (
     NodeState,
 )
 from skep.errors import invalid_field
+from skep.manager.control.core.budgets import describe_violation
 from skep.manager.dispatcher.core.statuses import as_orphaned
 from skep.manager.identity.core.joining import revoke
 from skep.manager.images.core.registry import why_needed_for_images
@@ -48,6 +49,7 @@ def update_node(tx: Transaction, request: UpdateNodeRequest) -> Node:
         labels=pairs(labels),
         availability=availability,
         jobs_end_ns=jobs_end_ns(node, availability, request.job_deadline_ns, tx.now_ns),
+        ignores_budget=node.ignores_budget and availability is Availability.DRAIN,
     )
     if changed != node:
         tx.update(changed)
@@ -85,6 +87,7 @@ def remove_node(tx: Transaction, request: RemoveNodeRequest) -> RemoveResponse:
         raise failed_precondition(
             f"node {node.name!r} is a manager; demote it first: skep node demote {node.name}"
         )
+    check_budgets(tx, node, tx.now_ns, force=request.force)
     if node.state is not NodeState.DOWN and not request.force:
         raise failed_precondition(
             f"node {node.name!r} is {node.state.value}; run 'skep leave' on it, wait until it is "
@@ -120,6 +123,20 @@ def check_data_loss(view: View, node: Node, *, force: bool) -> None:
     )
     if reason and not force:
         raise failed_precondition(reason)
+
+
+def check_budgets(view: View, node: Node, now_ns: int, *, force: bool) -> None:
+    """Raise CallError if removing a node would exceed a disruption budget, unless forced.
+
+    This must precede the other checks that suggest --force, so that users know what it risks.
+    """
+    if not force and (reason := describe_violation(view, view.tasks_of_node(node.id), now_ns)):
+        loss = find_volume_blocker(view, node)
+        raise failed_precondition(
+            f"cannot remove node {node.name!r}: {reason}; drain it first (skep node update "
+            f"{node.name} --availability drain --wait) or use --force"
+            + (f". In addition, {loss}" if loss else "")
+        )
 
 
 def check_jobs(view: View, node: Node, *, force: bool) -> None:

@@ -20,6 +20,9 @@ from skep.domain.rows.updates import ServiceChange
 from skep.domain.spec.service import ServiceSpec, StackSpec, UpdateOrder
 from skep.domain.spec.storage import FileReference
 from skep.manager.control.core.stacks import deploy_stack
+from skep.manager.orchestrator.core.availability import is_available
+from skep.manager.orchestrator.core.disruptions import find_violation
+from skep.manager.orchestrator.core.progress import effective_order
 from skep.manager.orchestrator.core.snapshot import read_snapshot
 from skep.manager.resources.core.files import create_config, create_secret
 from skep.manager.scheduler.core.filters import loads_by_node
@@ -165,7 +168,18 @@ def _plan_service(tx: Transaction, old: Service | None, change: ServiceChange) -
         old=None if old is None else old.spec,
         new=spec,
         is_interrupted=is_replacing and is_stopped_first and spec.replicas <= batch_size,
+        budget_wait=_predict_budget_wait(tx, service) if is_replacing else "",
     )
+
+
+def _predict_budget_wait(tx: Transaction, service: Service) -> str:
+    """Return why the budget would keep a service's update waiting now, or "" if it would not."""
+    snapshot = read_snapshot(tx, service, tx.now_ns)
+    policy = service.spec.update if service.update is None else service.update.policy
+    if snapshot.budget() is None or effective_order(snapshot, policy) is UpdateOrder.START_FIRST:
+        return ""
+    serving = [task for task in snapshot.tasks if is_available(snapshot, task)]
+    return find_violation(snapshot, sorted(serving, key=lambda task: task.slot)[:1])
 
 
 def _unchanged(tx: Transaction, name: str) -> PlannedService:

@@ -25,7 +25,8 @@ from skep.domain.rows.states import DesiredState, desired_order
 from skep.domain.spec.jobs import JobStatus, Overlap
 from skep.domain.spec.service import ServiceSpec
 from skep.domain.spec.stacklabel import labeled_stack
-from skep.errors import CallError, Code, Rejected
+from skep.errors import CallError, Code, Rejected, invalid_field
+from skep.manager.control.core.budgets import describe_violation
 from skep.manager.orchestrator.core.progress import REPLACE_IN_PLACE_NS
 from skep.manager.orchestrator.core.slots import is_running, sort_by_age
 from skep.manager.resources.core.checks import check_name_free, check_version, mark_removed
@@ -60,6 +61,7 @@ def create_service(tx: Transaction, request: CreateServiceRequest, new_id: NewId
     check_network_refs(tx, {"spec": request.spec})
     check_published(tx, {"spec": request.spec})
     stack = request.stack or labeled_stack(request.spec.labels)
+    _check_group(request.spec, stack)
     spec = with_drivers(tx, with_ids(tx, request.spec, "spec"), "spec", stack)
     spec = with_default_fencing(spec, tx.all(Node) if spec.task.run.mounts else ())
     stack_id = write_spec(tx, request.stack, spec, new_id) if request.stack else None
@@ -82,6 +84,7 @@ def update_service(tx: Transaction, request: UpdateServiceRequest, new_id: NewId
     check_published(tx, {"spec": request.spec})
     spec = with_preserved_fields(request.spec, service.spec)
     stack = revisions.stack_name(tx, service)
+    _check_group(spec, request.stack or revisions.stack_name(tx, replace(service, spec=spec)))
     spec = with_drivers(tx, with_ids(tx, spec, "spec"), "spec", stack)
     spec = _with_fencing(tx, spec, service.spec)
     if request.stack:
@@ -90,6 +93,14 @@ def update_service(tx: Transaction, request: UpdateServiceRequest, new_id: NewId
     changed = change_service(tx, service, spec)
     restart_dependents(tx, service)
     return changed
+
+
+def _check_group(spec: ServiceSpec, stack: str) -> None:
+    if spec.disruption_budget is not None and spec.disruption_budget.group and not stack:
+        raise invalid_field(
+            "spec.disruption_budget.group",
+            "a group is shared by the services of a stack, and this service is not in a stack",
+        )
 
 
 def _with_fencing(tx: Transaction, spec: ServiceSpec, current: ServiceSpec) -> ServiceSpec:
@@ -153,6 +164,8 @@ def restart_task(tx: Transaction, request: RestartTaskRequest, new_id: NewId) ->
         return slot_tasks[-1]
     if not is_running(task) or is_job or len(slot_tasks) > 1:
         # If the slot has several desired tasks, its previous task has not been stopped yet.
+        if reason := describe_violation(tx, [task], tx.now_ns):
+            raise failed_precondition(f"{reason}; try again once its predecessor has stopped")
         remove_task(tx, RemoveRequest(request_id=request.request_id, ref=task.id))
         return task
     new = Task(

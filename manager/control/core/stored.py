@@ -10,6 +10,7 @@ from __future__ import annotations
 from skep.domain.base import Struct, replace
 from skep.domain.messages.control import (
     DeployStackRequest,
+    OverrideBudgetRequest,
     PauseJobRequest,
     RemoveRequest,
     RestartTaskRequest,
@@ -25,6 +26,7 @@ from skep.manager.resources.core.stack_revisions import revisions_of
 from skep.manager.store.core.tables import View
 
 _BY_REFERENCE = (
+    OverrideBudgetRequest,
     RemoveRequest,
     RollbackServiceRequest,
     RestartTaskRequest,

@@ -90,6 +90,12 @@ class Plan:
     """The new row of a one-off run."""
     is_dequeued: bool = False
     """Whether it is now the turn of the service's queued stop, start or restart."""
+    budget_wait: str | None = None
+    """The service's new `budget_wait`, if it changes."""
+    depends_on_budget: bool = False
+    """Whether the plan stops tasks under a budget, and so depends on heartbeats and on other
+    services.
+    """
 
     def decide(self) -> Decision:
         """Add an empty decision and return it."""
@@ -125,4 +131,5 @@ class Plan:
         """Whether there is nothing to write."""
         has_decided = any(decision.created or decision.updated for decision in self.decisions)
         is_unchanged = self.update is None and self.rollback_reason is None and self.job is None
+        is_unchanged = is_unchanged and self.budget_wait is None
         return not has_decided and is_unchanged and self.one_off is None and not self.is_dequeued

@@ -421,6 +421,7 @@ def _deadline_ns(snapshot: Snapshot, slot: Slot, status: UpdateStatus) -> int:
             task.created_at_ns for task in attempts if task.created_at_ns >= status.started_at_ns
         )
         since_ns = min(created, default=since_ns)
+    since_ns = max(since_ns, _nodes_changed_at_ns(snapshot, slot))
     is_waiting = current.node_id is not None and is_held_back(snapshot, slot)
     for task in slot.tasks:
         if task.revision != current.revision and task.finished_at_ns is not None:
@@ -432,6 +433,14 @@ def _deadline_ns(snapshot: Snapshot, slot: Slot, status: UpdateStatus) -> int:
             stop_ns = max(stop_ns, snapshot.stop_bound_ns(task))
     start_ns = snapshot.start_bound_ns(current) + status.policy.healthy_deadline_ns
     return since_ns + stop_ns + start_ns
+
+
+def _nodes_changed_at_ns(snapshot: Snapshot, slot: Slot) -> int:
+    """Return when a node of a slot under a disruption budget last changed, or 0 for other slots.
+
+    Such an update may wait for a lost or drained node for any length of time.
+    """
+    return max(map(snapshot.node_changed_at_ns, slot.tasks)) if snapshot.budget() else 0
 
 
 def _label(task: Task) -> str:

@@ -6,6 +6,7 @@ changes. Each pass:
 1. Removes surplus slots and creates missing slots (`desired_slots`).
 2. Takes the next step of an update or rollback (`rollout`).
 3. Restarts, moves or replaces tasks in all other slots.
+4. Defers the stops that would exceed the disruption budget (`disruptions`).
 
 No state is kept between passes. Step 3 depends on the slot's current task (see `slots`):
 
@@ -41,6 +42,7 @@ from skep.manager.orchestrator.core.desired_slots import (
     desired_slots,
     revision_for_new_slots,
 )
+from skep.manager.orchestrator.core.disruptions import enforce_budget
 from skep.manager.orchestrator.core.eviction import (
     build_successor,
     cancel_move,
@@ -81,7 +83,7 @@ CREATED_LIMIT = COMMAND_CHANGES_LIMIT
 
 def reconcile(snapshot: Snapshot) -> Plan:
     """Compute the next changes for a service."""
-    plan = Plan()
+    plan = Plan(budget_wait="" if snapshot.service.budget_wait else None)
     if snapshot.service.is_removing:
         for task in snapshot.tasks:
             if task.desired_state is not DesiredState.REMOVE:
@@ -109,6 +111,7 @@ def reconcile(snapshot: Snapshot) -> Plan:
     for slot in unconverged:
         if slot.number not in step.handled:
             moving += _reconcile_slot(snapshot, slot, plan, moving)
+    enforce_budget(snapshot, plan)
     if step.completed is not None and not plan.decisions:
         # Don't complete the update while decisions remain. They may not all fit into this pass, and
         # a slot left over from them would get a task of the old revision.

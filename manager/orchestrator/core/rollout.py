@@ -28,6 +28,8 @@ from skep.domain.rows.objects import Task
 from skep.domain.rows.states import DesiredState
 from skep.domain.rows.updates import UpdateState, UpdateStatus
 from skep.domain.spec.service import FailureAction, UpdateOrder, UpdatePolicy
+from skep.manager.orchestrator.core.disruptions import find_blocked_slots
+from skep.manager.orchestrator.core.member_order import deferred_leader_slot, find_stranded
 from skep.manager.orchestrator.core.plan import Plan
 from skep.manager.orchestrator.core.progress import (
     HELD_BACK,
@@ -235,7 +237,8 @@ def _update_next_slots(
             # slots frees.
             _update_slot(snapshot, slot, status.policy, plan)
             changed.add(slot.number)
-    remaining = [slot for slot in outdated if slot.number not in changed]
+    leader = deferred_leader_slot(snapshot, updates)
+    remaining = [slot for slot in outdated if slot.number not in changed and slot.number != leader]
     on_trial = created if status.is_unproven else 0
     handed_over = _hand_over(snapshot, status, updates, plan, on_trial)
     changed |= handed_over
@@ -244,8 +247,10 @@ def _update_next_slots(
         # Slots that the failed update took down are restored regardless of parallelism.
         down = sum(1 for slot in remaining if not slot.is_serving)
         budget = None if budget is None else max(budget, down)
-    preparing = sum(1 for slot_state in updates if slot_state.phase in HELD_BACK) - len(handed_over)
-    for slot in _next_slots(snapshot, status.policy, remaining, budget, preparing):
+    held_back = sum(1 for item in updates if item.phase in HELD_BACK and item.slot.number != leader)
+    chosen = _next_slots(snapshot, status.policy, remaining, budget, held_back - len(handed_over))
+    chosen += find_stranded(snapshot, status, remaining)
+    for slot in {slot.number: slot for slot in chosen}.values():
         _update_slot(snapshot, slot, status.policy, plan)
         changed.add(slot.number)
     return changed
@@ -297,8 +302,11 @@ def _hand_over(
     crowded = [update.slot for update in updates if update.phase is Phase.CROWDED]
     for slot in crowded:
         _replace_crowded(snapshot, slot, plan)
-    due = [update.slot for update in updates if update.phase is Phase.PREPARED]
-    due.sort(key=lambda slot: slot.is_serving)
+    leader = deferred_leader_slot(snapshot, updates)
+    due = [u.slot for u in updates if u.phase is Phase.PREPARED and u.slot.number != leader]
+    # `enforce_budget` drops these stops, so they must not keep unavailable slots from their turn.
+    blocked = find_blocked_slots(snapshot, (slot.predecessors for slot in due))
+    due.sort(key=lambda slot: (slot.is_serving, slot.number in blocked))
     budget = _free_parallelism(status, updates, handled)
     if budget is not None and status.state is UpdateState.ROLLBACK_STARTED:
         budget = max(budget, sum(1 for slot in due if not slot.is_serving))
@@ -311,7 +319,7 @@ def _hand_over(
     for slot in early:
         reason = "its predecessor terminated while other slots are being updated"
         plan.decide().set_desired(slot.current, DesiredState.SHUTDOWN, reason)
-    return {slot.number for slot in (*due[:budget], *early, *crowded)}
+    return {slot.number for slot in (*due[:budget], *early, *crowded)} - blocked
 
 
 def _replace_crowded(snapshot: Snapshot, slot: Slot, plan: Plan) -> None:

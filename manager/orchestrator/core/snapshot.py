@@ -15,7 +15,7 @@ from skep.domain.options.constraints import are_met
 from skep.domain.rows.nodes import Availability, Node, NodeState
 from skep.domain.rows.objects import Revision, Service, Task, revision_id
 from skep.domain.rows.states import DesiredState, TaskState
-from skep.domain.spec.service import ServiceSpec, UpdateOrder
+from skep.domain.spec.service import DisruptionBudget, ServiceSpec, UpdateOrder
 from skep.domain.storage import forbids_overlap, is_single_replica
 from skep.manager.orchestrator.core.downgrades import protected_task_revision
 from skep.manager.scheduler.core.filters import (
@@ -24,6 +24,7 @@ from skep.manager.scheduler.core.filters import (
     incompatibility,
 )
 from skep.manager.scheduler.core.requirements import CapacityChecker, RequirementsReader, is_pinned
+from skep.manager.services.budgets import find_budget, find_peers
 from skep.manager.services.revisions import spec_of
 from skep.manager.services.stopped import find_blocker
 from skep.manager.services.writers import previous_writers
@@ -31,6 +32,16 @@ from skep.manager.store.core.tables import View
 
 # Allowance for netproxies that have yet to apply the change and for workers that report late.
 STOP_MARGIN_NS = 30 * SECOND_NS
+
+SilentNs = Callable[[Task], int | None]
+"""Returns the time since the leader's last contact with a task's node, or None if the node has not
+reported the task in its current session.
+"""
+
+
+def never_silent(task: Task) -> int:
+    """Treat every stored status as current, for callers that have no access to heartbeats."""
+    return 0
 
 
 @dataclass(frozen=True)
@@ -67,6 +78,11 @@ class Snapshot:
     """Returns whether a task has data that exists only on its node."""
     queue_blocker: Callable[[], str] = str
     """Returns the name of the service that a queued stop, start or restart waits for, or ""."""
+    budget: Callable[[], DisruptionBudget | None] = lambda: None
+    """Returns the disruption budget that applies to the service."""
+    budget_peers: Callable[[], Sequence[Snapshot]] = tuple
+    """Returns snapshots of the other services that share the budget."""
+    silent_ns: SilentNs = never_silent
 
     def can_reuse_plan(self, earlier: Snapshot) -> bool:
         """Return whether a plan that was computed from an earlier snapshot is still valid."""
@@ -233,6 +249,12 @@ class Snapshot:
             and self._meets_constraints(node, revision)
         )
 
+    def is_selected(self, node: Node) -> bool:
+        """Return whether a node would run the service's tasks if it were active."""
+        revision = self.service.task_revision
+        is_compatible = node.runs_tasks and self.incompatibility(node, revision) is None
+        return is_compatible and self._meets_constraints(node, revision)
+
     def is_draining(self, task: Task) -> bool:
         """Return whether a task's node is being drained."""
         node = self.nodes.get(task.node_id) if task.node_id is not None else None
@@ -326,7 +348,11 @@ class Snapshot:
 
 
 def read_snapshot(
-    view: View, service: Service, now_ns: int, new_id: Callable[[], str] = str
+    view: View,
+    service: Service,
+    now_ns: int,
+    new_id: Callable[[], str] = str,
+    silent_ns: SilentNs = never_silent,
 ) -> Snapshot:
     """Read a service and all the state needed to reconcile it.
 
@@ -378,6 +404,12 @@ def read_snapshot(
         protected_task_revision=lambda: protected_task_revision(view, service),
         is_pinned=lambda task: is_pinned(view, requirements.read(task)),
         queue_blocker=lambda: find_blocker(view, service),
+        budget=functools.cache(lambda: find_budget(view, service)),
+        budget_peers=lambda: [
+            read_snapshot(view, peer, now_ns, new_id, silent_ns)
+            for peer in find_peers(view, service)
+        ],
+        silent_ns=silent_ns,
     )
 
 

@@ -102,6 +102,7 @@ def service_view(view: View, service: Service) -> ServiceView:
     given_up = {task.slot for task in latest if is_given_up(task)} - done
     missing_vips, update = _networks_without_vip(view, service), service.update
     errors = (
+        *((Problem(text=service.budget_wait),) if service.budget_wait else ()),
         *_problems(service, tasks),
         *_no_eligible_node_problems(view, snapshot, count),
         *missing_vips,

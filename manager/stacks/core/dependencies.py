@@ -181,6 +181,8 @@ class DependencyChecker:
             return True
         if status.phase is not Phase.STARTING or not status.running:
             return False
+        if status.service.budget_wait:
+            return True  # A drain or restart is waiting, which says nothing about this update.
         tasks = self._view.tasks_of_service(status.service.id)
         pending = [task for task in tasks if task.is_wanted and not task.status.is_available]
         return bool(pending) and all(map(_has_no_node, pending))

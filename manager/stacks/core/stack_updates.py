@@ -66,7 +66,7 @@ def start_update(
         for name, revision in before.items()
     ]
     changes += [
-        replace(change, is_waiting=change.is_waiting and is_same)
+        replace(change, is_waiting=change.is_waiting and is_same, ignores_budget=False)
         for name, change in earlier.items()
         if name not in before and (is_same or tx.named(Service, name) is not None)
     ]
@@ -240,6 +240,8 @@ def _continue_update(
                 if problem := apply_change(tx, stack, checker.specs, change, new_id):
                     fail_update(tx, stack, update, change.name, problem)
                     return None
+                if change.ignores_budget and (row := tx.named(Service, change.name)) is not None:
+                    revisions.ignore_budget(tx, row)
                 change = replace(change, is_waiting=False, since_ns=tx.now_ns)
                 checker.invalidate(change.name)
                 released += 1

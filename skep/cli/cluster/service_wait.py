@@ -42,6 +42,11 @@ class WaitLimits:
     leftover_s: float | None = None
     """Timeout for tasks that remain unconverged after all updates have finished."""
 
+    @property
+    def is_default(self) -> bool:
+        """Whether the user set no timeout. If so, waiting for a disruption budget has no limit."""
+        return self.leftover_s is not None
+
 
 _WaitFailure = (
     client.RolledBack
@@ -84,7 +89,11 @@ async def converge(
 
     try:
         views = await cluster.wait_converged(
-            refs, timeout_s=limits.total_s, stable_s=stable_s, progress=report
+            refs,
+            timeout_s=limits.total_s,
+            stable_s=stable_s,
+            progress=report,
+            pause_for_budget=limits.is_default,
         )
     except _WAIT_FAILURES as error:
         raise await explain_failure(cluster, error) from None

@@ -43,7 +43,7 @@ async def wait(  # noqa: PLR0913 - three are options
     reporter = _Reporter(cluster, limits, stable_s, quiet=quiet)
     timeout_s = limits.total_s
     is_updating = stack.update is not None and stack.update.state.is_active
-    if limits.leftover_s is not None and (is_updating or deploy is None):
+    if limits.is_default and (is_updating or deploy is None):
         # Without --timeout, wait longer than the manager's health deadlines.
         timeout_s = default_timeout_s(stack, timeout_s)
     try:
@@ -53,6 +53,7 @@ async def wait(  # noqa: PLR0913 - three are options
             stable_s=stable_s,
             progress=reporter.report,
             revision=None if deploy is None else stack.revision,
+            pause_for_budget=limits.is_default,
         )
     except client.WaitError as error:
         raise await _explain(cluster, error, reporter.stack or stack, deploy) from None

@@ -9,7 +9,7 @@ from skep.cli.errors import Exit, Failure
 from skep.cli.parser.lifecycle import LifecycleOptions
 from skep.cli.terminal.output import note
 from skep.client import Cluster
-from skep.domain.messages.control import StackServicesResponse
+from skep.domain.messages.control import OverrideScope, StackServicesResponse
 
 Operation = Callable[[str, Sequence[str]], Awaitable[StackServicesResponse]]
 
@@ -37,6 +37,8 @@ def _run(options: LifecycleOptions, choose: Callable[[Cluster], Operation], skip
         if not options.name and (await cluster.stacks.get(stack)).name != stack:
             raise Failure(f"stack {stack!r} not found", Exit.REFUSED)
         response = await choose(cluster)(stack, options.services)
+        if options.ignore_budget and response.changed:
+            await cluster.budgets.override(OverrideScope.STACK, stack, services=response.changed)
         for name in response.changed:
             print(name, flush=True)
         for name in () if options.quiet else response.unchanged:

@@ -22,9 +22,11 @@ from skep.cli.parser.machine import (
 from skep.cli.terminal import output
 from skep.cli.views import shown
 from skep.client import Cluster
+from skep.client.budgets import budget_waits
 from skep.discovery.local import core
 from skep.discovery.local.home import Home
 from skep.domain.base import SECOND_NS
+from skep.domain.messages.control import OverrideScope
 from skep.domain.rows.nodes import Availability, Node, NodeRole
 from skep.domain.rows.objects import Task
 
@@ -47,6 +49,17 @@ async def _report_running_jobs(cluster: Cluster, nodes: Sequence[Node]) -> None:
             tasks = await cluster.tasks.list(node=node.id)
             if text := drains.jobs_text(node, tasks):
                 output.note(f"{node.name} {text}; {drains.stop_jobs_advice(node).render()}")
+
+
+async def _report_budgets(cluster: Cluster, nodes: Sequence[Node]) -> None:
+    """Print a note for each drained node with tasks that a disruption budget may keep running."""
+    from skep.explain import drains
+
+    views = await cluster.services.list() if nodes else ()
+    for node in nodes:
+        if text := drains.budgets_text(node, await cluster.tasks.list(node=node.id), views):
+            command = f"skep node update {node.name} --availability drain --wait"
+            output.note(f"{text}; to follow the drain: {command}")
 
 
 @session.on_cluster
@@ -76,6 +89,8 @@ def update(options: NodeUpdateOptions) -> None:
     is_drain = options.availability == Availability.DRAIN.value
     if options.job_deadline_s is not None and not is_drain:
         raise Failure("--job-deadline requires --availability drain", Exit.USAGE)
+    if options.ignore_budget and not is_drain:
+        raise Failure("--force requires --availability drain", Exit.USAGE)
     if not labels and not options.label_rm and options.availability is None:
         raise Failure(
             "nothing to update; use --availability, --label-add or --label-rm", Exit.USAGE
@@ -95,6 +110,8 @@ def update(options: NodeUpdateOptions) -> None:
                 labels_removed=tuple(options.label_rm),
                 job_deadline_s=options.job_deadline_s,
             )
+            if options.ignore_budget:
+                await cluster.budgets.override(OverrideScope.NODE, node.id)
             changed.append(node)
             print(node.name, flush=True)
         if is_drain:
@@ -105,6 +122,7 @@ def update(options: NodeUpdateOptions) -> None:
             await _wait_until_drained(cluster, changed, options.wait_s)
         elif is_drain:
             await _report_running_jobs(cluster, changed)
+            await _report_budgets(cluster, () if options.ignore_budget else changed)
 
     session.run(options, script)
 
@@ -142,8 +160,9 @@ async def _wait_until_drained(
         job_timeout_s += max(remaining_ns, 0) / SECOND_NS
     progress = output.Progress()
 
-    def report(tasks: tuple[Task, ...]) -> None:
-        progress.lines([convergence.drain_line(node, tasks) for node in nodes])
+    async def report(tasks: tuple[Task, ...]) -> None:
+        waits = budget_waits(await cluster.services.list())
+        progress.lines([convergence.drain_line(node, tasks, waits) for node in nodes])
 
     try:
         await cluster.wait_drained(
@@ -151,6 +170,7 @@ async def _wait_until_drained(
             timeout_s=timeout_s,
             job_timeout_s=job_timeout_s,
             progress=report,
+            pause_for_budget=requested_timeout_s is None,
         )
     except client.NotConverged as error:
         failure = as_failure(error)

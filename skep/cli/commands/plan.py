@@ -93,6 +93,8 @@ def _notes(service: PlannedService) -> Iterator[str]:
         yield "new image from source"
     if service.waits_for:
         yield f"after {', '.join(service.waits_for)}"
+    if service.budget_wait:
+        yield f"would wait: {service.budget_wait}"
     if service.is_interrupted:
         yield "interrupted"
     if service.was_retained:

@@ -40,7 +40,7 @@ from skep.client import (
 )
 from skep.client.convergence import is_paused
 from skep.domain.base import SECOND_NS, TaskId
-from skep.domain.messages.control import ResolveImage, ServiceView
+from skep.domain.messages.control import OverrideScope, ResolveImage, ServiceView
 from skep.domain.rows.objects import Service, Task
 from skep.domain.spec.modes import scaling_error
 from skep.domain.spec.service import PROCESS, ServiceSpec, UpdatePolicy
@@ -287,7 +287,8 @@ def update(options: ServiceUpdateOptions) -> None:
             service = await cluster.services.change(before.id, edit, resolve_image=resolve_image)
         if resolve_image is ResolveImage.ALWAYS:
             _warn_of_image_problems(service)
-        if service.spec == before.spec:
+        is_overridden = await _override_budget(cluster, service, options)
+        if service.spec == before.spec and not is_overridden:
             outcome = "resuming its update" if is_paused(before) else "nothing was changed"
             output.note(f"{service.name} is already up to date; {outcome}")
         _warn_of_steps(before, service)
@@ -298,6 +299,13 @@ def update(options: ServiceUpdateOptions) -> None:
             await _wait(cluster, [service], options)
 
     session.run(options, script)
+
+
+async def _override_budget(cluster: Cluster, service: Service, options: RolloutOptions) -> bool:
+    """Override the disruption budget for a revision, if requested. Return whether it applied."""
+    return options.ignore_budget and await cluster.budgets.override(
+        OverrideScope.SERVICE, service.id, revision=service.revision
+    )
 
 
 async def _deploy_through_stack(
@@ -344,8 +352,11 @@ async def restart(cluster: Cluster, options: ServiceRestartOptions) -> None:
     for target in targets:
         if isinstance(target, Service):
             services[target.id] = await cluster.services.restart(target.id)
+            await _override_budget(cluster, services[target.id], options)
         else:
             successors[target.id] = (await cluster.tasks.restart(target.id)).id
+            if options.ignore_budget:
+                await cluster.budgets.override(OverrideScope.TASK, successors[target.id])
             service = (await cluster.services.get(target.service_id)).service
             services.setdefault(service.id, service)
         print(target.name, flush=True)
@@ -415,6 +426,7 @@ async def _roll_back(
 ) -> None:
     before = (await cluster.services.get(ref)).service
     service = await cluster.services.rollback(before.id, revision=revision)
+    await _override_budget(cluster, service, options)
     print(service.name, flush=True)
     message = service.update.message if service.update else ""
     if not options.quiet:

@@ -33,7 +33,7 @@ from skep.client import Cluster, conflicts
 from skep.client.adapters.git import NO_CHECKOUT, Checkout, read_checkout
 from skep.client.adapters.stackfiles import STDIN
 from skep.domain.base import replace
-from skep.domain.messages.control import DeployStackResponse, Promotion, ResolveImage
+from skep.domain.messages.control import DeployStackResponse, OverrideScope, Promotion, ResolveImage
 from skep.domain.messages.files import VolumeView
 from skep.domain.spec.service import DOCKER
 from skep.explain import images
@@ -164,6 +164,16 @@ async def report_and_wait(
     cluster: Cluster, response: DeployStackResponse, options: RolloutOptions
 ) -> None:
     """Print the changes made by a deploy, and wait for the stack to converge."""
+    if options.ignore_budget:
+        stack, selected = (
+            response.stack,
+            (*response.created, *response.updated, *response.unchanged),
+        )
+        changes = () if stack.update is None else stack.update.services
+        selected += tuple(change.name for change in changes if change.is_restarted)
+        await cluster.budgets.override(
+            OverrideScope.STACK, stack.id, revision=stack.revision, services=selected
+        )
     for name in response.networks_created:
         output.note(f"created network {name}")
     suffixes = await stack_wait.completed_job_suffixes(cluster, response)

@@ -51,7 +51,7 @@ _TOP_LEVEL_COMMANDS = (
     (
         "restart",
         "lifecycle.restart",
-        "lifecycle.in_project",
+        "lifecycle.restart_in_project",
         "restart some or all services of a project",
     ),
     ("stack", "", "stack.stack", "manage stacks (groups of services deployed together)"),

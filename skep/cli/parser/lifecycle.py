@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from skep.cli.options import ClusterOptions, RolloutOptions
-from skep.cli.parser.options import Parser, Subparsers, command, seconds, target
+from skep.cli.parser.options import Parser, Subparsers, budget_override, command, seconds, target
 
 
 class LifecycleOptions(ClusterOptions, RolloutOptions):
@@ -22,6 +22,8 @@ def add_stack_commands(stack: Subparsers) -> None:
         parser.argument("name", "STACK")
         parser.set_defaults(files=[])
         _add_common(parser)
+        if name == "restart":
+            budget_override(parser)
 
 
 def in_project(parser: Parser) -> None:
@@ -31,6 +33,12 @@ def in_project(parser: Parser) -> None:
     parser.value("-p --project-name", "STACK", text, dest="name", default="")
     parser.values("-c -f --compose-file --file", "FILE", "stack file of the project", dest="files")
     _add_common(parser)
+
+
+def restart_in_project(parser: Parser) -> None:
+    """Add the options of `skep restart`."""
+    in_project(parser)
+    budget_override(parser)
 
 
 def _add_common(parser: Parser) -> None:

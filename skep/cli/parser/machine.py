@@ -16,6 +16,7 @@ from skep.cli.parser.options import (
     PRETTY,
     Parser,
     Subparsers,
+    budget_override,
     command,
     count,
     details,
@@ -109,7 +110,8 @@ def leave(leave: Parser) -> None:
         "or '/opt/skep/install purge' on systems without APT."
     )
     text = (
-        "leave even if this node is the last manager, is running a job, or cannot reach a manager"
+        "leave even if this node is the last manager, is running a job, cannot reach a manager, "
+        "or would exceed a disruption budget"
     )
     leave.switch("-f --force", text)
 
@@ -254,6 +256,7 @@ class NodeUpdateOptions(ClusterOptions):
     label_add: list[str]
     label_rm: list[str]
     job_deadline_s: float | None
+    ignore_budget: bool
     wait: bool
     wait_s: float | None
 
@@ -309,6 +312,7 @@ def node(node: Subparsers) -> None:
         "immediately)"
     )
     update.value("--job-deadline", "DURATION", text, dest="job_deadline_s", type=seconds)
+    budget_override(update)
     update.switch("--wait", "when draining, wait until no tasks remain on the nodes")
     text = f"timeout for --wait (default: {DRAIN_TIMEOUT_S:g}s, plus the deadline of running jobs)"
     update.value("--timeout", "DURATION", text, dest="wait_s", type=seconds)
@@ -316,7 +320,9 @@ def node(node: Subparsers) -> None:
         node, "rm", "node.rm", NodeRemoveOptions, "permanently remove nodes that are down", target
     )
     rm.refs("NODE")
-    rm.switch("-f --force", "remove nodes even if they are not down")
+    rm.switch(
+        "-f --force", "remove nodes even if they are not down, regardless of disruption budgets"
+    )
     for name, text in (
         ("promote", "promote nodes to managers; their tasks keep running"),
         ("demote", "demote managers to workers; their tasks keep running"),

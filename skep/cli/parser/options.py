@@ -195,6 +195,13 @@ def waiting(command: Parser, *, for_updates: bool = False) -> Parser:
     return command
 
 
+def budget_override(command: Parser, *, has_force: bool = False) -> None:
+    """Add --ignore-budget, with the alias --force unless the command already has such a flag."""
+    names = "--ignore-budget" if has_force else "--force --ignore-budget"
+    text = "stop tasks even if that exceeds a disruption budget, which can cost the quorum"
+    command.add_argument(*names.split(), action="store_true", dest="ignore_budget", help=text)
+
+
 def wait_only_flags(command: Parser) -> Parser:
     """Add the common flags for `wait` commands."""
     text = "how long to wait (default: based on the update policies)"

@@ -18,6 +18,7 @@ from skep.cli.options import (
 from skep.cli.parser.options import (
     Parser,
     Subparsers,
+    budget_override,
     command,
     count,
     docker_details,
@@ -131,6 +132,7 @@ def add(service: Subparsers) -> None:
     restart.refs("SERVICE|TASK")
     waiting(restart, for_updates=True)
     restart.switch("-q --quiet", QUIET)
+    budget_override(restart)
     text = "wait for services to converge"
     command(
         service, "wait", "service.wait", ServiceWaitOptions, text, target, wait_only_flags
@@ -212,6 +214,7 @@ def _update(update: Parser) -> None:
     update.value("--args", "WORDS", "replace the command's arguments, keeping the entrypoint")
     text = "replace the tasks even if nothing has changed"
     update.add_argument("--force", action="store_true", default=None, help=text)
+    budget_override(update, has_force=True)
     update.switch("--rollback", "roll back to the previous spec")
     update.epilog = (
         "To replace the command, specify it after '--'. Run without changes to resume a paused "
@@ -262,6 +265,7 @@ def _add_history_commands(service: Subparsers) -> None:
     )
     waiting(rollback, for_updates=True)
     rollback.switch("-q --quiet", QUIET)
+    budget_override(rollback)
     rollback.argument("ref", "SERVICE")
     text = "revision to roll back to (default: the revision before the last update)"
     rollback.value("--to", "REVISION", text, type=count)

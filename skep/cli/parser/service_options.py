@@ -78,6 +78,8 @@ class ServiceSpecOptions(ClusterOptions, RolloutOptions):
     schedule_overlap: str | None
     schedule_deadline: str | None
     schedule_history: str | None
+    max_unavailable: str | None
+    disruption_group: str | None
     on_disconnect: str | None
     scratch_volumes: bool | None
     no_healthcheck: bool | None

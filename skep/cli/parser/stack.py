@@ -19,6 +19,7 @@ from skep.cli.parser import lifecycle
 from skep.cli.parser.options import (
     Parser,
     Subparsers,
+    budget_override,
     command,
     count,
     listing,
@@ -228,6 +229,7 @@ def _add_history_commands(stack: Subparsers) -> None:
     rollback.switch("-q --quiet", "suppress progress output")
     text = "do not prompt before starting an earlier version of a service on newer data"
     rollback.switch("-f --force", text)
+    budget_override(rollback, has_force=True)
     rollback.argument("ref", "STACK")
     text = "revision to roll back to (default: the last earlier release that was not abandoned)"
     rollback.value("--to", "REVISION", text, type=count)
@@ -289,6 +291,7 @@ def _add_deploy_flags(deploy: Parser) -> None:
     deploy.switch("-q --quiet", "suppress progress output")
     text = "keep the changes if the deploy fails, instead of rolling back the whole stack"
     deploy.switch("--keep", text)
+    budget_override(deploy)
     deploy.value("-m --message", "TEXT", "description to show in the stack's history", default="")
     _add_preview_options(deploy)
     text = "remove the preview and its volumes this long after its last deploy (default: 3d)"
@@ -320,6 +323,7 @@ def _add_promote_command(stack: Subparsers) -> None:
     promote.values("--skip", "SERVICE", "keep this service's running image; can be repeated")
     promote.value("-m --message", "TEXT", "description to show in the stack's history", default="")
     promote.switch("--prune", "remove services that are no longer in the stack file")
+    budget_override(promote)
     promote.switch("-q --quiet", "suppress progress output")
 
 

@@ -28,6 +28,7 @@ from skep.domain.spec.modes import NO_REPLICAS
 from skep.domain.spec.service import (
     DOCKER,
     PROCESS,
+    DisruptionBudget,
     EndpointMode,
     Fencing,
     HealthCheck,
@@ -51,6 +52,7 @@ _NON_SPEC_OPTIONS = frozenset(
         "quiet",
         "rollback",
         "no_resolve_image",
+        "ignore_budget",
     ]
 )
 # Subfields that are omitted from errors, because the message already identifies them.
@@ -204,6 +206,8 @@ def _shared_edit(options: ServiceSpecOptions) -> Edit:
         spec = edit_checks(spec)
         if any(field.startswith(_SCHEDULE) for field, _ in specified):
             spec = _with_schedule(spec, dict(specified).get(f"{_SCHEDULE}cron"))
+        if any(field.startswith("disruption_budget.") for field, _ in specified):
+            spec = replace(spec, disruption_budget=spec.disruption_budget or DisruptionBudget())
         for field, value in specified:
             if spec.schedule is not None or not field.startswith(_SCHEDULE):
                 spec = with_value(spec, field, value)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Iterable, Mapping, Sequence
+from types import MappingProxyType
 
 from skep.client import (
     ClientError,
@@ -42,6 +43,8 @@ def progress_line(view: ServiceView, stable_s: float = 0.0, tasks: Sequence[Task
     name, update = view.service.name, view.service.update
     if view.service.job is not None and not view.service.is_removing:
         return printable(jobs.progress_text(view))
+    if update is not None and is_changing(view) and view.service.budget_wait:
+        return printable(f"{name} {view.running}/{view.desired}: {view.service.budget_wait}")
     if update is not None and is_changing(view):
         return printable(f"{name}: {_update_text(view, update, tasks)}")
     is_watched = view.is_converged and view.running and stable_s
@@ -67,6 +70,8 @@ def _status_text(view: ServiceView) -> str:
     if view.running > view.desired:
         return f"stopping {view.running - view.desired}{problems}"
     exited = view.given_up + view.completed
+    if view.service.budget_wait:
+        return details
     doing = "waiting for nodes" if is_unschedulable(view) else doing
     return f"{doing}{f', {exited} exited' if exited else ''}{problems}"
 
@@ -143,12 +148,15 @@ def warnings(views: Sequence[ServiceView]) -> list[str]:
     return [printable(f"skep: {line}") for line in lines]
 
 
-def drain_line(node: Node, tasks: Sequence[Task]) -> str:
+def drain_line(
+    node: Node, tasks: Sequence[Task], waits: Mapping[str, str] = MappingProxyType({})
+) -> str:
     """Describe the tasks that remain on a draining node. `tasks` are all non-terminal tasks."""
     remaining = [task for task in tasks if task.node_id == node.id]
     if not remaining:
         return f"{node.name}: no tasks left"
-    details = drain_text(node, tasks, remaining[:TASKS_SHOWN])
+    remaining.sort(key=lambda task: task.service_id not in waits)
+    details = drain_text(node, tasks, remaining[:TASKS_SHOWN], waits)
     more = "; ..." if len(remaining) > TASKS_SHOWN else ""
     head = f"{node.name}: {len(remaining)} task{'' if len(remaining) == 1 else 's'} left"
     return printable(f"{head}: {details}{more}")

@@ -9,6 +9,7 @@ import ipaddress
 import re
 
 from skep.domain.base import Pairs, Struct, encode, replace
+from skep.domain.checks.budgets import check_budget, find_group_conflicts
 from skep.domain.checks.container import check_container, check_files, check_network_mode
 from skep.domain.checks.health import check_health_checks
 from skep.domain.checks.hooks import check_hooks
@@ -76,6 +77,8 @@ def check_stack(spec: StackSpec, field: str = "spec") -> None:
         if base in names and slot.isdecimal():
             message = f"{service.name!r} is also the name of a task of {base!r}; rename one of them"
             raise invalid_field(f"{field}.services[{index}].name", message)
+    for index, message in find_group_conflicts(spec.services):
+        raise invalid_field(f"{field}.services[{index}].disruption_budget", message)
     check_order(spec.dependencies, names, f"{field}.dependencies")
     for index, name in enumerate(spec.replicas_kept):
         if name not in names:
@@ -121,6 +124,7 @@ def check_service(spec: ServiceSpec, field: str = "spec") -> None:
                 f"{field}.written_defaults", f"{path[:80]!r} is not a known default; remove it"
             )
     check_mode(spec, field)
+    check_budget(spec, field)
     check_ports(spec, field)
     check_project_mounts(spec.task.run.mounts, f"{field}.task.run.mounts")
     _check_run(spec.task.run, f"{field}.task.run", spec.task.engine, spec.labels)

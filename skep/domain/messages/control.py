@@ -140,6 +140,41 @@ class RestartTaskRequest(Struct, frozen=True, kw_only=True):
     ref: str
 
 
+class OverrideScope(enum.Enum):
+    """The operation for which a disruption budget is overridden.
+
+    SERVICE is a service's update or rollback, and its pending restarts and moves. STACK is a deploy
+    or rollback. TASK is the restart of one task. NODE is a drain, and requires an admin.
+    """
+
+    SERVICE = "service"
+    STACK = "stack"
+    TASK = "task"
+    NODE = "node"
+
+
+class OverrideBudgetRequest(Struct, frozen=True, kw_only=True):
+    """Lets an operation that is in progress stop tasks regardless of disruption budgets.
+
+    Later operations, including an automatic rollback, observe the budgets again.
+    """
+
+    request_id: str
+    ref: str
+    scope: OverrideScope = OverrideScope.SERVICE
+    revision: int | None = None
+    """If set, the request has no effect unless the service or stack is at this revision."""
+    services: tuple[str, ...] = ()
+    """For a stack, service names with or without its prefix. Empty selects all services."""
+
+
+class OverrideBudgetResponse(Struct, frozen=True, kw_only=True):
+    """The result of overriding a disruption budget."""
+
+    is_applied: bool = False
+    """False if no such operation is in progress."""
+
+
 class RemoveNodeRequest(Struct, frozen=True, kw_only=True):
     """Removes a node that is down."""
 

@@ -55,6 +55,8 @@ class PlannedService(Struct, frozen=True, kw_only=True):
     """Whether the service is exempt from automatic rollback once a new task has started."""
     was_retained: bool = False
     """Whether the service was skipped by the stack's last automatic rollback."""
+    budget_wait: str = ""
+    """Why the disruption budget would currently keep the update waiting, or "" if it would not."""
 
 
 class PlanStackResponse(Struct, frozen=True, kw_only=True):

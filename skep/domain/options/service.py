@@ -17,6 +17,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from skep.domain.options import confinement
+from skep.domain.options.budgets import BUDGET
 from skep.domain.options.container import CONTAINER
 from skep.domain.options.containertypes import NAME
 from skep.domain.options.health import HEALTH, READY, READY_DEFAULTS
@@ -386,6 +387,7 @@ SERVICE = (
     )
     .allow_deployers(),
     *within("schedule", "x-schedule.", "", SCHEDULE),
+    *within("disruption_budget", "x-disruption-budget.", "", BUDGET),
     Option("task.stop_after_disconnect_ns", ON_DISCONNECT, "x-on-disconnect")
     .with_flag(
         "on-disconnect",

@@ -235,6 +235,8 @@ class Node(Object, frozen=True, kw_only=True):
     """When `machine` replaced `previous_machine`."""
     is_changing_machine: bool = False
     """The node has been handed over to `machine`, which has not registered yet."""
+    ignores_budget: bool = False
+    """Whether the current drain stops tasks regardless of their disruption budgets."""
 
     @property
     def current_machine(self) -> Machine:

@@ -192,6 +192,10 @@ class Service(Object, frozen=True, kw_only=True):
     """If set, a stop, start or restart that was requested at this time is waiting for its turn in
     the stack's dependency order.
     """
+    budget_wait: str = ""
+    """If set, an update, rollback, restart, drain or move is waiting for the disruption budget. The
+    text names the unavailable members.
+    """
 
     @property
     def is_rolled_back(self) -> bool:
@@ -374,6 +378,10 @@ class Task(Object, frozen=True, kw_only=True):
     """When the leader last recorded that the RUNNING task lost or regained readiness, or 0."""
     address_lease: AddressLease = AddressLease.TASK
     """The owner of `address` and `attachments`. They can change only while it is PROVISIONAL."""
+    ignores_budget: bool = False
+    """Whether a user has allowed this task to replace its predecessor regardless of the disruption
+    budget.
+    """
 
     def as_origin(self) -> Task:
         """Return the task as storage and templates see it.

@@ -81,6 +81,8 @@ class UpdateStatus(Struct, frozen=True, kw_only=True):
     """The cause of the first task failure."""
     is_requested: bool = False
     """Whether a rollback was requested by a user rather than triggered by the update policy."""
+    ignores_budget: bool = False
+    """Whether a user has overridden the disruption budget for this update or rollback."""
 
     @property
     def is_unproven(self) -> bool:
@@ -111,6 +113,8 @@ class ServiceChange(Struct, frozen=True, kw_only=True):
     """Whether the stack's rollback leaves the service unchanged and only waits for its update to
     finish.
     """
+    ignores_budget: bool = False
+    """Whether a user has overridden the disruption budget for a change that is still waiting."""
 
 
 class PartialRollback(Struct, frozen=True, kw_only=True):

@@ -152,6 +152,8 @@ class Stage:
         self.passes = 0
         # The `start_bound_ns` that workers report for the health checks of starting tasks.
         self.start_bound_ns = 0
+        # The time since the leader's last contact with each silent node; see `SilentNs`.
+        self.silent_ns: dict[str | None, int | None] = {}
         self._mailboxes: dict[str, Mailbox[Any]] = {}
         self._lines: list[str] = []
         self._names: dict[TaskId, str] = {}
@@ -178,6 +180,8 @@ class Stage:
         if name in self.actors:
             run_sync(self.actors[name].stopped())
         kind = ACTORS[name][0]
+        if name == "orchestrator":
+            kind = partial(kind, silent_ns=lambda task: self.silent_ns.get(task.node_id, 0))
         store = cast("Store", self.store)
         self.actors[name] = kind(self.env, self._mailboxes[name], store, self.term)
         run_sync(self.actors[name].started())

@@ -13,6 +13,7 @@ from skep.domain.spec.container import BlockLimit, ContainerSpec, Device, Device
 from skep.domain.spec.hooks import Hook
 from skep.domain.spec.jobs import Schedule
 from skep.domain.spec.service import (
+    DisruptionBudget,
     ExposedPort,
     FailureAction,
     Fencing,
@@ -65,6 +66,7 @@ POLICY = UpdatePolicy(order=UpdateOrder.STOP_FIRST, failure_action=FailureAction
 HOOK = Hook(command=("a", "b c"), user="c", working_dir="/d", env=(("E", "f"),))
 FULL = ServiceSpec(
     name="web",
+    disruption_budget=DisruptionBudget(group="db"),
     update=POLICY,
     rollback=POLICY,
     labels=(("team", "shop"),),
@@ -160,7 +162,7 @@ def changed_values(value: Any, path: str) -> Iterator[tuple[str, Any]]:
 # that the client left unset have their defaults.
 IGNORED_FIELDS = (".name", "protocol", ".task.run.health.unset", ".written_defaults")
 # Fields that have no stack file key yet.
-IGNORED_FIELDS += (".task.run.ready", ".task.run.leader", ".has_members", ".disruption_budget")
+IGNORED_FIELDS += (".task.run.ready", ".task.run.leader", ".has_members")
 CHANGED = [
     (at, spec) for at, spec in mutations(FULL) if at not in IGNORED_FIELDS and "test" not in at
 ]

@@ -65,9 +65,10 @@ class Setup:
     def _active(self) -> None:
         self.activity_count += 1
 
-    async def _store(self, batch: StatusBatch) -> None:
+    async def _store(self, batch: StatusBatch) -> list[TaskId]:
         await self.store_gate.wait()
         self.batches.append(batch)
+        return [report.task_id for report in batch.reports]
 
     async def _volume_deleted(self, deleted: VolumeDeleted) -> None:
         self.volumes.append(deleted)

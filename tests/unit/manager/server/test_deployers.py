@@ -19,6 +19,7 @@ from skep.domain.messages.control import (
     GetRequest,
     ListRevisionsRequest,
     ListStackRevisionsRequest,
+    OverrideBudgetRequest,
     PauseJobRequest,
     RemoveRequest,
     RestartTaskRequest,
@@ -155,6 +156,7 @@ def attempts(task: str, version: int) -> dict[str, Struct]:
                 ),
                 "RollbackService": RollbackServiceRequest(request_id="", ref="bank_web"),
                 "RestartTask": RestartTaskRequest(request_id="", ref=task),
+                "OverrideBudget": OverrideBudgetRequest(request_id="", ref="bank_web"),
                 "StartOneOff": StartOneOffRequest(
                     request_id="", ref="bank_web", spec=OneOffSpec(command=("id",))
                 ),
