@@ -12,9 +12,9 @@ from skep.domain.rows.states import DesiredState, TaskState
 def rank_tasks(tasks: Iterable[Task], lost: Set[TaskId]) -> dict[TaskId, int]:
     """Return each task's rank within its slot, from 1 for the task with the best claim.
 
-    In order of importance, a task ranks higher if it is not on a lost node, has started, is
-    healthy, is meant to keep running, and is newer. A stopping task therefore keeps the names until
-    it exits or its successor is healthy.
+    In order of importance, a task ranks higher if it is allowed to run, is not on a lost node, has
+    started, is healthy, is meant to keep running, and is newer. A stopping task therefore keeps the
+    names until it exits or its successor is healthy, and a lost one until its successor may start.
     """
     slots: dict[str, list[Task]] = {}
     for task in tasks:
@@ -22,7 +22,7 @@ def rank_tasks(tasks: Iterable[Task], lost: Set[TaskId]) -> dict[TaskId, int]:
     ranks = {}
     for slot in slots.values():
         if len(slot) > 1:
-            slot.sort(key=lambda task: (task.id not in lost, *_claim(task)), reverse=True)
+            slot.sort(key=lambda task: _claim(task, task.id in lost), reverse=True)
         for rank, task in enumerate(slot, 1):
             ranks[task.id] = rank
     return ranks
@@ -40,6 +40,7 @@ def _has_started(task: Task) -> bool:
     return task.status.state in (TaskState.STARTING, TaskState.RUNNING)
 
 
-def _claim(task: Task) -> tuple[bool, bool, bool, int, TaskId]:
+def _claim(task: Task, is_lost: bool) -> tuple[tuple[bool, ...], int, TaskId]:
     is_healthy = task.status.state is TaskState.RUNNING and task.status.is_healthy
-    return _has_started(task), is_healthy, task.is_wanted, task.created_at_ns, task.id
+    merits = is_member(task), not is_lost, _has_started(task), is_healthy, task.is_wanted
+    return merits, task.created_at_ns, task.id

@@ -169,3 +169,61 @@ def test_host_gateway_loopback_ports_and_restart_of_dependents(cluster: Cluster)
     project.skep("deploy", "host")
     assert run("app.1", "hostname") != app
     project.skep("stack", "rm", "host")
+
+
+# Each member records its first lookups, and becomes healthy only if it can reach both peers. The
+# script hides the names from the check, and nslookup bypasses /etc/hosts.
+MEMBER = """
+mkdir /w; hostname >/w/id
+busybox nslookup -type=a "$(hostname)" >/w/first
+busybox nslookup -type=a members.db >>/w/first
+exec httpd -f -p 80 -h /w
+"""
+MEMBERS = """
+services:
+  db:
+    image: IMAGE
+    command: [sh, /member.sh]
+    volumes: [./member.sh:/member.sh:ro]
+    stop_signal: SIGKILL
+    deploy: {replicas: 3}
+    x-members:
+      leader: test -e /w/leader
+    x-ready:
+      test: test ! -e /w/unready && for n in 1 2 3; do wget -qO- http://db-$$n/id || exit 1; done
+      interval: 1s
+      retries: 1
+  client:
+    image: IMAGE
+    command: [sleep, "3600"]
+    stop_signal: SIGKILL
+"""
+
+
+def test_members_find_each_other_and_their_leader(cluster: Cluster) -> None:
+    files = {"compose.yaml": MEMBERS.replace("IMAGE", BUSYBOX), "member.sh": MEMBER}
+    project = cluster.project("ring", files)
+    project.skep("deploy", "ring")
+
+    def run(task: str, script: str) -> str:
+        return project.skep("exec", f"ring_{task}", "sh", "-c", script)
+
+    def wait_for(condition: str) -> None:
+        run("client.1", f"for i in $(seq 200); do {condition} && exit; sleep 0.1; done; exit 1")
+
+    for slot in (1, 2, 3):
+        own = run(f"db.{slot}", "hostname -i").strip()
+        assert run(f"db.{slot}", "cat /w/first").count(f"Address: {own}\n") == 2
+        assert f"name = db-{slot}\n" in run("client.1", f"busybox nslookup {own}")
+    why = ("network", "why", "leader.db", "--from", "ring_client.1")
+    assert "the service has no leader" in project.skep(*why)
+    run("db.2", "touch /w/unready /w/leader")
+    wait_for('test "$(wget -qO- http://leader.db/id)" = db-2')
+    wait_for('test "$(busybox nslookup -type=a tasks.db | grep -c ^Name)" = 2')
+    assert run("client.1", "busybox nslookup -type=a members.db").count("Name:") == 3
+    assert run("client.1", "wget -qO- http://db-2/id") == "db-2\n"
+    assert "ring_db.2 on" in project.skep(*why)
+    run("db.2", "rm /w/leader")
+    run("db.3", "touch /w/leader")
+    wait_for('test "$(wget -qO- http://leader.db/id)" = db-3')
+    project.skep("stack", "rm", "ring")

@@ -115,8 +115,9 @@ def _owners(view: View, tasks: list[Task]) -> list[Task]:
 
     def claim(task: Task) -> tuple[object, ...]:
         is_healthy = task.status.state is TaskState.RUNNING and task.status.is_healthy
-        is_present = not _is_lost(view, task)
-        return is_present, _has_started(task), is_healthy, task.is_wanted, task.created_at_ns
+        may_run = _has_started(task) or task.desired_state is DesiredState.RUNNING
+        presence = may_run, not _is_lost(view, task)
+        return presence, _has_started(task), is_healthy, task.is_wanted, task.created_at_ns
 
     return [max(tasks, key=claim)]
 

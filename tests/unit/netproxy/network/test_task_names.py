@@ -140,6 +140,7 @@ def test_names_end_when_the_task_exits() -> None:
         ("unhealthy", "waiting", 1),
         ("unhealthy", "starting", 2),
         ("exited", "waiting", 2),
+        ("lost", "waiting", 1),
         ("lost", "assigned", 2),
         ("stopping on a down node", "starting", 2),
         ("starting", "lost", 1),
