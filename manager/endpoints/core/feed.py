@@ -23,17 +23,16 @@ from skep.domain.messages.endpoints import (
     NetworkAttachment,
     NetworkEntry,
     NodeEntry,
-    ServiceContext,
     ServiceEndpoints,
     project_network,
     project_node,
-    project_service,
 )
 from skep.domain.options.templates import task_hostname
 from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Network, Service, Task
 from skep.domain.spec.service import ServiceSpec
 from skep.manager.endpoints.core.node_view import EndpointIndex, NodeNetworks
+from skep.manager.endpoints.core.projection import ServiceContext, project_service
 from skep.manager.services.revisions import spec_of, stack_name
 from skep.manager.store.core.command import Change
 from skep.manager.store.core.tables import View

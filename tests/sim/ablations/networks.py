@@ -7,9 +7,9 @@ from collections.abc import Callable
 import pytest
 
 from skep.domain.base import NodeId, TaskId
-from skep.domain.messages import endpoints
 from skep.domain.rows.objects import Task
 from skep.manager.allocator.core import networks as allocator
+from skep.manager.endpoints.core import projection
 from skep.manager.endpoints.core.feed import EndpointFeed
 from skep.netproxy.core.snapshot import ClusterSnapshot
 from skep.netproxy.endpoint_watcher.actor import EndpointWatcher
@@ -36,7 +36,7 @@ def drain_only_published_ports(patch: pytest.MonkeyPatch) -> None:
 
 def name_only_serving_tasks(patch: pytest.MonkeyPatch) -> None:
     """Give a task its own names only while it serves traffic."""
-    patch.setattr(endpoints, "rank_tasks", lambda tasks, lost: {task.id: 0 for task in tasks})
+    patch.setattr(projection, "rank_tasks", lambda tasks, lost: {task.id: 0 for task in tasks})
 
 
 def skip_idle_wait(patch: pytest.MonkeyPatch) -> None:

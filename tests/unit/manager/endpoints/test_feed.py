@@ -21,7 +21,6 @@ from skep.domain.messages.endpoints import (
     ServiceEndpoints,
     project_network,
     project_node,
-    project_service,
 )
 from skep.domain.rows.nodes import Node, NodeDescription, NodeState
 from skep.domain.rows.objects import (
@@ -41,6 +40,7 @@ from skep.domain.spec.service import NetworkSpec, NetworkUse, Port, ServiceSpec,
 from skep.domain.spec.stacklabel import STACK_LABEL
 from skep.manager.endpoints.core import feed as module
 from skep.manager.endpoints.core.feed import EndpointFeed
+from skep.manager.endpoints.core.projection import project_service
 from skep.manager.store.core.command import (
     Database,
     WireChange,

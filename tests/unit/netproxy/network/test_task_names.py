@@ -9,13 +9,12 @@ import pytest
 from skep.domain.base import NetworkId, NodeId, ServiceId, StackId, TaskId, replace
 from skep.domain.messages.endpoints import (
     NetworkAttachment,
-    ServiceContext,
     ServiceEndpoints,
-    project_service,
 )
 from skep.domain.rows.objects import Attachment, Service, Task, TaskStatus, Vip
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.service import DOCKER, EndpointMode, RunSpec, ServiceSpec, TaskSpec
+from skep.manager.endpoints.core.projection import ServiceContext, project_service
 from skep.netproxy.core.addressing import KernelAddressing, RelayAddressing
 from skep.netproxy.dns.core.protocol import full_change
 from skep.netproxy.dns.core.zones import Scope, ZoneStore
@@ -125,7 +124,8 @@ def test_own_names_resolve_in_every_phase(phase: str) -> None:
 
 def test_names_end_when_the_task_exits() -> None:
     client = Client(db(task(1, "exited")))
-    assert client.resolve("db-1") is client.resolve("shop_db.1") is client.reverse(1) is None
+    assert client.resolve("db-1") is client.resolve("shop_db.1") is None
+    assert client.reverse(1) is None
     assert client.resolve("members.db") == ()
 
 

@@ -13,12 +13,12 @@ from skep.domain.messages.endpoints import (
     ServiceEndpoints,
     is_serving,
     project_node,
-    project_service,
 )
 from skep.domain.rows.nodes import Node, NodeDescription, NodeRole
 from skep.domain.rows.objects import Service, Task, TaskStatus
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.service import Port, RunSpec, ServiceSpec, TaskSpec
+from skep.manager.endpoints.core.projection import project_service
 
 PORTS = (Port(target=80, published=8080),)
 WEB = Service(
