@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable
 
 from skep.domain.rows.objects import Task
 from skep.domain.spec.service import DisruptionBudget, ServiceMode, ServiceSpec
 from skep.domain.spec.storage import MountKind
 
+SLOT = "{{.Task.Slot}}"
 _SLOT_TEMPLATE = ".Task.Slot"
+_SLOT_NUMBER = re.compile("[1-9][0-9]{0,5}")
+_FIELD = re.compile(r"\{\{ *([.A-Za-z]+) *\}\}")
 # The smallest cluster that keeps its quorum when one member is unavailable.
 _MIN_QUORUM_REPLICAS = 3
 
@@ -31,10 +35,35 @@ def budget_of(spec: ServiceSpec) -> DisruptionBudget | None:
 
 
 def find_leader(tasks: Iterable[Task]) -> Task | None:
-    """Return the task that leads a service, or None if no task or several tasks claim to."""
-    claimants = [
+    """Return the task that leads a service, or None if no running task claims to.
+
+    A former leader withdraws its claim only when its next check fails, or never if its node is
+    frozen or partitioned. If several tasks claim to lead, the claim that managers received last
+    therefore wins, and then the lowest slot. The dispatcher withdraws the claims of a lost node.
+    """
+    claimants = (
         task
         for task in tasks
         if task.status.is_leader and not task.is_terminal and task.lost_at_ns is None
-    ]
-    return claimants[0] if len(claimants) == 1 else None
+    )
+    return max(claimants, key=lambda task: (task.leader_at_ns, -task.slot, task.id), default=None)
+
+
+def has_slot(text: str) -> bool:
+    """Return whether a setting contains a template with the slot number."""
+    return _SLOT_TEMPLATE in text
+
+
+def find_slot_in_name(template: str, name: str) -> int | None:
+    """Return the slot for which a name with one `{{.Task.Slot}}` expands to `name`, or None."""
+    prefix, found, suffix = template.partition(SLOT)
+    if not (found and name.startswith(prefix) and name.endswith(suffix)):
+        return None
+    digits = name[len(prefix) : len(name) - len(suffix)]
+    return int(digits) if _SLOT_NUMBER.fullmatch(digits) else None
+
+
+def expand_hostname(template: str, service_name: str, stack: str, slot: int) -> str:
+    """Expand the templates for the slot, service and stack in a hostname, and keep the others."""
+    values = {".Task.Slot": str(slot), ".Service.Name": service_name, ".Stack.Name": stack}
+    return _FIELD.sub(lambda match: values.get(match[1], match[0]), template)

@@ -287,4 +287,13 @@ def set_state(tx: Transaction, node_id: NodeId, state: NodeState, reason: str) -
     node = tx.get(Node, node_id)
     if node is not None and node.state is not state:
         tx.update(replace(node, state=state, message=reason if state is NodeState.DOWN else ""))
+        if state is NodeState.DOWN:
+            _withdraw_leader_claims(tx, node_id)
     return node is not None
+
+
+def _withdraw_leader_claims(tx: Transaction, node_id: NodeId) -> None:
+    """Withdraw the claims of a lost node's tasks to lead, which the node can no longer do."""
+    for task in tuple(tx.tasks_of_node(node_id)):
+        if task.status.is_leader and not task.is_terminal:
+            tx.update(replace(task, status=replace(task.status, is_leader=False), leader_at_ns=0))

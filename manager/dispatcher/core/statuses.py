@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from skep.domain.base import NodeId, Pairs, SessionId, replace
 from skep.domain.messages.session import TaskReport
 from skep.domain.options.items import VOLUME_NAME
-from skep.domain.rows.objects import Task
+from skep.domain.rows.objects import Task, TaskStatus
 from skep.domain.rows.problems import Cause, ProblemCode
 from skep.domain.rows.states import TaskState, Writer, check_transition, order
 from skep.domain.storage import ANONYMOUS_VOLUMES_LIMIT
@@ -64,13 +64,23 @@ def store_reports(
             cause=_valid_cause(report.status.cause),
             volumes=_valid_volumes(report.status.volumes),
         )
-        reported = _with_timestamps(replace(task, status=status), tx.now_ns)
+        reported = _with_timestamps(_with_status(task, status, tx.now_ns), tx.now_ns)
         was_ready = task.status.is_ready or task.status.state is not TaskState.RUNNING
         if status.state is TaskState.RUNNING and status.is_ready != was_ready:
             reported = replace(reported, ready_changed_at_ns=tx.now_ns)
         tx.update(record_completion(tx, reported) if reported.is_terminal else reported)
         changed.append(task)
     return changed
+
+
+def _with_status(task: Task, status: TaskStatus, now_ns: int) -> Task:
+    """Return the task with a reported status, and with the time of its claim to lead."""
+    leader_at_ns = task.leader_at_ns if status.is_leader else 0
+    if status.is_leader and not task.status.is_leader:
+        # A node that was lost may report a claim that predates the current leader's.
+        is_delayed = task.lost_at_ns is not None or status.counter == task.status.counter
+        leader_at_ns = 0 if is_delayed else now_ns
+    return replace(task, status=status, leader_at_ns=leader_at_ns)
 
 
 def _valid_cause(cause: Cause | None) -> Cause | None:
@@ -126,7 +136,12 @@ def _with_timestamps(task: Task, now_ns: int) -> Task:
 def _is_confirmed_after_loss(task: Task, report: TaskReport) -> bool:
     """Return whether a repeated status confirms a task's state after its node was lost."""
     is_same = report.status.counter == task.status.counter > 0
-    return task.lost_at_ns is not None and not task.is_terminal and is_same
+    # A task that is being stopped is not marked as lost, but its claim to lead is withdrawn.
+    was_lost = task.lost_at_ns is not None or (
+        report.status.is_leader and not task.status.is_leader
+    )
+    is_forward = task.lost_at_ns is not None or report.status.state is task.status.state
+    return was_lost and not task.is_terminal and is_same and is_forward
 
 
 def is_newer(task: Task, report: TaskReport) -> bool:

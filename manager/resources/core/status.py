@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 
 from skep.domain.base import NodeId, replace
+from skep.domain.members import find_leader
 from skep.domain.messages.control import ServiceView
 from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Service, Task
@@ -127,6 +128,7 @@ def service_view(view: View, service: Service) -> ServiceView:
         problems=problems[:PROBLEMS_LIMIT],
         given_up=len(given_up) if service.queued_at_ns is None else 0,
         completed=len(done),
+        leader_slot=leader.slot if (leader := find_leader(all_tasks)) else None,
     )
     return with_phase(status)
 

@@ -293,6 +293,8 @@ class ServiceView(Struct, frozen=True, kw_only=True):
     """The reasons why the service does not match its spec."""
     phase: Phase = Phase.STARTING
     """A one-word summary of the status."""
+    leader_slot: int | None = None
+    """The slot of the member that leads the service, if it has a leader check and a leader."""
 
 
 class StackStatus(enum.Enum):

@@ -382,6 +382,10 @@ class Task(Object, frozen=True, kw_only=True):
     """Whether a user has allowed this task to replace its predecessor regardless of the disruption
     budget.
     """
+    leader_at_ns: int = 0
+    """When managers received the task's claim to lead its service. It is 0 without a claim, and for
+    a claim of unknown age from a node that was lost.
+    """
 
     def as_origin(self) -> Task:
         """Return the task as storage and templates see it.
@@ -537,6 +541,15 @@ class AnonymousMount(Struct, frozen=True, kw_only=True):
     """The service's names before any completed renames."""
 
 
+class VolumeWriter(Struct, frozen=True, kw_only=True):
+    """The identity under which a service wrote to a volume."""
+
+    service_name: str
+    hostname: str = ""
+    """The hostname in the service's spec, which may contain templates."""
+    has_members: bool = False
+
+
 class Volume(Object, frozen=True, kw_only=True):
     """A named volume, which outlives services and stacks."""
 
@@ -581,6 +594,8 @@ class Volume(Object, frozen=True, kw_only=True):
     """
     is_file: bool = False
     """Whether `project_path` is a file. The volume then holds it under its base name."""
+    last_writer: VolumeWriter | None = None
+    """The last removed service that wrote to the volume, if it had a hostname or members."""
 
     @property
     def is_bind(self) -> bool:
