@@ -187,6 +187,7 @@ def health_test(test: tuple[str, ...]) -> str:
 
 _FORMATTERS: Mapping[str, Callable[[Any], Iterable[Field]]] = {
     "task.run.command": lambda words: [("entrypoint", shlex.join(words))],
+    "has_members": lambda _: [("x-members", "true")],
     "task.run.args": lambda words: [("command", shlex.join(words))],
     **{
         f"task.run.{kind}": functools.partial(_hooks, kind)

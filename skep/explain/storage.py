@@ -4,14 +4,24 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 
+from skep.domain.base import lookup
 from skep.domain.colocation import colocated_with, local_storage_of, must_spread, shares_files
 from skep.domain.fencing import storage_to_fence, with_default_fencing
+from skep.domain.filesystems import is_network_path
+from skep.domain.members import has_slot
 from skep.domain.options.constraints import are_met
 from skep.domain.options.values import duration_text
 from skep.domain.releases import step_jobs
 from skep.domain.rows.nodes import Node, has_engine
 from skep.domain.rows.objects import Task, Volume, VolumeLocation
-from skep.domain.spec.service import DOCKER, Fencing, ServiceMode, ServiceSpec, UpdateOrder
+from skep.domain.spec.service import (
+    DOCKER,
+    Fencing,
+    PortMode,
+    ServiceMode,
+    ServiceSpec,
+    UpdateOrder,
+)
 from skep.domain.storage import (
     Storage,
     StorageKind,
@@ -43,6 +53,7 @@ def placement_notes(
     for spec in changed:
         lines += _fencing(spec, nodes)
         lines += _pinning_conflicts(spec, volumes, nodes)
+        lines += _slot_sharing(spec, nodes)
         lines += _locality(spec, stack, volumes, nodes)
     return list(dict.fromkeys(lines))
 
@@ -189,6 +200,36 @@ def _fencing(spec: ServiceSpec, nodes: Sequence[Node]) -> Iterator[str]:
         )
 
 
+def _slot_sharing(spec: ServiceSpec, nodes: Sequence[Node]) -> Iterator[str]:
+    """Warn if replicas that each have an identity would write to the same files."""
+    run = spec.task.run
+    texts = (run.container.hostname, *(value for _, value in run.env))
+    if spec.mode is not ServiceMode.REPLICATED or spec.replicas < 2:
+        return
+    if not (spec.has_members or any(map(has_slot, texts))):
+        return
+    may_share_node = spec.task.placement.max_replicas_per_node != 1 and not any(
+        port.mode is PortMode.HOST for port in spec.ports
+    )
+    for storage in writable_storage_of(spec):
+        mount = storage.mount
+        device = lookup(mount.driver_options, "device") or ""
+        is_bind = storage.kind is StorageKind.BIND
+        is_separate = has_slot(device or storage.name) or has_slot(mount.subpath)
+        if is_separate or storage.is_behind_volume or (is_bind and not spec.has_members):
+            continue
+        if storage.kind is StorageKind.SHARED or (is_bind and is_network_path(nodes, storage.name)):
+            writers = "all members" if spec.has_members else ""
+        else:
+            writers = "replicas on the same node" if may_share_node else ""
+        if writers:
+            yield (
+                f"warning: {spec.name}: {writers} write to the same files in {storage.name}, "
+                "which corrupts a database; if each needs separate data, put {{.Task.Slot}} in "
+                f"its {'device' if device else 'name'}"
+            )
+
+
 def _locality(
     spec: ServiceSpec,
     stack: Sequence[ServiceSpec],
@@ -200,6 +241,8 @@ def _locality(
         users = [service for service in stack if _mounts(service, storage, nodes)]
         if not users:
             continue  # A read-only host path.
+        if spec.has_members and len(users) == 1 and storage.is_writable:
+            continue  # Members are meant to have separate data.
         names = ", ".join(sorted(user.name for user in users))
         is_relative = storage.kind is StorageKind.LOCAL and storage.mount.project is not None
         if storage.kind is StorageKind.LOCAL and len({user.task.engine for user in users}) > 1:
@@ -276,6 +319,11 @@ def _anonymous(spec: ServiceSpec, targets: str, *, has_retained: bool) -> str:
         return (
             f"{subject} are retained and pin the service to its node; 'x-scratch-volumes: true' "
             "deletes them with each task instead"
+        )
+    if spec.has_members:
+        return (
+            f"warning: {spec.name}: members lose the data in {targets} whenever their task is "
+            "replaced; mount a named volume there, or set 'x-scratch-volumes: true'"
         )
     exception = ", except in the replica that already has data" if has_retained else ""
     name = " with {{.Task.Slot}} in its name" if spec.mode is ServiceMode.REPLICATED else ""

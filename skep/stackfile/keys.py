@@ -165,6 +165,7 @@ CHECK = replace(
     name="a check",
     unsupported={"x-http": "use 'http'", "x-tcp": "use 'tcp'"},
 )
+MEMBERS = _options("x-members", "max_unavailable")
 SCHEDULE = _options("x-schedule")
 BUDGET = _options("x-disruption-budget")
 LOGGING = Section("logging", supported=_set("driver options"))

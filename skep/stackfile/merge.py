@@ -27,6 +27,7 @@ Path = tuple[str, ...]
 _COMMANDS = {("command",), ("entrypoint",)}
 # Checks that can be written as a command or as a map.
 _CHECKS = {("x-ready",), ("x-members", "leader")}
+_MEMBERS = ("x-members",)
 _REPLACED = {*_COMMANDS, ("healthcheck", "test"), *((*check, "test") for check in _CHECKS)}
 _BY_NAME = {
     tuple(option.key.split(".")) for option in SERVICE if option.type.shape is Shape.MAP
@@ -72,6 +73,10 @@ def merge_trees(base: Node, override: Node, problems: ErrorCollector, path: Path
     if over_is_null or (isinstance(base, Scalar) and base.is_null):
         return base if over_is_null else strip_merge_tags(override)
     are_maps = isinstance(base, Mapping) and isinstance(override, Mapping)
+    if within == _MEMBERS and not are_maps:
+        # `true` adds nothing to a map.
+        is_true = isinstance(override, Scalar) and override.text.lower() in ("true", "yes", "on")
+        return base if is_true and isinstance(base, Mapping) else strip_merge_tags(override)
     if within in _REPLACED or (within in _CHECKS and not are_maps):
         return strip_merge_tags(override)
     base, override = (_normalize(node, path, within) for node in (base, override))
@@ -143,7 +148,7 @@ def _merge_maps(base: Mapping, override: Mapping, problems: ErrorCollector, path
         existing = entries.get(key.text)
         if value.tag == RESET:
             entries.pop(key.text, None)
-        elif existing is None or by_name or (key.text.startswith("x-") and path != ("services",)):
+        elif existing is None or by_name or _is_opaque((*path, key.text)):
             # Replace instead of merging. A null variable is meaningful (it takes its value from the
             # environment), and the merge rules of other tools' extensions are unknown.
             entries[key.text] = (key, strip_merge_tags(value))
@@ -151,6 +156,13 @@ def _merge_maps(base: Mapping, override: Mapping, problems: ErrorCollector, path
             result = merge_trees(existing[1], value, problems, (*path, key.text))
             entries[key.text] = (key if result.mark == value.mark else existing[0], result)
     return with_entries(base, tuple(entries.values()))
+
+
+def _is_opaque(path: Path) -> bool:
+    """Return whether a path is an extension that is replaced as a whole."""
+    is_service = path[:-1] == ("services",)
+    is_merged = path[0] == "services" and path[2:] in (_MEMBERS, *_CHECKS)
+    return path[-1].startswith("x-") and not (is_service or is_merged)
 
 
 def _list_to_map(node: Node, *, names_only: bool) -> Node:

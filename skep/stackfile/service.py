@@ -33,6 +33,7 @@ from skep.stackfile.errors import StackFileError
 from skep.stackfile.files import Files
 from skep.stackfile.health import NO_TEST, read_health, read_ready
 from skep.stackfile.logs import read_log
+from skep.stackfile.members import with_members
 from skep.stackfile.mounts import has_only_named_volumes, read_mounts
 from skep.stackfile.networks import Networks
 from skep.stackfile.order import job_values
@@ -49,7 +50,7 @@ _MAC_ADDRESS = "task.run.container.mac_address"
 _READ_SEPARATELY = (
     *("task.run.env", "task.run.mounts", "task.run.configs", "task.run.secrets", "task.networks"),
     *("task.run.container.labels", "task.placement.platforms", "ports"),
-    "task.stop_after_disconnect_ns",
+    *("task.stop_after_disconnect_ns", "has_members"),
 )
 _OPTIONS = tuple(option for option in SERVICE if option.field not in _READ_SEPARATELY)
 _READERS: Readers = {**run.READERS, **container.READERS}
@@ -120,8 +121,8 @@ def read_service(cursor: Cursor, name: str, context: StackContext) -> ParsedServ
     settings["ports"] = tuple(port for port, _ in ports)
     if settings["mode"] is not ServiceMode.REPLICATED:
         settings.pop("fencing", None)  # Only replicated services are fenced by default.
-    spec = _build_spec(cursor, name, settings)
-    if not any(key in fields for key in ("restart", "deploy", "x-may-complete")):
+    spec = with_members(_build_spec(cursor, name, settings), fields, context.stack_name)
+    if not (spec.has_members or fields.by_key.keys() & {"restart", "deploy", "x-may-complete"}):
         # Compose restarts nothing by default, so this could be a one-shot service.
         one_shot = with_value(spec, "task.restart.may_complete", True)
         spec = one_shot if one_shot.may_complete else spec

@@ -32,6 +32,7 @@ from skep.stackfile.build import ImageBuild
 from skep.stackfile.errors import ErrorCollector, Mark, error_at
 from skep.stackfile.files import Origin, read_configs, read_secrets, specs_of
 from skep.stackfile.links import IncludeResolver
+from skep.stackfile.members import split_volumes
 from skep.stackfile.merge import merge_trees, strip_merge_tags
 from skep.stackfile.networks import read_networks
 from skep.stackfile.order import Order, awaited_jobs, read_dependencies, warn_missing_healthchecks
@@ -264,11 +265,7 @@ def _read(top: Cursor, options: ReadOptions) -> ParsedStack:
     services = [item._replace(spec=spec) for item, spec in zip(services, peers, strict=True)]
     _check_port_conflicts(services)
     cursors = {f"{stack_name}_{key.text}": cursor for key, cursor in enabled}
-    services = link_images(services, cursors)
-    specs = inherit_mounts(
-        {item.spec.name: item.spec for item in services}, cursors, f"{stack_name}_"
-    )
-    services = [item._replace(spec=specs[item.spec.name]) for item in services]
+    services, context = _complete_mounts(link_images(services, cursors), cursors, context)
     _check_services(services, cursors)
     warn_missing_healthchecks(order, [service.spec for service in services])
     stack = _build_stack(services, locations, context, order)
@@ -280,6 +277,17 @@ def _read(top: Cursor, options: ReadOptions) -> ParsedStack:
     spec = replace(stack.spec, preview_allow=allowances, omitted=omitted, created_paths=created)
     runs = (service.spec.task.run for service in services if options.for_deploy)
     return stack._replace(spec=replace(spec, local_paths=context.paths.scan(runs, options.scan)))
+
+
+def _complete_mounts(
+    services: list[ParsedService], cursors: Mapping[str, Cursor], context: StackContext
+) -> tuple[list[ParsedService], StackContext]:
+    """Apply `volumes_from` and the volume names of members, which depend on other services."""
+    specs = {item.spec.name: item.spec for item in services}
+    specs = inherit_mounts(specs, cursors, f"{context.stack_name}_")
+    specs, volumes = split_volumes(specs, cursors, context.volumes)
+    services = [item._replace(spec=specs[item.spec.name]) for item in services]
+    return services, context._replace(volumes=volumes)
 
 
 def _read_watch(cursor: Cursor) -> int | None:

@@ -25,6 +25,7 @@ class ParsedVolume(NamedTuple):
     labels: Pairs = ()
     is_movable: bool = False
     is_external: bool = False
+    has_default_name: bool = True
 
 
 @dataclass(frozen=True)
@@ -88,7 +89,13 @@ def _volume(default: ParsedVolume, key: str, cursor: Cursor) -> ParsedVolume:
     is_movable = fields.read("x-movable", Cursor.boolean, False)
     if is_external:
         _reject_external_conflicts(fields)
-        return ParsedVolume(name or key, default.cursor, is_movable=is_movable, is_external=True)
+        return ParsedVolume(
+            name or key,
+            default.cursor,
+            is_movable=is_movable,
+            is_external=True,
+            has_default_name=False,
+        )
     driver = fields.read("driver", Cursor.text, "").strip()
     options: Pairs = fields.read("driver_opts", Cursor.labels, ())
     if driver in ("", "default", "local") and (device := _find_relative_device(options)):
@@ -103,6 +110,7 @@ def _volume(default: ParsedVolume, key: str, cursor: Cursor) -> ParsedVolume:
         driver_options=options,
         labels=fields.read("labels", Cursor.labels, ()),
         is_movable=is_movable,
+        has_default_name=not name,
     )
 
 

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 
 from skep.domain.base import replace
 from skep.domain.fencing import without_default_fencing
+from skep.domain.members import SLOT
 from skep.domain.options.items import CONFIGS, MOUNTS, NETWORKS
 from skep.domain.options.option import to_stack_file, with_value
 from skep.domain.options.service import DEFAULT_SPEC, SERVICE
@@ -76,12 +77,20 @@ def stack_values(
     volumes = {
         item.source: item for item in mounts if item.kind is MountKind.VOLUME and item.source
     }
+    # Without an explicit name, these volumes would be split among the members.
+    kept_whole = {
+        mount.source
+        for service in spec.services
+        if service.has_members
+        for mount in service.task.run.mounts
+        if not mount.is_read_only
+    }
     used = {use.network for service in spec.services for use in service.task.networks}
     created = {network.name for network in spec.networks}
     created |= {name for kind, name in undefined if kind == "network"}
     names = Names(
         _keys({*created, *used}, prefix, external=used - created),
-        _keys(volumes, prefix),
+        _keys(volumes, prefix, suffix=f"-{SLOT}" if kept_whole else ""),
         _keys(_files_of(runs, lambda run: run.configs), prefix),
         _keys(_files_of(runs, lambda run: run.secrets), prefix),
     )
@@ -114,7 +123,7 @@ def stack_values(
             "services": services,
             "networks": _networks(spec, defined("network", names.networks)),
             "volumes": {
-                key: _volume(volumes[name], prefix + key)
+                key: _volume(volumes[name], "" if name in kept_whole else prefix + key)
                 for name, key in defined("volume", names.volumes).items()
             },
             "configs": _files("config", defined("config", names.configs), origins, prefix),
@@ -141,8 +150,10 @@ def _omit_empty(fields: Values) -> Values:
     return {key: value for key, value in fields.items() if value not in (None, "", [], {})}
 
 
-def _keys(names: Iterable[str], prefix: str, external: Set[str] = frozenset()) -> Keys:
-    """Choose a unique key for each name, stripping the stack prefix unless it is `external`."""
+def _keys(
+    names: Iterable[str], prefix: str, external: Set[str] = frozenset(), suffix: str = ""
+) -> Keys:
+    """Choose a unique key for each name. Unless it is `external`, strip the prefix and suffix."""
     keys: dict[str, str] = {}
 
     def rank(name: str) -> tuple[bool, bool, str]:
@@ -150,7 +161,7 @@ def _keys(names: Iterable[str], prefix: str, external: Set[str] = frozenset()) -
         return not name.startswith(prefix), name in external, name
 
     for name in sorted(set(names), key=rank):
-        key = name if name in external else name.removeprefix(prefix) or name
+        key = name if name in external else name.removeprefix(prefix).removesuffix(suffix) or name
         while key in keys.values():
             key += "_"
         keys[name] = key
@@ -279,8 +290,14 @@ def _service(spec: ServiceSpec, short_name: str, names: Names) -> Values:
     is_scaled = spec.mode.is_counted or spec.replicas != 1
     numbers = {"mode": word(spec.mode)} | ({"replicas": spec.replicas} if is_scaled else {})
     definition["deploy"] = {**numbers, **definition.get("deploy", {})}
+    if spec.has_members:
+        definition["x-members"] = definition["x-members"] or True
+        # Zero overrides the default of one member per node.
+        definition["deploy"].setdefault("placement", {}).setdefault("max_replicas_per_node", 0)
     order = dict.fromkeys(option.key.partition(".")[0] for option in SERVICE if option.key)
     definition = _omit_empty({key: definition.get(key) for key in (*order, "tmpfs", "x-template")})
+    if spec.has_members and spec.task.engine == DOCKER:
+        definition.setdefault("hostname", "")
     # An empty entrypoint clears the image's entrypoint.
     return definition | ({"entrypoint": []} if run.command == ("",) else {})
 

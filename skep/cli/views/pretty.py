@@ -59,6 +59,11 @@ def _service(view: ServiceView, objects: ClusterObjects) -> Iterator[Line]:
     yield 0, "Name", service.name
     yield from label_lines("Labels", spec.labels)
     yield 0, "Service Mode", spec.mode.value.capitalize()
+    if spec.has_members:
+        yield 1, "Members", "yes"
+    if spec.task.run.leader is not None:
+        yield 1, "Leader check", health_test(spec.task.run.leader.test)
+        yield 1, "Leader", f"{spec.name}.{view.leader_slot}" if view.leader_slot else "none"
     if spec.mode.is_counted:
         yield 1, "Replicas", f"{spec.replicas} ({view.running} running)"
     else:

@@ -13,6 +13,7 @@ from skep.domain.checks.budgets import check_budget, find_group_conflicts
 from skep.domain.checks.container import check_container, check_files, check_network_mode
 from skep.domain.checks.health import check_health_checks
 from skep.domain.checks.hooks import check_hooks
+from skep.domain.checks.members import check_members
 from skep.domain.checks.order import check_order
 from skep.domain.checks.project import check_local_paths, check_project_mounts
 from skep.domain.messages.control import ENVIRONMENT_LIMIT_BYTES, LABEL_LIMIT, SPEC_LIMIT_BYTES
@@ -125,6 +126,7 @@ def check_service(spec: ServiceSpec, field: str = "spec") -> None:
             )
     check_mode(spec, field)
     check_budget(spec, field)
+    check_members(spec, field)
     check_ports(spec, field)
     check_project_mounts(spec.task.run.mounts, f"{field}.task.run.mounts")
     _check_run(spec.task.run, f"{field}.task.run", spec.task.engine, spec.labels)

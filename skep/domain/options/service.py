@@ -23,6 +23,7 @@ from skep.domain.options.containertypes import NAME
 from skep.domain.options.health import HEALTH, READY, READY_DEFAULTS
 from skep.domain.options.hooks import HOOKS, STEPS
 from skep.domain.options.items import CONFIGS, MOUNTS, NETWORKS, SECRETS
+from skep.domain.options.members import LEADER_DEFAULTS, MEMBERS
 from skep.domain.options.option import Option, iter_admin_only, within
 from skep.domain.options.ports import EXPOSED, PORTS
 from skep.domain.options.routes import ROUTES
@@ -254,7 +255,7 @@ CONTAINER_ONLY = (
 # A spec with all defaults. Optional structs are present, so that their defaults are included.
 DEFAULT_SPEC = ServiceSpec(
     name="",
-    task=TaskSpec(run=RunSpec(health=HealthCheck(), ready=READY_DEFAULTS)),
+    task=TaskSpec(run=RunSpec(health=HealthCheck(), ready=READY_DEFAULTS, leader=LEADER_DEFAULTS)),
     schedule=Schedule(cron=""),
 )
 # Fields that are set by Skep or outside this table.
@@ -398,6 +399,7 @@ SERVICE = (
         default="keep; stop-after=5m for a single replica that writes to shared storage",
     )
     .allow_deployers(),
+    *MEMBERS,
     Option("task.scratch_volumes", BOOLEAN, "x-scratch-volumes")
     .with_flag(
         "scratch-volumes",

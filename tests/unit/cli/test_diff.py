@@ -105,6 +105,7 @@ FULL = ServiceSpec(
             secrets=(FileReference(name="key", id="2", target="key"),),
             pre_start=(replace(HOOK, image="b", is_per_replica=True),),
             post_start=(HOOK,),
+            leader=HealthCheck(test=("CMD", "leads")),
             pre_stop=(HOOK,),
             container=CONTAINER,
         ),
@@ -162,7 +163,7 @@ def changed_values(value: Any, path: str) -> Iterator[tuple[str, Any]]:
 # that the client left unset have their defaults.
 IGNORED_FIELDS = (".name", "protocol", ".task.run.health.unset", ".written_defaults")
 # Fields that have no stack file key yet.
-IGNORED_FIELDS += (".task.run.ready", ".task.run.leader", ".has_members")
+IGNORED_FIELDS += (".task.run.ready", ".task.run.leader.unset")
 CHANGED = [
     (at, spec) for at, spec in mutations(FULL) if at not in IGNORED_FIELDS and "test" not in at
 ]

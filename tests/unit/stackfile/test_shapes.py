@@ -131,7 +131,7 @@ def test_every_key_is_covered() -> None:
     covered |= {"env_file", "depends_on", "x-max-concurrent", "x-time-limit", "x-http", "x-backup"}
     covered |= {"x-disruption-budget"}
     covered |= {"pre_start", "post_start", "pre_stop"}
-    covered |= {"x-ready", "x-tcp"}
+    covered |= {"x-members", "x-ready", "x-tcp"}
     covered |= {"container_name", "links", "external_links"}
     for section in (keys.SERVICE, keys.DEPLOY, keys.HEALTHCHECK, *keys.SECTIONS.values()):
         assert section.supported <= covered, section.name

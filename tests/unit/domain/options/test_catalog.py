@@ -35,6 +35,7 @@ INTERNAL_FIELDS = {
     *("name", "task.engine", "task.run.image_digest", "task.run.health.unset"),
     *("written_defaults", "fencing"),
     "task.run.ready.unset",
+    "task.run.leader.unset",
 }
 
 
