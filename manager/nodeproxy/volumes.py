@@ -36,11 +36,9 @@ from skep.manager.authorization.core.permissions import check_volume, limited_us
 from skep.manager.dispatcher.actor import Dispatcher
 from skep.manager.leader.client import LeaderClient, catch_up
 from skep.manager.nodeproxy.exec import ExecProxy
-from skep.manager.resources.core.checks import find_removal_blocker
 from skep.manager.resources.core.find import find
 from skep.manager.resources.core.losses import is_lost_entirely, resolve_loss
-from skep.manager.resources.core.volume_users import VolumeMatcher
-from skep.manager.resources.core.volumes import describe_usage, uses
+from skep.manager.resources.core.volumes import describe_usage, find_volume_user, uses
 from skep.manager.rpc.errors import failed_precondition
 from skep.manager.scheduler.core.requirements import nodes_for
 from skep.manager.services import restores
@@ -333,10 +331,7 @@ def rejection_reason(view: View, volume: Volume, action: VolumeAction) -> str:
     if action is VolumeAction.DELETE:
         if volume.driver != SHARED:
             return f"volume {volume.name!r} is not shared; its files remain on its nodes"
-        reason = find_removal_blocker(
-            view, f"volume {volume.name!r}", VolumeMatcher(volume.name).is_used_by
-        )
-        return reason or describe_usage(view, volume)
+        return find_volume_user(view, volume) or describe_usage(view, volume)
     return describe_usage(view, volume) if action is VolumeAction.RESTORE else ""
 
 

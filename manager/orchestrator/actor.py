@@ -37,6 +37,7 @@ from skep.manager.orchestrator.core.storage import may_have_unrecorded_storage, 
 from skep.manager.reconciler.loop import CHANGES_LIMIT, Reconciler, log_first
 from skep.manager.services import failed_images
 from skep.manager.services.authors import act_for, audit_deferred
+from skep.manager.services.member_data import record_writer
 from skep.manager.services.revisions import (
     latest_revision,
     missing_file,
@@ -276,6 +277,7 @@ class Reaper(ServiceReconciler):
             tx.remove(Task, task.id)
         remaining = tuple(tx.tasks_of_service(service_id))
         if service is not None and service.is_removing and not remaining:
+            record_writer(tx, service)
             tx.remove(Service, service_id)
             service = None
         self._trim_revisions(tx, service_id, service, remaining)

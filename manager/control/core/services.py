@@ -32,6 +32,7 @@ from skep.manager.orchestrator.core.slots import is_running, sort_by_age
 from skep.manager.resources.core.checks import check_name_free, check_version, mark_removed
 from skep.manager.resources.core.files import check_files, with_ids
 from skep.manager.resources.core.find import find
+from skep.manager.resources.core.members import check_members
 from skep.manager.resources.core.networks import check_network_refs
 from skep.manager.resources.core.volumes import with_drivers
 from skep.manager.rpc.errors import already_exists, failed_precondition
@@ -64,6 +65,7 @@ def create_service(tx: Transaction, request: CreateServiceRequest, new_id: NewId
     _check_group(request.spec, stack)
     spec = with_drivers(tx, with_ids(tx, request.spec, "spec"), "spec", stack)
     spec = with_default_fencing(spec, tx.all(Node) if spec.task.run.mounts else ())
+    check_members(tx, stack, {"spec": spec})
     stack_id = write_spec(tx, request.stack, spec, new_id) if request.stack else None
     return add_service(tx, spec, new_id, stack_id, "spec")
 
@@ -87,6 +89,7 @@ def update_service(tx: Transaction, request: UpdateServiceRequest, new_id: NewId
     _check_group(spec, request.stack or revisions.stack_name(tx, replace(service, spec=spec)))
     spec = with_drivers(tx, with_ids(tx, spec, "spec"), "spec", stack)
     spec = _with_fencing(tx, spec, service.spec)
+    check_members(tx, stack, {"spec": spec})
     if request.stack:
         write_spec(tx, request.stack, spec, new_id)
         service = find(tx, Service, service.id)
@@ -255,6 +258,7 @@ def rollback_service(tx: Transaction, request: RollbackServiceRequest) -> Servic
     check_network_refs(tx, {"revision": row.spec})
     check_files(tx, {"revision": row.spec})
     check_published(tx, {"revision": row.spec})
+    check_members(tx, revisions.stack_name(tx, service), {"revision": row.spec}, is_rollback=True)
     rolled_back = revisions.roll_back(
         tx, service, row, "manually requested rollback", automatic=False
     )

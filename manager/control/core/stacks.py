@@ -34,6 +34,7 @@ from skep.manager.control.core.services import (
 from skep.manager.resources.core.checks import check_in_stack
 from skep.manager.resources.core.files import with_ids
 from skep.manager.resources.core.find import find
+from skep.manager.resources.core.members import check_members
 from skep.manager.resources.core.networks import (
     check_network_refs,
     deploy_networks,
@@ -110,6 +111,8 @@ def deploy_stack(
     names = tuple(sorted(service.name for service in orphans))
     steps = _step_job_names(old)
     removed = tuple(name for name in names if request.prune or name in steps)
+    written = {at: s for at, s in specs.items() if s.name in selected or not request.is_partial}
+    check_members(tx, request.spec.name, written, removed=removed, is_rollback=request.is_rollback)
     if not request.is_rollback:
         renames.reject_circular_handovers(tx, request.spec)
     renamed = renames.find_renames(tx, request.spec, orphans)
@@ -118,17 +121,13 @@ def deploy_stack(
     stack = _write_stack(tx, old, request, new_id, is_checked=is_checked)
     is_changed = stack is not old
     if old is not None and request.is_rollback:
-        live = (tx.named(Service, spec.name) for spec in old.spec.services)
-        abandoned = (*old.spec.services, *(service.spec for service in live if service))
-        failure = f"revision {old.revision} was rolled back"
-        failed_images.mark_failed(tx, old.name, abandoned, request.spec.services, failure)
+        _mark_abandoned_images(tx, old, request.spec)
     stack = previews.extend_lifetime(tx, stack, request)
     networks_created = deploy_networks(tx, request.spec, stack, new_id)
     check_network_refs(tx, specs)
     writer = _ServiceWriter(tx, stack, request, new_id)
-    for index, spec in enumerate(request.spec.services):
-        if spec.name in selected or not request.is_partial:
-            writer.write(spec, f"spec.services[{index}]")
+    for field, spec in written.items():
+        writer.write(spec, field)
     if is_changed or writer.before or removed or _is_unfinished(stack):
         for spec in request.spec.services:
             stack_changes.hand_over_ports(tx, spec, removed)
@@ -151,6 +150,14 @@ def deploy_stack(
         mounts=mounts,
         renamed=pairs((rename.new.name, rename.old.name) for rename in renamed),
     )
+
+
+def _mark_abandoned_images(tx: Transaction, old: Stack, restored: StackSpec) -> None:
+    """Mark the images that a rollback replaces as failed."""
+    live = (tx.named(Service, spec.name) for spec in old.spec.services)
+    abandoned = (*old.spec.services, *(service.spec for service in live if service))
+    failure = f"revision {old.revision} was rolled back"
+    failed_images.mark_failed(tx, old.name, abandoned, restored.services, failure)
 
 
 def _find_unchecked_specs(

@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from functools import cached_property
 
+from skep.domain.members import find_slot_in_name
 from skep.domain.options.templates import may_expand_to
 from skep.domain.rows.objects import Service
 from skep.domain.spec.service import ServiceSpec
@@ -32,6 +33,12 @@ class VolumeMatcher:
         """Return whether a service's tasks may mount the volume or write to the host path."""
         sources = _list_paths(spec) if self._name.startswith("/") else _list_volumes(spec)
         return any(map(self.matches, sources))
+
+    def find_only_slot(self, spec: ServiceSpec) -> int | None:
+        """Return the service's only slot that mounts the volume, or None if others may too."""
+        sources = filter(self.matches, _list_volumes(spec))
+        slots = {find_slot_in_name(source, self._name) for source in sources}
+        return slots.pop() if len(slots) == 1 else None
 
     def matches(self, source: str) -> bool:
         """Return whether a mount source equals the name, or is a template that may expand to it."""

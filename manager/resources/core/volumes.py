@@ -162,8 +162,7 @@ def remove_volume(tx: Transaction, request: RemoveRequest) -> RemoveResponse:
     if not row.is_bind and volume_name_problem(row.name):
         tx.remove(Volume, row.id)
         return RemoveResponse(id=row.id, name=row.name)
-    reason = find_removal_blocker(tx, f"volume {row.name!r}", VolumeMatcher(row.name).is_used_by)
-    if reason := reason or _describe_retention(tx, row) or locked_reason(row):
+    if reason := find_volume_user(tx, row) or _describe_retention(tx, row) or locked_reason(row):
         raise failed_precondition(reason)
     tx.remove(Volume, row.id)
     if row.is_bind:
@@ -185,6 +184,22 @@ def remove_volume(tx: Transaction, request: RemoveRequest) -> RemoveResponse:
             pending = (*current.removed_volumes, *entries.values())
             tx.update(replace(current, removed_volumes=pending))
     return RemoveResponse(id=row.id, name=row.name, nodes=tuple(removed))
+
+
+def find_volume_user(view: View, volume: Volume) -> str:
+    """Explain which services prevent the removal of a volume, or return "" if none do.
+
+    The volume of a member that was removed by scaling down is unused once its task has exited.
+    """
+    matcher, subject = VolumeMatcher(volume.name), f"volume {volume.name!r}"
+
+    def is_needed(spec: ServiceSpec) -> bool:
+        slot = matcher.find_only_slot(spec) if spec.has_members and spec.replicas else None
+        return matcher.is_used_by(spec) and (slot is None or slot <= spec.replicas)
+
+    if not find_removal_blocker(view, subject, matcher.is_used_by):
+        return ""
+    return find_removal_blocker(view, subject, is_needed) or describe_usage(view, volume)
 
 
 def _check_removed(node: Node, owner: str) -> None:
@@ -242,7 +257,10 @@ def _mounts(view: View, task: Task, volume: Volume, matcher: VolumeMatcher) -> b
     if any(name == volume.name for _, name in anonymous):
         return True
     spec = spec_of(view, task.service_id, task.revision)
-    return spec is not None and matcher.is_used_by(spec)
+    if spec is None or not matcher.is_used_by(spec):
+        return False
+    slot = matcher.find_only_slot(spec)
+    return slot is None or str(slot) == task.slot_name
 
 
 def _describe_retention(view: View, volume: Volume) -> str:

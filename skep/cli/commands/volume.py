@@ -25,11 +25,13 @@ from skep.cli.terminal import output
 from skep.cli.views.table import show
 from skep.client import Cluster
 from skep.domain.base import lookup
+from skep.domain.members import find_slot_in_name
 from skep.domain.messages.execution import ExecSpec
 from skep.domain.messages.files import VolumeView
-from skep.domain.rows.objects import Revision, Task
+from skep.domain.rows.objects import Revision, Task, Volume
 from skep.domain.rows.pool import StorageView
 from skep.domain.rows.states import TaskState
+from skep.domain.spec.service import ServiceSpec
 from skep.domain.spec.storage import BACKUP_LABEL, LOCAL, SHARED
 from skep.explain.text import megabytes
 from skep.listing import filters
@@ -178,7 +180,7 @@ def backup(options: VolumeBackupOptions) -> None:
 
     async def script(cluster: Cluster) -> None:
         view = await cluster.volumes.get(options.name)
-        async with _backup_hooks(cluster, view):
+        async with _backup_hooks(cluster, view, options.node or ""):
             with open_atomic(options.file) as file:
                 async for data in cluster.volumes.backup(view.volume.id, node=options.node or ""):
                     file.write(data)
@@ -248,16 +250,17 @@ def _open_input(path: str) -> Iterator[BinaryIO]:
 
 
 @contextlib.asynccontextmanager
-async def _backup_hooks(cluster: Cluster, view: VolumeView) -> AsyncIterator[None]:
+async def _backup_hooks(cluster: Cluster, view: VolumeView, node: str) -> AsyncIterator[None]:
     """Run the backup hooks of the services that use a volume.
 
     Each service's `before` command runs in one of its tasks on entry. Its `after` command runs on
     exit, even after an error.
     """
     pending_after: list[tuple[Task, ExecSpec]] = []
+    node_id = (await cluster.nodes.get(node)).id if node and view.volume.locations else ""
     try:
         for name in view.services:
-            if (selected := await _choose_task(cluster, name)) is None:
+            if (selected := await _choose_task(cluster, name, view.volume, node_id)) is None:
                 continue
             task, revision = selected
             if after := _read_command(revision, "after"):
@@ -270,8 +273,17 @@ async def _backup_hooks(cluster: Cluster, view: VolumeView) -> AsyncIterator[Non
             await _run(cluster, task, command)
 
 
-async def _choose_task(cluster: Cluster, name: str) -> tuple[Task, Revision] | None:
-    """Return the latest running task of a service, and the latest revision that matches it.
+def _has_files(task: Task, spec: ServiceSpec, volume: Volume, node_id: str) -> bool:
+    """Return whether a task mounts the copy of a volume that is being backed up."""
+    slots = {find_slot_in_name(mount.source, volume.name) for mount in spec.task.run.mounts}
+    is_in_slot = slots <= {None} or task.slot in slots
+    return is_in_slot and node_id in ("", task.node_id)
+
+
+async def _choose_task(
+    cluster: Cluster, name: str, volume: Volume, node_id: str
+) -> tuple[Task, Revision] | None:
+    """Return a service's latest running task that has the files, and its latest revision.
 
     Backup commands are taken from that revision rather than from the current spec. Otherwise, a
     deployer could run commands in an outdated task that still has admin-granted privileges.
@@ -282,7 +294,10 @@ async def _choose_task(cluster: Cluster, name: str) -> tuple[Task, Revision] | N
         return None
     tasks = await cluster.tasks.list(service=service.id)
     running = {
-        task.revision: task for task in tasks[::-1] if task.status.state is TaskState.RUNNING
+        task.revision: task
+        for task in tasks[::-1]
+        if task.status.state is TaskState.RUNNING
+        and _has_files(task, service.spec, volume, node_id)
     }
     for revision in revisions:
         if task := running.get(revision.task_revision or revision.number):
