@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from skep.domain.base import Pairs
 from skep.domain.members import is_numbered
 from skep.domain.spec.probes import HTTP, TCP
-from skep.domain.spec.service import EndpointMode, ServiceSpec
+from skep.domain.spec.service import EndpointMode, HealthCheck, RunSpec, ServiceSpec
 
 _DNS_PORT = 53
 _NAME = r"[A-Za-z0-9_.-]+"
@@ -48,6 +48,16 @@ def find_checked_names(spec: ServiceSpec, test: Sequence[str], env: Pairs) -> tu
         for name in (alias, f"{alias}.{use.network}")
     )
     return tuple(name for name in dict.fromkeys(names) if name in words)
+
+
+def find_own_names(spec: ServiceSpec, run: RunSpec, health: HealthCheck | None) -> tuple[str, ...]:
+    """Return the service's names that a task's health, readiness and leader checks use.
+
+    `health` is the effective health check, which may come from the image.
+    """
+    checks = (check for check in (health, run.ready, run.leader) if check is not None)
+    names = (name for check in checks for name in find_checked_names(spec, check.test, run.env))
+    return tuple(dict.fromkeys(names))
 
 
 def list_service_names(spec: ServiceSpec, stack: str) -> tuple[str, ...]:

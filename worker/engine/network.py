@@ -62,7 +62,7 @@ class ImageNeeds(NamedTuple):
     @staticmethod
     def of_spec(spec: ServiceSpec) -> ImageNeeds:
         """Return the needs that are known without the image."""
-        health = spec.task.run.health
+        health = spec.task.run.ready_check or spec.task.run.health
         return ImageNeeds(health is not None and health.test != ("NONE",), serves_dns(spec))
 
 

@@ -403,6 +403,6 @@ async def _get_file_mode(
 
 def _find_needs(run: RunSpec, image: ImageInfo) -> ImageNeeds:
     return ImageNeeds(
-        has_health_check=merge_health_checks(run.health, image.health) is not None,
+        has_health_check=bool(run.ready_check or merge_health_checks(run.health, image.health)),
         serves_dns=any(port.partition("/")[0] == "53" for port in image.exposed),
     )

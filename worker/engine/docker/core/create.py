@@ -11,7 +11,7 @@ from skep.domain.messages.attach import AttachResponse
 from skep.domain.messages.session import Assignment
 from skep.domain.options.engine import container_to_engine
 from skep.domain.options.templates import TemplateValues
-from skep.domain.own_names import find_checked_names
+from skep.domain.own_names import find_own_names
 from skep.domain.rows.objects import default_hostname
 from skep.domain.signals import parse_signal
 from skep.domain.spec.container import ContainerSpec
@@ -220,10 +220,10 @@ def _own_hosts(inputs: ContainerInputs, extra_hosts: list[str]) -> list[str]:
     # The first name on a line is the canonical one, which `hostname -f` prints.
     domain = run.container.domainname
     names = [f"{hostname}.{domain} {hostname}" if domain else hostname]
-    if health := merge_health_checks(run.health, inputs.image.health):
-        taken = {hostname, *(host.partition(":")[0].lower() for host in extra_hosts)}
-        checked = find_checked_names(inputs.assignment.spec, health.test, run.env)
-        names += [name for name in checked if name not in taken]
+    health = merge_health_checks(run.health, inputs.image.health)
+    taken = {hostname, *(host.partition(":")[0].lower() for host in extra_hosts)}
+    checked = find_own_names(inputs.assignment.spec, run, health)
+    names += [name for name in checked if name not in taken]
     attachments = inputs.assignment.task.attachments[:1]
     return [f"{name}:{attachment.address}" for attachment in attachments for name in names]
 

@@ -12,7 +12,7 @@ from skep.domain.messages.attach import AttachResponse
 from skep.domain.messages.session import Assignment
 from skep.domain.options.confinement import check_expanded_run
 from skep.domain.options.templates import expand_run
-from skep.domain.own_names import find_checked_names, list_service_names
+from skep.domain.own_names import find_own_names, list_service_names
 from skep.domain.rows.objects import TASK_UIDS
 from skep.domain.signals import parse_signal
 from skep.domain.spec.service import EndpointMode
@@ -212,10 +212,11 @@ class Preparer:
 
 
 def _hosts(assignment: Assignment, attached: AttachResponse) -> str:
-    """Return the task's /etc/hosts, in which the names that its health check uses are its own."""
+    """Return the task's /etc/hosts, in which the names that its checks use are its own."""
     task, run = assignment.task, assignment.spec.task.run
-    names = find_checked_names(assignment.spec, run.health.test if run.health else (), run.env)
-    if run.health and assignment.spec.endpoint_mode is EndpointMode.VIP and not attached.namespace:
+    names = find_own_names(assignment.spec, run, run.health)
+    has_vip = assignment.spec.endpoint_mode is EndpointMode.VIP
+    if run.startup_checks and has_vip and not attached.namespace:
         # A script may hide the name, and the relay's DNS server cannot tell tasks apart.
         names = (*dict.fromkeys((*names, *list_service_names(assignment.spec, assignment.stack))),)
     if not (names and task.attachments):
