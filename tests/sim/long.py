@@ -76,6 +76,7 @@ SCENARIOS = {
     "one-off-runs": "tests.sim.scenarios.oneoffs:one_off_runs",
     "previews": "tests.sim.scenarios.previews:previews",
     "stacks": "tests.sim.scenarios.stacks:releases",
+    "readiness": "tests.sim.scenarios.readiness:readiness",
     "watched-releases": "tests.sim.scenarios.watched_releases:watched_releases",
     "migrated-data": "tests.sim.scenarios.migrated_data:migrated_data",
     "taking-turns": "tests.sim.scenarios.turns:taking_turns",

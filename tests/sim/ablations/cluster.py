@@ -50,6 +50,7 @@ from tests.sim.ablations import (
     jobs,
     networks,
     permissions,
+    readiness,
     stacks,
     storage,
 )
@@ -515,6 +516,7 @@ ABLATIONS = {
         storage.skip_sync_check, "copies", range(10, 20), ("writes are lost",)
     ),
     **duplicates.DUPLICATES,
+    **readiness.READINESS,
     **disks.DISKS,
     **data.DATA,
     **history.HISTORY,

@@ -550,12 +550,13 @@ def _method_name(request: IdempotencyRecord) -> str:
 
 
 def is_serving(task: Task) -> bool:
-    """Return whether a task is desired, running and healthy, and its node is not lost."""
+    """Return whether a task is desired, running, healthy and ready, and its node is not lost."""
     return (
         task.desired_state is DesiredState.RUNNING
         and task.lost_at_ns is None
         and task.status.state is TaskState.RUNNING
         and task.status.is_healthy
+        and task.status.is_ready
     )
 
 

@@ -1,0 +1,49 @@
+"""Ablations of the safeguards around readiness and leader checks."""
+
+from __future__ import annotations
+
+import pytest
+
+from skep.domain.rows.objects import TaskStatus
+from skep.domain.rows.states import TaskState
+from skep.manager.orchestrator.core import eviction, slots
+from skep.worker.core.checks import TaskChecks
+from tests.sim.ablations.ablation import Ablation
+
+
+def _ignore_readiness(patch: pytest.MonkeyPatch) -> None:
+    def is_available(status: TaskStatus) -> bool:
+        return status.state is TaskState.RUNNING and status.is_healthy
+
+    patch.setattr(TaskStatus, "is_available", property(is_available))
+
+
+def _discard_unready_tasks(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(eviction, "is_live", slots.is_running)
+
+
+def _trust_saved_claims(patch: pytest.MonkeyPatch) -> None:
+    start = TaskChecks.start_leader_check
+    patch.setattr(
+        TaskChecks,
+        "start_leader_check",
+        lambda self, assignment, status, now: (
+            status.state is not TaskState.RUNNING and start(self, assignment, status, now)
+        ),
+    )
+
+
+READINESS = {
+    # An unready task receives no traffic.
+    "readiness gates traffic": Ablation(
+        _ignore_readiness, "readiness", range(2), ("does not follow readiness",)
+    ),
+    # An unready task on an ineligible node keeps running until it has a successor.
+    "unready tasks are kept": Ablation(
+        _discard_unready_tasks, "readiness", range(2), ("replaced for being unready",)
+    ),
+    # A restarted agent resumes the leader check.
+    "leader check after a restart": Ablation(
+        _trust_saved_claims, "readiness", range(2), ("the checks are reported",)
+    ),
+}
