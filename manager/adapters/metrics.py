@@ -16,7 +16,7 @@ from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.jobs import JobStatus
 from skep.domain.spec.service import ServiceMode
-from skep.manager.orchestrator.core.slots import is_running
+from skep.manager.orchestrator.core.slots import is_live, is_running
 from skep.manager.server.node import ManagerNode
 
 _LATENCY_BUCKETS = (0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0)
@@ -121,12 +121,13 @@ class ManagerCollector(Collector):
 
 
 def service_task_metrics(services: Iterable[Service], tasks: Iterable[Task]) -> Iterable[Metric]:
-    """Return gauges of the desired and running task counts of each service, excluding jobs.
+    """Return gauges of the desired, running and unready tasks of each service, excluding jobs.
 
     A running count below the desired count means that tasks are failing or cannot be scheduled.
     """
     latest: dict[tuple[str, int], Task] = {}
     running: set[tuple[str, int]] = set()
+    unready: Counter[str] = Counter()
     retained = (task for task in tasks if task.desired_state is not DesiredState.REMOVE)
     for task in sorted(retained, key=lambda task: task.created_at_ns):
         slot = (task.service_id, task.slot)
@@ -134,6 +135,8 @@ def service_task_metrics(services: Iterable[Service], tasks: Iterable[Task]) -> 
         # During a handover, a slot has two tasks but counts once.
         if is_running(task):
             running.add(slot)
+        elif is_live(task):
+            unready[task.service_id] += 1
     # Completed tasks count as running, because a task that needed to run again would have been
     # replaced.
     running |= {slot for slot, task in latest.items() if task.status.state is TaskState.COMPLETE}
@@ -149,7 +152,12 @@ def service_task_metrics(services: Iterable[Service], tasks: Iterable[Task]) -> 
     )
     running_gauge = GaugeMetricFamily(
         "skep_service_tasks_running",
-        "Tasks that are running and healthy, or have completed.",
+        "Tasks that are running, healthy and ready, or have completed.",
+        labels=["service"],
+    )
+    unready_gauge = GaugeMetricFamily(
+        "skep_service_tasks_not_ready",
+        "Tasks that are healthy but fail their readiness check.",
         labels=["service"],
     )
     for service in services:
@@ -158,7 +166,9 @@ def service_task_metrics(services: Iterable[Service], tasks: Iterable[Task]) -> 
             count = slots[service.id] if spec.mode is ServiceMode.GLOBAL else spec.replicas
             desired.add_metric([service.name], count)
             running_gauge.add_metric([service.name], up[service.id])
-    return desired, running_gauge
+            if spec.task.run.ready_check is not None or unready[service.id]:
+                unready_gauge.add_metric([service.name], unready[service.id])
+    return desired, running_gauge, unready_gauge
 
 
 def _last_runs(services: Iterable[Service]) -> GaugeMetricFamily:

@@ -124,7 +124,8 @@ def has_crashed(view: ServiceView) -> bool:
     """Return whether a slot is unhealthy because its latest task failed."""
     excluded = (ProblemCode.NO_NODE, ProblemCode.PROCESSES_KILLED)
     return view.service.job is None and any(
-        problem.slots and problem.cause.code not in excluded for problem in view.problems
+        problem.slots and problem.cause.code not in excluded and not problem.is_unready
+        for problem in view.problems
     )
 
 
@@ -367,14 +368,15 @@ def _may_roll_back(spec: ServiceSpec) -> bool:
     action, health = spec.update.failure_action, spec.task.run.health
     if action is not None:
         return action is FailureAction.ROLLBACK
+    if spec.task.run.ready_check is not None:
+        return True
     # The image may define a health check.
     return spec.task.engine != PROCESS if health is None else health.test != ("NONE",)
 
 
 def _rollout_duration_s(spec: ServiceSpec, policy: UpdatePolicy, slots: int) -> float:
     batches = math.ceil(slots / (policy.parallelism or slots or 1))
-    health = spec.task.run.health
-    start_bound_ns = health.start_bound_ns if health else 0
+    start_bound_ns = spec.task.run.start_bound_ns
     last_ns = policy.healthy_deadline_ns + start_bound_ns + min(batches, 2) * policy.monitor_ns
     per_batch_ns = policy.delay_ns + spec.task.run.stop_ns
     return batches * (SLOT_S + per_batch_ns / SECOND_NS) + last_ns / SECOND_NS

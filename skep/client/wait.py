@@ -161,6 +161,4 @@ def default_timeout_s(stack: Stack, services_s: float) -> float:
 
 def health_deadline_s(spec: ServiceSpec) -> float:
     """Return a new service's health deadline in seconds."""
-    health = spec.task.run.health
-    start_ns = 0 if health is None else health.start_bound_ns
-    return (start_ns + spec.update.healthy_deadline_ns) / SECOND_NS
+    return (spec.task.run.start_bound_ns + spec.update.healthy_deadline_ns) / SECOND_NS

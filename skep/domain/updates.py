@@ -15,7 +15,6 @@ from collections.abc import Iterable, Iterator
 from skep.domain.base import Struct, replace
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Task
-from skep.domain.rows.states import TaskState
 from skep.domain.spec.service import (
     PROCESS,
     FailureAction,
@@ -106,7 +105,7 @@ def _health_check_obstacles(spec: ServiceSpec, tasks: Iterable[Task]) -> Iterato
 
 
 def _is_started(task: Task) -> bool:
-    return task.status.state is TaskState.RUNNING
+    return task.status.is_up
 
 
 def _storage_obstacles(spec: ServiceSpec, tasks: Iterable[Task]) -> Iterator[Obstacle]:

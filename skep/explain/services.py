@@ -12,6 +12,7 @@ import msgspec
 
 from skep.domain import wire_text
 from skep.domain.base import NodeId, lookup
+from skep.domain.members import find_leader
 from skep.domain.messages.control import ServiceView
 from skep.domain.rows.nodes import Availability, Node, NodeState
 from skep.domain.rows.objects import Revision, Service, Task
@@ -119,6 +120,8 @@ def explain(inputs: DiagnosisInput) -> Diagnosis:
         ]
     is_healthy = inputs.view.is_converged and not findings
     summary = _summary(inputs, is_healthy=is_healthy)
+    if (leader := find_leader(inputs.tasks)) is not None:
+        summary += f"; {leader.name} is the leader"
     if is_healthy and (last := slots.last_failure(inputs.tasks_by_age(), inputs.now_ns)):
         summary += f"; {last}"
     return Diagnosis(

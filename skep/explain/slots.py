@@ -104,14 +104,11 @@ def _diagnose_crash_loop(
 
 
 def _is_serving(task: Task, service: Service, nodes: Mapping[NodeId, Node]) -> bool:
-    """Return whether a task is healthy and up to date, and does not need to move to another
-    node.
-    """
+    """Return whether a task is available and up to date, and does not need to move."""
     node = nodes.get(task.node_id) if task.node_id else None
     return (
         task.is_wanted
-        and task.status.state is TaskState.RUNNING
-        and task.status.is_healthy
+        and task.status.is_available
         and task.lost_at_ns is None
         and task.revision == service.task_revision
         and not task.steady_after_ns
@@ -174,6 +171,9 @@ def _diagnose_running(
             return f"node {node.name} is drained; the task is kept by the disruption budget", ""
         message = "moved" if task.pinned_node_id is None else "stopped"
         return f"node {node.name} is drained; the task is being {message}", ""
+    if task.status.is_unready:
+        since = format_duration(now_ns - (task.ready_changed_at_ns or task.updated_at_ns))
+        return _diagnose_unready(f"has not been ready for {since}", task, service, nodes)
     if task.revision == service.task_revision or task.run:
         return None
     update = service.update
@@ -185,6 +185,17 @@ def _diagnose_running(
     if update is not None and update.state.is_paused:
         return f"still on revision {task.revision}: the update is paused", ""
     return f"still on revision {task.revision}: waiting to be updated", ""
+
+
+def _diagnose_unready(
+    what: str, task: Task, service: Service, nodes: Mapping[NodeId, Node]
+) -> SlotProblem:
+    """Diagnose a task that fails its readiness check."""
+    output = task.status.message.removeprefix("not ready: ")
+    return (
+        f"{_task_text(task, nodes)} {what} ({output}); it keeps running but receives no traffic",
+        "check what its readiness check depends on, and the logs: " + logs_command(service.name),
+    )
 
 
 def _after_loss(task: Task) -> str:
@@ -269,7 +280,11 @@ def _diagnose_starting(
     cause = task.status.cause
     may_start = cause is None or cause.code is not ProblemCode.PORT_HELD
     has_health_check = may_start and service.spec.task.run.health is not None
-    if task.status.state is TaskState.STARTING and has_health_check:
+    advice: Advice | str = ""
+    if task.status.is_unready:
+        what = f"started {since} ago and is not ready yet"
+        what, advice = _diagnose_unready(what, task, service, nodes)
+    elif task.status.state is TaskState.STARTING and has_health_check:
         what = f"{_task_text(task, nodes)} started {since} ago and is not healthy yet"
         if task.status.message not in ("", TaskState.STARTING.value):
             what += f": {task.status.message}"
@@ -281,7 +296,8 @@ def _diagnose_starting(
         what += f"; {problem}"
     if retained is not None:
         what += f"; {_task_text(retained, nodes)} is still running"
-    return _with_failure_count(what, history, service, now_ns)
+    what, fix = _with_failure_count(what, history, service, now_ns)
+    return what, fix or advice
 
 
 def _diagnose_terminated(

@@ -72,12 +72,16 @@ def describe_service(view: ServiceView) -> Description:
         reasons = (update.reason, *reasons)
     if view.phase is Phase.GAVE_UP and not reasons:
         return Description("", "Exited", "")  # The tasks ran once, as intended.
+    if view.phase is Phase.STARTING and view.problems and not is_failing(view):
+        title = "Not ready"
     return Description("bad" if is_failing(view) else severity, title, "; ".join(reasons))
 
 
 def is_failing(view: ServiceView) -> bool:
     """Return whether a service is displayed as failing."""
-    has_problems = view.phase in (Phase.STARTING, Phase.GAVE_UP) and bool(view.problems)
+    has_problems = view.phase in (Phase.STARTING, Phase.GAVE_UP) and any(
+        not problem.is_unready for problem in view.problems
+    )
     return has_problems or view.phase in (Phase.PAUSED, Phase.ROLLBACK_PAUSED)
 
 

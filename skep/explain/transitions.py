@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from skep.domain.base import Pairs, replace
 from skep.domain.rows.nodes import Node, NodeDescription, NodeState
-from skep.domain.rows.objects import Network, Service, Task
+from skep.domain.rows.objects import Network, Service, Task, TaskStatus
 from skep.domain.rows.stacks import ReleaseWatch, Stack
 from skep.domain.rows.states import FAILURES, STARTING, DesiredState, TaskState
 from skep.domain.rows.updates import StackUpdate, UpdateState, UpdateStatus
@@ -48,6 +48,7 @@ def _failures(row: object) -> set[str]:
             conditions = {
                 "failed": status.state in FAILURES,
                 "unhealthy": not status.is_healthy,
+                "not ready": status.state is TaskState.RUNNING and status.is_unready,
                 "killed": status.memory_killed_at_ns != 0,
                 "lost": row.lost_at_ns is not None,
             }
@@ -69,6 +70,8 @@ def describe_task(old: Task | None, new: Task) -> list[str]:
         phrases.append(_with_reason(status.state.value, status.error))
     if old is not None and old.status.is_healthy != status.is_healthy:
         phrases.append("healthy again" if status.is_healthy else "unhealthy")
+    if old is not None and not new.is_terminal:
+        phrases += _describe_checks(old.status, status)
     kills = status.memory_kills - (0 if old is None else old.status.memory_kills)
     if kills > 0:
         phrases.append(killed_text(kills))
@@ -77,6 +80,18 @@ def describe_task(old: Task | None, new: Task) -> list[str]:
     old_desired_state = DesiredState.RUNNING if old is None else old.desired_state
     if new.desired_state is not old_desired_state and not new.is_terminal:
         phrases.append(_DESIRED_STATE_MESSAGES[new.desired_state])
+    return phrases
+
+
+def _describe_checks(old: TaskStatus, new: TaskStatus) -> list[str]:
+    """Describe changes to the results of a task's readiness and leader checks."""
+    phrases = []
+    if new.is_unready and not old.is_unready:
+        phrases.append(new.message if new.message.startswith("not ready") else "not ready")
+    elif new.is_available and old.is_unready and old.state is TaskState.RUNNING:
+        phrases.append("ready again")
+    if old.is_leader != new.is_leader:
+        phrases.append("leader check passing" if new.is_leader else "no longer the leader")
     return phrases
 
 

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from skep import client
 from skep.client import Cluster
 from skep.domain.base import replace
+from skep.domain.members import find_leader
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Task
 from skep.domain.rows.states import DesiredState, TaskState
@@ -108,21 +109,34 @@ def fields(
         specs=specs or {},
         networks=networks or {},
         current=frozenset(current.values()),
+        leaders=_find_leaders(tasks),
     )
     return (*_columns(tasks, context, no_trunc=no_trunc), *_details(context))
+
+
+def _find_leaders(tasks: Iterable[Task]) -> frozenset[str]:
+    """Return the ID of each service's leader among `tasks`."""
+    claimants: dict[str, list[Task]] = {}
+    for task in tasks:
+        if task.status.is_leader:
+            claimants.setdefault(task.service_id, []).append(task)
+    leaders = map(find_leader, claimants.values())
+    return frozenset(leader.id for leader in leaders if leader is not None)
 
 
 @dataclass(frozen=True, kw_only=True)
 class _TaskContext:
     """Lookup tables for rendering tasks: nodes by ID, specs, and network names by ID.
 
-    `current` holds the IDs of the tasks that have not been replaced.
+    `current` holds the IDs of the tasks that have not been replaced, and `leaders` the IDs of the
+    tasks that lead their services.
     """
 
     nodes: Mapping[str, Node]
     specs: Specs
     networks: Mapping[str, str]
     current: Collection[str]
+    leaders: Collection[str]
 
     def spec(self, task: Task) -> ServiceSpec | None:
         return self.specs.get((task.service_id, task.revision))
@@ -164,6 +178,9 @@ def _columns(tasks: Sequence[Task], context: _TaskContext, *, no_trunc: bool) ->
         text = printable(context.error(task) or _diagnostic_message(task))
         return text if no_trunc else fit(text, ERROR_WIDTH)
 
+    def current_state(task: Task) -> str:
+        return state_text(task, is_leader=task.id in context.leaders)
+
     def process_address(task: Task) -> str:
         return "" if context.is_in_kernel(task) else task.address
 
@@ -178,7 +195,7 @@ def _columns(tasks: Sequence[Task], context: _TaskContext, *, no_trunc: bool) ->
         Field("node", "NODE", context.node),
         Field("desired_state", "", lambda task: task.desired_state.value),
         Field("", "DESIRED STATE", _desired_state),
-        Field("", "CURRENT STATE", state_text, severity=_severity),
+        Field("", "CURRENT STATE", current_state, severity=_severity),
         Field("ports", "", lambda task: port_rows(context.ports(task))),
         Field("", "PORTS", lambda task: ports_text(context.ports(task)), is_hidden=not has_ports),
         Field("", "NETWORKS" if has_networks else "", context.addresses_text),
@@ -197,6 +214,8 @@ def _details(context: _TaskContext) -> Fields[Task]:
         Field("slot", "", lambda task: task.slot),
         Field("state", "", lambda task: task.status.state.value),
         Field("healthy", "", lambda task: task.status.is_healthy),
+        Field("ready", "", lambda task: task.status.is_available),
+        Field("leader", "", lambda task: task.id in context.leaders),
         Field("since", "", _since),
         Field("message", "", lambda task: task.status.message),
         Field("exit_code", "", lambda task: task.status.exit_code),
@@ -213,11 +232,16 @@ def _since(task: Task) -> float:
     return to_seconds(task.status.since_ns or task.updated_at_ns) or 0.0
 
 
-def state_text(task: Task) -> str:
+def state_text(task: Task, *, is_leader: bool = False) -> str:
     """Format a task's state, such as "Running 5 seconds ago"."""
     text = task.status.state.value.capitalize()
-    if task.status.state is TaskState.RUNNING and not task.status.is_healthy:
-        text += " (unhealthy)"
+    notes = {
+        "leader": is_leader,
+        "unhealthy": task.status.state is TaskState.RUNNING and not task.status.is_healthy,
+        "not ready": task.status.is_unready,
+    }
+    if any(notes.values()):
+        text += f" ({', '.join(note for note, applies in notes.items() if applies)})"
     return f"{text} {ago(_since(task))}" if _since(task) else text
 
 
@@ -225,7 +249,7 @@ def _severity(task: Task) -> str:
     state = task.status.state
     if state in (TaskState.FAILED, TaskState.REJECTED):
         return "bad"
-    if state is TaskState.RUNNING:
+    if state is TaskState.RUNNING and not task.status.is_unready:
         return "good" if task.status.is_healthy else "bad"
     return "busy" if task.is_wanted and not task.is_terminal else ""
 
@@ -254,4 +278,4 @@ def _diagnostic_message(task: Task) -> str:
     is_stuck = state in (TaskState.PREPARING, TaskState.STARTING) and message != state.value
     is_killed = state is TaskState.SHUTDOWN and task.status.exit_code == EXIT_KILLED
     is_early = state in (TaskState.NEW, TaskState.PENDING)
-    return message if is_stuck or is_killed or is_early else ""
+    return message if is_stuck or is_killed or is_early or task.status.is_unready else ""

@@ -211,7 +211,10 @@ def _reject_always_restart(fields: Fields, deploy: Fields, settings: Mapping[str
 
 def warn_missing_healthchecks(order: Order, services: Iterable[ServiceSpec]) -> None:
     """Warn about `service_healthy` dependencies on services that have no health check."""
-    health = {service.name: (service.task.run.health, service.task.engine) for service in services}
+    health = {
+        service.name: (service.task.run.ready_check or service.task.run.health, service.task.engine)
+        for service in services
+    }
     for spec, cursor in order:
         if spec.condition is not Condition.HEALTHY or spec.on not in health:
             continue

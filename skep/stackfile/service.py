@@ -349,7 +349,7 @@ def _container_labels(cursor: Cursor) -> None:
 
 def _warn_about_updates(deploy: Fields, spec: ServiceSpec, ports: list[PlacedPort]) -> None:
     """Warn about update settings that will not work as expected."""
-    health = spec.task.run.health
+    health = spec.task.run.ready_check or spec.task.run.health
     for name in ("update_config", "rollback_config"):
         is_updated = name in deploy and not spec.mode.is_job
         if (

@@ -8,6 +8,7 @@ import msgspec
 
 from skep.client import Cluster
 from skep.domain.base import SECOND_NS, Struct
+from skep.domain.members import find_leader
 from skep.domain.messages.history import HistoryOf
 from skep.domain.rows.images import image_users
 from skep.domain.rows.objects import Revision, Task
@@ -47,6 +48,7 @@ class TaskDetails(Struct, frozen=True, kw_only=True):
     exit_code: int | None = None
     has_terminal: bool = False
     """Whether the user can run commands in the task."""
+    is_leader: bool = False
 
 
 class RevisionDetails(Struct, frozen=True, kw_only=True):
@@ -96,6 +98,7 @@ async def service(cluster: Cluster, params: Params) -> ServiceDetails:
     sorted_tasks = sorted(
         inputs.tasks, key=lambda task: (task.is_terminal, task.slot, -task.created_at_ns)
     )
+    leader = find_leader(inputs.tasks)
     return ServiceDetails(
         id=service.id,
         name=service.name,
@@ -103,14 +106,18 @@ async def service(cluster: Cluster, params: Params) -> ServiceDetails:
         is_well=explanation.is_healthy,
         may=allowed_service_actions(service, permissions),
         findings=explanation.findings,
-        tasks=tuple(_build_task(task, names, permissions) for task in sorted_tasks[:MAX_TASKS]),
+        tasks=tuple(
+            _build_task(task, names, permissions, leader) for task in sorted_tasks[:MAX_TASKS]
+        ),
         revisions=await compute(_build_revisions, inputs.revisions, service.revision, permissions),
         spec=msgspec.to_builtins(service.spec),
         settings=await compute(stacks.settings, service.spec),
     )
 
 
-def _build_task(task: Task, nodes: dict[str, str], permissions: Permissions) -> TaskDetails:
+def _build_task(
+    task: Task, nodes: dict[str, str], permissions: Permissions, leader: Task | None
+) -> TaskDetails:
     status = task.status
     changed_at_ns = (
         task.finished_at_ns or task.healthy_at_ns or status.since_ns or task.created_at_ns
@@ -131,6 +138,7 @@ def _build_task(task: Task, nodes: dict[str, str], permissions: Permissions) -> 
         error=status.error or status.message,
         exit_code=status.exit_code,
         has_terminal=viewmodels.has_process(task) and task.revision in permissions.exec_revisions,
+        is_leader=task is leader,
     )
 
 

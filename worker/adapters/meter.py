@@ -10,7 +10,6 @@ from pathlib import Path
 from skep.domain.messages.attach import TrafficCount
 from skep.domain.messages.execution import TaskUsage
 from skep.domain.messages.history import Sample
-from skep.domain.rows.states import TaskState
 from skep.runtime.env import Env
 from skep.worker.core.machine import machine_counts, used_memory
 from skep.worker.core.readings import NodeCounts, TaskCounts, compute_samples
@@ -61,7 +60,7 @@ class Meter:
             (task.id, task.service_name, task.slot_name, spec.task.engine, machine.status.pid)
             for machine in self._tasks()
             for task, spec in ((machine.assignment.task, machine.assignment.spec),)
-            if machine.status.pid and machine.status.state is TaskState.RUNNING
+            if machine.status.pid and machine.status.is_up
         ]
 
     def _read(

@@ -189,7 +189,7 @@ class TaskMetrics(Collector):
             machine
             for machine in (core.tasks if core is not None else ())
             if machine.status.pid
-            and machine.status.state is TaskState.RUNNING
+            and machine.status.is_up
             and machine.assignment.spec.task.engine in self._usages
         ][:TASKS_LIMIT]
 

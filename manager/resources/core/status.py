@@ -24,11 +24,13 @@ from skep.manager.orchestrator.core.slots import (
     Slot,
     is_done,
     is_given_up,
+    is_live,
     is_running,
     is_up_to_date,
     slots_of,
 )
 from skep.manager.orchestrator.core.snapshot import Snapshot, read_snapshot
+from skep.manager.resources.core.readiness import readiness_problems
 from skep.manager.scheduler.core.filters import accepts_tasks, first_failed_filter, loads_by_node
 from skep.manager.scheduler.core.place import unschedulable_problem
 from skep.manager.scheduler.core.requirements import RequirementsReader
@@ -107,6 +109,7 @@ def service_view(view: View, service: Service) -> ServiceView:
         *_problems(service, tasks),
         *_no_eligible_node_problems(view, snapshot, count),
         *missing_vips,
+        *readiness_problems(tasks, SLOTS_LIMIT),
     )
     problems = (
         *errors,
@@ -281,7 +284,7 @@ def _oom_problems(tasks: Iterable[Task]) -> tuple[Problem, ...]:
             slots=(task.name,),
         )
         for task in tasks
-        if task.status.memory_killed_at_ns and is_running(task)
+        if task.status.memory_killed_at_ns and is_live(task)
     )
 
 
@@ -295,7 +298,7 @@ def _problems(service: Service, tasks: tuple[Task, ...]) -> tuple[Problem, ...]:
     unhealthy = {
         slot: task
         for slot, task in _current_by_slot(current).items()
-        if task.steady_after_ns or not is_running(task)
+        if task.steady_after_ns or not (is_live(task) and task.status.state is TaskState.RUNNING)
     }
     failed = _current_by_slot(
         task

@@ -19,6 +19,7 @@ from skep.domain.rows.updates import ServiceChange, StackUpdate, UpdateState
 from skep.domain.spec.order import Condition, Dependency, optional_dependencies
 from skep.domain.spec.service import ServiceSpec
 from skep.explain.state import problems
+from skep.manager.resources.core.readiness import unready_tasks
 from skep.manager.resources.core.status import service_view
 from skep.manager.services.revisions import needs_new_tasks
 from skep.manager.store.core.tables import View
@@ -177,7 +178,7 @@ class DependencyChecker:
 
     def _is_healthy(self, status: ServiceView) -> bool:
         """Return whether a service is running as specified, ignoring unschedulable slots."""
-        if status.is_converged or _is_updated(status):
+        if status.is_converged or (_is_updated(status) and not self._unready_tasks(status)):
             return True
         if status.phase is not Phase.STARTING or not status.running:
             return False
@@ -186,6 +187,15 @@ class DependencyChecker:
         tasks = self._view.tasks_of_service(status.service.id)
         pending = [task for task in tasks if task.is_wanted and not task.status.is_available]
         return bool(pending) and all(map(_has_no_node, pending))
+
+    def _unready_tasks(self, status: ServiceView) -> list[Task]:
+        """Return a service's unready tasks, except in slots that its update was allowed to skip."""
+        if not any(problem.is_unready for problem in status.problems):
+            return []
+        update = status.service.update
+        skipped = () if update is None else update.failed_slots
+        tasks = unready_tasks(self._view.tasks_of_service(status.service.id))
+        return [task for task in tasks if task.slot not in skipped]
 
     def is_optional(self, name: str) -> bool:
         """Return whether a service has dependents and is optional for all of them."""
@@ -289,16 +299,16 @@ class DependencyChecker:
         if not _has_deadline(status) or self._now_ns < self._deadline_at_ns(change, status):
             return ""
         limit_s = status.service.spec.update.healthy_deadline_ns / SECOND_NS
-        tasks = self._view.tasks_of_service(status.service.id)
-        is_unready = any(task.is_wanted and task.status.is_unready for task in tasks)
-        goal = "ready" if is_unready else "healthy"
+        goal = "ready" if self._unready_tasks(status) else "healthy"
         return f"not {goal} after {limit_s:g} s ({_problems(status) or 'still starting'})"
 
     def _deadline_at_ns(self, change: ServiceChange | None, status: ServiceView) -> int:
         """Return the time by which a service must be healthy."""
         since_ns = change.since_ns if change is not None and change.since_ns else 0
         spec = status.service.spec
-        since_ns = max(since_ns, self._update.started_at_ns)
+        # A task that was ready gets the full time to recover, however long the deploy has run.
+        unready_at_ns = (task.ready_changed_at_ns for task in self._unready_tasks(status))
+        since_ns = max(since_ns, self._update.started_at_ns, *unready_at_ns)
         return since_ns + spec.task.run.start_bound_ns + spec.update.healthy_deadline_ns
 
 

@@ -6,24 +6,25 @@ from skep import client
 from skep.cli.errors import Exit, Failure
 from skep.client import Cluster
 from skep.domain.rows.objects import Task
-from skep.domain.rows.states import TaskState
 
 
 async def find_running_tasks(cluster: Cluster, ref: str) -> list[Task]:
     """Return the running tasks of the service or run `ref`, in slot order, or else that task.
 
-    Tasks that are stopping or lost are included only if there are no others.
+    Unready tasks come last. Tasks that are stopping or lost are included only if there are no
+    others.
     """
     try:
         tasks = await cluster.tasks.list(service=ref)
     except client.NotFound:
         return [await cluster.tasks.get(ref)]
-    running = [task for task in tasks if task.status.state is TaskState.RUNNING]
+    running = [task for task in tasks if task.status.is_up]
     if not running:
         raise Failure(f"service {ref} has no running task", Exit.REFUSED)
+    running.sort(key=lambda task: task.status.is_unready)
     return list(filter(is_staying, running)) or running
 
 
 def is_staying(task: Task) -> bool:
     """Return whether a task is running, and is neither being stopped nor on a lost node."""
-    return task.status.state is TaskState.RUNNING and task.is_wanted and task.lost_at_ns is None
+    return task.status.is_up and task.is_wanted and task.lost_at_ns is None

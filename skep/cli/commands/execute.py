@@ -16,7 +16,6 @@ from skep.client import Cluster
 from skep.domain.base import Pairs, pairs
 from skep.domain.messages.execution import ExecSpec
 from skep.domain.rows.objects import Task
-from skep.domain.rows.states import TaskState
 
 
 def execute(options: ExecOptions) -> None:
@@ -84,7 +83,7 @@ async def _find_task(cluster: Cluster, ref: str) -> Task:
             tasks = await cluster.tasks.list(service=ref)
         except client.NotFound:
             raise error from None
-    running = [task for task in tasks if task.status.state is TaskState.RUNNING]
+    running = [task for task in tasks if task.status.is_up]
     if not running:
         raise Failure(f"service {ref} has no running task", Exit.REFUSED)
     if len(running) > 1:

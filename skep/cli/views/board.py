@@ -231,6 +231,8 @@ def _by_state(tasks: Sequence[Task]) -> str:
     for task in tasks:
         is_ok = task.status.is_healthy or task.status.state is not TaskState.RUNNING
         name = task.status.state.value if is_ok else "unhealthy"
+        if task.status.is_unready:
+            name = "not ready"
         if not task.is_wanted:
             name = "stopping"
         counts[name] = counts.get(name, 0) + 1

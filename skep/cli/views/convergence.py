@@ -20,7 +20,7 @@ from skep.domain.messages.logs import LogLine
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.problems import Cause, Phase, ProblemCode
-from skep.domain.rows.states import FAILURES, TaskState
+from skep.domain.rows.states import FAILURES
 from skep.domain.rows.updates import UpdateState, UpdateStatus
 from skep.explain import jobs, remedies, state
 from skep.explain.text import printable, short_id
@@ -86,6 +86,8 @@ def _update_text(view: ServiceView, update: UpdateStatus, tasks: Sequence[Task])
     watched = f", monitoring for {monitor_s:g} s" if is_watched else ""
     # Old tasks count as running, because they are still serving.
     suffix = f"{moving}, {view.running}/{view.desired} running{watched}{failed}"
+    if unready := [problem for problem in view.problems if problem.is_unready]:
+        suffix += f" ({state.problem_text(unready[0])})"
     if update.state is UpdateState.UPDATING:
         return f"updated {updated}/{view.desired}{suffix}"
     rollback_text = f"rolled back {updated}/{view.desired} to revision {update.base_revision}"
@@ -95,8 +97,10 @@ def _update_text(view: ServiceView, update: UpdateStatus, tasks: Sequence[Task])
 def _update_counts(view: ServiceView, tasks: Sequence[Task]) -> tuple[int, int, int]:
     """Count the updated slots, the slots with a starting task, and the remaining old tasks."""
     current = [task for task in tasks if task.revision == view.service.task_revision]
-    healthy = {task.slot for task in current if task.is_wanted and _runs(task)}
-    starting = {task.slot for task in current if task.is_wanted and not _runs(task)} - healthy
+    healthy = {task.slot for task in current if task.is_wanted and task.status.is_available}
+    starting = {
+        task.slot for task in current if task.is_wanted and not task.status.is_available
+    } - healthy
     return len(healthy), len(starting), len(tasks) - len(current)
 
 
@@ -183,14 +187,10 @@ def failing_task(service: Service, tasks: Iterable[Task], reported: str) -> Task
     failed = [t for t in candidates if t.status.state in FAILURES]
     failed = [task for task in failed if short_id(task.id) in reported] or failed
     placed = [t for t in candidates if t.is_wanted and t.node_id is not None and not t.is_terminal]
-    pending = [task for task in placed if not _runs(task)]
+    pending = [task for task in placed if not task.status.is_available]
     return max(
         failed or pending, key=lambda t: (t.status.since_ns, t.created_at_ns, t.id), default=None
     )
-
-
-def _runs(task: Task) -> bool:
-    return task.status.state is TaskState.RUNNING and task.status.is_healthy
 
 
 def evidence(

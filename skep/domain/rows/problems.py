@@ -95,3 +95,5 @@ class Problem(Struct, frozen=True, kw_only=True):
     """For a global service, the nodes that lag behind the rest: they do not yet run the service or
     its latest revision.
     """
+    is_unready: bool = False
+    """Whether the slots are healthy but fail their readiness check, whose output is in `text`."""

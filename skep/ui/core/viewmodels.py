@@ -83,9 +83,9 @@ class TaskModel(ViewModel, frozen=True, kw_only=True, tag="task"):
 
     service: str
     look: str
-    """Display state, which selects the shape of the task's cell: running, unhealthy, starting,
-    waiting (unassigned, or not yet allowed to start), stopping, lost (its node is down), failed, or
-    done.
+    """Display state, which selects the shape of the task's cell: running, unhealthy, unready,
+    starting, waiting (unassigned, or not yet allowed to start), stopping, lost (its node is down),
+    failed, or done.
     """
     node: str = ""
     revision: int = 0
@@ -209,13 +209,12 @@ class EventModel(ViewModel, frozen=True, kw_only=True, tag="event"):
 
 def has_process(task: Task) -> bool:
     """Return whether a task is running on a reachable node and is not being stopped."""
-    is_started = not task.is_terminal and task.status.state not in STARTING
-    return is_started and task.lost_at_ns is None and task.is_wanted
+    return task.status.is_up and task.lost_at_ns is None and task.is_wanted
 
 
 def is_serving(task: Task) -> bool:
-    """Return whether a task is running and healthy."""
-    return has_process(task) and task.status.is_healthy
+    """Return whether a task is running, healthy and ready."""
+    return has_process(task) and task.status.is_available
 
 
 def display_state(task: Task) -> str:
@@ -229,6 +228,8 @@ def display_state(task: Task) -> str:
         return "lost"
     if not task.is_wanted:
         return "stopping"
+    if task.status.is_unready:
+        return "unready"
     if state in STARTING:
         is_waiting = task.node_id is None or task.desired_state is DesiredState.READY
         return "waiting" if is_waiting else "starting"
@@ -248,7 +249,7 @@ def build_task(task: Task) -> TaskModel:
         node=task.node_id or "",
         revision=task.revision,
         since=to_seconds(status_ns),
-        error=task.status.error,
+        error=task.status.message if task.status.is_unready else task.status.error,
         is_at_work=task.is_active_job_task,
     )
 

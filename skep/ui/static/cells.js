@@ -12,6 +12,7 @@ export const SQRT3 = Math.sqrt(3);
 export const STATE_LABELS = {
   running: "running",
   unhealthy: "unhealthy",
+  unready: "not ready",
   starting: "starting",
   waiting: "waiting",
   stopping: "stopping",
@@ -139,6 +140,8 @@ export function cell(ctx, [x, y], radius, look, color) {
   if (look === "starting") {
     hexagon(ctx, [x, y], radius * 0.42);
     ctx.fill();
+  } else if (look === "unready") {
+    ctx.fillRect(x - radius * 0.4, y - line * 0.7, radius * 0.8, line * 1.4);
   } else if (look === "stopping") {
     ctx.save();
     ctx.beginPath();

@@ -58,7 +58,7 @@ export function nodeGrid(live, isWall = false) {
   function queueAnimation({ now, before }, gone) {
     if (!now?.node) return;
     if (before?.node === now.node) {
-      if (["waiting", "starting"].includes(before.look) && now.look === "running" && moves.tryStart(now, "starting")) queued.push({ task: now });
+      if (["waiting", "starting", "unready"].includes(before.look) && now.look === "running" && moves.tryStart(now, "starting")) queued.push({ task: now });
       return;
     }
     const isOld = (candidate) => candidate.name === now.name && candidate.id !== now.id && candidate.node !== now.node;

@@ -159,7 +159,7 @@ function taskRow(may, task) {
     "tr",
     { data: { look: task.look } },
     el("th", { scope: "row" }, task.name),
-    el("td", {}, el("span", { class: `look ${task.look}` }, STATE_LABELS[task.look])),
+    el("td", {}, el("span", { class: `look ${task.look}` }, STATE_LABELS[task.look]), task.is_leader ? " (leader)" : null),
     el("td", {}, task.node ? el("a", { href: `/node/${encodeURIComponent(task.node)}` }, task.node) : ""),
     el("td", {}, String(task.revision)),
     el("td", {}, age(task.since)),

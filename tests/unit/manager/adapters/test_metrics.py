@@ -23,7 +23,7 @@ def count_tasks(mode: ServiceMode, *states: TaskState) -> tuple[float, float]:
         for slot, state in enumerate(states, 1)
     ]
     web = service(spec=service_spec(mode=mode, replicas=2))
-    desired, running = service_task_metrics([web], tasks)
+    desired, running, _ = service_task_metrics([web], tasks)
     assert [sample.labels for sample in (*desired.samples, *running.samples)] == [
         {"service": "web"}
     ] * 2
@@ -42,7 +42,7 @@ def test_failing_service_runs_fewer_tasks_than_desired() -> None:
 
 def test_slot_with_overlapping_tasks_counts_once_and_jobs_are_skipped() -> None:
     tasks = [task("t1", TaskState.RUNNING), task("t2", TaskState.RUNNING, created_at_ns=1)]
-    desired, running = service_task_metrics([service()], tasks)
+    desired, running, _ = service_task_metrics([service()], tasks)
     assert (desired.samples[0].value, running.samples[0].value) == (1, 1)
     job = service(spec=service_spec(mode=ServiceMode.REPLICATED_JOB))
     assert [metric.samples for metric in service_task_metrics([job], tasks)] == [[], []]
