@@ -56,14 +56,14 @@ def test_unready_container_loses_its_traffic_but_not_its_health_check(cluster: C
 
 
 @pytest.mark.parametrize("engine", ["docker", "process"])
-def test_leader_check_follows_a_task_that_is_not_ready(cluster: Cluster, engine: str) -> None:
+def test_leader_check_runs_from_start_to_exit(cluster: Cluster, engine: str) -> None:
     marker = "slot-{{.Task.Slot}}"
     text = f"""
 services:
   db:
     {f"image: {BUSYBOX}" if engine == "docker" else "x-engine: process"}
-    command: sleep 1000
-    stop_signal: SIGKILL
+    command: [sh, -c, "trap 'touch {marker}.leader' TERM; while :; do sleep 0.2; done"]
+    stop_grace_period: 8s
     x-ready: {{test: "test -e {marker}.ready", interval: 500ms}}
     x-members: {{leader: "test -e {marker}.leader"}}
 """
@@ -74,7 +74,7 @@ services:
 
     def task() -> dict[str, object]:
         rows = project.rows("service", "ps", f"{name}_db")
-        return dict(rows[0]) if rows else {}
+        return dict(next((row for row in rows if row["revision"] == 1), {}))
 
     wait_until(lambda: str(task().get("message")).startswith("not ready"))
     task_id = str(task()["id"])
@@ -83,4 +83,9 @@ services:
     assert task()["state"] == "starting"
     project.skep("exec", task_id, "mv", f"{path}.leader", f"{path}.ready")
     wait_until(lambda: task()["ready"] and not task()["leader"])
+    # The task claims to lead after its stop signal, until it is killed.
+    project.skep("service", "restart", f"{name}_db", "--detach")
+    wait_until(lambda: task()["leader"])
+    wait_until(lambda: task()["state"] == "shutdown")
+    assert not task()["leader"]
     project.skep("stack", "rm", name)

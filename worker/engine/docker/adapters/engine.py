@@ -56,6 +56,7 @@ from skep.worker.engine.docker.core.records import (
     NODE_LABEL,
     TASK_LABEL,
     ContainerRecord,
+    expand_check,
     get_started,
 )
 from skep.worker.engine.docker.core.state import is_live, parse_started
@@ -289,7 +290,8 @@ class DockerEngine:
         if health.is_builtin:
             probed = probe.describe(task.record, task.known_listeners)
             return await builtin_probe.run(self._env.clock, self._work, probed, health)
-        return await probe.run(self._api, self._env, self._work, task.record.container_id, health)
+        check = expand_check(task.record, health)
+        return await probe.run(self._api, self._env, self._work, task.record.container_id, check)
 
     async def run_hook(self, task_id: TaskId, run: HookRun) -> str:
         if run.is_confined:

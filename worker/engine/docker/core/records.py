@@ -13,8 +13,8 @@ from typing import Any
 import msgspec
 
 from skep.domain.base import Pairs, Struct, TaskId, replace
-from skep.domain.options.templates import TemplateValues
-from skep.domain.spec.service import HealthCheck
+from skep.domain.options.templates import TemplateValues, expand_run
+from skep.domain.spec.service import HealthCheck, RunSpec
 from skep.worker.engine.protocol import Exit, Started
 
 RECORD_FORMAT = 1
@@ -64,7 +64,7 @@ class ContainerRecord(Struct, frozen=True, kw_only=True):
     steps: int = 0
     """Number of pre-start containers, which run in sequence."""
     values: TemplateValues | None = None
-    """Template values for the task's hooks."""
+    """Template values for the task's hooks, readiness check and leader check."""
     volumes: Pairs = ()
     """Anonymous volumes, as (target, name) pairs."""
     retains_volumes: bool = False
@@ -125,6 +125,13 @@ def get_started(record: ContainerRecord) -> Started | None:
     if record.started is None:
         return None
     return replace(record.started, container_id=bytes.fromhex(record.container_id))
+
+
+def expand_check(record: ContainerRecord, check: HealthCheck) -> HealthCheck:
+    """Expand the templates in a check. The record's health check is already expanded."""
+    if check == record.health or record.values is None:
+        return check
+    return expand_run(RunSpec(ready=check), record.values).ready or check
 
 
 def decode_record(text: str | bytes) -> ContainerRecord | None:
