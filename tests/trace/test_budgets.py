@@ -88,6 +88,21 @@ def test_update_waits_for_a_lost_node_without_a_deadline(lost: str) -> None:
     assert (revisions(stage), state(stage)) == ([2, 2, 2], UpdateState.COMPLETED)
 
 
+def test_drain_during_a_blocked_update_continues_when_the_node_is_back() -> None:
+    stage = start(members())
+    node, drained = lose(stage, "db.3"), node_of(stage, "db.1")
+    stage.update(members("2"))
+    run_for(stage, 3)
+    stage.set_availability(drained, Availability.DRAIN)
+    assert run_for(stage, 3) == 2
+    stage.register(node)
+    assert run_for(stage, 10) == 2
+    assert sorted(serving(stage)) == ["db.2", "db.3"]
+    stage.set_availability(drained, Availability.ACTIVE)
+    assert run_for(stage, 10) == 2
+    assert (revisions(stage), state(stage)) == ([2, 2, 2], UpdateState.COMPLETED)
+
+
 @pytest.mark.parametrize(
     "disrupt",
     [

@@ -273,6 +273,9 @@ def _early_stop_reason(snapshot: Snapshot, slot: Slot, old: Task, plan: Plan) ->
     if not snapshot.is_draining(old):
         # An incorrect constraint may match no nodes, and must not take down the whole service.
         return ""
+    if snapshot.is_held_on_drained_node(old):
+        # No successor can start elsewhere, so waiting would only delay the operator.
+        return "its data cannot move"
     deadline_ns = move_deadline_ns(snapshot, slot, old)
     if snapshot.now_ns < deadline_ns:
         plan.recheck(deadline_ns)
