@@ -115,6 +115,7 @@ FIELD_BUDGETS: Mapping[str, Mapping[str, Budget]] = {
         "message": TEXT,
         "error": TEXT,
         "written_file": TEXT,
+        "check_error": TEXT,
         "session_id": WORD,
         "container_id": WORD,
         "volumes": Budget(length=8 * KIB, items=256, total=64_000),

@@ -22,6 +22,7 @@ from skep.explain.advice import (
     restart_command,
     rollback_command,
 )
+from skep.explain.checks import describe_replacement, with_check_error
 from skep.explain.text import format_duration, format_time, pluralize, short_id, times
 
 _NODE_LABELS = "node.labels."
@@ -34,6 +35,12 @@ def diagnose_slot(
     history: Sequence[Task], service: Service, nodes: Mapping[NodeId, Node], now_ns: int
 ) -> SlotProblem | None:
     """Return a slot's problem, or None if it is healthy. `history` has its tasks, oldest first."""
+    return with_check_error(_diagnose_tasks(history, service, nodes, now_ns), history)
+
+
+def _diagnose_tasks(
+    history: Sequence[Task], service: Service, nodes: Mapping[NodeId, Node], now_ns: int
+) -> SlotProblem | None:
     for index, candidate in enumerate(history, start=1):
         if _is_serving(candidate, service, nodes) and not _awaits_replacement(
             candidate, history[index:]
@@ -157,8 +164,8 @@ def _diagnose_running(
     if not task.status.is_healthy:
         ago = format_duration(now_ns - task.status.since_ns)
         return (
-            f"{_task_text(task, nodes)} failed its health check (running for {ago}) and is being "
-            "replaced",
+            f"{_task_text(task, nodes)} failed its health check (running for {ago}) and "
+            + describe_replacement(task, now_ns),
             "check the logs: " + logs_command(service.name),
         )
     if node.availability is Availability.DRAIN and task.is_active_job_task and node.jobs_end_ns:

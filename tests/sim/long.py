@@ -79,6 +79,7 @@ SCENARIOS = {
     "readiness": "tests.sim.scenarios.readiness:readiness",
     "watched-releases": "tests.sim.scenarios.watched_releases:watched_releases",
     "migrated-data": "tests.sim.scenarios.migrated_data:migrated_data",
+    "staggered-kills": "tests.sim.scenarios.kills:staggered_kills",
     "taking-turns": "tests.sim.scenarios.turns:taking_turns",
     "cut-off": "tests.sim.scenarios.returning_nodes:cut_off",
     "outages": "tests.sim.scenarios.returning_nodes:outages",

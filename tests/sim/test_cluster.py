@@ -169,6 +169,7 @@ STEPS = (
     "restart-loop",
     "stable-addresses",
     "stacks",
+    "staggered-kills",
     "standby",
     "one-off-runs",
     "stolen-root",

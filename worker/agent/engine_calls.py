@@ -104,7 +104,8 @@ class EngineCalls:
             # A bug triggered by one task must not crash the agent.
             log.exception("task=%s call=%s crashed", task_id, call.value)
             message = f"internal error: {type(error).__name__}: {error}"
-            event = CallFailed(task_id, call, message[:ERROR_LIMIT], is_retryable=False)
+            # A bug in running a check is not a failure of the task.
+            event = CallFailed(task_id, call, message[:ERROR_LIMIT], call in CHECK_CALLS)
         await self.env.turn()
         await self.report(event)
 

@@ -32,6 +32,7 @@ INITIAL_REPORT_DELAY_S = 2.0
 MAX_REPORT_DELAY_S = 300.0
 # A leader claim is withdrawn if the engine has been unable to run the check for this long.
 UNCONFIRMED_CLAIM_S = 10.0
+_NAMES = {Call.PROBE: "health", Call.READY_PROBE: "readiness", Call.LEADER_PROBE: "leader"}
 
 
 class ConditionTracker:
@@ -44,13 +45,13 @@ class ConditionTracker:
         self.check = check
         self.is_passing = is_passing
         self._started_at = started_at
-        self._has_passed = is_passing
+        self.has_passed = is_passing
         self._failures = 0
 
     def delay_s(self, now: float) -> float:
         """Return the delay until the next check, which is shorter until the first success."""
         interval_ns = self.check.interval_ns
-        if self._has_passed:
+        if self.has_passed:
             return interval_ns / SECOND_NS
         limit_s = min(interval_ns, self.check.start_interval_ns) / SECOND_NS
         return min(max(now - self._started_at, FIRST_CHECK_DELAY_S), limit_s)
@@ -59,7 +60,7 @@ class ConditionTracker:
         """Record the result of the latest check: its output on failure, or None on success."""
         self._failures = 0 if output is None else self._failures + 1
         if output is None:
-            self.is_passing = self._has_passed = True
+            self.is_passing = self.has_passed = True
         elif self._failures >= self.check.retries:
             self.is_passing = False
 
@@ -75,6 +76,7 @@ class TaskChecks:
         self._leader: ConditionTracker | None = None
         self._leader_checked_at = 0.0
         self._ready_output: str | None = None
+        self._errors: dict[Call, str] = {}
         self._reports = 0
         self._next_report_at = -math.inf
 
@@ -88,6 +90,13 @@ class TaskChecks:
         if call is Call.PROBE:
             return self.health
         return {Call.READY_PROBE: self._ready, Call.LEADER_PROBE: self._leader}.get(call)
+
+    def has_passed(self, call: Call) -> bool:
+        """Return whether the check that a call runs is known to have passed at least once."""
+        tracker = self.tracker(call)
+        return (
+            tracker.has_passed if isinstance(tracker, ConditionTracker) else self.has_passed_health
+        )
 
     def start_leader_check(self, assignment: Assignment, status: TaskStatus, now: float) -> bool:
         """Start tracking the leader check, and return whether the task has one."""
@@ -125,10 +134,12 @@ class TaskChecks:
         self, call: Call, output: str | None, status: TaskStatus, now: float
     ) -> TaskStatus:
         """Record a check's output on failure, or None on success, and return the new status."""
+        self._errors.pop(call, None)
+        status = self._with_errors(status)
         if call is Call.LEADER_PROBE and self._leader is not None:
             self._leader_checked_at = now
             self._leader.record_result(output)
-            return replace(status, is_leader=self._leader.is_passing)
+            return replace(status, is_leader=self._leader.is_passing and status.is_healthy)
         if call is Call.READY_PROBE and self._ready is not None:
             self._ready.record_result(output)
             self._ready_output = output
@@ -136,16 +147,32 @@ class TaskChecks:
             status = self._record_health(self.health, output, status, now)
         return self._with_readiness(status, now) if status.is_healthy else status
 
-    def record_no_result(self, call: Call, status: TaskStatus, now: float) -> TaskStatus:
+    def record_no_result(
+        self, call: Call, reason: str, status: TaskStatus, now: float
+    ) -> TaskStatus:
         """Record that the engine could not run a check, and return the task's new status.
 
         This does not imply that the task is unhealthy or not ready.
         """
+        # Only the first error is reported, because errors often contain varying IDs.
+        error = f"{_NAMES[call]} check could not be started: {summarize_output(reason)}"
+        self._errors.setdefault(call, error)
+        status = self._with_errors(status)
         is_unconfirmed = now - self._leader_checked_at >= UNCONFIRMED_CLAIM_S
         if call is Call.LEADER_PROBE and self._leader is not None and is_unconfirmed:
             self._leader.is_passing = False
             return replace(status, is_leader=False)
         return status
+
+    def _with_errors(self, status: TaskStatus) -> TaskStatus:
+        error, message = next(iter(self._errors.values()), ""), status.message
+        if error == status.check_error:
+            return status
+        # A deploy shows the message of a task that is starting.
+        starting = TaskState.STARTING.value
+        if status.state is TaskState.STARTING and message in (starting, status.check_error):
+            message = error or starting
+        return replace(status, check_error=error, message=message)
 
     def _record_health(
         self, health: HealthTracker, output: str | None, status: TaskStatus, now: float
@@ -153,7 +180,10 @@ class TaskChecks:
         verdict, summary = health.record_result(output), summarize_output(output or "")
         if verdict is Verdict.UNHEALTHY:
             message = f"unhealthy: {summary}"
-            return replace(status, is_healthy=False, awaits_readiness=False, message=message)
+            # A task that awaits its kill must not receive traffic as the leader either.
+            return replace(
+                status, is_healthy=False, is_leader=False, awaits_readiness=False, message=message
+            )
         if verdict is Verdict.HEALTHY:
             self.has_passed_health = True
         elif health.is_slow(now) and status.message == TaskState.STARTING.value:

@@ -16,9 +16,11 @@ each task in a restart loop.
 from __future__ import annotations
 
 import enum
+import zlib
 
 from skep.domain.base import SECOND_NS
 from skep.domain.messages.session import Assignment
+from skep.domain.rows.objects import Task
 from skep.domain.spec.service import HealthCheck
 from skep.runtime.backoff import backoff_delay
 from skep.worker.engine.protocol import Started
@@ -31,6 +33,12 @@ MAX_CHECK_DELAY_S = 30.0
 SLOW_START_S = 10.0
 # A task that takes longer to start needs a start period in its health check.
 MAX_START_S = 300.0
+# How long an unhealthy task waits for the leader's kill delay. This is short, because load
+# balancers cannot learn that the task is unhealthy without a leader.
+LEADER_WAIT_S = 4.0
+# Without a leader, kills are staggered by slot number, in this many groups.
+FALLBACK_GROUPS = 5
+FALLBACK_INTERVAL_S = 3.0
 
 
 class Verdict(enum.Enum):
@@ -45,6 +53,15 @@ def check_of(started: Started, assignment: Assignment) -> HealthCheck | None:
     """Return the health check of a started task, or None if it has none."""
     check = started.health or assignment.spec.task.run.health
     return None if check is None or check.test[:1] in ((), ("NONE",)) else check
+
+
+def kill_delay_s(task: Task) -> float:
+    """Return how long after becoming unhealthy a task is killed, if kills are staggered."""
+    if task.kill_delay_ns is not None:
+        return task.kill_delay_ns / SECOND_NS
+    node_id = task.pinned_node_id
+    number = zlib.crc32(node_id.encode()) if node_id else max(task.slot - 1, 0)
+    return LEADER_WAIT_S + number % FALLBACK_GROUPS * FALLBACK_INTERVAL_S
 
 
 class HealthTracker:

@@ -60,7 +60,9 @@ def with_policy_of(assignment: Assignment, latest: Assignment) -> Assignment:
     run = with_stop_policy(spec.task.run, policy)
     spec = replace(spec, task=replace(spec.task, run=run))
     # The new hooks may have been written by a different user.
-    return replace(assignment, spec=spec, is_confined=latest.is_confined)
+    return replace(
+        assignment, spec=spec, is_confined=latest.is_confined, staggers_kills=latest.staggers_kills
+    )
 
 
 def has_confined_hooks(assignment: Assignment) -> bool:

@@ -15,7 +15,7 @@ from functools import partial
 from skep.domain import wire_text
 from skep.domain.base import SECOND_NS, replace
 from skep.domain.messages.session import Assignment
-from skep.domain.rows.objects import TaskStatus
+from skep.domain.rows.objects import Task, TaskStatus
 from skep.domain.rows.states import (
     TERMINAL,
     DesiredState,
@@ -50,10 +50,11 @@ from skep.worker.core.final_status import (
     StopCause,
     final_status,
 )
-from skep.worker.core.health import FIRST_CHECK_DELAY_S, check_of
+from skep.worker.core.health import FIRST_CHECK_DELAY_S, check_of, kill_delay_s
 from skep.worker.core.hooks import PRE_STOP_TIMEOUT_MESSAGE, hooks_at, limit_s
 from skep.worker.core.memory import with_kills
 from skep.worker.engine.core import causes
+from skep.worker.engine.core.check_output import NotExecutable
 from skep.worker.engine.protocol import ExistingTask, Exit, Healthy, Prepared, Started
 
 _STOP_CAUSE_BY_CALL = {
@@ -103,6 +104,8 @@ class TaskMachine:
         self._is_drained = False
         self._has_new_addresses = False
         self._stop: Stop | None = None
+        self._unhealthy_at: float | None = None
+        """When the task became unhealthy, for as long as it awaits its kill."""
         self._exit: Exit | None = None
         self._program: Started | None = None
         self._hooks_done: set[Call] = set()
@@ -194,6 +197,8 @@ class TaskMachine:
                 if call in self._calls.busy:
                     extension_s = timeout_s(updated) - timeout_s(previous)
                     self._schedule(at, Call.STOP, self._calls.due[Call.STOP] + extension_s - at.now)
+        if assignment.task.kill_delay_ns is not None:
+            self._schedule_kill(at, assignment.task)
         return self.set_desired(at, assignment.task.desired_state)
 
     def set_desired(self, at: EventTime, desired: DesiredState) -> list[TaskEffect]:
@@ -223,6 +228,7 @@ class TaskMachine:
         """Finish an in-progress stop immediately, skipping the drain period and hooks."""
         if self._stop is not None and not self.is_finished:
             self._hooks_done.add(Call.PRE_STOP)
+            self._unhealthy_at = None
             self._call(Call.STOP)
         return self._flush(at)
 
@@ -244,6 +250,8 @@ class TaskMachine:
             self._trace(at, f"cannot continue: {reason}")
             self._stop = Stop(StopCause.UNABLE, reason)
             self._stop_process(at)
+        elif self._unhealthy_at is not None:
+            self._stop_process(at)
 
     def acknowledge(self, at: EventTime) -> list[TaskEffect]:
         """Record that the leader has committed the task's latest status."""
@@ -264,6 +272,8 @@ class TaskMachine:
         if self._stop is None and self.should_stop:
             self._start_stopping(at)
             return
+        if self._unhealthy_at is not None and self.should_stop:
+            self._stop_process(at)
         if self._stop is not None or self._calls.are_pending:
             return
         match self.status.state:
@@ -290,6 +300,7 @@ class TaskMachine:
         The hooks run only once, and are skipped if the managers are about to replace the task on
         another node.
         """
+        self._unhealthy_at = None
         if Call.PRE_STOP in self._calls.busy:
             self._warning = PRE_STOP_TIMEOUT_MESSAGE
         may_wait = Call.WAIT in self._calls.busy and not self.stop_reason
@@ -358,11 +369,10 @@ class TaskMachine:
         self._calls.busy.discard(call)
         self._trace(at, f"{call.value} failed: {reason}")
         if call in CHECK_CALLS:
-            if not is_retryable:
+            if is_retryable:
+                self._check_not_started(at, call, reason)
+            else:
                 self._probed(at, call, reason)
-            elif self._is_checking(call):
-                self._change_status(self._checks.record_no_result(call, self.status, at.now))
-                self._schedule_check(at, call)
             return
         if call in _STOP_CAUSE_BY_CALL and (self._stop is not None or self.is_finished):
             return  # The STOP in progress will finish the task, or its process has already exited.
@@ -394,6 +404,10 @@ class TaskMachine:
         if self._stop is not None:
             return
         self._program = started
+        if not self.status.is_healthy:
+            # The previous agent was about to kill it. Waiting again could postpone that forever.
+            self._kill_unhealthy(at, may_wait=False)
+            return
         if self._checks.start_leader_check(self.assignment, self.status, at.now):
             self._schedule(at, Call.LEADER_PROBE, 0.0)
         if self.status.state is TaskState.STARTING and self._run_hooks(Call.POST_START):
@@ -431,19 +445,42 @@ class TaskMachine:
         if self._is_checking(call) and (tracker := self._checks.tracker(call)):
             self._schedule(at, call, tracker.delay_s(at.now))
 
+    def _check_not_started(self, at: EventTime, call: Call, reason: str) -> None:
+        if self._is_checking(call):
+            self._change_status(self._checks.record_no_result(call, reason, self.status, at.now))
+            self._schedule_check(at, call)
+
     def _probed(self, at: EventTime, call: Call, result: str | Healthy | None) -> None:
         if not self._is_checking(call):
+            return
+        # A check that has never passed fails instead, because waiting would only stall a rollout.
+        if isinstance(result, NotExecutable) and self._checks.has_passed(call):
+            self._check_not_started(at, call, result)
             return
         output = result if isinstance(result, str) else None
         if isinstance(result, Healthy):
             self._update_status(written_file=result.written_file)
         self._change_status(self._checks.record_result(call, output, self.status, at.now))
         if call is Call.PROBE and not self.status.is_healthy and output is not None:
-            self._stop = Stop(StopCause.UNHEALTHY, self.status.message)
-            self._stop_process(at)
+            self._kill_unhealthy(at, may_wait=self.assignment.staggers_kills)
         elif call is not Call.LEADER_PROBE and self._checks.are_passing:
             self._become_running(at, wire_text.HEALTHY_MESSAGE)
         self._schedule_check(at, call)
+
+    def _kill_unhealthy(self, at: EventTime, *, may_wait: bool) -> None:
+        """Stop an unhealthy task. A task that has been RUNNING first waits for its turn."""
+        self._stop = Stop(StopCause.UNHEALTHY, self.status.message)
+        if may_wait and self.status.state is TaskState.RUNNING:
+            self._unhealthy_at = at.now
+            self._schedule_kill(at, self.assignment.task)
+        else:
+            self._stop_process(at)
+
+    def _schedule_kill(self, at: EventTime, task: Task) -> None:
+        if self._unhealthy_at is not None and not self.is_finished:
+            self._schedule(
+                at, Call.STOP, max(0.0, self._unhealthy_at + kill_delay_s(task) - at.now)
+            )
 
     def _handle_due(self, at: EventTime, call: Call, due: float) -> None:
         if self.is_forgotten or not self._calls.pop_due(call, due):
@@ -490,7 +527,7 @@ class TaskMachine:
 
     def _finish(self, at: EventTime, final: FinalStatus) -> None:
         changes = {"message": final.message, "error": final.error, "exit_code": final.exit_code}
-        changes |= {"pid": None, "is_leader": False}
+        changes |= {"pid": None, "is_leader": False, "check_error": ""}
         self._transition(at, final.state, final.reason, **changes, cause=final.cause)
         self._calls.finish()
 

@@ -359,7 +359,11 @@ class Engine(Protocol):
     async def probe(self, task_id: TaskId, health: HealthCheck) -> str | Healthy | None:
         """Run a health, readiness or leader check once. A task's checks may run concurrently.
 
-        Return None or `Healthy` if it passes in time, and its output otherwise.
+        Return None or `Healthy` if it passes in time, and its output otherwise. If its executable
+        is missing or unusable, the output is a `NotExecutable`.
+
+        Raises:
+            Retryable: The check could not be started, which implies nothing about the task.
         """
 
     async def run_hook(self, task_id: TaskId, run: HookRun) -> str:

@@ -201,7 +201,7 @@ def _hide_task(task: Task) -> Task:
     status = task.status
     message = status.message if status.message in _PLAIN_MESSAGES else HIDDEN
     status = replace(status, message=message, error=_hide_text(status.error), cause=None)
-    return replace(task, status=status)
+    return replace(task, status=replace(status, check_error=_hide_text(status.check_error)))
 
 
 def _hide_service(service: Service) -> Service:

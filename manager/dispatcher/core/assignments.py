@@ -78,6 +78,7 @@ def affects_worker(task: Task, old: Object | None) -> bool:
         or task.is_terminal is not old.is_terminal
         or task.volumes != old.volumes
         or task.address_lease is not old.address_lease
+        or task.kill_delay_ns != old.kill_delay_ns
         # The task may have drained by now.
         or not task.is_wanted
     )
@@ -87,8 +88,8 @@ def affects_worker(task: Task, old: Object | None) -> bool:
 class SentAssignments:
     """The assignments and files that have been sent in one session.
 
-    Only a task's desired state, retained volumes, provisional addresses and stop policy can change.
-    Files are immutable.
+    Only a task's desired state, retained volumes, provisional addresses, kill delay and stop policy
+    can change. Files are immutable.
     """
 
     sequence: int = 0
@@ -97,6 +98,7 @@ class SentAssignments:
     logins: tuple[RegistryCredentials, ...] = ()
     _volumes: dict[TaskId, Pairs] = field(default_factory=dict)
     _provisional: set[TaskId] = field(default_factory=set)
+    _with_kill_delay: set[TaskId] = field(default_factory=set)
     _task_dependencies: dict[TaskId, TaskDependencies] = field(default_factory=dict)
     _policies: dict[SpecKey, StopPolicy | None] = field(default_factory=dict)
 
@@ -121,6 +123,7 @@ class SentAssignments:
             if self.tasks.get(task.id) is not task.desired_state
             or (task.volumes and task.volumes != self._volumes.get(task.id))
             or (task.id in self._provisional and task.address_lease is not AddressLease.PROVISIONAL)
+            or (task.kill_delay_ns is not None and task.id not in self._with_kill_delay)
         ]
         if has_new_policies:
             changed += self._with_new_policies(current, source)
@@ -141,6 +144,8 @@ class SentAssignments:
         self._provisional.update(
             task.id for task in changed if task.address_lease is AddressLease.PROVISIONAL
         )
+        self._with_kill_delay.difference_update(removed)
+        self._with_kill_delay.update(task.id for task in changed if task.kill_delay_ns is not None)
         self._volumes.update((task.id, task.volumes) for task in changed if task.volumes)
         self.tasks.update((task.id, task.desired_state) for task in changed)
         assignments = [item for task in changed if (item := source.assignment(task)) is not None]

@@ -67,6 +67,7 @@ class Dependencies:
             stack=name,
             is_preview=is_preview,
             is_confined=is_confined,
+            staggers_kills=not spec.mode.is_job,
         )
 
     def stop_policy(self, task: Task) -> StopPolicy | None:

@@ -18,6 +18,7 @@ from skep.domain.rows.objects import Task, TaskStatus
 from skep.domain.rows.problems import Cause, ProblemCode
 from skep.domain.rows.states import TaskState, Writer, check_transition, order
 from skep.domain.storage import ANONYMOUS_VOLUMES_LIMIT
+from skep.manager.dispatcher.core.kills import choose_kill_delay_ns
 from skep.manager.services.oneshots import record_completion
 from skep.manager.store.core.transaction import Transaction
 
@@ -59,6 +60,7 @@ def store_reports(
             message=report.status.message[:TEXT_LIMIT],
             error=report.status.error[:TEXT_LIMIT],
             written_file=report.status.written_file[:TEXT_LIMIT],
+            check_error=report.status.check_error[:TEXT_LIMIT],
             container_id=container_id,
             start_bound_ns=min(max(report.status.start_bound_ns, 0), START_BOUND_LIMIT_NS),
             cause=_valid_cause(report.status.cause),
@@ -68,6 +70,8 @@ def store_reports(
         was_ready = task.status.is_ready or task.status.state is not TaskState.RUNNING
         if status.state is TaskState.RUNNING and status.is_ready != was_ready:
             reported = replace(reported, ready_changed_at_ns=tx.now_ns)
+        if reported.unhealthy_at_ns != task.unhealthy_at_ns:
+            reported = replace(reported, kill_delay_ns=choose_kill_delay_ns(tx, task, tx.now_ns))
         tx.update(record_completion(tx, reported) if reported.is_terminal else reported)
         changed.append(task)
     return changed

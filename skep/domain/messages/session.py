@@ -179,6 +179,8 @@ class Assignment(Struct, frozen=True, kw_only=True):
     """
     host_paths: tuple[HostPath, ...] = ()
     """The bind mount sources that the worker verifies or creates. Their nodes are omitted."""
+    staggers_kills: bool = False
+    """Whether the leader sets `Task.kill_delay_ns` when the task becomes unhealthy."""
 
 
 class FileKind(enum.Enum):

@@ -292,6 +292,8 @@ class TaskStatus(Struct, frozen=True, kw_only=True):
     """Whether the task's leader check is passing. See `skep.domain.members.find_leader`."""
     awaits_readiness: bool = False
     """Whether the task is still STARTING only because its readiness check is failing."""
+    check_error: str = ""
+    """Why one of the task's checks could not be started. The check's last result still applies."""
 
     @property
     def is_unready(self) -> bool:
@@ -386,6 +388,17 @@ class Task(Object, frozen=True, kw_only=True):
     """When managers received the task's claim to lead its service. It is 0 without a claim, and for
     a claim of unknown age from a node that was lost.
     """
+    kill_delay_ns: int | None = None
+    """How long the worker waits before it kills the task, measured from when it became unhealthy.
+    Set by the leader to stagger the kills within a service.
+    """
+
+    @property
+    def kill_at_ns(self) -> int | None:
+        """When an unhealthy task is due to be killed, on the leader's clock."""
+        if self.unhealthy_at_ns is None or self.kill_delay_ns is None:
+            return None
+        return self.unhealthy_at_ns + self.kill_delay_ns
 
     def as_origin(self) -> Task:
         """Return the task as storage and templates see it.

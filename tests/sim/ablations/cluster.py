@@ -48,6 +48,7 @@ from tests.sim.ablations import (
     history,
     identity,
     jobs,
+    kills,
     networks,
     permissions,
     readiness,
@@ -522,6 +523,7 @@ ABLATIONS = {
     **history.HISTORY,
     **identity.IDENTITY,
     **jobs.JOBS,
+    **kills.KILLS,
     **permissions.PERMISSIONS,
     **stacks.STACKS,
 }

@@ -58,7 +58,7 @@ async def deploy_images(manager: Manager) -> None:
     service = manager.store.tables.named(Service, "bank_web")
     assert task is not None
     assert service is not None
-    status = replace(task.status, error=f"no one gives {LAYER}")
+    status = replace(task.status, error=f"no one gives {LAYER}", check_error=LAYER)
     task = replace(task, status=status, revision=service.task_revision)
     await manager.store.update(partial(Transaction.update, row=task))
 

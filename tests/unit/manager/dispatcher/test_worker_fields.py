@@ -95,7 +95,7 @@ FIELDS: dict[str, dict[Rule, str]] = {
     "TaskStatus": {
         VALIDATED: "state counter start_bound_ns volumes",
         DERIVED: "session_id",
-        BOUNDED: "message error written_file container_id",
+        BOUNDED: "message error written_file container_id check_error",
         SCALAR: "since_ns exit_code pid is_healthy has_image_check memory_kills memory_killed_ns "
         "is_exit_unobserved is_ready is_leader awaits_readiness",
         NESTED: "cause",

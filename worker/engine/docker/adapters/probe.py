@@ -83,6 +83,8 @@ async def run(
         elif (await api.get(ApiPath("exec", exec_id, "json"))).get("ExitCode") is None:
             raise Retryable("the engine did not start the command in time")
     except ApiError as error:
+        if _RUNTIME_ERROR.search(error.message):
+            return classify_failure(error.message[-OUTPUT_LIMIT_BYTES:], is_started=False)
         raise translate_error(error, "failed to run health check") from error
     finally:
         running.cancel()

@@ -1,0 +1,37 @@
+"""Describes checks that could not be started, and kills that are delayed."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from skep.domain.rows.objects import Task
+from skep.explain.advice import Advice
+from skep.explain.text import format_duration, short_id
+
+_ADVICE = "the check is retried at its interval, and its last result applies until then"
+
+
+def with_check_error(
+    problem: tuple[str, Advice | str] | None, history: Sequence[Task]
+) -> tuple[str, Advice | str] | None:
+    """Add the error of a check that could not be started to a slot's problem and advice."""
+    task = next(
+        (task for task in history if task.status.check_error and not task.is_terminal), None
+    )
+    if task is None or not task.is_wanted or task.lost_at_ns is not None:
+        return problem
+    error = task.status.check_error
+    if problem is None:
+        return f"task {short_id(task.id)} keeps running, but its {error}", _ADVICE
+    message, advice = problem
+    return problem if error in message else (f"{message}; its {error}", advice)
+
+
+def describe_replacement(task: Task, now_ns: int) -> str:
+    """Return when an unhealthy task is replaced, as the end of a sentence."""
+    if task.kill_at_ns is None or task.kill_at_ns <= now_ns:
+        return "is being replaced"
+    return (
+        f"receives no traffic; it is replaced in {format_duration(task.kill_at_ns - now_ns)}, "
+        "because the unhealthy tasks of a service are killed one at a time"
+    )
