@@ -15,7 +15,8 @@ from skep.domain.base import ServiceId, replace
 from skep.domain.messages.execution import ExecSpec
 from skep.domain.rows.objects import Revision
 from skep.domain.rows.states import TaskState
-from tests.unit.manager.build import service_spec, task
+from tests.unit.manager.build import service, service_spec, task
+from tests.unit.manager.states import make_volume
 
 
 def revision(number: int, task_revision: int, command: str = "", **fields: Any) -> Revision:
@@ -34,15 +35,16 @@ def list_commands(*history: Revision) -> list[ExecSpec]:
     """Return what a backup runs in a service whose only running task is of revision 1."""
     running = replace(task("t"), revision=1)
     cluster = AsyncMock()
+    cluster.services.get.return_value.service = service()
     cluster.services.history.return_value = history
     cluster.tasks.list.return_value = (
         replace(running, status=replace(running.status, state=TaskState.RUNNING)),
     )
     cluster.tasks.exec.return_value.exit_code = 0
-    view: Any = SimpleNamespace(services=("db",))
+    view: Any = SimpleNamespace(services=("db",), volume=make_volume("data"))
 
     async def back_up() -> None:
-        async with volume._backup_hooks(cluster, view):
+        async with volume._backup_hooks(cluster, view, ""):
             pass
 
     asyncio.run(back_up())

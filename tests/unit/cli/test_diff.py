@@ -105,6 +105,7 @@ FULL = ServiceSpec(
             secrets=(FileReference(name="key", id="2", target="key"),),
             pre_start=(replace(HOOK, image="b", is_per_replica=True),),
             post_start=(HOOK,),
+            ready=HealthCheck(test=("CMD", "serves")),
             leader=HealthCheck(test=("CMD", "leads")),
             pre_stop=(HOOK,),
             container=CONTAINER,
@@ -161,9 +162,10 @@ def changed_values(value: Any, path: str) -> Iterator[tuple[str, Any]]:
 
 # Fields that a diff omits: the name is immutable, there is only one protocol so far, and fields
 # that the client left unset have their defaults.
-IGNORED_FIELDS = (".name", "protocol", ".task.run.health.unset", ".written_defaults")
-# Fields that have no stack file key yet.
-IGNORED_FIELDS += (".task.run.ready", ".task.run.leader.unset")
+IGNORED_FIELDS = (
+    *(".name", "protocol", ".written_defaults"),
+    *(f".task.run.{check}.unset" for check in ("health", "ready", "leader")),
+)
 CHANGED = [
     (at, spec) for at, spec in mutations(FULL) if at not in IGNORED_FIELDS and "test" not in at
 ]
