@@ -257,6 +257,9 @@ class DataGuard:
         advice = f"set 'name: \"{name}\"' on the top-level volume that is mounted at {target}"
         if data.mount is not None and data.mount.subpath:
             advice += f", with the subpath {data.mount.subpath}"
+        if SLOT in new.name and SLOT not in name and spec.replicas > 1:
+            # New members start first, and could form a cluster without the one that has the data.
+            advice += ", and add any new replicas in a later deploy"
         return advice
 
 

@@ -48,7 +48,9 @@ def check_members(
         old = current.spec if current is not None and current.spec.has_members else None
         problem = ""
         if old is None or spec.replicas > old.replicas or _placement(old) != _placement(spec):
-            problem = _find_node_shortage(view, spec) or _find_crowded_node(view, spec)
+            problem = _find_node_shortage(view, spec) or _find_misplaced_data(
+                view, spec, is_new=not old
+            )
         if old is None or spec.replicas > old.replicas or _naming(old) != _naming(spec):
             others = _list_neighbors(view, stack, specs.values(), removed)
             problem = problem or _find_name_conflict(spec, stack, others)
@@ -85,23 +87,28 @@ def _find_node_shortage(view: View, spec: ServiceSpec) -> str:
     )
 
 
-def _find_crowded_node(view: View, spec: ServiceSpec) -> str:
-    """Describe a node on which existing data pins more members than may run there."""
-    if (limit := spec.task.placement.max_replicas_per_node) is None:
-        return ""
+def _find_misplaced_data(view: View, spec: ServiceSpec, *, is_new: bool) -> str:
+    """Describe existing data that no member would use, or that pins too many members to a node."""
     pinning = [storage for storage in writable_storage_of(spec) if storage.is_local]
     pins = {
         (place.node_id, place.slot)
         for volume in (view.all(Volume) if pinning else ())
         for place in volume.locations
         if place.service_name == spec.name
-        and 0 < place.slot <= spec.replicas
         and not place.is_network
         and any(may_mount(storage, volume.name) for storage in pinning)
     }
-    counts = Counter(node_id for node_id, _ in sorted(pins))
+    first = min((slot for _, slot in pins), default=0)
+    if is_new and first > spec.replicas > 1:
+        return (
+            f"has its data in slot {first}, but its members would be slots 1 to {spec.replicas}; "
+            "deploy it with no replicas and then with one, which moves the data to slot 1, before "
+            "you add more"
+        )
+    limit = spec.task.placement.max_replicas_per_node
+    counts = Counter(node_id for node_id, slot in sorted(pins) if 0 < slot <= spec.replicas)
     for node_id, count in counts.most_common(1):
-        if count > limit and (node := view.get(Node, node_id)) is not None:
+        if limit and count > limit and (node := view.get(Node, node_id)) is not None:
             return (
                 f"allows {limit} of its members per node, but the data of {count} replicas is on "
                 f"node {node.name}; set deploy.placement.max_replicas_per_node to {count}, or use "

@@ -99,6 +99,10 @@ class TaskRequirements(Struct, frozen=True):
     """Whether to avoid nodes that run 0.2.0. They remain a last resort, because a service that ran
     on them before the upgrade must still be able to restart.
     """
+    member_volumes: tuple[str, ...] = ()
+    """For members that run one per node, the names of their local storage, with templates."""
+    member_count: int = 0
+    """The number of such members."""
 
 
 Held = tuple[str, Hashable]

@@ -10,7 +10,7 @@ from skep.domain.own_names import needs_task_dns
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Network, Service, Task, Volume
 from skep.domain.spec.service import PortMode, Protocol
-from skep.domain.storage import StorageKind
+from skep.domain.storage import StorageKind, writable_storage_of
 from skep.manager.scheduler.core.filters import (
     HostPort,
     NodeLoad,
@@ -95,6 +95,9 @@ class RequirementsReader:
         requirements = TaskRequirements(
             task, spec.task, tuple(host_ports), awaits_port, is_encrypted
         )
+        if spec.has_members and spec.task.placement.max_replicas_per_node == 1:
+            names = tuple(item.name for item in writable_storage_of(spec) if item.is_local)
+            requirements = replace(requirements, member_volumes=names, member_count=spec.replicas)
         return replace(requirements, needs_task_dns=True) if needs_task_dns(spec) else requirements
 
 

@@ -17,6 +17,7 @@ import msgspec
 
 from skep.domain.base import NodeId, replace
 from skep.domain.filesystems import Filesystem, filesystem_of
+from skep.domain.members import SLOT
 from skep.domain.options.templates import may_expand_to
 from skep.domain.rows.objects import LostVolume, Task, Volume, VolumeLocation
 from skep.domain.spec.service import ServiceSpec
@@ -86,6 +87,8 @@ class VolumeLocations:
         placed = [bool(self._own_places(use, requirements)) for use in requirements.volumes]
         if requirements.group is not None and not any(placed):
             pins += filter(None, [self._group_pin(requirements.group, requirements, pins)])
+        if requirements.member_volumes and not any(placed):
+            pins += filter(None, [self._member_pin(requirements)])
         pins += filter(None, [self._path_pin(requirements, pins if any(placed) else ())])
         is_new = any(
             use.kind is not StorageKind.SHARED and not has_place
@@ -154,6 +157,29 @@ class VolumeLocations:
             else:
                 self._by_slot.pop(name, None)
         return changed
+
+    def _member_pin(self, requirements: TaskRequirements) -> Pin | None:
+        """Keep a new member off the nodes that have the data of other members.
+
+        If such a member is not running, the new one would take the only node that it can run on.
+        """
+        task, slots = requirements.task, range(1, requirements.member_count + 1)
+        templates = requirements.member_volumes
+        self.effort += len(self._loads) + len(slots) * len(templates)
+        names = {template.replace(SLOT, str(slot)) for template in templates for slot in slots}
+        taken = frozenset(
+            place.node_id
+            for name in names
+            for place in self._live_places(name)
+            if place.service_name == task.service_name
+            and place.slot in slots
+            and place.slot != task.slot
+            and not place.is_network
+        )
+        if not taken:
+            return None
+        reason = f"other members have their data on {self._names_of(taken)}"
+        return frozenset(self._loads.keys() - taken), reason
 
     def _path_pin(self, requirements: TaskRequirements, data_pins: Sequence[Pin]) -> Pin | None:
         """Restrict a task to the nodes that have its host paths, unless its data is elsewhere."""

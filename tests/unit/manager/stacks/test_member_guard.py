@@ -15,6 +15,7 @@ from skep.domain.messages.control import (
     RollbackServiceRequest,
     UpdateServiceRequest,
 )
+from skep.domain.messages.planning import PlanStackRequest
 from skep.domain.options.docker import service_from_docker, service_to_docker
 from skep.domain.options.option import with_value
 from skep.domain.rows.nodes import Node
@@ -24,6 +25,7 @@ from skep.domain.rows.states import TaskState
 from skep.domain.spec.service import DOCKER, StackSpec
 from skep.errors import CallError
 from skep.explain.storage import placement_notes
+from skep.manager.control.core.planning import plan_stack
 from skep.manager.control.core.services import create_service, rollback_service, update_service
 from skep.manager.control.core.stacks import deploy_stack
 from skep.manager.resources.core.volumes import describe_usage, remove_volume
@@ -257,6 +259,28 @@ def test_existing_data_must_allow_one_member_per_node(world: World) -> None:
     world.write("shop_data", 1, 2, 3, on="n1")
     message = world.reject(parse(MEMBERS, THREE, volume="{name: shop_data}"))
     assert "the data of 3 replicas is on node n1" in message
+
+
+def test_existing_data_must_be_in_the_slot_of_a_member(world: World) -> None:
+    world.deploy(parse())
+    world.write("shop_data", 5, on="n1")
+    message = world.reject(parse(MEMBERS, THREE, volume="{name: shop_data}"))
+    assert "has its data in slot 5" in message
+
+
+@pytest.mark.parametrize(
+    ("name", "volume"), [("shop_data-3", ""), ("shop_data", "{name: shop_data}")]
+)
+def test_new_members_leave_a_node_to_the_member_that_has_data_there(
+    world: World, name: str, volume: str
+) -> None:
+    spec = parse(MEMBERS, THREE, volume=volume)
+    world.deploy(spec)
+    world.write(name, 3, on="n1")
+    world.remove_stack()
+    request = PlanStackRequest(deploy=DeployStackRequest(request_id="r", spec=spec))
+    (planned,) = plan_stack(world.tx, request, world.new_id).services
+    assert (planned.tasks, planned.unplaced) == (3, 0)
 
 
 def test_hostnames_must_be_unique_on_a_shared_network(world: World) -> None:
