@@ -54,6 +54,7 @@ LEFT_OUT = {
     ("cli-cluster.md", "skep node dismiss-duplicate *"): DUPLICATES,
     ("cli-cluster.md", "skep unlock"): "prompts for a key: tests/e2e/test_autolock.py enters it",
     ("machines.md", "*"): INSTALLS,
+    ("clustered.md", "*"): "requires three worker nodes: `make test SUITE=recipes` deploys them",
     ("data-plane.md", "*"): KERNEL,
     ("from-swarm.md", "*"): SWARM,
 }
