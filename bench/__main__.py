@@ -23,7 +23,7 @@ from bench.tables import BenchmarkRun, differences, replace_table
 ROOT = Path(__file__).parent.parent
 RESULTS_FILE = Path(__file__).with_name("figures.json")
 NAMES = (
-    *("cli", "cluster", "rollout", "schedule", "neighbours"),
+    *("cli", "cluster", "rollout", "switchover", "schedule", "neighbours"),
     *("store", "storage", "steady", "swarm", "swarm.growth"),
     *("net", "changes", "dns", "ingress"),
     *("containers", "images", "edits", "volumes", "dockerapi", "history", "ui"),
