@@ -10,13 +10,13 @@ import pytest
 
 pytest.register_assert_rewrite("tests.recipes.deployment", "tests.recipes.scenarios")
 
-from tests.recipes.deployment import Deployment, create_deployment  # noqa: E402
+from tests.recipes.deployment import IS_FULL_SUITE, Deployment, create_deployment  # noqa: E402
 from tests.support import dockerd, netns  # noqa: E402
 
 
 def pytest_ignore_collect(collection_path: Path) -> bool | None:
-    """Leave these tests out of `make test`, because they take too long."""
-    return None if os.environ.get("SKEP_TEST_RECIPES") else True
+    """Leave all recipes except etcd's out of CI, because they take too long."""
+    return None if IS_FULL_SUITE or collection_path.name == "test_etcd.py" else True
 
 
 @pytest.fixture(scope="module")
@@ -25,7 +25,7 @@ def deployment(
 ) -> Iterator[Deployment]:
     """The module's recipe, deployed on a dedicated cluster, with its client writing."""
     if reason := netns.unavailable_reason() or dockerd.unavailable_reason():
-        pytest.fail(reason)
+        (pytest.skip if os.geteuid() else pytest.fail)(reason)
     directory = tmp_path_factory.mktemp("machines")
     print(f"the logs of the machines, the tasks and the client are in {directory}")
     with create_deployment(request.module.RECIPE, directory) as deployment:

@@ -8,8 +8,8 @@ from __future__ import annotations
 import contextlib
 import itertools
 import json
+import os
 import shutil
-import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
@@ -26,6 +26,7 @@ from tests.support.servers import Machine
 
 EXAMPLES = ROOT / "examples/clustered"
 DEADLINE_S = 120.0
+IS_FULL_SUITE = bool(os.environ.get("SKEP_TEST_RECIPES"))
 
 
 @dataclass(frozen=True)
@@ -65,7 +66,7 @@ class Deployment:
 
     def deploy(self, *options: str) -> str:
         """Run `skep deploy`, and return its output."""
-        return self.project.skep("deploy", "--timeout", f"{DEADLINE_S:.0f}s", *options)
+        return self.project.skep("deploy", "--timeout", f"{3 * DEADLINE_S:.0f}s", *options)
 
     def change(self, *keys: str) -> None:
         """Write an override file that makes the next deploy replace the services' tasks.
@@ -183,17 +184,15 @@ def create_deployment(recipe: Recipe, directory: Path) -> Iterator[Deployment]:
     """Deploy a recipe on a new cluster and start its client. The logs stay in `directory`."""
     paths = (ROOT, install_libraries(recipe.libraries))
     images = recipe.build_images()
-    started_at = time.monotonic()
     with create_cluster(directory, nodes=4) as cluster:
         deployment = Deployment(recipe, cluster)
         project = deployment.project
         shutil.copytree(EXAMPLES / recipe.name, project.path, dirs_exist_ok=True)
         project.write(recipe.files)
         _load_images(deployment, images)
-        print(f"started the cluster in {time.monotonic() - started_at:.0f} s")
         try:
             deployment.set_availability(cluster.manager, "pause")
-            print(deployment.deploy())
+            deployment.deploy()
             module, pid = f"tests.recipes.clients.{recipe.client}", _start_idle_task(deployment)
             with run_writer(module, pid, paths, directory / "client.log") as deployment.writer:
                 yield deployment

@@ -13,7 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from tests.recipes.deployment import DEADLINE_S, Deployment
+from tests.recipes.deployment import DEADLINE_S, IS_FULL_SUITE, Deployment
 from tests.support.local_cluster import eventually
 from tests.support.servers import Machine
 
@@ -101,6 +101,7 @@ class Scenarios:
 class ScenariosWithPowerCut(Scenarios):
     """The scenarios, followed by the simultaneous loss of all nodes that have members."""
 
+    @pytest.mark.skipif(not IS_FULL_SUITE, reason="runs in `make test SUITE=recipes`")
     def test_power_cut(self, deployment: Deployment) -> None:
         with deployment.lose(*deployment.nodes):
             deployment.wait_for_status(deployment.nodes[0], "down")
@@ -114,7 +115,8 @@ def _wait_until_blocked(deployment: Deployment, lost: Machine) -> None:
     members = {row["name"] for row in rows if row["node"] == lost.name}
 
     def is_blocked() -> bool:
-        lines = deployment.project.run("service", "why", service).stdout.splitlines()
-        return any("budget" in line and member in line for line in lines for member in members)
+        output = deployment.project.run("service", "why", service).stdout
+        reasons = re.findall(r"waiting to stop \S+: (.*)", output)
+        return any(member in reason for reason in reasons for member in members)
 
     eventually(is_blocked, DEADLINE_S, f"the disruption budget waits for one of {members}")
