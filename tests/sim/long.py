@@ -78,6 +78,7 @@ SCENARIOS = {
     "stacks": "tests.sim.scenarios.stacks:releases",
     "readiness": "tests.sim.scenarios.readiness:readiness",
     "watched-releases": "tests.sim.scenarios.watched_releases:watched_releases",
+    "budgets": "tests.sim.scenarios.budgets:budgets",
     "migrated-data": "tests.sim.scenarios.migrated_data:migrated_data",
     "staggered-kills": "tests.sim.scenarios.kills:staggered_kills",
     "taking-turns": "tests.sim.scenarios.turns:taking_turns",

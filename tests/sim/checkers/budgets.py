@@ -1,0 +1,168 @@
+"""A model of a clustered application, which checks that managers respect its disruption budget.
+
+The checker relies on what the members' processes really do, not on their stored status. Managers
+learn of a failure with a delay, so a member that has only just failed may still count as available.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+
+from skep.domain.base import TaskId
+from skep.domain.messages.session import Assignment
+from skep.domain.rows.objects import Task
+from skep.manager.store.core.command import Change
+from skep.manager.store.core.tables import Tables
+from tests.sim.cluster.cluster import SimCluster
+from tests.sim.cluster.machine import Worker
+
+# Range of the time that a new process needs to join its cluster.
+JOIN_S = (0.5, 4.0)
+# Time for managers to notice a failure: a missed heartbeat or check, and its report.
+DETECTION_S = 3.5
+# A member that has been available for this long is certainly known to be available.
+CONFIRMED_S = 4.0
+TICK_S = 0.1
+
+
+@dataclass
+class Member:
+    """One process of the application. Times are in virtual seconds."""
+
+    task: Task
+    worker: Worker
+    ready_at: float
+    """When it has joined the cluster, or has caught up again."""
+    available_since: float | None = None
+    """The start of its current period of availability."""
+    last_available_at: float | None = None
+    is_condemned: bool = False
+    """Whether managers have decided to stop it."""
+
+
+class MemberModel:
+    """The members under one budget, which elect a leader among themselves.
+
+    Attributes:
+        lost: The names of the machines that the scenario has isolated or powered off.
+        was_lost_before_request: Whether those machines were lost before the current operation was
+            requested. If so, managers get no time to notice.
+        deposed: The number of leaders that managers have stopped.
+    """
+
+    def __init__(self, cluster: SimCluster, slots: int, max_unavailable: int) -> None:
+        self._cluster, self._world = cluster, cluster.world
+        self._rng = cluster.world.rng("members")
+        self._slots, self._max_unavailable = slots, max_unavailable
+        self._members: dict[TaskId, Member] = {}
+        self.leader: Member | None = None
+        self.lost: set[str] = set()
+        self.was_lost_before_request = False
+        self.deposed = 0
+        for worker in cluster.workers:
+            worker.host.on_start = partial(self._started, worker, worker.host.on_start)
+            worker.host.is_ready = self._is_ready
+            worker.host.is_leader = self._is_leader
+        applied = partial(self._applied, cluster.checker.applied)
+        setattr(cluster.checker, "applied", applied)  # noqa: B010
+        self._tick()
+
+    def list_available(self) -> list[Member]:
+        """Return the members that are running, reachable, ready and not being stopped."""
+        return [member for member in self._members.values() if self._is_available(member)]
+
+    def is_settled(self) -> bool:
+        """Return whether every slot has had an available member for some time."""
+        return len({m.task.name for m in self.list_available() if self._is_confirmed(m)}) == (
+            self._slots
+        )
+
+    def elect(self) -> None:
+        """Make a random available member the leader."""
+        candidates = self.list_available()
+        self.leader = self._rng.choice(candidates) if candidates else None
+
+    def _started(
+        self,
+        worker: Worker,
+        check: Callable[[Assignment, Mapping[str, bytes]], None],
+        assignment: Assignment,
+        files: Mapping[str, bytes],
+    ) -> None:
+        check(assignment, files)
+        ready_at = self._world.now() + self._rng.uniform(*JOIN_S)
+        self._members[assignment.task.id] = Member(assignment.task, worker, ready_at)
+
+    def _is_ready(self, assignment: Assignment) -> bool:
+        return self._members[assignment.task.id].ready_at <= self._world.now()
+
+    def _is_leader(self, assignment: Assignment) -> bool:
+        return self.leader is self._members[assignment.task.id]
+
+    def _is_available(self, member: Member) -> bool:
+        return (
+            not member.is_condemned
+            and member.ready_at <= self._world.now()
+            and member.worker.name not in self.lost
+            and member.task.id in member.worker.host.running()
+        )
+
+    def _is_confirmed(self, member: Member) -> bool:
+        since = member.available_since
+        return since is not None and self._world.now() - since >= CONFIRMED_S
+
+    def _may_seem_available(self, member: Member) -> bool:
+        if self._is_available(member):
+            return True
+        if member.is_condemned or member.last_available_at is None:
+            return False
+        if self.was_lost_before_request and member.worker.name in self.lost:
+            return False
+        return self._world.now() - member.last_available_at < DETECTION_S
+
+    def _tick(self) -> None:
+        now = self._world.now()
+        for member in self._members.values():
+            if self._is_available(member):
+                member.available_since, member.last_available_at = (
+                    member.available_since or now,
+                    now,
+                )
+            else:
+                member.available_since = None
+        if self.leader is None or not self._is_available(self.leader):
+            self.elect()
+        self._world.after(TICK_S, self._tick)
+
+    def _applied(
+        self,
+        check: Callable[[str, int, Sequence[Change], Tables], None],
+        manager: str,
+        index: int,
+        changes: Sequence[Change],
+        tables: Tables,
+    ) -> None:
+        check(manager, index, changes, tables)
+        for change in changes:
+            if isinstance(change.row, Task) and not change.row.is_wanted:
+                member = self._members.get(change.row.id)
+                if member is not None and not member.is_condemned:
+                    self._condemn(member)
+
+    def _condemn(self, member: Member) -> None:
+        is_disruption = self._is_available(member) and self._is_confirmed(member)
+        member.is_condemned = True
+        self.deposed += member is self.leader
+        remaining = {m.task.name for m in self._members.values() if self._may_seem_available(m)}
+        is_covered = member.task.name in remaining
+        if (
+            is_disruption
+            and not is_covered
+            and self._slots - len(remaining) > self._max_unavailable
+        ):
+            self._world.problem(
+                f"violation: stopping {member.task.name} exceeds the disruption budget; "
+                f"available: {sorted(remaining)}"
+            )
