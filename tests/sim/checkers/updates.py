@@ -591,6 +591,6 @@ def _is_on_trial(service: Service, status: UpdateStatus, tasks: list[Task], now_
 def _is_watched(service: Service, status: UpdateStatus, task: Task, now_ns: int) -> bool:
     """Return whether a healthy task without a health check is still in its monitor period."""
     health = service.spec.task.run.health
-    if health is not None and health.has_test:
+    if (health is not None and health.has_test) or service.spec.task.run.ready is not None:
         return False
     return task.healthy_at_ns is not None and now_ns < task.healthy_at_ns + status.policy.monitor_ns

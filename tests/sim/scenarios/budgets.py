@@ -236,7 +236,7 @@ class _Operator:
                 await self.deploy(self._rng.choice((Bad.CRASH, Bad.IMAGE, Bad.START)))
             case Operation.ROLLBACK:
                 for name in self._names:
-                    await self._client.services.rollback(name, force=True)
+                    await self._client.services.rollback(name)
             case Operation.RESTART:
                 for name in self._names:
                     await self._client.services.restart(name)
