@@ -6,6 +6,7 @@ learn of a failure with a delay, so a member that has only just failed may still
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -61,6 +62,7 @@ class MemberModel:
         self.lost: set[str] = set()
         self.was_lost_before_request = False
         self.deposed = 0
+        self._needs_quorum = False
         for worker in cluster.workers:
             worker.host.on_start = partial(self._started, worker, worker.host.on_start)
             worker.host.is_ready = self._is_ready
@@ -84,6 +86,12 @@ class MemberModel:
         candidates = self.list_available()
         self.leader = self._rng.choice(candidates) if candidates else None
 
+    def break_quorum(self) -> None:
+        """Make all members unready, and keep new members unready until they form a majority."""
+        self._needs_quorum = True
+        for member in self._members.values():
+            member.ready_at = math.inf
+
     def _started(
         self,
         worker: Worker,
@@ -96,7 +104,10 @@ class MemberModel:
         self._members[assignment.task.id] = Member(assignment.task, worker, ready_at)
 
     def _is_ready(self, assignment: Assignment) -> bool:
-        return self._members[assignment.task.id].ready_at <= self._world.now()
+        return self._has_joined(self._members[assignment.task.id])
+
+    def _has_joined(self, member: Member) -> bool:
+        return member.ready_at <= self._world.now() and not self._needs_quorum
 
     def _is_leader(self, assignment: Assignment) -> bool:
         return self.leader is self._members[assignment.task.id]
@@ -104,7 +115,7 @@ class MemberModel:
     def _is_available(self, member: Member) -> bool:
         return (
             not member.is_condemned
-            and member.ready_at <= self._world.now()
+            and self._has_joined(member)
             and member.worker.name not in self.lost
             and member.task.id in member.worker.host.running()
         )
@@ -124,12 +135,12 @@ class MemberModel:
 
     def _tick(self) -> None:
         now = self._world.now()
+        joined = {m.task.name for m in self._members.values() if m.ready_at <= now}
+        self._needs_quorum &= len(joined) <= self._slots // 2
         for member in self._members.values():
             if self._is_available(member):
-                member.available_since, member.last_available_at = (
-                    member.available_since or now,
-                    now,
-                )
+                member.available_since = member.available_since or now
+                member.last_available_at = now
             else:
                 member.available_since = None
         if self.leader is None or not self._is_available(self.leader):

@@ -190,6 +190,9 @@ class ClusterChecker:
                 self._fail(f"{context}: moved from {old.node_id} to {new.node_id}")
             if new.status.counter < old.status.counter:
                 self._fail(f"{context}: status counter moved back from {old.status.counter}")
+            if new.address != old.address:
+                # A waiting successor exchanges its provisional address for the slot's address.
+                self._release(old)
         elif order(new.status.state) > order(TaskState.ASSIGNED):
             self._fail(f"{context}: invalid initial state")
         if new.lost_at_ns is not None:

@@ -39,7 +39,7 @@ from tests.sim.scenarios.returning_nodes import all_converged, inject_fault
 from tests.sim.scenarios.updates import start_cluster
 
 ROUNDS = 4
-SETTLED_WITHIN_S = 200.0
+SETTLED_WITHIN_S = 100.0
 # Shorter than a long fault, which must not count against it.
 HEALTHY_DEADLINE_NS = 12 * SECOND_NS
 FAULT_S = (8.0, 35.0)
@@ -65,6 +65,10 @@ class Fault(enum.Enum):
     CRASH = "a member crashes"
     ELECTION = "the members elect another leader"
     FAILOVER = "the leading manager crashes"
+    MISCONFIGURATION = "no member is ready until a majority has been replaced"
+
+
+_TEMPORARY_FAULTS = (Fault.NODE_LOSS, Fault.LAG, Fault.CRASH, Fault.ELECTION, Fault.FAILOVER)
 
 
 @dataclass(frozen=True)
@@ -76,12 +80,13 @@ class Layout:
     max_unavailable: int = 1
     parallelism: int = 1
     has_volumes: bool = True
+    has_leader: bool = False
 
 
-ONE_SERVICE = Layout(services=1, replicas=3)
+ONE_SERVICE = Layout(services=1, replicas=3, has_leader=True)
 PARALLEL = Layout(services=1, replicas=3, parallelism=0)
 SERVICE_PER_MEMBER = Layout(services=3, replicas=1)
-MOVABLE = Layout(services=1, replicas=5, max_unavailable=2, parallelism=0, has_volumes=False)
+MOVABLE = Layout(1, 5, max_unavailable=2, parallelism=0, has_volumes=False, has_leader=True)
 
 
 @dataclass(frozen=True)
@@ -117,10 +122,27 @@ def scripted(layout: Layout, *rounds: Round) -> Scenario:
     return run
 
 
+_UPDATE, _LOSS = (Operation.UPDATE,), (Fault.NODE_LOSS,)
+SCRIPTED = {
+    "update": scripted(ONE_SERVICE, Round(_UPDATE, fault_s=0.0)),
+    "parallel": scripted(PARALLEL, Round(_UPDATE, fault_s=0.0)),
+    "group": scripted(SERVICE_PER_MEMBER, Round(_UPDATE, fault_s=0.0)),
+    "drains": scripted(ONE_SERVICE, Round((Operation.DRAIN,), fault_s=8.0)),
+    "lag": scripted(ONE_SERVICE, Round((Operation.DRAIN,), (Fault.LAG,), -5.0, 12.0)),
+    "group drains": scripted(SERVICE_PER_MEMBER, Round((Operation.DRAIN,), fault_s=5.0)),
+    "recent loss": scripted(PARALLEL, Round(_UPDATE, _LOSS, -0.1, 8.0)),
+    "long drain": scripted(ONE_SERVICE, Round((Operation.DRAIN, Operation.UPDATE))),
+    "loss during update": scripted(PARALLEL, Round(_UPDATE, _LOSS, 1.5, 8.0)),
+    "failover": scripted(PARALLEL, Round(_UPDATE, (Fault.NODE_LOSS, Fault.FAILOVER), -0.5, 10.0)),
+    "no quorum": scripted(ONE_SERVICE, Round(_UPDATE, (Fault.MISCONFIGURATION,), -5.0, 0.0)),
+}
+"""Short scenarios that each need one of the safeguards."""
+
+
 def _draw_round(rng: Random) -> Round:
     return Round(
         operations=tuple(rng.choices(tuple(Operation), k=rng.choice((1, 1, 2, 3)))),
-        faults=tuple(rng.sample(tuple(Fault), k=rng.choice((0, 1, 1, 2)))),
+        faults=tuple(rng.sample(_TEMPORARY_FAULTS, k=rng.choice((0, 1, 1, 2)))),
         fault_at_s=rng.uniform(-8.0, 12.0),
         fault_s=rng.uniform(*FAULT_S),
     )
@@ -154,7 +176,8 @@ class _Operator:
         for name in sorted(self._drained):
             await self._client.nodes.update(name, availability=Availability.ACTIVE)
         self._drained.clear()
-        if current.operations == (Operation.UPDATE,) and current.fault_at_s <= 0:
+        is_good_update = set(current.operations) - {Operation.DRAIN} == {Operation.UPDATE}
+        if is_good_update and current.fault_at_s <= 0:
             await self.settle()
             self._check_update(current)
         else:
@@ -191,7 +214,8 @@ class _Operator:
     def _check_update(self, current: Round) -> None:
         if any(state is not UpdateState.COMPLETED for state in self._states()):
             self._world.problem("violation: a good update failed because it had to wait")
-        if not current.faults and self._layout.services == 1 and self._model.deposed != 1:
+        is_undisturbed = not current.faults and len(current.operations) == 1
+        if is_undisturbed and self._layout.has_leader and self._model.deposed != 1:
             self._world.problem(f"violation: an update stopped {self._model.deposed} leaders")
 
     def _spec(self, name: str) -> ServiceSpec:
@@ -200,7 +224,7 @@ class _Operator:
         run = RunSpec(
             command=("db",),
             ready=READY_CHECK,
-            leader=LEADER_CHECK,
+            leader=LEADER_CHECK if layout.has_leader else None,
             mounts=(volume,) if layout.has_volumes else (),
             stop_grace_ns=2 * SECOND_NS,
             drain_timeout_ns=0,
@@ -220,9 +244,10 @@ class _Operator:
             name=name,
             task=replace(task, placement=placement),
             replicas=layout.replicas,
+            has_members=layout.has_leader,
             update=replace(policy, failure_action=FailureAction.ROLLBACK),
             rollback=policy,
-            # The default budget applies to a numbered service with three replicas.
+            # Members, and numbered services with three replicas, have the default budget.
             disruption_budget=None if budget == DisruptionBudget() else budget,
         )
 
@@ -244,13 +269,17 @@ class _Operator:
                 for member in members:
                     await self._client.tasks.restart(member.task.id)
             case Operation.DRAIN:
-                for name in self._rng.sample(machines, k=min(len(machines), 3)):
-                    self._drained.add(name)
-                    await self._client.nodes.update(name, availability=Availability.DRAIN)
+                await self._drain(self._rng.sample(machines, k=min(len(machines), 3)))
             case Operation.MOVE if not self._layout.has_volumes:
                 excluded = self._rng.sample(machines, k=min(len(machines), 3))
                 self._constraints = tuple(f"node.hostname != {name}" for name in excluded)
                 await self.deploy()
+
+    async def _drain(self, names: Sequence[str]) -> None:
+        """Drain several nodes at the same time."""
+        self._drained.update(names)
+        update = self._client.nodes.update
+        await asyncio.gather(*(update(name, availability=Availability.DRAIN) for name in names))
 
     def _inject(self, faults: Sequence[Fault], duration_s: float) -> None:
         for fault in faults:
@@ -268,6 +297,8 @@ class _Operator:
                 member.ready_at = self._world.now() + duration_s
             case Fault.CRASH:
                 member.worker.host.crash(member.task.id)
+            case Fault.MISCONFIGURATION:
+                self._model.break_quorum()
             case Fault.ELECTION:
                 self._model.elect()
             case Fault.FAILOVER if (leader := self._cluster.leader()) is not None:

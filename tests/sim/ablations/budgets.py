@@ -1,0 +1,96 @@
+"""Ablations of the safeguards that enforce disruption budgets."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from skep.domain.rows.objects import Task
+from skep.domain.rows.states import TaskState
+from skep.manager.orchestrator import actor
+from skep.manager.orchestrator.core import (
+    availability,
+    disruptions,
+    progress,
+    reconcile,
+    rollout,
+    snapshot,
+)
+from tests.sim.ablations.ablation import Ablation
+from tests.sim.scenarios.budgets import SCRIPTED
+
+EXCEEDED = ("exceeds the disruption budget",)
+
+
+def _returning(owner: object, name: str, result: Any) -> Callable[[pytest.MonkeyPatch], None]:
+    """Return an ablation that makes a function return a constant."""
+    return lambda patch: patch.setattr(owner, name, lambda *_: result)
+
+
+def _reusing_plans(patch: pytest.MonkeyPatch) -> None:
+    """Write a plan even if another service of the group has used up the budget since."""
+    patch.setattr(actor, "_can_reuse", lambda _, before, now: now.can_reuse_plan(before))
+
+
+BUDGETS = {
+    "every voluntary stop is checked against the budget": Ablation(
+        _returning(reconcile, "enforce_budget", None), SCRIPTED["drains"], range(2), EXCEEDED
+    ),
+    "stops in the same pass use up the budget": Ablation(
+        _returning(disruptions.Ledger, "charge", None), SCRIPTED["parallel"], range(2), EXCEEDED
+    ),
+    "the services of a group share a budget": Ablation(
+        _returning(snapshot, "find_peers", []), SCRIPTED["group"], range(2), EXCEEDED
+    ),
+    "stops in the same command use up a group's budget": Ablation(
+        _reusing_plans, SCRIPTED["group drains"], range(12), EXCEEDED
+    ),
+    "a new leader does not trust stored availability": Ablation(
+        _returning(availability, "is_unconfirmed", False), SCRIPTED["failover"], range(8), EXCEEDED
+    ),
+    "a member on a node that missed a heartbeat is unavailable": Ablation(
+        _returning(availability, "has_missed_heartbeat", False),
+        SCRIPTED["loss during update"],
+        range(13, 16),
+        EXCEEDED,
+    ),
+    "an operation starts only after the members' nodes have been in contact": Ablation(
+        _returning(availability, "predates", False), SCRIPTED["recent loss"], range(4), EXCEEDED
+    ),
+    "an unready member is unavailable": Ablation(
+        lambda patch: patch.setattr(availability, "is_available", _is_running),
+        SCRIPTED["lag"],
+        range(4),
+        EXCEEDED,
+    ),
+    "waiting for a node does not count against the healthy deadline": Ablation(
+        _returning(progress, "_nodes_changed_at_ns", 0),
+        SCRIPTED["long drain"],
+        range(4),
+        ("failed because it had to wait", "all members are available"),
+    ),
+    "an unavailable member may always be replaced": Ablation(
+        lambda patch: patch.setattr(disruptions, "is_available", _is_running),
+        SCRIPTED["no quorum"],
+        range(1),
+        ("all members are available",),
+    ),
+    "an update replaces the leader last": Ablation(
+        _returning(rollout, "deferred_leader_slot", None),
+        SCRIPTED["update"],
+        range(4),
+        ("leaders",),
+    ),
+    "unavailable members are replaced regardless of parallelism": Ablation(
+        _returning(rollout, "find_stranded", []),
+        SCRIPTED["no quorum"],
+        range(2),
+        ("failed because it had to wait", "all members are available"),
+    ),
+}
+
+
+def _is_running(_: snapshot.Snapshot, task: Task) -> bool:
+    return task.is_wanted and task.status.state is TaskState.RUNNING
