@@ -191,6 +191,11 @@ def test_jobs_run_on_time(jobs: dict[Job, Future[Any]], job: Job) -> None:
     jobs[job].result()
 
 
+@pytest.mark.parametrize("job", _jobs_for("budgets", 0, 4, 8), ids=_name)
+def test_disruption_budget_holds(jobs: dict[Job, Future[Any]], job: Job) -> None:
+    jobs[job].result()
+
+
 @pytest.mark.parametrize("job", _jobs_for("everywhere", 3), ids=_name)
 def test_global_service_follows_node_changes(jobs: dict[Job, Future[Any]], job: Job) -> None:
     jobs[job].result()

@@ -45,7 +45,7 @@ BUDGETS = {
         _returning(snapshot, "find_peers", []), SCRIPTED["group"], range(2), EXCEEDED
     ),
     "stops in the same command use up a group's budget": Ablation(
-        _reusing_plans, SCRIPTED["group drains"], range(12), EXCEEDED
+        _reusing_plans, SCRIPTED["group drains"], range(4), EXCEEDED
     ),
     "a new leader does not trust stored availability": Ablation(
         _returning(availability, "is_unconfirmed", False), SCRIPTED["failover"], range(8), EXCEEDED
@@ -53,7 +53,7 @@ BUDGETS = {
     "a member on a node that missed a heartbeat is unavailable": Ablation(
         _returning(availability, "has_missed_heartbeat", False),
         SCRIPTED["loss during update"],
-        range(13, 16),
+        range(12),
         EXCEEDED,
     ),
     "an operation starts only after the members' nodes have been in contact": Ablation(

@@ -42,6 +42,7 @@ from skep.worker.core.state import Change
 from skep.worker.session.standby import StandbyConnections
 from tests.sim.ablations import (
     addresses,
+    budgets,
     data,
     disks,
     duplicates,
@@ -525,5 +526,6 @@ ABLATIONS = {
     **jobs.JOBS,
     **kills.KILLS,
     **permissions.PERMISSIONS,
+    **budgets.BUDGETS,
     **stacks.STACKS,
 }

@@ -86,6 +86,12 @@ class MemberModel:
         candidates = self.list_available()
         self.leader = self._rng.choice(candidates) if candidates else None
 
+    def delay_joining(self, delay_s: float) -> None:
+        """Make the members that are joining the cluster ready after exactly `delay_s`."""
+        for member in self._members.values():
+            if member.last_available_at is None:
+                member.ready_at = self._world.now() + delay_s
+
     def break_quorum(self) -> None:
         """Make all members unready, and keep new members unready until they form a majority."""
         self._needs_quorum = True

@@ -30,7 +30,7 @@ from skep.domain.spec.service import (
     UpdatePolicy,
 )
 from skep.domain.spec.storage import Mount, MountKind
-from tests.sim.checkers.budgets import Member, MemberModel
+from tests.sim.checkers.budgets import DETECTION_S, Member, MemberModel
 from tests.sim.cluster.cluster import SimCluster, errors_are_problems
 from tests.sim.cluster.engine import LEADER_CHECK, READY_CHECK
 from tests.sim.cluster.operator_services import Bad, with_release
@@ -61,6 +61,7 @@ class Fault(enum.Enum):
     """An involuntary event."""
 
     NODE_LOSS = "node loss"
+    UNNOTICED_LOSS = "a node is lost just before a replaced member becomes ready"
     LAG = "a member falls behind"
     CRASH = "a member crashes"
     ELECTION = "the members elect another leader"
@@ -132,7 +133,7 @@ SCRIPTED = {
     "group drains": scripted(SERVICE_PER_MEMBER, Round((Operation.DRAIN,), fault_s=5.0)),
     "recent loss": scripted(PARALLEL, Round(_UPDATE, _LOSS, -0.1, 8.0)),
     "long drain": scripted(ONE_SERVICE, Round((Operation.DRAIN, Operation.UPDATE))),
-    "loss during update": scripted(PARALLEL, Round(_UPDATE, _LOSS, 1.5, 8.0)),
+    "loss during update": scripted(PARALLEL, Round(_UPDATE, (Fault.UNNOTICED_LOSS,), 2.5, 8.0)),
     "failover": scripted(PARALLEL, Round(_UPDATE, (Fault.NODE_LOSS, Fault.FAILOVER), -0.5, 10.0)),
     "no quorum": scripted(ONE_SERVICE, Round(_UPDATE, (Fault.MISCONFIGURATION,), -5.0, 0.0)),
 }
@@ -292,6 +293,9 @@ class _Operator:
         """Start a fault, and return a function that repairs it."""
         match fault:
             case Fault.NODE_LOSS:
+                return self._lose_node(member)
+            case Fault.UNNOTICED_LOSS:
+                self._model.delay_joining(DETECTION_S + 0.1)
                 return self._lose_node(member)
             case Fault.LAG:
                 member.ready_at = self._world.now() + duration_s
