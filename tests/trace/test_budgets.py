@@ -309,3 +309,28 @@ def test_member_that_becomes_the_leader_after_its_preparation_is_replaced_last()
     set_status(stage, first, is_leader=True)
     run_for(stage, 5)
     assert stop_order(stage) == ["db.2", "db.3", "db.1"]
+
+
+def test_restart_that_waited_does_not_fail_the_update() -> None:
+    stage = start(members())
+    stage.update(members("2", update=UpdatePolicy(monitor_ns=0, delay_ns=5 * SECOND_NS)))
+    run_for(stage, 1)
+    silent = serving(stage)["db.3"]
+    stage.silent_ns[silent.node_id] = None
+    stage.restart_task(serving(stage)["db.1"].id)
+    run_for(stage, 1)
+    stage.advance(3600)
+    stage.silent_ns.clear()
+    assert run_for(stage, 30) == 2
+    assert state(stage) is UpdateState.COMPLETED
+
+
+def test_blocked_move_yields_its_spare_node_to_a_lost_member() -> None:
+    stage = start(members(mounts=()), nodes=4)
+    stage.set_availability(node_of(stage, "db.1"), Availability.DRAIN)
+    stage.settle()
+    stage.clock.advance(1.0)
+    spare = node_of(stage, "db.1")
+    lose(stage, "db.3")
+    assert run_for(stage, 3) == 3
+    assert serving(stage)["db.3"].node_id == spare

@@ -17,6 +17,7 @@ from skep.domain.base import SECOND_NS, NodeId
 from skep.domain.members import find_leader
 from skep.domain.rows.nodes import Availability
 from skep.domain.rows.objects import Task
+from skep.domain.rows.states import DesiredState
 from skep.manager.orchestrator.core import availability
 from skep.manager.orchestrator.core.availability import Member, is_available, list_members
 from skep.manager.orchestrator.core.plan import Decision, Plan
@@ -134,6 +135,7 @@ def enforce_budget(snapshot: Snapshot, plan: Plan) -> None:
     if not dropped:
         return
     plan.decisions = [decision for decision in plan.decisions if id(decision) not in dropped]
+    _release_spare_nodes(snapshot, dropped.values(), plan)
     plan.recheck(snapshot.now_ns + RECHECK_NS)
     message = _wait_message(snapshot, ledger, next(iter(dropped.values())))
     plan.budget_wait = None if message == snapshot.service.budget_wait else message
@@ -148,6 +150,27 @@ def _find_stops(snapshot: Snapshot, plan: Plan) -> list[tuple[Decision, list[Tas
         return [available[new.id] for new in changed if new.id in available and not new.is_wanted]
 
     return [(decision, tasks) for decision in plan.decisions if (tasks := stopped_by(decision))]
+
+
+def _release_spare_nodes(snapshot: Snapshot, blocked: Iterable[Task], plan: Plan) -> None:
+    """Remove the waiting successors that may hold the capacity that an unavailable slot needs.
+
+    The update or move then creates another successor, which is scheduled after that slot's task.
+    """
+    serving = {task.slot for task in snapshot.tasks if is_available(snapshot, task)}
+    unplaced = (t for t in snapshot.tasks if t.is_wanted and t.node_id is None and t.status.error)
+    needed_at_ns = max((t.created_at_ns for t in unplaced if t.slot not in serving), default=0)
+    update, changed = snapshot.service.update, plan.updated
+    is_updating = update is not None and update.state.is_active
+    by_slot = {task.slot: task for task in blocked}
+    for new in snapshot.tasks:
+        old = by_slot.get(new.slot)
+        if old is None or new.desired_state is not DesiredState.READY or new.id in changed:
+            continue
+        is_spare = new.node_id not in (None, old.node_id) and new.created_at_ns < needed_at_ns
+        is_retried = is_updating if new.revision != old.revision else snapshot.eviction_reason(old)
+        if is_spare and is_retried:
+            plan.decide().set_desired(new, DesiredState.REMOVE, "another slot may need its node")
 
 
 def _wait_message(snapshot: Snapshot, ledger: Ledger, task: Task) -> str:

@@ -421,7 +421,7 @@ def _deadline_ns(snapshot: Snapshot, slot: Slot, status: UpdateStatus) -> int:
             task.created_at_ns for task in attempts if task.created_at_ns >= status.started_at_ns
         )
         since_ns = min(created, default=since_ns)
-    since_ns = max(since_ns, _nodes_changed_at_ns(snapshot, slot))
+    since_ns = max(since_ns, _nodes_changed_at_ns(snapshot, slot), _stopped_at_ns(snapshot, slot))
     is_waiting = current.node_id is not None and is_held_back(snapshot, slot)
     for task in slot.tasks:
         if task.revision != current.revision and task.finished_at_ns is not None:
@@ -441,6 +441,15 @@ def _nodes_changed_at_ns(snapshot: Snapshot, slot: Slot) -> int:
     Such an update may wait for a lost or drained node for any length of time.
     """
     return max(map(snapshot.node_changed_at_ns, slot.tasks)) if snapshot.budget() else 0
+
+
+def _stopped_at_ns(snapshot: Snapshot, slot: Slot) -> int:
+    """Return when a slot under a disruption budget last stopped a healthy task, or else 0.
+
+    The successor in a restart or move may have been waiting for the budget until then.
+    """
+    stopped = (t for t in slot.tasks if t.status.state is TaskState.SHUTDOWN and t.healthy_at_ns)
+    return max((t.finished_at_ns or 0 for t in stopped), default=0) if snapshot.budget() else 0
 
 
 def _label(task: Task) -> str:
