@@ -11,6 +11,7 @@ from skep.domain.rows.objects import Service
 from skep.domain.rows.problems import Phase
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.states import TaskState
+from skep.domain.rows.updates import UpdateState
 from skep.errors import CallError, Code
 from skep.manager.resources.core.find import SHOWN_CHARACTERS, find
 from skep.manager.resources.core.status import service_view
@@ -24,12 +25,14 @@ from skep.manager.store.core.transaction import Transaction
 def stop_stack(tx: Transaction, request: StackServicesRequest) -> StackServicesResponse:
     """Stop services, keeping their specs, replica counts and volumes.
 
-    Active job runs are ended, and schedules start no new runs.
+    Active job runs are ended, and schedules start no new runs. An update that is blocked by a
+    disruption budget may never finish, so it is paused.
 
     Raises:
         CallError: A service does not exist or is being updated, or a run that must not be
             interrupted is active in a job that the request does not name.
     """
+    _pause_blocked_updates(tx, *_select(tx, request, allow_update=True))
     _, services = _select(tx, request)
     changed = []
     for service in services:
@@ -51,6 +54,20 @@ def stop_stack(tx: Transaction, request: StackServicesRequest) -> StackServicesR
             tx.update(stopped)
             changed.append(stopped)
     return _respond(changed, services)
+
+
+def _pause_blocked_updates(tx: Transaction, stack: Stack, services: list[Service]) -> None:
+    """Pause the updates of a stack and of these services, if one of them waits for its budget."""
+    blocked = next((service.name for service in services if service.budget_wait), "")
+    if not blocked:
+        return
+    reason = f"{blocked} was stopped while waiting for its disruption budget"
+    paused = {"reason": reason, "message": f"paused because {reason}", "finished_at_ns": tx.now_ns}
+    for row in (stack, *services):
+        if row.update is not None and row.update.state.is_active:
+            is_rollback = row.update.state.is_rollback
+            state = UpdateState.ROLLBACK_PAUSED if is_rollback else UpdateState.PAUSED
+            tx.update(replace(row, update=replace(row.update, state=state, **paused)))
 
 
 def start_stack(tx: Transaction, request: StackServicesRequest) -> StackServicesResponse:
@@ -148,12 +165,14 @@ def _services_of(tx: Transaction, stack: Stack) -> list[Service]:
     return sorted(rows, key=lambda row: row.name)
 
 
-def _select(tx: Transaction, request: StackServicesRequest) -> tuple[Stack, list[Service]]:
+def _select(
+    tx: Transaction, request: StackServicesRequest, *, allow_update: bool = False
+) -> tuple[Stack, list[Service]]:
     """Return the stack and the requested services."""
     stack = find(tx, Stack, request.ref)
     if stack.is_removing:
         raise failed_precondition(f"stack {stack.name!r} is being removed")
-    if stack.update is not None and stack.update.state.is_active:
+    if stack.update is not None and stack.update.state.is_active and not allow_update:
         raise failed_precondition(
             f"stack {stack.name!r} is being updated; wait for the update to finish: skep stack "
             f"wait {stack.name}"
