@@ -528,3 +528,23 @@ def test_late_heartbeat_from_registered_worker_gets_no_invitation() -> None:
         assert len(responses) == 1
 
     with_setup(body)
+
+
+def test_status_from_an_earlier_session_counts_once_the_worker_repeats_it() -> None:
+    async def body(setup: Setup) -> None:
+        status = TaskStatus(state=TaskState.RUNNING, counter=3, session_id=SessionId("former"))
+        row = replace(task("t1", node_id=NodeId("w1")), status=status)
+        await setup.store.update(lambda tx: tx.create(row))
+        assert setup.dispatcher.silent_ns(row) is None
+        stream, _ = setup.open(hello())
+        await asyncio.sleep(0.1)
+        assert setup.dispatcher.silent_ns(row) is None
+        reports = (TaskReport(task_id=row.id, status=status),)
+        stream.deliver(WorkerMessage(statuses=StatusBatch(number=1, reports=reports)))
+        await asyncio.sleep(4.0)
+        assert setup.dispatcher.silent_ns(row) == pytest.approx(4 * SECOND_NS, rel=0.1)
+        stream.hang_up()
+        await asyncio.sleep(0.1)
+        assert setup.dispatcher.silent_ns(row) is None
+
+    with_setup(body)
