@@ -11,6 +11,7 @@ from skep.domain.messages.attach import AttachRequest
 from skep.domain.messages.endpoints import Diagnosis, NetworkQuery, RouterFiles
 from skep.domain.wire_text import ALL_PORTS
 from skep.netproxy.core.addressing import Addressing
+from skep.netproxy.core.peers import Peers
 from skep.netproxy.core.snapshot import ClusterSnapshot, LostNode
 
 
@@ -126,10 +127,10 @@ class Dataplane(Protocol):
     async def attached(self) -> frozenset[TaskId]:
         """Return the tasks that have network resources, regardless of in-memory state."""
 
-    async def is_busy(self, task_id: TaskId, address: str) -> bool:
+    async def is_busy(self, task_id: TaskId, address: str, peers: Peers) -> bool:
         """Return whether a local task has an in-flight request on any TCP connection.
 
-        See `skep.domain.messages.attach.BusyRequest`.
+        Connections from `peers` are ignored. See `skep.domain.messages.attach.BusyRequest`.
         """
 
     async def probe(

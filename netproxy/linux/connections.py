@@ -15,7 +15,7 @@ import logging
 import socket
 import struct
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
 from skep.netproxy.linux.netlink import (
@@ -58,6 +58,7 @@ OPEN = (ESTABLISHED, CLOSE_WAIT, *_CLOSED)
 # the inode.
 HEAD_BYTES = 72
 _HEAD = struct.Struct("!BB2xH")
+_REMOTE_PORT = slice(6, 8)
 _SOURCE, _DESTINATION = slice(8, 24), slice(24, 40)
 _QUEUES, _QUEUES_AT = struct.Struct("=II4xI"), 56
 # struct tcp_info: ms since data was sent, received and acknowledged, and the bytes received.
@@ -77,6 +78,11 @@ class Connection:
     family: int
     state: int
     port: int
+    host: str = ""
+    """The local address, or "" if it is not an IPv4 address."""
+    remote_host: str = ""
+    """The remote address, or "" if it is not an IPv4 address."""
+    remote_port: int = 0
     is_internal: bool
     """Whether both ends are in the same network namespace, provided it has non-loopback
     addresses.
@@ -92,6 +98,15 @@ class Connection:
     acknowledged_ms: int
 
 
+SelectClients = Callable[[Sequence[Connection]], Sequence[Connection]]
+"""Selects the connections that count from those that may be busy. It may block."""
+
+
+def except_from(hosts: Container[str], connections: Sequence[Connection]) -> list[Connection]:
+    """Return the connections that do not come from one of `hosts`."""
+    return [connection for connection in connections if connection.remote_host not in hosts]
+
+
 def parse_connection(message: bytes, tcp_info: bytes) -> Connection:
     """Parse a sock_diag(7) response and its INET_DIAG_INFO attribute."""
     family, state, port = _HEAD.unpack_from(message)
@@ -103,6 +118,9 @@ def parse_connection(message: bytes, tcp_info: bytes) -> Connection:
         family=family,
         state=state,
         port=port,
+        host=_ipv4_text(family, source),
+        remote_host=_ipv4_text(family, destination),
+        remote_port=int.from_bytes(message[_REMOTE_PORT], "big"),
         is_internal=is_internal,
         inode=inode,
         unread_bytes=unread,
@@ -147,6 +165,12 @@ def unanswered_inode(line: str) -> int | None:
     return int(fields[9]) if len(fields) > 14 and not int(fields[14]) & 1 else None
 
 
+def _ipv4_text(family: int, address: bytes) -> str:
+    if family == IPV4:
+        return socket.inet_ntoa(address[:4])
+    return socket.inet_ntoa(address[len(_MAPPED) :]) if address.startswith(_MAPPED) else ""
+
+
 def _is_loopback(family: int, address: bytes) -> bool:
     if family == IPV4:
         return address[0] == 127
@@ -155,14 +179,14 @@ def _is_loopback(family: int, address: bytes) -> bool:
     return address == b"\0" * 15 + b"\1"
 
 
-async def is_busy(namespace: str | None, address: str = "") -> bool:
+async def is_busy(namespace: str | None, address: str = "", select: SelectClients = list) -> bool:
     """Return whether any client connection to a task is busy.
 
     The task is identified by its network `namespace` file, or by its `address` in this process's
     namespace. Returns False if the kernel query fails, because the caller could otherwise never
     detect that the task is idle.
     """
-    inspect = functools.partial(run_inside, namespace, functools.partial(_is_busy, address))
+    inspect = functools.partial(run_inside, namespace, functools.partial(_is_busy, address, select))
     try:
         return await asyncio.get_running_loop().run_in_executor(None, inspect)
     except FileNotFoundError:
@@ -172,20 +196,29 @@ async def is_busy(namespace: str | None, address: str = "") -> bool:
         return False
 
 
-def _is_busy(address: str) -> bool:
+def _is_busy(address: str, select: SelectClients) -> bool:
     # Takes a few milliseconds, depending on the size of the kernel's connection table.
     with contextlib.closing(Netlink(NETLINK_SOCK_DIAG)) as netlink:
         ports = {sock.port for sock in _sockets(netlink, (LISTENING,), "")}
-        ambiguous: dict[int, set[int]] = {}
-        for sock in _sockets(netlink, OPEN, address):
-            if sock.port not in ports or (sock.is_internal and not address):
-                continue
-            is_working = has_work(sock)
-            if is_working:
-                return True
-            if is_working is None:
-                ambiguous.setdefault(sock.family, set()).add(sock.inode)
+        candidates = [
+            sock
+            for sock in _sockets(netlink, OPEN, address)
+            if sock.port in ports
+            and (address or not sock.is_internal)
+            and has_work(sock) is not False
+        ]
+    ambiguous: dict[int, set[int]] = {}
+    for sock in select(candidates) if candidates else ():
+        if has_work(sock):
+            return True
+        ambiguous.setdefault(sock.family, set()).add(sock.inode)
     return any(_is_any_unanswered(family, inodes) for family, inodes in ambiguous.items())
+
+
+def list_connections() -> list[Connection]:
+    """Return the open TCP connections in the current namespace. Raises OSError."""
+    with contextlib.closing(Netlink(NETLINK_SOCK_DIAG)) as netlink:
+        return list(_sockets(netlink, OPEN, ""))
 
 
 def _sockets(netlink: Netlink, states: Iterable[int], address: str) -> Iterator[Connection]:

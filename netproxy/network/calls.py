@@ -35,7 +35,7 @@ def worker_calls(network: NodeNetwork, node_id: NodeId, plane: Dataplane) -> Ser
 
     async def busy(data: bytes) -> bytes:
         task = codec.decode(BusyRequest, data)
-        is_busy = await plane.is_busy(task.task_id, task.address)
+        is_busy = await plane.is_busy(task.task_id, task.address, network.peers_of(task.task_id))
         return codec.encode(BusyResponse(is_busy=is_busy))
 
     calls = {"Attach": attach, "Detach": detach, "Hold": hold, "Busy": busy}

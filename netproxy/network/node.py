@@ -27,6 +27,7 @@ from skep.domain.messages.endpoints import (
 from skep.errors import CallError, Code, Rejected, Retryable
 from skep.netproxy.core.addressing import TASK_DNS
 from skep.netproxy.core.dataplane import AttachResult, Dataplane
+from skep.netproxy.core.peers import Peers, find_peers
 from skep.netproxy.core.snapshot import ClusterSnapshot
 from skep.netproxy.dns.core.protocol import Listen, ScopeError
 from skep.netproxy.dns.core.resolv import resolv_conf
@@ -172,6 +173,11 @@ class NodeNetwork:
         """The ports on this node that the operator has allowed services to use."""
         own = self._snapshot.nodes.get(self._node_id)
         return () if own is None else own.service_ports
+
+    def peers_of(self, task_id: TaskId) -> Peers:
+        """Return the peers of a task, which are known only while it is attached."""
+        attached = self.attached.by_task.get(task_id)
+        return Peers() if attached is None else find_peers(attached.request, self._snapshot)
 
     def route(self, files: RouterFiles) -> None:
         self.on_router_files(files)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable
 
+from skep.domain.base import SECOND_NS
 from skep.domain.rows.objects import Task
 from skep.domain.spec.service import DisruptionBudget, ServiceMode, ServiceSpec
 from skep.domain.spec.storage import MountKind
@@ -15,6 +16,8 @@ _SLOT_NUMBER = re.compile("[1-9][0-9]{0,5}")
 _FIELD = re.compile(r"\{\{ *([.A-Za-z]+) *\}\}")
 # The smallest cluster that keeps its quorum when one member is unavailable.
 _MIN_QUORUM_REPLICAS = 3
+# A connection counts as busy for a second after its last data, which leaves two for requests.
+MEMBER_DRAIN_NS = 3 * SECOND_NS
 
 
 def is_numbered(spec: ServiceSpec) -> bool:
@@ -67,3 +70,14 @@ def expand_hostname(template: str, service_name: str, stack: str, slot: int) -> 
     """Expand the templates for the slot, service and stack in a hostname, and keep the others."""
     values = {".Task.Slot": str(slot), ".Service.Name": service_name, ".Stack.Name": stack}
     return _FIELD.sub(lambda match: values.get(match[1], match[0]), template)
+
+
+def drain_timeout_ns(spec: ServiceSpec) -> int:
+    """Return how long a stopping task waits for its in-flight requests.
+
+    Clients reach a member by its own name or as the leader until it exits, so a busy client never
+    leaves. By default, a member therefore waits only for requests that were load balanced to it.
+    """
+    run = spec.task.run
+    is_limited = spec.has_members and run.drain_timeout_ns is None
+    return min(run.drain_ns, MEMBER_DRAIN_NS) if is_limited else run.drain_ns

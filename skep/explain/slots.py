@@ -6,6 +6,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from skep.domain import wire_text
 from skep.domain.base import NodeId
+from skep.domain.members import drain_timeout_ns
 from skep.domain.options.constraints import is_met, parse_constraint
 from skep.domain.rows.nodes import Availability, Node, NodeState
 from skep.domain.rows.objects import Service, Task
@@ -229,7 +230,7 @@ def diagnose_waiting(
     since = format_duration(now_ns - previous.updated_at_ns)
     return (
         f"waiting for {_task_text(previous, nodes)} to stop: stopping for {since} (drain timeout "
-        f"{format_duration(run.drain_ns)}, then stop grace period "
+        f"{format_duration(drain_timeout_ns(service.spec))}, then stop grace period "
         f"{format_duration(run.stop_grace_ns)})",
         "if the task ignores its stop signal, lower --stop-grace-period; if its connections are "
         "never idle, lower --drain-timeout",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from skep.domain.base import SECOND_NS, Pairs, ServiceId, replace
+from skep.domain.members import drain_timeout_ns
 from skep.domain.messages.session import Assignment
 from skep.domain.options.confinement import find_unsafe_mount
 from skep.domain.rows.objects import Task, TaskStatus
@@ -78,7 +79,7 @@ def has_confined_hooks(assignment: Assignment) -> bool:
 
 def drain_s(assignment: Assignment) -> float:
     """Return the drain timeout for in-flight requests, in seconds."""
-    return assignment.spec.task.run.drain_ns / SECOND_NS
+    return drain_timeout_ns(assignment.spec) / SECOND_NS
 
 
 def has_clients(assignment: Assignment, state: TaskState) -> bool:

@@ -49,6 +49,8 @@ def project_service(
     if not (service.is_removing or service.ports or on_networks or routing.labels):
         return None
     placed = sorted((t for t in tasks if is_placed(t)), key=lambda t: t.id)
+    budget = service.spec.disruption_budget
+    group = "" if budget is None else budget.group
     if service.is_removing:
         others = tuple(_project_others(service, placed, context))
         if not others:
@@ -59,6 +61,7 @@ def project_service(
             others=others,
             stack=context.stack,
             is_removing=True,
+            budget_group=group,
         )
     # A task that was told to stop is not marked as lost when its node goes down.
     leader = find_leader(t for t in placed if t.node_id not in context.down_nodes)
@@ -79,6 +82,7 @@ def project_service(
         claims=service.claims,
         leader_id=None if leader is None else leader.id,
         is_job=service.spec.mode.is_job,
+        budget_group=group,
     )
 
 

@@ -30,6 +30,7 @@ from skep.manager.orchestrator.core.slots import (
     slots_of,
 )
 from skep.manager.orchestrator.core.snapshot import Snapshot, read_snapshot
+from skep.manager.resources.core.killed import list_killed
 from skep.manager.resources.core.readiness import readiness_problems
 from skep.manager.scheduler.core.filters import accepts_tasks, first_failed_filter, loads_by_node
 from skep.manager.scheduler.core.place import unschedulable_problem
@@ -132,6 +133,7 @@ def service_view(view: View, service: Service) -> ServiceView:
         given_up=len(given_up) if service.queued_at_ns is None else 0,
         completed=len(done),
         leader_slot=leader.slot if (leader := find_leader(all_tasks)) else None,
+        killed=list_killed(view, snapshot),
     )
     return with_phase(status)
 

@@ -19,6 +19,7 @@ import socket
 import time
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
+from functools import partial
 from typing import TypeVar
 
 from skep.domain.base import NodeId, TaskId
@@ -28,6 +29,7 @@ from skep.domain.wire_text import ALL_PORTS
 from skep.errors import Rejected, Retryable
 from skep.netproxy.core.addressing import KernelAddressing
 from skep.netproxy.core.dataplane import AttachResult
+from skep.netproxy.core.peers import Peers
 from skep.netproxy.core.snapshot import ClusterSnapshot, check_encryption, has_external_access
 from skep.netproxy.core.stats import Stats
 from skep.netproxy.kernel.adapters.connections import TaskConnections
@@ -49,7 +51,7 @@ from skep.netproxy.kernel.vips.adapters import modes
 from skep.netproxy.kernel.vips.adapters.modes import ModeSwitch, VipMode
 from skep.netproxy.kernel.vips.core.scopes import TaskScope
 from skep.netproxy.kernel.wireguard.adapters.device import Encryption
-from skep.netproxy.linux.connections import is_busy, time_connection
+from skep.netproxy.linux.connections import except_from, is_busy, time_connection
 from skep.netproxy.linux.netns import run_inside
 from skep.netproxy.relay.adapters.pool import Relay
 from skep.netproxy.relay.core.protocol import Key
@@ -207,9 +209,11 @@ class KernelPlane:
         except OSError as error:
             raise Retryable(f"failed to read task namespaces: {error}") from error
 
-    async def is_busy(self, task_id: TaskId, address: str) -> bool:
-        """Return whether any connection in the task's namespace is busy."""
-        return await is_busy(str(self._config.task(task_id)))
+    async def is_busy(self, task_id: TaskId, address: str, peers: Peers) -> bool:
+        """Return whether any client connection in the task's namespace is busy."""
+        return await is_busy(
+            str(self._config.task(task_id)), "", partial(except_from, peers.addresses)
+        )
 
     async def probe(
         self, task_id: TaskId | None, address: str, port: int, deadline_s: float

@@ -7,20 +7,25 @@ network's names.
 from __future__ import annotations
 
 from collections.abc import Iterable
+from functools import partial
 
-from skep.domain.address import relay_dns
+from skep.domain.address import relay_dns, relay_vip
 from skep.domain.base import NodeId, TaskId
 from skep.domain.messages.attach import AttachRequest
 from skep.domain.wire_text import ALL_PORTS
 from skep.netproxy.core.addressing import RelayAddressing
 from skep.netproxy.core.dataplane import AttachResult, mark_all_ports
+from skep.netproxy.core.peers import Peers
 from skep.netproxy.core.snapshot import ClusterSnapshot, LostNode, check_encryption
 from skep.netproxy.linux.connections import is_busy, time_connection
+from skep.netproxy.linux.owners import except_from_tasks
 from skep.netproxy.relay.adapters.pool import WORKER_ERROR_PREFIX, Relay
 from skep.netproxy.relay.core.listeners import ListenerTable
 
 # The DNS server's port, with and without permission to bind privileged ports.
 DNS_PORT, HIGH_DNS_PORT = 53, 5300
+# Each node of a local cluster has a block of virtual IPs; see `relay_vip`.
+_NODE_NUMBERS = 32
 
 
 class _Connections:
@@ -76,9 +81,15 @@ class RelayPlane:
     async def attached(self) -> frozenset[TaskId]:
         return frozenset()
 
-    async def is_busy(self, task_id: TaskId, address: str) -> bool:
-        """Return whether the task at `address` has a busy connection."""
-        return bool(address) and await is_busy(None, address)
+    async def is_busy(self, task_id: TaskId, address: str, peers: Peers) -> bool:
+        """Return whether the task at `address` has a busy client connection."""
+        vips = {
+            relay_vip(self._block, number, vip.index)
+            for vip in peers.exclusive_vips
+            for number in range(1, _NODE_NUMBERS)
+        }
+        select = partial(except_from_tasks, peers.task_ids, vips)
+        return bool(address) and await is_busy(None, address, select)
 
     async def probe(
         self, task_id: TaskId | None, address: str, port: int, deadline_s: float

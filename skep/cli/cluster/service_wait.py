@@ -100,7 +100,7 @@ async def converge(
     finally:
         progress.keep()
     progress.done(convergence.converged_summary(views))
-    for line in convergence.warnings(views):
+    for line in (*convergence.warnings(views), *convergence.kill_warnings(views)):
         output.note(line)
     return views
 

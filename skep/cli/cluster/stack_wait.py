@@ -78,7 +78,9 @@ async def wait(  # noqa: PLR0913 - three are options
     is_degraded = bool(tolerated) and not converged
     summary = f"verify: revision {view.stack.revision} completed with warnings"
     reporter.progress.done(summary if is_degraded else convergence.converged_summary(converged))
-    for line in convergence.warnings(converged):
+    unchanged = () if deploy is None else deploy.unchanged
+    changed = (service for service in view.services if service.service.name not in unchanged)
+    for line in (*convergence.warnings(converged), *convergence.kill_warnings(changed)):
         output.note(line)
     for line in warning_lines(view):
         output.note(printable(f"skep: warning: {line}"))

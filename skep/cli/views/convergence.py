@@ -152,6 +152,19 @@ def warnings(views: Sequence[ServiceView]) -> list[str]:
     return [printable(f"skep: {line}") for line in lines]
 
 
+def kill_warnings(views: Iterable[ServiceView]) -> list[str]:
+    """Return a warning for each service with tasks that did not exit after their stop signal."""
+    lines = []
+    for view in (view for view in views if view.killed):
+        names, more = ", ".join(view.killed[:TASKS_SHOWN]), len(view.killed) - TASKS_SHOWN
+        lines.append(
+            f"skep: warning: killed {names}{f' and {more} more' if more > 0 else ''} at the end of "
+            "the stop grace period; make the application exit on its stop signal, or raise "
+            "'stop_grace_period'"
+        )
+    return list(map(printable, lines))
+
+
 def drain_line(
     node: Node, tasks: Sequence[Task], waits: Mapping[str, str] = MappingProxyType({})
 ) -> str:

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator
 
 from skep.cli.views.network_text import ClusterObjects, Line, label_lines, service_lines
 from skep.domain.base import SECOND_NS
+from skep.domain.members import drain_timeout_ns
 from skep.domain.messages.control import ServiceView
 from skep.domain.messages.managers import ListManagersResponse
 from skep.domain.options.ports import format_exposed_port
@@ -175,7 +176,8 @@ def _task(spec: ServiceSpec) -> Iterator[Line]:
         "Stop",
         f"{run.stop_signal or IMAGE_DEFAULT}, {duration_text(run.stop_grace_ns)} grace period",
     )
-    yield 1, "Drain", f"up to {duration_text(run.drain_ns)} for in-flight requests before stopping"
+    drain = duration_text(drain_timeout_ns(spec))
+    yield 1, "Drain", f"up to {drain} for in-flight requests before stopping"
     if task.stop_after_disconnect_ns is not None:
         yield 1, "On disconnect", f"stop after {duration_text(task.stop_after_disconnect_ns)}"
     if run.health is not None:

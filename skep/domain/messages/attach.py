@@ -90,7 +90,9 @@ class BusyRequest(Struct, frozen=True, kw_only=True):
     """Queries whether any connection to a task is busy.
 
     A connection is busy if its client is waiting for a response or it transferred data within the
-    last second. Idle connections and the task's outgoing connections are ignored.
+    last second. Idle connections and the task's outgoing connections are ignored. So are
+    connections from other tasks of its service or disruption budget group, such as replication
+    streams, which never become idle.
     """
 
     task_id: TaskId

@@ -295,6 +295,10 @@ class ServiceView(Struct, frozen=True, kw_only=True):
     """A one-word summary of the status."""
     leader_slot: int | None = None
     """The slot of the member that leads the service, if it has a leader check and a leader."""
+    killed: tuple[str, ...] = ()
+    """Names of the tasks that were killed at the end of their stop grace period since the spec
+    last changed.
+    """
 
 
 class StackStatus(enum.Enum):

@@ -99,6 +99,8 @@ class ServiceEndpoints(Struct, frozen=True, kw_only=True):
     """Whether the service is a job, which may have inherited another service's hostname."""
     is_removing: bool = False
     """Whether the service is being removed. Only the names of its remaining tasks resolve."""
+    budget_group: str = ""
+    """The disruption budget group that the service shares with other services of its stack."""
 
     @property
     def reachable(self) -> tuple[Endpoint, ...]:

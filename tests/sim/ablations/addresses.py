@@ -32,7 +32,7 @@ def _inherit_from_lost_tasks(patch: pytest.MonkeyPatch) -> None:
 
 
 def _changes_addresses(remove: Callable[[pytest.MonkeyPatch], None]) -> Ablation:
-    return Ablation(remove, "stable-addresses", range(4), ("changed its addresses",))
+    return Ablation(remove, "stable-addresses", range(1, 7), ("changed its addresses",))
 
 
 ABLATIONS = {

@@ -353,7 +353,7 @@ class SimCluster:
         """Check that a task has no requests in flight when it gets its stop signal."""
         assignment, has_served = machine.assignment, machine.status.state is TaskState.RUNNING
         has_clients = has_served and bool(assignment.spec.ports or assignment.task.attachments)
-        if has_clients and worker.requests.are_cut(assignment.task, assignment.spec.task.run):
+        if has_clients and worker.requests.are_cut(assignment.task, assignment.spec):
             self._report_if_calm(
                 "signaled with requests in flight", f"{assignment.task.id} on {worker.name}"
             )

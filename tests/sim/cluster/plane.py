@@ -16,6 +16,7 @@ from skep.domain.messages.attach import AttachRequest
 from skep.errors import Retryable
 from skep.netproxy.core.addressing import KernelAddressing
 from skep.netproxy.core.dataplane import AttachResult, Connections
+from skep.netproxy.core.peers import Peers
 from skep.netproxy.core.snapshot import ClusterSnapshot
 from skep.netproxy.dns.core.protocol import Listen, ScopeError
 from skep.netproxy.dns.core.zones import NetworkZone
@@ -132,7 +133,7 @@ class FakePlane:
     async def attached(self) -> frozenset[TaskId]:
         return frozenset(self._kernel.attached)
 
-    async def is_busy(self, task_id: TaskId, address: str) -> bool:
+    async def is_busy(self, task_id: TaskId, address: str, peers: Peers) -> bool:
         return self._kernel.is_busy(task_id)
 
     async def probe(

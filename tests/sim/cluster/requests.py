@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from skep.domain.base import SECOND_NS, TaskId
+from skep.domain.members import drain_timeout_ns
 from skep.domain.rows.objects import Task
-from skep.domain.spec.service import RunSpec
+from skep.domain.spec.service import ServiceSpec
 from tests.sim.environment.world import World
 
 # Durations of a task's last requests, measured from the worker's first query. The longest exceeds
@@ -25,12 +26,14 @@ class Requests:
         """Return whether the task has a request in flight."""
         return self._world.now() < self._look(task_id)[1]
 
-    def are_cut(self, task: Task, run: RunSpec) -> bool:
+    def are_cut(self, task: Task, spec: ServiceSpec) -> bool:
         """Return whether stopping the task now would interrupt a request before the drain
         timeout.
         """
         started_at, _ = self._look(task.id)
-        is_over = self._world.now() - started_at >= run.drain_ns / SECOND_NS - QUERY_LATENCY_S
+        is_over = (
+            self._world.now() - started_at >= drain_timeout_ns(spec) / SECOND_NS - QUERY_LATENCY_S
+        )
         return self.has_in_flight(task.id) and not is_over
 
     def _look(self, task_id: TaskId) -> tuple[float, float]:

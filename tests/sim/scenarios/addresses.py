@@ -29,14 +29,17 @@ from skep.domain.spec.storage import Mount, MountKind
 from tests.sim.cluster import lifecycle
 from tests.sim.cluster.cluster import SimCluster, errors_are_problems
 from tests.sim.cluster.machine import Worker
-from tests.sim.cluster.operator_services import with_release
+from tests.sim.cluster.operator_services import Bad, with_release
 from tests.sim.environment.world import World
-from tests.sim.scenarios.updates import start_cluster, wait_for_services
+from tests.sim.scenarios.returning_nodes import all_converged
+from tests.sim.scenarios.updates import start_cluster
 
 REPLICAS = 2
 STORM_STEPS = 12
 # Long enough for the managers to mark a node down and to replace its tasks.
 OUTAGE_S = 10.0
+# Tasks that were killed several times in a row take a while to count as stable.
+CONVERGED_S = 240.0
 
 Addresses = tuple[str, tuple[Attachment, ...]]
 OnStart = Callable[[Assignment, Mapping[str, bytes]], None]
@@ -75,13 +78,15 @@ class _Members:
 
     async def settle(self) -> None:
         await asyncio.sleep(1.0)
-        await wait_for_services(self.cluster)
+        is_converged = partial(all_converged, self.cluster)
+        await self.cluster.world.eventually("all converge", is_converged, within_s=CONVERGED_S)
         self._may_move = False
 
     async def update(self) -> None:
         self._releases += 1
         for name in ("pinned", "movable"):
-            await self.client.services.change(name, partial(with_release, name=str(self._releases)))
+            release = partial(with_release, name=str(self._releases), bad=Bad.STOP)
+            await self.client.services.change(name, release)
 
     async def update_with_agent_restarts(self) -> None:
         """Restart agents while their tasks wait for their addresses or are prepared again."""
@@ -115,6 +120,25 @@ class _Members:
         self._may_move = True
         self.cluster.isolate(self._pick().name)
         await asyncio.sleep(OUTAGE_S)
+        self.cluster.world.network.heal_all()
+
+    async def update_while_isolated(self) -> None:
+        """Let a machine return with tasks that were told to stop, and receive their successors.
+
+        It loses contact again before the old tasks have exited.
+        """
+        self._may_move, worker = True, self._pick()
+        self.cluster.isolate(worker.name)
+        await asyncio.sleep(OUTAGE_S)
+        await self.update()
+        await asyncio.sleep(1.0)
+        self.cluster.world.network.heal_all()
+        for _ in range(100):
+            await asyncio.sleep(0.1)
+            if worker.kernel.attached.keys() - worker.host.running():
+                break
+        self.cluster.isolate(worker.name)
+        await asyncio.sleep(2.0)
         self.cluster.world.network.heal_all()
 
     def _pick(self) -> Worker:
@@ -152,16 +176,15 @@ async def _start(world: World) -> _Members:
 
 _STEPS = (
     _Members.update,
+    _Members.update_while_isolated,
     _Members.kill_all,
     _Members.drain,
-    _Members.reboot,
-    _Members.isolate,
-    _Members.update_with_agent_restarts,
 )
+_STORM_ONLY_STEPS = (_Members.reboot, _Members.isolate, _Members.update_with_agent_restarts)
 
 
 async def stable_addresses(world: World) -> None:
-    """Replace the tasks once in each way."""
+    """Replace the tasks in the ways that each need one of the safeguards."""
     with errors_are_problems(world):
         members = await _start(world)
         for step in _STEPS:
@@ -174,6 +197,6 @@ async def address_storm(world: World) -> None:
     with errors_are_problems(world):
         members, rng = await _start(world), world.rng("steps")
         for _ in range(STORM_STEPS):
-            await rng.choice(_STEPS)(members)
+            await rng.choice((*_STEPS, *_STORM_ONLY_STEPS))(members)
             await (members.settle() if rng.random() < 0.5 else asyncio.sleep(rng.random()))
         await members.settle()

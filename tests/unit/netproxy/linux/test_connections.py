@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import socket
+import subprocess
 import time
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import ExitStack, closing
+from functools import partial
 
 import pytest
 
-from skep.netproxy.linux.connections import RECENT_MS, is_busy
+from skep.netproxy.linux.connections import RECENT_MS, except_from, is_busy
+from skep.netproxy.linux.owners import except_from_tasks
 from tests.support import netns
 from tests.support.local_cluster import eventually
 
@@ -121,3 +124,33 @@ def test_connections_from_within_the_namespace_do_not_count() -> None:
 
 def test_without_kernel_support_nothing_is_pending() -> None:
     assert not asyncio.run(is_busy("/run/netns/skt-none"))
+
+
+def test_connections_from_peer_addresses_do_not_count(pair: Pair) -> None:
+    pair.request()
+    host = pair.client.getsockname()[0]
+    assert not asyncio.run(is_busy(None, TASK, partial(except_from, {host})))
+    assert asyncio.run(is_busy(None, TASK, partial(except_from, {OTHER})))
+
+
+@pytest.mark.parametrize("is_relayed", [False, True])
+def test_connections_from_peer_processes_do_not_count(*, is_relayed: bool) -> None:
+    """The peer is a child of a shim, and connects directly or through the virtual IP `OTHER`."""
+
+    def is_busy_without(task_id: str) -> bool:
+        return asyncio.run(is_busy(None, TASK, partial(except_from_tasks, {task_id}, {OTHER})))
+
+    with ExitStack() as stack:
+        server = stack.enter_context(socket.create_server((TASK, 0)))
+        front = stack.enter_context(socket.create_server((OTHER, 0))) if is_relayed else server
+        host, port = front.getsockname()
+        script = f"(exec 3<>/dev/tcp/{host}/{port}; echo >&3; read line); :"
+        shim = ("bash", "-c", script, "/tasks/peer-task/run")
+        stack.enter_context(subprocess.Popen(shim, stdin=subprocess.PIPE))
+        assert stack.enter_context(front.accept()[0]).recv(1)
+        if is_relayed:
+            stack.enter_context(closing(Pair(server))).request()
+        assert is_busy_without("other-task")
+        assert not is_busy_without("peer-task")
+        stack.enter_context(closing(Pair(server))).request()
+        assert is_busy_without("peer-task")

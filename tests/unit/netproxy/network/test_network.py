@@ -25,6 +25,7 @@ from skep.domain.spec.service import ExposedPort, Port
 from skep.errors import CallError, Code, Retryable
 from skep.netproxy.core.addressing import KernelAddressing, RelayAddressing
 from skep.netproxy.core.dataplane import AttachResult, Connections
+from skep.netproxy.core.peers import Peers
 from skep.netproxy.core.snapshot import ClusterSnapshot
 from skep.netproxy.dns.core.protocol import Listen, ScopeError, full_change
 from skep.netproxy.dns.core.zones import NetworkZone
@@ -103,7 +104,7 @@ class FakeDataplane:
     async def attached(self) -> frozenset[TaskId]:
         return frozenset(self.attached_ids)
 
-    async def is_busy(self, task_id: TaskId, address: str) -> bool:
+    async def is_busy(self, task_id: TaskId, address: str, peers: Peers) -> bool:
         return task_id in self.attached_ids
 
     async def probe(
