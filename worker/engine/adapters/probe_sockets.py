@@ -17,7 +17,13 @@ from dataclasses import dataclass
 from typing import Any, TypeVar
 
 from skep.errors import Retryable
-from skep.worker.engine.core.listeners import TASK_DNS, Listener, choose_addresses, parse_listeners
+from skep.worker.engine.core.listeners import (
+    TASK_DNS,
+    Listener,
+    choose_addresses,
+    decode_listeners,
+    encode_query,
+)
 
 T = TypeVar("T")
 
@@ -25,8 +31,12 @@ T = TypeVar("T")
 RECEIVE_LIMIT_BYTES = 128 * 1024
 # Servers open their listening sockets early, so these have low descriptor numbers.
 DESCRIPTORS_LIMIT = 4096
+# Only a task that keeps reopening its sockets reaches this number of cached inodes.
+CACHE_LIMIT = 1024
 
 _READ_BYTES = 16 * 1024
+_DATAGRAM_BYTES = 64 * 1024
+_NETLINK_SOCK_DIAG = 4
 _CLONE_NEWNET = 0x40000000
 _libc = ctypes.CDLL(None, use_errno=True)
 
@@ -118,11 +128,15 @@ def _open_sockets(task: ProbedTask, port: int) -> dict[str, BoundedSocket]:
 
 
 def _list_listeners(port: int) -> list[Listener]:
-    with open("/proc/thread-self/net/tcp") as table:
-        listeners = list(parse_listeners(table, port))
-    # The second table is missing if IPv6 is disabled.
-    with contextlib.suppress(FileNotFoundError), open("/proc/thread-self/net/tcp6") as table:
-        listeners += parse_listeners(table, port)
+    """Query the kernel. Reading /proc/net/tcp would scan the whole connection table instead."""
+    listeners = []
+    with socket.socket(socket.AF_NETLINK, socket.SOCK_DGRAM, _NETLINK_SOCK_DIAG) as kernel:
+        for family in (socket.AF_INET, socket.AF_INET6):
+            kernel.send(encode_query(family, port))
+            is_complete = False
+            while not is_complete:
+                part, is_complete = decode_listeners(kernel.recv(_DATAGRAM_BYTES), port)
+                listeners += part
     return listeners
 
 
@@ -136,6 +150,8 @@ def _find_addresses(task: ProbedTask, listeners: list[Listener], port: int) -> l
     if addresses := choose_addresses(listeners, task.known_inodes):
         return addresses
     owned = _find_held(task.list_pids(), {listener.inode for listener in listeners})
+    if len(task.known_inodes) > CACHE_LIMIT:
+        task.known_inodes.clear()
     task.known_inodes.update(owned)
     addresses = choose_addresses(listeners, owned)
     if owned and not addresses:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import ipaddress
 import struct
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
 # Servers listen on one or two addresses. Each address costs a socket.
@@ -15,7 +15,13 @@ ADDRESSES_LIMIT = 4
 # The address of the node's DNS server in the network namespace of each task.
 TASK_DNS = "127.0.0.11"
 
-_LISTEN = "0A"
+# The fields that are needed from struct nlmsghdr, inet_diag_req_v2 and inet_diag_msg.
+_HEADER = struct.Struct("=IHH8x")
+_REQUEST = struct.Struct("=BB2xI2s46x")
+_SOCKET = struct.Struct("=B3x2s2x16s44xI")
+_NLMSG_ERROR, _NLMSG_DONE, _SOCK_DIAG_BY_FAMILY = 2, 3, 20
+_DUMP_REQUEST = 0x301
+_AF_INET, _IPPROTO_TCP, _TCP_LISTEN = 2, 6, 10
 _ANY_V4, _ANY_V6 = "0.0.0.0", "::"
 # A socket on "::" usually accepts IPv4 too, and many containers have no IPv6 loopback address.
 _LOOPBACK = {_ANY_V4: ("127.0.0.1",), _ANY_V6: ("127.0.0.1", "::1")}
@@ -28,22 +34,32 @@ class Listener(NamedTuple):
     inode: int
 
 
-def parse_listeners(table: Iterable[str], port: int) -> Iterator[Listener]:
-    """Yield the listeners on a port from /proc/net/tcp or /proc/net/tcp6; see proc_net(5)."""
-    rows, suffix = iter(table), f":{port:04X}"
-    next(rows, None)
-    for row in rows:
-        fields = row.split()
-        if fields[3] != _LISTEN:
-            return  # The kernel lists all listeners before any connection.
-        if fields[1].endswith(suffix):
-            yield Listener(_parse_address(fields[1].removesuffix(suffix)), int(fields[9]))
+def encode_query(family: int, port: int) -> bytes:
+    """Return a netlink request for the TCP listeners of an address family; see sock_diag(7)."""
+    request = _REQUEST.pack(family, _IPPROTO_TCP, 1 << _TCP_LISTEN, port.to_bytes(2, "big"))
+    size = _HEADER.size + len(request)
+    return _HEADER.pack(size, _SOCK_DIAG_BY_FAMILY, _DUMP_REQUEST) + request
 
 
-def _parse_address(text: str) -> str:
-    words = [int(text[start : start + 8], 16) for start in range(0, len(text), 8)]
-    address = ipaddress.ip_address(struct.pack(f"={len(words)}I", *words))
-    return str(getattr(address, "ipv4_mapped", None) or address)
+def decode_listeners(datagram: bytes, port: int) -> tuple[list[Listener], bool]:
+    """Return the listeners on a port in one part of a response, and whether it is the last part.
+
+    Raises OSError if the kernel reports an error.
+    """
+    listeners: list[Listener] = []
+    offset = 0
+    while offset < len(datagram):
+        size, kind, _ = _HEADER.unpack_from(datagram, offset)
+        if kind in (_NLMSG_ERROR, _NLMSG_DONE):
+            if code := struct.unpack_from("=i", datagram, offset + _HEADER.size)[0]:
+                raise OSError(-code, "cannot list sockets; the kernel needs the tcp_diag module")
+            return listeners, True
+        family, own_port, raw, inode = _SOCKET.unpack_from(datagram, offset + _HEADER.size)
+        address = ipaddress.ip_address(raw[:4] if family == _AF_INET else raw)
+        if int.from_bytes(own_port, "big") == port:
+            listeners.append(Listener(str(getattr(address, "ipv4_mapped", None) or address), inode))
+        offset += size + -size % 4
+    return listeners, False
 
 
 def choose_addresses(listeners: Sequence[Listener], owned: Collection[int]) -> list[str]:
