@@ -146,7 +146,8 @@ class DataGuard:
             f"recognize their data under another hostname; set 'hostname: \"{kept}\"'. If the data "
             "does not depend on the hostname, deploy with that hostname and the current volume "
             "names but without x-members, change the hostname in a second deploy, and then add "
-            "x-members if you need it"
+            "x-members if you need it. To start without the data, remove the service and its "
+            "volumes"
         )
 
     def _undoes_update(self, service: Service, spec: ServiceSpec) -> bool:

@@ -11,8 +11,6 @@ from skep.errors import invalid_field
 def check_members(spec: ServiceSpec, field: str) -> None:
     """Raise Rejected if a service's settings do not let each member keep separate data."""
     if not spec.has_members:
-        if spec.task.run.leader is not None:
-            raise invalid_field(f"{field}.task.run.leader", "a leader check requires x-members")
         return
     if spec.mode is not ServiceMode.REPLICATED:
         raise invalid_field(
