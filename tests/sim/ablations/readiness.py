@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import pytest
 
+from skep.domain.base import replace
 from skep.domain.rows.objects import TaskStatus
 from skep.domain.rows.states import TaskState
+from skep.manager.dispatcher.core import statuses
 from skep.manager.orchestrator.core import eviction, slots
 from skep.worker.core.checks import TaskChecks
 from tests.sim.ablations.ablation import Ablation
@@ -33,7 +35,15 @@ def _trust_saved_claims(patch: pytest.MonkeyPatch) -> None:
     )
 
 
+def _ignore_age_of_claims(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(statuses, "_with_status", lambda task, status, _: replace(task, status=status))
+
+
 READINESS = {
+    # If two tasks claim to lead, the later claim wins.
+    "latest claim to lead": Ablation(
+        _ignore_age_of_claims, "readiness", range(2), ("a stale claim to lead",)
+    ),
     # An unready task receives no traffic.
     "readiness gates traffic": Ablation(
         _ignore_readiness, "readiness", range(2), ("does not follow readiness",)

@@ -10,6 +10,7 @@ import asyncio
 
 from skep.client import Cluster
 from skep.domain.base import SECOND_NS, TaskId, replace
+from skep.domain.members import find_leader
 from skep.domain.messages.endpoints import is_serving
 from skep.domain.messages.session import Assignment
 from skep.domain.rows.nodes import Availability
@@ -118,6 +119,17 @@ async def readiness(world: World) -> None:
         await database.wait_until_reported()
         await _release_never_ready(world, client, database)
         await database.check_kept(original, DEADLINE_S)
+        await _overlap_claims(world, database)
+
+
+async def _overlap_claims(world: World, database: _Database) -> None:
+    """Let a new leader make its claim while the former leader still claims to lead."""
+    for leading in ({1}, {1, 3}):
+        database.leading = leading
+        await database.wait_until_reported()
+    leader = find_leader(database.tasks())
+    if leader is None or leader.slot != 3:
+        world.problem("violation: a stale claim to lead has won")
 
 
 async def _set_label(cluster: SimCluster, client: Cluster, value: str) -> None:
