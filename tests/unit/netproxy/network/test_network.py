@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -492,6 +493,19 @@ def test_attachment_whose_address_was_reassigned_is_removed(tmp_path: Path) -> N
         on_back = replace(successor.attachments[0], network_id=BACK)
         await process.network.attach(replace(request("t4", BACK), attachments=(on_back,)))
         assert process.plane.attached_ids == {"t2", "t3", "t4"}
+
+    run(tmp_path, steps)
+
+
+def test_task_is_detached_before_it_is_attached_with_other_addresses(tmp_path: Path) -> None:
+    async def steps(process: Process) -> None:
+        await process.apply_services()
+        await process.network.attach(request("t1", APP))
+        changed = replace(request("t1", APP), attachments=request("t2", APP).attachments)
+        with mock.patch.object(process.plane, "detach", wraps=process.plane.detach) as detach:
+            await process.network.attach(changed)
+        detach.assert_called_once_with(("t1",))
+        assert process.plane.attached_ids == {"t1"}
 
     run(tmp_path, steps)
 
