@@ -109,6 +109,9 @@ class VolumeOperations:
         """
         restore_id = self.env.ids.new_id()
         engine = engine_of(self.store.tables, volume, node) if is_lost else ""
+        if volume.driver == SHARED:
+            # Makes the node create the volume's directory if no task has used it yet.
+            engine = PROCESS
         was_intact = False
 
         def lock(tx: Transaction) -> None:

@@ -418,7 +418,7 @@ def test_volume_operation_runs_on_node_that_has_the_files(address: str) -> None:
             ):
                 await cluster.volumes.measure("media", node="w2")
         assert harness.jobs == [
-            VolumeJob(action=VolumeAction.RESTORE, name="media", driver="shared"),
+            VolumeJob(action=VolumeAction.RESTORE, name="media", driver="shared", engine="process"),
             VolumeJob(action=VolumeAction.RESTORE, name="data"),
         ]
 
