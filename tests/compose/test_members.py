@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import json
+import re
+from pathlib import Path
 
 import pytest
 
 from tests.compose.cluster import Cluster, Project
 from tests.support.dockerd import BUSYBOX
-from tests.support.local_cluster import eventually
+from tests.support.local_cluster import eventually, local_cluster
 from tests.support.servers import DEADLINE_S
 
 REFUSED = (5,)
@@ -31,6 +33,16 @@ def shell(project: Project, task: str, command: str) -> str:
 def list_volumes(project: Project, stack: str) -> list[str]:
     names = project.skep("volume", "ls", "-q").split()
     return sorted(name for name in names if name.startswith(f"{stack}_"))
+
+
+def find_leader(project: Project, service: str) -> str:
+    text = project.skep("service", "inspect", "--pretty", service)
+    return text.partition(" Leader:")[2].split()[0]
+
+
+def wait_for_leader(project: Project, service: str, slot: int) -> None:
+    name = f"{service}.{slot}"
+    eventually(lambda: find_leader(project, service) == name, DEADLINE_S, f"{name} leads")
 
 
 def test_members_have_separate_names_nodes_and_volumes(cluster: Cluster) -> None:
@@ -68,13 +80,6 @@ def test_members_have_separate_names_nodes_and_volumes(cluster: Cluster) -> None
     assert list_volumes(project, "trio") == []
 
 
-def wait_for_leader(project: Project, service: str, slot: int) -> None:
-    def leads() -> bool:
-        return f"{service}.{slot}" in project.skep("service", "inspect", "--pretty", service)
-
-    eventually(leads, DEADLINE_S, f"member {slot} leads")
-
-
 @pytest.mark.parametrize(
     ("stack", "mount", "is_removed"),
     [
@@ -99,7 +104,70 @@ def test_steps_in_the_error_keep_the_data(
     setting = f"name: {json.dumps(volume)}"
     assert f"set '{setting}'" in project.skep("deploy", stack, codes=REFUSED)
     write_stack(project, MEMBERS, THREE, volume=f"{{{setting}}}")
-    print(project.skep("deploy", stack))
+    project.skep("deploy", stack)
     contents = [shell(project, f"{stack}_db.{n}", "cat /data/* || true") for n in (1, 2, 3)]
     assert ["precious" in content for content in contents] == [True, False, False]
     project.skep("stack", "rm", "--volumes", "--force", stack)
+
+
+def test_partitioned_leader_loses_its_name_and_does_not_regain_it(cluster: Cluster) -> None:
+    project = cluster.project("split")
+    write_stack(project, "x-members: {leader: test -e /data/leads}", THREE)
+    project.skep("deploy", "split")
+    slots = {row["node"]: int(row["slot"]) for row in project.rows("service", "ps", "split_db")}
+    old, new = slots["n2"], slots["n3"]
+
+    def resolves_to(slot: int) -> bool:
+        lookup = "ping -c 1 -W 1 {} | head -1 | cut -d ' ' -f 3"
+        script = "; ".join(lookup.format(name) for name in (f"db-{slot}", "leader.db"))
+        addresses = shell(project, f"split_db.{slots['n1']}", script).split()
+        return len(addresses) == 2 and addresses[0] == addresses[1]
+
+    shell(project, f"split_db.{old}", "touch /data/leads")
+    eventually(lambda: resolves_to(old), DEADLINE_S, "the first leader has the name")
+    cluster.nodes[1].disconnect()
+    try:
+        eventually(lambda: find_leader(project, "split_db") == "none", DEADLINE_S, "no leader")
+        shell(project, f"split_db.{new}", "touch /data/leads")
+        eventually(lambda: resolves_to(new), DEADLINE_S, "the second leader has the name")
+    finally:
+        cluster.nodes[1].reconnect()
+    project.skep("service", "wait", "split_db")
+    assert resolves_to(new)
+    # The first claim was reported again, and counts once it is the only one.
+    shell(project, f"split_db.{new}", "rm /data/leads")
+    eventually(lambda: resolves_to(old), DEADLINE_S, "the remaining claim counts")
+    project.skep("stack", "rm", "--volumes", "--force", "split")
+
+
+def test_preview_and_exported_file_keep_members_apart(cluster: Cluster) -> None:
+    project = cluster.project("origin")
+    write_stack(project, MEMBERS, THREE)
+    project.skep("deploy", "origin")
+    project.skep("deploy", "origin", "--preview", "pr")
+    assert list_volumes(project, "origin-pr") == [f"origin-pr_data-{n}" for n in (1, 2, 3)]
+    project.write({"compose.yaml": project.skep("stack", "show", "origin")})
+    project.skep("stack", "plan", "origin")
+    for stack in ("origin-pr", "origin"):
+        project.skep("stack", "rm", "--volumes", "--force", stack)
+
+
+def test_steps_in_the_error_copy_a_shared_volume(tmp_path: Path) -> None:
+    file, archive = tmp_path / "compose.yaml", tmp_path / "data.tar"
+    text = (
+        "services: {db: {command: sleep 1000, volumes: ['data:/srv/data']%s}}\n"
+        "volumes: {data: {driver: shared}}"
+    )
+    deploy = ("stack", "deploy", "-c", str(file), "shop")
+    with local_cluster(tmp_path / "home", "--managers", "1", "--workers", "1", stack=None) as local:
+        file.write_text(text % "")
+        local.skep(*deploy)
+        local.skep("exec", "shop_db.1", "--", "touch", "/srv/data/row")
+        file.write_text(text % f", {MEMBERS}")
+        steps = local.run(*deploy).stderr.partition("to start without it")[0]
+        for command in re.findall("'skep ([^']+)'", steps):
+            confirmation = ("--force",) if command.startswith("volume rm") else ()
+            local.skep(*command.replace(archive.name, str(archive)).split(), *confirmation)
+        local.skep(*deploy)
+        assert local.skep("exec", "shop_db.1", "--", "ls", "/srv/data").split() == ["row"]
+        assert local.skep("volume", "ls", "-q").split() == ["shop_data-1"]
