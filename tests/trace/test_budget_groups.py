@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from typing import Any
 
 import pytest
@@ -13,7 +14,7 @@ from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.order import Condition, Dependency
 from skep.domain.spec.service import DisruptionBudget, ServiceMode, ServiceSpec, StackSpec
 from skep.errors import Rejected
-from tests.trace.support.members import members, node_of, override, run_for, serving
+from tests.trace.support.members import members, node_of, override, run_for, serving, set_status
 from tests.trace.support.stage import Stage, spec
 
 NAMES = ("shop_a", "shop_b", "shop_c")
@@ -51,6 +52,15 @@ def test_services_of_a_group_are_updated_one_at_a_time() -> None:
     stage = start(stack("1"))
     stage.deploy(stack("2"))
     assert run_for(stage, 5, *NAMES) == 2
+    assert state(stage) is UpdateState.COMPLETED
+
+
+def test_service_of_the_leader_is_updated_last() -> None:
+    stage = start(stack("1"))
+    set_status(stage, serving(stage, "shop_a")["shop_a.1"], is_leader=True)
+    stage.deploy(stack("2"))
+    assert run_for(stage, 6, *NAMES) == 2
+    assert re.findall(r"(\w+)\.1a to stop", stage.events()) == ["shop_b", "shop_c", "shop_a"]
     assert state(stage) is UpdateState.COMPLETED
 
 

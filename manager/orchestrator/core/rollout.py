@@ -28,7 +28,7 @@ from skep.domain.rows.objects import Task
 from skep.domain.rows.states import DesiredState
 from skep.domain.rows.updates import UpdateState, UpdateStatus
 from skep.domain.spec.service import FailureAction, UpdateOrder, UpdatePolicy
-from skep.manager.orchestrator.core.disruptions import find_blocked_slots
+from skep.manager.orchestrator.core.disruptions import RECHECK_NS, find_blocked_slots
 from skep.manager.orchestrator.core.member_order import deferred_leader_slot, find_stranded
 from skep.manager.orchestrator.core.plan import Plan
 from skep.manager.orchestrator.core.progress import (
@@ -303,6 +303,9 @@ def _hand_over(
     for slot in crowded:
         _replace_crowded(snapshot, slot, plan)
     leader = deferred_leader_slot(snapshot, updates)
+    if leader is not None:
+        # It may be waiting for another service, whose progress does not trigger a pass.
+        plan.recheck(snapshot.now_ns + RECHECK_NS)
     due = [u.slot for u in updates if u.phase is Phase.PREPARED and u.slot.number != leader]
     # `enforce_budget` drops these stops, so they must not keep unavailable slots from their turn.
     blocked = find_blocked_slots(snapshot, (slot.predecessors for slot in due))
