@@ -63,7 +63,8 @@ def _pause_blocked_updates(tx: Transaction, stack: Stack, services: list[Service
         return
     reason = f"{blocked} was stopped while waiting for its disruption budget"
     paused = {"reason": reason, "message": f"paused because {reason}", "finished_at_ns": tx.now_ns}
-    for row in (stack, *services):
+    rows: list[Stack | Service] = [stack, *services]
+    for row in rows:
         if row.update is not None and row.update.state.is_active:
             is_rollback = row.update.state.is_rollback
             state = UpdateState.ROLLBACK_PAUSED if is_rollback else UpdateState.PAUSED
