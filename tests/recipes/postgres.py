@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import subprocess
+
 from tests.recipes import etcd
 from tests.recipes.deployment import Deployment, Recipe
 from tests.recipes.images import BASE, PATH, SUITE, debian_layer, stand_in, users_layer
@@ -12,6 +14,7 @@ from tests.support.suite import suite_root
 
 _INSTALLABLE = ("patroni", "python3-etcd")
 _PACKAGES = (*BASE, "postgresql-17", *_INSTALLABLE)
+_MODULES = ",".join(f"patroni.{name}" for name in ("api", "config", "ctl", "dcs.etcd3", "ha"))
 _USER_ID = 999
 _DATA = "var/lib/postgresql/data"
 # Large and unused: the JIT compiler, Perl and system administration tools.
@@ -33,7 +36,10 @@ esac
 def build_images() -> dict[str, Image]:
     """Return stand-ins for postgres:17 and etcd."""
     owned = dict.fromkeys(("run/postgresql", "var/lib/postgresql", _DATA), _USER_ID)
-    commands = suite_root(SUITE, _PACKAGES).glob("usr/bin/patroni*")
+    root = suite_root(SUITE, _PACKAGES)
+    # Installation compiles Python modules. Otherwise, each start of Patroni would do so again.
+    subprocess.run(("chroot", root, "python3", "-E", "-c", f"import {_MODULES}"), check=True)
+    commands = root.glob("usr/bin/patroni*")
     files = {
         "usr/local/bin/docker-entrypoint.sh": (SCRIPTS / "postgres-entrypoint").read_bytes(),
         "usr/local/bin/apt-get": _APT_GET.encode(),
