@@ -52,9 +52,9 @@ def _deploy(project: Project, release: int) -> str:
 
 def _addresses(project: Project) -> list[list[str]]:
     """Return, for each member, the addresses that both members report when it connects to them."""
-    script = "wget -T2 -qO- http://db-1/address http://db-2/address"
+    script = "timeout 5 wget -qO- http://db-1/address http://db-2/address"
     results = (
-        project.skep("exec", f"slots_db.{slot}", "--", "sh", "-c", script, codes=range(256))
+        project.skep("exec", f"slots_db.{slot}", "sh", "-c", script, codes=range(256))
         for slot in (1, 2)
     )
     return [result.split() for result in results]
@@ -63,6 +63,7 @@ def _addresses(project: Project) -> list[list[str]]:
 def test_slots_keep_their_addresses(cluster: Cluster) -> None:
     project = cluster.project("slots", {"member.sh": MEMBER})
     _deploy(project, 1)
+    eventually(lambda: [len(seen) for seen in _addresses(project)] == [2, 2], WITHIN_S)
     before = _addresses(project)
     assert before[0] == before[1]
     assert len(set(before[0])) == 2
