@@ -13,6 +13,7 @@ from functools import partial
 from skep.client import Cluster
 from skep.domain.base import SECOND_NS, replace
 from skep.domain.messages.session import Assignment
+from skep.domain.rows.nodes import Availability
 from skep.domain.rows.objects import Attachment
 from skep.domain.spec.container import ContainerSpec
 from skep.domain.spec.service import (
@@ -104,9 +105,9 @@ class _Members:
 
     async def drain(self) -> None:
         name = self._pick().name
-        await self.client.nodes.update(name, availability="drain")
+        await self.client.nodes.update(name, availability=Availability.DRAIN)
         await asyncio.sleep(4.0)
-        await self.client.nodes.update(name, availability="active")
+        await self.client.nodes.update(name, availability=Availability.ACTIVE)
 
     async def reboot(self) -> None:
         self._may_move, worker = True, self._pick()
